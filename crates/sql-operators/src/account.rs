@@ -1,7 +1,7 @@
 //! Memory accounting, which is mandatory for every SQL operator.
 //!
-//! The planner builds a node only from a [`SqlOperator`], and runs it inside [`AccountedOperator`]. An operator that
-//! buffers rows therefore does not compile until it declares how they are charged.
+//! The planner builds a node only from a [`SqlOperator`], and runs it inside [`AccountedOperator`]. An
+//! operator that buffers rows therefore does not compile until it declares how they are charged.
 //!
 //! Invariant: after each call that can grow an operator, its memory is charged and checked. An operator that
 //! is declared stateless fails if it snapshots state or emits rows outside of `on_batch`.

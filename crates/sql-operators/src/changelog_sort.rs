@@ -148,8 +148,8 @@ impl ChangelogSort {
         })
     }
 
-    /// All rows for a checkpoint. They have row kinds if they come from the external sort; [`ChangelogSort::push`]
-    /// takes both forms, as did all earlier releases.
+    /// All rows for a checkpoint. They have row kinds if they come from the external sort;
+    /// [`ChangelogSort::push`] takes both forms, as did all earlier releases.
     pub(super) fn snapshot(&self) -> ChunkReader<RecordBatch> {
         let Some(indexed) = &self.indexed else { return self.changes.snapshot() };
         let chunks = indexed.capture();

@@ -1,5 +1,6 @@
-//! The sink materializer, which implements `ON CONFLICT`: when a query has several rows for one primary key, the sink
-//! receives only one. That also happens briefly when the new row of an update overtakes the old row's retraction:
+//! The sink materializer, which implements `ON CONFLICT`: when a query has several rows for one primary key,
+//! the sink receives only one. That also happens briefly when the new row of an update overtakes the old
+//! row's retraction:
 //!
 //! ```text
 //! input         stored for key 7    output
@@ -61,10 +62,11 @@ pub struct MaterializerOptions {
     pub identity: Option<RowIdentity>,
     /// The sink needs the old row of each update.
     pub emits_update_before: bool,
-    /// A retraction for a key without rows deletes it. The sink can have a row that has expired here, or that was
-    /// written before the job began.
+    /// A retraction for a key without rows deletes it. The sink can have a row that has expired here, or that
+    /// was written before the job began.
     pub deletes_unknown_keys: bool,
-    /// An unmatched retraction removes the emitted row of its key. A source may send only the key of an old row.
+    /// An unmatched retraction removes the emitted row of its key. A source may send only the key of an old
+    /// row.
     pub falls_back_to_key: bool,
 }
 

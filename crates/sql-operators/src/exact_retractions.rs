@@ -27,7 +27,8 @@ use crate::spec::{Multiplicity, RowIdentity};
 
 const ROWS: &str = "retractable-rows";
 
-/// The operator. Its input is partitioned by the columns of the identity.
+/// Operator that makes retractions match their stored rows exactly. Its input is partitioned by the columns
+/// of the identity.
 pub type ExactRetractions = KeyedOperator<RetractableRows>;
 
 /// State and logic of [`ExactRetractions`].
@@ -183,7 +184,8 @@ impl KeyedLogic for RetractableRows {
                 self.stored.link(slots[row], keys[row], Some(identities[row]), 0);
                 changes.push(if is_matched { UPDATE_AFTER } else { kind }, RowLocation::Input(row));
             } else if !is_matched && self.multiplicity != Multiplicity::Group {
-                // It may still match in a sink. In a group, all retractions but the first are unmatched by design.
+                // It may still match in a sink. In a group, all retractions but the first are unmatched by
+                // design.
                 self.stored.unmatched_retractions += 1;
                 changes.push(kind, RowLocation::Input(row));
             }

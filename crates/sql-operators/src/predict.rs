@@ -58,7 +58,7 @@ enum Request {
 #[derive(Default)]
 struct ResponseQueue {
     replies: Mutex<Vec<(u64, Reply)>>,
-    more: Condvar,
+    has_replies: Condvar,
 }
 
 impl ResponseQueue {
@@ -149,7 +149,7 @@ impl Predict {
                 let waker = waker.clone();
                 let pending = self.client.ask(texts.value(row), move |reply| {
                     arrived.replies().push((number, reply));
-                    arrived.more.notify_one();
+                    arrived.has_replies.notify_one();
                     waker.notify();
                 });
                 self.requests.push_back(Request::InFlight(pending.map_err(OperatorError::recoverable)?));
@@ -175,8 +175,8 @@ impl Predict {
     fn take_replies(&mut self) -> OperatorResult<()> {
         let replies = std::mem::take(&mut *self.arrived.replies());
         let tokens = replies.iter().fold(0, |sum: u64, (_, reply)| sum.saturating_add(reply.tokens));
-        let more = |used: u64| Some(used.saturating_add(tokens));
-        let _ = self.spec.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more);
+        let has_replies = |used: u64| Some(used.saturating_add(tokens));
+        let _ = self.spec.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, has_replies);
         self.minute.1 = self.minute.1.saturating_add(tokens);
 
         for (number, reply) in replies {
@@ -303,7 +303,7 @@ impl Operator<RecordBatch, RecordBatch> for Predict {
     /// after all earlier requests have been sent.
     fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         while self.in_flight > 0 {
-            drop(self.arrived.more.wait_while(self.arrived.replies(), |replies| replies.is_empty()));
+            drop(self.arrived.has_replies.wait_while(self.arrived.replies(), |replies| replies.is_empty()));
             self.advance(out)?;
         }
         Ok(())

@@ -1,7 +1,8 @@
 //! Unbounded Top-N and deduplication: continuously maintains the first rows of each partition.
 //!
 //! Invariants: the emitted changelog materializes to the rows in the requested rank range. Ties are ordered
-//! by arrival, oldest or newest first. For insert-only input, rows beyond a constant last rank are not stored.
+//! by arrival, oldest or newest first. For insert-only input, rows beyond a constant last rank are not
+//! stored.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,14 +74,14 @@ pub type Rank = KeyedOperator<RankState>;
 pub struct RankState {
     spec: RankSpec,
     rank_end: usize,
-    /// See [`Rank::with_limit_column`].
+    /// The column with each row's rank limit; see [`Rank::with_limit_column`].
     limit_column: Option<usize>,
     /// By key, with a limit column: its maximum in the partition so far, which serves as the last rank.
     limits: Vec<usize>,
     schema: SchemaRef,
     keys: GroupTable,
     stored: KeyedRows,
-    /// By key.
+    /// The rows of each partition, indexed by key id.
     partitions: Vec<Partition>,
     converter: Option<RowConverter>,
     arrivals: i64,

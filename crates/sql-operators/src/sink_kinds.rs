@@ -250,21 +250,21 @@ impl ConstraintEnforcer {
                 length(&array, row)
             )));
         }
-        Ok(RecordBatch::try_new(batch.schema(), self.fitted(&self.columns, batch.columns())?)?)
+        Ok(RecordBatch::try_new(batch.schema(), self.trim_and_pad(&self.columns, batch.columns())?)?)
     }
 
     /// Trims and pads the columns of a batch, or the fields of a ROW. Further columns are left as they are.
-    fn fitted(&self, fields: &[Field], columns: &[ArrayRef]) -> OperatorResult<Vec<ArrayRef>> {
+    fn trim_and_pad(&self, fields: &[Field], columns: &[ArrayRef]) -> OperatorResult<Vec<ArrayRef>> {
         let mut columns = columns.to_vec();
         for (field, column) in fields.iter().zip(&mut columns) {
             if self.nested.violations(column, &field.data_type, wrong_lengths).is_none() {
                 continue;
             }
             if let Some(limit) = limit(&field.data_type) {
-                *column = limit.fitted(column);
+                *column = limit.trim_and_pad(column);
             } else if let TypeKind::Row(fields) = &field.data_type.kind {
                 let (names, values, nulls) = column.as_struct().clone().into_parts();
-                *column = Arc::new(StructArray::try_new(names, self.fitted(fields, &values)?, nulls)?);
+                *column = Arc::new(StructArray::try_new(names, self.trim_and_pad(fields, &values)?, nulls)?);
             }
         }
         Ok(columns)
@@ -292,7 +292,7 @@ fn limit(data_type: &DataType) -> Option<LengthLimit> {
 }
 
 impl LengthLimit {
-    fn fitted(&self, column: &ArrayRef) -> ArrayRef {
+    fn trim_and_pad(&self, column: &ArrayRef) -> ArrayRef {
         if self.binary {
             let mut fitted = BinaryBuilder::new();
             for value in column.as_binary::<i32>() {

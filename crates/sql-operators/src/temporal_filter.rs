@@ -2,8 +2,9 @@
 //! them when the bound passes them.
 //!
 //! The state holds exactly the rows that the bound has not passed yet, with their multiplicities. For `>` and
-//! `>=` these are the emitted rows, which will be retracted. For `<` and `<=` they are the withheld rows, which
-//! will be inserted. The bound acts as the watermark of that state, so spilled rows are reloaded when they are due.
+//! `>=` these are the emitted rows, which will be retracted. For `<` and `<=` they are the withheld rows,
+//! which will be inserted. The bound acts as the watermark of that state, so spilled rows are reloaded when
+//! they are due.
 //!
 //! Invariant: the emitted changelog materializes to the input rows that satisfy the condition at the latest
 //! evaluation of the bound. It stays a valid changelog if the clock goes back.

@@ -3,8 +3,8 @@
 //! Invariant: the output preserves the order of the input rows and of their elements, and each element
 //! inherits the row kind of its row. A multiset element is repeated according to its multiplicity.
 //!
-//! It also joins table functions. As in Flink, the rows that one emits in `finish` are joined to the subtask's
-//! last input row.
+//! It also joins table functions. As in Flink, the rows that one emits in `finish` are joined to the
+//! subtask's last input row.
 
 use std::sync::Arc;
 
@@ -38,7 +38,7 @@ pub struct Unnest {
     spec: UnnestSpec,
     schema: SchemaRef,
     slicer: Slicer,
-    /// See [`Unnest::with_failed_row_columns`].
+    /// The columns by which a retraction cancels a failed row; see [`Unnest::with_failed_row_columns`].
     failed_row_columns: Option<Vec<usize>>,
     errors: Option<DeferredErrors>,
     /// The table function that computes the collection, if it has a `finish` method.

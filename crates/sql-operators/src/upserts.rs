@@ -1,11 +1,13 @@
-//! Turns a changelog that is in order by a sink's key into upserts, so that an update is written as one upsert.
+//! Turns a changelog that is in order by a sink's key into upserts, so that an update is written as one
+//! upsert.
 //!
-//! A delete followed by an insert is not the same to a sink: it writes a tombstone, fires `ON DELETE` actions and
-//! resets the columns that the job does not write. Yet an update often arrives that way, and its halves can be in
-//! different batches. So a retraction waits briefly, and is dropped if a new row for its key follows.
+//! A delete followed by an insert is not the same to a sink: it writes a tombstone, fires `ON DELETE` actions
+//! and resets the columns that the job does not write. Yet an update often arrives that way, and its halves
+//! can be in different batches. So a retraction waits briefly, and is dropped if a new row for its key
+//! follows.
 //!
-//! Invariants: no `-U` is emitted, and the last change of each key always is. No retraction waits past a barrier, so
-//! the operator has no checkpointed state.
+//! Invariants: no `-U` is emitted, and the last change of each key always is. No retraction waits past a
+//! barrier, so the operator has no checkpointed state.
 
 use std::sync::Arc;
 
@@ -27,16 +29,18 @@ use super::keys::{GroupTable, hash_columns, key_columns};
 use crate::batch_size;
 use crate::gather::take_rows;
 
-/// How long a retraction waits. The halves of an update can cross several exchanges, each with a buffer timeout.
+/// How long a retraction waits. The halves of an update can cross several exchanges, each with a buffer
+/// timeout.
 const DELAY_MS: Timestamp = 500;
 
 /// Due times are rounded down to a multiple of this, since each release scans the waiting keys.
 const TIMER_RESOLUTION_MS: Timestamp = 100;
 
-/// All waiting retractions are released when they take more memory than this,
+/// All waiting retractions are released when they take more memory than this.
 const MAX_WAITING_BYTES: usize = 64 << 20;
 
-/// or more than this fraction (1/n) of the subtask's part of the state memory.
+/// Waiting retractions are also released when they exceed this fraction (1/n) of the subtask's part of the
+/// state memory.
 const MEMORY_DIVISOR: usize = 8;
 
 /// Which retractions may be the first half of an update.
@@ -44,7 +48,7 @@ const MEMORY_DIVISOR: usize = 8;
 pub enum UpdateHalves {
     /// Only a `-U`, and its `+U` is next, as in a source's changelog. The order of all changes is preserved.
     Adjacent,
-    /// The same after a materializer, which emits the halves as `-D` and `+I`.
+    /// The halves are adjacent, but come from a materializer, which emits them as `-D` and `+I`.
     AdjacentDeleteAndInsert,
     /// Any retraction, as after a join or an aggregation.
     Apart,
@@ -66,7 +70,7 @@ pub struct ToUpserts {
     max_bytes: usize,
     keys: GroupTable,
     rows: RowStore,
-    /// By key id.
+    /// The delayed delete of each key, indexed by key id.
     waiting: Vec<Option<WaitingDelete>>,
     /// The exact hashes of retracted keys, by their [`collated_hashes`].
     spellings: HashMap<u64, u64>,
@@ -155,7 +159,7 @@ impl ToUpserts {
     }
 
     /// Whether the change at `row` is a retraction that waits.
-    fn waits(&self, kinds: &[i8], ids: &[u32], row: usize) -> bool {
+    fn is_delayed_retraction(&self, kinds: &[i8], ids: &[u32], row: usize) -> bool {
         let may_be_followed = ids.get(row + 1).is_none_or(|next| *next == ids[row]);
         match self.halves {
             UpdateHalves::Adjacent => kinds[row] == UPDATE_BEFORE && may_be_followed,
@@ -185,7 +189,8 @@ impl ToUpserts {
         }
 
         // A retraction that the next change supersedes is not worth storing.
-        let is_stored = |row: usize| self.waits(kinds, &ids, row) && ids.get(row + 1) != Some(&ids[row]);
+        let is_stored =
+            |row: usize| self.is_delayed_retraction(kinds, &ids, row) && ids.get(row + 1) != Some(&ids[row]);
         let stored: Vec<u32> = (0..kinds.len() as u32).filter(|row| is_stored(*row as usize)).collect();
         let slots =
             self.rows.add(RecordBatch::try_new(rows.schema(), take_rows(rows.columns(), &stored)?)?)?;
@@ -199,7 +204,7 @@ impl ToUpserts {
             if let Some((_, slot)) = stored.next_if(|(stored, _)| *stored as usize == row) {
                 self.waiting[id as usize] = Some(WaitingDelete { slot, due });
                 self.next_due.get_or_insert(due);
-            } else if self.waits(kinds, &ids, row) {
+            } else if self.is_delayed_retraction(kinds, &ids, row) {
                 follows_retraction = true;
             } else {
                 picked.push(row as u32);

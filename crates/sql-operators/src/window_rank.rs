@@ -36,7 +36,7 @@ pub struct WindowRank {
     time_zone: Option<String>,
     last_of_equals: bool,
     windows: OpenWindows<WindowRows>,
-    /// Set when the operator is opened.
+    /// The spill format and memory budget. Set when the operator is opened.
     spill_context: Option<WindowSpillContext>,
     share: KeyedShare,
     metrics: Arc<TaskMetrics>,

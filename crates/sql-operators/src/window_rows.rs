@@ -26,9 +26,9 @@ use super::keyed::warn_about_spilling;
 use super::keys::HashKeys;
 use super::parts::{SMALL_SPILL_BYTES, coalesced};
 
-/// Number of batches per input that a window buffers before it merges them. The next constant is the row
-/// count from which a batch is not merged.
+/// Number of batches per input that a window buffers before it merges them.
 const UNMERGED_BATCHES: usize = 64;
+/// A batch with at least this many rows is not merged.
 const LARGE_ROWS: usize = 8192;
 
 /// Rows that are spilled together, as one run.

@@ -1,8 +1,9 @@
-//! The write times of stored rows, by which they [expire individually](super::keyed::KeyedLogic::expire_entries).
+//! The write times of stored rows, by which they [expire
+//! individually](super::keyed::KeyedLogic::expire_entries).
 //!
-//! Checkpoints and spill files store the time in a last column, and the state's fingerprint has a prefix. State
-//! without a TTL has neither. Each form can be restored as the other: rows without a time count as written at the
-//! restore.
+//! Checkpoints and spill files store the time in a last column, and the state's fingerprint has a prefix.
+//! State without a TTL has neither. Each form can be restored as the other: rows without a time count as
+//! written at the restore.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! The encoded values of one group, in order, each with its count.
 //!
-//! Many groups have a single value, such as the latest result of an upstream aggregation. It is stored inline,
-//! which saves a tree node and a cache miss per access.
+//! Many groups have a single value, such as the latest result of an upstream aggregation. It is stored
+//! inline, which saves a tree node and a cache miss per access.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 
@@ -9,8 +9,8 @@ use streamkeeper_dataflow::time::Timestamp;
 
 use crate::keys::EncodedSortKey;
 
-/// How a value's write time is stored: as a [`Timestamp`] under a state TTL, and otherwise as `()`, which takes
-/// no memory.
+/// How a value's write time is stored: as a [`Timestamp`] under a state TTL, and otherwise as `()`, which
+/// takes no memory.
 pub(super) trait WriteTime: Copy + Default + Send {
     fn from_timestamp(time: Timestamp) -> Self;
     fn timestamp(self) -> Timestamp;

@@ -52,7 +52,7 @@ pub(super) struct GroupedDistinctValues {
     /// The occurrence counts, indexed by `value * calls + call`.
     pub(super) counts: Vec<i64>,
     pub(super) calls: usize,
-    /// When each last occurred, if values expire.
+    /// When each value last occurred, if values expire.
     pub(super) write_times: Option<Vec<Timestamp>>,
 }
 
@@ -103,8 +103,8 @@ impl DistinctValues {
     }
 
     /// Interns the values of a batch, reloading spilled ones. Each call then [counts](Self::count) them, and
-    /// [`Self::forget`] cleans up.
-    pub(super) fn take_in(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
+    /// [`Self::drop_zero_counts`] cleans up.
+    pub(super) fn intern_values(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
         let mut rows = std::mem::take(&mut self.rows);
         self.intern(groups, args, &mut rows)?;
         self.rows = rows;
@@ -266,7 +266,7 @@ impl DistinctValues {
     }
 
     /// Drops the values of the current batch whose counts are all zero.
-    pub(super) fn forget(&mut self) {
+    pub(super) fn drop_zero_counts(&mut self) {
         let mut rows = std::mem::take(&mut self.rows);
         self.drop_unused(&mut rows);
         rows.clear();

@@ -1,7 +1,8 @@
 //! Floating-point SUM, AVG, VAR and STDDEV for input with retractions.
 //!
 //! Subtraction cannot undo a floating-point addition: a large value absorbs its neighbors, and an infinity
-//! leaves NaN. This accumulator sums exactly, counts the values that are not finite, and rounds only its results.
+//! leaves NaN. This accumulator sums exactly, counts the values that are not finite, and rounds only its
+//! results.
 //!
 //! Invariant: a result depends only on the group's current values. The state has the columns of the plain
 //! accumulator, and then the exact sums. Where those are NULL, the plain columns are taken as exact.

@@ -1,8 +1,8 @@
 //! Binary numbers of arbitrary precision, in which sums and products of doubles are exact.
 //!
-//! Digits have base 2^32 and are signed, so a number needs no separate sign, and a subtraction borrows no further
-//! than an addition carries. Only the digits between the lowest and the highest nonzero one are stored: two or
-//! three for a typical sum, and at most 70, or 140 for a sum of squares.
+//! Digits have base 2^32 and are signed, so a number needs no separate sign, and a subtraction borrows no
+//! further than an addition carries. Only the digits between the lowest and the highest nonzero one are
+//! stored: two or three for a typical sum, and at most 70, or 140 for a sum of squares.
 
 const DIGIT_BITS: i32 = 32;
 
@@ -73,7 +73,7 @@ impl ExactNumber {
     pub(super) fn add(&mut self, Scaled { mantissa, exponent }: Scaled) {
         let position = exponent.div_euclid(DIGIT_BITS);
         let shift = exponent.rem_euclid(DIGIT_BITS);
-        // In two halves, which have room for the shift.
+        // Split the value into two halves, so that the shift cannot overflow.
         let low = i128::from(mantissa as i64);
         self.add_at(position, low << shift);
         self.add_at(position + 2, ((mantissa - low) >> 64) << shift);

@@ -1,8 +1,10 @@
-//! State TTL for the individual values of a group: those of DISTINCT calls, and of MIN and MAX with retraction.
+//! State TTL for the individual values of a group: those of DISTINCT calls, and of MIN and MAX with
+//! retraction.
 //!
-//! Invariant: as in Flink, expiry does not change a result. An expired value still counts in `COUNT(DISTINCT)`,
-//! and counts again if it returns. The result can therefore not be recomputed from the values, and the state of
-//! such a call is its values, their counts, their write times, and the state of its accumulator.
+//! Invariant: as in Flink, expiry does not change a result. An expired value still counts in
+//! `COUNT(DISTINCT)`, and counts again if it returns. The result can therefore not be recomputed from the
+//! values, and the state of such a call is its values, their counts, their write times, and the state of its
+//! accumulator.
 
 use std::sync::Arc;
 
@@ -45,7 +47,8 @@ pub fn retains_all_values(call: &AggregateCall, retract: bool) -> bool {
     stores_values && !has_expiring_values(call, retract)
 }
 
-/// Reads the write times of `values` values from a state column. It is NULL if they were stored without a TTL.
+/// Reads the write times of `values` values from a state column. It is NULL if they were stored without a
+/// TTL.
 pub(super) fn read_write_times(
     column: &ArrayRef,
     groups: &[u32],
@@ -64,7 +67,8 @@ pub(super) fn read_write_times(
 }
 
 impl Aggregates {
-    /// Makes empty aggregates record write times. `calls` and `retract` are those that they were created with.
+    /// Makes empty aggregates record write times. `calls` and `retract` are those that they were created
+    /// with.
     pub(crate) fn track_write_times(
         &mut self,
         calls: &[AggregateCall],
@@ -108,7 +112,7 @@ impl Call {
     ) -> OperatorResult<()> {
         let (state, expiry_state) = state.split_at(self.state_columns);
         let (owners, args, counts) = distinct::read(groups, state)?;
-        values.take_in(&owners, &args)?;
+        values.intern_values(&owners, &args)?;
         let steps = values.count(number, &owners, None, |row| counts.value(row));
 
         if let Some((times, accumulator)) = expiry_state.split_first()
@@ -119,7 +123,7 @@ impl Call {
         } else {
             self.step(&owners, &args, &steps)?;
         }
-        values.forget();
+        values.drop_zero_counts();
         Ok(())
     }
 }

@@ -73,9 +73,9 @@ pub(crate) use self::sliding::{SliceState, SlidingAggregates};
 use crate::batch_size::{array_bytes, is_variable};
 use crate::spec::{AggregateCall, AggregateFunction};
 
-/// Approximate heap overhead of a boxed value. The next constant is that of a tree entry, given half-full
-/// nodes.
+/// Approximate heap overhead of a boxed value.
 const BOX_OVERHEAD_BYTES: usize = 16;
+/// Approximate heap overhead of a tree entry, given half-full nodes.
 const TREE_ENTRY_BYTES: usize = 48;
 
 /// The subject of the error when memory for results cannot be reserved.
@@ -233,9 +233,9 @@ struct SharedDistinct {
 
 /// The results of all calls before and after each row of a batch.
 pub(crate) struct RunningResults {
-    /// For each call, its results and the index of the entry in `places` that maps rows to them.
+    /// For each call, its results and the index of the entry in `result_indices` that maps rows to them.
     pub(crate) results: Vec<(ArrayRef, usize)>,
-    pub(crate) places: Vec<ResultIndices>,
+    pub(crate) result_indices: Vec<ResultIndices>,
     /// Whether there is an unfiltered `COUNT(*)`, so that every row changes a result.
     pub(crate) counts_every_row: bool,
 }
@@ -366,7 +366,7 @@ impl Aggregates {
         self.grow(capacity);
         let _reservation = self.reserve_rows(batch)?;
         let selections = self.select(groups, batch, None);
-        self.take_in(&selections, batch)?;
+        self.intern_values(&selections, batch)?;
 
         for call in &mut self.calls {
             let selection = &selections[call.filter];
@@ -382,7 +382,7 @@ impl Aggregates {
             }
         }
 
-        self.distinct.iter_mut().for_each(|distinct| distinct.values.forget());
+        self.distinct.iter_mut().for_each(|distinct| distinct.values.drop_zero_counts());
         Ok(())
     }
 
@@ -396,10 +396,10 @@ impl Aggregates {
         self.filters.iter().map(|filter| Selection::new(*filter, groups, batch, retract)).collect()
     }
 
-    fn take_in(&mut self, selections: &[Selection<'_>], batch: &RecordBatch) -> OperatorResult<()> {
+    fn intern_values(&mut self, selections: &[Selection<'_>], batch: &RecordBatch) -> OperatorResult<()> {
         for SharedDistinct { values, args, filter, .. } in &mut self.distinct {
             let selection = &selections[*filter];
-            values.take_in(&selection.groups, &selection.columns(batch, args)?)?;
+            values.intern_values(&selection.groups, &selection.columns(batch, args)?)?;
         }
         Ok(())
     }
@@ -422,12 +422,12 @@ impl Aggregates {
         let results = initial.iter().zip(&running).zip(&self.calls);
         let results =
             results.map(|((initial, running), call)| Ok((concat(&[initial, running])?, call.filter)));
-        let places = |selection| ResultIndices::new(selection, touched.len(), &positions);
+        let result_indices = |selection| ResultIndices::new(selection, touched.len(), &positions);
         let every_row =
             |call: &Call| call.counts && call.args.is_empty() && self.filters[call.filter].is_none();
         Ok(RunningResults {
             results: results.collect::<OperatorResult<_>>()?,
-            places: selections.iter().map(places).collect(),
+            result_indices: selections.iter().map(result_indices).collect(),
             counts_every_row: self.calls.iter().any(every_row),
         })
     }
@@ -448,7 +448,7 @@ impl Aggregates {
     /// Returns the result after each selected row, in one column per call.
     fn run(&mut self, selections: &[Selection<'_>], batch: &RecordBatch) -> OperatorResult<Vec<ArrayRef>> {
         let _reservation = self.reserve_rows(batch)?;
-        self.take_in(selections, batch)?;
+        self.intern_values(selections, batch)?;
 
         let mut results = Vec::with_capacity(self.calls.len());
         for call in &mut self.calls {
@@ -465,7 +465,7 @@ impl Aggregates {
             });
         }
 
-        self.distinct.iter_mut().for_each(|distinct| distinct.values.forget());
+        self.distinct.iter_mut().for_each(|distinct| distinct.values.drop_zero_counts());
         Ok(results)
     }
 
@@ -498,7 +498,7 @@ impl Aggregates {
         self.calls.iter().map(|call| call.accumulator.evaluate(groups)).collect()
     }
 
-    /// See [`Accumulator::defer_errors`].
+    /// Calls [`Accumulator::defer_errors`] for each call. Returns whether a group can lack a valid result.
     pub(crate) fn defer_errors(&mut self) -> bool {
         let mut can_fail = false;
         for call in &mut self.calls {

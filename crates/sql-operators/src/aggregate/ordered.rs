@@ -212,7 +212,7 @@ impl OrderedAccumulator {
     }
 
     /// The result of a group, unless the result is made of all values.
-    fn picked(&self, group: u32) -> Option<&[u8]> {
+    fn single_result(&self, group: u32) -> Option<&[u8]> {
         let mut values = self.groups[group as usize].iter();
         if self.result_kind == OrderedResult::Last { values.next_back() } else { values.next() }
     }
@@ -233,7 +233,7 @@ impl OrderedAccumulator {
             return Err(OperatorError::fatal(MORE_THAN_ONE_ROW));
         }
         if self.result_size() != ResultSize::AllValues {
-            return results.values.push(self.picked(group));
+            return results.values.push(self.single_result(group));
         }
 
         interrupt::check()?;
@@ -347,8 +347,11 @@ impl Accumulator for OrderedAccumulator {
     fn add_result_bytes(&self, groups: &[u32], bytes: &mut [usize]) {
         let has_all = self.result_size() == ResultSize::AllValues;
         for (group, bytes) in groups.iter().zip(bytes) {
-            *bytes +=
-                if has_all { self.joined_bytes(*group) } else { self.picked(*group).map_or(0, <[u8]>::len) };
+            *bytes += if has_all {
+                self.joined_bytes(*group)
+            } else {
+                self.single_result(*group).map_or(0, <[u8]>::len)
+            };
         }
     }
 

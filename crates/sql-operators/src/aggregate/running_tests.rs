@@ -15,7 +15,7 @@ use super::*;
 /// A group, a value and a step.
 type Row = (u32, Option<i32>, i8);
 
-/// Batches of rows. A retraction takes back an earlier row, unless it is one of a few that come too early.
+/// Batches of rows. A retraction removes an earlier row, unless it is one of a few that come too early.
 fn batches() -> impl Strategy<Value = Vec<Vec<Row>>> {
     let row = (0..2u32, prop::option::weighted(0.95, -40..40i32), 0..100usize);
     prop::collection::vec(prop::collection::vec(row, 1..60), 1..6).prop_map(|batches| {
@@ -40,7 +40,7 @@ fn integers(rows: &[Row]) -> Vec<ArrayRef> {
     vec![Arc::new(rows.iter().map(|row| row.1).collect::<Int32Array>())]
 }
 
-/// The results after each batch, running and row by row, are the same. Returns them.
+/// Asserts that the running and the row-by-row results agree after each batch, and returns them.
 fn check<A: Accumulator>(
     make: impl Fn() -> A,
     batches: &[Vec<Row>],

@@ -23,7 +23,7 @@ const MAX_SUBTRACTED_DIGITS: u8 = 28;
 pub(crate) struct SliceState {
     /// The id of each group in the window.
     pub(crate) groups: Vec<u32>,
-    /// As [`Aggregates::state`] returns them.
+    /// The state columns, as [`Aggregates::state`] returns them.
     pub(crate) columns: Vec<ArrayRef>,
 }
 
@@ -106,7 +106,7 @@ impl SlidingAggregates {
     /// Adds a slice. `in_order`: it is later than all others.
     pub(crate) fn add(&mut self, slice: &SliceState, in_order: bool) -> OperatorResult<()> {
         for call in &mut self.calls {
-            if call.can_follow(in_order) {
+            if call.can_apply_incrementally(in_order) {
                 call.add(self.capacity, slice)?;
             }
         }
@@ -116,7 +116,7 @@ impl SlidingAggregates {
     /// Removes a slice. `in_order`: it is earlier than all others.
     pub(crate) fn remove(&mut self, slice: &SliceState, in_order: bool) -> OperatorResult<()> {
         for call in &mut self.calls {
-            if call.can_follow(in_order) {
+            if call.can_apply_incrementally(in_order) {
                 call.remove(self.capacity, slice)?;
             }
         }
@@ -164,7 +164,7 @@ impl SlidingCall {
     }
 
     /// Whether a change can be applied incrementally. Otherwise the call becomes stale.
-    fn can_follow(&mut self, in_order: bool) -> bool {
+    fn can_apply_incrementally(&mut self, in_order: bool) -> bool {
         self.is_stale |= self.strategy == Strategy::Merge || (self.strategy == Strategy::Frame && !in_order);
         !self.is_stale
     }
@@ -192,16 +192,16 @@ impl SlidingCall {
 }
 
 fn negated(column: &ArrayRef) -> OperatorResult<ArrayRef> {
-    fn each<T: ArrowPrimitiveType>(column: &ArrayRef) -> ArrayRef {
+    fn negate_values<T: ArrowPrimitiveType>(column: &ArrayRef) -> ArrayRef {
         let values = column.as_primitive::<T>().unary::<_, T>(ArrowNativeTypeOp::neg_wrapping);
         Arc::new(values.with_data_type(column.data_type().clone()))
     }
     Ok(match column.data_type() {
-        ArrowType::Int8 => each::<Int8Type>(column),
-        ArrowType::Int16 => each::<Int16Type>(column),
-        ArrowType::Int32 => each::<Int32Type>(column),
-        ArrowType::Int64 => each::<Int64Type>(column),
-        ArrowType::Decimal128(..) => each::<Decimal128Type>(column),
+        ArrowType::Int8 => negate_values::<Int8Type>(column),
+        ArrowType::Int16 => negate_values::<Int16Type>(column),
+        ArrowType::Int32 => negate_values::<Int32Type>(column),
+        ArrowType::Int64 => negate_values::<Int64Type>(column),
+        ArrowType::Decimal128(..) => negate_values::<Decimal128Type>(column),
         ArrowType::List(item) => {
             let lists = column.as_list::<i32>();
             Arc::new(ListArray::try_new(

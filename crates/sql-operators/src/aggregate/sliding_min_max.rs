@@ -1,8 +1,8 @@
 //! MIN and MAX over a sliding frame, with a monotonic queue: constant amortized time per row.
 //!
 //! Invariants: the values of a group are retracted in the order in which they were added. The state has the
-//! layout of [`ValueCountAccumulator`](super::value_counts::ValueCountAccumulator), which does not record that
-//! order. Restored values therefore stay in a tree until they are retracted.
+//! layout of [`ValueCountAccumulator`](super::value_counts::ValueCountAccumulator), which does not record
+//! that order. Restored values therefore stay in a tree until they are retracted.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub(super) struct SlidingMinMax {
 struct Frame {
     /// The oldest values, with their counts.
     restored: BTreeMap<Rank, i64>,
-    /// The others, oldest first.
+    /// The remaining values, oldest first.
     values: VecDeque<Rank>,
     /// Those of `values` that no later one exceeds. They are in descending order.
     candidates: VecDeque<Rank>,

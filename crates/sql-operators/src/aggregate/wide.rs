@@ -117,7 +117,7 @@ impl SpilledValueFormat {
 }
 
 impl Aggregates {
-    /// See [`KeyedLogic::split`](crate::keyed::KeyedLogic::split).
+    /// Spills the values of wide groups, for [`KeyedLogic::split`](crate::keyed::KeyedLogic::split).
     pub(crate) fn split(&mut self, budget: &WideKeyBudget<'_>) -> OperatorResult<bool> {
         let budget = WideKeyBudget { bytes: budget.bytes / self.calls.len().max(1), ..*budget };
         let mut has_spilled = false;

@@ -1,9 +1,9 @@
 //! The pending errors of an operator, and the rules by which they fail the job. A pure state machine: the
 //! caller supplies the time.
 //!
-//! An error fails the job once it has been pending for the timeout. A row that is updated often fails with a new
-//! error each time, so two more rules look at all errors together: they may not be pending at every barrier for
-//! the timeout, nor most of the time in a job without barriers.
+//! An error fails the job once it has been pending for the timeout. A row that is updated often fails with a
+//! new error each time, so two more rules look at all errors together: they may not be pending at every
+//! barrier for the timeout, nor most of the time in a job without barriers.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-/// The number of errors that are tracked one by one. Further rows are only counted; further keys fail the job.
+/// The number of errors that are tracked one by one. Further rows are only counted; further keys fail the
+/// job.
 const MAX_ENTRIES: usize = 400_000;
 
 /// The number of errors that have their own message. Further ones repeat the latest.
@@ -69,7 +70,7 @@ impl Ledger {
         self.entries.len() < MAX_ENTRIES || self.entries.contains_key(&id)
     }
 
-    /// A row has failed.
+    /// Records that a row has failed.
     pub(super) fn add(&mut self, id: u64, error: OperatorError) {
         if self.entries.len() < MAX_MESSAGES {
             self.latest_error = None;
@@ -81,7 +82,8 @@ impl Ledger {
         self.rows += 1;
     }
 
-    /// A retraction has failed. That is fatal if its row did not fail, since the row may have been emitted.
+    /// Records that a retraction has failed. That is fatal if its row did not fail, since the row may have
+    /// been emitted.
     pub(super) fn retract(&mut self, id: u64, error: OperatorError) -> OperatorResult<()> {
         let id = if self.entries.contains_key(&id) { id } else { OVERFLOW_ID };
         let entry = self.entries.get_mut(&id).ok_or(error)?;

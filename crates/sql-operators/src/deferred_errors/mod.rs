@@ -7,8 +7,8 @@
 //! - [`ledger`]: the pending errors, and when they fail the job
 //! - [`isolate`]: finds the rows of a batch that fail
 //!
-//! Invariant: while an error is pending, the operator declines checkpoints and cannot finish. So pending errors
-//! are never stored, and no checkpoint commits or publishes a result that lacks a withheld row.
+//! Invariant: while an error is pending, the operator declines checkpoints and cannot finish. So pending
+//! errors are never stored, and no checkpoint commits or publishes a result that lacks a withheld row.
 
 mod ledger;
 

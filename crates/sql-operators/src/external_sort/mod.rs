@@ -53,7 +53,7 @@ pub(crate) struct ExternalSort {
     /// The rows that the buffer had after those beyond the limit were last dropped.
     rows_after_pruning: usize,
     runs: Vec<Run>,
-    /// Set by the first spill.
+    /// The encoding of spilled rows. Set by the first spill.
     codec: Option<Arc<Codec>>,
     retry_at: Option<Instant>,
 }
@@ -203,7 +203,10 @@ impl ExternalSort {
     /// Removes the buffered rows up to an event time.
     fn take_due(&mut self, until: Timestamp) -> OperatorResult<Vec<RecordBatch>> {
         let batches = std::mem::take(&mut self.buffer).batches;
-        let Some(column) = self.time_column.filter(|_| until < MAX_WATERMARK) else { return Ok(batches) };
+        let column = match self.time_column {
+            Some(column) if until < MAX_WATERMARK => column,
+            _ => return Ok(batches),
+        };
         let mut due = Vec::new();
         for batch in batches {
             let times = event_times(&batch, column)?.into_iter();

@@ -20,7 +20,10 @@ pub(crate) fn grouped_by(columns: impl IntoIterator<Item = usize>) -> Vec<SortKe
 
 /// The sort keys of all rows, as bytes that compare as the keys do. `None`: all rows are equal.
 pub(crate) fn encode_keys(batches: &[RecordBatch], order: &[SortKey]) -> OperatorResult<Option<Rows>> {
-    let Some(first) = batches.first().filter(|_| !order.is_empty()) else { return Ok(None) };
+    if order.is_empty() {
+        return Ok(None);
+    }
+    let Some(first) = batches.first() else { return Ok(None) };
     let fields = order.iter().map(|key| {
         let options = SortOptions { descending: key.descending, nulls_first: key.nulls_first };
         SortField::new_with_options(first.column(key.column).data_type().clone(), options)

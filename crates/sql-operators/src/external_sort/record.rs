@@ -19,7 +19,7 @@ const HEADER_BYTES: usize = 16;
 /// A view of one record.
 #[derive(Clone, Copy)]
 pub(super) struct Record<'a> {
-    /// The whole record.
+    /// The bytes of the whole record.
     pub(super) bytes: &'a [u8],
     pub(super) key: &'a [u8],
     pub(super) time: Timestamp,

@@ -1,7 +1,7 @@
 //! Sorted runs, and their k-way merge.
 //!
-//! A run is a sequence of pages of records. On disk each page is one row of a [`SpilledRows`], keyed by its page
-//! number, so runs share the files, checksums and error handling of all other spilled state.
+//! A run is a sequence of pages of records. On disk each page is one row of a [`SpilledRows`], keyed by its
+//! page number, so runs share the files, checksums and error handling of all other spilled state.
 //!
 //! Invariant: among records with equal keys, the merge yields those of the earlier run first.
 

@@ -48,7 +48,7 @@ pub struct GroupAggregateState {
     at_end: bool,
     /// Set with a state TTL: an unchanged result is emitted too, to renew the TTL of downstream state.
     emits_unchanged: bool,
-    /// See [`GroupAggregate::with_mini_batch`].
+    /// Whether a batch emits one net change per group; see [`GroupAggregate::with_mini_batch`].
     is_mini_batch: bool,
     table: GroupTable,
     aggregates: Aggregates,
@@ -277,7 +277,7 @@ impl GroupAggregateState {
         }
 
         let mut columns = key_columns(batch, &self.spec.keys)?;
-        let positions = changed.places.iter().map(|positions| {
+        let positions = changed.result_indices.iter().map(|positions| {
             let position = |(row, kind): (&u32, &i8)| {
                 let before = matches!(*kind, UPDATE_BEFORE | DELETE);
                 if before { positions.before[*row as usize] } else { positions.after[*row as usize] }
@@ -300,7 +300,7 @@ fn unchanged(changed: &RunningResults, rows: usize) -> OperatorResult<Option<Vec
     }
     let mut is_unchanged = vec![true; rows];
     for (values, at) in &changed.results {
-        let positions = &changed.places[*at];
+        let positions = &changed.result_indices[*at];
         let before = take(values, &UInt32Array::from(positions.before.clone()), None)?;
         let after = take(values, &UInt32Array::from(positions.after.clone()), None)?;
         keep_equal(&before, &after, &mut is_unchanged)?;

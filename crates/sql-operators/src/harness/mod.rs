@@ -309,8 +309,8 @@ pub fn rows(batches: &[RecordBatch]) -> Vec<String> {
     lines
 }
 
-/// A batch of `fields` from text: a row a line, values separated by `|` and cast to their types, `null` as NULL.
-/// With `changelog`, each line begins with its row kind and a `|`.
+/// A batch of `fields` from text: a row a line, values separated by `|` and cast to their types, `null` as
+/// NULL. With `changelog`, each line begins with its row kind and a `|`.
 ///
 /// # Errors
 /// When a value cannot be cast.

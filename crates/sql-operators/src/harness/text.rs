@@ -59,7 +59,7 @@ fn number(column: &dyn Array, wide: &DataType, show: impl Fn(&ArrayRef) -> Strin
 
 /// Parses strings into a column of type `to`. Fails on an invalid value.
 pub(super) fn read(texts: &[Option<&str>], to: &DataType) -> OperatorResult<ArrayRef> {
-    fn each<T>(
+    fn parse_values<T>(
         texts: &[Option<&str>],
         to: &DataType,
         one: impl Fn(&str) -> Option<T>,
@@ -70,19 +70,21 @@ pub(super) fn read(texts: &[Option<&str>], to: &DataType) -> OperatorResult<Arra
     }
     Ok(match to {
         DataType::Utf8 => Arc::new(texts.iter().copied().collect::<StringArray>()),
-        DataType::Boolean => Arc::new(BooleanArray::from(each(texts, to, |text| text.parse().ok())?)),
+        DataType::Boolean => Arc::new(BooleanArray::from(parse_values(texts, to, |text| text.parse().ok())?)),
         DataType::Decimal128(precision, scale) => {
-            let scaled = each(texts, to, |text| parse_decimal(text, u32::from(scale.unsigned_abs())))?;
+            let scaled =
+                parse_values(texts, to, |text| parse_decimal(text, u32::from(scale.unsigned_abs())))?;
             Arc::new(Decimal128Array::from(scaled).with_precision_and_scale(*precision, *scale)?)
         }
         DataType::Timestamp(..) => {
             let read = |text: &str| NaiveDateTime::parse_from_str(text, "%Y-%m-%dT%H:%M:%S%.f").ok();
-            let ms = each(texts, to, |text| read(text).map(|time| time.and_utc().timestamp_millis()))?;
+            let ms =
+                parse_values(texts, to, |text| read(text).map(|time| time.and_utc().timestamp_millis()))?;
             cast(&TimestampMillisecondArray::from(ms), to)?
         }
         DataType::Float32 | DataType::Float64 => {
-            cast(&Float64Array::from(each(texts, to, |text| text.parse().ok())?), to)?
+            cast(&Float64Array::from(parse_values(texts, to, |text| text.parse().ok())?), to)?
         }
-        _ => cast(&Int64Array::from(each(texts, to, |text| text.parse().ok())?), to)?,
+        _ => cast(&Int64Array::from(parse_values(texts, to, |text| text.parse().ok())?), to)?,
     })
 }

@@ -1,4 +1,5 @@
-//! Processing-time temporal join with a bounded view: joins each left row with the view's final row of its key.
+//! Processing-time temporal join with a bounded view: joins each left row with the view's final row of its
+//! key.
 //!
 //! It drives a [`TemporalJoin`] whose right rows all have one early time, so that each key has one version.
 //!

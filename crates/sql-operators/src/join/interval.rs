@@ -41,7 +41,7 @@ pub type IntervalJoin = KeyedOperator<IntervalJoinState>;
 pub struct IntervalJoinState {
     joined: JoinOutputBuilder,
     keys: GroupTable,
-    /// Left and right.
+    /// The state of the left and the right input.
     sides: [Side; 2],
     watermark: Timestamp,
 }
@@ -60,7 +60,7 @@ struct Side {
     rows: RowStore,
     /// Times and slots of a key's rows, ascending.
     by_key: Vec<VecDeque<(i64, u32)>>,
-    /// By slot.
+    /// The key, time and match status of each row, indexed by slot.
     state: Vec<Row>,
     /// Times and slots, earliest first. It may contain stale entries for removed rows.
     by_time: BinaryHeap<Reverse<(i64, u32)>>,

@@ -1,8 +1,8 @@
 //! The state of one input of a regular join: its rows by key, with an index by content for retractions.
 //!
 //! Invariants: the rows of a key form a list in arrival order. Equal rows form a stack, and the index points
-//! to its top. Rows are identified by a 128-bit hash of all their columns, or of [some](KeyedRows::identify_by);
-//! the seeds are random per process, so input cannot be crafted to collide.
+//! to its top. Rows are identified by a 128-bit hash of all their columns, or of
+//! [some](KeyedRows::identify_by); the seeds are random per process, so input cannot be crafted to collide.
 
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -67,7 +67,7 @@ struct ContentIndex {
     converter: RowConverter,
     seeds: [RandomState; 2],
     tops: HashTable<u32>,
-    /// By slot.
+    /// The content hash of each row, indexed by slot.
     hashes: Vec<u128>,
     /// The row below in the stack of equal rows, by slot.
     below: Vec<u32>,

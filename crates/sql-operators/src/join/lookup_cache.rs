@@ -31,7 +31,7 @@ pub(super) struct LookupResultCache {
     clock: Arc<dyn Clock>,
     right_keys: Vec<usize>,
     key_fields: Vec<Field>,
-    /// By the key's id.
+    /// The cache entries, indexed by key id.
     entries: Vec<Option<LookupCacheEntry>>,
     /// The sequence number of the current input batch.
     batch: u64,

@@ -1,7 +1,8 @@
 //! Deferred match counts for semi and anti joins without a residual condition.
 //!
 //! Every right row of a key changes the count of every left row of that key, but the output changes only when
-//! a count leaves or reaches zero. Other changes are summed per key, so a hot key costs constant time per row.
+//! a count leaves or reaches zero. Other changes are summed per key, so a hot key costs constant time per
+//! row.
 //!
 //! Invariants: the count of a left row is its stored count plus its key's `deferred`. Checkpoints and spill
 //! files hold the sum. Nothing is deferred for a key that has spilled left rows.

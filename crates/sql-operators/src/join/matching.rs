@@ -1,7 +1,7 @@
 //! Matches the retractions in an input batch of a regular join to the rows that they retract.
 //!
-//! The join must retract the results that it has emitted, so it joins the stored row, not the retraction: that may
-//! have other metadata, or only a key.
+//! The join must retract the results that it has emitted, so it joins the stored row, not the retraction:
+//! that may have other metadata, or only a key.
 //!
 //! Invariant: this only reads the state. The rewritten batch is then processed like any other.
 

@@ -1,12 +1,13 @@
-//! Cancels opposite changes within an input batch of a join, before the join multiplies them by their matches.
+//! Cancels opposite changes within an input batch of a join, before the join multiplies them by their
+//! matches.
 //!
 //! ```text
 //! -U a, +U b, +I x, -U b, +U c, -U y, +U y    becomes    +I x, -U a, +U c
 //! ```
 //!
-//! Invariants: the result has the same effect as the batch. The first retractions and the last additions of a row
-//! survive, and the changes of a join key stay in order, so every upsert key of the join's output still holds. A `-U`
-//! is directly followed by its `+U`.
+//! Invariants: the result has the same effect as the batch. The first retractions and the last additions of a
+//! row survive, and the changes of a join key stay in order, so every upsert key of the join's output still
+//! holds. A `-U` is directly followed by its `+U`.
 
 use std::sync::Arc;
 
@@ -25,7 +26,8 @@ use crate::keys::{hash_columns, key_columns};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[doc(hidden)]
 pub enum Netting {
-    /// Only rows that the batch adds and then retracts. An update that changes nothing must still renew a TTL.
+    /// Only rows that the batch adds and then retracts. An update that changes nothing must still renew a
+    /// TTL.
     TransientRows,
     /// Also rows that it retracts and then adds again.
     All,
@@ -102,8 +104,8 @@ struct Survivors {
 }
 
 impl Survivors {
-    /// The surviving rows with their kinds. The two ends of a chain become one update, unless another change of
-    /// their join key lies between them.
+    /// The surviving rows with their kinds. The two ends of a chain become one update, unless another change
+    /// of their join key lies between them.
     fn paired(&self, kinds: &[i8], key_hashes: &[u64]) -> Vec<(u32, i8)> {
         let surviving = || (0..kinds.len()).filter(|row| self.survives[*row]);
         let mut latest_of_key = HashMap::with_capacity(kinds.len());

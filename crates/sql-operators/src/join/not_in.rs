@@ -45,7 +45,7 @@ struct Link {
 pub(super) struct NotInIndex {
     /// The slot of the newest row of each list.
     newest: HashMap<u64, u32>,
-    /// By slot.
+    /// The list entry of each row, indexed by slot.
     links: Vec<Link>,
     arrivals: u64,
 }
@@ -98,7 +98,7 @@ impl NotInIndex {
         slots[start..].sort_by_key(|slot| self.links[*slot as usize].arrival);
     }
 
-    /// Approximate memory.
+    /// The approximate memory of the index, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.newest.capacity() * size_of::<(u64, u32)>() + vector_bytes(&self.links, self.links.len())
     }

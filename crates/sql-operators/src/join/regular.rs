@@ -13,8 +13,8 @@
 //! payments -D p2   o1 (0)                               -D (o1, p2), +I (o1, NULL)
 //! ```
 //!
-//! Invariant: at any point, the emitted changelog materializes to the join of the stored rows. [`JoinChangelogRules`]
-//! determines the changes to emit.
+//! Invariant: at any point, the emitted changelog materializes to the join of the stored rows.
+//! [`JoinChangelogRules`] determines the changes to emit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,11 +61,13 @@ pub struct RegularJoinState {
     keys: GroupTable,
     sides: [KeyedRows; 2],
     wide: [WideRows; 2],
-    /// By key; empty unless the join [only counts matches](JoinChangelogRules::only_counts_matches).
+    /// The match counts of each key; empty unless the join [only counts
+    /// matches](JoinChangelogRules::only_counts_matches).
     counts: Vec<MatchCounts>,
-    /// See [`RegularJoin::with_not_in_columns`].
+    /// The columns that NOT IN compares; see [`RegularJoin::with_not_in_columns`].
     not_in_columns: Option<[usize; 2]>,
-    /// By side. `None` while rows are spilled, and until the next batch after other changes.
+    /// The NOT IN index of each side. `None` while rows are spilled, and until the next batch after other
+    /// changes.
     not_in: Option<[NotInIndex; 2]>,
 }
 

@@ -2,8 +2,8 @@
 //!
 //! That happens if an earlier release did not use a computed key, or if the
 //! expression of a key has changed. The rows of a new key can then be in any key group, so each subtask reads
-//! all rows, computes their keys, and takes its share. The number that is stored with a row, such as its count
-//! of matches, does not depend on the keys.
+//! all rows, computes their keys, and takes its share. The number that is stored with a row, such as its
+//! count of matches, does not depend on the keys.
 //!
 //! Invariant: each stored row is restored by exactly one subtask, and the next checkpoint is a full one.
 
@@ -91,7 +91,10 @@ impl StoredKeys {
     fn other_keys(&self, state: &str, fingerprint: &str) -> Option<Vec<usize>> {
         let side = &self.sides[STATES.iter().position(|name| *name == state)?];
         let fingerprint = untimed_fingerprint(fingerprint);
-        let rest = fingerprint.strip_prefix(&side.prefix).filter(|_| fingerprint != side.fingerprint)?;
+        if fingerprint == side.fingerprint {
+            return None;
+        }
+        let rest = fingerprint.strip_prefix(&side.prefix)?;
         rest.split_once(']')?.0.split_terminator(", ").map(|key| key.parse().ok()).collect()
     }
 
@@ -187,7 +190,7 @@ impl StoredKeys {
         let keys = key_columns(&rows, keys)?;
         let mut hashes = Vec::new();
         hash_columns(&keys, count, &mut hashes)?;
-        let nulls = any_null(&keys, count).filter(|_| self.skips_null_keys);
+        let nulls = if self.skips_null_keys { any_null(&keys, count) } else { None };
         let is_owned = |(row, hash): (usize, &u64)| {
             let group = key_group(*hash, context.max_parallelism);
             Some(context.key_groups.contains(&group) && nulls.as_ref().is_none_or(|nulls| !nulls[row]))

@@ -35,7 +35,8 @@ const SMALL_BATCHES: usize = 64;
 const MERGED_ROWS: usize = 1 << 16;
 /// Compaction rewrites batches up to this total size, and frees them before it continues.
 const REWRITTEN_BYTES: usize = 4 << 20;
-/// With short pauses, adding a batch rewrites sparse batches of about this many rows, plus four per added row.
+/// With short pauses, adding a batch rewrites sparse batches of about this many rows, plus four per added
+/// row.
 const REWRITE_STEP_ROWS: usize = 1 << 12;
 /// With short pauses, this many small batches are merged at once.
 const MERGE_STEP_BATCHES: usize = 16;

@@ -4,7 +4,8 @@
 //! first match, the other row's null-padded result is deleted before the match is inserted. When a retracted
 //! row was the last match, the match is deleted before the null-padded result is inserted again. Outer sides,
 //! and the left side of semi and anti joins, count the matches of each row to detect the first and the last.
-//! With [netting](super::netting), an update instead stays one update for each row that matches both its halves.
+//! With [netting](super::netting), an update instead stays one update for each row that matches both its
+//! halves.
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::operator::Output;
@@ -230,8 +231,8 @@ impl JoinChangelogRules {
         }
     }
 
-    /// Updates the results of the rows that match both halves of an update, whose second half is `new`. They keep
-    /// their number of matches, so none of them is padded with NULLs in between.
+    /// Updates the results of the rows that match both halves of an update, whose second half is `new`. They
+    /// keep their number of matches, so none of them is padded with NULLs in between.
     pub(super) fn update_matches(&self, new: &InputChange, matches: &[u32], pending: &mut PendingJoinOutput) {
         if self.is_left_only() {
             return;

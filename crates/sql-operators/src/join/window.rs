@@ -35,7 +35,7 @@ pub struct WindowJoin {
     sides: [Side; 2],
     time_zone: Option<String>,
     windows: OpenWindows<WindowRows>,
-    /// Set when the operator is opened.
+    /// The spill format and memory budget. Set when the operator is opened.
     spill_context: Option<WindowSpillContext>,
     share: KeyedShare,
     metrics: Arc<TaskMetrics>,

@@ -452,7 +452,7 @@ impl ColdState {
             // A wide key cannot be rebuilt from its in-memory rows alone.
             let all = KeptKeyGroups::new(0..self.max_parallelism, self.max_parallelism);
             let keys = state.table_mut().retain(&all)?;
-            state.table_mut().remember_gone(access.turn > 0);
+            state.table_mut().track_tombstones(access.turn > 0);
             access.renumber(&keys);
             state.renumber(&keys)?;
         }
@@ -731,7 +731,7 @@ fn rebuild(
     }
 
     state.clear()?;
-    state.table_mut().remember_gone(access.turn > 0);
+    state.table_mut().track_tombstones(access.turn > 0);
     for (state_index, rows, metadata) in exported {
         add_with_metadata(state, states, access, state_index, rows, &metadata)?;
     }

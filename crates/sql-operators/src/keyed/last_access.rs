@@ -106,16 +106,16 @@ impl LastAccess {
 
     /// Collects the table's deleted keys as tombstones. Call it before a rebuild or a checkpoint.
     pub(super) fn collect_tombstones(&mut self, table: &mut GroupTable) -> OperatorResult<()> {
-        self.tombstones.extend(table.take_gone()?.map(|keys| (self.turn, keys)));
+        self.tombstones.extend(table.take_tombstones()?.map(|keys| (self.turn, keys)));
         Ok(())
     }
 
     /// Removes keys from memory without recording tombstones for them.
     pub(super) fn evict(&mut self, state: &mut impl KeyedLogic, ids: &[u32]) -> OperatorResult<()> {
         self.collect_tombstones(state.table_mut())?;
-        state.table_mut().remember_gone(false);
+        state.table_mut().track_tombstones(false);
         state.forget(ids);
-        state.table_mut().remember_gone(self.turn > 0);
+        state.table_mut().track_tombstones(self.turn > 0);
         Ok(())
     }
 

@@ -1,8 +1,8 @@
 //! The framework for operators with keyed state.
 //!
-//! An operator implements [`KeyedLogic`], which defines how it processes a batch, and how its state is exported
-//! and imported as rows. [`KeyedOperator`] provides the rest for all of them: checkpointing and restore,
-//! redistribution by key group, state TTL, and spilling when memory is full.
+//! An operator implements [`KeyedLogic`], which defines how it processes a batch, and how its state is
+//! exported and imported as rows. [`KeyedOperator`] provides the rest for all of them: checkpointing and
+//! restore, redistribution by key group, state TTL, and spilling when memory is full.
 //!
 //! - [`tiered`]: the memory and disk tiers; [`cold`]: spilling; [`spilled_timers`]: timers of spilled keys
 //! - [`last_access`]: last access per key; [`incremental`]: incremental checkpoints; [`lazy_restore`]: lazy restore
@@ -209,8 +209,8 @@ pub trait KeyedLogic {
         false
     }
 
-    /// Drops the entries of these keys that were written before `cutoff`. The keys stay in the table: the next
-    /// batch has rows for them.
+    /// Drops the entries of these keys that were written before `cutoff`. The keys stay in the table: the
+    /// next batch has rows for them.
     ///
     /// # Errors
     /// When spilled entries cannot be read, or output cannot be emitted.
@@ -231,7 +231,8 @@ pub trait KeyedLogic {
     }
 
     /// Whether a key has rows that still wait to be processed. Its state does not expire while it has, and
-    /// processing them must renew its TTL. Such a key must be [due](KeyedLogic::due) or [bound](KeyedLogic::is_bound).
+    /// processing them must renew its TTL. Such a key must be [due](KeyedLogic::due) or
+    /// [bound](KeyedLogic::is_bound).
     fn has_pending_rows(&self, id: u32) -> bool {
         let _ = id;
         false
@@ -416,7 +417,7 @@ impl<S: KeyedLogic> KeyedOperator<S> {
 
     /// Makes the next checkpoint a full one.
     fn force_full_checkpoint(&mut self) {
-        self.tiers.state.table_mut().remember_gone(false);
+        self.tiers.state.table_mut().track_tombstones(false);
         self.tiers.access.prune_tombstones(u32::MAX);
         self.incremental.end();
     }
@@ -620,7 +621,7 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
 
         let table = self.tiers.state.table();
         let access = &self.tiers.access;
-        if table.count_gone() + access.tombstone_count() > MAX_DELETED_KEYS.max(table.len()) {
+        if table.tombstone_count() + access.tombstone_count() > MAX_DELETED_KEYS.max(table.len()) {
             self.force_full_checkpoint();
         }
         Ok(())

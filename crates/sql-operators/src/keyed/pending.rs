@@ -1,8 +1,8 @@
 //! Rows that wait for the watermark, in the order of their times.
 //!
 //! A key with pending rows is spilled like any other, and is reloaded when the watermark reaches the first of
-//! them ([`KeyedLogic::due`](super::KeyedLogic::due)). Spilling and incremental checkpoints therefore need the rows by
-//! key. That index is built on demand, so adding and removing rows does not pay for it.
+//! them ([`KeyedLogic::due`](super::KeyedLogic::due)). Spilling and incremental checkpoints therefore need
+//! the rows by key. That index is built on demand, so adding and removing rows does not pay for it.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::OnceLock;
@@ -25,7 +25,7 @@ type RowOrder = (Timestamp, u64);
 pub(crate) struct PendingRows<T> {
     /// The rows that arrived nearly in order, sorted, each with its key.
     queue: VecDeque<(RowOrder, (u32, T))>,
-    /// The other rows.
+    /// The rows that arrived too far out of order for the queue.
     stragglers: BTreeMap<RowOrder, (u32, T)>,
     arrivals: u64,
     /// The number of rows of each key.

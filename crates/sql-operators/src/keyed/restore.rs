@@ -1,8 +1,9 @@
 //! Restores keyed state within the memory budget.
 //!
 //! A checkpoint stores each state of an operator separately, so the rows of one key arrive far apart, and
-//! some operators cannot spill before they have all of them ([`KeyedLogic::is_settled`]). Such state is restored
-//! one slice of key groups at a time. So is state with a TTL, whose access times are looked up in memory.
+//! some operators cannot spill before they have all of them ([`KeyedLogic::is_settled`]). Such state is
+//! restored one slice of key groups at a time. So is state with a TTL, whose access times are looked up in
+//! memory.
 //!
 //! Invariant: at the end of a slice every key in it is complete and can be spilled.
 

@@ -197,7 +197,7 @@ impl<S: KeyedLogic> TieredState<S> {
     /// Stamps subsequent changes with this [turn](super::incremental), and tracks deleted keys.
     pub(super) fn start_turn(&mut self, turn: u32) {
         self.access.turn = turn;
-        self.state.table_mut().remember_gone(true);
+        self.state.table_mut().track_tombstones(true);
     }
 
     /// The keys in memory: all, or those that were accessed after turn `since`.

@@ -3,10 +3,10 @@
 //! As in Flink, the TTL is in processing time, a write renews it, and expiry emits nothing. Expired state is
 //! dropped when the next row of its key arrives, or by a periodic sweep.
 //!
-//! The entries of a key, such as join rows or DISTINCT values, also [expire individually](KeyedLogic::expire_entries).
-//! Their cutoff advances in steps, and a key is scanned before its first row in each step. An entry is thus
-//! visited a constant number of times and needs no timer. Idle and spilled keys are not scanned: they do not grow,
-//! and expire as a whole.
+//! The entries of a key, such as join rows or DISTINCT values, also [expire
+//! individually](KeyedLogic::expire_entries). Their cutoff advances in steps, and a key is scanned before its
+//! first row in each step. An entry is thus visited a constant number of times and needs no timer. Idle and
+//! spilled keys are not scanned: they do not grow, and expire as a whole.
 //!
 //! Invariants: no row sees an expired key, or an entry that was written before the cutoff.
 //! A key with [pending rows](KeyedLogic::has_pending_rows) does not expire.
@@ -40,7 +40,7 @@ pub(super) struct Ttls {
 struct Ttl {
     /// 0: state never expires.
     millis: i64,
-    /// By key id.
+    /// The access time of each key, indexed by key id.
     accessed: Vec<Timestamp>,
     /// The access time of ids that have not been written yet.
     opened: Timestamp,

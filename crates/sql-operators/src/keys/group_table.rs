@@ -37,9 +37,9 @@ pub struct GroupTable {
     /// One past the highest id that was ever allocated.
     end: u32,
     /// Tombstones: the ids of removed keys that can still be decoded. `None` unless removals are tracked.
-    gone: Option<Vec<u32>>,
+    tombstones: Option<Vec<u32>>,
     /// The tombstone whose key is NULL.
-    gone_null: Option<u32>,
+    null_tombstone: Option<u32>,
 }
 
 /// A key of two columns, of which either may be NULL.
@@ -87,7 +87,14 @@ impl GroupTable {
                 Store::Rows { converter: RowConverter::new(fields)?, numbered: KeyInterner::default(), given }
             }
         };
-        Ok(Self { types: types.to_vec(), store, free: Vec::new(), end: 0, gone: None, gone_null: None })
+        Ok(Self {
+            types: types.to_vec(),
+            store,
+            free: Vec::new(),
+            end: 0,
+            tombstones: None,
+            null_tombstone: None,
+        })
     }
 
     /// One past the highest id allocated so far: the length that per-group vectors need.
@@ -97,40 +104,40 @@ impl GroupTable {
 
     /// Number of keys held.
     pub fn len(&self) -> usize {
-        self.end as usize - self.free.len() - self.gone().len()
+        self.end as usize - self.free.len() - self.tombstones().len()
     }
 
-    fn gone(&self) -> &[u32] {
-        self.gone.as_deref().unwrap_or_default()
+    fn tombstones(&self) -> &[u32] {
+        self.tombstones.as_deref().unwrap_or_default()
     }
 
-    /// Sets whether removed keys leave tombstones for [`GroupTable::take_gone`]. Enabling this again
+    /// Sets whether removed keys leave tombstones for [`GroupTable::take_tombstones`]. Enabling this again
     /// preserves existing tombstones, and disabling it frees them.
-    pub(crate) fn remember_gone(&mut self, remember: bool) {
+    pub(crate) fn track_tombstones(&mut self, remember: bool) {
         if remember {
-            self.gone.get_or_insert_default();
-        } else if let Some(gone) = self.gone.take() {
-            gone.into_iter().for_each(|id| self.release(id));
+            self.tombstones.get_or_insert_default();
+        } else if let Some(tombstones) = self.tombstones.take() {
+            tombstones.into_iter().for_each(|id| self.release(id));
         }
     }
 
     /// The number of tombstones.
-    pub(crate) fn count_gone(&self) -> usize {
-        self.gone().len()
+    pub(crate) fn tombstone_count(&self) -> usize {
+        self.tombstones().len()
     }
 
     /// Returns the columns of the removed keys, and frees their tombstones.
     ///
     /// # Errors
     /// When a stored key cannot be decoded.
-    pub(crate) fn take_gone(&mut self) -> OperatorResult<Option<Vec<ArrayRef>>> {
-        let gone = self.gone.as_mut().map(std::mem::take).unwrap_or_default();
-        if gone.is_empty() {
+    pub(crate) fn take_tombstones(&mut self) -> OperatorResult<Option<Vec<ArrayRef>>> {
+        let tombstones = self.tombstones.as_mut().map(std::mem::take).unwrap_or_default();
+        if tombstones.is_empty() {
             return Ok(None);
         }
 
-        let columns = self.key_columns(&gone)?;
-        gone.into_iter().for_each(|id| self.release(id));
+        let columns = self.key_columns(&tombstones)?;
+        tombstones.into_iter().for_each(|id| self.release(id));
         Ok(Some(columns))
     }
 
@@ -165,12 +172,12 @@ impl GroupTable {
 
     /// Ids of all keys held, ascending.
     pub fn ids(&self) -> Vec<u32> {
-        if self.free.is_empty() && self.gone().is_empty() {
+        if self.free.is_empty() && self.tombstones().is_empty() {
             return (0..self.end).collect();
         }
 
         let mut is_live = vec![true; self.end as usize];
-        for id in self.free.iter().chain(self.gone()) {
+        for id in self.free.iter().chain(self.tombstones()) {
             is_live[*id as usize] = false;
         }
         (0..self.end).filter(|id| is_live[*id as usize]).collect()
@@ -316,12 +323,12 @@ impl GroupTable {
             Store::Rows { .. } => {}
         }
 
-        match &mut self.gone {
+        match &mut self.tombstones {
             // One tombstone for the NULL key is enough.
-            Some(gone) if !is_null || self.gone_null.is_none() => {
-                gone.push(id);
+            Some(tombstones) if !is_null || self.null_tombstone.is_none() => {
+                tombstones.push(id);
                 if is_null {
-                    self.gone_null = Some(id);
+                    self.null_tombstone = Some(id);
                 }
             }
             _ => self.release(id),
@@ -342,7 +349,7 @@ impl GroupTable {
             }
         }
 
-        self.gone_null.take_if(|null| *null == id);
+        self.null_tombstone.take_if(|null| *null == id);
         self.free.push(id);
     }
 
@@ -358,7 +365,7 @@ impl GroupTable {
     /// # Errors
     /// When a stored key cannot be decoded.
     pub fn retain(&mut self, kept: &KeptKeyGroups) -> OperatorResult<Renumbering> {
-        self.remember_gone(false);
+        self.track_tombstones(false);
         let mut is_retained = vec![false; self.capacity()];
         let mut hashes = Vec::new();
         for ids in self.ids().chunks(HASH_CHUNK_KEYS) {
@@ -417,10 +424,11 @@ impl GroupTable {
             }
             Store::Two { numbered, with_null, .. } => {
                 let column = |at: usize| {
-                    let is_valid = |id: &u32| with_null.get(id).is_none_or(|key| either(at, *key).is_some());
+                    let is_valid =
+                        |id: &u32| with_null.get(id).is_none_or(|key| pair_element(at, *key).is_some());
                     let nulls =
                         (!with_null.is_empty()).then(|| ids.iter().map(is_valid).collect::<NullBuffer>());
-                    let values = ids.iter().map(|id| either(at, numbered.keys[*id as usize])).collect();
+                    let values = ids.iter().map(|id| pair_element(at, numbered.keys[*id as usize])).collect();
                     narrow(values, nulls.filter(|nulls| nulls.null_count() > 0), &self.types[at])
                 };
                 return Ok((first..2).map(column).collect());
@@ -448,8 +456,8 @@ impl GroupTable {
 
     /// The null buffer of a single-column key, or `None` if none of `ids` is the NULL key.
     fn nulls(&self, null: Option<u32>, ids: &[u32]) -> Option<NullBuffer> {
-        let is_null = |id: &u32| Some(*id) == null || Some(*id) == self.gone_null;
-        let any = (null.is_some() || self.gone_null.is_some()) && ids.iter().any(is_null);
+        let is_null = |id: &u32| Some(*id) == null || Some(*id) == self.null_tombstone;
+        let any = (null.is_some() || self.null_tombstone.is_some()) && ids.iter().any(is_null);
         any.then(|| ids.iter().map(|id| !is_null(id)).collect())
     }
 
@@ -472,7 +480,7 @@ fn sort_map_entries(keys: &[ArrayRef]) -> OperatorResult<Vec<ArrayRef>> {
     Ok(keys.iter().map(in_order).collect::<Result<_, _>>()?)
 }
 
-fn either<T>(at: usize, (left, right): (T, T)) -> T {
+fn pair_element<T>(at: usize, (left, right): (T, T)) -> T {
     if at == 0 { left } else { right }
 }
 
@@ -562,19 +570,19 @@ mod tests {
             let types = keys.iter().map(|k| k.data_type().clone()).collect::<Vec<_>>();
             let mut hashes = Vec::new();
             hash_columns(&keys, 5, &mut hashes).unwrap();
-            for gone in 0..3 {
+            for tombstones in 0..3 {
                 let mut table = GroupTable::new(&types).unwrap();
                 let mut ids = Vec::new();
                 table.intern(&keys, 5, &mut ids).unwrap();
                 // Leave a gap in the ids, so that only the other two keys are retained.
-                table.remove(ids[gone]);
+                table.remove(ids[tombstones]);
                 let kept = KeptKeyGroups::new(0..128, 128);
                 assert_eq!(table.retain(&kept).unwrap().len(), 2);
                 table.intern(&keys, 5, &mut ids).unwrap();
-                let group = streamkeeper_dataflow::key_group::key_group(hashes[gone], 128);
+                let group = streamkeeper_dataflow::key_group::key_group(hashes[tombstones], 128);
                 let renumbering = table.retain(&KeptKeyGroups::new(group..group + 1, 128)).unwrap();
-                assert_eq!((renumbering.len(), renumbering.get(ids[gone])), (1, Some(0)), "{types:?}");
-                let key = keys.iter().map(|k| k.slice(gone, 1)).collect::<Vec<_>>();
+                assert_eq!((renumbering.len(), renumbering.get(ids[tombstones])), (1, Some(0)), "{types:?}");
+                let key = keys.iter().map(|k| k.slice(tombstones, 1)).collect::<Vec<_>>();
                 assert_eq!(table.key_columns(&table.ids()).unwrap(), key);
                 table.lookup(&keys, 5, &mut ids).unwrap();
                 assert_eq!(ids[..3].iter().filter(|id| **id == NO_GROUP).count(), 2);

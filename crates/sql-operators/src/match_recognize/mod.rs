@@ -159,7 +159,7 @@ pub struct MatchRecognizeState {
     /// [`KeyedLogic::settle`].
     added: (Vec<(i32, u32, Event)>, Vec<RestoredPartialMatch>),
     /// Complete matches that await emission, each with its partition and time.
-    found: Vec<(u32, PartialMatch, Timestamp)>,
+    complete_matches: Vec<(u32, PartialMatch, Timestamp)>,
 }
 
 impl MatchRecognize {
@@ -181,7 +181,7 @@ impl MatchRecognize {
             deadlines: BTreeSet::new(),
             watermark: MIN_WATERMARK,
             added: Default::default(),
-            found: Vec::new(),
+            complete_matches: Vec::new(),
             spec,
         })
     }
@@ -257,15 +257,15 @@ impl MatchRecognizeState {
 
         let accepts = |attempt: &PartialMatch, variable: usize| match &spec.conditions[variable] {
             Condition::Computed(condition) => {
-                let found = MatchView { events, rows: attempt, time: event.time };
+                let complete_matches = MatchView { events, rows: attempt, time: event.time };
                 match row_conditions.get(variable) {
-                    Some(Some(condition)) => Ok(condition.is_true(&found, rows)),
-                    _ => condition.is_true(found, rows),
+                    Some(Some(condition)) => Ok(condition.is_true(&complete_matches, rows)),
+                    _ => condition.is_true(complete_matches, rows),
                 }
             }
             _ => Ok(event.accepted & (1 << variable) != 0),
         };
-        let found = search.step(&self.nfa, spec.skip, number, accepts)?;
+        let complete_matches = search.step(&self.nfa, spec.skip, number, accepts)?;
 
         if search.size() > self.max_attempts {
             return Err(OperatorError::fatal(format!(
@@ -275,26 +275,26 @@ impl MatchRecognizeState {
             )));
         }
 
-        self.check_skip_target(&found)?;
-        self.found.extend(found.into_iter().map(|rows| (key, rows, event.time)));
+        self.check_skip_target(&complete_matches)?;
+        self.complete_matches.extend(complete_matches.into_iter().map(|rows| (key, rows, event.time)));
         Ok(())
     }
 
     /// Fails if the target of AFTER MATCH SKIP TO is missing, or is the match's first row, which would find
     /// the same match again.
-    fn check_skip_target(&self, found: &[PartialMatch]) -> OperatorResult<()> {
+    fn check_skip_target(&self, complete_matches: &[PartialMatch]) -> OperatorResult<()> {
         let (SkipStrategy::ToFirst(variable) | SkipStrategy::ToLast(variable)) = self.spec.skip else {
             return Ok(());
         };
 
-        for found in found {
-            let rows = found.rows_of(Some(variable));
+        for complete_matches in complete_matches {
+            let rows = complete_matches.rows_of(Some(variable));
             let next = if matches!(self.spec.skip, SkipStrategy::ToFirst(_)) {
                 rows.start
             } else {
                 rows.end.max(1) - 1
             };
-            if rows.is_empty() || next == found.start {
+            if rows.is_empty() || next == complete_matches.start {
                 let name = &self.spec.elements[variable].name;
                 return Err(OperatorError::fatal(format!(
                     "AFTER MATCH SKIP TO {name} failed: the match has no {name} row after its first \
@@ -314,8 +314,8 @@ impl MatchRecognizeState {
         // Rows are in time order, so the oldest partial match is the first to time out.
         let Some(first) = search.first_row().filter(is_over) else { return };
         let last = search.attempts().map(|partial| partial.start).filter(is_over).fold(first, u64::max);
-        let found = search.give_up(self.spec.skip, last + 1);
-        self.found.extend(found.into_iter().map(|rows| (key, rows, now)));
+        let complete_matches = search.give_up(self.spec.skip, last + 1);
+        self.complete_matches.extend(complete_matches.into_iter().map(|rows| (key, rows, now)));
     }
 
     /// Drops the rows that no match can contain any more, and the partition itself if it becomes empty.
@@ -387,9 +387,9 @@ impl MatchRecognizeState {
 
     /// Evaluates the measures of the complete matches, and emits them.
     fn emit(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        let found = std::mem::take(&mut self.found);
-        for found in found.chunks(OUTPUT_ROWS) {
-            let matches: Vec<MatchView<'_>> = found
+        let complete_matches = std::mem::take(&mut self.complete_matches);
+        for complete_matches in complete_matches.chunks(OUTPUT_ROWS) {
+            let matches: Vec<MatchView<'_>> = complete_matches
                 .iter()
                 .map(|(key, rows, time)| MatchView {
                     events: &self.partitions[*key as usize].events,
@@ -398,7 +398,7 @@ impl MatchRecognizeState {
                 })
                 .collect();
 
-            let keys: Vec<u32> = found.iter().map(|(key, _, _)| *key).collect();
+            let keys: Vec<u32> = complete_matches.iter().map(|(key, _, _)| *key).collect();
             let mut columns = self.keys.key_columns(&keys)?;
             for measure in &self.spec.measures {
                 columns.push(measure.eval(&matches, &self.rows)?);

@@ -2,8 +2,8 @@
 //! or proceeds without one.
 //!
 //! The module performs no I/O: the caller that drives a [`Nfa`] reports which rows satisfy each variable.
-//! The rows of a match are contiguous and the variables occur in order, so a [`PartialMatch`] match consists of
-//! its first row and a row count per variable.
+//! The rows of a match are contiguous and the variables occur in order, so a [`PartialMatch`] match consists
+//! of its first row and a row count per variable.
 //!
 //! Invariant: among several matches, the one that started first is emitted first, and only after all partial
 //! matches that started earlier have failed.
@@ -50,7 +50,7 @@ struct Edge {
     takes: Option<usize>,
     to: usize,
     /// The guard: each variable must accept (`true`) or reject (`false`) the row.
-    needs: Vec<(usize, bool)>,
+    guard: Vec<(usize, bool)>,
 }
 
 const FINAL: usize = 0;
@@ -91,8 +91,8 @@ impl Nfa {
         self.times(variable, sink, sink, (least, most.max(least)), optional)
     }
 
-    /// Adds a chain of `most` states that each consume a row. The chain can exit to `proceed` after `least`
-    /// rows, and before the first row if it is `optional`.
+    /// Adds a chain of `most` states that each consume a row. The chain can exit to `proceed` after
+    /// `least` rows, and before the first row if it is `optional`.
     fn times(
         &mut self,
         variable: usize,
@@ -113,16 +113,16 @@ impl Nfa {
     }
 
     fn take(&self, variable: usize, to: usize) -> Edge {
-        Edge { takes: Some(variable), to, needs: vec![(variable, true)] }
+        Edge { takes: Some(variable), to, guard: vec![(variable, true)] }
     }
 
     fn epsilon(&self, to: usize) -> Edge {
-        Edge { takes: None, to, needs: Vec::new() }
+        Edge { takes: None, to, guard: Vec::new() }
     }
 
     /// Makes a variable greedy: the edges out of `sink` apply only to rows that it rejects.
     fn make_greedy(&mut self, variable: usize, sink: usize) {
-        self.states[sink].iter_mut().for_each(|edge| edge.needs.push((variable, false)));
+        self.states[sink].iter_mut().for_each(|edge| edge.guard.push((variable, false)));
     }
 
     /// Computes the successors of a partial match for the next row, and passes the variable and the state of
@@ -177,7 +177,7 @@ fn guard_holds<E>(
     partial: &mut PartialMatch,
     accepts: &mut impl FnMut(&PartialMatch, usize) -> Result<bool, E>,
 ) -> Result<bool, E> {
-    for (variable, expected) in &edge.needs {
+    for (variable, expected) in &edge.guard {
         crate::work::count(1);
         partial.rows[*variable] += 1;
         let accepted = accepts(partial, *variable);

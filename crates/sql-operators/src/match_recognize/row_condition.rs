@@ -4,7 +4,8 @@
 //! vectorized. This covers comparisons, logic and arithmetic on the first and last rows of variables, and on
 //! their COUNT, SUM, AVG, MIN and MAX.
 //!
-//! Invariant: a condition is compiled only if it cannot fail, and its result is that of the general evaluator.
+//! Invariant: a condition is compiled only if it cannot fail, and its result is that of the general
+//! evaluator.
 
 use std::cmp::Ordering;
 
@@ -47,7 +48,7 @@ pub enum RowCondition {
     IntegerToDouble(Box<Self>),
 }
 
-/// A value that is not NULL. Operands that meet have the same type.
+/// A value that is not NULL. The operands of an operation have the same type.
 #[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
 enum Value<'a> {
     Boolean(bool),

@@ -1,6 +1,7 @@
 //! Chooses a version of each table of a query so that the versions agree. Performs no I/O.
 //!
-//! Versions agree if they all reflect the same version of every table that is, or feeds, more than one of them.
+//! Versions agree if they all reflect the same version of every table that is, or feeds, more than one of
+//! them.
 
 use std::collections::BTreeMap;
 

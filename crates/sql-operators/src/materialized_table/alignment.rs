@@ -47,18 +47,18 @@ impl ShardAligner {
     }
 
     /// A shard has sent all rows of a version. Reports the events that this completes, and waits for the
-    /// shards that are behind, as long as `goes_on`.
+    /// shards that are behind, as long as `should_continue`.
     pub(super) fn on_version(
         &self,
         shard: usize,
         reached: Option<&Provenance>,
         report: &dyn Fn(AlignmentEvent),
-        goes_on: &dyn Fn() -> bool,
+        should_continue: &dyn Fn() -> bool,
     ) {
         let mut positions = self.positions.lock().unwrap_or_else(PoisonError::into_inner);
         positions.advance(shard, reached).into_iter().for_each(report);
         self.moved.notify_all();
-        while reached.is_some_and(|reached| positions.is_any_behind(reached.version)) && goes_on() {
+        while reached.is_some_and(|reached| positions.is_any_behind(reached.version)) && should_continue() {
             let waited = self.moved.wait_timeout(positions, END_POLL_INTERVAL);
             positions = waited.unwrap_or_else(PoisonError::into_inner).0;
         }

@@ -1,8 +1,8 @@
 //! Converts the per-key updates from a materialized table into a changelog.
 //!
 //! The operator stores the rows that it has emitted, so the table needs no state for a disconnected
-//! subscriber. The table resends all rows between [`SNAPSHOT_BEGIN`] and [`SNAPSHOT_END`], and stored rows that are not among
-//! them are retracted.
+//! subscriber. The table resends all rows between [`SNAPSHOT_BEGIN`] and [`SNAPSHOT_END`], and stored rows
+//! that are not among them are retracted.
 //!
 //! Invariant: the emitted changelog materializes to the stored rows. A row that is resent unchanged produces
 //! no output.
@@ -22,7 +22,7 @@ use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::BATCH_ROWS;
-use super::rows::{TableRows, counted, marks};
+use super::rows::{TableRows, counted, counts_and_epochs};
 use crate::account::{Footprint, SqlOperator};
 use crate::calc::changelog_schema;
 use crate::join::keyed_rows::KeyedRows;
@@ -82,7 +82,7 @@ impl TableChangelogOperator {
         };
         let old_content = content(&old)?;
         let new_content = content(&new)?;
-        let before = marks(&old).0;
+        let before = counts_and_epochs(&old).0;
         let after = new.column(self.columns.len()).as_primitive::<Int64Type>();
         let mut changes: Vec<(usize, usize, i8)> = Vec::new();
         let mut give = |changes: &mut Vec<(usize, usize, i8)>| {
@@ -116,7 +116,7 @@ impl TableChangelogOperator {
         all.read(&(0..width + 2).collect::<Vec<_>>(), &mut |rows| {
             let gone = filter_record_batch(
                 &rows,
-                &BooleanArray::from_unary(marks(&rows).1, |written| written < epoch),
+                &BooleanArray::from_unary(counts_and_epochs(&rows).1, |written| written < epoch),
             )?;
             if gone.num_rows() == 0 {
                 return Ok(());

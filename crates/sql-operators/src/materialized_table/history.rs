@@ -19,7 +19,7 @@ use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::queryable::versions::InputVersions;
 
 use super::replaced_index::ReplacedRowIndex;
-use super::rows::{Epoch, EpochChanges, marks};
+use super::rows::{Epoch, EpochChanges, counts_and_epochs};
 
 /// Maximum number of pending barriers. Only one checkpoint is in flight at a time; the others are savepoints,
 /// have failed, or are about to be confirmed.
@@ -86,7 +86,7 @@ impl EpochLog {
     }
 
     /// Drops the batches up to and including epoch `last`.
-    fn forget(&mut self, last: Epoch) {
+    fn drop_through(&mut self, last: Epoch) {
         while self.batches.front().is_some_and(|(epoch, _)| *epoch <= last) {
             self.bytes -= self.batches.pop_front().map_or(0, |(_, batch)| batch.get_array_memory_size());
         }
@@ -120,7 +120,7 @@ impl History {
     }
 
     /// The latest completed version.
-    pub(super) fn shown(&self) -> Option<&Barrier> {
+    pub(super) fn latest_version(&self) -> Option<&Barrier> {
         self.completed.back()
     }
 
@@ -137,7 +137,7 @@ impl History {
     /// Drops the earlier versions that no reader can ask for, or that exceed a limit.
     fn trim(&mut self) {
         let is_wanted = !self.followers.is_empty()
-            || self.shown().is_some_and(|shown| !shown.inputs.is_empty())
+            || self.latest_version().is_some_and(|shown| !shown.inputs.is_empty())
             || self.listed_at.is_some_and(|at| at.elapsed() < LISTING_TIMEOUT);
         while let Some(next) = self.completed.get(1) {
             let is_within_limits = next.at.elapsed() < RETENTION
@@ -146,8 +146,8 @@ impl History {
             if is_wanted && is_within_limits {
                 break;
             }
-            self.replaced.forget(next.epoch);
-            self.index.forget(next.epoch);
+            self.replaced.drop_through(next.epoch);
+            self.index.drop_through(next.epoch);
             self.completed.pop_front();
         }
     }
@@ -156,7 +156,7 @@ impl History {
         self.replaced.bytes + self.keys.bytes + self.index.bytes()
     }
 
-    pub(super) fn note(&mut self, epoch: Epoch, changed: EpochChanges) -> OperatorResult<()> {
+    pub(super) fn record_changes(&mut self, epoch: Epoch, changed: EpochChanges) -> OperatorResult<()> {
         self.replaced.push(epoch, changed.replaced);
         if self.replaced.bytes > self.retention_bytes {
             self.trim();
@@ -164,11 +164,11 @@ impl History {
         if epoch > self.evicted_through {
             self.keys.push(epoch, changed.keys);
         }
-        while let Some((oldest, _)) =
-            self.keys.batches.front().filter(|_| self.keys.bytes > MAX_KEY_LOG_BYTES)
+        while let Some((oldest, _)) = self.keys.batches.front()
+            && self.keys.bytes > MAX_KEY_LOG_BYTES
         {
             self.evicted_through = *oldest;
-            self.keys.forget(self.evicted_through);
+            self.keys.drop_through(self.evicted_through);
         }
         match self.last_lookup.as_ref().filter(|(at, _)| at.elapsed() < EAGER_INDEX_PERIOD) {
             Some((_, by)) => self.index.extend(epoch, self.replaced.of_epoch(epoch), by),
@@ -189,7 +189,7 @@ impl History {
         for (replaced_in, rows) in std::mem::take(&mut self.replaced).batches {
             let is_needed =
                 |written: &Epoch| Some(epochs.iter().any(|epoch| (*written..replaced_in).contains(epoch)));
-            let needed: BooleanArray = marks(&rows).1.values().iter().map(is_needed).collect();
+            let needed: BooleanArray = counts_and_epochs(&rows).1.values().iter().map(is_needed).collect();
             self.replaced.push(replaced_in, filter_record_batch(&rows, &needed)?);
         }
         Ok(())
@@ -203,11 +203,11 @@ impl History {
         let epoch = self.pending[at].epoch;
         self.completed.extend(self.pending.drain(..=at).next_back());
         if self.completed.len() == 1 {
-            self.replaced.forget(epoch);
-            self.index.forget(epoch);
+            self.replaced.drop_through(epoch);
+            self.index.drop_through(epoch);
         }
         self.trim();
-        self.keys.forget(self.followers.values().copied().fold(epoch, Epoch::min));
+        self.keys.drop_through(self.followers.values().copied().fold(epoch, Epoch::min));
         true
     }
 
@@ -240,7 +240,7 @@ impl History {
     /// Registers a follower at the latest completed version, and returns its id.
     pub(super) fn follow(&mut self) -> u64 {
         let number = self.followers.last_key_value().map_or(0, |(last, _)| last + 1);
-        self.followers.insert(number, self.shown().map_or(0, |shown| shown.epoch));
+        self.followers.insert(number, self.latest_version().map_or(0, |shown| shown.epoch));
         number
     }
 

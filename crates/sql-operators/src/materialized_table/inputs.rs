@@ -1,8 +1,8 @@
 //! Records which versions of its input tables each checkpoint of a derived table reflects.
 //!
-//! The job's table sources write the record and its first shard reads it. They are subtask 0 of their vertices,
-//! so they run in the same process. The record is not checkpointed: a restored table reflects unknown versions
-//! until its next checkpoint.
+//! The job's table sources write the record and its first shard reads it. They are subtask 0 of their
+//! vertices, so they run in the same process. The record is not checkpointed: a restored table reflects
+//! unknown versions until its next checkpoint.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

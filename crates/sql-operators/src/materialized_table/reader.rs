@@ -40,7 +40,7 @@ const RELOCATE_DELAY: Duration = Duration::from_millis(25);
 #[derive(Debug, Clone)]
 pub struct Reader {
     name: TableName,
-    wanted: ExpectedSchema,
+    expected_schema: ExpectedSchema,
     keys: SchemaRef,
     snapshot: Option<Arc<QuerySnapshot>>,
 }
@@ -69,7 +69,7 @@ impl Reader {
     /// Creates a reader for the columns at these positions.
     pub fn new(name: TableName, shape: &Shape, columns: &[usize]) -> Self {
         let keys: Vec<Field> = shape.kept_by().into_iter().map(|at| shape.columns[at].clone()).collect();
-        Self { name, wanted: shape.wanted(columns), keys: to_arrow_schema(&keys), snapshot: None }
+        Self { name, expected_schema: shape.wanted(columns), keys: to_arrow_schema(&keys), snapshot: None }
     }
 
     /// Makes the readers of one execution of a query read versions that agree.
@@ -86,13 +86,16 @@ impl Reader {
         self.snapshot = Some(snapshot.clone());
     }
 
-    fn chosen_version(&self, goes_on: ShouldContinue<'_>) -> OperatorResult<Option<TableVersion>> {
-        self.snapshot.as_ref().map_or(Ok(None), |snapshot| snapshot.version_of(&self.name, goes_on))
+    fn chosen_version(&self, should_continue: ShouldContinue<'_>) -> OperatorResult<Option<TableVersion>> {
+        self.snapshot.as_ref().map_or(Ok(None), |snapshot| snapshot.version_of(&self.name, should_continue))
     }
 
     /// The versions that all shards can serve. `None` means that a shard is of an earlier release.
-    pub(super) fn versions(&self, goes_on: ShouldContinue<'_>) -> OperatorResult<Option<ShardDetails>> {
-        let listed = self.with_retries(goes_on, |location| {
+    pub(super) fn versions(
+        &self,
+        should_continue: ShouldContinue<'_>,
+    ) -> OperatorResult<Option<ShardDetails>> {
+        let listed = self.with_retries(should_continue, |location| {
             let mut all = Vec::new();
             for (_, answer) in location.ask_all(&ExpectedSchema::default(), &ShardQuery::Status)? {
                 all.push(answer.details().cloned());
@@ -131,7 +134,7 @@ impl Reader {
     /// Runs a request against the table, retrying transient errors with backoff.
     fn with_retries<T>(
         &self,
-        goes_on: ShouldContinue<'_>,
+        should_continue: ShouldContinue<'_>,
         work: impl Fn(&Arc<TableLocation>) -> Result<T, ShardError>,
     ) -> Result<T, ShardError> {
         let directory = directory()?;
@@ -140,7 +143,9 @@ impl Reader {
         let mut backoff = BACKOFF;
         loop {
             match directory.find(&self.name, !pause.is_zero()).and_then(|location| work(&location)) {
-                Err(ShardError::Passing(_)) if started_at.elapsed() < UNAVAILABLE_TIMEOUT && goes_on() => {
+                Err(ShardError::Passing(_))
+                    if started_at.elapsed() < UNAVAILABLE_TIMEOUT && should_continue() =>
+                {
                     std::thread::sleep(pause)
                 }
                 // A job that an ALTER has just replaced still serves the old columns.
@@ -151,24 +156,29 @@ impl Reader {
         }
     }
 
-    /// Looks up rows by key in the shards that own them. `keys` are the table's key columns. `goes_on` is
-    /// polled for cancellation while the table is unavailable.
+    /// Looks up rows by key in the shards that own them. `keys` are the table's key columns.
+    /// `should_continue` is polled for cancellation while the table is unavailable.
     ///
     /// # Errors
     /// When the table is gone, has been altered, or does not answer in time.
     pub fn look_up(
         &self,
         keys: Vec<ArrayRef>,
-        goes_on: &(dyn Fn() -> bool + Sync),
+        should_continue: &(dyn Fn() -> bool + Sync),
     ) -> OperatorResult<Vec<RecordBatch>> {
         let keys = distinct(RecordBatch::try_new(self.keys.clone(), keys)?)?;
-        let version = self.chosen_version(goes_on)?;
-        let found = self.with_retries(goes_on, |location| {
+        let version = self.chosen_version(should_continue)?;
+        let found = self.with_retries(should_continue, |location| {
             let mut asked = Vec::new();
             for (shard, keys) in by_shard(location, &keys)?.into_iter().enumerate() {
                 asked.extend(
                     keys.map(|keys| {
-                        location.ask_at(shard, &self.wanted, ShardQuery::Keys(keys), version.as_ref())
+                        location.ask_at(
+                            shard,
+                            &self.expected_schema,
+                            ShardQuery::Keys(keys),
+                            version.as_ref(),
+                        )
                     })
                     .transpose()?,
                 );
@@ -187,7 +197,7 @@ impl Reader {
         });
         let mut rows = Vec::new();
         for counted in found.map_err(|trouble| self.failure(&trouble))? {
-            repeated(&counted, &mut |batch| {
+            expand_counts(&counted, &mut |batch| {
                 rows.push(batch);
                 true
             })?;
@@ -198,12 +208,12 @@ impl Reader {
     /// Passes all rows to `each`, on several threads, until it returns `false`.
     pub(super) fn scan(
         &self,
-        goes_on: ShouldContinue<'_>,
+        should_continue: ShouldContinue<'_>,
         each: &(dyn Fn(RecordBatch) -> bool + Sync),
     ) -> OperatorResult<()> {
-        let version = self.chosen_version(goes_on)?;
-        let answers = self.with_retries(goes_on, |location| {
-            let answers = location.ask_all_at(&self.wanted, &ShardQuery::All, version.as_ref())?;
+        let version = self.chosen_version(should_continue)?;
+        let answers = self.with_retries(should_continue, |location| {
+            let answers = location.ask_all_at(&self.expected_schema, &ShardQuery::All, version.as_ref())?;
             answers.iter().try_for_each(|(head, _)| check_version(version.as_ref(), head))?;
             match answers.iter().all(|(head, _)| head.version == answers[0].0.version) {
                 true => Ok(answers.into_iter().map(|(_, answer)| answer).collect()),
@@ -212,7 +222,7 @@ impl Reader {
             }
         });
         let give = |chunk: ReceivedChunk<'_>| match chunk.chunk {
-            ShardChunk::Rows(rows) => repeated(&rows, &mut |rows| each(rows)).map_err(unfit),
+            ShardChunk::Rows(rows) => expand_counts(&rows, &mut |rows| each(rows)).map_err(unfit),
             ShardChunk::Whole => Ok(true),
         };
         answers.and_then(|answers| read_all(answers, &give)).map_err(|trouble| self.failure(&trouble))
@@ -221,10 +231,10 @@ impl Reader {
     /// Subscribes to the table's changes. Returns its location and the response of each shard.
     pub(super) fn follow(
         &self,
-        goes_on: ShouldContinue<'_>,
+        should_continue: ShouldContinue<'_>,
     ) -> Result<(Arc<TableLocation>, ShardResponses), ShardError> {
-        self.with_retries(goes_on, |location| {
-            let answers = location.ask_all(&self.wanted, &ShardQuery::Follow)?;
+        self.with_retries(should_continue, |location| {
+            let answers = location.ask_all(&self.expected_schema, &ShardQuery::Follow)?;
             Ok((location.clone(), answers.into_iter().map(|(_, answer)| answer).collect()))
         })
     }
@@ -307,7 +317,7 @@ fn by_shard(location: &TableLocation, keys: &RecordBatch) -> Result<Vec<Option<R
 
 /// Passes each row to `each` as often as its count specifies, without the count column. Stops when `each`
 /// returns `false`.
-pub(super) fn repeated(
+pub(super) fn expand_counts(
     counted: &RecordBatch,
     each: &mut dyn FnMut(RecordBatch) -> bool,
 ) -> OperatorResult<bool> {

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use arrow::array::{ArrayRef, RecordBatch};
 use streamkeeper_dataflow::OperatorResult;
 
-use super::rows::{Epoch, marks};
+use super::rows::{Epoch, counts_and_epochs};
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 
 /// A segment takes no further batch once it has this many keys.
@@ -43,7 +43,7 @@ impl ReplacedRowIndex {
     }
 
     /// Drops the epochs up to and including `last`.
-    pub(super) fn forget(&mut self, last: Epoch) {
+    pub(super) fn drop_through(&mut self, last: Epoch) {
         self.0.retain(|epoch, _| *epoch > last);
     }
 
@@ -93,7 +93,8 @@ impl ReplacedRowIndex {
                 let (batch, row) = segment.rows[*id as usize];
                 let batch = &segment.batches[batch as usize];
                 let row = row as usize;
-                if marks(batch).1.value(row) <= epoch && found[at].replace((batch, row)).is_none() {
+                if counts_and_epochs(batch).1.value(row) <= epoch && found[at].replace((batch, row)).is_none()
+                {
                     missing -= 1;
                 }
             }

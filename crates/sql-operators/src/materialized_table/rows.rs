@@ -32,7 +32,7 @@ pub(super) fn counted(columns: &[Field]) -> Vec<Field> {
 }
 
 /// The last two columns of stored rows: their counts and their epochs.
-pub(super) fn marks(rows: &RecordBatch) -> (&Int64Array, &Int32Array) {
+pub(super) fn counts_and_epochs(rows: &RecordBatch) -> (&Int64Array, &Int32Array) {
     let epochs = rows.num_columns() - 1;
     (rows.column(epochs - 1).as_primitive(), rows.column(epochs).as_primitive())
 }
@@ -52,7 +52,7 @@ pub(super) struct TableRows {
     schema: SchemaRef,
     key: Vec<usize>,
     /// Whether an incoming count is added to the stored count instead of replacing it.
-    adds: bool,
+    accumulates_counts: bool,
     table: GroupTable,
     store: RowStore,
     /// The row slot of each key.
@@ -90,7 +90,7 @@ impl KeyedOperator<TableRows> {
     pub(super) fn restored(
         columns: &[Field],
         key: Vec<usize>,
-        adds: bool,
+        accumulates_counts: bool,
         context: &OperatorContext,
     ) -> OperatorResult<Self> {
         let mut columns = counted(columns);
@@ -104,7 +104,7 @@ impl KeyedOperator<TableRows> {
             columns,
             schema,
             key,
-            adds,
+            accumulates_counts,
             table,
             store,
             slots,
@@ -115,7 +115,7 @@ impl KeyedOperator<TableRows> {
         });
         rows.open(context)?;
         let mut total = (rows.tiers.state.table.len() as u64 + rows.tiers.on_disk().0) as i64;
-        if adds {
+        if accumulates_counts {
             total = 0;
             rows.snapshot_rows().read(&[width], &mut |counts| {
                 total += counts.column(0).as_primitive::<Int64Type>().values().iter().sum::<i64>();
@@ -175,7 +175,7 @@ impl TableRows {
                 keys.push((*id, row, 0));
                 keys.len() - 1
             });
-            keys[at] = (*id, row, if self.adds { keys[at].2 + count } else { *count });
+            keys[at] = (*id, row, if self.accumulates_counts { keys[at].2 + count } else { *count });
         }
         keys
     }
@@ -278,7 +278,7 @@ impl KeyedLogic for TableRows {
         for (at, (id, row, count)) in keys.iter().enumerate() {
             let is_there = old[at] != NO_ROW;
             let before = if is_there { counts.value(at) } else { 0 };
-            let count = if self.adds { before + count } else { *count };
+            let count = if self.accumulates_counts { before + count } else { *count };
             self.total += count - before;
             self.unmatched_retractions += before.min(0) - count.min(0);
             if !is_there || epochs.value(at) < self.epoch {

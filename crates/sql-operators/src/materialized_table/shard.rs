@@ -21,7 +21,7 @@ use streamkeeper_dataflow::queryable::{
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::history::{Barrier, FollowerStep, History};
-use super::rows::{Epoch, Snapshot, TableRows, marks};
+use super::rows::{Epoch, Snapshot, TableRows, counts_and_epochs};
 use super::{BATCH_ROWS, Shape};
 use crate::keyed::KeyedOperator;
 
@@ -52,22 +52,22 @@ pub(super) struct Shard {
     /// A turnstile that a thread holds while it waits for the state lock, so that a busy writer and the
     /// readers cannot starve each other.
     turnstile: Mutex<()>,
-    kept: Mutex<OperatorResult<ShardState>>,
+    state: Mutex<OperatorResult<ShardState>>,
     task: Arc<Signal>,
     /// The number of published versions, and the condition on which followers wait for the next.
-    shown: (Mutex<u64>, Condvar),
+    published: (Mutex<u64>, Condvar),
     snapshots: AtomicUsize,
     last_lookup: Mutex<Option<Instant>>,
     /// The progress of the job's tasks in this process, and when they were last idle.
     progress: Mutex<(JobProgress, Option<Instant>)>,
 }
 
-fn restarts(error: OperatorError) -> ShardError {
+fn transient_error(error: OperatorError) -> ShardError {
     ShardError::Passing(error.to_string())
 }
 
 impl Shard {
-    pub(super) fn new(shape: &Shape, kept: ShardState, context: &OperatorContext) -> Self {
+    pub(super) fn new(shape: &Shape, state: ShardState, context: &OperatorContext) -> Self {
         Self {
             columns: shape.wanted(&(0..shape.columns.len()).collect::<Vec<_>>()),
             key: shape.kept_by(),
@@ -76,9 +76,9 @@ impl Shard {
             parallelism: context.parallelism,
             max_parallelism: context.max_parallelism,
             turnstile: Mutex::default(),
-            kept: Mutex::new(Ok(kept)),
+            state: Mutex::new(Ok(state)),
             task: context.waker.clone(),
-            shown: Default::default(),
+            published: Default::default(),
             snapshots: AtomicUsize::new(0),
             last_lookup: Mutex::default(),
             progress: Mutex::default(),
@@ -91,12 +91,14 @@ impl Shard {
         work: impl FnOnce(&mut ShardState) -> OperatorResult<T>,
     ) -> OperatorResult<T> {
         let turnstile = self.turnstile.lock();
-        let mut kept =
-            self.kept.lock().map_err(|_| OperatorError::recoverable("a reader of the table has panicked"))?;
+        let mut state = self
+            .state
+            .lock()
+            .map_err(|_| OperatorError::recoverable("a reader of the table has panicked"))?;
         drop(turnstile);
-        let done = work(kept.as_mut().map_err(|error| error.clone())?);
+        let done = work(state.as_mut().map_err(|error| error.clone())?);
         if let Err(error) = &done {
-            *kept = Err(error.clone());
+            *state = Err(error.clone());
             self.task.notify();
         }
         done
@@ -111,15 +113,15 @@ impl Shard {
     /// Frees the state when the subtask ends, even if readers still hold the shard.
     pub(super) fn close(&self) {
         let closed = Err(OperatorError::recoverable("its job is restarting or has terminated"));
-        let rows = std::mem::replace(&mut *self.kept.lock().unwrap_or_else(PoisonError::into_inner), closed);
+        let rows = std::mem::replace(&mut *self.state.lock().unwrap_or_else(PoisonError::into_inner), closed);
         self.notify_followers();
         drop(rows);
     }
 
     /// Wakes the followers after the published version has changed.
     pub(super) fn notify_followers(&self) {
-        *self.shown.0.lock().unwrap_or_else(PoisonError::into_inner) += 1;
-        self.shown.1.notify_all();
+        *self.published.0.lock().unwrap_or_else(PoisonError::into_inner) += 1;
+        self.published.1.notify_all();
     }
 
     /// The positions of the requested columns, followed by those of count and epoch.
@@ -151,7 +153,7 @@ impl Shard {
         Provenance { version: self.version(barrier), inputs }
     }
 
-    fn header(&self, kept: &ShardState, barrier: &Barrier) -> ShardHeader {
+    fn header(&self, state: &ShardState, barrier: &Barrier) -> ShardHeader {
         // While the job is idle, its latest checkpoint is current however old it is.
         let age = match self.progress() {
             (JobProgress { is_idle: true, .. }, _) => Duration::ZERO,
@@ -162,7 +164,7 @@ impl Shard {
             parallelism: self.parallelism,
             max_parallelism: self.max_parallelism,
             rows: barrier.rows,
-            bytes: kept.rows.bytes(),
+            bytes: state.rows.bytes(),
             age_ms: age.as_millis() as u64,
             is_final: barrier.is_final,
         }
@@ -172,7 +174,10 @@ impl Shard {
         let caught_up_at = self.progress().0.caught_up_at;
         ShardDetails {
             lineage: self.lineage.clone(),
-            is_caught_up: history.shown().zip(caught_up_at).is_some_and(|(shown, at)| shown.checkpoint >= at),
+            is_caught_up: history
+                .latest_version()
+                .zip(caught_up_at)
+                .is_some_and(|(latest, at)| latest.checkpoint >= at),
             versions: history.versions().map(|barrier| self.provenance(barrier)).collect(),
         }
     }
@@ -180,20 +185,20 @@ impl Shard {
     /// The rows that some keys have in a retained epoch, at `columns`.
     fn look_up(
         &self,
-        kept: &mut ShardState,
-        shown: Epoch,
+        state: &mut ShardState,
+        read_epoch: Epoch,
         keys: &RecordBatch,
         columns: &[usize],
     ) -> OperatorResult<RecordBatch> {
         let count = keys.num_rows();
-        let now = kept.rows.find(keys.columns(), count)?;
-        let epochs = marks(&now).1;
-        let is_shown = |row: usize| epochs.is_valid(row) && epochs.value(row) <= shown;
+        let now = state.rows.find(keys.columns(), count)?;
+        let epochs = counts_and_epochs(&now).1;
+        let is_visible = |row: usize| epochs.is_valid(row) && epochs.value(row) <= read_epoch;
         let mut sources = vec![&now];
         let mut places: Vec<(usize, usize)> = (0..count).map(|row| (0, row)).collect();
-        if !(0..count).all(is_shown) {
+        if !(0..count).all(is_visible) {
             for (row, before) in
-                kept.history.find(shown, &self.key, keys.columns(), count)?.into_iter().enumerate()
+                state.history.find(read_epoch, &self.key, keys.columns(), count)?.into_iter().enumerate()
             {
                 let Some((rows, at)) = before else { continue };
                 if !sources.last().is_some_and(|last| std::ptr::eq(*last, rows)) {
@@ -202,8 +207,8 @@ impl Shard {
                 places[row] = (sources.len() - 1, at);
             }
         }
-        let count_of = |(source, row): &(usize, usize)| match *source > 0 || is_shown(*row) {
-            true => marks(sources[*source]).0.value(*row).max(0),
+        let count_of = |(source, row): &(usize, usize)| match *source > 0 || is_visible(*row) {
+            true => counts_and_epochs(sources[*source]).0.value(*row).max(0),
             false => 0,
         };
         let column = |at: &usize| -> OperatorResult<ArrayRef> {
@@ -256,41 +261,49 @@ impl queryable::Shard for ShardHandle {
         if matches!(request.question, ShardQuery::Keys(_)) {
             *shard.last_lookup.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
         }
-        let answer = shard.with(|kept| {
+        let answer = shard.with(|state| {
             if request
                 .seen
-                .is_some_and(|seen| seen.attempt == shard.attempt && kept.history.complete(seen.checkpoint))
+                .is_some_and(|seen| seen.attempt == shard.attempt && state.history.complete(seen.checkpoint))
             {
                 shard.notify_followers();
             }
-            let requested = kept.history.versions().find(|barrier| Some(shard.version(barrier)) == version);
-            let Some(shown) = requested.or(kept.history.shown()).cloned() else { return Ok(None) };
-            let head = shard.header(kept, &shown);
+            let requested = state.history.versions().find(|barrier| Some(shard.version(barrier)) == version);
+            let Some(selected) = requested.or(state.history.latest_version()).cloned() else {
+                return Ok(None);
+            };
+            let head = shard.header(state, &selected);
             let details = matches!(request.question, ShardQuery::Status | ShardQuery::Follow)
-                .then(|| shard.details(&kept.history));
+                .then(|| shard.details(&state.history));
             let rest = match &request.question {
                 ShardQuery::Status => {
-                    kept.history.on_listed();
+                    state.history.on_listed();
                     ResponseBody::Rows(None)
                 }
                 ShardQuery::Keys(keys) => {
-                    ResponseBody::Rows(Some(shard.look_up(kept, shown.epoch, keys, &columns)?))
+                    ResponseBody::Rows(Some(shard.look_up(state, selected.epoch, keys, &columns)?))
                 }
                 ShardQuery::All | ShardQuery::Follow => {
                     shard.snapshots.fetch_add(1, Ordering::Relaxed);
                     let follower =
-                        matches!(request.question, ShardQuery::Follow).then(|| kept.history.follow());
+                        matches!(request.question, ShardQuery::Follow).then(|| state.history.follow());
                     let rows = Some((
-                        kept.rows.snapshot_rows(),
-                        kept.history.replaced(shown.epoch).cloned().collect(),
+                        state.rows.snapshot_rows(),
+                        state.history.replaced(selected.epoch).cloned().collect(),
                     ));
-                    ResponseBody::Scan(Scan { shard: shard.clone(), columns, barrier: shown, rows, follower })
+                    ResponseBody::Scan(Scan {
+                        shard: shard.clone(),
+                        columns,
+                        barrier: selected,
+                        rows,
+                        follower,
+                    })
                 }
             };
             Ok(Some(ShardResponse { head, details, rest }))
         });
         let first = || ShardError::Passing("its job has not completed a checkpoint yet".into());
-        Ok(Box::new(answer.map_err(restarts)?.ok_or_else(first)?))
+        Ok(Box::new(answer.map_err(transient_error)?.ok_or_else(first)?))
     }
 }
 
@@ -337,7 +350,7 @@ impl queryable::ShardResponse for ShardResponse {
                         Ok(())
                     }
                 });
-                if has_enough { Ok(()) } else { read.map_err(restarts) }
+                if has_enough { Ok(()) } else { read.map_err(transient_error) }
             }
         }
     }
@@ -361,22 +374,22 @@ impl Scan {
         let mut emit = |all: RecordBatch| {
             for start in (0..all.num_rows()).step_by(BATCH_ROWS) {
                 let rows = all.slice(start, BATCH_ROWS.min(all.num_rows() - start));
-                let (counts, epochs) = marks(&rows);
-                let shown = BooleanArray::from_iter(
+                let (counts, epochs) = counts_and_epochs(&rows);
+                let visible = BooleanArray::from_iter(
                     counts
                         .values()
                         .iter()
                         .zip(epochs.values())
                         .map(|(count, written)| Some(*count > 0 && *written <= epoch)),
                 );
-                if shown.true_count() > 0 {
-                    each(ShardChunk::Rows(filter_record_batch(&rows.project(&counted)?, &shown)?), None)?;
+                if visible.true_count() > 0 {
+                    each(ShardChunk::Rows(filter_record_batch(&rows.project(&counted)?, &visible)?), None)?;
                 }
             }
             Ok(())
         };
-        if let Some((kept, replaced)) = self.rows.take() {
-            kept.read(&self.columns, &mut emit)?;
+        if let Some((snapshot, replaced)) = self.rows.take() {
+            snapshot.read(&self.columns, &mut emit)?;
             replaced.into_iter().try_for_each(|rows| emit(rows.project(&self.columns)?))?;
         }
         self.follower.map_or(Ok(()), |follower| self.follow(follower, each))
@@ -384,17 +397,17 @@ impl Scan {
 
     /// Sends the changes of each later version, and a heartbeat while there are none.
     fn follow(&self, follower: u64, each: ChunkConsumer<'_>) -> OperatorResult<()> {
-        let (shard, (shown, changed)) = (&self.shard, &self.shard.shown);
+        let (shard, (published, changed)) = (&self.shard, &self.shard.published);
         let mut reached = Some(shard.provenance(&self.barrier));
         each(ShardChunk::Whole, reached.as_ref())?;
         loop {
-            let before = *shown.lock().unwrap_or_else(PoisonError::into_inner);
-            match shard.with(|kept| Ok(kept.history.advance(follower)))? {
+            let before = *published.lock().unwrap_or_else(PoisonError::into_inner);
+            match shard.with(|state| Ok(state.history.advance(follower)))? {
                 FollowerStep::Changes(barrier, keys) => {
                     reached = self.send_changes(&barrier, keys, each)?.then(|| shard.provenance(&barrier));
                 }
                 FollowerStep::UpToDate => {
-                    let now = shown.lock().unwrap_or_else(PoisonError::into_inner);
+                    let now = published.lock().unwrap_or_else(PoisonError::into_inner);
                     let waited = changed.wait_timeout_while(now, HEARTBEAT_INTERVAL, |now| *now == before);
                     if !waited.is_ok_and(|(_, wait)| wait.timed_out()) {
                         continue;
@@ -419,11 +432,11 @@ impl Scan {
     ) -> OperatorResult<bool> {
         let mut epoch = barrier.epoch;
         for keys in keys {
-            let rows = self.shard.with(|kept| {
-                if kept.history.versions().all(|retained| retained.epoch != epoch) {
-                    epoch = kept.history.shown().map_or(epoch, |shown| shown.epoch);
+            let rows = self.shard.with(|state| {
+                if state.history.versions().all(|retained| retained.epoch != epoch) {
+                    epoch = state.history.latest_version().map_or(epoch, |latest| latest.epoch);
                 }
-                self.shard.look_up(kept, epoch, &keys, &self.columns)
+                self.shard.look_up(state, epoch, &keys, &self.columns)
             })?;
             each(ShardChunk::Rows(rows), None)?;
         }
@@ -436,8 +449,8 @@ impl Drop for Scan {
         self.shard.snapshots.fetch_sub(1, Ordering::Relaxed);
         if let Some(follower) = self.follower {
             // A closed shard has no followers to unregister.
-            let _ = self.shard.with(|kept| {
-                kept.history.unfollow(follower);
+            let _ = self.shard.with(|state| {
+                state.history.unfollow(follower);
                 Ok(())
             });
         }

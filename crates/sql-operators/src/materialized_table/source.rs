@@ -99,7 +99,7 @@ enum Message {
 struct BatchSender {
     to: SyncSender<Message>,
     task: TaskWaker,
-    is_over: Arc<AtomicBool>,
+    is_stopped: Arc<AtomicBool>,
 }
 
 /// Also wakes the task when it is dropped, so that the task notices a panic of the reader thread.
@@ -112,8 +112,8 @@ impl Drop for TaskWaker {
 }
 
 impl BatchSender {
-    fn goes_on(&self) -> bool {
-        !self.is_over.load(Ordering::Relaxed)
+    fn should_continue(&self) -> bool {
+        !self.is_stopped.load(Ordering::Relaxed)
     }
 
     /// Sends a message to the task. Returns `false` if the task no longer receives.
@@ -124,12 +124,12 @@ impl BatchSender {
     }
 
     fn run(&self, TableSource { reader, reads }: TableSource) {
-        let goes_on = || self.goes_on();
+        let should_continue = || self.should_continue();
         let send = |rows| self.send(Message::Rows(rows));
         let ended = match reads {
-            ReadMode::All => reader.scan(&goes_on, &send),
+            ReadMode::All => reader.scan(&should_continue, &send),
             ReadMode::Keys(keys) => {
-                reader.look_up(keys, &goes_on).map(|found| _ = found.into_iter().all(send))
+                reader.look_up(keys, &should_continue).map(|found| _ = found.into_iter().all(send))
             }
             ReadMode::Changes { schema, .. } => self.follow(&reader, &schema),
         };
@@ -139,12 +139,12 @@ impl BatchSender {
     fn follow(&self, reader: &Reader, schema: &SchemaRef) -> OperatorResult<()> {
         let begin = mark(schema, SNAPSHOT_BEGIN)?;
         let snapshot_end = mark(schema, SNAPSHOT_END)?;
-        while self.goes_on() {
-            let (location, answers) = match reader.follow(&|| self.goes_on()) {
+        while self.should_continue() {
+            let (location, answers) = match reader.follow(&|| self.should_continue()) {
                 Ok(found) => found,
                 Err(trouble @ ShardError::Unfit(_)) => return Err(reader.failure(&trouble)),
                 Err(trouble) => {
-                    if self.goes_on() {
+                    if self.should_continue() {
                         notice::warn(format_args!(
                             "{}. The job waits until the table is available",
                             reader.failure(&trouble)
@@ -198,9 +198,9 @@ impl BatchSender {
         read_all(answers, &|received| match received.chunk {
             ShardChunk::Rows(rows) => Ok(self.send(Message::Rows(rows))),
             ShardChunk::Whole => {
-                let goes_on = || self.goes_on() && !(received.has_ended)();
-                aligner.on_version(received.shard, received.reached, &report, &goes_on);
-                Ok(self.goes_on() && !has_moved()?)
+                let should_continue = || self.should_continue() && !(received.has_ended)();
+                aligner.on_version(received.shard, received.reached, &report, &should_continue);
+                Ok(self.should_continue() && !has_moved()?)
             }
         })
     }
@@ -210,12 +210,12 @@ struct ActiveRead {
     /// The split, whose payload is set once snapshot rows have been emitted.
     split: Split,
     from: Receiver<Message>,
-    is_over: Arc<AtomicBool>,
+    is_stopped: Arc<AtomicBool>,
 }
 
 impl Drop for ActiveRead {
     fn drop(&mut self) {
-        self.is_over.store(true, Ordering::Relaxed);
+        self.is_stopped.store(true, Ordering::Relaxed);
     }
 }
 
@@ -230,7 +230,7 @@ struct TableReader {
 #[derive(PartialEq)]
 enum Position {
     Start,
-    /// It has been emitting the rows of a version since then.
+    /// The reader has been emitting the rows of a version since this time.
     Within(Instant),
     Boundary(Option<InputVersions>),
 }
@@ -244,8 +244,8 @@ impl SourceReader<RecordBatch> for TableReader {
                 self.source.reader.name()
             )));
         }
-        let ((to, from), is_over) = (sync_channel(MAX_QUEUED_BATCHES), Arc::<AtomicBool>::default());
-        let feed = BatchSender { to, task: TaskWaker(self.task.clone()), is_over: is_over.clone() };
+        let ((to, from), is_stopped) = (sync_channel(MAX_QUEUED_BATCHES), Arc::<AtomicBool>::default());
+        let feed = BatchSender { to, task: TaskWaker(self.task.clone()), is_stopped: is_stopped.clone() };
         let source = self.source.clone();
         let notices = Notices::current();
         let read = move || {
@@ -254,7 +254,7 @@ impl SourceReader<RecordBatch> for TableReader {
         };
         let thread = std::thread::Builder::new().name("table-reader".into()).spawn(read);
         thread.map_err(|error| OperatorError::io("a thread that reads the table", &error))?;
-        self.reading = Some(ActiveRead { split, from, is_over });
+        self.reading = Some(ActiveRead { split, from, is_stopped });
         Ok(())
     }
 

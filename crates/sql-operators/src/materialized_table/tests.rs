@@ -12,7 +12,7 @@ use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::follow::{SNAPSHOT_BEGIN, SNAPSHOT_END, mark};
-use super::reader::repeated;
+use super::reader::expand_counts;
 use super::{Shape, ShardWriter, TableChangelogOperator};
 use crate::harness::{Harness, batch, rows};
 
@@ -102,7 +102,7 @@ fn read(answer: Box<dyn ShardResponse>) -> Vec<String> {
         all.extend(rows(&[batch]).iter().map(|row| row[2..].to_owned()));
         true
     };
-    counted(answer).iter().for_each(|batch| assert!(repeated(batch, &mut take).unwrap()));
+    counted(answer).iter().for_each(|batch| assert!(expand_counts(batch, &mut take).unwrap()));
     all.sort();
     all
 }
@@ -151,7 +151,8 @@ fn check(steps: &[Step], has_key: bool, room: usize) {
                 (task, now, pending) = (keep(state), model.clone(), None);
                 earlier.clear();
                 follower = follow(&follower.checkpoint(true).unwrap());
-                // A subtask that gets no state cannot tell that it was restored, and waits for its next checkpoint.
+                // A subtask that gets no state cannot tell that it was restored, and waits for its next
+                // checkpoint.
                 shown.take_if(|(_, state)| state.is_empty());
             }
             (Step::SlowReader, Some((model, _))) => {

@@ -30,8 +30,8 @@ use crate::unmatched::UnmatchedRetractions;
 const RETENTION_MEMORY_DIVISOR: usize = 16;
 const RETENTION_BYTES_BOUNDS: (usize, usize) = (8 << 20, 256 << 20);
 
-/// While clients look up keys, the writer releases the shard's lock after this many rows, which take about half
-/// a millisecond.
+/// While clients look up keys, the writer releases the shard's lock after this many rows, which take about
+/// half a millisecond.
 const ROWS_PER_LOCK: usize = 512;
 
 /// Operator that maintains and serves one shard of a materialized table.
@@ -150,7 +150,7 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
             self.with(|kept| {
                 kept.rows.on_batch(0, slice, out)?;
                 let rows = &mut kept.rows.tiers.state;
-                rows.changed.take().map_or(Ok(()), |changed| kept.history.note(rows.epoch, changed))
+                rows.changed.take().map_or(Ok(()), |changed| kept.history.record_changes(rows.epoch, changed))
             })?;
         }
         Ok(())

@@ -14,7 +14,7 @@ pub(super) struct Results {
     pub(super) slots: Vec<u32>,
     /// By row: the index of its result in `values`. Peers can share one.
     pub(super) ends: Vec<u32>,
-    /// By call. It may be empty if there are no rows.
+    /// One result column per call. It may be empty if there are no rows.
     pub(super) values: Vec<ArrayRef>,
 }
 

@@ -25,7 +25,8 @@ pub(super) fn is_floating_point(call: &AggregateCall) -> bool {
 
 /// The result of `call` for each of `frames`, which are ranges of `rows`.
 ///
-/// Frames of up to `sequential_rows` are aggregated row by row, so their rounding depends only on their values.
+/// Frames of up to `sequential_rows` are aggregated row by row, so their rounding depends only on their
+/// values.
 pub(super) fn aggregate(
     call: &AggregateCall,
     rows: &RecordBatch,

@@ -7,8 +7,9 @@
 //! - [`partitions`]: the window functions of a complete partition; [`range_keys`]: their RANGE frames;
 //!   [`frame_tree`]: floating-point aggregates
 //!
-//! Where Flink runs them on a stream, RANK and DENSE_RANK count the rows up to the last peer, as they do there.
-//! Running ranks are therefore counts: over a ROWS frame for ROW_NUMBER, and over a RANGE frame for the others.
+//! Where Flink runs them on a stream, RANK and DENSE_RANK count the rows up to the last peer, as they do
+//! there. Running ranks are therefore counts: over a ROWS frame for ROW_NUMBER, and over a RANGE frame for
+//! the others.
 
 mod changes;
 mod frame_tree;

@@ -1,9 +1,9 @@
 //! Limits the recomputation of an updating OVER window to the rows near a change.
 //!
-//! If a result depends on `p` preceding and `f` following rows, a change affects the `f` rows before it and the
-//! `p` rows after it. Their results depend on no row that is more than `p + f` rows, the *margin*, from the
-//! change. The operator therefore evaluates the window on those rows only, as if they were the partition, once
-//! without the change and once with it.
+//! If a result depends on `p` preceding and `f` following rows, a change affects the `f` rows before it and
+//! the `p` rows after it. Their results depend on no row that is more than `p + f` rows, the *margin*, from
+//! the change. The operator therefore evaluates the window on those rows only, as if they were the partition,
+//! once without the change and once with it.
 //!
 //! Invariant: a row whose frame is cut off by the selection has no change in its frame. Its two results are
 //! wrong but equal, so they are not emitted.
@@ -80,7 +80,8 @@ impl Reach {
     }
 }
 
-/// Whether a result is independent of the rows that have left the frame, including its rounding and its order.
+/// Whether a result is independent of the rows that have left the frame, including its rounding and its
+/// order.
 fn depends_only_on_frame(call: &AggregateCall, frame_rows: u64) -> bool {
     if is_floating_point(call) {
         return frame_rows <= MAX_FLOATING_POINT_FRAME_ROWS as u64;
@@ -115,7 +116,8 @@ pub(super) struct Neighborhoods<'a> {
 
 impl<'a> Neighborhoods<'a> {
     pub(super) fn new(margin: usize, is_running: bool) -> Self {
-        // One more group holds the peers of the changed row. The first row of yet another ends the last group.
+        // One more group holds the peers of the changed row. The first row of yet another ends the last
+        // group.
         let margin = margin.saturating_add(if is_running { 2 } else { 0 });
         Self { margin, is_running, before: Vec::new(), after: Vec::new() }
     }

@@ -30,8 +30,8 @@ pub(super) struct SortedPartitions<'a> {
     batches: &'a [RecordBatch],
     partitions: Vec<Range<usize>>,
     /// By row: its peers in the order, itself included.
-    equals: Vec<Range<usize>>,
-    /// See [`frame_tree::aggregate`].
+    peers: Vec<Range<usize>>,
+    /// Frames up to this size are aggregated row by row; see [`frame_tree::aggregate`].
     pub(super) sequential_rows: usize,
 }
 
@@ -57,9 +57,9 @@ impl<'a> SortedPartitions<'a> {
         let keys = encode_keys(batches, &grouped_by(spec.partition.iter().copied()))?;
         let partitions: Vec<_> = equal_ranges(keys.as_ref(), 0..rows).collect();
         let keys = encode_keys(batches, order)?;
-        let mut equals = Vec::with_capacity(rows);
-        for peers in partitions.iter().flat_map(|partition| equal_ranges(keys.as_ref(), partition.clone())) {
-            equals.resize(peers.end, peers);
+        let mut peers = Vec::with_capacity(rows);
+        for group in partitions.iter().flat_map(|partition| equal_ranges(keys.as_ref(), partition.clone())) {
+            peers.resize(group.end, group);
         }
         Ok(Self {
             spec,
@@ -67,7 +67,7 @@ impl<'a> SortedPartitions<'a> {
             frame_scale,
             batches,
             partitions,
-            equals,
+            peers,
             sequential_rows: SEQUENTIAL_FRAME_ROWS,
         })
     }
@@ -82,7 +82,7 @@ impl<'a> SortedPartitions<'a> {
     fn frames(&self) -> OperatorResult<Vec<Range<usize>>> {
         let frame = self.spec.frame;
         let keys = self.range_keys()?;
-        let mut frames = Vec::with_capacity(self.equals.len());
+        let mut frames = Vec::with_capacity(self.peers.len());
         for partition in &self.partitions {
             let measurable = keys.as_ref().map_or(0..0, |keys| keys.measurable(partition.clone()));
             let mut first = measurable.start;
@@ -92,13 +92,13 @@ impl<'a> SortedPartitions<'a> {
                     let at = (row as i64).saturating_add(offset);
                     at.clamp(partition.start as i64, partition.end as i64) as usize
                 };
-                let keys = keys.as_ref().filter(|_| measurable.contains(&row));
+                let keys = if measurable.contains(&row) { keys.as_ref() } else { None };
                 let start = match (frame.start, keys) {
                     (Bound::Unbounded, _) => partition.start,
                     (Bound::Offset(offset), _) if frame.rows => moved(offset),
                     // As in Flink, a NULL is at distance 0 from other NULLs.
-                    (Bound::Offset(1..), None) => self.equals[row].end,
-                    (Bound::Offset(0), _) | (_, None) => self.equals[row].start,
+                    (Bound::Offset(1..), None) => self.peers[row].end,
+                    (Bound::Offset(0), _) | (_, None) => self.peers[row].start,
                     (Bound::Offset(offset), Some(keys)) => {
                         while first < measurable.end && keys.compare(row, first, offset).is_lt() {
                             first += 1;
@@ -109,8 +109,8 @@ impl<'a> SortedPartitions<'a> {
                 let end = match (frame.end, keys) {
                     (Bound::Unbounded, _) => partition.end,
                     (Bound::Offset(offset), _) if frame.rows => moved(offset.saturating_add(1)),
-                    (Bound::Offset(..0), None) => self.equals[row].start,
-                    (Bound::Offset(0), _) | (_, None) => self.equals[row].end,
+                    (Bound::Offset(..0), None) => self.peers[row].start,
+                    (Bound::Offset(0), _) | (_, None) => self.peers[row].end,
                     (Bound::Offset(offset), Some(keys)) => {
                         while last < measurable.end && keys.compare(row, last, offset).is_le() {
                             last += 1;
@@ -139,7 +139,7 @@ impl<'a> SortedPartitions<'a> {
 
     /// The results of a call for all rows.
     pub(super) fn results(&self, call: &AggregateCall) -> OperatorResult<ArrayRef> {
-        let rows = self.equals.len();
+        let rows = self.peers.len();
         let by_partition = |value: &dyn Fn(&Range<usize>, usize) -> i64| {
             let of = self
                 .partitions
@@ -156,15 +156,15 @@ impl<'a> SortedPartitions<'a> {
         };
         Ok(match call.function {
             F::RowNumber => Arc::new(by_partition(&|partition, row| (row - partition.start + 1) as i64)),
-            F::Rank => Arc::new(by_partition(&|partition, row| {
-                (self.equals[row].start - partition.start + 1) as i64
-            })),
+            F::Rank => {
+                Arc::new(by_partition(&|partition, row| (self.peers[row].start - partition.start + 1) as i64))
+            }
             F::DenseRank => {
                 let mut ranks = Vec::with_capacity(rows);
                 for partition in &self.partitions {
                     let mut rank = 0;
                     for row in partition.clone() {
-                        rank += i64::from(self.equals[row].start == row);
+                        rank += i64::from(self.peers[row].start == row);
                         ranks.push(rank);
                     }
                 }
@@ -172,10 +172,10 @@ impl<'a> SortedPartitions<'a> {
             }
             F::PercentRank => part(&|partition, row| match partition.len() {
                 1 => 0.0,
-                rows => (self.equals[row].start - partition.start) as f64 / (rows - 1) as f64,
+                rows => (self.peers[row].start - partition.start) as f64 / (rows - 1) as f64,
             }),
             F::CumeDist => part(&|partition, row| {
-                (self.equals[row].end - partition.start) as f64 / partition.len() as f64
+                (self.peers[row].end - partition.start) as f64 / partition.len() as f64
             }),
             F::Ntile => {
                 let shares = self.column(call.args[0])?;
@@ -210,7 +210,7 @@ impl<'a> SortedPartitions<'a> {
         let offsets = offsets.as_ref().map(|offsets| offsets.as_primitive::<Int32Type>());
         let direction = if call.function == F::Lead { 1 } else { -1 };
         let defaults = call.args.get(2).map(|column| self.column(*column)).transpose()?;
-        let nulls = arrow::array::new_null_array(values.data_type(), self.equals.len());
+        let nulls = arrow::array::new_null_array(values.data_type(), self.peers.len());
         let mut places = Vec::with_capacity(values.len());
         for partition in &self.partitions {
             for row in partition.clone() {

@@ -1,8 +1,8 @@
 //! OVER aggregation whose results are updated: a new row can sort between others, or belong to their frames.
 //!
 //! Running aggregates continue when rows are appended to a partition. For any other change, LAG, LEAD and
-//! bounded ROWS frames recompute the neighborhood of the change, and a Top-N by `RANK` or `DENSE_RANK` the ranks
-//! of its first peer groups. Other windows recompute the partition.
+//! bounded ROWS frames recompute the neighborhood of the change, and a Top-N by `RANK` or `DENSE_RANK` the
+//! ranks of its first peer groups. Other windows recompute the partition.
 //!
 //! Invariant: the emitted changelog materializes to the current rows, each with the aggregates over its
 //! frame. A batch updates each result at most once.
@@ -58,7 +58,7 @@ pub struct SortedOverState {
     /// The running aggregates; empty if `recomputed` is set.
     calls: Vec<AggregateCall>,
     recomputed: Option<RecomputedWindow>,
-    /// See [`SortedOver::with_last_rank`].
+    /// The ranks that a Top-N emits; see [`SortedOver::with_last_rank`].
     top_ranks: Option<TopRanks>,
     /// `None` if a change can affect any row of its partition.
     reach: Option<Reach>,
@@ -120,8 +120,8 @@ impl SortedOver {
         Self::of(SortedOverState::new(spec, order.to_vec(), changelog))
     }
 
-    /// The operator for any order, frame and window function. `frame_scale` is the number of decimal places in
-    /// the offsets of a RANGE frame.
+    /// The operator for any order, frame and window function. `frame_scale` is the number of decimal places
+    /// in the offsets of a RANGE frame.
     pub fn recomputing(spec: &OverSpec, order: &[SortKey], frame_scale: u8, changelog: bool) -> Self {
         Self::of(SortedOverState {
             calls: Vec::new(),
@@ -253,8 +253,8 @@ impl SortedOverState {
         Ok(Input { rows, kinds: kinds.transpose()?.cloned(), keys, order, content })
     }
 
-    /// Inserts and removes the rows of a batch, except for those in `skipped`. Returns the sorted edits. The slots
-    /// of removed rows remain valid.
+    /// Inserts and removes the rows of a batch, except for those in `skipped`. Returns the sorted edits. The
+    /// slots of removed rows remain valid.
     fn edit(&mut self, input: &Input, skipped: impl Fn(usize) -> bool) -> OperatorResult<Vec<Edit>> {
         let applied = (0..input.keys.len()).filter(|row| !skipped(*row));
         let inserted = applied.clone().filter(|row| input.is_insert(*row)).map(|row| row as u32);
@@ -304,8 +304,8 @@ impl SortedOverState {
         sorted_distinct(keys.map(|(_, key)| *key).collect())
     }
 
-    /// Applies a batch. Returns the old and the new results of the rows that it may affect, and appends the slots
-    /// of the removed rows to `removed`.
+    /// Applies a batch. Returns the old and the new results of the rows that it may affect, and appends the
+    /// slots of the removed rows to `removed`.
     fn apply(&mut self, input: &Input, removed: &mut Vec<u32>) -> OperatorResult<[Results; 2]> {
         let recomputed = self.recomputed_keys(input);
         let mut scratch = Aggregates::new(&self.calls, false)?;

@@ -43,8 +43,8 @@ pub type TimedOver = KeyedOperator<TimedOverState>;
 /// How far back a frame extends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FrameExtent {
-    /// UNBOUNDED PRECEDING. If `equals` is set, peers (rows with the same time) share a frame.
-    All { equals: bool },
+    /// UNBOUNDED PRECEDING. If `peers` is set, peers (rows with the same time) share a frame.
+    All { peers: bool },
     /// This many preceding rows.
     Rows(usize),
     /// This many preceding milliseconds.
@@ -126,7 +126,7 @@ impl TimedOver {
         let appends_arrival_time = spec.order.is_none() && by_distance;
         let extent = match spec.frame.start {
             // In arrival order, no row has peers.
-            Bound::Unbounded => FrameExtent::All { equals: !spec.frame.rows && spec.order.is_some() },
+            Bound::Unbounded => FrameExtent::All { peers: !spec.frame.rows && spec.order.is_some() },
             Bound::Offset(offset) if spec.frame.rows => {
                 FrameExtent::Rows(usize::try_from(offset.saturating_neg()).unwrap_or(0))
             }
@@ -268,7 +268,7 @@ impl TimedOverState {
         rows: &[(u32, u32)],
         updates: &mut FrameUpdates,
     ) -> OperatorResult<()> {
-        let equals = matches!(self.extent, FrameExtent::All { equals: true } | FrameExtent::Time(_));
+        let peers = matches!(self.extent, FrameExtent::All { peers: true } | FrameExtent::Time(_));
         let first = updates.output_rows.len();
         for (key, slot) in rows {
             if let Some(frame) = self.frames.get_mut(*key as usize) {
@@ -295,7 +295,7 @@ impl TimedOverState {
             updates.output_rows.push((at, at));
         }
 
-        if equals && rows.len() > 1 {
+        if peers && rows.len() > 1 {
             for (row, end) in updates.output_rows[first..].iter_mut().rev() {
                 *end = *updates.last_peers.entry(updates.keys[*row as usize]).or_insert(*end);
             }
@@ -606,7 +606,7 @@ impl KeyedLogic for TimedOverState {
         // Wait for the millisecond to end, because its rows are peers.
         let rows = self.pending.first_time().map(|time| time.saturating_add(1));
         let expiring = self.expiring.first().map(|(time, _)| time.saturating_add(1));
-        [rows, expiring].into_iter().flatten().min().filter(|_| self.appends_arrival_time)
+        if self.appends_arrival_time { [rows, expiring].into_iter().flatten().min() } else { None }
     }
 
     fn on_processing_time(

@@ -1,7 +1,7 @@
 //! Top-N by `RANK` or `DENSE_RANK`.
 //!
-//! Peers have one rank, so ranks are computed per peer group. The rows of a group are visited only if its rank
-//! changes, and a batch costs O(N) per partition, however many ties there are.
+//! Peers have one rank, so ranks are computed per peer group. The rows of a group are visited only if its
+//! rank changes, and a batch costs O(N) per partition, however many ties there are.
 
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
@@ -57,7 +57,8 @@ pub(super) fn evict_after(groups: &[RankedGroup], partition: &mut Partition, evi
 pub(super) struct RankChanges([(Vec<u32>, Vec<i64>); 2]);
 
 impl RankChanges {
-    /// Adds a partition to which `edits` have been applied. The batch's rows are numbered from `first_arrival`.
+    /// Adds a partition to which `edits` have been applied. The batch's rows are numbered from
+    /// `first_arrival`.
     pub(super) fn add(
         &mut self,
         partition: &Partition,
@@ -72,7 +73,9 @@ impl RankChanges {
             partition.range((order.clone(), i64::MIN)..(order.clone(), end)).map(|(_, (slot, _))| *slot)
         };
         for Edit { position: (order, arrival), slot, .. } in edits.iter().filter(|edit| !edit.is_insert) {
-            if let Some(rank) = rank_in(old, order).filter(|_| *arrival < first_arrival) {
+            if let Some(rank) = rank_in(old, order)
+                && *arrival < first_arrival
+            {
                 self.push(0, *slot, rank);
             }
         }

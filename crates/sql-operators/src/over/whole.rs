@@ -42,7 +42,7 @@ pub struct BatchOver {
     order: Vec<SortKey>,
     frame_scale: u8,
     schema: SchemaRef,
-    /// Set when the operator is opened.
+    /// The sort that buffers the input. Set when the operator is opened.
     sort: Option<ExternalSort>,
     share: KeyedShare,
 }

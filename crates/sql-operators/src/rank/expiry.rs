@@ -1,7 +1,8 @@
 //! State TTL for the individual rows of a Top-N partition.
 //!
 //! Invariant: an expired row is not retracted, but the rows that move up in its place are emitted. So the
-//! consumer has every unexpired row at its current rank, and receives no retraction of a row that it never had.
+//! consumer has every unexpired row at its current rank, and receives no retraction of a row that it never
+//! had.
 
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_types::row_kind::{DELETE, INSERT};

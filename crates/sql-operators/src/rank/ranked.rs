@@ -94,7 +94,7 @@ pub(super) enum RankedRows {
     #[default]
     Empty,
     One(RankPosition, RankEntry),
-    /// Sorted. These two variants may have fewer rows after some were removed.
+    /// A sorted vector. This variant and `Tree` may have fewer rows after some were removed.
     Few(Vec<(RankPosition, RankEntry)>),
     Tree(RankTree),
 }
@@ -283,7 +283,8 @@ mod tests {
             let plain = |found: Option<(RankPosition, RankEntry)>| found.map(|((order, number), entry)| ((order.to_vec(), number), entry.slot));
             let of_tree = |found: Option<Entry>| found.map(|(position, (slot, _))| (position, slot));
             for (slot, (action, value, is_long)) in (0u32..).zip(steps) {
-                // Two sort keys, one inline and one boxed, each with many ties. The content determines the key.
+                // Two sort keys, one inline and one boxed, each with many ties. The content determines the
+                // key.
                 let (order, value) = if is_long { (vec![1; 30], value + 100) } else { (vec![2], value) };
                 let number = i64::from(slot);
                 match action {

@@ -4,7 +4,8 @@
 //! at once, as by an unbounded aggregation, or is pending until a timer fires or the window closes.
 //!
 //! Invariants: the last result emitted for a group without a pending change is its current result. A pending
-//! change is emitted before its group is dropped, which is when the allowed lateness of its window has passed.
+//! change is emitted before its group is dropped, which is when the allowed lateness of its window has
+//! passed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -216,7 +217,8 @@ impl FiringState {
     /// Replaces a group's pending change, and sets its timers accordingly.
     fn register(&mut self, id: u32, closes_at: Timestamp, pending: Option<PendingChange>) {
         self.unregister(id);
-        // A timer does not wait for a close that has passed. Without one, the next watermark emits the change.
+        // A timer does not wait for a close that has passed. Without one, the next watermark emits the
+        // change.
         let waits_for_close = pending.is_some_and(|it| it.timer.is_none() || closes_at > self.watermark);
         let due = if waits_for_close { closes_at } else { self.expires_at(closes_at) };
         self.event_timers.insert((due, id));
@@ -353,7 +355,8 @@ impl FiringState {
         Ok(RecordBatch::try_new(Arc::clone(&self.changes_schema), columns)?)
     }
 
-    /// The columns of the pending state: a group's emitted row, whether it has one, and whether it has a timer.
+    /// The columns of the pending state: a group's emitted row, whether it has one, and whether it has a
+    /// timer.
     fn pending_columns(&self) -> Vec<Field> {
         let flags = ["$emitted", "$delayed"].map(|name| Field::new(name, TypeKind::Boolean.into()));
         self.columns.iter().cloned().chain(flags).collect()

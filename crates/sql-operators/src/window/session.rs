@@ -44,8 +44,8 @@ pub(super) struct SessionSet {
     /// Sorted by start, and so by end.
     by_key: Vec<VecDeque<Session>>,
     changes: u32,
-    /// `(timer, key)` of every key with an open session. A timer is at most the end of the key's first session.
-    /// It is moved only once it is due, so a row that extends a session does not touch the tree.
+    /// `(timer, key)` of every key with an open session. A timer is at most the end of the key's first
+    /// session. It is moved only once it is due, so a row that extends a session does not touch the tree.
     timers: BTreeSet<(i64, u32)>,
     /// Each key's timer, if it has an open session.
     timer_of: Vec<i64>,

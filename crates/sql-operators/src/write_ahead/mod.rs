@@ -1,11 +1,13 @@
 //! The write-ahead buffer of an upsert sink that has no transactions.
 //!
-//! A replay does not always repeat the changes that were computed before a crash: batches and the inputs of a join
-//! interleave differently. A row that was written after the last checkpoint could then stay in the sink forever. The
-//! buffer therefore stores the changes in the checkpoint first, and emits them when it has completed.
+//! A replay does not always repeat the changes that were computed before a crash: batches and the inputs of a
+//! join interleave differently. A row that was written after the last checkpoint could then stay in the sink
+//! forever. The buffer therefore stores the changes in the checkpoint first, and emits them when it has
+//! completed.
 //!
-//! Invariant: every emitted change is covered by a completed checkpoint, except at a stop and at the end of the input.
-//! An emitted change is missing only from later checkpoints, whose barriers flush the sink before they complete.
+//! Invariant: every emitted change is covered by a completed checkpoint, except at a stop and at the end of
+//! the input. An emitted change is missing only from later checkpoints, whose barriers flush the sink before
+//! they complete.
 //!
 //! - [`state`]: the buffered changes of each key
 //! - [`restore`]: reads them from a checkpoint, also if the table's columns have changed
@@ -75,7 +77,8 @@ impl WriteAheadBuffer {
         if self.has_backlog && !tiers.state.has_ready_keys() {
             self.has_backlog = tiers.reload_due_keys(tiers.state.committed())?;
             if !self.has_backlog {
-                // Returns the memory of the emitted rows. Any earlier, this could spill the reloaded keys again.
+                // Returns the memory of the emitted rows. Any earlier, this could spill the reloaded keys
+                // again.
                 tiers.make_room(0)?;
             }
         }

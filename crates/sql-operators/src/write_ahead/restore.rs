@@ -1,7 +1,7 @@
 //! Restores the write-ahead buffer. A changed job may have other sink columns than the checkpoint.
 //!
-//! Invariant: the changes are converted as `ALTER TABLE` would have converted them in the sink. The primary key
-//! cannot differ, because it is part of the operator's state semantics.
+//! Invariant: the changes are converted as `ALTER TABLE` would have converted them in the sink. The primary
+//! key cannot differ, because it is part of the operator's state semantics.
 
 use std::sync::Arc;
 

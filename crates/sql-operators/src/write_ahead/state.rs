@@ -1,7 +1,8 @@
 //! The keyed state of the write-ahead buffer: the changes of each primary key that the sink has not received.
 //!
-//! Invariants: a change replaces only those of its key since the last barrier, so a key that changes all the time is
-//! still emitted at each checkpoint. Each key in memory that has a committed change is listed as ready.
+//! Invariants: a change replaces only those of its key since the last barrier, so a key that changes all the
+//! time is still emitted at each checkpoint. Each key in memory that has a committed change is listed as
+//! ready.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -38,7 +39,8 @@ pub struct WriteAheadSpec {
     pub columns: Vec<Field>,
     /// The positions of the primary key's columns.
     pub primary_key: Vec<usize>,
-    /// A new row does not replace a retraction, because the sink may store the two rows in different locations.
+    /// A new row does not replace a retraction, because the sink may store the two rows in different
+    /// locations.
     pub retains_retractions: bool,
 }
 
@@ -98,8 +100,8 @@ impl BufferedChanges {
         }
     }
 
-    /// The stored layout: the columns, the row kind and the sequence number. The fingerprint covers only the key,
-    /// because a restore matches the other columns by name.
+    /// The stored layout: the columns, the row kind and the sequence number. The fingerprint covers only the
+    /// key, because a restore matches the other columns by name.
     pub(super) fn descriptor(&self) -> KeyedStateDescriptor {
         let mut fields = self.schema.fields().to_vec();
         fields.push(Arc::new(ArrowField::new(SEQUENCE_COLUMN, DataType::Int64, true)));
@@ -118,8 +120,8 @@ impl BufferedChanges {
         self.sealed
     }
 
-    /// Lists the keys with changes up to `sequence` as ready. They are emitted in the order of their last changes,
-    /// which a database's other unique constraints may depend on.
+    /// Lists the keys with changes up to `sequence` as ready. They are emitted in the order of their last
+    /// changes, which a database's other unique constraints may depend on.
     pub(super) fn commit(&mut self, sequence: Sequence) {
         self.committed = self.committed.max(sequence);
 
@@ -174,7 +176,8 @@ impl BufferedChanges {
         Ok(())
     }
 
-    /// Cuts the committed changes off a key's list, and returns the slot of the newest of them, or [`NO_ROW`].
+    /// Cuts the committed changes off a key's list, and returns the slot of the newest of them, or
+    /// [`NO_ROW`].
     fn detach_committed(&mut self, key: u32) -> u32 {
         let uncommitted = self.slots_of(key).take_while(|slot| self.sequence(*slot) > self.committed);
         if let Some(oldest) = uncommitted.last() {
