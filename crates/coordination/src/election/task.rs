@@ -220,7 +220,7 @@ fn events_between(before: &ElectionState, now: &ElectionState) -> Vec<ElectionEv
     }
 }
 
-/// 128 random bits.
+/// Generates a unique id from 128 random bits.
 fn guid() -> Result<String> {
     let mut bytes = [0; 16];
     SystemRandom::new()

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// Forwards connections to a server until the test ends.
 pub(crate) struct Proxy {
     pub(crate) address: SocketAddr,
-    cut: Arc<AtomicBool>,
+    should_drop_response: Arc<AtomicBool>,
     refuse: Arc<AtomicBool>,
 }
 
@@ -17,9 +17,9 @@ impl Proxy {
     pub(crate) fn new(server: SocketAddr) -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let address = listener.local_addr().unwrap();
-        let cut = Arc::new(AtomicBool::new(false));
+        let should_drop_response = Arc::new(AtomicBool::new(false));
         let refuse = Arc::new(AtomicBool::new(false));
-        let cuts = cut.clone();
+        let cuts = should_drop_response.clone();
         let refuses = refuse.clone();
 
         std::thread::spawn(move || {
@@ -36,17 +36,17 @@ impl Proxy {
                 std::thread::spawn(move || forward(server, client, Some(cuts)));
             }
         });
-        Self { address, cut, refuse }
+        Self { address, should_drop_response, refuse }
     }
 
     /// Drops the next bytes from the server, and closes the connection.
     pub(crate) fn drop_next_response(&self) {
-        self.cut.store(true, Ordering::SeqCst);
+        self.should_drop_response.store(true, Ordering::SeqCst);
     }
 
     /// Whether the requested drop has happened.
     pub(crate) fn has_dropped_response(&self) -> bool {
-        !self.cut.load(Ordering::SeqCst)
+        !self.should_drop_response.load(Ordering::SeqCst)
     }
 
     /// Whether new connections are closed at once.
@@ -55,10 +55,12 @@ impl Proxy {
     }
 }
 
-fn forward(mut from: TcpStream, mut to: TcpStream, cut: Option<Arc<AtomicBool>>) {
+fn forward(mut from: TcpStream, mut to: TcpStream, should_drop_response: Option<Arc<AtomicBool>>) {
     let mut bytes = [0; 65536];
     while let Ok(n) = from.read(&mut bytes) {
-        let swallow = cut.as_ref().is_some_and(|cut| cut.swap(false, Ordering::SeqCst));
+        let swallow = should_drop_response
+            .as_ref()
+            .is_some_and(|should_drop_response| should_drop_response.swap(false, Ordering::SeqCst));
         if n == 0 || swallow || to.write_all(&bytes[..n]).is_err() {
             break;
         }
