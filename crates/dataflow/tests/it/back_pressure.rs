@@ -22,9 +22,9 @@ const ROWS: u64 = 1024;
 
 /// An unbounded source that emits rows as fast as they are consumed, and counts them.
 #[derive(Clone)]
-struct Endless(Arc<AtomicU64>);
+struct UnboundedSource(Arc<AtomicU64>);
 
-impl Source<Pairs> for Endless {
+impl Source<Pairs> for UnboundedSource {
     fn enumerator(&self, _: usize, _: Option<&[u8]>) -> OperatorResult<Box<dyn SplitEnumerator>> {
         Ok(Box::new(self.clone()))
     }
@@ -34,7 +34,7 @@ impl Source<Pairs> for Endless {
     }
 }
 
-impl SplitEnumerator for Endless {
+impl SplitEnumerator for UnboundedSource {
     fn next_split(&mut self, _: usize) -> Assignment {
         Assignment::Split(Split { id: "a".into(), payload: Vec::new(), watermark: Timestamp::MIN })
     }
@@ -46,7 +46,7 @@ impl SplitEnumerator for Endless {
     }
 }
 
-impl SourceReader<Pairs> for Endless {
+impl SourceReader<Pairs> for UnboundedSource {
     fn add_split(&mut self, _: Split) -> OperatorResult<()> {
         Ok(())
     }
@@ -63,40 +63,41 @@ impl SourceReader<Pairs> for Endless {
 }
 
 /// A slow operator that reports the number of in-flight rows at each barrier.
-struct Slow {
-    made: Arc<AtomicU64>,
-    taken: u64,
-    waiting: mpsc::Sender<u64>,
+struct SlowOperator {
+    produced: Arc<AtomicU64>,
+    consumed: u64,
+    in_flight: mpsc::Sender<u64>,
 }
 
-impl Operator<Pairs, Pairs> for Slow {
+impl Operator<Pairs, Pairs> for SlowOperator {
     fn open(&mut self, _: &OperatorContext) -> OperatorResult<()> {
         Ok(())
     }
 
     fn on_batch(&mut self, _: usize, batch: Pairs, _: &mut dyn Output<Pairs>) -> OperatorResult<()> {
         std::thread::sleep(Duration::from_millis(20));
-        self.taken += batch.values.len() as u64;
+        self.consumed += batch.values.len() as u64;
         Ok(())
     }
 
     fn snapshot(&mut self, _: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        let _ = self.waiting.send(self.made.load(Ordering::SeqCst) - self.taken);
+        let _ = self.in_flight.send(self.produced.load(Ordering::SeqCst) - self.consumed);
         Ok(None)
     }
 }
 
 #[test]
 fn rows_ahead_of_a_barrier_are_limited_by_consumer_speed_not_channel_capacity() {
-    let (made, (waiting, waits)) = (Arc::new(AtomicU64::new(0)), mpsc::channel());
+    let (produced, (in_flight, waits)) = (Arc::new(AtomicU64::new(0)), mpsc::channel());
     let mut graph = JobGraph::new(128);
-    let source = graph.add_source("source", "source", 1, Arc::new(Endless(made.clone())), None, vec![]);
+    let source =
+        graph.add_source("source", "source", 1, Arc::new(UnboundedSource(produced.clone())), None, vec![]);
     let slow = OperatorNode::new(
         "slow",
         "slow",
         Arc::new(move || {
-            let (made, waiting) = (made.clone(), waiting.clone());
-            Box::new(Slow { made, taken: 0, waiting }) as Box<dyn Operator<_, _>>
+            let (produced, in_flight) = (produced.clone(), in_flight.clone());
+            Box::new(SlowOperator { produced, consumed: 0, in_flight }) as Box<dyn Operator<_, _>>
         }),
     );
     let input = Input { from: source, exchange: Exchange::Rebalance, index: 0 };

@@ -21,9 +21,9 @@ use crate::workers::RESTARTS;
 const HOUR: i64 = 3_600_000;
 
 /// Mock workers that only record the triggered checkpoints.
-struct Asked(Arc<Mutex<Vec<CheckpointId>>>);
+struct RecordingWorkers(Arc<Mutex<Vec<CheckpointId>>>);
 
-impl Workers for Asked {
+impl Workers for RecordingWorkers {
     fn place(
         &mut self,
         slots: usize,
@@ -42,7 +42,7 @@ impl Workers for Asked {
 
 #[test]
 fn checkpoints_are_taken_though_the_clock_is_set_back() {
-    let (committed, asked) = (Committed::default(), Arc::default());
+    let (committed, triggered) = (Committed::default(), Arc::default());
     let setup = Setup {
         parallelism: (1, 1, 1),
         fuse: u64::MAX,
@@ -56,7 +56,7 @@ fn checkpoints_are_taken_though_the_clock_is_set_back() {
     let clock = Arc::new(ManualClock::new(10 * HOUR));
     let setup = MasterSetup {
         metrics: metrics_of(&graph),
-        workers: Box::new(Asked(Arc::clone(&asked))),
+        workers: Box::new(RecordingWorkers(Arc::clone(&triggered))),
         graph,
         config: config(&lineage, RESTARTS),
         pointer: storage.clone(),
@@ -71,5 +71,5 @@ fn checkpoints_are_taken_though_the_clock_is_set_back() {
         master.tick();
         while master.step() {}
     }
-    assert_eq!(*asked.lock().expect("no panic while held"), [1], "nobody answers to the first");
+    assert_eq!(*triggered.lock().expect("no panic while held"), [1], "nobody answers to the first");
 }

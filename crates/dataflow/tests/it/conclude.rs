@@ -27,7 +27,7 @@ enum State {
 struct Service {
     transactions: BTreeMap<String, (u32, State)>,
     /// The number of requests still to reject after the job ends.
-    away: u32,
+    remaining_failures: u32,
 }
 
 #[derive(Clone, Default)]
@@ -56,9 +56,9 @@ impl Committer for Transactions {
     }
 
     fn recover(&self, _: &str, attempt: Option<u32>, committables: &[Committable]) -> OperatorResult<()> {
-        let away = std::mem::take(&mut self.service().away);
-        if away > 0 {
-            self.service().away = away - 1;
+        let remaining_failures = std::mem::take(&mut self.service().remaining_failures);
+        if remaining_failures > 0 {
+            self.service().remaining_failures = remaining_failures - 1;
             return Err(OperatorError::recoverable("the service is away"));
         }
         self.commit(committables)?;
@@ -74,19 +74,19 @@ impl Committer for Transactions {
 struct Writer {
     service: Transactions,
     attempt: u32,
-    begun: Vec<String>,
+    open_transactions: Vec<String>,
     fails: bool,
 }
 
-struct Into {
+struct TransactionalSink {
     service: Transactions,
     fails: bool,
 }
 
-impl Sink<Pairs> for Into {
+impl Sink<Pairs> for TransactionalSink {
     fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<Pairs>>> {
         let (service, fails) = (self.service.clone(), self.fails);
-        Ok(Box::new(Writer { service, attempt: context.attempt, begun: Vec::new(), fails }))
+        Ok(Box::new(Writer { service, attempt: context.attempt, open_transactions: Vec::new(), fails }))
     }
 
     fn committer(&self) -> Option<Arc<dyn Committer>> {
@@ -99,17 +99,17 @@ impl SinkWriter<Pairs> for Writer {
         if self.fails && self.service.count(State::Committed) > 2 {
             return Err(OperatorError::fatal("a row that nobody takes"));
         }
-        if self.begun.is_empty() {
+        if self.open_transactions.is_empty() {
             let mut service = self.service.service();
             let id = format!("{}-{}", self.attempt, service.transactions.len());
             service.transactions.insert(id.clone(), (self.attempt, State::Open));
-            self.begun.push(id);
+            self.open_transactions.push(id);
         }
         Ok(())
     }
 
     fn prepare_commit(&mut self, _: CheckpointId) -> OperatorResult<Vec<Committable>> {
-        Ok(std::mem::take(&mut self.begun).into_iter().map(String::into_bytes).collect())
+        Ok(std::mem::take(&mut self.open_transactions).into_iter().map(String::into_bytes).collect())
     }
 }
 
@@ -117,8 +117,11 @@ fn run(service: &Transactions, fails: bool) -> JobHandle {
     let mut graph = JobGraph::new(128);
     let source = Arc::new(Numbers { pause: Duration::from_millis(1), work: Arc::default() });
     let numbers = graph.add_source("numbers", "numbers", 1, source, None, vec![]);
-    let sink =
-        node("sink", "sink", Arc::new(Into { service: service.clone(), fails }) as Arc<dyn Sink<Pairs>>);
+    let sink = node(
+        "sink",
+        "sink",
+        Arc::new(TransactionalSink { service: service.clone(), fails }) as Arc<dyn Sink<Pairs>>,
+    );
     graph.add_operator(
         1,
         vec![Input { from: numbers, exchange: Exchange::Rebalance, index: 0 }],
@@ -138,7 +141,7 @@ fn a_job_that_is_cancelled_or_fails_leaves_no_transaction_open() {
         while !fails && service.count(State::Committed) < 3 {
             std::thread::sleep(Duration::from_millis(1));
         }
-        service.service().away = 2;
+        service.service().remaining_failures = 2;
         if !fails {
             job.cancel();
         }

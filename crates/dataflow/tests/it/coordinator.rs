@@ -42,11 +42,11 @@ impl Random {
 }
 
 /// A checkpoint that was triggered and has not ended.
-struct Open {
+struct PendingCheckpoint {
     barrier: Barrier,
     started: Timestamp,
     /// When the checkpoint began, or a task last reported restore progress.
-    waits_from: Timestamp,
+    last_progress_at: Timestamp,
     acknowledged: BTreeSet<Subtask>,
     writing: bool,
 }
@@ -57,7 +57,7 @@ struct World {
     tasks: BTreeSet<Subtask>,
     coordinator: CheckpointCoordinator,
     now: Timestamp,
-    open: Option<Open>,
+    open: Option<PendingCheckpoint>,
     last_id: CheckpointId,
     /// The checkpoint that the durable pointer refers to.
     pointer: Option<CheckpointId>,
@@ -71,13 +71,13 @@ struct World {
     change_not_before: Timestamp,
     /// The newest configuration, and the one of the last completed checkpoint.
     revision: u64,
-    held: u64,
+    checkpointed_revision: u64,
     ended: bool,
     /// The checkpoint requests that have no response yet.
     waiting: BTreeMap<RequestId, Request>,
-    asked: RequestId,
+    last_request_id: RequestId,
     /// The request that triggered the checkpoint in flight.
-    begun: Option<RequestId>,
+    triggering_request: Option<RequestId>,
     log: Vec<String>,
 }
 
@@ -108,17 +108,17 @@ impl World {
             not_before,
             change_not_before: 0,
             revision: 0,
-            held: 0,
+            checkpointed_revision: 0,
             ended: false,
             waiting: BTreeMap::new(),
-            asked: 0,
-            begun: None,
+            last_request_id: 0,
+            triggering_request: None,
             log: Vec::new(),
         }
     }
 
     /// Injects one random event.
-    fn shake(&mut self, random: &mut Random) -> Result<(), String> {
+    fn inject_random_event(&mut self, random: &mut Random) -> Result<(), String> {
         match random.below(23) {
             0..=3 => {
                 self.now += random.below(30) as i64;
@@ -145,15 +145,15 @@ impl World {
                 self.revision = self.revision.max(revision);
                 self.step(Event::Reconfigured(snapshot(revision)))
             }
-            21 if random.chance(25) => self.ask(random),
+            21 if random.chance(25) => self.request_checkpoint(random),
             22 if random.chance(25) => self.step(Event::Restoring),
             19 if !self.suspended && !self.all_finished && random.chance(10) => self.step(Event::AllFinished),
             _ => Ok(()),
         }
     }
 
-    fn ask(&mut self, random: &mut Random) -> Result<(), String> {
-        self.asked += 1;
+    fn request_checkpoint(&mut self, random: &mut Random) -> Result<(), String> {
+        self.last_request_id += 1;
         let savepoint = Some("dir".to_owned());
         let (kind, savepoint) = match random.below(12) {
             0..=3 => (BarrierKind::Checkpoint, None),
@@ -161,8 +161,8 @@ impl World {
             8..=10 => (BarrierKind::Rescale, None),
             _ => (BarrierKind::Stop { drain: random.chance(50) }, savepoint),
         };
-        let request = Request { id: self.asked, kind, savepoint };
-        self.waiting.insert(self.asked, request.clone());
+        let request = Request { id: self.last_request_id, kind, savepoint };
+        self.waiting.insert(self.last_request_id, request.clone());
         self.step(Event::Requested(request))
     }
 
@@ -203,7 +203,7 @@ impl World {
             }
             Event::Adopted => (self.suspended, self.not_before) = (false, self.now),
             Event::AllFinished => self.all_finished = true,
-            Event::Restoring => self.open.iter_mut().for_each(|open| open.waits_from = self.now),
+            Event::Restoring => self.open.iter_mut().for_each(|open| open.last_progress_at = self.now),
             Event::Tick
             | Event::Reconfigured(_)
             | Event::Requested(_)
@@ -212,16 +212,16 @@ impl World {
         }
         for effect in self.coordinator.step(event.clone(), self.now) {
             self.log.push(format!("    {effect:?}"));
-            self.obey(effect, &event)?;
+            self.apply_effect(effect, &event)?;
         }
-        if self.open.is_none() && self.begun.is_some() {
+        if self.open.is_none() && self.triggering_request.is_some() {
             return Err("who asked for a checkpoint is answered when it ends".into());
         }
         if self.open.is_none() && !self.suspended && !self.waiting.is_empty() {
             return Err("what a user asks for waits for nothing".into());
         }
         match &self.open {
-            Some(open) if !open.writing && self.now - open.waits_from >= self.config.timeout_ms => {
+            Some(open) if !open.writing && self.now - open.last_progress_at >= self.config.timeout_ms => {
                 Err("a checkpoint outlives its timeout".into())
             }
             Some(open) if !open.writing && self.suspended => {
@@ -231,7 +231,7 @@ impl World {
         }
     }
 
-    fn obey(&mut self, effect: Effect, cause: &Event) -> Result<(), String> {
+    fn apply_effect(&mut self, effect: Effect, cause: &Event) -> Result<(), String> {
         let must = |holds: bool, what: &str| if holds { Ok(()) } else { Err(what.to_owned()) };
         let answers = matches!(effect, Effect::Answered(..));
         must(!self.ended || answers, "nothing comes after the final checkpoint or the job's failure")?;
@@ -244,7 +244,8 @@ impl World {
                 let asked = self.waiting.values().next();
                 let is_next =
                     asked.is_some_and(|r| (r.kind, &r.savepoint) == (barrier.kind, &barrier.savepoint));
-                self.begun = asked.filter(|_| is_next && !is_final).map(|request| request.id);
+                self.triggering_request =
+                    if is_next && !is_final { asked.map(|request| request.id) } else { None };
                 must(
                     is_final || asked.is_none() || is_next,
                     "what a user asks for comes first, and in order",
@@ -255,7 +256,7 @@ impl World {
                 )?;
                 let revision = barrier.config.revision("rules").unwrap_or(0);
                 must(revision == self.revision, "a barrier brings the newest configuration")?;
-                let changed = revision != self.held && self.now >= self.change_not_before;
+                let changed = revision != self.checkpointed_revision && self.now >= self.change_not_before;
                 must(
                     match barrier.kind {
                         BarrierKind::Checkpoint => is_next || self.now >= self.not_before,
@@ -268,8 +269,13 @@ impl World {
                 self.change_not_before = self.now + RECONFIGURE_DEBOUNCE_MS;
                 self.last_id = barrier.checkpoint;
                 let (started, acknowledged) = (self.now, BTreeSet::new());
-                self.open =
-                    Some(Open { barrier, started, waits_from: started, acknowledged, writing: false });
+                self.open = Some(PendingCheckpoint {
+                    barrier,
+                    started,
+                    last_progress_at: started,
+                    acknowledged,
+                    writing: false,
+                });
                 Ok(())
             }
             Effect::Write(id) => {
@@ -291,8 +297,8 @@ impl World {
                 let last = self.completed.last().map_or(0, |last| last.checkpoint);
                 must(barrier.checkpoint > last, "completed ids increase")?;
                 let revision = barrier.config.revision("rules").unwrap_or(0);
-                must(revision >= self.held, "revisions never go back")?;
-                self.held = revision;
+                must(revision >= self.checkpointed_revision, "revisions never go back")?;
+                self.checkpointed_revision = revision;
                 self.change_not_before = self
                     .change_not_before
                     .max(self.now + self.config.min_pause_ms.min(RECONFIGURE_DEBOUNCE_MS));
@@ -310,7 +316,7 @@ impl World {
                 if *cause == Event::Suspended {
                     return must(!open.writing, "what is being written outlives a failing task");
                 }
-                let timed_out = self.now - open.waits_from >= self.config.timeout_ms && !open.writing;
+                let timed_out = self.now - open.last_progress_at >= self.config.timeout_ms && !open.writing;
                 let failed = matches!(cause, Event::WriteFailed(..));
                 must(timed_out || failed, &format!("given up without a cause: {reason}"))?;
                 if open.barrier.savepoint.is_some() {
@@ -324,9 +330,12 @@ impl World {
             }
             Effect::Answered(request, answer) => {
                 must(self.waiting.remove(&request).is_some(), "who asked is answered once")?;
-                let begun = self.begun.take_if(|begun| *begun == request).is_some();
+                let begun = self.triggering_request.take_if(|begun| *begun == request).is_some();
                 must(!begun || self.open.is_none(), "tasks are told before whoever asked")?;
-                must(begun == (answer.is_ok() || !self.refused(request, &answer)), "an answer has its reason")
+                must(
+                    begun == (answer.is_ok() || !self.was_rejected(request, &answer)),
+                    "an answer has its reason",
+                )
             }
             Effect::TooManyFailed(_) => {
                 let too_many = self.failures_in_a_row > self.config.tolerable_failures;
@@ -337,7 +346,7 @@ impl World {
     }
 
     /// Returns whether a request was rejected before its checkpoint began.
-    fn refused(&self, request: RequestId, answer: &Result<CheckpointId, String>) -> bool {
+    fn was_rejected(&self, request: RequestId, answer: &Result<CheckpointId, String>) -> bool {
         let Err(reason) = answer else { return false };
         let full = self.waiting.range(..request).count() >= MAX_REQUESTS && reason.contains("retry later");
         full || reason.contains("the job has finished")
@@ -353,7 +362,7 @@ impl World {
     }
 
     /// Runs without faults, and checks that the job ends with a final checkpoint.
-    fn calm_down(&mut self) -> Result<(), String> {
+    fn run_to_completion(&mut self) -> Result<(), String> {
         for _ in 0..10 {
             if self.ended {
                 return Ok(());
@@ -380,9 +389,9 @@ fn snapshot(revision: u64) -> Arc<ConfigSnapshot> {
 }
 
 /// Runs without faults, and checks that a configuration change is checkpointed within its pause.
-fn settle(world: &mut World) -> Result<(), String> {
+fn checkpoint_config_change(world: &mut World) -> Result<(), String> {
     for _ in 0..12 {
-        if world.held == world.revision || world.ended || world.all_finished {
+        if world.checkpointed_revision == world.revision || world.ended || world.all_finished {
             return Ok(());
         }
         if world.is_writing() {
@@ -407,11 +416,11 @@ fn settle(world: &mut World) -> Result<(), String> {
 fn run(seed: u64) -> World {
     let mut random = Random(seed);
     let mut world = World::new(&mut random);
-    let mut outcome = (0..STEPS).try_for_each(|_| world.shake(&mut random));
-    outcome = outcome.and_then(|()| settle(&mut world));
-    outcome = outcome.and_then(|()| world.calm_down());
+    let mut outcome = (0..STEPS).try_for_each(|_| world.inject_random_event(&mut random));
+    outcome = outcome.and_then(|()| checkpoint_config_change(&mut world));
+    outcome = outcome.and_then(|()| world.run_to_completion());
     // Events after the end of the job must have no effect.
-    outcome = outcome.and_then(|()| (0..20).try_for_each(|_| world.shake(&mut random)));
+    outcome = outcome.and_then(|()| (0..20).try_for_each(|_| world.inject_random_event(&mut random)));
     if let Err(broken) = outcome {
         let log = world.log[world.log.len().saturating_sub(40)..].join("\n");
         panic!("STREAMKEEPER_SEED={seed}: {broken}\n{:?}\n{log}", world.config);

@@ -1,5 +1,6 @@
-//! A source of known numbers, a shuffle, an operator that fails, another shuffle and a sink that commits: whatever
-//! fails, each number is in the committed output exactly once, and running sums per key never go back.
+//! A source of known numbers, a shuffle, an operator that fails, another shuffle and a sink that commits:
+//! whatever fails, each number is in the committed output exactly once, and running sums per key never go
+//! back.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -132,7 +133,7 @@ pub(crate) struct Work {
     /// Keys that were read back from a checkpoint.
     pub(crate) restored: AtomicU64,
     /// The number of commits still to fail, to simulate an unavailable target.
-    pub(crate) away: AtomicU64,
+    pub(crate) remaining_failures: AtomicU64,
 }
 
 /// Counts per key and emits `(number, count)`; fails when the shared fuse reaches zero.
@@ -217,14 +218,15 @@ impl CountPerKey {
 
 pub(crate) type Rows = Vec<(i64, i64)>;
 
-/// Committed transactions by their id (a transaction committed twice is the same commit), and the work that was done for them.
+/// Committed transactions by their id (a transaction committed twice is the same commit), and the work that
+/// was done for them.
 #[derive(Default, Clone)]
 pub(crate) struct Committed(pub(crate) Arc<Mutex<BTreeMap<String, Rows>>>, pub(crate) Arc<Work>);
 
 impl Committer for Committed {
     fn commit(&self, committables: &[Committable]) -> OperatorResult<()> {
         let less = |left: u64| left.checked_sub(1);
-        if self.1.away.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less).is_ok() {
+        if self.1.remaining_failures.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less).is_ok() {
             return Err(OperatorError::recoverable("the target is away"));
         }
         for committable in committables {
@@ -393,7 +395,7 @@ fn a_failed_region_restarts_from_the_latest_checkpoint() {
 fn failing_commit_is_retried_until_it_succeeds() {
     for interval_ms in [None, Some(5)] {
         let committed = Committed::default();
-        committed.1.away.store(4, Ordering::SeqCst);
+        committed.1.remaining_failures.store(4, Ordering::SeqCst);
         let restart = RestartStrategy::FixedDelay { attempts: 10, delay_ms: 0 };
         let pause = Duration::from_micros(200);
         let setup = Setup { parallelism: (2, 1, 1), fuse: u64::MAX, panics: false, pause, restart };

@@ -1,4 +1,5 @@
-//! A task that hangs in a call cannot be stopped: its job ends without it, and it is listed until the call returns.
+//! A task that hangs in a call cannot be stopped: its job ends without it, and it is listed until the call
+//! returns.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
@@ -19,14 +20,14 @@ use crate::exactly_once::{CollectSink, Committed, Pairs, config};
 
 /// Signals that it has started to hang, and blocks until it is released.
 #[derive(Clone)]
-struct Hangs {
+struct HangingSource {
     hangs: mpsc::Sender<()>,
-    go_on: Arc<AtomicBool>,
+    is_released: Arc<AtomicBool>,
 }
 
-impl Source<Pairs> for Hangs {
+impl Source<Pairs> for HangingSource {
     fn enumerator(&self, _: usize, _: Option<&[u8]>) -> OperatorResult<Box<dyn SplitEnumerator>> {
-        Ok(Box::new(One(true)))
+        Ok(Box::new(SingleSplitEnumerator(true)))
     }
 
     fn reader(&self, _: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<Pairs>>> {
@@ -34,9 +35,9 @@ impl Source<Pairs> for Hangs {
     }
 }
 
-struct One(bool);
+struct SingleSplitEnumerator(bool);
 
-impl SplitEnumerator for One {
+impl SplitEnumerator for SingleSplitEnumerator {
     fn next_split(&mut self, _: usize) -> Assignment {
         let split = Split { id: "a".into(), payload: Vec::new(), watermark: Timestamp::MIN };
         if std::mem::take(&mut self.0) { Assignment::Split(split) } else { Assignment::NoMoreSplits }
@@ -49,14 +50,14 @@ impl SplitEnumerator for One {
     }
 }
 
-impl SourceReader<Pairs> for Hangs {
+impl SourceReader<Pairs> for HangingSource {
     fn add_split(&mut self, _: Split) -> OperatorResult<()> {
         Ok(())
     }
 
     fn poll(&mut self, _: Timestamp) -> OperatorResult<Poll<Pairs>> {
         let _ = self.hangs.send(());
-        while !self.go_on.load(Ordering::SeqCst) {
+        while !self.is_released.load(Ordering::SeqCst) {
             std::thread::sleep(Duration::from_millis(1));
         }
         Ok(Poll::NeedSplit)
@@ -69,8 +70,8 @@ impl SourceReader<Pairs> for Hangs {
 
 #[test]
 fn a_job_ends_without_a_task_that_hangs() {
-    let ((hangs, hung), go_on) = (mpsc::channel(), Arc::new(AtomicBool::new(false)));
-    let source = Arc::new(Hangs { hangs, go_on: go_on.clone() });
+    let ((hangs, hung), is_released) = (mpsc::channel(), Arc::new(AtomicBool::new(false)));
+    let source = Arc::new(HangingSource { hangs, is_released: is_released.clone() });
     let mut graph = JobGraph::new(128);
     let stuck = graph.add_source("stuck", "stuck", 1, source, None, vec![]);
     let sink = Arc::new(CollectSink(Committed::default())) as Arc<dyn Sink<Pairs>>;
@@ -87,7 +88,7 @@ fn a_job_ends_without_a_task_that_hangs() {
     assert_eq!(job.wait().expect("no failure"), JobStatus::Canceled);
     let is_listed = || left_behind().iter().any(|task| task.task == "stuck (subtask 0)");
     assert!(is_listed());
-    go_on.store(true, Ordering::SeqCst);
+    is_released.store(true, Ordering::SeqCst);
     while is_listed() {
         std::thread::sleep(Duration::from_millis(1));
     }

@@ -35,14 +35,14 @@ fn never() -> Fuse {
 
 /// Tags each number with the active revision, which must be the same before and after the shuffle. Buffers
 /// one batch, at most until the next barrier.
-struct Stamp {
+struct RevisionTagger {
     is_first: bool,
-    held: Option<Pairs>,
+    buffered: Option<Pairs>,
     revision: i64,
     fails: Fuse,
 }
 
-impl Operator<Pairs, Pairs> for Stamp {
+impl Operator<Pairs, Pairs> for RevisionTagger {
     fn open(&mut self, _context: &OperatorContext) -> OperatorResult<()> {
         Ok(())
     }
@@ -56,14 +56,14 @@ impl Operator<Pairs, Pairs> for Stamp {
         if (self.fails)() {
             return Err(OperatorError::recoverable("the fuse is blown"));
         }
-        match self.held.replace(batch) {
+        match self.buffered.replace(batch) {
             Some(batch) => self.stamp(batch, out),
             None => Ok(()),
         }
     }
 
     fn flush(&mut self, out: &mut dyn Output<Pairs>) -> OperatorResult<()> {
-        match self.held.take() {
+        match self.buffered.take() {
             Some(batch) => self.stamp(batch, out),
             None => Ok(()),
         }
@@ -74,7 +74,7 @@ impl Operator<Pairs, Pairs> for Stamp {
     }
 }
 
-impl Stamp {
+impl RevisionTagger {
     fn stamp(&mut self, batch: Pairs, out: &mut dyn Output<Pairs>) -> OperatorResult<()> {
         let stamp = |(a, b): &(i64, i64)| {
             if self.is_first {
@@ -95,7 +95,7 @@ fn graph(parallelism: (usize, usize), pause: Duration, fuse: &Fuse, committed: &
     let stamp = |name: &str, is_first: bool| {
         let fuse = if is_first { never() } else { fuse.clone() };
         let make = move || {
-            Box::new(Stamp { is_first, held: None, revision: -1, fails: fuse.clone() })
+            Box::new(RevisionTagger { is_first, buffered: None, revision: -1, fails: fuse.clone() })
                 as Box<dyn Operator<Pairs, Pairs>>
         };
         OperatorNode::new(name, name, Arc::new(make))
@@ -134,7 +134,10 @@ fn check(committed: &Committed) -> Vec<u64> {
 }
 
 /// Changes the configuration until the job ends.
-fn under_changes(job: JobHandle, from: u64) -> (Result<JobStatus, streamkeeper_dataflow::Error>, u64) {
+fn run_with_config_changes(
+    job: JobHandle,
+    from: u64,
+) -> (Result<JobStatus, streamkeeper_dataflow::Error>, u64) {
     let (job_config, stop) = (job.reconfigurer(), Arc::new(AtomicBool::new(false)));
     let stopped = stop.clone();
     let changes = std::thread::spawn(move || {
@@ -164,7 +167,8 @@ fn each_row_sees_one_revision_despite_failures() {
         let left = AtomicU64::new(fuse);
         let blows: Fuse = Arc::new(move || left.fetch_sub(1, Ordering::SeqCst) == 1);
         let graph = graph(parallelism, Duration::from_millis(3), &blows, &committed);
-        let (status, restarts) = under_changes(start(graph, config, storage, None).expect("valid"), 2);
+        let (status, restarts) =
+            run_with_config_changes(start(graph, config, storage, None).expect("valid"), 2);
         assert_eq!(status.expect("restarted"), JobStatus::Finished);
         assert_eq!(restarts, u64::from(fuse < u64::MAX));
         let revisions: BTreeSet<u64> = check(&committed).into_iter().collect();

@@ -13,13 +13,13 @@ use streamkeeper_dataflow::job::workers::Adoption;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, StartMode};
 
 use crate::exactly_once::{Committed, PER_SPLIT, SPLITS, Setup, check, graph};
-use crate::workers::{Cluster, RESTARTS, Random, Sent, alone};
+use crate::workers::{Cluster, RESTARTS, Random, ReportEnvelope, start_single_worker};
 
 /// A run, as its leader sees it.
 struct Run {
     random: Random,
     cluster: Cluster,
-    inbox: mpsc::Receiver<Sent>,
+    inbox: mpsc::Receiver<ReportEnvelope>,
     committed: Committed,
     setup: Setup,
     /// Only move slots, without changing the parallelism.
@@ -229,7 +229,7 @@ fn rescaling_is_exactly_once_when_workers_and_masters_die() {
 fn one_worker() -> (TaskExecutor, mpsc::Receiver<Report>) {
     let (committed, setup) = (Committed::default(), setup(2));
     let graph = Arc::new(graph(&setup, &committed));
-    let (executor, inbox, worker) = alone(&graph);
+    let (executor, inbox, worker) = start_single_worker(&graph);
     executor.order(Order::Deploy(Deployment {
         vertices: (0..3).map(|vertex| (vertex, 0)).collect(),
         slots: vec![worker.clone(), worker],

@@ -19,7 +19,7 @@ use crate::exactly_once::{config, wait};
 type Times = Records<u64>;
 
 /// Splits that have been read up to these times; each has one more record.
-struct Begun(&'static [Timestamp]);
+struct RestoredSource(&'static [Timestamp]);
 
 struct Splits(Vec<Split>);
 
@@ -37,7 +37,7 @@ impl SplitEnumerator for Splits {
     }
 }
 
-impl Source<Times> for Begun {
+impl Source<Times> for RestoredSource {
     fn enumerator(&self, _: usize, _: Option<&[u8]>) -> OperatorResult<Box<dyn SplitEnumerator>> {
         let split =
             |watermark: Timestamp| Split { id: watermark.to_string(), payload: Vec::new(), watermark };
@@ -45,22 +45,27 @@ impl Source<Times> for Begun {
     }
 
     fn reader(&self, _: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<Times>>> {
-        Ok(Box::new(Patient { splits: Vec::new(), all: self.0.len(), begun: false, read: None }))
+        Ok(Box::new(AllSplitsReader {
+            splits: Vec::new(),
+            expected_splits: self.0.len(),
+            has_all_splits: false,
+            read: None,
+        }))
     }
 }
 
 /// Reads nothing before it has all splits.
-struct Patient {
+struct AllSplitsReader {
     splits: Vec<Split>,
-    all: usize,
-    begun: bool,
+    expected_splits: usize,
+    has_all_splits: bool,
     read: Option<String>,
 }
 
-impl SourceReader<Times> for Patient {
+impl SourceReader<Times> for AllSplitsReader {
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
         self.splits.push(split);
-        self.begun = self.splits.len() == self.all;
+        self.has_all_splits = self.splits.len() == self.expected_splits;
         Ok(())
     }
 
@@ -68,7 +73,7 @@ impl SourceReader<Times> for Patient {
         if let Some(split) = self.read.take() {
             return Ok(Poll::SplitEnd(split));
         }
-        let Some(split) = self.splits.pop_if(|_| self.begun) else { return Ok(Poll::NeedSplit) };
+        let Some(split) = self.splits.pop_if(|_| self.has_all_splits) else { return Ok(Poll::NeedSplit) };
         self.read = Some(split.id.clone());
         Ok(Poll::Batch { split: split.id, batch: Records::new(vec![0], vec![split.watermark + 1]) })
     }
@@ -79,9 +84,9 @@ impl SourceReader<Times> for Patient {
 }
 
 /// Records each record's timestamp and the watermark that precedes it.
-struct Note(Timestamp, Arc<Mutex<Vec<(Timestamp, Timestamp)>>>);
+struct WatermarkRecorder(Timestamp, Arc<Mutex<Vec<(Timestamp, Timestamp)>>>);
 
-impl Operator<Times, Times> for Note {
+impl Operator<Times, Times> for WatermarkRecorder {
     fn open(&mut self, _: &OperatorContext) -> OperatorResult<()> {
         Ok(())
     }
@@ -100,10 +105,11 @@ impl Operator<Times, Times> for Note {
     }
 }
 
-fn note(seen: &Arc<Mutex<Vec<(Timestamp, Timestamp)>>>) -> OperatorNode<Times, Times> {
+fn recorder(seen: &Arc<Mutex<Vec<(Timestamp, Timestamp)>>>) -> OperatorNode<Times, Times> {
     let seen = seen.clone();
-    let note = move || Box::new(Note(Timestamp::MIN, seen.clone())) as Box<dyn Operator<Times, Times>>;
-    OperatorNode::new("note", "note", Arc::new(note))
+    let recorder =
+        move || Box::new(WatermarkRecorder(Timestamp::MIN, seen.clone())) as Box<dyn Operator<Times, Times>>;
+    OperatorNode::new("note", "note", Arc::new(recorder))
 }
 
 fn run(graph: JobGraph) {
@@ -117,7 +123,7 @@ fn run(graph: JobGraph) {
 fn records_of_a_lagging_split_are_not_late() {
     let seen = Arc::default();
     let mut graph = JobGraph::new(1);
-    graph.add_source("begun", "begun", 1, Arc::new(Begun(&[0, 100])), None, vec![note(&seen)]);
+    graph.add_source("begun", "begun", 1, Arc::new(RestoredSource(&[0, 100])), None, vec![recorder(&seen)]);
     run(graph);
     assert_eq!(*seen.lock().expect("no panic while held"), [(1, 0), (101, 100)]);
 }
@@ -149,42 +155,48 @@ impl Operator<Times, Times> for Slow {
 fn reader_without_splits_does_not_block_watermarks_even_if_forwarding_is_slow() {
     let seen = Arc::default();
     let mut graph = JobGraph::new(2);
-    let from = graph.add_source("begun", "begun", 2, Arc::new(Begun(&[100])), None, vec![]);
+    let from = graph.add_source("begun", "begun", 2, Arc::new(RestoredSource(&[100])), None, vec![]);
     let slow = || Box::new(Slow { has_records: false }) as Box<dyn Operator<Times, Times>>;
     let slow = OperatorNode::new("slow", "slow", Arc::new(slow));
     let from =
         graph.add_operator(2, vec![Input { from, exchange: Exchange::Forward, index: 0 }], slow, vec![]);
-    graph.add_operator(1, vec![Input { from, exchange: Exchange::Rebalance, index: 0 }], note(&seen), vec![]);
+    graph.add_operator(
+        1,
+        vec![Input { from, exchange: Exchange::Rebalance, index: 0 }],
+        recorder(&seen),
+        vec![],
+    );
     run(graph);
     assert_eq!(*seen.lock().expect("no panic while held"), [(101, 100)]);
 }
 
 /// A source whose second reader starts late.
-struct Uneven(Begun);
+struct LateReaderSource(RestoredSource);
 
-impl Source<Times> for Uneven {
+impl Source<Times> for LateReaderSource {
     fn enumerator(&self, readers: usize, from: Option<&[u8]>) -> OperatorResult<Box<dyn SplitEnumerator>> {
         self.0.enumerator(readers, from)
     }
 
     fn reader(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<Times>>> {
-        let reader = Patient { splits: Vec::new(), all: 1, begun: false, read: None };
-        Ok(Box::new(Hesitant { reader, hesitates: context.subtask == 1 }))
+        let reader =
+            AllSplitsReader { splits: Vec::new(), expected_splits: 1, has_all_splits: false, read: None };
+        Ok(Box::new(LateReader { reader, starts_late: context.subtask == 1 }))
     }
 }
 
-struct Hesitant {
-    reader: Patient,
-    hesitates: bool,
+struct LateReader {
+    reader: AllSplitsReader,
+    starts_late: bool,
 }
 
-impl SourceReader<Times> for Hesitant {
+impl SourceReader<Times> for LateReader {
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
         self.reader.add_split(split)
     }
 
     fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<Times>> {
-        if std::mem::take(&mut self.hesitates) {
+        if std::mem::take(&mut self.starts_late) {
             std::thread::sleep(Duration::from_millis(100));
             // Simulate an empty split. A checkpoint has begun meanwhile, so its barrier is next.
             return Ok(Poll::SplitEnd("empty".into()));
@@ -202,9 +214,16 @@ fn reader_watermark_reaches_consumers_before_the_first_barrier() {
     for (splits, first) in [(&[100][..], (101, 100)), (&[100, 50], (51, 50))] {
         let seen = Arc::default();
         let mut graph = JobGraph::new(2);
-        let from = graph.add_source("begun", "begun", 2, Arc::new(Uneven(Begun(splits))), None, vec![]);
+        let from = graph.add_source(
+            "begun",
+            "begun",
+            2,
+            Arc::new(LateReaderSource(RestoredSource(splits))),
+            None,
+            vec![],
+        );
         let inputs = vec![Input { from, exchange: Exchange::Rebalance, index: 0 }];
-        graph.add_operator(1, inputs, note(&seen), vec![]);
+        graph.add_operator(1, inputs, recorder(&seen), vec![]);
         run(graph);
         let mut seen = std::mem::take(&mut *seen.lock().expect("no panic while held"));
         seen.sort_unstable();

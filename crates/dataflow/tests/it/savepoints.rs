@@ -39,7 +39,7 @@ fn begin(setup: &Setup, committed: &Committed) -> JobHandle {
 }
 
 /// Starts a job from a savepoint.
-fn go_on(graph: JobGraph, savepoint: &Path, claim: bool, allow: bool) -> Result<JobHandle, Error> {
+fn restore_job(graph: JobGraph, savepoint: &Path, claim: bool, allow: bool) -> Result<JobHandle, Error> {
     let lineage = new_lineage();
     let storage = CheckpointStorage::in_memory(&lineage)?;
     let checkpoint = import(&storage, &lineage, savepoint, claim)?;
@@ -49,10 +49,10 @@ fn go_on(graph: JobGraph, savepoint: &Path, claim: bool, allow: bool) -> Result<
     start(graph, config, storage, Some(restored))
 }
 
-fn ask(job: &JobHandle, trigger: Trigger) -> Result<CheckpointId, String> {
-    let (tell, told) = mpsc::channel();
-    job.trigger(trigger, Reply::new(move |answer| drop(tell.send(answer))));
-    told.recv().expect("each request is answered")
+fn trigger_and_wait(job: &JobHandle, trigger: Trigger) -> Result<CheckpointId, String> {
+    let (sender, receiver) = mpsc::channel();
+    job.trigger(trigger, Reply::new(move |answer| drop(sender.send(answer))));
+    receiver.recv().expect("each request is answered")
 }
 
 fn rows(committed: &Committed) -> usize {
@@ -80,7 +80,7 @@ fn job_stopped_with_savepoint_resumes_elsewhere_at_another_parallelism() {
         let job = begin(&setup((2, 3, 2)), &committed);
         wait_for_rows(&job);
         let savepoint = directory.path().join("savepoint-1");
-        let checkpoint = ask(&job, stop(savepoint.clone(), drain)).expect("complete");
+        let checkpoint = trigger_and_wait(&job, stop(savepoint.clone(), drain)).expect("complete");
         let before = rows(&committed);
         assert!(checkpoint == 1 && before > 0, "what was written is committed before the answer");
         assert_eq!(job.wait().expect("no failure"), JobStatus::Finished);
@@ -93,7 +93,7 @@ fn job_stopped_with_savepoint_resumes_elsewhere_at_another_parallelism() {
             std::fs::metadata(moved.join("_metadata")).and_then(|file| file.modified()).expect("there");
         let written = written.duration_since(std::time::UNIX_EPOCH).expect("after 1970").as_millis();
         assert!(written.abs_diff(manifest.timestamp_ms as u128) < 3_600_000, "{}", manifest.timestamp_ms);
-        let job = go_on(graph(&setup((1, 2, 3)), &committed), &moved, false, false).expect("it fits");
+        let job = restore_job(graph(&setup((1, 2, 3)), &committed), &moved, false, false).expect("it fits");
         assert_eq!(job.wait().expect("no failure"), JobStatus::Finished);
         check(&committed);
         assert!(is_savepoint(&moved), "it is not the job's");
@@ -107,11 +107,11 @@ fn savepoint_commits_nothing_until_a_job_restores_it() {
     let job = begin(&setup((2, 2, 2)), &committed);
     wait_for_rows(&job);
     let savepoint = directory.path().join("s");
-    ask(&job, Trigger::Savepoint(savepoint.clone())).expect("complete");
+    trigger_and_wait(&job, Trigger::Savepoint(savepoint.clone())).expect("complete");
     assert_eq!(rows(&committed), 0);
     job.cancel();
     assert_eq!(job.wait().expect("no failure"), JobStatus::Canceled);
-    let job = go_on(graph(&setup((3, 1, 1)), &committed), &savepoint, true, false).expect("it fits");
+    let job = restore_job(graph(&setup((3, 1, 1)), &committed), &savepoint, true, false).expect("it fits");
     assert_eq!(job.wait().expect("no failure"), JobStatus::Finished);
     check(&committed);
     assert!(!savepoint.exists(), "it was the job's, which did not need it any more");
@@ -145,7 +145,7 @@ fn restored_checkpoint_is_unchanged_unless_claimed() {
         let storage = CheckpointStorage::directory(directory.path(), &lineage).expect("writable");
         let job = start(graph(&setup((2, 3, 2)), &committed), quiet, storage, None).expect("valid");
         wait_for_rows(&job);
-        let id = ask(&job, Trigger::Checkpoint).expect("complete");
+        let id = trigger_and_wait(&job, Trigger::Checkpoint).expect("complete");
         job.cancel();
         job.wait().expect("no failure");
         let original = directory.path().join(&lineage);
@@ -185,7 +185,7 @@ fn a_job_that_fails_after_a_savepoint_repeats_nothing() {
         let job = start(graph(&setup, &committed), config, storage, None).expect("valid");
         let mut taken = 0;
         for n in 0.. {
-            match ask(&job, Trigger::Savepoint(directory.path().join(format!("{fuse}-{n}")))) {
+            match trigger_and_wait(&job, Trigger::Savepoint(directory.path().join(format!("{fuse}-{n}")))) {
                 Ok(_) => taken += 1,
                 Err(reason) if reason.contains("has ended") || reason.contains("has finished") => break,
                 Err(_) => {}
@@ -208,7 +208,7 @@ fn state_of_removed_operators_is_rejected_unless_allowed() {
     let job = begin(&setup((1, 2, 1)), &Committed::default());
     wait_for_rows(&job);
     let savepoint = directory.path().join("s");
-    ask(&job, stop(savepoint.clone(), false)).expect("complete");
+    trigger_and_wait(&job, stop(savepoint.clone(), false)).expect("complete");
     let committed = Committed::default();
     let changed = || {
         let whole = graph(&setup((1, 1, 1)), &committed);
@@ -222,12 +222,12 @@ fn state_of_removed_operators_is_rejected_unless_allowed() {
         graph.add_operator(1, vec![Input { from, exchange: Exchange::Rebalance, index: 0 }], sink, vec![]);
         graph
     };
-    let error = go_on(changed(), &savepoint, false, false).err().expect("refused").to_string();
+    let error = restore_job(changed(), &savepoint, false, false).err().expect("refused").to_string();
     assert!(
         error.contains("count in `count` (`counts`)") && error.contains("--allow-non-restored-state"),
         "{error}"
     );
-    let job = go_on(changed(), &savepoint, false, true).expect("allowed");
+    let job = restore_job(changed(), &savepoint, false, true).expect("allowed");
     assert_eq!(job.wait().expect("no failure"), JobStatus::Finished);
     assert!(rows(&committed) > 0);
 }
@@ -239,15 +239,15 @@ fn dispose_deletes_only_savepoints_and_only_their_files() {
     let error = dispose(&savepoint).expect_err("there is none").to_string();
     assert!(error.contains("not a savepoint"), "{error}");
     let job = begin(&setup((1, 1, 1)), &Committed::default());
-    ask(&job, Trigger::Savepoint(savepoint.clone())).expect("complete");
+    trigger_and_wait(&job, Trigger::Savepoint(savepoint.clone())).expect("complete");
     std::fs::write(savepoint.join("notes.txt"), "mine").expect("writable");
     dispose(&savepoint).expect("a savepoint");
     let left: Vec<_> = std::fs::read_dir(&savepoint).expect("it stays").collect();
     assert_eq!(left.len(), 1);
     let checkpoint = directory.path().join("chk-7");
-    ask(&job, Trigger::Savepoint(checkpoint.clone())).expect("complete");
+    trigger_and_wait(&job, Trigger::Savepoint(checkpoint.clone())).expect("complete");
     let error = dispose(&checkpoint).expect_err("named as one of a job").to_string();
     assert!(error.contains("a checkpoint") && checkpoint.join("_metadata").is_file(), "{error}");
     job.cancel();
-    assert_eq!(ask(&job, Trigger::Checkpoint).map_err(|e| e.contains("has ended")), Err(true));
+    assert_eq!(trigger_and_wait(&job, Trigger::Checkpoint).map_err(|e| e.contains("has ended")), Err(true));
 }

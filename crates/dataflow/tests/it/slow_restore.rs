@@ -19,17 +19,17 @@ const FRAMES: u16 = 50;
 const FRAME_PAUSE: Duration = Duration::from_millis(100);
 
 /// Has large state, fails after its first checkpoint, and then restores slowly, counting the frames.
-struct Large {
-    taken: Arc<AtomicUsize>,
+struct LargeStateOperator {
+    restored_frames: Arc<AtomicUsize>,
     fails: bool,
 }
 
-impl Operator<Pairs, Pairs> for Large {
+impl Operator<Pairs, Pairs> for LargeStateOperator {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.fails = context.restored.is_empty();
         for frame in context.restored.keyed("rows", "bytes")? {
             frame?;
-            self.taken.fetch_add(1, Ordering::Relaxed);
+            self.restored_frames.fetch_add(1, Ordering::Relaxed);
             std::thread::sleep(FRAME_PAUSE);
         }
         Ok(())
@@ -57,9 +57,12 @@ impl Operator<Pairs, Pairs> for Large {
 
 #[test]
 fn restore_may_exceed_the_checkpoint_timeout() {
-    let taken = Arc::new(AtomicUsize::new(0));
-    let counted = taken.clone();
-    let large = move || Box::new(Large { taken: counted.clone(), fails: false }) as Box<dyn Operator<_, _>>;
+    let restored_frames = Arc::new(AtomicUsize::new(0));
+    let counted = restored_frames.clone();
+    let large = move || {
+        Box::new(LargeStateOperator { restored_frames: counted.clone(), fails: false })
+            as Box<dyn Operator<_, _>>
+    };
     let large = OperatorNode::new("large", "large", Arc::new(large));
     let mut graph = JobGraph::new(128);
     let numbers = Arc::new(Numbers { pause: Duration::ZERO, work: Arc::default() });
@@ -70,5 +73,5 @@ fn restore_may_exceed_the_checkpoint_timeout() {
     let storage = CheckpointStorage::in_memory(&lineage).expect("storage");
     let (status, restarts) = wait(start(graph, config, storage, None).expect("valid"));
     assert_eq!((status.expect("no failure"), restarts), (JobStatus::Finished, 1));
-    assert_eq!(taken.load(Ordering::Relaxed), usize::from(FRAMES));
+    assert_eq!(restored_frames.load(Ordering::Relaxed), usize::from(FRAMES));
 }

@@ -1,5 +1,5 @@
-//! A job on several workers that die, under masters that are replaced: each number is committed exactly once, and tasks whose
-//! master is replaced do not notice.
+//! A job on several workers that die, under masters that are replaced: each number is committed exactly once,
+//! and tasks whose master is replaced do not notice.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -42,14 +42,14 @@ struct Queue {
     consumer: Option<Arc<Signal>>,
 }
 
-struct End(Arc<Frames>, ChannelId);
+struct ChannelEndpoint(Arc<Frames>, ChannelId);
 
 #[derive(Clone)]
-pub(crate) struct Wires(Arc<Frames>);
+pub(crate) struct InProcessNetwork(Arc<Frames>);
 
-impl Network for Wires {
+impl Network for InProcessNetwork {
     fn sender(&self, channel: ChannelId, _: &str, _: usize, _: Arc<Signal>) -> Box<dyn FrameSender> {
-        Box::new(End(self.0.clone(), channel))
+        Box::new(ChannelEndpoint(self.0.clone(), channel))
     }
 
     fn receiver(
@@ -60,7 +60,7 @@ impl Network for Wires {
         consumer: Arc<Signal>,
     ) -> Box<dyn FrameReceiver> {
         self.0.with(channel, |queue| queue.consumer = Some(consumer));
-        Box::new(End(self.0.clone(), channel))
+        Box::new(ChannelEndpoint(self.0.clone(), channel))
     }
 }
 
@@ -70,7 +70,7 @@ impl Frames {
     }
 }
 
-impl FrameSender for End {
+impl FrameSender for ChannelEndpoint {
     fn send(&mut self, kind: FrameKind, parts: Vec<Buffer>) -> OperatorResult<()> {
         let bytes: Vec<u8> = parts.iter().flat_map(|part| part.as_slice().to_vec()).collect();
         self.0.with(self.1, |queue| {
@@ -85,7 +85,7 @@ impl FrameSender for End {
     }
 }
 
-impl FrameReceiver for End {
+impl FrameReceiver for ChannelEndpoint {
     fn receive(&mut self) -> OperatorResult<Option<(FrameKind, Buffer)>> {
         Ok(self.0.with(self.1, |queue| queue.frames.pop_front()))
     }
@@ -97,25 +97,25 @@ pub(crate) struct Cluster {
     pub(crate) storage: Arc<CheckpointStorage>,
     pointer: Arc<dyn CheckpointStore>,
     lineage: String,
-    wires: Wires,
+    wires: InProcessNetwork,
     pub(crate) shared: Arc<Shared>,
-    reports: mpsc::Sender<Sent>,
-    born: usize,
+    reports: mpsc::Sender<ReportEnvelope>,
+    started_workers: usize,
     pub(crate) term: u64,
 }
 
 /// The leader's simulated ZooKeeper data, and the reachable workers.
 #[derive(Default)]
 pub(crate) struct Shared {
-    pub(crate) executors: Mutex<BTreeMap<WorkerId, Running>>,
+    pub(crate) executors: Mutex<BTreeMap<WorkerId, RunningWorker>>,
     pub(crate) slots: Mutex<Vec<Worker>>,
     pub(crate) attempts: Mutex<BTreeMap<usize, u32>>,
 }
 
 /// The connection to the workers for a master with this job graph.
-struct Reached(Arc<Shared>, Arc<JobGraph>);
+struct WorkerConnections(Arc<Shared>, Arc<JobGraph>);
 
-impl Workers for Reached {
+impl Workers for WorkerConnections {
     fn place(
         &mut self,
         slots: usize,
@@ -149,13 +149,13 @@ impl Workers for Reached {
 }
 
 /// A report with its sender and the master's term. Reports for an earlier term are dropped.
-pub(crate) type Sent = (WorkerId, u64, Report);
+pub(crate) type ReportEnvelope = (WorkerId, u64, Report);
 
 /// Creates a reporter that serializes reports, as the network transport does.
-fn by_network(
+fn serializing_reporter(
     worker: WorkerId,
     term: Arc<AtomicU64>,
-    to: mpsc::Sender<Sent>,
+    to: mpsc::Sender<ReportEnvelope>,
 ) -> Box<dyn FnMut(Report) + Send> {
     Box::new(move |report| {
         let bytes = postcard::to_allocvec(&report).expect("a report can be sent");
@@ -166,7 +166,7 @@ fn by_network(
 }
 
 /// A worker, and the term of the master that it reports to.
-pub(crate) struct Running {
+pub(crate) struct RunningWorker {
     pub(crate) worker: Worker,
     pub(crate) executor: TaskExecutor,
     term: Arc<AtomicU64>,
@@ -174,7 +174,7 @@ pub(crate) struct Running {
     plan: AtomicU64,
 }
 
-impl Running {
+impl RunningWorker {
     /// Switches the worker to this job graph, if it has another.
     pub(crate) fn plan(&self, graph: &Arc<JobGraph>) {
         if self.plan.swap(graph.fingerprint(), Ordering::SeqCst) != graph.fingerprint() {
@@ -200,7 +200,7 @@ impl Running {
 
 impl Cluster {
     /// Starts a cluster with three workers.
-    pub(crate) fn start(graph: JobGraph, reports: mpsc::Sender<Sent>) -> Self {
+    pub(crate) fn start(graph: JobGraph, reports: mpsc::Sender<ReportEnvelope>) -> Self {
         let lineage = new_lineage();
         let storage = Arc::new(CheckpointStorage::in_memory(&lineage).expect("memory"));
         let mut cluster = Self {
@@ -208,10 +208,10 @@ impl Cluster {
             pointer: storage.clone(),
             storage,
             lineage,
-            wires: Wires(Arc::default()),
+            wires: InProcessNetwork(Arc::default()),
             shared: Arc::default(),
             reports,
-            born: 0,
+            started_workers: 0,
             term: 0,
         };
         (0..3).for_each(|_| cluster.start_worker());
@@ -219,8 +219,8 @@ impl Cluster {
     }
 
     pub(crate) fn start_worker(&mut self) {
-        self.born += 1;
-        let id = format!("tm-{}", self.born);
+        self.started_workers += 1;
+        let id = format!("tm-{}", self.started_workers);
         let worker = Worker { id: id.clone(), exchange_address: format!("{id}:1") };
         let term = Arc::new(AtomicU64::new(self.term));
         let executor = TaskExecutor::start(ExecutorSetup {
@@ -236,21 +236,20 @@ impl Cluster {
             metrics: metrics_of(&self.graph),
             clock: Arc::new(SystemClock),
             epoch: None,
-            reports: by_network(id.clone(), term.clone(), self.reports.clone()),
+            reports: serializing_reporter(id.clone(), term.clone(), self.reports.clone()),
         });
         let executor = executor.expect("a thread");
-        self.shared
-            .executors
-            .lock()
-            .expect("no panic while held")
-            .insert(id, Running { worker, executor, term, plan: AtomicU64::new(self.graph.fingerprint()) });
+        self.shared.executors.lock().expect("no panic while held").insert(
+            id,
+            RunningWorker { worker, executor, term, plan: AtomicU64::new(self.graph.fingerprint()) },
+        );
     }
 
     pub(crate) fn lead(&self, begin: StartMode, committed: &Committed, setup: &Setup) -> JobHandle {
         let graph = Arc::new(graph(setup, committed));
         start_master(MasterSetup {
             metrics: metrics_of(&graph),
-            workers: Box::new(Reached(self.shared.clone(), graph.clone())),
+            workers: Box::new(WorkerConnections(self.shared.clone(), graph.clone())),
             graph,
             config: config(&self.lineage, RESTARTS),
             storage: self.storage.clone(),
@@ -412,7 +411,7 @@ pub(crate) fn attempts(cluster: &Cluster) -> u32 {
 }
 
 /// Starts a single worker, and returns it with its report channel.
-pub(crate) fn alone(graph: &Arc<JobGraph>) -> (TaskExecutor, mpsc::Receiver<Report>, Worker) {
+pub(crate) fn start_single_worker(graph: &Arc<JobGraph>) -> (TaskExecutor, mpsc::Receiver<Report>, Worker) {
     let lineage = new_lineage();
     let (reports, inbox) = mpsc::channel();
     let worker = Worker { id: "tm".into(), exchange_address: String::new() };
@@ -445,7 +444,7 @@ fn a_task_commits_nothing_for_a_checkpoint_that_it_took_no_part_in() {
         restart: RESTARTS,
     };
     let graph = Arc::new(graph(&setup, &committed));
-    let (executor, inbox, worker) = alone(&graph);
+    let (executor, inbox, worker) = start_single_worker(&graph);
     let mut enumerator =
         Numbers { pause: setup.pause, work: Arc::default() }.enumerator(1, None).expect("splits");
     executor.order(Order::Deploy(Deployment {
@@ -483,9 +482,9 @@ fn a_task_commits_nothing_for_a_checkpoint_that_it_took_no_part_in() {
 }
 
 /// A checkpoint pointer whose writes fail intermittently.
-struct Unsteady(Arc<CheckpointStorage>, AtomicU64);
+struct FlakyPointer(Arc<CheckpointStorage>, AtomicU64);
 
-impl CheckpointStore for Unsteady {
+impl CheckpointStore for FlakyPointer {
     fn load(&self) -> Result<Option<Pointer>, String> {
         self.0.load()
     }
@@ -510,7 +509,7 @@ fn tasks_restart_when_checkpoint_failures_exceed_the_limit() {
     };
     let (reports, inbox) = mpsc::channel();
     let mut cluster = Cluster::start(graph(&setup, &committed), reports);
-    cluster.pointer = Arc::new(Unsteady(cluster.storage.clone(), AtomicU64::new(0)));
+    cluster.pointer = Arc::new(FlakyPointer(cluster.storage.clone(), AtomicU64::new(0)));
     let job = cluster.lead(StartMode::Fresh, &committed, &setup);
     let deadline = Instant::now() + Duration::from_secs(60);
     while !job.is_done() {
