@@ -283,3 +283,15 @@ pub fn parse_decimal(text: &str, scale: u32) -> Option<i128> {
     }
     Some(if negative { -value } else { value })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn decimals_at_the_limits_neither_hang_nor_overflow() {
+        assert_eq!(parse_decimal("0e2000000000", 2), Some(0));
+        assert_eq!(parse_decimal("1e2000000000", 2), None);
+        assert_eq!(parse_decimal(&format!("{}.5", i128::MAX), 0), None);
+    }
+}
