@@ -14,15 +14,15 @@ use crate::connector::OptionMap;
 /// A table in an external catalog.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ExternalTable {
-    /// Its columns, each with its comment.
+    /// The columns, each with its comment.
     pub columns: Vec<(Field, Option<String>)>,
     /// The columns of its primary key.
     pub primary_key: Vec<String>,
-    /// `PARTITIONED BY`.
+    /// The columns in the `PARTITIONED BY` clause.
     pub partition_keys: Vec<String>,
-    /// `COMMENT`.
+    /// The table's `COMMENT` clause.
     pub comment: Option<String>,
-    /// Its `WITH` clause.
+    /// The options in the table's `WITH` clause.
     pub options: OptionMap,
 }
 
@@ -57,8 +57,8 @@ pub enum ColumnChange<'a> {
     },
 }
 
-/// The option in which a catalog lists the columns that were added to a table, oldest first. An INSERT that was
-/// written before they existed omits them.
+/// The option in which a catalog lists the columns that were added to a table, oldest first. An INSERT that
+/// was written before they existed omits them.
 pub const ADDED_COLUMNS: &str = "added-columns";
 
 /// The names in the option [`ADDED_COLUMNS`], which are separated by `;`.
@@ -90,21 +90,21 @@ pub type ProcedureResult = Vec<(&'static str, i64)>;
 /// rejects the request.
 #[allow(clippy::missing_errors_doc, reason = "see above")]
 pub trait ExternalCatalog: Send + Sync {
-    /// The database that `USE CATALOG` leads to.
+    /// The database that `USE CATALOG` selects.
     fn default_database(&self) -> &str;
 
-    /// The names of its databases.
+    /// Lists the catalog's databases.
     fn databases(&self) -> Result<Vec<String>, ConnectorError>;
 
-    /// Whether there is such a database.
+    /// Whether the database exists.
     fn has_database(&self, database: &str) -> Result<bool, ConnectorError> {
         Ok(self.databases()?.iter().any(|known| known == database))
     }
 
-    /// The names of the tables of a database; of one that is not there, none.
+    /// Lists the tables of a database. The list is empty if the database does not exist.
     fn tables(&self, database: &str) -> Result<Vec<String>, ConnectorError>;
 
-    /// A table as it is now, if there is one.
+    /// The current definition of a table, or `None` if it does not exist.
     fn table(&self, database: &str, name: &str) -> Result<Option<ExternalTable>, ConnectorError>;
 
     /// The names of the procedures in a namespace, each with the names of its parameters.
@@ -122,7 +122,7 @@ pub trait ExternalCatalog: Send + Sync {
         Err(ConnectorError::invalid(format!("procedure `{procedure}` does not exist")))
     }
 
-    /// Makes a change, at once.
+    /// Applies a DDL operation immediately.
     fn change(&self, database: &str, change: Change<'_>) -> Result<(), ConnectorError>;
 
     /// Changes the columns of a table.
@@ -138,7 +138,7 @@ pub trait ExternalCatalog: Send + Sync {
     }
 }
 
-/// Refuses options but for these, and those that every catalog has.
+/// Rejects all options except `known` and those common to all catalogs.
 #[doc(hidden)]
 pub fn only_options(options: &OptionMap, known: &[&str]) -> Result<(), ConnectorError> {
     let is_known = |name: &str| matches!(name, "type" | "property-version") || known.contains(&name);

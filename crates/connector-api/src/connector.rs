@@ -25,52 +25,55 @@ pub type TableFactoryFn<R, T> = fn(&TableDescriptor, &R, &Options<'_>) -> Result
 /// A connector, selected by a table's `'connector'` option.
 #[derive(Clone, Copy)]
 pub struct Connector {
-    /// The option's value.
+    /// The value of the `'connector'` option that selects this connector.
     pub name: &'static str,
-    /// What may stand beside it in the `WITH` clause, but for the options of formats.
+    /// The options allowed in the `WITH` clause, excluding format options.
     pub options: &'static [&'static [OptionSpec]],
-    /// `None`: nothing can be read. Refuses the options that it does not know, by [`Options::finish`].
+    /// Creates the source, or `None` for a write-only connector. The function must reject unknown options by
+    /// calling [`Options::finish`].
     pub source: Option<TableFactoryFn<ScanRequest, ScanTable>>,
-    /// How rows are looked up.
+    /// How the connector supports lookup joins.
     pub lookup: Lookup,
-    /// `None`: nothing can be written.
+    /// The sink definition, or `None` for a read-only connector.
     pub sink: Option<SinkConnector>,
-    /// `None`: there are no `METADATA` columns.
+    /// The supported `METADATA` columns, if any.
     pub metadata: Option<MetadataKeys>,
-    /// Whether what is read is updated and deleted: its batches have a row-kind column at their end.
+    /// Whether the source emits updates and deletes. If so, the last column of its batches is the row kind.
     pub gives_changes: fn(&OptionMap) -> bool,
-    /// Whether of what is read only the newest row of each primary key is told, and which keys are gone.
+    /// Whether the source is an upsert stream: it emits only the latest row of each primary key, and deleted
+    /// keys.
     pub gives_upserts: fn(&OptionMap) -> bool,
-    /// Whether its sink has a use for the old rows of updates.
+    /// Whether the sink needs `UPDATE_BEFORE` rows.
     pub needs_update_before: bool,
 }
 
 /// How a connector supports lookup joins.
 #[derive(Clone, Copy)]
 pub enum Lookup {
-    /// They are not.
+    /// Lookup joins are not supported.
     No,
-    /// By following what changes.
+    /// The connector provides its own lookup source, which tracks the table's changes.
     Follows(TableFactoryFn<ScanRequest, Arc<dyn LookupSource>>),
-    /// By reading the whole table anew, which [`Connector::source`] can do in the end, every so often.
+    /// The whole table is cached, and reloaded periodically with a bounded scan by [`Connector::source`].
     Reads,
 }
 
 /// The sink side of a connector.
 #[derive(Clone, Copy)]
 pub struct SinkConnector {
-    /// Makes the sink, and describes it for a person: connector and where it writes to.
+    /// Creates the sink and a human-readable description of the connector and its destination.
     pub create: TableFactoryFn<SinkRequest, (Arc<dyn Sink<RecordBatch>>, String)>,
-    /// Makes what writes the rows, in all subtasks, where one has to commit for all of them. Then the sink has one subtask, and gets what these
-    /// emit in the place of rows.
+    /// Creates the parallel writer operators of a sink that needs a global committer. The sink then has a
+    /// single subtask, which receives the writers' output instead of rows.
     pub writers: Option<TableFactoryFn<SinkRequest, OperatorFactory<RecordBatch, RecordBatch>>>,
-    /// Which changes it takes.
+    /// The kinds of changes that the sink accepts.
     pub accepts: fn(&TableDescriptor) -> ChangelogSupport,
-    /// What a person should know before a new job writes: that there are rows already.
+    /// Returns a warning for the user if a new job's destination already contains rows.
     pub earlier_output: fn(&TableDescriptor) -> Option<String>,
-    /// By which physical columns rows must meet in a subtask, for their order to count; of none: all in one. `None`: they need not.
+    /// The physical columns by which rows must be partitioned to preserve their order. An empty list sends
+    /// all rows to one subtask. `None` means that no partitioning is needed.
     pub keys: fn(&TableDescriptor) -> Option<Vec<usize>>,
-    /// Whether it can replace what is there ([`SinkRequest::overwrites`]).
+    /// Whether the sink supports `INSERT OVERWRITE` ([`SinkRequest::overwrites`]).
     pub overwrites: bool,
 }
 
@@ -79,14 +82,14 @@ pub struct SinkConnector {
 pub struct MetadataKeys {
     /// The keys of `METADATA FROM`, for messages.
     pub keys: &'static str,
-    /// The type of each.
+    /// Returns the data type of a metadata key.
     pub type_of: fn(&str) -> Option<DataType>,
-    /// Those that can be written.
+    /// The writable metadata keys.
     pub written: &'static [&'static str],
 }
 
 impl Connector {
-    /// One that can do nothing yet.
+    /// A connector without a source, sink or options, as a base for struct update syntax.
     pub const fn new(name: &'static str) -> Self {
         Self {
             name,
@@ -103,7 +106,7 @@ impl Connector {
 }
 
 impl SinkConnector {
-    /// One that takes all changes, in any order.
+    /// A sink definition that accepts all kinds of changes.
     pub const fn new(create: TableFactoryFn<SinkRequest, (Arc<dyn Sink<RecordBatch>>, String)>) -> Self {
         Self {
             create,
@@ -116,18 +119,18 @@ impl SinkConnector {
     }
 }
 
-/// Changes of a row have to meet where the format writes them as changes.
+/// Partitions rows by primary key if the format is a changelog format, so a row's changes stay in order.
 #[doc(hidden)]
 pub fn by_primary_key(table: &TableDescriptor) -> Option<Vec<usize>> {
     changes_by_format(&table.options).then(|| table.primary_key.clone())
 }
 
-/// For connectors whose rows are updated and deleted if the format is a change log.
-pub fn changes_by_format(given: &OptionMap) -> bool {
-    given.get("format").or_else(|| given.get("value.format")).is_some_and(|format| is_change_log(format))
+/// Whether the options select a changelog format, whose rows can be updates and deletes.
+pub fn changes_by_format(options: &OptionMap) -> bool {
+    options.get("format").or_else(|| options.get("value.format")).is_some_and(|format| is_change_log(format))
 }
 
-/// The same for a sink.
+/// The changes that a sink accepts: all kinds with a changelog format, otherwise only inserts.
 pub fn takes_changes_by_format(table: &TableDescriptor) -> ChangelogSupport {
     if changes_by_format(&table.options) { ChangelogSupport::All } else { ChangelogSupport::InsertOnly }
 }

@@ -22,13 +22,16 @@ impl Connector {
             )));
         };
         check_projection(table, request)?;
-        if let Some(column) = table.metadata_columns.first().filter(|_| self.metadata.is_none()) {
+        if self.metadata.is_none()
+            && let Some(column) = table.metadata_columns.first()
+        {
             return Err(ConnectorError::invalid(format!(
                 "Invalid metadata key '{}' in column '{}' of table `{}`: connector '{name}' provides \
                  no metadata",
                 column.key, column.name, table.name
             )));
         }
+
         let options = options(table, self);
         let scan = source(table, request, &options)?;
         options.warn_of_ignored(TableUsage::Scan);
@@ -57,6 +60,7 @@ impl Connector {
                 self.name, table.name
             )));
         }
+
         let written = self.metadata.map_or(&[][..], |metadata| metadata.written);
         if let Some(column) = request.metadata.iter().find(|column| !written.contains(&column.key.as_str())) {
             let what = match written {
@@ -68,6 +72,7 @@ impl Connector {
                 column.key, column.name, table.name, self.name
             )));
         }
+
         let options = options(table, self);
         let writers = sink.writers.map(|writers| writers(table, request, &options)).transpose()?;
         let (sink, description) = (sink.create)(table, request, &options)?;
@@ -96,7 +101,7 @@ pub fn check_projection(table: &TableDescriptor, request: &ScanRequest) -> Resul
     }
 }
 
-/// A table's options, and which of them there are.
+/// Creates the parser for a table's options, with the connector's options declared.
 pub fn options<'a>(table: &'a TableDescriptor, connector: &Connector) -> Options<'a> {
     let options = Options::new(&table.name, connector.name, &table.options);
     let options = options.with_warnings(table.warnings.clone()).with_base_dir(&table.base_dir);

@@ -14,14 +14,14 @@ use streamkeeper_dataflow::operator::OperatorContext;
 
 /// A table that can be used in a lookup join.
 pub trait LookupSource: Send + Sync {
-    /// Begins to follow the table for one subtask, whose `context.waker` is notified when there is something to take.
+    /// Subscribes one subtask to the table's changes. `context.waker` is notified when changes are available.
     ///
     /// # Errors
-    /// When it cannot be followed.
+    /// When the subscription cannot be started.
     fn follow(&self, context: &OperatorContext) -> OperatorResult<Box<dyn LookupTable>>;
 
-    /// How to ask for the rows of some keys, which are the values of these columns, numbered as they were asked for; `None`: the table
-    /// is to be followed.
+    /// Returns a client for lookups by key, and its cache settings. `keys` are indices into the projected
+    /// columns. `None` means that the caller must cache the whole table with [`LookupSource::follow`].
     fn ask(&self, keys: &[usize]) -> Option<(Box<dyn KeyLookupTable>, Cache)> {
         let _ = keys;
         None
@@ -30,14 +30,15 @@ pub trait LookupSource: Send + Sync {
 
 /// A lookup table that is queried by key.
 pub trait KeyLookupTable {
-    /// The rows with one of these keys, as batches of the columns asked for. There may be others among them. Waits for the answer.
+    /// Fetches the rows that match any of `keys`, as batches of the projected columns. The result may include
+    /// other rows. Blocks until the response arrives.
     ///
     /// # Errors
-    /// When there is none.
+    /// When the query fails.
     fn rows(&mut self, keys: &RecordBatch) -> OperatorResult<Vec<RecordBatch>>;
 
-    /// The same by a table that compares keys in a way of its own: with each batch comes which of the keys each of its rows has, as an index. `None`:
-    /// those that are equal to it.
+    /// Like [`KeyLookupTable::rows`], for a table with its own key comparison, such as a collation. Each
+    /// batch comes with the index of the key that each row matched. Without indices, rows match by equality.
     ///
     /// # Errors
     /// As for [`KeyLookupTable::rows`].
@@ -52,28 +53,29 @@ pub type Matches = (RecordBatch, Option<UInt32Array>);
 /// The size and expiry settings of a lookup cache.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Cache {
-    /// Of so many keys, at most; 0: for one batch.
+    /// Maximum number of cached keys. With 0, results are cached for one batch only.
     pub max_keys: usize,
-    /// Since it was given; `None`: for ever.
+    /// Time to live since an entry was written. `None` means no expiry.
     pub after_write: Option<Duration>,
-    /// Since somebody last had a use for it.
+    /// Time to live since an entry was last accessed.
     pub after_access: Option<Duration>,
-    /// Whether it holds as well if there was no row.
+    /// Whether keys without a matching row are cached too.
     pub missing: bool,
 }
 
 /// The changes of a cached lookup table, as one subtask receives them.
 pub trait LookupTable {
-    /// The next changes, as batches of the columns asked for with the row kind behind them; `None`: no more for now. Never waits.
+    /// Returns the next batch of changes, or `None` if none is ready. A batch has the projected columns,
+    /// followed by the row kind. Never blocks.
     ///
     /// # Errors
-    /// When the table can be followed no more.
+    /// When the subscription has failed.
     fn changes(&mut self) -> OperatorResult<Option<RecordBatch>>;
 
-    /// Whether [`LookupTable::changes`] would have something to say.
+    /// Whether [`LookupTable::changes`] has a result ready.
     fn has_changes(&self) -> bool;
 
-    /// Whether the whole table was handed over, as it was at some moment since the subtask began.
+    /// Whether a full snapshot of the table, taken since the subtask started, has been delivered.
     fn is_complete(&self) -> bool;
 }
 

@@ -23,63 +23,65 @@ pub const UNCHANGED_COLUMN: &str = "$unchanged";
 /// A table's definition in the catalog.
 #[derive(Debug, Clone, Default)]
 pub struct TableDescriptor {
-    /// Its name, for messages.
+    /// The table's name, for messages.
     pub name: String,
     /// The physical columns in order: those that the connector reads or writes.
     pub columns: Vec<Field>,
-    /// Columns that the connector knows of a row beside what is in it.
+    /// The `METADATA` columns, which the connector provides in addition to a row's payload.
     pub metadata_columns: Vec<MetadataColumn>,
     /// The `WITH` clause.
     pub options: BTreeMap<String, String>,
-    /// Columns of the primary key, as indices into `columns`; empty: none.
+    /// The primary key columns, as indices into `columns`. Empty if there is no primary key.
     pub primary_key: Vec<usize>,
     /// `PARTITIONED BY`, as indices into `columns`.
     pub partition_keys: Vec<usize>,
-    /// What relative paths are relative to; empty: the current directory.
+    /// The base directory of relative paths. If empty, the current directory is used.
     pub base_dir: PathBuf,
-    /// Its columns were [inferred](streamkeeper_formats::infer): what does not fit them is an error that says so.
+    /// Whether the columns were [inferred](streamkeeper_formats::infer). Errors for mismatched data mention
+    /// this.
     pub inferred: bool,
-    /// Its source is made for EXPLAIN, and will not run: what it reads need not be there yet.
+    /// Whether the input may be missing, because the source is created for EXPLAIN and will not run.
     pub may_be_absent: bool,
-    /// Its times may lose what a time attribute has no place for: digits behind milliseconds.
+    /// Whether timestamps may be truncated to milliseconds, the precision of a time attribute.
     pub cuts_times: bool,
-    /// It matters to the query which rows come before others in the same file, so that one reader must read all of it.
+    /// Whether the query depends on the row order within a file, so a single reader must read each file.
     pub in_order: bool,
-    /// `table.local-time-zone`.
+    /// The session time zone (`table.local-time-zone`).
     pub time_zone: Zone,
-    /// Takes what a person should know of the definition.
+    /// Collects warnings about the definition for the user.
     pub warnings: Warnings,
 }
 
-/// What a query reads of a table.
+/// The projection, limit and filters that a query pushes down to a source.
 #[derive(Debug, Clone, Default)]
 pub struct ScanRequest {
-    /// The columns of the batches, as indices into the physical columns and, behind them, the metadata columns.
+    /// The columns to emit, as indices into the physical columns followed by the metadata columns.
     pub projection: Vec<usize>,
-    /// No more rows than this are needed; a source may give more.
+    /// The maximum number of rows that the query needs. A source may emit more.
     pub limit: Option<u64>,
-    /// What all rows fulfil that are needed; a source may give others as well.
+    /// Filters that all needed rows satisfy. A source may also emit rows that do not match.
     pub filters: Vec<Filter>,
 }
 
 /// What a statement writes to a table.
 #[derive(Debug, Clone, Default)]
 pub struct SinkRequest {
-    /// Columns behind the physical ones that say what the connector is to know of a row.
+    /// The metadata columns to write, which follow the physical columns.
     pub metadata: Vec<MetadataColumn>,
-    /// The batches have a row-kind column at their end.
+    /// Whether the last column of each batch is the row kind.
     pub changelog: bool,
-    /// Stable id of the sink within the job; files of two sinks of one directory are told apart by it.
+    /// The sink's stable id within the job. It distinguishes the files of two sinks that share a directory.
     pub uid: String,
-    /// What it writes takes the place of what is there: in a partition, if the table has some and rows of it come.
+    /// Whether the output replaces existing data. In a partitioned table, only partitions that receive rows
+    /// are replaced.
     pub overwrites: bool,
-    /// Columns that the INSERT does not name, as indices into the physical ones. The batches have NULL there; a sink that can leaves alone what rows
-    /// have there already.
+    /// The physical columns that the INSERT omits, as indices. They are NULL in the batches. A sink that
+    /// supports partial updates leaves their existing values unchanged.
     pub unnamed: Vec<usize>,
 }
 
 impl SinkRequest {
-    /// For sinks whose rows are written whole: says which columns become NULL in rows that are there already.
+    /// Warns that omitted columns become NULL in existing rows. Called by sinks that write whole rows.
     #[doc(hidden)]
     pub fn warn_of_emptied(&self, table: &TableDescriptor, options: &Options<'_>) {
         let names: Vec<String> =
@@ -97,31 +99,32 @@ impl SinkRequest {
 
 /// A table to read from.
 pub struct ScanTable {
-    /// Gives batches of the projected columns.
+    /// Emits batches of the projected columns.
     pub source: Arc<dyn Source<RecordBatch>>,
-    /// For a person: connector and what it reads.
+    /// A human-readable description of the connector and its input.
     pub description: String,
 }
 
 /// A table to write to.
 pub struct SinkTable {
-    /// Takes batches of the physical columns, and the row kind where asked for.
+    /// Receives batches of the physical columns, followed by the row kind for a changelog.
     pub sink: Arc<dyn Sink<RecordBatch>>,
-    /// What takes these batches in its place: see [`SinkConnector::writers`](super::connector::SinkConnector::writers).
+    /// The operators that receive the batches instead of the sink: see
+    /// [`SinkConnector::writers`](super::connector::SinkConnector::writers).
     pub writers: Option<OperatorFactory<RecordBatch, RecordBatch>>,
-    /// Which changes it takes.
+    /// The kinds of changes that the sink accepts.
     pub accepts: ChangelogSupport,
-    /// For a person: connector and where it writes to.
+    /// A human-readable description of the connector and its destination.
     pub description: String,
 }
 
 /// The kinds of changes that a sink accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangelogSupport {
-    /// Only new rows.
+    /// Only inserts.
     InsertOnly,
-    /// New rows, later versions and deletions by key.
+    /// Inserts, and updates and deletes by key.
     Upsert,
-    /// All four kinds.
+    /// All four row kinds, including `UPDATE_BEFORE`.
     All,
 }
