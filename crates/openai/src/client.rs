@@ -28,16 +28,16 @@ const BYTES_PER_TOKEN: usize = 4;
 /// The outcome of a model request, and the tokens that it used.
 #[derive(Debug)]
 pub struct Reply {
-    /// What the model has made of it.
+    /// The model's results, or the error.
     pub predictions: Result<Vec<Prediction>, Failure>,
-    /// What that has cost.
+    /// The number of tokens used.
     pub tokens: u64,
 }
 
 /// One result of a model.
 #[derive(Debug)]
 pub enum Prediction {
-    /// Of a chat.
+    /// A chat completion.
     Text(String),
     /// An embedding.
     Vector(Vec<f32>),
@@ -56,11 +56,11 @@ impl Prediction {
 /// The error of a failed model request.
 #[derive(Debug, Default)]
 pub struct Failure {
-    /// For people.
+    /// A human-readable description of the error.
     pub reason: String,
-    /// The same request may succeed after so long; `None`: never.
+    /// The minimum delay before a retry, or `None` if the failure is permanent.
     pub again: Option<Duration>,
-    /// Of the server's answer, if there was one.
+    /// The HTTP status, if the server responded.
     pub(super) status: Option<u16>,
     pub(super) headers: BTreeMap<String, Vec<String>>,
 }
@@ -83,7 +83,7 @@ impl Drop for PendingPrediction {
 }
 
 impl ModelClient {
-    /// One that gives each text `timeout`, with all its retries.
+    /// Creates a client. `timeout` applies to each input, including all its retries.
     pub fn new(model: Arc<Model>, timeout: Duration) -> Self {
         let timeout = timeout.min(Duration::from_secs(86_400));
         let settings =
@@ -91,25 +91,25 @@ impl ModelClient {
         Self { model, client: Arc::new(Client::new(settings)), timeout }
     }
 
-    /// Begins to ask; `done` is called on another thread.
+    /// Starts a request for `text`. `done` is called with the reply on another thread.
     ///
     /// # Errors
-    /// When there are no threads.
+    /// When the I/O threads cannot be started.
     pub fn ask(
         &self,
         text: &str,
         done: impl FnOnce(Reply) + Send + 'static,
     ) -> io::Result<PendingPrediction> {
-        let (asker, text) = (self.clone(), text.to_owned());
-        spawn(async move { done(asker.reply(&text).await) }).map(PendingPrediction)
+        let (client, text) = (self.clone(), text.to_owned());
+        spawn(async move { done(client.send_with_retries(&text).await) }).map(PendingPrediction)
     }
 
-    async fn reply(&self, text: &str) -> Reply {
-        let end = Instant::now() + self.timeout;
+    async fn send_with_retries(&self, text: &str) -> Reply {
+        let deadline = Instant::now() + self.timeout;
         let (mut tokens, mut retries) = (0, 0);
         let mut body = self.model.body(text);
         loop {
-            let reply = timeout_at(end, self.once(&body)).await.unwrap_or_else(|_| {
+            let reply = timeout_at(deadline, self.send_once(&body)).await.unwrap_or_else(|_| {
                 let reason = format!("no response within {} s", self.timeout.as_secs_f32());
                 Reply::failed(Failure { reason, again: Some(Duration::ZERO), ..Failure::default() })
             });
@@ -120,11 +120,12 @@ impl ModelClient {
             if rejected != body {
                 continue;
             }
+
             let pause = BACKOFF.delay(retries);
             // Jitter keeps requests that were rejected together from being retried together.
-            let spread = pause.mul_f64((xxhash_rust::xxh3::xxh3_64(body.as_bytes()) % 100) as f64 / 400.0);
-            let left = end.saturating_duration_since(Instant::now());
-            let wait = failure.again.map(|again| again.max(pause - spread));
+            let jitter = pause.mul_f64((xxhash_rust::xxh3::xxh3_64(body.as_bytes()) % 100) as f64 / 400.0);
+            let left = deadline.saturating_duration_since(Instant::now());
+            let wait = failure.again.map(|again| again.max(pause - jitter));
             let Some(wait) = wait.filter(|wait| retries < self.model.retries && *wait < left) else {
                 if retries > 0 {
                     failure.reason += &format!(" (after {} attempts)", u64::from(retries) + 1);
@@ -136,18 +137,18 @@ impl ModelClient {
         }
     }
 
-    async fn once(&self, body: &str) -> Reply {
+    async fn send_once(&self, body: &str) -> Reply {
         let request = Request::post(&self.model.endpoint)
             .header("authorization", format!("Bearer {}", self.model.api_key))
             .header("content-type", "application/json")
             .body(Body::from(body.to_owned()));
         let unanswered = |reason, again| Reply::failed(Failure { reason, again, ..Failure::default() });
-        let answer = match request {
+        let response = match request {
             Ok(request) => self.client.ask(request, MAX_RESPONSE_BYTES).await,
             Err(error) => return unanswered(error.to_string(), None),
         };
-        match answer {
-            Ok(answer) => self.model.read(&answer, body.len()),
+        match response {
+            Ok(response) => self.model.parse_response(&response, body.len()),
             Err(error) => {
                 unanswered(error.to_string(), self.model.retry_delay(FailureKind::of_request(&error)))
             }
@@ -156,7 +157,7 @@ impl ModelClient {
 }
 
 impl Reply {
-    /// Of a row without a text, for which nobody is asked.
+    /// The empty reply for a row without input text, for which no request is sent.
     pub fn nothing() -> Self {
         Self { predictions: Ok(Vec::new()), tokens: 0 }
     }
@@ -176,62 +177,68 @@ impl Model {
         self.service().is_transient(kind).then_some(Duration::ZERO)
     }
 
-    /// What an answer to a request of so many bytes means.
-    fn read(&self, answer: &BufferedResponse, sent: usize) -> Reply {
-        let json: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-        let failure = |what: &str, again| {
-            let mut headers = BTreeMap::<_, Vec<_>>::new();
-            for (name, value) in &answer.headers {
-                headers
-                    .entry(name.to_string())
-                    .or_default()
-                    .push(String::from_utf8_lossy(value.as_bytes()).into_owned());
-            }
-            // Some servers quote a key that they refuse. A short one is a placeholder, and may be any word.
-            let mut said = answer.clone();
-            if self.api_key.len() >= 8 {
-                said.body = answer.text().replace(&self.api_key, "******").into();
-            }
-            Failure {
-                reason: format!("{what}{}", said.said()),
-                again,
-                status: Some(answer.status.as_u16()),
-                headers,
-            }
-        };
-        let again = match answer.meaning() {
+    /// Interprets the response to a request of `request_bytes` bytes.
+    fn parse_response(&self, response: &BufferedResponse, request_bytes: usize) -> Reply {
+        let json: Value = serde_json::from_slice(&response.body).unwrap_or_default();
+        let failure = |what: &str, again| self.failure(response, what, again);
+        let again = match response.meaning() {
             ResponseClass::Done => {
                 self.service().record_success();
-                let estimate = (sent + answer.body.len()).div_ceil(BYTES_PER_TOKEN) as u64;
+                let estimate = (request_bytes + response.body.len()).div_ceil(BYTES_PER_TOKEN) as u64;
                 let tokens = json["usage"]["total_tokens"].as_u64().unwrap_or(estimate);
-                let predictions = self.predictions(&json).ok_or_else(|| failure(why_no_result(&json), None));
+                let predictions =
+                    self.predictions(&json).ok_or_else(|| failure(missing_result_reason(&json), None));
                 return Reply { predictions, tokens };
             }
-            // It has the status of too many requests, but no money comes by waiting.
+            // An exhausted quota has the same status as a rate limit, but retrying does not help.
             ResponseClass::Again(_) if json["error"]["code"] == "insufficient_quota" => None,
             ResponseClass::Again(pause) => Some(pause),
-            ResponseClass::Wrong if answer.status == 409 => Some(Duration::ZERO),
+            ResponseClass::Wrong if response.status == 409 => Some(Duration::ZERO),
             // The API itself, not a gateway, rejects the model or the text.
-            _ if answer.status != 401 && !json["error"].is_null() => None,
+            _ if response.status != 401 && !json["error"].is_null() => None,
             ResponseClass::Wrong | ResponseClass::Refused => {
-                self.retry_delay(FailureKind::of_status(answer.status))
+                self.retry_delay(FailureKind::of_status(response.status))
             }
         };
-        if json["error"]["param"] == "max_tokens" && answer.text().contains("max_completion_tokens") {
+
+        if json["error"]["param"] == "max_tokens" && response.text().contains("max_completion_tokens") {
             self.renames_max_tokens.store(true, Ordering::Relaxed);
         }
         Reply::failed(failure("", again))
     }
 
-    fn predictions(&self, answer: &Value) -> Option<Vec<Prediction>> {
+    /// The failure for a response. `what` is the start of its message.
+    fn failure(&self, response: &BufferedResponse, what: &str, again: Option<Duration>) -> Failure {
+        let mut headers = BTreeMap::<_, Vec<_>>::new();
+        for (name, value) in &response.headers {
+            headers
+                .entry(name.to_string())
+                .or_default()
+                .push(String::from_utf8_lossy(value.as_bytes()).into_owned());
+        }
+        // Some servers quote a rejected API key, so redact it. A short key is a placeholder that could
+        // match any word.
+        let mut redacted = response.clone();
+        if self.api_key.len() >= 8 {
+            redacted.body = response.text().replace(&self.api_key, "******").into();
+        }
+        Failure {
+            reason: format!("{what}{}", redacted.said()),
+            again,
+            status: Some(response.status.as_u16()),
+            headers,
+        }
+    }
+
+    fn predictions(&self, response: &Value) -> Option<Vec<Prediction>> {
         let text = |choice: &Value| completion(choice).map(Prediction::Text);
         let vector = |data: &Value| {
             let numbers = data["embedding"].as_array()?.iter().map(|number| Some(number.as_f64()? as f32));
             numbers.collect::<Option<_>>().map(Prediction::Vector)
         };
         let all: Option<Vec<_>> = match self.system_prompt {
-            Some(_) => answer["choices"].as_array()?.iter().map(text).collect(),
-            None => answer["data"].as_array()?.iter().map(vector).collect(),
+            Some(_) => response["choices"].as_array()?.iter().map(text).collect(),
+            None => response["data"].as_array()?.iter().map(vector).collect(),
         };
         all.filter(|all| !all.is_empty())
     }
@@ -249,11 +256,11 @@ fn completion(choice: &Value) -> Option<String> {
         }
         _ => return None,
     };
-    (!text.is_empty() || why_stopped(choice).is_none()).then_some(text)
+    (!text.is_empty() || stop_reason(choice).is_none()).then_some(text)
 }
 
 /// Why the model did not complete a choice, as the start of an error message.
-fn why_stopped(choice: &Value) -> Option<&'static str> {
+fn stop_reason(choice: &Value) -> Option<&'static str> {
     let has_refused = choice["message"]["refusal"].as_str().is_some_and(|refusal| !refusal.is_empty());
     match choice["finish_reason"].as_str() {
         _ if has_refused => Some("the model refused the input: "),
@@ -263,7 +270,7 @@ fn why_stopped(choice: &Value) -> Option<&'static str> {
     }
 }
 
-fn why_no_result(response: &Value) -> &'static str {
+fn missing_result_reason(response: &Value) -> &'static str {
     let mut choices = response["choices"].as_array().into_iter().flatten();
-    choices.find_map(why_stopped).unwrap_or("the response has no result: ")
+    choices.find_map(stop_reason).unwrap_or("the response has no result: ")
 }

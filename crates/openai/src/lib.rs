@@ -59,15 +59,15 @@ pub const OPTIONS: &[&[OptionSpec]] = &[
     ],
 ];
 /// Legacy option names that Flink still accepts, with their current names.
-const OLDER_NAMES: [(&str, &str); 3] =
+const LEGACY_OPTION_NAMES: [(&str, &str); 3] =
     [("systemPrompt", "system-prompt"), ("topP", "top-p"), ("maxTokens", "max-tokens")];
 
 /// Limits on token usage, as counted by the server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Budget {
-    /// In all.
+    /// The maximum total number of tokens.
     pub total: Option<u64>,
-    /// In a minute.
+    /// The maximum number of tokens per minute.
     pub per_minute: Option<u64>,
 }
 
@@ -84,38 +84,39 @@ enum ModelOutputColumn {
 pub struct Model {
     endpoint: Uri,
     api_key: String,
-    /// A request without its text.
+    /// The request body without the input text.
     request: Value,
     /// The server has rejected `max_tokens` in favour of `max_completion_tokens`, which not all servers know.
     renames_max_tokens: AtomicBool,
-    /// `None`: it gives embeddings.
+    /// The system prompt of a chat model, or `None` for an embedding model.
     system_prompt: Option<String>,
     retries: u32,
-    /// A request that has failed for good fails no job.
-    ignores: bool,
+    /// Whether a permanently failed request is ignored instead of failing the job.
+    ignores_failures: bool,
     output: Vec<ModelOutputColumn>,
-    /// How much may be asked.
+    /// The limits on token usage.
     pub budget: Budget,
 }
 
 impl Model {
-    /// The model `name` with these columns; of each of the output it is told whether it is METADATA.
+    /// Validates a model definition. Each `output` column comes with whether it is a METADATA column.
     ///
     /// # Errors
-    /// What is wrong with its options or columns.
+    /// When an option or a column is invalid.
     pub fn new(
         name: &str,
         given: &BTreeMap<String, String>,
         input: &[Field],
         output: &[(Field, bool)],
     ) -> Result<Self, ConnectorError> {
-        let todays = |key: &String| {
-            let older = OLDER_NAMES.iter().find(|(older, _)| older == key);
+        let current_name = |key: &String| {
+            let older = LEGACY_OPTION_NAMES.iter().find(|(older, _)| older == key);
             older.map_or_else(|| key.clone(), |(_, name)| (*name).to_owned())
         };
-        let given = given.iter().map(|(key, value)| (todays(key), value.clone())).collect();
+        let given = given.iter().map(|(key, value)| (current_name(key), value.clone())).collect();
         let options = Options::of_model(name, "openai", &given);
         options.declare("", OPTIONS);
+
         let provider = options.required("provider")?;
         if !provider.eq_ignore_ascii_case("openai") {
             return Err(options.invalid("provider", provider, "'openai', the only supported provider"));
@@ -124,21 +125,23 @@ impl Model {
             "max-context-size",
             "tokens are not counted locally; truncate the input instead, for example with LEFT(text, n)",
         )?;
+
         let url = options.required("endpoint")?;
         let endpoint =
             url.parse::<Uri>().ok().filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
-        let is_for =
-            |end| endpoint.as_ref().is_some_and(|url| url.path().trim_end_matches('/').ends_with(end));
-        let (is_chat, embeds) = (is_for("/chat/completions"), is_for("/embeddings"));
-        let endpoint = endpoint.filter(|_| is_chat || embeds).ok_or_else(|| {
+        let ends_with = |url: &Uri, suffix: &str| url.path().trim_end_matches('/').ends_with(suffix);
+        let is_chat = endpoint.as_ref().is_some_and(|url| ends_with(url, "/chat/completions"));
+        let endpoint = endpoint.filter(|url| is_chat || ends_with(url, "/embeddings")).ok_or_else(|| {
             options.invalid("endpoint", url, "a URL that ends with /chat/completions or /embeddings")
         })?;
+
         let api_key = options.required("api-key")?.trim().to_owned();
         if !api_key.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(ConnectorError::invalid(format!(
                 "'api-key' of model `{name}` contains invalid characters"
             )));
         }
+
         let strategy = one_of(&options, "error-handling-strategy", &["RETRY", "FAILOVER", "IGNORE"])?;
         let fallback = one_of(&options, "retry-fallback-strategy", &["FAILOVER", "IGNORE"])?;
         let retries = options.number("retry-num")?.unwrap_or(100);
@@ -152,7 +155,7 @@ impl Model {
             renames_max_tokens: AtomicBool::new(false),
             system_prompt: is_chat.then(|| prompt.to_owned()),
             retries: if strategy == Some("FAILOVER") || strategy == Some("IGNORE") { 0 } else { retries },
-            ignores: strategy.filter(|strategy| *strategy != "RETRY").or(fallback) == Some("IGNORE"),
+            ignores_failures: strategy.filter(|strategy| *strategy != "RETRY").or(fallback) == Some("IGNORE"),
             output: columns(input, output, is_chat)
                 .map_err(|reason| ConnectorError::invalid(format!("Model `{name}` {reason}")))?,
             budget: Budget { total: tokens("budget.total")?, per_minute: tokens("budget.per-minute")? },
@@ -161,7 +164,7 @@ impl Model {
         Ok(model)
     }
 
-    /// What is sent for a text.
+    /// The request body for an input text.
     fn body(&self, text: &str) -> String {
         let mut request = self.request.clone();
         match &self.system_prompt {
@@ -179,26 +182,28 @@ impl Model {
         request.to_string()
     }
 
-    /// Whether a row is left out, or given with its error, when its request has failed for good; otherwise the task fails.
+    /// Whether a permanently failed request drops its row, or emits it with the error, instead of failing the
+    /// task.
     pub fn ignores_failures(&self) -> bool {
-        self.ignores
+        self.ignores_failures
     }
 
-    /// The rows that replies give: of each the place of its reply, and the columns of the output.
+    /// Converts replies to output rows. Returns the index of each row's reply, and the output columns.
     pub fn rows(&self, replies: &[Reply]) -> (Vec<u32>, Vec<ArrayRef>) {
-        let tells_errors = self.output.len() > 1;
-        let (mut places, mut rows) = (Vec::new(), Vec::new());
-        for (place, reply) in (0..).zip(replies) {
+        let emits_errors = self.output.len() > 1;
+        let (mut reply_indices, mut rows) = (Vec::new(), Vec::new());
+        for (index, reply) in (0..).zip(replies) {
             match &reply.predictions {
                 Ok(predictions) => rows.extend(predictions.iter().map(Ok)),
-                Err(failure) => rows.extend(tells_errors.then_some(Err(failure))),
+                Err(failure) => rows.extend(emits_errors.then_some(Err(failure))),
             }
-            places.resize(rows.len(), place);
+            reply_indices.resize(rows.len(), index);
         }
+
         let (predictions, failures) =
             (|| rows.iter().map(|row| row.ok()), || rows.iter().map(|row| row.err()));
-        let column = |gives: &ModelOutputColumn| -> ArrayRef {
-            match gives {
+        let column = |content: &ModelOutputColumn| -> ArrayRef {
+            match content {
                 ModelOutputColumn::Prediction if self.system_prompt.is_some() => {
                     Arc::new(StringArray::from_iter(predictions().map(|prediction| prediction?.text())))
                 }
@@ -216,7 +221,7 @@ impl Model {
                 ModelOutputColumn::Headers => headers(failures()),
             }
         };
-        (places, self.output.iter().map(column).collect())
+        (reply_indices, self.output.iter().map(column).collect())
     }
 }
 
@@ -232,7 +237,7 @@ fn one_of(
         .ok_or_else(|| options.invalid(name, given, &format!("one of {}", values.join(", "))))
 }
 
-/// What each request has, by the names of the API.
+/// Builds the request parameters that all inputs share, under their API names.
 fn request(options: &Options, is_chat: bool) -> Result<Value, ConnectorError> {
     let model = options.required("model")?;
     let (mut chat, mut embedding) =
@@ -242,11 +247,13 @@ fn request(options: &Options, is_chat: bool) -> Result<Value, ConnectorError> {
             chat[name.replace('-', "_")] = value.into();
         }
     }
+
     for name in ["max-tokens", "n", "seed"] {
         if let Some(value) = options.number::<i64>(name)? {
             chat[name.replace('-', "_")] = value.into();
         }
     }
+
     if let Some(stop) = options.get("stop") {
         chat["stop"] = stop.split(',').collect();
     }
@@ -259,7 +266,7 @@ fn request(options: &Options, is_chat: bool) -> Result<Value, ConnectorError> {
     Ok(if is_chat { chat } else { embedding })
 }
 
-/// What each column of the output has; or what the model should have instead.
+/// Validates the model's columns, and returns the content of each output column.
 fn columns(
     input: &[Field],
     output: &[(Field, bool)],
@@ -269,23 +276,24 @@ fn columns(
     if !matches!(input, [field] if field.data_type.kind == DataType::string().kind) {
         return Err("needs one INPUT column, a STRING".into());
     }
+
     let prediction = if is_chat { DataType::string() } else { list(TypeKind::Float.into()) };
-    let wanted = format!("needs one OUTPUT column that is not METADATA, of the type {prediction}");
+    let requirement = format!("needs one OUTPUT column that is not METADATA, of the type {prediction}");
     let headers = TypeKind::Map(Box::new(DataType::string()), Box::new(list(DataType::string())));
     let metadata = [
         ("error-string", ModelOutputColumn::Error, DataType::string()),
         ("http-status-code", ModelOutputColumn::Status, TypeKind::Int.into()),
         ("http-headers-map", ModelOutputColumn::Headers, headers.into()),
     ];
-    let gives = |(field, is_metadata): &(Field, bool)| {
+    let content = |(field, is_metadata): &(Field, bool)| {
         if !is_metadata {
             return (field.data_type == prediction)
                 .then_some(ModelOutputColumn::Prediction)
-                .ok_or_else(|| wanted.clone());
+                .ok_or_else(|| requirement.clone());
         }
         let known =
             metadata.iter().find(|(name, _, data_type)| *name == field.name && *data_type == field.data_type);
-        known.map(|(_, gives, _)| *gives).ok_or_else(|| {
+        known.map(|(_, content, _)| *content).ok_or_else(|| {
             let all: Vec<_> =
                 metadata.iter().map(|(name, _, data_type)| format!("`{name}` {data_type}")).collect();
             format!(
@@ -296,11 +304,11 @@ fn columns(
             )
         })
     };
-    let all: Vec<ModelOutputColumn> = output.iter().map(gives).collect::<Result<_, _>>()?;
-    if all.iter().filter(|gives| **gives == ModelOutputColumn::Prediction).count() == 1 {
+    let all: Vec<ModelOutputColumn> = output.iter().map(content).collect::<Result<_, _>>()?;
+    if all.iter().filter(|content| **content == ModelOutputColumn::Prediction).count() == 1 {
         Ok(all)
     } else {
-        Err(wanted)
+        Err(requirement)
     }
 }
 
