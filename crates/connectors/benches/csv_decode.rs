@@ -51,7 +51,7 @@ fn write_bids(path: &std::path::Path) -> std::io::Result<u64> {
     Ok(std::fs::metadata(path)?.len())
 }
 
-/// CPU time of this thread; where the system does not tell, the time since `start`.
+/// This thread's CPU time, or the wall time since `start` if the OS does not report it.
 fn cpu_time(start: Instant) -> Duration {
     std::fs::read_to_string("/proc/thread-self/schedstat")
         .ok()

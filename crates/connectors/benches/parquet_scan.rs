@@ -10,7 +10,7 @@ use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::source::{Assignment, Poll};
 use streamkeeper_formats::infer::infer_table;
 
-/// CPU time of this thread; where the system does not tell, the time since `start`.
+/// This thread's CPU time, or the wall time since `start` if the OS does not report it.
 fn cpu_time(start: Instant) -> Duration {
     std::fs::read_to_string("/proc/thread-self/schedstat")
         .ok()

@@ -15,7 +15,8 @@ use crate::api::connector::OptionMap;
 /// The type of a session's own in-memory catalog.
 pub const IN_MEMORY: &str = "generic_in_memory";
 
-/// The catalog of these options; `None`: it is [in memory](IN_MEMORY). Relative paths are relative to `base_dir`.
+/// Opens the catalog that the options describe, or returns `None` for an [in-memory](IN_MEMORY) catalog.
+/// Relative paths are resolved against `base_dir`.
 ///
 /// # Errors
 /// When there is no such type, an option is wrong, or the catalog cannot be reached.
@@ -26,7 +27,7 @@ pub fn open(
     base_dir: &Path,
 ) -> Result<Option<Arc<dyn ExternalCatalog>>, ConnectorError> {
     let types = format!("'{IN_MEMORY}', 'iceberg' and 'jdbc'");
-    let wrong = |why: String| Err(ConnectorError::invalid(why));
+    let invalid = |reason: String| Err(ConnectorError::invalid(reason));
     match options.get("type").map(|kind| kind.to_ascii_lowercase()).as_deref() {
         Some(IN_MEMORY) => only_options(options, &["default-database"]).map(|()| None),
         #[cfg(not(feature = "iceberg"))]
@@ -42,14 +43,16 @@ pub fn open(
         }
         #[cfg(feature = "db")]
         Some("jdbc") => crate::db::jdbc::open_catalog(options).map(Some),
-        Some("hive") => wrong(
+        Some("hive") => invalid(
             "'type' = 'hive' is not supported: there is no Hive metastore client. A cluster persists \
              non-TEMPORARY tables in `default_catalog`; read a Hive table's files with 'connector' = \
              'filesystem'; read Iceberg tables with 'type' = 'iceberg' and a REST catalog, which a \
              metastore serves since Hive 4.1"
                 .to_owned(),
         ),
-        Some(other) => wrong(format!("unknown catalog 'type' = '{other}'; the supported types are {types}")),
-        None => wrong(format!("the option 'type' is missing; the supported types are {types}")),
+        Some(other) => {
+            invalid(format!("unknown catalog 'type' = '{other}'; the supported types are {types}"))
+        }
+        None => invalid(format!("the option 'type' is missing; the supported types are {types}")),
     }
 }

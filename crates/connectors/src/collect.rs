@@ -13,11 +13,12 @@ use streamkeeper_dataflow::sink::{Committable, Sink, SinkWriter};
 
 /// Receives the rows of a query, concurrently from all sink subtasks.
 pub trait RowConsumer: Send + Sync {
-    /// Takes a batch of the query's columns. Behind them a changelog has the row kind, in a column named
-    /// [`ROW_KIND_COLUMN`](streamkeeper_types::row_kind::ROW_KIND_COLUMN). It may block for as long as the job is to wait.
+    /// Consumes a batch of the query's columns. In a changelog, the last column is the row kind, named
+    /// [`ROW_KIND_COLUMN`](streamkeeper_types::row_kind::ROW_KIND_COLUMN). Blocking here backpressures the
+    /// job.
     ///
     /// # Errors
-    /// When the rows cannot be taken; the job fails.
+    /// When the rows cannot be consumed. The job then fails.
     fn rows(&self, batch: RecordBatch) -> OperatorResult<()>;
 }
 
@@ -26,7 +27,7 @@ pub trait RowConsumer: Send + Sync {
 pub struct CollectSink(Arc<dyn RowConsumer>);
 
 impl CollectSink {
-    /// A sink in front of `consumer`.
+    /// Creates a sink that passes its rows to `consumer`.
     pub fn new(consumer: Arc<dyn RowConsumer>) -> Self {
         Self(consumer)
     }

@@ -1,7 +1,8 @@
 //! Defining, registering and listing connectors.
 //!
-//! A program adds a connector by writing a [`Connector`] and passing it to [`register`]. A built-in connector is
-//! listed in `registry::BUILT_IN` instead. The functions of [`table`](crate::table) find both kinds by name.
+//! A program adds a connector by writing a [`Connector`] and passing it to [`register`]. A built-in connector
+//! is listed in `registry::BUILT_IN` instead. The functions of [`table`](crate::table) find both kinds by
+//! name.
 
 pub use crate::api::connector::{
     Connector, Lookup, MetadataKeys, OptionMap, SinkConnector, TableFactoryFn, changes_by_format,

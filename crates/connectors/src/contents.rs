@@ -25,7 +25,7 @@ type OpenFn = fn(&TableDescriptor, &Options<'_>) -> Result<Box<dyn TableContents
 /// How a connector inspects, truncates and replaces its tables.
 pub(crate) struct ContentsSupport {
     pub(crate) open: OpenFn,
-    /// Creates a sink for a single subtask. After a start without a checkpoint, the rows before its first barrier
-    /// replace the table's contents.
+    /// Creates a sink for a single subtask. After a start without a checkpoint, the rows before its first
+    /// barrier replace the table's contents.
     pub(crate) replacing_sink: TableFactoryFn<SinkRequest, (Arc<dyn Sink<RecordBatch>>, String)>,
 }

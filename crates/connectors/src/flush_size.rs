@@ -15,7 +15,7 @@ const MAX_GROWTH: f64 = 8.0;
 /// The number of buffered rows from which a sink flushes.
 pub(crate) struct FlushSize {
     rows: usize,
-    /// The shortest flush, which approximates the round trips. Smaller flushes would only multiply them.
+    /// The duration of the fastest flush, which approximates the round-trip cost that every flush pays.
     fixed_cost: Duration,
 }
 

@@ -11,7 +11,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
+use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use std::time::{Duration, Instant};
 
 use arrow::array::{AsArray, Int8Array, RecordBatch, UInt32Array};
@@ -19,9 +19,10 @@ use arrow::compute::take_record_batch;
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int8Type, Schema, SchemaRef};
 use arrow::row::{RowConverter, SortField};
 use streamkeeper_dataflow::batch::Rows;
+use streamkeeper_dataflow::channel::Signal;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::source::{Assignment, Poll, Source};
-use streamkeeper_dataflow::spill::memory::{MemoryShare, table_bytes};
+use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory, table_bytes};
 use streamkeeper_dataflow::time::{Clock, SystemClock};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::declared::{OptionSpec, ignored, needless, only, text};
@@ -55,9 +56,9 @@ pub(crate) const OPTIONS: &[OptionSpec] = &[
     needless("lookup.partial-cache.max-rows"),
 ];
 
-/// Whether an option says how a copy is kept, so that whoever gives it wants one.
+/// Whether an option configures the full cache, and so implicitly enables it.
 #[cfg(feature = "db")]
-pub(crate) fn is_of_copy(option: &str) -> bool {
+pub(crate) fn is_full_cache_option(option: &str) -> bool {
     option.starts_with("lookup.full-cache.")
 }
 
@@ -93,66 +94,90 @@ impl ReloadingLookupSource {
 impl LookupSource for ReloadingLookupSource {
     fn follow(&self, context: &OperatorContext) -> OperatorResult<Box<dyn LookupTable>> {
         let (changes, received) = sync_channel(16);
-        let (source, waker, interval) = (self.source.clone(), Arc::clone(&context.waker), self.interval);
-        let is_gone = Arc::new(AtomicBool::new(false));
-        let (of_thread, name) = (is_gone.clone(), self.name.clone());
-        let (memory, is_changelog) = (Arc::clone(&context.memory), self.is_changelog);
-        let read = move || {
-            // The table's reader has this thread to itself.
-            let (context, mut known) = (
-                OperatorContext::detached("lookup", 0, 1),
-                CachedRows::new(name.clone(), MemoryShare::new(memory)),
-            );
-            let (mut is_complete, mut is_newest) = (false, true);
-            while !of_thread.load(Ordering::Relaxed) {
-                let has_told = Cell::new(false);
-                let tell = |told: ReloadEvent| {
-                    has_told.set(true);
-                    let is_told = changes.send(told).is_ok();
-                    waker.notify();
-                    is_told
-                };
-                match known.reload(&source, is_changelog, &context, &tell) {
-                    Ok(()) => (is_complete, is_newest) = (true, true),
-                    // What was copied last is whole.
-                    Err(error) if is_complete && error.is_recoverable() && !has_told.get() => {
-                        if is_newest {
-                            tracing::warn!(
-                                "{error}; using the cached rows of `{name}` until it can be reloaded"
-                            );
-                        }
-                        is_newest = false;
-                    }
-                    Err(error) => {
-                        tell(ReloadEvent::Failed(error));
-                        return;
-                    }
-                }
-                if !tell(ReloadEvent::Complete) {
-                    return;
-                }
-                let next = Instant::now() + interval;
-                while Instant::now() < next && !of_thread.load(Ordering::Relaxed) {
-                    std::thread::sleep(Duration::from_millis(50).min(interval));
-                }
-            }
+
+        let is_closed = Arc::new(AtomicBool::new(false));
+        let reloader = Reloader {
+            name: self.name.clone(),
+            should_stop: is_closed.clone(),
+            changes,
+            waker: Arc::clone(&context.waker),
+            source: self.source.clone(),
+            is_changelog: self.is_changelog,
+            interval: self.interval,
         };
+
+        let memory = Arc::clone(&context.memory);
         std::thread::Builder::new()
             .name(format!("lookup {}", self.name))
-            .spawn(read)
+            .spawn(move || reloader.run(memory))
             .map_err(|e| OperatorError::io("cannot start a thread", &e))?;
         Ok(Box::new(ReloadingLookupTable {
             changes: received,
             next: RefCell::default(),
             is_complete: false,
-            is_gone,
+            is_closed,
         }))
+    }
+}
+
+/// The background thread that reloads the table for one subtask.
+struct Reloader {
+    name: String,
+    should_stop: Arc<AtomicBool>,
+    changes: SyncSender<ReloadEvent>,
+    waker: Arc<Signal>,
+    source: Arc<dyn Source<RecordBatch>>,
+    is_changelog: bool,
+    interval: Duration,
+}
+
+impl Reloader {
+    /// Reloads the table periodically, until the lookup table is dropped or a reload fails permanently.
+    fn run(self, memory: Arc<StateMemory>) {
+        let Self { source, name, interval, is_changelog, changes, waker, should_stop } = &self;
+        // The table's reader has this thread to itself.
+        let (context, mut cache) = (
+            OperatorContext::detached("lookup", 0, 1),
+            CachedRows::new(name.clone(), MemoryShare::new(memory)),
+        );
+        let (mut is_complete, mut is_up_to_date) = (false, true);
+        while !should_stop.load(Ordering::Relaxed) {
+            let has_emitted = Cell::new(false);
+            let emit = |event: ReloadEvent| {
+                has_emitted.set(true);
+                let is_sent = changes.send(event).is_ok();
+                waker.notify();
+                is_sent
+            };
+            match cache.reload(source, *is_changelog, &context, &emit) {
+                Ok(()) => (is_complete, is_up_to_date) = (true, true),
+                // The cache still has a complete copy from the last reload.
+                Err(error) if is_complete && error.is_recoverable() && !has_emitted.get() => {
+                    if is_up_to_date {
+                        tracing::warn!("{error}; using the cached rows of `{name}` until it can be reloaded");
+                    }
+                    is_up_to_date = false;
+                }
+                Err(error) => {
+                    emit(ReloadEvent::Failed(error));
+                    return;
+                }
+            }
+
+            if !emit(ReloadEvent::Complete) {
+                return;
+            }
+            let next = Instant::now() + *interval;
+            while Instant::now() < next && !should_stop.load(Ordering::Relaxed) {
+                std::thread::sleep(Duration::from_millis(50).min(*interval));
+            }
+        }
     }
 }
 
 enum ReloadEvent {
     Changes(RecordBatch),
-    /// The whole table was told.
+    /// All changes of a reload were sent.
     Complete,
     Failed(OperatorError),
 }
@@ -163,8 +188,8 @@ struct CachedRows {
     rows: HashMap<Box<[u8]>, Counts, foldhash::fast::RandomState>,
     /// The memory that the keys of `rows` take.
     row_bytes: usize,
-    /// Once there was a row.
-    shape: Option<(SchemaRef, RowConverter)>,
+    /// The schema and row converter, set by the first batch.
+    encoding: Option<(SchemaRef, RowConverter)>,
     share: MemoryShare,
 }
 
@@ -177,16 +202,16 @@ struct Counts {
 
 impl CachedRows {
     fn new(table: String, share: MemoryShare) -> Self {
-        Self { table, rows: HashMap::default(), row_bytes: 0, shape: None, share }
+        Self { table, rows: HashMap::default(), row_bytes: 0, encoding: None, share }
     }
 
-    /// Reads the table, and tells new rows at once and in the end those that are gone.
+    /// Reads the table. Emits new rows as they arrive, and deletes the vanished rows at the end.
     fn reload(
         &mut self,
         source: &Arc<dyn Source<RecordBatch>>,
         is_changelog: bool,
         context: &OperatorContext,
-        tell: &dyn Fn(ReloadEvent) -> bool,
+        emit: &dyn Fn(ReloadEvent) -> bool,
     ) -> OperatorResult<()> {
         let (mut enumerator, mut reader) = (source.enumerator(1, None)?, source.reader(context)?);
         self.rows.values_mut().for_each(|counts| counts.read = 0);
@@ -207,7 +232,7 @@ impl CachedRows {
                         }
                         let new = UInt32Array::from(self.new_rows(&part)?);
                         if !new.is_empty()
-                            && !tell(ReloadEvent::Changes(with_kind(
+                            && !emit(ReloadEvent::Changes(with_kind(
                                 &take_record_batch(&part, &new)?,
                                 INSERT,
                             )?))
@@ -224,13 +249,14 @@ impl CachedRows {
                 Poll::SplitEnd(_) => {}
             }
         }
-        self.send_difference(tell)?;
+        self.send_difference(emit)?;
         self.charge(0, 0)
     }
 
-    /// Sends the rows that the last reload has read and not sent, then deletes and drops those it has not read.
-    fn send_difference(&mut self, tell: &dyn Fn(ReloadEvent) -> bool) -> OperatorResult<()> {
-        let Some((schema, converter)) = &self.shape else { return Ok(()) };
+    /// Sends the rows that the last reload has read and not sent, then deletes and drops those it has not
+    /// read.
+    fn send_difference(&mut self, emit: &dyn Fn(ReloadEvent) -> bool) -> OperatorResult<()> {
+        let Some((schema, converter)) = &self.encoding else { return Ok(()) };
         let parser = converter.parser();
         for (kind, sign) in [(INSERT, 1), (DELETE, -1)] {
             let copies = |counts: &Counts| 0..(counts.read.max(0) - counts.sent) * sign;
@@ -243,11 +269,12 @@ impl CachedRows {
                     rows.push(parser.parse(row));
                 }
                 let batch = RecordBatch::try_new(schema.clone(), converter.convert_rows(rows)?)?;
-                if !tell(ReloadEvent::Changes(with_kind(&batch, kind)?)) {
+                if !emit(ReloadEvent::Changes(with_kind(&batch, kind)?)) {
                     break;
                 }
             }
         }
+
         self.rows.retain(|_, counts| {
             counts.sent = counts.read;
             counts.read > 0
@@ -272,8 +299,8 @@ impl CachedRows {
     }
 
     fn encode(&mut self, batch: &RecordBatch) -> OperatorResult<arrow::row::Rows> {
-        let (_, converter) = match &mut self.shape {
-            Some(shape) => shape,
+        let (_, converter) = match &mut self.encoding {
+            Some(encoding) => encoding,
             none => {
                 let types = batch.columns().iter().map(|column| SortField::new(column.data_type().clone()));
                 none.insert((batch.schema(), RowConverter::new(types.collect())?))
@@ -304,7 +331,7 @@ impl CachedRows {
         Ok(())
     }
 
-    /// The rows of a batch that were not told, or less often than they have come now.
+    /// Counts a batch's rows, and returns the indices of those that have now been read more often than sent.
     fn new_rows(&mut self, batch: &RecordBatch) -> OperatorResult<Vec<u32>> {
         let mut new = Vec::new();
         for (at, row) in (0u32..).zip(self.encode(batch)?.iter()) {
@@ -334,25 +361,25 @@ fn with_kind(batch: &RecordBatch, kind: i8) -> OperatorResult<RecordBatch> {
 
 struct ReloadingLookupTable {
     changes: Receiver<ReloadEvent>,
-    /// What was received and not taken.
+    /// An event that `has_changes` has received, but `changes` has not returned yet.
     next: RefCell<Option<ReloadEvent>>,
     is_complete: bool,
-    is_gone: Arc<AtomicBool>,
+    is_closed: Arc<AtomicBool>,
 }
 
 impl Drop for ReloadingLookupTable {
     fn drop(&mut self) {
-        self.is_gone.store(true, Ordering::Relaxed);
+        self.is_closed.store(true, Ordering::Relaxed);
     }
 }
 
 impl LookupTable for ReloadingLookupTable {
     fn changes(&mut self) -> OperatorResult<Option<RecordBatch>> {
         loop {
-            let told = match self.next.take() {
-                Some(told) => told,
+            let event = match self.next.take() {
+                Some(event) => event,
                 None => match self.changes.try_recv() {
-                    Ok(told) => told,
+                    Ok(event) => event,
                     Err(TryRecvError::Empty) => return Ok(None),
                     Err(TryRecvError::Disconnected) => {
                         return Err(OperatorError::recoverable(
@@ -361,7 +388,7 @@ impl LookupTable for ReloadingLookupTable {
                     }
                 },
             };
-            match told {
+            match event {
                 ReloadEvent::Changes(batch) => return Ok(Some(batch)),
                 ReloadEvent::Complete => self.is_complete = true,
                 ReloadEvent::Failed(error) => return Err(error),
@@ -386,7 +413,6 @@ impl LookupTable for ReloadingLookupTable {
 mod tests {
     use arrow::array::{ArrayRef, AsArray, StringArray};
     use streamkeeper_dataflow::spill::machine::MemoryLimit;
-    use streamkeeper_dataflow::spill::memory::StateMemory;
 
     use super::*;
 
@@ -395,27 +421,27 @@ mod tests {
     }
 
     #[test]
-    fn the_copy_is_charged_until_its_rows_are_deleted_and_fails_the_job_when_memory_is_gone() {
+    fn cached_rows_are_charged_until_deleted_and_fail_when_memory_is_exhausted() {
         let exhausted = || Some(MemoryLimit { all: 1 << 30, free: 0 });
         let memory = Arc::new(StateMemory::new(1 << 20, std::env::temp_dir()).on(exhausted));
-        let mut known = CachedRows::new("rates".into(), MemoryShare::new(memory.clone()));
+        let mut cache = CachedRows::new("rates".into(), MemoryShare::new(memory.clone()));
         let wide = "x".repeat(5 << 20);
-        assert_eq!(known.new_rows(&batch(&["a", &wide, "a"])).unwrap(), [0, 1, 2]);
-        let error = known.charge(0, 0).unwrap_err();
+        assert_eq!(cache.new_rows(&batch(&["a", &wide, "a"])).unwrap(), [0, 1, 2]);
+        let error = cache.charge(0, 0).unwrap_err();
         assert!(!error.is_recoverable() && error.to_string().contains("all of table `rates`"), "{error}");
 
-        known.rows.values_mut().for_each(|counts| counts.read = 0);
-        assert_eq!(known.new_rows(&batch(&["a", "b"])).unwrap(), [1]);
+        cache.rows.values_mut().for_each(|counts| counts.read = 0);
+        assert_eq!(cache.new_rows(&batch(&["a", "b"])).unwrap(), [1]);
         let deleted = RefCell::new(Vec::new());
-        let collect = |told| {
-            let ReloadEvent::Changes(rows) = told else { return false };
+        let collect = |event| {
+            let ReloadEvent::Changes(rows) = event else { return false };
             deleted.borrow_mut().extend(rows.column(0).as_string::<i32>().iter().flatten().map(str::len));
             true
         };
-        known.send_difference(&collect).unwrap();
+        cache.send_difference(&collect).unwrap();
         deleted.borrow_mut().sort_unstable();
         assert_eq!(deleted.into_inner(), [1, wide.len()]);
-        known.charge(0, 0).unwrap();
+        cache.charge(0, 0).unwrap();
         assert!((1..1000).contains(&memory.used()), "{} bytes", memory.used());
     }
 }

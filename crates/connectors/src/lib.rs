@@ -11,7 +11,8 @@
 //!
 //! All features are on by default. A table that needs a disabled feature fails with an error that names it.
 //!
-//! - [`table`]: the planner's entry point. Creates a source, a sink or a [`lookup`] source from a table definition
+//! - [`table`]: the planner's entry point. Creates a source, a sink or a [`lookup`] source from a table
+//!   definition
 //! - [`connector`]: defines and registers a connector
 //! - [`catalog`]: external catalogs
 //! - [`collect`]: a sink that passes the rows of a query to its caller

@@ -11,30 +11,30 @@ const CATCH_UP_MS: f64 = 200.0;
 /// Makes a source's clock monotonic, so that setting the system clock back does not prolong waits.
 #[derive(Debug, Default)]
 pub(crate) struct MonotonicTime {
-    told_ms: Option<Timestamp>,
-    /// By how much the clock was set back.
-    behind_ms: i64,
+    last_clock_ms: Option<Timestamp>,
+    /// The total amount by which the clock was set back.
+    setback_ms: i64,
 }
 
 impl MonotonicTime {
-    /// Takes note of the clock, and returns the time that never goes back.
-    pub(crate) fn at(&mut self, now_ms: Timestamp) -> Timestamp {
-        // What has passed since it was last told cannot be known then, and is little.
-        self.behind_ms += self.told_ms.map_or(0, |told| (told - now_ms).max(0));
-        self.told_ms = Some(now_ms);
-        now_ms + self.behind_ms
+    /// Records a clock reading, and returns the corresponding monotonic time.
+    pub(crate) fn observe(&mut self, now_ms: Timestamp) -> Timestamp {
+        // If the clock went back, the time since the last reading is unknown but short, so count it as zero.
+        self.setback_ms += self.last_clock_ms.map_or(0, |last| (last - now_ms).max(0));
+        self.last_clock_ms = Some(now_ms);
+        now_ms + self.setback_ms
     }
 
-    /// What the clock shows at such a time.
-    pub(crate) fn shown(&self, onward_ms: Timestamp) -> Timestamp {
-        onward_ms - self.behind_ms
+    /// Converts a monotonic time to the corresponding clock time.
+    pub(crate) fn to_clock_time(&self, monotonic_ms: Timestamp) -> Timestamp {
+        monotonic_ms - self.setback_ms
     }
 }
 
 /// Computes how many rows may be emitted now. Pure: the caller passes in the time.
 pub(crate) struct RateLimiter {
     rows_per_second: f64,
-    /// When the next portion is due; `None` before the first.
+    /// When the next batch is due. `None` before the first batch.
     due_ms: Option<f64>,
 }
 
@@ -52,8 +52,8 @@ impl RateLimiter {
         Ok((self.rows_per_second / BATCHES_PER_SECOND).max(1.0) as usize)
     }
 
-    /// So many rows were emitted.
-    pub(crate) fn took(&mut self, rows: usize, now_ms: Timestamp) {
+    /// Records that `rows` rows were emitted.
+    pub(crate) fn record_emitted(&mut self, rows: usize, now_ms: Timestamp) {
         let due = self.due_ms.unwrap_or(now_ms as f64).max(now_ms as f64 - CATCH_UP_MS);
         self.due_ms = Some(due + rows as f64 * 1000.0 / self.rows_per_second);
     }
@@ -64,21 +64,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_that_is_set_back_holds_nothing_up() {
-        let (mut onward, mut pace) = (MonotonicTime::default(), RateLimiter::new(100.0));
+    fn setting_the_clock_back_does_not_stall_the_limiter() {
+        let (mut monotonic, mut limiter) = (MonotonicTime::default(), RateLimiter::new(100.0));
         let mut rows = 0;
         // Ten seconds pass, and after each of them the clock is set back by an hour.
         for second in 0..10 {
             let begin = 40_000_000 - second * 3_600_000;
             let mut now = begin;
             while now < begin + 1000 {
-                let at = onward.at(now);
-                match pace.rows(at) {
+                let at = monotonic.observe(now);
+                match limiter.rows(at) {
                     Ok(n) => {
-                        pace.took(n, at);
+                        limiter.record_emitted(n, at);
                         rows += n;
                     }
-                    Err(until) => now = onward.shown(until),
+                    Err(until) => now = monotonic.to_clock_time(until),
                 }
             }
         }
@@ -86,17 +86,17 @@ mod tests {
     }
 
     #[test]
-    fn a_second_holds_the_rows_asked_for_in_many_portions() {
+    fn configured_rate_is_met_with_many_batches_per_second() {
         for rate in [3.0, 100.0, 12_345.0, 1_000_000.0] {
-            let mut pace = RateLimiter::new(rate);
-            let (mut now, mut rows, mut portions) = (5_000, 0, 0);
+            let mut limiter = RateLimiter::new(rate);
+            let (mut now, mut rows, mut batches) = (5_000, 0, 0);
             while now < 15_000 {
-                match pace.rows(now) {
+                match limiter.rows(now) {
                     Ok(n) => {
                         let n = n.min(8192);
-                        pace.took(n, now);
+                        limiter.record_emitted(n, now);
                         rows += n;
-                        portions += 1;
+                        batches += 1;
                     }
                     Err(until) => {
                         assert!(until > now);
@@ -106,7 +106,7 @@ mod tests {
             }
             let expected = rate * 10.0;
             assert!((rows as f64 - expected).abs() <= expected * 0.02 + 1.0, "{rate}: {rows}");
-            assert!(f64::from(portions) >= expected.min(100.0), "{rate}: {portions}");
+            assert!(f64::from(batches) >= expected.min(100.0), "{rate}: {batches}");
         }
     }
 }

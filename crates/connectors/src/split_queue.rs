@@ -9,7 +9,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 pub(crate) struct SplitQueue(pub(crate) VecDeque<Split>);
 
 impl SplitQueue {
-    /// From its snapshot.
+    /// Restores the queue from its snapshot.
     pub(crate) fn restored(bytes: &[u8]) -> OperatorResult<Self> {
         let splits = serde_json::from_slice(bytes);
         splits.map(Self).map_err(|e| {

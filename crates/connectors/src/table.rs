@@ -24,7 +24,7 @@ use crate::registry::{feature_disabled, feature_of, find, names};
 pub use crate::upsert::merging_updates;
 use crate::{elasticsearch, zookeeper};
 
-/// The type of what a connector knows of a row beside what is in it, by its key in `METADATA FROM`; `None`: it knows no such thing.
+/// The data type of a connector's `METADATA FROM` key, or `None` if the key is unknown.
 pub fn metadata_type(connector: &str, key: &str) -> Option<DataType> {
     find(connector)?.metadata.and_then(|metadata| (metadata.type_of)(key))
 }
@@ -34,7 +34,7 @@ pub fn metadata_keys(connector: &str) -> Option<&'static str> {
     find(connector)?.metadata.map(|metadata| metadata.keys)
 }
 
-/// Whether other people should not see an option of a table of this connector: it is declared so, or its name tells.
+/// Whether an option's value must be redacted, because it is declared secret or its name suggests so.
 pub fn is_secret(connector: &str, option: &str) -> bool {
     let declared =
         find(connector).into_iter().flat_map(|connector| connector.options.iter().copied().flatten());
@@ -42,7 +42,8 @@ pub fn is_secret(connector: &str, option: &str) -> bool {
         || declared.into_iter().any(|known| known.kind == Kind::Secret && known.is(option))
 }
 
-/// Whether what is read of a table with these options is updated and deleted: its batches have a row-kind column at their end.
+/// Whether the source of a table with these options emits updates and deletes. If so, the last column of its
+/// batches is the row kind.
 pub fn gives_changes(options: &BTreeMap<String, String>) -> bool {
     options
         .get("connector")
@@ -50,7 +51,8 @@ pub fn gives_changes(options: &BTreeMap<String, String>) -> bool {
         .is_some_and(|connector| (connector.gives_changes)(options))
 }
 
-/// Whether these changes are only the newest row of each primary key, and which keys are gone.
+/// Whether the source of a table with these options is an upsert stream: the latest row of each primary key,
+/// and deleted keys.
 pub fn gives_upserts(options: &BTreeMap<String, String>) -> bool {
     options
         .get("connector")
@@ -64,8 +66,8 @@ pub fn snapshot_option(connector: &str) -> Option<(&'static str, &'static str)> 
     (connector == zookeeper::CONNECTOR.name).then_some(zookeeper::SNAPSHOT)
 }
 
-/// Sets the servers of a `zookeeper` table that names none. It gets none of the process's credentials, which would
-/// give any query access to the cluster's znodes.
+/// Sets the servers of a `zookeeper` table that names none. It gets none of the process's credentials, which
+/// would give any query access to the cluster's znodes.
 #[doc(hidden)]
 pub fn default_to_quorum(options: &mut BTreeMap<String, String>, quorum: &str) {
     if options.get("connector").is_some_and(|connector| connector == zookeeper::CONNECTOR.name) {
@@ -73,7 +75,7 @@ pub fn default_to_quorum(options: &mut BTreeMap<String, String>, quorum: &str) {
     }
 }
 
-/// Whether rows can be looked up in such a table, by [`create_lookup`].
+/// Whether the connector supports lookup joins through [`create_lookup`].
 pub fn is_lookup_source(connector: &str) -> bool {
     find(connector).is_some_and(|connector| !matches!(connector.lookup, Lookup::No))
 }
@@ -88,7 +90,7 @@ pub fn needs_update_before(connector: &str) -> bool {
     find(connector).is_none_or(|connector| connector.needs_update_before)
 }
 
-/// The source of a table.
+/// Creates the source of a table.
 ///
 /// # Errors
 /// When the connector, the format or an option is unknown, missing or malformed, or a file is not there.
@@ -96,10 +98,11 @@ pub fn create_source(table: &TableDescriptor, request: &ScanRequest) -> Result<S
     connector(table, |connector| connector.source.is_some())?.create_source(table, request)
 }
 
-/// A table to look up rows in, which are those that [`create_source`] would give, as they are now.
+/// Creates the lookup source of a table. It has the current state of the rows that [`create_source`] would
+/// emit.
 ///
 /// # Errors
-/// As for [`create_source`], and when the connector cannot be looked up in.
+/// As for [`create_source`], and when the connector does not support lookups.
 pub fn create_lookup(
     table: &TableDescriptor,
     request: &ScanRequest,
@@ -123,15 +126,15 @@ pub fn create_lookup(
     Ok(lookup)
 }
 
-/// The sink of a table.
+/// Creates the sink of a table.
 ///
 /// # Errors
-/// As for [`create_source`], and when the connector does not take the changes.
+/// As for [`create_source`], and when the connector does not accept the requested kinds of changes.
 pub fn create_sink(table: &TableDescriptor, request: &SinkRequest) -> Result<SinkTable, ConnectorError> {
     connector(table, |connector| connector.sink.is_some())?.create_sink(table, request)
 }
 
-/// Which changes the sink of a table takes.
+/// The kinds of changes that a table's sink accepts.
 ///
 /// # Errors
 /// When the connector is unknown or cannot be written to.
@@ -139,28 +142,30 @@ pub fn sink_accepts(table: &TableDescriptor) -> Result<ChangelogSupport, Connect
     Ok((connector(table, |connector| connector.sink.is_some())?.required_sink(table)?.accepts)(table))
 }
 
-/// What a person should know before a job that does not go on from an earlier one writes to this table: that there are rows already.
+/// A warning for the user if a new job would write to a table that already contains rows.
 pub fn earlier_output(table: &TableDescriptor) -> Option<String> {
     (find(table.options.get("connector")?)?.sink?.earlier_output)(table)
 }
 
-/// By which physical columns rows must meet in a subtask of the sink, for their order to count; of none: all in one. `None`: they need
-/// not.
+/// The physical columns by which a sink's input must be partitioned to preserve its order. An empty list
+/// sends all rows to one subtask. `None` means that no partitioning is needed.
 pub fn sink_keys(table: &TableDescriptor) -> Option<Vec<usize>> {
     (find(table.options.get("connector")?)?.sink?.keys)(table)
 }
 
 /// Whether an upsert sink stores a row at a location that depends on a column outside the primary key, as
-/// Elasticsearch does with a dynamic index. An update then needs its old row, to delete it from the old location.
+/// Elasticsearch does with a dynamic index. An update then needs its old row, to delete it from the old
+/// location.
 #[doc(hidden)]
 pub fn sink_moves_rows(table: &TableDescriptor) -> bool {
     elasticsearch::moves_documents(table)
 }
 
-/// The connector that a table names. `can`: which ones are told when there is none of that name.
+/// Finds the connector that a table names. If it is unknown, the error lists those that `is_suitable`
+/// accepts.
 fn connector(
     table: &TableDescriptor,
-    can: fn(&Connector) -> bool,
+    is_suitable: fn(&Connector) -> bool,
 ) -> Result<&'static Connector, ConnectorError> {
     let name = table.options.get("connector").ok_or_else(|| {
         ConnectorError::invalid(format!(
@@ -177,7 +182,7 @@ fn connector(
         ConnectorError::invalid(format!(
             "Could not find any connector that matches '{name}'. Available connectors are: {}. For \
              another one, add Flink's JAR of the connector with ADD JAR",
-            names(can, str::to_owned)
+            names(is_suitable, str::to_owned)
         ))
     })
 }

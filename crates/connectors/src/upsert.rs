@@ -1,7 +1,7 @@
 //! Merges the two halves of an update for sinks that write a `-U` as a delete.
 //!
-//! Invariant: a `-U` reaches the writer only if no later change of its key is in the same batch. The `-U`s at the
-//! end of a batch are deferred to the next batch, but never past a checkpoint or [`DEFERRAL_TIMEOUT_MS`].
+//! Invariant: a `-U` reaches the writer only if no later change of its key is in the same batch. The `-U`s at
+//! the end of a batch are deferred to the next batch, but never past a checkpoint or [`DEFERRAL_TIMEOUT_MS`].
 
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -6,7 +6,7 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 /// Maximum configurable length of a string or byte string.
-const MAX_TEXT: usize = 1 << 20;
+const MAX_TEXT_LENGTH: usize = 1 << 20;
 
 /// Maximum configurable number of elements in an array, multiset or map.
 const MAX_ITEMS: usize = 1 << 10;
@@ -15,7 +15,7 @@ const MAX_ITEMS: usize = 1 << 10;
 #[derive(Debug, Clone)]
 pub(super) struct Generator {
     kind: Kind,
-    /// Of the rows, from 0 to 1.
+    /// The fraction of rows that are NULL, from 0 to 1.
     null_rate: f64,
 }
 
@@ -25,7 +25,7 @@ enum Kind {
         start: i64,
     },
     Boolean,
-    /// Both ends included.
+    /// Both bounds are inclusive.
     Integer {
         min: i64,
         max: i64,
@@ -34,7 +34,7 @@ enum Kind {
         min: f64,
         max: f64,
     },
-    /// Unscaled, both ends included.
+    /// The bounds are unscaled values, both inclusive.
     Decimal {
         min: i128,
         max: i128,
@@ -43,7 +43,7 @@ enum Kind {
         length: usize,
         variable: bool,
     },
-    /// Now, or up to so many milliseconds before.
+    /// The current time minus at most `max_past_ms`.
     Time {
         max_past_ms: i64,
     },
@@ -51,7 +51,7 @@ enum Kind {
         length: usize,
         item: Box<Generator>,
     },
-    /// Keys that are equal are one, so it can have fewer.
+    /// Duplicate keys are dropped, so a map can have fewer than `length` entries.
     Map {
         length: usize,
         key: Box<Generator>,
@@ -61,12 +61,12 @@ enum Kind {
 }
 
 impl Generator {
-    /// Random values, whatever is asked for.
+    /// A generator of random values, regardless of the `kind` option.
     fn random(column: &Field, options: &Options<'_>) -> Result<Self, ConnectorError> {
         Ok(Self { kind: random(column, options)?, null_rate: null_rate(column, options)? })
     }
 
-    /// How many bytes a value takes at most, roughly.
+    /// The approximate maximum size of a value in bytes.
     pub(super) fn bytes(&self) -> usize {
         let items = |length: &usize, of: usize| length.saturating_mul(of);
         match &self.kind {
@@ -78,7 +78,7 @@ impl Generator {
         }
     }
 
-    /// How the column is made, and for a sequence how many values it has.
+    /// Returns the column's generator and, for a sequence, its length.
     pub(super) fn from_options(
         column: &Field,
         options: &Options<'_>,
@@ -127,7 +127,7 @@ fn null_rate(column: &Field, options: &Options<'_>) -> Result<f64, ConnectorErro
     Err(options.invalid(&name, &rate.to_string(), "between 0 and 1"))
 }
 
-/// The values of an integer type.
+/// The minimum and maximum of an integer type.
 fn integer_range(data_type: &DataType) -> Option<(i64, i64)> {
     Some(match data_type.kind {
         TypeKind::TinyInt => (i64::from(i8::MIN), i64::from(i8::MAX)),
@@ -140,13 +140,13 @@ fn integer_range(data_type: &DataType) -> Option<(i64, i64)> {
 
 fn random(column: &Field, options: &Options<'_>) -> Result<Kind, ConnectorError> {
     let option = |name: &str| format!("fields.{}.{name}", column.name);
-    let ordered = |ok: bool, max: String| {
+    let check_order = |ok: bool, max: String| {
         if ok { Ok(()) } else { Err(options.invalid(&option("max"), &max, "at or above the minimum")) }
     };
     if let Some((least, greatest)) = integer_range(&column.data_type) {
         let min = options.number::<i64>(&option("min"))?.unwrap_or(least);
         let max = options.number::<i64>(&option("max"))?.unwrap_or(greatest);
-        ordered(min <= max, max.to_string())?;
+        check_order(min <= max, max.to_string())?;
         if min < least || max > greatest {
             return Err(ConnectorError::invalid(format!(
                 "column `{}`: type {} cannot hold values from {min} to {max}",
@@ -155,6 +155,7 @@ fn random(column: &Field, options: &Options<'_>) -> Result<Kind, ConnectorError>
         }
         return Ok(Kind::Integer { min, max });
     }
+
     let part = |name: &str, data_type: &DataType| {
         let part = Field::new(format!("{}.{name}", column.name), data_type.clone());
         Generator::random(&part, options).map(Box::new)
@@ -174,7 +175,7 @@ fn random(column: &Field, options: &Options<'_>) -> Result<Kind, ConnectorError>
             let greatest = if *kind == TypeKind::Float { f64::from(f32::MAX) } else { f64::MAX };
             let min = options.number::<f64>(&option("min"))?.unwrap_or(-greatest);
             let max = options.number::<f64>(&option("max"))?.unwrap_or(greatest);
-            ordered(min <= max, max.to_string())?;
+            check_order(min <= max, max.to_string())?;
             Ok(Kind::Float { min, max })
         }
         TypeKind::Decimal { precision, scale } => {
@@ -192,20 +193,20 @@ fn random(column: &Field, options: &Options<'_>) -> Result<Kind, ConnectorError>
                 }
             };
             let (min, max) = (unscaled("min", 0)?, unscaled("max", greatest)?);
-            ordered(min <= max, options.get(&option("max")).unwrap_or_default().to_owned())?;
+            check_order(min <= max, options.get(&option("max")).unwrap_or_default().to_owned())?;
             Ok(Kind::Decimal { min, max })
         }
         TypeKind::Char(n) | TypeKind::Binary(n) => {
-            Ok(Kind::Text { length: (*n as usize).min(MAX_TEXT), variable: false })
+            Ok(Kind::Text { length: (*n as usize).min(MAX_TEXT_LENGTH), variable: false })
         }
         TypeKind::Varchar(n) | TypeKind::Varbinary(n) => {
             let name = option("length");
             let length = options.number::<usize>(&name)?.unwrap_or_else(|| (*n as usize).min(100));
-            if length > (*n as usize).min(MAX_TEXT) {
+            if length > (*n as usize).min(MAX_TEXT_LENGTH) {
                 return Err(options.invalid(
                     &name,
                     &length.to_string(),
-                    &format!("at most the type's length or {MAX_TEXT}"),
+                    &format!("at most the type's length or {MAX_TEXT_LENGTH}"),
                 ));
             }
             Ok(Kind::Text { length, variable: options.bool(&option("var-len"), false)? })
@@ -214,17 +215,18 @@ fn random(column: &Field, options: &Options<'_>) -> Result<Kind, ConnectorError>
             let past = options.duration(&option("max-past"), std::time::Duration::ZERO)?;
             Ok(Kind::Time { max_past_ms: i64::try_from(past.as_millis()).unwrap_or(i64::MAX / 4) })
         }
-        TypeKind::Array(item) => {
-            Ok(Kind::Array { length: items(&option("length"), options)?, item: part("element", item)? })
-        }
+        TypeKind::Array(item) => Ok(Kind::Array {
+            length: element_count(&option("length"), options)?,
+            item: part("element", item)?,
+        }),
         TypeKind::Multiset(item) => {
-            let length = items(&option("length"), options)?;
+            let length = element_count(&option("length"), options)?;
             let count = Kind::Integer { min: 1, max: length.max(1) as i64 };
             let value = Box::new(Generator { kind: count, null_rate: 0.0 });
             Ok(Kind::Map { length, key: key("element", item)?, value })
         }
         TypeKind::Map(of, to) => Ok(Kind::Map {
-            length: items(&option("length"), options)?,
+            length: element_count(&option("length"), options)?,
             key: key("key", of)?,
             value: part("value", to)?,
         }),
@@ -239,7 +241,7 @@ fn random(column: &Field, options: &Options<'_>) -> Result<Kind, ConnectorError>
     }
 }
 
-fn items(name: &str, options: &Options<'_>) -> Result<usize, ConnectorError> {
+fn element_count(name: &str, options: &Options<'_>) -> Result<usize, ConnectorError> {
     let length = options.number::<usize>(name)?.unwrap_or(3);
     if length > MAX_ITEMS {
         return Err(options.invalid(name, &length.to_string(), &format!("at most {MAX_ITEMS}")));
@@ -247,7 +249,7 @@ fn items(name: &str, options: &Options<'_>) -> Result<usize, ConnectorError> {
     Ok(length)
 }
 
-/// A well-mixed number of each number (splitmix64).
+/// Hashes a number with splitmix64.
 pub(crate) fn mix(mut n: u64) -> u64 {
     n = n.wrapping_add(0x9E37_79B9_7F4A_7C15);
     n = (n ^ (n >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -255,14 +257,14 @@ pub(crate) fn mix(mut n: u64) -> u64 {
     n ^ (n >> 31)
 }
 
-/// From 0 up to, but without, 1.
-fn unit(n: u64) -> f64 {
+/// Maps a random number to the interval `[0, 1)`.
+fn to_unit_interval(n: u64) -> f64 {
     (n >> 11) as f64 / (1u64 << 53) as f64
 }
 
 impl Generator {
     pub(super) fn push(&self, column: &mut Column, random: u64, row: u64, now_ms: i64) {
-        if self.null_rate > 0.0 && unit(mix(random ^ 1)) < self.null_rate {
+        if self.null_rate > 0.0 && to_unit_interval(mix(random ^ 1)) < self.null_rate {
             return column.push_null();
         }
         match &self.kind {
@@ -286,7 +288,7 @@ impl Generator {
                 column.push_integer(value as i64);
             }
             Kind::Float { min, max } => {
-                let at = unit(random);
+                let at = to_unit_interval(random);
                 let value = min * (1.0 - at) + max * at;
                 match column {
                     Column::Float(c) => c.values.push(value as f32),
@@ -327,7 +329,11 @@ impl Generator {
                 bytes.close();
             }
             Kind::Time { max_past_ms } => {
-                let past = if *max_past_ms > 0 { (unit(random) * *max_past_ms as f64) as i64 } else { 0 };
+                let past = if *max_past_ms > 0 {
+                    (to_unit_interval(random) * *max_past_ms as f64) as i64
+                } else {
+                    0
+                };
                 let at = now_ms - past;
                 match column {
                     Column::Date(c) => c.values.push(at.div_euclid(86_400_000) as i32),

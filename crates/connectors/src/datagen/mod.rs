@@ -82,7 +82,7 @@ pub(crate) const MAX_BYTES: usize = 1 << 26;
 
 /// Generates the values of a column.
 pub(crate) trait ValueGenerator: Clone + Send + Sync + 'static {
-    /// How many bytes a value takes at most, roughly.
+    /// The approximate maximum size of a value in bytes.
     fn bytes(&self) -> usize;
 
     /// Appends the value of a row: a function of a random number, the row's number and its time.
@@ -106,9 +106,9 @@ pub(crate) struct DataGenSource<G> {
     generators: Vec<G>,
     projection: Vec<usize>,
     rows_per_second: f64,
-    /// Each row is due at its own time, whatever has become of those before it.
+    /// Whether each row is scheduled for a fixed time, regardless of earlier delays.
     open_loop: bool,
-    /// `None`: without end.
+    /// The total number of rows, or `None` for an unbounded source.
     rows: Option<u64>,
     seed: Option<u64>,
 }
@@ -144,7 +144,7 @@ impl DataGenSource<Generator> {
 }
 
 impl<G> DataGenSource<G> {
-    /// With a generator for each column, and so many rows. Takes the options `rows-per-second` and `seed`.
+    /// Creates a source with one generator per column. Consumes the options `rows-per-second` and `seed`.
     pub(crate) fn new(
         columns: &[Field],
         generators: Vec<G>,
@@ -168,8 +168,8 @@ impl<G> DataGenSource<G> {
     }
 }
 
-fn encode(share: &DataGenSplit) -> OperatorResult<Vec<u8>> {
-    serde_json::to_vec(share)
+fn encode(position: &DataGenSplit) -> OperatorResult<Vec<u8>> {
+    serde_json::to_vec(position)
         .map_err(|e| OperatorError::fatal(format!("cannot serialize a split position: {e}")))
 }
 
@@ -204,100 +204,104 @@ impl<G: ValueGenerator> Source<RecordBatch> for DataGenSource<G> {
             columns: self.projection.iter().map(|i| Column::new(&self.columns[*i].data_type)).collect(),
             schema: projected_schema(&self.columns, &self.projection),
             rows_per_second: self.rows_per_second,
-            pace: RateLimiter::new(self.rows_per_second / context.parallelism.max(1) as f64),
+            rate_limiter: RateLimiter::new(self.rows_per_second / context.parallelism.max(1) as f64),
             rows: self.rows,
             batch_rows: BATCH_ROWS.min(MAX_BYTES / widest.max(1)),
-            onward: MonotonicTime::default(),
-            shares: VecDeque::new(),
+            monotonic_time: MonotonicTime::default(),
+            splits: VecDeque::new(),
         }))
     }
 
-    /// Whether there is a last row.
     fn is_bounded(&self) -> bool {
         self.rows.is_some()
     }
 }
 
 struct DataGenReader<G> {
-    /// Each with the number of its column in the table.
+    /// The generators, each with its column's index in the table.
     generators: Vec<(usize, G)>,
     columns: Vec<Column>,
     schema: SchemaRef,
-    /// Of all readers together.
+    /// The total rate of all readers.
     rows_per_second: f64,
-    pace: RateLimiter,
-    /// How many there are, of all readers together.
+    rate_limiter: RateLimiter,
+    /// The total number of rows of all readers.
     rows: Option<u64>,
-    /// The most of a batch.
+    /// Maximum number of rows in a batch.
     batch_rows: usize,
-    onward: MonotonicTime,
-    shares: VecDeque<(String, DataGenSplit)>,
+    monotonic_time: MonotonicTime,
+    splits: VecDeque<(String, DataGenSplit)>,
 }
 
 impl<G: ValueGenerator> SourceReader<RecordBatch> for DataGenReader<G> {
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
-        let mut share: DataGenSplit = serde_json::from_slice(&split.payload)
+        let mut position: DataGenSplit = serde_json::from_slice(&split.payload)
             .map_err(|e| OperatorError::fatal(format!("split {} is not a datagen split: {e}", split.id)))?;
-        // The table may have other options than when the checkpoint was taken.
-        share.rows = self.rows;
-        share.go_on(self.rows_per_second);
-        self.shares.push_back((split.id, share));
+        // The table's options may have changed since the checkpoint.
+        position.rows = self.rows;
+        position.set_rate(self.rows_per_second);
+        self.splits.push_back((split.id, position));
         // After a rescale the splits, which are fixed at the first start, are spread unevenly.
-        let fraction: f64 = self.shares.iter().map(|(_, share)| 1.0 / share.step as f64).sum();
-        self.pace = RateLimiter::new(self.rows_per_second * fraction);
+        let fraction: f64 = self.splits.iter().map(|(_, position)| 1.0 / position.step as f64).sum();
+        self.rate_limiter = RateLimiter::new(self.rows_per_second * fraction);
         Ok(())
     }
 
     fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<RecordBatch>> {
-        // Of an open loop's shares, the one whose next row is due first; others take turns.
-        if self.shares.len() > 1 && self.shares[0].1.began_ms.is_some() {
-            let first = (0..self.shares.len()).min_by_key(|at| self.shares[*at].1.next);
-            self.shares.rotate_left(first.unwrap_or(0));
+        // In open-loop mode, pick the split whose next row is due first. Otherwise splits are read
+        // round-robin.
+        if self.splits.len() > 1 && self.splits[0].1.began_ms.is_some() {
+            let first = (0..self.splits.len()).min_by_key(|at| self.splits[*at].1.next);
+            self.splits.rotate_left(first.unwrap_or(0));
         }
-        let Some((id, share)) = self.shares.front_mut() else { return Ok(Poll::NeedSplit) };
-        if share.rows.is_some_and(|rows| share.next >= rows) {
+
+        let Some((id, position)) = self.splits.front_mut() else { return Ok(Poll::NeedSplit) };
+        if position.rows.is_some_and(|rows| position.next >= rows) {
             let id = std::mem::take(id);
-            self.shares.pop_front();
+            self.splits.pop_front();
             return Ok(Poll::SplitEnd(id));
         }
-        let onward_ms = self.onward.at(now_ms);
-        let due = share.due_rows(onward_ms, self.rows_per_second);
-        let rows = match due.unwrap_or_else(|| self.pace.rows(onward_ms)) {
+
+        let monotonic_ms = self.monotonic_time.observe(now_ms);
+        let due = position.due_rows(monotonic_ms, self.rows_per_second);
+        let rows = match due.unwrap_or_else(|| self.rate_limiter.rows(monotonic_ms)) {
             Ok(rows) => rows.min(self.batch_rows),
-            Err(until) => return Ok(Poll::WaitUntil(self.onward.shown(until))),
+            Err(until) => return Ok(Poll::WaitUntil(self.monotonic_time.to_clock_time(until))),
         };
-        let left = share.rows.map_or(u64::MAX, |all| (all - share.next).div_ceil(share.step));
+        let left = position.rows.map_or(u64::MAX, |all| (all - position.next).div_ceil(position.step));
         let rows = usize::try_from(left).map_or(rows, |left| rows.min(left));
         for ((index, generator), column) in self.generators.iter_mut().zip(&mut self.columns) {
-            let seed = mix(share.seed ^ mix(*index as u64));
+            let seed = mix(position.seed ^ mix(*index as u64));
             for i in 0..rows as u64 {
-                let row = share.next + i * share.step;
-                let at = share.due_ms(row, self.rows_per_second).unwrap_or(now_ms);
+                let row = position.next + i * position.step;
+                let at = position.due_ms(row, self.rows_per_second).unwrap_or(now_ms);
                 generator.append(column, mix(seed ^ row), row, at)?;
             }
         }
-        share.next += rows as u64 * share.step;
-        self.pace.took(rows, onward_ms);
+        position.next += rows as u64 * position.step;
+        self.rate_limiter.record_emitted(rows, monotonic_ms);
+
         let arrays = self.columns.iter_mut().map(Column::finish).collect::<Result<_, _>>()?;
         let options = RecordBatchOptions::new().with_row_count(Some(rows));
         let batch = RecordBatch::try_new_with_options(self.schema.clone(), arrays, &options)?;
-        // The shares of a reader take turns.
+        // Rotate, so that the splits are read round-robin.
         let split = id.clone();
-        self.shares.rotate_left(1);
+        self.splits.rotate_left(1);
         Ok(Poll::Batch { split, batch })
     }
 
     fn pending_records(&self) -> Option<u64> {
         let now_ms = SystemClock.now_ms();
-        let overdue = self.shares.iter().map(|(_, share)| share.overdue_rows(now_ms, self.rows_per_second));
+        let overdue =
+            self.splits.iter().map(|(_, position)| position.overdue_rows(now_ms, self.rows_per_second));
         overdue.reduce(|all, rows| Some(all? + rows?))?
     }
 
     fn snapshot(&mut self) -> OperatorResult<Vec<Split>> {
-        self.shares
+        self.splits
             .iter()
-            .map(|(id, share)| {
-                Ok(Split { id: id.clone(), payload: encode(share)?, watermark: MIN_WATERMARK })
+            .map(|(id, position)| {
+                Ok(Split { id: id.clone(), payload: encode(position)?, watermark: MIN_WATERMARK })
             })
             .collect()
     }

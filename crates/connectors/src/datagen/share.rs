@@ -11,17 +11,18 @@ pub(super) struct DataGenSplit {
     pub(super) step: u64,
     pub(super) rows: Option<u64>,
     pub(super) seed: u64,
-    /// Of an open loop, when row 0 was due.
+    /// In open-loop mode, the scheduled time of row 0.
     #[serde(default)]
     pub(super) began_ms: Option<Timestamp>,
-    /// Rows per second at which that was so. Missing in older checkpoints.
+    /// The rate, in rows per second, on which `began_ms` is based. Missing in older checkpoints.
     #[serde(default)]
     pub(super) rate: Option<f64>,
 }
 
 impl DataGenSplit {
-    /// Goes on at this rate. The next row of an open loop is due when it was, and those after it in the new pace.
-    pub(super) fn go_on(&mut self, rows_per_second: f64) {
+    /// Changes the rate. In open-loop mode, the next row keeps its scheduled time, and later rows use the new
+    /// rate.
+    pub(super) fn set_rate(&mut self, rows_per_second: f64) {
         if let (Some(began), Some(before)) = (self.began_ms, self.rate.replace(rows_per_second))
             && before != rows_per_second
         {
@@ -31,7 +32,7 @@ impl DataGenSplit {
         }
     }
 
-    /// When a row is due; `None` where that is not told by its number.
+    /// A row's scheduled time, or `None` if the split is not in open-loop mode.
     pub(super) fn due_ms(&self, row: u64, rows_per_second: f64) -> Option<Timestamp> {
         Some(self.began_ms? + (row as f64 * 1000.0 / rows_per_second) as Timestamp)
     }
@@ -42,7 +43,7 @@ impl DataGenSplit {
         Some(due.min(self.rows.unwrap_or(u64::MAX)).saturating_sub(self.next).div_ceil(self.step))
     }
 
-    /// How many rows are due now, of an open loop; or when the next one is.
+    /// In open-loop mode, returns the number of rows due now, or `Err` with the time of the next row.
     pub(super) fn due_rows(
         &self,
         now_ms: Timestamp,
@@ -52,7 +53,7 @@ impl DataGenSplit {
         if due > now_ms {
             return Some(Err(due));
         }
-        // Behind the last row that is due within this millisecond.
+        // The exclusive end of the rows that are due within this millisecond.
         let end = ((now_ms + 1 - self.began_ms?) as f64 * rows_per_second / 1000.0).ceil() as u64;
         let rows = end.saturating_sub(self.next).div_ceil(self.step);
         Some(Ok(usize::try_from(rows).map_or(BATCH_ROWS, |rows| rows.clamp(1, BATCH_ROWS))))
@@ -64,50 +65,50 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_of_an_open_loop_are_due_by_their_number() {
+    fn open_loop_rows_are_scheduled_by_row_number() {
         let rate = 3000.0;
-        let mut share =
+        let mut split =
             DataGenSplit { next: 1, step: 2, rows: None, seed: 0, began_ms: Some(10_000), rate: None };
         assert_eq!(
-            [0, 1, 3, 6].map(|row| share.due_ms(row, rate)),
+            [0, 1, 3, 6].map(|row| split.due_ms(row, rate)),
             [10_000, 10_000, 10_001, 10_002].map(Some)
         );
         // Rows 1, 3 and 5 are due by then.
-        assert_eq!(share.due_rows(10_001, rate), Some(Ok(3)));
-        share.next = 7;
-        assert_eq!(share.due_rows(10_001, rate), Some(Err(10_002)));
-        // Nobody asked for a second: rows 7 to 3005 were missed, and are due.
-        assert_eq!(share.due_rows(11_001, rate), Some(Ok(1500)));
-        assert_eq!(share.overdue_rows(11_001, rate), Some(1498));
-        assert_eq!(share.due_rows(1_000_000, rate), Some(Ok(BATCH_ROWS)));
-        share.began_ms = None;
-        assert_eq!(share.due_rows(11_001, rate), None);
+        assert_eq!(split.due_rows(10_001, rate), Some(Ok(3)));
+        split.next = 7;
+        assert_eq!(split.due_rows(10_001, rate), Some(Err(10_002)));
+        // After a second without a poll, rows 7 to 3005 are overdue.
+        assert_eq!(split.due_rows(11_001, rate), Some(Ok(1500)));
+        assert_eq!(split.overdue_rows(11_001, rate), Some(1498));
+        assert_eq!(split.due_rows(1_000_000, rate), Some(Ok(BATCH_ROWS)));
+        split.began_ms = None;
+        assert_eq!(split.due_rows(11_001, rate), None);
     }
 
     #[test]
-    fn another_pace_holds_from_the_next_row_on() {
-        let share =
+    fn new_rate_applies_from_the_next_row() {
+        let split =
             |rate| DataGenSplit { next: 1000, step: 1, rows: None, seed: 0, began_ms: Some(5_000), rate };
         for (rate, due) in [(Some(10.0), [105_000, 105_010]), (None, [15_000, 15_010])] {
-            let mut share = share(rate);
-            share.go_on(100.0);
-            assert_eq!([1000, 1001].map(|row| share.due_ms(row, 100.0)), due.map(Some));
+            let mut split = split(rate);
+            split.set_rate(100.0);
+            assert_eq!([1000, 1001].map(|row| split.due_ms(row, 100.0)), due.map(Some));
         }
     }
 
     #[test]
-    fn every_row_comes_in_its_millisecond() {
+    fn every_row_is_emitted_in_its_scheduled_millisecond() {
         for rate in [1.0, 7.0, 999.0, 12_345.0, 1_000_000.0] {
-            let mut share =
+            let mut split =
                 DataGenSplit { next: 0, step: 1, rows: None, seed: 0, began_ms: Some(0), rate: None };
             let mut now = 0;
             while now < 2_000 {
-                match share.due_rows(now, rate).expect("an open loop") {
+                match split.due_rows(now, rate).expect("an open loop") {
                     Ok(rows) => {
-                        let last = share.next + rows as u64 - 1;
-                        assert_eq!(share.due_ms(share.next, rate), Some(now), "{rate}");
-                        assert_eq!(share.due_ms(last, rate), Some(now), "{rate}");
-                        share.next = last + 1;
+                        let last = split.next + rows as u64 - 1;
+                        assert_eq!(split.due_ms(split.next, rate), Some(now), "{rate}");
+                        assert_eq!(split.due_ms(last, rate), Some(now), "{rate}");
+                        split.next = last + 1;
                     }
                     Err(until) => {
                         assert!(until > now);
@@ -115,7 +116,7 @@ mod tests {
                     }
                 }
             }
-            assert!((share.next as f64 - 2.0 * rate).abs() <= 1.0, "{rate}: {}", share.next);
+            assert!((split.next as f64 - 2.0 * rate).abs() <= 1.0, "{rate}: {}", split.next);
         }
     }
 }

@@ -11,9 +11,9 @@ use std::ops::Range;
 /// The type of a bulk action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum BulkActionType {
-    /// It is this and nothing else.
+    /// Replaces the whole document.
     Index,
-    /// It has these fields, beside those that others have written.
+    /// Sets these fields, and preserves the document's other fields.
     Update,
     Delete,
     /// The old row of an update: it is deleted, unless the new row is the same document.
@@ -23,7 +23,7 @@ pub(super) enum BulkActionType {
 #[derive(Debug, Clone)]
 pub(super) struct Action {
     pub(super) verb: BulkActionType,
-    /// Where in the bytes its index and id are, and its document.
+    /// The range of the action's index name and id in [`Bulk::bytes`]. `document` is the range of its body.
     pub(super) target: Range<usize>,
     pub(super) document: Range<usize>,
 }
@@ -46,13 +46,13 @@ impl Bulk {
         self.actions.clear();
     }
 
-    /// Of the changes of each document, one that does what they all do.
+    /// Merges the actions on each document into one equivalent action.
     pub(super) fn merged(&self) -> Vec<Action> {
         let mut merged: Vec<Action> = Vec::with_capacity(self.actions.len());
-        // Where a document's change is, and whether it was deleted on the way.
-        let mut known: HashMap<&[u8], (usize, bool)> = HashMap::with_capacity(self.actions.len());
+        // For each document: the index of its merged action, and whether an earlier action deleted it.
+        let mut by_document: HashMap<&[u8], (usize, bool)> = HashMap::with_capacity(self.actions.len());
         for action in &self.actions {
-            match known.entry(&self.bytes[action.target.clone()]) {
+            match by_document.entry(&self.bytes[action.target.clone()]) {
                 Entry::Vacant(entry) => {
                     entry.insert((merged.len(), action.verb == BulkActionType::Delete));
                     merged.push(action.clone());
@@ -72,12 +72,18 @@ impl Bulk {
         merged
     }
 
-    /// The body of a request with these actions. With `creates`, documents are added by `create` actions.
-    pub(super) fn body(&self, actions: &[Action], conflict_retries: i32, creates: bool) -> Vec<u8> {
+    /// The body of a request with these actions. With `uses_create_action`, documents are added by `create`
+    /// actions.
+    pub(super) fn body(
+        &self,
+        actions: &[Action],
+        conflict_retries: i32,
+        uses_create_action: bool,
+    ) -> Vec<u8> {
         let mut body = Vec::with_capacity(self.bytes.len() + 64 * actions.len());
         for Action { verb, target, document } in actions {
-            let (name, before, behind) = match verb {
-                BulkActionType::Index if creates => ("{\"create\":{", "", "\n"),
+            let (name, before, after) = match verb {
+                BulkActionType::Index if uses_create_action => ("{\"create\":{", "", "\n"),
                 BulkActionType::Index => ("{\"index\":{", "", "\n"),
                 BulkActionType::Update => ("{\"update\":{", "{\"doc\":", ",\"doc_as_upsert\":true}\n"),
                 BulkActionType::Delete | BulkActionType::Retract => ("{\"delete\":{", "", ""),
@@ -87,7 +93,7 @@ impl Bulk {
             if *verb == BulkActionType::Update && conflict_retries > 0 {
                 let _ = write!(body, ",\"retry_on_conflict\":{conflict_retries}");
             }
-            for part in [b"}}\n", before.as_bytes(), &self.bytes[document.clone()], behind.as_bytes()] {
+            for part in [b"}}\n", before.as_bytes(), &self.bytes[document.clone()], after.as_bytes()] {
                 body.extend_from_slice(part);
             }
         }
@@ -100,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_changes_of_a_document_become_one() {
+    fn actions_on_one_document_are_merged() {
         let mut bulk = Bulk::default();
         let changes = [
             (BulkActionType::Update, "a", "1"),

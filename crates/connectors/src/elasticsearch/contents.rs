@@ -18,7 +18,8 @@ pub(super) struct IndexContents {
 }
 
 impl IndexContents {
-    /// Posts to an endpoint of the index, at the first server that responds. `None`: the index does not exist.
+    /// Posts to an endpoint of the index, at the first server that responds. `None`: the index does not
+    /// exist.
     fn post(&self, endpoint: &str, body: &str) -> OperatorResult<Option<Value>> {
         let path = format!("/{}/{endpoint}", encode_component(&self.index));
         let mut last_failure = String::new();

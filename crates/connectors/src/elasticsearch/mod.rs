@@ -36,7 +36,7 @@ use crate::contents::ContentsSupport;
 use crate::upsert::merging_updates;
 use streamkeeper_tls::client_settings::{SslMode, TlsClientSettings};
 
-/// All speak the same `_bulk`.
+/// The connector under one of its names. All versions use the same `_bulk` API.
 pub(crate) const fn named(name: &'static str) -> Connector {
     Connector { name, ..CONNECTOR }
 }
@@ -166,6 +166,7 @@ fn table_sink(
     if !table.primary_key.is_empty() {
         request.warn_of_emptied(table, options);
     }
+
     let max_actions = options.number::<i64>("sink.bulk-flush.max-actions")?.unwrap_or(1000);
     let max_bytes = options.memory_size("sink.bulk-flush.max-size", 2 << 20)?;
     let sink = SearchSink {
@@ -178,8 +179,8 @@ fn table_sink(
         conflict_retries: options.number::<i32>("sink.retry-on-conflicts")?.unwrap_or(0).max(0),
         max_actions: usize::try_from(max_actions)
             .ok()
-            .filter(|most| *most > 0)
-            .map_or(MAX_ACTIONS, |most| most.min(MAX_ACTIONS)),
+            .filter(|limit| *limit > 0)
+            .map_or(MAX_ACTIONS, |limit| limit.min(MAX_ACTIONS)),
         max_bytes: if max_bytes == 0 { MAX_BYTES } else { max_bytes.min(MAX_BYTES) } as usize,
         interval: options.duration("sink.bulk-flush.interval", Duration::from_secs(1))?,
         backoff: backoff(options)?,
@@ -226,9 +227,9 @@ fn backoff(options: &Options<'_>) -> Result<RetryPolicy, ConnectorError> {
     let retries = options.number("max-retries")?.unwrap_or(8);
     let delay = options.duration("delay", Duration::from_millis(100))?;
     match options.get("strategy").map(str::to_ascii_uppercase).as_deref() {
-        None | Some("EXPONENTIAL") => Ok(RetryPolicy { retries, delay, doubles: true }),
-        Some("CONSTANT") => Ok(RetryPolicy { retries, delay, doubles: false }),
-        Some("DISABLED" | "NONE") => Ok(RetryPolicy { retries: 0, delay, doubles: false }),
+        None | Some("EXPONENTIAL") => Ok(RetryPolicy { retries, delay, is_exponential: true }),
+        Some("CONSTANT") => Ok(RetryPolicy { retries, delay, is_exponential: false }),
+        Some("DISABLED" | "NONE") => Ok(RetryPolicy { retries: 0, delay, is_exponential: false }),
         Some(other) => Err(options.invalid("strategy", other, "EXPONENTIAL, CONSTANT or DISABLED")),
     }
 }
@@ -238,6 +239,7 @@ fn servers(table: &str, options: &Options<'_>) -> Result<Vec<Server>, ConnectorE
         "ssl.certificate-fingerprint",
         "set 'ssl.certificate-authorities' to the certificate's file instead",
     )?;
+
     let mode = if options.bool("allow-insecure", false)? { SslMode::Require } else { SslMode::VerifyFull };
     let trust = TlsClientSettings {
         mode,
@@ -247,17 +249,18 @@ fn servers(table: &str, options: &Options<'_>) -> Result<Vec<Server>, ConnectorE
     let tls: Tls = Arc::new(move || {
         trust.config().map(Arc::new).map_err(|e| io::Error::new(io::ErrorKind::InvalidInput, e))
     });
+
     let time = |name, seconds| {
-        let usual = Duration::from_secs(seconds);
-        options.duration(name, usual).map(|time| if time.is_zero() { usual } else { time })
+        let default = Duration::from_secs(seconds);
+        options.duration(name, default).map(|time| if time.is_zero() { default } else { time })
     };
     let settings = ClientSettings {
         idleness: time("socket.timeout", 120)?,
         ..ClientSettings::new(time("connection.timeout", 30)?, tls)
     };
     let client = Client::new(settings, MAX_BULK_RESPONSE_BYTES);
-    let given = |name| options.get(name).filter(|text| !text.is_empty());
-    let login = match (given("username"), given("password")) {
+    let non_empty = |name| options.get(name).filter(|text| !text.is_empty());
+    let credentials = match (non_empty("username"), non_empty("password")) {
         (Some(user), Some(password)) => Some(format!("{user}:{password}")),
         (None, None) => None,
         _ => {
@@ -266,14 +269,15 @@ fn servers(table: &str, options: &Options<'_>) -> Result<Vec<Server>, ConnectorE
             )));
         }
     };
-    let prefix = given("connection.path-prefix")
+
+    let prefix = non_empty("connection.path-prefix")
         .map(|prefix| format!("/{}", prefix.trim_matches('/')))
         .unwrap_or_default();
     let hosts = options.required("hosts")?;
     let server = |host: &str| {
         Server::new(
             &format!("{}{prefix}", host.trim().trim_end_matches('/')),
-            login.as_deref(),
+            credentials.as_deref(),
             client.clone(),
         )
     };

@@ -12,7 +12,7 @@ pub(super) const PATH: &str = "/_bulk?filter_path=items.*.status,items.*.error";
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ActionOutcome {
     Done,
-    /// With the server's description of the error.
+    /// The action failed, with the server's description of the error.
     Failed(ErrorClass, String),
 }
 
@@ -34,7 +34,7 @@ struct ItemResult {
     error: Value,
 }
 
-/// One for each action; `None`: it is no answer to them.
+/// Parses one outcome per action. Returns `None` if the body is not a valid response to these actions.
 pub(super) fn outcomes(body: &[u8], actions: &[Action]) -> Option<Vec<ActionOutcome>> {
     let BulkResponse { items } = serde_json::from_slice(body).ok()?;
     (items.len() == actions.len())
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_change_has_its_own_outcome() {
+    fn bulk_response_yields_one_outcome_per_action() {
         let actions =
             [BulkActionType::Index, BulkActionType::Delete, BulkActionType::Update, BulkActionType::Update]
                 .map(|verb| Action { verb, target: 0..0, document: 0..0 });

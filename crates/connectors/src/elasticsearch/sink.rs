@@ -39,7 +39,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 pub(super) struct RetryPolicy {
     pub(super) retries: u32,
     pub(super) delay: Duration,
-    pub(super) doubles: bool,
+    pub(super) is_exponential: bool,
 }
 
 #[derive(Clone)]
@@ -69,12 +69,12 @@ impl Sink<RecordBatch> for SearchSink {
             sink: Arc::new(self.clone()),
             encoder: JsonEncoder::new(self.json.clone(), &self.columns),
             bulk: Bulk::default(),
-            turn: context.subtask,
+            next_server: context.subtask,
             clock: Arc::clone(&context.clock),
-            due: None,
+            flush_deadline: None,
             flush_size: FlushSize::new(),
-            creates: false,
-            to_truncate: self.replaced.clone().filter(|_| context.is_fresh_start()),
+            uses_create_action: false,
+            to_truncate: if context.is_fresh_start() { self.replaced.clone() } else { None },
         }))
     }
 }
@@ -83,24 +83,25 @@ struct Writer {
     sink: Arc<SearchSink>,
     encoder: JsonEncoder,
     bulk: Bulk,
-    /// Of the servers.
-    turn: usize,
+    /// The round-robin counter that selects the next server.
+    next_server: usize,
     clock: Arc<dyn Clock>,
-    /// When what waits is to be sent.
-    due: Option<Timestamp>,
+    /// When the buffered actions must be flushed.
+    flush_deadline: Option<Timestamp>,
     flush_size: FlushSize,
-    /// The sink has met a data stream. `create` is not the default, since servers before 7.5 need an id for it.
-    creates: bool,
+    /// Whether the target turned out to be a data stream. `create` is not the default, since servers before
+    /// 7.5 need an id for it.
+    uses_create_action: bool,
     /// Truncated at the first flush, so that a source that cannot start leaves the documents in place.
     to_truncate: Option<IndexContents>,
 }
 
 /// The part of a bulk request that must be sent again.
 enum BulkRemainder {
-    /// With why, and how long the server wants to be left alone.
-    Again(Vec<Action>, String, Duration),
-    /// It was refused as a whole, for its size or for one of its changes.
-    Halves,
+    /// The actions to retry, the reason, and the delay that the server requested.
+    Retry(Vec<Action>, String, Duration),
+    /// The whole request was rejected because of its size or of one action, so it is split in half.
+    SplitInHalf,
     /// These must be sent at once as `create` actions.
     AsCreates(Vec<Action>),
     Nothing,
@@ -108,7 +109,7 @@ enum BulkRemainder {
 
 impl Writer {
     fn flush(&mut self) -> OperatorResult<()> {
-        self.due = None;
+        self.flush_deadline = None;
         if let Some(index) = self.to_truncate.take() {
             index.truncate()?;
         }
@@ -122,52 +123,54 @@ impl Writer {
 
     fn send(&mut self, mut actions: Vec<Action>) -> OperatorResult<()> {
         let sink = self.sink.clone();
-        let RetryPolicy { retries, delay, doubles } = sink.backoff;
+        let RetryPolicy { retries, delay, is_exponential } = sink.backoff;
         let backoff = Backoff::new(delay, MAX_RETRY_DELAY);
-        // Each server is asked before a pause is made.
-        let (mut attempts, mut asked) = (0, 0);
+        // Try every server before backing off.
+        let (mut attempts, mut requests) = (0, 0);
         while !actions.is_empty() {
-            let server = &sink.servers[self.turn % sink.servers.len()];
-            self.turn = self.turn.wrapping_add(1);
-            let (left, why, wanted) = match self.ask(server, &actions)? {
+            let server = &sink.servers[self.next_server % sink.servers.len()];
+            self.next_server = self.next_server.wrapping_add(1);
+            let (remaining, reason, retry_after) = match self.post_bulk(server, &actions)? {
                 BulkRemainder::Nothing => break,
-                BulkRemainder::Halves => {
+                BulkRemainder::SplitInHalf => {
                     let second = actions.split_off(actions.len() / 2);
                     return self.send(actions).and_then(|()| self.send(second));
                 }
-                BulkRemainder::AsCreates(left) => {
-                    (actions, self.creates) = (left, true);
+                BulkRemainder::AsCreates(remaining) => {
+                    (actions, self.uses_create_action) = (remaining, true);
                     continue;
                 }
-                BulkRemainder::Again(left, why, wanted) => (left, why, wanted),
+                BulkRemainder::Retry(remaining, reason, retry_after) => (remaining, reason, retry_after),
             };
-            if left.len() < actions.len() {
+            if remaining.len() < actions.len() {
                 attempts = 0;
             }
-            (actions, asked) = (left, asked + 1);
-            if asked % sink.servers.len() != 0 {
+            (actions, requests) = (remaining, requests + 1);
+            if requests % sink.servers.len() != 0 {
                 continue;
             }
+
             if attempts >= retries {
-                return Err(OperatorError::recoverable(format!("cannot write to {server}: {why}")));
+                return Err(OperatorError::recoverable(format!("cannot write to {server}: {reason}")));
             }
             if attempts > 0 {
-                tracing::warn!("cannot write to {server}: {why}; retrying");
+                tracing::warn!("cannot write to {server}: {reason}; retrying");
             }
-            interrupt::sleep(backoff.delay_at_least(if doubles { attempts } else { 0 }, wanted))?;
+            interrupt::sleep(backoff.delay_at_least(if is_exponential { attempts } else { 0 }, retry_after))?;
             attempts += 1;
         }
         Ok(())
     }
 
-    fn ask(&self, server: &Server, actions: &[Action]) -> OperatorResult<BulkRemainder> {
-        let fatal = |why: String| OperatorError::fatal(format!("cannot write to {server}: {why}"));
-        let body = String::from_utf8(self.bulk.body(actions, self.sink.conflict_retries, self.creates))
-            .map_err(|e| fatal(e.to_string()))?;
-        let answer = match server.ask(Method::POST, PATH, "application/x-ndjson", body) {
-            Ok(answer) => answer,
+    fn post_bulk(&self, server: &Server, actions: &[Action]) -> OperatorResult<BulkRemainder> {
+        let fatal = |reason: String| OperatorError::fatal(format!("cannot write to {server}: {reason}"));
+        let body =
+            String::from_utf8(self.bulk.body(actions, self.sink.conflict_retries, self.uses_create_action))
+                .map_err(|e| fatal(e.to_string()))?;
+        let response = match server.ask(Method::POST, PATH, "application/x-ndjson", body) {
+            Ok(response) => response,
             Err(error) if server.service().is_transient(FailureKind::of_request(&error)) => {
-                return Ok(BulkRemainder::Again(actions.to_vec(), error.reason.to_string(), Duration::ZERO));
+                return Ok(BulkRemainder::Retry(actions.to_vec(), error.reason.to_string(), Duration::ZERO));
             }
             Err(error) if server.url().starts_with("https") => {
                 return Err(fatal(format!(
@@ -177,32 +180,32 @@ impl Writer {
             }
             Err(error) => return Err(fatal(error.reason.to_string())),
         };
-        let unexpected = |why: String| {
-            let is_transient = server.service().is_transient(FailureKind::of_status(answer.status));
-            OperatorError::service(format!("cannot write to {server}: {why}"), is_transient)
+        let unexpected = |reason: String| {
+            let is_transient = server.service().is_transient(FailureKind::of_status(response.status));
+            OperatorError::service(format!("cannot write to {server}: {reason}"), is_transient)
         };
-        let outcomes = match answer.meaning() {
+        let outcomes = match response.meaning() {
             ResponseClass::Done => {
-                let outcomes = outcomes(&answer.body, actions)
-                    .ok_or_else(|| unexpected(format!("invalid _bulk response: {}", answer.said())))?;
+                let outcomes = outcomes(&response.body, actions)
+                    .ok_or_else(|| unexpected(format!("invalid _bulk response: {}", response.said())))?;
                 server.service().record_success();
                 outcomes
             }
             ResponseClass::Again(pause) => {
-                return Ok(BulkRemainder::Again(actions.to_vec(), answer.said(), pause));
+                return Ok(BulkRemainder::Retry(actions.to_vec(), response.said(), pause));
             }
             ResponseClass::Refused | ResponseClass::Wrong => {
-                match request_error(answer.status.as_u16(), &answer.body) {
-                    None => return Err(unexpected(answer.said())),
+                match request_error(response.status.as_u16(), &response.body) {
+                    None => return Err(unexpected(response.said())),
                     Some(ErrorClass::Configuration(remedy)) => {
-                        return Err(unexpected(format!("{}. {remedy}", answer.said())));
+                        return Err(unexpected(format!("{}. {remedy}", response.said())));
                     }
                     Some(ErrorClass::Document | ErrorClass::IndexName) if actions.len() > 1 => {
-                        return Ok(BulkRemainder::Halves);
+                        return Ok(BulkRemainder::SplitInHalf);
                     }
                     Some(class) => {
-                        let why = answer.said();
-                        actions.iter().map(|_| ActionOutcome::Failed(class, why.clone())).collect()
+                        let reason = response.said();
+                        actions.iter().map(|_| ActionOutcome::Failed(class, reason.clone())).collect()
                     }
                 }
             }
@@ -217,50 +220,51 @@ impl Writer {
         actions: &[Action],
         outcomes: Vec<ActionOutcome>,
     ) -> Result<BulkRemainder, String> {
-        let (mut left, mut first_reason, mut needs_create) = (Vec::new(), None, false);
+        let (mut remaining, mut first_reason, mut needs_create) = (Vec::new(), None, false);
         for (outcome, action) in outcomes.into_iter().zip(actions) {
-            let ActionOutcome::Failed(class, why) = outcome else { continue };
+            let ActionOutcome::Failed(class, reason) = outcome else { continue };
             match class {
                 ErrorClass::Transient => {
-                    left.push(action.clone());
-                    first_reason.get_or_insert(why);
+                    remaining.push(action.clone());
+                    first_reason.get_or_insert(reason);
                 }
-                ErrorClass::DataStream if !self.sink.target.has_ids() && !self.creates => {
-                    left.push(action.clone());
+                ErrorClass::DataStream if !self.sink.target.has_ids() && !self.uses_create_action => {
+                    remaining.push(action.clone());
                     needs_create = true;
                 }
                 ErrorClass::DataStream => {
                     return Err(format!(
-                        "{why}. A data stream is append-only: remove the table's PRIMARY KEY, or write to an index"
+                        "{reason}. A data stream is append-only: remove the table's PRIMARY KEY, or write to an index"
                     ));
                 }
-                ErrorClass::Configuration(remedy) => return Err(format!("{why}. {remedy}")),
+                ErrorClass::Configuration(remedy) => return Err(format!("{reason}. {remedy}")),
                 ErrorClass::IndexName if !self.sink.target.has_index_per_row() => {
-                    return Err(format!("{why}. Correct the option 'index'"));
+                    return Err(format!("{reason}. Correct the option 'index'"));
                 }
-                ErrorClass::IndexName | ErrorClass::Document => self.reject(server, action, &why)?,
+                ErrorClass::IndexName | ErrorClass::Document => self.reject(server, action, &reason)?,
             }
         }
+
         Ok(match first_reason {
-            _ if needs_create => BulkRemainder::AsCreates(left),
-            Some(why) => BulkRemainder::Again(left, why, Duration::ZERO),
+            _ if needs_create => BulkRemainder::AsCreates(remaining),
+            Some(reason) => BulkRemainder::Retry(remaining, reason, Duration::ZERO),
             None => BulkRemainder::Nothing,
         })
     }
 
     /// Drops a document that the server will never accept, if the table allows that.
-    fn reject(&self, server: &Server, action: &Action, why: &str) -> Result<(), String> {
+    fn reject(&self, server: &Server, action: &Action, reason: &str) -> Result<(), String> {
         let document = shorten(&self.bulk.bytes[action.target.clone()]);
         if !self.sink.ignores_failures {
-            return Err(format!("the document {{{document}}} was rejected: {why}"));
+            return Err(format!("the document {{{document}}} was rejected: {reason}"));
         }
         // Only the error's type, so that many documents are counted in one notice.
-        let kind = why.split(':').next().unwrap_or_default();
+        let kind = reason.split(':').next().unwrap_or_default();
         notice::lost(
             1,
             format_args!("{server} rejected documents ({kind}), and 'failure-handler' is 'ignore'"),
         );
-        tracing::debug!("{server} rejected the document {{{document}}}: {why}");
+        tracing::debug!("{server} rejected the document {{{document}}}: {reason}");
         Ok(())
     }
 }
@@ -283,21 +287,24 @@ impl SinkWriter<RecordBatch> for Writer {
                 ),
             };
             begin = end + 1;
+
             let Bulk { bytes, actions } = &mut self.bulk;
             let first = bytes.len();
             targets.write(row, bytes)?;
             let second = bytes.len();
             bytes.extend_from_slice(&documents[document]);
             actions.push(Action { verb, target: first..second, document: second..bytes.len() });
-            // The new row of an update mostly comes next, and then nobody sees the document go.
+
+            // The new row of an update usually comes next. Waiting for it hides the deletion from readers.
             let slack = if verb == BulkActionType::Retract { 2 } else { 1 };
             let is_due = !sink.interval.is_zero() && actions.len() >= self.flush_size.rows() * slack;
             if is_due || actions.len() >= sink.max_actions * slack || bytes.len() >= sink.max_bytes * slack {
                 self.flush()?;
             }
         }
+
         if !sink.interval.is_zero() && !self.bulk.actions.is_empty() {
-            self.due.get_or_insert(self.clock.now_ms() + sink.interval.as_millis() as i64);
+            self.flush_deadline.get_or_insert(self.clock.now_ms() + sink.interval.as_millis() as i64);
         }
         Ok(())
     }
@@ -308,10 +315,14 @@ impl SinkWriter<RecordBatch> for Writer {
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        self.due
+        self.flush_deadline
     }
 
     fn on_processing_time(&mut self, now_ms: Timestamp) -> OperatorResult<()> {
-        if self.due.is_some_and(|due| due <= now_ms) { self.flush() } else { Ok(()) }
+        if self.flush_deadline.is_some_and(|flush_deadline| flush_deadline <= now_ms) {
+            self.flush()
+        } else {
+            Ok(())
+        }
     }
 }

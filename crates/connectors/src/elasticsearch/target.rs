@@ -18,8 +18,8 @@ use crate::column_types::is_supported;
 
 #[derive(Clone)]
 pub(super) struct DocumentTarget {
-    /// What stands before and behind the part of an index's name that varies.
-    around: (String, String),
+    /// The prefix and suffix around the dynamic part of the index name.
+    index_affixes: (String, String),
     part: DynamicIndexPart,
     zone: Zone,
     document_type: Option<String>,
@@ -30,13 +30,13 @@ pub(super) struct DocumentTarget {
 #[derive(Clone)]
 enum DynamicIndexPart {
     None,
-    /// At most so many characters of a column's value.
+    /// A column's value: the column index, and the maximum number of characters.
     Value(usize, usize),
     Time(usize, Pattern),
     Now(Pattern),
 }
 
-/// Of a type whose values can be a part of a name.
+/// Whether values of this type can be part of an index name or document id.
 fn has_text(kind: &TypeKind) -> bool {
     is_supported(kind) && !matches!(kind, TypeKind::Binary(_) | TypeKind::Varbinary(_))
 }
@@ -47,28 +47,29 @@ impl DocumentTarget {
         request: &SinkRequest,
         options: &Options<'_>,
     ) -> Result<Self, ConnectorError> {
-        let wrong = |why: String| ConnectorError::invalid(format!("table `{}`: {why}", table.name));
+        let invalid = |reason: String| ConnectorError::invalid(format!("table `{}`: {reason}", table.name));
         if let Some(column) = table
             .primary_key
             .iter()
             .map(|at| &table.columns[*at])
             .find(|column| !has_text(&column.data_type.kind))
         {
-            return Err(wrong(format!(
+            return Err(invalid(format!(
                 "column `{}` of type {} cannot be part of a document id",
                 column.name, column.data_type
             )));
         }
+
         let index = options.required("index")?;
-        let (before, inner, behind) = match index.split_once('{') {
+        let (prefix, inner, suffix) = match index.split_once('{') {
             None if !index.is_empty() => (index, None, ""),
             found => {
-                let parts = found.and_then(|(before, rest)| Some((before, rest.split_once('}')?)));
-                let parts = parts.filter(|(_, (_, behind))| !behind.contains('{'));
+                let parts = found.and_then(|(prefix, rest)| Some((prefix, rest.split_once('}')?)));
+                let parts = parts.filter(|(_, (_, suffix))| !suffix.contains('{'));
                 let expected = "a name, with at most one {column} or {column|pattern} in it";
-                let (before, (inner, behind)) =
+                let (prefix, (inner, suffix)) =
                     parts.ok_or_else(|| options.invalid("index", index, expected))?;
-                (before, Some(inner), behind)
+                (prefix, Some(inner), suffix)
             }
         };
         let length = options
@@ -76,21 +77,23 @@ impl DocumentTarget {
             .and_then(|length| usize::try_from(length).ok());
         let part = match (inner, options.get("index.suffix.field.name")) {
             (None, None) => Ok(DynamicIndexPart::None),
-            (None, Some(name)) => column(table, name)
-                .map(|at| DynamicIndexPart::Value(at, length.filter(|most| *most > 0).unwrap_or(usize::MAX))),
+            (None, Some(name)) => column(table, name).map(|at| {
+                DynamicIndexPart::Value(at, length.filter(|max_chars| *max_chars > 0).unwrap_or(usize::MAX))
+            }),
             (Some(inner), None) => DynamicIndexPart::new(table, inner),
             (Some(_), Some(_)) => {
                 Err("a column placeholder in the name cannot be combined with 'index.suffix.field.name'"
                     .to_owned())
             }
         };
-        let part = part.map_err(|why| wrong(format!("index '{index}': {why}")))?;
+        let part = part.map_err(|reason| invalid(format!("index '{index}': {reason}")))?;
         if request.changelog && matches!(part, DynamicIndexPart::Now(_)) {
-            return Err(wrong(format!(
+            return Err(invalid(format!(
                 "index '{index}' depends on the system time, so it supports only append-only input: \
                  an update would not find its document"
             )));
         }
+
         if !table.primary_key.is_empty() {
             warn_of_merged_maps(table, options);
         }
@@ -102,7 +105,7 @@ impl DocumentTarget {
             }
         };
         Ok(Self {
-            around: (before.to_owned(), behind.to_owned()),
+            index_affixes: (prefix.to_owned(), suffix.to_owned()),
             part,
             zone: table.time_zone,
             document_type,
@@ -120,7 +123,8 @@ impl DocumentTarget {
         !self.keys.is_empty()
     }
 
-    /// Those of a batch's rows, at this time.
+    /// Creates the encoder for a batch's rows. `now_ms` is used by index names that depend on the system
+    /// time.
     pub(super) fn of<'a>(
         &'a self,
         batch: &'a RecordBatch,
@@ -169,7 +173,7 @@ fn column(table: &TableDescriptor, name: &str) -> Result<usize, String> {
 }
 
 impl DynamicIndexPart {
-    /// From what is between the braces.
+    /// Parses the text between the braces of an index name.
     fn new(table: &TableDescriptor, inner: &str) -> Result<Self, String> {
         let Some((name, pattern)) = inner.split_once('|') else {
             return Ok(Self::Value(column(table, inner)?, usize::MAX));
@@ -177,7 +181,7 @@ impl DynamicIndexPart {
         let is_now =
             ["now()", "current_timestamp"].contains(&name.replace(' ', "").to_ascii_lowercase().as_str());
         let at = (!is_now).then(|| column(table, name)).transpose()?;
-        let (usual, has_zone) = match at.map(|at| &table.columns[at].data_type.kind) {
+        let (default_pattern, has_zone) = match at.map(|at| &table.columns[at].data_type.kind) {
             Some(TypeKind::Date) => ("yyyy_MM_dd", false),
             Some(TypeKind::Time(_)) => ("HH_mm_ss", false),
             Some(TypeKind::Timestamp(_)) => ("yyyy_MM_dd_HH_mm_ss", false),
@@ -186,13 +190,17 @@ impl DynamicIndexPart {
                 return Err(format!("a pattern requires a date or time column, but `{name}` is {other}"));
             }
         };
-        let pattern = Pattern::new(if pattern.is_empty() { usual } else { pattern }, Style::Formatter)?;
-        match (pattern.needs_zone().filter(|_| !has_zone), at) {
-            (Some(letter), _) => {
-                Err(format!("the pattern letter {letter} needs a time zone, which `{name}` does not have"))
-            }
-            (None, Some(at)) => Ok(Self::Time(at, pattern)),
-            (None, None) => Ok(Self::Now(pattern)),
+        let pattern =
+            Pattern::new(if pattern.is_empty() { default_pattern } else { pattern }, Style::Formatter)?;
+        if !has_zone && let Some(letter) = pattern.needs_zone() {
+            return Err(format!(
+                "the pattern letter {letter} needs a time zone, which `{name}` does not have"
+            ));
+        }
+
+        match at {
+            Some(at) => Ok(Self::Time(at, pattern)),
+            None => Ok(Self::Now(pattern)),
         }
     }
 }
@@ -209,17 +217,18 @@ pub(super) struct DocumentTargetEncoder<'a> {
 impl DocumentTargetEncoder<'_> {
     /// Appends `"_index":"…","_id":"…"`.
     pub(super) fn write(&mut self, row: usize, out: &mut Vec<u8>) -> OperatorResult<()> {
-        let DocumentTarget { around: (before, behind), document_type, delimiter, .. } = self.target;
+        let DocumentTarget { index_affixes: (prefix, suffix), document_type, delimiter, .. } = self.target;
         self.text.clear();
-        self.text.extend_from_slice(before.as_bytes());
+        self.text.extend_from_slice(prefix.as_bytes());
         self.write_part(row);
-        self.text.extend_from_slice(behind.as_bytes());
+        self.text.extend_from_slice(suffix.as_bytes());
         out.extend_from_slice(b"\"_index\":");
         write_string(&self.text, out);
         if let Some(name) = document_type {
             out.extend_from_slice(b",\"_type\":");
             write_string(name.as_bytes(), out);
         }
+
         if self.keys.is_empty() {
             return Ok(());
         }
@@ -246,16 +255,16 @@ impl DocumentTargetEncoder<'_> {
         };
         let (pattern, moment) = match (&self.target.part, &self.part) {
             (_, Some(column)) if column.is_null(row) => return self.text.extend_from_slice(b"null"),
-            (DynamicIndexPart::Value(_, most), Some(column)) => {
+            (DynamicIndexPart::Value(_, max_chars), Some(column)) => {
                 let begin = self.text.len();
                 match &column.cells {
-                    // Without a pattern Flink shows them as it holds them.
+                    // Without a pattern, Flink prints the internal integer representation.
                     TypedArray::Date(c) => write_i64(c.value(row).into(), &mut self.text),
                     TypedArray::Time(c) => write_i64(c.value(row).into(), &mut self.text),
                     cells => write_value(cells, row, &mut self.text),
                 }
                 let mut characters = (begin..self.text.len()).filter(|at| self.text[*at] & 0xc0 != 0x80);
-                let end = characters.nth(*most).unwrap_or(self.text.len());
+                let end = characters.nth(*max_chars).unwrap_or(self.text.len());
                 return self.text.truncate(end);
             }
             (DynamicIndexPart::Time(_, pattern), Some(column)) => match &column.cells {
@@ -278,7 +287,7 @@ impl DocumentTargetEncoder<'_> {
     }
 }
 
-/// As Java's `toString`, so that a job finds the documents that Flink has written.
+/// Formats a value like Java's `toString`, so that ids match the documents that Flink has written.
 fn write_value(cells: &TypedArray<'_>, row: usize, out: &mut Vec<u8>) {
     match cells {
         TypedArray::Text(c) => out.extend_from_slice(c.value(row).as_bytes()),
@@ -298,7 +307,7 @@ fn write_value(cells: &TypedArray<'_>, row: usize, out: &mut Vec<u8>) {
             out.push(b'T');
             write_java_time(nanos, false, out);
         }
-        // Refused when the table was planned.
+        // These types are rejected during planning.
         TypedArray::Binary(_)
         | TypedArray::List(..)
         | TypedArray::Map(..)

@@ -11,7 +11,7 @@ use super::text::TextTemplate;
 /// expressions.
 const WORDS: &str = include_str!("words.txt");
 /// The expressions that take arguments, and are not in [`WORDS`].
-const COMPUTED: &str = "regexify numerify letterify bothify Options.option Number.numberBetween Number.randomDouble Number.randomNumber Number.digits \
+const COMPUTED_EXPRESSIONS: &str = "regexify numerify letterify bothify Options.option Number.numberBetween Number.randomDouble Number.randomNumber Number.digits \
     Commerce.price Lorem.characters Lorem.sentence date.past date.future date.between date.birthday time.past time.future";
 
 /// Maximum number of repetitions of `*` and `+` beyond their minimum.
@@ -23,12 +23,12 @@ const MAX_PARTS: usize = 1 << 20;
 const YEAR_MS: i64 = DAY_MS * 146_097 / 400;
 
 /// # Errors
-/// What is not known or wrong in it.
+/// When the expression is malformed or uses an unknown name.
 pub(super) fn parse(text: &str) -> Result<TextTemplate, String> {
-    Parser { room: MAX_PARTS, depth: 0 }.text(text)
+    Parser { size_budget: MAX_PARTS, depth: 0 }.text(text)
 }
 
-fn folded(name: &str) -> String {
+fn normalize_name(name: &str) -> String {
     name.chars().filter(|c| *c != '_').map(|c| c.to_ascii_lowercase()).collect()
 }
 
@@ -38,16 +38,16 @@ fn words() -> impl Iterator<Item = (&'static str, &'static str)> {
 }
 
 fn names() -> impl Iterator<Item = &'static str> {
-    COMPUTED.split_whitespace().chain(words().map(|(name, _)| name))
+    COMPUTED_EXPRESSIONS.split_whitespace().chain(words().map(|(name, _)| name))
 }
 
-/// What is before the first `end` that is not within quotes or braces, and what behind it.
-fn until(text: &str, end: char) -> Option<(&str, &str)> {
+/// Splits at the first `end` outside quotes and braces.
+fn split_unquoted(text: &str, end: char) -> Option<(&str, &str)> {
     let (mut is_quoted, mut depth) = (false, 0);
     let at = text.find(|c| {
         let is_end = c == end && !is_quoted && depth == 0;
         match c {
-            // Outside of expressions it is an apostrophe.
+            // Outside an expression, `'` is an ordinary apostrophe.
             '\'' if end == '}' || depth > 0 => is_quoted = !is_quoted,
             '{' if !is_quoted => depth += 1,
             '}' if !is_quoted => depth -= 1,
@@ -59,30 +59,33 @@ fn until(text: &str, end: char) -> Option<(&str, &str)> {
 }
 
 struct Parser {
-    room: usize,
+    size_budget: usize,
     depth: usize,
 }
 
 impl Parser {
-    fn take(&mut self, parts: usize) -> Result<(), String> {
-        self.room =
-            self.room.checked_sub(parts).filter(|_| self.depth < 16).ok_or("the expression is too large")?;
+    fn charge(&mut self, parts: usize) -> Result<(), String> {
+        if parts > self.size_budget || self.depth >= 16 {
+            return Err("the expression is too large".into());
+        }
+        self.size_budget -= parts;
         Ok(())
     }
 
     fn text(&mut self, mut rest: &str) -> Result<TextTemplate, String> {
-        self.take(rest.len() + 1)?;
+        self.charge(rest.len() + 1)?;
         self.depth += 1;
         let mut parts = Vec::new();
-        while let Some((before, behind)) = rest.split_once("#{") {
-            let (call, behind) = until(behind, '}').ok_or_else(|| format!("#{{{behind} is not closed"))?;
+        while let Some((before, after)) = rest.split_once("#{") {
+            let (call, after) =
+                split_unquoted(after, '}').ok_or_else(|| format!("#{{{after} is not closed"))?;
             let (name, arguments) = call
                 .trim()
                 .split_once([' ', '\''])
                 .map_or((call.trim(), ""), |(name, _)| (name, &call.trim()[name.len()..]));
             let arguments: Vec<&str> = arguments.split('\'').skip(1).step_by(2).collect();
             parts.extend([TextTemplate::Fixed(before.into()), self.call(name, &arguments)?]);
-            rest = behind;
+            rest = after;
         }
         self.depth -= 1;
         parts.push(TextTemplate::Fixed(rest.into()));
@@ -91,14 +94,14 @@ impl Parser {
     }
 
     fn call(&mut self, name: &str, arguments: &[&str]) -> Result<TextTemplate, String> {
-        let key = folded(name);
-        if let Some((_, mut rest)) =
-            words().find(|(known, _)| folded(known) == key).filter(|_| arguments.is_empty())
+        let key = normalize_name(name);
+        if arguments.is_empty()
+            && let Some((_, mut rest)) = words().find(|(known, _)| normalize_name(known) == key)
         {
             let mut choices = Vec::new();
-            while let Some((text, behind)) = until(rest, '|') {
+            while let Some((text, after)) = split_unquoted(rest, '|') {
                 choices.push(self.text(text)?);
-                rest = behind;
+                rest = after;
             }
             choices.push(self.text(rest)?);
             let text = TextTemplate::OneOf(choices);
@@ -108,6 +111,7 @@ impl Parser {
                 text
             });
         }
+
         let text = match (key.as_str(), arguments) {
             ("regexify", [pattern]) => Some(self.regex(pattern)?),
             ("numerify", [text]) => Some(self.placeholders(text, "[0-9]", "\\?")?),
@@ -120,12 +124,13 @@ impl Parser {
             )),
             ("number.digits" | "lorem.characters", _) => {
                 let character = self.regex(if key == "number.digits" { "[0-9]" } else { "[a-z0-9]" })?;
-                count(arguments, (255, 255)).map(|times| TextTemplate::Repeated(Box::new(character), times))
+                repetition_range(arguments, (255, 255))
+                    .map(|times| TextTemplate::Repeated(Box::new(character), times))
             }
             ("lorem.sentence", [] | [_]) => {
                 let (first, others) = (self.text("#{Lorem.word}")?, self.text(" #{Lorem.word}")?);
-                count(arguments, (3, 3)).map(|(least, _)| {
-                    let others = TextTemplate::Repeated(Box::new(others), ((least - 1).max(0), least + 5));
+                repetition_range(arguments, (3, 3)).map(|(min, _)| {
+                    let others = TextTemplate::Repeated(Box::new(others), ((min - 1).max(0), min + 5));
                     TextTemplate::All(vec![
                         TextTemplate::Capital(Box::new(first)),
                         others,
@@ -133,12 +138,12 @@ impl Parser {
                     ])
                 })
             }
-            _ => number(&key, arguments).or_else(|| moment(&key, arguments)),
+            _ => number_template(&key, arguments).or_else(|| time_template(&key, arguments)),
         };
-        text.ok_or_else(|| unknown(name, arguments))
+        text.ok_or_else(|| unknown_expression_message(name, arguments))
     }
 
-    /// A text in which `#` and `?` stand for these patterns.
+    /// A template in which `#` expands to the pattern `digit`, and `?` to `letter`.
     fn placeholders(&mut self, text: &str, digit: &str, letter: &str) -> Result<TextTemplate, String> {
         let part = |c: char| match c {
             '#' => digit.to_owned(),
@@ -156,24 +161,24 @@ impl Parser {
                 e.to_string().lines().last().unwrap_or_default()
             )
         })?;
-        self.matching(&parsed)
+        self.regex_template(&parsed)
     }
 
-    fn matching(&mut self, pattern: &Hir) -> Result<TextTemplate, String> {
+    fn regex_template(&mut self, pattern: &Hir) -> Result<TextTemplate, String> {
         let mut each =
-            |parts: &[Hir]| parts.iter().map(|part| self.matching(part)).collect::<Result<Vec<_>, _>>();
+            |parts: &[Hir]| parts.iter().map(|part| self.regex_template(part)).collect::<Result<Vec<_>, _>>();
         Ok(match pattern.kind() {
             HirKind::Empty | HirKind::Look(_) => TextTemplate::Fixed(Vec::new()),
             HirKind::Literal(text) => TextTemplate::Fixed(text.0.to_vec()),
             HirKind::Concat(parts) => TextTemplate::All(each(parts)?),
             HirKind::Alternation(choices) => TextTemplate::OneOf(each(choices)?),
-            HirKind::Capture(group) => self.matching(&group.sub)?,
+            HirKind::Capture(group) => self.regex_template(&group.sub)?,
             HirKind::Repetition(repeated) => {
                 let times = (
                     repeated.min.into(),
                     repeated.max.unwrap_or(repeated.min.saturating_add(MAX_EXTRA_REPETITIONS)).into(),
                 );
-                TextTemplate::Repeated(Box::new(self.matching(&repeated.sub)?), times)
+                TextTemplate::Repeated(Box::new(self.regex_template(&repeated.sub)?), times)
             }
             HirKind::Class(class) => {
                 let class = match class {
@@ -183,94 +188,100 @@ impl Parser {
                 let ranges = class.iter().flat_map(|class| class.ranges());
                 let mut all: Vec<char> =
                     ranges.flat_map(|range| range.start()..=range.end()).take(MAX_CHARACTERS).collect();
-                // `.`, `\d` and `\w` have all of Unicode's, and are meant as in Java.
+                // `.`, `\d` and `\w` cover all of Unicode here. Restrict them to ASCII, as in Java.
                 let is_plain = |c: &char| (' '..='~').contains(c);
                 if all.len() > 256 && all.iter().any(is_plain) {
                     all.retain(is_plain);
                 }
-                self.take(all.len())?;
+                self.charge(all.len())?;
                 TextTemplate::Character(all)
             }
         })
     }
 }
 
-fn unknown(name: &str, arguments: &[&str]) -> String {
-    let key = folded(name);
-    if names().any(|known| folded(known) == key) {
+fn unknown_expression_message(name: &str, arguments: &[&str]) -> String {
+    let key = normalize_name(name);
+    if names().any(|known| normalize_name(known) == key) {
         return format!("#{{{name}}} does not take the arguments ({})", arguments.join(", "));
     }
-    let provider = |name: &str| folded(name.split('.').next().unwrap_or(name));
-    let like: Vec<&str> = names().filter(|known| provider(known) == provider(name)).collect();
-    let there = if like.is_empty() { String::new() } else { format!(" Available: {}.", like.join(", ")) };
+    let provider = |name: &str| normalize_name(name.split('.').next().unwrap_or(name));
+    let similar: Vec<&str> = names().filter(|known| provider(known) == provider(name)).collect();
+    let available =
+        if similar.is_empty() { String::new() } else { format!(" Available: {}.", similar.join(", ")) };
     format!(
-        "unknown expression #{{{name}}}.{there} Use #{{Options.option 'a','b'}} or #{{regexify '…'}} \
+        "unknown expression #{{{name}}}.{available} Use #{{Options.option 'a','b'}} or #{{regexify '…'}} \
          for custom values"
     )
 }
 
-/// How often, by no argument, one, or the least and the most.
-fn count(arguments: &[&str], usual: (i64, i64)) -> Option<(i64, i64)> {
+/// Parses a repetition range from no argument (the default), an exact count, or a minimum and a maximum.
+fn repetition_range(arguments: &[&str], default: (i64, i64)) -> Option<(i64, i64)> {
     let numbers: Vec<i64> =
         arguments.iter().map(|text| text.trim().parse::<u32>().ok().map(i64::from)).collect::<Option<_>>()?;
     match numbers[..] {
-        [] => Some(usual),
+        [] => Some(default),
         [count] => Some((count, count)),
-        [least, most] if least <= most => Some((least, most)),
+        [min, max] if min <= max => Some((min, max)),
         _ => None,
     }
 }
 
-/// From the smaller of two numbers up to, but without, the larger.
-fn below(one: i64, other: i64) -> (i64, i64) {
+/// The inclusive range from the smaller number up to, but excluding, the larger one.
+fn range_excluding_max(one: i64, other: i64) -> (i64, i64) {
     (one.min(other), one.max(other) - i64::from(one != other))
 }
 
-fn number(key: &str, arguments: &[&str]) -> Option<TextTemplate> {
+fn number_template(key: &str, arguments: &[&str]) -> Option<TextTemplate> {
     let whole = |text: &str| text.trim().parse::<i64>().ok();
-    let fractions = |scale: u8, least: &str, most: &str| {
-        let [least, most] = [least, most].map(|text| text.trim().parse::<f64>().ok());
-        // Digits that a double does not hold are left out.
-        let largest = least?.abs().max(most?.abs());
+    let fractions = |scale: u8, min: &str, max: &str| {
+        let [min, max] = [min, max].map(|text| text.trim().parse::<f64>().ok());
+        // Reduce the scale until the unscaled bounds fit into 64 bits.
+        let largest = min?.abs().max(max?.abs());
         let scale = (0..=scale.min(18)).rev().find(|scale| largest * 10f64.powi((*scale).into()) < 9e18)?;
-        let [least, most] = [least?, most?].map(|number| (number * 10f64.powi(scale.into())).round() as i64);
-        Some(TextTemplate::Number((least.min(most), least.max(most)), scale))
+        let [min, max] = [min?, max?].map(|number| (number * 10f64.powi(scale.into())).round() as i64);
+        Some(TextTemplate::Number((min.min(max), min.max(max)), scale))
     };
     match (key, arguments) {
-        ("number.numberbetween", [least, most]) => {
-            Some(TextTemplate::Number(below(whole(least)?, whole(most)?), 0))
+        ("number.numberbetween", [min, max]) => {
+            Some(TextTemplate::Number(range_excluding_max(whole(min)?, whole(max)?), 0))
         }
-        ("number.randomdouble", [scale, least, most]) => fractions(scale.trim().parse().ok()?, least, most),
+        ("number.randomdouble", [scale, min, max]) => fractions(scale.trim().parse().ok()?, min, max),
         ("commerce.price", []) => fractions(2, "0", "100"),
-        ("commerce.price", [least, most]) => fractions(2, least, most),
+        ("commerce.price", [min, max]) => fractions(2, min, max),
         ("number.randomnumber", []) => Some(TextTemplate::Number((0, 999_999_999), 0)),
         ("number.randomnumber", [digits, is_strict @ ..]) if is_strict.len() < 2 => {
             let end = 10i64.checked_pow(digits.trim().parse().ok()?)?;
-            Some(TextTemplate::Number(below(if is_strict == ["true"] { end / 10 } else { 0 }, end), 0))
+            Some(TextTemplate::Number(
+                range_excluding_max(if is_strict == ["true"] { end / 10 } else { 0 }, end),
+                0,
+            ))
         }
         _ => None,
     }
 }
 
-fn moment(key: &str, arguments: &[&str]) -> Option<TextTemplate> {
+fn time_template(key: &str, arguments: &[&str]) -> Option<TextTemplate> {
     let (provider, method) = key
         .split_once('.')
         .filter(|(provider, _)| ["date", "dateandtime", "timeanddate", "time"].contains(provider))?;
     let numbers: Vec<i64> = arguments.iter().map_while(|text| text.trim().parse().ok()).collect();
-    // Within the years that SQL has.
+
+    // Limit offsets so that results stay within SQL's range of years.
     let span = |count: i64, unit_ms: f64| {
         Some((count as f64 * unit_ms) as i64).filter(|ms| (0..1900 * YEAR_MS).contains(ms))
     };
     let (range, is_from_now, rest) = match (method, &numbers[..], &arguments[numbers.len()..]) {
-        ("past" | "future", [most, least @ ..], [unit, rest @ ..]) if least.len() < 2 => {
+        ("past" | "future", [max, min @ ..], [unit, rest @ ..]) if min.len() < 2 => {
             let unit = unit_ms(unit)?;
-            let (least, most) = below(span(least.first().copied().unwrap_or(0), unit)?, span(*most, unit)?);
-            (if method == "past" { (-most, -least) } else { (least, most) }, true, rest)
+            let (min, max) =
+                range_excluding_max(span(min.first().copied().unwrap_or(0), unit)?, span(*max, unit)?);
+            (if method == "past" { (-max, -min) } else { (min, max) }, true, rest)
         }
         ("birthday", [] | [_, _], rest) => {
-            let [least, most] = [(0, 18), (1, 65)]
-                .map(|(at, usual)| span(numbers.get(at).copied().unwrap_or(usual), YEAR_MS as f64));
-            (below(-least?, -most?), true, rest)
+            let [min, max] = [(0, 18), (1, 65)]
+                .map(|(at, default)| span(numbers.get(at).copied().unwrap_or(default), YEAR_MS as f64));
+            (range_excluding_max(-min?, -max?), true, rest)
         }
         ("between", [], [from, to, rest @ ..]) => {
             let [from, to] = [from, to].map(|text| {
@@ -278,7 +289,7 @@ fn moment(key: &str, arguments: &[&str]) -> Option<TextTemplate> {
                     time::parse_timestamp(text.trim().as_bytes(), TimestampFormat::Sql, false)?;
                 time::to_epoch(days, nanos, 1000)
             });
-            (below(from?, to?), false, rest)
+            (range_excluding_max(from?, to?), false, rest)
         }
         _ => return None,
     };
@@ -314,21 +325,21 @@ mod tests {
     use super::super::text::Random;
     use super::*;
 
-    /// What comes of it, a minute after 1970 began.
+    /// Samples an expression's values, with the clock at one minute after the epoch.
     fn values(expression: &str) -> BTreeSet<String> {
         let (text, mut random) =
             (parse(expression).unwrap_or_else(|e| panic!("{expression}: {e}")), Random::new(7));
         let one = |_| {
             let mut out = Vec::new();
             text.write(&mut random, 60_000, &mut out);
-            assert!(out.len() <= text.most_bytes());
+            assert!(out.len() <= text.max_bytes());
             String::from_utf8(out).expect("UTF-8")
         };
         (0..300).map(one).collect()
     }
 
     #[test]
-    fn expressions_give_all_their_values_and_no_others() {
+    fn expressions_generate_exactly_their_possible_values() {
         for (expression, expected) in [
             ("it's #{number.number_between '-1','2'}!", "it's -1!,it's 0!,it's 1!"),
             ("#{Options.option 'a}', 'b,c')}", "a},b,c"),
@@ -357,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn every_name_gives_texts_and_is_in_the_manual() {
+    fn every_word_list_expands_and_is_documented() {
         let manual = include_str!("../../../../docs/faker.md");
         for (name, _) in words() {
             assert!(
@@ -373,8 +384,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_is_refused_by_name() {
-        for (expression, said) in [
+    fn invalid_expressions_are_rejected_with_the_cause() {
+        for (expression, expected) in [
             ("#{Pokemon.move}", "unknown expression #{Pokemon.move}. Use #{Options.option"),
             ("#{superhero.cape}", "Available: Superhero.name, Superhero.power"),
             ("#{date.past '5','WEEKS'}", "#{date.past} does not take the arguments (5, WEEKS)"),
@@ -382,8 +393,8 @@ mod tests {
             ("#{Name.firstName", "is not closed"),
             (&"#{Address.fullAddress}".repeat(5000), "too large"),
         ] {
-            let error = parse(expression).expect_err(said);
-            assert!(error.contains(said), "{error}");
+            let error = parse(expression).expect_err(expected);
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

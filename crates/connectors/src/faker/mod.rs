@@ -64,9 +64,9 @@ struct Faker {
     field: Field,
     null_rate: f64,
     length: usize,
-    /// One, or those of key and value, or of each field.
-    texts: Vec<Arc<TextTemplate>>,
-    room: Vec<u8>,
+    /// The templates: one for a scalar or element, two for a map's key and value, or one per row field.
+    templates: Vec<Arc<TextTemplate>>,
+    scratch: Vec<u8>,
 }
 
 fn table_source(
@@ -97,15 +97,16 @@ fn table_lookup(
 
 fn fakers(table: &TableDescriptor, options: &Options<'_>) -> Result<Vec<Faker>, ConnectorError> {
     let fakers = table.columns.iter().map(|column| Faker::new(&table.name, column, options)).collect();
-    // As in flink-faker, those of computed columns and of none are no mistake.
+    // As in flink-faker, options for computed or unknown columns are ignored.
     options.within("fields.").rest();
     fakers
 }
 
 impl Faker {
     fn new(table: &str, field: &Field, options: &Options<'_>) -> Result<Self, ConnectorError> {
-        let wrong =
-            |why: String| ConnectorError::invalid(format!("table `{table}`, column `{}`: {why}", field.name));
+        let invalid = |reason: String| {
+            ConnectorError::invalid(format!("table `{table}`, column `{}`: {reason}", field.name))
+        };
         let options = options.within(&format!("fields.{}.", field.name));
         let (parts, is_repeated): (Vec<(String, &DataType)>, bool) = match &field.data_type.kind {
             TypeKind::Array(item) | TypeKind::Multiset(item) => (vec![(String::new(), item)], true),
@@ -115,18 +116,20 @@ impl Faker {
             }
             _ => (vec![(String::new(), &field.data_type)], false),
         };
-        let mut texts = Vec::new();
+
+        let mut templates = Vec::new();
         for (name, data_type) in parts {
             if !is_supported(&data_type.kind) {
-                return Err(wrong(format!(
+                return Err(invalid(format!(
                     "connector 'faker' cannot generate values of type {}",
                     field.data_type
                 )));
             }
-            texts.push(Arc::new(
-                expression::parse(options.required(&format!("{name}expression"))?).map_err(wrong)?,
+            templates.push(Arc::new(
+                expression::parse(options.required(&format!("{name}expression"))?).map_err(invalid)?,
             ));
         }
+
         let null_rate = options.number::<f64>("null-rate")?.unwrap_or(0.0);
         if !(0.0..=1.0).contains(&null_rate) {
             return Err(options.invalid("null-rate", &null_rate.to_string(), "from 0 to 1"));
@@ -139,30 +142,37 @@ impl Faker {
                 &format!("from 1 to {MAX_ITEMS} for an array, map or multiset, or 1 for other types"),
             ));
         }
-        let faker = Self { field: field.clone(), null_rate, length, texts, room: Vec::new() };
+
+        let faker = Self { field: field.clone(), null_rate, length, templates, scratch: Vec::new() };
         if faker.bytes() > MAX_BYTES {
-            return Err(wrong(format!("a value can take more than {MAX_BYTES} bytes")));
+            return Err(invalid(format!("a value can take more than {MAX_BYTES} bytes")));
         }
-        // What can never be a value is said before the job runs.
-        let (mut tried, mut column) =
+        // Generate one value now, so that an expression of the wrong type fails before the job runs.
+        let (mut trial, mut column) =
             (Self { null_rate: 0.0, ..faker.clone() }, Column::new(&field.data_type));
-        tried.make(&mut column, &mut Random::new(0), 0).map_err(wrong)?;
+        trial.generate(&mut column, &mut Random::new(0), 0).map_err(invalid)?;
         Ok(faker)
     }
 
-    fn make(&mut self, column: &mut Column, random: &mut Random, now_ms: Timestamp) -> Result<(), String> {
-        if random.unit() < self.null_rate {
+    fn generate(
+        &mut self,
+        column: &mut Column,
+        random: &mut Random,
+        now_ms: Timestamp,
+    ) -> Result<(), String> {
+        if random.unit_interval() < self.null_rate {
             column.push_null();
             return Ok(());
         }
-        let Self { texts, room, field, length, .. } = self;
+
+        let Self { templates, scratch, field, length, .. } = self;
         let mut push = |part: usize, column: &mut Column| {
-            room.clear();
-            texts[part].write(random, now_ms, room);
-            push(column, room).ok_or_else(|| {
+            scratch.clear();
+            templates[part].write(random, now_ms, scratch);
+            push(column, scratch).ok_or_else(|| {
                 format!(
                     "its expression produces '{}', which is not a valid {}",
-                    shorten(room),
+                    shorten(scratch),
                     field.data_type
                 )
             })
@@ -176,9 +186,9 @@ impl Faker {
                 let first = key.len();
                 for _ in 0..*length {
                     push(0, key)?;
-                    let known = key.repeated_since(first);
-                    key.truncate(key.len() - usize::from(known.is_some()));
-                    match (&field.data_type.kind, known, &mut **value) {
+                    let duplicate = key.repeated_since(first);
+                    key.truncate(key.len() - usize::from(duplicate.is_some()));
+                    match (&field.data_type.kind, duplicate, &mut **value) {
                         (TypeKind::Multiset(_), Some(at), Column::Int(counts)) => counts.values[at] += 1,
                         (TypeKind::Multiset(_), None, Column::Int(counts)) => counts.values.push(1),
                         (_, None, value) => push(1, value)?,
@@ -193,7 +203,7 @@ impl Faker {
     }
 }
 
-/// Appends the value that a text stands for; `None`: it is none of the column's type.
+/// Parses and appends a value. Returns `None` if the text is invalid for the column's type.
 fn push(column: &mut Column, text: &[u8]) -> Option<()> {
     let is_pushed = match column {
         Column::Text(column) | Column::Binary(column) => {
@@ -224,15 +234,15 @@ fn push(column: &mut Column, text: &[u8]) -> Option<()> {
 
 impl ValueGenerator for Faker {
     fn bytes(&self) -> usize {
-        self.texts
+        self.templates
             .iter()
-            .fold(0usize, |sum, text| sum.saturating_add(text.most_bytes()))
+            .fold(0usize, |sum, text| sum.saturating_add(text.max_bytes()))
             .saturating_mul(self.length)
     }
 
     fn append(&mut self, column: &mut Column, random: u64, _row: u64, at: Timestamp) -> OperatorResult<()> {
-        let made = self.make(column, &mut Random::new(random), at);
-        made.map_err(|why| OperatorError::fatal(format!("column `{}`: {why}", self.field.name)))
+        let result = self.generate(column, &mut Random::new(random), at);
+        result.map_err(|reason| OperatorError::fatal(format!("column `{}`: {reason}", self.field.name)))
     }
 }
 

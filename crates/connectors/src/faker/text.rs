@@ -20,15 +20,15 @@ impl Random {
         mix(self.0)
     }
 
-    /// From 0 up to, but without, 1.
-    pub(super) fn unit(&mut self) -> f64 {
+    /// A random number in `[0, 1)`.
+    pub(super) fn unit_interval(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1u64 << 53) as f64
     }
 
-    /// Both ends included.
-    fn between(&mut self, (least, most): (i64, i64)) -> i64 {
-        let count = u128::from(most.abs_diff(least)) + 1;
-        least.wrapping_add(((u128::from(self.next()) * count) >> 64) as i64)
+    /// A random integer in an inclusive range.
+    fn between(&mut self, (min, max): (i64, i64)) -> i64 {
+        let count = u128::from(max.abs_diff(min)) + 1;
+        min.wrapping_add(((u128::from(self.next()) * count) >> 64) as i64)
     }
 
     fn pick<'a, T>(&mut self, choices: &'a [T]) -> Option<&'a T> {
@@ -45,7 +45,7 @@ pub(super) enum TextTemplate {
     Repeated(Box<TextTemplate>, (i64, i64)),
     /// One of these characters.
     Character(Vec<char>),
-    /// Unscaled, and with so many digits behind the point.
+    /// A decimal number: the range of unscaled values, and the scale.
     Number((i64, i64), u8),
     /// Milliseconds from now, or since the epoch; written as a TIMESTAMP unless there is a pattern.
     Moment {
@@ -56,7 +56,7 @@ pub(super) enum TextTemplate {
     /// Milliseconds from now, written as nanoseconds of the day.
     TimeOfDay((i64, i64)),
     Lower(Box<TextTemplate>),
-    /// With a capital first letter.
+    /// Capitalizes the first letter.
     Capital(Box<TextTemplate>),
 }
 
@@ -104,17 +104,18 @@ impl TextTemplate {
         }
     }
 
-    /// How long it can be. What is empty counts as well, since it takes its time.
-    pub(super) fn most_bytes(&self) -> usize {
+    /// An upper bound on the output length. Empty parts count as one byte, since they still take time to
+    /// generate.
+    pub(super) fn max_bytes(&self) -> usize {
         match self {
             Self::Fixed(text) => text.len().max(1),
-            Self::All(parts) => parts.iter().map(Self::most_bytes).fold(1, usize::saturating_add),
-            Self::OneOf(choices) => choices.iter().map(Self::most_bytes).max().unwrap_or(1),
-            Self::Repeated(text, (_, most)) => text.most_bytes().saturating_mul(*most.max(&1) as usize),
+            Self::All(parts) => parts.iter().map(Self::max_bytes).fold(1, usize::saturating_add),
+            Self::OneOf(choices) => choices.iter().map(Self::max_bytes).max().unwrap_or(1),
+            Self::Repeated(text, (_, max)) => text.max_bytes().saturating_mul(*max.max(&1) as usize),
             Self::Character(_) => 4,
             Self::Number(..) | Self::TimeOfDay(_) | Self::Moment { pattern: None, .. } => 32,
             Self::Moment { .. } => 1024,
-            Self::Lower(text) | Self::Capital(text) => text.most_bytes(),
+            Self::Lower(text) | Self::Capital(text) => text.max_bytes(),
         }
     }
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 /// The width to which numbers are padded: that of the largest `u64`.
 const NUMBER_WIDTH: usize = 20;
 
-/// Reorders files that are sorted alphabetically.
+/// Sorts alphabetically listed files into the order in which they were written.
 pub(super) fn sort<T>(files: &mut [T], path_of: fn(&T) -> &Path) {
     // Names of one length are padded already, perhaps in hexadecimal.
     let length = |file: &T| path_of(file).as_os_str().len();
@@ -19,8 +19,8 @@ pub(super) fn sort<T>(files: &mut [T], path_of: fn(&T) -> &Path) {
     });
 }
 
-/// The file sink writes `part-LINEAGE-SINK-SUBTASK-CHECKPOINT-NUMBER`. A rescale moves rows to other subtasks, and
-/// an update to other partitions, so neither is part of the order.
+/// The file sink writes `part-LINEAGE-SINK-SUBTASK-CHECKPOINT-NUMBER`. A rescale moves rows to other
+/// subtasks, and an update to other partitions, so neither is part of the order.
 fn sink_file_key(path: &Path) -> Option<String> {
     let parts: Vec<&str> = path.file_name()?.to_str()?.split('-').collect();
     let ["part", lineage, _, _, checkpoint, number] = parts.as_slice() else { return None };

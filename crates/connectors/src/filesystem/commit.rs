@@ -27,13 +27,13 @@ use super::uploads;
 pub(super) struct PendingFile {
     pub(super) pending: PathBuf,
     pub(super) visible: PathBuf,
-    /// Its writer has a mark; older checkpoints know of none.
+    /// Whether the file's writer has a commit marker. False in older checkpoints.
     #[serde(default)]
     pub(super) marked: bool,
-    /// Nothing of its writer follows: its commit removes the mark.
+    /// Whether this belongs to the writer's last commit, which removes the commit marker.
     #[serde(default)]
     pub(super) last: bool,
-    /// Files of other runs in its directory are removed when it appears.
+    /// Whether the commit removes the files of other runs from the directory (`INSERT OVERWRITE`).
     #[serde(default)]
     pub(super) replaces: bool,
 }
@@ -43,8 +43,8 @@ pub(super) struct FileCommitter {
     pub(super) uid_hash: String,
 }
 
-/// The first 16 characters of the lineage: enough to tell runs apart in a name.
-pub(super) fn short(lineage: &str) -> &str {
+/// The first 16 characters of the lineage, which suffice to distinguish runs in file names.
+pub(super) fn short_lineage(lineage: &str) -> &str {
     lineage.get(..16).unwrap_or(lineage)
 }
 
@@ -60,38 +60,40 @@ fn exists(path: &Path) -> OperatorResult<bool> {
     path.try_exists().map_err(|e| failed("access", path, &e))
 }
 
-/// The mark of the writer whose files are named `part-<writer>-…`.
-pub(super) fn mark_of(directory: &Path, writer: &str) -> PathBuf {
+/// The path of the commit marker for the writer whose files are named `part-<writer>-…`.
+pub(super) fn marker_path(directory: &Path, writer: &str) -> PathBuf {
     directory.join(format!(".committed-{writer}"))
 }
 
-/// Sees to it that a writer has a mark, of whatever length.
-pub(super) fn make_mark(directory: &Path, writer: &str) -> OperatorResult<()> {
-    let mark = mark_of(directory, writer);
-    let made = File::options().write(true).create(true).truncate(false).open(&mark);
-    made.map(drop).map_err(|e| failed("create", &mark, &e))
+/// Creates a writer's commit marker if it is missing. An existing marker keeps its length.
+pub(super) fn create_marker(directory: &Path, writer: &str) -> OperatorResult<()> {
+    let marker = marker_path(directory, writer);
+    let made = File::options().write(true).create(true).truncate(false).open(&marker);
+    made.map(drop).map_err(|e| failed("create", &marker, &e))
 }
 
 impl PendingFile {
-    /// Its writer's mark, and the checkpoint that holds the file: both are in its name, `part-<writer>-<checkpoint>-<number>`.
-    fn mark(&self) -> Option<(PathBuf, CheckpointId)> {
+    /// The writer's commit marker and the file's checkpoint id, both derived from the name
+    /// `part-<writer>-<checkpoint>-<number>`.
+    fn marker(&self) -> Option<(PathBuf, CheckpointId)> {
         let mut parts = self.visible.file_name()?.to_str()?.strip_prefix("part-")?.rsplitn(3, '-');
         let (_, checkpoint, writer) = (parts.next()?, parts.next()?, parts.next()?);
-        Some((mark_of(self.visible.parent()?, writer), checkpoint.parse().ok()?))
+        Some((marker_path(self.visible.parent()?, writer), checkpoint.parse().ok()?))
     }
 
-    /// The directory whose other files it takes the place of, and how the names of those begin that stay: the files of its sink.
-    fn replaced(&self) -> Option<(&Path, String)> {
+    /// For an overwrite: the directory to clear, and the name prefix of this sink's files, which must stay.
+    fn overwrite_scope(&self) -> Option<(&Path, String)> {
         let name = self.visible.file_name()?.to_str()?;
-        let ours = name.split('-').take(3).map(|part| format!("{part}-")).collect();
-        self.replaces.then_some((self.visible.parent()?, ours))
+        let own_prefix = name.split('-').take(3).map(|part| format!("{part}-")).collect();
+        self.replaces.then_some((self.visible.parent()?, own_prefix))
     }
 
-    /// Whether it is hidden still. If it is not, it was committed.
+    /// Whether the file is still hidden. Otherwise it was committed.
     fn is_hidden(&self) -> OperatorResult<bool> {
         let Self { pending, visible, .. } = self;
         if exists(pending)? {
-            // Whoever commits the same checkpoint renames between two looks.
+            // Check `pending` again: a concurrent committer of the same checkpoint may have renamed it in
+            // between.
             if exists(visible)? && exists(pending)? {
                 return Err(OperatorError::fatal(format!(
                     "cannot commit {}: {} already exists with different rows; move one of them away",
@@ -102,27 +104,28 @@ impl PendingFile {
             return Ok(true);
         }
         if !exists(visible)? {
-            self.check_taken()?;
+            self.check_was_committed()?;
         }
         Ok(false)
     }
 
-    /// Neither of its names is there: whether it had been shown.
-    fn check_taken(&self) -> OperatorResult<()> {
+    /// Verifies that a file that exists under neither name was committed before it was removed.
+    fn check_was_committed(&self) -> OperatorResult<()> {
         let names = format!("neither {} nor {} exists", self.pending.display(), self.visible.display());
-        let Some((mark, checkpoint)) = self.mark() else {
+        let Some((marker, checkpoint)) = self.marker() else {
             return Err(OperatorError::fatal(format!(
                 "{names}, and the latter is not a file sink's file name"
             )));
         };
-        let shown = match std::fs::metadata(&mark) {
+        let committed = match std::fs::metadata(&marker) {
             Ok(found) => Some(found.len()),
             Err(e) if e.kind() == ErrorKind::NotFound => None,
-            Err(e) => return Err(failed("read", &mark, &e)),
+            Err(e) => return Err(failed("read", &marker, &e)),
         };
+
         let directory = self.visible.parent().unwrap_or(&self.visible);
-        match shown {
-            Some(shown) if shown >= checkpoint => {}
+        match committed {
+            Some(committed) if committed >= checkpoint => {}
             _ if !exists(directory)? => {
                 let directory = directory.display();
                 return Err(OperatorError::missing(format!("{names}: directory {directory} is missing")));
@@ -142,7 +145,7 @@ impl PendingFile {
                 return Err(OperatorError::missing(format!(
                     "{names}, nor does the commit marker {}: the directory was replaced, or its \
                      hidden files were deleted too",
-                    mark.display()
+                    marker.display()
                 )));
             }
         }
@@ -150,8 +153,8 @@ impl PendingFile {
     }
 }
 
-/// Shows files. Returns the partitions that are complete with them.
-fn show(committables: &[Committable]) -> OperatorResult<Vec<CompletePartition>> {
+/// Makes the committables' files visible. Returns the partitions that they complete.
+fn commit_files(committables: &[Committable]) -> OperatorResult<Vec<CompletePartition>> {
     let (mut files, mut partitions) = (Vec::new(), Vec::new());
     for bytes in committables {
         match decode(bytes)? {
@@ -159,27 +162,32 @@ fn show(committables: &[Committable]) -> OperatorResult<Vec<CompletePartition>> 
             FileCommittable::Partition(partition) => partitions.push(partition),
         }
     }
+
     let mut hidden = Vec::with_capacity(files.len());
     for file in &files {
         if file.is_hidden()? {
             hidden.push(file);
         }
     }
-    let mut marks: BTreeMap<PathBuf, CheckpointId> = BTreeMap::new();
-    for (mark, checkpoint) in hidden.iter().filter(|file| file.marked).filter_map(|file| file.mark()) {
-        let latest = marks.entry(mark).or_default();
+
+    let mut markers: BTreeMap<PathBuf, CheckpointId> = BTreeMap::new();
+    for (marker, checkpoint) in hidden.iter().filter(|file| file.marked).filter_map(|file| file.marker()) {
+        let latest = markers.entry(marker).or_default();
         *latest = checkpoint.max(*latest);
     }
-    marks.iter().try_for_each(|(mark, checkpoint)| lengthen(mark, *checkpoint))?;
-    let mut replaced: BTreeMap<&Path, String> = hidden.iter().filter_map(|file| file.replaced()).collect();
-    // The last commit removes its marker after the old files, so a remaining marker means that it was interrupted.
+    markers.iter().try_for_each(|(marker, checkpoint)| advance_marker(marker, *checkpoint))?;
+    let mut replaced: BTreeMap<&Path, String> =
+        hidden.iter().filter_map(|file| file.overwrite_scope()).collect();
+    // The last commit removes its marker after the old files, so a remaining marker means that it was
+    // interrupted.
     for file in files.iter().filter(|file| file.replaces && file.last) {
-        if let Some((mark, _)) = file.mark()
-            && exists(&mark)?
+        if let Some((marker, _)) = file.marker()
+            && exists(&marker)?
         {
-            replaced.extend(file.replaced());
+            replaced.extend(file.overwrite_scope());
         }
     }
+
     for PendingFile { pending, visible, .. } in hidden {
         match std::fs::rename(pending, visible) {
             // Another committer of the same checkpoint was faster.
@@ -187,20 +195,21 @@ fn show(committables: &[Committable]) -> OperatorResult<Vec<CompletePartition>> 
             renamed => renamed.map_err(|e| failed("rename to its final name", pending, &e))?,
         }
     }
-    // What a query reads of the table that it replaces has been read by now.
-    replaced.iter().try_for_each(|(directory, ours)| remove_others(directory, ours))?;
+
+    // A query that reads the overwritten table has finished reading it by now.
+    replaced.iter().try_for_each(|(directory, own_prefix)| remove_overwritten(directory, own_prefix))?;
     let mut directories: Vec<&Path> = files.iter().filter_map(|file| file.visible.parent()).collect();
     directories.dedup();
     sync_all(&directories)?;
-    for (mark, _) in files.iter().filter(|file| file.last).filter_map(PendingFile::mark) {
-        remove(&mark)?;
+    for (marker, _) in files.iter().filter(|file| file.last).filter_map(PendingFile::marker) {
+        remove(&marker)?;
     }
     Ok(partitions)
 }
 
 impl Committer for FileCommitter {
     fn commit(&self, committables: &[Committable]) -> OperatorResult<()> {
-        show(committables)?.iter().try_for_each(tell)
+        commit_files(committables)?.iter().try_for_each(write_success_file)
     }
 
     fn recover(
@@ -209,7 +218,7 @@ impl Committer for FileCommitter {
         attempt: Option<u32>,
         committables: &[Committable],
     ) -> OperatorResult<()> {
-        self.end_all(lineage, attempt, committables, &[])
+        self.commit_and_clean_up(lineage, attempt, committables, &[])
     }
 
     fn conclude(
@@ -219,55 +228,55 @@ impl Committer for FileCommitter {
         committables: &[Committable],
         held: &[Committable],
     ) -> OperatorResult<()> {
-        self.end_all(lineage, Some(attempt), committables, held)
+        self.commit_and_clean_up(lineage, Some(attempt), committables, held)
     }
 }
 
 impl FileCommitter {
-    /// Shows files, and removes all others of earlier attempts that are hidden, but for those that are held.
-    pub(super) fn end_all(
+    /// Commits files, and removes the other hidden files of earlier attempts, except for those in `held`.
+    pub(super) fn commit_and_clean_up(
         &self,
         lineage: &str,
         attempt: Option<u32>,
         committables: &[Committable],
         held: &[Committable],
     ) -> OperatorResult<()> {
-        let complete = show(committables)?;
+        let complete = commit_files(committables)?;
         let mut kept = BTreeSet::new();
         for bytes in held {
             if let FileCommittable::File(file) = decode(bytes)? {
                 kept.extend(file.pending.file_name().map(|name| name.to_string_lossy().into_owned()));
             }
         }
-        let prefix = format!(".part-{}-{}-", short(lineage), self.uid_hash);
-        let is_left = |name: &str| {
+        let prefix = format!(".part-{}-{}-", short_lineage(lineage), self.uid_hash);
+        let is_leftover = |name: &str| {
             let is_earlier = name.strip_prefix(&prefix).is_some_and(|rest| {
                 attempt.is_none_or(|attempt| attempt_of(rest).is_none_or(|earlier| earlier < attempt))
             });
             is_earlier && !kept.contains(name)
         };
-        remove_left(&self.directory, &is_left)?;
-        complete.iter().try_for_each(tell)
+        remove_leftovers(&self.directory, &is_leftover)?;
+        complete.iter().try_for_each(write_success_file)
     }
 }
 
-/// Removes the files that can be seen in a directory, but for those whose names begin so.
-fn remove_others(directory: &Path, ours: &str) -> OperatorResult<()> {
+/// Removes a directory's visible files, except for those with the prefix `own_prefix`.
+fn remove_overwritten(directory: &Path, own_prefix: &str) -> OperatorResult<()> {
     let entries = std::fs::read_dir(directory).map_err(|e| failed("list directory", directory, &e))?;
     for entry in entries {
         let entry = entry.map_err(|e| failed("list directory", directory, &e))?;
         let name = entry.file_name();
         let name = name.to_string_lossy();
-        let is_seen = !name.starts_with(['.', '_']) && entry.file_type().is_ok_and(|kind| kind.is_file());
-        if is_seen && !name.starts_with(ours) {
+        let is_visible = !name.starts_with(['.', '_']) && entry.file_type().is_ok_and(|kind| kind.is_file());
+        if is_visible && !name.starts_with(own_prefix) {
             remove(&entry.path())?;
         }
     }
     Ok(())
 }
 
-/// Removes files by their names, also in the directories of partitions.
-fn remove_left(directory: &Path, is_left: &dyn Fn(&str) -> bool) -> OperatorResult<()> {
+/// Removes the files whose names match `is_leftover`, including those in partition directories.
+fn remove_leftovers(directory: &Path, is_leftover: &dyn Fn(&str) -> bool) -> OperatorResult<()> {
     let entries = match std::fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(e) if e.kind() == ErrorKind::NotFound => return Ok(()),
@@ -277,23 +286,23 @@ fn remove_left(directory: &Path, is_left: &dyn Fn(&str) -> bool) -> OperatorResu
         let entry = entry.map_err(|e| failed("list directory", directory, &e))?;
         let name = entry.file_name();
         let name = name.to_string_lossy();
-        if is_left(&name) {
+        if is_leftover(&name) {
             remove(&entry.path())?;
         } else if name.contains('=') && entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            remove_left(&entry.path(), is_left)?;
+            remove_leftovers(&entry.path(), is_leftover)?;
         }
     }
     Ok(())
 }
 
-/// Makes a mark so long, unless it is longer.
-fn lengthen(mark: &Path, checkpoint: CheckpointId) -> OperatorResult<()> {
-    let opened = File::options().write(true).create(true).truncate(false).open(mark);
+/// Extends a commit marker's length to `checkpoint`, unless it is already longer.
+fn advance_marker(marker: &Path, checkpoint: CheckpointId) -> OperatorResult<()> {
+    let opened = File::options().write(true).create(true).truncate(false).open(marker);
     let lengthened = opened.and_then(|file| match file.metadata()?.len() {
         known if known >= checkpoint => Ok(()),
         _ => file.set_len(checkpoint),
     });
-    lengthened.map_err(|e| failed("update the commit marker", mark, &e))
+    lengthened.map_err(|e| failed("update the commit marker", marker, &e))
 }
 
 fn remove(path: &Path) -> OperatorResult<()> {
@@ -322,24 +331,26 @@ fn decode(bytes: &[u8]) -> OperatorResult<FileCommittable> {
     })
 }
 
-/// Writes the file that says that a partition is complete. After a restore another writer may have rows of it that cannot be seen yet: then it
-/// is that one's to tell.
-fn tell(CompletePartition { complete, writer }: &CompletePartition) -> OperatorResult<()> {
+/// Writes a partition's success file. After a restore, another writer may still have uncommitted rows in the
+/// partition. That writer then writes the file instead.
+fn write_success_file(CompletePartition { complete, writer }: &CompletePartition) -> OperatorResult<()> {
     let directory = complete.parent().unwrap_or(complete);
-    let (own, of_sink) = (format!(".part-{writer}-"), writer.rsplit_once('-').map_or("", |(sink, _)| sink));
+    let (own, sink_prefix) =
+        (format!(".part-{writer}-"), writer.rsplit_once('-').map_or("", |(sink, _)| sink));
     if is_remote(complete) {
-        return uploads::tell(complete, writer);
+        return uploads::write_success_file(complete, writer);
     }
-    let of_sink = format!(".part-{of_sink}-");
+
+    let sink_prefix = format!(".part-{sink_prefix}-");
     let entries = match std::fs::read_dir(directory) {
-        // It has been taken away.
+        // The partition directory was removed.
         Err(e) if e.kind() == ErrorKind::NotFound => return Ok(()),
         entries => entries.map_err(|e| failed("list directory", directory, &e))?,
     };
     for entry in entries {
         let name = entry.map_err(|e| failed("list directory", directory, &e))?.file_name();
         let name = name.to_string_lossy();
-        if name.starts_with(&of_sink) && !name.starts_with(&own) {
+        if name.starts_with(&sink_prefix) && !name.starts_with(&own) {
             return Ok(());
         }
     }
@@ -363,15 +374,15 @@ mod tests {
             replaces: true,
         };
         let committables = [serde_json::to_vec(&file).unwrap()];
-        make_mark(directory.path(), "lineage-uid-0").unwrap();
+        create_marker(directory.path(), "lineage-uid-0").unwrap();
         std::fs::write(&file.visible, "new").unwrap();
         std::fs::write(&other, "old").unwrap();
 
-        show(&committables).unwrap();
+        commit_files(&committables).unwrap();
         assert!(file.visible.exists() && !other.exists());
 
         std::fs::write(&other, "written after the overwrite").unwrap();
-        show(&committables).unwrap();
+        commit_files(&committables).unwrap();
         assert!(other.exists());
     }
 }

@@ -20,14 +20,14 @@ const MAX_BYTES: usize = 1 << 20;
 
 pub(super) struct DeadLetters {
     directory: PathBuf,
-    /// How the name of this writer's files begins, which no other has.
+    /// The unique name prefix of this writer's files.
     name: String,
-    /// A file of this machine, once there was a record.
+    /// The local file, created on the first write.
     file: Option<File>,
     /// How many objects were written.
     objects: u64,
     lines: Vec<u8>,
-    /// Since they were told.
+    /// The number of records added since the last flush.
     count: u64,
 }
 
@@ -44,7 +44,8 @@ impl DeadLetters {
         &self.directory
     }
 
-    /// Adds a record, with its place and what is wrong with it. Bytes that are no text are in base64, in a field of their own.
+    /// Adds a record with its location and error. A record that is not UTF-8 is stored as Base64 in a
+    /// separate field.
     pub(super) fn add(
         &mut self,
         (path, line): (&Path, Option<u64>),
@@ -67,7 +68,7 @@ impl DeadLetters {
         if self.lines.len() > MAX_BYTES { self.write() } else { Ok(()) }
     }
 
-    /// Returns when they are written, and tells how many there were.
+    /// Writes the buffered records durably, and returns the number added since the last flush.
     pub(super) fn flush(&mut self) -> OperatorResult<u64> {
         if !self.lines.is_empty() {
             self.write()?;
@@ -107,11 +108,12 @@ impl DeadLetters {
     }
 }
 
-/// The first line that is no UTF-8, and where it is wrong; `None`: there is none, or its end is not at hand yet.
-pub(super) fn no_text(bytes: &[u8]) -> Option<(usize, usize)> {
+/// Finds the first invalid UTF-8 sequence, and returns the offsets of its line and of the sequence. A
+/// character that is merely cut off at the end does not count.
+pub(super) fn find_invalid_utf8(bytes: &[u8]) -> Option<(usize, usize)> {
     let error = std::str::from_utf8(bytes).err()?;
     let at = error.valid_up_to();
-    // A character may go on behind the bytes at hand.
+    // A truncated character may continue in the next read.
     error.error_len()?;
     Some((memchr::memrchr(b'\n', &bytes[..at]).map_or(0, |end| end + 1), at))
 }

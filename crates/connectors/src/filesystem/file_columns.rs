@@ -37,11 +37,11 @@ pub(crate) fn metadata_type(key: &str) -> Option<DataType> {
 }
 
 fn metadata_type_of_format(key: &str) -> Option<DataType> {
-    json::metadata_type(of_format(key)?)
+    json::metadata_type(format_metadata_key(key)?)
 }
 
-/// The key of what a format knows. In Kafka `value.` stands before it.
-pub(crate) fn of_format(key: &str) -> Option<&str> {
+/// The key of metadata that the format provides, without the optional `value.` prefix that Kafka tables use.
+pub(crate) fn format_metadata_key(key: &str) -> Option<&str> {
     (!key.starts_with("file.")).then(|| key.strip_prefix("value.").unwrap_or(key))
 }
 
@@ -55,41 +55,42 @@ pub(crate) enum FileConstant {
 /// Whether an output column comes from the file's rows or is constant per file.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum FileColumnSource {
-    /// The decoder's column.
+    /// An index into the decoder's columns.
     Rows(usize),
-    /// The fact of this number.
+    /// An index into [`FileColumns::constants`].
     File(usize),
 }
 
 /// The output columns of a scan, some of which are constant per file.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct FileColumns {
-    pub(crate) known: Vec<FileConstant>,
+    pub(crate) constants: Vec<FileConstant>,
     pub(crate) output: Vec<FileColumnSource>,
-    /// What stands for NULL in the name of a partition.
+    /// The partition name that represents NULL.
     pub(crate) default_partition: String,
 }
 
 impl FileColumns {
-    /// Their values for one file, a row each.
+    /// The constants of one file, each as a single-row array.
     pub(crate) fn of(&self, path: &Path) -> OperatorResult<Vec<ArrayRef>> {
-        self.known.iter().map(|fact| self.value(fact, path)).collect()
+        self.constants.iter().map(|constant| self.value(constant, path)).collect()
     }
 
-    /// Whether rows of a file with these values can fulfil the filters, which are on columns of the output.
+    /// Whether a file with these constants can have rows that match the filters, which refer to output
+    /// columns.
     pub(crate) fn may_match(&self, values: &[ArrayRef], filters: &[Filter]) -> bool {
         filters.iter().all(|filter| match self.output.get(filter.column) {
-            Some(FileColumnSource::File(fact)) => filter.may_hold(&values[*fact], &values[*fact]),
+            Some(FileColumnSource::File(constant)) => filter.may_hold(&values[*constant], &values[*constant]),
             _ => true,
         })
     }
 
-    fn value(&self, fact: &FileConstant, path: &Path) -> OperatorResult<ArrayRef> {
+    fn value(&self, constant: &FileConstant, path: &Path) -> OperatorResult<ArrayRef> {
         let meta = || {
             let meta = disk::about(zip::stored_at(path));
             meta.map_err(|e| OperatorError::io(format!("cannot read {}", path.display()), &e))
         };
-        match fact {
+        match constant {
             FileConstant::Partition(field) => self.partition(field, path),
             FileConstant::Metadata(key) => Ok(match key.as_str() {
                 "file.size" => Arc::new(Int64Array::from(vec![meta()?.length as i64])),
@@ -117,6 +118,7 @@ impl FileColumns {
             let path = path.display();
             OperatorError::fatal(format!("{path} is not below a partition directory `{name}=…`"))
         })?;
+
         let mut column = Column::new(&field.data_type);
         let bytes = text.as_bytes();
         let fits = match &mut column {
@@ -146,14 +148,14 @@ impl FileColumns {
         Ok(column.finish()?)
     }
 
-    /// The output's columns, of the decoder's batch and the values for its file.
-    pub(crate) fn joined(
+    /// Builds the output batch from the decoder's batch and the file's constants.
+    pub(crate) fn with_constants(
         &self,
         batch: RecordBatch,
         values: &[ArrayRef],
         columns: &[Field],
     ) -> OperatorResult<RecordBatch> {
-        if self.known.is_empty() {
+        if self.constants.is_empty() {
             return Ok(batch);
         }
         let schema = batch.schema();
@@ -173,7 +175,8 @@ impl FileColumns {
                 }
             }
         }
-        // The row kind.
+
+        // Append the row-kind column, if there is one.
         fields.extend(schema.fields()[read..].iter().cloned());
         arrays.extend_from_slice(&batch.columns()[read..]);
         let options = RecordBatchOptions::new().with_row_count(Some(rows));

@@ -28,7 +28,7 @@ pub struct FileSource {
 }
 
 impl FileSource {
-    /// Each line of UTF-8 text, without its end.
+    /// Creates a source that emits each line of UTF-8 text, without its line terminator.
     pub fn text_lines(path: impl Into<PathBuf>) -> Self {
         Self { path: path.into() }
     }
@@ -40,12 +40,12 @@ impl FileSource {
             columns: vec![Field::new("line", DataType::string())],
             projection: vec![0],
             output: Vec::new(),
-            facts: FileColumns::default(),
+            file_columns: FileColumns::default(),
             inferred: None,
             max_rows_per_second: None,
             split_bytes: TableSource::DEFAULT_SPLIT_BYTES,
             filters: Vec::new(),
-            told: ReportedWarnings::default(),
+            reported_warnings: ReportedWarnings::default(),
             dead_letters: None,
             selection: Selection::default(),
         }
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_come_in_order_and_go_on_where_a_snapshot_was_taken() {
+    fn lines_are_read_in_order_and_resume_from_a_snapshot() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("text");
         let text: Vec<String> =

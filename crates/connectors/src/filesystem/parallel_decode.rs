@@ -32,19 +32,19 @@ type DecodedChunk = Option<Vec<(RecordBatch, u64)>>;
 
 struct Chunk {
     text: Vec<u8>,
-    answer: Sender<DecodedChunk>,
+    reply: Sender<DecodedChunk>,
 }
 
 pub(super) struct ParallelDecoder {
     pub(super) range: FileRange,
     format: Format,
     text: Box<dyn Read + Send>,
-    /// Read, and not given to anybody; it begins at `at`, with a record.
+    /// The bytes that were read but not yet dispatched. They start with a record, at the file offset `at`.
     rest: Vec<u8>,
     at: u64,
     is_at_end: bool,
-    /// Chunks that are being decoded, by where they begin.
-    waiting: VecDeque<(u64, Receiver<DecodedChunk>)>,
+    /// The chunks being decoded, each with its start offset.
+    in_flight: VecDeque<(u64, Receiver<DecodedChunk>)>,
     ready: VecDeque<(RecordBatch, u64)>,
     cores: usize,
     work: Sender<Chunk>,
@@ -53,26 +53,29 @@ pub(super) struct ParallelDecoder {
 /// The next result of parallel decoding.
 pub(super) enum ParallelPoll {
     Batch(RecordBatch),
-    /// The other reader goes on, from where the range stands.
-    Over,
+    /// The sequential reader must continue from the range's position.
+    FallBack,
 }
 
 impl ParallelDecoder {
-    /// Goes on behind what was read of a file, if that is worth it.
+    /// Starts parallel decoding at the range's position. Returns `None` if that is unsupported or not
+    /// worthwhile.
     pub(super) fn new(
         format: &Format,
         columns: &[Field],
         projection: &[usize],
         range: &FileRange,
-        told: &ReportedWarnings,
+        reported_warnings: &ReportedWarnings,
     ) -> Option<Self> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_DECODER_THREADS);
         let position = range.position?;
         let length = std::fs::metadata(&range.path).ok()?.len();
-        let suits = cores > 1 && !is_remote(&range.path) && range.end.is_none() && has_plain_records(format);
-        if !suits || length < position + MIN_PARALLEL_BYTES {
+        let is_supported =
+            cores > 1 && !is_remote(&range.path) && range.end.is_none() && has_plain_records(format);
+        if !is_supported || length < position + MIN_PARALLEL_BYTES {
             return None;
         }
+
         let content = format.content(columns);
         let input = input::open(&range.path, position, content).ok().filter(|input| input.is_plain)?;
         let (work, chunks) = channel::<Chunk>();
@@ -84,17 +87,19 @@ impl ParallelDecoder {
                 decoder.read_header(&start).ok()?;
             }
             decoder.stay_within();
-            let (chunks, told, path) = (chunks.clone(), told.clone(), range.path.clone());
+            let (chunks, reported_warnings, path) =
+                (chunks.clone(), reported_warnings.clone(), range.path.clone());
             let decode = move || {
                 loop {
                     let next = chunks.lock().unwrap_or_else(PoisonError::into_inner).recv();
-                    // Nobody reads the file any more.
-                    let Ok(Chunk { text, answer }) = next else { return };
-                    let _ = answer.send(decoded(&mut *decoder, &text, &path, &told));
+                    // A closed channel means that the reader was dropped.
+                    let Ok(Chunk { text, reply }) = next else { return };
+                    let _ = reply.send(decode_chunk(&mut *decoder, &text, &path, &reported_warnings));
                 }
             };
             std::thread::Builder::new().name("decode".into()).spawn(decode).ok()?;
         }
+
         Some(Self {
             range: range.clone(),
             format: format.clone(),
@@ -102,7 +107,7 @@ impl ParallelDecoder {
             rest: Vec::new(),
             at: position,
             is_at_end: false,
-            waiting: VecDeque::new(),
+            in_flight: VecDeque::new(),
             ready: VecDeque::new(),
             cores,
             work,
@@ -115,27 +120,28 @@ impl ParallelDecoder {
                 self.range.position = Some(position);
                 return ParallelPoll::Batch(batch);
             }
-            while self.waiting.len() < self.cores * 2 && self.hand_out() {}
-            let Some((start, answer)) = self.waiting.pop_front() else {
+            while self.in_flight.len() < self.cores * 2 && self.dispatch_chunk() {}
+            let Some((start, reply)) = self.in_flight.pop_front() else {
                 self.range.position = Some(self.at);
-                return ParallelPoll::Over;
+                return ParallelPoll::FallBack;
             };
-            let Ok(Some(batches)) = answer.recv() else {
+            let Ok(Some(batches)) = reply.recv() else {
                 self.range.position = Some(start);
-                return ParallelPoll::Over;
+                return ParallelPoll::FallBack;
             };
             self.ready.extend(batches.into_iter().map(|(batch, end)| (batch, start + end)));
         }
     }
 
-    /// Lets somebody decode the next chunk. False: what is left is for the other reader.
-    fn hand_out(&mut self) -> bool {
-        // What ends a file is told from its rows by what follows, so a chunk more is at hand.
+    /// Sends the next chunk to a decoder thread. Returns false if the rest is left to the sequential reader.
+    fn dispatch_chunk(&mut self) -> bool {
+        // Read one chunk ahead, because only what follows distinguishes a file's footer from its rows.
         while !self.is_at_end && self.rest.len() < 2 * CHUNK_BYTES {
             let read = (&mut self.text).take(CHUNK_BYTES as u64).read_to_end(&mut self.rest);
-            // What is wrong will be said by who reads it again.
+            // The sequential reader repeats a failed read, and reports the error.
             self.is_at_end = !matches!(read, Ok(1..));
         }
+
         if self.is_at_end {
             return false;
         }
@@ -143,20 +149,20 @@ impl ParallelDecoder {
             Format::Csv(options) => end_of_records(options, &self.rest[..CHUNK_BYTES]),
             _ => memchr::memrchr(b'\n', &self.rest[..CHUNK_BYTES]).map_or(0, |end| end + 1),
         };
-        let (answer, answered) = channel();
+        let (reply, result) = channel();
         let following = self.rest.split_off(end);
         let text = std::mem::replace(&mut self.rest, following);
-        if end == 0 || self.work.send(Chunk { text, answer }).is_err() {
+        if end == 0 || self.work.send(Chunk { text, reply }).is_err() {
             self.is_at_end = true;
             return false;
         }
-        self.waiting.push_back((self.at, answered));
+        self.in_flight.push_back((self.at, result));
         self.at += end as u64;
         true
     }
 }
 
-/// Whether each record of a format stands for itself.
+/// Whether the format's records can be decoded independently of each other.
 fn has_plain_records(format: &Format) -> bool {
     match format {
         Format::Csv(options) => !options.ignore_parse_errors && !options.allow_comments,
@@ -165,7 +171,12 @@ fn has_plain_records(format: &Format) -> bool {
     }
 }
 
-fn decoded(decoder: &mut dyn Decoder, text: &[u8], path: &Path, told: &ReportedWarnings) -> DecodedChunk {
+fn decode_chunk(
+    decoder: &mut dyn Decoder,
+    text: &[u8],
+    path: &Path,
+    reported_warnings: &ReportedWarnings,
+) -> DecodedChunk {
     let (mut at, mut batches) = (0, Vec::new());
     while at < text.len() {
         let used = decoder.decode(&text[at..], false, usize::MAX, BATCH_ROWS).ok()?;
@@ -175,8 +186,11 @@ fn decoded(decoder: &mut dyn Decoder, text: &[u8], path: &Path, told: &ReportedW
         at += used;
         if decoder.rows() > 0 {
             batches.push((decoder.finish().ok()?, at as u64));
-            // What is found out of whole batches is as usual.
-            decoder.take_doubts().iter().for_each(|(doubt, about)| told.tell(*doubt, path, about));
+            // Warnings about a whole batch need no fallback, and are reported as usual.
+            decoder
+                .take_doubts()
+                .iter()
+                .for_each(|(doubt, about)| reported_warnings.tell(*doubt, path, about));
         }
     }
     Some(batches)
@@ -192,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_cores_find_the_rows_of_one_in_their_order() {
+    fn parallel_decoding_returns_rows_in_file_order() {
         let mut text = String::from("Title\nt,n\n");
         for n in 0..200_000 {
             let _ = writeln!(text, "\"line\n{n}, \"\"quoted\"\"\",{n}");
@@ -205,14 +219,14 @@ mod tests {
         let format = Format::Csv(CsvOptions { by_name: true, ..CsvOptions::default() });
         let start = text.find("\"line").unwrap() as u64;
         let range = FileRange { path, start: 0, end: None, position: Some(start), version: None };
-        let Some(mut ahead) =
+        let Some(mut parallel) =
             ParallelDecoder::new(&format, &columns, &[0], &range, &ReportedWarnings::default())
         else {
-            // There is but one core.
+            // The machine has only one core.
             return;
         };
         let mut next = 0;
-        while let ParallelPoll::Batch(batch) = ahead.next() {
+        while let ParallelPoll::Batch(batch) = parallel.next() {
             for number in
                 arrow::array::AsArray::as_primitive::<arrow::datatypes::Int64Type>(batch.column(0)).values()
             {
@@ -220,7 +234,7 @@ mod tests {
                 next += 1;
             }
         }
-        let left = &text[ahead.range.position.unwrap() as usize..];
+        let left = &text[parallel.range.position.unwrap() as usize..];
         assert!(next > 50_000 && left.starts_with(&format!("\"line\n{next}, ")), "{next}: {}", &left[..20]);
     }
 }

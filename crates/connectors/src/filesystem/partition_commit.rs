@@ -17,23 +17,23 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use super::partition_time::{PartitionTime, Zone};
 
 /// Maximum number of uncommitted partitions per subtask. Every checkpoint stores them all.
-const MAX_WAITING: usize = 500_000;
+const MAX_PENDING_PARTITIONS: usize = 500_000;
 
 /// A table's partition commit options.
 #[derive(Debug, Clone)]
 pub(crate) struct PartitionCommitPolicy {
     pub(crate) trigger: Trigger,
     pub(crate) delay_ms: i64,
-    /// The name of the file.
+    /// The name of the success file.
     pub(crate) file: String,
 }
 
 /// The partition commit trigger: processing time or partition time.
 #[derive(Debug, Clone)]
 pub(crate) enum Trigger {
-    /// The clock, since its first row came.
+    /// Processing time, measured from the partition's first row.
     ProcessTime,
-    /// Event time, since the time that the partition's name tells.
+    /// Event time, measured from the time extracted from the partition's values.
     PartitionTime(PartitionTime, Zone),
 }
 
@@ -41,65 +41,65 @@ pub(crate) enum Trigger {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct PendingPartition {
     directory: PathBuf,
-    /// When it is complete, by the trigger's time; `None`: at the end.
+    /// When the partition is complete, in the trigger's time domain. `None` means at the end of the input.
     due_ms: Option<i64>,
 }
 
 /// A committable for a partition that is complete once the checkpoint completes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct CompletePartition {
-    /// The file that says so.
+    /// The path of the success file.
     pub(super) complete: PathBuf,
-    /// Whose rows it is behind.
+    /// The writer that completed the partition.
     pub(super) writer: String,
 }
 
 /// Tracks a writer's uncommitted partitions.
 pub(super) struct PartitionCommitTracker {
-    completion: PartitionCommitPolicy,
+    commit_policy: PartitionCommitPolicy,
     clock: Arc<dyn Clock>,
     watermark: Timestamp,
-    waiting: BTreeMap<PathBuf, Option<i64>>,
+    pending: BTreeMap<PathBuf, Option<i64>>,
     has_finished: bool,
 }
 
 impl PartitionCommitTracker {
-    /// `known`: what a checkpoint holds of them.
+    /// Creates a tracker. `restored` has the pending partitions from a checkpoint.
     pub(super) fn new(
-        completion: PartitionCommitPolicy,
+        commit_policy: PartitionCommitPolicy,
         clock: Arc<dyn Clock>,
-        known: &[Vec<u8>],
+        restored: &[Vec<u8>],
     ) -> OperatorResult<Self> {
-        let mut waiting = BTreeMap::new();
-        for item in known {
+        let mut pending = BTreeMap::new();
+        for item in restored {
             let PendingPartition { directory, due_ms } = serde_json::from_slice(item).map_err(|e| {
                 OperatorError::fatal(format!("cannot deserialize a pending partition in the checkpoint: {e}"))
             })?;
-            waiting.insert(directory, due_ms);
+            pending.insert(directory, due_ms);
         }
-        Ok(Self { completion, clock, watermark: MIN_WATERMARK, waiting, has_finished: false })
+        Ok(Self { commit_policy, clock, watermark: MIN_WATERMARK, pending, has_finished: false })
     }
 
-    /// Rows have come of the partition in this directory, whose columns have these values; `None` is NULL.
+    /// Records that a partition has received rows. `values` has its column values, with `None` for NULL.
     pub(super) fn add(&mut self, directory: &Path, values: &[(&str, Option<&str>)]) -> OperatorResult<()> {
-        if self.waiting.contains_key(directory) {
+        if self.pending.contains_key(directory) {
             return Ok(());
         }
-        if self.waiting.len() >= MAX_WAITING {
+        if self.pending.len() >= MAX_PENDING_PARTITIONS {
             return Err(OperatorError::fatal(format!(
-                "cannot write to partition {}: {MAX_WAITING} partitions of one subtask wait for their commit. Check that the watermark advances, or \
+                "cannot write to partition {}: {MAX_PENDING_PARTITIONS} partitions of one subtask wait for their commit. Check that the watermark advances, or \
                  lower sink.partition-commit.delay",
                 directory.display()
             )));
         }
-        let since = match &self.completion.trigger {
+        let since = match &self.commit_policy.trigger {
             Trigger::ProcessTime => Some(self.clock.now_ms()),
             Trigger::PartitionTime(time, zone) => {
                 time.of(values).map_err(OperatorError::fatal)?.map(|time| zone.instant(time))
             }
         };
-        let due = since.map(|since| since.saturating_add(self.completion.delay_ms));
-        self.waiting.insert(directory.to_owned(), due);
+        let due = since.map(|since| since.saturating_add(self.commit_policy.delay_ms));
+        self.pending.insert(directory.to_owned(), due);
         Ok(())
     }
 
@@ -111,23 +111,26 @@ impl PartitionCommitTracker {
         self.has_finished = true;
     }
 
-    /// Those that are complete now, below `table`.
+    /// Removes the partitions that are now complete, and returns their committables. `table` is the table's
+    /// directory.
     pub(super) fn take_complete(&mut self, table: &Path, writer: &str) -> OperatorResult<Vec<Committable>> {
-        let (completion, has_finished, watermark) = (&self.completion, self.has_finished, self.watermark);
+        let (commit_policy, has_finished, watermark) =
+            (&self.commit_policy, self.has_finished, self.watermark);
         let now = self.clock.now_ms();
         let is_complete = |due: Option<i64>| {
             has_finished
-                || due.is_some_and(|due| match completion.trigger {
+                || due.is_some_and(|due| match commit_policy.trigger {
                     Trigger::ProcessTime => now >= due,
                     Trigger::PartitionTime(..) => watermark > due,
                 })
         };
+
         let mut complete = Vec::new();
-        self.waiting.retain(|directory, due| {
+        self.pending.retain(|directory, due| {
             let is_complete = is_complete(*due);
             if is_complete {
                 complete.push(CompletePartition {
-                    complete: table.join(directory).join(&completion.file),
+                    complete: table.join(directory).join(&commit_policy.file),
                     writer: writer.to_owned(),
                 });
             }
@@ -137,13 +140,13 @@ impl PartitionCommitTracker {
         encoded.map_err(|e| OperatorError::fatal(format!("cannot serialize a partition name: {e}")))
     }
 
-    /// What a checkpoint has to hold.
+    /// Serializes the pending partitions for a checkpoint.
     pub(super) fn state(&self) -> Vec<Vec<u8>> {
-        let waiting = self.waiting.iter().map(|(directory, due_ms)| {
-            let waiting = PendingPartition { directory: directory.clone(), due_ms: *due_ms };
-            serde_json::to_vec(&waiting).unwrap_or_default()
+        let pending = self.pending.iter().map(|(directory, due_ms)| {
+            let pending = PendingPartition { directory: directory.clone(), due_ms: *due_ms };
+            serde_json::to_vec(&pending).unwrap_or_default()
         });
-        waiting.collect()
+        pending.collect()
     }
 }
 
@@ -162,7 +165,7 @@ mod tests {
     use super::*;
 
     fn sink(directory: &Path, trigger: Trigger, delay_ms: i64) -> FileSink {
-        let completion = PartitionCommitPolicy { trigger, delay_ms, file: "_SUCCESS".to_owned() };
+        let commit_policy = PartitionCommitPolicy { trigger, delay_ms, file: "_SUCCESS".to_owned() };
         FileSink {
             directory: directory.to_owned(),
             format: FileFormat::Records(Format::Json(JsonOptions::default())),
@@ -171,7 +174,7 @@ mod tests {
                 names: vec!["dt".to_owned()],
                 columns: vec![1],
                 default: "none".to_owned(),
-                completion: Some(completion),
+                commit_policy: Some(commit_policy),
             }),
             roll_bytes: u64::MAX,
             roll_interval_ms: i64::MAX,
@@ -188,17 +191,17 @@ mod tests {
         RecordBatch::try_new(to_arrow_schema(&columns), vec![numbers, days]).unwrap()
     }
 
-    /// The partitions that are told to be complete, which then are so no more.
-    fn told(directory: &Path) -> Vec<String> {
-        let mut told = Vec::new();
+    /// Lists the partitions that have a success file, and removes those files.
+    fn take_committed(directory: &Path) -> Vec<String> {
+        let mut committed = Vec::new();
         for entry in std::fs::read_dir(directory).unwrap() {
             let entry = entry.unwrap();
             if std::fs::remove_file(entry.path().join("_SUCCESS")).is_ok() {
-                told.push(entry.file_name().to_string_lossy().into_owned());
+                committed.push(entry.file_name().to_string_lossy().into_owned());
             }
         }
-        told.sort_unstable();
-        told
+        committed.sort_unstable();
+        committed
     }
 
     fn commit(sink: &FileSink, writer: &mut dyn SinkWriter<RecordBatch>, checkpoint: u64) {
@@ -215,23 +218,23 @@ mod tests {
         writer.write(rows(&[Some("1970-01-01"), Some("1970-01-02"), None])).unwrap();
         writer.on_watermark(86_400_000);
         commit(&sink, &mut *writer, 1);
-        assert_eq!(told(directory.path()), Vec::<String>::new());
+        assert_eq!(take_committed(directory.path()), Vec::<String>::new());
         writer.on_watermark(86_400_001);
         assert_eq!(writer.state().len(), 3);
         commit(&sink, &mut *writer, 2);
-        assert_eq!(told(directory.path()), ["dt=1970-01-01"]);
+        assert_eq!(take_committed(directory.path()), ["dt=1970-01-01"]);
         assert_eq!(writer.state().len(), 2, "these are known after a restore");
-        // A late row makes it complete again.
+        // A late row causes the partition to be committed again.
         writer.write(rows(&[Some("1970-01-01")])).unwrap();
         commit(&sink, &mut *writer, 3);
-        assert_eq!(told(directory.path()), ["dt=1970-01-01"]);
+        assert_eq!(take_committed(directory.path()), ["dt=1970-01-01"]);
         writer.finish();
         commit(&sink, &mut *writer, 4);
-        assert_eq!(told(directory.path()), ["dt=1970-01-02", "dt=none"]);
+        assert_eq!(take_committed(directory.path()), ["dt=1970-01-02", "dt=none"]);
     }
 
     #[test]
-    fn partitions_are_complete_so_long_after_their_first_row() {
+    fn process_time_trigger_commits_after_the_delay_since_the_first_row() {
         let directory = tempfile::tempdir().unwrap();
         let sink = sink(directory.path(), Trigger::ProcessTime, 1_000);
         let clock = Arc::new(ManualClock::new(0));
@@ -240,14 +243,14 @@ mod tests {
         writer.write(rows(&[Some("a")])).unwrap();
         clock.set(999);
         commit(&sink, &mut *writer, 1);
-        assert_eq!(told(directory.path()), Vec::<String>::new());
+        assert_eq!(take_committed(directory.path()), Vec::<String>::new());
         clock.set(1_000);
         commit(&sink, &mut *writer, 2);
-        assert_eq!(told(directory.path()), ["dt=a"]);
+        assert_eq!(take_committed(directory.path()), ["dt=a"]);
     }
 
     #[test]
-    fn who_has_rows_that_cannot_be_seen_tells_later() {
+    fn success_file_waits_for_uncommitted_files_of_other_writers() {
         let directory = tempfile::tempdir().unwrap();
         let sink = sink(directory.path(), Trigger::ProcessTime, 0);
         let mut writers = [0, 1].map(|i| sink.writer(&OperatorContext::detached("sink", i, 2)).unwrap());
@@ -257,10 +260,10 @@ mod tests {
         });
         let committer = sink.committer().unwrap();
         committer.commit(&committables[0]).unwrap();
-        assert_eq!(told(directory.path()), Vec::<String>::new());
+        assert_eq!(take_committed(directory.path()), Vec::<String>::new());
         committer.commit(&committables[1]).unwrap();
-        assert_eq!(told(directory.path()), ["dt=a"]);
+        assert_eq!(take_committed(directory.path()), ["dt=a"]);
         committer.recover(&"0".repeat(32), Some(1), &committables.concat()).unwrap();
-        assert_eq!(told(directory.path()), ["dt=a"]);
+        assert_eq!(take_committed(directory.path()), ["dt=a"]);
     }
 }

@@ -6,7 +6,8 @@ use chrono::{NaiveDate, NaiveDateTime, Offset, TimeDelta, TimeZone};
 /// The pattern and formatter that turn partition values into a timestamp.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PartitionTime {
-    /// With `$column` for a value; without one, the first value is the time.
+    /// The timestamp pattern, in which `$column` stands for a value. Without a pattern, the first value is
+    /// used.
     pub(crate) pattern: Option<String>,
     pub(crate) formatter: Option<Formatter>,
 }
@@ -15,7 +16,7 @@ impl PartitionTime {
     /// The time of a partition; `None`: one of its values is NULL.
     ///
     /// # Errors
-    /// When the values make no time.
+    /// When the values do not form a timestamp.
     pub(super) fn of(&self, values: &[(&str, Option<&str>)]) -> Result<Option<NaiveDateTime>, String> {
         let text = match &self.pattern {
             None => values.first().and_then(|(_, value)| *value).map(str::to_owned),
@@ -42,7 +43,8 @@ impl PartitionTime {
     }
 }
 
-/// `yyyy-[m]m-[d]d`, and the time of the day behind it, if it is there. Numbers that are too large count on.
+/// Parses `yyyy-[m]m-[d]d` with an optional time of day. Out-of-range fields carry over into the next larger
+/// unit.
 fn default_time(text: &str) -> Option<NaiveDateTime> {
     let (date, time) = match text.split_once(' ') {
         Some((date, time)) => (date, Some(time)),
@@ -63,7 +65,7 @@ fn default_time(text: &str) -> Option<NaiveDateTime> {
         seconds += hour * 3_600 + minute * 60 + second;
         nanos = fraction_nanos(fraction)?;
     }
-    lenient(i32::try_from(year).ok()?, month, seconds, nanos)
+    lenient_datetime(i32::try_from(year).ok()?, month, seconds, nanos)
 }
 
 fn fraction_nanos(digits: &str) -> Option<i64> {
@@ -74,8 +76,9 @@ fn fraction_nanos(digits: &str) -> Option<i64> {
         .map(|value| value * 10i64.pow(9 - digits.len() as u32))
 }
 
-/// A time so many seconds after the beginning of a month.
-fn lenient(year: i32, month: i64, seconds: i64, nanos: i64) -> Option<NaiveDateTime> {
+/// The time at `seconds` and `nanos` after the start of a month. An out-of-range month carries over into the
+/// year.
+fn lenient_datetime(year: i32, month: i64, seconds: i64, nanos: i64) -> Option<NaiveDateTime> {
     let months = month - 1;
     let year = year.checked_add(i32::try_from(months.div_euclid(12)).ok()?)?;
     let first = NaiveDate::from_ymd_opt(year, months.rem_euclid(12) as u32 + 1, 1)?;
@@ -89,14 +92,14 @@ pub(crate) struct Formatter(Vec<Part>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Part {
-    /// A field of the time by its letter, and its digits; one letter stands for as many as there are.
+    /// A numeric field: its pattern letter and digit count. A single letter matches any number of digits.
     Number(char, usize),
     Text(char),
 }
 
 impl Formatter {
     /// # Errors
-    /// When there is something in the pattern that is no number of a time.
+    /// When the pattern is malformed, or has a field that is not numeric.
     pub(crate) fn new(pattern: &str) -> Result<Self, String> {
         let (mut parts, mut chars) = (Vec::new(), pattern.chars().peekable());
         while let Some(c) = chars.next() {
@@ -132,7 +135,7 @@ impl Formatter {
     fn parse(&self, text: &str) -> Option<NaiveDateTime> {
         let mut rest = text;
         let (mut year, mut month, mut day, mut seconds, mut nanos) = (1970, 1, 1, 0, 0);
-        for (place, part) in self.0.iter().enumerate() {
+        for (index, part) in self.0.iter().enumerate() {
             let (field, count) = match part {
                 Part::Text(c) => {
                     rest = rest.strip_prefix(*c)?;
@@ -140,12 +143,13 @@ impl Formatter {
                 }
                 Part::Number(field, count) => (*field, *count),
             };
-            let there = rest.bytes().take_while(u8::is_ascii_digit).count();
-            let is_open = !matches!(self.0.get(place + 1), Some(Part::Number(..)));
-            let digits = if count == 1 && is_open && field != 'S' { there.min(10) } else { count };
-            if digits == 0 || digits > there {
+            let available = rest.bytes().take_while(u8::is_ascii_digit).count();
+            let is_open = !matches!(self.0.get(index + 1), Some(Part::Number(..)));
+            let digits = if count == 1 && is_open && field != 'S' { available.min(10) } else { count };
+            if digits == 0 || digits > available {
                 return None;
             }
+
             let (number, after) = rest.split_at(digits);
             rest = after;
             let value: i64 = number.parse().ok()?;
@@ -160,6 +164,7 @@ impl Formatter {
                 _ => nanos = fraction_nanos(number)?,
             }
         }
+
         let is_date = (1..=12).contains(&month) && rest.is_empty() && seconds < 86_400;
         let date = NaiveDate::from_ymd_opt(
             i32::try_from(year).ok()?,
@@ -180,7 +185,7 @@ pub(crate) enum Zone {
 }
 
 impl Zone {
-    /// `Asia/Shanghai`, or `GMT+08:00`.
+    /// Parses a zone name such as `Asia/Shanghai`, or an offset such as `GMT+08:00`.
     pub(crate) fn of(name: &str) -> Option<Self> {
         if let Ok(zone) = name.parse() {
             return Some(Self::Named(zone));
@@ -192,11 +197,11 @@ impl Zone {
             _ => return None,
         };
         let (hours, minutes) = offset.split_once(':').unwrap_or((offset, "0"));
-        let number = |text: &str, most| text.parse::<i32>().ok().filter(|value| (0..=most).contains(value));
+        let number = |text: &str, max| text.parse::<i32>().ok().filter(|value| (0..=max).contains(value));
         Some(Self::Fixed(sign * (number(hours, 18)? * 3_600 + number(minutes, 59)? * 60)))
     }
 
-    /// When clocks there show this time, in milliseconds: the first time, if they do so twice.
+    /// Converts a local time to epoch milliseconds. An ambiguous time resolves to the earlier instant.
     pub(super) fn instant(self, time: NaiveDateTime) -> i64 {
         let offset = match self {
             Self::Fixed(offset) => offset,
@@ -224,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn the_values_of_a_partition_make_a_time() {
+    fn partition_time_is_extracted_with_pattern_and_formatter() {
         let values = [("dt", Some("2024-5-1")), ("hour", Some("8"))];
         assert_eq!(time(None, None, &values), "2024-05-01 00:00:00");
         assert_eq!(time(Some("$dt $hour:00:00"), None, &values), "2024-05-01 08:00:00");
@@ -243,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn zones_have_names_or_offsets() {
+    fn zone_is_parsed_from_a_name_or_an_offset() {
         let noon = NaiveDate::from_ymd_opt(2024, 5, 1).unwrap().and_hms_opt(12, 0, 0).unwrap();
         let hours = |name: &str| Some(12 - (Zone::of(name)?.instant(noon) / 3_600_000) % 24);
         assert_eq!(hours("UTC"), Some(0));

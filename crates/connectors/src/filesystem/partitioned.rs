@@ -27,7 +27,8 @@ use super::writer::{FileWriter, WriterOptions};
 /// Maximum number of files per subtask and checkpoint. The checkpoint lists them all.
 const MAX_PENDING_FILES: usize = 500_000;
 
-/// The memory for the buffers of one subtask's partitions. A larger budget makes fewer, larger files of Parquet and in S3.
+/// The memory for the buffers of one subtask's partitions. A larger budget yields fewer, larger Parquet files
+/// and S3 objects.
 pub(super) fn buffer_budget(context: &OperatorContext) -> usize {
     (context.memory.limit() / 4 / context.parallelism.max(1)).clamp(32 << 20, 256 << 20)
 }
@@ -36,23 +37,23 @@ pub(super) fn buffer_budget(context: &OperatorContext) -> usize {
 #[derive(Debug, Clone)]
 pub(crate) struct Partitions {
     pub(crate) names: Vec<String>,
-    /// Their positions in a batch.
+    /// The indices of the partition columns in a batch.
     pub(crate) columns: Vec<usize>,
-    /// The name of the partition of NULL, and of an empty text.
+    /// The partition name for NULL and for the empty string.
     pub(crate) default: String,
-    /// When and how they are told to be complete, if they are.
-    pub(crate) completion: Option<PartitionCommitPolicy>,
+    /// The partition commit policy, if one is configured.
+    pub(crate) commit_policy: Option<PartitionCommitPolicy>,
 }
 
 pub(super) struct PartitionedWriter {
     table: PathBuf,
     partitions: Partitions,
     options: Arc<WriterOptions>,
-    /// By directory below `table`: the partitions that have an unclosed file.
+    /// The writers of the partitions that have an open file, by directory relative to `table`.
     writers: HashMap<PathBuf, FileWriter>,
     pending: PendingFiles,
-    /// Only with a partition commit policy.
-    incomplete: Option<PartitionCommitTracker>,
+    /// Tracks uncommitted partitions, if there is a partition commit policy.
+    commit_tracker: Option<PartitionCommitTracker>,
     budget: usize,
     /// The sum of [`FileWriter::buffered_bytes`].
     buffered: usize,
@@ -66,7 +67,7 @@ impl PartitionedWriter {
         partitions: Partitions,
         options: Arc<WriterOptions>,
         pending: PendingFiles,
-        incomplete: Option<PartitionCommitTracker>,
+        commit_tracker: Option<PartitionCommitTracker>,
         budget: usize,
     ) -> Self {
         let writers = HashMap::new();
@@ -76,7 +77,7 @@ impl PartitionedWriter {
             options,
             writers,
             pending,
-            incomplete,
+            commit_tracker,
             budget,
             buffered: 0,
             next_roll: None,
@@ -106,7 +107,8 @@ impl PartitionedWriter {
         if self.buffered > self.budget { self.release_largest() } else { Ok(()) }
     }
 
-    /// Frees a quarter of the budget. The largest buffers go first, because they make the largest writes and files.
+    /// Frees a quarter of the budget. The largest buffers go first, because they make the largest writes and
+    /// files.
     fn release_largest(&mut self) -> OperatorResult<()> {
         let mut writers: Vec<_> = self.writers.iter_mut().collect();
         writers.sort_by_cached_key(|(_, writer)| Reverse(writer.buffered_bytes()));
@@ -152,7 +154,8 @@ fn equal_runs(rows: &RecordBatch) -> OperatorResult<Vec<Range<usize>>> {
 impl SinkWriter<RecordBatch> for PartitionedWriter {
     fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
         let Partitions { names, columns, default, .. } = self.partitions.clone();
-        // Consecutive rows mostly share a partition, so only the first row of each run is formatted and hashed.
+        // Consecutive rows mostly share a partition, so only the first row of each run is formatted and
+        // hashed.
         let keys = batch.project(&columns)?;
         let runs = equal_runs(&keys)?;
         let firsts = UInt32Array::from_iter_values(runs.iter().map(|run| run.start as u32));
@@ -165,15 +168,17 @@ impl SinkWriter<RecordBatch> for PartitionedWriter {
         for (run, values) in runs.into_iter().zip(cells.chunks(columns.len())) {
             rows.entry(values).or_default().extend(run.start as u32..run.end as u32);
         }
-        let kept: Vec<usize> = (0..batch.num_columns()).filter(|column| !columns.contains(column)).collect();
-        let data = batch.project(&kept)?;
+
+        let data_columns: Vec<usize> =
+            (0..batch.num_columns()).filter(|column| !columns.contains(column)).collect();
+        let data = batch.project(&data_columns)?;
         for (values, rows) in rows {
             let named = || names.iter().map(String::as_str).zip(values.iter().copied());
             let directory = directory(named());
-            if let Some(incomplete) = &mut self.incomplete {
+            if let Some(commit_tracker) = &mut self.commit_tracker {
                 let values =
                     named().map(|(name, value)| (name, Some(value).filter(|value| *value != default)));
-                incomplete.add(&directory, &values.collect::<Vec<_>>())?;
+                commit_tracker.add(&directory, &values.collect::<Vec<_>>())?;
             }
             let is_whole = rows.len() == data.num_rows();
             let rows =
@@ -189,25 +194,25 @@ impl SinkWriter<RecordBatch> for PartitionedWriter {
             writer.close(&mut self.pending)?;
         }
         let mut committables = self.pending.take_committables(checkpoint)?;
-        if let Some(incomplete) = &mut self.incomplete {
-            committables.extend(incomplete.take_complete(&self.table, &self.pending.writer)?);
+        if let Some(commit_tracker) = &mut self.commit_tracker {
+            committables.extend(commit_tracker.take_complete(&self.table, &self.pending.writer)?);
         }
         Ok(committables)
     }
 
     fn state(&self) -> Vec<Vec<u8>> {
-        self.incomplete.as_ref().map(PartitionCommitTracker::state).unwrap_or_default()
+        self.commit_tracker.as_ref().map(PartitionCommitTracker::state).unwrap_or_default()
     }
 
     fn on_watermark(&mut self, watermark: Timestamp) {
-        if let Some(incomplete) = &mut self.incomplete {
-            incomplete.on_watermark(watermark);
+        if let Some(commit_tracker) = &mut self.commit_tracker {
+            commit_tracker.on_watermark(watermark);
         }
     }
 
     fn finish(&mut self) {
-        if let Some(incomplete) = &mut self.incomplete {
-            incomplete.finish();
+        if let Some(commit_tracker) = &mut self.commit_tracker {
+            commit_tracker.finish();
         }
         self.pending.finish();
     }
@@ -261,7 +266,7 @@ mod tests {
             names: vec!["p".into()],
             columns: vec![1],
             default: "none".into(),
-            completion: None,
+            commit_policy: None,
         };
         let options = WriterOptions {
             avro_codec: None,

@@ -1,7 +1,7 @@
 //! The uncommitted files of one sink subtask, in all its directories: their names, and their committables.
 //!
-//! Invariant: no name is used twice, however often a partition is closed and reopened. Hidden files and objects are numbered per subtask, and visible
-//! files per directory and checkpoint.
+//! Invariant: no name is used twice, however often a partition is closed and reopened. Hidden files and
+//! objects are numbered per subtask, and visible files per directory and checkpoint.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::upload::PendingUpload;
 
-use super::commit::{PendingFile, make_mark};
+use super::commit::{PendingFile, create_marker};
 use super::sync::sync_all;
 use super::uploads::PendingObject;
 
@@ -24,7 +24,7 @@ pub(super) enum ClosedFile {
 
 /// The files that a subtask has closed since the last checkpoint.
 pub(super) struct PendingFiles {
-    /// `<lineage>-<uid hash>-<subtask>`.
+    /// The writer's name: `<lineage>-<uid hash>-<subtask>`.
     pub(super) writer: String,
     /// Distinguishes the files of this writer from those of one that was presumed dead.
     incarnation: String,
@@ -61,11 +61,12 @@ impl PendingFiles {
         self.has_finished = true;
     }
 
-    /// Makes local files durable, with their directory entries and marks: all must last as long as the checkpoint that names them.
+    /// Syncs the local files, their directory entries and the commit markers. All must be as durable as the
+    /// checkpoint that refers to them.
     fn sync(&self) -> OperatorResult<()> {
         let (mut paths, mut directories) = (Vec::new(), Vec::new());
         for (directory, files) in self.by_directory.iter().filter(|(directory, _)| !is_remote(directory)) {
-            make_mark(directory, &self.writer)?;
+            create_marker(directory, &self.writer)?;
             directories.push(directory.as_path());
             paths.extend(files.iter().filter_map(|file| match file {
                 ClosedFile::File { path, is_synced: false } => Some(path.as_path()),

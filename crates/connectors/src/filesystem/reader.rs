@@ -46,32 +46,33 @@ pub(crate) struct FileReader {
     columns: Vec<Field>,
     projection: Vec<usize>,
     output: Vec<Field>,
-    facts: FileColumns,
+    file_columns: FileColumns,
     filters: Vec<Filter>,
-    /// Of files that are stored by columns.
-    wanted: Option<Arc<ParquetScanConfig>>,
+    /// The scan settings for Parquet, Arrow and Avro files.
+    scan_config: Option<Arc<ParquetScanConfig>>,
     inferred: Option<InferredSchema>,
-    told: ReportedWarnings,
+    reported_warnings: ReportedWarnings,
     dead_letters: Option<DeadLetters>,
-    /// The subtask was never started before.
+    /// Whether this is the subtask's first attempt.
     is_first_attempt: bool,
     waker: Arc<Signal>,
     metrics: Arc<TaskMetrics>,
-    pace: Option<RateLimiter>,
-    onward: MonotonicTime,
-    /// Not opened yet.
+    rate_limiter: Option<RateLimiter>,
+    monotonic_time: MonotonicTime,
+    /// The splits that are assigned but not yet opened.
     waiting: VecDeque<(String, FileRange)>,
     current: Option<CurrentFileSplit>,
-    /// Kept from split to split.
+    /// The read buffer, reused across splits.
     buffer: Vec<u8>,
-    /// Files may get more lines, and others may take their names.
-    follows: bool,
-    /// The file that was read to its end last, if files are followed.
-    ended: Option<FinishedFile>,
-    /// Other cores may help with a large file.
-    may_go_ahead: bool,
-    /// After so many more batches of the file at hand they do; `None`: that was looked at.
-    until_ahead: Option<u32>,
+    /// Whether files are tailed, so they may grow or be replaced.
+    is_tailing: bool,
+    /// When tailing, the last file that was read to its end.
+    finished_file: Option<FinishedFile>,
+    /// Whether a large file may be decoded in parallel.
+    may_decode_in_parallel: bool,
+    /// The number of batches until parallel decoding is tried for the current file. `None` if it will not be
+    /// tried again.
+    batches_until_parallel: Option<u32>,
 }
 
 /// The position at which a file was read to its end.
@@ -83,38 +84,38 @@ pub(super) struct FinishedFile {
 /// A split that is being read.
 struct CurrentFileSplit {
     id: String,
-    /// What is known of the file, a row each.
-    facts: Vec<ArrayRef>,
+    /// The file's constant columns, each as a single-row array.
+    constants: Vec<ArrayRef>,
     rows: SplitRowReader,
 }
 
 enum SplitRowReader {
     Records(Box<OpenSplit>),
-    Ahead(Box<ParallelDecoder>),
-    Columns(FileRange, Box<ParquetRows>),
+    Parallel(Box<ParallelDecoder>),
+    Parquet(FileRange, Box<ParquetRows>),
     Arrow(FileRange, Box<IpcRows>),
     Avro(FileRange, Box<AvroRows>),
-    /// Its rows are not wanted.
-    None(FileRange),
+    /// The file was pruned by the filters.
+    Pruned(FileRange),
 }
 
 impl SplitRowReader {
     fn range(&self) -> &FileRange {
         match self {
             Self::Records(split) => &split.range,
-            Self::Ahead(ahead) => &ahead.range,
-            Self::Columns(range, _) | Self::Arrow(range, _) | Self::Avro(range, _) | Self::None(range) => {
+            Self::Parallel(parallel) => &parallel.range,
+            Self::Parquet(range, _) | Self::Arrow(range, _) | Self::Avro(range, _) | Self::Pruned(range) => {
                 range
             }
         }
     }
 
-    /// What is known of a file that was read to its end; `None`: its rows were not wanted.
-    fn ended(&self) -> Option<FinishedFile> {
+    /// The tail state of a file that was read to its end. `None` if the file was pruned.
+    fn finished_file(&self) -> Option<FinishedFile> {
         let (range, position) = match self {
-            Self::Records(split) => (&split.range, Some(split.position).filter(|_| split.grows)),
-            Self::Columns(range, _) | Self::Arrow(range, _) | Self::Avro(range, _) => (range, None),
-            Self::Ahead(_) | Self::None(_) => return None,
+            Self::Records(split) => (&split.range, split.may_grow.then_some(split.position)),
+            Self::Parquet(range, _) | Self::Arrow(range, _) | Self::Avro(range, _) => (range, None),
+            Self::Parallel(_) | Self::Pruned(_) => return None,
         };
         let (version, took_rest) = (range.version.clone(), range.end.is_some());
         Some(FinishedFile {
@@ -126,13 +127,13 @@ impl SplitRowReader {
     fn is_finished(&self) -> bool {
         match self {
             Self::Records(split) => split.finished,
-            Self::Columns(..) | Self::Arrow(..) | Self::Avro(..) | Self::Ahead(_) => false,
-            Self::None(_) => true,
+            Self::Parquet(..) | Self::Arrow(..) | Self::Avro(..) | Self::Parallel(_) => false,
+            Self::Pruned(_) => true,
         }
     }
 
-    /// A pipe from which nothing comes at the moment.
-    fn is_silent(&self) -> bool {
+    /// Whether this is a pipe that currently has no data.
+    fn is_idle_pipe(&self) -> bool {
         matches!(self, Self::Records(split) if split.waiting)
     }
 
@@ -145,7 +146,7 @@ impl SplitRowReader {
     ) -> OperatorResult<RecordPoll> {
         match self {
             Self::Records(split) => split.next(buffer, max_rows, metrics, dead_letters.as_mut()),
-            Self::Columns(range, rows) => {
+            Self::Parquet(range, rows) => {
                 let batch = rows.next(max_rows)?;
                 range.position = Some(rows.position());
                 Ok(batch.map_or(RecordPoll::End, RecordPoll::Batch))
@@ -160,19 +161,19 @@ impl SplitRowReader {
                 range.position = Some(rows.position());
                 Ok(batch.map_or(RecordPoll::End, RecordPoll::Batch))
             }
-            Self::Ahead(_) | Self::None(_) => Ok(RecordPoll::End),
+            Self::Parallel(_) | Self::Pruned(_) => Ok(RecordPoll::End),
         }
     }
 }
 
 impl FileReader {
-    /// Whether some file is not at its end.
+    /// Whether any assigned file is unfinished.
     pub(super) fn has_files(&self) -> bool {
         self.current.is_some() || !self.waiting.is_empty()
     }
 
     pub(crate) fn new(source: &FileSource, context: &OperatorContext) -> Self {
-        let may_go_ahead = source.inferred.is_some()
+        let may_decode_in_parallel = source.inferred.is_some()
             && context.parallelism == 1
             && source.max_rows_per_second.is_none()
             && source.dead_letters.is_none();
@@ -181,65 +182,67 @@ impl FileReader {
             columns: source.columns.clone(),
             projection: source.projection.clone(),
             output: source.output.clone(),
-            facts: source.facts.clone(),
+            file_columns: source.file_columns.clone(),
             filters: source.filters.clone(),
-            wanted: source.wanted().map(Arc::new),
+            scan_config: source.scan_config().map(Arc::new),
             inferred: source.inferred.clone(),
-            told: source.told.clone(),
+            reported_warnings: source.reported_warnings.clone(),
             dead_letters: source.dead_letters.clone().map(DeadLetters::new),
             is_first_attempt: context.attempt == 0,
             waker: context.waker.clone(),
             metrics: context.metrics.clone(),
-            pace: source
+            rate_limiter: source
                 .max_rows_per_second
                 .map(|rate| RateLimiter::new(rate / context.parallelism.max(1) as f64)),
-            onward: MonotonicTime::default(),
+            monotonic_time: MonotonicTime::default(),
             waiting: VecDeque::new(),
             current: None,
             buffer: Vec::new(),
-            follows: false,
-            ended: None,
-            may_go_ahead,
-            until_ahead: None,
+            is_tailing: false,
+            finished_file: None,
+            may_decode_in_parallel,
+            batches_until_parallel: None,
         }
     }
 
-    /// The same for files that may get more lines: a line without an end is left for later, but in a range that ends there.
-    pub(super) fn following(self) -> Self {
-        Self { follows: true, ..self }
+    /// Enables tailing. An unterminated last line is then left for later, unless the range has an explicit
+    /// end.
+    pub(super) fn tailing(self) -> Self {
+        Self { is_tailing: true, ..self }
     }
 
-    /// What was read to its end since the last call.
-    pub(super) fn take_ended(&mut self) -> Option<FinishedFile> {
-        self.ended.take()
+    /// Takes the file that was finished since the last call.
+    pub(super) fn take_finished_file(&mut self) -> Option<FinishedFile> {
+        self.finished_file.take()
     }
 
-    /// Makes sure that a range is one of the file that there is, and notes which that is.
-    fn identify(&self, range: &mut FileRange) -> OperatorResult<()> {
+    /// Checks that the range's file has not been replaced, and records the file's version.
+    fn check_version(&self, range: &mut FileRange) -> OperatorResult<()> {
         let path = range.path.clone();
         let failed = |e| OperatorError::io(format!("cannot read {}", path.display()), &e);
-        let begun = range.position.filter(|_| range.version.is_some());
-        // That of an object that is text comes with it.
-        let is_asked = is_remote(&path) && (begun.is_some() || self.wanted.is_some());
-        let tag = if is_asked { disk::about(&path).map_err(failed)?.tag } else { None };
-        if let (Some(position), Some(version)) = (begun, &range.version)
+        let resume_position = if range.version.is_some() { range.position } else { None };
+        // A text object's ETag arrives with its content, so the first read needs no separate request.
+        let needs_etag = is_remote(&path) && (resume_position.is_some() || self.scan_config.is_some());
+        let tag = if needs_etag { disk::about(&path).map_err(failed)?.tag } else { None };
+        if let (Some(position), Some(version)) = (resume_position, &range.version)
             && !version.is_at(&path, tag.as_deref()).map_err(failed)?
         {
             let shown = path.display();
-            if !self.follows {
+            if !self.is_tailing {
                 return Err(OperatorError::fatal(format!(
                     "{shown} is not the file that had been read up to {position} when the checkpoint \
                      was taken: it was replaced. Restore the original file, or start without the \
                      checkpoint"
                 )));
             }
-            let told = format!(
+            let message = format!(
                 "{shown} was replaced before it was read to its end, and is read again from its \
                  first line: the old file was not read after byte {position}"
             );
-            notice::lost(0, told);
+            notice::lost(0, message);
             *range = FileRange { path: path.clone(), start: 0, end: None, position: None, version: None };
         }
+
         if range.version.is_none() {
             range.version = Version::of(&path, tag.as_deref()).map_err(failed)?;
         }
@@ -247,47 +250,47 @@ impl FileReader {
     }
 
     fn open(&mut self, id: String, mut range: FileRange) -> OperatorResult<CurrentFileSplit> {
-        self.identify(&mut range)?;
-        let facts = self.facts.of(&range.path)?;
-        let rows = match (&self.format, &self.wanted) {
-            _ if !self.facts.may_match(&facts, &self.filters) => SplitRowReader::None(range),
-            (FileFormat::Parquet(_), Some(wanted)) => {
+        self.check_version(&mut range)?;
+        let constants = self.file_columns.of(&range.path)?;
+        let rows = match (&self.format, &self.scan_config) {
+            _ if !self.file_columns.may_match(&constants, &self.filters) => SplitRowReader::Pruned(range),
+            (FileFormat::Parquet(_), Some(scan_config)) => {
                 let part = (range.start as usize, range.end.map(|end| end as usize));
-                let rows = ParquetRows::open(&range.path, wanted.clone(), part, range.position)?;
-                self.check_schema(&range.path, wanted, || rows.stored_columns())?;
-                SplitRowReader::Columns(range, Box::new(rows))
+                let rows = ParquetRows::open(&range.path, scan_config.clone(), part, range.position)?;
+                self.check_schema(&range.path, scan_config, || rows.stored_columns())?;
+                SplitRowReader::Parquet(range, Box::new(rows))
             }
             (FileFormat::Records(format), _) => {
                 let format = format.clone();
                 SplitRowReader::Records(Box::new(self.open_records(&format, range)?))
             }
-            (FileFormat::Arrow, Some(wanted)) => {
-                let rows = IpcRows::open(&range.path, &wanted.columns, range.position.unwrap_or(0))?;
-                self.check_schema(&range.path, wanted, || rows.stored_columns())?;
+            (FileFormat::Arrow, Some(scan_config)) => {
+                let rows = IpcRows::open(&range.path, &scan_config.columns, range.position.unwrap_or(0))?;
+                self.check_schema(&range.path, scan_config, || rows.stored_columns())?;
                 SplitRowReader::Arrow(range, Box::new(rows))
             }
-            (FileFormat::Avro, Some(wanted)) => {
-                let rows = AvroRows::open(&range.path, &wanted.columns, range.position.unwrap_or(0))?;
-                self.check_schema(&range.path, wanted, || rows.stored_columns())?;
+            (FileFormat::Avro, Some(scan_config)) => {
+                let rows = AvroRows::open(&range.path, &scan_config.columns, range.position.unwrap_or(0))?;
+                self.check_schema(&range.path, scan_config, || rows.stored_columns())?;
                 SplitRowReader::Avro(range, Box::new(rows))
             }
             (FileFormat::Parquet(_) | FileFormat::Arrow | FileFormat::Avro, None) => {
                 return Err(OperatorError::fatal("no columns were requested from the file"));
             }
         };
-        Ok(CurrentFileSplit { id, facts, rows })
+        Ok(CurrentFileSplit { id, constants, rows })
     }
 
     /// Compares a self-describing file with an inferred schema, which may have been derived from other files.
     fn check_schema(
         &self,
         path: &Path,
-        wanted: &ParquetScanConfig,
+        scan_config: &ParquetScanConfig,
         stored: impl FnOnce() -> Vec<Field>,
     ) -> OperatorResult<()> {
         let Some(inferred) = &self.inferred else { return Ok(()) };
         let projection = InferredProjection {
-            columns: &wanted.columns,
+            columns: &scan_config.columns,
             is_complete: (0..self.columns.len()).all(|column| self.projection.contains(&column)),
             truncates_timestamps: inferred.truncates_timestamps,
         };
@@ -295,15 +298,15 @@ impl FileReader {
         let warnings = projection
             .compare(&stored())
             .map_err(|reason| OperatorError::fatal(format!("{path}: {reason}")))?;
-        for (_, warning) in warnings.iter().filter(|(kind, _)| self.told.is_new(*kind)) {
+        for (_, warning) in warnings.iter().filter(|(kind, _)| self.reported_warnings.is_new(*kind)) {
             tracing::warn!("{path}: {warning}");
         }
         Ok(())
     }
 
-    /// Lets other cores help with a file that turns out to be a large one.
-    fn go_ahead(&mut self) {
-        let (Some(left), Some(open)) = (&mut self.until_ahead, &mut self.current) else { return };
+    /// Switches to parallel decoding once the current file has proved to be large.
+    fn maybe_start_parallel_decoding(&mut self) {
+        let (Some(left), Some(open)) = (&mut self.batches_until_parallel, &mut self.current) else { return };
         let (SplitRowReader::Records(split), FileFormat::Records(format)) = (&open.rows, &self.format) else {
             return;
         };
@@ -311,21 +314,25 @@ impl FileReader {
         if *left > 0 {
             return;
         }
-        // Once is enough to find out.
-        self.until_ahead = None;
-        if let Some(ahead) =
-            ParallelDecoder::new(format, &self.columns, &self.projection, &split.range, &self.told)
-        {
-            open.rows = SplitRowReader::Ahead(Box::new(ahead));
+        // Try only once per file.
+        self.batches_until_parallel = None;
+        if let Some(parallel) = ParallelDecoder::new(
+            format,
+            &self.columns,
+            &self.projection,
+            &split.range,
+            &self.reported_warnings,
+        ) {
+            open.rows = SplitRowReader::Parallel(Box::new(parallel));
         }
     }
 
-    /// Reads a file on by itself where the others have ended.
-    fn go_on_alone(&mut self) -> OperatorResult<()> {
-        let Some(CurrentFileSplit { rows: SplitRowReader::Ahead(ahead), .. }) = &self.current else {
+    /// Resumes sequential decoding where parallel decoding has stopped.
+    fn resume_sequential_decoding(&mut self) -> OperatorResult<()> {
+        let Some(CurrentFileSplit { rows: SplitRowReader::Parallel(parallel), .. }) = &self.current else {
             return Ok(());
         };
-        let range = ahead.range.clone();
+        let range = parallel.range.clone();
         let FileFormat::Records(format) = self.format.clone() else { return Ok(()) };
         let rows = SplitRowReader::Records(Box::new(self.open_records(&format, range)?));
         if let Some(open) = &mut self.current {
@@ -340,18 +347,19 @@ impl FileReader {
         if self.buffer.is_empty() {
             self.buffer = vec![0; CHUNK_BYTES];
         }
+
         let begin = range.position.unwrap_or_else(|| range.start.saturating_sub(1));
         let path = &range.path.clone();
         let is_file = is_remote(path)
             || std::fs::metadata(zip::stored_at(path))
                 .map_err(|e| OperatorError::io(format!("cannot read {}", path.display()), &e))?
                 .is_file();
-        let mut grows = false;
+        let mut may_grow = false;
         let (text, position, at_start) = if is_file {
             let Input { text, position, at_start, is_plain, tag } = input::open(path, begin, content)?;
-            grows = self.follows && is_plain && !is_remote(path);
-            if grows && range.end.is_none() {
-                range.end = tail::at_rest(path);
+            may_grow = self.is_tailing && is_plain && !is_remote(path);
+            if may_grow && range.end.is_none() {
+                range.end = tail::settled_length(path);
             }
             range.version = range.version.or(tag.map(Version::Tagged));
             (SplitInput::File(text), position, at_start)
@@ -368,6 +376,7 @@ impl FileReader {
                 .map_err(|e| OperatorError::io("cannot start a thread", &e))?;
             (SplitInput::Pipe(pipe, 1), 0, true)
         };
+
         let mut decoder = format.decoder(&self.columns, &self.projection);
         if at_start {
             decoder.start_file();
@@ -377,11 +386,12 @@ impl FileReader {
                 .read_header(&start)
                 .map_err(|e| OperatorError::fatal(format!("{}: {}", path.display(), e.reason)))?;
         }
+
         let mut split = OpenSplit {
             text,
             content,
             decoder,
-            told: self.told.clone(),
+            reported_warnings: self.reported_warnings.clone(),
             position,
             start: 0,
             filled: 0,
@@ -389,16 +399,16 @@ impl FileReader {
             finished: false,
             waiting: false,
             lines: LineCounter {
-                are_counted: self.dead_letters.is_some(),
+                is_enabled: self.dead_letters.is_some(),
                 from: position,
                 first: None,
-                passed: 0,
+                lines_read: 0,
             },
-            header: at_start && matches!(format, Format::Csv(options) if options.ignore_first_line),
-            // Behind comments nobody knows yet which line is the header, of which all is passed over.
+            skips_header: at_start && matches!(format, Format::Csv(options) if options.ignore_first_line),
+            // The header is skipped without validation, but after comments its line is not known in advance.
             is_text: content != Content::Bytes
                 && !matches!(format, Format::Csv(options) if options.ignore_first_line && options.allow_comments || options.by_name),
-            grows,
+            may_grow,
             range,
         };
         if split.range.position.is_none() && split.range.start > 0 {
@@ -418,7 +428,7 @@ impl FileReader {
 }
 
 /// Adds the remedies to an error about a text record, which may only be malformed for the inferred columns.
-fn explained(error: OperatorError, inferred: Option<&InferredSchema>) -> OperatorError {
+fn with_inference_advice(error: OperatorError, inferred: Option<&InferredSchema>) -> OperatorError {
     match inferred {
         Some(InferredSchema { path, .. }) if !error.is_recoverable() => OperatorError::fatal(format!(
             "{error}. The columns were inferred from the data: {SCAN_ADVICE}, and SHOW CREATE TABLE \
@@ -435,12 +445,12 @@ impl SourceReader<RecordBatch> for FileReader {
             self.waiting.push_back((split.id, range));
             return Ok(());
         }
-        // A missing or shorter file is told now, not when its turn comes.
+        // Report a missing or truncated file now, instead of when it is opened.
         let meta = std::fs::metadata(zip::stored_at(&range.path))
             .map_err(|e| OperatorError::io(format!("cannot read {}", range.path.display()), &e))?;
         if let FileFormat::Records(format) = &self.format {
             let plain = meta.is_file() && Compression::of(&range.path)? == Compression::None;
-            let is_shorter = |position: &u64| plain && !self.follows && *position > meta.len();
+            let is_shorter = |position: &u64| plain && !self.is_tailing && *position > meta.len();
             if let Some(position) = range.position.filter(is_shorter) {
                 input::open(&range.path, position, format.content(&self.columns))?;
             }
@@ -453,38 +463,39 @@ impl SourceReader<RecordBatch> for FileReader {
         if self.current.is_none() {
             let Some((id, range)) = self.waiting.pop_front() else { return Ok(Poll::NeedSplit) };
             self.current = Some(self.open(id, range)?);
-            self.until_ahead = self.may_go_ahead.then_some(SEQUENTIAL_BATCHES);
+            self.batches_until_parallel = self.may_decode_in_parallel.then_some(SEQUENTIAL_BATCHES);
         }
-        self.go_ahead();
+        self.maybe_start_parallel_decoding();
         let Some(split) = &mut self.current else { return Ok(Poll::NeedSplit) };
-        if let SplitRowReader::Ahead(ahead) = &mut split.rows
-            && let parallel_decode::ParallelPoll::Batch(batch) = ahead.next()
+        if let SplitRowReader::Parallel(parallel) = &mut split.rows
+            && let parallel_decode::ParallelPoll::Batch(batch) = parallel.next()
         {
-            let batch = self.facts.joined(batch, &split.facts, &self.output)?;
+            let batch = self.file_columns.with_constants(batch, &split.constants, &self.output)?;
             return Ok(Poll::Batch { split: split.id.clone(), batch });
         }
-        self.go_on_alone()?;
+        self.resume_sequential_decoding()?;
+
         let Some(split) = &mut self.current else { return Ok(Poll::NeedSplit) };
-        let onward_ms = self.onward.at(now_ms);
+        let monotonic_ms = self.monotonic_time.observe(now_ms);
         let next = if split.rows.is_finished() {
             RecordPoll::End
         } else {
-            let max_rows = match &mut self.pace {
+            let max_rows = match &mut self.rate_limiter {
                 None => BATCH_ROWS,
-                Some(pace) => match pace.rows(onward_ms) {
+                Some(rate_limiter) => match rate_limiter.rows(monotonic_ms) {
                     Ok(rows) => rows.min(BATCH_ROWS),
-                    Err(until) => return Ok(Poll::WaitUntil(self.onward.shown(until))),
+                    Err(until) => return Ok(Poll::WaitUntil(self.monotonic_time.to_clock_time(until))),
                 },
             };
             let next = split.rows.next(&mut self.buffer, max_rows, &self.metrics, &mut self.dead_letters);
-            let inferred = self.inferred.as_ref().filter(|_| self.wanted.is_none());
-            next.map_err(|error| explained(error, inferred))?
+            let inferred = if self.scan_config.is_none() { self.inferred.as_ref() } else { None };
+            next.map_err(|error| with_inference_advice(error, inferred))?
         };
         match next {
             RecordPoll::Batch(batch) => {
-                let batch = self.facts.joined(batch, &split.facts, &self.output)?;
-                if let Some(pace) = &mut self.pace {
-                    pace.took(batch.num_rows(), onward_ms);
+                let batch = self.file_columns.with_constants(batch, &split.constants, &self.output)?;
+                if let Some(rate_limiter) = &mut self.rate_limiter {
+                    rate_limiter.record_emitted(batch.num_rows(), monotonic_ms);
                 }
                 Ok(Poll::Batch { split: split.id.clone(), batch })
             }
@@ -492,7 +503,7 @@ impl SourceReader<RecordBatch> for FileReader {
             RecordPoll::Wait => Ok(Poll::WaitUntil(Timestamp::MAX)),
             RecordPoll::End => {
                 let id = std::mem::take(&mut split.id);
-                self.ended = split.rows.ended().filter(|_| self.follows);
+                self.finished_file = if self.is_tailing { split.rows.finished_file() } else { None };
                 self.current = None;
                 Ok(Poll::SplitEnd(id))
             }
@@ -500,7 +511,7 @@ impl SourceReader<RecordBatch> for FileReader {
     }
 
     fn has_unread(&self, split: &str) -> bool {
-        let is_open = |open: &CurrentFileSplit| open.id == split && !open.rows.is_silent();
+        let is_open = |open: &CurrentFileSplit| open.id == split && !open.rows.is_idle_pipe();
         self.current.as_ref().is_some_and(is_open) || self.waiting.iter().any(|(id, _)| id == split)
     }
 

@@ -13,7 +13,7 @@ use streamkeeper_formats::file::input;
 use streamkeeper_formats::file::pipe::Pipe;
 use streamkeeper_text::NotUtf8;
 
-use super::dead_letters::{DeadLetters, no_text};
+use super::dead_letters::{DeadLetters, find_invalid_utf8};
 use super::source::FileRange;
 
 /// The number of bytes read from a file at a time.
@@ -24,7 +24,7 @@ const MAX_RECORD_BYTES: usize = 16 << 20;
 /// The result of polling a split.
 pub(super) enum RecordPoll {
     Batch(RecordBatch),
-    /// There is no more at the moment.
+    /// No data is available yet.
     Wait,
     End,
 }
@@ -34,32 +34,32 @@ pub(super) struct OpenSplit {
     pub(super) text: SplitInput,
     pub(super) content: Content,
     pub(super) decoder: Box<dyn Decoder>,
-    pub(super) told: ReportedWarnings,
-    /// In the file, of `buffer[start]`.
+    pub(super) reported_warnings: ReportedWarnings,
+    /// The file offset of `buffer[start]`.
     pub(super) position: u64,
     pub(super) start: usize,
     pub(super) filled: usize,
     pub(super) eof: bool,
     pub(super) finished: bool,
-    /// There is no more at the moment.
+    /// Whether the pipe currently has no data.
     pub(super) waiting: bool,
     pub(super) lines: LineCounter,
-    /// The first line is passed over, whatever it holds.
-    pub(super) header: bool,
-    /// Each line has to be UTF-8.
+    /// Whether the next line is a header, which is skipped regardless of its content.
+    pub(super) skips_header: bool,
+    /// Whether each line must be valid UTF-8.
     pub(super) is_text: bool,
-    /// More lines may come, of which the file may have a part already.
-    pub(super) grows: bool,
+    /// Whether the file may grow, so its last line may be incomplete.
+    pub(super) may_grow: bool,
 }
 
 /// Tracks the current line number of a file, for repeated lookups.
 pub(super) struct LineCounter {
-    pub(super) are_counted: bool,
-    /// Where the first of them is.
+    pub(super) is_enabled: bool,
+    /// The file offset at which counting started.
     pub(super) from: u64,
-    /// Its number, once somebody has asked.
+    /// The line number at `from`, computed on first use.
     pub(super) first: Option<u64>,
-    pub(super) passed: u64,
+    pub(super) lines_read: u64,
 }
 
 impl LineCounter {
@@ -67,14 +67,14 @@ impl LineCounter {
         if self.first.is_none() {
             self.first = line_number(path, self.from, content);
         }
-        Some(self.first? + self.passed)
+        Some(self.first? + self.lines_read)
     }
 }
 
 /// The input of a split: a file or a pipe.
 pub(super) enum SplitInput {
     File(Box<dyn Read + Send>),
-    /// With the number of its lines up to the position, which cannot be counted later.
+    /// A pipe with its current line number, which cannot be recomputed later.
     Pipe(Pipe, u64),
 }
 
@@ -83,14 +83,14 @@ impl OpenSplit {
         let line_ends = || memchr::memchr_iter(b'\n', &buffer[self.start..self.start + bytes]).count() as u64;
         match &mut self.text {
             SplitInput::Pipe(_, line) => *line += line_ends(),
-            SplitInput::File(_) if self.lines.are_counted => self.lines.passed += line_ends(),
+            SplitInput::File(_) if self.lines.is_enabled => self.lines.lines_read += line_ends(),
             SplitInput::File(_) => {}
         }
         self.start += bytes;
         self.position += bytes as u64;
     }
 
-    /// Reads on, making room first; a record that fills the buffer makes it grow.
+    /// Compacts the buffer and reads more data. The buffer grows if a single record fills it.
     pub(super) fn fill(&mut self, buffer: &mut Vec<u8>) -> OperatorResult<()> {
         buffer.copy_within(self.start..self.filled, 0);
         self.filled -= self.start;
@@ -99,7 +99,7 @@ impl OpenSplit {
             if buffer.len() >= MAX_RECORD_BYTES {
                 return Err(OperatorError::fatal(format!(
                     "{}: a record is longer than {} MiB (is a quote missing?)",
-                    self.place(0, buffer),
+                    self.location(0, buffer),
                     MAX_RECORD_BYTES >> 20
                 )));
             }
@@ -133,8 +133,9 @@ impl OpenSplit {
         }
     }
 
-    /// Decodes up to `max_rows` rows; fewer only at the end of the split, when they are long, or when there are no more yet.
-    fn collect(
+    /// Decodes up to `max_rows` rows. Stops earlier at the end of the split, at the batch size limit, or if
+    /// no data is available.
+    fn decode_rows(
         &mut self,
         buffer: &mut Vec<u8>,
         max_rows: usize,
@@ -144,41 +145,50 @@ impl OpenSplit {
         while !self.is_full(max_rows) {
             let stop_at = usize::try_from(end.saturating_sub(self.position)).unwrap_or(usize::MAX);
             let bytes = &buffer[self.start..self.filled];
-            // A line that is no text would be found out for all rows at once.
-            let passed =
-                if self.header { memchr::memchr(b'\n', bytes).map_or(bytes.len(), |end| end + 1) } else { 0 };
-            let foreign =
-                if dead_letters.is_some() && self.is_text { no_text(&bytes[passed..]) } else { None };
-            let foreign = foreign.map(|(line, at)| (passed + line, passed + at));
-            let holds_back = self.grows && self.range.end.is_none();
+            // Find invalid UTF-8 up front, because the decoder would detect it only for a whole batch.
+            let header_bytes = if self.skips_header {
+                memchr::memchr(b'\n', bytes).map_or(bytes.len(), |end| end + 1)
+            } else {
+                0
+            };
+            let invalid_utf8 = if dead_letters.is_some() && self.is_text {
+                find_invalid_utf8(&bytes[header_bytes..])
+            } else {
+                None
+            };
+            let invalid_utf8 = invalid_utf8.map(|(line, at)| (header_bytes + line, header_bytes + at));
+            let holds_back = self.may_grow && self.range.end.is_none();
             let eof = self.eof && !holds_back;
-            let (bytes, eof) = foreign.map_or((bytes, eof), |(line, _)| (&bytes[..line], false));
+            let (bytes, eof) = invalid_utf8.map_or((bytes, eof), |(line, _)| (&bytes[..line], false));
             let mut decoded = self.decoder.decode(bytes, eof, stop_at, max_rows);
-            if let (Ok(0), Some((_, at)), true) = (&decoded, foreign, self.position < end) {
+            if let (Ok(0), Some((_, at)), true) = (&decoded, invalid_utf8, self.position < end) {
                 let reason = "it is not UTF-8".to_owned();
                 decoded = Err(RecordError { offset: 0, end: at, reason });
             }
-            for (doubt, about) in self.decoder.take_doubts() {
-                if self.told.is_new(doubt) {
-                    tracing::warn!("{}: {}", self.place(about.offset, buffer), about.reason);
+
+            for (warning, about) in self.decoder.take_doubts() {
+                if self.reported_warnings.is_new(warning) {
+                    tracing::warn!("{}: {}", self.location(about.offset, buffer), about.reason);
                 }
             }
+
             match (decoded, &mut *dead_letters) {
                 (Ok(used), _) => {
-                    self.header &= used == 0;
+                    self.skips_header &= used == 0;
                     self.advance(used, buffer);
-                    // More is at hand, behind that line.
-                    if used > 0 && foreign.is_some() {
+                    // The buffer still has data, from the invalid line onward.
+                    if used > 0 && invalid_utf8.is_some() {
                         continue;
                     }
                 }
                 (Err(error), Some(letters)) => {
-                    if self.put_aside(&error, buffer, letters)? {
+                    if self.write_dead_letter(&error, buffer, letters)? {
                         continue;
                     }
                 }
                 (Err(error), None) => return Err(self.malformed(&error, buffer)),
             }
+
             if self.is_full(max_rows) {
                 return Ok(());
             }
@@ -208,7 +218,7 @@ impl OpenSplit {
         mut dead_letters: Option<&mut DeadLetters>,
     ) -> OperatorResult<RecordPoll> {
         let from = self.position;
-        let collected = self.collect(buffer, max_rows, &mut dead_letters);
+        let collected = self.decode_rows(buffer, max_rows, &mut dead_letters);
         metrics.num_records_in_errors.add(self.decoder.take_skipped());
         if let Some(letters) = dead_letters {
             metrics.num_records_in_errors.add(letters.flush()?);
@@ -217,16 +227,16 @@ impl OpenSplit {
         if self.decoder.rows() == 0 {
             return Ok(if self.waiting { RecordPoll::Wait } else { RecordPoll::End });
         }
-        let batch = self.decoder.finish().map_err(|e| self.not_utf8(from, e))?;
-        for (doubt, about) in self.decoder.take_doubts() {
-            self.told.tell(doubt, &self.range.path, &about);
+        let batch = self.decoder.finish().map_err(|e| self.utf8_error(from, e))?;
+        for (warning, about) in self.decoder.take_doubts() {
+            self.reported_warnings.tell(warning, &self.range.path, &about);
         }
         self.range.position = Some(self.position);
         Ok(RecordPoll::Batch(batch))
     }
 
-    /// `file, line n` of what is so far behind the position.
-    fn place(&self, offset: usize, buffer: &[u8]) -> String {
+    /// Formats the location `offset` bytes after the current position as `file, line n`.
+    fn location(&self, offset: usize, buffer: &[u8]) -> String {
         let path = self.range.path.display();
         let line = match &self.text {
             SplitInput::Pipe(_, line) => {
@@ -241,34 +251,35 @@ impl OpenSplit {
         }
     }
 
-    /// Makes a dead letter of a record, with the rest of its line, and goes on behind it. The rows before it stay collected. False: the line
-    /// is not all there yet.
-    fn put_aside(
+    /// Moves a malformed record and the rest of its line to the dead letters, and continues after it. Earlier
+    /// rows stay buffered. Returns false if the line is still incomplete.
+    fn write_dead_letter(
         &mut self,
         error: &RecordError,
         buffer: &mut Vec<u8>,
         letters: &mut DeadLetters,
     ) -> OperatorResult<bool> {
-        if self.told.is_new(ParseWarning::DeadLetter) {
+        if self.reported_warnings.is_new(ParseWarning::DeadLetter) {
             let (what, directory) = (self.malformed(error, buffer), letters.directory().display());
             tracing::warn!("{what}; such records go to {directory}");
         }
         self.advance(error.offset.min(self.filled - self.start), buffer);
-        let known = error.end.saturating_sub(error.offset);
+        let parsed_bytes = error.end.saturating_sub(error.offset);
         let length = loop {
             let bytes = &buffer[self.start..self.filled];
-            let known = known.min(bytes.len());
-            match memchr::memchr(b'\n', &bytes[known..]) {
-                Some(end) => break known + end + 1,
-                None if self.eof && self.grows && self.range.end.is_none() => return Ok(false),
+            let parsed_bytes = parsed_bytes.min(bytes.len());
+            match memchr::memchr(b'\n', &bytes[parsed_bytes..]) {
+                Some(end) => break parsed_bytes + end + 1,
+                None if self.eof && self.may_grow && self.range.end.is_none() => return Ok(false),
                 None if self.eof => break bytes.len(),
                 None => self.fill(buffer)?,
             }
-            // It is looked at again when more of it has come.
+            // The record is decoded again when more data has arrived.
             if self.waiting {
                 return Ok(false);
             }
         };
+
         let line = match &self.text {
             SplitInput::Pipe(_, line) => Some(*line),
             SplitInput::File(_) => self.lines.number(&self.range.path, self.content),
@@ -286,14 +297,14 @@ impl OpenSplit {
         let record = &record[..memchr::memchr2(b'\n', b'\r', record).unwrap_or(record.len())];
         OperatorError::fatal(format!(
             "{}: {} in the record: {}",
-            self.place(error.offset, buffer),
+            self.location(error.offset, buffer),
             error.reason,
             streamkeeper_formats::codec::shorten(record)
         ))
     }
 
-    /// A batch could not be built: looks for the first byte that is not UTF-8 among those read for it.
-    fn not_utf8(&self, from: u64, error: OperatorError) -> OperatorError {
+    /// Locates the first invalid UTF-8 byte in the input of a batch that could not be built.
+    fn utf8_error(&self, from: u64, error: OperatorError) -> OperatorError {
         let path = &self.range.path;
         let find = || {
             let SplitInput::File(_) = self.text else { return None };
@@ -305,7 +316,7 @@ impl OpenSplit {
             Some(NotUtf8::new(&bytes, at).behind(from, lines))
         };
         match find() {
-            Some(place) => OperatorError::fatal(format!("{}: {place}", path.display())),
+            Some(location) => OperatorError::fatal(format!("{}: {location}", path.display())),
             None => OperatorError::fatal(format!("{}: {error}", path.display())),
         }
     }

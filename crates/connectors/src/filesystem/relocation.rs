@@ -14,18 +14,19 @@ use streamkeeper_files::path::is_remote;
 use streamkeeper_formats::file::files::{InputFile, is_glob};
 
 use super::source::{FileRange, decode_split, encode_split};
-use super::version::{BEGINNING_BYTES, PrefixChecksum, beginning};
+use super::version::{FINGERPRINT_BYTES, PrefixChecksum, prefix_checksum};
 
 /// Fingerprints of files, by name relative to a root directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FileFingerprints {
-    /// The table's.
+    /// The table's path.
     path: PathBuf,
     root: PathBuf,
     files: BTreeMap<PathBuf, PrefixChecksum>,
 }
 
-/// What the names of a table's files are below: its folder, that of its one file, or the part of a glob before the first wildcard.
+/// The directory to which file names are relative: the table's directory, the parent of its single file, or
+/// the part of a glob before the first wildcard.
 pub(super) fn root(path: &Path) -> PathBuf {
     let parent = |path: &Path| path.parent().map(Path::to_path_buf).unwrap_or_default();
     if path.exists() {
@@ -36,54 +37,57 @@ pub(super) fn root(path: &Path) -> PathBuf {
 }
 
 impl FileFingerprints {
-    /// The files of the table at `path`.
+    /// Fingerprints the files of the table at `path`.
     pub(super) fn of(path: &Path, files: &[InputFile]) -> OperatorResult<Self> {
         let mut known = Self { path: path.to_owned(), root: root(path), files: BTreeMap::new() };
         files.iter().try_for_each(|file| known.add(&file.path))?;
         Ok(known)
     }
 
-    /// Their paths.
+    /// The paths of the fingerprinted files.
     pub(super) fn paths(&self) -> Vec<PathBuf> {
         self.files.keys().map(|name| self.root.join(name)).collect()
     }
 
-    /// Whether it is those of the table at `path`, be they there or not.
-    pub(super) fn is_of(&self, path: &Path) -> bool {
+    /// Whether the fingerprints were taken for the table path `path`, even if the files no longer exist.
+    pub(super) fn is_for_path(&self, path: &Path) -> bool {
         self.path == path
     }
 
     fn add(&mut self, path: &Path) -> OperatorResult<()> {
-        let beginning = beginning(path, BEGINNING_BYTES)
+        let prefix_checksum = prefix_checksum(path, FINGERPRINT_BYTES)
             .map_err(|e| OperatorError::recoverable(format!("cannot read {}: {e}", path.display())))?;
         let name = path.strip_prefix(&self.root).unwrap_or(path).to_owned();
-        self.files.insert(name, beginning);
+        self.files.insert(name, prefix_checksum);
         Ok(())
     }
 
-    /// Whether the file `name` below `root` is the one that is known by that name.
-    fn is_there(&self, root: &Path, name: &Path) -> bool {
+    /// Whether the file `name` below `root` matches its fingerprint.
+    fn matches_fingerprint(&self, root: &Path, name: &Path) -> bool {
         let known = self.files.get(name).filter(|(bytes, _)| *bytes > 0);
-        known.is_some_and(|known| beginning(&root.join(name), known.0).is_ok_and(|there| there == *known))
+        known.is_some_and(|known| {
+            prefix_checksum(&root.join(name), known.0).is_ok_and(|actual| actual == *known)
+        })
     }
 
-    /// Lets the table be at `path`, with `files`. Returns those that were not known.
+    /// Relocates the table to `path`, which contains `files`. Returns the files that match no fingerprint.
     pub(super) fn move_to(&mut self, path: &Path, files: Vec<InputFile>) -> OperatorResult<Vec<InputFile>> {
         let root = root(path);
-        let is_new =
-            |file: &InputFile| !file.path.strip_prefix(&root).is_ok_and(|name| self.is_there(&root, name));
+        let is_new = |file: &InputFile| {
+            !file.path.strip_prefix(&root).is_ok_and(|name| self.matches_fingerprint(&root, name))
+        };
         let new: Vec<InputFile> = files.into_iter().filter(is_new).collect();
         (self.path, self.root) = (path.to_owned(), root);
         new.iter().try_for_each(|file| self.add(&file.path))?;
         Ok(new)
     }
 
-    /// The rest of a file where that is now that the table is that of `now`; a file that is not there is read on where it was. `None`: it was
-    /// empty, and is gone.
-    pub(super) fn moved(&self, now: &Self, split: Split) -> OperatorResult<Option<Split>> {
+    /// Points a split to its file's location in the relocated table `now`. A file that is not found there is
+    /// resumed at its old location. Returns `None` if the file was empty and no longer exists.
+    pub(super) fn relocate_split(&self, now: &Self, split: Split) -> OperatorResult<Option<Split>> {
         let (range, root) = (decode_split(&split)?, &now.root);
         let Ok(name) = range.path.strip_prefix(&self.root) else { return Ok(Some(split)) };
-        if self.is_there(root, name) {
+        if self.matches_fingerprint(root, name) {
             let moved = encode_split(&FileRange { path: root.join(name), ..range })?;
             return Ok(Some(Split { watermark: split.watermark, ..moved }));
         }
@@ -110,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_below_the_folder_of_a_table() {
+    fn root_is_the_directory_of_a_file_or_glob() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         std::fs::write(at("a.csv"), "1\n").unwrap();
@@ -122,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_known_by_its_name_and_its_beginning() {
+    fn moved_file_is_recognized_by_name_and_leading_bytes() {
         let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let write = |at: &Path, files: &[(&str, &str)]| {
             files.iter().for_each(|(name, text)| std::fs::write(at.join(name), text).unwrap());
@@ -148,7 +152,7 @@ mod tests {
             let path = old.path().join(name);
             let range = FileRange { path, start: 0, end: None, position: Some(2), version: None };
             let split = Split { watermark: 7, ..encode_split(&range).unwrap() };
-            let Some(split) = before.moved(&known, split)? else { return OperatorResult::Ok(None) };
+            let Some(split) = before.relocate_split(&known, split)? else { return OperatorResult::Ok(None) };
             assert_eq!(split.watermark, 7);
             let FileRange { path, position, .. } = decode_split(&split)?;
             assert_eq!(position, Some(2));

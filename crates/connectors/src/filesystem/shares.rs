@@ -26,13 +26,13 @@ pub(super) type FileNameHash = [u8; 16];
 pub(super) struct FileShare {
     pub(super) number: u32,
     pub(super) of: u32,
-    /// The table's folder, below which the names are.
+    /// The table's directory, to which file names are relative.
     pub(super) root: PathBuf,
-    /// All files that there were.
+    /// All files seen so far.
     pub(super) known: Vec<FileNameHash>,
-    /// Those that have not been read to their end, as the payloads of their splits.
+    /// The unfinished files, as split payloads.
     pub(super) open: Vec<Vec<u8>>,
-    /// Those that were.
+    /// The files that were read to their end.
     pub(super) tails: Vec<(FileNameHash, Tail)>,
 }
 
@@ -55,7 +55,7 @@ struct FileRangeV1 {
 }
 
 impl FileShareV1 {
-    fn now(self) -> OperatorResult<FileShare> {
+    fn upgrade(self) -> OperatorResult<FileShare> {
         let Self { number, of, root, known, open } = self;
         let range = |FileRangeV1 { path, start, end, position }| {
             let range = FileRange { path, start, end, position, version: None };
@@ -66,19 +66,20 @@ impl FileShareV1 {
     }
 }
 
-pub(super) fn name(root: &Path, path: &Path) -> FileNameHash {
+pub(super) fn name_hash(root: &Path, path: &Path) -> FileNameHash {
     let name = path.strip_prefix(root).unwrap_or(path);
     xxh3_128(name.as_os_str().as_encoded_bytes()).to_le_bytes()
 }
 
 impl FileShare {
-    /// The splits of a table that nobody has read; `known`: files that were read before, by their paths.
+    /// Creates the initial shares of a monitored table. `known` lists the files that were already read.
     pub(super) fn all(path: &Path, readers: usize, known: &[PathBuf]) -> OperatorResult<Vec<Split>> {
         let (root, of) = (root(path), u32::try_from(readers.max(1)).unwrap_or(u32::MAX));
         let share = |number| {
             let (known_names, open, tails) = (Vec::new(), Vec::new(), Vec::new());
             let mut share = Self { number, of, root: root.clone(), known: known_names, open, tails };
-            share.known = known.iter().map(|path| name(&root, path)).filter(|name| share.has(name)).collect();
+            share.known =
+                known.iter().map(|path| name_hash(&root, path)).filter(|name| share.has(name)).collect();
             share.split()
         };
         (0..of).map(share).collect()
@@ -99,15 +100,15 @@ impl FileShare {
         Ok(Split { id: self.id(), payload, watermark: MIN_WATERMARK })
     }
 
-    /// `None`: it is a part of a file.
+    /// Decodes a share. Returns `None` if the split is a file range instead.
     pub(super) fn of(split: &Split) -> OperatorResult<Option<Self>> {
-        let damaged = |e| OperatorError::fatal(format!("split {} is corrupt: {e}", split.id));
+        let corrupt = |e| OperatorError::fatal(format!("split {} is corrupt: {e}", split.id));
         if let Some(payload) = split.payload.strip_prefix(MAGIC_1) {
-            let share: FileShareV1 = postcard::from_bytes(payload).map_err(damaged)?;
-            return share.now().map(Some);
+            let share: FileShareV1 = postcard::from_bytes(payload).map_err(corrupt)?;
+            return share.upgrade().map(Some);
         }
         let Some(payload) = split.payload.strip_prefix(MAGIC) else { return Ok(None) };
-        postcard::from_bytes(payload).map(Some).map_err(damaged)
+        postcard::from_bytes(payload).map(Some).map_err(corrupt)
     }
 }
 
@@ -117,7 +118,7 @@ pub(super) const BUNDLE_MAGIC: &[u8] = b"several1";
 /// Assigns shares, and file ranges that were started before the table was monitored. A reader with a share
 /// never requests another split, so each reader gets all its splits in one bundle.
 pub(super) struct ShareEnumerator {
-    /// By reader, which is always the same one for a split.
+    /// The unassigned splits of each reader. A split always maps to the same reader.
     splits: Vec<Vec<Split>>,
 }
 
@@ -129,8 +130,8 @@ impl ShareEnumerator {
     }
 
     fn add(&mut self, split: Split) {
-        if let Some(several) = split.payload.strip_prefix(BUNDLE_MAGIC) {
-            match postcard::from_bytes::<Vec<Split>>(several) {
+        if let Some(bundle) = split.payload.strip_prefix(BUNDLE_MAGIC) {
+            match postcard::from_bytes::<Vec<Split>>(bundle) {
                 Ok(splits) => splits.into_iter().for_each(|split| self.add(split)),
                 Err(error) => tracing::error!("split {} is corrupt: {error}", split.id),
             }

@@ -19,7 +19,7 @@ use streamkeeper_formats::avro::AvroCodec;
 use streamkeeper_formats::format::FileFormat;
 use streamkeeper_types::schema::Field;
 
-use super::commit::{FileCommitter, short};
+use super::commit::{FileCommitter, short_lineage};
 use super::partition_commit::PartitionCommitTracker;
 use super::partitioned::{PartitionedWriter, Partitions, buffer_budget};
 use super::pending::PendingFiles;
@@ -32,16 +32,16 @@ pub(crate) struct FileSink {
     pub(crate) format: FileFormat,
     /// Set if the format is Avro.
     pub(crate) avro_codec: Option<AvroCodec>,
-    /// Those that are in the files.
+    /// The columns stored in the files, which exclude partition columns.
     pub(crate) columns: Vec<Field>,
     pub(crate) partitions: Option<Partitions>,
     /// A file is closed when it is at least this long.
     pub(crate) roll_bytes: u64,
     /// A file is closed when it is this old.
     pub(crate) roll_interval_ms: i64,
-    /// Of the sink within its job.
+    /// The sink's uid within its job.
     pub(crate) uid: String,
-    /// Other files of the directories that it writes to are removed.
+    /// Whether a commit removes the other files of the directories that the sink writes to.
     pub(crate) overwrites: bool,
 }
 
@@ -63,7 +63,8 @@ impl Sink<RecordBatch> for FileSink {
             std::process::id(),
             context.clock.now_ms().unsigned_abs()
         );
-        let name = format!("{}-{}-{}", short(&context.lineage), uid_hash(&self.uid), context.subtask);
+
+        let name = format!("{}-{}-{}", short_lineage(&context.lineage), uid_hash(&self.uid), context.subtask);
         let pending = PendingFiles::new(name, incarnation, self.overwrites);
         let options = Arc::new(WriterOptions {
             format: self.format.clone(),
@@ -74,20 +75,21 @@ impl Sink<RecordBatch> for FileSink {
             clock: context.clock.clone(),
             is_partitioned: self.partitions.is_some(),
         });
+
         let directory = self.directory.clone();
         let Some(partitions) = self.partitions.clone() else {
             let file = FileWriter::open(options, directory)?;
             return Ok(Box::new(UnpartitionedWriter { file, pending, clock: context.clock.clone() }));
         };
-        let incomplete = partitions
-            .completion
+        let commit_tracker = partitions
+            .commit_policy
             .clone()
-            .map(|completion| {
-                PartitionCommitTracker::new(completion, context.clock.clone(), &restored_state(context)?)
+            .map(|commit_policy| {
+                PartitionCommitTracker::new(commit_policy, context.clock.clone(), &restored_state(context)?)
             })
             .transpose()?;
         let budget = buffer_budget(context);
-        Ok(Box::new(PartitionedWriter::new(directory, partitions, options, pending, incomplete, budget)))
+        Ok(Box::new(PartitionedWriter::new(directory, partitions, options, pending, commit_tracker, budget)))
     }
 
     fn committer(&self) -> Option<Arc<dyn Committer>> {

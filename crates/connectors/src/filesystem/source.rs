@@ -57,9 +57,11 @@ pub(crate) struct FileRange {
     pub(crate) start: u64,
     /// End of the range; `None`: the end of the file.
     pub(crate) end: Option<u64>,
-    /// Where the next record starts, in bytes of the (uncompressed) file; `None` before the first was looked for.
+    /// Where the next record starts, in bytes of the (uncompressed) file; `None` before the first was looked
+    /// for.
     pub(crate) position: Option<u64>,
-    /// Of which file; `None`: nothing was read yet, or by an earlier build that did not note it.
+    /// The version of the file being read. `None` before the first read, and in the state of earlier
+    /// releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) version: Option<Version>,
 }
@@ -69,20 +71,20 @@ pub(crate) struct FileRange {
 pub(crate) struct FileSource {
     pub(crate) path: PathBuf,
     pub(crate) format: FileFormat,
-    /// Those that are in the files.
+    /// The columns stored in the files, which exclude partition columns.
     pub(crate) columns: Vec<Field>,
-    /// Of `columns`, as the decoder gives them.
+    /// The indices into `columns` that the decoder returns.
     pub(crate) projection: Vec<usize>,
     /// The columns of the batches.
     pub(crate) output: Vec<Field>,
-    pub(crate) facts: FileColumns,
+    pub(crate) file_columns: FileColumns,
     pub(crate) inferred: Option<InferredSchema>,
-    /// Of all readers together.
+    /// The rate limit of all readers together.
     pub(crate) max_rows_per_second: Option<f64>,
     pub(crate) split_bytes: u64,
-    /// What rows have to fulfil, by indices into `output`.
+    /// The pushed-down filters, whose columns are indices into `output`.
     pub(crate) filters: Vec<Filter>,
-    pub(crate) told: ReportedWarnings,
+    pub(crate) reported_warnings: ReportedWarnings,
     /// The directory for records that cannot be read; `None`: such a record is an error.
     pub(crate) dead_letters: Option<PathBuf>,
     pub(crate) selection: Selection,
@@ -100,20 +102,20 @@ pub(crate) struct InferredSchema {
 /// Which files below the path are read, and whether new ones are monitored.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Selection {
-    /// Whole paths match it.
+    /// The pattern that a file's whole absolute path must match.
     pub(crate) pattern: Option<Regex>,
-    /// How often new files are looked for.
+    /// The monitoring interval, or `None` for a bounded read.
     pub(crate) interval: Option<Duration>,
     /// The files hold changes, so [their order](super::change_order) matters.
     pub(crate) is_changelog: bool,
 }
 
 impl Selection {
-    /// As [`files::list`]. Where others may come, there may be none yet.
+    /// Lists the selected files with [`files::list`]. A monitored path may have none yet.
     pub(crate) fn list(&self, path: &Path) -> Result<Vec<InputFile>, ConnectorError> {
         let mut found = match files::list(path) {
             Err(ConnectorError::InvalidTable(_)) if self.interval.is_some() => Vec::new(),
-            // A directory in S3 is there when something is in it.
+            // An S3 directory exists only once it contains an object.
             Err(ConnectorError::Io { reason, .. })
                 if self.interval.is_some() && is_remote(path) && reason.kind() == ErrorKind::NotFound =>
             {
@@ -128,6 +130,7 @@ impl Selection {
                 pattern.is_match(&path.to_string_lossy())
             });
         }
+
         if self.is_changelog {
             change_order::sort(&mut found, |file| &file.path);
         }
@@ -138,14 +141,18 @@ impl Selection {
 impl FileSource {
     pub(crate) const DEFAULT_SPLIT_BYTES: u64 = SPLIT_BYTES;
 
-    /// Of a table that is watched.
-    fn shares(&self, readers: usize, restored: Option<&[u8]>) -> OperatorResult<Box<dyn SplitEnumerator>> {
+    /// Creates the enumerator of a monitored table.
+    fn share_enumerator(
+        &self,
+        readers: usize,
+        restored: Option<&[u8]>,
+    ) -> OperatorResult<Box<dyn SplitEnumerator>> {
         let stored: Option<FileEnumeratorState> =
-            restored.map(serde_json::from_slice).transpose().map_err(not_ours)?;
+            restored.map(serde_json::from_slice).transpose().map_err(invalid_state)?;
         let splits = match stored {
             None => FileShare::all(&self.path, readers, &[])?,
             Some(FileEnumeratorState::Splits(splits)) => splits.into(),
-            // It was not watched then.
+            // The table was not monitored when the checkpoint was taken.
             Some(FileEnumeratorState::Files { known, splits }) => {
                 let mut all = FileShare::all(&self.path, readers, &known.paths())?;
                 all.extend(splits);
@@ -155,20 +162,21 @@ impl FileSource {
         Ok(Box::new(ShareEnumerator::new(readers, splits)))
     }
 
-    /// What is wanted of files that are stored by columns, if they are.
-    pub(super) fn wanted(&self) -> Option<ParquetScanConfig> {
+    /// The scan settings for Parquet, Arrow and Avro files. `None` for record formats.
+    pub(super) fn scan_config(&self) -> Option<ParquetScanConfig> {
         let options = match &self.format {
             FileFormat::Records(_) => return None,
             FileFormat::Parquet(options) => options.clone(),
-            // None of them is about such files.
+            // No Parquet option applies to these formats.
             FileFormat::Arrow | FileFormat::Avro => ParquetOptions::for_all(),
         };
-        let filters = self.filters.iter().filter_map(|filter| match self.facts.output.get(filter.column) {
-            Some(file_columns::FileColumnSource::Rows(column)) => {
-                Some(Filter { column: *column, ..filter.clone() })
-            }
-            _ => None,
-        });
+        let filters =
+            self.filters.iter().filter_map(|filter| match self.file_columns.output.get(filter.column) {
+                Some(file_columns::FileColumnSource::Rows(column)) => {
+                    Some(Filter { column: *column, ..filter.clone() })
+                }
+                _ => None,
+            });
         Some(ParquetScanConfig {
             columns: self.projection.iter().map(|column| self.columns[*column].clone()).collect(),
             options,
@@ -178,7 +186,7 @@ impl FileSource {
 
     fn list(&self) -> OperatorResult<Vec<InputFile>> {
         self.selection.list(&self.path).map_err(|error| match &error {
-            // A path that was never there is a mistake, which is told at once.
+            // A missing path is a configuration error, so it is not retried.
             ConnectorError::Io { reason, .. }
                 if reason.kind() != ErrorKind::NotFound && is_transient(reason) =>
             {
@@ -213,18 +221,19 @@ impl FileSource {
         };
         let whole = Compression::of(&file.path)? != Compression::None
             || is_small
-            || !self.can_be_cut(format, &file.path)?;
+            || !self.is_splittable(format, &file.path)?;
         if whole {
             return Ok(vec![range(0, None)]);
         }
+
         let count = file.length.div_ceil(self.split_bytes);
-        // The last range goes on to wherever the file ends by then.
+        // The last range is open-ended, in case the file has grown.
         Ok((0..count)
             .map(|i| range(i * self.split_bytes, (i + 1 < count).then_some((i + 1) * self.split_bytes)))
             .collect())
     }
 
-    /// Row groups that are read together, since they are small.
+    /// Combines consecutive row groups into ranges of about the split size.
     fn row_groups(&self, path: &Path) -> OperatorResult<Vec<(u64, u64)>> {
         let (mut ranges, mut start, mut stored, mut count) = (Vec::new(), 0, 0, 0);
         for bytes in ParquetFile::open(path)?.row_group_bytes() {
@@ -241,16 +250,18 @@ impl FileSource {
     }
 
     /// Whether a reader can begin at any line end of this file: none is part of a value or of a character.
-    fn can_be_cut(&self, format: &Format, path: &Path) -> OperatorResult<bool> {
+    fn is_splittable(&self, format: &Format, path: &Path) -> OperatorResult<bool> {
         let failed = |e| OperatorError::io(format!("cannot read {}", path.display()), &e);
         if is_workbook(path) {
             return Ok(false);
         }
-        let hiding: Vec<u8> = format.hides_line_ends().into_iter().flatten().collect();
-        // To look through an object takes as long as to read it.
-        if is_remote(path) && !hiding.is_empty() {
+
+        let quoting_bytes: Vec<u8> = format.hides_line_ends().into_iter().flatten().collect();
+        // Scanning an object for such bytes would take as long as reading it.
+        if is_remote(path) && !quoting_bytes.is_empty() {
             return Ok(false);
         }
+
         let (mut file, _) = object::open(path).map_err(failed)?;
         let mut buffer = vec![0; 256 << 10];
         let mut read = file.read(&mut buffer).map_err(failed)?;
@@ -259,8 +270,9 @@ impl FileSource {
         {
             return Ok(false);
         }
-        while read > 0 && !hiding.is_empty() {
-            if hiding.iter().any(|byte| memchr::memchr(*byte, &buffer[..read]).is_some()) {
+
+        while read > 0 && !quoting_bytes.is_empty() {
+            if quoting_bytes.iter().any(|byte| memchr::memchr(*byte, &buffer[..read]).is_some()) {
                 return Ok(false);
             }
             read = file.read(&mut buffer).map_err(failed)?;
@@ -269,7 +281,7 @@ impl FileSource {
     }
 }
 
-/// A split of a range. Its id tells a person which bytes it is.
+/// Encodes a range as a split, with a human-readable id of its path and start offset.
 pub(crate) fn encode_split(range: &FileRange) -> OperatorResult<Split> {
     let payload = serde_json::to_vec(range)
         .map_err(|e| OperatorError::fatal(format!("cannot serialize a file position: {e}")))?;
@@ -287,7 +299,7 @@ pub(crate) fn decode_split(split: &Split) -> OperatorResult<FileRange> {
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 enum FileEnumeratorState {
-    /// As it was written before files were known by name: of a table that has not moved.
+    /// The legacy form without fingerprints. The table is assumed not to have moved.
     Splits(VecDeque<Split>),
     Files {
         known: FileFingerprints,
@@ -295,7 +307,7 @@ enum FileEnumeratorState {
     },
 }
 
-fn not_ours(error: serde_json::Error) -> OperatorError {
+fn invalid_state(error: serde_json::Error) -> OperatorError {
     OperatorError::fatal(format!("cannot deserialize the file source's splits in the checkpoint: {error}"))
 }
 
@@ -303,15 +315,16 @@ struct FileEnumerator {
     returned: VecDeque<Split>,
     pending: VecDeque<Split>,
     known: FileFingerprints,
-    /// Where the table was when the checkpoint was taken, if that is not where it is.
+    /// The fingerprints from the checkpoint, if the table has moved since.
     before: Option<FileFingerprints>,
 }
 
 impl FileEnumerator {
-    /// A split that a reader had begun, where its file is now. One whose file is gone is left as it is: whoever reads it says so.
-    fn found(&self, split: Split) -> Option<Split> {
+    /// Points a returned split to its file's current location. If the file is missing, the split is
+    /// unchanged, and its reader reports the error.
+    fn relocate(&self, split: Split) -> Option<Split> {
         match &self.before {
-            Some(before) => before.moved(&self.known, split.clone()).unwrap_or(Some(split)),
+            Some(before) => before.relocate_split(&self.known, split.clone()).unwrap_or(Some(split)),
             None => Some(split),
         }
     }
@@ -326,7 +339,7 @@ impl SplitEnumerator for FileEnumerator {
     }
 
     fn add_splits_back(&mut self, splits: Vec<Split>) {
-        let found: Vec<Split> = splits.into_iter().filter_map(|split| self.found(split)).collect();
+        let found: Vec<Split> = splits.into_iter().filter_map(|split| self.relocate(split)).collect();
         self.returned.extend(found);
     }
 
@@ -344,26 +357,27 @@ impl Source<RecordBatch> for FileSource {
         restored: Option<&[u8]>,
     ) -> OperatorResult<Box<dyn SplitEnumerator>> {
         if self.selection.interval.is_some() {
-            return self.shares(parallelism, restored);
+            return self.share_enumerator(parallelism, restored);
         }
         let stored: Option<FileEnumeratorState> =
-            restored.map(serde_json::from_slice).transpose().map_err(not_ours)?;
+            restored.map(serde_json::from_slice).transpose().map_err(invalid_state)?;
         let (pending, known, before) = match stored {
             None => {
                 let files = self.list()?;
                 (self.splits(&files, parallelism)?, FileFingerprints::of(&self.path, &files)?, None)
             }
-            // What has been read may be gone.
+            // Files that were already read may have been deleted.
             Some(FileEnumeratorState::Splits(splits)) => {
                 (splits, FileFingerprints::of(&self.path, &self.list().unwrap_or_default())?, None)
             }
-            Some(FileEnumeratorState::Files { known, splits }) if known.is_of(&self.path) => {
+            Some(FileEnumeratorState::Files { known, splits }) if known.is_for_path(&self.path) => {
                 (splits, known, None)
             }
             Some(FileEnumeratorState::Files { known: before, splits }) => {
                 let mut known = before.clone();
                 let new = known.move_to(&self.path, self.list()?)?;
-                let moved = splits.into_iter().filter_map(|split| before.moved(&known, split).transpose());
+                let moved =
+                    splits.into_iter().filter_map(|split| before.relocate_split(&known, split).transpose());
                 let mut pending = moved.collect::<OperatorResult<VecDeque<Split>>>()?;
                 pending.extend(self.splits(&new, parallelism)?);
                 (pending, known, Some(before))

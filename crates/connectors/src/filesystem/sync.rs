@@ -1,7 +1,7 @@
 //! `fsync` of many files and directories at once.
 //!
-//! A checkpoint syncs a file and a directory for each partition that has rows. File systems commit concurrent syncs together, so a few threads finish
-//! much sooner than one.
+//! A checkpoint syncs a file and a directory for each partition that has rows. File systems commit concurrent
+//! syncs together, so a few threads finish much sooner than one.
 
 use std::fs::File;
 use std::path::Path;
@@ -24,7 +24,7 @@ struct Permit;
 
 impl Permit {
     fn acquire() -> Option<Self> {
-        // Over the limit, dropping it takes the increment back.
+        // If the limit is exceeded, dropping the permit undoes the increment.
         let permit = Self;
         (THREADS.fetch_add(1, Ordering::Relaxed) < MAX_THREADS).then_some(permit)
     }

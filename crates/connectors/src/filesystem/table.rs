@@ -40,7 +40,7 @@ pub(crate) const CONNECTOR: Connector = Connector {
     sink: Some(SinkConnector {
         accepts: takes_changes_by_format,
         earlier_output,
-        keys: meeting_columns,
+        keys: shuffle_columns,
         overwrites: true,
         ..SinkConnector::new(file_sink)
     }),
@@ -163,7 +163,7 @@ fn rolling_policy(options: &Options<'_>) -> Result<(u64, Duration), ConnectorErr
     Ok((bytes, age))
 }
 
-/// Where the records go that cannot be read.
+/// Parses and validates the dead letter directory.
 fn dead_letters(
     options: &Options<'_>,
     table: &TableDescriptor,
@@ -209,11 +209,11 @@ fn selection(options: &Options<'_>, is_changelog: bool) -> Result<Selection, Con
     Ok(Selection { pattern: pattern.transpose()?, interval, is_changelog })
 }
 
-/// When a sink tells that a partition is complete; `None`: never.
-fn completion(options: &Options<'_>) -> Result<Option<PartitionCommitPolicy>, ConnectorError> {
+/// Parses the partition commit policy, if one is configured.
+fn commit_policy(options: &Options<'_>) -> Result<Option<PartitionCommitPolicy>, ConnectorError> {
     options.refuse("sink.partition-commit.policy.class", "Java classes cannot be loaded")?;
     options.refuse("partition.time-extractor.class", "Java classes cannot be loaded")?;
-    let mut tells = false;
+    let mut writes_success_file = false;
     for policy in
         options.get("sink.partition-commit.policy.kind").into_iter().flat_map(|kinds| kinds.split(','))
     {
@@ -225,12 +225,13 @@ fn completion(options: &Options<'_>) -> Result<Option<PartitionCommitPolicy>, Co
                     "Azure does not list the pending uploads that a success file must wait for",
                 )?;
             }
-            "success-file" => tells = true,
+            "success-file" => writes_success_file = true,
             "metastore" => options.refuse(name, "there is no metastore; use success-file")?,
             "custom" => options.refuse(name, "Java classes cannot be loaded; use success-file")?,
             _ => return Err(options.invalid(name, policy, "success-file")),
         }
     }
+
     if let Some(kind) = options.whole("partition.time-extractor.kind").filter(|kind| *kind != "default") {
         return Err(options.invalid("partition.time-extractor.kind", kind, "default"));
     }
@@ -257,32 +258,33 @@ fn completion(options: &Options<'_>) -> Result<Option<PartitionCommitPolicy>, Co
             return Err(options.invalid("sink.partition-commit.trigger", other, expected));
         }
     };
+
     let delay = options.duration("sink.partition-commit.delay", Duration::ZERO)?;
     let file = options.get("sink.partition-commit.success-file.name").unwrap_or("_SUCCESS");
     if file.is_empty() || file.contains('/') {
         return Err(options.invalid("sink.partition-commit.success-file.name", file, "the name of a file"));
     }
     let delay_ms = i64::try_from(delay.as_millis()).unwrap_or(i64::MAX);
-    Ok(tells.then(|| PartitionCommitPolicy { trigger, delay_ms, file: file.to_owned() }))
+    Ok(writes_success_file.then(|| PartitionCommitPolicy { trigger, delay_ms, file: file.to_owned() }))
 }
 
-/// Rows of a partition meet in one subtask for partition commit and for compaction.
-fn meeting_columns(table: &TableDescriptor) -> Option<Vec<usize>> {
-    let given = |name: &str| table.options.get(name).map(String::as_str);
-    let is_enabled = |name: &str| given(name).is_some_and(|value| value.eq_ignore_ascii_case("true"));
-    let shuffles = given("sink.partition-commit.policy.kind").is_some()
+/// The columns to shuffle by. Partition commit and compaction need all rows of a partition in one subtask.
+fn shuffle_columns(table: &TableDescriptor) -> Option<Vec<usize>> {
+    let option = |name: &str| table.options.get(name).map(String::as_str);
+    let is_enabled = |name: &str| option(name).is_some_and(|value| value.eq_ignore_ascii_case("true"));
+    let shuffles = option("sink.partition-commit.policy.kind").is_some()
         || is_enabled("sink.shuffle-by-partition.enable");
-    let meet = is_enabled(AUTO_COMPACTION) || (shuffles && !table.partition_keys.is_empty());
+    let groups_partitions = is_enabled(AUTO_COMPACTION) || (shuffles && !table.partition_keys.is_empty());
     match by_primary_key(table) {
-        by_key if !meet => by_key,
+        by_key if !groups_partitions => by_key,
         None => Some(table.partition_keys.clone()),
-        // Changes of a row may be in several partitions.
+        // Use a single subtask, because a row's changes may span several partitions.
         Some(_) => Some(Vec::new()),
     }
 }
 
-/// The columns that are in the files: all but those that tell the partition.
-fn in_files(table: &TableDescriptor) -> Vec<usize> {
+/// The indices of the columns stored in the files: all except the partition columns.
+fn stored_columns(table: &TableDescriptor) -> Vec<usize> {
     (0..table.columns.len()).filter(|column| !table.partition_keys.contains(column)).collect()
 }
 
@@ -297,18 +299,19 @@ fn file_source(
 ) -> Result<ScanTable, ConnectorError> {
     let path = files::local_path(options.required("path")?, &table.base_dir)?;
     let mut format = FileFormat::from_options(options)?;
-    let kept = in_files(table);
-    let columns: Vec<Field> = kept.iter().map(|i| table.columns[*i].clone()).collect();
+    let stored = stored_columns(table);
+    let columns: Vec<Field> = stored.iter().map(|i| table.columns[*i].clone()).collect();
     format.check(&columns)?;
-    let mut facts = FileColumns { default_partition: default_partition(options), ..FileColumns::default() };
+    let mut file_columns =
+        FileColumns { default_partition: default_partition(options), ..FileColumns::default() };
     let (mut projection, mut output) = (Vec::new(), Vec::new());
-    for wanted in &request.projection {
-        let (fact, field) = match wanted.checked_sub(table.columns.len()) {
+    for index in &request.projection {
+        let (constant, field) = match index.checked_sub(table.columns.len()) {
             Some(metadata) => {
                 let column = &table.metadata_columns[metadata];
                 let field = Field::new(&column.name, column.data_type.clone());
-                if let Some(key) = file_columns::of_format(&column.key) {
-                    facts.output.push(file_columns::FileColumnSource::Rows(projection.len()));
+                if let Some(key) = file_columns::format_metadata_key(&column.key) {
+                    file_columns.output.push(file_columns::FileColumnSource::Rows(projection.len()));
                     projection.push(columns.len() + format.add_metadata(column, key)?);
                     output.push(field);
                     continue;
@@ -316,22 +319,23 @@ fn file_source(
                 (Some(FileConstant::Metadata(column.key.clone())), field)
             }
             None => {
-                let field = table.columns[*wanted].clone();
-                (table.partition_keys.contains(wanted).then(|| FileConstant::Partition(field.clone())), field)
+                let field = table.columns[*index].clone();
+                (table.partition_keys.contains(index).then(|| FileConstant::Partition(field.clone())), field)
             }
         };
         output.push(field);
-        match (fact, kept.binary_search(wanted)) {
+        match (constant, stored.binary_search(index)) {
             (None, Ok(at)) => {
-                facts.output.push(file_columns::FileColumnSource::Rows(projection.len()));
+                file_columns.output.push(file_columns::FileColumnSource::Rows(projection.len()));
                 projection.push(at);
             }
-            (fact, _) => {
-                facts.output.push(file_columns::FileColumnSource::File(facts.known.len()));
-                facts.known.extend(fact);
+            (constant, _) => {
+                file_columns.output.push(file_columns::FileColumnSource::File(file_columns.constants.len()));
+                file_columns.constants.extend(constant);
             }
         }
     }
+
     let (format, inferred) = match options.required("path")? {
         path if table.inferred => {
             let inferred = InferredSchema { path: path.to_owned(), truncates_timestamps: table.cuts_times };
@@ -339,21 +343,24 @@ fn file_source(
         }
         _ => (format, None),
     };
-    // Schema inference has used it already.
+
+    // Only consume the option here. Schema inference has already applied it.
     infer::scan_size(options)?;
     let max_rows_per_second = options.number::<f64>("source.max-rows-per-second")?;
     if let Some(rate) = max_rows_per_second.filter(|rate| !(*rate > 0.0 && rate.is_finite())) {
         return Err(options.invalid("source.max-rows-per-second", &rate.to_string(), "greater than 0"));
     }
+
     let dead_letters = dead_letters(options, table, &path, &format)?;
     let selection = selection(options, changes_by_format(&table.options))?;
     options.finish()?;
-    // A path that is not there is better told now than by a failing job.
+    // Report a missing path during planning, instead of failing the job later.
     match (table.may_be_absent, is_remote(&path) && selection.interval.is_none()) {
         (true, _) => {}
         (false, true) => files::check(&path)?,
         (false, false) => drop(selection.list(&path)?),
     }
+
     let description = format!("filesystem {} ({})", path.display(), format.name());
     let source = FileSource {
         path,
@@ -361,7 +368,7 @@ fn file_source(
         columns,
         projection,
         output,
-        facts,
+        file_columns,
         inferred,
         max_rows_per_second,
         // Changes of a row must stay in their order.
@@ -378,7 +385,7 @@ fn file_source(
                 Some(Filter { column, ..filter.clone() })
             })
             .collect(),
-        told: ReportedWarnings::default(),
+        reported_warnings: ReportedWarnings::default(),
         dead_letters,
         selection,
     };
@@ -393,19 +400,20 @@ fn file_sink(
     let directory = files::local_path(options.required("path")?, &table.base_dir)?;
     let format = FileFormat::from_options(options)?;
     format.check_written()?;
-    let columns: Vec<Field> = in_files(table).iter().map(|i| table.columns[*i].clone()).collect();
+    let columns: Vec<Field> = stored_columns(table).iter().map(|i| table.columns[*i].clone()).collect();
     format.check(&columns)?;
     let mut avro_codec = None;
     if matches!(format, FileFormat::Avro) {
         avro::check_file_columns(&columns)?;
         avro_codec = Some(AvroCodec::from_options(options)?);
     }
-    let completion = completion(options)?;
+
+    let commit_policy = commit_policy(options)?;
     let partitions = (!table.partition_keys.is_empty()).then(|| Partitions {
         names: table.partition_keys.iter().map(|i| table.columns[*i].name.clone()).collect(),
         columns: table.partition_keys.clone(),
         default: default_partition(options),
-        completion,
+        commit_policy,
     });
     let (roll_bytes, interval) = rolling_policy(options)?;
     let description = format!("filesystem {} ({})", directory.display(), format.name());

@@ -15,8 +15,8 @@ use super::version::Version;
 /// stay in the middle of a line for a while.
 const PARTIAL_LINE_TIMEOUT_MS: i64 = 60_000;
 
-/// The length of a file in which nobody is in the middle of a last line.
-pub(super) fn at_rest(path: &Path) -> Option<u64> {
+/// The length of a file that has been unchanged long enough for its last line to count as complete.
+pub(super) fn settled_length(path: &Path) -> Option<u64> {
     let about = std::fs::metadata(path).ok()?;
     let quiet = about.modified().ok()?.elapsed().ok()?;
     (quiet.as_millis() >= PARTIAL_LINE_TIMEOUT_MS.unsigned_abs().into()).then_some(about.len())
@@ -25,33 +25,34 @@ pub(super) fn at_rest(path: &Path) -> Option<u64> {
 /// A file that was read to its end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Tail {
-    /// How far it was read; `None`: it cannot be read on, since it is compressed, an object, or no text of lines.
+    /// The read position. `None` if the file cannot be tailed: it is compressed, remote, or not line-oriented
+    /// text.
     pub(super) position: Option<u64>,
-    /// Its bytes, when it was looked at last; `None`: it was not.
+    /// The file's length at the last check, if there was one.
     pub(super) length: Option<u64>,
     pub(super) version: Option<Version>,
-    /// What was behind the last line end was read.
+    /// Whether the read included an unterminated last line.
     pub(super) took_rest: bool,
 }
 
 /// How a file has changed since it was read.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Change {
-    /// Nothing that could be read.
+    /// There is nothing new to read.
     None,
-    /// It goes on.
+    /// Data was appended.
     Grown(FileRange),
-    /// Its last line has no end, and none comes.
-    Rest(FileRange),
-    /// There is another one of this name.
+    /// The unterminated last line has timed out, and now counts as complete.
+    FinalLine(FileRange),
+    /// The file was replaced by another with the same name.
     Replaced(FileRange),
-    /// It is another one, or longer, and cannot be read on.
-    Unread,
+    /// The file's length has changed, but it cannot be tailed.
+    NotResumable,
 }
 
 impl Tail {
-    /// Looks at the file again. `quiet_ms`: how long it has had this length.
-    pub(super) fn look(&mut self, path: &Path, length: u64, quiet_ms: i64) -> io::Result<Change> {
+    /// Checks the file for changes. `quiet_ms` is how long it has had this length.
+    pub(super) fn check(&mut self, path: &Path, length: u64, quiet_ms: i64) -> io::Result<Change> {
         let range = |position, end| FileRange {
             path: path.to_owned(),
             start: position,
@@ -59,17 +60,19 @@ impl Tail {
             position: None,
             version: None,
         };
-        let is_known = self.length.replace(length);
+
+        let previous_length = self.length.replace(length);
         let Some(position) = self.position else {
-            let changed = is_known.is_some_and(|known| known != length);
-            return Ok(if changed { Change::Unread } else { Change::None });
+            let changed = previous_length.is_some_and(|known| known != length);
+            return Ok(if changed { Change::NotResumable } else { Change::None });
         };
-        if is_known == Some(length) {
-            let has_rest = length > position && quiet_ms >= PARTIAL_LINE_TIMEOUT_MS;
-            // To its end, whatever stands there.
+        if previous_length == Some(length) {
+            let has_partial_line = length > position && quiet_ms >= PARTIAL_LINE_TIMEOUT_MS;
+            // The explicit end makes the reader include the unterminated line.
             let rest = FileRange { position: Some(position), ..range(position, Some(length)) };
-            return Ok(if has_rest { Change::Rest(rest) } else { Change::None });
+            return Ok(if has_partial_line { Change::FinalLine(rest) } else { Change::None });
         }
+
         let is_same = match &self.version {
             Some(version) => length >= position && version.is_at(path, None)?,
             None => length >= position,
@@ -77,7 +80,7 @@ impl Tail {
         Ok(match is_same {
             false => Change::Replaced(range(0, None)),
             true if length == position => Change::None,
-            // The rest of a line that was taken for whole is passed over: the next one begins behind a line end.
+            // Skip the remainder of a line that was treated as complete: resume after the next line end.
             true if self.took_rest => Change::Grown(range(position, None)),
             true => Change::Grown(FileRange { position: Some(position), ..range(position, None) }),
         })
@@ -89,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_read_on_as_long_as_it_is_the_same_one() {
+    fn tail_detects_growth_timed_out_lines_and_replacement() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log");
         let write = |text: &str| {
@@ -99,28 +102,28 @@ mod tests {
         let length = write("a\nb\nc");
         let version = Version::of(&path, None).unwrap();
         let mut tail = Tail { position: Some(4), length: None, version, took_rest: false };
-        let mut look = |length, quiet_ms| tail.look(&path, length, quiet_ms).unwrap();
+        let mut check = |length, quiet_ms| tail.check(&path, length, quiet_ms).unwrap();
         let grown = |change: Change| match change {
             Change::Grown(FileRange { start, position, end: None, .. }) => (start, position),
             other => panic!("{other:?}"),
         };
-        // Since the reader was at its end, more may have come.
-        assert_eq!(grown(look(length, 0)), (4, Some(4)));
-        assert_eq!(look(length, PARTIAL_LINE_TIMEOUT_MS - 1), Change::None);
-        let Change::Rest(rest) = look(length, PARTIAL_LINE_TIMEOUT_MS) else { panic!("it has a rest") };
+        // Data may have been appended since the reader reached the end.
+        assert_eq!(grown(check(length, 0)), (4, Some(4)));
+        assert_eq!(check(length, PARTIAL_LINE_TIMEOUT_MS - 1), Change::None);
+        let Change::FinalLine(rest) = check(length, PARTIAL_LINE_TIMEOUT_MS) else { panic!("it has a rest") };
         assert_eq!((rest.position, rest.end), (Some(4), Some(5)));
         let length = write("a\nb\ncd\ne\n");
-        assert_eq!(grown(look(length, 0)), (4, Some(4)));
+        assert_eq!(grown(check(length, 0)), (4, Some(4)));
         let (shorter, other) = ("x\n", "x\nb\ncd\ne\nf\n");
         for text in [shorter, other] {
             let length = write(text);
-            assert!(matches!(look(length, 0), Change::Replaced(FileRange { start: 0, position: None, .. })));
+            assert!(matches!(check(length, 0), Change::Replaced(FileRange { start: 0, position: None, .. })));
         }
-        let mut packed = Tail { position: None, length: None, version: None, took_rest: false };
-        let mut look = |length| packed.look(&path, length, 0).unwrap();
+        let mut compressed = Tail { position: None, length: None, version: None, took_rest: false };
+        let mut check = |length| compressed.check(&path, length, 0).unwrap();
         assert_eq!(
-            [look(5), look(5), look(6), look(6)],
-            [Change::None, Change::None, Change::Unread, Change::None]
+            [check(5), check(5), check(6), check(6)],
+            [Change::None, Change::None, Change::NotResumable, Change::None]
         );
     }
 }

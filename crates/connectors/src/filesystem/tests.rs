@@ -20,22 +20,22 @@ pub(super) fn source(path: &Path, options: CsvOptions) -> FileSource {
         columns: vec![Field::new("a", DataType::string()), Field::new("b", DataType::string())],
         projection: vec![1],
         output: Vec::new(),
-        facts: FileColumns::default(),
+        file_columns: FileColumns::default(),
         inferred: None,
         max_rows_per_second: None,
         split_bytes: 50,
         filters: Vec::new(),
-        told: ReportedWarnings::default(),
+        reported_warnings: ReportedWarnings::default(),
         dead_letters: None,
         selection: Selection::default(),
     }
 }
 
-/// Reads splits until there were so many, or all.
+/// Reads at most `max_splits` splits.
 fn read(
     reader: &mut dyn SourceReader<arrow::array::RecordBatch>,
     splits: &mut dyn SplitEnumerator,
-    most: usize,
+    max_splits: usize,
 ) -> Vec<String> {
     let (mut rows, mut taken) = (Vec::new(), 0);
     loop {
@@ -43,7 +43,7 @@ fn read(
             Poll::Batch { batch, .. } => {
                 rows.extend(batch.column(0).as_string::<i32>().iter().flatten().map(str::to_owned));
             }
-            Poll::NeedSplit if taken == most => return rows,
+            Poll::NeedSplit if taken == max_splits => return rows,
             Poll::NeedSplit => match splits.next_split(0) {
                 Assignment::Split(split) => {
                     taken += 1;
@@ -57,11 +57,11 @@ fn read(
 }
 
 /// The rows of a table that two subtasks read, the second after a restore.
-fn shared(source: &FileSource) -> Vec<Vec<String>> {
-    let part = |most: usize| {
+fn read_with_restore(source: &FileSource) -> Vec<Vec<String>> {
+    let part = |max_splits: usize| {
         let mut splits = source.enumerator(2, None).unwrap();
         let mut reader = source.reader(&OperatorContext::detached("t", 0, 2)).unwrap();
-        let mut rows = read(reader.as_mut(), splits.as_mut(), most);
+        let mut rows = read(reader.as_mut(), splits.as_mut(), max_splits);
         let mut rest = source.enumerator(2, Some(&splits.snapshot().unwrap())).unwrap();
         let mut reader = source.reader(&OperatorContext::detached("t", 1, 2)).unwrap();
         rows.extend(read(reader.as_mut(), rest.as_mut(), usize::MAX));
@@ -71,7 +71,7 @@ fn shared(source: &FileSource) -> Vec<Vec<String>> {
 }
 
 #[test]
-fn a_file_has_one_header_however_it_is_cut() {
+fn header_is_skipped_once_however_the_file_is_split() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a.csv");
     let expected: Vec<String> = (0..200).map(|i| format!("ö{i}")).collect();
@@ -79,24 +79,24 @@ fn a_file_has_one_header_however_it_is_cut() {
     let source = source(&path, CsvOptions { ignore_first_line: true, ..CsvOptions::default() });
     for bytes in [text.clone().into_bytes(), text.encode_utf16().flat_map(u16::to_be_bytes).collect()] {
         std::fs::write(&path, bytes).unwrap();
-        assert_eq!(shared(&source), [(); 3].map(|()| expected.clone()));
+        assert_eq!(read_with_restore(&source), [(); 3].map(|()| expected.clone()));
     }
 }
 
 #[test]
-fn a_line_end_that_is_escaped_is_no_place_to_cut_a_file() {
+fn file_is_not_split_at_an_escaped_line_end() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a.csv");
     std::fs::write(&path, "x,a\\\nb;\\\nc\n".repeat(50)).unwrap();
     let source = source(&path, CsvOptions { escape: Some(b'\\'), ..CsvOptions::default() });
-    assert_eq!(shared(&source), [(); 3].map(|()| vec!["a\nb;\nc".to_owned(); 50]));
+    assert_eq!(read_with_restore(&source), [(); 3].map(|()| vec!["a\nb;\nc".to_owned(); 50]));
 }
 
 #[test]
-fn a_position_in_utf_16_is_one_of_its_text() {
+fn utf_16_file_resumes_at_its_decoded_offset() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a.csv");
-    // Longer in UTF-8 than in the file.
+    // This text is longer in UTF-8 than in the UTF-16 file.
     let text: String = (0..10_000).map(|i| format!("x,日本語{i}\n")).collect();
     std::fs::write(
         &path,
@@ -119,7 +119,7 @@ fn a_position_in_utf_16_is_one_of_its_text() {
 }
 
 #[test]
-fn records_that_cannot_be_read_are_put_aside_as_they_were() {
+fn malformed_records_go_to_dead_letters_unchanged() {
     let directory = tempfile::tempdir().unwrap();
     let (path, letters) = (directory.path().join("in.csv"), directory.path().join("letters"));
     let text =
@@ -143,12 +143,12 @@ fn records_that_cannot_be_read_are_put_aside_as_they_were() {
     assert_eq!(rows, ["1", "2", "4", "6"]);
     let files: Vec<_> = std::fs::read_dir(&letters).unwrap().map(|file| file.unwrap().path()).collect();
     let [file] = files.as_slice() else { panic!("{files:?}") };
-    let told: Vec<serde_json::Value> = std::fs::read_to_string(file)
+    let written: Vec<serde_json::Value> = std::fs::read_to_string(file)
         .unwrap()
         .lines()
         .map(|line| serde_json::from_str(line).unwrap())
         .collect();
-    let field = |name: &str| told.iter().map(|letter| letter[name].clone()).collect::<Vec<_>>();
+    let field = |name: &str| written.iter().map(|letter| letter[name].clone()).collect::<Vec<_>>();
     assert_eq!(field("line"), [3, 5, 8]);
     assert_eq!(field("record"), [Some("x,2,3,4"), None, Some("\"a\nb\",5,5")].map(serde_json::Value::from));
     assert_eq!(field("bytes")[1], "TfxuY2hlbiwz", "its bytes are kept");

@@ -19,18 +19,18 @@ use streamkeeper_files::disk::{self, Kind};
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::upload::{PendingUpload, complete, unfinished};
 
-use super::commit::{FileCommitter, attempt_of, failed, mark_of, short};
+use super::commit::{FileCommitter, attempt_of, failed, marker_path, short_lineage};
 
 /// A fully uploaded object that is not visible yet.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct PendingObject {
     pub(super) object: PendingUpload,
     pub(super) checkpoint: CheckpointId,
-    /// `<lineage>-<uid hash>-<subtask>`.
+    /// The writer's name: `<lineage>-<uid hash>-<subtask>`.
     pub(super) writer: String,
-    /// Nothing of its writer follows: its commit removes the mark.
+    /// Whether this belongs to the writer's last commit, which removes the commit marker.
     pub(super) last: bool,
-    /// Objects of other runs in its directory are removed when it appears.
+    /// Whether the commit removes the objects of other runs from the directory (`INSERT OVERWRITE`).
     pub(super) replaces: bool,
 }
 
@@ -39,19 +39,20 @@ impl PendingObject {
         self.object.path.parent().unwrap_or(&self.object.path)
     }
 
-    /// One for all partitions, whose directories are `key=value`: each has its price.
-    fn mark(&self) -> PathBuf {
+    /// The path of the writer's commit marker. All partitions (`key=value` directories) share one, because
+    /// each marker costs requests.
+    fn marker(&self) -> PathBuf {
         let is_partition =
             |path: &&Path| path.file_name().is_some_and(|name| name.to_string_lossy().contains('='));
         let table = self.directory().ancestors().find(|path| !is_partition(path));
-        mark_of(table.unwrap_or(self.directory()), &self.writer)
+        marker_path(table.unwrap_or(self.directory()), &self.writer)
     }
 
     /// Creates its writer's commit marker, if there is none. The marker must exist before the last commit,
     /// because its absence afterwards means that this commit is complete.
     pub(super) fn ensure_marker(&self) -> OperatorResult<()> {
-        let marker = self.mark();
-        if read_mark(&marker).map_err(|e| failed("read", &marker, &e))?.is_some() {
+        let marker = self.marker();
+        if read_marker(&marker).map_err(|e| failed("read", &marker, &e))?.is_some() {
             return Ok(());
         }
         disk::write_remote(&marker, "0".to_owned()).map_err(|e| failed("write", &marker, &e))
@@ -64,7 +65,7 @@ pub(super) struct TableCommitter {
     pub(super) files: FileCommitter,
 }
 
-fn split(committables: &[Committable]) -> (Vec<PendingObject>, Vec<Committable>) {
+fn partition_by_storage(committables: &[Committable]) -> (Vec<PendingObject>, Vec<Committable>) {
     let (mut objects, mut files) = (Vec::new(), Vec::new());
     for committable in committables {
         match serde_json::from_slice(committable) {
@@ -77,8 +78,8 @@ fn split(committables: &[Committable]) -> (Vec<PendingObject>, Vec<Committable>)
 
 impl Committer for TableCommitter {
     fn commit(&self, committables: &[Committable]) -> OperatorResult<()> {
-        let (objects, files) = split(committables);
-        show(&objects)?;
+        let (objects, files) = partition_by_storage(committables);
+        commit_objects(&objects)?;
         if files.is_empty() { Ok(()) } else { self.files.commit(&files) }
     }
 
@@ -88,7 +89,7 @@ impl Committer for TableCommitter {
         attempt: Option<u32>,
         committables: &[Committable],
     ) -> OperatorResult<()> {
-        self.end_all(lineage, attempt, committables, &[])
+        self.commit_and_clean_up(lineage, attempt, committables, &[])
     }
 
     fn conclude(
@@ -98,42 +99,45 @@ impl Committer for TableCommitter {
         committables: &[Committable],
         held: &[Committable],
     ) -> OperatorResult<()> {
-        self.end_all(lineage, Some(attempt), committables, held)
+        self.commit_and_clean_up(lineage, Some(attempt), committables, held)
     }
 }
 
 impl TableCommitter {
-    /// Shows what is committed, and gives up all other uploads and hidden files of earlier attempts, but for those that are held.
-    fn end_all(
+    /// Commits, and then discards the other uploads and hidden files of earlier attempts, except for those in
+    /// `held`.
+    fn commit_and_clean_up(
         &self,
         lineage: &str,
         attempt: Option<u32>,
         committables: &[Committable],
         held: &[Committable],
     ) -> OperatorResult<()> {
-        let (objects, files) = split(committables);
-        let (kept, kept_files) = split(held);
-        show(&objects)?;
+        let (objects, files) = partition_by_storage(committables);
+        let (kept, kept_files) = partition_by_storage(held);
+        commit_objects(&objects)?;
         if !is_remote(&self.files.directory) {
-            return self.files.end_all(lineage, attempt, &files, &kept_files);
+            return self.files.commit_and_clean_up(lineage, attempt, &files, &kept_files);
         }
         if !files.is_empty() {
             self.files.commit(&files)?;
         }
+
         let directory = &self.files.directory;
-        let prefix = format!("part-{}-{}-", short(lineage), self.files.uid_hash);
-        let is_left = |path: &Path| {
+        let prefix = format!("part-{}-{}-", short_lineage(lineage), self.files.uid_hash);
+        let is_leftover = |path: &Path| {
             let rest =
                 path.file_name().and_then(|name| name.to_str()).and_then(|name| name.strip_prefix(&prefix));
             rest.is_some_and(|rest| {
                 attempt.is_none_or(|attempt| attempt_of(rest).is_none_or(|earlier| earlier < attempt))
             })
         };
-        let begun = unfinished(directory).map_err(|e| failed("list the uploads to", directory, &e))?;
-        begun
+
+        let uploads = unfinished(directory).map_err(|e| failed("list the uploads to", directory, &e))?;
+        uploads
             .iter()
             .filter(|upload| {
-                is_left(&upload.path) && !kept.iter().any(|kept| kept.object.path == upload.path)
+                is_leftover(&upload.path) && !kept.iter().any(|kept| kept.object.path == upload.path)
             })
             .try_for_each(|upload| {
                 upload.abort().map_err(|e| failed("abort the upload of", &upload.path, &e))
@@ -141,21 +145,23 @@ impl TableCommitter {
     }
 }
 
-/// Lets objects appear, those that have not yet.
-fn show(objects: &[PendingObject]) -> OperatorResult<()> {
-    let mut marks: BTreeMap<PathBuf, CheckpointId> = BTreeMap::new();
+/// Completes the uploads that are still pending, which makes their objects visible.
+fn commit_objects(objects: &[PendingObject]) -> OperatorResult<()> {
+    let mut markers: BTreeMap<PathBuf, CheckpointId> = BTreeMap::new();
     for object in objects {
-        let latest = marks.entry(object.mark()).or_default();
+        let latest = markers.entry(object.marker()).or_default();
         *latest = object.checkpoint.max(*latest);
     }
-    let mut shown = BTreeMap::new();
-    for (mark, checkpoint) in marks {
-        let before = read_mark(&mark).map_err(|e| failed("read", &mark, &e))?;
+
+    let mut committed = BTreeMap::new();
+    for (marker, checkpoint) in markers {
+        let before = read_marker(&marker).map_err(|e| failed("read", &marker, &e))?;
         if before.is_none_or(|before| before < checkpoint) {
-            disk::write_remote(&mark, checkpoint.to_string()).map_err(|e| failed("write", &mark, &e))?;
+            disk::write_remote(&marker, checkpoint.to_string()).map_err(|e| failed("write", &marker, &e))?;
         }
-        shown.insert(mark, before);
+        committed.insert(marker, before);
     }
+
     let pending: Vec<&PendingUpload> = objects.iter().map(|object| &object.object).collect();
     let completed = complete(&pending);
     let mut replaced = BTreeMap::new();
@@ -168,32 +174,33 @@ fn show(objects: &[PendingObject]) -> OperatorResult<()> {
             }
             continue;
         }
-        let written_at = check_shown(object, shown.get(&object.mark()).copied().flatten())?;
+        let written_at = check_was_committed(object, committed.get(&object.marker()).copied().flatten())?;
         if object.replaces && written_at.is_some() {
             // An earlier commit may have failed before it removed the old objects. Newer ones stay.
             replaced.entry(target).or_insert(written_at);
         }
     }
-    // What a query reads of the table that it replaces has been read by now.
+
+    // A query that reads the overwritten table has finished reading it by now.
     for ((directory, sink), until) in replaced {
-        remove_others(directory, &format!("part-{sink}-"), until)?;
+        remove_overwritten(directory, &format!("part-{sink}-"), until)?;
     }
     let last: BTreeSet<PathBuf> =
-        objects.iter().filter(|object| object.last).map(PendingObject::mark).collect();
-    last.iter().try_for_each(|mark| disk::remove_file(mark).map_err(|e| failed("remove", mark, &e)))
+        objects.iter().filter(|object| object.last).map(PendingObject::marker).collect();
+    last.iter().try_for_each(|marker| disk::remove_file(marker).map_err(|e| failed("remove", marker, &e)))
 }
 
-/// As for files, writes the object that says that a partition is complete: unless another writer of the sink has rows that cannot be seen yet.
-pub(super) fn tell(complete: &Path, writer: &str) -> OperatorResult<()> {
+/// Writes a partition's success object, unless another writer of the sink still has pending uploads there.
+pub(super) fn write_success_file(complete: &Path, writer: &str) -> OperatorResult<()> {
     let directory = complete.parent().unwrap_or(complete);
-    let of_sink = format!("part-{}-", writer.rsplit_once('-').map_or("", |(sink, _)| sink));
+    let sink_prefix = format!("part-{}-", writer.rsplit_once('-').map_or("", |(sink, _)| sink));
     let own = format!("part-{writer}-");
-    let begun = unfinished(directory).map_err(|e| failed("list the uploads to", directory, &e))?;
-    let is_others = |path: &Path| {
+    let uploads = unfinished(directory).map_err(|e| failed("list the uploads to", directory, &e))?;
+    let is_from_other_writer = |path: &Path| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        name.starts_with(&of_sink) && !name.starts_with(&own)
+        name.starts_with(&sink_prefix) && !name.starts_with(&own)
     };
-    if begun.iter().any(|upload| is_others(&upload.path)) {
+    if uploads.iter().any(|upload| is_from_other_writer(&upload.path)) {
         return Ok(());
     }
     disk::write_remote(complete, String::new()).map_err(|e| failed("write", complete, &e))
@@ -201,7 +208,10 @@ pub(super) fn tell(complete: &Path, writer: &str) -> OperatorResult<()> {
 
 /// Checks that an upload that no longer exists was completed. Returns its object's modification time, unless
 /// a consumer has removed it. `marked` is the checkpoint in the commit marker before this commit.
-fn check_shown(object: &PendingObject, marked: Option<CheckpointId>) -> OperatorResult<Option<SystemTime>> {
+fn check_was_committed(
+    object: &PendingObject,
+    marked: Option<CheckpointId>,
+) -> OperatorResult<Option<SystemTime>> {
     let path = &object.object.path;
     match disk::about(path) {
         Ok(about) if about.length == object.object.bytes => return Ok(about.modified),
@@ -215,7 +225,8 @@ fn check_shown(object: &PendingObject, marked: Option<CheckpointId>) -> Operator
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) => return Err(failed("access", path, &error)),
     }
-    // Its readers have taken it.
+
+    // The object was committed, and a consumer has removed it.
     if marked.map_or(object.last, |marked| marked >= object.checkpoint) {
         return Ok(None);
     }
@@ -227,21 +238,22 @@ fn check_shown(object: &PendingObject, marked: Option<CheckpointId>) -> Operator
     )))
 }
 
-fn read_mark(mark: &Path) -> io::Result<Option<CheckpointId>> {
-    match disk::read_to_string(mark) {
+fn read_marker(marker: &Path) -> io::Result<Option<CheckpointId>> {
+    match disk::read_to_string(marker) {
         Ok(text) => Ok(text.trim().parse().ok()),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-/// Removes a directory's visible objects, except for those with the prefix `ours` or written after `until`.
-fn remove_others(directory: &Path, ours: &str, until: Option<SystemTime>) -> OperatorResult<()> {
+/// Removes a directory's visible objects, except for those with the prefix `own_prefix` or written after
+/// `until`.
+fn remove_overwritten(directory: &Path, own_prefix: &str, until: Option<SystemTime>) -> OperatorResult<()> {
     let found = disk::list(directory).map_err(|e| failed("list", directory, &e))?;
     let others = found.iter().filter(|(name, about)| {
         // A HEAD response has whole seconds, while a listing may have fractions.
         let is_old = until.zip(about.modified).is_none_or(|(until, at)| at < until + Duration::from_secs(1));
-        is_old && about.kind == Kind::File && !name.starts_with(['.', '_']) && !name.starts_with(ours)
+        is_old && about.kind == Kind::File && !name.starts_with(['.', '_']) && !name.starts_with(own_prefix)
     });
     others
         .map(|(name, _)| directory.join(name))

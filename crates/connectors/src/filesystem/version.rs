@@ -9,18 +9,18 @@ use streamkeeper_files::path::is_remote;
 use streamkeeper_formats::file::zip;
 
 /// The number of leading bytes that make up a file's fingerprint.
-pub(super) const BEGINNING_BYTES: u64 = 1024;
+pub(super) const FINGERPRINT_BYTES: u64 = 1024;
 
 /// The length and CRC-32 of a file's leading bytes.
 pub(super) type PrefixChecksum = (u64, u32);
 
-pub(super) fn beginning(path: &Path, bytes: u64) -> io::Result<PrefixChecksum> {
+pub(super) fn prefix_checksum(path: &Path, bytes: u64) -> io::Result<PrefixChecksum> {
     let mut read = Vec::new();
     if is_remote(path) {
         return Ok((0, 0));
     }
     let path = zip::stored_at(path);
-    // What is read of a pipe is gone.
+    // Skip pipes, because reading would consume their data.
     if std::fs::metadata(path)?.is_file() {
         File::open(path)?.take(bytes).read_to_end(&mut read)?;
     }
@@ -30,19 +30,20 @@ pub(super) fn beginning(path: &Path, bytes: u64) -> io::Result<PrefixChecksum> {
 /// The identity of a file that has been partly read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Version {
-    /// Of this machine. It may have grown since.
+    /// A local file, with the length and CRC-32 of its leading bytes. It may have grown since.
     Begins(u64, u32),
     /// An object, with its ETag.
     Tagged(String),
 }
 
 impl Version {
-    /// That of the file at `path`. `tag`: what S3 says of an object; `None`: nothing tells it from others.
+    /// The version of the file at `path`. `tag` is the ETag of an object. Returns `None` if nothing
+    /// identifies the file.
     pub(super) fn of(path: &Path, tag: Option<&str>) -> io::Result<Option<Self>> {
         if is_remote(path) {
             return Ok(tag.map(|tag| Self::Tagged(tag.to_owned())));
         }
-        let (bytes, hash) = beginning(path, BEGINNING_BYTES)?;
+        let (bytes, hash) = prefix_checksum(path, FINGERPRINT_BYTES)?;
         Ok((bytes > 0).then_some(Self::Begins(bytes, hash)))
     }
 
@@ -51,7 +52,7 @@ impl Version {
         Ok(match self {
             // The table may have moved to S3, or from there.
             Self::Begins(..) if is_remote(path) => true,
-            Self::Begins(bytes, hash) => beginning(path, *bytes)? == (*bytes, *hash),
+            Self::Begins(bytes, hash) => prefix_checksum(path, *bytes)? == (*bytes, *hash),
             Self::Tagged(known) => tag.is_none_or(|tag| tag == known),
         })
     }

@@ -21,7 +21,7 @@ use streamkeeper_types::ConnectorError;
 
 use super::reader::{FileReader, FinishedFile};
 use super::relocation::root;
-use super::shares::{BUNDLE_MAGIC, FileNameHash, FileShare, name};
+use super::shares::{BUNDLE_MAGIC, FileNameHash, FileShare, name_hash};
 use super::source::{FileRange, FileSource, decode_split, encode_split};
 use super::tail::{Change, Tail};
 use crate::rate_limit::MonotonicTime;
@@ -36,7 +36,7 @@ struct MonitoredShare {
     share: FileShare,
     known: HashSet<FileNameHash>,
     files: FileReader,
-    /// Those that are being read.
+    /// The files that are being read.
     open: HashMap<FileNameHash, ObservedLength>,
     tails: HashMap<FileNameHash, (Tail, Timestamp)>,
 }
@@ -48,19 +48,19 @@ struct ObservedLength {
     since_ms: Timestamp,
 }
 
-/// Reads shares.
+/// The reader of a monitored table.
 pub(super) struct WatchingReader {
     source: FileSource,
     context: OperatorContext,
     interval_ms: i64,
     shares: Vec<MonitoredShare>,
-    /// What was assigned in one, and what is left of it.
-    several: Option<(String, VecDeque<Split>)>,
-    /// Parts of files that were begun before the table was watched.
-    begun: FileReader,
-    /// When to look for new files, by a clock that is never set back.
-    next_look: Timestamp,
-    onward: MonotonicTime,
+    /// The id of the assigned bundle, and its splits that have not been unpacked yet.
+    bundle: Option<(String, VecDeque<Split>)>,
+    /// Reads the file ranges that were started before the table was monitored.
+    restored_ranges: FileReader,
+    /// When to list the files next, in monotonic time.
+    next_discovery: Timestamp,
+    monotonic_time: MonotonicTime,
 }
 
 impl WatchingReader {
@@ -70,20 +70,23 @@ impl WatchingReader {
             context: context.without_state(),
             interval_ms: i64::try_from(interval.as_millis()).unwrap_or(i64::MAX).max(1),
             shares: Vec::new(),
-            several: None,
-            begun: FileReader::new(source, context),
-            next_look: Timestamp::MIN,
-            onward: MonotonicTime::default(),
+            bundle: None,
+            restored_ranges: FileReader::new(source, context),
+            next_discovery: Timestamp::MIN,
+            monotonic_time: MonotonicTime::default(),
         }
     }
 
-    /// Lists the table's files. A listing is not atomic, so it can show a changelog's new file without the last
-    /// changes before it. A second listing, up to that file, has them all.
+    /// Lists the table's files. A listing is not atomic, so it can show a changelog's new file without the
+    /// last changes before it. A second listing, up to that file, has them all.
     fn list(&self) -> Result<Vec<InputFile>, ConnectorError> {
         let selection = &self.source.selection;
         let files = selection.list(&self.source.path)?;
-        let Some(last) = files.last().filter(|_| selection.is_changelog) else { return Ok(files) };
-        if self.shares.iter().any(|share| share.known.contains(&name(&share.share.root, &last.path))) {
+        if !selection.is_changelog {
+            return Ok(files);
+        }
+        let Some(last) = files.last() else { return Ok(files) };
+        if self.shares.iter().any(|share| share.known.contains(&name_hash(&share.share.root, &last.path))) {
             return Ok(files);
         }
 
@@ -94,8 +97,8 @@ impl WatchingReader {
         Ok(complete)
     }
 
-    /// Looks for new files.
-    fn look(&mut self, now_ms: Timestamp) -> OperatorResult<()> {
+    /// Discovers new and changed files.
+    fn discover_files(&mut self, now_ms: Timestamp) -> OperatorResult<()> {
         // A changelog's open file may have grown since its end was read. Those lines precede all later files.
         if self.source.selection.is_changelog && self.shares.iter().any(|share| share.files.has_files()) {
             return Ok(());
@@ -103,7 +106,7 @@ impl WatchingReader {
 
         let files = match self.list() {
             Ok(files) => files,
-            // What is away for a while comes back.
+            // The failure may be transient, so retry at the next interval.
             Err(error) => {
                 tracing::warn!("cannot list new files: {error}");
                 return Ok(());
@@ -116,10 +119,11 @@ impl WatchingReader {
 impl MonitoredShare {
     fn add(&mut self, files: &[InputFile], now_ms: Timestamp) -> OperatorResult<()> {
         for file in files {
-            let name = name(&self.share.root, &file.path);
+            let name = name_hash(&self.share.root, &file.path);
             if !self.share.has(&name) {
                 continue;
             }
+
             let seen = ObservedLength { length: Some(file.length), since_ms: now_ms };
             if self.known.insert(name) {
                 if self.known.len() > MAX_FILES {
@@ -134,7 +138,7 @@ impl MonitoredShare {
                 self.files.add_split(encode_split(&range)?)?;
                 self.open.insert(name, seen);
             } else if !self.open.contains_key(&name)
-                && let Some(range) = self.look_again(name, file, now_ms)
+                && let Some(range) = self.check_tailed_file(name, file, now_ms)
             {
                 self.files.add_split(encode_split(&range)?)?;
                 let since_ms = self.tails.get(&name).map_or(now_ms, |(_, since_ms)| *since_ms);
@@ -144,11 +148,16 @@ impl MonitoredShare {
         Ok(())
     }
 
-    /// What is to be read of a file that was read before.
-    fn look_again(&mut self, name: FileNameHash, file: &InputFile, now_ms: Timestamp) -> Option<FileRange> {
+    /// Checks a finished file for changes, and returns the range to read.
+    fn check_tailed_file(
+        &mut self,
+        name: FileNameHash,
+        file: &InputFile,
+        now_ms: Timestamp,
+    ) -> Option<FileRange> {
         let path = &file.path;
         let Some((tail, since_ms)) = self.tails.get_mut(&name) else {
-            // Nobody knows how far it was read, but only whether it changes.
+            // The read position is unknown, so only track whether the file changes.
             let length = Some(file.length);
             let tail = Tail { position: None, length, version: None, took_rest: false };
             if self.tails.len() < MAX_TAILS {
@@ -156,17 +165,18 @@ impl MonitoredShare {
             }
             return None;
         };
-        // After a restore nobody knows since when.
+        // After a restore, the time of the last change is unknown.
         if tail.length != Some(file.length) || *since_ms == Timestamp::MIN {
             *since_ms = now_ms;
         }
-        // Its last line had no end.
-        let has_rest = tail.position.zip(tail.length).is_some_and(|(position, length)| position < length);
-        let change = tail.look(path, file.length, now_ms.saturating_sub(*since_ms));
+
+        let has_partial_line =
+            tail.position.zip(tail.length).is_some_and(|(position, length)| position < length);
+        let change = tail.check(path, file.length, now_ms.saturating_sub(*since_ms));
         match change {
             Ok(Change::None) => None,
-            Ok(Change::Grown(range) | Change::Rest(range)) => Some(range),
-            Ok(Change::Replaced(range)) if has_rest => {
+            Ok(Change::Grown(range) | Change::FinalLine(range)) => Some(range),
+            Ok(Change::Replaced(range)) if has_partial_line => {
                 notice::warn(format_args!(
                     "{} was replaced while its last line was unterminated: that line was not read, \
                      and the new file is read from its first line",
@@ -181,14 +191,14 @@ impl MonitoredShare {
                 );
                 Some(range)
             }
-            Ok(Change::Unread) => {
+            Ok(Change::NotResumable) => {
                 notice::warn(format_args!(
                     "{} has changed since it was read, and is not read again: write new data into new files",
                     path.display()
                 ));
                 None
             }
-            // It may have gone just now.
+            // The file may have just been deleted.
             Err(error) => {
                 tracing::warn!("cannot check {} for changes: {error}", path.display());
                 None
@@ -196,9 +206,9 @@ impl MonitoredShare {
         }
     }
 
-    /// A file was read to its end.
-    fn ended(&mut self, FinishedFile { path, tail }: FinishedFile) {
-        let name = name(&self.share.root, &path);
+    /// Starts tailing a file that was read to its end.
+    fn on_file_finished(&mut self, FinishedFile { path, tail }: FinishedFile) {
+        let name = name_hash(&self.share.root, &path);
         let Some(ObservedLength { length, since_ms }) = self.open.remove(&name) else { return };
         self.tails.insert(name, (Tail { length, ..tail }, since_ms));
         if self.tails.len() > 2 * MAX_TAILS {
@@ -212,17 +222,18 @@ impl MonitoredShare {
 
 impl SourceReader<RecordBatch> for WatchingReader {
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
-        if let Some(several) = split.payload.strip_prefix(BUNDLE_MAGIC) {
-            let several = postcard::from_bytes(several);
-            let several =
-                several.map_err(|e| OperatorError::fatal(format!("split {} is corrupt: {e}", split.id)))?;
-            self.several = Some((split.id, several));
+        if let Some(bundle) = split.payload.strip_prefix(BUNDLE_MAGIC) {
+            let bundle = postcard::from_bytes(bundle);
+            let bundle =
+                bundle.map_err(|e| OperatorError::fatal(format!("split {} is corrupt: {e}", split.id)))?;
+            self.bundle = Some((split.id, bundle));
             return Ok(());
         }
-        let Some(mut share) = FileShare::of(&split)? else { return self.begun.add_split(split) };
+
+        let Some(mut share) = FileShare::of(&split)? else { return self.restored_ranges.add_split(split) };
         // The rate is for all shares together.
         let context = OperatorContext { parallelism: share.of as usize, ..self.context.clone() };
-        let mut files = FileReader::new(&self.source, &context).following();
+        let mut files = FileReader::new(&self.source, &context).tailing();
         let (root, mut open) = (root(&self.source.path), HashMap::new());
         for payload in std::mem::take(&mut share.open) {
             let of_range = Split { id: split.id.clone(), payload, watermark: split.watermark };
@@ -233,47 +244,50 @@ impl SourceReader<RecordBatch> for WatchingReader {
             }
             files.add_split(encode_split(&range)?)?;
             let seen = ObservedLength { length: None, since_ms: Timestamp::MIN };
-            open.insert(name(&root, &range.path), seen);
+            open.insert(name_hash(&root, &range.path), seen);
         }
+
         let known = std::mem::take(&mut share.known).into_iter().collect();
         let tails = std::mem::take(&mut share.tails).into_iter();
         let tails = tails.map(|(name, tail)| (name, (tail, Timestamp::MIN))).collect();
         self.shares.push(MonitoredShare { share: FileShare { root, ..share }, known, files, open, tails });
-        self.next_look = Timestamp::MIN;
+        self.next_discovery = Timestamp::MIN;
         Ok(())
     }
 
     fn found(&mut self) -> Option<Split> {
-        self.several.as_mut().and_then(|(_, splits)| splits.pop_front())
+        self.bundle.as_mut().and_then(|(_, splits)| splits.pop_front())
     }
 
     fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<RecordBatch>> {
-        if let Some((id, _)) = self.several.take_if(|(_, splits)| splits.is_empty()) {
+        if let Some((id, _)) = self.bundle.take_if(|(_, splits)| splits.is_empty()) {
             return Ok(Poll::SplitEnd(id));
         }
-        let begun = self.begun.poll(now_ms)?;
-        if !matches!(begun, Poll::NeedSplit) || self.shares.is_empty() {
-            return Ok(begun);
+        let polled = self.restored_ranges.poll(now_ms)?;
+        if !matches!(polled, Poll::NeedSplit) || self.shares.is_empty() {
+            return Ok(polled);
         }
-        let onward_ms = self.onward.at(now_ms);
-        if self.next_look <= onward_ms {
-            self.look(onward_ms)?;
-            self.next_look = onward_ms.saturating_add(self.interval_ms);
+
+        let monotonic_ms = self.monotonic_time.observe(now_ms);
+        if self.next_discovery <= monotonic_ms {
+            self.discover_files(monotonic_ms)?;
+            self.next_discovery = monotonic_ms.saturating_add(self.interval_ms);
         }
-        let mut next = self.onward.shown(self.next_look);
-        for place in 0..self.shares.len() {
-            let share = &mut self.shares[place];
+
+        let mut next = self.monotonic_time.to_clock_time(self.next_discovery);
+        for index in 0..self.shares.len() {
+            let share = &mut self.shares[index];
             loop {
                 match share.files.poll(now_ms)? {
                     Poll::Batch { batch, .. } => {
                         let split = share.share.id();
-                        // The others are next.
-                        self.shares.rotate_left(place + 1);
+                        // Rotate, so that the other shares are polled first next time.
+                        self.shares.rotate_left(index + 1);
                         return Ok(Poll::Batch { split, batch });
                     }
                     Poll::SplitEnd(_) => {
-                        if let Some(ended) = share.files.take_ended() {
-                            share.ended(ended);
+                        if let Some(ended) = share.files.take_finished_file() {
+                            share.on_file_finished(ended);
                         }
                     }
                     Poll::WaitUntil(until) => {
@@ -289,12 +303,12 @@ impl SourceReader<RecordBatch> for WatchingReader {
 
     fn has_unread(&self, split: &str) -> bool {
         let of_share = |watched: &MonitoredShare| watched.share.id() == split && watched.files.has_files();
-        self.begun.has_unread(split) || self.shares.iter().any(of_share)
+        self.restored_ranges.has_unread(split) || self.shares.iter().any(of_share)
     }
 
     fn snapshot(&mut self) -> OperatorResult<Vec<Split>> {
-        let mut splits = self.begun.snapshot()?;
-        splits.extend(self.several.iter().flat_map(|(_, left)| left).cloned());
+        let mut splits = self.restored_ranges.snapshot()?;
+        splits.extend(self.bundle.iter().flat_map(|(_, left)| left).cloned());
         for MonitoredShare { share, known, files, tails, .. } in &mut self.shares {
             let open = files.snapshot()?.into_iter().map(|split| split.payload).collect();
             let tails = tails.iter().map(|(name, (tail, _))| (*name, tail.clone())).collect();
@@ -316,7 +330,7 @@ mod tests {
     use super::super::tests::source;
     use super::*;
 
-    /// All rows that there are now.
+    /// Reads all rows that are currently available.
     fn read(
         reader: &mut dyn SourceReader<RecordBatch>,
         splits: &mut dyn SplitEnumerator,
@@ -343,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_come_are_read_once_whoever_reads() {
+    fn new_files_are_read_once_across_a_rescale() {
         let directory = tempfile::tempdir().unwrap();
         let add = |name: &str| {
             std::fs::write(directory.path().join(name), format!("x,{name}\n")).unwrap();
@@ -368,13 +382,13 @@ mod tests {
         add("e");
         assert_eq!(all(&mut *splits, 999), Vec::<String>::new(), "it is not time to look");
         assert_eq!(all(&mut *splits, 1_000), ["e"]);
-        // One reader goes on with what two have read; what was not asked for is in the enumerator.
+        // Rescale from two readers to one. Unassigned splits are in the enumerator's state.
         let held: Vec<Split> = readers.iter_mut().flat_map(|reader| reader.snapshot().unwrap()).collect();
         add("f");
         let mut splits = table.enumerator(1, Some(&splits.snapshot().unwrap())).unwrap();
         splits.add_splits_back(held.clone());
         assert_eq!(read(&mut *reader(0, 1), &mut *splits, 0, 0), ["f"]);
-        // More readers than shares: some end.
+        // With more readers than shares, some readers finish immediately.
         let mut splits =
             table.enumerator(3, Some(&table.enumerator(1, None).unwrap().snapshot().unwrap())).unwrap();
         splits.next_split(0);
@@ -402,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_are_added_are_read_whoever_reads() {
+    fn appended_lines_are_read_once_across_a_restore() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log");
         let write = |text: &str| std::fs::write(&path, text).unwrap();
@@ -425,14 +439,14 @@ mod tests {
         assert_eq!(read(&mut *reader, &mut *splits, 0, 70_000), ["5"], "nothing more comes");
         write("x,1\nx,20\nx,3\nx,4\nx,56\nx,7\n");
         assert_eq!(read(&mut *reader, &mut *splits, 0, 71_000), ["7"]);
-        // Another file takes its name.
+        // The file is replaced.
         write("y,8\n");
         assert_eq!(read(&mut *reader, &mut *splits, 0, 72_000), ["8"]);
         assert!(read(&mut *reader, &mut *splits, 0, 73_000).is_empty());
     }
 
     #[test]
-    fn a_file_at_rest_is_read_whole() {
+    fn unterminated_last_line_of_an_old_file_is_read() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("old");
         std::fs::write(&path, "x,1\nx,2").unwrap();
@@ -448,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_was_replaced_is_not_read_on_where_the_other_was() {
+    fn replaced_file_is_not_resumed_at_the_old_position() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log");
         let lines = |name: &str| (0..20_000).map(|i| format!("{name},{i}\n")).collect::<String>();
@@ -456,7 +470,7 @@ mod tests {
         let mut table = source(directory.path(), CsvOptions::default());
         table.split_bytes = u64::MAX;
         let context = OperatorContext::detached("files", 0, 1);
-        let begun = |table: &FileSource, splits: &mut dyn SplitEnumerator| {
+        let snapshot_after_first_batch = |table: &FileSource, splits: &mut dyn SplitEnumerator| {
             let mut reader = table.reader(&context).unwrap();
             loop {
                 while let Some(split) = reader.found() {
@@ -472,10 +486,10 @@ mod tests {
                 }
             }
         };
-        let held = begun(&table, &mut *table.enumerator(1, None).unwrap());
+        let held = snapshot_after_first_batch(&table, &mut *table.enumerator(1, None).unwrap());
         table.selection.interval = Some(Duration::from_secs(1));
         let mut splits = table.enumerator(1, None).unwrap();
-        let watched = begun(&table, &mut *splits);
+        let watched = snapshot_after_first_batch(&table, &mut *splits);
         std::fs::write(&path, lines("y")).unwrap();
         splits.add_splits_back(watched);
         let mut reader = table.reader(&context).unwrap();
@@ -483,8 +497,8 @@ mod tests {
         table.selection.interval = None;
         let mut reader = table.reader(&context).unwrap();
         held.into_iter().for_each(|split| reader.add_split(split).unwrap());
-        let refused = reader.poll(0).unwrap_err().to_string();
-        assert!(refused.contains("log is not the file that had been read up to "), "{refused}");
+        let error = reader.poll(0).unwrap_err().to_string();
+        assert!(error.contains("log is not the file that had been read up to "), "{error}");
     }
 
     #[test]
@@ -502,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_that_is_watched_from_now_on_goes_on_where_it_was() {
+    fn enabling_monitoring_resumes_without_rereading_files() {
         let directory = tempfile::tempdir().unwrap();
         let add = |name: &str| {
             std::fs::write(directory.path().join(name), format!("x,{name}\n")).unwrap();
@@ -510,7 +524,7 @@ mod tests {
         ["a", "b"].into_iter().for_each(add);
         let mut table = source(directory.path(), CsvOptions::default());
         let mut before = table.enumerator(1, None).unwrap();
-        // One was read, the other one not.
+        // Only the first of the two files was read.
         before.next_split(0);
         table.selection.interval = Some(Duration::from_secs(1));
         add("c");

@@ -24,7 +24,8 @@ use super::pending::{ClosedFile, PendingFiles};
 /// Encoded bytes are handed to the file in portions of at least this size.
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// A Parquet encoder allocates much before it has any rows, so a partition stages this many bytes of rows before it starts one.
+/// A Parquet encoder allocates much before it has any rows, so a partition stages this many bytes of rows
+/// before it starts one.
 const STAGED_BYTES: usize = 2 << 20;
 
 /// The memory of an upload: the part being filled, and the part being sent.
@@ -46,7 +47,8 @@ pub(super) struct WriterOptions {
 pub(super) struct FileWriter {
     options: Arc<WriterOptions>,
     directory: PathBuf,
-    /// Rows that are not encoded yet, each batch less than half as long as the one before. `None` once rows go straight to the encoder.
+    /// Rows that are not encoded yet, each batch less than half as long as the one before. `None` once rows
+    /// go straight to the encoder.
     staged: Option<Vec<RecordBatch>>,
     encoder: FileEncoder,
     buffer: Vec<u8>,
@@ -57,7 +59,7 @@ struct CurrentFile {
     path: PathBuf,
     target: Target,
     written: u64,
-    /// By the steady clock.
+    /// When the file was opened, by the steady clock.
     opened_ms: i64,
 }
 
@@ -119,7 +121,8 @@ impl FileWriter {
         self.staged_bytes() + self.encoder.buffered_bytes() + self.buffer.capacity() + uploading as usize
     }
 
-    /// Frees all buffers. That takes closing the file if it is Parquet, Avro or an upload; in that case the result is true.
+    /// Frees all buffers. That takes closing the file if it is Parquet, Avro or an upload; in that case the
+    /// result is true.
     pub(super) fn release(&mut self, pending: &mut PendingFiles) -> OperatorResult<bool> {
         if is_remote(&self.directory)
             || matches!(self.options.format, FileFormat::Parquet(_) | FileFormat::Avro)
@@ -183,7 +186,7 @@ impl FileWriter {
         Ok(())
     }
 
-    /// Makes the current file whole.
+    /// Finishes the current file, and adds it to `pending`.
     pub(super) fn close(&mut self, pending: &mut PendingFiles) -> OperatorResult<()> {
         self.encode_staged()?;
         self.encoder.end_file(&mut self.buffer)?;

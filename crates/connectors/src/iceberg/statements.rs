@@ -7,7 +7,7 @@ use std::sync::Arc;
 use streamkeeper_dataflow::OperatorError;
 use streamkeeper_types::ConnectorError;
 
-use super::catalog::{self, Catalog, History, MetadataChange, is_of_catalog};
+use super::catalog::{self, Catalog, History, MetadataChange, is_catalog_option};
 use super::definition::new_table;
 use super::format::evolution::SchemaUpdate;
 use super::format::partition::Transform;
@@ -25,21 +25,21 @@ const MAX_ALTER_ATTEMPTS: usize = 20;
 struct IcebergCatalog {
     catalog: Arc<dyn Catalog>,
     default_database: String,
-    /// What each table has, to be reached without the session.
+    /// The options added to each table, so that a job can access it without the session.
     options: OptionMap,
 }
 
-fn told(error: OperatorError) -> ConnectorError {
+fn to_connector_error(error: OperatorError) -> ConnectorError {
     ConnectorError::invalid(error.to_string())
 }
 
-fn conflicted(database: &str, name: &str) -> ConnectorError {
+fn conflict_error(database: &str, name: &str) -> ConnectorError {
     ConnectorError::invalid(format!(
         "cannot alter `{database}.{name}`: the change conflicted with concurrent commits; retry"
     ))
 }
 
-/// Makes sure that the catalog can be reached.
+/// Opens the catalog, and checks that it is reachable.
 pub(crate) fn open_catalog(
     name: &str,
     given: &OptionMap,
@@ -48,7 +48,7 @@ pub(crate) fn open_catalog(
     let catalog = catalog::of(given, base_dir).map_err(ConnectorError::invalid)?;
     let mut options = given.clone();
     let default_database = options.remove("default-database").unwrap_or_else(|| "default".to_owned());
-    catalog.has_database(&default_database).map_err(told)?;
+    catalog.has_database(&default_database).map_err(to_connector_error)?;
     options.retain(|option, _| !matches!(option.as_str(), "type" | "property-version"));
     options.extend(
         [("connector", "iceberg"), ("catalog-name", name)].map(|(key, value)| (key.into(), value.into())),
@@ -58,19 +58,19 @@ pub(crate) fn open_catalog(
 
 impl IcebergCatalog {
     /// The options by which the connector finds a table, and its columns.
-    fn way_to(&self, database: &str, name: &str, schema: i32) -> OptionMap {
-        let place =
+    fn access_options(&self, database: &str, name: &str, schema: i32) -> OptionMap {
+        let identity =
             [("catalog-database", database), ("catalog-table", name), ("schema-id", &schema.to_string())];
         let mut options = self.options.clone();
-        options.extend(place.map(|(key, value)| (key.to_owned(), value.to_owned())));
+        options.extend(identity.map(|(key, value)| (key.to_owned(), value.to_owned())));
         options
     }
 
     fn create_table(&self, database: &str, name: &str, table: &ExternalTable) -> Result<(), ConnectorError> {
         let mut table = table.clone();
-        // LIKE has brought along where another table is.
+        // `CREATE TABLE … LIKE` has copied the options that locate the other table.
         if table.options.contains_key("schema-id") {
-            table.options.retain(|option, _| !is_of_catalog(option));
+            table.options.retain(|option, _| !is_catalog_option(option));
         }
         if let Some(connector) = table.options.get("connector") {
             return Err(ConnectorError::invalid(format!(
@@ -79,14 +79,16 @@ impl IcebergCatalog {
             )));
         }
         check_format(&table.options).map_err(ConnectorError::invalid)?;
+
         let new = new_table(&table).map_err(ConnectorError::invalid)?;
-        if !self.catalog.has_database(database).map_err(told)? {
+        if !self.catalog.has_database(database).map_err(to_connector_error)? {
             if database != self.default_database {
                 return Err(ConnectorError::invalid(format!("database `{database}` does not exist")));
             }
-            self.catalog.create_database(database, &OptionMap::new()).map_err(told)?;
+            self.catalog.create_database(database, &OptionMap::new()).map_err(to_connector_error)?;
         }
-        match self.catalog.create(database, name, &new).map_err(told)? {
+
+        match self.catalog.create(database, name, &new).map_err(to_connector_error)? {
             true => Ok(()),
             false => Err(ConnectorError::invalid(format!("the table `{database}.{name}` already exists"))),
         }
@@ -99,30 +101,35 @@ impl IcebergCatalog {
         set: &OptionMap,
         reset: &[String],
     ) -> Result<(), ConnectorError> {
-        let is_no_property = |option: &&String| {
-            is_of_catalog(option)
+        let is_reserved = |option: &&String| {
+            is_catalog_option(option)
                 || matches!(
                     option.as_str(),
                     "format-version" | "location" | "current-snapshot-id" | "cherry-pick-snapshot-id"
                 )
         };
-        if let Some(option) = set.keys().chain(reset).find(is_no_property) {
+        if let Some(option) = set.keys().chain(reset).find(is_reserved) {
             return Err(ConnectorError::invalid(format!(
                 "ALTER TABLE cannot change the property '{option}'"
             )));
         }
+
         for _ in 0..MAX_ALTER_ATTEMPTS {
-            let Some(table) = self.catalog.load(database, name, History::Heads).map_err(told)? else { break };
+            let Some(table) =
+                self.catalog.load(database, name, History::Heads).map_err(to_connector_error)?
+            else {
+                break;
+            };
             if self
                 .catalog
                 .commit(database, name, &table, MetadataChange::Update(Update::Properties(set, reset)))
-                .map_err(told)?
+                .map_err(to_connector_error)?
                 .is_some()
             {
                 return Ok(());
             }
         }
-        Err(conflicted(database, name))
+        Err(conflict_error(database, name))
     }
 }
 
@@ -132,47 +139,53 @@ impl ExternalCatalog for IcebergCatalog {
     }
 
     fn databases(&self) -> Result<Vec<String>, ConnectorError> {
-        self.catalog.databases().map_err(told)
+        self.catalog.databases().map_err(to_connector_error)
     }
 
     fn has_database(&self, database: &str) -> Result<bool, ConnectorError> {
-        self.catalog.has_database(database).map_err(told)
+        self.catalog.has_database(database).map_err(to_connector_error)
     }
 
     fn tables(&self, database: &str) -> Result<Vec<String>, ConnectorError> {
-        self.catalog.tables(database).map_err(told)
+        self.catalog.tables(database).map_err(to_connector_error)
     }
 
     fn table(&self, database: &str, name: &str) -> Result<Option<ExternalTable>, ConnectorError> {
         let metadata_table = MetadataTable::of(name);
         let base = metadata_table.map_or(name, |(base, _)| base);
-        let Some(table) = self.catalog.load(database, base, History::Heads).map_err(told)? else {
+        let Some(table) = self.catalog.load(database, base, History::Heads).map_err(to_connector_error)?
+        else {
             return Ok(None);
         };
         if let Some((_, kind)) = metadata_table {
             let columns = kind.columns(&table.metadata).into_iter().map(|field| (field, None)).collect();
-            let options = self.way_to(database, name, 0);
+            let options = self.access_options(database, name, 0);
             return Ok(Some(ExternalTable { columns, options, ..ExternalTable::default() }));
         }
+
         let (metadata, schema) = (&table.metadata, &table.metadata.schema);
         let columns = schema.columns.iter().map(|column| Ok((column.to_sql()?, column.doc.clone())));
-        let columns = columns.collect::<Result<_, String>>().map_err(|why| told(table.wrong(why)))?;
+        let columns = columns
+            .collect::<Result<_, String>>()
+            .map_err(|reason| to_connector_error(table.invalid(reason)))?;
         let name_of = |id: i32| schema.columns.iter().find(|column| column.id == id).map(|c| c.name.clone());
         let by_column = metadata.spec.fields.iter().filter(|field| field.transform == Transform::Identity);
         let mut options = metadata.properties.clone();
         let comment = options.remove("comment");
-        // Whoever may change a table has no say in where its readers log in.
-        options.retain(|option, _| !is_of_catalog(option));
+
+        // A user who can alter a table must not be able to redirect its readers' credentials.
+        options.retain(|option, _| !is_catalog_option(option));
         // As in Flink, properties are also options. But `tag` is a common name for a mere label.
         options.retain(|option, value| option != "tag" || metadata.reference(value).is_some());
-        options.extend(self.way_to(database, name, schema.id));
+        options.extend(self.access_options(database, name, schema.id));
         let added = metadata.added_columns();
         if !added.is_empty() && added.iter().all(|name| !name.contains(';')) {
             options.insert(ADDED_COLUMNS.to_owned(), added.join(";"));
         }
+
         Ok(Some(ExternalTable {
             columns,
-            // A key within a struct is none for SQL.
+            // A key on a nested field cannot be a SQL primary key.
             primary_key: schema
                 .identifiers
                 .iter()
@@ -192,7 +205,7 @@ impl ExternalCatalog for IcebergCatalog {
         change: ColumnChange<'_>,
     ) -> Result<(), ConnectorError> {
         let load = || {
-            let table = self.catalog.load(database, name, History::Heads).map_err(told)?;
+            let table = self.catalog.load(database, name, History::Heads).map_err(to_connector_error)?;
             table.ok_or_else(|| {
                 ConnectorError::invalid(format!("`{database}.{name}` is not a table that can be altered"))
             })
@@ -211,12 +224,12 @@ impl ExternalCatalog for IcebergCatalog {
                 }
                 _ => break,
             };
-            let update = update.map_err(|why| told(table.wrong(why)))?;
+            let update = update.map_err(|reason| to_connector_error(table.invalid(reason)))?;
             if update.is_applied(&table.metadata)
                 || self
                     .catalog
                     .commit(database, name, &table, MetadataChange::Schema(&update))
-                    .map_err(told)?
+                    .map_err(to_connector_error)?
                     .is_some()
             {
                 return Ok(());
@@ -230,7 +243,7 @@ impl ExternalCatalog for IcebergCatalog {
                 break;
             }
         }
-        Err(conflicted(database, name))
+        Err(conflict_error(database, name))
     }
 
     fn procedures(&self, namespace: &str) -> &'static [(&'static str, &'static [&'static str])] {
@@ -263,11 +276,11 @@ impl ExternalCatalog for IcebergCatalog {
                 let comment = comment.map(|comment| ("comment".to_owned(), comment.to_owned()));
                 self.catalog
                     .create_database(database, &options.iter().cloned().chain(comment).collect())
-                    .map_err(told)
+                    .map_err(to_connector_error)
             }
-            Change::DropDatabase => self.catalog.drop_database(database).map_err(told),
+            Change::DropDatabase => self.catalog.drop_database(database).map_err(to_connector_error),
             Change::CreateTable { name, table } => self.create_table(database, name, table),
-            Change::DropTable { name } => self.catalog.drop_table(database, name).map_err(told),
+            Change::DropTable { name } => self.catalog.drop_table(database, name).map_err(to_connector_error),
             Change::AlterOptions { name, set, reset } => {
                 self.alter(database, name, &set.iter().cloned().collect(), reset)
             }

@@ -72,94 +72,95 @@ impl Storage {
         )))
     }
 
-    fn with<T>(
+    fn with_path<T>(
         &self,
         what: &str,
         location: &str,
         work: impl FnOnce(&Path) -> io::Result<T>,
     ) -> OperatorResult<T> {
         work(&self.path(location)?)
-            .map_err(|e| shown(&OperatorError::io(format!("cannot {what} {location}"), &e)))
+            .map_err(|e| redacted(&OperatorError::io(format!("cannot {what} {location}"), &e)))
     }
 
     pub(super) fn read(&self, location: &str) -> OperatorResult<Vec<u8>> {
-        self.with("read", location, whole)
+        self.with_path("read", location, read_whole_file)
     }
 
-    pub(super) fn read_if_there(&self, location: &str) -> OperatorResult<Option<Vec<u8>>> {
-        self.with("read", location, |path| if_there(whole(path)))
+    pub(super) fn read_if_exists(&self, location: &str) -> OperatorResult<Option<Vec<u8>>> {
+        self.with_path("read", location, |path| none_if_missing(read_whole_file(path)))
     }
 
     pub(super) fn has(&self, location: &str) -> OperatorResult<bool> {
-        self.with("access", location, |path| Ok(if_there(RangeFile::open(path))?.is_some()))
+        self.with_path("access", location, |path| Ok(none_if_missing(RangeFile::open(path))?.is_some()))
     }
 
-    /// Whether there is such a directory; in S3, anything below it.
+    /// Whether the directory exists. In S3 it does if any object is below it.
     pub(super) fn has_directory(&self, location: &str) -> OperatorResult<bool> {
-        let about = self.with("access", location, |path| if_there(disk::about(path)))?;
+        let about = self.with_path("access", location, |path| none_if_missing(disk::about(path)))?;
         Ok(about.is_some_and(|about| about.kind == Kind::Directory))
     }
 
-    /// The names of the directories, or else the files, in a directory.
+    /// The names of a directory's entries of this kind.
     pub(super) fn list(&self, location: &str, kind: Kind) -> OperatorResult<Vec<String>> {
-        let found = self.with("list", location, |path| if_there(disk::list(path)))?.unwrap_or_default();
+        let found =
+            self.with_path("list", location, |path| none_if_missing(disk::list(path)))?.unwrap_or_default();
         Ok(found.into_iter().filter(|(_, about)| about.kind == kind).map(|(name, _)| name).collect())
     }
 
-    /// Writes a file, in the place of one that is there.
+    /// Writes a file, replacing any existing one.
     pub(super) fn write(&self, location: &str, bytes: Vec<u8>) -> OperatorResult<()> {
-        self.with("write", location, |path| {
+        self.with_path("write", location, |path| {
             if is_remote(path) {
                 return disk::write_object(path, bytes, true).map(drop);
             }
             let hidden =
                 path.with_file_name(format!(".{:032x}.tmp", super::uuid().map_err(io::Error::other)?));
-            durably(path, || {
+            write_durably(path, || {
                 private::write_new_for_all(&hidden, &bytes)?;
                 std::fs::rename(&hidden, path)
             })
         })
     }
 
-    /// Writes a file unless there is one: of all who try, one succeeds.
+    /// Creates a file, or returns false if it exists. Of several concurrent callers, only one succeeds.
     pub(super) fn write_new(&self, location: &str, bytes: Vec<u8>) -> OperatorResult<bool> {
-        self.with("write", location, |path| match is_remote(path) {
+        self.with_path("write", location, |path| match is_remote(path) {
             true => disk::write_object(path, bytes, false),
-            false => durably(path, || private::write_new_for_all(path, &bytes)),
+            false => write_durably(path, || private::write_new_for_all(path, &bytes)),
         })
     }
 
     pub(super) fn remove(&self, location: &str) -> OperatorResult<()> {
-        self.with("remove", location, |path| if_there(disk::remove_file(path)).map(drop))
+        self.with_path("remove", location, |path| none_if_missing(disk::remove_file(path)).map(drop))
     }
 
-    /// Removes a directory with all that is in it.
+    /// Removes a directory recursively.
     pub(super) fn remove_all(&self, location: &str) -> OperatorResult<()> {
-        self.with("remove", location, |path| match is_remote(path) {
+        self.with_path("remove", location, |path| match is_remote(path) {
             true => disk::all_below(path)?.iter().try_for_each(|(object, _)| disk::remove_file(object)),
-            false => if_there(std::fs::remove_dir_all(path)).map(drop),
+            false => none_if_missing(std::fs::remove_dir_all(path)).map(drop),
         })
     }
 }
 
-/// An error that may quote a path, for people.
-pub(super) fn shown(error: &OperatorError) -> OperatorError {
-    reworded(error, logins::hidden(&error.to_string()))
+/// Redacts the credentials in any path that an error quotes.
+pub(super) fn redacted(error: &OperatorError) -> OperatorError {
+    with_message(error, logins::hidden(&error.to_string()))
 }
 
 /// The same kind of error with another text.
-pub(super) fn reworded(error: &OperatorError, text: String) -> OperatorError {
+pub(super) fn with_message(error: &OperatorError, text: String) -> OperatorError {
     error.with_message(text)
 }
 
-fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+fn none_if_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
         other => other.map(Some),
     }
 }
 
-fn whole(path: &Path) -> io::Result<Vec<u8>> {
+fn read_whole_file(path: &Path) -> io::Result<Vec<u8>> {
     let (parts, about) = RangeFile::open(path)?;
     match usize::try_from(about.length) {
         Ok(length @ ..=MAX_DOCUMENT_BYTES) => parts.read(0, length),
@@ -170,8 +171,8 @@ fn whole(path: &Path) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Makes the directories of a file, lets it be written, and syncs the directories that have changed.
-fn durably<T>(path: &Path, write: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+/// Creates a file's parent directories, calls `write`, and syncs the directories that have changed.
+fn write_durably<T>(path: &Path, write: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let directories = || path.ancestors().skip(1);
     let new = directories().take_while(|directory| !directory.exists()).count();
     directories().take(1).try_for_each(std::fs::create_dir_all)?;

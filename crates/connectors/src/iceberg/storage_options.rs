@@ -1,6 +1,7 @@
 //! Translates Iceberg's storage options into the S3 settings of [`streamkeeper_files`].
 //!
-//! Invariant: a storage option is either applied, known to be unnecessary, or reported by [`ignored_options`].
+//! Invariant: a storage option is either applied, known to be unnecessary, or reported by
+//! [`ignored_options`].
 
 use crate::api::connector::OptionMap;
 

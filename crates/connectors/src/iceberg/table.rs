@@ -22,7 +22,7 @@ pub(super) struct Table {
     /// `database.table`, for messages.
     pub(super) name: String,
     pub(super) metadata: Metadata,
-    /// Where the metadata is.
+    /// The location of the metadata file.
     pub(super) file: String,
     pub(super) storage: Storage,
     /// Whether the catalog was asked only for the snapshots that branches and tags point to.
@@ -32,17 +32,17 @@ pub(super) struct Table {
 }
 
 impl Table {
-    /// What is wrong with it, or with what is asked of it.
-    pub(super) fn wrong(&self, why: impl fmt::Display) -> OperatorError {
-        OperatorError::fatal(format!("Iceberg table `{}`: {why}", self.name))
+    /// A fatal error that names this table.
+    pub(super) fn invalid(&self, reason: impl fmt::Display) -> OperatorError {
+        OperatorError::fatal(format!("Iceberg table `{}`: {reason}", self.name))
     }
 
-    /// Makes sure that it is the table of which a checkpoint speaks.
-    pub(super) fn check_same(&self, uuid: &str) -> OperatorResult<()> {
+    /// Checks that this is still the table with the UUID that a checkpoint recorded.
+    pub(super) fn check_uuid(&self, uuid: &str) -> OperatorResult<()> {
         if uuid.is_empty() || self.metadata.uuid == uuid {
             return Ok(());
         }
-        Err(self.wrong(
+        Err(self.invalid(
             "the table was dropped and recreated since the job started: start the job without its state",
         ))
     }
@@ -52,18 +52,26 @@ impl Table {
         self.metadata.schemas.iter().find(|schema| Some(schema.id) == id).unwrap_or(&self.metadata.schema)
     }
 
-    /// The column of a schema that a table of SQL declares.
-    pub(super) fn declared<'s>(&self, schema: &'s Schema, field: &Field) -> OperatorResult<&'s Column> {
+    /// Finds the Iceberg column for a declared SQL column, and checks its type.
+    pub(super) fn declared_column<'s>(
+        &self,
+        schema: &'s Schema,
+        field: &Field,
+    ) -> OperatorResult<&'s Column> {
         let column = schema.named(&field.name).ok_or_else(|| {
             let names: Vec<&str> = schema.columns.iter().map(|column| column.name.as_str()).collect();
-            self.wrong(format!("there is no column `{}`; the columns are: {}", field.name, names.join(", ")))
+            self.invalid(format!(
+                "there is no column `{}`; the columns are: {}",
+                field.name,
+                names.join(", ")
+            ))
         })?;
-        column.check(&field.data_type).map_err(|why| self.wrong(why))?;
+        column.check(&field.data_type).map_err(|reason| self.invalid(reason))?;
         Ok(column)
     }
 
     pub(super) fn snapshot(&self, id: i64) -> OperatorResult<&Snapshot> {
-        self.metadata.snapshot(id).map_err(|why| self.wrong(why))
+        self.metadata.snapshot(id).map_err(|reason| self.invalid(reason))
     }
 
     /// The snapshot that a commit to a branch builds on. A new branch starts at the head of the main branch.
@@ -72,15 +80,16 @@ impl Table {
         id.map(|id| self.snapshot(id)).transpose()
     }
 
-    /// Visits the expired ancestors of `oldest`, newest first, until `visit` returns a result. They are found in
-    /// the table's earlier metadata files, so the search ends without a result where those end.
+    /// Visits the expired ancestors of `oldest`, newest first, until `visit` returns a result. They are found
+    /// in the table's earlier metadata files, so the search ends without a result where those end.
     pub(super) fn search_expired<T>(
         &self,
         oldest: &Snapshot,
         mut visit: impl FnMut(&Snapshot) -> Option<T>,
     ) -> OperatorResult<Option<T>> {
         let files = self.metadata.previous_files();
-        // Files that were written well after `oldest` have no more of its ancestors than the one that added it.
+        // Files that were written well after `oldest` have no more of its ancestors than the one that added
+        // it.
         let end =
             files.iter().position(|(time_ms, _)| *time_ms > oldest.time_ms).map_or(files.len(), |at| at + 1);
         let (mut child, mut parent) = (oldest.id, oldest.parent);
@@ -99,13 +108,13 @@ impl Table {
 
     /// `None`: the file was deleted, or the catalog's clients cannot read it.
     fn earlier_metadata(&self, file: &str) -> OperatorResult<Option<Metadata>> {
-        let parsed = match self.storage.read_if_there(file) {
+        let parsed = match self.storage.read_if_exists(file) {
             Ok(bytes) => bytes.map(Metadata::parse_file).transpose(),
             Err(error) if error.is_recoverable() => return Err(error),
             Err(error) => Err(error.to_string()),
         };
-        Ok(parsed.unwrap_or_else(|why| {
-            tracing::warn!("skipping the earlier metadata file {file}: {why}");
+        Ok(parsed.unwrap_or_else(|reason| {
+            tracing::warn!("skipping the earlier metadata file {file}: {reason}");
             None
         }))
     }
@@ -120,11 +129,15 @@ impl Table {
     pub(super) fn manifests(&self, snapshot: &Snapshot) -> OperatorResult<Vec<Manifest>> {
         let list = &snapshot.manifest_list;
         read_list(&self.storage.read(list)?)
-            .map_err(|why| self.wrong(format!("{list} cannot be read: {why}")))
+            .map_err(|reason| self.invalid(format!("{list} cannot be read: {reason}")))
     }
 
-    /// Gives the files of a manifest that are in the table.
-    pub(super) fn live(&self, manifest: &Manifest, mut take: impl FnMut(Entry)) -> OperatorResult<()> {
+    /// Passes a manifest's live entries to `take`.
+    pub(super) fn for_each_live_entry(
+        &self,
+        manifest: &Manifest,
+        mut take: impl FnMut(Entry),
+    ) -> OperatorResult<()> {
         if !manifest.has_live_files() {
             return Ok(());
         }
@@ -135,9 +148,9 @@ impl Table {
         })
     }
 
-    /// Gives also those that it tells to be deleted.
+    /// Passes all of a manifest's entries to `take`, including deleted ones.
     pub(super) fn entries(&self, manifest: &Manifest, take: impl FnMut(Entry)) -> OperatorResult<()> {
         let read = manifest.read(&self.storage.read(&manifest.path)?, &self.metadata, take);
-        read.map_err(|why| self.wrong(format!("{} cannot be read: {why}", manifest.path)))
+        read.map_err(|reason| self.invalid(format!("{} cannot be read: {reason}", manifest.path)))
     }
 }

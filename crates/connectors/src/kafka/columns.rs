@@ -28,9 +28,9 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
 #[derive(Debug, Clone)]
 pub(super) struct RecordPart {
     pub(super) format: Format,
-    /// Of the physical columns.
+    /// The indices of this part's physical columns.
     pub(super) columns: Vec<usize>,
-    /// By the names that they have in the record.
+    /// The same columns, with the names that they have in the record.
     pub(super) fields: Vec<Field>,
 }
 
@@ -55,6 +55,7 @@ impl Columns {
         }
         options.required("key.format")?;
         options.required("value.format")?;
+
         let prefix = options.get("key.fields-prefix").unwrap_or_default();
         let key = Format::from_options(&options.within("key."))?;
         let value = Format::from_options(&options.within("value."))?;
@@ -65,6 +66,7 @@ impl Columns {
                 table.name
             )));
         }
+
         let includes_key = includes_key(options)?;
         let plain = |at: &usize| {
             let Field { name, data_type } = &table.columns[*at];
@@ -80,8 +82,8 @@ impl Columns {
         table: &TableDescriptor,
         options: &Options<'_>,
     ) -> Result<Self, ConnectorError> {
-        let given = |name| options.get(name).is_some();
-        let value_format = match (given("format"), given("value.format")) {
+        let is_set = |name| options.get(name).is_some();
+        let value_format = match (is_set("format"), is_set("value.format")) {
             (true, true) => {
                 return Err(ConnectorError::invalid(format!(
                     "table `{}`: 'format' and 'value.format' are the same option; set only one of them",
@@ -91,6 +93,7 @@ impl Columns {
             (_, true) => Format::from_options(&options.within("value."))?,
             _ => Format::from_options(options)?,
         };
+
         let prefix = options.get("key.fields-prefix").unwrap_or_default();
         let includes_key = includes_key(options)?;
         let key = match (options.get("key.format"), options.get("key.fields")) {
@@ -124,22 +127,7 @@ impl Columns {
                 Some((Format::from_options(&options.within("key."))?, columns))
             }
         };
-        let key = key.map(|(format, columns)| {
-            let fields = columns.iter().map(|at| {
-                let Field { name, data_type } = &table.columns[*at];
-                let plain = name.strip_prefix(prefix).ok_or_else(|| {
-                    options.invalid(
-                        "key.fields-prefix",
-                        prefix,
-                        &format!("a prefix of the key column `{name}`"),
-                    )
-                })?;
-                Ok(Field::new(plain, data_type.clone()))
-            });
-            let fields = fields.collect::<Result<Vec<_>, ConnectorError>>()?;
-            format.check(&fields)?;
-            Ok::<_, ConnectorError>(RecordPart { format, columns, fields })
-        });
+        let key = key.map(|(format, columns)| key_part(table, options, prefix, format, columns));
         let key = key.transpose()?;
         Self::with_value(table, value_format, key, includes_key)
     }
@@ -157,6 +145,26 @@ impl Columns {
         format.check(&fields)?;
         Ok(Self { key, value: RecordPart { format, columns, fields } })
     }
+}
+
+/// Describes the record key. All its columns must start with `prefix`, which the format does not see.
+fn key_part(
+    table: &TableDescriptor,
+    options: &Options<'_>,
+    prefix: &str,
+    format: Format,
+    columns: Vec<usize>,
+) -> Result<RecordPart, ConnectorError> {
+    let fields = columns.iter().map(|at| {
+        let Field { name, data_type } = &table.columns[*at];
+        let plain = name.strip_prefix(prefix).ok_or_else(|| {
+            options.invalid("key.fields-prefix", prefix, &format!("a prefix of the key column `{name}`"))
+        })?;
+        Ok(Field::new(plain, data_type.clone()))
+    });
+    let fields = fields.collect::<Result<Vec<_>, ConnectorError>>()?;
+    format.check(&fields)?;
+    Ok(RecordPart { format, columns, fields })
 }
 
 fn includes_key(options: &Options<'_>) -> Result<bool, ConnectorError> {

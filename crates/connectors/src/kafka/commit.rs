@@ -34,53 +34,55 @@ pub(super) struct PendingTransaction {
 /// committed.
 #[derive(Default)]
 pub(super) struct TransactionalIdPool {
-    spare: Mutex<IdPoolState>,
-    /// What earlier runs have left was looked for in this process.
-    has_looked: AtomicBool,
+    state: Mutex<IdPoolState>,
+    /// Whether this process has already searched for transactions that earlier runs left open.
+    has_checked_lingering: AtomicBool,
 }
 
 #[derive(Default)]
 struct IdPoolState {
-    /// Each with the first checkpoint that does not hold it, once there is one.
+    /// The committed ids, each with the first checkpoint that no longer contains its transaction, once that
+    /// is taken.
     ids: Vec<(String, Option<CheckpointId>)>,
-    /// The last that is complete.
+    /// The latest completed checkpoint.
     complete: CheckpointId,
 }
 
 impl TransactionalIdPool {
-    fn spare(&self) -> MutexGuard<'_, IdPoolState> {
-        self.spare.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, IdPoolState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn committed(&self, checkpoint: CheckpointId, id: String) {
-        let mut spare = self.spare();
-        spare.complete = spare.complete.max(checkpoint);
-        spare.ids.push((id, None));
+        let mut state = self.state();
+        state.complete = state.complete.max(checkpoint);
+        state.ids.push((id, None));
     }
 
     /// Whether the id's last transaction was committed in this process, and it was not used again.
     pub(super) fn was_committed(&self, id: &str) -> bool {
-        self.spare().ids.iter().any(|(committed, _)| committed == id)
+        self.state().ids.iter().any(|(committed, _)| committed == id)
     }
 
-    /// The writer whose ids begin so takes a snapshot: what was committed by now is not in it.
+    /// Records a snapshot of the writer with this id prefix. It does not contain the transactions committed
+    /// so far.
     pub(super) fn snapshot(&self, prefix: &str, checkpoint: CheckpointId) {
-        let mut spare = self.spare();
-        let own = spare.ids.iter_mut().filter(|(id, _)| is_own(id, prefix));
+        let mut state = self.state();
+        let own = state.ids.iter_mut().filter(|(id, _)| is_own(id, prefix));
         own.for_each(|(_, absent)| *absent = absent.or(Some(checkpoint)));
     }
 
     /// An id that the writer can use again.
     pub(super) fn take(&self, prefix: &str) -> Option<String> {
-        let mut spare = self.spare();
-        let complete = spare.complete;
+        let mut state = self.state();
+        let complete = state.complete;
         let is_free = |absent: Option<CheckpointId>| absent.is_some_and(|absent| absent <= complete);
-        let at = spare.ids.iter().position(|(id, absent)| is_own(id, prefix) && is_free(*absent))?;
-        Some(spare.ids.swap_remove(at).0)
+        let at = state.ids.iter().position(|(id, absent)| is_own(id, prefix) && is_free(*absent))?;
+        Some(state.ids.swap_remove(at).0)
     }
 }
 
-/// Whether an id is one of the writer whose ids begin so.
+/// Whether an id belongs to the writer with this prefix.
 fn is_own(id: &str, prefix: &str) -> bool {
     id.strip_prefix(prefix).is_some_and(|number| number.starts_with('-'))
 }
@@ -88,7 +90,7 @@ fn is_own(id: &str, prefix: &str) -> bool {
 pub(super) struct KafkaCommitter {
     prefix: String,
     uid: String,
-    spare: Arc<TransactionalIdPool>,
+    id_pool: Arc<TransactionalIdPool>,
     client: Mutex<Client>,
 }
 
@@ -97,9 +99,9 @@ impl KafkaCommitter {
         settings: Settings,
         prefix: String,
         uid: String,
-        spare: Arc<TransactionalIdPool>,
+        id_pool: Arc<TransactionalIdPool>,
     ) -> Self {
-        Self { prefix, uid, spare, client: Mutex::new(Client::new(settings)) }
+        Self { prefix, uid, id_pool, client: Mutex::new(Client::new(settings)) }
     }
 }
 
@@ -112,22 +114,27 @@ fn decode(committables: &[Committable]) -> OperatorResult<Vec<PendingTransaction
 }
 
 impl KafkaCommitter {
-    /// Commits transactions, and gives their numbers and ids to `done`; also those that the broker has ended itself.
-    fn end(&self, committables: &[Committable], done: impl Fn(CheckpointId, String)) -> OperatorResult<()> {
+    /// Commits transactions, and passes each one's checkpoint and id to `done`, even if the broker has
+    /// aborted it.
+    fn commit_transactions(
+        &self,
+        committables: &[Committable],
+        done: impl Fn(CheckpointId, String),
+    ) -> OperatorResult<()> {
         let mut client = self.client.lock().unwrap_or_else(PoisonError::into_inner);
         for PendingTransaction { checkpoint, id, producer: (producer, epoch), rows } in decode(committables)?
         {
             match client.end_transaction(&id, ProducerId { id: producer, epoch }, true) {
-                // A commit that is repeated succeeds until the id is used again, after a later checkpoint. So this one was aborted, or an older
-                // checkpoint than the last is restored.
+                // A commit that is repeated succeeds until the id is used again, after a later checkpoint. So
+                // this one was aborted, or an older checkpoint than the last is restored.
                 Err(error) if error.code().is_some_and(|code| code.is_fenced()) => {
-                    let why = "it was not committed within 'transaction.timeout.ms' (the job or the broker was \
+                    let reason = "it was not committed within 'transaction.timeout.ms' (the job or the broker was \
                      down for longer), unless the job was restored from an older savepoint, after \
                      which the rows were committed";
                     notice::lost(
                         rows,
                         format_args!(
-                            "the broker has aborted the transaction of checkpoint {checkpoint}: {error}; {why}"
+                            "the broker has aborted the transaction of checkpoint {checkpoint}: {error}; {reason}"
                         ),
                     );
                     done(checkpoint, id);
@@ -144,7 +151,7 @@ impl KafkaCommitter {
 
 impl Committer for KafkaCommitter {
     fn commit(&self, committables: &[Committable]) -> OperatorResult<()> {
-        self.end(committables, |checkpoint, id| self.spare.committed(checkpoint, id))
+        self.commit_transactions(committables, |checkpoint, id| self.id_pool.committed(checkpoint, id))
     }
 
     fn recover(
@@ -153,10 +160,10 @@ impl Committer for KafkaCommitter {
         attempt: Option<u32>,
         committables: &[Committable],
     ) -> OperatorResult<()> {
-        self.end_all(lineage, attempt, committables, &[])
+        self.commit_and_abort_lingering(lineage, attempt, committables, &[])
     }
 
-    /// After `transaction.timeout.ms`.
+    /// The broker aborts a transaction after `transaction.timeout.ms`.
     fn expires(&self) -> bool {
         true
     }
@@ -168,28 +175,28 @@ impl Committer for KafkaCommitter {
         committables: &[Committable],
         held: &[Committable],
     ) -> OperatorResult<()> {
-        self.end_all(lineage, Some(attempt), committables, held)
+        self.commit_and_abort_lingering(lineage, Some(attempt), committables, held)
     }
 }
 
 impl KafkaCommitter {
-    /// Commits transactions, and aborts all others of earlier attempts that are open, but for those that are held.
-    fn end_all(
+    /// Commits transactions, and aborts the other open ones of earlier attempts, except for those in `held`.
+    fn commit_and_abort_lingering(
         &self,
         lineage: &str,
         attempt: Option<u32>,
         committables: &[Committable],
         held: &[Committable],
     ) -> OperatorResult<()> {
-        // Their writers are gone.
-        self.end(committables, |_, _| {})?;
+        // The ids are not returned to the pool, because their writers no longer exist.
+        self.commit_transactions(committables, |_, _| {})?;
         let kept = decode(committables)?.into_iter().chain(decode(held)?);
         let kept: BTreeSet<String> = kept.map(|written| written.id).collect();
         let mut client = self.client.lock().unwrap_or_else(PoisonError::into_inner);
         let open = match client.open_transactions() {
             Ok(open) => open,
             Err(error) => {
-                // Brokers before 3.0 cannot tell.
+                // Brokers before 3.0 cannot list transactions.
                 notice::warn(format_args!(
                     "cannot list lingering transactions ({error}): read_committed consumers may \
                      block until they time out"
@@ -197,32 +204,33 @@ impl KafkaCommitter {
                 return Ok(());
             }
         };
-        let ours = ids::of_run(&self.prefix, lineage, &self.uid);
-        let is_left = |id: &String| {
+
+        let ours = ids::run_prefix(&self.prefix, lineage, &self.uid);
+        let is_lingering = |id: &String| {
             id.strip_prefix(&ours).is_some_and(|rest| {
                 let earlier = rest.split('-').next().and_then(|number| number.parse::<u32>().ok());
                 !kept.contains(id)
                     && attempt.is_none_or(|attempt| earlier.is_none_or(|earlier| earlier < attempt))
             })
         };
-        for (id, _) in open.iter().filter(|(id, has_records)| *has_records && is_left(id)) {
-            // The next producer of an id aborts what the last one had begun.
+        for (id, _) in open.iter().filter(|(id, has_records)| *has_records && is_lingering(id)) {
+            // Initializing a new producer for an id aborts its open transaction.
             client.producer_id(Some(id)).map_err(failure)?;
         }
         Ok(())
     }
 }
 
-/// Ends what earlier runs of any job with this prefix have left open here when they were killed, once in a process and in the background: readers
-/// of committed records wait for it.
-pub(super) fn abort_left(settings: &Settings, prefix: &str, spare: &TransactionalIdPool) {
-    if spare.has_looked.swap(true, Ordering::Relaxed) {
+/// Aborts the transactions with this prefix that killed processes on this machine left open, because they
+/// block `read_committed` consumers. Runs once per process, in the background.
+pub(super) fn abort_orphaned_transactions(settings: &Settings, prefix: &str, id_pool: &TransactionalIdPool) {
+    if id_pool.has_checked_lingering.swap(true, Ordering::Relaxed) {
         return;
     }
     let (mut client, prefix) = (Client::new(settings.clone()), prefix.to_owned());
-    let look = move || {
+    let abort = move || {
         let aborted = client.open_transactions().and_then(|open| {
-            let left = left_by_the_dead(&prefix, &open);
+            let left = orphaned_transactions(&prefix, &open);
             left.into_iter().try_for_each(|id| {
                 client.producer_id(Some(id))?;
                 tracing::info!("aborted transaction '{id}', which a killed process had left open");
@@ -233,18 +241,20 @@ pub(super) fn abort_left(settings: &Settings, prefix: &str, spare: &Transactiona
             tracing::info!("cannot abort the transactions that killed processes left open: {error}");
         }
     };
-    if let Err(error) = std::thread::Builder::new().name("kafka-left".into()).spawn(look) {
+    if let Err(error) = std::thread::Builder::new().name("kafka-left".into()).spawn(abort) {
         tracing::warn!("cannot start a thread to look for open transactions: {error}");
     }
 }
 
-/// Those whose writer's process has ended and that no checkpoint holds. A writer begins its next transaction before a checkpoint can hold the
-/// last one: so the only one of a writer is in none.
-fn left_by_the_dead<'a>(prefix: &str, open: &'a [(String, bool)]) -> Vec<&'a str> {
+/// The transactions whose writer's process has died and that are in no checkpoint. A writer begins its next
+/// transaction before the previous one can enter a checkpoint, so its only open transaction is in none.
+fn orphaned_transactions<'a>(prefix: &str, open: &'a [(String, bool)]) -> Vec<&'a str> {
     let mut by_writer: BTreeMap<&str, Vec<&(String, bool)>> = BTreeMap::new();
     for transaction in open {
         let is_ours = transaction.0.strip_prefix(prefix).is_some_and(|rest| rest.starts_with('-'));
-        if let Some((writer, true)) = ids::writer(&transaction.0).filter(|_| is_ours) {
+        if let Some((writer, true)) = ids::writer(&transaction.0)
+            && is_ours
+        {
             by_writer.entry(writer).or_default().push(transaction);
         }
     }
@@ -260,14 +270,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_dead_have_left_is_aborted_unless_a_checkpoint_may_hold_it() {
-        let alive = ids::of_writer("shop-l-u-a", 0, 0, 1);
+    fn transaction_of_a_dead_process_is_aborted_unless_it_may_be_checkpointed() {
+        let alive = ids::writer_prefix("shop-l-u-a", 0, 0, 1);
         let process = alive.split('-').nth(5).unwrap();
-        // Others have its number now.
+        // Simulates a dead process whose pid was reused.
         let dead = |subtask: usize| alive.replace(process, &format!("{process}{subtask}"));
         let open = [
             (format!("{}-1", dead(1)), true),
-            // In a checkpoint, or about to be; the next one has no records yet, or some.
+            // These may be in a checkpoint, because their writer has begun another transaction, with or
+            // without records.
             (format!("{}-1", dead(2)), true),
             (format!("{}-2", dead(2)), false),
             (format!("{}-3", dead(3)), true),
@@ -275,21 +286,21 @@ mod tests {
             (format!("{}-1", dead(4)), false),
             (format!("{alive}-1"), true),
         ];
-        assert_eq!(left_by_the_dead("shop", &open), [open[0].0.as_str()]);
-        assert!(left_by_the_dead("sho", &open).is_empty());
+        assert_eq!(orphaned_transactions("shop", &open), [open[0].0.as_str()]);
+        assert!(orphaned_transactions("sho", &open).is_empty());
     }
 
     #[test]
-    fn an_id_is_used_again_when_no_restore_needs_it_and_by_its_writer_alone() {
-        let spare = TransactionalIdPool::default();
-        spare.committed(1, "p-0-1".into());
-        spare.committed(1, "p-01-1".into());
-        assert_eq!(spare.take("p-0"), None, "a restore of checkpoint 1 commits it again");
-        spare.snapshot("p-0", 3);
-        spare.committed(2, "p-0-2".into());
-        assert_eq!(spare.take("p-0"), None, "and so may one of checkpoint 2");
-        spare.committed(3, "p-0-3".into());
-        assert_eq!(spare.take("p-0").as_deref(), Some("p-0-1"));
-        assert_eq!((spare.take("p-0"), spare.take("p-01")), (None, None));
+    fn id_is_reused_only_by_its_writer_once_no_restore_needs_it() {
+        let id_pool = TransactionalIdPool::default();
+        id_pool.committed(1, "p-0-1".into());
+        id_pool.committed(1, "p-01-1".into());
+        assert_eq!(id_pool.take("p-0"), None, "a restore of checkpoint 1 commits it again");
+        id_pool.snapshot("p-0", 3);
+        id_pool.committed(2, "p-0-2".into());
+        assert_eq!(id_pool.take("p-0"), None, "and so may one of checkpoint 2");
+        id_pool.committed(3, "p-0-3".into());
+        assert_eq!(id_pool.take("p-0").as_deref(), Some("p-0-1"));
+        assert_eq!((id_pool.take("p-0"), id_pool.take("p-01")), (None, None));
     }
 }

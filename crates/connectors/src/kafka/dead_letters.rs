@@ -44,8 +44,8 @@ impl Stage {
         }
     }
 
-    /// As Kafka Connect calls it.
-    fn of_connect(self) -> &'static [u8] {
+    /// The stage's name in Kafka Connect's error headers.
+    fn connect_name(self) -> &'static [u8] {
         match self {
             Self::Key => b"KEY_CONVERTER",
             Self::Value => b"VALUE_CONVERTER",
@@ -54,60 +54,62 @@ impl Stage {
 }
 
 pub(super) struct DeadLetters {
-    to: DeadLetterTopic,
-    /// Once there was one.
+    target: DeadLetterTopic,
+    /// The producer, created for the first dead letter.
     producer: Option<Producer>,
-    /// Since the last [`DeadLetters::flush`].
+    /// The number of records added since the last [`DeadLetters::flush`].
     count: u64,
 }
 
 impl DeadLetters {
-    pub(super) fn new(to: DeadLetterTopic) -> Self {
-        Self { to, producer: None, count: 0 }
+    pub(super) fn new(target: DeadLetterTopic) -> Self {
+        Self { target, producer: None, count: 0 }
     }
 
     pub(super) fn topic(&self) -> &str {
-        &self.to.topic
+        &self.target.topic
     }
 
-    /// Adds a record, with its place and what is wrong with it.
+    /// Adds a record, with headers for its origin and its error.
     pub(super) fn add(
         &mut self,
-        place: &TopicPartition,
+        origin: &TopicPartition,
         record: &Record<'_>,
         stage: Stage,
         reason: &str,
     ) -> OperatorResult<()> {
-        let Self { to, producer, count } = self;
-        let failed = |error: Error| to.failure(&error);
+        let Self { target, producer, count } = self;
+        let failed = |error: Error| target.failure(&error);
         let producer = match producer {
             Some(producer) => producer,
             none => {
-                let client = Client::new(to.settings.clone()).on_wait(|reason| notice::warn(reason));
-                none.insert(Producer::of(client, &to.topic).map_err(failed)?)
+                let client = Client::new(target.settings.clone()).on_wait(|reason| notice::warn(reason));
+                none.insert(Producer::of(client, &target.topic).map_err(failed)?)
             }
         };
-        let (partition, offset) = (place.partition.to_string(), record.offset.to_string());
+
+        let (partition, offset) = (origin.partition.to_string(), record.offset.to_string());
         let mut headers = record.headers().map_err(failed)?;
         headers.extend([
-            ("__connect.errors.topic", Some(place.topic.as_bytes())),
+            ("__connect.errors.topic", Some(origin.topic.as_bytes())),
             ("__connect.errors.partition", Some(partition.as_bytes())),
             ("__connect.errors.offset", Some(offset.as_bytes())),
-            ("__connect.errors.stage", Some(stage.of_connect())),
+            ("__connect.errors.stage", Some(stage.connect_name())),
             ("__connect.errors.exception.message", Some(reason.as_bytes())),
         ]);
-        // Those of one partition stay in their order.
-        let partition = usize::try_from(place.partition).unwrap_or(0) % producer.partitions().max(1);
+
+        // Map each source partition to one target partition, which preserves the order.
+        let partition = usize::try_from(origin.partition).unwrap_or(0) % producer.partitions().max(1);
         let (key, value) = (record.key, record.value);
         producer.push(partition, record.timestamp, (key, value), &headers).map_err(failed)?;
         *count += 1;
         Ok(())
     }
 
-    /// Returns when the brokers have them, and tells how many there were.
+    /// Waits for the brokers' acknowledgement, and returns the number of records since the last flush.
     pub(super) fn flush(&mut self) -> OperatorResult<u64> {
         if let (Some(producer), 1..) = (&mut self.producer, self.count) {
-            producer.flush().map_err(|error| self.to.failure(&error))?;
+            producer.flush().map_err(|error| self.target.failure(&error))?;
         }
         Ok(std::mem::take(&mut self.count))
     }

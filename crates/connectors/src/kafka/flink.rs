@@ -1,7 +1,7 @@
 //! Continues a Kafka source at the offsets in a savepoint of Flink.
 //!
-//! The imported checkpoint holds the offsets as one split. The enumerator resolves it against the brokers when the
-//! job starts, so that it also assigns the partitions that were added since the savepoint.
+//! The imported checkpoint holds the offsets as one split. The enumerator resolves it against the brokers
+//! when the job starts, so that it also assigns the partitions that were added since the savepoint.
 //!
 //! Invariant: as in Flink, a partition that the savepoint lacks is read from its first record.
 
@@ -87,6 +87,7 @@ impl FlinkOffsets {
         for Partition { place, .. } in partitions {
             missing.remove(&(place.topic.clone(), place.partition));
         }
+
         if let Some((topic, partition)) = missing.keys().next() {
             notice::warn(format_args!(
                 "{} partitions in Flink's savepoint do not exist, such as partition {partition} of topic \
@@ -94,6 +95,7 @@ impl FlinkOffsets {
                 missing.len()
             ));
         }
+
         let start =
             |partition: &Partition| self.of(&partition.place).map_or(StoredStart::Earliest, |at| at.start);
         let mut starts = Vec::new();
@@ -102,6 +104,7 @@ impl FlinkOffsets {
                 starts.push((partition.place.clone(), offset));
             }
         }
+
         let group = (source.settings.group.as_deref(), source.settings.reset);
         for (marker, spec) in [
             (StoredStart::Earliest, &OffsetSpec::Earliest),

@@ -73,7 +73,7 @@ fn metadata_type(key: &str) -> Option<DataType> {
 
 /// Builds the metadata columns of the buffered rows, which all come from one partition.
 pub(super) struct RecordMetadataBuilder {
-    wanted: Vec<Metadata>,
+    requested: Vec<Metadata>,
     topic: String,
     partition: i32,
     offsets: Vec<i64>,
@@ -84,13 +84,13 @@ pub(super) struct RecordMetadataBuilder {
 }
 
 impl RecordMetadataBuilder {
-    pub(super) fn new(wanted: Vec<Metadata>) -> Self {
+    pub(super) fn new(requested: Vec<Metadata>) -> Self {
         let names = MapFieldNames { entry: "entries".into(), key: "key".into(), value: "value".into() };
-        let headers = wanted
+        let headers = requested
             .contains(&Metadata::Headers)
             .then(|| MapBuilder::new(Some(names), StringBuilder::new(), BinaryBuilder::new()));
         Self {
-            wanted,
+            requested,
             topic: String::new(),
             partition: 0,
             offsets: Vec::new(),
@@ -101,14 +101,14 @@ impl RecordMetadataBuilder {
         }
     }
 
-    pub(super) fn is_of(&mut self, topic: &str, partition: i32) {
+    pub(super) fn set_partition(&mut self, topic: &str, partition: i32) {
         topic.clone_into(&mut self.topic);
         self.partition = partition;
     }
 
-    /// Notes what is known of a record, for each of its rows.
+    /// Appends a record's metadata once for each of its rows.
     pub(super) fn push(&mut self, batch: &Batch<'_>, record: &Record<'_>, rows: usize) -> OperatorResult<()> {
-        if self.wanted.is_empty() {
+        if self.requested.is_empty() {
             return Ok(());
         }
         for _ in 0..rows {
@@ -127,12 +127,12 @@ impl RecordMetadataBuilder {
         Ok(())
     }
 
-    /// The columns that are wanted, in their order; forgets the rows.
+    /// Takes the buffered metadata as the requested columns, in order.
     pub(super) fn finish(&mut self) -> OperatorResult<Vec<ArrayRef>> {
         let rows = self.offsets.len();
         let (offsets, timestamps) = (std::mem::take(&mut self.offsets), std::mem::take(&mut self.timestamps));
         let (epochs, appended) = (std::mem::take(&mut self.epochs), std::mem::take(&mut self.appended));
-        let one = |metadata: &Metadata| -> OperatorResult<ArrayRef> {
+        let build_column = |metadata: &Metadata| -> OperatorResult<ArrayRef> {
             Ok(match metadata {
                 Metadata::Topic => {
                     Arc::new(StringArray::from_iter_values(std::iter::repeat_n(&self.topic, rows)))
@@ -157,6 +157,6 @@ impl RecordMetadataBuilder {
                 }
             })
         };
-        self.wanted.clone().iter().map(one).collect()
+        self.requested.clone().iter().map(build_column).collect()
     }
 }

@@ -28,7 +28,8 @@ pub use typed::{KafkaSink, KafkaSource};
 use streamkeeper_dataflow::OperatorError;
 use streamkeeper_kafka::{Error, Remedy};
 
-/// What passes was waited for before, so that a restart is what is left.
+/// Converts a client error. The client has already retried transient errors, so only a restart can still
+/// help.
 fn failure(error: Error) -> OperatorError {
     OperatorError::service(&error, error.remedy() != Remedy::Correct)
 }

@@ -178,21 +178,22 @@ fn topics(table: &TableDescriptor, options: &Options<'_>) -> Result<Topics, Conn
     }
 }
 
-/// `partition:0,offset:42;partition:1,offset:300`.
+/// Parses specific offsets such as `partition:0,offset:42;partition:1,offset:300`.
 fn offsets(options: &Options<'_>, name: &str) -> Result<OffsetSpec, ConnectorError> {
     let text = options.required(name)?;
-    let one = |part: &str| {
+    let parse_offset = |part: &str| {
         let (partition, offset) = part.split_once(',')?;
         let partition = partition.trim().strip_prefix("partition:")?.trim().parse().ok()?;
         Some((partition, offset.trim().strip_prefix("offset:")?.trim().parse().ok()?))
     };
-    let parts = text.split(';').filter(|part| !part.trim().is_empty()).map(one).collect::<Option<Vec<_>>>();
+    let parts =
+        text.split(';').filter(|part| !part.trim().is_empty()).map(parse_offset).collect::<Option<Vec<_>>>();
     parts.filter(|parts| !parts.is_empty()).map(OffsetSpec::Offsets).ok_or_else(|| {
         options.invalid(name, text, "of the form 'partition:0,offset:42;partition:1,offset:300'")
     })
 }
 
-/// Where the records go that cannot be read.
+/// Parses and validates the dead letter topic.
 fn dead_letters(
     options: &Options<'_>,
     settings: &Settings,
@@ -209,7 +210,7 @@ fn dead_letters(
     Ok(Some(DeadLetterTopic { settings: settings.clone(), topic: topic.to_owned() }))
 }
 
-fn time(options: &Options<'_>, name: &str) -> Result<OffsetSpec, ConnectorError> {
+fn timestamp_offsets(options: &Options<'_>, name: &str) -> Result<OffsetSpec, ConnectorError> {
     options.required(name)?;
     Ok(OffsetSpec::Time(options.number(name)?.unwrap_or(0)))
 }
@@ -223,7 +224,7 @@ fn table_source(
         "earliest-offset" => OffsetSpec::Earliest,
         "latest-offset" => OffsetSpec::Latest,
         "group-offsets" => OffsetSpec::Group,
-        "timestamp" => time(options, "scan.startup.timestamp-millis")?,
+        "timestamp" => timestamp_offsets(options, "scan.startup.timestamp-millis")?,
         "specific-offsets" => offsets(options, "scan.startup.specific-offsets")?,
         other => {
             let modes = "one of earliest-offset, latest-offset, group-offsets, timestamp, specific-offsets";
@@ -233,7 +234,7 @@ fn table_source(
     scan(table, request, options, start, false)
 }
 
-/// Of each key all that there is has to be read.
+/// An upsert source always starts at the earliest offset, because it needs the whole history of each key.
 fn upsert_source(
     table: &TableDescriptor,
     request: &ScanRequest,
@@ -256,13 +257,14 @@ fn scan(
         "unbounded" => None,
         "latest-offset" => Some(OffsetSpec::Latest),
         "group-offsets" => Some(OffsetSpec::Group),
-        "timestamp" => Some(time(options, "scan.bounded.timestamp-millis")?),
+        "timestamp" => Some(timestamp_offsets(options, "scan.bounded.timestamp-millis")?),
         "specific-offsets" => Some(offsets(options, "scan.bounded.specific-offsets")?),
         other => {
             let modes = "one of unbounded, latest-offset, group-offsets, timestamp, specific-offsets";
             return Err(options.invalid(mode, other, modes));
         }
     };
+
     let discovery =
         options.duration("scan.topic-partition-discovery.interval", Duration::from_secs(5 * 60))?;
     let columns = match is_upsert {
@@ -272,16 +274,17 @@ fn scan(
     let dead_letters = dead_letters(options, &settings, &topics, &columns)?;
     let format = columns.value.format.name();
     options.finish()?;
+
     let name = options.get("topic").or(options.get("topic-pattern")).unwrap_or_default();
     let description = format!("kafka {}/{name} ({format})", settings.bootstrap.join(","));
     let source = KafkaSource {
         settings,
         topics,
         start,
-        // What ends does not look for more.
+        // A bounded source does not discover partitions.
         discovery: Some(discovery).filter(|interval| !interval.is_zero() && stop.is_none()),
         stop,
-        wanted: KafkaProjection::new(table, request, columns, is_upsert, dead_letters)?,
+        projection: KafkaProjection::new(table, request, columns, is_upsert, dead_letters)?,
     };
     if source.reset_policy() != source.settings.reset {
         options.warn(format_args!(
@@ -309,14 +312,15 @@ fn table_sink(
     sink(table, request, options, Columns::from_options(table, options)?, false)
 }
 
-/// Says that an option changes nothing beside another one, if it was given.
-fn warn_beside(options: &Options<'_>, name: &str, other: &str) {
+/// Warns that an option, if it is set, has no effect in combination with another.
+fn warn_if_ineffective(options: &Options<'_>, name: &str, other: &str) {
     if options.get(name).is_some() {
         options.warn(format_args!("'{name}' has no effect {other}"));
     }
 }
 
-/// Warns if the changes of one primary key can reach different partitions, between which Kafka keeps no order.
+/// Warns if the changes of one primary key can reach different partitions, between which Kafka keeps no
+/// order.
 fn warn_of_reordering(options: &Options<'_>, partitioner: Partitioner, columns: &Columns) {
     if partitioner == Partitioner::Fixed {
         options.warn(format_args!(
@@ -348,6 +352,7 @@ fn sink(
             )));
         }
     };
+
     let partitioner = match options.get("sink.partitioner").unwrap_or("default") {
         "default" => Partitioner::Default,
         "fixed" => Partitioner::Fixed,
@@ -372,9 +377,10 @@ fn sink(
     if is_upsert || (request.changelog && !table.primary_key.is_empty()) {
         warn_of_reordering(options, partitioner, &columns);
     }
+
     let guarantee =
         options.get("sink.delivery-guarantee").or(options.get("sink.semantic")).unwrap_or("at-least-once");
-    let transactions = match guarantee {
+    let transactional_id_prefix = match guarantee {
         "none" | "at-least-once" => None,
         "exactly-once" => Some(options.required("sink.transactional-id-prefix")?.to_owned()),
         other => {
@@ -385,20 +391,21 @@ fn sink(
             ));
         }
     };
-    if transactions.is_none() {
+    if transactional_id_prefix.is_none() {
         let other = "without exactly-once, so rows can be duplicated after a restart: set \
          'sink.delivery-guarantee' = 'exactly-once', or remove the option";
-        warn_beside(options, "sink.transactional-id-prefix", other);
+        warn_if_ineffective(options, "sink.transactional-id-prefix", other);
     } else {
         let other = "with 'sink.delivery-guarantee' = 'exactly-once', which requires acks from all replicas and \
          idempotence: remove the option";
         if settings.acks != -1 {
-            warn_beside(options, "properties.acks", other);
+            warn_if_ineffective(options, "properties.acks", other);
         }
         if !settings.idempotent {
-            warn_beside(options, "properties.enable.idempotence", other);
+            warn_if_ineffective(options, "properties.enable.idempotence", other);
         }
     }
+
     let description =
         format!("kafka {}/{topic} ({})", settings.bootstrap.join(","), columns.value.format.name());
     let written = |key: &str| {
@@ -410,13 +417,13 @@ fn sink(
         topic,
         columns,
         partitioner,
-        transactions,
+        transactional_id_prefix,
         changelog: request.changelog.then_some(table.columns.len() + request.metadata.len()),
         timestamp: written("timestamp"),
         headers: written("headers"),
         is_upsert,
         uid: request.uid.clone(),
-        spare: Arc::default(),
+        id_pool: Arc::default(),
     };
     if is_upsert {
         return Ok((merging_updates(Arc::new(sink), &table.primary_key, request), description));
@@ -432,8 +439,8 @@ mod tests {
     use crate::table::create_sink;
 
     #[test]
-    fn options_that_change_nothing_beside_others_are_told() {
-        let told = |more: &[(&str, &str)]| {
+    fn options_ineffective_for_the_delivery_guarantee_warn() {
+        let warnings = |more: &[(&str, &str)]| {
             let given = [
                 ("connector", "kafka"),
                 ("topic", "t"),
@@ -452,11 +459,11 @@ mod tests {
             table.warnings.take().join("; ")
         };
         let exactly_once = ("sink.delivery-guarantee", "exactly-once");
-        assert!(told(&[]).contains("set 'sink.delivery-guarantee' = 'exactly-once'"));
-        assert_eq!(told(&[exactly_once, ("properties.acks", "all")]), "");
-        let acks = told(&[exactly_once, ("properties.acks", "1")]);
+        assert!(warnings(&[]).contains("set 'sink.delivery-guarantee' = 'exactly-once'"));
+        assert_eq!(warnings(&[exactly_once, ("properties.acks", "all")]), "");
+        let acks = warnings(&[exactly_once, ("properties.acks", "1")]);
         assert!(acks.contains("'properties.acks' has no effect with"), "{acks}");
-        let idempotence = told(&[exactly_once, ("properties.enable.idempotence", "false")]);
+        let idempotence = warnings(&[exactly_once, ("properties.enable.idempotence", "false")]);
         assert!(idempotence.contains("'properties.enable.idempotence' has no effect with"), "{idempotence}");
     }
 }

@@ -25,7 +25,7 @@ use streamkeeper_kafka::{TopicId, TopicPartition};
 use super::failure;
 use super::flink::FlinkOffsets;
 use super::rows::{KafkaBatchBuilder, KafkaProjection};
-use super::splits::{Enumerator, OffsetSpec, Payload, Position, Topics, owner, place_of};
+use super::splits::{Enumerator, OffsetSpec, Payload, Position, Topics, owner, partition_of_split};
 
 /// A source that reads topics as a table.
 #[derive(Clone)]
@@ -33,11 +33,11 @@ pub(super) struct KafkaSource {
     pub(super) settings: Settings,
     pub(super) topics: Topics,
     pub(super) start: OffsetSpec,
-    /// `None`: without end.
+    /// The stop offsets, or `None` for an unbounded source.
     pub(super) stop: Option<OffsetSpec>,
-    /// How often to look for new partitions.
+    /// The partition discovery interval.
     pub(super) discovery: Option<Duration>,
-    pub(super) wanted: KafkaProjection,
+    pub(super) projection: KafkaProjection,
 }
 
 impl Source<RecordBatch> for KafkaSource {
@@ -52,12 +52,12 @@ impl Source<RecordBatch> for KafkaSource {
                     OperatorError::fatal(format!("the Kafka source's checkpoint is corrupt: {e}"))
                 })?;
                 match splits.first().map(Payload::of).transpose()? {
-                    Some(Payload::Flink(offsets)) => self.first_splits(Some(&offsets))?,
+                    Some(Payload::Flink(offsets)) => self.initial_splits(Some(&offsets))?,
                     // New partitions are found by the readers.
                     _ => splits,
                 }
             }
-            None => self.first_splits(None)?,
+            None => self.initial_splits(None)?,
         };
         Ok(Box::new(Enumerator::new(parallelism, partitions)?.awaiting_topics(self.discovers_topics())))
     }
@@ -66,16 +66,16 @@ impl Source<RecordBatch> for KafkaSource {
         Ok(Box::new(Reader {
             source: self.clone(),
             context: context.without_state(),
-            rows: KafkaBatchBuilder::new(self.wanted.clone()),
+            rows: KafkaBatchBuilder::new(self.projection.clone()),
             consumer: None,
             share: None,
             readers: 1,
             partitions: BTreeMap::new(),
             found: VecDeque::new(),
-            ended: VecDeque::new(),
+            finished_splits: VecDeque::new(),
             current: None,
-            anew: None,
-            read: Vec::new(),
+            last_recreated_topic: None,
+            snapshot_offsets: Vec::new(),
             checkpoints: BTreeMap::new(),
         }))
     }
@@ -104,7 +104,7 @@ impl KafkaSource {
     }
 
     /// A split for each partition: at Flink's offset, or else where the startup mode says.
-    fn first_splits(&self, flink: Option<&FlinkOffsets>) -> OperatorResult<Vec<Split>> {
+    fn initial_splits(&self, flink: Option<&FlinkOffsets>) -> OperatorResult<Vec<Split>> {
         let notices = Notices::current();
         let mut client = Client::new(self.settings.clone()).on_wait(move |reason| notices.warn(reason));
         let mut partitions = self.topics.partitions(&mut client).map_err(failure)?;
@@ -116,13 +116,15 @@ impl KafkaSource {
             ));
             return Ok(Vec::new());
         }
+
         if self.stop.is_some() && partitions.iter().any(|partition| partition.leader.is_none()) {
-            // What has an end is read whole: those without a leader are waited for.
+            // A bounded read needs the offsets of all partitions, so wait until each has a leader.
             let topics: BTreeSet<String> =
                 partitions.iter().map(|partition| partition.place.topic.clone()).collect();
             client.leaders(&topics.into_iter().collect::<Vec<_>>()).map_err(failure)?;
             partitions = self.topics.partitions(&mut client).map_err(failure)?;
         }
+
         let group = (self.settings.group.as_deref(), self.settings.reset);
         let starts = match flink {
             Some(flink) => flink.starts(self, &mut client, &partitions),
@@ -133,7 +135,8 @@ impl KafkaSource {
             None => Vec::new(),
             Some(stop) => stop.offsets(&mut client, &partitions, group).map_err(failure)?,
         };
-        let of = |offsets: &[(TopicPartition, i64)], place: &TopicPartition| {
+
+        let offset_of = |offsets: &[(TopicPartition, i64)], place: &TopicPartition| {
             offsets.iter().find(|(known, _)| known == place).map(|(_, offset)| *offset)
         };
         let split = |Partition { place, topic_id, .. }: &Partition| {
@@ -141,10 +144,11 @@ impl KafkaSource {
                 topic: place.topic.clone(),
                 partition: place.partition,
                 topic_id: topic_id.map(|id| id.0),
-                next: of(&starts, place)?,
+                next: offset_of(&starts, place)?,
                 end: None,
                 epoch: None,
-                stop: of(&stops, place).map(|own| flink.and_then(|flink| flink.stop(place)).unwrap_or(own)),
+                stop: offset_of(&stops, place)
+                    .map(|own| flink.and_then(|flink| flink.stop(place)).unwrap_or(own)),
             };
             Some(position.split())
         };
@@ -156,22 +160,22 @@ struct Reader {
     source: KafkaSource,
     context: OperatorContext,
     rows: KafkaBatchBuilder,
-    /// Once there are partitions.
+    /// The consumer, started on first use.
     consumer: Option<Consumer>,
-    /// The share's id, and what of it was not taken apart yet.
+    /// The id of the assigned share, and its partition splits that have not been unpacked yet.
     share: Option<(String, VecDeque<Split>)>,
     /// How many readers have partitions.
     readers: usize,
     partitions: BTreeMap<TopicPartition, PartitionReadState>,
-    /// New partitions.
+    /// The splits of newly discovered partitions.
     found: VecDeque<Split>,
     /// Ids of splits that were read to their end.
-    ended: VecDeque<String>,
+    finished_splits: VecDeque<String>,
     current: Option<CurrentFetch>,
-    /// The last topic that was told to be a new one.
-    anew: Option<TopicId>,
+    /// The last recreated topic that a warning has reported.
+    last_recreated_topic: Option<TopicId>,
     /// Positions in the last snapshot.
-    read: Vec<(TopicPartition, Offset)>,
+    snapshot_offsets: Vec<(TopicPartition, Offset)>,
     checkpoints: BTreeMap<CheckpointId, Vec<(TopicPartition, Offset)>>,
 }
 
@@ -179,7 +183,7 @@ struct Reader {
 struct PartitionReadState {
     id: String,
     topic_id: Option<TopicId>,
-    /// Or [`EARLIEST`] or [`LATEST`], before it has begun.
+    /// The next offset to read, or [`EARLIEST`] or [`LATEST`] until the start offset is resolved.
     next: i64,
     stop: Option<i64>,
     /// The leader epoch of the record before `next`.
@@ -215,7 +219,7 @@ impl Reader {
         self.consumer.as_ref().ok_or_else(|| OperatorError::fatal("the Kafka consumer has not been started"))
     }
 
-    /// Takes over records, and the partitions that are new.
+    /// Handles an event from the consumer, such as fetched records or discovered partitions.
     fn on_event(&mut self, event: Event) -> OperatorResult<()> {
         match event {
             Event::Failed(error) => return Err(failure(error)),
@@ -261,7 +265,7 @@ impl Reader {
                     partition.next = offset;
                 }
             }
-            Event::Anew { partition, topic_id, end } => self.begin_anew(&partition, topic_id, end)?,
+            Event::Anew { partition, topic_id, end } => self.on_topic_recreated(&partition, topic_id, end)?,
             Event::Skipped { partition: place, from, to } => {
                 if let Some(partition) = self.partitions.get_mut(&place) {
                     partition.next = to;
@@ -283,7 +287,7 @@ impl Reader {
                      created again, restart the job from scratch"
                 ));
                 if let Some(partition) = self.partitions.remove(&place) {
-                    self.ended.push_back(partition.id);
+                    self.finished_splits.push_back(partition.id);
                 }
             }
             Event::Waits(reason) => notice::warn(reason),
@@ -291,9 +295,9 @@ impl Reader {
         Ok(())
     }
 
-    /// The topic of a partition is another one of the same name, of which all records are read. Those of the old one are gone: whether that
-    /// is right is for the user to say, if some were not read.
-    fn begin_anew(
+    /// Restarts a partition from its first record after its topic was deleted and recreated. If unread
+    /// records were lost, this requires `auto.offset.reset`.
+    fn on_topic_recreated(
         &mut self,
         place: &TopicPartition,
         topic_id: TopicId,
@@ -307,6 +311,7 @@ impl Reader {
                  end offset belongs to the old topic: restart the job from scratch"
             )));
         }
+
         let lost = end.and_then(|end| u64::try_from(end - partition.next.max(0)).ok()).unwrap_or(0);
         if lost > 0 && self.source.settings.reset.is_none() {
             return Err(OperatorError::fatal(format!(
@@ -318,8 +323,8 @@ impl Reader {
         if lost > 0 {
             notice::lost(lost, format!("topic '{topic}' was deleted before {place} was read to its end"));
         }
-        if self.anew != Some(topic_id) {
-            self.anew = Some(topic_id);
+        if self.last_recreated_topic != Some(topic_id) {
+            self.last_recreated_topic = Some(topic_id);
             notice::warn(format!(
                 "topic '{topic}' was deleted and recreated: reading it from its first record"
             ));
@@ -329,7 +334,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Decodes the next batches of records; `None`: there was nothing to be seen in what is at hand.
+    /// Decodes the next batches of the current fetch. Returns `None` if they contain no visible rows.
     fn decode(&mut self) -> OperatorResult<Option<Poll<RecordBatch>>> {
         let Some(current) = &mut self.current else { return Ok(None) };
         let place = &current.fetched.partition;
@@ -337,24 +342,25 @@ impl Reader {
             self.current = None;
             return Ok(None);
         };
-        self.rows.is_of(place);
+        self.rows.set_partition(place);
+
         let mut is_at_end = false;
         while self.rows.rows() < BATCH_ROWS && self.rows.num_bytes() < MAX_BATCH_BYTES && !is_at_end {
             let Some(batch) = batches(&current.fetched.records[current.at..]).next() else {
                 is_at_end = true;
                 break;
             };
-            let damaged = |e| failure(e);
-            let batch = batch.map_err(damaged)?;
+
+            let batch = batch.map_err(failure)?;
             current.at += batch.num_bytes();
-            let is_shown = match &mut current.committed {
+            let is_visible = match &mut current.committed {
                 None => !batch.is_control(),
-                Some(committed) => committed.shows(&batch).map_err(damaged)?,
+                Some(committed) => committed.shows(&batch).map_err(failure)?,
             };
-            if is_shown {
-                let payload = batch.payload().map_err(damaged)?;
+            if is_visible {
+                let payload = batch.payload().map_err(failure)?;
                 for record in batch.records(&payload) {
-                    let record = record.map_err(damaged)?;
+                    let record = record.map_err(failure)?;
                     if record.offset >= partition.next
                         && partition.stop.is_none_or(|stop| record.offset < stop)
                     {
@@ -362,12 +368,14 @@ impl Reader {
                     }
                 }
             }
+
             if batch.next_offset() > partition.next {
                 partition.next = batch.next_offset();
                 partition.epoch = (batch.leader_epoch >= 0).then_some(batch.leader_epoch);
             }
         }
-        self.context.metrics.num_records_in_errors.add(self.rows.settle()?);
+        self.context.metrics.num_records_in_errors.add(self.rows.flush_errors()?);
+
         let id = partition.id.clone();
         let has_ended = partition.stop.is_some_and(|stop| partition.next >= stop);
         let batch = (self.rows.rows() > 0).then(|| self.rows.finish(place)).transpose()?;
@@ -376,7 +384,7 @@ impl Reader {
                 consumer.remove(place);
             }
             self.partitions.remove(place);
-            self.ended.push_back(id.clone());
+            self.finished_splits.push_back(id.clone());
         }
         if is_at_end || has_ended {
             self.current = None;
@@ -397,10 +405,10 @@ impl SourceReader<RecordBatch> for Reader {
                 self.share = Some((split.id, partitions.into()));
             }
             Payload::Position(position) => {
-                let (place, topic_id) = (position.place(), position.topic_id.map(TopicId));
+                let (place, topic_id) = (position.topic_partition(), position.topic_id.map(TopicId));
                 let Position { next, end, stop, epoch, .. } = position;
                 if stop.is_some_and(|stop| next >= stop) {
-                    self.ended.push_back(split.id);
+                    self.finished_splits.push_back(split.id);
                     return Ok(());
                 }
                 self.consumer()?.resume(place.clone(), next, topic_id, end, epoch);
@@ -419,10 +427,11 @@ impl SourceReader<RecordBatch> for Reader {
     }
 
     fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<RecordBatch>> {
-        // All of its partitions were found.
+        // The share ends once all its partitions have been unpacked.
         if let Some((id, _)) = self.share.take_if(|(_, partitions)| partitions.is_empty()) {
             return Ok(Poll::SplitEnd(id));
         }
+
         loop {
             if !self.found.is_empty() {
                 return Ok(Poll::WaitUntil(now_ms));
@@ -430,7 +439,7 @@ impl SourceReader<RecordBatch> for Reader {
             if let Some(poll) = self.decode()? {
                 return Ok(poll);
             }
-            if let Some(id) = self.ended.pop_front() {
+            if let Some(id) = self.finished_splits.pop_front() {
                 return Ok(Poll::SplitEnd(id));
             }
             if self.current.is_some() {
@@ -447,7 +456,7 @@ impl SourceReader<RecordBatch> for Reader {
 
     fn has_unread(&self, split: &str) -> bool {
         let has_unread = |consumer: &Consumer| {
-            let place = place_of(split)?;
+            let place = partition_of_split(split)?;
             Some(consumer.has_unread(&place, self.partitions.get(&place)?.next))
         };
         self.consumer.as_ref().and_then(has_unread).unwrap_or(false)
@@ -474,15 +483,17 @@ impl SourceReader<RecordBatch> for Reader {
         });
         let mut splits = own.collect::<OperatorResult<Vec<_>>>()?;
         splits.extend(self.share.iter().flat_map(|share| &share.1).chain(&self.found).cloned());
-        let begun = self.partitions.iter().filter(|(_, partition)| partition.next >= 0);
+
+        let started = self.partitions.iter().filter(|(_, partition)| partition.next >= 0);
         let offset =
             |partition: &PartitionReadState| Offset { offset: partition.next, topic_id: partition.topic_id };
-        self.read = begun.map(|(place, partition)| (place.clone(), offset(partition))).collect();
+        self.snapshot_offsets =
+            started.map(|(place, partition)| (place.clone(), offset(partition))).collect();
         Ok(splits)
     }
 
     fn on_checkpoint(&mut self, checkpoint: CheckpointId) {
-        self.checkpoints.insert(checkpoint, std::mem::take(&mut self.read));
+        self.checkpoints.insert(checkpoint, std::mem::take(&mut self.snapshot_offsets));
     }
 
     fn on_checkpoint_complete(&mut self, checkpoint: CheckpointId) {

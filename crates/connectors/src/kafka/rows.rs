@@ -12,7 +12,7 @@ use streamkeeper_formats::format::Format;
 use streamkeeper_kafka::TopicPartition;
 use streamkeeper_kafka::records::{Batch, Record};
 use streamkeeper_types::ConnectorError;
-use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
+use streamkeeper_types::row_kind::{DELETE, ROW_KIND_COLUMN, UPDATE_AFTER};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::columns::{Columns, RecordPart};
@@ -35,13 +35,13 @@ pub(super) struct KafkaProjection {
     key: Vec<usize>,
     value: Vec<usize>,
     metadata: Vec<Metadata>,
-    cells: Vec<OutputColumnSource>,
+    column_sources: Vec<OutputColumnSource>,
     output: Vec<Field>,
-    /// A record is the newest row of its key, or says that there is none.
+    /// Whether each record is an upsert or a tombstone of its key.
     is_upsert: bool,
-    /// Takes the records that cannot be read; `None`: such a record is an error.
+    /// The topic for malformed records. Without one, such a record is an error.
     dead_letters: Option<DeadLetterTopic>,
-    told: ReportedWarnings,
+    reported_warnings: ReportedWarnings,
 }
 
 impl KafkaProjection {
@@ -53,16 +53,16 @@ impl KafkaProjection {
         dead_letters: Option<DeadLetterTopic>,
     ) -> Result<Self, ConnectorError> {
         let (mut key, mut value, mut metadata) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut cells, mut output) = (Vec::new(), Vec::new());
+        let (mut column_sources, mut output) = (Vec::new(), Vec::new());
         let at = |part: &RecordPart, column: usize| part.columns.iter().position(|known| *known == column);
-        for wanted in &request.projection {
-            if let Some(number) = wanted.checked_sub(table.columns.len()) {
+        for index in &request.projection {
+            if let Some(number) = index.checked_sub(table.columns.len()) {
                 let column = &table.metadata_columns[number];
                 if let (None, Some(key)) =
                     (Metadata::of(&column.key), column.key.strip_prefix(FORMAT_KEY_PREFIX))
                 {
                     let at = columns.value.format.add_metadata(column, key)?;
-                    cells.push(OutputColumnSource::Value(value.len()));
+                    column_sources.push(OutputColumnSource::Value(value.len()));
                     value.push(columns.value.fields.len() + at);
                     output.push(Field::new(&column.name, column.data_type.clone()));
                     continue;
@@ -73,35 +73,48 @@ impl KafkaProjection {
                         column.key, table.name
                     ))
                 })?;
-                cells.push(OutputColumnSource::Metadata(metadata.len()));
+                column_sources.push(OutputColumnSource::Metadata(metadata.len()));
                 metadata.push(known);
                 output.push(Field::new(&column.name, column.data_type.clone()));
                 continue;
             }
-            output.push(table.columns[*wanted].clone());
-            // What is in both is the value's, unless there may be no value.
-            let in_key = columns.key.as_ref().and_then(|key| at(key, *wanted));
-            match (at(&columns.value, *wanted), in_key) {
+            output.push(table.columns[*index].clone());
+
+            // A column in both the key and the value is read from the value, except for upserts: a tombstone
+            // has none.
+            let in_key = columns.key.as_ref().and_then(|key| at(key, *index));
+            match (at(&columns.value, *index), in_key) {
                 (Some(at), None) => {
-                    cells.push(OutputColumnSource::Value(value.len()));
+                    column_sources.push(OutputColumnSource::Value(value.len()));
                     value.push(at);
                 }
                 (Some(at), Some(_)) if !is_upsert => {
-                    cells.push(OutputColumnSource::Value(value.len()));
+                    column_sources.push(OutputColumnSource::Value(value.len()));
                     value.push(at);
                 }
                 (_, Some(at)) => {
-                    cells.push(OutputColumnSource::Key(key.len()));
+                    column_sources.push(OutputColumnSource::Key(key.len()));
                     key.push(at);
                 }
                 (None, None) => {}
             }
         }
-        let told = ReportedWarnings::default();
-        Ok(Self { columns, key, value, metadata, cells, output, is_upsert, dead_letters, told })
+
+        let reported_warnings = ReportedWarnings::default();
+        Ok(Self {
+            columns,
+            key,
+            value,
+            metadata,
+            column_sources,
+            output,
+            is_upsert,
+            dead_letters,
+            reported_warnings,
+        })
     }
 
-    /// Whether the value's format gives row kinds.
+    /// Whether the value format is a changelog format, which provides row kinds.
     fn has_changes(&self) -> bool {
         matches!(self.columns.value.format, Format::Changes(_))
     }
@@ -109,16 +122,16 @@ impl KafkaProjection {
 
 /// Builds record batches from the records of one partition at a time.
 pub(super) struct KafkaBatchBuilder {
-    wanted: KafkaProjection,
-    /// `None`: nothing of the key is wanted.
+    projection: KafkaProjection,
+    /// The key decoder, or `None` if no key column is projected.
     key: Option<DocumentDecoder>,
     value: DocumentDecoder,
     dead_letters: Option<DeadLetters>,
-    known: RecordMetadataBuilder,
-    /// For each row, its key among those read.
+    metadata: RecordMetadataBuilder,
+    /// For each row, the index of its decoded key.
     key_rows: Vec<Option<u32>>,
     keys: u32,
-    /// The same for values, where one may be missing.
+    /// For each upsert row, the index of its decoded value, or `None` for a tombstone.
     value_rows: Vec<Option<u32>>,
     values: u32,
     rows: usize,
@@ -126,33 +139,34 @@ pub(super) struct KafkaBatchBuilder {
 }
 
 impl KafkaBatchBuilder {
-    pub(super) fn new(wanted: KafkaProjection) -> Self {
-        let documents = |part: &RecordPart, projection: &[usize]| {
-            let documents = DocumentDecoder::new(&part.format, &part.fields, projection);
-            if wanted.dead_letters.is_some() { documents.checked() } else { documents }
+    pub(super) fn new(projection: KafkaProjection) -> Self {
+        let documents = |part: &RecordPart, indices: &[usize]| {
+            let documents = DocumentDecoder::new(&part.format, &part.fields, indices);
+            if projection.dead_letters.is_some() { documents.checked() } else { documents }
         };
-        let key = wanted.columns.key.as_ref().filter(|_| !wanted.key.is_empty());
-        let mut fields: Vec<_> = to_arrow_schema(&wanted.output).fields().iter().cloned().collect();
-        if wanted.has_changes() || wanted.is_upsert {
+        let key = if projection.key.is_empty() { None } else { projection.columns.key.as_ref() };
+        let mut fields: Vec<_> = to_arrow_schema(&projection.output).fields().iter().cloned().collect();
+        if projection.has_changes() || projection.is_upsert {
             fields.push(Arc::new(ArrowField::new(ROW_KIND_COLUMN, ArrowType::Int8, false)));
         }
+
         Self {
-            key: key.map(|key| documents(key, &wanted.key)),
-            value: documents(&wanted.columns.value, &wanted.value),
-            dead_letters: wanted.dead_letters.clone().map(DeadLetters::new),
-            known: RecordMetadataBuilder::new(wanted.metadata.clone()),
+            key: key.map(|key| documents(key, &projection.key)),
+            value: documents(&projection.columns.value, &projection.value),
+            dead_letters: projection.dead_letters.clone().map(DeadLetters::new),
+            metadata: RecordMetadataBuilder::new(projection.metadata.clone()),
             key_rows: Vec::new(),
             keys: 0,
             value_rows: Vec::new(),
             values: 0,
             rows: 0,
             schema: Arc::new(Schema::new(fields)),
-            wanted,
+            projection,
         }
     }
 
-    pub(super) fn is_of(&mut self, place: &TopicPartition) {
-        self.known.is_of(&place.topic, place.partition);
+    pub(super) fn set_partition(&mut self, partition: &TopicPartition) {
+        self.metadata.set_partition(&partition.topic, partition.partition);
     }
 
     pub(super) fn rows(&self) -> usize {
@@ -163,23 +177,23 @@ impl KafkaBatchBuilder {
         self.value.num_bytes()
     }
 
-    /// Appends the rows of a record. A tombstone has none, but for the one that takes back the newest of its key. One that cannot be read is a
-    /// dead letter, if the table says where these go.
+    /// Appends the rows of a record. A tombstone yields a delete in upsert mode, and otherwise nothing. A
+    /// malformed record goes to the dead letter topic, if there is one.
     pub(super) fn push(
         &mut self,
-        place: &TopicPartition,
+        partition: &TopicPartition,
         batch: &Batch<'_>,
         record: &Record<'_>,
     ) -> OperatorResult<()> {
-        if record.value.is_none() && !self.wanted.is_upsert {
+        if record.value.is_none() && !self.projection.is_upsert {
             return Ok(());
         }
-        let (stage, unreadable) = match self.documents(record) {
+        let (stage, unreadable) = match self.decode_record(record) {
             Ok(rows) => {
-                self.known.push(batch, record, rows)?;
+                self.metadata.push(batch, record, rows)?;
                 self.rows += rows;
                 if self.value.has_doubts() || self.key.as_ref().is_some_and(DocumentDecoder::has_doubts) {
-                    self.tell_doubts(place, record.offset);
+                    self.log_parse_warnings(partition, record.offset);
                 }
                 return Ok(());
             }
@@ -189,27 +203,27 @@ impl KafkaBatchBuilder {
             Stage::Key => record.key,
             Stage::Value => record.value,
         };
-        let told = |reason: &str| {
+        let describe = |reason: &str| {
             let (offset, name) = (record.offset, stage.name());
             format!(
-                "{place}, offset {offset}: {reason} in the {name}: {}",
+                "{partition}, offset {offset}: {reason} in the {name}: {}",
                 shorten(bytes.unwrap_or_default())
             )
         };
         match (unreadable, &mut self.dead_letters) {
             (DocumentError::Malformed(reason), Some(letters)) => {
-                if self.wanted.told.is_new(ParseWarning::DeadLetter) {
+                if self.projection.reported_warnings.is_new(ParseWarning::DeadLetter) {
                     let topic = letters.topic();
-                    tracing::warn!("{}; such records go to topic '{topic}'", told(&reason));
+                    tracing::warn!("{}; such records go to topic '{topic}'", describe(&reason));
                 }
-                letters.add(place, record, stage, &reason)
+                letters.add(partition, record, stage, &reason)
             }
-            (unreadable, _) => Err(unreadable.failure(|reason| OperatorError::fatal(told(&reason)))),
+            (unreadable, _) => Err(unreadable.failure(|reason| OperatorError::fatal(describe(&reason)))),
         }
     }
 
-    /// Appends what is in the documents of a record, all of it or nothing, and tells how many rows that are.
-    fn documents(&mut self, record: &Record<'_>) -> Result<usize, (Stage, DocumentError)> {
+    /// Decodes a record's key and value, and returns the number of rows. Appends nothing if either fails.
+    fn decode_record(&mut self, record: &Record<'_>) -> Result<usize, (Stage, DocumentError)> {
         let before = self.value.rows();
         let rows = match record.value {
             None => 1,
@@ -238,9 +252,10 @@ impl KafkaBatchBuilder {
             self.key_rows.extend(std::iter::repeat_n((found == 1).then_some(self.keys), rows));
             self.keys += found as u32;
         }
+
         match record.value {
             None => self.value_rows.push(None),
-            Some(_) if self.wanted.is_upsert => {
+            Some(_) if self.projection.is_upsert => {
                 self.value_rows.extend((self.values..).take(rows).map(Some));
                 self.values += rows as u32;
             }
@@ -249,53 +264,57 @@ impl KafkaBatchBuilder {
         Ok(rows)
     }
 
-    /// Says where something was passed over, or read as something else, the first of each kind.
-    fn tell_doubts(&mut self, place: &TopicPartition, offset: i64) {
+    /// Logs the first parse warning of each kind, with its location.
+    fn log_parse_warnings(&mut self, partition: &TopicPartition, offset: i64) {
         let of_key = self.key.iter_mut().flat_map(DocumentDecoder::take_doubts);
-        for (doubt, reason) in self.value.take_doubts().into_iter().chain(of_key) {
-            if self.wanted.told.is_new(doubt) {
-                tracing::warn!("{place}, offset {offset}: {reason}");
+        for (warning, reason) in self.value.take_doubts().into_iter().chain(of_key) {
+            if self.projection.reported_warnings.is_new(warning) {
+                tracing::warn!("{partition}, offset {offset}: {reason}");
             }
         }
     }
 
-    /// Returns when the dead letters are where they belong, and tells how many records and fields could not be read.
-    pub(super) fn settle(&mut self) -> OperatorResult<u64> {
+    /// Flushes the dead letters, and returns the number of records and fields that could not be read.
+    pub(super) fn flush_errors(&mut self) -> OperatorResult<u64> {
         let skipped = self.value.take_skipped() + self.key.as_mut().map_or(0, DocumentDecoder::take_skipped);
         let letters = self.dead_letters.as_mut().map_or(Ok(0), DeadLetters::flush)?;
         Ok(skipped + letters)
     }
 
-    /// The rows collected.
-    pub(super) fn finish(&mut self, place: &TopicPartition) -> OperatorResult<RecordBatch> {
-        let wrong = |e: OperatorError| OperatorError::fatal(format!("{place}: {e}"));
-        let mut values = self.value.finish().map_err(wrong)?;
+    /// Takes the buffered rows as a batch.
+    pub(super) fn finish(&mut self, partition: &TopicPartition) -> OperatorResult<RecordBatch> {
+        let with_partition = |e: OperatorError| OperatorError::fatal(format!("{partition}: {e}"));
+        let mut values = self.value.finish().map_err(with_partition)?;
         let value_rows = UInt32Array::from(std::mem::take(&mut self.value_rows));
         self.values = 0;
         if value_rows.null_count() > 0 {
             let taken = values.iter().map(|column| take(column, &value_rows, None));
             values = taken.collect::<Result<_, _>>()?;
         }
+
         let keys = match &mut self.key {
             None => Vec::new(),
             Some(key) => {
                 let rows = UInt32Array::from(std::mem::take(&mut self.key_rows));
                 self.keys = 0;
-                let columns = key.finish().map_err(wrong)?;
+                let columns = key.finish().map_err(with_partition)?;
                 columns.iter().map(|column| Ok(take(column, &rows, None)?)).collect::<OperatorResult<_>>()?
             }
         };
-        let known = self.known.finish()?;
+
+        let metadata = self.metadata.finish()?;
         let column = |cell: &OutputColumnSource| match cell {
             OutputColumnSource::Key(at) => keys[*at].clone(),
             OutputColumnSource::Value(at) => values[*at].clone(),
-            OutputColumnSource::Metadata(at) => known[*at].clone(),
+            OutputColumnSource::Metadata(at) => metadata[*at].clone(),
         };
-        let mut columns: Vec<ArrayRef> = self.wanted.cells.iter().map(column).collect();
-        // The row kind is the last that a change log gives.
-        columns.extend(values.last().filter(|_| self.wanted.has_changes()).cloned());
-        if self.wanted.is_upsert {
-            let kind = |row| if value_rows.is_null(row) { 3 } else { 2 };
+        let mut columns: Vec<ArrayRef> = self.projection.column_sources.iter().map(column).collect();
+        // The last column that a changelog format returns is the row kind.
+        if self.projection.has_changes() {
+            columns.extend(values.last().cloned());
+        }
+        if self.projection.is_upsert {
+            let kind = |row| if value_rows.is_null(row) { DELETE } else { UPDATE_AFTER };
             columns.push(Arc::new(Int8Array::from_iter_values((0..value_rows.len()).map(kind))));
         }
         let options = RecordBatchOptions::new().with_row_count(Some(std::mem::take(&mut self.rows)));

@@ -21,7 +21,7 @@ use streamkeeper_kafka::settings::Settings;
 use streamkeeper_types::map_entries::reject_null_keys;
 
 use super::columns::{Columns, RecordPart};
-use super::commit::{KafkaCommitter, PendingTransaction, TransactionalIdPool, abort_left};
+use super::commit::{KafkaCommitter, PendingTransaction, TransactionalIdPool, abort_orphaned_transactions};
 use super::{failure, ids};
 
 /// Buffered records are sent immediately when they reach this size.
@@ -32,9 +32,10 @@ const ACK_POLL_INTERVAL_MS: i64 = 1_000;
 /// Which partition a record goes to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Partitioner {
-    /// By the key, as other producers do; records without one go to one partition after the other, a batch each.
+    /// Hashes the key, as other Kafka producers do. Records without a key rotate through the partitions, one
+    /// batch each.
     Default,
-    /// Each subtask has one.
+    /// Each subtask writes to one partition.
     Fixed,
     RoundRobin,
 }
@@ -45,8 +46,8 @@ pub(super) struct KafkaSink {
     pub(super) topic: String,
     pub(super) columns: Columns,
     pub(super) partitioner: Partitioner,
-    /// For exactly-once: how transactional ids begin.
-    pub(super) transactions: Option<String>,
+    /// The transactional id prefix, if delivery is exactly-once.
+    pub(super) transactional_id_prefix: Option<String>,
     /// The row-kind column, if there is one.
     pub(super) changelog: Option<usize>,
     /// The columns with a record's time and its headers, if the table writes them.
@@ -56,23 +57,24 @@ pub(super) struct KafkaSink {
     pub(super) is_upsert: bool,
     pub(super) uid: String,
     /// Transactional ids that can be used again.
-    pub(super) spare: Arc<TransactionalIdPool>,
+    pub(super) id_pool: Arc<TransactionalIdPool>,
 }
 
 impl Sink<RecordBatch> for KafkaSink {
     fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
-        if self.transactions.is_none() && !self.is_upsert {
+        if self.transactional_id_prefix.is_none() && !self.is_upsert {
             crate::at_least_once::warn_after_restart(
                 context,
                 "set 'sink.delivery-guarantee' = 'exactly-once'",
             );
         }
+
         let client = Client::new(self.settings.clone()).on_wait(|reason| notice::warn(reason));
         let producer = Producer::of(client, &self.topic).map_err(failure)?;
-        let transactions = self.transactions.as_deref().map(|prefix| {
-            abort_left(&self.settings, prefix, &self.spare);
-            let run = ids::of_run(prefix, &context.lineage, &self.uid);
-            ids::of_writer(&run, context.attempt, context.subtask, context.clock.now_ms())
+        let transactional_id_prefix = self.transactional_id_prefix.as_deref().map(|prefix| {
+            abort_orphaned_transactions(&self.settings, prefix, &self.id_pool);
+            let run = ids::run_prefix(prefix, &context.lineage, &self.uid);
+            ids::writer_prefix(&run, context.attempt, context.subtask, context.clock.now_ms())
         });
         let documents = |part: &RecordPart| EncodedRows::new(part);
         let mut writer = Writer {
@@ -81,31 +83,31 @@ impl Sink<RecordBatch> for KafkaSink {
             sink: self.clone(),
             producer,
             subtask: context.subtask,
-            next: context.subtask,
-            transactions,
-            transaction: 0,
+            next_partition: context.subtask,
+            transactional_id_prefix,
+            id_count: 0,
             uncommitted: Vec::new(),
-            begun: None,
+            first_row_at: None,
             rows: 0,
             clock: Arc::clone(&context.clock),
-            due: None,
-            check_due: None,
+            send_deadline: None,
+            ack_check_deadline: None,
         };
         writer.begin();
         Ok(Box::new(writer))
     }
 
     fn committer(&self) -> Option<Arc<dyn Committer>> {
-        let prefix = self.transactions.clone()?;
-        let spare = Arc::clone(&self.spare);
-        Some(Arc::new(KafkaCommitter::new(self.settings.clone(), prefix, self.uid.clone(), spare)))
+        let prefix = self.transactional_id_prefix.clone()?;
+        let id_pool = Arc::clone(&self.id_pool);
+        Some(Arc::new(KafkaCommitter::new(self.settings.clone(), prefix, self.uid.clone(), id_pool)))
     }
 }
 
 /// The rows of a batch, serialized back to back in one format.
 struct EncodedRows {
     columns: Vec<usize>,
-    /// `None`: the one column is the document.
+    /// The encoder, or `None` for the `raw` format, whose single column is written as it is.
     encoder: Option<Box<dyn Encoder>>,
     bytes: Vec<u8>,
     ends: Vec<usize>,
@@ -129,7 +131,7 @@ impl EncodedRows {
         encoder.encode_rows(&batch.project(&columns)?, &mut self.bytes, &mut self.ends)
     }
 
-    /// A row's bytes; `None` of a NULL that is the whole document.
+    /// A row's encoded bytes, or `None` for a NULL in the `raw` format.
     fn row<'a>(&'a self, batch: &'a RecordBatch, row: usize) -> Option<&'a [u8]> {
         if self.encoder.is_some() {
             let start = row.checked_sub(1).map_or(0, |before| self.ends[before] + 1);
@@ -150,42 +152,45 @@ struct Writer {
     value: EncodedRows,
     producer: Producer,
     subtask: usize,
-    /// The next partition of those that take turns.
-    next: usize,
-    /// How this writer's transactional ids begin, which no other writer ever has.
-    transactions: Option<String>,
-    /// How many it has made.
-    transaction: u64,
+    /// The current partition of the round-robin rotation.
+    next_partition: usize,
+    /// This writer's unique transactional id prefix.
+    transactional_id_prefix: Option<String>,
+    /// The number of transactional ids that this writer has created.
+    id_count: u64,
     /// Ids of transactions that wait for their checkpoint, with the times of their first rows.
     uncommitted: Vec<(String, Timestamp)>,
     /// When the transaction got its first row.
-    begun: Option<Timestamp>,
-    /// In the transaction.
+    first_row_at: Option<Timestamp>,
+    /// The number of rows in the current transaction.
     rows: u64,
     clock: Arc<dyn Clock>,
-    /// When what waits has to be sent.
-    due: Option<Timestamp>,
-    /// When to look whether what was sent was taken.
-    check_due: Option<Timestamp>,
+    /// When the buffered records must be sent.
+    send_deadline: Option<Timestamp>,
+    /// When to check for the brokers' acknowledgements.
+    ack_check_deadline: Option<Timestamp>,
 }
 
 impl Writer {
     fn begin(&mut self) {
-        if let Some(prefix) = &self.transactions {
-            let id = self.sink.spare.take(prefix).unwrap_or_else(|| {
-                self.transaction += 1;
-                format!("{prefix}-{}", self.transaction)
+        if let Some(prefix) = &self.transactional_id_prefix {
+            let id = self.sink.id_pool.take(prefix).unwrap_or_else(|| {
+                self.id_count += 1;
+                format!("{prefix}-{}", self.id_count)
             });
             self.producer.begin(id);
         }
-        (self.rows, self.begun) = (0, None);
+        (self.rows, self.first_row_at) = (0, None);
     }
 
-    /// A broker aborts what is open for longer than `transaction.timeout.ms`. A checkpoint that held such a transaction would lose its rows;
-    /// the one before it has them still to come.
+    /// Fails if a transaction is older than `transaction.timeout.ms`, after which the broker aborts it. A
+    /// checkpoint that contained it would lose its rows, whereas restoring the previous checkpoint replays
+    /// them.
     fn check_age(&mut self) -> OperatorResult<()> {
-        self.uncommitted.retain(|(id, _)| !self.sink.spare.was_committed(id));
-        let Some(oldest) = self.uncommitted.iter().map(|(_, begun)| *begun).chain(self.begun).min() else {
+        self.uncommitted.retain(|(id, _)| !self.sink.id_pool.was_committed(id));
+        let Some(oldest) =
+            self.uncommitted.iter().map(|(_, first_row_at)| *first_row_at).chain(self.first_row_at).min()
+        else {
             return Ok(());
         };
         let (age, limit) = (self.clock.now_ms() - oldest, self.sink.settings.transaction_timeout.as_millis());
@@ -202,13 +207,13 @@ impl Writer {
     }
 
     fn send(&mut self, now: Timestamp) -> OperatorResult<()> {
-        self.due = None;
-        self.check_due.get_or_insert(now + ACK_POLL_INTERVAL_MS);
+        self.send_deadline = None;
+        self.ack_check_deadline.get_or_insert(now + ACK_POLL_INTERVAL_MS);
         self.producer.send().map_err(failure)
     }
 }
 
-/// Whoever reads committed rows waits for the end of each transaction. The one that is open is in no checkpoint.
+/// Aborts the open transaction, which is in no checkpoint and would block `read_committed` consumers.
 impl Drop for Writer {
     fn drop(&mut self) {
         if let Err(error) = self.producer.abort() {
@@ -221,7 +226,7 @@ impl Drop for Writer {
     }
 }
 
-/// Kafka's own hash of keys (MurmurHash2), so that a key has the same partition whoever writes it.
+/// Kafka's key hash (MurmurHash2), so that all producers assign a key to the same partition.
 fn murmur2(bytes: &[u8]) -> u32 {
     const M: u32 = 0x5bd1_e995;
     let mut hash = 0x9747_b28c_u32 ^ bytes.len() as u32;
@@ -245,71 +250,78 @@ impl SinkWriter<RecordBatch> for Writer {
         let changelog = self.sink.changelog;
         let kinds: Option<Int8Array> =
             changelog.map(|at| batch.column(at).as_primitive::<Int8Type>().clone());
-        let of_format = changelog.filter(|_| !self.sink.is_upsert);
-        self.value.encode(&batch, of_format)?;
+        let row_kind_column = if self.sink.is_upsert { None } else { changelog };
+        self.value.encode(&batch, row_kind_column)?;
         if let Some(key) = &mut self.key {
             key.encode(&batch, None)?;
         }
+
         let (now, count) = (self.clock.now_ms(), self.producer.partitions());
-        self.next = self.producer.available((self.next + 1) % count);
+        self.next_partition = self.producer.available((self.next_partition + 1) % count);
         if batch.num_rows() > 0 {
-            self.begun.get_or_insert(now);
+            self.first_row_at.get_or_insert(now);
         }
+
         let times = self.sink.timestamp.map(|at| batch.column(at).as_primitive::<TimestampMillisecondType>());
         let headers = self.sink.headers.map(|at| batch.column(at).as_map());
         if let Some(headers) = headers {
             reject_null_keys(headers, "the headers of a Kafka record").map_err(OperatorError::fatal)?;
         }
-        let mut of_record = Vec::new();
+
+        let mut record_headers = Vec::new();
         for row in 0..batch.num_rows() {
             let kind = kinds.as_ref().map_or(0, |kinds| kinds.value(row));
             let key = self.key.as_ref().and_then(|key| key.row(&batch, row));
-            // The old row of an update comes only where the new one may be missing, as behind a condition.
-            let is_gone = self.sink.is_upsert && matches!(kind, 1 | 3);
-            let value = self.value.row(&batch, row).filter(|_| !is_gone);
+            // An `UPDATE_BEFORE` arrives only if the new row may be missing, as after a filter, so it is a
+            // tombstone too.
+            let is_tombstone = self.sink.is_upsert && matches!(kind, 1 | 3);
+            let value = if is_tombstone { None } else { self.value.row(&batch, row) };
             let partition = match (self.sink.partitioner, key) {
                 (Partitioner::Fixed, _) => self.subtask % count,
                 (Partitioner::Default, Some(key)) => (murmur2(key) & 0x7fff_ffff) as usize % count,
-                (Partitioner::Default, None) => self.next,
+                (Partitioner::Default, None) => self.next_partition,
                 (Partitioner::RoundRobin, _) => {
-                    self.next = self.producer.available((self.next + 1) % count);
-                    self.next
+                    self.next_partition = self.producer.available((self.next_partition + 1) % count);
+                    self.next_partition
                 }
             };
+
             let time = times.filter(|times| times.is_valid(row)).map_or(now, |times| times.value(row));
-            of_record.clear();
+            record_headers.clear();
             if let Some(headers) = headers.filter(|headers| headers.is_valid(row)) {
                 let (names, values) =
                     (headers.keys().as_string::<i32>(), headers.values().as_binary::<i32>());
                 let entries =
                     headers.value_offsets()[row] as usize..headers.value_offsets()[row + 1] as usize;
-                of_record.extend(
+                record_headers.extend(
                     entries.map(|at| (names.value(at), values.is_valid(at).then(|| values.value(at)))),
                 );
             }
-            self.producer.push(partition, time, (key, value), &of_record).map_err(failure)?;
+            self.producer.push(partition, time, (key, value), &record_headers).map_err(failure)?;
             self.rows += 1;
         }
+
         if self.producer.num_bytes() >= SEND_BYTES {
             return self.send(now);
         }
         let linger = self.sink.settings.linger.as_millis() as i64;
-        self.due.get_or_insert(now + linger);
+        self.send_deadline.get_or_insert(now + linger);
         Ok(())
     }
 
     fn prepare_commit(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {
-        (self.due, self.check_due) = (None, None);
+        (self.send_deadline, self.ack_check_deadline) = (None, None);
         self.producer.flush().map_err(failure)?;
-        if self.transactions.is_some() {
+        if self.transactional_id_prefix.is_some() {
             self.check_age()?;
         }
-        if let Some(prefix) = &self.transactions {
-            self.sink.spare.snapshot(prefix, checkpoint);
+        if let Some(prefix) = &self.transactional_id_prefix {
+            self.sink.id_pool.snapshot(prefix, checkpoint);
         }
-        // A transaction without records goes on.
+
+        // An empty transaction stays open for the next checkpoint.
         let Some(transaction) = self.producer.transaction() else { return Ok(Vec::new()) };
-        self.uncommitted.extend(self.begun.map(|begun| (transaction.id.clone(), begun)));
+        self.uncommitted.extend(self.first_row_at.map(|first_row_at| (transaction.id.clone(), first_row_at)));
         let written = PendingTransaction {
             checkpoint,
             id: transaction.id,
@@ -317,7 +329,9 @@ impl SinkWriter<RecordBatch> for Writer {
             rows: self.rows,
         };
         self.begin();
-        // From now on brokers know two transactions of this writer, by which `abort_left` sees that a checkpoint may hold the last one.
+
+        // Register the next transaction now. With two transactions of this writer on the brokers,
+        // `abort_orphaned_transactions` knows that the previous one may be in a checkpoint.
         self.producer.identify().map_err(failure)?;
         let bytes = postcard::to_allocvec(&written);
         Ok(vec![
@@ -326,16 +340,16 @@ impl SinkWriter<RecordBatch> for Writer {
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        self.due.into_iter().chain(self.check_due).min()
+        self.send_deadline.into_iter().chain(self.ack_check_deadline).min()
     }
 
     fn on_processing_time(&mut self, now_ms: Timestamp) -> OperatorResult<()> {
-        if self.due.is_some_and(|due| due <= now_ms) {
+        if self.send_deadline.is_some_and(|send_deadline| send_deadline <= now_ms) {
             self.send(now_ms)?;
         }
-        if self.check_due.is_some_and(|due| due <= now_ms) {
+        if self.ack_check_deadline.is_some_and(|send_deadline| send_deadline <= now_ms) {
             self.producer.check().map_err(failure)?;
-            self.check_due = (!self.producer.is_settled()).then_some(now_ms + ACK_POLL_INTERVAL_MS);
+            self.ack_check_deadline = (!self.producer.is_settled()).then_some(now_ms + ACK_POLL_INTERVAL_MS);
         }
         Ok(())
     }

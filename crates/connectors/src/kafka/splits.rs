@@ -5,7 +5,8 @@
 //! by [`owner`], which discovers it itself.
 //!
 //! Invariant: each partition has exactly one reader among those that start with partitions; the other readers
-//! finish immediately. While a topic pattern has no match, the first reader receives an empty share, and waits.
+//! finish immediately. While a topic pattern has no match, the first reader receives an empty share, and
+//! waits.
 
 use std::collections::VecDeque;
 
@@ -34,10 +35,10 @@ pub(super) enum Topics {
 pub(super) enum OffsetSpec {
     Earliest,
     Latest,
-    /// What the group has committed.
+    /// The consumer group's committed offsets.
     Group,
     Time(i64),
-    /// By partition.
+    /// Specific offsets, by partition number.
     Offsets(Vec<(i32, i64)>),
 }
 
@@ -49,7 +50,7 @@ pub(super) enum Payload {
         /// How many readers have partitions.
         readers: u32,
     },
-    /// A position as checkpoints had it before topics were told apart; it is read as one of a topic that is not known.
+    /// The legacy form of a position, without a topic id. It is restored with an unknown topic id.
     Partition {
         topic: String,
         partition: i32,
@@ -66,13 +67,13 @@ pub(super) enum Payload {
 pub(super) struct Position {
     pub(super) topic: String,
     pub(super) partition: i32,
-    /// The topic of which it is a position: there may be another one of the same name by now.
+    /// The topic's id, which detects a topic that was recreated under the same name.
     pub(super) topic_id: Option<u128>,
     /// The offset of the next record, or where to begin: [`EARLIEST`] or [`LATEST`].
     pub(super) next: i64,
-    /// Where its records ended, as far as was known.
+    /// The partition's last known end offset.
     pub(super) end: Option<i64>,
-    /// Of the first record that is not read.
+    /// The exclusive stop offset of a bounded read.
     pub(super) stop: Option<i64>,
     /// The leader epoch of the record before `next`. It is stored after the payload, where earlier releases
     /// ignore it.
@@ -81,7 +82,7 @@ pub(super) struct Position {
 }
 
 impl Position {
-    pub(super) fn place(&self) -> TopicPartition {
+    pub(super) fn topic_partition(&self) -> TopicPartition {
         TopicPartition::new(&self.topic, self.partition)
     }
 
@@ -92,7 +93,7 @@ impl Position {
 }
 
 /// The partition whose split has this id.
-pub(super) fn place_of(id: &str) -> Option<TopicPartition> {
+pub(super) fn partition_of_split(id: &str) -> Option<TopicPartition> {
     let (topic, partition) = id.rsplit_once('-')?;
     Some(TopicPartition::new(topic, partition.parse().ok()?))
 }
@@ -128,7 +129,7 @@ impl Payload {
     }
 }
 
-/// The reader of a partition: those of one topic go to the readers in turn.
+/// The reader that owns a partition. The partitions of a topic are assigned round-robin.
 pub(super) fn owner(place: &TopicPartition, readers: usize) -> usize {
     let first = place.topic.bytes().fold(0usize, |hash, byte| (hash * 31 + usize::from(byte)) % 1_000_003);
     (first + place.partition.unsigned_abs() as usize) % readers.max(1)
@@ -156,22 +157,26 @@ impl Topics {
     }
 }
 
-/// The offsets of these partitions at a point. Those that have no leader wait for one alone, if they can.
+/// Queries the offsets of these partitions. Where possible, a leaderless partition gets a marker that is
+/// resolved later, so it does not block the others.
 fn offsets(
     client: &mut Client,
     partitions: &[&Partition],
     at: OffsetQuery,
 ) -> Result<Vec<(TopicPartition, i64)>, Error> {
-    let later = match at {
+    let deferred_offset = match at {
         OffsetQuery::Earliest => Some(EARLIEST),
         OffsetQuery::Latest => Some(LATEST),
         OffsetQuery::Time(_) => None,
     };
-    let (known, others): (Vec<&Partition>, Vec<&Partition>) =
-        partitions.iter().copied().partition(|partition| partition.leader.is_some() || later.is_none());
+    let (known, others): (Vec<&Partition>, Vec<&Partition>) = partitions
+        .iter()
+        .copied()
+        .partition(|partition| partition.leader.is_some() || deferred_offset.is_none());
     let known: Vec<TopicPartition> = known.into_iter().map(|partition| partition.place.clone()).collect();
     let mut found = if known.is_empty() { Vec::new() } else { client.offsets(&known, at)? };
-    found.extend(others.into_iter().filter_map(|partition| Some((partition.place.clone(), later?))));
+    found
+        .extend(others.into_iter().filter_map(|partition| Some((partition.place.clone(), deferred_offset?))));
     Ok(found)
 }
 
@@ -199,13 +204,13 @@ impl OffsetSpec {
                 found.extend(offsets(client, &others, OffsetQuery::Earliest)?);
                 Ok(found)
             }
-            Self::Group => of_group(client, partitions, group, reset),
+            Self::Group => group_offsets(client, partitions, group, reset),
         }
     }
 }
 
-/// Where a group goes on.
-fn of_group(
+/// The offsets at which a consumer group resumes.
+fn group_offsets(
     client: &mut Client,
     partitions: &[Partition],
     group: Option<&str>,
@@ -216,22 +221,26 @@ fn of_group(
         Some(group) => client.committed(group, &places)?,
         None => Vec::new(),
     };
-    let (mut found, mut missing, mut anew) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut found, mut missing, mut recreated) = (Vec::new(), Vec::new(), Vec::new());
     for partition in partitions {
         match committed.iter().find(|(place, _)| *place == partition.place) {
             None => missing.push(partition),
-            Some((_, committed)) if is_other(committed.topic_id, partition.topic_id) => anew.push(partition),
+            Some((_, committed)) if is_recreated(committed.topic_id, partition.topic_id) => {
+                recreated.push(partition)
+            }
             Some((place, committed)) => found.push((place.clone(), committed.offset)),
         }
     }
-    if let (Some(first), Some(group)) = (anew.first(), group) {
+
+    if let (Some(first), Some(group)) = (recreated.first(), group) {
         notice::warn(format!(
             "topic '{}' was deleted and recreated since group '{group}' committed its offsets: \
              reading it from its first record",
             first.place.topic
         ));
-        found.extend(offsets(client, &anew, OffsetQuery::Earliest)?);
+        found.extend(offsets(client, &recreated, OffsetQuery::Earliest)?);
     }
+
     let at = match (missing.first(), reset) {
         (None, _) => return Ok(found),
         (Some(_), Some(Reset::Earliest)) => OffsetQuery::Earliest,
@@ -253,14 +262,14 @@ fn of_group(
     Ok(found)
 }
 
-/// Whether both are known, and not the same.
-fn is_other(known: Option<TopicId>, now: Option<TopicId>) -> bool {
+/// Whether both topic ids are known and differ.
+fn is_recreated(known: Option<TopicId>, now: Option<TopicId>) -> bool {
     known.is_some() && now.is_some() && known != now
 }
 
 /// Assigns each reader its share of the partitions.
 pub(super) struct Enumerator {
-    /// Of partitions, by reader.
+    /// The unassigned partition splits of each reader.
     shares: Vec<VecDeque<Split>>,
     readers: usize,
     /// The first reader is still to receive a share, even an empty one.
@@ -271,7 +280,7 @@ impl Enumerator {
     pub(super) fn new(parallelism: usize, partitions: Vec<Split>) -> OperatorResult<Self> {
         let mut enumerator =
             Self { shares: vec![VecDeque::new(); parallelism.max(1)], readers: 1, awaits_topics: false };
-        enumerator.share(partitions)?;
+        enumerator.distribute(partitions)?;
         Ok(enumerator)
     }
 
@@ -280,12 +289,13 @@ impl Enumerator {
         Self { awaits_topics, ..self }
     }
 
-    /// As many readers as possible get partitions, and each of them has one at least: a reader without any ends.
-    fn share(&mut self, partitions: Vec<Split>) -> OperatorResult<()> {
+    /// Distributes the partitions over as many readers as can each get one, since a reader without any
+    /// finishes.
+    fn distribute(&mut self, partitions: Vec<Split>) -> OperatorResult<()> {
         let mut places = Vec::with_capacity(partitions.len());
         for split in &partitions {
             if let Payload::Position(position) = Payload::of(split)? {
-                places.push(position.place());
+                places.push(position.topic_partition());
             }
         }
         let all_have_some = |readers: &usize| {
@@ -325,7 +335,7 @@ impl SplitEnumerator for Enumerator {
                 _ => partitions.push(split),
             }
         }
-        if let Err(error) = self.share(partitions) {
+        if let Err(error) = self.distribute(partitions) {
             tracing::error!("{error}");
         }
     }
@@ -366,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn every_partition_has_one_reader_and_no_reader_that_goes_on_has_none() {
+    fn every_partition_has_one_reader_and_every_active_reader_has_a_partition() {
         for topics in [vec![("a", 4)], vec![("a", 1), ("b", 1), ("c", 1)], vec![("t", 7), ("u", 2)], vec![]] {
             for parallelism in 1..9 {
                 let all = partitions(&topics);
@@ -382,26 +392,26 @@ mod tests {
     }
 
     #[test]
-    fn positions_of_earlier_checkpoints_are_read_on() {
-        // Partition 3 of topic `abc` from 300 on, and up to 400.
+    fn positions_from_earlier_releases_are_restored() {
+        // Partition 3 of topic `abc`, at offset 300, with the stop offset 400.
         let split = |payload: &[u8]| Split { id: "abc-3".into(), payload: payload.to_vec(), watermark: 0 };
         let old = split(&[1, 3, b'a', b'b', b'c', 6, 0xd8, 4, 1, 0xa0, 6]);
         let Payload::Position(position) = Payload::of(&old).unwrap() else { panic!("it is a position") };
         assert_eq!(
-            (position.place(), position.next, position.stop),
+            (position.topic_partition(), position.next, position.stop),
             (TopicPartition::new("abc", 3), 300, Some(400))
         );
         assert_eq!(position.topic_id, None, "whatever is there now is taken for the same topic");
         let new = Position { topic_id: Some(u128::MAX - 1), end: Some(350), epoch: Some(9), ..position };
         let split = new.clone().split().unwrap();
-        assert_eq!(place_of(&split.id), Some(new.place()));
+        assert_eq!(partition_of_split(&split.id), Some(new.topic_partition()));
         let as_released: Payload = postcard::from_bytes(&split.payload).unwrap();
         assert_eq!(as_released, Payload::Position(Position { epoch: None, ..new.clone() }));
         assert_eq!(Payload::of(&split).unwrap(), Payload::Position(new));
     }
 
     #[test]
-    fn what_readers_had_is_shared_anew() {
+    fn returned_shares_are_redistributed_after_a_rescale() {
         let all = partitions(&[("a", 4)]);
         let mut before = Enumerator::new(2, all).unwrap();
         let Assignment::Split(share) = before.next_split(0) else { panic!("there is one") };

@@ -49,7 +49,7 @@ pub struct KafkaSource<T> {
 }
 
 impl<T: Record> KafkaSource<T> {
-    /// Reads a topic, or several with `;` between them, from what the group has committed on.
+    /// Reads a topic, or several separated by `;`. By default it starts at the group's committed offsets.
     pub fn new(servers: impl Into<String>, topic: impl Into<String>) -> Self {
         Self { options: options(servers.into(), topic.into()), record: PhantomData }
     }
@@ -67,19 +67,19 @@ impl<T: Record> KafkaSource<T> {
         self.option("properties.group.id", group)
     }
 
-    /// Begins at the first record that there is.
+    /// Starts at the earliest offset.
     #[must_use]
     pub fn earliest(self) -> Self {
         self.option("scan.startup.mode", "earliest-offset")
     }
 
-    /// Begins behind the last record.
+    /// Starts at the latest offset, so only new records are read.
     #[must_use]
     pub fn latest(self) -> Self {
         self.option("scan.startup.mode", "latest-offset")
     }
 
-    /// Ends at the last record that there is when the job begins.
+    /// Stops at the offsets that are the latest when the job starts.
     #[must_use]
     pub fn bounded(self) -> Self {
         self.option("scan.bounded.mode", "latest-offset")
@@ -189,7 +189,7 @@ impl fmt::Debug for LazyTableSink {
 }
 
 impl<T: Record> KafkaSink<T> {
-    /// Writes to a topic, which has to be there.
+    /// Writes to a topic, which must exist.
     pub fn new(servers: impl Into<String>, topic: impl Into<String>) -> Self {
         Self {
             options: options(servers.into(), topic.into()),
@@ -206,7 +206,8 @@ impl<T: Record> KafkaSink<T> {
         self
     }
 
-    /// Records can be read by those who read committed ones when their checkpoint is complete. No other sink may have this prefix.
+    /// Enables exactly-once delivery: `read_committed` consumers see records once their checkpoint completes.
+    /// The prefix must be unique to this sink.
     #[must_use]
     pub fn exactly_once(self, transactional_id_prefix: impl Into<String>) -> Self {
         self.option("sink.delivery-guarantee", "exactly-once")
@@ -228,7 +229,7 @@ impl<T: Record + 'static> Sink<Records<T>> for KafkaSink<T> {
         Ok(Box::new(Writer(self.sink()?.writer(context)?)))
     }
 
-    /// What is wrong with the options is told by the writers.
+    /// Invalid options are ignored here, because the writers report them.
     fn committer(&self) -> Option<Arc<dyn Committer>> {
         self.sink().ok()?.committer()
     }

@@ -9,14 +9,15 @@ use streamkeeper_formats::declared::{Kind, OptionSpec};
 const BEGIN: &str = "<!-- options: ";
 const END: &str = "<!-- end of options -->";
 
-/// The manual's table for a list of options, with the prefix `begin` before each name.
-fn table(options: &[OptionSpec], begin: &str) -> String {
+/// The manual's table for a list of options, with the prefix `prefix` before each name.
+fn table(options: &[OptionSpec], prefix: &str) -> String {
     let of_kind = |kind| options.iter().filter(move |option| option.kind == kind);
     let known: Vec<_> = options.iter().filter(|option| option.has_effect()).collect();
     let mut lines = String::new();
     if !known.is_empty() {
         lines.push_str("| option | default | description |\n|---|---|---|\n");
     }
+
     for OptionSpec { name, kind, default, help } in known {
         let (default, choices) = match kind {
             Kind::OneOf(values) => {
@@ -26,14 +27,15 @@ fn table(options: &[OptionSpec], begin: &str) -> String {
             }
             _ => ((*default).to_owned(), String::new()),
         };
-        let _ = writeln!(lines, "| `{begin}{name}` | {default} | {choices}{help} |");
+        let _ = writeln!(lines, "| `{prefix}{name}` | {default} | {choices}{help} |");
     }
+
     let without_effect = [
         (Kind::Ignored, "Ignored with a warning"),
         (Kind::Needless, "Accepted for compatibility, without effect"),
     ];
     for (kind, what) in without_effect {
-        let names: Vec<String> = of_kind(kind).map(|option| format!("`{begin}{}`", option.name)).collect();
+        let names: Vec<String> = of_kind(kind).map(|option| format!("`{prefix}{}`", option.name)).collect();
         let gap = if lines.is_empty() { "" } else { "\n" };
         if !names.is_empty() {
             let _ = writeln!(lines, "{gap}{what}: {}.", names.join(", "));
@@ -42,7 +44,7 @@ fn table(options: &[OptionSpec], begin: &str) -> String {
     lines
 }
 
-/// `<!-- options: kafka 2 -->` stands before the second list of `kafka`.
+/// A marker such as `<!-- options: kafka 2 -->` precedes the second option list of `kafka`.
 #[test]
 fn the_manual_has_all_options() {
     let mut lists: Vec<(String, String, &[OptionSpec])> = Vec::new();
@@ -51,14 +53,15 @@ fn the_manual_has_all_options() {
         .iter()
         .map(|known| (known.name, format!("{}.", known.name), known.options));
     let models = ("openai", String::new(), crate::openai::OPTIONS);
-    for (name, begin, options) in connectors.chain(formats).chain([models]) {
+    for (name, prefix, options) in connectors.chain(formats).chain([models]) {
         for (at, list) in options.iter().enumerate() {
             let marker = if at == 0 { name.to_owned() } else { format!("{name} {}", at + 1) };
-            lists.push((marker, begin.clone(), list));
+            lists.push((marker, prefix.clone(), list));
         }
     }
+
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
-    let mut told: Vec<*const OptionSpec> = Vec::new();
+    let mut documented: Vec<*const OptionSpec> = Vec::new();
     let files = std::fs::read_dir(docs).expect("the manual").map(|file| file.expect("a file").path());
     for page in files.filter(|file| file.extension().is_some_and(|end| end == "md")) {
         let old = std::fs::read_to_string(&page).expect("a page of the manual");
@@ -68,16 +71,17 @@ fn the_manual_has_all_options() {
         for part in parts {
             let (marker, rest) = part.split_once(" -->\n").expect("the end of a marker");
             let (_, rest) = rest.split_once(END).expect("the end of the options");
-            let (_, begin, list) =
+            let (_, prefix, list) =
                 lists.iter().find(|(name, ..)| name == marker).unwrap_or_else(|| panic!("no list {marker}"));
-            told.push(list.as_ptr());
-            let _ = write!(new, "{BEGIN}{marker} -->\n{}{END}{rest}", table(list, begin));
+            documented.push(list.as_ptr());
+            let _ = write!(new, "{BEGIN}{marker} -->\n{}{END}{rest}", table(list, prefix));
         }
         expect_file![page].assert_eq(&new);
     }
+
     let missing: Vec<&str> = lists
         .iter()
-        .filter(|(_, _, list)| !list.is_empty() && !told.contains(&list.as_ptr()))
+        .filter(|(_, _, list)| !list.is_empty() && !documented.contains(&list.as_ptr()))
         .map(|(name, ..)| name.as_str())
         .collect();
     assert!(missing.is_empty(), "the manual lacks the options of {missing:?}");

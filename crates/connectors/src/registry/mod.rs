@@ -49,10 +49,11 @@ const OPTIONAL: [(&str, &str); 6] = [
 
 static REGISTERED: RwLock<Vec<&'static Connector>> = RwLock::new(Vec::new());
 
-/// Makes a connector known to this process, before tables are made that name it. On a cluster the program itself has to run.
+/// Registers a connector in this process. Call it before creating tables that use the connector. On a
+/// cluster, the registering program itself must be what runs the job.
 ///
 /// # Errors
-/// When there is one of that name.
+/// When a connector with this name already exists.
 pub fn register(connector: &'static Connector) -> Result<(), ConnectorError> {
     let mut registered = REGISTERED.write().unwrap_or_else(PoisonError::into_inner);
     if BUILT_IN.iter().chain(registered.iter()).any(|known| known.name == connector.name) {
@@ -72,7 +73,8 @@ fn all() -> impl Iterator<Item = &'static Connector> {
     BUILT_IN.iter().copied().chain(registered)
 }
 
-/// What may stand in the `WITH` clause of a table: the options of the connector of that name, and of all formats; of no name, those of all.
+/// The options allowed in a `WITH` clause: those of the named connector, or of all connectors for `None`, and
+/// those of all formats.
 pub fn options(connector: Option<&str>) -> Vec<(String, Kind)> {
     let connectors = all().filter(|known| connector.is_none_or(|name| known.name == name));
     let own = connectors
@@ -93,9 +95,10 @@ pub fn all_names() -> (Vec<&'static str>, Vec<&'static str>) {
 pub struct ConnectorDescription {
     /// Its name in a `WITH` clause.
     pub name: &'static str,
-    /// What can be done with its tables: `scan`, `lookup`, `sink`; of a format nothing.
+    /// The supported uses: `scan`, `lookup` and `sink`. Empty for a format.
     pub can: Vec<&'static str>,
-    /// What may stand beside it, but for options that change nothing. Those of a format have its name and a dot before theirs.
+    /// The options that have an effect. In a `WITH` clause, a format's options are prefixed with its name and
+    /// a dot.
     pub options: Vec<&'static OptionSpec>,
 }
 
@@ -138,10 +141,10 @@ pub(crate) fn feature_disabled(what: std::fmt::Arguments<'_>, feature: &str) -> 
     ))
 }
 
-/// The names of those that can do something, for messages.
-pub(crate) fn names(can: fn(&Connector) -> bool, shown: fn(&str) -> String) -> String {
+/// Lists the names of the connectors that match a predicate, for messages.
+pub(crate) fn names(can: fn(&Connector) -> bool, format_name: fn(&str) -> String) -> String {
     let names: Vec<String> =
-        all().filter(|connector| can(connector)).map(|connector| shown(connector.name)).collect();
+        all().filter(|connector| can(connector)).map(|connector| format_name(connector.name)).collect();
     names.join(", ")
 }
 
@@ -153,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_connector_of_ones_own_is_found_and_takes_no_others_name() {
+    fn custom_connector_is_registered_and_duplicate_names_are_rejected() {
         static MINE: Connector = Connector::new("mine");
         assert!(find("mine").is_none());
         register(&MINE).expect("a new name");

@@ -1,11 +1,11 @@
-//! Resnapshots and `TRUNCATE TABLE`. In a resnapshot, a job reads its CDC tables anew, and replaces the contents
-//! of its sinks.
+//! Resnapshots and `TRUNCATE TABLE`. In a resnapshot, a job reads its CDC tables anew, and replaces the
+//! contents of its sinks.
 //!
 //! - `source`: holds the first barrier back until the snapshot is complete
 //! - `stale_rows`: warns if a job takes a snapshot without replacing anything
 //!
-//! Invariant: the first barrier follows the whole snapshot. So a job either has no checkpoint, and repeats the
-//! resnapshot, or restores one that includes the replacement. No state records its progress.
+//! Invariant: the first barrier follows the whole snapshot. So a job either has no checkpoint, and repeats
+//! the resnapshot, or restores one that includes the replacement. No state records its progress.
 
 mod source;
 mod stale_rows;

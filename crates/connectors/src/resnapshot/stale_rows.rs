@@ -28,7 +28,7 @@ impl Sink<RecordBatch> for StaleRowsCheck {
                     self.table
                 )),
                 Ok(false) => {}
-                // The job needs no permission to read its sink.
+                // Not an error: the job may lack the permission to read its sink.
                 Err(error) => tracing::debug!("cannot check whether '{}' is empty: {error}", self.table),
             }
         }

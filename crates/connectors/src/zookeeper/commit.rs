@@ -17,14 +17,14 @@ use streamkeeper_zookeeper::{CreateMode, Error, Multi, Outcome, ZooKeeper};
 const MAX_COMMIT_ATTEMPTS: usize = 20;
 
 /// Maximum number of znodes whose versions are cached.
-const MAX_KNOWN: usize = 1_000_000;
+const MAX_CACHED_VERSIONS: usize = 1_000_000;
 
 /// How to handle a znode that another client has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnConflict {
-    /// Write over it.
+    /// Overwrite the znode.
     Overwrite,
-    /// Fail, if it was written since this sink wrote it last.
+    /// Fail if the znode was modified since this sink last wrote it.
     Fail,
 }
 
@@ -33,11 +33,11 @@ pub(crate) enum OnConflict {
 pub(crate) struct Chunk {
     /// The path of the fence.
     pub(crate) fence: String,
-    /// Of the fence, when the changes were written.
+    /// The fence's epoch when the changes were written.
     pub(crate) epoch: u64,
-    /// The checkpoint that holds them, and their number in it.
+    /// The checkpoint id, and the chunk's number within that checkpoint.
     pub(crate) place: (u64, u32),
-    /// By path; `None` deletes.
+    /// The new data by znode path. `None` deletes the znode.
     pub(crate) changes: Vec<(String, Option<Vec<u8>>)>,
 }
 
@@ -45,9 +45,9 @@ pub(crate) struct Chunk {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Fence {
     v: u32,
-    /// How often the run was restored.
+    /// The number of times that the job was restored.
     pub(crate) epoch: u64,
-    /// The last that was written in this epoch: checkpoint and number.
+    /// The checkpoint of the last chunk committed in this epoch. `chunk` is that chunk's number.
     checkpoint: u64,
     chunk: u32,
 }
@@ -70,7 +70,7 @@ impl Fence {
 /// For each znode that this process has written: its resulting version, or `None` if it was deleted.
 pub(crate) type WrittenVersions = HashMap<String, Option<i32>>;
 
-/// The fence at `path` and its znode's version. Makes it where it is missing.
+/// Reads the fence at `path` and its znode version. Creates the fence if it is missing.
 pub(crate) async fn read_fence(zookeeper: &ZooKeeper, path: &str) -> OperatorResult<(Fence, i32)> {
     for _ in 0..MAX_COMMIT_ATTEMPTS {
         match zookeeper.get(path).await {
@@ -95,14 +95,14 @@ pub(crate) async fn read_fence(zookeeper: &ZooKeeper, path: &str) -> OperatorRes
     )))
 }
 
-/// Begins a new epoch of the fence: what was written under the one before, and is not committed, never will be.
+/// Increments the fence's epoch, so that uncommitted chunks of earlier epochs can never be committed.
 pub(crate) async fn raise_fence(zookeeper: &ZooKeeper, path: &str) -> OperatorResult<()> {
     for _ in 0..MAX_COMMIT_ATTEMPTS {
         let (fence, version) = read_fence(zookeeper, path).await?;
         let raised = Fence::new(fence.epoch + 1, (0, 0)).encode()?;
         match zookeeper.set(path, raised, Some(version)).await {
             Ok(_) => return Ok(()),
-            // Once too often does no harm.
+            // Retry: an extra increment is harmless.
             Err(Error::BadVersion { .. } | Error::ConnectionLost { .. }) => {}
             Err(error) => return Err(failure(error)),
         }
@@ -110,38 +110,39 @@ pub(crate) async fn raise_fence(zookeeper: &ZooKeeper, path: &str) -> OperatorRe
     Err(OperatorError::recoverable(format!("{path}: cannot increment the fence's epoch")))
 }
 
-/// Writes a chunk, unless it was written or its attempt is over.
+/// Commits a chunk, unless it is already committed or its attempt was fenced.
 pub(crate) async fn commit(
     zookeeper: &ZooKeeper,
     chunk: &Chunk,
     on_conflict: OnConflict,
-    known: &mut WrittenVersions,
+    written_versions: &mut WrittenVersions,
 ) -> OperatorResult<()> {
     let mut last = None;
     for _ in 0..MAX_COMMIT_ATTEMPTS {
         zookeeper.sync(&chunk.fence).await.map_err(failure)?;
         let (fence, version) = read_fence(zookeeper, &chunk.fence).await?;
         if !fence.admits(chunk) {
-            // Written, but by whom, and with which versions?
+            // Another committer may have written the chunk, so the cached versions are unreliable.
             for (path, _) in &chunk.changes {
-                known.remove(path);
+                written_versions.remove(path);
             }
             return Ok(());
         }
+
         let paths = chunk.changes.iter().map(|(path, _)| path.clone()).collect();
         let exist: Vec<bool> =
             zookeeper.get_many(paths).await.map_err(failure)?.iter().map(Option::is_some).collect();
         let fence = Fence::new(chunk.epoch, chunk.place).encode()?;
-        let multi = plan(chunk, fence, version, &exist, known);
-        let expected = |path: &str| known.contains_key(path) && on_conflict == OnConflict::Fail;
+        let multi = build_multi(chunk, fence, version, &exist, written_versions);
+        let expected = |path: &str| written_versions.contains_key(path) && on_conflict == OnConflict::Fail;
         match zookeeper.multi(multi).await {
             Ok(outcomes) => {
                 if on_conflict == OnConflict::Fail {
-                    remember(chunk, &exist, &outcomes, known);
+                    record_versions(chunk, &exist, &outcomes, written_versions);
                 }
                 return Ok(());
             }
-            // The fence tells whether it happened.
+            // On the retry, the fence shows whether the commit was applied.
             Err(error) if matches!(error, Error::ConnectionLost { .. }) || error.is_unconnected() => {
                 last = Some(error);
             }
@@ -151,7 +152,7 @@ pub(crate) async fn commit(
                     Error::NodeExists { ref path } | Error::NoNode { ref path } if expected(path) => {
                         return Err(conflict(path));
                     }
-                    // Its parent is missing, or it is gone meanwhile.
+                    // The parent is missing, or the znode was deleted concurrently.
                     Error::NoNode { ref path } => {
                         if let Some((parent, _)) =
                             path.rsplit_once('/').filter(|(parent, _)| !parent.is_empty())
@@ -172,6 +173,7 @@ pub(crate) async fn commit(
             Err(error) => return Err(failure(error)),
         }
     }
+
     let last = last.map_or_else(String::new, |error| error.to_string());
     Err(OperatorError::recoverable(format!(
         "{}: every commit attempt conflicted with concurrent writes: {last}",
@@ -179,11 +181,18 @@ pub(crate) async fn commit(
     )))
 }
 
-/// The request: the fence first, then each change as what there is demands it.
-fn plan(chunk: &Chunk, fence: Vec<u8>, version: i32, exist: &[bool], known: &WrittenVersions) -> Multi {
+/// Builds the `multi`: the fence update, then a create, set or delete for each change, depending on whether
+/// its znode exists.
+fn build_multi(
+    chunk: &Chunk,
+    fence: Vec<u8>,
+    version: i32,
+    exist: &[bool],
+    written_versions: &WrittenVersions,
+) -> Multi {
     let mut multi = Multi::new().set(&chunk.fence, fence, Some(version));
     for ((path, data), exists) in chunk.changes.iter().zip(exist) {
-        let expected = known.get(path).copied();
+        let expected = written_versions.get(path).copied();
         multi = match (data, exists, expected) {
             (Some(data), _, Some(Some(version))) => multi.set(path, data.clone(), Some(version)),
             (Some(data), _, Some(None)) | (Some(data), false, None) => {
@@ -198,15 +207,20 @@ fn plan(chunk: &Chunk, fence: Vec<u8>, version: i32, exist: &[bool], known: &Wri
     multi
 }
 
-fn remember(chunk: &Chunk, exist: &[bool], outcomes: &[Outcome], known: &mut WrittenVersions) {
-    if known.len() > MAX_KNOWN {
-        known.clear();
+fn record_versions(
+    chunk: &Chunk,
+    exist: &[bool],
+    outcomes: &[Outcome],
+    written_versions: &mut WrittenVersions,
+) {
+    if written_versions.len() > MAX_CACHED_VERSIONS {
+        written_versions.clear();
     }
-    // The fence is the first; a deletion of nothing has no outcome.
+    // Skip the fence's outcome. Deleting a missing znode has no outcome.
     let mut outcomes = outcomes.iter().skip(1);
     for ((path, data), exists) in chunk.changes.iter().zip(exist) {
-        let nothing = data.is_none() && !exists && !matches!(known.get(path), Some(Some(_)));
-        let version = match (nothing, data) {
+        let is_no_op = data.is_none() && !exists && !matches!(written_versions.get(path), Some(Some(_)));
+        let version = match (is_no_op, data) {
             (true, _) => None,
             (false, _) => match outcomes.next() {
                 Some(Outcome::Set(stat)) => Some(stat.version),
@@ -214,7 +228,7 @@ fn remember(chunk: &Chunk, exist: &[bool], outcomes: &[Outcome], known: &mut Wri
                 _ => None,
             },
         };
-        known.insert(path.clone(), version);
+        written_versions.insert(path.clone(), version);
     }
 }
 
@@ -225,7 +239,7 @@ fn conflict(path: &str) -> OperatorError {
     ))
 }
 
-/// What an error of ZooKeeper's means for the task.
+/// Converts a ZooKeeper error to a task error, which is recoverable if the cause is transient.
 pub(crate) fn failure(error: Error) -> OperatorError {
     OperatorError::service(&error, error.is_transient())
 }
@@ -235,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fence_admits_what_comes_next_in_its_epoch() {
+    fn fence_admits_only_later_chunks_of_its_epoch() {
         let chunk = |epoch, place| Chunk { fence: "/f".into(), epoch, place, changes: Vec::new() };
         let fence = Fence::new(2, (7, 1));
         for (epoch, place, admitted) in

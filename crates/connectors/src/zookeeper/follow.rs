@@ -17,10 +17,10 @@ use crate::zookeeper::mirror::{Limits, ZNodeRead};
 use crate::zookeeper::znode::{Mode, ZNode, join};
 
 /// The number of znodes requested concurrently.
-const READ_AT_ONCE: usize = 256;
+const MAX_CONCURRENT_READS: usize = 256;
 
 /// With more changed znodes than this, everything is read.
-const MAX_DIRTY: usize = 10_000;
+const MAX_DIRTY_PATHS: usize = 10_000;
 
 /// The delay before retrying after an error response.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -35,7 +35,7 @@ pub(crate) struct ZNodeWatcher {
     pub(crate) mode: Mode,
     pub(crate) limits: Limits,
     pub(crate) reads_once: bool,
-    pub(crate) readings: Sender<ZNodeReadResult>,
+    pub(crate) read_results: Sender<ZNodeReadResult>,
     pub(crate) waker: Arc<Signal>,
     pub(crate) notices: Notices,
 }
@@ -48,17 +48,17 @@ struct DirtyZNodes {
 }
 
 impl DirtyZNodes {
-    fn take_in(&mut self, event: WatchEvent, mode: Mode, root: &str) {
+    fn add_event(&mut self, event: WatchEvent, mode: Mode, root: &str) {
         match event {
             WatchEvent::Watching => self.everything = true,
-            // Which children a znode has is no part of it; they show by themselves.
+            // A child list change does not alter the znode itself, and the children have their own events.
             WatchEvent::Changed { event: EventType::NodeChildrenChanged, .. } => {}
-            WatchEvent::Changed { path, .. } if mode.holds(root, &path) => {
+            WatchEvent::Changed { path, .. } if mode.covers(root, &path) => {
                 self.paths.insert(path);
             }
             WatchEvent::Changed { .. } => {}
         }
-        if self.everything || self.paths.len() > MAX_DIRTY {
+        if self.everything || self.paths.len() > MAX_DIRTY_PATHS {
             self.everything = true;
             self.paths.clear();
         }
@@ -73,7 +73,7 @@ impl ZNodeWatcher {
             Err(error) => Err(error),
         };
         if let Err(error) = watched {
-            let _ = self.readings.send(Err(error)).await;
+            let _ = self.read_results.send(Err(error)).await;
         }
         self.waker.notify();
     }
@@ -83,16 +83,16 @@ impl ZNodeWatcher {
         loop {
             if !dirty.everything && dirty.paths.is_empty() {
                 let Some(event) = watch.next().await else { return Err(Error::Closed) };
-                dirty.take_in(event?, self.mode, &self.root);
+                dirty.add_event(event?, self.mode, &self.root);
             }
             while let Some(event) = watch.try_next() {
-                dirty.take_in(event?, self.mode, &self.root);
+                dirty.add_event(event?, self.mode, &self.root);
             }
             match self.read(&dirty).await {
-                Ok(readings) => {
+                Ok(read_results) => {
                     dirty = DirtyZNodes::default();
-                    for reading in readings {
-                        if self.readings.send(Ok(reading)).await.is_err() {
+                    for read_result in read_results {
+                        if self.read_results.send(Ok(read_result)).await.is_err() {
                             return Ok(());
                         }
                         self.waker.notify();
@@ -106,31 +106,32 @@ impl ZNodeWatcher {
 
     async fn read(&self, dirty: &DirtyZNodes) -> Result<Vec<ZNodeRead>, Error> {
         if dirty.everything {
-            // The server that we are at now may be behind the one before.
+            // After a reconnect, the new server may lag behind the previous one.
             self.zookeeper.sync(&self.root).await?;
             let paths = self.list().await?;
             let znodes = self.znodes(paths).await?;
             let znodes: Vec<ZNode> = znodes.into_iter().filter_map(|(_, znode)| znode).collect();
             if znodes.is_empty() {
-                self.tell_what_is_missing().await?;
+                self.warn_if_root_is_missing().await?;
             }
             return Ok(vec![ZNodeRead::Everything(znodes)]);
         }
         let mut znodes = self.znodes(dirty.paths.iter().cloned().collect()).await?;
-        // As they were written; when something was deleted is not known.
+        // Sort in write order. Deletions have no zxid.
         znodes.sort_by_key(|(_, znode)| znode.as_ref().map(|znode| znode.mzxid));
         Ok(znodes.into_iter().map(|(path, znode)| ZNodeRead::One(path, znode)).collect())
     }
 
-    /// Whoever has misspelt a path would wait for ever.
-    async fn tell_what_is_missing(&self) -> Result<(), Error> {
+    /// Warns if the root znode does not exist. Otherwise a misspelled path would cause a silent, endless
+    /// wait.
+    async fn warn_if_root_is_missing(&self) -> Result<(), Error> {
         if self.zookeeper.exists(&self.root).await?.is_some() {
             return Ok(());
         }
         let quorum = &self.zookeeper.options().quorum;
         let missing = match self.zookeeper.exists("/").await? {
             Some(_) => format!("there is no znode {} at {quorum}", self.root),
-            // It is missing only below a chroot.
+            // The root `/` can be missing only with a chroot.
             None => format!(
                 "there is no znode {}, the chroot of {quorum}",
                 &quorum[quorum.find('/').unwrap_or(0)..]
@@ -142,7 +143,7 @@ impl ZNodeWatcher {
         Ok(())
     }
 
-    /// All paths that are followed now.
+    /// Lists all paths that are currently watched.
     async fn list(&self) -> Result<Vec<String>, Error> {
         if self.mode == Mode::Node {
             return Ok(vec![self.root.clone()]);
@@ -151,7 +152,7 @@ impl ZNodeWatcher {
         let mut level = vec![self.root.clone()];
         while !level.is_empty() && found.len() <= self.limits.max_znodes {
             let mut next = Vec::new();
-            for parents in level.chunks(READ_AT_ONCE) {
+            for parents in level.chunks(MAX_CONCURRENT_READS) {
                 let children = self.zookeeper.children_many(parents.to_vec()).await?;
                 for (parent, children) in parents.iter().zip(children) {
                     next.extend(children.into_iter().flatten().map(|child| join(parent, &child)));
@@ -166,14 +167,14 @@ impl ZNodeWatcher {
     async fn znodes(&self, paths: Vec<String>) -> Result<Vec<(String, Option<ZNode>)>, Error> {
         let mut znodes = Vec::with_capacity(paths.len());
         let mut bytes = 0;
-        for paths in paths.chunks(READ_AT_ONCE) {
+        for paths in paths.chunks(MAX_CONCURRENT_READS) {
             let read = self.zookeeper.get_many(paths.to_vec()).await?;
             for (path, read) in paths.iter().zip(read) {
                 let znode = read.map(|(data, stat)| ZNode::new(path.clone(), data, &stat));
                 bytes += znode.as_ref().map_or(0, ZNode::num_bytes);
                 znodes.push((path.clone(), znode));
             }
-            // More than is allowed is enough: the task fails by it.
+            // Stop once the limit is exceeded, because the task will fail anyway.
             if bytes > self.limits.max_bytes {
                 break;
             }

@@ -114,13 +114,15 @@ impl ZooKeeperTableConfig {
         if session.session_timeout < Duration::from_millis(1) {
             return Err(options.invalid("zookeeper.session-timeout", "0", "at least 1 ms"));
         }
-        session.digest = login(options, "zookeeper.digest")?;
+        session.digest = credentials(options, "zookeeper.digest")?;
         session.security = security(options)?;
+
         let root = options.required("path")?;
         let is_path = root == "/" || (root.starts_with('/') && !root.ends_with('/') && !root.contains("//"));
         if !is_path {
             return Err(options.invalid("path", root, "a znode's path such as /a/b"));
         }
+
         let mode = match options.get("mode").unwrap_or("node") {
             "node" => Mode::Node,
             "children" => Mode::Children,
@@ -142,16 +144,16 @@ impl ZooKeeperTableConfig {
     }
 }
 
-/// User and password, as one option has them.
-fn login(options: &Options<'_>, name: &str) -> Result<Option<(String, String)>, ConnectorError> {
-    let Some(login) = options.get(name) else { return Ok(None) };
-    match login.split_once(':') {
+/// Parses an option of the form `user:password`.
+fn credentials(options: &Options<'_>, name: &str) -> Result<Option<(String, String)>, ConnectorError> {
+    let Some(credentials) = options.get(name) else { return Ok(None) };
+    match credentials.split_once(':') {
         Some((user, password)) => Ok(Some((user.to_owned(), password.to_owned()))),
         None => Err(options.invalid(name, "(hidden)", "user:password")),
     }
 }
 
-/// TLS, and a login by SASL.
+/// Parses the TLS and SASL options.
 fn security(options: &Options<'_>) -> Result<Security, ConnectorError> {
     const CLIENT_TLS_OPTIONS: [&str; 6] = [
         "zookeeper.client.secure",
@@ -163,12 +165,12 @@ fn security(options: &Options<'_>) -> Result<Security, ConnectorError> {
     ];
     let given: Vec<_> =
         CLIENT_TLS_OPTIONS.into_iter().filter_map(|name| Some((name, options.get(name)?))).collect();
-    let wrong = |error: &dyn std::fmt::Display| ConnectorError::invalid(error.to_string());
-    let settings = ClientSettings::read(given, None, []).map_err(|error| wrong(&error))?;
-    let sasl = login(options, "zookeeper.sasl")?;
+    let invalid = |error: &dyn std::fmt::Display| ConnectorError::invalid(error.to_string());
+    let settings = ClientSettings::read(given, None, []).map_err(|error| invalid(&error))?;
+    let sasl = credentials(options, "zookeeper.sasl")?;
     Ok(Security {
         sasl: sasl.map(|(user, password)| Login { user, password: Secret(password) }),
-        ..Security::of(&settings).map_err(|error| wrong(&error))?
+        ..Security::of(&settings).map_err(|error| invalid(&error))?
     })
 }
 
@@ -192,17 +194,17 @@ fn key_column(table: &TableDescriptor, mode: Mode) -> Result<Option<usize>, Conn
 }
 
 fn metadata_cell(table: &TableDescriptor, column: &MetadataColumn) -> Result<(Field, Cell), ConnectorError> {
-    let wrong = |what: String| {
+    let invalid = |what: String| {
         ConnectorError::invalid(format!(
             "Invalid metadata key '{}' in column '{}' of table `{}`: {what}",
             column.key, column.name, table.name
         ))
     };
     let metadata = Metadata::of(&column.key)
-        .ok_or_else(|| wrong(format!("connector 'zookeeper' has {METADATA_KEYS}")))?;
+        .ok_or_else(|| invalid(format!("connector 'zookeeper' has {METADATA_KEYS}")))?;
     let given = metadata_type(&column.key).map(|given| given.kind);
     if given.as_ref() != Some(&column.data_type.kind) {
-        return Err(wrong(format!("its type is {}, not {}", metadata.kind(), column.data_type)));
+        return Err(invalid(format!("its type is {}, not {}", metadata.kind(), column.data_type)));
     }
     Ok((Field::new(column.name.clone(), column.data_type.clone()), Cell::Metadata(metadata)))
 }
@@ -213,28 +215,28 @@ fn table_source(
     request: &ScanRequest,
     options: &Options<'_>,
 ) -> Result<ScanTable, ConnectorError> {
-    let (source, description) = followed(table, request, options)?;
+    let (source, description) = create_table_source(table, request, options)?;
     Ok(ScanTable { source: Arc::new(source), description })
 }
 
-/// A table that is looked up in.
+/// Creates the lookup source of a table.
 fn table_lookup(
     table: &TableDescriptor,
     request: &ScanRequest,
     options: &Options<'_>,
 ) -> Result<Arc<dyn LookupSource>, ConnectorError> {
-    let (mut source, _) = followed(table, request, options)?;
+    let (mut source, _) = create_table_source(table, request, options)?;
     // A lookup join always follows the changes.
     source.source.reads_once = false;
     Ok(Arc::new(source))
 }
 
-fn followed(
+fn create_table_source(
     table: &TableDescriptor,
     request: &ScanRequest,
     options: &Options<'_>,
 ) -> Result<(TableSource, String), ConnectorError> {
-    let place = ZooKeeperTableConfig::from_options(table, options)?;
+    let config = ZooKeeperTableConfig::from_options(table, options)?;
     let defaults = Limits::default();
     let max_znodes = options.number::<usize>("scan.max-znodes")?.unwrap_or(defaults.max_znodes);
     let max_bytes = options.memory_size("scan.max-bytes", defaults.max_bytes as u64)?;
@@ -244,13 +246,14 @@ fn followed(
         other => return Err(options.invalid(SNAPSHOT.0, other, "one of changes, snapshot")),
     };
     options.finish()?;
+
     let mut projection = Vec::new();
     let mut columns = Vec::new();
     for column in &request.projection {
         columns.push(if let Some(metadata) = column.checked_sub(table.columns.len()) {
             metadata_cell(table, &table.metadata_columns[metadata])?
         } else {
-            let cell = match place.values.iter().position(|value| value == column) {
+            let cell = match config.values.iter().position(|value| value == column) {
                 None => Cell::Key,
                 Some(value) => {
                     projection.push(value);
@@ -260,16 +263,18 @@ fn followed(
             (table.columns[*column].clone(), cell)
         });
     }
-    let values = place.value_fields(table);
-    let description = format!("zookeeper {}{} ({})", place.session.quorum, place.root, place.format.name());
+
+    let values = config.value_fields(table);
+    let description =
+        format!("zookeeper {}{} ({})", config.session.quorum, config.root, config.format.name());
     let source = ZooKeeperSource {
-        options: place.session,
-        root: place.root,
-        mode: place.mode,
+        options: config.session,
+        root: config.root,
+        mode: config.mode,
         reads_once,
         limits: Limits { max_znodes, max_bytes: usize::try_from(max_bytes).unwrap_or(usize::MAX) },
     };
-    Ok((TableSource { source, format: place.format, values, projection, columns }, description))
+    Ok((TableSource { source, format: config.format, values, projection, columns }, description))
 }
 
 /// The sink of a table.
@@ -278,8 +283,8 @@ fn table_sink(
     request: &SinkRequest,
     options: &Options<'_>,
 ) -> Result<(Arc<dyn Sink<RecordBatch>>, String), ConnectorError> {
-    let place = ZooKeeperTableConfig::from_options(table, options)?;
-    if place.key.is_none() && place.mode != Mode::Node {
+    let config = ZooKeeperTableConfig::from_options(table, options)?;
+    if config.key.is_none() && config.mode != Mode::Node {
         return Err(ConnectorError::invalid(format!(
             "table `{}`: a 'zookeeper' sink with 'mode' = 'children' or 'tree' needs a PRIMARY KEY (one STRING column) \
              NOT ENFORCED, which names the znode",
@@ -287,6 +292,7 @@ fn table_sink(
         )));
     }
     request.warn_of_emptied(table, options);
+
     let max_document_bytes = options.memory_size("sink.max-document-size", 256 << 10)?;
     let on_conflict = match options.get("sink.on-conflict").unwrap_or("overwrite") {
         "overwrite" => OnConflict::Overwrite,
@@ -297,16 +303,18 @@ fn table_sink(
     if !fence.starts_with('/') || fence.ends_with('/') {
         return Err(options.invalid("sink.fence-path", &fence, "a znode's path such as /a/b"));
     }
-    let description = format!("zookeeper {}{} ({})", place.session.quorum, place.root, place.format.name());
+
+    let description =
+        format!("zookeeper {}{} ({})", config.session.quorum, config.root, config.format.name());
     let sink = ZooKeeperSink::new(SinkOptions {
-        values: place.value_fields(table),
-        value_columns: place.values,
-        key_column: place.key,
+        values: config.value_fields(table),
+        value_columns: config.values,
+        key_column: config.key,
         changelog: request.changelog.then_some(table.columns.len()),
-        session: place.session,
-        root: place.root,
-        mode: place.mode,
-        format: place.format,
+        session: config.session,
+        root: config.root,
+        mode: config.mode,
+        format: config.format,
         uid: request.uid.clone(),
         max_document_bytes: usize::try_from(max_document_bytes).unwrap_or(usize::MAX),
         on_conflict,

@@ -23,7 +23,7 @@ use crate::api::lookup::{LookupSource, LookupTable};
 use crate::zookeeper::mirror::Change;
 use crate::zookeeper::source::{ZNodeBatchBuilder, ZooKeeperSource, enumerator};
 use crate::zookeeper::subscription::ZNodeSubscription;
-use crate::zookeeper::znode::{ZNode, below};
+use crate::zookeeper::znode::{ZNode, relative_path};
 
 /// A metadata column of the connector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,9 +82,9 @@ impl Metadata {
 /// Where a column of the rows comes from.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Cell {
-    /// The znode's name, seen from the table's path.
+    /// The znode's path relative to the table's path.
     Key,
-    /// What the format makes of the data: this of the decoder's columns.
+    /// A column decoded from the znode's data, as an index into the decoder's output.
     Value(usize),
     /// The znode's stat.
     Metadata(Metadata),
@@ -96,7 +96,7 @@ pub(crate) struct TableSource {
     pub(crate) format: Format,
     /// The columns of the format.
     pub(crate) values: Vec<Field>,
-    /// Those of them that are read.
+    /// The indices into `values` that are read.
     pub(crate) projection: Vec<usize>,
     /// The columns of the rows, and where each comes from.
     pub(crate) columns: Vec<(Field, Cell)>,
@@ -118,21 +118,21 @@ impl Source<RecordBatch> for TableSource {
 
 impl LookupSource for TableSource {
     fn follow(&self, context: &OperatorContext) -> OperatorResult<Box<dyn LookupTable>> {
-        let following = ZNodeSubscription::start(&self.source, context, Vec::new())?;
-        Ok(Box::new(ZNodeLookupTable { following, rows: TableRows::new(self) }))
+        let subscription = ZNodeSubscription::start(&self.source, context, Vec::new())?;
+        Ok(Box::new(ZNodeLookupTable { subscription, rows: TableRows::new(self) }))
     }
 }
 
 /// A lookup table backed by znodes.
 struct ZNodeLookupTable {
-    following: ZNodeSubscription,
+    subscription: ZNodeSubscription,
     rows: TableRows,
 }
 
 impl LookupTable for ZNodeLookupTable {
     fn changes(&mut self) -> OperatorResult<Option<RecordBatch>> {
-        while let Some(changes) = self.following.changes()? {
-            // Documents that the format skips are no rows.
+        while let Some(changes) = self.subscription.changes()? {
+            // A document that the format skips yields no row.
             if let Some(batch) = self.rows.batch(&changes)? {
                 return Ok(Some(batch));
             }
@@ -141,11 +141,11 @@ impl LookupTable for ZNodeLookupTable {
     }
 
     fn has_changes(&self) -> bool {
-        self.following.has_changes()
+        self.subscription.has_changes()
     }
 
     fn is_complete(&self) -> bool {
-        self.following.is_complete()
+        self.subscription.is_complete()
     }
 }
 
@@ -154,19 +154,19 @@ fn push(documents: &mut DocumentDecoder, znode: &ZNode) -> OperatorResult<bool> 
     let data = znode.data.as_deref().unwrap_or_default();
     // An empty document has no fields.
     let document = if data.trim_ascii().is_empty() && !documents.is_raw() { b"{}" } else { data };
-    let wrong = |reason: String| {
+    let malformed = |reason: String| {
         let shown = shorten(data);
         OperatorError::fatal(format!("{}: malformed document: {reason} in {shown}", znode.path))
     };
-    let rows = documents.push(document).map_err(|error| error.failure(wrong))?;
-    // Each kind is told once.
+    let rows = documents.push(document).map_err(|error| error.failure(malformed))?;
+    // The decoder reports each kind of warning only once.
     for (_, reason) in documents.take_doubts() {
         tracing::warn!("{}: {reason}", znode.path);
     }
     match rows {
         0 => Ok(false),
         1 => Ok(true),
-        records => Err(wrong(format!("a znode is one row, but this one holds {records} records"))),
+        records => Err(malformed(format!("a znode is one row, but this one holds {records} records"))),
     }
 }
 
@@ -209,9 +209,14 @@ impl ZNodeBatchBuilder<RecordBatch> for TableRows {
                 (true, true) => &[1, 2],
                 (true, false) => &[3],
             });
-            znodes.extend(change.before.iter().filter(|_| before));
-            znodes.extend(change.after.iter().filter(|_| after));
+            if before {
+                znodes.extend(change.before.iter());
+            }
+            if after {
+                znodes.extend(change.after.iter());
+            }
         }
+
         if kinds.is_empty() {
             return Ok(None);
         }
@@ -221,7 +226,7 @@ impl ZNodeBatchBuilder<RecordBatch> for TableRows {
                 Cell::Value(column) => values[*column].clone(),
                 Cell::Metadata(metadata) => metadata.array(&znodes),
                 Cell::Key => {
-                    let names = znodes.iter().map(|z| below(&self.root, &z.path).unwrap_or(&z.path));
+                    let names = znodes.iter().map(|z| relative_path(&self.root, &z.path).unwrap_or(&z.path));
                     Arc::new(StringArray::from_iter_values(names))
                 }
             }

@@ -24,7 +24,7 @@ use crate::zookeeper::znode::{Mode, join};
 const MAX_OPERATIONS: usize = 500;
 
 /// The number of bytes left free in a request.
-const MARGIN: usize = 4096;
+const REQUEST_MARGIN_BYTES: usize = 4096;
 
 /// Maximum number of znodes that one checkpoint may change, per subtask. The next constant limits their size.
 const MAX_CHANGES: usize = 1_000_000;
@@ -38,14 +38,14 @@ pub(crate) struct SinkOptions {
     /// The columns of the format, and where they are in the batches.
     pub(crate) values: Vec<Field>,
     pub(crate) value_columns: Vec<usize>,
-    /// Where the znode's name is; `None`: the znode at `root`.
+    /// The column with the znode's name. `None` writes the single znode at `root`.
     pub(crate) key_column: Option<usize>,
-    /// Where the row kind is; `None`: all rows are new.
+    /// The row-kind column, or `None` for insert-only input.
     pub(crate) changelog: Option<usize>,
     pub(crate) uid: String,
     pub(crate) max_document_bytes: usize,
     pub(crate) on_conflict: OnConflict,
-    /// Below this are the fences.
+    /// The parent path of the fence znodes.
     pub(crate) fence: String,
 }
 
@@ -57,7 +57,7 @@ pub(crate) struct ZooKeeperSink {
 struct Shared {
     options: SinkOptions,
     session: Mutex<Option<ZooKeeper>>,
-    known: Mutex<WrittenVersions>,
+    written_versions: Mutex<WrittenVersions>,
 }
 
 impl Shared {
@@ -80,7 +80,13 @@ impl Shared {
 
 impl ZooKeeperSink {
     pub(crate) fn new(options: SinkOptions) -> Self {
-        Self { shared: Arc::new(Shared { options, session: Mutex::default(), known: Mutex::default() }) }
+        Self {
+            shared: Arc::new(Shared {
+                options,
+                session: Mutex::default(),
+                written_versions: Mutex::default(),
+            }),
+        }
     }
 }
 
@@ -111,17 +117,17 @@ impl Sink<RecordBatch> for ZooKeeperSink {
 
 struct Writer {
     shared: Arc<Shared>,
-    /// `None`: the one column is the document.
+    /// The encoder, or `None` for the `raw` format, whose single column is written as it is.
     encoder: Option<Box<dyn Encoder>>,
     fence: String,
     epoch: u64,
-    /// The last of each znode since the last checkpoint.
+    /// The latest change of each znode since the last checkpoint.
     changes: BTreeMap<String, Option<Vec<u8>>>,
     bytes: usize,
 }
 
 impl Writer {
-    /// The documents of a batch, one a row.
+    /// Encodes each row of a batch as a document.
     fn documents(&mut self, batch: &RecordBatch) -> OperatorResult<Vec<Vec<u8>>> {
         let columns = &self.shared.options.value_columns;
         let Some(encoder) = &mut self.encoder else {
@@ -169,6 +175,7 @@ impl Writer {
                  small documents"
             )));
         }
+
         let size = path.len() + length;
         if let Some(before) = self.changes.get(&path) {
             self.bytes -= path.len() + before.as_ref().map_or(0, Vec::len);
@@ -193,30 +200,32 @@ impl SinkWriter<RecordBatch> for Writer {
         for (row, document) in documents.into_iter().enumerate() {
             let kind = kinds.as_ref().map_or(0, |kinds| kinds.value(row));
             let path = self.path(&batch, row)?;
-            // An update's old row goes as well: its new one may have another key.
+            // The old row of an update is deleted too, because the new row may have another key.
             self.put(path, (kind == 0 || kind == 2).then_some(document))?;
         }
         Ok(())
     }
 
     fn prepare_commit(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {
-        let room = self.shared.options.session.max_request_bytes - MARGIN;
+        let max_chunk_bytes = self.shared.options.session.max_request_bytes - REQUEST_MARGIN_BYTES;
         let fresh = |number: u32| Chunk {
             fence: self.fence.clone(),
             epoch: self.epoch,
             place: (checkpoint, number),
             changes: Vec::new(),
         };
+
         let mut chunks: Vec<Chunk> = Vec::new();
         let mut bytes = 0;
         self.bytes = 0;
         for (path, document) in std::mem::take(&mut self.changes) {
             let more = Multi::operation_bytes(&path, document.as_ref().map_or(0, Vec::len));
-            let full =
-                chunks.last().is_none_or(|last| last.changes.len() >= MAX_OPERATIONS || bytes + more > room);
+            let full = chunks
+                .last()
+                .is_none_or(|last| last.changes.len() >= MAX_OPERATIONS || bytes + more > max_chunk_bytes);
             if full {
                 bytes = 0;
-                // The fence stands at 0 before the first.
+                // Chunk numbers start at 1, because a new fence is at 0.
                 chunks.push(fresh(chunks.len() as u32 + 1));
             }
             bytes += more;
@@ -246,30 +255,32 @@ impl Committer for ZooKeeperCommitter {
         if chunks.is_empty() {
             return Ok(());
         }
+
         let zookeeper = self.shared.zookeeper()?;
-        // One after the other: what is known of the znodes goes with the writing.
-        let mut known = self.shared.known.lock().unwrap_or_else(PoisonError::into_inner);
+        // Hold the lock while committing, so that the cached versions stay consistent with the writes.
+        let mut written_versions =
+            self.shared.written_versions.lock().unwrap_or_else(PoisonError::into_inner);
         block_on(async {
             for chunk in &chunks {
-                commit(&zookeeper, chunk, self.shared.options.on_conflict, &mut known).await?;
+                commit(&zookeeper, chunk, self.shared.options.on_conflict, &mut written_versions).await?;
             }
             Ok(())
         })
     }
 
-    /// Then raises the fences: nothing that an earlier attempt still holds is written after this.
+    /// Commits, and then increments the fences' epochs, so that no earlier attempt can write afterwards.
     fn recover(&self, lineage: &str, _: Option<u32>, committables: &[Committable]) -> OperatorResult<()> {
         self.commit(committables)?;
         let zookeeper = self.shared.zookeeper()?;
         let fences = self.shared.fences(lineage);
-        let ours = format!("{}-", self.shared.options.uid);
+        let own_prefix = format!("{}-", self.shared.options.uid);
         block_on(async {
             let children = match zookeeper.children(&fences).await {
                 Ok((children, _)) => children,
                 Err(Error::NoNode { .. }) => return Ok(()),
                 Err(error) => return Err(failure(error)),
             };
-            for child in children.iter().filter(|child| child.starts_with(&ours)) {
+            for child in children.iter().filter(|child| child.starts_with(&own_prefix)) {
                 raise_fence(&zookeeper, &join(&fences, child)).await?;
             }
             Ok(())

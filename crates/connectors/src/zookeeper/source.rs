@@ -40,17 +40,17 @@ pub struct ZooKeeperSource {
 }
 
 impl ZooKeeperSource {
-    /// Follows the znode at `path`, at the servers `host:port,host:port/chroot`.
+    /// Watches the znode at `path`. `quorum` has the form `host:port,host:port/chroot`.
     pub fn node(quorum: impl Into<String>, path: impl Into<String>) -> Self {
         Self::new(quorum, path, Mode::Node)
     }
 
-    /// Follows the children of `path`, not itself.
+    /// Watches the children of `path`, excluding `path` itself.
     pub fn children(quorum: impl Into<String>, path: impl Into<String>) -> Self {
         Self::new(quorum, path, Mode::Children)
     }
 
-    /// Follows all znodes below `path`, not itself.
+    /// Watches all descendants of `path`, excluding `path` itself.
     pub fn tree(quorum: impl Into<String>, path: impl Into<String>) -> Self {
         Self::new(quorum, path, Mode::Tree)
     }
@@ -65,7 +65,7 @@ impl ZooKeeperSource {
         }
     }
 
-    /// How long the server keeps the session without hearing of this process; 60 s unless set.
+    /// Sets the ZooKeeper session timeout. The default is 60 s.
     pub fn session_timeout(mut self, timeout: Duration) -> Self {
         self.options.session_timeout = timeout;
         self
@@ -77,24 +77,24 @@ impl ZooKeeperSource {
         self
     }
 
-    /// The source fails rather than to hold more znodes than this; 100,000 unless set.
+    /// Sets the maximum number of znodes, above which the source fails. The default is 100,000.
     pub fn max_znodes(mut self, max_znodes: usize) -> Self {
         self.limits.max_znodes = max_znodes;
         self
     }
 
-    /// The source fails rather than to hold more bytes than this; 256 MiB unless set.
+    /// Sets the maximum total size of the znodes, above which the source fails. The default is 256 MiB.
     pub fn max_bytes(mut self, max_bytes: usize) -> Self {
         self.limits.max_bytes = max_bytes;
         self
     }
 
-    /// For messages: what is followed, and where.
-    pub(crate) fn place(&self) -> String {
+    /// The watched path and its servers, for messages.
+    pub(crate) fn location(&self) -> String {
         format!("{} at {}", self.root, self.options.quorum)
     }
 
-    /// Reads with batches made by `rows`.
+    /// Creates a reader that builds its batches with `rows`.
     pub(crate) fn read<B: 'static, R: ZNodeBatchBuilder<B> + 'static>(
         &self,
         context: &OperatorContext,
@@ -104,7 +104,7 @@ impl ZooKeeperSource {
             source: self.clone(),
             rows,
             context: context.without_state(),
-            following: None,
+            subscription: None,
             deadline: None,
             batch: PhantomData,
         })
@@ -113,7 +113,7 @@ impl ZooKeeperSource {
 
 /// Converts changes into batches.
 pub(crate) trait ZNodeBatchBuilder<B> {
-    /// `None`: nothing of it is to be seen.
+    /// Converts changes to a batch. Returns `None` if they yield no rows.
     fn batch(&mut self, changes: &[Change]) -> OperatorResult<Option<B>>;
 }
 
@@ -174,20 +174,20 @@ struct Reader<B, R> {
     source: ZooKeeperSource,
     rows: R,
     context: OperatorContext,
-    /// While there is a split.
-    following: Option<ZNodeSubscription>,
+    /// The subscription, while the reader has the split.
+    subscription: Option<ZNodeSubscription>,
     /// When a source that reads once stops waiting for ZooKeeper, on the processing-time clock.
     deadline: Option<Timestamp>,
     batch: PhantomData<fn() -> B>,
 }
 
 impl<B, R> Reader<B, R> {
-    /// What to do while there is no change.
+    /// The poll result when no change is available.
     fn wait(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<B>> {
         if !self.source.reads_once {
             return Ok(Poll::WaitUntil(Timestamp::MAX));
         }
-        if self.following.take_if(|following| following.is_complete()).is_some() {
+        if self.subscription.take_if(|subscription| subscription.is_complete()).is_some() {
             return Ok(Poll::SplitEnd(SPLIT.to_owned()));
         }
         let timeout = self.source.options.session_timeout;
@@ -196,7 +196,7 @@ impl<B, R> Reader<B, R> {
             deadline if now_ms < deadline => Ok(Poll::WaitUntil(deadline)),
             _ => Err(OperatorError::recoverable(format!(
                 "cannot read {} within {timeout:?} ('zookeeper.session-timeout')",
-                self.source.place()
+                self.source.location()
             ))),
         }
     }
@@ -204,43 +204,43 @@ impl<B, R> Reader<B, R> {
 
 impl<B, R: ZNodeBatchBuilder<B>> SourceReader<B> for Reader<B, R> {
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
-        let told = if split.payload.is_empty() {
+        let emitted = if split.payload.is_empty() {
             Vec::new()
         } else {
             postcard::from_bytes(&split.payload).map_err(|e| {
-                OperatorError::fatal(format!("the checkpoint of {} is corrupt: {e}", self.source.place()))
+                OperatorError::fatal(format!("the checkpoint of {} is corrupt: {e}", self.source.location()))
             })?
         };
-        self.following = Some(ZNodeSubscription::start(&self.source, &self.context, told)?);
+        self.subscription = Some(ZNodeSubscription::start(&self.source, &self.context, emitted)?);
         Ok(())
     }
 
     fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<B>> {
-        let Some(following) = &mut self.following else { return Ok(Poll::NeedSplit) };
-        let is_done = self.source.reads_once && following.is_complete();
-        let Some(mut changes) = (if is_done { None } else { following.changes()? }) else {
+        let Some(subscription) = &mut self.subscription else { return Ok(Poll::NeedSplit) };
+        let is_done = self.source.reads_once && subscription.is_complete();
+        let Some(mut changes) = (if is_done { None } else { subscription.changes()? }) else {
             return self.wait(now_ms);
         };
         if self.source.reads_once {
-            // After a restore, the znodes that were emitted before it stay as they were.
+            // A snapshot read emits no updates or deletes, even for znodes that changed across a restore.
             changes.retain(|change| change.before.is_none());
         }
         match self.rows.batch(&changes)? {
             Some(batch) => Ok(Poll::Batch { split: SPLIT.to_owned(), batch }),
-            // At once again: there may be more.
+            // Poll again immediately, since more changes may be ready.
             None => Ok(Poll::WaitUntil(Timestamp::MIN)),
         }
     }
 
-    /// What was there when it began is read at once.
+    /// Whether the initial state has not been fully emitted yet.
     fn has_unread(&self, _: &str) -> bool {
-        self.following.as_ref().is_some_and(|following| !following.is_complete())
+        self.subscription.as_ref().is_some_and(|subscription| !subscription.is_complete())
     }
 
     fn snapshot(&mut self) -> OperatorResult<Vec<Split>> {
-        let Some(following) = &self.following else { return Ok(Vec::new()) };
-        let payload = postcard::to_allocvec(&following.told()).map_err(|e| {
-            OperatorError::fatal(format!("cannot serialize the state of {}: {e}", self.source.place()))
+        let Some(subscription) = &self.subscription else { return Ok(Vec::new()) };
+        let payload = postcard::to_allocvec(&subscription.emitted()).map_err(|e| {
+            OperatorError::fatal(format!("cannot serialize the state of {}: {e}", self.source.location()))
         })?;
         Ok(vec![Split { id: SPLIT.to_owned(), payload, watermark: MIN_WATERMARK }])
     }

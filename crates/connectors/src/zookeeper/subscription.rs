@@ -17,98 +17,99 @@ use crate::zookeeper::source::ZooKeeperSource;
 use crate::zookeeper::znode::ZNode;
 
 /// Capacity of the queue of read results.
-const QUEUE: usize = 16;
+const QUEUE_CAPACITY: usize = 16;
 
 /// Maximum number of changes emitted at once.
-const BATCH: usize = 8192;
+const MAX_BATCH_CHANGES: usize = 8192;
 
 /// One task's subscription to a path.
 pub(crate) struct ZNodeSubscription {
     source: ZooKeeperSource,
-    readings: Receiver<ZNodeReadResult>,
+    read_results: Receiver<ZNodeReadResult>,
     _task: SpawnedTask,
     mirror: Mirror,
-    /// Found, and not yet handed out nor in the mirror.
+    /// The changes that are neither emitted nor applied to the mirror yet.
     pending: VecDeque<Change>,
-    /// All there is was read once.
-    complete: bool,
+    /// Whether a full read has been received.
+    has_full_read: bool,
 }
 
 impl ZNodeSubscription {
-    /// Follows `source`, of which `known` was told before.
+    /// Starts watching `source`. `restored` has the znodes that were emitted before a restore.
     pub(crate) fn start(
         source: &ZooKeeperSource,
         context: &OperatorContext,
-        known: Vec<ZNode>,
+        restored: Vec<ZNode>,
     ) -> OperatorResult<Self> {
         super::require_quorum(&source.options)?;
-        let (sender, readings) = channel(QUEUE);
-        let follower = ZNodeWatcher {
+        let (sender, read_results) = channel(QUEUE_CAPACITY);
+        let watcher = ZNodeWatcher {
             zookeeper: ZooKeeper::open(source.options.clone()).map_err(OperatorError::fatal)?,
             root: source.root.clone(),
             mode: source.mode,
             limits: source.limits,
             reads_once: source.reads_once,
-            readings: sender,
+            read_results: sender,
             waker: context.waker.clone(),
             notices: Notices::current(),
         };
-        let task = spawn(follower.run()).map_err(OperatorError::recoverable)?;
+        let task = spawn(watcher.run()).map_err(OperatorError::recoverable)?;
         Ok(Self {
             source: source.clone(),
-            readings,
+            read_results,
             _task: task,
-            mirror: Mirror::new(known),
+            mirror: Mirror::new(restored),
             pending: VecDeque::new(),
-            complete: false,
+            has_full_read: false,
         })
     }
 
-    /// The next changes; `None`: no more for now.
+    /// The next changes, or `None` if none are ready.
     pub(crate) fn changes(&mut self) -> OperatorResult<Option<Vec<Change>>> {
         while self.pending.is_empty() {
-            match self.readings.try_recv() {
-                Ok(Ok(reading)) => {
-                    self.complete |= matches!(reading, ZNodeRead::Everything(_));
-                    self.pending = self.mirror.step(reading).into();
+            match self.read_results.try_recv() {
+                Ok(Ok(read_result)) => {
+                    self.has_full_read |= matches!(read_result, ZNodeRead::Everything(_));
+                    self.pending = self.mirror.diff(read_result).into();
                 }
-                Ok(Err(error)) => return Err(failure(&self.source.place(), &error)),
-                // The follower wakes the task's thread.
+                Ok(Err(error)) => return Err(failure(&self.source.location(), &error)),
+                // The watcher wakes the task's thread when it has more.
                 Err(TryRecvError::Empty) => return Ok(None),
                 Err(TryRecvError::Disconnected) => {
-                    let place = self.source.place();
-                    return Err(OperatorError::recoverable(format!("the watcher of {place} has stopped")));
+                    let location = self.source.location();
+                    return Err(OperatorError::recoverable(format!("the watcher of {location} has stopped")));
                 }
             }
         }
-        let changes: Vec<Change> = self.pending.drain(..self.pending.len().min(BATCH)).collect();
+
+        let changes: Vec<Change> = self.pending.drain(..self.pending.len().min(MAX_BATCH_CHANGES)).collect();
         changes.iter().for_each(|change| self.mirror.apply(change));
-        if let Some(excess) = self.mirror.excess(&self.source.limits) {
-            let place = self.source.place();
+        if let Some(exceeded_limit) = self.mirror.exceeded_limit(&self.source.limits) {
+            let location = self.source.location();
             return Err(OperatorError::fatal(format!(
-                "{place}: {excess}; watch fewer znodes, or raise the limit"
+                "{location}: {exceeded_limit}; watch fewer znodes, or raise the limit"
             )));
         }
         Ok(Some(changes))
     }
 
-    /// Whether [`ZNodeSubscription::changes`] has something to look at, or an error to tell.
+    /// Whether [`ZNodeSubscription::changes`] has a read to process or an error to report.
     pub(crate) fn has_changes(&self) -> bool {
-        !self.pending.is_empty() || !self.readings.is_empty() || self.readings.is_closed()
+        !self.pending.is_empty() || !self.read_results.is_empty() || self.read_results.is_closed()
     }
 
-    /// Whether all there was at some moment was handed out.
+    /// Whether a full snapshot of the watched znodes has been emitted.
     pub(crate) fn is_complete(&self) -> bool {
-        self.complete && self.pending.is_empty()
+        self.has_full_read && self.pending.is_empty()
     }
 
-    /// What was handed out, for a checkpoint.
-    pub(crate) fn told(&self) -> Vec<&ZNode> {
+    /// The emitted znodes, for a checkpoint.
+    pub(crate) fn emitted(&self) -> Vec<&ZNode> {
         self.mirror.znodes()
     }
 }
 
-fn failure(place: &str, error: &streamkeeper_zookeeper::Error) -> OperatorError {
-    let message = format!("cannot watch {place}: {error}");
+fn failure(location: &str, error: &streamkeeper_zookeeper::Error) -> OperatorError {
+    let message = format!("cannot watch {location}: {error}");
     if error.is_transient() { OperatorError::recoverable(message) } else { OperatorError::fatal(message) }
 }

@@ -6,21 +6,21 @@ use streamkeeper_zookeeper::Stat;
 /// A znode at one moment, or its deletion.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ZNode {
-    /// Its path, below the chroot if there is one.
+    /// The znode's path, relative to the chroot if there is one.
     pub path: String,
-    /// Its data; `None`: it was deleted. The other fields are then those it had last.
+    /// The znode's data, or `None` if it was deleted. The other fields then have their last values.
     pub data: Option<Vec<u8>>,
-    /// How often its data were written since it was created.
+    /// The data version: the number of writes since the znode was created.
     pub version: i32,
-    /// The transaction that created it.
+    /// The zxid of the transaction that created the znode.
     pub czxid: i64,
-    /// The transaction that wrote its data last.
+    /// The zxid of the transaction that last modified the data.
     pub mzxid: i64,
-    /// When it was created, in ms since 1970.
+    /// The creation time, in epoch milliseconds.
     pub ctime_ms: i64,
-    /// When its data were written last, in ms since 1970.
+    /// The time of the last data modification, in epoch milliseconds.
     pub mtime_ms: i64,
-    /// The session that it goes with; 0 if it is not ephemeral.
+    /// The id of the owning session, or 0 if the znode is not ephemeral.
     pub ephemeral_owner: i64,
 }
 
@@ -38,22 +38,22 @@ impl ZNode {
         }
     }
 
-    /// Its data as text; what is no UTF-8 becomes U+FFFD. Empty if it was deleted.
+    /// The data as text, with invalid UTF-8 replaced by U+FFFD. Empty for a deleted znode.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(self.data.as_deref().unwrap_or_default()).into_owned()
     }
 
-    /// Whether this is its deletion.
+    /// Whether this record represents the znode's deletion.
     pub fn is_deleted(&self) -> bool {
         self.data.is_none()
     }
 
-    /// Its deletion.
+    /// Converts this state to a deletion record.
     pub(crate) fn deleted(self) -> Self {
         Self { data: None, ..self }
     }
 
-    /// What it takes in memory, about.
+    /// The approximate size in memory.
     pub(crate) fn num_bytes(&self) -> usize {
         size_of::<Self>() + self.path.len() + self.data.as_ref().map_or(0, Vec::len)
     }
@@ -64,16 +64,16 @@ impl ZNode {
 pub(crate) enum Mode {
     /// The znode itself.
     Node,
-    /// Its children, not itself.
+    /// The znode's direct children.
     Children,
-    /// All below it, not itself.
+    /// All descendants of the znode.
     Tree,
 }
 
 impl Mode {
-    /// Whether `path` is among what is followed at `root`.
-    pub(crate) fn holds(self, root: &str, path: &str) -> bool {
-        match (self, below(root, path)) {
+    /// Whether a watch on `root` in this mode covers `path`.
+    pub(crate) fn covers(self, root: &str, path: &str) -> bool {
+        match (self, relative_path(root, path)) {
             (Self::Node, _) => path == root,
             (Self::Children, Some(rest)) => !rest.contains('/'),
             (Self::Tree, Some(_)) => true,
@@ -82,14 +82,14 @@ impl Mode {
     }
 }
 
-/// `path` seen from `root`: what comes behind the slash; `None` if it is not below it.
-pub(crate) fn below<'a>(root: &str, path: &'a str) -> Option<&'a str> {
+/// The path relative to `root`, or `None` if it is not a descendant of `root`.
+pub(crate) fn relative_path<'a>(root: &str, path: &'a str) -> Option<&'a str> {
     let rest =
         if root == "/" { path.strip_prefix('/')? } else { path.strip_prefix(root)?.strip_prefix('/')? };
     (!rest.is_empty()).then_some(rest)
 }
 
-/// The path of what `name` means at `root`.
+/// Appends a relative name to `root`.
 pub(crate) fn join(root: &str, name: &str) -> String {
     if root == "/" { format!("/{name}") } else { format!("{root}/{name}") }
 }
@@ -99,8 +99,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_followed() {
-        assert!(Mode::Node.holds("/a", "/a") && !Mode::Node.holds("/a", "/a/b"));
+    fn watch_mode_covers_the_node_its_children_or_its_subtree() {
+        assert!(Mode::Node.covers("/a", "/a") && !Mode::Node.covers("/a", "/a/b"));
         for (root, path, children, tree) in [
             ("/a", "/a", false, false),
             ("/a", "/a/b", true, true),
@@ -110,8 +110,8 @@ mod tests {
             ("/", "/a/b", false, true),
             ("/", "/", false, false),
         ] {
-            assert_eq!(Mode::Children.holds(root, path), children, "{root} {path}");
-            assert_eq!(Mode::Tree.holds(root, path), tree, "{root} {path}");
+            assert_eq!(Mode::Children.covers(root, path), children, "{root} {path}");
+            assert_eq!(Mode::Tree.covers(root, path), tree, "{root} {path}");
         }
         assert_eq!((join("/", "a"), join("/a", "b/c")), ("/a".into(), "/a/b/c".into()));
     }

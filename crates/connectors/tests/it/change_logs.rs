@@ -1,4 +1,4 @@
-//! What Debezium, Canal and Maxwell write beside the rows, and in forms of their own.
+//! Changelog formats: the metadata and logical types of Debezium, Canal and Maxwell.
 
 use streamkeeper_connectors::table::{ScanRequest, TableDescriptor, create_source, metadata_type};
 use streamkeeper_dataflow::source::{Assignment, Poll};
@@ -27,7 +27,7 @@ fn read(format: &str, columns: &[(&str, TypeKind)], metadata: &[&str], text: &st
         metadata_columns: metadata_columns.collect(),
         ..table(&path, &options)
     };
-    // In another order than they are declared in.
+    // Project in reverse, so that the order differs from the declaration.
     let width = columns.len() + metadata.len();
     let projection: Vec<usize> = (0..width).rev().collect();
     let request = ScanRequest { projection: projection.clone(), ..ScanRequest::default() };
@@ -60,7 +60,7 @@ const COLUMNS: [(&str, TypeKind); 6] = [
 ];
 
 #[test]
-fn debeziums_values_are_read_by_the_schema_of_the_record() {
+fn debezium_logical_types_are_decoded_with_the_embedded_schema() {
     let field = |name: &str, logical: &str| format!(r#"{{"type":"x","field":"{name}","name":"{logical}"}}"#);
     let fields = [
         r#"{"type":"int32","field":"id"}"#.to_owned(),
@@ -82,21 +82,21 @@ fn debeziums_values_are_read_by_the_schema_of_the_record() {
         read_log(&text).unwrap(),
         "+I[2026-05-01T10:00:00Z, 2025-12-17T19:33:20.123, 2024-10-04, -0.100, 4.96, 1]\n+I[null, null, null, null, null, 2]\n"
     );
-    // Without a schema nobody knows the scale, or the unit.
+    // Without a schema, the decimal scale and the timestamp unit are unknown.
     let error = read("debezium-json", &COLUMNS[..2], &[], &payload(row)).unwrap_err();
     assert!(error.contains("decimal.handling.mode=string"), "{error}");
     assert!(error.contains("'debezium-json.schema-include' = 'true'"), "{error}");
     let error = read("debezium-json", &COLUMNS[4..5], &[], &payload(row)).unwrap_err();
     assert!(error.contains("the unit in the record's schema"), "{error}");
-    let sure = [COLUMNS[0].clone(), COLUMNS[3].clone(), COLUMNS[5].clone()];
+    let unambiguous = [COLUMNS[0].clone(), COLUMNS[3].clone(), COLUMNS[5].clone()];
     assert_eq!(
-        read("debezium-json", &sure, &[], &payload(row)).unwrap(),
+        read("debezium-json", &unambiguous, &[], &payload(row)).unwrap(),
         "+I[2026-05-01T10:00:00Z, 2024-10-04, 1]\n"
     );
 }
 
 #[test]
-fn change_logs_tell_where_a_row_comes_from() {
+fn changelog_formats_expose_source_metadata_columns() {
     let id = [("id", TypeKind::Int)];
     let text = r#"{"before":{"id":1},"after":{"id":2},"op":"u","ts_ms":1766000000001,"source":{"db":"shop","schema":"s","table":"t","ts_ms":5,"lsn":7}}
 {"before":null,"after":{"id":3},"op":"c"}"#;
@@ -126,8 +126,11 @@ fn change_logs_tell_where_a_row_comes_from() {
 
     let canal = r#"{"data":[{"id":"1"},{"id":"2"}],"type":"INSERT","database":"d","table":"t","sqlType":{"id":4},"pkNames":["id"],"ts":1000,"es":2000}"#;
     let keys = ["database", "table", "sql-type", "pk-names", "ingestion-timestamp", "event-timestamp"];
-    let told = "1970-01-01T00:00:02Z, 1970-01-01T00:00:01Z, [id], {id=4}, t, d";
-    assert_eq!(read("canal-json", &id, &keys, canal).unwrap(), format!("+I[{told}, 1]\n+I[{told}, 2]\n"));
+    let expected = "1970-01-01T00:00:02Z, 1970-01-01T00:00:01Z, [id], {id=4}, t, d";
+    assert_eq!(
+        read("canal-json", &id, &keys, canal).unwrap(),
+        format!("+I[{expected}, 1]\n+I[{expected}, 2]\n")
+    );
     let maxwell =
         r#"{"database":"d","table":"t","type":"insert","ts":3,"data":{"id":1},"primary_key_columns":["id"]}"#;
     let keys = ["database", "primary-key-columns", "ingestion-timestamp"];

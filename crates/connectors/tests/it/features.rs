@@ -7,7 +7,7 @@ use streamkeeper_connectors::table::{TableDescriptor, sink_accepts};
 use streamkeeper_connectors::{ConnectorError, catalog};
 use streamkeeper_formats::encode::{RowEncoder, TextForm};
 
-fn asks_for<T>(result: Result<T, ConnectorError>, feature: &str) -> bool {
+fn names_feature<T>(result: Result<T, ConnectorError>, feature: &str) -> bool {
     result.is_err_and(|error| error.to_string().contains(&format!("Cargo feature `{feature}`")))
 }
 
@@ -23,7 +23,7 @@ fn a_disabled_connector_names_its_feature() {
     ] {
         let options = BTreeMap::from([("connector".to_owned(), connector.to_owned())]);
         let table = TableDescriptor { options, ..TableDescriptor::default() };
-        assert_eq!(asks_for(sink_accepts(&table), feature), !is_enabled, "{connector}");
+        assert_eq!(names_feature(sink_accepts(&table), feature), !is_enabled, "{connector}");
     }
 }
 
@@ -34,12 +34,16 @@ fn a_disabled_catalog_names_its_feature() {
     {
         // Without its required options, an enabled catalog fails before it connects.
         let options = BTreeMap::from([("type".to_owned(), kind.to_owned())]);
-        assert_eq!(asks_for(catalog::open("c", &options, Path::new("")), feature), !is_enabled, "{kind}");
+        assert_eq!(
+            names_feature(catalog::open("c", &options, Path::new("")), feature),
+            !is_enabled,
+            "{kind}"
+        );
     }
 }
 
 #[test]
 fn a_disabled_workbook_encoder_names_its_feature() {
     let is_enabled = cfg!(feature = "xlsx");
-    assert_eq!(asks_for(RowEncoder::new(TextForm::Workbook, &[]), "xlsx"), !is_enabled);
+    assert_eq!(names_feature(RowEncoder::new(TextForm::Workbook, &[]), "xlsx"), !is_enabled);
 }

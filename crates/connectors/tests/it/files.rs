@@ -1,4 +1,4 @@
-//! The filesystem source: splits, positions, compressed files, pacing, and what is said of bad input.
+//! The filesystem source: splits, positions, compressed files, rate limits, and errors for bad input.
 
 use std::io::Write;
 use std::path::Path;
@@ -19,7 +19,7 @@ fn gzip(path: &Path, text: &str) {
 }
 
 #[test]
-fn a_restored_reader_goes_on_where_the_position_says() {
+fn restored_reader_resumes_at_its_checkpointed_position() {
     let dir = tempfile::tempdir().unwrap();
     let expected = lines(30_000);
     std::fs::write(dir.path().join("a.csv"), expected[..20_000].join("\n") + "\n").unwrap();
@@ -40,7 +40,7 @@ fn a_restored_reader_goes_on_where_the_position_says() {
 }
 
 #[test]
-fn a_large_file_is_shared_and_read_once_unless_quotes_may_hide_line_ends() {
+fn large_file_is_split_among_readers_unless_it_contains_quotes() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a.csv");
     let name = "n".repeat(1000);
@@ -75,7 +75,7 @@ fn a_large_file_is_shared_and_read_once_unless_quotes_may_hide_line_ends() {
 }
 
 #[test]
-fn a_paced_replay_gives_small_batches_and_waits_between_them() {
+fn rate_limited_source_emits_small_batches_and_waits_between_them() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("a.csv"), lines(3000).join("\n")).unwrap();
     let source = source(&table(dir.path(), &[("source.max-rows-per-second", "2000")]));
@@ -104,7 +104,7 @@ fn a_paced_replay_gives_small_batches_and_waits_between_them() {
 }
 
 #[test]
-fn bad_input_is_told_with_its_place() {
+fn bad_input_is_reported_with_its_location() {
     let dir = tempfile::tempdir().unwrap();
     let error = |name: &str, bytes: &[u8]| {
         let path = dir.path().join(name);
@@ -140,7 +140,7 @@ fn bad_input_is_told_with_its_place() {
 }
 
 #[test]
-fn a_file_that_shrank_since_the_checkpoint_is_refused() {
+fn file_that_shrank_since_the_checkpoint_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a.csv");
     std::fs::write(&path, lines(20_000).join("\n")).unwrap();

@@ -8,7 +8,7 @@ use streamkeeper_types::schema::{Field, TypeKind};
 
 use crate::harness::{context, read, table};
 
-fn generated(options: &[(&str, &str)]) -> TableDescriptor {
+fn datagen_table(options: &[(&str, &str)]) -> TableDescriptor {
     let mut table = table(std::path::Path::new(""), &[]);
     table.options = [("connector", "datagen")]
         .iter()
@@ -18,13 +18,13 @@ fn generated(options: &[(&str, &str)]) -> TableDescriptor {
     table
 }
 
-fn refusal(options: &[(&str, &str)]) -> String {
-    create_source(&generated(options), &ScanRequest::default()).err().unwrap().to_string()
+fn error_for(options: &[(&str, &str)]) -> String {
+    create_source(&datagen_table(options), &ScanRequest::default()).err().unwrap().to_string()
 }
 
 #[test]
-fn a_sequence_is_shared_and_ends_and_goes_on_after_a_restore() {
-    let table = generated(&[
+fn sequence_is_split_bounded_and_resumed_after_a_restore() {
+    let table = datagen_table(&[
         ("fields.id.kind", "sequence"),
         ("fields.id.start", "5"),
         ("fields.id.end", "30004"),
@@ -59,7 +59,7 @@ fn a_sequence_is_shared_and_ends_and_goes_on_after_a_restore() {
 
 #[test]
 fn random_values_keep_their_bounds() {
-    let table = generated(&[
+    let table = datagen_table(&[
         ("fields.id.min", "-3"),
         ("fields.id.max", "3"),
         ("fields.name.length", "4"),
@@ -79,30 +79,30 @@ fn random_values_keep_their_bounds() {
 }
 
 #[test]
-fn options_are_checked() {
-    assert!(refusal(&[("fields.idd.min", "1")]).starts_with("Unsupported options found for 'datagen'"));
-    assert!(refusal(&[("fields.id.kind", "sequence")]).contains("'fields.id.start'"));
-    assert!(refusal(&[("fields.id.min", "2"), ("fields.id.max", "1")]).contains("'fields.id.max'"));
-    assert!(refusal(&[("rows-per-second", "0")]).contains("'rows-per-second'"));
+fn invalid_options_are_rejected_by_name() {
+    assert!(error_for(&[("fields.idd.min", "1")]).starts_with("Unsupported options found for 'datagen'"));
+    assert!(error_for(&[("fields.id.kind", "sequence")]).contains("'fields.id.start'"));
+    assert!(error_for(&[("fields.id.min", "2"), ("fields.id.max", "1")]).contains("'fields.id.max'"));
+    assert!(error_for(&[("rows-per-second", "0")]).contains("'rows-per-second'"));
 }
 
 #[test]
-fn nested_values_are_made_of_their_parts_and_are_bounded() {
+fn nested_values_follow_their_field_options_and_size_limits() {
     let string = || TypeKind::Varchar(1 << 20).into();
     let nested = |options: &[(&str, &str)]| {
-        let mut table = generated(options);
+        let mut table = datagen_table(options);
         let of_items = TypeKind::Array(Box::new(string()));
         table
             .columns
             .push(Field::new("m", TypeKind::Map(Box::new(string()), Box::new(of_items.into())).into()));
         create_source(&table, &ScanRequest { projection: vec![2], ..ScanRequest::default() })
     };
-    let refusal =
+    let error_for =
         |options: &[(&str, &str)]| nested(options).err().map(|error| error.to_string()).unwrap_or_default();
-    assert!(refusal(&[("fields.m.key.null-rate", "0.5")]).contains("never NULL"));
-    assert!(refusal(&[("fields.m.length", "2000")]).contains("'fields.m.length'"));
+    assert!(error_for(&[("fields.m.key.null-rate", "0.5")]).contains("never NULL"));
+    assert!(error_for(&[("fields.m.length", "2000")]).contains("'fields.m.length'"));
     assert!(
-        refusal(&[("fields.m.value.length", "500"), ("fields.m.value.element.length", "1000000")])
+        error_for(&[("fields.m.value.length", "500"), ("fields.m.value.element.length", "1000000")])
             .contains("reduce `fields.")
     );
     let options =
@@ -126,7 +126,7 @@ fn nested_values_are_made_of_their_parts_and_are_bounded() {
 
 #[test]
 fn rows_of_an_open_loop_keep_their_times_over_a_restore() {
-    let mut table = generated(&[
+    let mut table = datagen_table(&[
         ("open-loop", "true"),
         ("rows-per-second", "1000"),
         ("fields.id.kind", "sequence"),

@@ -18,7 +18,7 @@ pub(crate) fn context(subtask: usize, parallelism: usize) -> OperatorContext {
     }
 }
 
-/// `id BIGINT, name STRING` in files below `path`.
+/// A CSV table `id BIGINT, name STRING` at `path`.
 pub(crate) fn table(path: &Path, more: &[(&str, &str)]) -> TableDescriptor {
     let path = path.to_string_lossy().into_owned();
     let options = [("connector", "filesystem"), ("path", path.as_str()), ("format", "csv")]
@@ -47,7 +47,7 @@ pub(crate) fn rows(batch: &RecordBatch) -> Vec<String> {
     (0..batch.num_rows()).map(|i| format!("{},{}", ids.value(i), names.value(i))).collect()
 }
 
-/// Reads until `stop` rows were given, or all.
+/// Reads until at least `stop` rows were emitted, or the source ends.
 pub(crate) fn read(
     reader: &mut dyn SourceReader<RecordBatch>,
     enumerator: &mut dyn SplitEnumerator,

@@ -1,4 +1,4 @@
-//! The filesystem sink: nothing is seen before its checkpoint, everything once after it.
+//! The filesystem sink: rows are invisible before their checkpoint, and appear exactly once after it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ fn sink(path: &Path, uid: &str, more: &[(&str, &str)]) -> Arc<dyn Sink<RecordBat
     create_sink(&table(path, more), &request).unwrap_or_else(|e| panic!("{e}")).sink
 }
 
-/// Names of visible and of hidden files, without the marks that say what was committed.
+/// The names of the visible and of the hidden files, excluding commit markers.
 fn listing(path: &Path) -> (Vec<String>, Vec<String>) {
     let mut names: Vec<String> =
         std::fs::read_dir(path).unwrap().map(|e| e.unwrap().file_name().into_string().unwrap()).collect();
@@ -67,7 +67,7 @@ fn files_appear_on_commit_and_only_then() {
 }
 
 #[test]
-fn a_file_that_was_taken_away_is_told_from_one_that_was_lost() {
+fn recovery_distinguishes_a_consumed_file_from_a_lost_one() {
     let dir = tempfile::tempdir().unwrap();
     let sink = sink(dir.path(), "s", &[]);
     let committer = sink.committer().unwrap();
@@ -76,26 +76,26 @@ fn a_file_that_was_taken_away_is_told_from_one_that_was_lost() {
         writer.write(batch(0..10)).unwrap();
         writer.prepare_commit(number).unwrap()
     };
-    let take = || {
+    let remove_files = || {
         let (visible, hidden) = listing(dir.path());
         visible.iter().chain(&hidden).for_each(|name| std::fs::remove_file(dir.path().join(name)).unwrap());
     };
     let (first, second) = (checkpoint(1), checkpoint(2));
     committer.commit(&first).unwrap();
-    // A consumer has the first; the second is deleted though nobody has seen it.
-    take();
+    // A consumer removes the first file. The second is deleted before it is committed.
+    remove_files();
     committer.recover(LINEAGE, Some(1), &first).unwrap();
     let lost = committer.recover(LINEAGE, Some(1), &second).unwrap_err();
     assert!(!lost.is_recoverable() && lost.to_string().starts_with("neither "), "{lost}");
     assert!(lost.to_string().contains("-2-0 exists: rows of the completed checkpoint 2 "), "{lost}");
-    // A checkpoint of a version that had no marks does not say which it was.
+    // A checkpoint from a release without commit markers cannot distinguish the two cases.
     let mut old: serde_json::Value = serde_json::from_slice(&second[0]).unwrap();
     old.as_object_mut().unwrap().retain(|key, _| key == "pending" || key == "visible");
     committer.recover(LINEAGE, Some(1), &[old.to_string().into_bytes()]).unwrap();
 
     let third = checkpoint(3);
     committer.commit(&third).unwrap();
-    take();
+    remove_files();
     let away = dir.path().with_extension("away");
     std::fs::rename(dir.path(), &away).unwrap();
     let error = committer.recover(LINEAGE, Some(1), &third).unwrap_err();
@@ -105,7 +105,7 @@ fn a_file_that_was_taken_away_is_told_from_one_that_was_lost() {
 }
 
 #[test]
-fn a_job_that_has_ended_leaves_nothing_but_its_files() {
+fn last_commit_removes_the_commit_marker() {
     let dir = tempfile::tempdir().unwrap();
     let sink = sink(dir.path(), "s", &[]);
     let mut writer = sink.writer(&context(0, 1)).unwrap();
@@ -116,7 +116,7 @@ fn a_job_that_has_ended_leaves_nothing_but_its_files() {
     assert_eq!(names().count(), 2, "a file and its mark");
     sink.committer().unwrap().commit(&last).unwrap();
     assert_eq!((names().count(), visible_rows(dir.path())), (1, 10));
-    // Whoever leads next commits it again.
+    // A new leader repeats the commit.
     std::fs::remove_file(dir.path().join(names().next().unwrap())).unwrap();
     sink.committer().unwrap().recover(LINEAGE, Some(0), &last).unwrap();
 }
@@ -161,7 +161,7 @@ fn recovery_commits_the_checkpoint_and_removes_what_came_after_it() {
 }
 
 #[test]
-fn a_job_that_ends_removes_what_is_hidden_but_for_what_a_savepoint_holds() {
+fn ending_job_removes_hidden_files_except_those_of_a_savepoint() {
     let dir = tempfile::tempdir().unwrap();
     let sink = sink(dir.path(), "s", &[]);
     let committer = sink.committer().unwrap();
@@ -206,7 +206,7 @@ fn large_and_old_files_are_closed_before_the_checkpoint() {
 }
 
 #[test]
-fn a_directory_that_cannot_be_written_is_named() {
+fn unwritable_directory_is_named_in_the_error() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("file"), "").unwrap();
     let Err(error) = sink(&dir.path().join("file/out"), "s", &[]).writer(&context(0, 1)) else {
@@ -216,12 +216,12 @@ fn a_directory_that_cannot_be_written_is_named() {
 }
 
 #[test]
-fn what_a_sink_takes_is_known_when_the_job_is_planned() {
+fn sink_capabilities_are_validated_during_planning() {
     let mut table = table(Path::new("/none"), &[]);
     assert_eq!(sink_accepts(&table).unwrap(), ChangelogSupport::InsertOnly);
     let changes = SinkRequest { changelog: true, uid: "s".into(), ..SinkRequest::default() };
-    let refused = create_sink(&table, &changes).err().unwrap().to_string();
-    assert!(refused.contains("doesn't support consuming update and delete changes"), "{refused}");
+    let error = create_sink(&table, &changes).err().unwrap().to_string();
+    assert!(error.contains("doesn't support consuming update and delete changes"), "{error}");
     table.options = [("connector".to_owned(), "print".to_owned())].into();
     assert_eq!(
         create_sink(&table, &changes).unwrap_or_else(|e| panic!("{e}")).accepts,

@@ -1,4 +1,4 @@
-//! Files as people save them: spreadsheets, editors of Windows, archives, pipes.
+//! Real-world input files: spreadsheet exports, Windows encodings, archives and pipes.
 
 use std::io::Write;
 use std::path::Path;
@@ -15,7 +15,7 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
     out.finish().unwrap()
 }
 
-/// An archive as a program writes it that learns the sizes last.
+/// Builds a ZIP archive as a streaming writer does, with each entry's sizes after its data.
 fn zip(files: &[(&str, &[u8])]) -> Vec<u8> {
     let (mut out, mut directory) = (Vec::new(), Vec::new());
     for (name, bytes) in files {
@@ -47,7 +47,7 @@ fn zip(files: &[(&str, &[u8])]) -> Vec<u8> {
 }
 
 #[test]
-fn the_rows_are_the_same_however_a_file_was_saved() {
+fn rows_are_independent_of_encoding_line_ends_and_compression() {
     let dir = tempfile::tempdir().unwrap();
     let text = "1,Zoë\r\n2,\"a\r\nb\"\r\n3,€\r\n";
     let marked = format!("\u{feff}{text}");
@@ -74,7 +74,7 @@ fn the_rows_are_the_same_however_a_file_was_saved() {
 }
 
 #[test]
-fn the_files_of_an_archive_are_those_of_a_directory() {
+fn zip_archive_is_read_like_a_directory() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("two.zip");
     std::fs::write(&path, zip(&[("a.csv", b"1,a\n"), ("in/b.csv", b"2,b\n"), ("../c.csv", b"3,c\n")]))
@@ -101,7 +101,7 @@ fn archives_with_duplicate_names_or_a_huge_directory_are_rejected() {
 }
 
 #[test]
-fn each_file_has_its_header() {
+fn header_is_skipped_in_each_file() {
     let dir = tempfile::tempdir().unwrap();
     let write = |name: &str, bytes: &[u8]| std::fs::write(dir.path().join(name), bytes).unwrap();
     write("a.csv", b"id,\"name\nof it\"\n1,a\n");
@@ -115,7 +115,7 @@ fn each_file_has_its_header() {
 }
 
 #[test]
-fn what_a_file_looks_like_is_told() {
+fn parse_errors_suggest_the_likely_cause() {
     let dir = tempfile::tempdir().unwrap();
     let error = |name: &str, bytes: &[u8]| {
         let path = dir.path().join(name);
@@ -176,7 +176,7 @@ fn pipe(path: &Path, text: &'static str) {
 
 #[cfg(unix)]
 #[test]
-fn a_pipe_gives_its_rows_once() {
+fn pipe_is_read_once_and_cannot_be_replayed() {
     use streamkeeper_dataflow::operator::OperatorContext;
     use streamkeeper_dataflow::source::{Assignment, Poll};
 

@@ -1,7 +1,8 @@
 //! Aligns checkpoints with transaction boundaries: decides whether a barrier waits. Does no I/O.
 //!
-//! The initial snapshot counts as one transaction. The wait is bounded, so that a huge transaction neither stops
-//! checkpoints nor fills the memory of a materialized table, which retains the rows replaced since the last one.
+//! The initial snapshot counts as one transaction. The wait is bounded, so that a huge transaction neither
+//! stops checkpoints nor fills the memory of a materialized table, which retains the rows replaced since the
+//! last one.
 
 use std::time::{Duration, Instant};
 
@@ -9,12 +10,12 @@ use streamkeeper_dataflow::notice;
 
 use super::MAX_CHECKPOINT_DELAY;
 
-/// Where the rows that a source has emitted end.
+/// The position of the last emitted row relative to transaction boundaries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
     Snapshot,
     InTransaction,
-    /// The rows add up to a state that the database had.
+    /// The emitted rows form a consistent state of the database.
     Boundary,
 }
 

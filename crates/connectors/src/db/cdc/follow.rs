@@ -16,38 +16,44 @@ use streamkeeper_dataflow::spill::memory::StateMemory;
 
 /// The captured tables of a database, and their change log (WAL or binlog).
 pub(crate) trait ChangeLogReader: Send + Sync + 'static {
-    /// How far they were read, as checkpoints have it.
+    /// The read position, as stored in checkpoints.
     type Progress: Clone + Default + PartialEq + Serialize + DeserializeOwned + Send;
 
     /// The name of the reader thread.
     const NAME: &str;
 
-    /// Connects, and reads on from `told`, which follows what is sent, until nobody wants more.
-    fn attempt(&self, told: &mut Self::Progress, outlet: &ChangeSender<Self::Progress>)
-    -> OperatorResult<()>;
+    /// Connects and resumes reading from `emitted`, which is updated as rows are sent, until the reader is
+    /// closed.
+    fn attempt(
+        &self,
+        emitted: &mut Self::Progress,
+        sender: &ChangeSender<Self::Progress>,
+    ) -> OperatorResult<()>;
 
-    /// How often an attempt is repeated that has come no further.
+    /// Maximum number of consecutive retries without progress.
     fn retries(&self) -> u32;
 
-    /// Whether the tables are read without their log.
+    /// Whether only the snapshot is read, and not the change log.
     fn is_bounded(&self) -> bool;
 
-    /// Until the tables are read there is more of them, however long the database takes.
+    /// Whether the snapshot is incomplete, in which case more rows will follow however slow the database is.
     fn has_unread(progress: &Self::Progress) -> bool;
 
-    /// Whether only a part of a transaction was emitted. The next progress must be sent no later than at its end.
+    /// Whether only a part of a transaction was emitted. The next progress must be sent no later than at its
+    /// end.
     fn is_in_transaction(progress: &Self::Progress) -> bool;
 
     /// How long a checkpoint may wait for a transaction boundary.
     fn max_checkpoint_delay(&self) -> Duration;
 
-    /// For a server that keeps its log until it is [told](ReaderSignals::confirmed): from where on it is needed.
-    fn needed_from(_: &Self::Progress) -> u64 {
+    /// The oldest log position still needed, for a server that retains its log until a position is
+    /// [confirmed](ReaderSignals::confirmed).
+    fn oldest_needed_position(_: &Self::Progress) -> u64 {
         0
     }
 
-    /// For how many complete checkpoints it is to keep the log, beside the newest.
-    fn kept_checkpoints(&self) -> usize {
+    /// The number of completed checkpoints, besides the latest, for which the server must retain the log.
+    fn retained_checkpoints(&self) -> usize {
         0
     }
 }
@@ -61,15 +67,15 @@ pub(crate) struct Event<P> {
 /// Signals from the source reader to its background thread: the confirmed position, and whether to stop.
 #[derive(Default)]
 pub(crate) struct ReaderSignals {
-    /// Complete checkpoints need nothing of the log before this place.
+    /// The log position before which no completed checkpoint needs the log.
     pub(crate) confirmed: AtomicU64,
-    pub(crate) is_gone: AtomicBool,
+    pub(crate) is_closed: AtomicBool,
 }
 
 impl ReaderSignals {
-    /// Whether nobody wants more.
-    pub(crate) fn are_over(&self) -> bool {
-        self.is_gone.load(Ordering::Relaxed)
+    /// Whether the source reader was closed, so the thread should stop.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Relaxed)
     }
 }
 
@@ -77,27 +83,27 @@ impl ReaderSignals {
 pub(crate) struct ChangeSender<P> {
     pub(crate) events: SyncSender<OperatorResult<Event<P>>>,
     pub(crate) waker: Arc<Signal>,
-    pub(crate) wishes: Arc<ReaderSignals>,
+    pub(crate) signals: Arc<ReaderSignals>,
     /// Provides the spill directory.
     pub(crate) memory: Arc<StateMemory>,
-    /// No earlier attempt of the job can still be there.
-    pub(crate) is_first: bool,
+    /// Whether this is the job's first attempt, so no earlier attempt can still be connected.
+    pub(crate) is_first_attempt: bool,
 }
 
 impl<P: Clone> ChangeSender<P> {
-    /// Waits for room. False: nobody wants it any more.
+    /// Sends a batch, blocking while the channel is full. Returns false if the reader was closed.
     pub(crate) fn send(&self, batch: Option<RecordBatch>, progress: &P) -> bool {
         let is_sent = self.events.send(Ok(Event { batch, progress: progress.clone() })).is_ok();
         self.waker.notify();
         is_sent
     }
 
-    /// The same, with something to do while there is no room.
+    /// Like [`Self::send`], but calls `while_blocked` repeatedly while the channel is full.
     pub(crate) fn send_while(
         &self,
         batch: Option<RecordBatch>,
         progress: &P,
-        meanwhile: &mut dyn FnMut() -> OperatorResult<()>,
+        while_blocked: &mut dyn FnMut() -> OperatorResult<()>,
     ) -> OperatorResult<bool> {
         let mut event = Ok(Event { batch, progress: progress.clone() });
         loop {
@@ -109,32 +115,32 @@ impl<P: Clone> ChangeSender<P> {
                 Err(TrySendError::Disconnected(_)) => return Ok(false),
                 Err(TrySendError::Full(back)) => event = back,
             }
-            meanwhile()?;
+            while_blocked()?;
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 }
 
-/// Reads on from `told`, until it fails for good or nobody wants more.
-pub(super) fn run<L: ChangeLogReader>(log: &L, mut told: L::Progress, outlet: ChangeSender<L::Progress>) {
+/// Reads from `emitted` with retries, until an error is permanent or the reader is closed.
+pub(super) fn run<L: ChangeLogReader>(log: &L, mut emitted: L::Progress, sender: ChangeSender<L::Progress>) {
     let mut attempts = 0;
     loop {
-        let before = told.clone();
-        let Err(error) = log.attempt(&mut told, &outlet) else { break };
-        if told != before {
+        let before = emitted.clone();
+        let Err(error) = log.attempt(&mut emitted, &sender) else { break };
+        if emitted != before {
             attempts = 0;
         }
-        if !error.is_recoverable() || attempts >= log.retries() || outlet.wishes.are_over() {
-            // Whoever waited may be gone.
-            let _ = outlet.events.send(Err(error));
+        if !error.is_recoverable() || attempts >= log.retries() || sender.signals.is_closed() {
+            // The receiver may already be dropped.
+            let _ = sender.events.send(Err(error));
             break;
         }
         attempts += 1;
         tracing::warn!("{error}; reconnecting");
         std::thread::sleep(Duration::from_millis(500) * attempts);
     }
-    let waker = Arc::clone(&outlet.waker);
-    // Only then is the end seen.
-    drop(outlet);
+    let waker = Arc::clone(&sender.waker);
+    // Drop the sender first, so that the woken reader sees the closed channel.
+    drop(sender);
     waker.notify();
 }

@@ -53,18 +53,19 @@ pub(crate) fn metadata_type(key: &str) -> Option<DataType> {
 /// The physical and metadata columns to read from each change.
 #[derive(Debug, Clone)]
 pub(crate) struct CdcProjection {
-    /// Those of the table, and behind them what else.
+    /// The projected physical columns, followed by any extra columns that the connector needs.
     pub(crate) columns: Vec<Field>,
     metadata: Vec<(Metadata, Field)>,
-    /// For each column of the output, its number in `columns` or, behind them, in `metadata`.
+    /// For each output column, its index into `columns` followed by `metadata`.
     output: Vec<usize>,
-    /// Of all rows; `None`: tables are right in their databases, which are told in the place of schemas.
+    /// The database name of all rows. `None` if the server has no schemas, and the database is passed as the
+    /// schema.
     database: Option<String>,
-    /// Whether a row's kind is told.
+    /// Whether the output has a row-kind column.
     pub(crate) has_kinds: bool,
-    /// Whether [`UNCHANGED_COLUMN`] is: whoever gets the rows knows the ones before.
+    /// Whether the output has [`UNCHANGED_COLUMN`]. The consumer must then know each key's previous row.
     pub(crate) marks_unchanged: bool,
-    /// What becomes of times that a column does not hold.
+    /// How to handle dates and timestamps outside a column's range.
     pub(crate) infinity: InfinityMode,
 }
 
@@ -75,26 +76,28 @@ impl CdcProjection {
         database: Option<&str>,
         has_kinds: bool,
     ) -> Result<Self, ConnectorError> {
-        let (mut columns, mut metadata, mut places) = (Vec::new(), Vec::new(), Vec::new());
-        for wanted in &request.projection {
-            match wanted.checked_sub(table.columns.len()) {
+        let (mut columns, mut metadata, mut positions) = (Vec::new(), Vec::new(), Vec::new());
+        for index in &request.projection {
+            match index.checked_sub(table.columns.len()) {
                 None => {
-                    places.push((false, columns.len()));
-                    columns.push(table.columns[*wanted].clone());
+                    positions.push((false, columns.len()));
+                    columns.push(table.columns[*index].clone());
                 }
                 Some(number) => {
                     let column = &table.metadata_columns[number];
-                    let known = Metadata::of(&column.key).ok_or_else(|| {
+                    let kind = Metadata::of(&column.key).ok_or_else(|| {
                         let (key, name) = (&column.key, &table.name);
                         ConnectorError::invalid(format!("unknown metadata key '{key}' (table `{name}`)"))
                     })?;
-                    places.push((true, metadata.len()));
-                    metadata.push((known, Field::new(&column.name, column.data_type.clone())));
+                    positions.push((true, metadata.len()));
+                    metadata.push((kind, Field::new(&column.name, column.data_type.clone())));
                 }
             }
         }
-        let place = |(is_metadata, at): (bool, usize)| if is_metadata { columns.len() + at } else { at };
-        let output = places.into_iter().map(place).collect();
+
+        let output_index =
+            |(is_metadata, at): (bool, usize)| if is_metadata { columns.len() + at } else { at };
+        let output = positions.into_iter().map(output_index).collect();
         let database = database.map(str::to_owned);
         let (marks_unchanged, infinity) = (false, InfinityMode::default());
         Ok(Self { columns, metadata, output, database, has_kinds, marks_unchanged, infinity })
@@ -103,42 +106,43 @@ impl CdcProjection {
 
 /// Builds record batches from change events.
 pub(crate) struct ChangeBatchBuilder {
-    pub(crate) wanted: Arc<CdcProjection>,
+    pub(crate) projection: Arc<CdcProjection>,
     pub(crate) columns: Vec<Column>,
     kinds: Vec<i8>,
-    /// Milliseconds since the epoch.
+    /// The time of each change, in epoch milliseconds.
     times: Vec<i64>,
-    /// Which table each row is of: a number of `names`.
+    /// Each row's table, as an index into `names`.
     tables: Vec<u32>,
     names: Vec<(String, String)>,
-    /// Rows with values that an update has left as they were, and a bit for each such column of the output.
+    /// The rows with values omitted as unchanged, each with a bitmap of those output columns.
     unchanged: Vec<(usize, Vec<u8>)>,
     schema: SchemaRef,
 }
 
 impl ChangeBatchBuilder {
-    pub(crate) fn new(wanted: Arc<CdcProjection>) -> Self {
-        let fields = wanted.output.iter().map(|at| match at.checked_sub(wanted.columns.len()) {
-            None => wanted.columns[*at].clone(),
-            Some(at) => wanted.metadata[at].1.clone(),
+    pub(crate) fn new(projection: Arc<CdcProjection>) -> Self {
+        let fields = projection.output.iter().map(|at| match at.checked_sub(projection.columns.len()) {
+            None => projection.columns[*at].clone(),
+            Some(at) => projection.metadata[at].1.clone(),
         });
         let mut fields: Vec<_> =
             to_arrow_schema(&fields.collect::<Vec<_>>()).fields().iter().cloned().collect();
-        if wanted.has_kinds {
+        if projection.has_kinds {
             fields.push(Arc::new(ArrowField::new(ROW_KIND_COLUMN, ArrowType::Int8, false)));
         }
-        if wanted.marks_unchanged {
+        if projection.marks_unchanged {
             fields.push(Arc::new(ArrowField::new(UNCHANGED_COLUMN, ArrowType::Binary, true)));
         }
+
         Self {
-            columns: wanted.columns.iter().map(|column| Column::new(&column.data_type)).collect(),
+            columns: projection.columns.iter().map(|column| Column::new(&column.data_type)).collect(),
             kinds: Vec::new(),
             times: Vec::new(),
             tables: Vec::new(),
             names: Vec::new(),
             unchanged: Vec::new(),
             schema: Arc::new(Schema::new(fields)),
-            wanted,
+            projection,
         }
     }
 
@@ -151,27 +155,28 @@ impl ChangeBatchBuilder {
         self.kinds.iter().filter(|it| **it == kind).count()
     }
 
-    /// Whether they are enough for a batch.
+    /// Whether the batch has reached its row or size limit.
     pub(crate) fn is_full(&self) -> bool {
         self.len() >= BATCH_ROWS
             || self.columns.iter().map(Column::num_bytes).sum::<usize>() >= MAX_BATCH_BYTES
     }
 
-    /// Where a value of the row goes that [`ChangeBatchBuilder::end`] ends.
+    /// The builder and field of a column, for appending a value before [`ChangeBatchBuilder::end`].
     pub(crate) fn column(&mut self, column: usize) -> (&mut Column, &Field) {
-        (&mut self.columns[column], &self.wanted.columns[column])
+        (&mut self.columns[column], &self.projection.columns[column])
     }
 
-    /// `has_value`: what is pushed for it counts where nobody has the row before.
+    /// Marks a column of the current row as unchanged. With `has_value`, the appended value applies if the
+    /// previous row is unknown.
     pub(crate) fn mark_unchanged(&mut self, column: usize, has_value: bool) {
         let row = self.kinds.len();
         if self.unchanged.last().is_none_or(|(last, _)| *last != row) {
-            let mut marks = vec![0; self.wanted.output.len().div_ceil(8)];
+            let mut marks = vec![0; self.projection.output.len().div_ceil(8)];
             marks.extend(has_value.then_some(1));
             self.unchanged.push((row, marks));
         }
         let Some((_, marks)) = self.unchanged.last_mut() else { return };
-        for (at, _) in self.wanted.output.iter().enumerate().filter(|(_, wanted)| **wanted == column) {
+        for (at, _) in self.projection.output.iter().enumerate().filter(|(_, index)| **index == column) {
             marks[at / 8] |= 1 << (at % 8);
         }
     }
@@ -179,11 +184,11 @@ impl ChangeBatchBuilder {
     /// Ends a row, all of whose values were appended.
     pub(crate) fn end(&mut self, kind: i8, time: i64, (schema, table): (&str, &str)) {
         self.kinds.push(kind);
-        if self.wanted.metadata.is_empty() {
+        if self.projection.metadata.is_empty() {
             return;
         }
         self.times.push(time);
-        // Rows of a table mostly follow each other.
+        // Search from the end, because consecutive rows usually belong to the same table.
         let is_same = |(of, name): &(String, String)| of == schema && name == table;
         let number = self.names.iter().rposition(is_same).unwrap_or_else(|| {
             self.names.push((schema.to_owned(), table.to_owned()));
@@ -192,20 +197,25 @@ impl ChangeBatchBuilder {
         self.tables.push(number as u32);
     }
 
-    /// The rows collected.
+    /// Takes the buffered rows as a batch.
     pub(crate) fn finish(&mut self) -> OperatorResult<RecordBatch> {
         let kinds = std::mem::take(&mut self.kinds);
         let columns = self.columns.iter_mut().map(Column::finish).collect::<Result<Vec<_>, _>>()?;
-        let known = self.wanted.metadata.iter().map(|(metadata, field)| self.known(*metadata, field, &kinds));
-        let all = columns.into_iter().map(Ok).chain(known).collect::<OperatorResult<Vec<_>>>()?;
+        let metadata_arrays = self
+            .projection
+            .metadata
+            .iter()
+            .map(|(metadata, field)| self.metadata_array(*metadata, field, &kinds));
+        let all = columns.into_iter().map(Ok).chain(metadata_arrays).collect::<OperatorResult<Vec<_>>>()?;
         (self.times, self.tables) = (Vec::new(), Vec::new());
-        let mut output: Vec<ArrayRef> = self.wanted.output.iter().map(|at| all[*at].clone()).collect();
+
+        let mut output: Vec<ArrayRef> = self.projection.output.iter().map(|at| all[*at].clone()).collect();
         let options = RecordBatchOptions::new().with_row_count(Some(kinds.len()));
         let count = kinds.len();
-        if self.wanted.has_kinds {
+        if self.projection.has_kinds {
             output.push(Arc::new(Int8Array::from(kinds)));
         }
-        if self.wanted.marks_unchanged {
+        if self.projection.marks_unchanged {
             let mut marked = std::mem::take(&mut self.unchanged).into_iter().peekable();
             let marks = (0..count).map(|row| marked.next_if(|(at, _)| *at == row).map(|(_, marks)| marks));
             output.push(Arc::new(marks.collect::<BinaryArray>()));
@@ -213,13 +223,14 @@ impl ChangeBatchBuilder {
         Ok(RecordBatch::try_new_with_options(self.schema.clone(), output, &options)?)
     }
 
-    fn known(&self, metadata: Metadata, field: &Field, kinds: &[i8]) -> OperatorResult<ArrayRef> {
+    fn metadata_array(&self, metadata: Metadata, field: &Field, kinds: &[i8]) -> OperatorResult<ArrayRef> {
         let names = || self.tables.iter().map(|number| &self.names[*number as usize]);
         let array: ArrayRef = match metadata {
             Metadata::Table => Arc::new(StringArray::from_iter_values(names().map(|(_, table)| table))),
             Metadata::Schema => Arc::new(StringArray::from_iter_values(names().map(|(schema, _)| schema))),
             Metadata::Database => {
-                let databases = names().map(|(schema, _)| self.wanted.database.as_ref().unwrap_or(schema));
+                let databases =
+                    names().map(|(schema, _)| self.projection.database.as_ref().unwrap_or(schema));
                 Arc::new(StringArray::from_iter_values(databases))
             }
             Metadata::Time => {

@@ -50,10 +50,10 @@ impl<L: ChangeLogReader> Source<RecordBatch> for CdcSource<L> {
         Ok(Box::new(Reader {
             log: self.0.clone(),
             context: context.without_state(),
-            following: None,
+            thread: None,
             alignment: CheckpointAlignment::new(self.0.max_checkpoint_delay(), context.memory.limit() / 2),
             checkpoints: VecDeque::new(),
-            complete: VecDeque::new(),
+            completed_positions: VecDeque::new(),
         }))
     }
 
@@ -65,24 +65,24 @@ impl<L: ChangeLogReader> Source<RecordBatch> for CdcSource<L> {
 struct Reader<L: ChangeLogReader> {
     log: Arc<L>,
     context: OperatorContext,
-    following: Option<ReaderThreadHandle<L::Progress>>,
+    thread: Option<ReaderThreadHandle<L::Progress>>,
     alignment: CheckpointAlignment,
-    /// What each needs of the log.
+    /// The pending checkpoints, each with the oldest log position that it needs.
     checkpoints: VecDeque<(CheckpointId, u64)>,
-    /// The same of the newest that are complete.
-    complete: VecDeque<u64>,
+    /// The log positions that the latest completed checkpoints need.
+    completed_positions: VecDeque<u64>,
 }
 
 struct ReaderThreadHandle<P> {
-    /// All that was returned.
+    /// The progress after the last batch that `poll` returned.
     progress: P,
     events: Receiver<OperatorResult<Event<P>>>,
-    wishes: Arc<ReaderSignals>,
+    signals: Arc<ReaderSignals>,
 }
 
 impl<P> Drop for ReaderThreadHandle<P> {
     fn drop(&mut self) {
-        self.wishes.is_gone.store(true, Ordering::Relaxed);
+        self.signals.is_closed.store(true, Ordering::Relaxed);
     }
 }
 
@@ -91,37 +91,38 @@ impl<L: ChangeLogReader> SourceReader<RecordBatch> for Reader<L> {
         let progress: L::Progress = serde_json::from_slice(&split.payload)
             .map_err(|e| OperatorError::fatal(format!("split {} is not a CDC split: {e}", split.id)))?;
         let (send, events) = sync_channel(4);
-        let wishes = Arc::new(ReaderSignals::default());
-        let outlet = ChangeSender {
+        let signals = Arc::new(ReaderSignals::default());
+        let sender = ChangeSender {
             events: send,
             waker: Arc::clone(&self.context.waker),
-            wishes: wishes.clone(),
+            signals: signals.clone(),
             memory: self.context.memory.clone(),
-            is_first: self.context.attempt == 0,
+            is_first_attempt: self.context.attempt == 0,
         };
+
         let (log, from, notices) = (self.log.clone(), progress.clone(), Notices::current());
         std::thread::Builder::new()
             .name(L::NAME.into())
             .spawn(move || {
                 notices.enter();
-                run(&*log, from, outlet);
+                run(&*log, from, sender);
             })
             .map_err(|e| OperatorError::io("cannot start a thread", &e))?;
         self.alignment.advance(phase::<L>(&progress), 0);
-        self.following = Some(ReaderThreadHandle { progress, events, wishes });
+        self.thread = Some(ReaderThreadHandle { progress, events, signals });
         Ok(())
     }
 
     fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<RecordBatch>> {
-        let Some(following) = &mut self.following else { return Ok(Poll::NeedSplit) };
+        let Some(thread) = &mut self.thread else { return Ok(Poll::NeedSplit) };
         loop {
-            match following.events.try_recv() {
+            match thread.events.try_recv() {
                 Ok(event) => {
                     let Event { batch, progress } = event?;
                     let was_waiting = self.alignment.is_barrier_waiting();
                     let bytes = batch.as_ref().map_or(0, RecordBatch::get_array_memory_size);
                     self.alignment.advance(phase::<L>(&progress), bytes);
-                    following.progress = progress;
+                    thread.progress = progress;
                     if let Some(batch) = batch {
                         return Ok(Poll::Batch { split: SPLIT.to_owned(), batch });
                     }
@@ -132,7 +133,7 @@ impl<L: ChangeLogReader> SourceReader<RecordBatch> for Reader<L> {
                 }
                 Err(TryRecvError::Empty) => return Ok(Poll::WaitUntil(Timestamp::MAX)),
                 Err(TryRecvError::Disconnected) => {
-                    self.following = None;
+                    self.thread = None;
                     return Ok(Poll::SplitEnd(SPLIT.to_owned()));
                 }
             }
@@ -140,20 +141,20 @@ impl<L: ChangeLogReader> SourceReader<RecordBatch> for Reader<L> {
     }
 
     fn has_unread(&self, _: &str) -> bool {
-        self.following.as_ref().is_some_and(|following| L::has_unread(&following.progress))
+        self.thread.as_ref().is_some_and(|thread| L::has_unread(&thread.progress))
     }
 
     fn defers_checkpoint(&mut self) -> bool {
-        self.following.is_some() && self.alignment.defers(Instant::now(), &self.context.name)
+        self.thread.is_some() && self.alignment.defers(Instant::now(), &self.context.name)
     }
 
     fn snapshot(&mut self) -> OperatorResult<Vec<Split>> {
-        self.following.iter().map(|following| encode(&following.progress)).collect()
+        self.thread.iter().map(|thread| encode(&thread.progress)).collect()
     }
 
     fn on_checkpoint(&mut self, checkpoint: CheckpointId) {
-        if let Some(following) = &self.following {
-            self.checkpoints.push_back((checkpoint, L::needed_from(&following.progress)));
+        if let Some(thread) = &self.thread {
+            self.checkpoints.push_back((checkpoint, L::oldest_needed_position(&thread.progress)));
         }
     }
 
@@ -161,13 +162,13 @@ impl<L: ChangeLogReader> SourceReader<RecordBatch> for Reader<L> {
         while let Some((id, next)) = self.checkpoints.front().copied().filter(|(id, _)| *id <= checkpoint) {
             self.checkpoints.pop_front();
             if id == checkpoint {
-                self.complete.push_back(next);
+                self.completed_positions.push_back(next);
             }
         }
-        // An earlier one can be restored as well, as long as the server has the log behind it.
-        while self.complete.len() > self.log.kept_checkpoints() {
-            if let (Some(next), Some(following)) = (self.complete.pop_front(), &self.following) {
-                following.wishes.confirmed.store(next, Ordering::Relaxed);
+        // An older checkpoint stays restorable as long as the server retains the log after its position.
+        while self.completed_positions.len() > self.log.retained_checkpoints() {
+            if let (Some(next), Some(thread)) = (self.completed_positions.pop_front(), &self.thread) {
+                thread.signals.confirmed.store(next, Ordering::Relaxed);
             }
         }
     }

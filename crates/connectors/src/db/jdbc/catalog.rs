@@ -22,7 +22,7 @@ const POSTGRES_TABLES: &str = "pg_catalog.pg_class AS t JOIN pg_catalog.pg_names
                                AND t.relkind IN ('r', 'p', 'f', 'v', 'm')";
 
 struct JdbcCatalog {
-    /// The URL before the database, and behind it.
+    /// The part of the URL before the database name. `parameters` is the part after it.
     server: String,
     parameters: String,
     user: String,
@@ -30,7 +30,7 @@ struct JdbcCatalog {
     default_database: String,
 }
 
-/// Makes sure that the server has the default database.
+/// Opens the catalog, and checks that the default database exists.
 pub(crate) fn open_catalog(options: &OptionMap) -> Result<Arc<dyn ExternalCatalog>, ConnectorError> {
     only_options(options, &["base-url", "default-database", "username", "password"])?;
     let missing = |name: &str| ConnectorError::invalid(format!("the option '{name}' is missing"));
@@ -39,8 +39,8 @@ pub(crate) fn open_catalog(options: &OptionMap) -> Result<Arc<dyn ExternalCatalo
     let (url, parameters) = url.split_at(url.find('?').unwrap_or(url.len()));
     let hosts = url.find("//").map_or(url.len(), |at| at + 2);
     let (server, database) = url.split_at(url[hosts..].find('/').map_or(url.len(), |at| hosts + at));
-    let of_url = Some(database.trim_matches('/')).filter(|database| !database.is_empty());
-    let default_database = options.get("default-database").map(String::as_str).or(of_url);
+    let url_database = Some(database.trim_matches('/')).filter(|database| !database.is_empty());
+    let default_database = options.get("default-database").map(String::as_str).or(url_database);
     let catalog = JdbcCatalog {
         server: server.to_owned(),
         parameters: parameters.to_owned(),
@@ -68,38 +68,38 @@ impl JdbcCatalog {
 
     fn query(&self, database: &str, query: &str) -> Result<Rows, ConnectorError> {
         let url = self.url(database)?;
-        let wrong = |expected| ConnectorError::invalid(format!("'base-url' is not {expected}"));
+        let invalid_url = |expected| ConnectorError::invalid(format!("'base-url' is not {expected}"));
         let rows = match url.strip_prefix("jdbc:mysql:").or_else(|| url.strip_prefix("jdbc:mariadb:")) {
             Some(rest) => {
-                let mut address = mysql::Address::of_url(rest).map_err(wrong)?;
+                let mut address = mysql::Address::of_url(rest).map_err(invalid_url)?;
                 address.user.clone_from(&self.user);
                 address.password = self.password.clone().or(address.password);
                 mysql_rows(&address, query)
             }
             None => {
-                let mut address = postgres::Address::of_url(&url).map_err(wrong)?;
+                let mut address = postgres::Address::of_url(&url).map_err(invalid_url)?;
                 address.user.clone_from(&self.user);
                 address.password = self.password.clone().or(address.password);
                 postgres::Connection::open(&address).and_then(|mut connection| connection.query(query))
             }
         };
-        let place = format_args!("{}/{database}", self.server).to_string();
-        rows.map_err(|failure| ConnectorError::invalid(failure.during(place).to_string()))
+        let location = format_args!("{}/{database}", self.server).to_string();
+        rows.map_err(|failure| ConnectorError::invalid(failure.during(location).to_string()))
     }
 
     fn names(&self, database: &str, query: &str) -> Result<Vec<String>, ConnectorError> {
         Ok(self.query(database, query)?.into_iter().filter_map(|row| row.into_iter().next()?).collect())
     }
 
-    /// Of each column: name, type, `NO` if it has no NULLs, `PRI` if it is of the primary key, and its comment.
+    /// Returns a row per column: name, type, `NO` if NOT NULL, `PRI` if in the primary key, and comment.
     fn columns(&self, database: &str, table: &str) -> Result<Rows, ConnectorError> {
         if self.is_mysql() {
             if !self.tables(database)?.iter().any(|known| known == table) {
                 return Ok(Vec::new());
             }
             let rows = self.query(database, &format!("SHOW FULL COLUMNS FROM {}", mysql_quoted(table)))?;
-            let wanted = |row: Vec<Option<String>>| [0, 1, 3, 4, 8].map(|at| row.get(at).cloned().flatten());
-            return Ok(rows.into_iter().map(|row| wanted(row).to_vec()).collect());
+            let project = |row: Vec<Option<String>>| [0, 1, 3, 4, 8].map(|at| row.get(at).cloned().flatten());
+            return Ok(rows.into_iter().map(|row| project(row).to_vec()).collect());
         }
         let (schema, table) = table.split_once('.').unwrap_or(("public", table));
         let query = format!(
@@ -164,11 +164,11 @@ impl ExternalCatalog for JdbcCatalog {
         let mut table = ExternalTable::default();
         for row in self.columns(database, name)? {
             let text = |at: usize| row.get(at).and_then(Option::as_deref).unwrap_or_default();
-            let (column, stored) = (text(0), text(1));
-            let kind = if self.is_mysql() { mysql_type(stored) } else { postgres_type(stored) };
+            let (column, database_type) = (text(0), text(1));
+            let kind = if self.is_mysql() { mysql_type(database_type) } else { postgres_type(database_type) };
             let kind = kind.ok_or_else(|| {
                 ConnectorError::invalid(format!(
-                    "column `{column}` of `{name}` is of type {stored}, which is not supported: \
+                    "column `{column}` of `{name}` is of type {database_type}, which is not supported: \
                      declare a TEMPORARY table with 'connector' = 'jdbc', without the column or with \
                      it as STRING"
                 ))
@@ -177,11 +177,12 @@ impl ExternalCatalog for JdbcCatalog {
             table.columns.push((field, Some(text(4).to_owned()).filter(|comment| !comment.is_empty())));
             table.primary_key.extend((text(3) == "PRI").then(|| column.to_owned()));
         }
-        let is_whole = self.is_mysql() || name.contains('.');
+
+        let is_qualified = self.is_mysql() || name.contains('.');
         let options = [
             ("connector", Some("jdbc".to_owned())),
             ("url", Some(self.url(database)?)),
-            ("table-name", Some(if is_whole { name.to_owned() } else { format!("public.{name}") })),
+            ("table-name", Some(if is_qualified { name.to_owned() } else { format!("public.{name}") })),
             ("username", Some(self.user.clone())),
             ("password", self.password.clone()),
         ];
@@ -198,14 +199,14 @@ impl ExternalCatalog for JdbcCatalog {
     }
 }
 
-/// `numeric(10,2) unsigned` as `numeric unsigned`, with 10 and 2.
-fn apart(stored: &str) -> (String, Vec<u32>) {
-    let within = stored.split_once('(').and_then(|(name, rest)| Some((name, rest.rsplit_once(')')?)));
+/// Splits a type into its name and parameters: `numeric(10,2) unsigned` into `numeric unsigned`, 10 and 2.
+fn split_type_parameters(database_type: &str) -> (String, Vec<u32>) {
+    let within = database_type.split_once('(').and_then(|(name, rest)| Some((name, rest.rsplit_once(')')?)));
     match within {
         Some((name, (numbers, rest))) => {
             (format!("{name}{rest}"), numbers.split(',').filter_map(|n| n.trim().parse().ok()).collect())
         }
-        None => (stored.to_owned(), Vec::new()),
+        None => (database_type.to_owned(), Vec::new()),
     }
 }
 
@@ -214,11 +215,11 @@ fn decimal(precision: u32, scale: u32) -> Option<TypeKind> {
     (precision <= 38 && scale <= precision).then_some(TypeKind::Decimal { precision, scale })
 }
 
-fn postgres_type(stored: &str) -> Option<TypeKind> {
-    if let Some(element) = stored.strip_suffix("[]") {
+fn postgres_type(database_type: &str) -> Option<TypeKind> {
+    if let Some(element) = database_type.strip_suffix("[]") {
         return Some(TypeKind::Array(Box::new(postgres_type(element)?.into())));
     }
-    let (name, numbers) = apart(stored);
+    let (name, numbers) = split_type_parameters(database_type);
     let digits = u8::try_from(numbers.first().copied().unwrap_or(6)).ok();
     Some(match (name.as_str(), numbers.as_slice()) {
         ("boolean", _) => TypeKind::Boolean,
@@ -245,8 +246,8 @@ fn postgres_type(stored: &str) -> Option<TypeKind> {
     })
 }
 
-fn mysql_type(stored: &str) -> Option<TypeKind> {
-    let (name, numbers) = apart(stored);
+fn mysql_type(database_type: &str) -> Option<TypeKind> {
+    let (name, numbers) = split_type_parameters(database_type);
     let digits = u8::try_from(numbers.first().copied().unwrap_or(0)).ok();
     let is_unsigned = name.contains("unsigned");
     Some(match (name.split(' ').next()?, numbers.as_slice()) {
@@ -281,18 +282,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_column_gets_a_type_that_holds_its_values_or_none() {
+    fn database_type_maps_to_a_wide_enough_sql_type_or_none() {
         let shown = |kind: Option<TypeKind>| kind.map_or("none".to_owned(), |kind| kind.to_string());
         let of_postgres =
             ["timestamp(3) with time zone", "numeric", "numeric(50,2)", "character varying(5)[]"];
         assert_eq!(
-            of_postgres.map(|stored| shown(postgres_type(stored))),
+            of_postgres.map(|database_type| shown(postgres_type(database_type))),
             ["TIMESTAMP_LTZ(3)", "DECIMAL(38, 18)", "none", "ARRAY<VARCHAR(5)>"]
         );
         let of_mysql =
             ["tinyint(1)", "int(10) unsigned", "bigint unsigned", "enum('a (b)','c')", "datetime", "point"];
         assert_eq!(
-            of_mysql.map(|stored| shown(mysql_type(stored))),
+            of_mysql.map(|database_type| shown(mysql_type(database_type))),
             ["BOOLEAN", "BIGINT", "DECIMAL(20, 0)", "STRING", "TIMESTAMP(0)", "none"]
         );
     }

@@ -17,28 +17,28 @@ use streamkeeper_types::text::time::{TimestampFormat, from_epoch, write_date, wr
 
 /// The range of epoch days in which timestamps are written and read unchanged.
 /// [`Infinity`](streamkeeper_formats::infinity::InfinityMode) maps those outside it.
-const USUAL_DAYS: std::ops::Range<i64> = -719_161..2_932_896;
+const EXACT_DAY_RANGE: std::ops::Range<i64> = -719_161..2_932_896;
 /// The corresponding range for a column of 64-bit nanosecond timestamps.
-const USUAL_NANOSECOND_DAYS: std::ops::Range<i64> = -106_000..106_000;
+const EXACT_NANOSECOND_DAY_RANGE: std::ops::Range<i64> = -106_000..106_000;
 
 /// A constant that a column is compared with. Key values are stored in checkpoints in this form.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) enum Constant {
     Integer(i64),
-    /// With the distance to the next one.
+    /// The value, and the smallest increment at its scale.
     Decimal(String, String),
     Double(f64),
     Boolean(bool),
-    /// `2024-02-29`.
+    /// A date such as `2024-02-29`.
     Date(String),
-    /// `2024-02-29 10:00:00.5`, without a zone.
+    /// A timestamp without a time zone, such as `2024-02-29 10:00:00.5`.
     Timestamp(String),
-    /// The same in UTC.
+    /// A timestamp in UTC, formatted like `Timestamp`.
     Instant(String),
     Text(String),
 }
 
-/// A comparison of a column.
+/// A comparison of a column with a constant.
 #[derive(Debug, Clone)]
 pub(super) struct Condition {
     pub(super) column: String,
@@ -54,9 +54,9 @@ pub(super) struct DatabaseColumnType<'a> {
 
 /// SQL expressions for a column, and for the lower and upper bound of the values that may equal a constant.
 pub(super) struct SqlBounds {
-    /// What is compared.
+    /// The column expression to compare.
     pub(super) column: String,
-    /// From where to where the values are that are read as the constant.
+    /// The stored values from `low` to `high` may be read as the constant.
     pub(super) low: String,
     pub(super) high: String,
 }
@@ -68,7 +68,7 @@ impl SqlBounds {
     }
 }
 
-/// For checkpoints: it stays the same.
+/// This text is stored in checkpoints, so it must not change.
 impl fmt::Display for Condition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let comparison = match self.comparison {
@@ -93,10 +93,10 @@ impl fmt::Display for Condition {
 }
 
 impl Condition {
-    /// `None`: there is nothing that a database could be told.
+    /// Converts a filter, or returns `None` if it cannot be pushed down.
     pub(super) fn of(filter: &Filter, columns: &[Field]) -> Option<Self> {
         let constant = Constant::of(filter.value.as_ref())?;
-        // Which text is before another depends on the collation.
+        // String order depends on the collation.
         if matches!(constant, Constant::Text(_)) && filter.comparison != Comparison::Equal {
             return None;
         }
@@ -104,7 +104,7 @@ impl Condition {
         Some(Self { column, comparison: filter.comparison, constant })
     }
 
-    /// For [`SqlBounds`]s: the condition in SQL.
+    /// Formats the condition as SQL, using these [`SqlBounds`].
     pub(super) fn sql(&self, SqlBounds { column, low, high }: SqlBounds) -> String {
         match self.comparison {
             Comparison::Equal if low == high => format!("{column} = {low}"),
@@ -116,7 +116,7 @@ impl Condition {
 }
 
 impl Constant {
-    /// The one value of an array; `None`: a database does not compare it as it is read.
+    /// Converts a single-element array. Returns `None` if the database might compare the value differently.
     pub(super) fn of(value: &dyn Array) -> Option<Self> {
         if value.len() != 1 {
             return None;
@@ -125,6 +125,7 @@ impl Constant {
         if column.is_null(0) {
             return None;
         }
+
         let text = |write: &dyn Fn(&mut Vec<u8>)| {
             let mut text = Vec::new();
             write(&mut text);
@@ -141,13 +142,14 @@ impl Constant {
             ),
             TypedArray::Double(c) if c.value(0).is_finite() => Self::Double(c.value(0)),
             TypedArray::Boolean(c) => Self::Boolean(c.value(0)),
-            TypedArray::Date(c) if USUAL_DAYS.contains(&i64::from(c.value(0))) => {
+            TypedArray::Date(c) if EXACT_DAY_RANGE.contains(&i64::from(c.value(0))) => {
                 Self::Date(text(&|out| write_date(i64::from(c.value(0)), out))?)
             }
             TypedArray::Timestamp(values, per_second, is_instant) => {
                 let (value, per_second) = (values[0], *per_second);
-                let usual = if per_second > 1_000_000 { USUAL_NANOSECOND_DAYS } else { USUAL_DAYS };
-                if !usual.contains(&from_epoch(value, per_second).0) {
+                let exact_range =
+                    if per_second > 1_000_000 { EXACT_NANOSECOND_DAY_RANGE } else { EXACT_DAY_RANGE };
+                if !exact_range.contains(&from_epoch(value, per_second).0) {
                     return None;
                 }
                 let text = text(&|out| write_timestamp(value, per_second, TimestampFormat::Sql, false, out))?;
@@ -172,17 +174,21 @@ pub(super) mod tests {
     use super::super::dialect::Dialect;
     use super::*;
 
-    /// What a database is told of `c = value`, and of `c < value`, if `c` is stored as such a type there.
-    pub(in super::super) fn told(dialect: &dyn Dialect, data_type: &str, value: ArrayRef) -> [String; 2] {
+    /// The SQL that is pushed down for `c = value` and `c < value`, if `c` has this database type.
+    pub(in super::super) fn pushed_down_sql(
+        dialect: &dyn Dialect,
+        data_type: &str,
+        value: ArrayRef,
+    ) -> [String; 2] {
         let columns = [Field::new("c", DataType::string())];
         [Comparison::Equal, Comparison::Less].map(|comparison| {
             let filter = Filter { column: 0, comparison, value: value.clone() };
             let stored = DatabaseColumnType { data_type, collation: Some("utf8mb4_general_ci") };
             let condition = Condition::of(&filter, &columns);
-            let told = condition.and_then(|condition| {
-                Some(condition.sql(dialect.range(&condition.column, &stored, &condition.constant)?))
+            let sql = condition.and_then(|condition| {
+                Some(condition.sql(dialect.bounds_for(&condition.column, &stored, &condition.constant)?))
             });
-            told.unwrap_or_default()
+            sql.unwrap_or_default()
         })
     }
 
@@ -199,15 +205,18 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_is_read_otherwise_than_it_is_stored_is_not_told() {
+    fn constants_that_do_not_round_trip_are_not_pushed_down() {
         let columns = [Field::new("c", DataType::string())];
-        let is_told = |value: ArrayRef| {
+        let is_pushed_down = |value: ArrayRef| {
             Condition::of(&Filter { column: 0, comparison: Comparison::Equal, value }, &columns).is_some()
         };
-        assert!(is_told(Arc::new(Date32Array::from(vec![2_932_895]))));
-        assert!(!is_told(Arc::new(Date32Array::from(vec![2_932_896]))), "infinity is read as this day");
-        assert!(!is_told(Arc::new(Float64Array::from(vec![f64::NAN]))));
-        assert!(!is_told(Arc::new(StringArray::from(vec!["\0"]))));
-        assert!(!is_told(Arc::new(Int32Array::from(vec![None]))));
+        assert!(is_pushed_down(Arc::new(Date32Array::from(vec![2_932_895]))));
+        assert!(
+            !is_pushed_down(Arc::new(Date32Array::from(vec![2_932_896]))),
+            "infinity is read as this day"
+        );
+        assert!(!is_pushed_down(Arc::new(Float64Array::from(vec![f64::NAN]))));
+        assert!(!is_pushed_down(Arc::new(StringArray::from(vec!["\0"]))));
+        assert!(!is_pushed_down(Arc::new(Int32Array::from(vec![None]))));
     }
 }

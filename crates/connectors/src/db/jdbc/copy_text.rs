@@ -20,18 +20,19 @@ const MAX_QUOTED_ROW_LENGTH: usize = 300;
 /// Encoder for the `COPY` text format.
 pub(super) struct CopyTextEncoder {
     names: Vec<String>,
-    /// A value that cannot be stored is equal to none.
-    are_sought: bool,
+    /// Whether the rows are lookup keys. A key that PostgreSQL cannot store then matches nothing instead of
+    /// failing.
+    is_for_lookup: bool,
 }
 
 impl CopyTextEncoder {
     pub(super) fn new(columns: &[Field]) -> Self {
-        Self { names: columns.iter().map(|column| column.name.clone()).collect(), are_sought: false }
+        Self { names: columns.iter().map(|column| column.name.clone()).collect(), is_for_lookup: false }
     }
 
-    /// Of keys that are looked for.
-    pub(super) fn of_keys(columns: &[Field]) -> Self {
-        Self { are_sought: true, ..Self::new(columns) }
+    /// An encoder for lookup keys.
+    pub(super) fn for_lookup_keys(columns: &[Field]) -> Self {
+        Self { is_for_lookup: true, ..Self::new(columns) }
     }
 }
 
@@ -57,8 +58,8 @@ impl Encoder for CopyTextEncoder {
                 }
             }
             if memchr::memchr(0, &out[begin..]).is_some() {
-                if !self.are_sought {
-                    return Err(with_zero(&self.names, &out[begin..]));
+                if !self.is_for_lookup {
+                    return Err(nul_character_error(&self.names, &out[begin..]));
                 }
                 out.truncate(begin);
                 out.extend_from_slice(&vec![NULL; columns.len()].join(&b'\t'));
@@ -70,18 +71,18 @@ impl Encoder for CopyTextEncoder {
     }
 }
 
-fn with_zero(names: &[String], line: &[u8]) -> OperatorError {
+fn nul_character_error(names: &[String], line: &[u8]) -> OperatorError {
     let at = line.split(|byte| *byte == b'\t').position(|value| value.contains(&0)).unwrap_or_default();
     let name = names.get(at).map_or("", String::as_str);
     OperatorError::fatal(format!(
         "column `{name}` contains the character U+0000, which PostgreSQL cannot store, in the row \
          {}. To remove it, write REPLACE({name}, U&'\\0000', '') in the query",
-        shown(names, line)
+        describe_row(names, line)
     ))
 }
 
-/// A row for a person: its columns, which may have quotes, and their values, as far as there is room.
-pub(super) fn shown(names: &[String], line: &[u8]) -> String {
+/// Formats a row for an error message: the unquoted column names and the values, truncated if too long.
+pub(super) fn describe_row(names: &[String], line: &[u8]) -> String {
     let names: Vec<&str> = names.iter().map(|name| name.trim_matches(['"', '`'])).collect();
     let text = String::from_utf8_lossy(line.strip_suffix(b"\n").unwrap_or(line));
     let text = text.replace('\t', ", ").replace('\0', "\\0").replace("\\N", "NULL");
@@ -100,7 +101,7 @@ fn write_value(cells: &TypedArray<'_>, row: usize, out: &mut Vec<u8>) -> Operato
             let digits = c.value(row).iter().flat_map(|byte| [byte >> 4, byte & 15]);
             out.extend(digits.map(|digit| DIGITS[usize::from(digit)]));
         }
-        // As it is read back where the column is a text.
+        // Spelled out, so that the value can also be read back from a text column.
         TypedArray::Boolean(c) => out.extend_from_slice(if c.value(row) { b"true" } else { b"false" }),
         TypedArray::TinyInt(c) => write_i64(i64::from(c.value(row)), out),
         TypedArray::SmallInt(c) => write_i64(i64::from(c.value(row)), out),
@@ -154,28 +155,28 @@ fn write_text(text: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// Appends a line as an element of an array whose type is that of the table's rows, as in `{"(1,\"a\")"}`. `places`: which of the line's values each
-/// column of the table has.
-pub(super) fn write_element(line: &[u8], places: &[Option<usize>], out: &mut Vec<u8>) {
+/// Appends a line as an element of an array of the table's row type, as in `{"(1,\"a\")"}`. `value_indices`
+/// maps each table column to its value in the line.
+pub(super) fn write_element(line: &[u8], value_indices: &[Option<usize>], out: &mut Vec<u8>) {
     let line = line.strip_suffix(b"\n").unwrap_or(line);
     let values: Vec<&[u8]> = line.split(|byte| *byte == b'\t').collect();
     out.extend_from_slice(b"\"(");
-    for (at, place) in places.iter().enumerate() {
+    for (at, index) in value_indices.iter().enumerate() {
         if at > 0 {
             out.push(b',');
         }
-        let Some(value) = place.and_then(|place| values.get(place)).filter(|value| **value != NULL) else {
+        let Some(value) = index.and_then(|index| values.get(index)).filter(|value| **value != NULL) else {
             continue;
         };
         out.extend_from_slice(b"\\\"");
-        // Twice for the row, and each of these for the array.
+        // Quotes and backslashes are doubled for the row literal, then escaped again for the array literal.
         write_quoted(value, (b"\\\"\\\"", b"\\\\\\\\"), out);
         out.extend_from_slice(b"\\\"");
     }
     out.extend_from_slice(b")\"");
 }
 
-/// What the values of a line mean; `None`: NULL.
+/// Splits a line into its unescaped values, with `None` for NULL.
 pub(super) fn text(line: &[u8]) -> impl Iterator<Item = Option<String>> {
     let line = line.strip_suffix(b"\n").unwrap_or(line);
     line.split(|byte| *byte == b'\t').map(|value| {
@@ -195,7 +196,7 @@ pub(super) fn write_item(value: &[u8], out: &mut Vec<u8>) {
     out.push(b'"');
 }
 
-/// Appends what a value of a line means, with other forms of quotes and backslashes.
+/// Unescapes a `COPY` value and appends it, with the given replacements for quotes and backslashes.
 fn write_quoted(value: &[u8], (quote, backslash): (&[u8], &[u8]), out: &mut Vec<u8>) {
     let mut bytes = value.iter();
     while let Some(byte) = bytes.next() {
@@ -237,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn no_value_is_syntax() {
+    fn special_characters_in_values_are_escaped() {
         let out = lines(vec![Some("\\."), Some("\\N"), None, Some("a\tb\n\\.\n")]).expect("all have a form");
         let expected =
             "0\t\\\\.\t\\\\x00ff\n1\t\\\\N\t\\\\x00ff\n2\t\\N\t\\\\x00ff\n3\ta\\tb\\n\\\\.\\n\t\\\\x00ff\n";
@@ -245,14 +246,14 @@ mod tests {
     }
 
     #[test]
-    fn a_line_becomes_a_row_of_the_whole_table() {
+    fn copy_line_converts_to_a_literal_of_the_table_row_type() {
         let mut out = Vec::new();
         write_element(b"7\ta\"\\\\\\n,\t\\N\n", &[Some(1), None, Some(0), Some(2)], &mut out);
         assert_eq!(String::from_utf8_lossy(&out), "\"(\\\"a\\\"\\\"\\\\\\\\\n,\\\",,\\\"7\\\",)\"");
     }
 
     #[test]
-    fn a_character_that_cannot_be_stored_is_named_with_its_row() {
+    fn nul_character_error_names_the_column_and_row() {
         let error = lines(vec![Some("a"), Some("b\0")]).expect_err("it has no form").to_string();
         assert!(error.contains("column `t` contains the character U+0000"), "{error}");
         assert!(error.contains("the row (id, t, b) = (1, b\\0, "), "{error}");

@@ -14,7 +14,7 @@ use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::dialect::{Dialect, Session};
 use super::mysql::MySql;
-use super::{csv, postgres_arrays};
+use super::{csv_options, postgres_arrays};
 use crate::api::table::TableDescriptor;
 use crate::column_types::is_supported;
 use crate::db::DatabaseError;
@@ -28,11 +28,11 @@ const CHUNK_BYTES: usize = 256 << 10;
 #[derive(Clone)]
 pub(super) struct JdbcTable {
     pub(super) dialect: Arc<dyn Dialect>,
-    /// For a person, without a password.
-    pub(super) place: String,
-    /// Its name, in quotes.
+    /// The URL without credentials, for messages.
+    pub(super) redacted_url: String,
+    /// The quoted table name.
     pub(super) table: String,
-    /// What becomes of times that a column does not hold.
+    /// How to handle dates and timestamps outside a column's range.
     infinity: InfinityMode,
 }
 
@@ -43,8 +43,8 @@ impl JdbcTable {
     ) -> Result<Self, ConnectorError> {
         let url = options.required("url")?;
         let (user, password) = (options.get("username"), options.get("password").map(str::to_owned));
-        let of_mysql = url.strip_prefix("jdbc:mysql:").or_else(|| url.strip_prefix("jdbc:mariadb:"));
-        let found = match of_mysql {
+        let mysql_url = url.strip_prefix("jdbc:mysql:").or_else(|| url.strip_prefix("jdbc:mariadb:"));
+        let parsed = match mysql_url {
             Some(rest) => mysql::Address::of_url(rest).map(|mut address| {
                 user.into_iter().for_each(|user| user.clone_into(&mut address.user));
                 address.password = password.or(address.password);
@@ -58,14 +58,16 @@ impl JdbcTable {
                 (Arc::new(address) as _, ignored)
             }),
         };
-        let (dialect, ignored) = found.map_err(|expected| options.invalid("url", &hidden(url), &expected))?;
+        let (dialect, ignored) =
+            parsed.map_err(|expected| options.invalid("url", &redact_url(url), &expected))?;
         for parameter in ignored {
             options.warn(format_args!("the URL parameter '{parameter}' has no effect"));
         }
+
         let name = options.required("table-name")?;
         let name = name.split('.').map(|part| dialect.quoted(part)).collect::<Vec<_>>().join(".");
         let is_storable = |column: &&Field| match &column.data_type.kind {
-            TypeKind::Array(element) if of_mysql.is_none() => is_supported(&element.kind),
+            TypeKind::Array(element) if mysql_url.is_none() => is_supported(&element.kind),
             kind => is_supported(kind),
         };
         if let Some(column) = table.columns.iter().find(|column| !is_storable(column)) {
@@ -74,83 +76,87 @@ impl JdbcTable {
                 table.name, column.name, column.data_type
             )));
         }
-        Ok(Self { dialect, place: hidden(url), table: name, infinity: InfinityMode::of(options)? })
+        Ok(Self { dialect, redacted_url: redact_url(url), table: name, infinity: InfinityMode::of(options)? })
     }
 
     pub(super) fn connect(&self) -> OperatorResult<Box<dyn Session>> {
         self.dialect.connect().map_err(|e| self.failure("cannot connect", e))
     }
 
-    /// To a server that takes rows.
+    /// Connects to a writable server.
     pub(super) fn connect_to_write(&self) -> Result<Box<dyn Session>, DatabaseError> {
         self.dialect.connect_to_write()
     }
 
-    /// What to make of a failure: that of a lost or busy server passes, that of the statement or its rows does not.
+    /// Adds context to a database error. Connection and overload errors are retryable; statement and data
+    /// errors are not.
     pub(super) fn failure(&self, what: &str, failure: DatabaseError) -> OperatorError {
-        failure.during(format_args!("{}, table {}: {what}", self.place, self.table))
+        failure.during(format_args!("{}, table {}: {what}", self.redacted_url, self.table))
     }
 
-    /// The columns as they are selected, one after the other.
-    pub(super) fn selected(&self, columns: &[Field]) -> String {
-        columns.iter().map(|column| self.dialect.selected(column)).collect::<Vec<_>>().join(", ")
+    /// The error for a row that cannot be decoded. `rows` starts with that row.
+    fn decode_error(&self, rows: &[u8], reason: &str) -> OperatorError {
+        let row = rows.split(|byte| *byte == b'\n').next().unwrap_or_default();
+        let (row, advice) = (shorten(row), advice(reason));
+        let (redacted_url, table) = (&self.redacted_url, &self.table);
+        OperatorError::fatal(format!("{redacted_url}, table {table}: {reason}{advice}; the row is {row}"))
     }
 
-    /// The rows of a query for [`JdbcTable::selected`], in batches of the first `wanted` columns, until nobody `takes` them.
+    /// The SELECT list for these columns.
+    pub(super) fn select_sql(&self, columns: &[Field]) -> String {
+        columns.iter().map(|column| self.dialect.select_sql(column)).collect::<Vec<_>>().join(", ")
+    }
+
+    /// Runs a query for [`JdbcTable::select_sql`], and passes batches of the first `output_width` columns to
+    /// `consume` until it returns false.
     pub(super) fn read(
         &self,
         session: &mut dyn Session,
         query: &str,
-        (columns, wanted): (&[Field], usize),
-        takes: &mut dyn FnMut(RecordBatch) -> bool,
+        (columns, output_width): (&[Field], usize),
+        consume: &mut dyn FnMut(RecordBatch) -> bool,
     ) -> OperatorResult<()> {
-        let projection: Vec<usize> = (0..wanted).collect();
-        let options = CsvOptions { infinity: Some(self.infinity), ..csv() };
+        let projection: Vec<usize> = (0..output_width).collect();
+        let options = CsvOptions { infinity: Some(self.infinity), ..csv_options() };
         let mut decoder =
             CsvDecoder::new(options.clone(), &postgres_arrays::as_selected(columns), &projection);
         let with_arrays = |batch| postgres_arrays::decode(batch, columns, &options);
-        let mut waiting = Vec::with_capacity(2 * CHUNK_BYTES);
-        let mut decode = |waiting: &mut Vec<u8>, is_end: bool| -> OperatorResult<bool> {
+        let mut buffer = Vec::with_capacity(2 * CHUNK_BYTES);
+        let mut decode = |buffer: &mut Vec<u8>, is_end: bool| -> OperatorResult<bool> {
             let mut at = 0;
             loop {
-                let used = decoder.decode(&waiting[at..], is_end, usize::MAX, BATCH_ROWS).map_err(|e| {
-                    let row = waiting[at..].get(e.offset..).unwrap_or_default();
-                    let row = row.split(|byte| *byte == b'\n').next().unwrap_or_default();
-                    let (row, advice) = (shorten(row), advice(&e.reason));
-                    let (place, table) = (&self.place, &self.table);
-                    OperatorError::fatal(format!(
-                        "{place}, table {table}: {}{advice}; the row is {row}",
-                        e.reason
-                    ))
+                let used = decoder.decode(&buffer[at..], is_end, usize::MAX, BATCH_ROWS).map_err(|e| {
+                    self.decode_error(buffer[at..].get(e.offset..).unwrap_or_default(), &e.reason)
                 })?;
                 at += used;
                 let is_full = decoder.rows() >= BATCH_ROWS
                     || (decoder.rows() > 0 && decoder.num_bytes() >= MAX_BATCH_BYTES);
-                if (is_full || (is_end && decoder.rows() > 0)) && !takes(with_arrays(decoder.finish()?)?) {
+                if (is_full || (is_end && decoder.rows() > 0)) && !consume(with_arrays(decoder.finish()?)?) {
                     return Ok(false);
                 }
                 if !is_full {
                     break;
                 }
             }
-            waiting.drain(..at);
+            buffer.drain(..at);
             Ok(true)
         };
-        // Whether more is wanted, or what is wrong with a row.
+
+        // Whether to continue reading, or the decoding error.
         let mut state = Ok(true);
         let read = session.select(query, columns, &mut |row| {
-            waiting.extend_from_slice(row);
-            if waiting.len() >= CHUNK_BYTES {
-                state = decode(&mut waiting, false);
+            buffer.extend_from_slice(row);
+            if buffer.len() >= CHUNK_BYTES {
+                state = decode(&mut buffer, false);
             }
             matches!(state, Ok(true))
         });
         read.map_err(|e| self.failure("cannot read", e))?;
-        if state? { decode(&mut waiting, true).map(drop) } else { Ok(()) }
+        if state? { decode(&mut buffer, true).map(drop) } else { Ok(()) }
     }
 }
 
-/// What helps where a value is not one of its column's type.
+/// The remedy to append to a decoding error, if one is known.
 fn advice(reason: &str) -> &'static str {
     if reason.contains("-00") && reason.contains("(yyyy-MM-dd") {
         "; set zeroDateTimeBehavior=CONVERT_TO_NULL in the URL to read it as NULL"
@@ -161,11 +167,11 @@ fn advice(reason: &str) -> &'static str {
     }
 }
 
-/// A URL without what may be a password.
-fn hidden(url: &str) -> String {
+/// Removes the parts of a URL that may contain a password.
+fn redact_url(url: &str) -> String {
     let url = url.split_once('?').map_or(url, |(url, _)| url);
     match url.split_once("//").zip(url.rsplit_once('@')) {
-        Some(((before, _), (_, behind))) => format!("{before}//{behind}"),
+        Some(((before, _), (_, after))) => format!("{before}//{after}"),
         None => url.to_owned(),
     }
 }
@@ -175,8 +181,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn passwords_are_hidden() {
-        assert_eq!(hidden("jdbc:postgresql://al:secret@h:1/db?password=x"), "jdbc:postgresql://h:1/db");
-        assert_eq!(hidden("jdbc:postgresql://h/db"), "jdbc:postgresql://h/db");
+    fn passwords_are_redacted_from_urls() {
+        assert_eq!(redact_url("jdbc:postgresql://al:secret@h:1/db?password=x"), "jdbc:postgresql://h:1/db");
+        assert_eq!(redact_url("jdbc:postgresql://h/db"), "jdbc:postgresql://h/db");
     }
 }

@@ -11,38 +11,46 @@ use crate::db::DatabaseError;
 pub(super) trait Dialect: Send + Sync {
     fn connect(&self) -> Result<Box<dyn Session>, DatabaseError>;
 
-    /// To a server that takes rows, if there are several.
+    /// Connects to a writable server, if the address lists several.
     fn connect_to_write(&self) -> Result<Box<dyn Session>, DatabaseError>;
 
-    /// A name, whatever is in it.
+    /// Quotes and escapes an identifier.
     fn quoted(&self, name: &str) -> String;
 
-    /// How a column is selected, so that its text is what the CSV format reads.
-    fn selected(&self, column: &Field) -> String;
+    /// The SELECT expression that formats a column as the CSV decoder expects.
+    fn select_sql(&self, column: &Field) -> String;
 
-    /// What leaves out the first rows of a query, and ends it after some more.
-    fn behind(&self, rows: u64, limit: Option<u64>) -> String;
+    /// The clause that skips the first `rows` rows and returns at most `limit`.
+    fn offset_clause(&self, rows: u64, limit: Option<u64>) -> String;
 
-    /// The query for the columns of a table: their names, types and collations, one that says nothing here, and `PRI` for those of the primary key.
+    /// The query that describes a table's columns. Each row has the name, type, collation, an unused field,
+    /// and `PRI` for primary key columns.
     fn columns(&self, table: &str) -> String;
 
-    /// Where the values are that are read as this constant. `None`: the database may think otherwise of them than a query does.
-    fn range(&self, column: &str, stored: &DatabaseColumnType<'_>, constant: &Constant) -> Option<SqlBounds>;
+    /// The bounds of the stored values that are read as `constant`. `None` if the database might compare them
+    /// differently than the query does.
+    fn bounds_for(
+        &self,
+        column: &str,
+        stored: &DatabaseColumnType<'_>,
+        constant: &Constant,
+    ) -> Option<SqlBounds>;
 
     /// The statements that create an empty temporary table with the written columns and the key of `target`.
     fn create_staging(&self, staging: &str, target: &JdbcWriteTarget) -> Vec<String>;
 
-    /// The statement that copies `columns` from the rows of `source` to those of `target` that `condition` joins.
+    /// The statement that copies `columns` from the rows of `source` to those of `target` that `condition`
+    /// joins.
     fn update_from(&self, target: &str, source: &str, columns: &[&String], condition: &str) -> String;
 
-    /// Rows as [`Session::write`] takes them, a line each.
+    /// An encoder that produces one line per row for [`Session::write`].
     fn encoder(&self, columns: &[Field]) -> Box<dyn Encoder>;
 }
 
 /// A database connection. It must be discarded after an error.
 pub(super) trait Session: Send {
-    /// Gives the rows of a query for these columns, each a line of CSV, as long as they are taken. If one is not, the connection is of no
-    /// more use.
+    /// Runs a query and passes each row to `take` as a CSV line. If `take` returns false, reading stops and
+    /// the connection becomes unusable.
     fn select(
         &mut self,
         query: &str,
@@ -50,22 +58,24 @@ pub(super) trait Session: Send {
         take: &mut dyn FnMut(&[u8]) -> bool,
     ) -> Result<(), DatabaseError>;
 
-    /// What to ask for the rows of a table that have one of these keys: the values of some columns, a row each.
-    fn question(
+    /// Builds the query that looks up a batch of keys. `keys` has the key columns, and one row per key.
+    fn lookup_query(
         &mut self,
         table: &str,
         selected: &str,
         keys: (&[Field], &RecordBatch),
     ) -> Result<LookupQuery, DatabaseError>;
 
-    /// Shows the tables from now on as they are at this moment, and gives a name by which other sessions [see](Session::see) the same, as long
-    /// as this one is there. `None`: the database has no such thing.
-    fn share(&mut self) -> Result<Option<String>, DatabaseError> {
+    /// Starts a snapshot transaction, and returns a name by which other sessions can
+    /// [import](Session::import_snapshot) the snapshot while this session is open. `None` if the database
+    /// does not support this.
+    fn export_snapshot(&mut self) -> Result<Option<String>, DatabaseError> {
         Ok(None)
     }
 
-    /// Shows the tables from now on as they were when this name was given, and rows that no query orders in the order in which they are stored.
-    fn see(&mut self, _shared: Option<&str>) -> Result<(), DatabaseError> {
+    /// Makes later queries read the named snapshot, and return rows in storage order if they have no ORDER
+    /// BY.
+    fn import_snapshot(&mut self, _shared: Option<&str>) -> Result<(), DatabaseError> {
         Ok(())
     }
 
@@ -79,9 +89,9 @@ pub(super) trait Session: Send {
 /// A query that looks up the rows of a set of keys.
 pub(super) struct LookupQuery {
     pub(super) query: String,
-    /// Before what was selected comes which of the keys a row has, from 0. Otherwise those count that are equal to it.
-    pub(super) has_places: bool,
-    /// For so many keys; the others have to be asked for again.
+    /// Whether the first column is the zero-based index of the matched key. Otherwise rows match by equality.
+    pub(super) has_key_indices: bool,
+    /// The number of keys that the query covers. The remaining keys need another query.
     pub(super) keys: usize,
 }
 
@@ -96,9 +106,9 @@ pub(super) struct JdbcWriteTarget {
 /// Rows to write, encoded by [`Dialect::encoder`].
 #[derive(Clone, Copy)]
 pub(super) enum Rows<'a> {
-    /// So many new rows.
+    /// `count` rows to append.
     Added { lines: &'a [u8], count: usize },
-    /// What becomes of keys, in the order in which it is to be done: the database may hold keys equal that are not the same here.
+    /// Keyed changes. They must be applied in order, because the database may treat distinct keys as equal.
     Changed(&'a [Change<'a>]),
 }
 
@@ -106,6 +116,6 @@ pub(super) enum Rows<'a> {
 #[derive(Clone, Copy)]
 pub(super) struct Change<'a> {
     pub(super) key: &'a [u8],
-    /// The row that it has now; `None`: it is gone.
+    /// The key's new row, or `None` for a deletion.
     pub(super) row: Option<&'a [u8]>,
 }

@@ -18,7 +18,7 @@ use super::dialect::{LookupQuery, Session};
 use super::sink::RETRY_DELAY;
 use crate::api::lookup::{Cache, KeyLookupTable, LookupSource, LookupTable, Matches};
 use crate::api::table::{ScanRequest, TableDescriptor};
-use crate::full_cache::{RELOAD, ReloadingLookupSource, is_of_copy};
+use crate::full_cache::{RELOAD, ReloadingLookupSource, is_full_cache_option};
 
 pub(super) const OPTIONS: &[OptionSpec] = &[
     choice(
@@ -59,22 +59,23 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
 ];
 
 struct JdbcLookup {
-    /// For keys that the database cannot be asked for, and those who want it.
-    copy: ReloadingLookupSource,
-    asked: Option<(KeyLookupConfig, Cache)>,
+    /// The full cache, used if it is configured or if the database cannot be queried by the join keys.
+    full_cache: ReloadingLookupSource,
+    key_lookup: Option<(KeyLookupConfig, Cache)>,
 }
 
 #[derive(Clone)]
 struct KeyLookupConfig {
     database: JdbcTable,
     columns: Vec<Field>,
-    /// How many of them are wanted: one is read at least, so that rows can be counted.
-    wanted: usize,
+    /// The number of projected columns. At least one column is read even if this is 0, so that rows can be
+    /// counted.
+    output_width: usize,
     retries: u32,
 }
 
 struct KeyLookupClient {
-    asked: KeyLookupConfig,
+    key_lookup: KeyLookupConfig,
     keys: Vec<Field>,
     session: Option<Box<dyn Session>>,
 }
@@ -84,40 +85,43 @@ pub(super) fn table_lookup(
     request: &ScanRequest,
     options: &Options<'_>,
 ) -> Result<Arc<dyn LookupSource>, ConnectorError> {
-    let copy = ReloadingLookupSource::new(&super::CONNECTOR, table, request)?;
+    let full_cache = ReloadingLookupSource::new(&super::CONNECTOR, table, request)?;
     let database = JdbcTable::from_options(table, options)?;
     let seconds = |name: &str| -> Result<Option<Duration>, ConnectorError> {
         Ok(Some(options.duration(name, Duration::ZERO)?).filter(|duration| !duration.is_zero()))
     };
-    // -1 and 0 are none.
-    let older_rows =
+
+    // The values -1 and 0 mean that the option is unset.
+    let legacy_rows =
         options.number::<i64>("lookup.cache.max-rows")?.and_then(|rows| usize::try_from(rows).ok());
-    let (older_rows, older_write) = (older_rows.filter(|rows| *rows > 0), seconds("lookup.cache.ttl")?);
-    let older_missing = options.bool("lookup.cache.caching-missing-key", true)?;
-    let has_older = older_rows.is_some() || older_write.is_some();
+    let (legacy_rows, legacy_ttl) = (legacy_rows.filter(|rows| *rows > 0), seconds("lookup.cache.ttl")?);
+    let legacy_missing = options.bool("lookup.cache.caching-missing-key", true)?;
+    let has_legacy_options = legacy_rows.is_some() || legacy_ttl.is_some();
     let cache = Cache {
-        max_keys: options.number("lookup.partial-cache.max-rows")?.or(older_rows).unwrap_or(usize::MAX),
-        after_write: seconds("lookup.partial-cache.expire-after-write")?.or(older_write),
+        max_keys: options.number("lookup.partial-cache.max-rows")?.or(legacy_rows).unwrap_or(usize::MAX),
+        after_write: seconds("lookup.partial-cache.expire-after-write")?.or(legacy_ttl),
         after_access: seconds("lookup.partial-cache.expire-after-access")?,
-        missing: options.bool("lookup.partial-cache.cache-missing-key", older_missing)?,
+        missing: options.bool("lookup.partial-cache.cache-missing-key", legacy_missing)?,
     };
-    let wants_copy = table.options.keys().any(|name| is_of_copy(name));
+
+    let wants_full_cache = table.options.keys().any(|name| is_full_cache_option(name));
     let kind = options.get("lookup.cache").map(str::to_ascii_uppercase);
     let is_partial = match kind.as_deref() {
-        None => has_older && !wants_copy,
-        Some("NONE") => has_older,
+        None => has_legacy_options && !wants_full_cache,
+        Some("NONE") => has_legacy_options,
         Some(other) => other == "PARTIAL",
     };
-    let of_partial = |name: &&String| name.starts_with("lookup.partial-cache.");
-    for name in table.options.keys().filter(of_partial).filter(|_| !is_partial) {
+    let is_partial_option = |name: &&String| name.starts_with("lookup.partial-cache.");
+    for name in table.options.keys().filter(|name| !is_partial && is_partial_option(name)) {
         options.warn(format_args!(
             "'{name}' has no effect without 'lookup.cache' = 'PARTIAL': set that as well"
         ));
     }
+
     let cache = match kind.as_deref() {
-        None if wants_copy => None,
+        None if wants_full_cache => None,
         Some("FULL") => None,
-        None | Some("NONE") if has_older => Some(cache),
+        None | Some("NONE") if has_legacy_options => Some(cache),
         None | Some("NONE") => Some(Cache::default()),
         Some("PARTIAL") => {
             if (cache.max_keys, cache.after_write, cache.after_access) == (usize::MAX, None, None) {
@@ -131,62 +135,71 @@ pub(super) fn table_lookup(
         }
         Some(other) => return Err(options.invalid("lookup.cache", other, "NONE, PARTIAL or FULL")),
     };
+
     let retries = options.number("lookup.max-retries")?.unwrap_or(3);
     let read = if request.projection.is_empty() { &[0] } else { request.projection.as_slice() };
     let columns = read.iter().map(|at| table.columns[*at].clone()).collect();
-    let asked = KeyLookupConfig { database, columns, wanted: request.projection.len(), retries };
-    Ok(Arc::new(JdbcLookup { copy, asked: cache.map(|cache| (asked, cache)) }))
+    let key_lookup = KeyLookupConfig { database, columns, output_width: request.projection.len(), retries };
+    Ok(Arc::new(JdbcLookup { full_cache, key_lookup: cache.map(|cache| (key_lookup, cache)) }))
 }
 
 impl LookupSource for JdbcLookup {
     fn follow(&self, context: &OperatorContext) -> OperatorResult<Box<dyn LookupTable>> {
-        self.copy.follow(context)
+        self.full_cache.follow(context)
     }
 
     fn ask(&self, keys: &[usize]) -> Option<(Box<dyn KeyLookupTable>, Cache)> {
-        let (asked, cache) = self.asked.as_ref()?;
-        let keys: Vec<Field> = keys.iter().map(|at| asked.columns[*at].clone()).collect();
+        let (key_lookup, cache) = self.key_lookup.as_ref()?;
+        let keys: Vec<Field> = keys.iter().map(|at| key_lookup.columns[*at].clone()).collect();
         if keys.iter().any(|key| matches!(key.data_type.kind, TypeKind::Array(_))) {
             // A query's keys are themselves sent as arrays, which cannot nest.
             return None;
         }
-        Some((Box::new(KeyLookupClient { asked: asked.clone(), keys, session: None }), cache.clone()))
+        Some((
+            Box::new(KeyLookupClient { key_lookup: key_lookup.clone(), keys, session: None }),
+            cache.clone(),
+        ))
     }
 }
 
 impl KeyLookupClient {
-    fn answer(&mut self, keys: &RecordBatch) -> OperatorResult<Vec<Matches>> {
-        let KeyLookupConfig { database, columns, wanted, .. } = &self.asked;
+    fn query_once(&mut self, keys: &RecordBatch) -> OperatorResult<Vec<Matches>> {
+        let KeyLookupConfig { database, columns, output_width, .. } = &self.key_lookup;
         let mut session = match self.session.take() {
             Some(session) => session,
             None => database.connect()?,
         };
-        let selected = database.selected(columns);
-        let (mut matches, mut asked) = (Vec::new(), 0);
-        while asked < keys.num_rows() {
-            let rest = keys.slice(asked, keys.num_rows() - asked);
-            let question = session.question(&database.table, &selected, (&self.keys, &rest));
-            let LookupQuery { query, has_places, keys } =
-                question.map_err(|e| database.failure("cannot read", e))?;
-            let place = Field::new("place", TypeKind::BigInt.into());
+        let selected = database.select_sql(columns);
+        let mut matches = Vec::new();
+        let mut offset = 0;
+        while offset < keys.num_rows() {
+            let rest = keys.slice(offset, keys.num_rows() - offset);
+            let built = session.lookup_query(&database.table, &selected, (&self.keys, &rest));
+            let LookupQuery { query, has_key_indices, keys } =
+                built.map_err(|e| database.failure("cannot read", e))?;
+            let key_index = Field::new("place", TypeKind::BigInt.into());
             let columns: Vec<Field> =
-                has_places.then_some(place).into_iter().chain(columns.iter().cloned()).collect();
-            let wanted = wanted + usize::from(has_places);
+                has_key_indices.then_some(key_index).into_iter().chain(columns.iter().cloned()).collect();
+            let output_width = output_width + usize::from(has_key_indices);
             let mut found = Vec::new();
-            database.read(session.as_mut(), &query, (&columns, wanted), &mut |batch| {
+            database.read(session.as_mut(), &query, (&columns, output_width), &mut |batch| {
                 found.push(batch);
                 true
             })?;
+
             for batch in found {
-                if !has_places {
+                if !has_key_indices {
                     matches.push((batch, None));
                     continue;
                 }
-                let places = batch.column(0).as_primitive::<Int64Type>().values().iter();
-                let places = UInt32Array::from_iter_values(places.map(|place| *place as u32 + asked as u32));
-                matches.push((batch.project(&(1..batch.num_columns()).collect::<Vec<_>>())?, Some(places)));
+                let key_indices = batch.column(0).as_primitive::<Int64Type>().values().iter();
+                let key_indices = UInt32Array::from_iter_values(
+                    key_indices.map(|key_index| *key_index as u32 + offset as u32),
+                );
+                matches
+                    .push((batch.project(&(1..batch.num_columns()).collect::<Vec<_>>())?, Some(key_indices)));
             }
-            asked += keys.max(1);
+            offset += keys.max(1);
         }
         self.session = Some(session);
         Ok(matches)
@@ -201,13 +214,13 @@ impl KeyLookupTable for KeyLookupClient {
     fn matches(&mut self, keys: &RecordBatch) -> OperatorResult<Vec<Matches>> {
         let mut attempt = 0;
         loop {
-            match self.answer(keys) {
-                Err(error) if error.is_recoverable() && attempt < self.asked.retries => {
+            match self.query_once(keys) {
+                Err(error) if error.is_recoverable() && attempt < self.key_lookup.retries => {
                     attempt += 1;
                     tracing::warn!("{error}; retrying");
                     streamkeeper_dataflow::interrupt::sleep(RETRY_DELAY * attempt)?;
                 }
-                answer => return answer,
+                result => return result,
             }
         }
     }
@@ -219,8 +232,8 @@ mod tests {
     use crate::table::create_lookup;
 
     #[test]
-    fn options_of_a_partial_cache_are_told_where_there_is_none() {
-        let told = |more: &[(&str, &str)]| {
+    fn partial_cache_options_without_a_partial_cache_warn() {
+        let warnings = |more: &[(&str, &str)]| {
             let given = [
                 ("connector", "jdbc"),
                 ("url", "jdbc:postgresql://localhost/db"),
@@ -238,11 +251,11 @@ mod tests {
             assert!(create_lookup(&table, &request).is_ok());
             table.warnings.take().join("; ")
         };
-        let wanted = "table `t`: 'lookup.partial-cache.max-rows' has no effect without 'lookup.cache' = 'PARTIAL': set that as well";
+        let expected = "table `t`: 'lookup.partial-cache.max-rows' has no effect without 'lookup.cache' = 'PARTIAL': set that as well";
         for more in [&[][..], &[("lookup.cache", "none")], &[("lookup.cache", "FULL")], &[(RELOAD, "1 s")]] {
-            assert_eq!(told(more), wanted, "{more:?}");
+            assert_eq!(warnings(more), expected, "{more:?}");
         }
-        assert_eq!(told(&[("lookup.cache", "partial")]), "");
-        assert_eq!(told(&[("lookup.cache.ttl", "1 s")]), "");
+        assert_eq!(warnings(&[("lookup.cache", "partial")]), "");
+        assert_eq!(warnings(&[("lookup.cache.ttl", "1 s")]), "");
     }
 }

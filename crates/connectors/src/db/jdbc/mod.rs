@@ -73,13 +73,13 @@ pub(crate) const CONTENTS: ContentsSupport = ContentsSupport {
 };
 
 /// Maximum number of partitions in a scan. Each is one query.
-const MAX_PARTS: u32 = 10_000;
+const MAX_SCAN_PARTITIONS: u32 = 10_000;
 
 /// The CSV representation of NULL, chosen not to collide with a string value.
 const NULL: &str = "\u{1}";
 
-/// CSV as `COPY` has it.
-fn csv() -> CsvOptions {
+/// The CSV options that match the output of `COPY`.
+fn csv_options() -> CsvOptions {
     CsvOptions { null_literal: Some(NULL.into()), scientific: false, ..CsvOptions::default() }
 }
 
@@ -126,15 +126,15 @@ fn table_source(
     let database = JdbcTable::from_options(table, options)?;
     let bound =
         |name: &str| options.number::<i64>(name)?.map_or_else(|| options.required(name).map(|_| 0), Ok);
-    let parts = match options.get("scan.partition.column") {
+    let partitioning = match options.get("scan.partition.column") {
         None => None,
         Some(column) => Some(ScanPartitioning {
             column: column.to_owned(),
             count: match options.number("scan.partition.num")? {
-                Some(count @ 1..=MAX_PARTS) => count,
+                Some(count @ 1..=MAX_SCAN_PARTITIONS) => count,
                 Some(count) => {
-                    let most = format!("from 1 to {MAX_PARTS}");
-                    return Err(options.invalid("scan.partition.num", &count.to_string(), &most));
+                    let expected = format!("from 1 to {MAX_SCAN_PARTITIONS}");
+                    return Err(options.invalid("scan.partition.num", &count.to_string(), &expected));
                 }
                 None => options.required("scan.partition.num").map(|_| 1)?,
             },
@@ -142,8 +142,8 @@ fn table_source(
         }),
     };
     options.finish()?;
-    let description = format!("jdbc {} ({})", database.place, database.table);
-    let source = JdbcSource::new(database, table, request, parts)?;
+    let description = format!("jdbc {} ({})", database.redacted_url, database.table);
+    let source = JdbcSource::new(database, table, request, partitioning)?;
     Ok(ScanTable { source: Arc::new(source), description })
 }
 
@@ -157,7 +157,7 @@ fn table_sink(
     let max_rows = options.number::<usize>("sink.buffer-flush.max-rows")?.unwrap_or(5000);
     let interval = options.duration("sink.buffer-flush.interval", Duration::from_secs(1))?;
     let retries = options.number::<u32>("sink.max-retries")?.unwrap_or(3);
-    let description = format!("jdbc {} ({})", database.place, database.table);
+    let description = format!("jdbc {} ({})", database.redacted_url, database.table);
     let sink = JdbcSink::new(database, table, request, (max_rows, interval, retries), is_resnapshot);
     Ok((merging_updates(Arc::new(sink), &table.primary_key, request), description))
 }

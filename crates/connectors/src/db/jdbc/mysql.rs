@@ -11,7 +11,7 @@ use streamkeeper_types::text::time::{TimestampFormat, write_date, write_time, wr
 
 use super::condition::{Constant, DatabaseColumnType, SqlBounds};
 use super::dialect::{Dialect, JdbcWriteTarget, LookupQuery, Rows, Session};
-use super::mysql_lookup::{Collations, collations, question};
+use super::mysql_lookup::{Collations, collations, lookup_query};
 use super::{NULL, mysql_writer};
 use crate::db::mysql::client::{Address, Connection, Value};
 use crate::db::{DatabaseError, TargetServerType};
@@ -51,13 +51,13 @@ impl Dialect for MySql {
         quoted(name)
     }
 
-    fn selected(&self, column: &Field) -> String {
+    fn select_sql(&self, column: &Field) -> String {
         let name = quoted(&column.name);
-        // Of a FLOAT there would be six digits.
+        // The server prints a FLOAT with only six digits, so convert it to DOUBLE.
         if column.data_type.kind == TypeKind::Float { format!("{name} + 0e0") } else { name }
     }
 
-    fn behind(&self, rows: u64, limit: Option<u64>) -> String {
+    fn offset_clause(&self, rows: u64, limit: Option<u64>) -> String {
         format!("LIMIT {} OFFSET {rows}", limit.unwrap_or(u64::MAX))
     }
 
@@ -65,7 +65,12 @@ impl Dialect for MySql {
         format!("SHOW FULL COLUMNS FROM {table}")
     }
 
-    fn range(&self, column: &str, stored: &DatabaseColumnType<'_>, constant: &Constant) -> Option<SqlBounds> {
+    fn bounds_for(
+        &self,
+        column: &str,
+        stored: &DatabaseColumnType<'_>,
+        constant: &Constant,
+    ) -> Option<SqlBounds> {
         let is = |types: &[&str]| types.iter().any(|name| stored.data_type.starts_with(name));
         let is_number = is(&["tinyint", "smallint", "mediumint", "int", "bigint", "decimal"]);
         let name = quoted(column);
@@ -79,9 +84,9 @@ impl Dialect for MySql {
             Constant::Date(value) if stored.data_type == "date" => {
                 SqlBounds::of(name, format!("DATE '{value}'"))
             }
-            // What the server's time zone makes of the others is not known.
-            Constant::Timestamp(value) if is(&["datetime"]) => moments(name, value),
-            Constant::Instant(value) if is(&["datetime", "timestamp"]) => moments(name, value),
+            // Only `datetime` is safe: other types depend on the server's time zone, which is unknown.
+            Constant::Timestamp(value) if is(&["datetime"]) => millisecond_bounds(name, value),
+            Constant::Instant(value) if is(&["datetime", "timestamp"]) => millisecond_bounds(name, value),
             Constant::Text(value)
                 if is(&["varchar", "char", "text", "tinytext", "mediumtext", "longtext"]) =>
             {
@@ -118,7 +123,7 @@ impl Dialect for MySql {
     }
 }
 
-fn moments(column: String, from: &str) -> SqlBounds {
+fn millisecond_bounds(column: String, from: &str) -> SqlBounds {
     let low = format!("TIMESTAMP '{from}'");
     SqlBounds { column, high: format!("{low} + INTERVAL 1000 MICROSECOND"), low }
 }
@@ -126,7 +131,7 @@ fn moments(column: String, from: &str) -> SqlBounds {
 struct MySqlSession {
     connection: Connection,
     zero_is_null: bool,
-    /// Of the table that is looked up in.
+    /// The collations of the lookup table, loaded on first use.
     collations: Option<Collations>,
 }
 
@@ -150,7 +155,7 @@ impl Session for MySqlSession {
         })
     }
 
-    fn question(
+    fn lookup_query(
         &mut self,
         table: &str,
         selected: &str,
@@ -160,7 +165,7 @@ impl Session for MySqlSession {
             Some(collations) => collations,
             none => none.insert(collations(&mut self.connection, table)?),
         };
-        question(collations, (table, selected), keys)
+        lookup_query(collations, (table, selected), keys)
             .map_err(|error| DatabaseError::settings(error.to_string()))
     }
 
@@ -173,7 +178,7 @@ impl Session for MySqlSession {
     }
 }
 
-/// Appends a value as the CSV format reads it for a column of this type.
+/// Appends a value in the CSV form that the decoder expects for this type.
 fn write_value(value: Option<Value<'_>>, kind: &TypeKind, zero_is_null: bool, line: &mut Vec<u8>) {
     let text = match value {
         None => return line.extend_from_slice(NULL.as_bytes()),
@@ -194,7 +199,7 @@ fn write_value(value: Option<Value<'_>>, kind: &TypeKind, zero_is_null: bool, li
             None => write_text(text, line),
         },
         TypeKind::Date | TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_)
-            if zero_is_null && is_zero(text) =>
+            if zero_is_null && is_zero_date(text) =>
         {
             line.extend_from_slice(NULL.as_bytes());
         }
@@ -206,12 +211,12 @@ fn write_value(value: Option<Value<'_>>, kind: &TypeKind, zero_is_null: bool, li
     }
 }
 
-/// Whether it is a date without a month or a day, which only MySQL has.
-fn is_zero(date: &[u8]) -> bool {
+/// Whether the date has a zero month or day, which only MySQL allows.
+fn is_zero_date(date: &[u8]) -> bool {
     [5..7, 8..10].into_iter().any(|part| date.get(part) == Some(b"00"))
 }
 
-/// Appends a text that is never NULL.
+/// Appends a string as a CSV field, quoted where needed so that it is never read as NULL.
 fn write_text(text: &[u8], line: &mut Vec<u8>) {
     if !text.is_empty() && !text.iter().any(|byte| matches!(byte, b',' | b'"' | b'\n' | b'\r' | 1)) {
         line.extend_from_slice(text);
@@ -292,7 +297,8 @@ pub(super) fn write_literal(cells: &TypedArray<'_>, row: usize, out: &mut Vec<u8
 }
 
 fn write_text_literal(text: &[u8], out: &mut Vec<u8>) {
-    // What a backslash means depends on the server's settings, and a line ends here at its end.
+    // Use hex: the meaning of a backslash depends on server settings, and a newline would end the encoded
+    // row.
     if text.iter().any(|byte| matches!(byte, b'\\' | b'\n')) {
         out.extend_from_slice(b"_utf8mb4 ");
         return write_hex(text, out);
@@ -320,11 +326,11 @@ mod tests {
 
     use arrow::array::{ArrayRef, BinaryArray, Int64Array, StringArray};
 
-    use super::super::condition::tests::{told, values};
+    use super::super::condition::tests::{pushed_down_sql, values};
     use super::*;
 
     #[test]
-    fn values_are_literals_whatever_is_in_them() {
+    fn special_characters_are_escaped_in_sql_literals() {
         let columns: [(&str, ArrayRef); 3] = [
             ("a", Arc::new(Int64Array::from(vec![Some(-1), None]))),
             ("b", Arc::new(StringArray::from(vec!["it's", "\\\n"]))),
@@ -337,10 +343,11 @@ mod tests {
     }
 
     #[test]
-    fn the_database_is_told_what_it_computes_the_same() {
+    fn filters_are_pushed_down_only_for_compatible_column_types() {
         let server = MySql(Address::of_url("//h/d").expect("a URL"));
         let types = ["int(11)", "decimal(10,2)", "double", "tinyint(1)", "date", "datetime(6)", "varchar(9)"];
-        let found = types.into_iter().zip(values()).map(|(stored, value)| told(&server, stored, value));
+        let found =
+            types.into_iter().zip(values()).map(|(stored, value)| pushed_down_sql(&server, stored, value));
         let expected = [
             ["`c` = 17", "`c` <= 17"],
             ["`c` BETWEEN -12.50 - 0.01 AND -12.50 + 0.01", "`c` <= -12.50 + 0.01"],
@@ -357,18 +364,21 @@ mod tests {
     }
 
     #[test]
-    fn values_are_read_as_their_column_wants_them() {
-        let seen = |value: Value<'_>, kind: TypeKind| {
+    fn values_are_converted_to_the_declared_column_type() {
+        let as_csv = |value: Value<'_>, kind: TypeKind| {
             let mut line = Vec::new();
             write_value(Some(value), &kind, true, &mut line);
             String::from_utf8_lossy(&line).into_owned()
         };
-        assert_eq!(seen(Value::Text(b"-1"), TypeKind::Boolean), "true");
-        assert_eq!(seen(Value::Bits(0), TypeKind::Boolean), "false");
-        assert_eq!(seen(Value::Bits(513), TypeKind::Int), "513");
-        assert_eq!(seen(Value::Text(b"0000-00-00"), TypeKind::Date), NULL);
-        assert_eq!(seen(Value::Text(b"2024-02-00 00:00:00"), TypeKind::Timestamp(0)), NULL);
-        assert_eq!(seen(Value::Text(b"2024-02-10 00:00:00"), TypeKind::Timestamp(0)), "2024-02-10 00:00:00");
-        assert_eq!(seen(Value::Text(NULL.as_bytes()), TypeKind::Varchar(9)), format!("\"{NULL}\""));
+        assert_eq!(as_csv(Value::Text(b"-1"), TypeKind::Boolean), "true");
+        assert_eq!(as_csv(Value::Bits(0), TypeKind::Boolean), "false");
+        assert_eq!(as_csv(Value::Bits(513), TypeKind::Int), "513");
+        assert_eq!(as_csv(Value::Text(b"0000-00-00"), TypeKind::Date), NULL);
+        assert_eq!(as_csv(Value::Text(b"2024-02-00 00:00:00"), TypeKind::Timestamp(0)), NULL);
+        assert_eq!(
+            as_csv(Value::Text(b"2024-02-10 00:00:00"), TypeKind::Timestamp(0)),
+            "2024-02-10 00:00:00"
+        );
+        assert_eq!(as_csv(Value::Text(NULL.as_bytes()), TypeKind::Varchar(9)), format!("\"{NULL}\""));
     }
 }

@@ -28,7 +28,7 @@ pub(super) fn collations(connection: &mut Connection, table: &str) -> Result<Col
             Some(Value::Text(text)) => String::from_utf8(text.to_vec()).ok(),
             _ => None,
         });
-        // Its type is in between.
+        // Skip the type, which is between the name and the collation.
         if let (Some(Some(name)), Some(Some(collation))) = (texts.next(), texts.nth(1)) {
             found.insert(name.to_lowercase(), collation);
         }
@@ -37,15 +37,15 @@ pub(super) fn collations(connection: &mut Connection, table: &str) -> Result<Col
     Ok(found)
 }
 
-pub(super) fn question(
+pub(super) fn lookup_query(
     collations: &Collations,
     (table, selected): (&str, &str),
     (fields, rows): (&[Field], &RecordBatch),
 ) -> OperatorResult<LookupQuery> {
     let columns: Vec<Column<'_>> =
         rows.columns().iter().map(|array| Column::new(array.as_ref())).collect::<Result<_, _>>()?;
-    // Of each text its collation; others are compared as numbers.
-    let compared: Option<Vec<Option<&str>>> = fields
+    // The collation of each string key. Integer keys have none.
+    let key_collations: Option<Vec<Option<&str>>> = fields
         .iter()
         .zip(&columns)
         .map(|(field, column)| match &column.cells {
@@ -58,12 +58,12 @@ pub(super) fn question(
             _ => None,
         })
         .collect();
-    let has_texts = compared.as_ref().is_some_and(|compared| compared.iter().any(Option::is_some));
-    let Some(compared) = compared.filter(|_| has_texts) else {
-        let query = format!("SELECT {selected} FROM {table} WHERE {}", is_one_of(fields, rows)?);
-        return Ok(LookupQuery { query, has_places: false, keys: rows.num_rows() });
+    let Some(key_collations) = key_collations.filter(|keys| keys.iter().any(Option::is_some)) else {
+        let query = format!("SELECT {selected} FROM {table} WHERE {}", in_list_condition(fields, rows)?);
+        return Ok(LookupQuery { query, has_key_indices: false, keys: rows.num_rows() });
     };
-    // Names that no table has.
+
+    // These aliases do not collide with the table's column names.
     let names: Vec<String> = (0..fields.len()).map(|at| format!("`streamkeeper's key {at}`")).collect();
     let (mut selects, keys) = (Vec::new(), rows.num_rows().min(MAX_SELECTS));
     for row in 0..keys {
@@ -72,7 +72,7 @@ pub(super) fn question(
         if row == 0 {
             selects.extend_from_slice(b" AS `streamkeeper's place`");
         }
-        for ((column, collation), name) in columns.iter().zip(&compared).zip(&names) {
+        for ((column, collation), name) in columns.iter().zip(&key_collations).zip(&names) {
             selects.push(b',');
             let mut value = Vec::new();
             write_literal(&column.cells, row, &mut value)?;
@@ -85,16 +85,18 @@ pub(super) fn question(
             }
         }
     }
+
     let same = fields.iter().zip(&names).map(|(field, name)| format!("{} = {name}", quoted(&field.name)));
     let query = format!(
         "SELECT `streamkeeper's place`, {selected} FROM ({}) AS `streamkeeper's keys` JOIN {table} ON {}",
         String::from_utf8_lossy(&selects),
         same.collect::<Vec<_>>().join(" AND ")
     );
-    Ok(LookupQuery { query, has_places: true, keys })
+    Ok(LookupQuery { query, has_key_indices: true, keys })
 }
 
-/// A text as one of the column's character set, which is how the name of a collation begins. One that the set does not have is equal to none.
+/// Appends a string converted to the column's character set, which is the prefix of the collation name. A
+/// string that the character set cannot represent becomes NULL, and so matches nothing.
 fn write_collated(text: &[u8], collation: &str, out: &mut Vec<u8>) {
     let text = String::from_utf8_lossy(text);
     let set = collation.split('_').next().unwrap_or_default();
@@ -110,7 +112,7 @@ fn write_collated(text: &[u8], collation: &str, out: &mut Vec<u8>) {
 }
 
 /// The condition that the columns of `fields` have the values of one of the rows.
-fn is_one_of(fields: &[Field], rows: &RecordBatch) -> OperatorResult<String> {
+fn in_list_condition(fields: &[Field], rows: &RecordBatch) -> OperatorResult<String> {
     let (mut lines, mut ends) = (Vec::new(), Vec::new());
     SqlTupleEncoder(fields.len()).encode_rows(rows, &mut lines, &mut ends)?;
     ends.iter().for_each(|end| lines[*end] = b',');
@@ -129,25 +131,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_are_compared_by_their_columns_collation() {
+    fn string_keys_are_compared_with_the_column_collation() {
         let fields = [("id", TypeKind::BigInt), ("Name", TypeKind::Varchar(9))]
             .map(|(name, kind)| Field::new(name, DataType { kind, nullable: true }));
         let ids: ArrayRef = Arc::new(Int64Array::from(vec![1, 2]));
         let texts: ArrayRef = Arc::new(StringArray::from(vec!["a", "é"]));
         let rows = RecordBatch::try_from_iter([("id", ids), ("Name", texts)]).expect("columns");
-        let asked = |collation: &str| {
+        let query_for = |collation: &str| {
             let collations = Collations::from([("name".into(), collation.into())]);
-            question(&collations, ("t", "v"), (&fields, &rows)).expect("all have a form").query
+            lookup_query(&collations, ("t", "v"), (&fields, &rows)).expect("all have a form").query
         };
-        let query = asked("utf8mb4_general_ci");
+        let query = query_for("utf8mb4_general_ci");
         assert!(query.contains("UNION ALL SELECT 1,2,'é' COLLATE utf8mb4_general_ci)"), "{query}");
-        let query = asked("latin1_swedish_ci");
+        let query = query_for("latin1_swedish_ci");
         assert!(query.contains(",CONVERT('a' USING latin1) COLLATE latin1_swedish_ci AS"), "{query}");
         assert!(
             query.contains("= 'é' COLLATE utf8mb4_bin, CONVERT('é' USING latin1), NULL) COLLATE"),
             "{query}"
         );
-        let plain = question(&Collations::new(), ("t", "v"), (&fields, &rows)).expect("all have a form");
-        assert!(!plain.has_places && plain.query.ends_with("WHERE (`id`, `Name`) IN ((1,'a'),(2,'é'))"));
+        let plain = lookup_query(&Collations::new(), ("t", "v"), (&fields, &rows)).expect("all have a form");
+        assert!(!plain.has_key_indices && plain.query.ends_with("WHERE (`id`, `Name`) IN ((1,'a'),(2,'é'))"));
     }
 }

@@ -3,13 +3,13 @@
 //! A column's collation may treat keys as equal that differ here. So a deletion is never reordered with the
 //! rows before or after it.
 
-use super::copy_text::shown;
+use super::copy_text::describe_row;
 use super::dialect::{Change, JdbcWriteTarget, Rows};
 use crate::db::DatabaseError;
 use crate::db::mysql::client::Connection;
 
 /// Maximum size of one message, not counting its last row. No server is configured with a lower limit.
-const MESSAGE_BYTES: usize = 900 << 10;
+const MAX_MESSAGE_BYTES: usize = 900 << 10;
 
 /// Writes rows in one transaction.
 pub(super) fn write(
@@ -19,7 +19,7 @@ pub(super) fn write(
 ) -> Result<(), DatabaseError> {
     let JdbcWriteTarget { name, columns, keys } = table;
     let insert = format!("INSERT INTO {name} ({}) VALUES ", columns.join(", "));
-    // Where there is nothing but the key, it is there already.
+    // If all columns are key columns, the update is a no-op assignment of one of them.
     let others: Vec<&String> = columns.iter().filter(|column| !keys.contains(column)).collect();
     let updated = if others.is_empty() { keys.iter().take(1).collect() } else { others };
     let updates: Vec<String> = updated.iter().map(|column| format!("{column} = VALUES({column})")).collect();
@@ -58,18 +58,18 @@ struct StatementBatch<'a> {
 
 #[derive(Default)]
 struct Statement<'a> {
-    /// What stands before and behind its rows.
-    around: (&'a str, &'a str),
+    /// The SQL before and after the rows.
+    template: (&'a str, &'a str),
     rows: Vec<&'a [u8]>,
 }
 
 impl<'a> StatementBatch<'a> {
-    /// Adds a row to the last statement, or to a new one if that is another.
-    fn add(&mut self, around: (&'a str, &'a str), line: &'a [u8]) {
-        if self.statements.last().is_none_or(|last| last.around != around || last.rows.is_empty()) {
+    /// Appends a row to the last statement if it has the same template, and otherwise starts a new statement.
+    fn add(&mut self, template: (&'a str, &'a str), line: &'a [u8]) {
+        if self.statements.last().is_none_or(|last| last.template != template || last.rows.is_empty()) {
             self.end();
-            self.bytes.extend_from_slice(around.0.as_bytes());
-            self.statements.push(Statement { around, rows: Vec::new() });
+            self.bytes.extend_from_slice(template.0.as_bytes());
+            self.statements.push(Statement { template, rows: Vec::new() });
         } else {
             self.bytes.push(b',');
         }
@@ -81,7 +81,7 @@ impl<'a> StatementBatch<'a> {
 
     fn end(&mut self) {
         if let Some(last) = self.statements.last().filter(|last| !last.rows.is_empty()) {
-            self.bytes.extend_from_slice(last.around.1.as_bytes());
+            self.bytes.extend_from_slice(last.template.1.as_bytes());
             self.bytes.push(b';');
         }
     }
@@ -91,7 +91,7 @@ impl<'a> StatementBatch<'a> {
         connection: &mut Connection,
         table: &JdbcWriteTarget,
     ) -> Result<(), DatabaseError> {
-        if self.bytes.len() <= MESSAGE_BYTES {
+        if self.bytes.len() <= MAX_MESSAGE_BYTES {
             return Ok(());
         }
         self.end();
@@ -101,29 +101,33 @@ impl<'a> StatementBatch<'a> {
 
     fn send(&mut self, connection: &mut Connection, table: &JdbcWriteTarget) -> Result<(), DatabaseError> {
         let Self { bytes, statements } = std::mem::take(self);
-        let (mut done, mut wrong) = (0, None);
+        let (mut done, mut mismatch) = (0, None);
         let run = connection.run_all(&bytes, &mut |records| {
             let sent = statements.get(done).map_or(0, |statement| statement.rows.len() as u64);
             done += 1;
-            if let Some(taken) = records.filter(|taken| *taken != sent) {
-                wrong = Some(format!("the server accepted only {taken} of {sent} rows"));
+            if let Some(accepted) = records.filter(|accepted| *accepted != sent) {
+                mismatch = Some(format!("the server accepted only {accepted} of {sent} rows"));
             }
         });
-        match (run, wrong) {
+        match (run, mismatch) {
             (Ok(()), None) => Ok(()),
             (Ok(()), Some(message)) => Err(DatabaseError::settings(message)),
-            (Err(failure), _) => Err(located(failure, table, statements.get(done))),
+            (Err(failure), _) => Err(with_offending_row(failure, table, statements.get(done))),
         }
     }
 }
 
-/// The failure with the row that it is about, if it says `Data too long for column 'name' at row 3`.
-fn located(
+/// Adds the offending row to an error such as `Data too long for column 'name' at row 3`.
+fn with_offending_row(
     failure: DatabaseError,
     table: &JdbcWriteTarget,
     statement: Option<&Statement<'_>>,
 ) -> DatabaseError {
-    let Some(statement) = statement.filter(|_| !failure.is_transient) else { return failure };
+    if failure.is_transient {
+        return failure;
+    }
+    let Some(statement) = statement else { return failure };
+
     let digits = failure.message.bytes().rev().take_while(u8::is_ascii_digit).count();
     let number = failure.message[failure.message.len() - digits..].parse::<usize>().ok();
     let row = match (number, statement.rows.as_slice()) {
@@ -132,9 +136,9 @@ fn located(
         (None, _) => None,
     };
     let Some(row) = row else { return failure };
-    let columns = if statement.around.0.starts_with("INSERT") { &table.columns } else { &table.keys };
+    let columns = if statement.template.0.starts_with("INSERT") { &table.columns } else { &table.keys };
     let values = row.strip_prefix(b"(").and_then(|row| row.strip_suffix(b")\n")).unwrap_or(row);
-    let message = format!("{}, which is {}", failure.message, shown(columns, values));
+    let message = format!("{}, which is {}", failure.message, describe_row(columns, values));
     DatabaseError { message, ..failure }
 }
 
@@ -145,13 +149,13 @@ mod tests {
     #[test]
     fn statements_keep_the_order_of_changes() {
         let mut message = StatementBatch::default();
-        for (around, line) in [
+        for (template, line) in [
             (("I ", " U"), "(1)\n"),
             (("I ", " U"), "(2)\n"),
             (("D (", ")"), "(1)\n"),
             (("I ", " U"), "(3)\n"),
         ] {
-            message.add(around, line.as_bytes());
+            message.add(template, line.as_bytes());
         }
         message.end();
         assert_eq!(String::from_utf8_lossy(&message.bytes), "I (1),(2) U;D ((1));I (3) U;");
@@ -162,21 +166,25 @@ mod tests {
     }
 
     #[test]
-    fn the_row_of_an_error_is_shown() {
+    fn error_with_a_row_number_quotes_that_row() {
         let table = JdbcWriteTarget {
             name: "`t`".into(),
             columns: vec!["`id`".into(), "`v`".into()],
             keys: vec!["`id`".into()],
         };
         let rows = vec![&b"(1,'a')\n"[..], b"(2,'abc')\n"];
-        let statement = Statement { around: ("INSERT INTO", ""), rows };
-        let failure = located(
+        let statement = Statement { template: ("INSERT INTO", ""), rows };
+        let failure = with_offending_row(
             DatabaseError::settings("Data too long for column 'v' at row 2"),
             &table,
             Some(&statement),
         );
         assert_eq!(failure.message, "Data too long for column 'v' at row 2, which is (id, v) = (2,'abc')");
-        let failure = located(DatabaseError::settings("Column 'v' cannot be null"), &table, Some(&statement));
+        let failure = with_offending_row(
+            DatabaseError::settings("Column 'v' cannot be null"),
+            &table,
+            Some(&statement),
+        );
         assert_eq!(failure.message, "Column 'v' cannot be null");
     }
 }

@@ -7,7 +7,7 @@ use streamkeeper_types::schema::{Field, TypeKind};
 use super::condition::{Constant, DatabaseColumnType, SqlBounds};
 use super::copy_text::CopyTextEncoder;
 use super::dialect::{Dialect, JdbcWriteTarget, LookupQuery, Rows, Session};
-use super::postgres_lookup::{Types, question, types};
+use super::postgres_lookup::{Types, lookup_query, types};
 use super::{NULL, postgres_arrays, postgres_writer};
 use crate::db::DatabaseError;
 use crate::db::postgres::client::{Address, Connection, literal, quoted};
@@ -25,7 +25,7 @@ impl Dialect for Address {
         quoted(name)
     }
 
-    fn selected(&self, column: &Field) -> String {
+    fn select_sql(&self, column: &Field) -> String {
         let name = quoted(&column.name);
         match &column.data_type.kind {
             TypeKind::Boolean | TypeKind::Char(_) | TypeKind::Varchar(_) => format!("{name}::text"),
@@ -40,13 +40,13 @@ impl Dialect for Address {
             }
             TypeKind::Array(element) => {
                 let element = Field::new(postgres_arrays::ELEMENT, (**element).clone());
-                postgres_arrays::selected(&name, &self.selected(&element))
+                postgres_arrays::select_sql(&name, &self.select_sql(&element))
             }
             _ => name,
         }
     }
 
-    fn behind(&self, rows: u64, limit: Option<u64>) -> String {
+    fn offset_clause(&self, rows: u64, limit: Option<u64>) -> String {
         let limit = limit.map_or_else(String::new, |limit| format!("LIMIT {limit} "));
         format!("{limit}OFFSET {rows}")
     }
@@ -61,7 +61,12 @@ impl Dialect for Address {
         )
     }
 
-    fn range(&self, column: &str, stored: &DatabaseColumnType<'_>, constant: &Constant) -> Option<SqlBounds> {
+    fn bounds_for(
+        &self,
+        column: &str,
+        stored: &DatabaseColumnType<'_>,
+        constant: &Constant,
+    ) -> Option<SqlBounds> {
         let (name, stored) = (quoted(column), stored.data_type);
         let is_number = matches!(stored, "smallint" | "integer" | "bigint") || stored.starts_with("numeric");
         let is_time = |zone| stored.starts_with("timestamp") && stored.ends_with(zone);
@@ -89,7 +94,7 @@ impl Dialect for Address {
             Constant::Text(value) => match stored {
                 "text" => SqlBounds::of(name, literal(value)),
                 _ if stored.starts_with("character varying") => SqlBounds::of(name, literal(value)),
-                // With an index, unlike its text.
+                // Comparing as `uuid` can use an index, but comparing as text cannot.
                 "uuid" if is_uuid(value) => SqlBounds::of(name, format!("{}::uuid", literal(value))),
                 _ => SqlBounds::of(format!("{name}::text"), literal(value)),
             },
@@ -120,7 +125,7 @@ impl Dialect for Address {
     }
 }
 
-/// Whether it is one as the database writes it.
+/// Whether the text is a UUID in PostgreSQL's canonical form.
 fn is_uuid(text: &str) -> bool {
     let digit = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
     let is_right = |(at, byte)| if matches!(at, 8 | 13 | 18 | 23) { byte == b'-' } else { digit(byte) };
@@ -129,29 +134,30 @@ fn is_uuid(text: &str) -> bool {
 
 struct PostgresSession {
     connection: Connection,
-    /// Of the table that is looked up in.
+    /// The column types of the lookup table, loaded on first use.
     types: Option<Types>,
-    /// The table that is written to is none that takes a `COPY`.
-    takes_no_copy: bool,
+    /// Whether the target table has rejected `COPY`, so rows are written with `INSERT`.
+    is_copy_unsupported: bool,
 }
 
 impl From<Connection> for PostgresSession {
     fn from(connection: Connection) -> Self {
-        Self { connection, types: None, takes_no_copy: false }
+        Self { connection, types: None, is_copy_unsupported: false }
     }
 }
 
 impl Session for PostgresSession {
-    fn share(&mut self) -> Result<Option<String>, DatabaseError> {
+    fn export_snapshot(&mut self) -> Result<Option<String>, DatabaseError> {
         let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ; SET LOCAL idle_in_transaction_session_timeout = 0; \
                      SELECT pg_export_snapshot()";
         Ok(self.connection.query(begin)?.into_iter().flatten().flatten().next())
     }
 
-    fn see(&mut self, shared: Option<&str>) -> Result<(), DatabaseError> {
+    fn import_snapshot(&mut self, shared: Option<&str>) -> Result<(), DatabaseError> {
         let shared =
             shared.map_or_else(String::new, |name| format!("SET TRANSACTION SNAPSHOT {}; ", literal(name)));
-        // Otherwise a scan begins where another one is, or several processes do it.
+        // Synchronized scans start in the middle of a table and parallel scans interleave rows, so disable
+        // both.
         self.connection
             .query(&format!(
                 "BEGIN ISOLATION LEVEL REPEATABLE READ; {shared}SET LOCAL synchronize_seqscans = off; \
@@ -175,7 +181,7 @@ impl Session for PostgresSession {
         Ok(())
     }
 
-    fn question(
+    fn lookup_query(
         &mut self,
         table: &str,
         selected: &str,
@@ -185,7 +191,7 @@ impl Session for PostgresSession {
             Some(types) => types,
             none => none.insert(types(&mut self.connection, table)?),
         };
-        question(types, (table, selected), keys)
+        lookup_query(types, (table, selected), keys)
     }
 
     fn execute(&mut self, statement: &str) -> Result<(), DatabaseError> {
@@ -193,12 +199,12 @@ impl Session for PostgresSession {
     }
 
     fn write(&mut self, table: &JdbcWriteTarget, rows: Rows<'_>) -> Result<(), DatabaseError> {
-        if let (Rows::Added { lines, .. }, true) = (rows, self.takes_no_copy) {
+        if let (Rows::Added { lines, .. }, true) = (rows, self.is_copy_unsupported) {
             return postgres_writer::insert(&mut self.connection, table, lines);
         }
         match (postgres_writer::write(&mut self.connection, table, rows), rows) {
-            (Err(failure), Rows::Added { lines, .. }) if postgres_writer::refuses_copy(&failure) => {
-                self.takes_no_copy = true;
+            (Err(failure), Rows::Added { lines, .. }) if postgres_writer::is_copy_unsupported(&failure) => {
+                self.is_copy_unsupported = true;
                 self.connection.settle()?;
                 postgres_writer::insert(&mut self.connection, table, lines)
             }
@@ -213,11 +219,11 @@ mod tests {
 
     use arrow::array::{ArrayRef, StringArray};
 
-    use super::super::condition::tests::{told, values};
+    use super::super::condition::tests::{pushed_down_sql, values};
     use super::*;
 
     #[test]
-    fn the_database_is_told_what_it_computes_the_same() {
+    fn filters_are_pushed_down_only_for_compatible_column_types() {
         let address = Address::new("h", 1, "d");
         let types = [
             "bigint",
@@ -228,7 +234,8 @@ mod tests {
             "timestamp(6) without time zone",
             "text",
         ];
-        let found = types.into_iter().zip(values()).map(|(stored, value)| told(&address, stored, value));
+        let found =
+            types.into_iter().zip(values()).map(|(stored, value)| pushed_down_sql(&address, stored, value));
         let expected = [
             ["\"c\" = 17", "\"c\" <= 17"],
             ["\"c\" BETWEEN -12.50 - 0.01 AND -12.50 + 0.01", "\"c\" <= -12.50 + 0.01"],
@@ -244,11 +251,11 @@ mod tests {
         assert_eq!(found.collect::<Vec<_>>(), expected);
         let others = ["text", "text", "real", "integer", "timestamp with time zone", "date"];
         for (stored, value) in others.into_iter().zip(values()) {
-            assert_eq!(told(&address, stored, value), ["", ""], "{stored}");
+            assert_eq!(pushed_down_sql(&address, stored, value), ["", ""], "{stored}");
         }
         let text = |text: &str| -> ArrayRef { Arc::new(StringArray::from(vec![text])) };
-        assert_eq!(told(&address, "uuid", text("x"))[0], "\"c\"::text = 'x'");
+        assert_eq!(pushed_down_sql(&address, "uuid", text("x"))[0], "\"c\"::text = 'x'");
         let uuid = "0f8fad5b-d9cb-469f-a165-70867728950e";
-        assert_eq!(told(&address, "uuid", text(uuid))[0], format!("\"c\" = '{uuid}'::uuid"));
+        assert_eq!(pushed_down_sql(&address, "uuid", text(uuid))[0], format!("\"c\" = '{uuid}'::uuid"));
     }
 }

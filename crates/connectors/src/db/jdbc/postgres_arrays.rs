@@ -12,14 +12,14 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
 use super::NULL;
 
-/// The name of an element in the expression that [`selected`] takes.
+/// The name of an element in the expression that [`select_sql`] takes.
 pub(super) const ELEMENT: &str = "streamkeeper's element";
 
 /// Starts the field of a one-dimensional array, which is thus never empty.
 const MARKER: &str = "[";
 
 /// The SQL for the array column `column`. `element` is the SQL for one [`ELEMENT`].
-pub(super) fn selected(column: &str, element: &str) -> String {
+pub(super) fn select_sql(column: &str, element: &str) -> String {
     let line =
         format!("COALESCE('\"' || replace(({element})::text, '\"', '\"\"') || '\"', '{NULL}') || chr(10)");
     format!(
@@ -29,7 +29,7 @@ pub(super) fn selected(column: &str, element: &str) -> String {
     )
 }
 
-/// The columns as the CSV of a query has them: arrays are strings.
+/// The column types in a query's CSV output, in which arrays are strings.
 pub(super) fn as_selected(columns: &[Field]) -> Vec<Field> {
     let selected = |column: &Field| match column.data_type.kind {
         TypeKind::Array(_) => Field::new(column.name.clone(), DataType::string()),
@@ -50,14 +50,14 @@ pub(super) fn decode(
     }
     let decoded = batch.columns().iter().zip(columns).map(|(values, column)| match &column.data_type.kind {
         TypeKind::Array(element) => {
-            arrays(values, Field::new(column.name.clone(), (**element).clone()), options)
+            decode_arrays(values, Field::new(column.name.clone(), (**element).clone()), options)
         }
         _ => Ok(Arc::clone(values)),
     });
     Ok(RecordBatch::try_new(to_arrow_schema(columns), decoded.collect::<OperatorResult<_>>()?)?)
 }
 
-fn arrays(fields: &ArrayRef, element: Field, options: &CsvOptions) -> OperatorResult<ArrayRef> {
+fn decode_arrays(fields: &ArrayRef, element: Field, options: &CsvOptions) -> OperatorResult<ArrayRef> {
     let mut decoder = CsvDecoder::new(options.clone(), std::slice::from_ref(&element), &[0]);
     let mut lengths = Vec::with_capacity(fields.len());
     for field in fields.as_string::<i32>() {
@@ -74,6 +74,7 @@ fn arrays(fields: &ArrayRef, element: Field, options: &CsvOptions) -> OperatorRe
         }
         lengths.push(decoder.rows() - before);
     }
+
     let (item, values) =
         (Arc::new(element.data_type.to_arrow_field("item")), Arc::clone(decoder.finish()?.column(0)));
     Ok(Arc::new(ListArray::try_new(
@@ -88,12 +89,12 @@ fn arrays(fields: &ArrayRef, element: Field, options: &CsvOptions) -> OperatorRe
 mod tests {
     use arrow::array::StringArray;
 
-    use super::super::csv;
+    use super::super::csv_options;
     use super::*;
 
     fn strings(fields: Vec<Option<&str>>) -> OperatorResult<Vec<Option<Vec<Option<String>>>>> {
         let fields: ArrayRef = Arc::new(StringArray::from(fields));
-        let decoded = arrays(&fields, Field::new("tags", DataType::string()), &csv())?;
+        let decoded = decode_arrays(&fields, Field::new("tags", DataType::string()), &csv_options())?;
         let elements =
             |array: ArrayRef| array.as_string::<i32>().iter().map(|it| it.map(str::to_owned)).collect();
         Ok(decoded.as_list::<i32>().iter().map(|array| array.map(elements)).collect())

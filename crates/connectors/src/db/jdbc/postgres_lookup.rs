@@ -17,7 +17,7 @@ use crate::db::postgres::client::{Connection, literal, quoted};
 pub(super) type Types = BTreeMap<String, String>;
 
 pub(super) fn types(connection: &mut Connection, table: &str) -> Result<Types, DatabaseError> {
-    // Of a domain, that which it is made of. Whole numbers are compared whatever their size.
+    // A domain resolves to its base type. Integers of all sizes are compared as `bigint`.
     let query = format!(
         "SELECT a.attname, CASE WHEN t.oid IN (21, 23) THEN 'bigint' ELSE format_type(t.oid, -1) END FROM pg_attribute AS a JOIN pg_type AS d ON \
          d.oid = a.atttypid JOIN pg_type AS t ON t.oid = COALESCE(NULLIF(d.typbasetype, 0), d.oid) WHERE a.attrelid = {}::regclass AND a.attnum > 0 \
@@ -31,35 +31,38 @@ pub(super) fn types(connection: &mut Connection, table: &str) -> Result<Types, D
     Ok(connection.query(&query)?.into_iter().filter_map(pair).collect())
 }
 
-pub(super) fn question(
+pub(super) fn lookup_query(
     types: &Types,
     (table, selected): (&str, &str),
     (fields, rows): (&[Field], &RecordBatch),
 ) -> Result<LookupQuery, DatabaseError> {
     let mut lines = Vec::new();
-    let encoded = CopyTextEncoder::of_keys(fields).encode(rows, &mut lines);
+    let encoded = CopyTextEncoder::for_lookup_keys(fields).encode(rows, &mut lines);
     encoded.map_err(|error| DatabaseError::settings(error.to_string()))?;
     let types: Vec<&str> = fields
         .iter()
         .map(|field| {
-            compared_as(types.get(&field.name).map_or("text", String::as_str), &field.data_type.kind)
+            comparison_type(types.get(&field.name).map_or("text", String::as_str), &field.data_type.kind)
         })
         .collect();
+
     let mut arrays = vec![vec![b'{']; fields.len()];
     for line in lines.strip_suffix(b"\n").unwrap_or(&lines).split(|byte| *byte == b'\n') {
         for ((value, stored), array) in line.split(|byte| *byte == b'\t').zip(&types).zip(&mut arrays) {
             if array.len() > 1 {
                 array.push(b',');
             }
-            write_item(if may_be(stored, value) { value } else { b"\\N" }, array);
+            write_item(if may_parse_as(stored, value) { value } else { b"\\N" }, array);
         }
     }
+
     let arrays = arrays
         .iter()
         .zip(&types)
         .map(|(array, stored)| format!("{}::{stored}[]", literal(&(String::from_utf8_lossy(array) + "}"))));
     let arrays = arrays.collect::<Vec<_>>().join(", ");
-    // Names that no table has.
+
+    // These aliases do not collide with the table's column names.
     let names: Vec<String> = (0..fields.len()).map(|at| format!("\"streamkeeper's key {at}\"")).collect();
     let same = fields.iter().zip(&names).map(|(field, name)| format!("{} = {name}", quoted(&field.name)));
     let same = same.collect::<Vec<_>>().join(" AND ");
@@ -68,11 +71,11 @@ pub(super) fn question(
         "SELECT \"streamkeeper's place\" - 1, {selected} FROM {table} JOIN unnest({arrays}) WITH ORDINALITY AS \"streamkeeper's keys\" \
          ({names}, \"streamkeeper's place\") ON {same}"
     );
-    Ok(LookupQuery { query, has_places: true, keys: rows.num_rows() })
+    Ok(LookupQuery { query, has_key_indices: true, keys: rows.num_rows() })
 }
 
-/// The type in which values of a column and of this kind can be compared.
-fn compared_as<'a>(stored: &'a str, kind: &TypeKind) -> &'a str {
+/// The type in which a stored column and a key of type `kind` are compared.
+fn comparison_type<'a>(stored: &'a str, kind: &TypeKind) -> &'a str {
     match (stored, kind) {
         ("bigint", TypeKind::Decimal { precision, scale }) if *scale > 0 || *precision > 18 => "numeric",
         ("bigint", TypeKind::Float | TypeKind::Double) => "double precision",
@@ -80,8 +83,8 @@ fn compared_as<'a>(stored: &'a str, kind: &TypeKind) -> &'a str {
     }
 }
 
-/// Whether a text can be a value of the type at all. One that cannot is equal to none, and no mistake.
-fn may_be(stored: &str, value: &[u8]) -> bool {
+/// Whether the text may be a valid value of the type. An invalid key must match nothing instead of failing.
+fn may_parse_as(stored: &str, value: &[u8]) -> bool {
     match stored {
         "uuid" => value.iter().filter(|byte| byte.is_ascii_hexdigit()).count() == 32,
         "bigint" => std::str::from_utf8(value).is_ok_and(|text| text.parse::<i64>().is_ok()),
@@ -99,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_values_of_their_columns_types() {
+    fn lookup_keys_are_cast_to_the_column_types() {
         let types = Types::from([("id".into(), "bigint".into()), ("u".into(), "uuid".into())]);
         let fields = [("id", TypeKind::BigInt), ("u", TypeKind::Varchar(40))]
             .map(|(name, kind)| Field::new(name, DataType { kind, nullable: true }));
@@ -107,12 +110,12 @@ mod tests {
         let texts: ArrayRef =
             Arc::new(StringArray::from(vec!["no \"'\\", "00000000-0000-0000-0000-000000000001"]));
         let rows = RecordBatch::try_from_iter([("id", ids), ("u", texts)]).expect("columns");
-        let query = question(&types, ("t", "\"v\""), (&fields, &rows)).expect("all have a form").query;
+        let query = lookup_query(&types, ("t", "\"v\""), (&fields, &rows)).expect("all have a form").query;
         let keys =
             "unnest('{\"1\",\"2\"}'::bigint[], '{NULL,\"00000000-0000-0000-0000-000000000001\"}'::uuid[])";
         assert!(query.contains(keys), "{query}");
         let types = Types::from([("id".into(), "bigint".into()), ("u".into(), "text".into())]);
-        let query = question(&types, ("t", "\"v\""), (&fields, &rows)).expect("all have a form").query;
+        let query = lookup_query(&types, ("t", "\"v\""), (&fields, &rows)).expect("all have a form").query;
         assert!(query.contains("E'{\"no \\\\\"''\\\\\\\\\",\""), "{query}");
     }
 }

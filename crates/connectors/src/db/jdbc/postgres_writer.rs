@@ -5,7 +5,7 @@
 //! keys are compared as the column compares them; among equal keys the last wins. This needs no temporary
 //! table and no session state, so it works through a pooler such as PgBouncer.
 
-use super::copy_text::{shown, text, write_element};
+use super::copy_text::{describe_row, text, write_element};
 use super::dialect::{Change, JdbcWriteTarget, Rows};
 use crate::db::DatabaseError;
 use crate::db::postgres::client::{Connection, literal, quoted};
@@ -14,14 +14,14 @@ use crate::db::postgres::client::{Connection, literal, quoted};
 const MALFORMED_ROW: &str = "22P02";
 
 /// The SQLSTATEs for NOT NULL and CHECK violations, on a column or a domain.
-const NOT_NULL: [&str; 2] = ["23502", "23514"];
+const CONSTRAINT_VIOLATIONS: [&str; 2] = ["23502", "23514"];
 
 /// A table's row type and columns on the server.
 #[derive(PartialEq, Eq)]
 struct Layout {
-    /// The type of its rows, with its schema: `date` alone is another one.
+    /// The row type, schema-qualified because a bare name such as `date` could mean a built-in type.
     row: String,
-    /// In quotes, in the order of that type.
+    /// The quoted column names, in the order of the row type.
     columns: Vec<String>,
 }
 
@@ -32,15 +32,16 @@ pub(super) fn write(
     rows: Rows<'_>,
 ) -> Result<(), DatabaseError> {
     match rows {
-        Rows::Added { lines, count } => add(connection, table, lines, count),
+        Rows::Added { lines, count } => copy_rows(connection, table, lines, count),
         Rows::Changed(changes) => {
-            // Somebody may have changed the table since the last rows.
+            // The table may have been altered since the last write.
             let layout = layout(connection, table)?;
             let written = match connection.run_all(&statements(table, &layout, changes)) {
-                // A column's type may be a domain that takes no NULL. Then there is no row that has only some of the columns.
-                Err(failure) if NOT_NULL.iter().any(|code| failure.is(code)) => {
+                // A column may have a domain type that rejects NULL. A row literal with omitted columns is
+                // then invalid.
+                Err(failure) if CONSTRAINT_VIOLATIONS.iter().any(|code| failure.is(code)) => {
                     connection.settle()?;
-                    connection.query(&one_by_one(table, changes)).map(drop)
+                    connection.query(&statement_per_change(table, changes)).map(drop)
                 }
                 written => written.map(drop),
             };
@@ -50,20 +51,21 @@ pub(super) fn write(
             }
             connection.settle()?;
             if failure.is(MALFORMED_ROW) && self::layout(connection, table)? != layout {
-                // Somebody has added a column.
+                // A column was added concurrently, so retry with the new layout.
                 return Err(DatabaseError { is_transient: true, ..failure });
             }
-            Err(located(connection, table, changes, failure))
+            Err(with_offending_row(connection, table, changes, failure))
         }
     }
 }
 
-/// Whether a table takes rows by `INSERT` only: a view, or one with policies for the user, which say who sees which rows.
-pub(super) fn refuses_copy(failure: &DatabaseError) -> bool {
+/// Whether the error means that the table needs `INSERT`: it is a view, or has row-level security for this
+/// user.
+pub(super) fn is_copy_unsupported(failure: &DatabaseError) -> bool {
     ["42809", "0A000"].iter().any(|code| failure.is(code))
 }
 
-/// Adds rows where `COPY` is refused.
+/// Appends rows with `INSERT`, for tables that reject `COPY`.
 pub(super) fn insert(
     connection: &mut Connection,
     table: &JdbcWriteTarget,
@@ -74,29 +76,29 @@ pub(super) fn insert(
     write(connection, table, Rows::Changed(&rows))
 }
 
-fn add(
+fn copy_rows(
     connection: &mut Connection,
     table: &JdbcWriteTarget,
     lines: &[u8],
     count: usize,
 ) -> Result<(), DatabaseError> {
-    let taken = connection.copy_in(&copy(table), std::iter::once(lines)).map_err(|failure| {
+    let accepted = connection.copy_in(&copy_statement(table), std::iter::once(lines)).map_err(|failure| {
         let row = |line: usize| lines.split_inclusive(|byte| *byte == b'\n').nth(line);
-        with_place(failure, table, row)
+        with_copy_context(failure, table, row)
     })?;
-    if taken == count as u64 || has_triggers(connection, table)? {
+    if accepted == count as u64 || has_triggers(connection, table)? {
         return Ok(());
     }
-    Err(DatabaseError::settings(format!("the server accepted only {taken} of {count} rows")))
+    Err(DatabaseError::settings(format!("the server accepted only {accepted} of {count} rows")))
 }
 
-/// A trigger may put a row elsewhere, or leave it out.
+/// Whether the table has triggers, which may redirect or skip rows.
 fn has_triggers(connection: &mut Connection, table: &JdbcWriteTarget) -> Result<bool, DatabaseError> {
     let query = format!("SELECT relhastriggers FROM pg_class WHERE oid = {}::regclass", literal(&table.name));
     Ok(connection.query(&query)?.into_iter().flatten().flatten().any(|value| value == "t"))
 }
 
-fn copy(JdbcWriteTarget { name, columns, .. }: &JdbcWriteTarget) -> String {
+fn copy_statement(JdbcWriteTarget { name, columns, .. }: &JdbcWriteTarget) -> String {
     format!("COPY {name} ({}) FROM STDIN", columns.join(", "))
 }
 
@@ -115,13 +117,16 @@ fn layout(connection: &mut Connection, table: &JdbcWriteTarget) -> Result<Layout
     Ok(layout)
 }
 
-/// The values of a line as SQL has them.
+/// Converts the values of a `COPY` line to SQL literals.
 fn literals(line: &[u8]) -> Vec<String> {
     text(line).map(|value| value.map_or_else(|| "NULL".to_owned(), |value| literal(&value))).collect()
 }
 
-/// Statements for one change after the other.
-fn one_by_one(JdbcWriteTarget { name, columns, keys }: &JdbcWriteTarget, changes: &[Change<'_>]) -> String {
+/// Builds a script with one statement per change.
+fn statement_per_change(
+    JdbcWriteTarget { name, columns, keys }: &JdbcWriteTarget,
+    changes: &[Change<'_>],
+) -> String {
     let on_conflict = on_conflict(columns, keys);
     let one = |change: &Change<'_>| match change.row {
         Some(row) => {
@@ -136,65 +141,68 @@ fn one_by_one(JdbcWriteTarget { name, columns, keys }: &JdbcWriteTarget, changes
     changes.iter().map(one).collect()
 }
 
-/// What becomes of a row whose key is there. Without a key each is a new one.
+/// The `ON CONFLICT` clause of an upsert. Empty for a table without a key.
 fn on_conflict(columns: &[String], keys: &[String]) -> String {
     if keys.is_empty() {
         return String::new();
     }
     let others = columns.iter().filter(|column| !keys.contains(column));
     let updates: Vec<String> = others.map(|column| format!("{column} = EXCLUDED.{column}")).collect();
-    let does =
+    let action =
         if updates.is_empty() { "NOTHING".to_owned() } else { format!("UPDATE SET {}", updates.join(", ")) };
-    format!(" ON CONFLICT ({}) DO {does}", keys.join(", "))
+    format!(" ON CONFLICT ({}) DO {action}", keys.join(", "))
 }
 
-/// What is to be run, with its values.
+/// The statements that apply `changes`, each with its parameter values.
 fn statements(
     table: &JdbcWriteTarget,
     layout: &Layout,
     changes: &[Change<'_>],
 ) -> Vec<(String, Vec<Vec<u8>>)> {
-    let places = |of: &[String]| -> Vec<Option<usize>> {
+    let value_indices = |of: &[String]| -> Vec<Option<usize>> {
         layout.columns.iter().map(|column| of.iter().position(|name| name == column)).collect()
     };
-    let (of_rows, of_keys) = (places(&table.columns), places(&table.keys));
+    let (row_indices, key_indices) = (value_indices(&table.columns), value_indices(&table.keys));
     let mut statements = Vec::new();
-    let (mut gone, mut all, mut flags) = (vec![b'{'], vec![b'{'], vec![b'{']);
+    let (mut deleted, mut all, mut flags) = (vec![b'{'], vec![b'{'], vec![b'{']);
     let mut has_rows = false;
     for change in changes {
         match change.row {
-            Some(row) => write_element(row, &of_rows, &mut all),
+            Some(row) => write_element(row, &row_indices, &mut all),
             None => {
                 let begin = all.len();
-                write_element(change.key, &of_keys, &mut all);
-                gone.extend_from_slice(&all[begin..]);
-                gone.push(b',');
+                write_element(change.key, &key_indices, &mut all);
+                deleted.extend_from_slice(&all[begin..]);
+                deleted.push(b',');
             }
         }
         has_rows |= change.row.is_some();
         all.push(b',');
         flags.extend_from_slice(if change.row.is_some() { b"f," } else { b"t," });
     }
-    // The comma behind the last one.
-    for list in [&mut gone, &mut all, &mut flags] {
+
+    // Replace the trailing comma with the closing brace.
+    for list in [&mut deleted, &mut all, &mut flags] {
         if list.len() > 1 {
             list.pop();
         }
         list.push(b'}');
     }
-    if gone.len() > 2 {
-        statements.push((delete(table, layout), vec![gone]));
+
+    if deleted.len() > 2 {
+        statements.push((delete_statement(table, layout), vec![deleted]));
     }
     if has_rows {
-        statements.push((merge(table, layout), vec![all, flags]));
+        statements.push((upsert_statement(table, layout), vec![all, flags]));
     }
     statements
 }
 
-/// Of keys that are equal the last change counts. What is gone was deleted before.
-fn merge(JdbcWriteTarget { name, columns, keys }: &JdbcWriteTarget, layout: &Layout) -> String {
+/// The upsert statement. Among equal keys the last change wins. Deletions are applied by an earlier
+/// statement.
+fn upsert_statement(JdbcWriteTarget { name, columns, keys }: &JdbcWriteTarget, layout: &Layout) -> String {
     let list = |names: &[String]| names.join(", ");
-    let (written, by) = (list(&given(columns, layout)), list(&given(keys, layout)));
+    let (written, by) = (list(&column_aliases(columns, layout)), list(&column_aliases(keys, layout)));
     let (last, order) = match keys.is_empty() {
         true => (String::new(), "place".to_owned()),
         false => (format!("DISTINCT ON ({by}) "), format!("{by}, place DESC")),
@@ -209,8 +217,9 @@ fn merge(JdbcWriteTarget { name, columns, keys }: &JdbcWriteTarget, layout: &Lay
     )
 }
 
-fn delete(JdbcWriteTarget { name, keys, .. }: &JdbcWriteTarget, layout: &Layout) -> String {
-    let same = keys.iter().zip(given(keys, layout)).map(|(key, given)| format!("t.{key} = g.{given}"));
+fn delete_statement(JdbcWriteTarget { name, keys, .. }: &JdbcWriteTarget, layout: &Layout) -> String {
+    let same =
+        keys.iter().zip(column_aliases(keys, layout)).map(|(key, alias)| format!("t.{key} = g.{alias}"));
     let same = same.collect::<Vec<_>>().join(" AND ");
     format!(
         "DELETE FROM {name} AS t USING unnest($1::{}[]) AS g ({}) WHERE {same}",
@@ -219,13 +228,13 @@ fn delete(JdbcWriteTarget { name, keys, .. }: &JdbcWriteTarget, layout: &Layout)
     )
 }
 
-/// Names for the values of a row that no column has in common with others.
+/// Positional aliases for the fields of a row, which avoid collisions with column names.
 fn aliases(layout: &Layout) -> String {
     (0..layout.columns.len()).map(|at| format!("c{at}")).collect::<Vec<_>>().join(", ")
 }
 
-/// Those of these columns. One that the table has not is named as it is, so that the server says so.
-fn given(columns: &[String], layout: &Layout) -> Vec<String> {
+/// The aliases of these columns. A column that the table lacks keeps its name, so that the server reports it.
+fn column_aliases(columns: &[String], layout: &Layout) -> Vec<String> {
     let alias = |column: &String| {
         layout
             .columns
@@ -236,48 +245,51 @@ fn given(columns: &[String], layout: &Layout) -> Vec<String> {
     columns.iter().map(alias).collect()
 }
 
-/// The failure with the column and the row that it is about. `COPY` says where it has found a value that does not fit, also if it is told to write
-/// nothing.
-fn located(
+/// Adds the offending column and row to an error. It replays the rows with `COPY … WHERE FALSE`, which writes
+/// nothing but reports the position of an invalid value.
+fn with_offending_row(
     connection: &mut Connection,
     table: &JdbcWriteTarget,
     changes: &[Change<'_>],
     failure: DatabaseError,
 ) -> DatabaseError {
-    // Data exceptions; others come with their row, or from a trigger.
+    // Only data exceptions (class 22) need the replay. Other errors include their row, or come from a
+    // trigger.
     if !failure.code.as_ref().is_some_and(|code| code.starts_with("22")) {
         let context = failure.context.as_deref().and_then(|context| context.lines().next());
         let context = context.map_or_else(String::new, |context| format!(" ({context})"));
         return DatabaseError { message: failure.message.clone() + &context, ..failure };
     }
     let rows = || changes.iter().filter_map(|change| change.row);
-    match connection.copy_in(&(copy(table) + " WHERE FALSE"), rows()) {
-        Err(found) if found.code == failure.code => with_place(found, table, |line| rows().nth(line)),
+    match connection.copy_in(&(copy_statement(table) + " WHERE FALSE"), rows()) {
+        Err(found) if found.code == failure.code => with_copy_context(found, table, |line| rows().nth(line)),
         _ => failure,
     }
 }
 
-/// Adds what `COPY` says of the place, `COPY people, line 2, column name: "Annabel"`, with the row instead of its number.
-fn with_place<'a>(
+/// Adds the context of a `COPY` error, such as `COPY people, line 2, column name: "Annabel"`, with the row
+/// instead of its line number.
+fn with_copy_context<'a>(
     failure: DatabaseError,
     table: &JdbcWriteTarget,
     row: impl Fn(usize) -> Option<&'a [u8]>,
 ) -> DatabaseError {
     let Some(context) = &failure.context else { return failure };
-    let Some((line, rest)) = place(context) else { return failure };
+    let Some((line, rest)) = parse_copy_context(context) else { return failure };
     let Some(row) = line.checked_sub(1).and_then(row) else { return failure };
-    let message = format!("{}{rest}, in the row {}", failure.message, shown(&table.columns, row));
+    let message = format!("{}{rest}, in the row {}", failure.message, describe_row(&table.columns, row));
     DatabaseError { message, ..failure }
 }
 
-/// The number of the line and what follows it, in whatever language.
-fn place(context: &str) -> Option<(usize, &str)> {
+/// Extracts the line number and the text after it from a `COPY` error context, in any server locale.
+fn parse_copy_context(context: &str) -> Option<(usize, &str)> {
     let context = context.lines().next()?;
-    // The table's name may have a number as well, and a value everything.
-    let (_, behind) = context.split_once(", ")?;
-    let begin = behind.find(|c: char| c.is_ascii_digit())?;
-    let length = behind[begin..].find(|c: char| !c.is_ascii_digit()).unwrap_or(behind.len() - begin);
-    let (number, rest) = behind[begin..].split_at(length);
+    // The table name may contain digits, and the value may contain anything.
+    let (_, after_table) = context.split_once(", ")?;
+    let begin = after_table.find(|c: char| c.is_ascii_digit())?;
+    let length =
+        after_table[begin..].find(|c: char| !c.is_ascii_digit()).unwrap_or(after_table.len() - begin);
+    let (number, rest) = after_table[begin..].split_at(length);
     Some((number.parse().ok()?, rest))
 }
 
@@ -286,14 +298,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_place_is_found_in_what_copy_says() {
-        assert_eq!(place("COPY t7, line 2, column v: \"a, 9\""), Some((2, ", column v: \"a, 9\"")));
-        assert_eq!(place("COPY t, Zeile 12"), Some((12, "")));
-        assert_eq!(place("PL/pgSQL function f() line 3 at RAISE"), None);
+    fn line_number_is_parsed_from_a_copy_error_context() {
+        assert_eq!(
+            parse_copy_context("COPY t7, line 2, column v: \"a, 9\""),
+            Some((2, ", column v: \"a, 9\""))
+        );
+        assert_eq!(parse_copy_context("COPY t, Zeile 12"), Some((12, "")));
+        assert_eq!(parse_copy_context("PL/pgSQL function f() line 3 at RAISE"), None);
     }
 
     #[test]
-    fn only_what_is_needed_is_run() {
+    fn delete_and_upsert_statements_are_built_only_when_needed() {
         let names = |names: &[&str]| names.iter().map(|name| quoted(name)).collect::<Vec<_>>();
         let table = JdbcWriteTarget { name: quoted("t"), columns: names(&["v", "k"]), keys: names(&["k"]) };
         let layout = Layout { row: "public.t".into(), columns: names(&["k", "other", "v"]) };
@@ -306,17 +321,17 @@ mod tests {
                 .collect::<Vec<Vec<_>>>()
         };
         let row = Change { key: b"1\n", row: Some(b"a\t1\n") };
-        let gone = Change { key: b"2\n", row: None };
+        let deleted = Change { key: b"2\n", row: None };
         let (first, second) = ("\"(\\\"1\\\",,\\\"a\\\")\"", "\"(\\\"2\\\",,)\"");
         assert_eq!(run(&[row]), [[format!("{{{first}}}"), "{f}".to_owned()]]);
-        assert_eq!(run(&[gone]), [[format!("{{{second}}}")]]);
+        assert_eq!(run(&[deleted]), [[format!("{{{second}}}")]]);
         let both = [vec![format!("{{{second}}}")], vec![format!("{{{first},{second}}}"), "{f,t}".to_owned()]];
-        assert_eq!(run(&[row, gone]), both);
-        let added = one_by_one(&JdbcWriteTarget { keys: Vec::new(), ..table.clone() }, &[row]);
+        assert_eq!(run(&[row, deleted]), both);
+        let added = statement_per_change(&JdbcWriteTarget { keys: Vec::new(), ..table.clone() }, &[row]);
         assert_eq!(added, "INSERT INTO \"t\" (\"v\", \"k\") VALUES ('a', '1');");
         let row = Change { key: b"it's\\n\n", row: Some(b"\\N\tit's\\n\n") };
-        let told = "INSERT INTO \"t\" (\"v\", \"k\") VALUES (NULL, 'it''s\n') ON CONFLICT (\"k\") DO UPDATE SET \"v\" = EXCLUDED.\"v\";\
+        let expected = "INSERT INTO \"t\" (\"v\", \"k\") VALUES (NULL, 'it''s\n') ON CONFLICT (\"k\") DO UPDATE SET \"v\" = EXCLUDED.\"v\";\
                     DELETE FROM \"t\" WHERE \"k\" = '2';";
-        assert_eq!(one_by_one(&table, &[row, gone]), told);
+        assert_eq!(statement_per_change(&table, &[row, deleted]), expected);
     }
 }

@@ -16,7 +16,7 @@ use crate::split_queue::SplitQueue;
 pub(super) struct ScanPartitioning {
     pub(super) column: String,
     pub(super) count: u32,
-    /// Of its values, both included. What is outside is read as well.
+    /// The column's lower and upper bound, both inclusive. Rows outside them are read too.
     pub(super) bounds: (i64, i64),
 }
 
@@ -24,7 +24,7 @@ impl ScanPartitioning {
     pub(super) fn conditions(&self, column: &str) -> Vec<String> {
         let ((low, high), count) = (self.bounds, i128::from(self.count));
         let width = (i128::from(high) - i128::from(low) + 1).max(1);
-        // Where part `i` begins.
+        // The lower bound of partition `i`.
         let start = |i: i128| i128::from(low) + width * i / count;
         let condition = |i: i128| match (i == 0, i + 1 == count) {
             (true, true) => "TRUE".to_owned(),
@@ -41,13 +41,13 @@ impl ScanPartitioning {
 pub(super) struct ScanPartition {
     pub(super) condition: String,
     pub(super) read: u64,
-    /// The primary key of the last of them, by its columns, if the table can be read on behind it.
+    /// The primary key of the last row read, by column name, if the scan can resume after it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) last: Vec<(String, Constant)>,
-    /// What else the rows that were read had in common, since the database was told that others are not wanted.
+    /// The pushed-down filters with which the rows were read.
     #[serde(default)]
     pub(super) wanted: String,
-    /// The name by which the database shows the table as it was when the first part was begun.
+    /// The name of the exported snapshot that all partitions read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) shared: Option<String>,
 }
@@ -58,12 +58,12 @@ pub(super) struct SharedSnapshotEnumerator {
     session: Option<Box<dyn Session>>,
     parallelism: usize,
     /// The readers that have nothing more to read.
-    ended: HashSet<usize>,
+    finished_readers: HashSet<usize>,
 }
 
 impl SharedSnapshotEnumerator {
     pub(super) fn new(queue: SplitQueue, session: Option<Box<dyn Session>>, parallelism: usize) -> Self {
-        Self { queue, session, parallelism, ended: HashSet::new() }
+        Self { queue, session, parallelism, finished_readers: HashSet::new() }
     }
 }
 
@@ -71,17 +71,17 @@ impl SplitEnumerator for SharedSnapshotEnumerator {
     fn next_split(&mut self, subtask: usize) -> Assignment {
         let next = self.queue.next_split(subtask);
         if matches!(next, Assignment::NoMoreSplits) {
-            self.ended.insert(subtask);
+            self.finished_readers.insert(subtask);
         }
-        if self.ended.len() >= self.parallelism {
-            // It would keep the database from tidying up.
+        if self.finished_readers.len() >= self.parallelism {
+            // Close the session, because its open snapshot holds back vacuuming.
             self.session = None;
         }
         next
     }
 
     fn add_splits_back(&mut self, splits: Vec<Split>) {
-        self.ended.clear();
+        self.finished_readers.clear();
         self.queue.add_splits_back(splits);
     }
 
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_take_in_every_value_once() {
+    fn partitions_cover_every_value_exactly_once() {
         let parts = ScanPartitioning { column: "id".into(), count: 3, bounds: (0, 9) };
         assert_eq!(
             parts.conditions("\"id\""),
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_earlier_checkpoints_are_read() {
+    fn partition_state_from_older_checkpoints_is_restored() {
         let stored = "{\"condition\":\"TRUE\",\"read\":7}";
         let part = ScanPartition {
             condition: "TRUE".into(),

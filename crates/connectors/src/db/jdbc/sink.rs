@@ -30,14 +30,14 @@ use crate::flush_size::FlushSize;
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Maximum number of bytes per flush.
-const MAX_BYTES: usize = 16 << 20;
+const MAX_FLUSH_BYTES: usize = 16 << 20;
 
 #[derive(Clone)]
 pub(super) struct JdbcSink {
     database: JdbcTable,
     columns: Vec<Field>,
     keys: Vec<usize>,
-    /// The columns that are written: of the others the table keeps what it has, or has for new rows.
+    /// The columns to write. The other columns keep their current values, or get their defaults in new rows.
     written: Vec<usize>,
     /// The row-kind column, if there is one.
     changelog: Option<usize>,
@@ -67,6 +67,7 @@ impl JdbcSink {
             columns: names(&written),
             keys: names(&table.primary_key),
         };
+
         let (columns, keys) = (table.columns.clone(), table.primary_key.clone());
         Self {
             database,
@@ -101,19 +102,20 @@ impl Sink<RecordBatch> for JdbcSink {
                 self.database.failure("cannot create a temporary table for the resnapshot", e)
             })?);
         }
+
         Ok(Box::new(Writer {
             session: Some(session),
             staging,
             rows: self.database.dialect.encoder(&self.fields(&self.written)),
             key: self.database.dialect.encoder(&self.fields(&self.keys)),
             sink: self.clone(),
-            added: Vec::new(),
+            appended_rows: Vec::new(),
             count: 0,
-            changed: BTreeMap::new(),
+            latest_changes: BTreeMap::new(),
             changes: 0,
             bytes: 0,
             clock: Arc::clone(&context.clock),
-            due: None,
+            flush_deadline: None,
             flush_size: FlushSize::new(),
         }))
     }
@@ -121,48 +123,50 @@ impl Sink<RecordBatch> for JdbcSink {
 
 struct Writer {
     sink: JdbcSink,
-    /// `None`: it was lost.
+    /// The connection, or `None` if the next flush must reconnect.
     session: Option<Box<dyn Session>>,
     /// Receives the rows of a resnapshot, until the first barrier. It is lost with the session.
     staging: Option<JdbcWriteTarget>,
     rows: Box<dyn Encoder>,
     key: Box<dyn Encoder>,
-    /// Rows without a key.
-    added: Vec<u8>,
+    /// The buffered rows of a table without a key, encoded.
+    appended_rows: Vec<u8>,
     count: usize,
-    /// By key, the number of its last change, and the row that it has now; `None`: it is gone.
-    changed: BTreeMap<Vec<u8>, (u64, Option<Vec<u8>>)>,
+    /// The latest buffered change of each key: its sequence number, and the new row or `None` for a deletion.
+    latest_changes: BTreeMap<Vec<u8>, (u64, Option<Vec<u8>>)>,
     changes: u64,
     bytes: usize,
     clock: Arc<dyn Clock>,
-    /// When what waits is to be written.
-    due: Option<Timestamp>,
+    /// When the buffered rows must be flushed.
+    flush_deadline: Option<Timestamp>,
     flush_size: FlushSize,
 }
 
 impl Writer {
-    /// Writes what waits, in one transaction. What fails is tried again, unless rows without a key may be there already.
+    /// Writes the buffered rows in one transaction. Transient failures are retried, unless that could
+    /// duplicate rows without a key.
     fn flush(&mut self) -> OperatorResult<()> {
-        self.due = None;
-        if self.count == 0 && self.changed.is_empty() {
+        self.flush_deadline = None;
+        if self.count == 0 && self.latest_changes.is_empty() {
             return Ok(());
         }
+
         let started = Instant::now();
         let mut attempt = 0;
         while let Err(failure) = self.write_all() {
             self.session = None;
-            let may_repeat = self.staging.is_none() && (failure.is_certain || !self.sink.keys.is_empty());
+            let may_retry = self.staging.is_none() && (failure.is_certain || !self.sink.keys.is_empty());
             let error = self.sink.database.failure("cannot write", failure);
-            if !error.is_recoverable() || !may_repeat || attempt >= self.sink.retries {
+            if !error.is_recoverable() || !may_retry || attempt >= self.sink.retries {
                 return Err(error);
             }
             attempt += 1;
             tracing::warn!("{error}; retrying");
             streamkeeper_dataflow::interrupt::sleep(RETRY_DELAY * attempt)?;
         }
-        self.flush_size.record(self.count.max(self.changed.len()), started.elapsed());
-        self.added.clear();
-        self.changed.clear();
+        self.flush_size.record(self.count.max(self.latest_changes.len()), started.elapsed());
+        self.appended_rows.clear();
+        self.latest_changes.clear();
         (self.count, self.bytes) = (0, 0);
         Ok(())
     }
@@ -177,10 +181,10 @@ impl Writer {
         };
         let target = self.staging.as_ref().unwrap_or(&self.sink.target);
         if self.sink.keys.is_empty() {
-            return session.write(target, Rows::Added { lines: &self.added, count: self.count });
+            return session.write(target, Rows::Added { lines: &self.appended_rows, count: self.count });
         }
         let mut changes: Vec<(u64, Change<'_>)> = self
-            .changed
+            .latest_changes
             .iter()
             .map(|(key, (number, row))| (*number, Change { key, row: row.as_deref() }))
             .collect();
@@ -196,9 +200,9 @@ impl SinkWriter<RecordBatch> for Writer {
             self.sink.changelog.map(|at| batch.column(at).as_primitive::<Int8Type>().clone());
         let written = batch.project(&self.sink.written)?;
         if self.sink.keys.is_empty() {
-            self.rows.encode(&written, &mut self.added)?;
+            self.rows.encode(&written, &mut self.appended_rows)?;
             self.count += batch.num_rows();
-            self.bytes = self.added.len();
+            self.bytes = self.appended_rows.len();
         } else {
             let (mut rows, mut ends) = (Vec::new(), Vec::new());
             let (mut keys, mut key_ends) = (Vec::new(), Vec::new());
@@ -213,20 +217,21 @@ impl SinkWriter<RecordBatch> for Writer {
                 let value = is_new.then(|| line(&rows, &ends, row));
                 self.bytes += value.as_ref().map_or(0, Vec::len);
                 self.changes += 1;
-                self.changed.insert(line(&keys, &key_ends, row), (self.changes, value));
+                self.latest_changes.insert(line(&keys, &key_ends, row), (self.changes, value));
             }
         }
 
-        let buffered = self.count.max(self.changed.len());
-        // The second half of an update may be in the next batch, and readers should not miss its row meanwhile.
+        let buffered = self.count.max(self.latest_changes.len());
+        // The second half of an update may be in the next batch, and readers should not miss its row
+        // meanwhile.
         let is_within_update = kinds.is_some_and(|kinds| kinds.values().last() == Some(&UPDATE_BEFORE));
         let slack = if is_within_update { 2 } else { 1 };
         let is_due = !self.sink.interval.is_zero() && buffered >= slack * self.flush_size.rows();
-        if is_due || buffered >= self.sink.max_rows.max(1) || self.bytes >= MAX_BYTES {
+        if is_due || buffered >= self.sink.max_rows.max(1) || self.bytes >= MAX_FLUSH_BYTES {
             return self.flush();
         }
         if !self.sink.interval.is_zero() {
-            self.due.get_or_insert(self.clock.now_ms() + self.sink.interval.as_millis() as i64);
+            self.flush_deadline.get_or_insert(self.clock.now_ms() + self.sink.interval.as_millis() as i64);
         }
         Ok(())
     }
@@ -245,10 +250,14 @@ impl SinkWriter<RecordBatch> for Writer {
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        self.due
+        self.flush_deadline
     }
 
     fn on_processing_time(&mut self, now_ms: Timestamp) -> OperatorResult<()> {
-        if self.due.is_some_and(|due| due <= now_ms) { self.flush() } else { Ok(()) }
+        if self.flush_deadline.is_some_and(|flush_deadline| flush_deadline <= now_ms) {
+            self.flush()
+        } else {
+            Ok(())
+        }
     }
 }

@@ -176,8 +176,8 @@ impl Metastore for Glue {
             return Ok(TablePointer { metadata_file: None, response: Value::Null });
         };
         let table = &response["Table"];
-        let Some(file) = table["Parameters"]["metadata_location"].as_str().filter(|_| is_iceberg(table))
-        else {
+        let file = if is_iceberg(table) { table["Parameters"]["metadata_location"].as_str() } else { None };
+        let Some(file) = file else {
             return Err(OperatorError::fatal(format!(
                 "the Glue table `{database}.{name}` is not an Iceberg table: read its files with 'connector' = 'filesystem'"
             )));
@@ -208,6 +208,7 @@ impl Metastore for Glue {
         if let Some(description) = metadata.property("comment").or(existing["Description"].as_str()) {
             table["Description"] = json!(description);
         }
+
         if let Some(owner) = existing["Owner"].as_str() {
             table["Owner"] = json!(owner);
         }
@@ -222,6 +223,7 @@ impl Metastore for Glue {
             )));
         };
         table["Parameters"]["previous_metadata_location"] = json!(previous_file);
+
         let input = json!({
             "DatabaseName": database, "TableInput": table, "VersionId": version, "SkipArchive": self.skips_archive,
         });

@@ -64,7 +64,7 @@ impl GlueClient {
         let http = Client::new(ClientSettings::new(TIMEOUT, trusting(None)), MAX_DOCUMENT_BYTES);
         let is_valid =
             Server::new(&endpoint, None, http.clone()).is_some_and(|server| server.url() == endpoint);
-        let endpoint = endpoint.parse().ok().filter(|_| is_valid);
+        let endpoint = if is_valid { endpoint.parse().ok() } else { None };
         let endpoint =
             endpoint.ok_or("'glue.endpoint' must be http://HOST:PORT or https://…, without credentials")?;
         Ok(Self {
@@ -87,13 +87,14 @@ impl GlueClient {
             input["CatalogId"] = json!(id);
         }
 
-        let mut delays = RETRY_DELAYS_MS.iter().filter(|_| action.starts_with("Get"));
+        let is_read_only = action.starts_with("Get");
+        let mut delays = RETRY_DELAYS_MS.iter();
         loop {
             let result = self
                 .send(action, input.to_string())
                 .and_then(|response| self.output(action, &response, expected_error));
             match delays.next() {
-                Some(delay) if result.as_ref().is_err_and(OperatorError::is_recoverable) => {
+                Some(delay) if is_read_only && result.as_ref().is_err_and(OperatorError::is_recoverable) => {
                     interrupt::sleep(Duration::from_millis(*delay))?;
                 }
                 _ => return result,

@@ -28,7 +28,7 @@ pub(super) struct HadoopCatalog {
     storage: Storage,
 }
 
-/// The number of the metadata in a file.
+/// The version number in a metadata file's name.
 fn version_of(file: &str) -> Option<u64> {
     let name = file.rsplit('/').next()?.strip_prefix('v')?;
     METADATA_SUFFIXES.iter().find_map(|end| name.strip_suffix(end)?.parse().ok())
@@ -67,9 +67,9 @@ impl HadoopCatalog {
         Ok(None)
     }
 
-    /// The file of the newest metadata of the table in this directory.
-    fn newest(&self, table: &str) -> OperatorResult<Option<String>> {
-        let hint = self.storage.read_if_there(&format!("{table}/metadata/version-hint.text"))?;
+    /// The latest metadata file of the table in this directory.
+    fn latest_metadata_file(&self, table: &str) -> OperatorResult<Option<String>> {
+        let hint = self.storage.read_if_exists(&format!("{table}/metadata/version-hint.text"))?;
         let hint: Option<u32> = hint.and_then(|hint| String::from_utf8_lossy(&hint).trim().parse().ok());
         let mut newest = None;
         for version in hint.into_iter().flat_map(|hint| u64::from(hint)..) {
@@ -85,16 +85,17 @@ impl HadoopCatalog {
     }
 
     fn write(&self, table: &str, version: u64, document: Vec<u8>) -> OperatorResult<bool> {
-        let [plain, packed] = METADATA_SUFFIXES.map(|end| format!("{table}/metadata/v{version}{end}"));
-        Ok(!self.storage.has(&packed)? && self.storage.write_new(&plain, document)?)
+        let [plain, compressed] = METADATA_SUFFIXES.map(|end| format!("{table}/metadata/v{version}{end}"));
+        Ok(!self.storage.has(&compressed)? && self.storage.write_new(&plain, document)?)
     }
 
-    /// The commit is made: what fails now only leaves work to others.
-    fn tidy(&self, table: &str, version: u64, gone: &[String]) {
-        // Hadoop keeps a checksum beside the files of a machine, which would be that of the hint before.
-        let sum = (!is_remote(table)).then(|| format!("{table}/metadata/.version-hint.text.crc"));
+    /// Updates the version hint and deletes obsolete files. The commit has succeeded, so a failure is only a
+    /// warning.
+    fn clean_up_after_commit(&self, table: &str, version: u64, obsolete: &[String]) {
+        // Hadoop stores a checksum beside each local file. The hint's checksum would be stale, so remove it.
+        let checksum = (!is_remote(table)).then(|| format!("{table}/metadata/.version-hint.text.crc"));
         let hint = format!("{table}/metadata/version-hint.text");
-        let removed = sum.iter().chain(gone).try_for_each(|file| self.storage.remove(file));
+        let removed = checksum.iter().chain(obsolete).try_for_each(|file| self.storage.remove(file));
         if let Err(error) = self.storage.write(&hint, version.to_string().into()).and(removed) {
             streamkeeper_dataflow::notice::warn(format_args!(
                 "the commit succeeded, but the cleanup after it failed: {error}"
@@ -138,15 +139,17 @@ impl Catalog for HadoopCatalog {
     fn tables(&self, database: &str) -> OperatorResult<Vec<String>> {
         let mut tables = Vec::new();
         for name in self.storage.list(&self.directory(&[database])?, Kind::Directory)? {
-            tables.extend(self.newest(&self.directory(&[database, &name])?)?.map(|_| name));
+            tables.extend(self.latest_metadata_file(&self.directory(&[database, &name])?)?.map(|_| name));
         }
         Ok(tables)
     }
 
     fn load(&self, database: &str, name: &str, _: History) -> OperatorResult<Option<Table>> {
-        let Some(file) = self.newest(&self.directory(&[database, name])?)? else { return Ok(None) };
+        let Some(file) = self.latest_metadata_file(&self.directory(&[database, name])?)? else {
+            return Ok(None);
+        };
         let metadata = Metadata::parse_file(self.storage.read(&file)?)
-            .map_err(|why| OperatorError::fatal(format!("{file} cannot be read: {why}")))?;
+            .map_err(|reason| OperatorError::fatal(format!("{file} cannot be read: {reason}")))?;
         let (name, storage) = (format!("{database}.{name}"), self.storage.clone());
         Ok(Some(Table { name, metadata, file, storage, is_partial: false, token: None }))
     }
@@ -159,12 +162,12 @@ impl Catalog for HadoopCatalog {
             )));
         }
         let document = table.document(&uuid_text()?, &directory, SystemClock.now_ms());
-        let is_made =
-            self.newest(&directory)?.is_none() && self.write(&directory, 1, document.to_string().into())?;
-        if is_made {
-            self.tidy(&directory, 1, &[]);
+        let is_created = self.latest_metadata_file(&directory)?.is_none()
+            && self.write(&directory, 1, document.to_string().into())?;
+        if is_created {
+            self.clean_up_after_commit(&directory, 1, &[]);
         }
-        Ok(is_made)
+        Ok(is_created)
     }
 
     fn drop_table(&self, database: &str, name: &str) -> OperatorResult<()> {
@@ -180,11 +183,13 @@ impl Catalog for HadoopCatalog {
     ) -> OperatorResult<Option<usize>> {
         let directory = self.directory(&[database, name])?;
         let version = version_of(&base.file)
-            .ok_or_else(|| base.wrong("the name of its metadata file has no version number"))?
+            .ok_or_else(|| base.invalid("the name of its metadata file has no version number"))?
             + 1;
-        let (document, mut gone) = change.apply(base);
+        let (document, mut obsolete) = change.apply(base);
         let bytes = document.len();
-        // Where old metadata is deleted, the next number may be free again: but then the base is gone as well.
+
+        // If old metadata is deleted, the next version may be free again. But then the base file is missing
+        // too.
         if !self.storage.has(&base.file)? || !self.write(&directory, version, document)? {
             return Ok(None);
         }
@@ -193,15 +198,16 @@ impl Catalog for HadoopCatalog {
             .property("write.metadata.delete-after-commit.enabled")
             .is_some_and(|is| is.eq_ignore_ascii_case("true"))
         {
-            gone.clear();
+            obsolete.clear();
         } else if !self.storage.has(&base.file)? {
             return Ok(None);
         }
-        // A table that was copied names the files of its original.
+
+        // A copied table lists the original's files, so delete only within this table's directory.
         let own = |file: &String| Some(format!("{directory}/metadata/{}", file.rsplit('/').next()?));
-        let gone: Vec<String> =
-            gone.iter().filter(|file| version_of(file).is_some()).filter_map(own).collect();
-        self.tidy(&directory, version, &gone);
+        let obsolete: Vec<String> =
+            obsolete.iter().filter(|file| version_of(file).is_some()).filter_map(own).collect();
+        self.clean_up_after_commit(&directory, version, &obsolete);
         Ok(Some(bytes))
     }
 }

@@ -1,5 +1,5 @@
-//! Catalogs whose server stores only a pointer to each table's current metadata file. A commit writes the next
-//! file, and then swaps the pointer.
+//! Catalogs whose server stores only a pointer to each table's current metadata file. A commit writes the
+//! next file, and then swaps the pointer.
 //!
 //! Invariant: a metadata file is never deleted after a failed swap, which may have been applied nevertheless.
 
@@ -160,7 +160,7 @@ impl<M: Metastore> Catalog for MetastoreCatalog<M> {
     fn load(&self, database: &str, name: &str, _: History) -> OperatorResult<Option<Table>> {
         let Some(file) = self.metastore.pointer(database, name)?.metadata_file else { return Ok(None) };
         let mut metadata = Metadata::parse_file(self.storage.read(&file)?)
-            .map_err(|why| OperatorError::fatal(format!("{file} cannot be read: {why}")))?;
+            .map_err(|reason| OperatorError::fatal(format!("{file} cannot be read: {reason}")))?;
         Self::protect_shared_files(&mut metadata.properties);
 
         let name = format!("{database}.{name}");

@@ -3,7 +3,8 @@
 //! - `hadoop`: a catalog in a directory; `rest`: a REST catalog
 //! - `rest_client`: its HTTP requests, authenticated by `oauth` and `signer`
 //! - `vended`: the storage credentials that it returns with a table
-//! - `metastore`: catalogs that store the location of a metadata file: `glue`, with `glue_client`, and `nessie`
+//! - `metastore`: catalogs that store the location of a metadata file: `glue`, with `glue_client`, and
+//!   `nessie`
 //!
 //! Invariant: of two commits based on the same snapshot of a branch, at most one succeeds.
 
@@ -117,8 +118,8 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     needless("property-version"),
 ];
 
-/// Whether an option says how a catalog is reached, or where a table is in it, and is no property of the table.
-pub(super) fn is_of_catalog(name: &str) -> bool {
+/// Whether an option configures catalog access or locates the table, instead of being a table property.
+pub(super) fn is_catalog_option(name: &str) -> bool {
     OPTIONS.iter().any(|option| option.is(name))
         || [
             "catalog-",
@@ -168,25 +169,25 @@ pub(super) trait Catalog: Send + Sync {
 
     fn has_database(&self, database: &str) -> OperatorResult<bool>;
 
-    /// There may be one already.
+    /// Creates a database. Succeeds if it already exists.
     fn create_database(&self, database: &str, properties: &OptionMap) -> OperatorResult<()>;
 
-    /// Refuses one that is not empty.
+    /// Drops a database. Fails if it is not empty.
     fn drop_database(&self, database: &str) -> OperatorResult<()>;
 
     fn tables(&self, database: &str) -> OperatorResult<Vec<String>>;
 
     fn load(&self, database: &str, name: &str, history: History) -> OperatorResult<Option<Table>>;
 
-    /// False: there is one already.
+    /// Creates a table. Returns false if it already exists.
     fn create(&self, database: &str, name: &str, table: &NewTable) -> OperatorResult<bool>;
 
     /// A Hadoop catalog deletes the table's files. A REST catalog by default does not, as in Flink.
     fn drop_table(&self, database: &str, name: &str) -> OperatorResult<()>;
 
-    /// Applies an update, and returns the size of the new metadata in bytes; `None` if the table has changed since
-    /// `base` was loaded. After `None` or an error, a repeated request may still have applied the update: only
-    /// the table can tell.
+    /// Applies an update, and returns the size of the new metadata in bytes; `None` if the table has changed
+    /// since `base` was loaded. After `None` or an error, a repeated request may still have applied the
+    /// update: only the table can tell.
     fn commit(
         &self,
         database: &str,
@@ -206,7 +207,7 @@ fn warehouse(options: &OptionMap, base_dir: &Path) -> Result<Option<String>, Str
     Ok(Some(absolute.to_string_lossy().trim_end_matches('/').to_owned()))
 }
 
-/// The catalog of these options. Nobody is asked anything yet.
+/// Creates the catalog that the options describe, without contacting it.
 pub(super) fn of(options: &OptionMap, base_dir: &Path) -> Result<Arc<dyn Catalog>, String> {
     let get = |name: &str| options.get(name).map(String::as_str);
     let kind = match get("catalog-impl") {
@@ -221,6 +222,7 @@ pub(super) fn of(options: &OptionMap, base_dir: &Path) -> Result<Arc<dyn Catalog
         }
         None => get("catalog-type").unwrap_or("hive").to_ascii_lowercase(),
     };
+
     let base =
         get("base-namespace").into_iter().flat_map(|base| base.split('.')).map(str::to_owned).collect();
     match kind.as_str() {
@@ -244,7 +246,7 @@ pub(super) struct IcebergTableRef {
     catalog: Arc<dyn Catalog>,
     pub(super) database: String,
     pub(super) name: String,
-    /// The schema whose names the table of SQL has.
+    /// The id of the schema in which the SQL table's column names are resolved.
     pub(super) schema: Option<i32>,
 }
 
@@ -254,9 +256,9 @@ impl IcebergTableRef {
     }
 
     pub(super) fn of(table: &TableDescriptor, options: &Options<'_>) -> Result<Self, ConnectorError> {
-        let wrong = |why| ConnectorError::invalid(format!("table `{}`: {why}", table.name));
-        let catalog = of(&options.rest(), &table.base_dir).map_err(wrong)?;
-        // Any name may be a property's, so that a slip would go unnoticed.
+        let invalid = |reason| ConnectorError::invalid(format!("table `{}`: {reason}", table.name));
+        let catalog = of(&options.rest(), &table.base_dir).map_err(invalid)?;
+        // Any unknown option becomes a table property, so a typo would otherwise go unnoticed.
         let letters = |name: &str| name.to_ascii_lowercase().replace(['-', '_', '.'], "");
         for known in
             super::CONNECTOR.options.iter().copied().flatten().filter(|known| !known.name.ends_with('*'))
@@ -267,6 +269,7 @@ impl IcebergTableRef {
                 options.warn(format_args!("unknown option '{near}'; did you mean '{}'?", known.name));
             }
         }
+
         for name in ignored_options(&table.options) {
             options.warn(format_args!("the storage option '{name}' is not supported, and has no effect"));
         }
@@ -286,11 +289,11 @@ impl IcebergTableRef {
     }
 
     /// Another table of the same catalog.
-    pub(super) fn beside(&self, database: &str, name: &str) -> Self {
+    pub(super) fn sibling(&self, database: &str, name: &str) -> Self {
         Self { database: database.to_owned(), name: name.to_owned(), ..self.clone() }
     }
 
-    /// For a person.
+    /// A human-readable name of the table.
     pub(super) fn description(&self) -> String {
         format!("iceberg {}.{}", self.database, self.name)
     }
@@ -310,7 +313,7 @@ impl IcebergTableRef {
         self.catalog.load(&self.database, &self.name, History::Heads)
     }
 
-    /// Makes the table and its database, unless they are there.
+    /// Loads the table, first creating it and its database if they do not exist.
     pub(super) fn load_or_create(
         &self,
         new: impl FnOnce() -> Result<NewTable, String>,
@@ -318,9 +321,11 @@ impl IcebergTableRef {
         if let Some(table) = self.find()? {
             return Ok(table);
         }
-        // A catalog has told of it, so somebody has dropped it since.
+        // A schema id means that the table came from a catalog and has since been dropped. Do not recreate
+        // it.
         if self.schema.is_none() {
-            let new = new().map_err(|why| OperatorError::fatal(format!("{}: {why}", self.description())))?;
+            let new =
+                new().map_err(|reason| OperatorError::fatal(format!("{}: {reason}", self.description())))?;
             if !self.catalog.has_database(&self.database)? {
                 self.catalog.create_database(&self.database, &OptionMap::new())?;
             }
@@ -329,7 +334,7 @@ impl IcebergTableRef {
         self.load(History::Heads)
     }
 
-    /// As [`Catalog::commit`].
+    /// Commits an update to this table; see [`Catalog::commit`].
     pub(super) fn commit(&self, base: &Table, update: Update<'_>) -> OperatorResult<Option<usize>> {
         self.catalog.commit(&self.database, &self.name, base, MetadataChange::Update(update))
     }

@@ -155,6 +155,7 @@ impl Nessie {
             "commitMeta": {"message": format!("{verb} {}", names.join(".")), "properties": {"application-type": "iceberg"}},
             "operations": [operation],
         });
+
         let url = format!(
             "{}/trees/{}/history/commit",
             self.client.uri,

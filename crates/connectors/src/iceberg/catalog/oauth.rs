@@ -66,6 +66,7 @@ impl OAuthSession {
         {
             return Ok(token.value.clone());
         }
+
         let requested = Instant::now();
         let response = match (request(), valid) {
             (Err(error), Some(token)) => {
@@ -77,6 +78,7 @@ impl OAuthSession {
         let value = response["access_token"].as_str().map(str::to_owned).ok_or_else(|| {
             OperatorError::fatal("the OAuth server's response has no access_token; check 'oauth2-server-uri'")
         })?;
+
         // Some servers send the number as a string.
         let seconds = &response["expires_in"];
         let seconds = seconds.as_u64().or_else(|| seconds.as_str()?.parse().ok());

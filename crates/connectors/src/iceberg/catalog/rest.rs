@@ -19,19 +19,19 @@ use crate::api::connector::OptionMap;
 pub(super) struct RestCatalog {
     client: Arc<RestClient>,
     base: Vec<String>,
-    purges: bool,
+    purges_on_drop: bool,
 }
 
 impl RestCatalog {
     pub(super) fn new(options: &OptionMap, base: Vec<String>) -> Result<Self, String> {
-        let purges = match options.get("rest.purge-on-drop") {
+        let purges_on_drop = match options.get("rest.purge-on-drop") {
             Some(text) => text
                 .to_ascii_lowercase()
                 .parse()
                 .map_err(|_| "'rest.purge-on-drop' must be 'true' or 'false'")?,
             None => false,
         };
-        Ok(Self { client: Arc::new(RestClient::new(options)?), base, purges })
+        Ok(Self { client: Arc::new(RestClient::new(options)?), base, purges_on_drop })
     }
 
     /// `None`: the resource does not exist.
@@ -83,12 +83,12 @@ impl RestCatalog {
         )))
     }
 
-    fn levels<'a>(&'a self, database: &'a str) -> Vec<&'a str> {
+    fn namespace_levels<'a>(&'a self, database: &'a str) -> Vec<&'a str> {
         self.base.iter().map(String::as_str).chain([database]).collect()
     }
 
     fn namespace(&self, database: &str) -> String {
-        format!("namespaces/{}", encode_component(&self.levels(database).join("\u{1f}")))
+        format!("namespaces/{}", encode_component(&self.namespace_levels(database).join("\u{1f}")))
     }
 
     fn table(&self, database: &str, name: &str) -> String {
@@ -109,7 +109,7 @@ impl Catalog for RestCatalog {
     }
 
     fn create_database(&self, database: &str, properties: &OptionMap) -> OperatorResult<()> {
-        let body = json!({"namespace": self.levels(database), "properties": properties});
+        let body = json!({"namespace": self.namespace_levels(database), "properties": properties});
         self.post("create the namespace", "namespaces", &body, None).map(drop)
     }
 
@@ -126,7 +126,8 @@ impl Catalog for RestCatalog {
         let path = self.table(database, name);
         let Some((json, fields)) = self.client.load_table(&path, history)? else { return Ok(None) };
         let name = format!("{database}.{name}");
-        let unreadable = |why| OperatorError::fatal(format!("Iceberg table `{name}` cannot be read: {why}"));
+        let unreadable =
+            |reason| OperatorError::fatal(format!("Iceberg table `{name}` cannot be read: {reason}"));
         let metadata = Metadata::parse(&json).map_err(unreadable)?;
         Ok(Some(Table {
             storage: table_storage(&self.client, &path, &metadata.uuid, &fields)?,
@@ -175,7 +176,7 @@ impl Catalog for RestCatalog {
     }
 
     fn drop_table(&self, database: &str, name: &str) -> OperatorResult<()> {
-        let query = if self.purges { "?purgeRequested=true" } else { "" };
+        let query = if self.purges_on_drop { "?purgeRequested=true" } else { "" };
         self.delete("drop the table", &format!("{}{query}", self.table(database, name)))
     }
 
@@ -190,7 +191,7 @@ impl Catalog for RestCatalog {
             MetadataChange::Update(update) => update.to_request(&base.metadata),
             MetadataChange::Schema(update) => update.to_request(&base.metadata),
         };
-        body["identifier"] = json!({"namespace": self.levels(database), "name": name});
+        body["identifier"] = json!({"namespace": self.namespace_levels(database), "name": name});
         self.post("apply the commit", &self.table(database, name), &body, base.token.as_deref())
     }
 }

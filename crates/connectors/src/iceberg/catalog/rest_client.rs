@@ -31,7 +31,7 @@ pub(super) struct RestClient {
     /// The server's URL, which contains no password.
     pub(super) uri: String,
     /// The user's options.
-    pub(super) given: OptionMap,
+    pub(super) user_options: OptionMap,
     /// The user's options, merged with the server's configuration on first use.
     configured: OnceLock<OptionMap>,
     oauth: Option<OAuthSession>,
@@ -53,6 +53,7 @@ impl RestClient {
                 ));
             }
         };
+
         let uri =
             options.get("uri").ok_or("the option 'uri' is missing: set it to the URL of the REST catalog")?;
         let http = Client::new(ClientSettings::new(TIMEOUT, trusting(None)), MAX_DOCUMENT_BYTES);
@@ -63,7 +64,7 @@ impl RestClient {
         let uri = uri.trim_end_matches('/').to_owned();
         Ok(Self {
             http,
-            given: options.clone(),
+            user_options: options.clone(),
             configured: OnceLock::new(),
             oauth: OAuthSession::of(options, &uri),
             signer: signs.then(|| RequestSigner::new(options)).transpose()?,
@@ -77,14 +78,16 @@ impl RestClient {
         if let Some(configured) = self.configured.get() {
             return Ok(configured);
         }
-        let warehouse =
-            self.given.get("warehouse").map(|name| format!("?warehouse={}", form::encode_component(name)));
+        let warehouse = self
+            .user_options
+            .get("warehouse")
+            .map(|name| format!("?warehouse={}", form::encode_component(name)));
         let url = format!("{}/v1/config{}", self.uri, warehouse.unwrap_or_default());
         let config =
             self.document("return its configuration", &self.authenticated(&Method::GET, &url, "", None)?)?;
         let all = texts(&config["defaults"])
             .into_iter()
-            .chain(self.given.clone())
+            .chain(self.user_options.clone())
             .chain(texts(&config["overrides"]));
         Ok(self.configured.get_or_init(|| all.collect()))
     }
@@ -116,9 +119,9 @@ impl RestClient {
             return Ok(None);
         }
         self.check("load the table", &response)?;
-        let invalid = |why: String| {
+        let invalid = |reason: String| {
             OperatorError::fatal(format!(
-                "the Iceberg catalog at {} returned an invalid table: {why}",
+                "the Iceberg catalog at {} returned an invalid table: {reason}",
                 self.uri
             ))
         };
@@ -175,7 +178,7 @@ impl RestClient {
     }
 
     fn service(&self) -> ServiceId {
-        ServiceId::new(&self.given)
+        ServiceId::new(&self.user_options)
     }
 
     /// Sends a request to an absolute URL.
@@ -187,8 +190,8 @@ impl RestClient {
         table_token: Option<&str>,
     ) -> OperatorResult<BufferedResponse> {
         let send = |token: Option<&str>| self.send(method, url, token, ("application/json", body));
-        let Some(oauth) = self.oauth.as_ref().filter(|_| table_token.is_none()) else {
-            return send(table_token.or(self.given.get("token").map(String::as_str)));
+        let (Some(oauth), None) = (&self.oauth, table_token) else {
+            return send(table_token.or(self.user_options.get("token").map(String::as_str)));
         };
         let request_token = || {
             let form = ("application/x-www-form-urlencoded", oauth.form.as_str());
@@ -210,13 +213,16 @@ impl RestClient {
         token: Option<&str>,
         content: (&str, &str),
     ) -> OperatorResult<BufferedResponse> {
-        let mut delays = RETRY_DELAYS_MS.iter().filter(|_| method == Method::GET);
+        let mut delays = RETRY_DELAYS_MS.iter();
         loop {
             let response = self.http.ask(self.build(method, url, token, content)?);
             let is_transient = response
                 .as_ref()
                 .map_or_else(RequestError::is_transient, |r| matches!(r.meaning(), ResponseClass::Again(_)));
-            if let Some(delay) = delays.next().filter(|_| is_transient) {
+            if is_transient
+                && method == Method::GET
+                && let Some(delay) = delays.next()
+            {
                 streamkeeper_dataflow::interrupt::sleep(Duration::from_millis(*delay))?;
                 continue;
             }
@@ -240,7 +246,7 @@ impl RestClient {
                 self.uri
             ))
         };
-        let options = self.configured.get().unwrap_or(&self.given).iter();
+        let options = self.configured.get().unwrap_or(&self.user_options).iter();
         let mut headers: Headers = options
             .filter_map(|(name, value)| {
                 Some((name.strip_prefix("header.")?.to_ascii_lowercase(), value.clone()))
@@ -250,9 +256,12 @@ impl RestClient {
         if let Some(token) = token {
             headers.entry("authorization".to_owned()).or_insert_with(|| format!("Bearer {token}"));
         }
+
         let uri: Uri = url.parse().map_err(|error| invalid(&error))?;
         // A separate OAuth server does not receive the AWS session token.
-        if let Some(signer) = self.signer.as_ref().filter(|_| url.starts_with(&format!("{}/v1/", self.uri))) {
+        if let Some(signer) = &self.signer
+            && url.starts_with(&format!("{}/v1/", self.uri))
+        {
             signer.sign(method, &uri, &mut headers, body)?;
         }
         let request = Request::builder().method(method).uri(uri);

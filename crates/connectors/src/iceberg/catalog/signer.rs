@@ -11,7 +11,7 @@ use crate::sigv4::{Headers, Signer, sha256};
 pub(super) struct RequestSigner {
     pub(super) region: String,
     service: String,
-    /// `None`: the process's credentials.
+    /// The configured credentials. `None` uses those of the process.
     keys: Option<AwsKeys>,
 }
 
@@ -24,6 +24,7 @@ impl RequestSigner {
             .or_else(|| variable("AWS_REGION"))
             .or_else(|| variable("AWS_DEFAULT_REGION"))
             .ok_or("SigV4 authentication requires a region: set 'client.region' or 'rest.signing-region'")?;
+
         let keys = match (get("rest.access-key-id"), get("rest.secret-access-key")) {
             (Some(key_id), Some(secret_key)) => {
                 Some(AwsKeys { key_id, secret_key, token: get("rest.session-token"), expires_ms: None })

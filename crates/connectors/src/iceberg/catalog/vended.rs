@@ -70,26 +70,31 @@ pub(super) fn table_storage(
         let (keys, mut options) = (keys_in(&vended), client.configured()?.clone());
         options.extend(vended);
         ignored.extend(
-            ignored_options(&options).filter(|name| !client.given.contains_key(*name)).map(str::to_owned),
+            ignored_options(&options)
+                .filter(|name| !client.user_options.contains_key(*name))
+                .map(str::to_owned),
         );
+
         let vendor = keys.map(|keys| {
             options.retain(|name, _| ![KEY_ID, SECRET_KEY, SESSION_TOKEN].contains(&name.as_str()));
             Arc::new(TableCredentials {
-                identity: format!("{:?}", (&client.given, path, table_uuid, &prefix)),
+                identity: format!("{:?}", (&client.user_options, path, table_uuid, &prefix)),
                 client: client.clone(),
                 path: path.to_owned(),
                 prefix: prefix.clone(),
                 initial: Mutex::new(Some(keys)),
             }) as Arc<dyn CredentialVendor>
         });
-        let settings = s3_settings(&options).map_err(|why| {
+
+        let settings = s3_settings(&options).map_err(|reason| {
             OperatorError::fatal(format!(
-                "the Iceberg catalog at {} sets an invalid option: {why}",
+                "the Iceberg catalog at {} sets an invalid option: {reason}",
                 client.uri
             ))
         })?;
         scopes.push(StorageScope { prefix, settings, vendor });
     }
+
     if !ignored.is_empty() && client.has_warned.set(()).is_ok() {
         ignored.sort_unstable();
         ignored.dedup();
@@ -114,6 +119,7 @@ impl CredentialVendor for TableCredentials {
         {
             return Ok(keys);
         }
+
         let loaded = self.client.load_table(&self.path, History::Heads).map_err(|error| {
             let kind = if error.is_recoverable() { ErrorKind::Other } else { ErrorKind::PermissionDenied };
             io::Error::new(kind, error.to_string())

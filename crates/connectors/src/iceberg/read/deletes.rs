@@ -30,17 +30,17 @@ type DeleteScope = Option<(i32, Partition)>;
 
 pub(super) struct Deletes {
     pub(super) snapshot: i64,
-    /// Each with its sequence number.
+    /// The delete files by scope, each with its sequence number.
     files: HashMap<DeleteScope, Vec<(i64, ContentFile)>>,
-    of_all: LoadedDeletes,
-    of_partition: Option<(DeleteScope, LoadedDeletes)>,
+    global: LoadedDeletes,
+    current_partition: Option<(DeleteScope, LoadedDeletes)>,
 }
 
 /// The contents of some delete files.
 #[derive(Default)]
 pub(in crate::iceberg) struct LoadedDeletes {
-    /// By the path of a file of rows and the sequence number of the deletes.
-    places: HashMap<String, Vec<(i64, RoaringTreemap)>>,
+    /// The position deletes by data file path, each with its sequence number.
+    positions: HashMap<String, Vec<(i64, RoaringTreemap)>>,
     keys: Vec<EqualityDeleteSet>,
 }
 
@@ -61,8 +61,8 @@ impl Deletes {
     pub(super) fn of(table: &Table, snapshot: i64) -> OperatorResult<Self> {
         let mut files: HashMap<DeleteScope, Vec<_>> = HashMap::new();
         for manifest in table.manifests(table.snapshot(snapshot)?)?.iter().filter(|m| m.has_deletes) {
-            let spec = table.metadata.spec_of(manifest.spec).map_err(|why| table.wrong(why))?;
-            table.live(manifest, |entry| {
+            let spec = table.metadata.spec_of(manifest.spec).map_err(|reason| table.invalid(reason))?;
+            table.for_each_live_entry(manifest, |entry| {
                 let ContentFile { content, path, format, partition, equality_ids, key_metadata, .. } =
                     entry.file;
                 let scope = (spec.is_partitioned() || content == Content::PositionDeletes)
@@ -78,54 +78,60 @@ impl Deletes {
                 files.entry(scope).or_default().push((entry.sequence, file));
             })?;
         }
-        let of_all = LoadedDeletes::of(table, files.get(&None))?;
-        Ok(Self { snapshot, files, of_all, of_partition: None })
+        let global = LoadedDeletes::of(table, files.get(&None))?;
+        Ok(Self { snapshot, files, global, current_partition: None })
     }
 
-    /// Goes to the partition of a task.
-    pub(super) fn turn_to(&mut self, table: &Table, task: &FileScanTask) -> OperatorResult<()> {
-        let is_of_it =
+    /// Loads the deletes of a task's partition, unless they are already loaded.
+    pub(super) fn load_partition(&mut self, table: &Table, task: &FileScanTask) -> OperatorResult<()> {
+        let is_task_partition =
             |(spec, partition): &(i32, Partition)| *spec == task.spec && *partition == task.partition;
-        if !self.of_partition.as_ref().is_some_and(|(scope, _)| scope.as_ref().is_some_and(is_of_it)) {
+        if !self
+            .current_partition
+            .as_ref()
+            .is_some_and(|(scope, _)| scope.as_ref().is_some_and(is_task_partition))
+        {
             let scope = Some((task.spec, task.partition.clone()));
-            self.of_partition = None;
+            self.current_partition = None;
             let loaded = LoadedDeletes::of(table, self.files.get(&scope))?;
-            self.of_partition = Some((scope, loaded));
+            self.current_partition = Some((scope, loaded));
         }
         Ok(())
     }
 
     fn keys(&self, task: &FileScanTask) -> impl Iterator<Item = &EqualityDeleteSet> {
-        let of_partition = self.of_partition.iter().flat_map(|(_, loaded)| &loaded.keys);
-        self.of_all.keys.iter().chain(of_partition).filter(|keys| keys.newest > task.sequence)
+        let current_partition = self.current_partition.iter().flat_map(|(_, loaded)| &loaded.keys);
+        self.global.keys.iter().chain(current_partition).filter(|keys| keys.newest > task.sequence)
     }
 
-    /// The columns that have to be read of a task's file to tell which rows are gone.
+    /// The key columns that must be read from a task's file to apply the equality deletes.
     pub(super) fn columns(&self, task: &FileScanTask) -> Vec<(Field, Column)> {
         self.keys(task).flat_map(|keys| keys.key.columns.clone()).collect()
     }
 
-    /// Which rows stay, of a chunk that has these columns behind its first `width`.
-    pub(super) fn kept(
+    /// Returns which rows of a chunk are not deleted. The key columns must follow its first `width` columns.
+    pub(super) fn live_rows(
         &self,
         task: &FileScanTask,
         chunk: &Chunk,
         mut width: usize,
     ) -> OperatorResult<BooleanArray> {
-        let mut kept = vec![true; chunk.rows];
-        for places in
-            self.of_partition.iter().flat_map(|(_, loaded)| loaded.positions(&task.path, task.sequence))
+        let mut is_live = vec![true; chunk.rows];
+        for positions in
+            self.current_partition.iter().flat_map(|(_, loaded)| loaded.positions(&task.path, task.sequence))
         {
-            (chunk.first..).zip(&mut kept).for_each(|(place, kept)| *kept &= !places.contains(place));
+            (chunk.first..)
+                .zip(&mut is_live)
+                .for_each(|(position, is_live)| *is_live &= !positions.contains(position));
         }
         for keys in self.keys(task) {
             let sequences = keys.sequences(&chunk.columns[width..width + keys.key.columns.len()])?;
             width += keys.key.columns.len();
-            for (sequence, kept) in sequences.into_iter().zip(&mut kept) {
-                *kept &= sequence <= task.sequence;
+            for (sequence, is_live) in sequences.into_iter().zip(&mut is_live) {
+                *is_live &= sequence <= task.sequence;
             }
         }
-        Ok(kept.into())
+        Ok(is_live.into())
     }
 }
 
@@ -148,7 +154,7 @@ impl LoadedDeletes {
             return self.add_keys(table, file, sequence);
         }
         for (path, positions) in read_positions(table, file)? {
-            self.places.entry(path).or_default().push((sequence, positions));
+            self.positions.entry(path).or_default().push((sequence, positions));
         }
         Ok(())
     }
@@ -170,7 +176,7 @@ impl LoadedDeletes {
 
         let keys = &mut self.keys[at];
         keys.newest = keys.newest.max(sequence);
-        let mut reader = DataFileReader::whole(table, &file.path, &keys.key.columns)?;
+        let mut reader = DataFileReader::open_whole(table, &file.path, &keys.key.columns)?;
         while let Some(chunk) = reader.next()? {
             interrupt::check()?;
             let rows = keys.key.converter.convert_columns(&chunk.columns)?;
@@ -185,7 +191,7 @@ impl LoadedDeletes {
         path: &str,
         sequence: i64,
     ) -> impl Iterator<Item = &'a RoaringTreemap> + use<'a> {
-        let files = self.places.get(path).into_iter().flatten();
+        let files = self.positions.get(path).into_iter().flatten();
         files.filter(move |(deleted_at, _)| *deleted_at >= sequence).map(|(_, positions)| positions)
     }
 
@@ -215,19 +221,20 @@ pub(in crate::iceberg) fn read_positions(
     file: &ContentFile,
 ) -> OperatorResult<HashMap<String, RoaringTreemap>> {
     check_readable(table, file)?;
-    let mut rows = DataFileReader::whole(table, &file.path, &lossless_fields(table, position_columns())?)?;
+    let mut rows =
+        DataFileReader::open_whole(table, &file.path, &lossless_fields(table, position_columns())?)?;
     let mut found: HashMap<String, RoaringTreemap> = HashMap::new();
     while let Some(Chunk { columns, .. }) = rows.next()? {
         if columns.iter().any(|column| column.null_count() > 0) {
             return Err(
-                table.wrong(format!("position delete file {} has a NULL file path or position", file.path))
+                table.invalid(format!("position delete file {} has a NULL file path or position", file.path))
             );
         }
-        let (paths, places) = (columns[0].as_string::<i32>(), columns[1].as_primitive::<Int64Type>());
-        for (path, place) in paths.iter().flatten().zip(places.values()) {
+        let (paths, positions) = (columns[0].as_string::<i32>(), columns[1].as_primitive::<Int64Type>());
+        for (path, position) in paths.iter().flatten().zip(positions.values()) {
             match found.get_mut(path) {
-                Some(known) => drop(known.insert(*place as u64)),
-                None => drop(found.insert(path.to_owned(), RoaringTreemap::from([*place as u64]))),
+                Some(known) => drop(known.insert(*position as u64)),
+                None => drop(found.insert(path.to_owned(), RoaringTreemap::from([*position as u64]))),
             }
         }
     }
@@ -249,7 +256,7 @@ impl KeyColumns {
             |id: &i32| schemas().flat_map(|schema| &schema.columns).find(|column| column.id == *id).cloned();
         let columns: Option<Vec<Column>> = file.equality_ids.iter().map(column).collect();
         let columns = columns.filter(|columns| !columns.is_empty()).ok_or_else(|| {
-            table.wrong(format!(
+            table.invalid(format!(
                 "{} has equality deletes on nested fields, which is not supported: compact the table \
                  (rewrite_data_files in Spark)",
                 file.path

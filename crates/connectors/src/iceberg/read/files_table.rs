@@ -132,6 +132,7 @@ fn partitions(table: &Metadata, files: &[ContentFile]) -> Result<Option<ArrayRef
     if fields.is_empty() {
         return Ok(None);
     }
+
     let mut arrays = Vec::new();
     for (column, field) in columns.iter().zip(&fields) {
         let data_type = field.data_type.to_arrow();

@@ -30,7 +30,7 @@ impl ReadPosition {
     }
 
     /// Fills in a sequence number that an earlier release did not store, where the table shows it.
-    fn completed(self, table: &Metadata) -> Self {
+    fn with_known_sequence(self, table: &Metadata) -> Self {
         match self.snapshot {
             _ if self.sequence.is_some() => self,
             Some(id) => table.find(id).map_or(self, Self::after),
@@ -41,9 +41,13 @@ impl ReadPosition {
     /// Whether the metadata shows that no snapshot has expired between this position and `oldest`.
     fn directly_precedes(self, oldest: &Snapshot, table: &Metadata) -> bool {
         let is_retained = self.snapshot.is_some_and(|id| table.find(id).is_some());
-        match self.sequence.filter(|_| oldest.parent.is_none() && !is_retained) {
+        if oldest.parent.is_some() || is_retained {
+            return false;
+        }
+        match self.sequence {
             Some(sequence) if oldest.sequence > 0 => !table.has_expired_between(sequence, oldest.sequence),
-            // Format version 1 has no sequence numbers, but the totals show whether the table was empty before.
+            // Format version 1 has no sequence numbers, but the totals show whether the table was empty
+            // before.
             Some(sequence) if self.snapshot.is_none() => {
                 let summary = oldest.summary();
                 let count = |name: &str| summary.get(name).map_or("0", String::as_str);
@@ -73,7 +77,7 @@ pub(super) fn snapshots_after(
     position: ReadPosition,
     end: Option<i64>,
 ) -> OperatorResult<Vec<&Snapshot>> {
-    let (metadata, position) = (&table.metadata, position.completed(&table.metadata));
+    let (metadata, position) = (&table.metadata, position.with_known_sequence(&table.metadata));
     let mut unread: Vec<_> =
         metadata.ancestors(end).take_while(|s| Some(s.id) != position.snapshot).collect();
     unread.reverse();
@@ -81,7 +85,7 @@ pub(super) fn snapshots_after(
     let is_read = |snapshot: &Snapshot| {
         snapshot.sequence > 0 && position.sequence.is_some_and(|sequence| snapshot.sequence <= sequence)
     };
-    let why = match unread.first() {
+    let reason = match unread.first() {
         None if end == position.snapshot => return Ok(unread),
         Some(oldest) if oldest.parent.is_some() && oldest.parent == position.snapshot => return Ok(unread),
         Some(oldest) if !is_read(oldest) => {
@@ -106,5 +110,5 @@ pub(super) fn snapshots_after(
         }
         _ => format!("{start} is not an ancestor of the latest snapshot: the table was rolled back"),
     };
-    Err(table.wrong(format!("{why}. Start the job without its state, at another 'start-snapshot-id'")))
+    Err(table.invalid(format!("{reason}. Start the job without its state, at another 'start-snapshot-id'")))
 }

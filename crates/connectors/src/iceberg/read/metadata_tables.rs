@@ -140,7 +140,7 @@ impl MetadataSource {
         let columns = self.kind.columns(&table.metadata);
         let project = |field: &Field| {
             let at = columns.iter().position(|known| known.name == field.name).ok_or_else(|| {
-                table.wrong(format!("the {} table has no column `{}`", self.kind.suffix(), field.name))
+                table.invalid(format!("the {} table has no column `{}`", self.kind.suffix(), field.name))
             })?;
             Ok(held(&values[at], &field.data_type)?)
         };
@@ -178,10 +178,13 @@ impl MetadataReader {
             none => {
                 let table = self.source.base.load(History::All)?;
                 if snapshot.is_none() {
-                    let range =
-                        self.source.selection.span(&table.metadata).map_err(|why| table.wrong(why))?;
+                    let range = self
+                        .source
+                        .selection
+                        .resolve_range(&table.metadata)
+                        .map_err(|reason| table.invalid(reason))?;
                     let SnapshotRange::Whole(selected) = range else {
-                        return Err(table.wrong("the $files table does not support incremental reads"));
+                        return Err(table.invalid("the $files table does not support incremental reads"));
                     };
                     snapshot = selected;
                 }
@@ -192,7 +195,7 @@ impl MetadataReader {
         };
         let Some(manifest) = manifests.get(next) else { return Ok(None) };
         let mut files = Vec::new();
-        table.live(manifest, |entry| files.push(entry.file))?;
+        table.for_each_live_entry(manifest, |entry| files.push(entry.file))?;
         let batch = self.source.batch(table, &files_table::values(&table.metadata, &files)?)?;
         Ok(Some((batch, serde_json::to_vec(&(snapshot, next + 1)).map_err(OperatorError::fatal)?)))
     }

@@ -71,16 +71,16 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
 
 /// The parameters of a scan: table, snapshots, projection and filters.
 struct IcebergScanConfig {
-    place: IcebergTableRef,
-    choice: SnapshotSelection,
-    /// All that are declared, and which of them are read.
+    table_ref: IcebergTableRef,
+    selection: SnapshotSelection,
+    /// All declared columns. `projection` selects those to read.
     columns: Vec<Field>,
     projection: Vec<usize>,
     filters: Vec<Filter>,
-    /// `None`: the rows end.
+    /// The polling interval of a streaming read, or `None` for a bounded read.
     interval: Option<Duration>,
     split_bytes: u64,
-    /// Somebody waits for event time, which a reader without files would hold back.
+    /// Whether to use a single reader, because a reader without files would hold back the watermark.
     in_order: bool,
 }
 
@@ -92,19 +92,24 @@ pub(super) fn table_source(
     options: &Options<'_>,
 ) -> Result<ScanTable, ConnectorError> {
     options.refuse("watermark-column", "declare a WATERMARK, in a TEMPORARY table that is LIKE this one")?;
-    let place = IcebergTableRef::of(table, options)?;
-    if let Some((base, kind)) = MetadataTable::of(&place.name) {
-        let wanted = request.projection.iter().map(|at| table.columns[*at].clone()).collect();
+    let table_ref = IcebergTableRef::of(table, options)?;
+    if let Some((base, kind)) = MetadataTable::of(&table_ref.name) {
+        let fields = request.projection.iter().map(|at| table.columns[*at].clone()).collect();
         let selection = SnapshotSelection::of(&table.name, options, false)?;
-        let source =
-            Arc::new(MetadataSource::new(kind, place.beside(&place.database, base), selection, wanted));
-        return Ok(ScanTable { description: place.description(), source });
+        let source = Arc::new(MetadataSource::new(
+            kind,
+            table_ref.sibling(&table_ref.database, base),
+            selection,
+            fields,
+        ));
+        return Ok(ScanTable { description: table_ref.description(), source });
     }
+
     let streams = options.bool("streaming", false)?;
     let interval = options.duration("monitor-interval", Duration::from_secs(60))?;
-    let wish = IcebergScanConfig {
-        place,
-        choice: SnapshotSelection::of(&table.name, options, streams)?,
+    let config = IcebergScanConfig {
+        table_ref,
+        selection: SnapshotSelection::of(&table.name, options, streams)?,
         columns: table.columns.clone(),
         projection: request.projection.clone(),
         filters: request.filters.clone(),
@@ -112,7 +117,10 @@ pub(super) fn table_source(
         split_bytes: options.memory_size("split-size", 128 << 20)?.max(1),
         in_order: table.in_order,
     };
-    Ok(ScanTable { description: wish.place.description(), source: Arc::new(IcebergSource(Arc::new(wish))) })
+    Ok(ScanTable {
+        description: config.table_ref.description(),
+        source: Arc::new(IcebergSource(Arc::new(config))),
+    })
 }
 
 impl Source<RecordBatch> for IcebergSource {
@@ -124,13 +132,13 @@ impl Source<RecordBatch> for IcebergSource {
         if let Some(restored) = restored {
             return Ok(Box::new(SplitQueue::restored(restored)?));
         }
-        let wish = &self.0;
-        let scan = Scan::new(wish)?;
+        let config = &self.0;
+        let scan = Scan::new(config)?;
         let table = &scan.table;
-        let span = wish.choice.span(&table.metadata).map_err(|why| table.wrong(why))?;
-        let works: Vec<IcebergSplit> = match wish.interval {
+        let span = config.selection.resolve_range(&table.metadata).map_err(|reason| table.invalid(reason))?;
+        let payloads: Vec<IcebergSplit> = match config.interval {
             Some(_) => {
-                let shares = if wish.in_order { 1 } else { parallelism as u64 };
+                let shares = if config.in_order { 1 } else { parallelism as u64 };
                 (0..shares)
                     .map(|share| IcebergSplit::Follow(StreamingSplit::new(span, share, shares)))
                     .collect()
@@ -138,13 +146,15 @@ impl Source<RecordBatch> for IcebergSource {
             None => {
                 let tasks = scan.tasks_of(span)?.into_iter();
                 tasks
-                    .flat_map(|task| task.parts(wish.split_bytes))
+                    .flat_map(|task| task.parts(config.split_bytes))
                     .map(|task| IcebergSplit::File(task, None))
                     .collect()
             }
         };
-        let splits =
-            works.into_iter().enumerate().map(|(at, work)| work.split(at.to_string(), &table.metadata.uuid));
+        let splits = payloads
+            .into_iter()
+            .enumerate()
+            .map(|(at, state)| state.split(at.to_string(), &table.metadata.uuid));
         Ok(Box::new(SplitQueue(splits.collect::<OperatorResult<_>>()?)))
     }
 

@@ -32,18 +32,18 @@ pub(super) struct FileScanTask {
     pub(super) spec: i32,
     pub(super) partition: Partition,
     pub(super) sequence: i64,
-    /// The snapshot whose deletes count, if it has any.
+    /// The snapshot whose delete files apply, if it has any.
     pub(super) deletes: Option<i64>,
-    /// Which of how many equal shares of its row groups.
+    /// The index and the total number of the equal parts into which the file's row groups are divided.
     pub(super) part: (usize, usize),
 }
 
 /// A table, with the query's columns resolved against its schema.
 pub(super) struct Scan {
     pub(super) table: Table,
-    /// Those that are read: as they are declared, and as they are stored.
+    /// The projected columns, each as its SQL field and its Iceberg column.
     pub(super) columns: Vec<(Field, Column)>,
-    /// By indices into `columns`.
+    /// The pushed-down filters, whose columns are indices into `columns`.
     pub(super) filters: Vec<Filter>,
     ranges: Vec<ColumnRange>,
 }
@@ -62,20 +62,21 @@ impl FileScanTask {
         }
     }
 
-    pub(super) fn parts(self, most_bytes: u64) -> impl Iterator<Item = Self> {
-        let count = self.bytes.div_ceil(most_bytes).clamp(1, MAX_PARTS) as usize;
+    pub(super) fn parts(self, max_bytes: u64) -> impl Iterator<Item = Self> {
+        let count = self.bytes.div_ceil(max_bytes).clamp(1, MAX_PARTS) as usize;
         (0..count).map(move |at| Self { part: (at, count), ..self.clone() })
     }
 
-    /// Where it stands among those of a snapshot. With deletes a partition is read in one go, since they are kept for one at a time.
+    /// The task's sort key within a snapshot. With deletes, tasks are grouped by partition, because only one
+    /// partition's deletes are loaded at a time.
     pub(super) fn order(&self) -> (Option<(i32, &Partition)>, i64, &str) {
         (self.deletes.map(|_| (self.spec, &self.partition)), self.sequence, &self.path)
     }
 }
 
-/// Refuses a file that cannot be read.
+/// Rejects a file that is encrypted or in an unsupported format.
 pub(super) fn check_readable(table: &Table, file: &ContentFile) -> OperatorResult<()> {
-    let why = match file.format.to_ascii_uppercase().as_str() {
+    let reason = match file.format.to_ascii_uppercase().as_str() {
         "PARQUET" if file.key_metadata.is_none() => return Ok(()),
         "PARQUET" => "is encrypted, which is not supported".to_owned(),
         "PUFFIN" => "has deletion vectors (format version 3), which are not supported: compact the table \
@@ -86,24 +87,24 @@ pub(super) fn check_readable(table: &Table, file: &ContentFile) -> OperatorResul
              'parquet' and rewrite it (rewrite_data_files in Spark)"
         ),
     };
-    Err(table.wrong(format!("{} {why}", file.path)))
+    Err(table.invalid(format!("{} {reason}", file.path)))
 }
 
 impl Scan {
     /// Loads the table.
-    pub(super) fn new(wish: &IcebergScanConfig) -> OperatorResult<Self> {
-        let table = wish.place.load(History::All)?;
-        let schema = table.schema(wish.place.schema);
-        let fields = wish.projection.iter().map(|at| &wish.columns[*at]);
-        let columns = fields.map(|field| Ok((field.clone(), table.declared(schema, field)?.clone())));
+    pub(super) fn new(config: &IcebergScanConfig) -> OperatorResult<Self> {
+        let table = config.table_ref.load(History::All)?;
+        let schema = table.schema(config.table_ref.schema);
+        let fields = config.projection.iter().map(|at| &config.columns[*at]);
+        let columns = fields.map(|field| Ok((field.clone(), table.declared_column(schema, field)?.clone())));
         let columns: Vec<_> = columns.collect::<OperatorResult<_>>()?;
-        let of_read = |filter: &Filter| {
+        let project_filter = |filter: &Filter| {
             Some(Filter {
-                column: wish.projection.iter().position(|at| *at == filter.column)?,
+                column: config.projection.iter().position(|at| *at == filter.column)?,
                 ..filter.clone()
             })
         };
-        let filters: Vec<Filter> = wish.filters.iter().filter_map(of_read).collect();
+        let filters: Vec<Filter> = config.filters.iter().filter_map(project_filter).collect();
         let ranges =
             filters.iter().filter_map(|filter| ColumnRange::of(filter, &columns[filter.column].1)).collect();
         Ok(Self { table, columns, filters, ranges })
@@ -124,26 +125,27 @@ impl Scan {
         Ok(tasks)
     }
 
-    /// The files that a snapshot has, or else those that it has appended.
+    /// Plans all files of a snapshot if `is_whole` is set, and otherwise only those that it appended.
     pub(super) fn tasks(&self, snapshot: &Snapshot, is_whole: bool) -> OperatorResult<Vec<FileScanTask>> {
         let table = &self.table;
         if !is_whole && !is_append(table, snapshot) {
             return Ok(Vec::new());
         }
+
         let manifests = table.manifests(snapshot)?;
         let has_deletes = is_whole && manifests.iter().any(|m| m.has_deletes && m.has_live_files());
         let mut tasks = Vec::new();
         let is_read =
             |m: &&Manifest| !m.has_deletes && (is_whole || m.snapshot == snapshot.id && m.has_added_files());
         for manifest in manifests.iter().filter(is_read) {
-            let spec = table.metadata.spec_of(manifest.spec).map_err(|why| table.wrong(why))?;
+            let spec = table.metadata.spec_of(manifest.spec).map_err(|reason| table.invalid(reason))?;
             if !self.ranges.iter().all(|range| range.may_be_listed(manifest, spec)) {
                 continue;
             }
             let mut readable = Ok(());
-            table.live(manifest, |entry| {
-                let is_of_it = is_whole || entry.status == Status::Added && entry.snapshot == snapshot.id;
-                if is_of_it
+            table.for_each_live_entry(manifest, |entry| {
+                let is_selected = is_whole || entry.status == Status::Added && entry.snapshot == snapshot.id;
+                if is_selected
                     && readable.is_ok()
                     && self.ranges.iter().all(|range| range.may_be_in(&entry.file, spec))
                 {
@@ -163,7 +165,7 @@ impl Scan {
     fn check_count(&self, tasks: &[FileScanTask]) -> OperatorResult<()> {
         match tasks.len() {
             ..=MAX_FILES => Ok(()),
-            _ => Err(self.table.wrong(format!(
+            _ => Err(self.table.invalid(format!(
                 "the scan would read more than {MAX_FILES} files: select fewer partitions, or \
                  compact the table (rewrite_data_files in Spark)"
             ))),

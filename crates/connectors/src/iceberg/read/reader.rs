@@ -28,7 +28,7 @@ use super::snapshot_selection::SnapshotRange;
 /// The payload of a split. It is stored in checkpoints, so the order of variants and fields must not change.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) enum IcebergSplit {
-    /// With the position in it, once it is begun.
+    /// A file task, with its read position once reading has started.
     File(FileScanTask, Option<u64>),
     Follow(StreamingSplit),
 }
@@ -39,9 +39,9 @@ pub(super) struct StreamingSplit {
     shares: u64,
     /// The last snapshot that was read to its end.
     behind: Option<i64>,
-    /// The one that is being read, and whether all its files are, or those that it has appended.
+    /// The snapshot being read, and whether all its files are read or only the appended ones.
     within: Option<(i64, bool)>,
-    /// The last of these files that was begun, and the position in it.
+    /// The last file of that snapshot that was started, and the position in it.
     at: Option<(FileScanTask, u64)>,
     /// The sequence number of [`ReadPosition`]. It follows the other fields in the payload, where earlier
     /// releases neither write nor read it.
@@ -60,7 +60,7 @@ impl StreamingSplit {
 }
 
 impl IcebergSplit {
-    /// `table`: its UUID.
+    /// Serializes the split. `table` is the table's UUID.
     pub(super) fn split(&self, id: String, table: &str) -> OperatorResult<Split> {
         let sequence = if let Self::Follow(follow) = self { follow.sequence } else { None };
         let payload = postcard::to_allocvec(&(table, self, sequence));
@@ -87,9 +87,9 @@ pub(super) struct Reader {
 
 /// Opens data files for all splits of a reader.
 struct DataFileOpener {
-    wish: Arc<IcebergScanConfig>,
+    config: Arc<IcebergScanConfig>,
     schema: SchemaRef,
-    /// As the table was when it was last looked at.
+    /// The scan of the table as it was last loaded.
     scan: Option<Scan>,
     deletes: Option<Deletes>,
 }
@@ -97,9 +97,10 @@ struct DataFileOpener {
 struct ActiveSplit {
     id: String,
     table: String,
-    work: IcebergSplit,
+    state: IcebergSplit,
     rows: Option<DataFileReader>,
-    /// Of a stream: the files that are left of its snapshot, once they are known; the snapshots behind that; and when to look for more.
+    /// For a streaming split: the remaining files of the current snapshot, once planned. `snapshots` has the
+    /// later snapshots, and `due_ms` is the time of the next poll.
     tasks: Option<VecDeque<FileScanTask>>,
     snapshots: VecDeque<i64>,
     due_ms: Timestamp,
@@ -109,8 +110,8 @@ struct ActiveSplit {
 
 enum SplitPoll {
     Rows(RecordBatch),
-    /// Something was done that gave no rows.
-    On,
+    /// The split made progress without producing rows.
+    Progress,
     Wait(Timestamp),
     End,
 }
@@ -119,9 +120,9 @@ impl DataFileOpener {
     fn scan(&mut self, table: &str) -> OperatorResult<&Scan> {
         let scan = match self.scan.take() {
             Some(scan) => scan,
-            None => Scan::new(&self.wish)?,
+            None => Scan::new(&self.config)?,
         };
-        scan.table.check_same(table)?;
+        scan.table.check_uuid(table)?;
         Ok(self.scan.insert(scan))
     }
 
@@ -132,16 +133,17 @@ impl DataFileOpener {
         rows: &mut Option<DataFileReader>,
         position: Option<u64>,
     ) -> OperatorResult<Option<RecordBatch>> {
-        let (known, schema) = (self.deletes.take(), self.schema.clone());
+        let (cached, schema) = (self.deletes.take(), self.schema.clone());
         let scan = self.scan(table)?;
         let mut deletes = match task.deletes {
-            Some(snapshot) if known.as_ref().is_none_or(|known| known.snapshot != snapshot) => {
+            Some(snapshot) if cached.as_ref().is_none_or(|cached| cached.snapshot != snapshot) => {
                 Some(Deletes::of(&scan.table, snapshot)?)
             }
-            Some(_) => known,
+            Some(_) => cached,
             None => None,
         };
-        deletes.iter_mut().try_for_each(|deletes| deletes.turn_to(&scan.table, task))?;
+        deletes.iter_mut().try_for_each(|deletes| deletes.load_partition(&scan.table, task))?;
+
         let rows = match rows {
             Some(rows) => rows,
             None => {
@@ -151,14 +153,16 @@ impl DataFileOpener {
             }
         };
         self.deletes = deletes;
+
         let Some(mut chunk) = rows.next()? else { return Ok(None) };
         let width = schema.fields().len();
-        let kept = self.deletes.as_ref().map(|deletes| deletes.kept(task, &chunk, width)).transpose()?;
+        let is_live =
+            self.deletes.as_ref().map(|deletes| deletes.live_rows(task, &chunk, width)).transpose()?;
         chunk.columns.truncate(width);
         let options = RecordBatchOptions::new().with_row_count(Some(chunk.rows));
         let batch = RecordBatch::try_new_with_options(schema, chunk.columns, &options)?;
-        Ok(Some(match kept {
-            Some(kept) => filter_record_batch(&batch, &kept)?,
+        Ok(Some(match is_live {
+            Some(is_live) => filter_record_batch(&batch, &is_live)?,
             None => batch,
         }))
     }
@@ -166,7 +170,7 @@ impl DataFileOpener {
 
 impl ActiveSplit {
     fn step(&mut self, files: &mut DataFileOpener, now_ms: Timestamp) -> OperatorResult<SplitPoll> {
-        let follow = match &mut self.work {
+        let follow = match &mut self.state {
             IcebergSplit::Follow(follow) => follow,
             IcebergSplit::File(task, position) => {
                 let batch = files.read((&self.table, task), &mut self.rows, *position)?;
@@ -180,7 +184,7 @@ impl ActiveSplit {
                 if now_ms < self.due_ms {
                     return Ok(SplitPoll::Wait(self.due_ms));
                 }
-                let interval = files.wish.interval.ok_or_else(|| {
+                let interval = files.config.interval.ok_or_else(|| {
                     OperatorError::fatal(
                         "the job's state is from a streaming read, but the table is now read without \
                      'streaming' = 'true'",
@@ -193,7 +197,7 @@ impl ActiveSplit {
                     ReadPosition { snapshot: follow.behind, sequence: follow.sequence },
                 )?;
             }
-            return Ok(SplitPoll::On);
+            return Ok(SplitPoll::Progress);
         };
         let Some(tasks) = &mut self.tasks else {
             let scan = files.scan(&self.table)?;
@@ -205,12 +209,12 @@ impl ActiveSplit {
                     && follow.at.as_ref().is_none_or(|(at, _)| at.order() <= task.order())
             });
             self.tasks = Some(tasks.into());
-            return Ok(SplitPoll::On);
+            return Ok(SplitPoll::Progress);
         };
         let Some(task) = tasks.front() else {
             (follow.behind, follow.within, follow.at, self.tasks) = (Some(snapshot), None, None, None);
             follow.sequence = Some(self.tasks_sequence);
-            return Ok(SplitPoll::On);
+            return Ok(SplitPoll::Progress);
         };
         let position =
             follow.at.as_ref().filter(|(at, _)| at.path == task.path).map(|(_, position)| *position);
@@ -220,47 +224,49 @@ impl ActiveSplit {
             self.rows = None;
             tasks.pop_front();
         }
-        Ok(batch.map_or(SplitPoll::On, SplitPoll::Rows))
+        Ok(batch.map_or(SplitPoll::Progress, SplitPoll::Rows))
     }
 }
 
 impl DataFileOpener {
-    /// Reloads the table, and returns the snapshots after a position. Columns keep their ids, even if renamed.
+    /// Reloads the table, and returns the snapshots after a position. Columns keep their ids, even if
+    /// renamed.
     fn new_snapshots(&mut self, uuid: &str, position: ReadPosition) -> OperatorResult<VecDeque<i64>> {
         if let Some(scan) = &mut self.scan {
-            scan.table = self.wish.place.load(History::All)?;
+            scan.table = self.config.table_ref.load(History::All)?;
         }
-        let wish = self.wish.clone();
+        let config = self.config.clone();
         let table = &self.scan(uuid)?.table;
-        let found = snapshots_after(table, position, table.metadata.reference(&wish.choice.branch))?;
+        let found = snapshots_after(table, position, table.metadata.reference(&config.selection.branch))?;
         Ok(found.iter().map(|snapshot| snapshot.id).collect())
     }
 }
 
 impl Reader {
-    pub(super) fn new(wish: Arc<IcebergScanConfig>) -> Self {
-        let fields: Vec<Field> = wish.projection.iter().map(|at| wish.columns[*at].clone()).collect();
-        let files = DataFileOpener { schema: to_arrow_schema(&fields), wish, scan: None, deletes: None };
+    pub(super) fn new(config: Arc<IcebergScanConfig>) -> Self {
+        let fields: Vec<Field> = config.projection.iter().map(|at| config.columns[*at].clone()).collect();
+        let files = DataFileOpener { schema: to_arrow_schema(&fields), config, scan: None, deletes: None };
         Self { files, splits: VecDeque::new() }
     }
 }
 
 impl SourceReader<RecordBatch> for Reader {
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
-        let (table, work) = IcebergSplit::decode(&split.payload).map_err(|e| {
+        let (table, state) = IcebergSplit::decode(&split.payload).map_err(|e| {
             OperatorError::fatal(format!("the checkpoint contains a split that is not an Iceberg split: {e}"))
         })?;
-        if matches!(work, IcebergSplit::File(..)) && self.files.wish.interval.is_some() {
+        if matches!(state, IcebergSplit::File(..)) && self.files.config.interval.is_some() {
             return Err(OperatorError::fatal(
                 "the job's state is from a bounded read, but the table is now read with 'streaming' \
                  = 'true': start the job without its state",
             ));
         }
+
         let (rows, tasks, snapshots) = (None, None, VecDeque::new());
         self.splits.push_back(ActiveSplit {
             id: split.id,
             table,
-            work,
+            state,
             rows,
             tasks,
             snapshots,
@@ -276,16 +282,16 @@ impl SourceReader<RecordBatch> for Reader {
             let active = &mut self.splits[0];
             let step = active.step(&mut self.files, now_ms)?;
             let split = active.id.clone();
-            // A split has its turn to the end of a file or snapshot, so that few files are open.
+            // Rotate only at the end of a file or snapshot, so that few files are open at once.
             if active.rows.is_none()
                 && active.tasks.is_none()
-                && matches!(active.work, IcebergSplit::Follow(_))
+                && matches!(active.state, IcebergSplit::Follow(_))
             {
                 self.splits.rotate_left(1);
             }
             match step {
                 SplitPoll::Rows(batch) if batch.num_rows() > 0 => return Ok(Poll::Batch { split, batch }),
-                SplitPoll::Rows(_) | SplitPoll::On => return Ok(Poll::WaitUntil(now_ms)),
+                SplitPoll::Rows(_) | SplitPoll::Progress => return Ok(Poll::WaitUntil(now_ms)),
                 SplitPoll::Wait(until) => due_ms = Some(due_ms.map_or(until, |due| due.min(until))),
                 SplitPoll::End => {
                     self.splits.pop_front();
@@ -297,14 +303,14 @@ impl SourceReader<RecordBatch> for Reader {
     }
 
     fn has_unread(&self, split: &str) -> bool {
-        self.splits.iter().filter(|active| active.id == split).any(|active| match &active.work {
+        self.splits.iter().filter(|active| active.id == split).any(|active| match &active.state {
             IcebergSplit::File(..) => true,
             IcebergSplit::Follow(follow) => follow.within.is_some() || !active.snapshots.is_empty(),
         })
     }
 
     fn snapshot(&mut self) -> OperatorResult<Vec<Split>> {
-        self.splits.iter().map(|active| active.work.split(active.id.clone(), &active.table)).collect()
+        self.splits.iter().map(|active| active.state.split(active.id.clone(), &active.table)).collect()
     }
 }
 
@@ -313,7 +319,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_released_split_has_no_sequence_number() {
+    fn split_of_an_earlier_release_decodes_without_a_sequence_number() {
         let position = |payload: &[u8]| match IcebergSplit::decode(payload).expect("a split") {
             (table, IcebergSplit::Follow(follow)) => (table, follow.behind, follow.sequence),
             other => panic!("{other:?}"),

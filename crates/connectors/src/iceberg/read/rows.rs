@@ -19,7 +19,7 @@ use super::super::format::literal::Literal;
 use super::super::format::manifest::Entry;
 use super::super::format::partition::Transform;
 use super::super::format::schema::{Column, Type, items};
-use super::super::storage::shown;
+use super::super::storage::redacted;
 use super::super::table::Table;
 use super::plan::{FileScanTask, check_readable};
 
@@ -35,7 +35,8 @@ pub(in crate::iceberg) struct Chunk {
 
 pub(in crate::iceberg) struct DataFileReader {
     rows: ParquetRows,
-    /// Of each column its type, and the value of all rows if only the partition tells it.
+    /// Each column's type, and its constant value if the file lacks the column but the partition determines
+    /// it.
     columns: Vec<(ArrowType, Option<ArrayRef>)>,
 }
 
@@ -47,24 +48,26 @@ struct SchemaLevel<'a> {
 }
 
 impl<'a> SchemaLevel<'a> {
-    /// Files that were added to a table, not written for it, have no ids.
+    /// Finds a column by field id, or by name in imported files, which have no ids.
     fn find(self, column: &Column) -> Option<&'a FieldRef> {
         let id = |field: &FieldRef| field.metadata().get(PARQUET_FIELD_ID_META_KEY)?.parse::<i32>().ok();
         self.fields.iter().find(|field| match id(field) {
             Some(id) => id == column.id,
             None if self.mapping.is_null() => *field.name() == column.name,
-            None => items(&self.mapped(column)["names"]).iter().any(|name| name == field.name()),
+            None => items(&self.name_mapping_of(column)["names"]).iter().any(|name| name == field.name()),
         })
     }
 
-    fn mapped(self, column: &Column) -> &'a Value {
+    fn name_mapping_of(self, column: &Column) -> &'a Value {
         items(self.mapping).iter().find(|mapped| mapped["field-id"] == column.id).unwrap_or(&Value::Null)
     }
 
     /// A declared column with the names that the file has for it and its fields.
     fn field(self, declared: &Field, column: &Column) -> Result<Field, String> {
         match self.find(column) {
-            Some(found) => Ok(Field::new(found.name(), self.within(&declared.data_type, column, found)?)),
+            Some(found) => {
+                Ok(Field::new(found.name(), self.stored_type(&declared.data_type, column, found)?))
+            }
             None if column.has_default => Err(format!(
                 "column `{}` has an initial default (format version 3), which is not supported: \
                  rewrite the files that lack it (rewrite_data_files in Spark)",
@@ -74,7 +77,12 @@ impl<'a> SchemaLevel<'a> {
         }
     }
 
-    fn within(self, declared: &DataType, column: &Column, found: &'a FieldRef) -> Result<DataType, String> {
+    fn stored_type(
+        self,
+        declared: &DataType,
+        column: &Column,
+        found: &'a FieldRef,
+    ) -> Result<DataType, String> {
         let fields: &[FieldRef] = match found.data_type() {
             ArrowType::Struct(fields) => fields,
             ArrowType::List(item) => std::slice::from_ref(item),
@@ -84,10 +92,12 @@ impl<'a> SchemaLevel<'a> {
             },
             _ => &[],
         };
-        let (level, columns) =
-            (SchemaLevel { fields, mapping: &self.mapped(column)["fields"] }, column.data_type.inner());
+        let (level, columns) = (
+            SchemaLevel { fields, mapping: &self.name_mapping_of(column)["fields"] },
+            column.data_type.inner(),
+        );
         let part = |at: usize, declared: &DataType| match columns.get(at).zip(fields.get(at)) {
-            Some((column, found)) => level.within(declared, column, found).map(Box::new),
+            Some((column, found)) => level.stored_type(declared, column, found).map(Box::new),
             None => Ok(Box::new(declared.clone())),
         };
         let kind = match &declared.kind {
@@ -108,8 +118,8 @@ impl<'a> SchemaLevel<'a> {
 }
 
 impl DataFileReader {
-    /// All rows of a file of deletes.
-    pub(in crate::iceberg) fn whole(
+    /// Opens a delete file for reading all its rows.
+    pub(in crate::iceberg) fn open_whole(
         table: &Table,
         location: &str,
         columns: &[(Field, Column)],
@@ -127,14 +137,14 @@ impl DataFileReader {
         Self::of_task(table, &FileScanTask::of(entry), (columns, &[]), None)
     }
 
-    /// The rows of a task from a position on, less some that no filter lets pass.
+    /// Opens a task's file at a position. Rows that cannot match the filters may be skipped.
     pub(super) fn of_task(
         table: &Table,
         task: &FileScanTask,
-        wanted: (&[(Field, Column)], &[Filter]),
+        projection: (&[(Field, Column)], &[Filter]),
         position: Option<u64>,
     ) -> OperatorResult<Self> {
-        Self::open(table, &task.path, wanted, Some((task, position)))
+        Self::open(table, &task.path, projection, Some((task, position)))
     }
 
     fn open(
@@ -143,58 +153,62 @@ impl DataFileReader {
         (columns, filters): (&[(Field, Column)], &[Filter]),
         task: Option<(&FileScanTask, Option<u64>)>,
     ) -> OperatorResult<Self> {
-        let wrong = |why: &dyn std::fmt::Display| table.wrong(format!("{location}: {why}"));
-        let file = ParquetFile::open(&table.storage.path(location)?).map_err(|error| shown(&error))?;
-        let schema = parquet_to_arrow_schema(file.schema(), None).map_err(|error| wrong(&error))?;
+        let invalid = |reason: &dyn std::fmt::Display| table.invalid(format!("{location}: {reason}"));
+        let file = ParquetFile::open(&table.storage.path(location)?).map_err(|error| redacted(&error))?;
+        let schema = parquet_to_arrow_schema(file.schema(), None).map_err(|error| invalid(&error))?;
         let mapping =
             table.metadata.property("schema.name-mapping.default").map(serde_json::from_str::<Value>);
         let mapping =
-            mapping.transpose().map_err(|error| wrong(&format!("invalid name mapping: {error}")))?;
+            mapping.transpose().map_err(|error| invalid(&format!("invalid name mapping: {error}")))?;
         let level =
             SchemaLevel { fields: schema.fields(), mapping: mapping.as_ref().unwrap_or(&Value::Null) };
-        let (mut stored, mut made) = (Vec::new(), Vec::new());
+        let (mut stored, mut output) = (Vec::new(), Vec::new());
         for (declared, column) in columns {
-            let field = level.field(declared, column).map_err(|why| wrong(&why))?;
-            let constant =
-                task.filter(|_| field.name == ABSENT).and_then(|(task, _)| of_partition(table, task, column));
+            let field = level.field(declared, column).map_err(|reason| invalid(&reason))?;
+            let constant = match task {
+                Some((task, _)) if field.name == ABSENT => partition_value(table, task, column),
+                _ => None,
+            };
             let constant = constant.map(|value| held(&value, &declared.data_type)).transpose();
-            made.push((declared.data_type.to_arrow(), constant.map_err(|error| wrong(&error))?));
+            output.push((declared.data_type.to_arrow(), constant.map_err(|error| invalid(&error))?));
             stored.push(field);
         }
+
         let ((part, parts), position) = task.map_or(((0, 1), None), |(task, position)| (task.part, position));
         let groups = file.row_group_bytes().count();
         let groups = (part * groups / parts.max(1), Some((part + 1) * groups / parts.max(1)));
-        let wanted = ParquetScanConfig {
+        let config = ParquetScanConfig {
             columns: stored,
             options: ParquetOptions::for_all(),
             filters: filters.to_vec(),
         };
         let rows =
-            ParquetRows::of(file, Arc::new(wanted), groups, position).map_err(|error| shown(&error))?;
-        Ok(Self { rows, columns: made })
+            ParquetRows::of(file, Arc::new(config), groups, position).map_err(|error| redacted(&error))?;
+        Ok(Self { rows, columns: output })
     }
 
-    /// How many rows of the file are behind.
+    /// The number of the file's rows that were read or skipped.
     pub(super) fn position(&self) -> u64 {
         self.rows.position()
     }
 
     pub(in crate::iceberg) fn next(&mut self) -> OperatorResult<Option<Chunk>> {
-        let batch: Option<RecordBatch> = self.rows.next(BATCH_ROWS).map_err(|error| shown(&error))?;
+        let batch: Option<RecordBatch> = self.rows.next(BATCH_ROWS).map_err(|error| redacted(&error))?;
         let Some(batch) = batch else { return Ok(None) };
         let rows = batch.num_rows();
         let column =
             |(read, (data_type, constant)): (&ArrayRef, &(ArrowType, Option<ArrayRef>))| match constant {
                 Some(value) => take(value, &UInt32Array::from(vec![0; rows]), None),
                 None if read.data_type() == data_type => Ok(read.clone()),
-                None => renamed(read.to_data(), data_type).map(make_array),
+                None => with_field_names(read.to_data(), data_type).map(make_array),
             };
         let columns = batch.columns().iter().zip(&self.columns).map(column).collect::<Result<_, _>>()?;
         Ok(Some(Chunk { columns, rows, first: self.position() - rows as u64 }))
     }
 }
 
-/// Pairs columns with SQL types that hold all their values. A `time` is a BIGINT, because TIME has no microseconds.
+/// Pairs columns with SQL types that hold all their values. A `time` is a BIGINT, because TIME has no
+/// microseconds.
 pub(in crate::iceberg) fn lossless_fields(
     table: &Table,
     columns: Vec<Column>,
@@ -212,13 +226,13 @@ pub(in crate::iceberg) fn lossless_fields(
     let with_field = |column: Column| {
         let mut declared = column.clone();
         replace_times(&mut declared);
-        Ok((declared.to_sql().map_err(|why| table.wrong(why))?, column))
+        Ok((declared.to_sql().map_err(|reason| table.invalid(reason))?, column))
     };
     columns.into_iter().map(with_field).collect()
 }
 
 /// The value that all rows of a partition have in a column.
-fn of_partition(table: &Table, task: &FileScanTask, column: &Column) -> Option<ArrayRef> {
+fn partition_value(table: &Table, task: &FileScanTask, column: &Column) -> Option<ArrayRef> {
     let fields = table.metadata.spec_of(task.spec).ok()?.fields.iter();
     let mut values = fields.zip(&task.partition);
     let (_, value): (_, &Literal<'_>) =
@@ -227,14 +241,17 @@ fn of_partition(table: &Table, task: &FileScanTask, column: &Column) -> Option<A
 }
 
 /// The same values under a type that differs in the names of its fields.
-fn renamed(data: ArrayData, to: &ArrowType) -> Result<ArrayData, ArrowError> {
+fn with_field_names(data: ArrayData, to: &ArrowType) -> Result<ArrayData, ArrowError> {
     let fields: &[FieldRef] = match to {
         ArrowType::Struct(fields) => fields,
         ArrowType::List(field) | ArrowType::Map(field, _) => std::slice::from_ref(field),
         _ => return Ok(data),
     };
-    let children =
-        data.child_data().iter().zip(fields).map(|(child, field)| renamed(child.clone(), field.data_type()));
+    let children = data
+        .child_data()
+        .iter()
+        .zip(fields)
+        .map(|(child, field)| with_field_names(child.clone(), field.data_type()));
     let children = children.collect::<Result<_, _>>()?;
     data.into_builder().data_type(to.clone()).child_data(children).build()
 }

@@ -20,9 +20,9 @@ pub(super) const STRATEGIES: &[&str] = &[
 enum SnapshotSelector {
     Id(i64),
     Reference(String),
-    /// The one that was the table then.
+    /// The snapshot that was current at this time.
     AsOf(i64),
-    /// The first one from then on.
+    /// The first snapshot at or after this time.
     Since(i64),
     Earliest,
 }
@@ -30,17 +30,17 @@ enum SnapshotSelector {
 /// Where a scan starts.
 #[derive(Debug, Clone)]
 enum ScanStart {
-    /// With all that the last snapshot has.
+    /// Starts with a full scan of the last snapshot.
     Whole,
-    With(SnapshotSelector),
-    Behind(SnapshotSelector),
+    Inclusive(SnapshotSelector),
+    Exclusive(SnapshotSelector),
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct SnapshotSelection {
     pub(super) branch: String,
     start: ScanStart,
-    /// `None`: where the branch is.
+    /// The last snapshot to read. `None` is the head of the branch.
     end: Option<SnapshotSelector>,
 }
 
@@ -54,7 +54,7 @@ pub(super) enum SnapshotRange {
 
 impl SnapshotSelection {
     pub(super) fn of(table: &str, options: &Options<'_>, streams: bool) -> Result<Self, ConnectorError> {
-        let wrong = |why: &str| ConnectorError::invalid(format!("table `{table}`: {why}"));
+        let invalid = |reason: &str| ConnectorError::invalid(format!("table `{table}`: {reason}"));
         let given = |names: &[&'static str]| -> Vec<&str> {
             names.iter().copied().filter(|name| options.get(name).is_some()).collect()
         };
@@ -66,7 +66,7 @@ impl SnapshotSelection {
             [name @ "as-of-timestamp"] => Ok(options.number(name)?.map(SnapshotSelector::AsOf)),
             [name @ "start-snapshot-timestamp"] => Ok(options.number(name)?.map(SnapshotSelector::Since)),
             [name] => Ok(options.number(name)?.map(SnapshotSelector::Id)),
-            _ => Err(wrong(&format!("set only one of '{}'", names.join("', '")))),
+            _ => Err(invalid(&format!("set only one of '{}'", names.join("', '")))),
         };
         let first = named(&given(&["start-snapshot-id", "start-tag", "start-snapshot-timestamp"]))?;
         let ends = given(&["snapshot-id", "as-of-timestamp", "tag", "end-snapshot-id", "end-tag"]);
@@ -74,21 +74,23 @@ impl SnapshotSelection {
         let branch = options.get("branch").unwrap_or(MAIN).to_owned();
         if let Some(end) = ends.first() {
             if streams {
-                return Err(wrong(&format!(
+                return Err(invalid(&format!(
                     "a 'streaming' read is unbounded, and cannot be combined with '{end}'"
                 )));
             }
             if end.starts_with("end-") != first.is_some() {
-                return Err(wrong(&format!(
+                return Err(invalid(&format!(
                     "'{end}' is not valid with these options: read either one snapshot, or from \
                      'start-snapshot-id' to 'end-snapshot-id'"
                 )));
             }
             if branch != MAIN && first.is_none() {
-                return Err(wrong(&format!("set only one of 'branch', '{end}'")));
+                return Err(invalid(&format!("set only one of 'branch', '{end}'")));
             }
         }
-        let strategy = options.get("starting-strategy").filter(|_| streams);
+
+        let strategy = options.get("starting-strategy");
+        let strategy = if streams { strategy } else { None };
         let number = strategy.map(|given| {
             let number = STRATEGIES.iter().position(|known| known.eq_ignore_ascii_case(given));
             number.ok_or_else(|| {
@@ -97,14 +99,14 @@ impl SnapshotSelection {
         });
         let start = match (number.transpose()?, first) {
             (None | Some(0), None) => ScanStart::Whole,
-            (Some(1), None) => ScanStart::With(SnapshotSelector::Reference(branch.clone())),
-            (Some(2), None) => ScanStart::Behind(SnapshotSelector::Reference(branch.clone())),
-            (Some(3), None) => ScanStart::With(SnapshotSelector::Earliest),
+            (Some(1), None) => ScanStart::Inclusive(SnapshotSelector::Reference(branch.clone())),
+            (Some(2), None) => ScanStart::Exclusive(SnapshotSelector::Reference(branch.clone())),
+            (Some(3), None) => ScanStart::Inclusive(SnapshotSelector::Earliest),
             (Some(4), Some(first @ (SnapshotSelector::Id(_) | SnapshotSelector::Reference(_))))
-            | (None | Some(5), Some(first @ SnapshotSelector::Since(_))) => ScanStart::With(first),
-            (None, Some(first)) => ScanStart::Behind(first),
+            | (None | Some(5), Some(first @ SnapshotSelector::Since(_))) => ScanStart::Inclusive(first),
+            (None, Some(first)) => ScanStart::Exclusive(first),
             _ => {
-                return Err(wrong(
+                return Err(invalid(
                     "'start-snapshot-id' goes with 'starting-strategy' = \
                      'INCREMENTAL_FROM_SNAPSHOT_ID', and 'start-snapshot-timestamp' with \
                      'INCREMENTAL_FROM_SNAPSHOT_TIMESTAMP'; the other strategies accept neither",
@@ -114,7 +116,7 @@ impl SnapshotSelection {
         Ok(Self { branch, start, end })
     }
 
-    pub(super) fn span(&self, table: &Metadata) -> Result<SnapshotRange, String> {
+    pub(super) fn resolve_range(&self, table: &Metadata) -> Result<SnapshotRange, String> {
         let reference = |name: &str| match table.reference(name) {
             None if name != MAIN => Err(format!(
                 "there is no branch or tag '{name}'; check the options and the table's properties"
@@ -140,11 +142,11 @@ impl SnapshotSelection {
         let end = self.end.as_ref().map_or(Ok(head), |end| Ok::<_, String>(find(end)?.map(|s| s.id)))?;
         let start = match &self.start {
             ScanStart::Whole => return Ok(SnapshotRange::Whole(end)),
-            ScanStart::With(named) => find(named)?.map_or(ReadPosition::START, ReadPosition::before),
-            ScanStart::Behind(SnapshotSelector::Id(id)) if table.find(*id).is_none() => {
+            ScanStart::Inclusive(named) => find(named)?.map_or(ReadPosition::START, ReadPosition::before),
+            ScanStart::Exclusive(SnapshotSelector::Id(id)) if table.find(*id).is_none() => {
                 ReadPosition { snapshot: Some(*id), sequence: None }
             }
-            ScanStart::Behind(named) => find(named)?.map_or(ReadPosition::START, ReadPosition::after),
+            ScanStart::Exclusive(named) => find(named)?.map_or(ReadPosition::START, ReadPosition::after),
         };
         Ok(SnapshotRange::Between(start, end))
     }

@@ -1,7 +1,7 @@
 //! Collects the write rounds of all subtasks, and groups their files into the commits of a checkpoint.
 //!
-//! Invariant: the rounds before a barrier form one snapshot, except that a subtask's later round with equality
-//! deletes forms the next one, because those deletes must apply to the rows of its earlier rounds.
+//! Invariant: the rounds before a barrier form one snapshot, except that a subtask's later round with
+//! equality deletes forms the next one, because those deletes must apply to the rows of its earlier rounds.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use super::super::format::manifest::{Content, ContentFile};
 use super::super::uuid;
 use super::IcebergWriteTarget;
-use super::commit::{Commit, sink_id, undecodable};
+use super::commit::{Commit, decode_error, sink_id};
 use super::committer::IcebergCommitter;
 use super::compaction::BackgroundCompactor;
 use super::contents::replacement;
@@ -33,7 +33,7 @@ pub(super) struct IcebergSink {
 struct RoundCollector {
     committer: Arc<IcebergCommitter>,
     sink_id: String,
-    /// Serialized, in the order of arrival.
+    /// The serialized write rounds, in arrival order.
     rounds: Vec<Vec<u8>>,
     is_finished: bool,
     /// The first checkpoint after the end of the input.
@@ -47,7 +47,7 @@ struct RoundCollector {
 }
 
 fn decode(round: &[u8]) -> OperatorResult<WriteRound> {
-    postcard::from_bytes(round).map_err(undecodable)
+    postcard::from_bytes(round).map_err(decode_error)
 }
 
 impl Sink<RecordBatch> for IcebergSink {
@@ -106,11 +106,12 @@ impl SinkWriter<RecordBatch> for RoundCollector {
         if self.is_finished {
             self.final_checkpoint.get_or_insert(checkpoint);
         }
-        let IcebergWriteTarget { overwrites, branch, place, .. } = &*self.committer.target;
+        let IcebergWriteTarget { overwrites, branch, table_ref, .. } = &*self.committer.target;
         if *overwrites && (!self.is_finished || self.has_overwritten) {
             return Ok(Vec::new());
         }
         self.has_overwritten = *overwrites;
+
         let rounds = self.rounds.drain(..).map(|round| decode(&round)).collect::<OperatorResult<Vec<_>>>()?;
         let table_uuid = rounds.first().map(|round| round.table.clone()).unwrap_or_default();
         let mut snapshots = snapshots(rounds);
@@ -123,6 +124,7 @@ impl SinkWriter<RecordBatch> for RoundCollector {
         if *overwrites && snapshots.is_empty() {
             snapshots.push(Vec::new());
         }
+
         let commit = |files| {
             let id = format!("{:032x}", uuid()?);
             let commit = Commit {
@@ -130,7 +132,7 @@ impl SinkWriter<RecordBatch> for RoundCollector {
                 id,
                 sink: self.sink_id.clone(),
                 checkpoint,
-                table_name: (place.database.clone(), place.name.clone()),
+                table_name: (table_ref.database.clone(), table_ref.name.clone()),
                 table_uuid: table_uuid.clone(),
                 branch: branch.clone(),
                 overwrites: *overwrites,

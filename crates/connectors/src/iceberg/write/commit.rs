@@ -1,7 +1,7 @@
 //! A pending commit, and the search for it in a table's history.
 //!
-//! A commit counts as applied only if it is in the history of its branch, so a rollback undoes it. Its snapshot
-//! may have expired: then its files, or the table's earlier metadata, may still show it.
+//! A commit counts as applied only if it is in the history of its branch, so a rollback undoes it. Its
+//! snapshot may have expired: then its files, or the table's earlier metadata, may still show it.
 //!
 //! Invariant: [`Commit::status`] never guesses.
 
@@ -36,8 +36,8 @@ pub(super) struct Commit {
     pub(super) branch: String,
     pub(super) overwrites: bool,
     pub(super) files: Vec<ContentFile>,
-    /// A sequence number that the table had reached before the commit was prepared. It follows the other fields
-    /// in the committable, where earlier releases neither write nor read it.
+    /// A sequence number that the table had reached before the commit was prepared. It follows the other
+    /// fields in the committable, where earlier releases neither write nor read it.
     #[serde(skip)]
     pub(super) base_sequence: Option<i64>,
     /// Set if the files replace all others: the index of each file's write round. It follows `base_sequence`.
@@ -51,7 +51,7 @@ pub(super) enum CommitStatus {
     Applied,
     /// It was never applied, or was rolled back.
     Absent,
-    /// The snapshots that could tell have expired, and the table does not list the commit's files.
+    /// The snapshots that would show it have expired, and the table does not list the commit's files.
     Unknown,
 }
 
@@ -60,7 +60,7 @@ pub(super) fn sink_id(lineage: &str, uid: &str) -> String {
     format!("{lineage}/{uid}")
 }
 
-pub(super) fn undecodable(error: postcard::Error) -> OperatorError {
+pub(super) fn decode_error(error: postcard::Error) -> OperatorError {
     OperatorError::fatal(format!("cannot deserialize the pending files of an Iceberg table: {error}"))
 }
 
@@ -71,12 +71,12 @@ impl Commit {
     }
 
     pub(super) fn decode(committable: &[u8]) -> OperatorResult<Self> {
-        let (mut commit, mut rest) = postcard::take_from_bytes::<Self>(committable).map_err(undecodable)?;
+        let (mut commit, mut rest) = postcard::take_from_bytes::<Self>(committable).map_err(decode_error)?;
         if !rest.is_empty() {
-            (commit.base_sequence, rest) = postcard::take_from_bytes(rest).map_err(undecodable)?;
+            (commit.base_sequence, rest) = postcard::take_from_bytes(rest).map_err(decode_error)?;
         }
         if !rest.is_empty() {
-            commit.replacement_rounds = postcard::from_bytes(rest).map_err(undecodable)?;
+            commit.replacement_rounds = postcard::from_bytes(rest).map_err(decode_error)?;
         }
         Ok(commit)
     }
@@ -105,7 +105,8 @@ impl Commit {
         summary.get(SINK_KEY) == Some(&self.sink) && checkpoint > Some(self.checkpoint)
     }
 
-    /// Looks for the commit in a table. `is_recent`: this process has just prepared it, so it has no successor.
+    /// Looks for the commit in a table. `is_recent`: this process has just prepared it, so it has no
+    /// successor.
     pub(super) fn status(&self, table: &Table, is_recent: bool) -> OperatorResult<CommitStatus> {
         let proves_it =
             |snapshot: &Snapshot| self.has_created(snapshot) || !is_recent && self.precedes(snapshot);
@@ -116,6 +117,7 @@ impl Commit {
             }
             oldest = Some(snapshot);
         }
+
         let base = self.base_sequence.unwrap_or(0);
         let Some(oldest) = oldest.filter(|oldest| table.metadata.has_expired_between(base, oldest.sequence))
         else {
@@ -124,6 +126,7 @@ impl Commit {
         if self.has_files_in(table, oldest)? {
             return Ok(CommitStatus::Applied);
         }
+
         let found = table.search_expired(oldest, |expired| match proves_it(expired) {
             true => Some(CommitStatus::Applied),
             false => (expired.sequence <= base.saturating_add(1)).then_some(CommitStatus::Absent),
@@ -143,15 +146,15 @@ impl Commit {
         Ok(is_listed)
     }
 
-    /// The commit with the files of its snapshot, if that has pruned its deletes. The others are deleted, so only
-    /// these can be committed again after a rollback.
+    /// The commit with the files of its snapshot, if that has pruned its deletes. The others are deleted, so
+    /// only these can be committed again after a rollback.
     pub(super) fn as_pruned(&self, table: &Table) -> OperatorResult<Option<Self>> {
         let is_pruned = |snapshot: &&Snapshot| self.has_created(snapshot) && snapshot.mentions(PRUNED_KEY);
         let Some(snapshot) = table.metadata.snapshots.iter().rfind(is_pruned) else { return Ok(None) };
         let mut files = Vec::new();
         for manifest in table.manifests(snapshot)?.iter().filter(|manifest| manifest.snapshot == snapshot.id)
         {
-            table.live(manifest, |entry| {
+            table.for_each_live_entry(manifest, |entry| {
                 files.extend((entry.snapshot == snapshot.id).then_some(entry.file))
             })?;
         }
@@ -174,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_released_committable_has_no_base_sequence() {
+    fn committable_of_an_earlier_release_decodes_without_a_base_sequence() {
         let fields = ("id", "sink", 3_u64, ("db", "t"), "uuid", "main", false, vec![ContentFile::default()]);
         let released = postcard::to_allocvec(&fields).expect("bytes");
         let commit = Commit::decode(&released).expect("a commit");

@@ -32,7 +32,7 @@ const MAX_FAILURES: u32 = 4;
 
 /// How long a prepared commit, or an observed sequence number, counts as recent. Within this time, a commit
 /// cannot have been applied elsewhere, compacted and expired.
-const RECENT: Duration = Duration::from_secs(60);
+const MAX_RECENT_AGE: Duration = Duration::from_secs(60);
 
 /// The metadata size at which the first warning is raised: about 10,000 snapshots.
 const METADATA_WARNING_BYTES: usize = 8 << 20;
@@ -46,7 +46,7 @@ pub(super) struct IcebergCommitter {
     pub(super) target: Arc<IcebergWriteTarget>,
     state: Mutex<CommitterState>,
     initial_load: Mutex<InitialLoad>,
-    /// Shared with the compactor.
+    /// Serializes the commits of the sink and the compactor.
     commit_lock: Arc<Mutex<()>>,
 }
 
@@ -121,9 +121,9 @@ impl IcebergCommitter {
 
     /// Creates the compactor of a sink task. It is notified of commits until the task drops it.
     pub(super) fn start_compactor(&self) -> Arc<BackgroundCompactor> {
-        let IcebergWriteTarget { place, branch, declared, .. } = &*self.target;
+        let IcebergWriteTarget { table_ref, branch, declared, .. } = &*self.target;
         let compactor =
-            Arc::new(BackgroundCompactor::new(place.clone(), branch.clone(), self.commit_lock.clone()));
+            Arc::new(BackgroundCompactor::new(table_ref.clone(), branch.clone(), self.commit_lock.clone()));
         compactor.configure(&declared.options);
         self.state().compactor = Arc::downgrade(&compactor);
         compactor
@@ -135,16 +135,16 @@ impl IcebergCommitter {
 
     fn state(&self) -> MutexGuard<'_, CommitterState> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.prepared.retain(|_, prepared| prepared.elapsed() < RECENT);
+        state.prepared.retain(|_, prepared| prepared.elapsed() < MAX_RECENT_AGE);
         state
     }
 
-    /// Registers a new commit, and returns its base sequence number. Any earlier one is correct too, but makes
-    /// an unknown status more likely, so an unreachable catalog does not fail the checkpoint.
+    /// Registers a new commit, and returns its base sequence number. Any earlier one is correct too, but
+    /// makes an unknown status more likely, so an unreachable catalog does not fail the checkpoint.
     pub(super) fn prepare(&self, id: &str) -> i64 {
-        let is_stale = self.state().sequence.is_none_or(|(_, observed)| observed.elapsed() >= RECENT);
+        let is_stale = self.state().sequence.is_none_or(|(_, observed)| observed.elapsed() >= MAX_RECENT_AGE);
         if is_stale {
-            match self.target.place.load(History::Heads) {
+            match self.target.table_ref.load(History::Heads) {
                 Ok(table) => self.state().sequence = Some((table.metadata.last_sequence, Instant::now())),
                 Err(error) => tracing::warn!("cannot load the table before a checkpoint: {error}"),
             }
@@ -156,16 +156,17 @@ impl IcebergCommitter {
 
     /// Returns whether the commit is applied. `attempt` is the snapshot of the previous attempt.
     fn try_commit(&self, commit: &Commit, attempt: &mut Option<PendingSnapshot>) -> OperatorResult<bool> {
-        let place = self.target.place.beside(&commit.table_name.0, &commit.table_name.1);
+        let table_ref = self.target.table_ref.sibling(&commit.table_name.0, &commit.table_name.1);
         let is_recent = self.state().prepared.contains_key(&commit.id);
         let is_serializable = commit.overwrites && self.target.is_serializable();
         let _guard = self.commit_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let table = load_for(&place, commit, is_recent && attempt.is_none() && !is_serializable)?;
+        let table = load_for(&table_ref, commit, is_recent && attempt.is_none() && !is_serializable)?;
         let earlier_form = if is_recent { None } else { commit.as_pruned(&table)? };
         let commit = earlier_form.as_ref().unwrap_or(commit);
         if !self.is_due(&table, commit, is_recent)? {
             return Ok(true);
         }
+
         // Once its sequence number is taken, not even a delayed request can commit the previous attempt.
         if let Some(draft) = attempt.take()
             && draft.snapshot.sequence <= table.metadata.last_sequence
@@ -178,11 +179,12 @@ impl IcebergCommitter {
             let spec = commit.files.first().map_or(table.metadata.spec.id, |file| file.spec);
             check_overwritable(&table, &commit.branch, spec)?;
         }
+
         if is_serializable {
             isolation::check_no_conflict(&table, commit)?;
         }
 
-        let Some(files) = scoped_files(&place, &table, commit)? else { return Ok(false) };
+        let Some(files) = scoped_files(&table_ref, &table, commit)? else { return Ok(false) };
         // The files of a rolled-back snapshot are still in use.
         let is_repeated = table.metadata.snapshots.iter().any(|snapshot| commit.has_created(snapshot));
         let may_prune = commit.replacement_rounds.is_none() && !is_repeated;
@@ -198,6 +200,7 @@ impl IcebergCommitter {
         if is_pruned {
             summary.insert(PRUNED_KEY.to_owned(), "true".to_owned());
         }
+
         let draft = attempt.insert(match &commit.replacement_rounds {
             Some(rounds) => {
                 PendingSnapshot::write_replacement(&table, &commit.branch, &files, rounds, summary)?
@@ -205,7 +208,8 @@ impl IcebergCommitter {
             None => PendingSnapshot::write(&table, &commit.branch, (&files, commit.overwrites), summary)?,
         });
         draft.written.extend(paths_only_in(&files, &commit.files));
-        let Some(metadata_bytes) = place.commit(&table, Update::Snapshot(&commit.branch, &draft.snapshot))?
+        let Some(metadata_bytes) =
+            table_ref.commit(&table, Update::Snapshot(&commit.branch, &draft.snapshot))?
         else {
             return Ok(false);
         };
@@ -213,8 +217,8 @@ impl IcebergCommitter {
         let mut unused = paths_only_in(&commit.files, &files);
         unused.extend(is_serializable.then(|| isolation::base_file(&table, &commit.sink)));
         table.remove_unused(&unused);
-        let IcebergWriteTarget { place: own, branch, .. } = &*self.target;
-        if (&own.database, &own.name, branch) == (&place.database, &place.name, &commit.branch) {
+        let IcebergWriteTarget { table_ref: own, branch, .. } = &*self.target;
+        if (&own.database, &own.name, branch) == (&table_ref.database, &table_ref.name, &commit.branch) {
             self.after_commit(table, draft, &files, metadata_bytes);
         }
         Ok(true)
@@ -226,6 +230,7 @@ impl IcebergCommitter {
         if status == CommitStatus::Applied || is_recent {
             return Ok(status != CommitStatus::Applied);
         }
+
         let (name, checkpoint) = (&table.name, commit.checkpoint);
         let warn = |text: &str| notice::warn(format_args!("Iceberg table `{name}`: {text}"));
         let unknown = format!(
@@ -246,12 +251,12 @@ impl IcebergCommitter {
                 warn(&format!("{unknown}. Committing it; if its files were compacted, its rows are now duplicated"));
                 Ok(true)
             }
-            (CommitStatus::Unknown, None, None) => Err(table.wrong(format!(
+            (CommitStatus::Unknown, None, None) => Err(table.invalid(format!(
                 "{unknown}. Check whether the table has the rows of {}, and restore the job with the sink option \
                  '{UNKNOWN_COMMIT}' = 'skip' if it does, or 'commit' if not",
                 commit.files.first().map_or("that checkpoint", |file| file.path.as_str())
             ))),
-            (_, Some(path), _) => Err(table.wrong(format!(
+            (_, Some(path), _) => Err(table.invalid(format!(
                 "{path} of checkpoint {checkpoint} is missing, and its rows are not in the table: it was removed \
                  as an orphan, or its snapshot was rolled back and has expired. Restore an earlier checkpoint"
             ))),
@@ -293,6 +298,7 @@ impl IcebergCommitter {
                  removed are not written again"
             ));
         }
+
         if metadata_bytes >= METADATA_WARNING_BYTES.max(state.warned_bytes * 2) {
             state.warned_bytes = metadata_bytes;
             let remedy = match expires {
@@ -316,7 +322,7 @@ impl IcebergCommitter {
 
         // The expiry loads the table again, and its metadata may be large.
         drop((state, base));
-        if expires && let Err(error) = expire_snapshots(&self.target.place, options) {
+        if expires && let Err(error) = expire_snapshots(&self.target.table_ref, options) {
             notice::warn(format_args!(
                 "the commit succeeded, but the snapshot expiry after it failed: {error}"
             ));
@@ -330,14 +336,14 @@ fn paths_only_in(files: &[ContentFile], others: &[ContentFile]) -> Vec<String> {
 }
 
 /// Loads as much of the table's history as the search for a commit needs: usually only the branch's head.
-fn load_for(place: &IcebergTableRef, commit: &Commit, is_first_attempt: bool) -> OperatorResult<Table> {
-    let mut table = place.load(if is_first_attempt { History::Heads } else { History::All })?;
+fn load_for(table_ref: &IcebergTableRef, commit: &Commit, is_first_attempt: bool) -> OperatorResult<Table> {
+    let mut table = table_ref.load(if is_first_attempt { History::Heads } else { History::All })?;
     if table.is_partial
         && table.head(&commit.branch)?.is_some_and(|head| Some(head.sequence) > commit.base_sequence)
     {
-        table = place.load(History::All)?;
+        table = table_ref.load(History::All)?;
     }
-    table.check_same(&commit.table_uuid)?;
+    table.check_uuid(&commit.table_uuid)?;
     Ok(table)
 }
 
@@ -346,7 +352,7 @@ fn load_for(place: &IcebergTableRef, commit: &Commit, is_first_attempt: bool) ->
 /// A partition's deletes apply only to files of the same partition spec. If the table uses another spec too,
 /// they become global deletes, which need an unpartitioned spec. `None`: that spec had to be added first.
 fn scoped_files<'a>(
-    place: &IcebergTableRef,
+    table_ref: &IcebergTableRef,
     table: &Table,
     commit: &'a Commit,
 ) -> OperatorResult<Option<Cow<'a, [ContentFile]>>> {
@@ -358,15 +364,17 @@ fn scoped_files<'a>(
     let mut specs: Vec<i32> =
         commit.files.iter().filter(|file| is_scoped(file)).map(|file| file.spec).collect();
     specs.dedup();
+
     // A running compaction may yet move older rows to the default spec.
     if specs.is_empty()
         || specs == [metadata.spec.id] && !has_other_spec(table, &commit.branch, metadata.spec.id)?
     {
         return Ok(Some(Cow::Borrowed(&commit.files)));
     }
+
     let Some(global) = metadata.specs.iter().find(|spec| spec.fields.is_empty()) else {
         let id = metadata.specs.iter().map(|spec| spec.id).max().unwrap_or(0).saturating_add(1);
-        place.commit(table, Update::AddSpec(&PartitionSpec { id, fields: Vec::new() }))?;
+        table_ref.commit(table, Update::AddSpec(&PartitionSpec { id, fields: Vec::new() }))?;
         return Ok(None);
     };
     notice::warn(format_args!(
@@ -374,6 +382,7 @@ fn scoped_files<'a>(
          queries down. To end that, rewrite the older files (rewrite_data_files) and restart the job",
         table.name
     ));
+
     let globalize = |file: &ContentFile| match is_scoped(file) {
         true => ContentFile { spec: global.id, partition: Vec::new(), ..file.clone() },
         false => file.clone(),
@@ -392,16 +401,16 @@ impl Committer for IcebergCommitter {
     fn commit(&self, committables: &[Committable]) -> OperatorResult<()> {
         for committable in committables {
             let commit = Commit::decode(committable)?;
-            let (mut conflicts, mut failures, mut refused) = (0, 0, None);
+            let (mut conflicts, mut failures, mut last_attempt) = (0, 0, None);
             loop {
-                match self.try_commit(&commit, &mut refused) {
+                match self.try_commit(&commit, &mut last_attempt) {
                     Ok(true) => break,
                     Ok(false) if conflicts < MAX_CONFLICTS => conflicts += 1,
                     Ok(false) => {
                         return Err(OperatorError::recoverable(format!(
                             "{}: the commit conflicted with concurrent commits {MAX_CONFLICTS} times \
                              in a row",
-                            self.target.place.description()
+                            self.target.table_ref.description()
                         )));
                     }
                     Err(error) if error.is_recoverable() && failures < MAX_FAILURES => {
@@ -416,7 +425,8 @@ impl Committer for IcebergCommitter {
         Ok(())
     }
 
-    /// Leaves the files that no checkpoint holds. No snapshot lists them, and Iceberg's tools remove them as orphans.
+    /// Leaves the files that no checkpoint holds. No snapshot lists them, and Iceberg's tools remove them as
+    /// orphans.
     fn recover(&self, _: &str, _: Option<u32>, committables: &[Committable]) -> OperatorResult<()> {
         let committed = self.commit(committables);
         // This is the job master, which would hold the key index for the rest of the job.
@@ -456,10 +466,10 @@ mod tests {
             ("write.metadata.delete-after-commit.enabled", "true"),
         ];
         let options: OptionMap = options.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-        let place = IcebergTableRef::in_catalog(&options, "db", "t");
+        let table_ref = IcebergTableRef::in_catalog(&options, "db", "t");
         let columns = vec![(Field::new("n", TypeKind::BigInt.into()), None)];
         let target = IcebergWriteTarget {
-            place: place.clone(),
+            table_ref: table_ref.clone(),
             declared: ExternalTable { columns, options: options.clone(), ..ExternalTable::default() },
             changelog: false,
             overwrites: false,
@@ -468,7 +478,7 @@ mod tests {
             unknown_commit: None,
         };
         let table = target.open().expect("a table");
-        place.commit(&table, Update::Properties(&options, &[])).expect("properties");
+        table_ref.commit(&table, Update::Properties(&options, &[])).expect("properties");
         let committer = IcebergCommitter::new(Arc::new(target));
         let mut checkpoint = 0;
         let mut cost = |commits: usize, files: usize| {

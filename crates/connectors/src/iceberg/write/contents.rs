@@ -21,7 +21,7 @@ pub(crate) const CONTENTS: ContentsSupport = ContentsSupport {
     },
     replacing_sink: |table, request, options| {
         let target = IcebergWriteTarget::of(table, request, options)?;
-        let description = target.place.description();
+        let description = target.table_ref.description();
         let committer = Arc::new(IcebergCommitter::new(target));
         Ok((Arc::new(IcebergSink { committer, is_resnapshot: true }), description))
     },
@@ -32,7 +32,7 @@ pub(super) fn replacement(
     committer: &IcebergCommitter,
     rounds: Vec<Vec<ContentFile>>,
 ) -> OperatorResult<Commit> {
-    let IcebergWriteTarget { place, branch, .. } = &*committer.target;
+    let IcebergWriteTarget { table_ref, branch, .. } = &*committer.target;
     let files = (0..).zip(rounds).flat_map(|(round, files)| files.into_iter().map(move |file| (round, file)));
     // The equality deletes of the first round have no earlier rows to apply to.
     let (unused, files): (Vec<_>, Vec<_>) =
@@ -54,7 +54,7 @@ pub(super) fn replacement(
         sink: id.clone(),
         id,
         checkpoint: 0,
-        table_name: (place.database.clone(), place.name.clone()),
+        table_name: (table_ref.database.clone(), table_ref.name.clone()),
         table_uuid: String::new(),
         branch: branch.clone(),
         overwrites: false,
@@ -66,7 +66,7 @@ pub(super) fn replacement(
 impl TableContents for IcebergCommitter {
     /// Whether the branch has data files, even if deletes cover all their rows.
     fn has_rows(&self) -> OperatorResult<bool> {
-        let Some(table) = self.target.place.find()? else { return Ok(false) };
+        let Some(table) = self.target.table_ref.find()? else { return Ok(false) };
         let Some(head) = table.head(&self.target.branch)? else { return Ok(false) };
         Ok(table.manifests(head)?.iter().any(|manifest| !manifest.has_deletes && manifest.has_live_files()))
     }

@@ -1,8 +1,8 @@
 //! Expires a table's snapshots after a commit, and deletes the files that only they referred to.
 //!
-//! A snapshot inherits its parent's manifests and files, or adds its own. So what an expired snapshot added is
-//! still in use only if a *root* has it: a retained snapshot whose parent is not retained. That keeps the work
-//! independent of the number of retained snapshots.
+//! A snapshot inherits its parent's manifests and files, or adds its own. So what an expired snapshot added
+//! is still in use only if a *root* has it: a retained snapshot whose parent is not retained. That keeps the
+//! work independent of the number of retained snapshots.
 //!
 //! Invariant: files are deleted only after a reload has shown that their snapshots are gone.
 
@@ -49,7 +49,7 @@ impl ExpiryOptions {
     }
 
     fn policy(&self, table: &Table) -> OperatorResult<RetentionPolicy> {
-        let mut policy = RetentionPolicy::of(&table.metadata).map_err(|why| table.wrong(why))?;
+        let mut policy = RetentionPolicy::of(&table.metadata).map_err(|reason| table.invalid(reason))?;
         policy.max_snapshot_age_ms =
             self.max_age_seconds.map_or(policy.max_snapshot_age_ms, |s| i64::from(s) * 1_000);
         policy.min_snapshots = self.retain_last.map_or(policy.min_snapshots, i64::from);
@@ -58,28 +58,28 @@ impl ExpiryOptions {
 }
 
 /// Expires the snapshots that are due. After a conflict with another commit, they are left to the next call.
-pub(super) fn expire_snapshots(place: &IcebergTableRef, options: &ExpiryOptions) -> OperatorResult<()> {
-    let before = place.load(History::All)?;
+pub(super) fn expire_snapshots(table_ref: &IcebergTableRef, options: &ExpiryOptions) -> OperatorResult<()> {
+    let before = table_ref.load(History::All)?;
     let expiry = options.policy(&before)?.expiry(&before.metadata, SystemClock.now_ms(), MAX_SNAPSHOTS);
     let batch = ((before.metadata.snapshots.len() - expiry.snapshots.len()) / 10).clamp(1, BATCH_SNAPSHOTS);
     let is_due = expiry.snapshots.len() >= batch || !expiry.references.is_empty();
     if is_due {
-        commit_expiry(place, &before, &expiry)?;
+        commit_expiry(table_ref, &before, &expiry)?;
     }
     Ok(())
 }
 
 /// Commits an expiry, and returns the number of deleted files. `None`: it has conflicted with another commit.
 pub(super) fn commit_expiry(
-    place: &IcebergTableRef,
+    table_ref: &IcebergTableRef,
     before: &Table,
     expiry: &Expiry,
 ) -> OperatorResult<Option<usize>> {
-    if place.commit(before, Update::Expire(expiry))?.is_none() {
+    if table_ref.commit(before, Update::Expire(expiry))?.is_none() {
         return Ok(None);
     }
-    let after = place.load(History::All)?;
-    after.check_same(&before.metadata.uuid)?;
+    let after = table_ref.load(History::All)?;
+    after.check_uuid(&before.metadata.uuid)?;
     check_not_copied(&after)?;
     let gone = expiry.snapshots.iter().filter(|id| after.metadata.find(**id).is_none());
     let expired: Vec<&Snapshot> = gone.filter_map(|id| before.metadata.find(*id)).collect();
@@ -101,7 +101,7 @@ fn check_not_copied(table: &Table) -> OperatorResult<()> {
         Ok::<_, OperatorError>(streamkeeper_files::disk::canonical(&path).unwrap_or(path))
     };
     if is_hadoop && !canonical(&table.file)?.starts_with(canonical(&table.metadata.location)?) {
-        return Err(table.wrong(format!(
+        return Err(table.invalid(format!(
             "no files were deleted, because the metadata is not at the table's location {}",
             table.metadata.location
         )));
@@ -114,9 +114,9 @@ fn unused_files(table: &Table, expired: &[&Snapshot]) -> OperatorResult<Vec<Stri
     let metadata = &table.metadata;
     let lists = map_concurrently(table, expired, |snapshot| {
         // A concurrent expiry may have deleted it.
-        let bytes = table.storage.read_if_there(&snapshot.manifest_list)?;
+        let bytes = table.storage.read_if_exists(&snapshot.manifest_list)?;
         let list = bytes.map_or(Ok(Vec::new()), |bytes| read_list(&bytes));
-        list.map_err(|why| table.wrong(format!("{} cannot be read: {why}", snapshot.manifest_list)))
+        list.map_err(|reason| table.invalid(format!("{} cannot be read: {reason}", snapshot.manifest_list)))
     })?;
     let manifests = lists.into_iter().flatten().filter(|manifest| metadata.find(manifest.snapshot).is_none());
     let mut manifests: HashMap<String, Manifest> =
@@ -137,7 +137,7 @@ fn unused_files(table: &Table, expired: &[&Snapshot]) -> OperatorResult<Vec<Stri
         for manifest in table.manifests(snapshot)? {
             manifests.remove(&manifest.path);
             if !files.is_empty() && checked.insert(manifest.path.clone()) {
-                table.live(&manifest, |entry| {
+                table.for_each_live_entry(&manifest, |entry| {
                     files.remove(&entry.file.path);
                 })?;
             }

@@ -21,7 +21,7 @@ use super::super::format::literal::{Literal, of_bound};
 use super::super::format::manifest::{Content, ContentFile};
 use super::super::format::schema::{Column, Schema, Type};
 use super::super::storage::Storage;
-use super::storage_types::{field, parquet_schema, stored};
+use super::storage_types::{field, parquet_schema, to_storage_type};
 
 /// Buffered rows are encoded when they reach this size. Until then, their batches are concatenated whenever
 /// enough have accumulated.
@@ -40,9 +40,10 @@ pub(super) struct Layout {
 pub(super) struct OpenFile {
     layout: Arc<Layout>,
     pub(super) location: Arc<str>,
-    /// The first rows, and what they take: a writer takes some hundred kilobytes before it has any, and there may be thousands of partitions.
-    waiting: Vec<RecordBatch>,
-    waiting_bytes: usize,
+    /// The first rows, buffered until a writer is worthwhile: even an empty writer takes hundreds of
+    /// kilobytes, and there may be thousands of partitions.
+    buffered: Vec<RecordBatch>,
+    buffered_bytes: usize,
     writer: Option<Box<ArrowWriter<Vec<u8>>>>,
     pub(super) rows: u64,
 }
@@ -63,7 +64,7 @@ impl Layout {
         let properties = WriterProperties::builder()
             .set_created_by(concat!("streamkeeper version ", env!("CARGO_PKG_VERSION")).to_owned())
             .set_compression(compression)
-            // By the whole path others tell for which file deletes count.
+            // Readers need the untruncated path to find the data file that position deletes apply to.
             .set_statistics_truncate_length((content != Content::PositionDeletes).then_some(32));
         let fields = columns.iter().map(field).collect::<Result<Vec<_>, _>>()?;
         let schema = Schema { id: 0, columns, identifiers: Vec::new() };
@@ -75,7 +76,7 @@ impl Layout {
     /// Converts columns to a batch of the file's types.
     pub(super) fn batch(&self, arrays: &[ArrayRef]) -> OperatorResult<RecordBatch> {
         let columns = arrays.iter().zip(&self.schema.columns).zip(self.arrow.fields());
-        let columns = columns.map(|((array, column), field)| stored(array, column, field));
+        let columns = columns.map(|((array, column), field)| to_storage_type(array, column, field));
         Ok(RecordBatch::try_new(self.arrow.clone(), columns.collect::<Result<_, _>>()?)?)
     }
 }
@@ -85,8 +86,8 @@ impl OpenFile {
         Self {
             layout: layout.clone(),
             location: location.into(),
-            waiting: Vec::new(),
-            waiting_bytes: 0,
+            buffered: Vec::new(),
+            buffered_bytes: 0,
             writer: None,
             rows: 0,
         }
@@ -97,53 +98,57 @@ impl OpenFile {
         if let Some(writer) = &mut self.writer {
             return writer.write(batch).map_err(failed);
         }
-        self.waiting.push(batch.clone());
-        self.waiting_bytes += batch.get_array_memory_size();
-        if self.waiting_bytes > MAX_BUFFERED_BYTES {
-            self.writer = Some(Box::new(self.begin()?));
-        } else if self.waiting.len() >= MAX_BUFFERED_BATCHES {
-            let all = concat_batches(&self.layout.arrow, &self.waiting)?;
-            (self.waiting_bytes, self.waiting) = (all.get_array_memory_size(), vec![all]);
+        self.buffered.push(batch.clone());
+        self.buffered_bytes += batch.get_array_memory_size();
+        if self.buffered_bytes > MAX_BUFFERED_BYTES {
+            self.writer = Some(Box::new(self.start_writer()?));
+        } else if self.buffered.len() >= MAX_BUFFERED_BATCHES {
+            let all = concat_batches(&self.layout.arrow, &self.buffered)?;
+            (self.buffered_bytes, self.buffered) = (all.get_array_memory_size(), vec![all]);
         }
         Ok(())
     }
 
-    /// A writer that has the rows which have waited.
-    fn begin(&mut self) -> OperatorResult<ArrowWriter<Vec<u8>>> {
+    /// Creates the Parquet writer, and writes the buffered rows to it.
+    fn start_writer(&mut self) -> OperatorResult<ArrowWriter<Vec<u8>>> {
         let options = ArrowWriterOptions::new()
             .with_properties(self.layout.properties.clone())
             .with_parquet_schema(self.layout.parquet.clone())
             .with_skip_arrow_metadata(true);
         let writer = ArrowWriter::try_new_with_options(Vec::new(), self.layout.arrow.clone(), options);
         let mut writer = writer.map_err(failed)?;
-        self.waiting.drain(..).try_for_each(|batch| writer.write(&batch)).map_err(failed)?;
+        self.buffered.drain(..).try_for_each(|batch| writer.write(&batch)).map_err(failed)?;
         Ok(writer)
     }
 
-    /// About how long it would be.
+    /// The estimated file size in bytes.
     pub(super) fn length(&self) -> usize {
         self.writer
             .as_ref()
-            .map_or(self.waiting_bytes, |writer| writer.bytes_written() + writer.in_progress_size())
+            .map_or(self.buffered_bytes, |writer| writer.bytes_written() + writer.in_progress_size())
     }
 
     pub(super) fn memory(&self) -> usize {
         self.writer
             .as_ref()
-            .map_or(self.waiting_bytes, |writer| writer.bytes_written() + writer.memory_size())
+            .map_or(self.buffered_bytes, |writer| writer.bytes_written() + writer.memory_size())
     }
 
-    /// Stores it. What is said of it lacks its partition.
+    /// Finishes and stores the file. The caller must set the partition of the returned entry.
     pub(super) fn close(mut self, storage: &Storage) -> OperatorResult<ContentFile> {
         let mut writer = match self.writer.take() {
             Some(writer) => *writer,
-            None => self.begin()?,
+            None => self.start_writer()?,
         };
         let footer = writer.finish().map_err(failed)?;
         let bytes = std::mem::take(writer.inner_mut());
         let Layout { content, schema, .. } = &*self.layout;
-        let keys =
-            schema.columns.iter().map(|column| column.id).filter(|_| *content == Content::EqualityDeletes);
+        let keys = if *content == Content::EqualityDeletes {
+            schema.columns.iter().map(|column| column.id).collect()
+        } else {
+            Vec::new()
+        };
+
         let starts = footer
             .row_groups()
             .iter()
@@ -155,7 +160,7 @@ impl OpenFile {
             records: self.rows as i64,
             bytes: bytes.len() as i64,
             split_offsets: starts.collect(),
-            equality_ids: keys.collect(),
+            equality_ids: keys,
             ..ContentFile::default()
         };
         add_metrics(&mut file, &footer, schema);
@@ -164,7 +169,7 @@ impl OpenFile {
     }
 }
 
-/// Of the columns that have one value a row.
+/// Adds the statistics of all non-repeated columns to a file's entry.
 fn add_metrics(file: &mut ContentFile, footer: &ParquetMetaData, schema: &Schema) {
     for (leaf, described) in footer.file_metadata().schema_descr().columns().iter().enumerate() {
         let info = described.self_type().get_basic_info();

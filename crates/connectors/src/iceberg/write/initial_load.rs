@@ -24,7 +24,8 @@ use crate::iceberg::table::Table;
 use crate::iceberg::uuid;
 
 const MAX_INDEX_BYTES: usize = 128 << 20;
-/// A commit may index this many rows, plus [`INDEXED_ROWS_PER_KEY`] for each of its keys. That bounds its delay.
+/// A commit may index this many rows, plus [`INDEXED_ROWS_PER_KEY`] for each of its keys. That bounds its
+/// delay.
 const INDEXED_ROWS_PER_COMMIT: i64 = 2_000_000;
 const INDEXED_ROWS_PER_KEY: i64 = 8;
 /// A commit is not part of a load if it would need more rows than this indexed for each of its keys.
@@ -50,7 +51,8 @@ struct KeyIndex {
 }
 
 impl InitialLoad {
-    /// A commit's files, with equality delete files omitted or replaced by smaller ones. `None`: it needs all.
+    /// A commit's files, with equality delete files omitted or replaced by smaller ones. `None`: it needs
+    /// all.
     pub(super) fn prune(
         &mut self,
         table: &Table,
@@ -182,7 +184,7 @@ impl KeyIndex {
         let directory = deletes.path.rsplit_once('/').map_or("", |(directory, _)| directory);
         let mut known = OpenFile::new(&layout, format!("{directory}/{:032x}.parquet", uuid()?));
 
-        let mut reader = DataFileReader::whole(table, &deletes.path, &self.key.columns)?;
+        let mut reader = DataFileReader::open_whole(table, &deletes.path, &self.key.columns)?;
         while let Some(chunk) = reader.next()? {
             let sequences = self.hashes.get(&self.hash(&chunk.columns)?)?;
             let is_known: BooleanArray = sequences.iter().map(|sequence| Some(*sequence != ABSENT)).collect();

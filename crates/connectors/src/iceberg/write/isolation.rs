@@ -1,7 +1,7 @@
 //! Fails a serializable overwrite if another commit has changed the partitions that it replaces.
 //!
-//! The job master records the branch's head before any source chooses its snapshot. The record is a small file
-//! beside the table's metadata, so that every process and every restore of the job finds it.
+//! The job master records the branch's head before any source chooses its snapshot. The record is a small
+//! file beside the table's metadata, so that every process and every restore of the job finds it.
 
 use std::collections::HashSet;
 
@@ -39,7 +39,7 @@ pub(super) fn record_base(table: &Table, branch: &str, sink_id: &str) -> Operato
 /// Checks the snapshots since the job's start. The table must be loaded with its whole history.
 pub(super) fn check_no_conflict(table: &Table, commit: &Commit) -> OperatorResult<()> {
     let file = base_file(table, &commit.sink);
-    let Some(bytes) = table.storage.read_if_there(&file)? else {
+    let Some(bytes) = table.storage.read_if_exists(&file)? else {
         // An earlier release has started the job.
         notice::warn(format_args!(
             "Iceberg table `{}`: INSERT OVERWRITE cannot check for concurrent commits, because {file} is missing",
@@ -48,9 +48,9 @@ pub(super) fn check_no_conflict(table: &Table, commit: &Commit) -> OperatorResul
         return Ok(());
     };
     let base: OverwriteBase = serde_json::from_slice(&bytes)
-        .map_err(|error| table.wrong(format!("{file} cannot be read: {error}")))?;
+        .map_err(|error| table.invalid(format!("{file} cannot be read: {error}")))?;
     let conflict = |cause: &str| {
-        table.wrong(format!(
+        table.invalid(format!(
             "INSERT OVERWRITE conflicts with a concurrent commit: {cause}. Nothing was overwritten. Run the \
              statement again while no other job writes these rows; to compact the table, CALL \
              system.rewrite_data_files"
@@ -85,7 +85,7 @@ fn changes_replaced_rows(table: &Table, snapshot: &Snapshot, new: &[ContentFile]
     let metadata = &table.metadata;
     let spec = metadata
         .spec_of(new.first().map_or(metadata.spec.id, |file| file.spec))
-        .map_err(|why| table.wrong(why))?;
+        .map_err(|reason| table.invalid(reason))?;
     let partitions: HashSet<_> = new.iter().map(|file| &file.partition).collect();
     let is_replaced = |file: &ContentFile| {
         !spec.is_partitioned() || file.spec != spec.id || partitions.contains(&file.partition)

@@ -16,7 +16,7 @@ const MAX_FILES: i64 = 1_000_000;
 /// The live files of a snapshot. Data files have bounds only for key columns, and no other statistics.
 #[derive(Default)]
 pub(super) struct FileListing {
-    /// By the manifest's path. Manifests are immutable, so a refresh reads only new ones.
+    /// The live entries by manifest path. Manifests are immutable, so a refresh reads only new ones.
     manifests: HashMap<String, Vec<Entry>>,
     /// The field ids of the key columns.
     pub(super) key_ids: HashSet<i32>,
@@ -28,7 +28,7 @@ impl FileListing {
         let head = table.head(branch)?;
         let mut manifests = head.map(|head| table.manifests(head)).transpose()?.unwrap_or_default();
         if manifests.iter().map(Manifest::live_files).fold(0, i64::saturating_add) > MAX_FILES {
-            return Err(table.wrong(format!("it has more than {MAX_FILES} files: compact it with Spark")));
+            return Err(table.invalid(format!("it has more than {MAX_FILES} files: compact it with Spark")));
         }
         // Delete files come first, because they name key columns.
         manifests.sort_by_key(|manifest| !manifest.has_deletes);
@@ -47,7 +47,7 @@ impl FileListing {
 
     fn read(&mut self, table: &Table, manifest: &Manifest) -> OperatorResult<Vec<Entry>> {
         let mut entries = Vec::new();
-        table.live(manifest, |mut entry| {
+        table.for_each_live_entry(manifest, |mut entry| {
             let file = &mut entry.file;
             self.key_ids.extend(&file.equality_ids);
             if file.content == Content::Data {

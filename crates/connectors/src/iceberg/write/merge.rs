@@ -41,7 +41,8 @@ impl MergePolicy {
         }
     }
 
-    /// How many manifests to merge into one, from the start of a list that is sorted by size; 0 or at least 2.
+    /// How many manifests to merge into one, from the start of a list that is sorted by size; 0 or at least
+    /// 2.
     pub(super) fn merge_count(&self, sizes: &[ManifestSize]) -> usize {
         let (max_files, max_bytes) = (MAX_ENTRIES as i64, self.target_bytes);
         let small = sizes

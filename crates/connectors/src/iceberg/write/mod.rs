@@ -4,12 +4,13 @@
 //! - `storage_types`: converts columns to Iceberg's storage types; `file`: one file and its statistics
 //! - `writer`: routes rows to the files of their partitions, and turns changes into deletes
 //! - `collector`: groups the files into commits; `commit`: one commit, and whether it is applied
-//! - `committer`: commits snapshots exactly once; `snapshot`: writes their manifests, and `merge` selects those to
-//!   merge
+//! - `committer`: commits snapshots exactly once; `snapshot`: writes their manifests, and `merge` selects
+//!   those to merge
 //! - `contents`: truncates a table, and replaces its rows
 //! - `expire`: expires snapshots and deletes their files
 //! - `initial_load`: omits the deletes of new keys; `isolation`: detects commits that an overwrite would lose
-//! - `compaction`: merges files and removes deletes; `listing`: the live files; `procedures`: maintenance by `CALL`
+//! - `compaction`: merges files and removes deletes; `listing`: the live files; `procedures`: maintenance by
+//!   `CALL`
 //!
 //! Invariant: a file is complete and durable before it is reported to the committer, and is not part of the
 //! table before its checkpoint completes.
@@ -49,7 +50,7 @@ use self::compaction::CompactionOptions;
 pub(crate) use self::contents::CONTENTS;
 use self::expire::ExpiryOptions;
 use self::writer::Writer;
-use super::catalog::{IcebergTableRef, is_of_catalog};
+use super::catalog::{IcebergTableRef, is_catalog_option};
 use super::definition::new_table;
 use super::format::metadata::MAIN;
 use super::table::Table;
@@ -124,7 +125,7 @@ enum UnknownCommit {
 
 /// The table and branch that a statement writes to, and the write mode.
 struct IcebergWriteTarget {
-    place: IcebergTableRef,
+    table_ref: IcebergTableRef,
     /// The table as it is declared, with all options.
     declared: ExternalTable,
     changelog: bool,
@@ -134,7 +135,7 @@ struct IcebergWriteTarget {
     unknown_commit: Option<UnknownCommit>,
 }
 
-/// Refuses another format than Parquet.
+/// Rejects any file format other than Parquet.
 pub(super) fn check_format(options: &OptionMap) -> Result<(), String> {
     match options.get("write-format").or(options.get("write.format.default")) {
         Some(format) if !format.eq_ignore_ascii_case("parquet") => Err(format!(
@@ -161,7 +162,7 @@ fn warn_of_ignored_maintenance(table: &TableDescriptor, options: &Options<'_>) {
         match is_known {
             Ok(false) if !value.eq_ignore_ascii_case("false") => options.warn_ignored(name),
             Ok(_) => {}
-            Err(why) => options.warn(format_args!("'{name}' = '{value}' is ignored: {why}")),
+            Err(reason) => options.warn(format_args!("'{name}' = '{value}' is ignored: {reason}")),
         }
     }
 }
@@ -181,7 +182,7 @@ pub(super) fn accepts(table: &TableDescriptor) -> ChangelogSupport {
     }
 }
 
-/// The changes of a key have to meet, and the rows of a partition may.
+/// The columns to shuffle by. All changes of a key must reach one subtask. Grouping by partition is optional.
 pub(super) fn keys(table: &TableDescriptor) -> Option<Vec<usize>> {
     let (key, partition) = (&table.primary_key, &table.partition_keys);
     let mode = table.options.get("distribution-mode").or(table.options.get("write.distribution-mode"));
@@ -197,21 +198,23 @@ impl IcebergWriteTarget {
         request: &SinkRequest,
         options: &Options<'_>,
     ) -> Result<Arc<Self>, ConnectorError> {
-        let wrong = |why: String| ConnectorError::invalid(format!("table `{}`: {why}", table.name));
-        check_format(&table.options).map_err(wrong)?;
+        let invalid = |reason: String| ConnectorError::invalid(format!("table `{}`: {reason}", table.name));
+        check_format(&table.options).map_err(invalid)?;
         options.refuse("equality-field-columns", "declare a PRIMARY KEY")?;
         options.number::<u64>("target-file-size-bytes")?;
         options.bool("upsert-enabled", options.bool("write.upsert.enabled", false)?)?;
         if table.options.get("overwrite-enabled").is_some_and(|is| !is.eq_ignore_ascii_case("false")) {
             options.refuse("overwrite-enabled", "use INSERT OVERWRITE")?;
         }
+
         let overwrites = request.overwrites;
         if overwrites && request.changelog {
-            return Err(wrong("INSERT OVERWRITE does not support updating input".into()));
+            return Err(invalid("INSERT OVERWRITE does not support updating input".into()));
         }
         if is_upsert(&table.options) && !overwrites {
             request.warn_of_emptied(table, options);
         }
+
         for name in crate::api::catalog::added_columns(&table.options) {
             if table.columns.iter().all(|column| column.name != name) {
                 options.warn(format_args!(
@@ -219,6 +222,7 @@ impl IcebergWriteTarget {
                 ));
             }
         }
+
         let names = |columns: &[usize]| columns.iter().map(|at| table.columns[*at].name.clone()).collect();
         let declared = ExternalTable {
             columns: table.columns.iter().map(|field| (field.clone(), None)).collect(),
@@ -227,6 +231,7 @@ impl IcebergWriteTarget {
             comment: None,
             options: table.options.clone(),
         };
+
         let branch = options.get("branch").unwrap_or(MAIN).to_owned();
         let unknown_commit = match options.get(UNKNOWN_COMMIT).map(str::to_ascii_lowercase).as_deref() {
             None | Some("fail") => None,
@@ -236,7 +241,7 @@ impl IcebergWriteTarget {
         };
         warn_of_ignored_maintenance(table, options);
         Ok(Arc::new(Self {
-            place: IcebergTableRef::of(table, options)?,
+            table_ref: IcebergTableRef::of(table, options)?,
             declared,
             changelog: request.changelog,
             overwrites,
@@ -252,15 +257,16 @@ impl IcebergWriteTarget {
         self.overwrites && level.is_some_and(|level| !level.eq_ignore_ascii_case("none"))
     }
 
-    /// Loads the table, or makes it.
+    /// Loads the table, creating it if necessary.
     fn open(&self) -> OperatorResult<Table> {
-        let table = self.place.load_or_create(|| {
+        let table = self.table_ref.load_or_create(|| {
             let mut declared = self.declared.clone();
-            // Others read the properties: they have nothing of how this job logs in, reads and writes.
-            let of_job = || [super::read::OPTIONS, OPTIONS].into_iter().flatten();
-            declared
-                .options
-                .retain(|name, _| !is_of_catalog(name) && !is_secret(name) && !of_job().any(|o| o.is(name)));
+            // Other users can read table properties, so omit this job's credentials and its read and write
+            // options.
+            let job_options = || [super::read::OPTIONS, OPTIONS].into_iter().flatten();
+            declared.options.retain(|name, _| {
+                !is_catalog_option(name) && !is_secret(name) && !job_options().any(|o| o.is(name))
+            });
             new_table(&declared)
         })?;
         check_writable(&table, &self.branch)?;
@@ -268,9 +274,9 @@ impl IcebergWriteTarget {
     }
 }
 
-/// Makes sure that a table can be written to as it is now.
+/// Checks that the table and the branch are writable.
 fn check_writable(table: &Table, branch: &str) -> OperatorResult<()> {
-    let why = match table.metadata.version {
+    let reason = match table.metadata.version {
         2 if table.metadata.is_tag(branch) => format!("'{branch}' is a tag, not a branch"),
         2 if table.metadata.property("encryption.key-id").is_some() => {
             "encryption is not supported".to_owned()
@@ -280,7 +286,7 @@ fn check_writable(table: &Table, branch: &str) -> OperatorResult<()> {
             .to_owned(),
         version => format!("format version {version} is read-only: write to a version 2 table"),
     };
-    Err(table.wrong(why))
+    Err(table.invalid(reason))
 }
 
 pub(super) fn table_writers(
@@ -298,7 +304,7 @@ pub(super) fn table_sink(
     options: &Options<'_>,
 ) -> Result<(Arc<dyn Sink<RecordBatch>>, String), ConnectorError> {
     let target = IcebergWriteTarget::of(table, request, options)?;
-    let description = target.place.description();
+    let description = target.table_ref.description();
     Ok((
         Arc::new(IcebergSink { committer: Arc::new(IcebergCommitter::new(target)), is_resnapshot: false }),
         description,

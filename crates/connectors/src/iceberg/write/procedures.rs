@@ -32,7 +32,7 @@ pub(in crate::iceberg) fn call(
 ) -> OperatorResult<ProcedureResult> {
     let invalid_table = || invalid("table", "a table of this catalog, such as 'shop.orders'");
     let Some(ProcedureArgument::Text(table)) = arguments.remove("table") else { return Err(invalid_table()) };
-    let place = match name_parts(&table)[..] {
+    let table_ref = match name_parts(&table)[..] {
         [name] => IcebergTableRef::new(catalog, database, name),
         [database, name] => IcebergTableRef::new(catalog, database, name),
         [owner, database, name] if owner == catalog_name => IcebergTableRef::new(catalog, database, name),
@@ -40,8 +40,8 @@ pub(in crate::iceberg) fn call(
     };
 
     match procedure {
-        EXPIRE_SNAPSHOTS => expire_snapshots(&place, &arguments),
-        REWRITE_DATA_FILES => rewrite_data_files(place, arguments),
+        EXPIRE_SNAPSHOTS => expire_snapshots(&table_ref, &arguments),
+        REWRITE_DATA_FILES => rewrite_data_files(table_ref, arguments),
         _ => Err(OperatorError::fatal("there is no such procedure")),
     }
 }
@@ -61,10 +61,10 @@ fn invalid(parameter: &str, expected: &str) -> OperatorError {
 }
 
 fn rewrite_data_files(
-    place: IcebergTableRef,
+    table_ref: IcebergTableRef,
     arguments: ProcedureArguments,
 ) -> OperatorResult<ProcedureResult> {
-    let table = place.load(History::Heads)?;
+    let table = table_ref.load(History::Heads)?;
     let mut options = CompactionOptions::of(&table.metadata.properties);
     options.is_on_demand = true;
     let mut branch = table.metadata.property("branch").unwrap_or(MAIN).to_owned();
@@ -79,7 +79,7 @@ fn rewrite_data_files(
             ("options", ProcedureArgument::Map(given)) => {
                 for (name, value) in given {
                     let invalid_value =
-                        |why| OperatorError::fatal(format!("'{name}' = '{value}' is invalid: {why}"));
+                        |reason| OperatorError::fatal(format!("'{name}' = '{value}' is invalid: {reason}"));
                     if !options.set(&name, &value).map_err(invalid_value)? {
                         notice::warn(format_args!(
                             "the option '{name}' = '{value}' is not supported, and has no effect"
@@ -92,8 +92,8 @@ fn rewrite_data_files(
         }
     }
 
-    let totals = Compaction::new(place, &branch).run_to_end(&options)?.ok_or_else(|| {
-        table.wrong(
+    let totals = Compaction::new(table_ref, &branch).run_to_end(&options)?.ok_or_else(|| {
+        table.invalid(
             "the compaction keeps conflicting with another writer that rewrites the same files, or deletes from \
              them by position. Retry while no other job or engine compacts the table",
         )
@@ -107,13 +107,13 @@ fn rewrite_data_files(
 }
 
 fn expire_snapshots(
-    place: &IcebergTableRef,
+    table_ref: &IcebergTableRef,
     arguments: &ProcedureArguments,
 ) -> OperatorResult<ProcedureResult> {
     let now_ms = SystemClock.now_ms();
-    let mut table = place.load(History::All)?;
+    let mut table = table_ref.load(History::All)?;
     check_writable(&table, MAIN)?;
-    let mut policy = RetentionPolicy::of(&table.metadata).map_err(|why| table.wrong(why))?;
+    let mut policy = RetentionPolicy::of(&table.metadata).map_err(|reason| table.invalid(reason))?;
     for (parameter, value) in arguments {
         match (*parameter, value) {
             ("older_than", ProcedureArgument::Timestamp(time_ms)) => {
@@ -137,7 +137,7 @@ fn expire_snapshots(
             ]);
         }
 
-        match commit_expiry(place, &table, &expiry)? {
+        match commit_expiry(table_ref, &table, &expiry)? {
             Some(deleted @ 1..) => {
                 snapshot_count += expiry.snapshots.len() as i64;
                 file_count += deleted as i64;
@@ -147,8 +147,8 @@ fn expire_snapshots(
                 conflicts += 1;
                 interrupt::sleep(retry_delay(conflicts)?)?;
             }
-            _ => return Err(table.wrong("every attempt conflicted with a concurrent commit; retry")),
+            _ => return Err(table.invalid("every attempt conflicted with a concurrent commit; retry")),
         }
-        table = place.load(History::All)?;
+        table = table_ref.load(History::All)?;
     }
 }

@@ -25,7 +25,7 @@ pub(super) struct PendingSnapshot {
     manifests: Vec<Manifest>,
     /// The files that only this attempt to commit uses, except the manifest list.
     pub(super) written: Vec<String>,
-    /// Of [`TOTALS`], what it adds and what it removes.
+    /// The added and the removed amounts of each counter in [`TOTALS`].
     counts: [[i64; 6]; 2],
 }
 
@@ -39,6 +39,10 @@ const TOTALS: [(&str, &str); 6] = [
     ("files-size", "removed"),
 ];
 
+/// The indices into [`PendingSnapshot::counts`].
+const ADDED: usize = 0;
+const REMOVED: usize = 1;
+
 /// A compaction merges the manifests that it changes if they have at most this many files.
 const SMALL_MANIFEST_FILES: usize = 1_000;
 
@@ -51,7 +55,11 @@ pub(super) fn metadata_directory(table: &Table) -> String {
 
 /// Whether a branch has data files of another partition spec than `spec`.
 pub(super) fn has_other_spec(table: &Table, branch: &str, spec: i32) -> OperatorResult<bool> {
-    let Some(head) = table.head(branch)?.filter(|_| table.metadata.specs.len() > 1) else { return Ok(false) };
+    let Some(head) = table.head(branch)? else { return Ok(false) };
+    if table.metadata.specs.len() <= 1 {
+        return Ok(false);
+    }
+
     let is_other =
         |manifest: &Manifest| !manifest.has_deletes && manifest.spec != spec && manifest.has_live_files();
     Ok(table.manifests(head)?.iter().any(is_other))
@@ -59,9 +67,10 @@ pub(super) fn has_other_spec(table: &Table, branch: &str, spec: i32) -> Operator
 
 /// An overwrite replaces partitions of one spec, so it rejects a table with rows that it would miss.
 pub(super) fn check_overwritable(table: &Table, branch: &str, spec: i32) -> OperatorResult<()> {
-    let is_partitioned = table.metadata.spec_of(spec).map_err(|why| table.wrong(why))?.is_partitioned();
+    let is_partitioned =
+        table.metadata.spec_of(spec).map_err(|reason| table.invalid(reason))?.is_partitioned();
     if is_partitioned && has_other_spec(table, branch, spec)? {
-        return Err(table.wrong(
+        return Err(table.invalid(
             "the table has files with another partition spec, whose rows would not be overwritten: rewrite \
              them (rewrite_data_files), and run the statement again",
         ));
@@ -86,7 +95,7 @@ impl PendingSnapshot {
         Ok(Self { snapshot, directory, manifests: Vec::new(), written: Vec::new(), counts: [[0; 6]; 2] })
     }
 
-    /// A snapshot that adds files. One that overwrites takes away all others of their partitions.
+    /// Writes a snapshot that adds files. An overwrite also removes the other files of their partitions.
     pub(super) fn write(
         table: &Table,
         branch: &str,
@@ -99,7 +108,7 @@ impl PendingSnapshot {
         let sequence = draft.snapshot.sequence;
         let mut added: BTreeMap<_, Vec<Entry>> = BTreeMap::new();
         for file in files {
-            draft.count(file, 0);
+            draft.count(file, ADDED);
             let entry = Entry {
                 status: Status::Added,
                 snapshot: id,
@@ -110,21 +119,22 @@ impl PendingSnapshot {
             added.entry((file.content != Content::Data, file.spec)).or_default().push(entry);
         }
         added.values().try_for_each(|entries| draft.add(table, entries))?;
+
         let mut before = parent.map(|parent| table.manifests(parent)).transpose()?.unwrap_or_default();
         before.retain(Manifest::has_live_files);
         if overwrites {
             draft.replace(table, before, files)?;
         } else {
-            draft.keep(table, before)?;
+            draft.retain_manifests(table, before)?;
         }
         draft.summarise(parent, overwrites);
-        let list = write_list(&draft.snapshot, &draft.manifests).map_err(|why| table.wrong(why))?;
+        let list = write_list(&draft.snapshot, &draft.manifests).map_err(|reason| table.invalid(reason))?;
         table.storage.write(&draft.snapshot.manifest_list, list)?;
         Ok(draft)
     }
 
-    /// A snapshot that has only these files. `rounds` orders them: a file's data sequence number grows with its
-    /// round, so that equality deletes apply to the earlier rounds.
+    /// A snapshot that has only these files. `rounds` orders them: a file's data sequence number grows with
+    /// its round, so that equality deletes apply to the earlier rounds.
     pub(super) fn write_replacement(
         table: &Table,
         branch: &str,
@@ -139,7 +149,7 @@ impl PendingSnapshot {
 
         let mut added: BTreeMap<_, Vec<Entry>> = BTreeMap::new();
         for (file, round) in files.iter().zip(rounds) {
-            draft.count(file, 0);
+            draft.count(file, ADDED);
             added.entry((file.content != Content::Data, file.spec)).or_default().push(Entry {
                 status: Status::Added,
                 snapshot: id,
@@ -153,8 +163,8 @@ impl PendingSnapshot {
         let parent = table.head(branch)?;
         for manifest in parent.map(|parent| table.manifests(parent)).transpose()?.unwrap_or_default() {
             let mut removed = Vec::new();
-            table.live(&manifest, |entry| {
-                draft.count(&entry.file, 1);
+            table.for_each_live_entry(&manifest, |entry| {
+                draft.count(&entry.file, REMOVED);
                 removed.push(Entry { status: Status::Deleted, snapshot: id, ..entry });
             })?;
             draft.add(table, &removed)?;
@@ -163,13 +173,13 @@ impl PendingSnapshot {
         draft.summarise(parent, false);
         let operation = if files.is_empty() { "delete" } else { "overwrite" };
         draft.snapshot.summary.insert("operation".to_owned(), operation.to_owned());
-        let list = write_list(&draft.snapshot, &draft.manifests).map_err(|why| table.wrong(why))?;
+        let list = write_list(&draft.snapshot, &draft.manifests).map_err(|reason| table.invalid(reason))?;
         table.storage.write(&draft.snapshot.manifest_list, list)?;
         Ok(draft)
     }
 
-    /// Writes the manifests that replace files by others with the data sequence number `sequence`. `listing` must
-    /// be at the head of `branch`, and `summary` must name the operation.
+    /// Writes the manifests that replace files by others with the data sequence number `sequence`. `listing`
+    /// must be at the head of `branch`, and `summary` must name the operation.
     pub(super) fn write_compaction(
         table: &Table,
         branch: &str,
@@ -184,7 +194,7 @@ impl PendingSnapshot {
         let file_sequence = Some(draft.snapshot.sequence);
         let mut merged: BTreeMap<_, Vec<Entry>> = BTreeMap::new();
         for file in added {
-            draft.count(file, 0);
+            draft.count(file, ADDED);
             let entry =
                 Entry { status: Status::Added, snapshot, sequence, file_sequence, file: file.clone() };
             merged.entry((file.content != Content::Data, file.spec)).or_default().push(entry);
@@ -195,6 +205,7 @@ impl PendingSnapshot {
         changed.retain(|manifest| {
             listing.entries_of(manifest).iter().any(|entry| removed.contains(&entry.file.path))
         });
+
         let replaced: HashSet<String> = changed.iter().map(|manifest| manifest.path.clone()).collect();
         for manifest in changed {
             let listed = listing.entries_of(&manifest);
@@ -203,12 +214,13 @@ impl PendingSnapshot {
             if listed.iter().all(|entry| removed.contains(&entry.file.path)) {
                 entries.extend_from_slice(listed);
             } else {
-                table.live(&manifest, |entry| entries.push(entry))?;
+                table.for_each_live_entry(&manifest, |entry| entries.push(entry))?;
             }
+
             for entry in &mut entries {
                 entry.status = Status::Existing;
                 if removed.contains(&entry.file.path) {
-                    draft.count(&entry.file, 1);
+                    draft.count(&entry.file, REMOVED);
                     entry.status = Status::Deleted;
                     entry.snapshot = snapshot;
                 }
@@ -230,7 +242,7 @@ impl PendingSnapshot {
         table.remove_unused(self.written.iter().chain([&self.snapshot.manifest_list]));
     }
 
-    /// `side`: 0 for a file that is added, 1 for one that is removed.
+    /// Adds a file to the summary counters. `side` is [`ADDED`] or [`REMOVED`].
     fn count(&mut self, file: &ContentFile, side: usize) {
         let (files, rows) = match file.content {
             Content::Data => (0, 1),
@@ -247,7 +259,7 @@ impl PendingSnapshot {
             let path = format!("{}/{:032x}-m{}.avro", self.directory, uuid()?, self.written.len());
             let written = Manifest::write(path, (&table.metadata, &self.snapshot), entries);
             let (manifest, bytes) =
-                written.map_err(|why| table.wrong(format!("cannot write a manifest: {why}")))?;
+                written.map_err(|reason| table.invalid(format!("cannot write a manifest: {reason}")))?;
             table.storage.write(&manifest.path, bytes)?;
             self.written.push(manifest.path.clone());
             self.manifests.push(manifest);
@@ -256,7 +268,7 @@ impl PendingSnapshot {
     }
 
     /// Retains all files of these manifests, and merges small manifests so that their list stays short.
-    fn keep(&mut self, table: &Table, manifests: Vec<Manifest>) -> OperatorResult<()> {
+    fn retain_manifests(&mut self, table: &Table, manifests: Vec<Manifest>) -> OperatorResult<()> {
         let policy = MergePolicy::of(&table.metadata);
         let size = |manifest: &Manifest| ManifestSize { files: manifest.live_files(), bytes: manifest.bytes };
         let mut groups: BTreeMap<_, Vec<Manifest>> = BTreeMap::new();
@@ -266,6 +278,7 @@ impl PendingSnapshot {
                 .or_default()
                 .push(manifest);
         }
+
         for ((.., is_counted), mut manifests) in groups {
             manifests.sort_by_key(size);
             // A version 2 list needs the counts that a version 1 manifest may lack.
@@ -276,7 +289,9 @@ impl PendingSnapshot {
             self.manifests.extend(manifests.split_off(merged));
             let mut entries = Vec::new();
             for manifest in &manifests {
-                table.live(manifest, |entry| entries.push(Entry { status: Status::Existing, ..entry }))?;
+                table.for_each_live_entry(manifest, |entry| {
+                    entries.push(Entry { status: Status::Existing, ..entry })
+                })?;
                 if entries.len() >= MAX_ENTRIES {
                     self.add(table, &std::mem::take(&mut entries))?;
                 }
@@ -294,16 +309,16 @@ impl PendingSnapshot {
         new: &[ContentFile],
     ) -> OperatorResult<()> {
         let spec = new.first().map_or(Ok(&table.metadata.spec), |file| table.metadata.spec_of(file.spec));
-        let is_partitioned = spec.map_err(|why| table.wrong(why))?.is_partitioned();
+        let is_partitioned = spec.map_err(|reason| table.invalid(reason))?.is_partitioned();
         let replaced: HashSet<(i32, &Partition)> =
             new.iter().map(|file| (file.spec, &file.partition)).collect();
         for manifest in manifests {
             let mut entries = Vec::new();
-            table.live(&manifest, |entry| {
+            table.for_each_live_entry(&manifest, |entry| {
                 if is_partitioned && !replaced.contains(&(entry.file.spec, &entry.file.partition)) {
                     return entries.push(Entry { status: Status::Existing, ..entry });
                 }
-                self.count(&entry.file, 1);
+                self.count(&entry.file, REMOVED);
                 entries.push(Entry { status: Status::Deleted, snapshot: self.snapshot.id, ..entry });
             })?;
             match manifest.is_counted() && entries.iter().all(|entry| entry.status == Status::Existing) {
@@ -329,9 +344,11 @@ impl PendingSnapshot {
         if overwrites {
             put("replace-partitions", &true);
         }
-        for (at, (name, gone)) in TOTALS.into_iter().enumerate() {
-            for (word, count) in
-                [("added", added[at]), (gone, removed[at])].into_iter().filter(|(_, count)| *count > 0)
+
+        for (at, (name, removal_prefix)) in TOTALS.into_iter().enumerate() {
+            for (word, count) in [("added", added[at]), (removal_prefix, removed[at])]
+                .into_iter()
+                .filter(|(_, count)| *count > 0)
             {
                 put(&format!("{word}-{name}"), &count);
             }
@@ -344,8 +361,8 @@ impl PendingSnapshot {
     }
 }
 
-/// The new manifests of a compaction. Its attempts to commit share them, which makes a retry faster than the commit
-/// of a competing writer.
+/// The new manifests of a compaction. Its attempts to commit share them, which makes a retry faster than the
+/// commit of a competing writer.
 pub(super) struct CompactionManifests {
     template: PendingSnapshot,
     /// The paths of the manifests that they replace.
@@ -371,11 +388,11 @@ impl CompactionManifests {
         let parent = table.head(branch)?;
         let mut retained = parent.map(|parent| table.manifests(parent)).transpose()?.unwrap_or_default();
         retained.retain(|manifest| manifest.has_live_files() && !self.replaced.contains(&manifest.path));
-        draft.keep(table, retained)?;
+        draft.retain_manifests(table, retained)?;
 
         draft.summarise(parent, false);
         draft.snapshot.summary.extend(self.template.snapshot.summary.clone());
-        let list = write_list(&draft.snapshot, &draft.manifests).map_err(|why| table.wrong(why))?;
+        let list = write_list(&draft.snapshot, &draft.manifests).map_err(|reason| table.invalid(reason))?;
         table.storage.write(&draft.snapshot.manifest_list, list)?;
         Ok(draft)
     }

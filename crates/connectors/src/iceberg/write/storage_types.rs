@@ -18,11 +18,11 @@ use streamkeeper_formats::parquet::held;
 
 use super::super::format::schema::{Column, Schema, Type};
 
-fn wrong(why: String) -> ArrowError {
-    ArrowError::InvalidArgumentError(why)
+fn invalid_argument(reason: String) -> ArrowError {
+    ArrowError::InvalidArgumentError(reason)
 }
 
-/// What a writer of Parquet is told of a column.
+/// The Arrow field, with its Iceberg field id, that the Parquet writer uses for a column.
 pub(super) fn field(column: &Column) -> Result<FieldRef, ArrowError> {
     let inner = || column.data_type.inner().iter().map(field).collect::<Result<Vec<_>, _>>();
     let data_type = match &column.data_type {
@@ -32,7 +32,7 @@ pub(super) fn field(column: &Column) -> Result<FieldRef, ArrowError> {
         Type::Struct(_) => DataType::Struct(inner()?.into()),
         Type::List(element) => DataType::List(field(element)?),
         Type::Map(_) => DataType::Map(Arc::new(Field::new_struct("key_value", inner()?, false)), false),
-        _ => column.to_sql().map_err(wrong)?.data_type.to_arrow(),
+        _ => column.to_sql().map_err(invalid_argument)?.data_type.to_arrow(),
     };
     let id = HashMap::from([(PARQUET_FIELD_ID_META_KEY.to_owned(), column.id.to_string())]);
     Ok(Arc::new(Field::new(&column.name, data_type, !column.required).with_metadata(id)))
@@ -69,8 +69,8 @@ fn annotate_uuids(node: &TypePtr, schema: &Schema) -> Result<TypePtr, ParquetErr
     })
 }
 
-/// Values of a declared column as those of the table's, whose [`field`] this is.
-pub(super) fn stored(array: &ArrayRef, column: &Column, to: &Field) -> Result<ArrayRef, ArrowError> {
+/// Converts an array of the declared type to the storage type `to`, which is the column's [`field`].
+pub(super) fn to_storage_type(array: &ArrayRef, column: &Column, to: &Field) -> Result<ArrayRef, ArrowError> {
     let inner = column.data_type.inner();
     Ok(match (array.data_type(), to.data_type()) {
         (from, to) if from == to => array.clone(),
@@ -84,7 +84,7 @@ pub(super) fn stored(array: &ArrayRef, column: &Column, to: &Field) -> Result<Ar
         (DataType::Binary, DataType::FixedSizeBinary(length)) => {
             let values = array.as_binary::<i32>();
             if values.iter().flatten().any(|value| value.len() != *length as usize) {
-                return Err(wrong(format!("a value is not exactly {length} bytes long")));
+                return Err(invalid_argument(format!("a value is not exactly {length} bytes long")));
             }
             Arc::new(FixedSizeBinaryArray::try_from_sparse_iter_with_size(values.iter(), *length)?)
         }
@@ -92,7 +92,7 @@ pub(super) fn stored(array: &ArrayRef, column: &Column, to: &Field) -> Result<Ar
             let rows = array.as_struct();
             let values =
                 inner.iter().zip(fields).map(|(column, field)| match rows.column_by_name(&column.name) {
-                    Some(values) => stored(values, column, field),
+                    Some(values) => to_storage_type(values, column, field),
                     None => Ok(new_null_array(field.data_type(), rows.len())),
                 });
             Arc::new(StructArray::try_new(
@@ -103,16 +103,16 @@ pub(super) fn stored(array: &ArrayRef, column: &Column, to: &Field) -> Result<Ar
         }
         (DataType::List(_), DataType::List(field)) => {
             let list = array.as_list::<i32>();
-            let items = stored(list.values(), &inner[0], field)?;
+            let items = to_storage_type(list.values(), &inner[0], field)?;
             Arc::new(ListArray::try_new(field.clone(), list.offsets().clone(), items, list.nulls().cloned())?)
         }
         (DataType::Map(..), DataType::Map(field, _)) => {
             let map = array.as_map();
             let entries = Column::new(column.id, &column.name, true, Type::Struct(inner.to_vec()));
-            let entries = stored(&(Arc::new(map.entries().clone()) as ArrayRef), &entries, field)?;
+            let entries = to_storage_type(&(Arc::new(map.entries().clone()) as ArrayRef), &entries, field)?;
             let (offsets, nulls) = (map.offsets().clone(), map.nulls().cloned());
             Arc::new(MapArray::try_new(field.clone(), offsets, entries.as_struct().clone(), nulls, false)?)
         }
-        _ => held(array, &column.to_sql().map_err(wrong)?.data_type)?,
+        _ => held(array, &column.to_sql().map_err(invalid_argument)?.data_type)?,
     })
 }

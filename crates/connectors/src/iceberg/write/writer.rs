@@ -29,7 +29,7 @@ use super::super::format::schema::{Column, Type, position_columns};
 use super::super::table::Table;
 use super::super::uuid;
 use super::file::{Layout, OpenFile};
-use super::storage_types::stored;
+use super::storage_types::to_storage_type;
 use super::{IcebergWriteTarget, check_format, is_upsert};
 
 /// Maximum file size. A file is buffered in memory until it is closed.
@@ -73,10 +73,10 @@ struct SharedWriterState {
     subtask: usize,
     rows: Arc<Layout>,
     keys: Option<EqualityKeyConfig>,
-    /// Of each field of a partition, the way to its column through structs, and that column's type.
+    /// For each partition field, the index path to its source column through structs, and that column's type.
     sources: Vec<(Vec<usize>, Type)>,
     file_bytes: usize,
-    /// Of the round.
+    /// The files closed in the current round.
     closed: Vec<ContentFile>,
     key_bytes: usize,
 }
@@ -86,7 +86,7 @@ struct EqualityKeyConfig {
     converter: RowConverter,
     equality: Arc<Layout>,
     positions: Arc<Layout>,
-    /// A new row takes the place of one that an earlier round has written.
+    /// Whether a new row replaces the row with the same key from an earlier round.
     upserts: bool,
 }
 
@@ -97,13 +97,13 @@ struct PartitionWriter {
     equality: Option<OpenFile>,
     /// The keys of the round.
     keys: HashMap<Box<[u8]>, Key>,
-    /// Rows of the round that are gone.
-    gone: Vec<(Arc<str>, u64)>,
+    /// The file and position of each row that was both written and deleted in this round.
+    deleted_positions: Vec<(Arc<str>, u64)>,
 }
 
 #[derive(Default)]
 struct Key {
-    /// Its row's file and place.
+    /// The file and position of the key's current row.
     row: Option<(Arc<str>, u64)>,
     is_deleted: bool,
 }
@@ -193,13 +193,13 @@ impl OpenTableWriter {
         std::mem::take(&mut self.shared.closed)
     }
 
-    pub(super) fn write(&mut self, given: &RecordBatch) -> OperatorResult<()> {
+    pub(super) fn write(&mut self, input: &RecordBatch) -> OperatorResult<()> {
         let shared = &mut self.shared;
         let layout = shared.rows.clone();
-        let columns = given.columns().iter().zip(&layout.schema.columns).zip(layout.arrow.fields());
+        let columns = input.columns().iter().zip(&layout.schema.columns).zip(layout.arrow.fields());
         let columns = columns.map(|((array, column), field)| {
             reject_null_keys(array, "Iceberg").map_err(OperatorError::fatal)?;
-            let stored = stored(array, column, field).and_then(|array| {
+            let stored = to_storage_type(array, column, field).and_then(|array| {
                 match column.required && array.null_count() > 0 {
                     true => Err(ArrowError::InvalidArgumentError(
                         "the column is required, but a value is NULL".to_owned(),
@@ -207,14 +207,15 @@ impl OpenTableWriter {
                     false => Ok(array),
                 }
             });
-            stored.map_err(|error| shared.table.wrong(format!("column `{}`: {error}", column.name)))
+            stored.map_err(|error| shared.table.invalid(format!("column `{}`: {error}", column.name)))
         });
         let batch = RecordBatch::try_new(layout.arrow.clone(), columns.collect::<OperatorResult<_>>()?)?;
-        let kinds = given
-            .columns()
-            .last()
-            .filter(|_| self.changelog)
-            .and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
+        let kinds = if self.changelog {
+            input.columns().last().and_then(|kinds| kinds.as_primitive_opt::<Int8Type>())
+        } else {
+            None
+        };
+
         let keys = match &shared.keys {
             Some(keys) => Some(keys.converter.convert_columns(batch.project(&keys.columns)?.columns())?),
             None => None,
@@ -227,14 +228,14 @@ impl OpenTableWriter {
                     let changes = rows
                         .into_iter()
                         .map(|row| (row, kinds.map_or(INSERT, |kinds| kinds.value(row as usize))));
-                    files.change(shared, &partition, (&batch, keys), changes)?;
+                    files.write_changes(shared, &partition, (&batch, keys), changes)?;
                 }
             }
         }
         Ok(())
     }
 
-    /// Ends the largest files, if all take too much memory.
+    /// Closes the largest open files if together they exceed the memory limit.
     pub(super) fn make_room(&mut self) -> OperatorResult<()> {
         let memory = |file: &Option<OpenFile>| file.as_ref().map_or(0, OpenFile::memory);
         let mut total: usize =
@@ -246,7 +247,9 @@ impl OpenTableWriter {
         let mut all: Vec<_> =
             all.flat_map(|(of, files)| [(of, &mut files.rows), (of, &mut files.equality)]).collect();
         all.sort_by_cached_key(|(_, file)| memory(file));
-        while let Some((partition, file)) = all.pop().filter(|_| total > MAX_OPEN_BYTES * 3 / 4) {
+        while total > MAX_OPEN_BYTES * 3 / 4
+            && let Some((partition, file)) = all.pop()
+        {
             total -= memory(file);
             self.shared.close(partition, file.take())?;
         }
@@ -266,7 +269,7 @@ impl PartitionWriter {
         shared.write((partition, &layout), &mut self.rows, batch, rows)
     }
 
-    fn change(
+    fn write_changes(
         &mut self,
         shared: &mut SharedWriterState,
         partition: &Partition,
@@ -276,7 +279,7 @@ impl PartitionWriter {
         let Some(EqualityKeyConfig { columns, equality, upserts, .. }) = &shared.keys else { return Ok(()) };
         let file = match self.rows.take() {
             Some(file) => file,
-            None => shared.begin(partition, &shared.rows)?,
+            None => shared.open_file(partition, &shared.rows)?,
         };
         let (mut added, mut deleted) = (Vec::new(), Vec::new());
         for (row, kind) in changes {
@@ -289,14 +292,14 @@ impl PartitionWriter {
                 }
             };
             let adds = matches!(kind, INSERT | UPDATE_AFTER);
-            let place = adds.then(|| (file.location.clone(), file.rows + added.len() as u64));
-            let before = std::mem::replace(&mut key.row, place);
+            let position = adds.then(|| (file.location.clone(), file.rows + added.len() as u64));
+            let before = std::mem::replace(&mut key.row, position);
             if !key.is_deleted && (*upserts || kind != INSERT && before.is_none()) {
                 key.is_deleted = true;
                 deleted.push(row);
             }
             shared.key_bytes += before.as_ref().map_or(0, size_of_val);
-            self.gone.extend(before);
+            self.deleted_positions.extend(before);
             added.extend(adds.then_some(row));
         }
         self.rows = Some(file);
@@ -309,24 +312,31 @@ impl PartitionWriter {
         shared.close(partition, self.rows)?;
         shared.close(partition, self.equality)?;
         let Some(layout) = shared.keys.as_ref().map(|keys| keys.positions.clone()) else { return Ok(()) };
-        self.gone.sort_unstable();
+        self.deleted_positions.sort_unstable();
         let mut file = None;
-        for gone in self.gone.chunks(BATCH_ROWS) {
-            let paths = StringArray::from_iter_values(gone.iter().map(|(path, _)| path));
-            let places = Int64Array::from_iter_values(gone.iter().map(|(_, place)| *place as i64));
-            let batch = RecordBatch::try_new(layout.arrow.clone(), vec![Arc::new(paths), Arc::new(places)])?;
-            shared.write((partition, &layout), &mut file, &batch, (0..gone.len() as u32).collect())?;
+        for deleted_positions in self.deleted_positions.chunks(BATCH_ROWS) {
+            let paths = StringArray::from_iter_values(deleted_positions.iter().map(|(path, _)| path));
+            let positions =
+                Int64Array::from_iter_values(deleted_positions.iter().map(|(_, position)| *position as i64));
+            let batch =
+                RecordBatch::try_new(layout.arrow.clone(), vec![Arc::new(paths), Arc::new(positions)])?;
+            shared.write(
+                (partition, &layout),
+                &mut file,
+                &batch,
+                (0..deleted_positions.len() as u32).collect(),
+            )?;
         }
         shared.close(partition, file)
     }
 }
 
-/// The way to a column through structs, and its type.
-fn way_to(columns: &[Column], id: i32) -> Option<(Vec<usize>, Type)> {
+/// The index path to a column through nested structs, and the column's type.
+fn column_path(columns: &[Column], id: i32) -> Option<(Vec<usize>, Type)> {
     columns.iter().enumerate().find_map(|(at, column)| match &column.data_type {
         data_type if column.id == id => Some((vec![at], data_type.clone())),
         Type::Struct(fields) => {
-            way_to(fields, id).map(|(way, data_type)| ([vec![at], way].concat(), data_type))
+            column_path(fields, id).map(|(path, data_type)| ([vec![at], path].concat(), data_type))
         }
         _ => None,
     })
@@ -336,8 +346,8 @@ fn way_to(columns: &[Column], id: i32) -> Option<(Vec<usize>, Type)> {
 fn partition_sources(table: &Table, columns: &[Column]) -> OperatorResult<Vec<(Vec<usize>, Type)>> {
     let sources = table.metadata.spec.fields.iter().map(|field| {
         let dropped = (field.transform == Transform::Void).then(|| (Vec::new(), Type::Int));
-        dropped.or_else(|| way_to(columns, field.source)).ok_or_else(|| {
-            table.wrong(format!(
+        dropped.or_else(|| column_path(columns, field.source)).ok_or_else(|| {
+            table.invalid(format!(
                 "the table is partitioned by `{}`, but the job does not write its source column",
                 field.name
             ))
@@ -360,17 +370,17 @@ impl SharedWriterState {
         let mut options = metadata.properties.clone();
         options.extend(declared.options.clone());
         let option = |names: [&str; 2]| names.into_iter().find_map(|name| options.get(name));
-        check_format(&options).map_err(|why| table.wrong(why))?;
-        let schema = table.schema(target.place.schema);
-        let columns = declared.columns.iter().map(|(field, _)| table.declared(schema, field).cloned());
+        check_format(&options).map_err(|reason| table.invalid(reason))?;
+        let schema = table.schema(target.table_ref.schema);
+        let columns = declared.columns.iter().map(|(field, _)| table.declared_column(schema, field).cloned());
         let columns = columns.collect::<OperatorResult<Vec<Column>>>()?;
         let is_missing =
             |known: &&Column| known.required && columns.iter().all(|column| column.id != known.id);
         if let Some(missing) = metadata.schema.columns.iter().find(is_missing) {
-            return Err(
-                table.wrong(format!("column `{}` is required, but the job does not write it", missing.name))
-            );
+            return Err(table
+                .invalid(format!("column `{}` is required, but the job does not write it", missing.name)));
         }
+
         let sources = partition_sources(&table, &columns)?;
         let codec =
             option(["compression-codec", "write.parquet.compression-codec"]).map_or("", String::as_str);
@@ -378,17 +388,19 @@ impl SharedWriterState {
             (0..columns.len()).filter(|at| declared.primary_key.contains(&columns[*at].name)).collect();
         let upserts = is_upsert(&options) && !target.overwrites;
         if upserts && key.is_empty() {
-            return Err(table.wrong("upserts are enabled, which needs a PRIMARY KEY"));
+            return Err(table.invalid("upserts are enabled, which needs a PRIMARY KEY"));
         }
-        let is_outside = |way: &[usize]| upserts && way.first().is_some_and(|at| !key.contains(at));
-        if let Some((way, _)) = sources.iter().find(|(way, _)| is_outside(way)) {
-            let name = &columns[way[0]].name;
+
+        let is_outside = |path: &[usize]| upserts && path.first().is_some_and(|at| !key.contains(at));
+        if let Some((path, _)) = sources.iter().find(|(path, _)| is_outside(path)) {
+            let name = &columns[path[0]].name;
             return Err(table
-                .wrong(format!("for upserts the PRIMARY KEY must include the partition column `{name}`")));
+                .invalid(format!("for upserts the PRIMARY KEY must include the partition column `{name}`")));
         }
         if target.overwrites {
             super::snapshot::check_overwritable(&table, &target.branch, metadata.spec.id)?;
         }
+
         let mut keys = None;
         if !key.is_empty() {
             let equality = Layout::new(
@@ -401,6 +413,7 @@ impl SharedWriterState {
             let positions = Layout::new(Content::PositionDeletes, position_columns(), codec)?;
             keys = Some(EqualityKeyConfig { columns: key, converter, equality, positions, upserts });
         }
+
         let file_bytes = option(["target-file-size-bytes", "write.target-file-size-bytes"])
             .and_then(|size| size.parse().ok());
         let file_bytes = file_bytes.unwrap_or(MAX_FILE_BYTES).min(MAX_FILE_BYTES);
@@ -414,26 +427,28 @@ impl SharedWriterState {
         if fields.is_empty() {
             return Ok(vec![(Partition::new(), (0..rows as u32).collect())]);
         }
-        let values: Vec<_> = self.sources.iter().map(|(way, _)| values_at(batch, way)).collect();
-        let mut made = vec![Literal::Null; rows * fields.len()];
+
+        let values: Vec<_> = self.sources.iter().map(|(path, _)| values_at(batch, path)).collect();
+        let mut partition_values = vec![Literal::Null; rows * fields.len()];
         for (at, ((field, (_, data_type)), values)) in
             fields.iter().zip(&self.sources).zip(&values).enumerate()
         {
             let unknown = || {
-                self.table.wrong(format!(
+                self.table.invalid(format!(
                     "cannot compute a row's partition field `{}` with the transform {}",
                     field.name,
                     field.transform.name()
                 ))
             };
             for (row, value) in values.as_ref().ok_or_else(unknown)?.iter().enumerate() {
-                made[row * fields.len() + at] =
+                partition_values[row * fields.len() + at] =
                     field.transform.apply(value, data_type).ok_or_else(unknown)?;
             }
         }
+
         let mut groups: HashMap<&[Literal<'_>], Vec<u32>> = HashMap::new();
         (0..)
-            .zip(made.chunks(fields.len()))
+            .zip(partition_values.chunks(fields.len()))
             .for_each(|(row, partition)| groups.entry(partition).or_default().push(row));
         Ok(groups
             .into_iter()
@@ -441,11 +456,11 @@ impl SharedWriterState {
             .collect())
     }
 
-    fn begin(&self, partition: &Partition, layout: &Arc<Layout>) -> OperatorResult<OpenFile> {
+    fn open_file(&self, partition: &Partition, layout: &Arc<Layout>) -> OperatorResult<OpenFile> {
         let metadata = &self.table.metadata;
         let mut location = data_directory(&self.table);
         // Readers do not agree on what `%` means in a path.
-        let plain = |text: &str| -> String {
+        let sanitize = |text: &str| -> String {
             text.chars()
                 .take(64)
                 .map(|c| if c.is_ascii_alphanumeric() || "-.".contains(c) { c } else { '_' })
@@ -455,14 +470,14 @@ impl SharedWriterState {
         {
             location = format!(
                 "{location}/{}={}",
-                plain(&field.name),
-                plain(&field.transform.shown(value, data_type))
+                sanitize(&field.name),
+                sanitize(&field.transform.shown(value, data_type))
             );
         }
         Ok(OpenFile::new(layout, format!("{location}/{:05}-{:032x}.parquet", self.subtask, uuid()?)))
     }
 
-    /// Adds some rows of a batch to a file, which is begun and ended as needed.
+    /// Writes the selected rows of a batch to a file, opening and rolling it as needed.
     fn write(
         &mut self,
         (partition, layout): (&Partition, &Arc<Layout>),
@@ -475,7 +490,7 @@ impl SharedWriterState {
         }
         let open = match file {
             Some(open) => open,
-            None => file.insert(self.begin(partition, layout)?),
+            None => file.insert(self.open_file(partition, layout)?),
         };
         match rows.len() == batch.num_rows() {
             true => open.write(batch)?,
@@ -497,16 +512,16 @@ impl SharedWriterState {
     }
 }
 
-/// The values at the end of a way through structs; of no way, NULLs.
-fn values_at<'a>(batch: &'a RecordBatch, way: &[usize]) -> Option<Vec<Literal<'a>>> {
-    fn within<'a>(array: &'a ArrayRef, way: &[usize]) -> Option<Vec<Literal<'a>>> {
-        let Some((first, rest)) = way.split_first() else { return literals(array) };
-        let mut values = within(array.as_struct_opt()?.column(*first), rest)?;
+/// The values of the nested column at this index path. An empty path yields NULLs.
+fn values_at<'a>(batch: &'a RecordBatch, path: &[usize]) -> Option<Vec<Literal<'a>>> {
+    fn nested_values<'a>(array: &'a ArrayRef, path: &[usize]) -> Option<Vec<Literal<'a>>> {
+        let Some((first, rest)) = path.split_first() else { return literals(array) };
+        let mut values = nested_values(array.as_struct_opt()?.column(*first), rest)?;
         (0..values.len()).filter(|row| array.is_null(*row)).for_each(|row| values[row] = Literal::Null);
         Some(values)
     }
-    match way.split_first() {
-        Some((first, rest)) => within(batch.column(*first), rest),
+    match path.split_first() {
+        Some((first, rest)) => nested_values(batch.column(*first), rest),
         None => Some(vec![Literal::Null; batch.num_rows()]),
     }
 }

@@ -1,4 +1,4 @@
-//! Tables to look up rows in.
+//! ZooKeeper tables as lookup sources.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +10,15 @@ use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_types::schema::{DataType, Field};
 use streamkeeper_zookeeper::{CreateMode, block_on};
 
-use super::server::{Other, quorum, server};
+use super::server::{ExternalClient, quorum, server};
 use crate::harness::context;
 
-struct Looked {
+struct LookupDriver {
     table: Box<dyn LookupTable>,
     context: OperatorContext,
 }
 
-impl Looked {
+impl LookupDriver {
     fn follow(quorum: &str) -> Self {
         let options = [
             ("connector", "zookeeper"),
@@ -45,8 +45,8 @@ impl Looked {
         Self { table, context }
     }
 
-    /// What comes until `last`; waits as a task does.
-    fn until(&mut self, last: &str) -> Vec<String> {
+    /// Collects changes up to and including `last`, blocking as a task does.
+    fn read_until(&mut self, last: &str) -> Vec<String> {
         let mut all = Vec::new();
         while all.last().is_none_or(|seen| seen != last) {
             match self.table.changes().expect("it is followed on") {
@@ -57,7 +57,7 @@ impl Looked {
         all
     }
 
-    /// Waits for something to take.
+    /// Blocks until changes are available.
     fn wait(&self) {
         while !self.table.has_changes() {
             self.context.waker.wait(None);
@@ -76,45 +76,45 @@ fn rows(batch: &RecordBatch) -> Vec<String> {
 }
 
 #[test]
-fn each_subtask_is_handed_the_whole_table_and_then_what_changes() {
+fn each_subtask_receives_the_whole_table_and_then_its_changes() {
     let directory = tempfile::tempdir().unwrap();
     let keeper = server(None, Some(directory.path()));
-    let (address, other) = (keeper.client_address(), Other::at(&keeper));
-    other.create("/t", "");
-    other.create("/t/a", "1");
-    other.create("/t/b", "2");
-    let mut looked = Looked::follow(&quorum(&keeper));
-    assert!(!looked.table.is_complete());
-    assert_eq!(looked.until("+I b=2"), ["+I a=1", "+I b=2"]);
-    assert!(looked.table.is_complete());
-    other.set("/t/a", "3");
-    assert_eq!(looked.until("+U a=3"), ["-U a=1", "+U a=3"]);
-    // While nobody can be asked there is nothing new, and no error.
+    let (address, client) = (keeper.client_address(), ExternalClient::at(&keeper));
+    client.create("/t", "");
+    client.create("/t/a", "1");
+    client.create("/t/b", "2");
+    let mut lookup = LookupDriver::follow(&quorum(&keeper));
+    assert!(!lookup.table.is_complete());
+    assert_eq!(lookup.read_until("+I b=2"), ["+I a=1", "+I b=2"]);
+    assert!(lookup.table.is_complete());
+    client.set("/t/a", "3");
+    assert_eq!(lookup.read_until("+U a=3"), ["-U a=1", "+U a=3"]);
+    // While the server is down, there are no changes and no error.
     keeper.stop().unwrap();
-    assert!(!looked.table.has_changes());
-    assert!(looked.table.changes().unwrap().is_none() && looked.table.is_complete());
+    assert!(!lookup.table.has_changes());
+    assert!(lookup.table.changes().unwrap().is_none() && lookup.table.is_complete());
     let keeper = server(address, Some(directory.path()));
-    other.delete("/t/b");
-    assert_eq!(looked.until("-D b=2"), ["-D b=2"]);
+    client.delete("/t/b");
+    assert_eq!(lookup.read_until("-D b=2"), ["-D b=2"]);
     drop(keeper);
 }
 
 #[test]
-fn a_table_of_nothing_is_complete_as_well() {
+fn lookup_table_of_a_missing_path_becomes_complete() {
     let keeper = server(None, None);
-    let other = Other::at(&keeper);
-    let mut looked = Looked::follow(&quorum(&keeper));
-    while !looked.table.is_complete() {
-        looked.wait();
-        assert!(looked.table.changes().unwrap().is_none());
+    let client = ExternalClient::at(&keeper);
+    let mut lookup = LookupDriver::follow(&quorum(&keeper));
+    while !lookup.table.is_complete() {
+        lookup.wait();
+        assert!(lookup.table.changes().unwrap().is_none());
     }
-    block_on(other.0.create("/t", "", CreateMode::Persistent)).unwrap();
-    other.create("/t/a", "1");
-    assert_eq!(looked.until("+I a=1"), ["+I a=1"]);
+    block_on(client.0.create("/t", "", CreateMode::Persistent)).unwrap();
+    client.create("/t/a", "1");
+    assert_eq!(lookup.read_until("+I a=1"), ["+I a=1"]);
 }
 
 #[test]
-fn what_cannot_be_looked_up_in_says_so() {
+fn connector_without_lookup_support_is_rejected() {
     let options = BTreeMap::from([("connector".to_owned(), "datagen".to_owned())]);
     let table = TableDescriptor { name: "t".into(), options, ..Default::default() };
     let Err(error) = create_lookup(&table, &ScanRequest::default()) else { panic!("it is none") };

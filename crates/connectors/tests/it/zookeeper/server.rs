@@ -1,4 +1,4 @@
-//! A server, somebody who writes to it, and a reader that is driven by hand.
+//! Test fixtures: a server, a client that writes to it, and a manually driven reader.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -27,10 +27,10 @@ pub(super) fn quorum(keeper: &Keeper) -> String {
     keeper.client_address().unwrap().to_string()
 }
 
-/// Somebody else, who writes.
-pub(super) struct Other(pub(super) ZooKeeper);
+/// A separate client that modifies znodes.
+pub(super) struct ExternalClient(pub(super) ZooKeeper);
 
-impl Other {
+impl ExternalClient {
     pub(super) fn at(keeper: &Keeper) -> Self {
         let session_timeout = Duration::from_secs(20);
         let options = Options {
@@ -61,13 +61,13 @@ impl Other {
 }
 
 /// A reader of the one split.
-pub(super) struct Following<B> {
+pub(super) struct ReaderDriver<B> {
     reader: Box<dyn SourceReader<B>>,
     context: OperatorContext,
 }
 
-impl<B> Following<B> {
-    /// From the beginning, or from a checkpoint.
+impl<B> ReaderDriver<B> {
+    /// Starts a reader, from a checkpoint if `restored` is set.
     pub(super) fn start(source: &dyn Source<B>, restored: Option<Vec<Split>>) -> Self {
         let context = context(0, 1);
         let mut enumerator = source.enumerator(1, None).unwrap();
@@ -99,9 +99,9 @@ impl<B> Following<B> {
     }
 }
 
-impl Following<Records<ZNode>> {
-    /// What comes until `last`, as `path=text`, or `-path`.
-    pub(super) fn until(&mut self, last: &str) -> Vec<String> {
+impl ReaderDriver<Records<ZNode>> {
+    /// Collects changes up to and including `last`, formatted as `path=text` or `-path`.
+    pub(super) fn read_until(&mut self, last: &str) -> Vec<String> {
         let mut all = Vec::new();
         while all.last().is_none_or(|seen| seen != last) {
             let records = self.next().unwrap();

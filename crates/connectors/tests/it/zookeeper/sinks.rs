@@ -1,4 +1,4 @@
-//! The sink: nothing before the checkpoint, everything once after it, whoever commits it.
+//! The ZooKeeper sink: changes are written exactly once after their checkpoint, by any committer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use streamkeeper_dataflow::sink::Sink;
 use streamkeeper_keeper::server::Keeper;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
-use super::server::{Other, quorum, server};
+use super::server::{ExternalClient, quorum, server};
 use crate::harness::context;
 
 const LINEAGE: &str = "0123456789abcdef0123456789abcdef";
@@ -42,7 +42,7 @@ fn sink(keeper: &Keeper, more: &[(&str, &str)]) -> Arc<dyn Sink<RecordBatch>> {
     create_sink(&table(keeper, more), &request).unwrap_or_else(|e| panic!("{e}")).sink
 }
 
-/// Rows `kind name n`.
+/// Builds a batch from `(kind, name, n)` rows.
 fn batch(rows: &[(i8, &str, i64)]) -> RecordBatch {
     let columns: Vec<(&str, ArrayRef)> = vec![
         ("name", Arc::new(StringArray::from_iter_values(rows.iter().map(|row| row.1)))),
@@ -55,7 +55,7 @@ fn batch(rows: &[(i8, &str, i64)]) -> RecordBatch {
 #[test]
 fn rows_become_znodes_on_commit_and_only_then() {
     let keeper = server(None, None);
-    let other = Other::at(&keeper);
+    let client = ExternalClient::at(&keeper);
     let sink = sink(&keeper, &[]);
     let committer = sink.committer().unwrap();
     let mut writer = sink.writer(&context(0, 1)).unwrap();
@@ -63,9 +63,9 @@ fn rows_become_znodes_on_commit_and_only_then() {
     writer.write(batch(&[(1, "a", 1), (2, "a", 4), (3, "gone", 3)])).unwrap();
     let first = writer.prepare_commit(1).unwrap();
     assert!(writer.prepare_commit(2).unwrap().is_empty(), "nothing was written");
-    assert_eq!(other.get("/out"), None);
+    assert_eq!(client.get("/out"), None);
     committer.commit(&first).unwrap();
-    let read = |path| other.get(path);
+    let read = |path| client.get(path);
     assert_eq!(read("/out/a").as_deref(), Some(r#"{"n":4}"#));
     assert_eq!(read("/out/b/c").as_deref(), Some(r#"{"n":2}"#));
     assert_eq!(read("/out/gone"), None);
@@ -75,9 +75,9 @@ fn rows_become_znodes_on_commit_and_only_then() {
 }
 
 #[test]
-fn committing_again_is_the_same_commit() {
+fn repeated_commits_are_idempotent() {
     let keeper = server(None, None);
-    let other = Other::at(&keeper);
+    let client = ExternalClient::at(&keeper);
     let sink = sink(&keeper, &[]);
     let committer = sink.committer().unwrap();
     let mut writer = sink.writer(&context(0, 1)).unwrap();
@@ -87,18 +87,18 @@ fn committing_again_is_the_same_commit() {
     let second = writer.prepare_commit(2).unwrap();
     committer.commit(&first).unwrap();
     committer.commit(&second).unwrap();
-    // A zombie's, late.
+    // Late commits by a zombie committer.
     committer.commit(&first).unwrap();
     committer.commit(&second).unwrap();
-    assert_eq!(other.get("/out/a").as_deref(), Some(r#"{"n":2}"#));
-    let version = streamkeeper_zookeeper::block_on(other.0.get("/out/a")).unwrap().1.version;
+    assert_eq!(client.get("/out/a").as_deref(), Some(r#"{"n":2}"#));
+    let version = streamkeeper_zookeeper::block_on(client.0.get("/out/a")).unwrap().1.version;
     assert_eq!(version, 1, "created once, written once");
 }
 
 #[test]
-fn a_restore_commits_what_the_checkpoint_holds_and_stops_the_attempt_before() {
+fn restore_commits_the_checkpoint_and_fences_the_previous_attempt() {
     let keeper = server(None, None);
-    let other = Other::at(&keeper);
+    let client = ExternalClient::at(&keeper);
     let killed = sink(&keeper, &[]);
     let mut writer = killed.writer(&context(0, 1)).unwrap();
     writer.write(batch(&[(0, "a", 1)])).unwrap();
@@ -109,30 +109,30 @@ fn a_restore_commits_what_the_checkpoint_holds_and_stops_the_attempt_before() {
     let next = sink(&keeper, &[]);
     let committer = next.committer().unwrap();
     committer.recover(LINEAGE, None, &held).unwrap();
-    assert_eq!(other.get("/out/a").as_deref(), Some(r#"{"n":1}"#));
+    assert_eq!(client.get("/out/a").as_deref(), Some(r#"{"n":1}"#));
     let mut writer = next.writer(&context(0, 1)).unwrap();
-    // What the one before still does changes nothing.
+    // A commit by the fenced attempt has no effect.
     killed.committer().unwrap().commit(&aborted).unwrap();
-    assert_eq!(other.get("/out/a").as_deref(), Some(r#"{"n":1}"#));
-    // The numbers of checkpoints come again.
+    assert_eq!(client.get("/out/a").as_deref(), Some(r#"{"n":1}"#));
+    // The new attempt reuses checkpoint ids.
     writer.write(batch(&[(2, "a", 3)])).unwrap();
     let second = writer.prepare_commit(2).unwrap();
     committer.commit(&second).unwrap();
-    assert_eq!(other.get("/out/a").as_deref(), Some(r#"{"n":3}"#));
+    assert_eq!(client.get("/out/a").as_deref(), Some(r#"{"n":3}"#));
     // Restored once more, before it was known that the commit had happened.
     committer.recover(LINEAGE, None, &second).unwrap();
-    let version = streamkeeper_zookeeper::block_on(other.0.get("/out/a")).unwrap().1.version;
+    let version = streamkeeper_zookeeper::block_on(client.0.get("/out/a")).unwrap().1.version;
     assert_eq!(version, 1);
-    // Whoever reads it has taken it away meanwhile.
-    streamkeeper_zookeeper::block_on(other.0.delete("/out/a", None)).unwrap();
+    // A consumer has deleted the znode in the meantime.
+    streamkeeper_zookeeper::block_on(client.0.delete("/out/a", None)).unwrap();
     sink(&keeper, &[]).committer().unwrap().recover(LINEAGE, None, &second).unwrap();
-    assert_eq!(other.get("/out/a"), None);
+    assert_eq!(client.get("/out/a"), None);
 }
 
 #[test]
 fn a_large_checkpoint_is_written_in_parts() {
     let keeper = server(None, None);
-    let other = Other::at(&keeper);
+    let client = ExternalClient::at(&keeper);
     let sink = sink(&keeper, &[]);
     let names: Vec<String> = (0..1200).map(|n| format!("{n:05}")).collect();
     let rows: Vec<_> = names.iter().enumerate().map(|(n, name)| (0, name.as_str(), n as i64)).collect();
@@ -143,12 +143,12 @@ fn a_large_checkpoint_is_written_in_parts() {
     let committer = sink.committer().unwrap();
     committer.commit(&parts[..1]).unwrap();
     committer.commit(&parts).unwrap();
-    let children = streamkeeper_zookeeper::block_on(other.0.children("/out")).unwrap().0;
+    let children = streamkeeper_zookeeper::block_on(client.0.children("/out")).unwrap().0;
     assert_eq!(children.len(), 1200);
 }
 
 #[test]
-fn what_is_too_large_or_no_name_is_refused() {
+fn oversized_documents_and_invalid_names_are_rejected() {
     let keeper = server(None, None);
     let sink = sink(&keeper, &[("sink.max-document-size", "4 b")]);
     let mut writer = sink.writer(&context(0, 1)).unwrap();
@@ -161,9 +161,9 @@ fn what_is_too_large_or_no_name_is_refused() {
 }
 
 #[test]
-fn anothers_edit_is_written_over_or_fails_the_sink() {
+fn external_edit_is_overwritten_or_fails_by_conflict_policy() {
     let keeper = server(None, None);
-    let other = Other::at(&keeper);
+    let client = ExternalClient::at(&keeper);
     for (policy, fails) in [("overwrite", false), ("fail", true)] {
         let path = format!("/{policy}");
         let sink = sink(&keeper, &[("sink.on-conflict", policy), ("path", &path)]);
@@ -175,10 +175,10 @@ fn anothers_edit_is_written_over_or_fails_the_sink() {
         committer.commit(&writer.prepare_commit(1).unwrap()).unwrap();
         writer.write(batch(&[(2, "a", 2)])).unwrap();
         committer.commit(&writer.prepare_commit(2).unwrap()).unwrap();
-        other.set(&format!("{path}/a"), "foreign");
+        client.set(&format!("{path}/a"), "foreign");
         writer.write(batch(&[(2, "a", 3)])).unwrap();
         let committed = committer.commit(&writer.prepare_commit(3).unwrap());
-        let now = other.get(&format!("{path}/a")).unwrap();
+        let now = client.get(&format!("{path}/a")).unwrap();
         match committed {
             Ok(()) => assert!(!fails && now == r#"{"n":3}"#, "{policy} {now}"),
             Err(error) => {

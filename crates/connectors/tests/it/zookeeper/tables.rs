@@ -1,4 +1,4 @@
-//! The source as tables have it: rows with kinds, metadata, options.
+//! The ZooKeeper table source: row kinds, metadata columns and options.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use streamkeeper_dataflow::source::Source;
 use streamkeeper_keeper::server::Keeper;
 use streamkeeper_types::schema::{DataType, Field, MetadataColumn, TypeKind};
 
-use super::server::{Following, Other, quorum, server};
+use super::server::{ExternalClient, ReaderDriver, quorum, server};
 
 fn table(keeper: &Keeper, columns: Vec<Field>, more: &[(&str, &str)]) -> TableDescriptor {
     let quorum = quorum(keeper);
@@ -46,7 +46,7 @@ fn rows(batch: &RecordBatch) -> Vec<String> {
     (0..kinds.len()).map(row).collect()
 }
 
-fn keyed() -> Vec<Field> {
+fn keyed_columns() -> Vec<Field> {
     vec![
         Field::new("n", TypeKind::BigInt.into()),
         Field::new("name", DataType::string().not_null()),
@@ -57,11 +57,11 @@ fn keyed() -> Vec<Field> {
 #[test]
 fn children_are_rows_that_are_updated_and_deleted() {
     let keeper = server(None, None);
-    let other = Other::at(&keeper);
-    other.create("/t", "");
-    other.create("/t/a", "{\"n\": 1,\n \"s\": \"x\"}\n");
-    other.create("/t/empty", "");
-    let mut table = table(&keeper, keyed(), &[("mode", "children"), ("format", "json")]);
+    let client = ExternalClient::at(&keeper);
+    client.create("/t", "");
+    client.create("/t/a", "{\"n\": 1,\n \"s\": \"x\"}\n");
+    client.create("/t/empty", "");
+    let mut table = table(&keeper, keyed_columns(), &[("mode", "children"), ("format", "json")]);
     table.primary_key = vec![1];
     let metadata = |name: &str, key: &str, kind: TypeKind| MetadataColumn {
         name: name.into(),
@@ -71,48 +71,48 @@ fn children_are_rows_that_are_updated_and_deleted() {
     table.metadata_columns =
         vec![metadata("v", "version", TypeKind::Int), metadata("p", "path", DataType::string().kind)];
     let source = source(&table, &[1, 3, 0, 4]).unwrap();
-    let mut following = Following::start(source.as_ref(), None);
-    let first = following.next().unwrap();
+    let mut reader = ReaderDriver::start(source.as_ref(), None);
+    let first = reader.next().unwrap();
     assert_eq!(rows(&first), ["+I[a, 0, 1, /t/a]", "+I[empty, 0, NULL, /t/empty]"]);
-    other.set("/t/a", r#"{"n": 2}"#);
-    assert_eq!(rows(&following.next().unwrap()), ["-U[a, 0, 1, /t/a]", "+U[a, 1, 2, /t/a]"]);
-    let checkpoint = following.checkpoint();
-    other.delete("/t/a");
-    assert_eq!(rows(&following.next().unwrap()), ["-D[a, 1, 2, /t/a]"]);
-    // What is taken back after a restore is the row that was given before.
-    let mut restored = Following::start(source.as_ref(), Some(checkpoint));
+    client.set("/t/a", r#"{"n": 2}"#);
+    assert_eq!(rows(&reader.next().unwrap()), ["-U[a, 0, 1, /t/a]", "+U[a, 1, 2, /t/a]"]);
+    let checkpoint = reader.checkpoint();
+    client.delete("/t/a");
+    assert_eq!(rows(&reader.next().unwrap()), ["-D[a, 1, 2, /t/a]"]);
+    // After a restore, the retraction equals the row that was emitted before.
+    let mut restored = ReaderDriver::start(source.as_ref(), Some(checkpoint));
     assert_eq!(rows(&restored.next().unwrap()), ["-D[a, 1, 2, /t/a]"]);
 }
 
 #[test]
-fn a_node_is_one_row_of_its_whole_text() {
+fn raw_znode_with_several_lines_is_one_row() {
     let keeper = server(None, None);
-    let other = Other::at(&keeper);
-    other.create("/t", "two\nlines");
+    let client = ExternalClient::at(&keeper);
+    client.create("/t", "two\nlines");
     let table = table(&keeper, vec![Field::new("v", DataType::string())], &[("format", "raw")]);
-    let mut following = Following::start(source(&table, &[0]).unwrap().as_ref(), None);
-    assert_eq!(rows(&following.next().unwrap()), ["+I[two\nlines]"]);
+    let mut reader = ReaderDriver::start(source(&table, &[0]).unwrap().as_ref(), None);
+    assert_eq!(rows(&reader.next().unwrap()), ["+I[two\nlines]"]);
 }
 
 #[test]
-fn malformed_documents_fail_or_are_no_rows() {
+fn malformed_documents_fail_unless_parse_errors_are_ignored() {
     let keeper = server(None, None);
-    let other = Other::at(&keeper);
-    other.create("/t", "{nonsense");
+    let client = ExternalClient::at(&keeper);
+    client.create("/t", "{nonsense");
     let columns = || vec![Field::new("n", TypeKind::BigInt.into())];
     let strict = table(&keeper, columns(), &[("format", "json")]);
-    let error = Following::start(source(&strict, &[0]).unwrap().as_ref(), None).next().unwrap_err();
+    let error = ReaderDriver::start(source(&strict, &[0]).unwrap().as_ref(), None).next().unwrap_err();
     assert!(error.to_string().starts_with("/t: malformed document") && !error.is_recoverable(), "{error}");
     let lenient = table(&keeper, columns(), &[("format", "json"), ("json.ignore-parse-errors", "true")]);
-    let mut following = Following::start(source(&lenient, &[0]).unwrap().as_ref(), None);
-    other.set("/t", r#"{"n": 1}"#);
-    assert_eq!(rows(&following.next().unwrap()), ["+I[1]"]);
-    other.set("/t", "[");
-    assert_eq!(rows(&following.next().unwrap()), ["-D[1]"]);
+    let mut reader = ReaderDriver::start(source(&lenient, &[0]).unwrap().as_ref(), None);
+    client.set("/t", r#"{"n": 1}"#);
+    assert_eq!(rows(&reader.next().unwrap()), ["+I[1]"]);
+    client.set("/t", "[");
+    assert_eq!(rows(&reader.next().unwrap()), ["-D[1]"]);
 }
 
 #[test]
-fn wrong_definitions_say_what_is_wrong() {
+fn invalid_table_definitions_are_rejected_with_the_cause() {
     let keeper = server(None, None);
     let text = || vec![Field::new("v", DataType::string())];
     for (columns, key, more, expected) in [
@@ -138,8 +138,8 @@ fn wrong_definitions_say_what_is_wrong() {
             vec![("format", "raw"), ("zookeeper.sesion-timeout", "1 s")],
             "zookeeper.session-timeout",
         ),
-        (keyed(), vec![0], vec![("format", "json"), ("mode", "tree")], "one STRING column"),
-        (keyed(), vec![], vec![("format", "raw")], "single physical column"),
+        (keyed_columns(), vec![0], vec![("format", "json"), ("mode", "tree")], "one STRING column"),
+        (keyed_columns(), vec![], vec![("format", "raw")], "single physical column"),
     ] {
         let mut table = table(&keeper, columns, &more);
         table.primary_key = key;

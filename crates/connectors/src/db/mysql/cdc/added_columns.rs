@@ -1,7 +1,8 @@
-//! Decides whether a restored job can start to read a column, and reports new columns that a job does not read.
+//! Decides whether a restored job can start to read a column, and reports new columns that a job does not
+//! read.
 //!
-//! The rows emitted so far count as NULL in that column. This is right unless DDL filled it, or a change that the
-//! job has already passed had a value in it.
+//! The rows emitted so far count as NULL in that column. This is right unless DDL filled it, or a change that
+//! the job has already passed had a value in it.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use streamkeeper_dataflow::OperatorResult;
 
 use super::Settings;
 use super::changes::BinlogCaptureSpec;
-use super::layout::is_same;
+use super::layout::is_same_column_name;
 use super::progress::{SnapshotProgress, Tables, quoted};
 use super::server::Server;
 use super::statements::Statement;
@@ -19,13 +20,15 @@ use crate::db::cdc::{RESNAPSHOT, warn_of_unread_column};
 impl Settings {
     /// Checks the columns that the job reads now, and did not read before its checkpoint.
     pub(super) fn check_added_columns(&self, tables: &mut Tables, server: &mut Server) -> OperatorResult<()> {
-        let wanted = &self.interest.wanted.columns;
-        let was_read = |name: &str| tables.read_columns.iter().flatten().any(|read| is_same(read, name));
-        for column in wanted.iter().filter(|column| !was_read(&column.name)) {
+        let projected = &self.spec.projection.columns;
+        let was_read =
+            |name: &str| tables.read_columns.iter().flatten().any(|read| is_same_column_name(read, name));
+        for column in projected.iter().filter(|column| !was_read(&column.name)) {
             for table in &tables.read {
                 let entry = (table.name.clone(), column.name.to_lowercase());
                 if table.layout.find(&column.name).is_none() {
-                    if server.layout_now(&table.name)?.is_some_and(|now| now.find(&column.name).is_none()) {
+                    if server.current_layout(&table.name)?.is_some_and(|now| now.find(&column.name).is_none())
+                    {
                         return Err(server.fatal(format!(
                             "table {} has no column `{}`: add it before you resume the job",
                             table.name, column.name
@@ -49,12 +52,12 @@ impl Settings {
                         quoted(&column.name)
                     );
                     if !server.rows::<1>("cannot check an added column", &query)?.is_empty() {
-                        self.interest.divergence.report_missed_values(&table.name, &column.name)?;
+                        self.spec.divergence.report_missed_values(&table.name, &column.name)?;
                     }
                 }
             }
         }
-        tables.read_columns = Some(wanted.iter().map(|column| column.name.clone()).collect());
+        tables.read_columns = Some(projected.iter().map(|column| column.name.clone()).collect());
         Ok(())
     }
 }
@@ -80,6 +83,7 @@ impl BinlogCaptureSpec {
             if Arc::ptr_eq(&old.layout, &table.layout) {
                 continue;
             }
+
             for column in table.layout.columns.iter().filter(|column| old.layout.find(&column.name).is_none())
             {
                 let entry = (table.name.clone(), column.name.to_lowercase());
@@ -87,7 +91,8 @@ impl BinlogCaptureSpec {
                 let is_null = clauses().next().is_some() && !clauses().any(fills_rows);
                 let was_awaited = awaited_columns.remove(&entry);
 
-                if !self.wanted.columns.iter().any(|wanted| is_same(&wanted.name, &column.name)) {
+                if !self.projection.columns.iter().any(|field| is_same_column_name(&field.name, &column.name))
+                {
                     warn_of_unread_column(&table.name, &column.name);
                 } else if was_awaited && !is_null && table.read != SnapshotProgress::Nothing {
                     self.divergence.report_missed_values(&table.name, &column.name)?;
@@ -105,7 +110,7 @@ impl BinlogCaptureSpec {
 fn clauses_naming<'a>(statement: TokenCursor<'a>, column: &str) -> impl Iterator<Item = TokenCursor<'a>> {
     statement.list().into_iter().filter(move |clause| {
         let mut words = suffixes(*clause).take_while(|rest| !{ *rest }.take("AFTER"));
-        words.any(|mut rest| rest.name().is_some_and(|name| is_same(name, column)))
+        words.any(|mut rest| rest.name().is_some_and(|name| is_same_column_name(name, column)))
     })
 }
 

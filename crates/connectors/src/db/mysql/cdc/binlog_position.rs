@@ -13,9 +13,9 @@ pub(super) struct Offset {
 }
 
 impl Offset {
-    /// Whether it is at `other`, or behind it.
+    /// Whether this offset is at or after `other`.
     pub(super) fn reaches(&self, other: &Self) -> bool {
-        // Files are numbered, with more digits when they run out.
+        // Compare the name's length first, because the file number gains a digit when it overflows.
         (self.file.len(), &self.file, self.bytes) >= (other.file.len(), &other.file, other.bytes)
     }
 }
@@ -48,7 +48,7 @@ pub(super) struct ServerGtids(
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Gtids {
     MySql(Vec<ServerGtids>),
-    /// The last one of each domain: domain, server and number.
+    /// The last GTID of each domain, as domain, server id and sequence number.
     MariaDb(Vec<(u32, u32, u64)>),
 }
 
@@ -60,7 +60,7 @@ pub(super) fn parse_tag(text: &[u8]) -> Option<String> {
 
 impl Gtids {
     /// Parses `UUID:1-5:7:TAG:1,UUID:1`.
-    pub(super) fn of_mysql(text: &str) -> Option<Self> {
+    pub(super) fn parse_mysql(text: &str) -> Option<Self> {
         let mut servers = Vec::new();
         for part in parts(text) {
             let (uuid, runs) = part.split_once(':')?;
@@ -76,14 +76,14 @@ impl Gtids {
                 if run.0 == 0 || run.0 > run.1 || run.1 >= i64::MAX as u64 {
                     return None;
                 }
-                add_run(&mut servers, server, &tag, run);
+                add_interval(&mut servers, server, &tag, run);
             }
         }
         Some(Self::MySql(servers))
     }
 
-    /// From `0-1-5,1-1-9`.
-    pub(super) fn of_mariadb(text: &str) -> Option<Self> {
+    /// Parses a MariaDB GTID position such as `0-1-5,1-1-9`.
+    pub(super) fn parse_mariadb(text: &str) -> Option<Self> {
         let one = |part: &str| {
             let mut numbers = part.splitn(3, '-');
             Some((
@@ -95,11 +95,11 @@ impl Gtids {
         parts(text).map(one).collect::<Option<_>>().map(Self::MariaDb)
     }
 
-    /// False: it is of the other kind of server.
+    /// Adds a GTID. Returns false if it is from the other server flavor.
     pub(super) fn add(&mut self, gtid: Gtid) -> bool {
         match (self, gtid) {
             (Self::MySql(servers), Gtid::MySql { server, tag, number }) => {
-                add_run(servers, server, &tag, (number, number))
+                add_interval(servers, server, &tag, (number, number))
             }
             (Self::MariaDb(domains), Gtid::MariaDb { domain, server, number }) => {
                 domains.retain(|(known, ..)| *known != domain);
@@ -115,7 +115,7 @@ fn parts(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|part| !part.is_empty())
 }
 
-fn add_run(servers: &mut Vec<ServerGtids>, server: [u8; 16], tag: &str, run: (u64, u64)) {
+fn add_interval(servers: &mut Vec<ServerGtids>, server: [u8; 16], tag: &str, run: (u64, u64)) {
     let Some(ServerGtids(_, runs, _)) = servers.iter_mut().find(|known| known.0 == server && known.2 == tag)
     else {
         return servers.push(ServerGtids(server, vec![run], tag.to_owned()));
@@ -131,7 +131,7 @@ fn add_run(servers: &mut Vec<ServerGtids>, server: [u8; 16], tag: &str, run: (u6
 }
 
 /// Encodes a set for MySQL's request for the binlog.
-pub(super) fn encoded(servers: &[ServerGtids]) -> Vec<u8> {
+pub(super) fn encode_gtid_set(servers: &[ServerGtids]) -> Vec<u8> {
     // The format with tags has its version on both sides of the count. Servers before 8.3 do not know it.
     let (count, has_tags) = (servers.len() as u64, servers.iter().any(|server| !server.2.is_empty()));
     let mut out = if has_tags { 1 << 56 | count << 8 | 1 } else { count }.to_le_bytes().to_vec();
@@ -147,7 +147,7 @@ pub(super) fn encoded(servers: &[ServerGtids]) -> Vec<u8> {
     out
 }
 
-/// As the server writes them.
+/// Formats the set in the server's syntax.
 impl fmt::Display for Gtids {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let parts: Vec<String> = match self {
@@ -177,28 +177,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn transactions_are_added_in_any_order() {
+    fn gtids_added_out_of_order_merge_into_intervals() {
         let uuid = "3e11fa47-71ca-11e1-9e33-c80aa9429562";
-        let mut gtids = Gtids::of_mysql(&format!("{uuid}:1-5:9,\n{uuid}:11")).expect("a set");
+        let mut gtids = Gtids::parse_mysql(&format!("{uuid}:1-5:9,\n{uuid}:11")).expect("a set");
         let server = 0x3e11fa47_71ca_11e1_9e33_c80aa9429562_u128.to_be_bytes();
         for number in [7, 10, 6, 3] {
             assert!(gtids.add(Gtid::MySql { server, tag: String::new(), number }));
         }
         assert_eq!(gtids.to_string(), format!("{uuid}:1-7:9-11"));
-        let tagged = Gtids::of_mysql(&format!("{uuid}:1:Tag:1-2")).expect("a set");
+        let tagged = Gtids::parse_mysql(&format!("{uuid}:1:Tag:1-2")).expect("a set");
         assert_eq!(tagged.to_string(), format!("{uuid}:1-1,{uuid}:tag:1-2"));
         let stored = serde_json::to_string(&tagged).expect("JSON");
         assert!(stored.ends_with(r#"[[1,2]],"tag"]]}"#) && stored.contains("[[1,1]]],"), "{stored}");
         assert_eq!(serde_json::from_str::<Gtids>(&stored).ok(), Some(tagged));
 
-        let mut gtids = Gtids::of_mariadb("0-1-5,1-1-9").expect("a position");
+        let mut gtids = Gtids::parse_mariadb("0-1-5,1-1-9").expect("a position");
         assert!(gtids.add(Gtid::MariaDb { domain: 0, server: 2, number: 6 }));
         assert!(!gtids.add(Gtid::MySql { server, tag: String::new(), number: 1 }));
         assert_eq!(gtids.to_string(), "1-1-9,0-2-6");
     }
 
     #[test]
-    fn files_are_in_the_order_of_their_numbers() {
+    fn binlog_files_are_ordered_numerically() {
         let at = |file: &str, bytes| Offset { file: file.into(), bytes };
         assert!(at("bin.1000000", 4).reaches(&at("bin.999999", 900)));
         assert!(!at("bin.000001", 900).reaches(&at("bin.000002", 4)));

@@ -12,42 +12,43 @@ use streamkeeper_types::text::time::civil_from_days;
 use super::compression::inflate;
 use super::json;
 use super::layout::Kind;
-use super::packed::{big_endian, decimal, decimal_bytes, write_clock, write_datetime, write_day};
+use super::packed::{big_endian, decimal_bytes, write_clock, write_datetime, write_day, write_decimal};
 use crate::db::mysql::client::Reader;
 
 /// The storage format of a column's values in the binlog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum BinlogColumnType {
-    /// Of so many bytes.
+    /// An integer of this many bytes.
     Integer(usize),
     Float,
     Double,
-    /// Precision and scale.
+    /// A DECIMAL with this precision and scale.
     Decimal(usize, usize),
-    /// Of so many bytes.
+    /// A BIT value of this many bytes.
     Bits(usize),
     Year,
     Date,
-    /// Each with the digits of its fractions.
+    /// The parameter of this and the next two variants is the number of fractional digits.
     Time(usize),
     DateTime(usize),
     Timestamp(usize),
-    /// The number of a label, or a bit for each, in so many bytes.
+    /// An ENUM index or a SET bitmask of this many bytes.
     Choice(usize),
-    /// Behind a length of so many bytes.
+    /// A variable-length value, with a length prefix of this many bytes.
     Bytes(usize),
-    /// At most so many bytes, without those that only fill it up.
+    /// A CHAR or BINARY value of at most this many bytes, stored without padding.
     Fixed(usize),
-    /// These two are behind a length of so many bytes as well.
+    /// This and the next variant have a length prefix of this many bytes.
     Json(usize),
     Compressed(usize),
 }
 
 impl BinlogColumnType {
-    /// By the number of a type, and what a table map says beside it. `None`: it is unknown, or a time as it was stored before MySQL 5.6.
+    /// Decodes a type code and its metadata in a table map. Returns `None` for an unknown type, or a temporal
+    /// type in the format from before MySQL 5.6.
     pub(super) fn of(code: u8, details: &mut Reader<'_>) -> Option<Self> {
         let mut detail = |bytes| details.number(bytes).map(|number| number as usize);
-        let prefix = |most: usize| if most > 255 { 2 } else { 1 };
+        let prefix = |max_length: usize| if max_length > 255 { 2 } else { 1 };
         Some(match code {
             1 => Self::Integer(1),
             2 => Self::Integer(2),
@@ -79,8 +80,8 @@ impl BinlogColumnType {
         })
     }
 
-    /// Whether a column of this kind is stored so.
-    pub(super) fn is_of(self, kind: &Kind) -> bool {
+    /// Whether a column of this logical type uses this storage format.
+    pub(super) fn can_store(self, kind: &Kind) -> bool {
         match self {
             Self::Integer(_) => matches!(kind, Kind::Signed | Kind::Unsigned),
             Self::Float | Self::Double => *kind == Kind::Float,
@@ -102,7 +103,7 @@ impl BinlogColumnType {
         }
     }
 
-    /// Takes the bytes of a value that is not NULL.
+    /// Consumes the bytes of a non-NULL value.
     pub(super) fn take<'a>(self, row: &mut Reader<'a>) -> Option<&'a [u8]> {
         let length = match self {
             Self::Integer(bytes) | Self::Bits(bytes) | Self::Choice(bytes) => bytes,
@@ -117,12 +118,13 @@ impl BinlogColumnType {
             Self::Bytes(prefix) | Self::Json(prefix) | Self::Compressed(prefix) => {
                 row.number(prefix)? as usize
             }
-            Self::Fixed(most) => row.number(if most > 255 { 2 } else { 1 })? as usize,
+            Self::Fixed(max_length) => row.number(if max_length > 255 { 2 } else { 1 })? as usize,
         };
         row.take(length)
     }
 
-    /// Appends the text of what [`BinlogColumnType::take`] has given. `None`: it is malformed.
+    /// Appends the text of a value that [`BinlogColumnType::take`] returned. Returns `None` if it is
+    /// malformed.
     pub(super) fn write(self, kind: &Kind, bytes: &[u8], out: &mut Vec<u8>) -> Option<()> {
         let little = || Reader(bytes).number(bytes.len());
         match self {
@@ -134,22 +136,22 @@ impl BinlogColumnType {
             Self::Bits(_) => write_u64(big_endian(bytes), out),
             Self::Float => write_f64(f32::from_bits(little()? as u32).into(), out),
             Self::Double => write_f64(f64::from_bits(little()?), out),
-            Self::Decimal(precision, scale) => decimal(bytes, precision, scale, out)?,
+            Self::Decimal(precision, scale) => write_decimal(bytes, precision, scale, out)?,
             Self::Year => write_u64(little().map(|year| if year == 0 { 0 } else { 1900 + year })?, out),
             Self::Date => little().map(|date| write_day(date >> 9, date >> 5 & 15, date & 31, out))?,
             Self::Time(digits) => {
                 let fraction = 8 * digits.div_ceil(2);
                 let time = big_endian(bytes) as i64 - (0x80_0000 << fraction);
                 out.extend((time < 0).then_some(b'-'));
-                let (whole, micros) = split(time.unsigned_abs(), digits);
+                let (whole, micros) = split_fraction(time.unsigned_abs(), digits);
                 write_clock([whole >> 12, whole >> 6 & 63, whole & 63], micros, digits, out);
             }
             Self::DateTime(digits) => {
-                let (whole, micros) = split(big_endian(bytes), digits);
+                let (whole, micros) = split_fraction(big_endian(bytes), digits);
                 write_datetime(whole & 0x7f_ffff_ffff, micros, digits, out);
             }
             Self::Timestamp(digits) => {
-                let (seconds, micros) = split(big_endian(bytes), digits);
+                let (seconds, micros) = split_fraction(big_endian(bytes), digits);
                 let (year, month, day) = if seconds == 0 && micros == 0 {
                     (0, 0, 0)
                 } else {
@@ -160,7 +162,7 @@ impl BinlogColumnType {
                 write_clock([seconds / 3600 % 24, seconds / 60 % 60, seconds % 60], micros, digits, out);
             }
             Self::Bytes(_) => out.extend_from_slice(bytes),
-            Self::Fixed(size) => fixed(kind, bytes, size, out)?,
+            Self::Fixed(size) => write_fixed(kind, bytes, size, out)?,
             Self::Json(_) => json::write(bytes, out)?,
             Self::Compressed(_) => inflate(bytes, out)?,
         }
@@ -168,8 +170,8 @@ impl BinlogColumnType {
     }
 }
 
-/// The whole seconds of a time, and its microseconds.
-fn split(number: u64, digits: usize) -> (u64, u64) {
+/// Splits a packed temporal value into its whole part and its microseconds.
+fn split_fraction(number: u64, digits: usize) -> (u64, u64) {
     let bytes = digits.div_ceil(2);
     (number >> (8 * bytes), (number & ((1 << (8 * bytes)) - 1)) * [0, 10_000, 100, 1][bytes])
 }
@@ -181,7 +183,7 @@ fn write_u64(number: u64, out: &mut Vec<u8>) {
     }
 }
 
-fn fixed(kind: &Kind, bytes: &[u8], size: usize, out: &mut Vec<u8>) -> Option<()> {
+fn write_fixed(kind: &Kind, bytes: &[u8], size: usize, out: &mut Vec<u8>) -> Option<()> {
     let number = || {
         let mut filled = [0; 16];
         filled.get_mut(..bytes.len())?.copy_from_slice(bytes);
@@ -195,7 +197,7 @@ fn fixed(kind: &Kind, bytes: &[u8], size: usize, out: &mut Vec<u8>) -> Option<()
             write!(out, "{a:08x}-{:04x}-{:04x}-{:04x}-{last:012x}", b as u16, c as u16, d as u16).ok()
         }
         Kind::Inet4 => write!(out, "{}", Ipv4Addr::from((number()? >> 96) as u32)).ok(),
-        Kind::Inet6 => inet6(number()?, out).ok(),
+        Kind::Inet6 => write_inet6(number()?, out).ok(),
         _ => {
             let end = out.len() + if *kind == Kind::Bytes { size } else { bytes.len() };
             out.extend_from_slice(bytes);
@@ -206,7 +208,7 @@ fn fixed(kind: &Kind, bytes: &[u8], size: usize, out: &mut Vec<u8>) -> Option<()
 }
 
 /// Writes an address as MariaDB does. Unlike RFC 5952, it elides a single zero group, and writes `::1.2.3.4`.
-fn inet6(address: u128, out: &mut Vec<u8>) -> std::io::Result<()> {
+fn write_inet6(address: u128, out: &mut Vec<u8>) -> std::io::Result<()> {
     let groups: [u16; 8] = std::array::from_fn(|at| (address >> (112 - 16 * at)) as u16);
     let zeros_from = |at: usize| groups[at..].iter().take_while(|group| **group == 0).count();
     // The first of the longest runs of zeros.
@@ -233,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_have_the_texts_of_a_query() {
+    fn binlog_values_decode_to_the_same_text_as_a_query() {
         let cases: [(BinlogColumnType, Kind, &[u8], &str); 9] = [
             (BinlogColumnType::Integer(3), Kind::Signed, b"\xfe\xff\xff", "-2"),
             (BinlogColumnType::Integer(8), Kind::Unsigned, &[0xff; 8], "18446744073709551615"),

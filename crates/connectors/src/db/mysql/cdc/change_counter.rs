@@ -10,7 +10,8 @@ use crate::db::cdc::RESNAPSHOT;
 pub(super) struct ChangeCounter {
     /// The transactions of which an earlier reader has emitted a part, with the number of those changes.
     interrupted: Vec<(Option<Gtid>, u64)>,
-    /// The current transaction: its GTID, how many changes any reader has emitted, and how many this one has seen.
+    /// The current transaction: its GTID, how many changes any reader has emitted, and how many this one has
+    /// seen.
     gtid: Option<Gtid>,
     emitted: u64,
     seen: u64,
@@ -25,8 +26,9 @@ impl ChangeCounter {
 
     pub(super) fn begin(&mut self, gtid: Option<Gtid>, has_rows: bool) {
         // A count without a GTID belongs to the next transaction that has captured rows.
-        let is_its = |(of, _): &(Option<Gtid>, u64)| if of.is_some() { *of == gtid } else { has_rows };
-        let found = self.interrupted.iter().position(is_its);
+        let belongs_to_transaction =
+            |(of, _): &(Option<Gtid>, u64)| if of.is_some() { *of == gtid } else { has_rows };
+        let found = self.interrupted.iter().position(belongs_to_transaction);
         self.emitted = found.map_or(0, |at| self.interrupted.remove(at).1);
         (self.gtid, self.seen) = (gtid, 0);
     }

@@ -31,13 +31,13 @@ use crate::db::cdc::{CdcProjection, ChangeBatchBuilder, DivergenceMode, RESNAPSH
 use crate::db::mysql::client::Reader;
 
 /// Maximum number of cached table maps. The server assigns a new table id whenever it opens a table.
-const MAX_MAPS: usize = 4096;
+const MAX_TABLE_MAPS: usize = 4096;
 
 /// The tables, columns and key to capture from the binlog.
 #[derive(Clone)]
 pub(super) struct BinlogCaptureSpec {
     pub(super) pattern: Pattern,
-    pub(super) wanted: Arc<CdcProjection>,
+    pub(super) projection: Arc<CdcProjection>,
     /// The columns of the declared PRIMARY KEY.
     pub(super) key: Vec<String>,
     pub(super) divergence: DivergenceMode,
@@ -45,147 +45,160 @@ pub(super) struct BinlogCaptureSpec {
 
 /// Decodes a table's rows from row events, based on its table map event.
 struct TableMapDecoder {
-    /// The event that has said so.
+    /// The raw table map event, for detecting a changed definition.
     event: Vec<u8>,
-    /// Among those that are read.
+    /// The table's index among the captured tables.
     table: Option<usize>,
-    /// Of all columns: the form of its values, and their kind if they are needed.
+    /// The storage format of each column, and its logical type if the column is read.
     columns: Vec<(BinlogColumnType, Option<Kind>)>,
-    /// `None`: its rows are only counted.
-    reading: Option<Arc<TableProjection>>,
+    /// The columns to decode, or `None` if the table's rows are only counted.
+    projection: Option<Arc<TableProjection>>,
     /// The table's entries in [`Tables::null_columns`], with their positions.
     null_columns: Vec<(usize, (Name, String))>,
 }
 
 pub(super) struct Changes {
     pub(super) log: Transactions,
-    pub(super) told: ChangeEmitter,
+    pub(super) emitter: ChangeEmitter,
 }
 
 /// The rows and table state derived from the binlog events so far.
 pub(super) struct ChangeEmitter {
-    interest: BinlogCaptureSpec,
+    spec: BinlogCaptureSpec,
     zone: Zone,
-    /// Another reader may have come further than the progress that this one began with.
+    /// Whether the job was restored. An earlier reader may then have emitted rows beyond the restored
+    /// progress.
     pub(super) is_restored: bool,
     pub(super) tables: Arc<Tables>,
     pub(super) rows: ChangeBatchBuilder,
     pub(super) window: ChunkWindow,
     pub(super) counter: ChangeCounter,
     maps: HashMap<u64, TableMapDecoder>,
-    /// Room for the old and the new row, the places of their columns, and a value.
+    /// Reused buffers: the before and after images, the byte ranges of their columns, and one converted
+    /// value.
     images: [TextRows; 2],
-    places: Vec<Option<Range<usize>>>,
-    pub(super) room: Vec<u8>,
+    value_ranges: Vec<Option<Range<usize>>>,
+    pub(super) scratch: Vec<u8>,
 }
 
 impl Changes {
     pub(super) fn new(
-        interest: &BinlogCaptureSpec,
+        spec: &BinlogCaptureSpec,
         zone: Zone,
         progress: &Progress,
         memory: Arc<StateMemory>,
     ) -> Self {
-        let told = ChangeEmitter {
-            interest: interest.clone(),
+        let emitter = ChangeEmitter {
+            spec: spec.clone(),
             zone,
             is_restored: false,
             tables: progress.tables.clone(),
-            rows: ChangeBatchBuilder::new(interest.wanted.clone()),
+            rows: ChangeBatchBuilder::new(spec.projection.clone()),
             window: ChunkWindow::default(),
             counter: ChangeCounter::new(progress),
             maps: HashMap::new(),
             images: Default::default(),
-            places: Vec::new(),
-            room: Vec::new(),
+            value_ranges: Vec::new(),
+            scratch: Vec::new(),
         };
-        Self { log: Transactions::new(progress.at.clone(), interest.pattern.clone(), memory), told }
+        Self { log: Transactions::new(progress.at.clone(), spec.pattern.clone(), memory), emitter }
     }
 
     /// Converts one event to rows. Returns false if the log needs another event first.
     pub(super) fn step(&mut self, server: &mut (impl Catalog + KeyComparator)) -> OperatorResult<bool> {
-        let told = &mut self.told;
+        let emitter = &mut self.emitter;
         match self.log.next()? {
             None => return Ok(false),
-            Some(Step::Begin { gtid, has_rows }) => told.counter.begin(gtid, has_rows),
+            Some(Step::Begin { gtid, has_rows }) => emitter.counter.begin(gtid, has_rows),
             Some(Step::End) => {
-                told.counter.end().map_err(OperatorError::fatal)?;
-                if told.maps.len() > MAX_MAPS {
-                    told.maps.clear();
+                emitter.counter.end().map_err(OperatorError::fatal)?;
+                if emitter.maps.len() > MAX_TABLE_MAPS {
+                    emitter.maps.clear();
                 }
             }
             Some(Step::Event(event, file)) => match event.body {
-                Body::Query(query) if told.counter.count() => {
-                    told.decide(server)?;
-                    told.follow(&query, Offset { file: file.to_owned(), bytes: event.end.into() }, server)?;
+                Body::Query(query) if emitter.counter.count() => {
+                    emitter.resolve_changes(server)?;
+                    emitter.apply_ddl(
+                        &query,
+                        Offset { file: file.to_owned(), bytes: event.end.into() },
+                        server,
+                    )?;
                 }
-                Body::Table(map) => told.describe(&map, server)?,
-                Body::Rows(rows) => told.change(&rows, i64::from(event.time) * 1000)?,
+                Body::Table(map) => emitter.apply_table_map(&map, server)?,
+                Body::Rows(rows) => emitter.apply_rows_event(&rows, i64::from(event.time) * 1000)?,
                 _ => {}
             },
         }
         Ok(true)
     }
 
-    /// Notes how far it has come. The window must be decided.
-    pub(super) fn note(&self, progress: &mut Progress) {
+    /// Stores the current position in `progress`. The chunk window must be resolved first.
+    pub(super) fn store_progress(&self, progress: &mut Progress) {
         progress.at.clone_from(&self.log.at);
-        progress.tables = self.told.tables.clone();
-        self.told.counter.store(progress);
+        progress.tables = self.emitter.tables.clone();
+        self.emitter.counter.store(progress);
     }
 
-    /// Whether all before an offset is told, and nothing of a transaction behind it.
+    /// Whether all changes before `offset` were emitted, and no transaction is partly emitted.
     pub(super) fn has_reached(&self, offset: &Offset) -> bool {
-        self.log.at.offset.reaches(offset) && self.told.counter.is_at_boundary()
+        self.log.at.offset.reaches(offset) && self.emitter.counter.is_at_boundary()
     }
 }
 
 impl ChangeEmitter {
-    pub(super) fn reading(
+    pub(super) fn projection(
         &self,
         table: &Table,
         catalog: &mut dyn Catalog,
     ) -> OperatorResult<TableProjection> {
         TableProjection::new(
             table,
-            &self.interest.wanted.columns,
-            &self.interest.key,
+            &self.spec.projection.columns,
+            &self.spec.key,
             &self.tables.awaited_columns,
             self.zone,
             catalog,
         )
     }
 
-    /// Says which rows of a table were told. Between transactions only.
-    pub(super) fn set_read(&mut self, table: usize, read: SnapshotProgress) {
+    /// Records which rows of a table the snapshot has emitted. Must be called between transactions.
+    pub(super) fn set_snapshot_progress(&mut self, table: usize, read: SnapshotProgress) {
         let table = &mut Arc::make_mut(&mut self.tables).read[table];
-        // The log was read up to its end, so the layout is that of this place.
+        // The binlog was read to its end, so the layout is valid at this position.
         (table.read, table.assumed) = (read, None);
         self.maps.clear();
     }
 
-    /// Tells those changes of the table that is being read which are of rows that were told.
-    pub(super) fn decide(&mut self, server: &mut dyn KeyComparator) -> OperatorResult<()> {
+    /// Resolves the chunk window: emits the buffered changes of rows that the snapshot has already emitted.
+    pub(super) fn resolve_changes(&mut self, server: &mut dyn KeyComparator) -> OperatorResult<()> {
         let last = self.tables.read.iter().find_map(|table| match &table.read {
             SnapshotProgress::UpTo { last, .. } => Some(last.as_slice()),
             _ => None,
         });
-        self.window.decide(last.unwrap_or_default(), server, |change, is_told| {
-            let Change { reading, row, kind, is_new, time } = change;
-            let kinds =
-                if is_told { std::slice::from_ref(kind) } else { of_unread(self.is_restored, *is_new) };
-            kinds
-                .iter()
-                .try_for_each(|kind| reading.tell(row.row(), *kind, *time, &mut self.rows, &mut self.room))
+        self.window.resolve_changes(last.unwrap_or_default(), server, |change, is_emitted| {
+            let Change { projection, row, kind, is_new, time } = change;
+            let kinds = if is_emitted {
+                std::slice::from_ref(kind)
+            } else {
+                kinds_before_snapshot(self.is_restored, *is_new)
+            };
+            kinds.iter().try_for_each(|kind| {
+                projection.emit(row.row(), *kind, *time, &mut self.rows, &mut self.scratch)
+            })
         })
     }
 
-    fn follow(&mut self, query: &Query<'_>, at: Offset, catalog: &mut dyn Catalog) -> OperatorResult<()> {
-        let charset = query.collation.filter(|_| !query.text.is_ascii());
-        let charset = charset.map(|collation| catalog.charset_of_collation(collation)).transpose()?;
-        let charset = charset.map(|name| catalog.charset(&name)).transpose()?.flatten();
+    fn apply_ddl(&mut self, query: &Query<'_>, at: Offset, catalog: &mut dyn Catalog) -> OperatorResult<()> {
+        let charset = match query.collation {
+            Some(collation) if !query.text.is_ascii() => {
+                let name = catalog.charset_of_collation(collation)?;
+                catalog.charset(&name)?
+            }
+            _ => None,
+        };
         let text =
-            String::from_utf8_lossy(charset.unwrap_or(Charset::Utf8).decode(query.text, &mut self.room));
+            String::from_utf8_lossy(charset.unwrap_or(Charset::Utf8).decode(query.text, &mut self.scratch));
         let statement = &Statement {
             text: &text,
             database: &String::from_utf8_lossy(query.database),
@@ -193,26 +206,27 @@ impl ChangeEmitter {
             server_collation: query.server_collation,
             at,
         };
+
         let before = Arc::clone(&self.tables);
-        let (pattern, tables) = (&self.interest.pattern, &mut self.tables);
-        let mut follower = DdlApplier { statement, pattern, tables, catalog, touched: Vec::new() };
-        follower.follow()?;
-        if !follower.touched.is_empty() {
-            self.interest.track_added_columns(statement, &before, &mut self.tables)?;
-            self.window.is_spoiled = true;
+        let (pattern, tables) = (&self.spec.pattern, &mut self.tables);
+        let mut applier = DdlApplier { statement, pattern, tables, catalog, affected_tables: Vec::new() };
+        applier.apply()?;
+        if !applier.affected_tables.is_empty() {
+            self.spec.track_added_columns(statement, &before, &mut self.tables)?;
+            self.window.is_invalidated = true;
             self.maps.clear();
         }
         Ok(())
     }
 
-    fn describe(&mut self, map: &TableMap<'_>, catalog: &mut dyn Catalog) -> OperatorResult<()> {
-        if self.maps.get(&map.id).is_some_and(|known| known.event == map.whole) {
+    fn apply_table_map(&mut self, map: &TableMap<'_>, catalog: &mut dyn Catalog) -> OperatorResult<()> {
+        if self.maps.get(&map.id).is_some_and(|known| known.event == map.raw_body) {
             return Ok(());
         }
-        let is_it = |table: &Table| {
+        let is_mapped_table = |table: &Table| {
             table.name.database.as_bytes() == map.database && table.name.table.as_bytes() == map.table
         };
-        let table = self.tables.read.iter().position(is_it);
+        let table = self.tables.read.iter().position(is_mapped_table);
         let name = || [map.database, map.table].map(String::from_utf8_lossy).join(".");
         let logged = table_map::columns(map.columns, catalog.is_mariadb()).ok_or_else(|| {
             OperatorError::fatal(format!(
@@ -221,6 +235,7 @@ impl ChangeEmitter {
                 name()
             ))
         })?;
+
         if table.is_none() {
             notice::warn(format_args!(
                 "table {} matches the pattern, but is not captured: it did not exist when the job \
@@ -229,15 +244,16 @@ impl ChangeEmitter {
                 name()
             ));
         }
+
         let is_needed = |table: &Table| {
             table.read != SnapshotProgress::Nothing || (self.is_restored && table.assumed.is_none())
         };
-        let reading = match table.filter(|at| is_needed(&self.tables.read[*at])) {
-            Some(at) => Some(Arc::new(self.reading_by(at, &logged, catalog)?)),
+        let projection = match table.filter(|at| is_needed(&self.tables.read[*at])) {
+            Some(at) => Some(Arc::new(self.projection_for_logged_columns(at, &logged, catalog)?)),
             None => None,
         };
         let mut columns: Vec<_> = logged.iter().map(|column| (column.stored, None)).collect();
-        for source in reading.iter().flat_map(|reading| &reading.sources) {
+        for source in projection.iter().flat_map(|projection| &projection.source_columns) {
             if let Some(at) = source.at {
                 columns[at].1 = Some(source.kind.clone());
             }
@@ -249,15 +265,16 @@ impl ChangeEmitter {
             null_columns
                 .extend(entries.filter_map(|entry| Some((table.layout.find(&entry.1)?, entry.clone()))));
         }
+
         self.maps.insert(
             map.id,
-            TableMapDecoder { event: map.whole.to_vec(), table, columns, reading, null_columns },
+            TableMapDecoder { event: map.raw_body.to_vec(), table, columns, projection, null_columns },
         );
         Ok(())
     }
 
     /// The projection for rows of a captured table that are logged with these columns.
-    fn reading_by(
+    fn projection_for_logged_columns(
         &mut self,
         number: usize,
         logged: &[LoggedColumn<'_>],
@@ -272,44 +289,48 @@ impl ChangeEmitter {
         }
         let table = &self.tables.read[number];
         let layout = Arc::new(table_map::layout(logged, &table.layout, catalog)?);
-        self.reading(&Table { layout, ..table.clone() }, catalog)
+        self.projection(&Table { layout, ..table.clone() }, catalog)
     }
 
-    fn change(&mut self, event: &RowsEvent<'_>, time: i64) -> OperatorResult<()> {
+    fn apply_rows_event(&mut self, event: &RowsEvent<'_>, time: i64) -> OperatorResult<()> {
         let Some(map) = self.maps.get_mut(&event.table) else { return Ok(()) };
         let table = map.table.map(|at| &self.tables.read[at]);
-        let which = || table.map_or_else(|| "a table".to_owned(), |table| format!("table {}", table.name));
+        let table_label =
+            || table.map_or_else(|| "a table".to_owned(), |table| format!("table {}", table.name));
         let mut rest = event.rows.map_err(|setting| {
             OperatorError::fatal(format!(
                 "the binlog does not contain full row images of {}: set {setting} on the server and \
                  in all sessions. {RESNAPSHOT}",
-                which()
+                table_label()
             ))
         })?;
-        self.window.is_spoiled |= map.table.is_some() && self.window.of_whole == map.table;
+        self.window.is_invalidated |= map.table.is_some() && self.window.keyless_table == map.table;
+
         let mut written = Vec::new();
         while !rest.0.is_empty() {
             let sides = [event.has_old, event.has_new];
-            for (image, _) in self.images.iter_mut().zip(sides).filter(|(_, is_there)| *is_there) {
-                map.decode(&mut rest, image, &mut self.places).ok_or_else(|| {
-                    OperatorError::fatal(format!("the binlog has a malformed row of {}", which()))
+            for (image, _) in self.images.iter_mut().zip(sides).filter(|(_, is_present)| *is_present) {
+                map.decode(&mut rest, image, &mut self.value_ranges).ok_or_else(|| {
+                    OperatorError::fatal(format!("the binlog has a malformed row of {}", table_label()))
                 })?;
             }
-            written.extend(map.null_columns.extract_if(.., |(at, _)| self.places.get(*at) != Some(&None)));
+
+            written
+                .extend(map.null_columns.extract_if(.., |(at, _)| self.value_ranges.get(*at) != Some(&None)));
             let is_new = self.counter.count();
-            let (true, Some(reading), Some(table)) = (is_new, &map.reading, table) else { continue };
-            // An update that gives a row another key is the end of one row, and the beginning of another.
+            let (true, Some(projection), Some(table)) = (is_new, &map.projection, table) else { continue };
+            // An update that changes the key is emitted as a delete and an insert.
             let [old, new] = self.images.each_ref().map(TextRows::row);
             let is_update =
-                sides == [true; 2] && old.values(reading.keys_from).eq(new.values(reading.keys_from));
+                sides == [true; 2] && old.values(projection.key_start).eq(new.values(projection.key_start));
             let kinds = if is_update { [UPDATE_BEFORE, UPDATE_AFTER] } else { [DELETE, INSERT] };
             for side in (0..2).filter(|side| sides[*side]) {
                 let (row, kind, is_new) = (&self.images[side], kinds[side], side == 1);
-                let told = match table.read {
+                let emitted_kinds = match table.read {
                     SnapshotProgress::All => &[kind][..],
                     SnapshotProgress::UpTo { .. } => {
                         self.window.add(Change {
-                            reading: reading.clone(),
+                            projection: projection.clone(),
                             row: row.clone(),
                             kind,
                             is_new,
@@ -317,10 +338,12 @@ impl ChangeEmitter {
                         });
                         &[]
                     }
-                    SnapshotProgress::Nothing | SnapshotProgress::Some => of_unread(self.is_restored, is_new),
+                    SnapshotProgress::Nothing | SnapshotProgress::Some => {
+                        kinds_before_snapshot(self.is_restored, is_new)
+                    }
                 };
-                for kind in told {
-                    reading.tell(row.row(), *kind, time, &mut self.rows, &mut self.room)?;
+                for kind in emitted_kinds {
+                    projection.emit(row.row(), *kind, time, &mut self.rows, &mut self.scratch)?;
                 }
             }
         }
@@ -332,11 +355,11 @@ impl ChangeEmitter {
     }
 }
 
-/// As what an old or a new row of a change is told that comes before the row's chunk.
+/// The row kinds to emit for a before or after image whose row the snapshot has not reached yet.
 ///
-/// A reader that has failed may have told the row behind its last checkpoint, to a sink that takes nothing back. So an old row comes and goes: that
-/// changes no sum, and removes it there.
-fn of_unread(is_restored: bool, is_new: bool) -> &'static [i8] {
+/// A failed reader may have emitted the row after its last checkpoint, to a sink that cannot roll back. So a
+/// before image is inserted and then deleted: this changes no aggregate, and removes the row from that sink.
+fn kinds_before_snapshot(is_restored: bool, is_new: bool) -> &'static [i8] {
     if is_restored && !is_new { &[INSERT, DELETE] } else { &[] }
 }
 
@@ -348,7 +371,8 @@ fn check_tracked_layout(
 ) -> OperatorResult<()> {
     let mut fits = table_map::fits(logged, &table.layout, catalog.is_mariadb());
     if fits && logged.len() > table.layout.columns.len() {
-        // The surplus is not hidden if the server shows a column that was inserted before the tracked ones' end.
+        // The extra columns are not hidden ones if the server's current layout shows that a column was
+        // inserted among the tracked columns.
         let is_shifted = |(now, _): &(TableLayout, Offset)| {
             now.columns.len() == logged.len()
                 && table_map::fits(logged, now, false)
@@ -360,17 +384,18 @@ fn check_tracked_layout(
         };
         fits = !catalog.layout(&table.name)?.as_ref().is_some_and(is_shifted);
     }
+
     if fits {
         return Ok(());
     }
-    let why = match table.assumed {
+    let reason = match table.assumed {
         Some(_) => {
             "they were changed after the start position, or after the position from which they are unknown"
         }
         None => "they were changed by a statement that is not in the binlog",
     };
     Err(OperatorError::fatal(format!(
-        "the columns of table {} in the binlog differ from its known schema: {why}. {RESNAPSHOT}, \
+        "the columns of table {} in the binlog differ from its known schema: {reason}. {RESNAPSHOT}, \
          with 'scan.startup.mode' = 'initial'. Setting binlog_row_metadata = FULL on the server \
          avoids this",
         table.name
@@ -378,26 +403,29 @@ fn check_tracked_layout(
 }
 
 impl TableMapDecoder {
-    /// Takes a row, and puts the texts of the reading's sources into `image`.
+    /// Consumes one row, and writes the text of its projected columns to `image`.
     fn decode(
         &self,
         rest: &mut Reader<'_>,
         image: &mut TextRows,
-        places: &mut Vec<Option<Range<usize>>>,
+        value_ranges: &mut Vec<Option<Range<usize>>>,
     ) -> Option<()> {
         let nulls = rest.take(self.columns.len().div_ceil(8))?;
         image.clear();
-        places.clear();
+        value_ranges.clear();
         for (at, (stored, kind)) in self.columns.iter().enumerate() {
             let (begin, is_null) = (image.bytes.len(), nulls[at / 8] >> (at % 8) & 1 == 1);
             if !is_null {
                 let value = stored.take(rest)?;
                 kind.as_ref().map_or(Some(()), |kind| stored.write(kind, value, &mut image.bytes))?;
             }
-            places.push((!is_null).then_some(begin..image.bytes.len()));
+            value_ranges.push((!is_null).then_some(begin..image.bytes.len()));
         }
         image.values.extend(
-            self.reading.iter().flat_map(|reading| &reading.sources).map(|source| places[source.at?].clone()),
+            self.projection
+                .iter()
+                .flat_map(|projection| &projection.source_columns)
+                .map(|source| value_ranges[source.at?].clone()),
         );
         Some(())
     }
@@ -410,13 +438,13 @@ mod tests {
     use streamkeeper_types::schema::{Field, TypeKind};
 
     use super::super::progress::KeyColumn;
-    use super::super::statements::tests::{Now, pattern};
+    use super::super::statements::tests::{MockCatalog, pattern};
     use super::super::transactions::tests::log;
     use super::*;
     use crate::api::table::{ScanRequest, TableDescriptor};
 
-    impl KeyComparator for Now {
-        fn are_up_to(&mut self, keys: &[String], last: &str) -> OperatorResult<Vec<bool>> {
+    impl KeyComparator for MockCatalog {
+        fn are_at_most(&mut self, keys: &[String], last: &str) -> OperatorResult<Vec<bool>> {
             Ok(keys.iter().map(|key| key.as_str() <= last).collect())
         }
     }
@@ -427,36 +455,36 @@ mod tests {
             ..TableDescriptor::default()
         };
         let request = ScanRequest { projection: vec![0], ..ScanRequest::default() };
-        let wanted = Arc::new(CdcProjection::new(&table, &request, None, true).expect("it is there"));
+        let projection = Arc::new(CdcProjection::new(&table, &request, None, true).expect("it is there"));
         let spec = BinlogCaptureSpec {
             pattern: pattern(),
-            wanted,
+            projection,
             key: Vec::new(),
             divergence: DivergenceMode::Fail,
         };
         Changes::new(&spec, Zone::UTC, progress, StateMemory::of_process())
     }
 
-    /// Until the log ends, or so many rows are collected.
-    fn read(changes: &mut Changes, words: &str, most: usize) -> OperatorResult<Vec<i32>> {
+    /// Reads until the log ends or `max_rows` rows are buffered.
+    fn read(changes: &mut Changes, words: &str, max_rows: usize) -> OperatorResult<Vec<i32>> {
         'log: for event in log(words) {
             changes.log.take(&event)?;
-            while changes.step(&mut Now)? {
-                if changes.told.rows.len() >= most {
+            while changes.step(&mut MockCatalog)? {
+                if changes.emitter.rows.len() >= max_rows {
                     break 'log;
                 }
             }
         }
-        changes.told.decide(&mut Now)?;
-        Ok(changes.told.rows.finish()?.column(0).as_primitive::<Int32Type>().values().to_vec())
+        changes.emitter.resolve_changes(&mut MockCatalog)?;
+        Ok(changes.emitter.rows.finish()?.column(0).as_primitive::<Int32Type>().values().to_vec())
     }
 
     #[test]
-    fn a_reader_goes_on_in_the_middle_of_a_transaction() {
+    fn restored_reader_resumes_inside_a_transaction() {
         let words = "{|CREATE TABLE t (id tinyint)|t|+12|+34|}";
         let (mut progress, mut first) = (Progress::default(), changes(&Progress::default()));
         assert_eq!(read(&mut first, words, 2).expect("rows"), [1, 2]);
-        first.note(&mut progress);
+        first.store_progress(&mut progress);
         let stored = serde_json::to_string(&progress).expect("JSON");
         let mut second = changes(&serde_json::from_str(&stored).expect("the same"));
         assert_eq!(read(&mut second, words, 9).expect("rows"), [3, 4]);
@@ -464,50 +492,56 @@ mod tests {
     }
 
     #[test]
-    fn changes_of_rows_that_were_not_told_go_into_their_chunk() {
+    fn changes_ahead_of_the_snapshot_are_merged_into_their_chunk() {
         let mut changes = changes(&Progress::default());
         read(&mut changes, "[|CREATE TABLE t (id tinyint)", 9).expect("a table");
         let key = vec![KeyColumn { name: "id".into(), collation: None }];
-        changes.told.set_read(0, SnapshotProgress::UpTo { key, last: vec![b"3".to_vec()] });
+        changes.emitter.set_snapshot_progress(0, SnapshotProgress::UpTo { key, last: vec![b"3".to_vec()] });
         assert_eq!(read(&mut changes, "{|t|+2458|}", 9).expect("rows"), [2]);
-        // The query has seen 5, and not yet 4.
+        // The chunk query saw row 5, but not yet row 4.
         let chunk = TextRows { bytes: b"56".to_vec(), values: [0..1, 0..1, 1..2, 1..2].map(Some).to_vec() };
-        let reading =
-            changes.told.reading(&changes.told.tables.read[0], &mut Now).expect("it has the column");
+        let projection = changes
+            .emitter
+            .projection(&changes.emitter.tables.read[0], &mut MockCatalog)
+            .expect("it has the column");
         let mut rows: Vec<u8> = Vec::new();
-        let finished =
-            std::mem::take(&mut changes.told.window).finish(&reading, (&chunk, false), &mut Now, |row| {
+        let finished = std::mem::take(&mut changes.emitter.window).finish(
+            &projection,
+            (&chunk, false),
+            &mut MockCatalog,
+            |row| {
                 rows.extend(row.values(1).flatten().flatten());
                 Ok(())
-            });
+            },
+        );
         finished.expect("the server answers");
         rows.sort_unstable();
         assert_eq!(rows, b"456");
     }
 
     #[test]
-    fn after_a_restore_an_unread_row_that_goes_is_taken_back() {
+    fn delete_ahead_of_the_snapshot_is_emitted_only_after_a_restore() {
         let key = vec![KeyColumn { name: "id".into(), collation: None }];
         for so_far in [SnapshotProgress::Nothing, SnapshotProgress::UpTo { key, last: vec![b"3".to_vec()] }] {
             let mut changes = changes(&Progress::default());
             read(&mut changes, "[|CREATE TABLE t (id tinyint)", 9).expect("a table");
-            changes.told.set_read(0, so_far.clone());
+            changes.emitter.set_snapshot_progress(0, so_far.clone());
             assert_eq!(read(&mut changes, "{|t|+5|-4|}", 9).expect("rows"), [0; 0]);
-            changes.told.is_restored = true;
-            changes.told.set_read(0, so_far);
+            changes.emitter.is_restored = true;
+            changes.emitter.set_snapshot_progress(0, so_far);
             assert_eq!(read(&mut changes, "{|t|+6|-7|}", 9).expect("rows"), [7, 7]);
         }
     }
 
     #[test]
-    fn rows_of_another_layout_are_refused() {
-        for (columns, said) in [
+    fn rows_that_do_not_match_the_tracked_layout_are_rejected() {
+        for (columns, expected) in [
             ("id date", "differ from its known schema"),
             ("di int", "has no column `id`; its columns are `di`"),
         ] {
             let words = format!("[|CREATE TABLE t ({columns})|{{|t|+1|}}");
             let error = read(&mut changes(&Progress::default()), &words, 9).expect_err(columns).to_string();
-            assert!(error.contains(said), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

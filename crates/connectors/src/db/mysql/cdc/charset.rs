@@ -1,7 +1,8 @@
 //! Decodes MySQL's character sets. The binlog stores strings in their column's character set.
 //!
-//! The legacy sets differ from the Web's encodings of the same names, and between MySQL and MariaDB. So their code
-//! tables are read from the server. Invariant: a string decodes to what the server returns to a UTF-8 client.
+//! The legacy sets differ from the Web's encodings of the same names, and between MySQL and MariaDB. So their
+//! code tables are read from the server. Invariant: a string decodes to what the server returns to a UTF-8
+//! client.
 
 use std::sync::Arc;
 
@@ -86,7 +87,7 @@ impl CodeTable {
                 text = after;
                 continue;
             }
-            let triple = rest.first_chunk().filter(|_| *first == THREE_BYTE_PREFIX);
+            let triple = if *first == THREE_BYTE_PREFIX { rest.first_chunk() } else { None };
             let (character, length) = (triple.and_then(|pair| Some((find(&self.triple, *pair)?, 3))))
                 .or_else(|| Some((find(&self.double, *text.first_chunk()?)?, 2)))
                 .unwrap_or((self.single[usize::from(*first)], 1));
@@ -112,29 +113,29 @@ impl Charset {
         })
     }
 
-    /// Converts a string to UTF-8, using `room` if necessary.
-    pub(super) fn decode<'a>(&self, text: &'a [u8], room: &'a mut Vec<u8>) -> &'a [u8] {
-        room.clear();
+    /// Converts a string to UTF-8, using `scratch` if necessary.
+    pub(super) fn decode<'a>(&self, text: &'a [u8], scratch: &'a mut Vec<u8>) -> &'a [u8] {
+        scratch.clear();
         match self {
             Self::Utf8 => return text,
             Self::Legacy(table) if table.is_ascii_compatible && text.is_ascii() => return text,
-            Self::Legacy(table) => table.decode(text, room),
+            Self::Legacy(table) => table.decode(text, scratch),
             Self::Utf16(encoding) => {
                 let mut decoder = encoding.new_decoder_without_bom_handling();
-                room.resize(decoder.max_utf8_buffer_length(text.len()).unwrap_or_default(), 0);
-                let (_, _, written, _) = decoder.decode_to_utf8(text, room, true);
-                room.truncate(written);
+                scratch.resize(decoder.max_utf8_buffer_length(text.len()).unwrap_or_default(), 0);
+                let (_, _, written, _) = decoder.decode_to_utf8(text, scratch, true);
+                scratch.truncate(written);
             }
             Self::Utf32 => {
                 for code in text.as_chunks().0 {
                     push(
                         char::from_u32(u32::from_be_bytes(*code)).unwrap_or(char::REPLACEMENT_CHARACTER),
-                        room,
+                        scratch,
                     );
                 }
             }
         }
-        room
+        scratch
     }
 }
 
@@ -143,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_of_each_length_are_looked_up() {
+    fn legacy_charset_decodes_codes_of_one_to_three_bytes() {
         let rows = [["5C", "A5"], ["A1C1", "301C"], ["8FA2B7", "7E"]].map(|row| row.map(str::to_owned));
         let charset = Charset::Legacy(Arc::new(CodeTable::new("ujis", 3, &rows).expect("a table")));
         assert_eq!(charset.decode(b"\\\xa1\xc1\x8f\xa2\xb7\xa1", &mut Vec::new()), "¥〜~?".as_bytes());

@@ -1,8 +1,8 @@
 //! The incremental snapshot: reads tables in chunks, in key order, while the binlog is streamed. It takes no
 //! locks and keeps no transaction open.
 //!
-//! Each chunk is emitted as of the current binlog position ([`ChunkWindow`]). So a reader can resume after any
-//! chunk, and every emitted change refers to a row that was already emitted.
+//! Each chunk is emitted as of the current binlog position ([`ChunkWindow`]). So a reader can resume after
+//! any chunk, and every emitted change refers to a row that was already emitted.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_net::backoff::Backoff;
 use streamkeeper_types::row_kind::INSERT;
 
-use super::follow::{Session, unwanted};
+use super::follow::{Session, reader_closed};
 use super::progress::{KeyColumn, Name, SnapshotProgress};
 use super::text_rows::TextRows;
 use super::window::ChunkWindow;
@@ -30,29 +30,30 @@ impl Session<'_> {
             self.server.run("cannot read tables", "START TRANSACTION WITH CONSISTENT SNAPSHOT")?;
         }
         self.catch_up()?;
-        // The key that a table has been seen to have since it was last altered.
-        let mut known: Option<(Name, Vec<KeyColumn>)> = None;
+
+        // The current table's key, cached until the table is altered.
+        let mut cached_key: Option<(Name, Vec<KeyColumn>)> = None;
         let (mut limit, mut attempts) = (self.settings.chunk_rows, 0);
         while let Some(at) = self.next_table() {
-            let name = self.changes.told.tables.read[at].name.clone();
-            self.changes.told.window = ChunkWindow::default();
-            let key = match known.take().filter(|(of, _)| *of == name) {
+            let name = self.changes.emitter.tables.read[at].name.clone();
+            self.changes.emitter.window = ChunkWindow::default();
+            let key = match cached_key.take().filter(|(of, _)| *of == name) {
                 Some((_, key)) => key,
                 None => match self.server.key(&name) {
                     Ok(key) => key,
                     Err(error) => {
-                        self.excuse(at, error)?;
+                        self.ignore_if_table_changed(at, error)?;
                         continue;
                     }
                 },
             };
-            let is_told = if self.check_key(at, &key)? {
+            let is_emitted = if self.check_key(at, &key)? {
                 self.read_chunk(at, &mut limit)?
             } else {
-                self.read_whole(at)?
+                self.read_keyless_table(at)?
             };
-            known = is_told.then(|| (name.clone(), key));
-            attempts = if is_told { 0 } else { attempts + 1 };
+            cached_key = is_emitted.then(|| (name.clone(), key));
+            attempts = if is_emitted { 0 } else { attempts + 1 };
             if attempts == WARN_AFTER_ATTEMPTS {
                 notice::warn(format_args!(
                     "the snapshot of table {name} is waiting for a moment without concurrent \
@@ -63,26 +64,26 @@ impl Session<'_> {
         self.send()
     }
 
-    /// Gives back the failure of a query, unless the table was dropped or altered just then.
-    fn excuse(&mut self, at: usize, error: OperatorError) -> OperatorResult<()> {
+    /// Returns a query's error, unless the table was concurrently dropped or altered.
+    fn ignore_if_table_changed(&mut self, at: usize, error: OperatorError) -> OperatorResult<()> {
         if error.is_recoverable() {
             return Err(error);
         }
-        let before = self.changes.told.tables.read.get(at).cloned();
+        let before = self.changes.emitter.tables.read.get(at).cloned();
         self.catch_up()?;
-        if self.changes.told.tables.read.get(at) == before.as_ref() { Err(error) } else { Ok(()) }
+        if self.changes.emitter.tables.read.get(at) == before.as_ref() { Err(error) } else { Ok(()) }
     }
 
-    /// The one that was begun, or else the first that was not.
+    /// The table whose snapshot is in progress, or else the first one that has not been started.
     fn next_table(&self) -> Option<usize> {
-        let tables = &self.changes.told.tables.read;
+        let tables = &self.changes.emitter.tables.read;
         let begun = tables.iter().position(|table| matches!(table.read, SnapshotProgress::UpTo { .. }));
         begun.or_else(|| tables.iter().position(|table| table.read == SnapshotProgress::Nothing))
     }
 
-    /// Lets a table be read in the order of this key. False: it has none.
+    /// Prepares a table to be read in the order of `key`. Returns false if it has no key.
     fn check_key(&mut self, at: usize, key: &[KeyColumn]) -> OperatorResult<bool> {
-        let table = &self.changes.told.tables.read[at];
+        let table = &self.changes.emitter.tables.read[at];
         match &table.read {
             SnapshotProgress::UpTo { key: known, .. } if known == key => {}
             SnapshotProgress::UpTo { last, .. } if !last.is_empty() => {
@@ -91,23 +92,24 @@ impl Session<'_> {
                     table.name
                 )));
             }
-            _ if key.is_empty() => self.changes.told.set_read(at, SnapshotProgress::Nothing),
-            _ => {
-                self.changes.told.set_read(at, SnapshotProgress::UpTo { key: key.to_vec(), last: Vec::new() })
-            }
+            _ if key.is_empty() => self.changes.emitter.set_snapshot_progress(at, SnapshotProgress::Nothing),
+            _ => self
+                .changes
+                .emitter
+                .set_snapshot_progress(at, SnapshotProgress::UpTo { key: key.to_vec(), last: Vec::new() }),
         }
         Ok(!key.is_empty())
     }
 
-    /// Waits until queries see all that is before the window.
-    fn settle(&mut self) -> OperatorResult<()> {
+    /// Waits until all transactions before the chunk window are visible to queries.
+    fn wait_for_visibility(&mut self) -> OperatorResult<()> {
         let (begin, before) = (self.changes.log.at.offset.clone(), self.changes.log.count);
         let (mut pause, mut backoff) = (Duration::ZERO, Backoff::from_millis(1, 200));
         while self.stream.is_some()
-            && !self.server.shows_all_before(&begin, self.changes.log.count - before)?
+            && !self.server.is_visible_up_to(&begin, self.changes.log.count - before)?
         {
-            if self.outlet.wishes.are_over() {
-                return Err(unwanted());
+            if self.sender.signals.is_closed() {
+                return Err(reader_closed());
             }
             std::thread::sleep(pause);
             pause = backoff.next_delay();
@@ -116,91 +118,102 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// False: it has to be read again. `limit` follows how many rows there is room for.
+    /// Reads and emits one chunk. Returns false if it must be read again. Adapts `limit` to the number of
+    /// rows that fit into a chunk.
     fn read_chunk(&mut self, at: usize, limit: &mut usize) -> OperatorResult<bool> {
-        let table = self.changes.told.tables.read[at].clone();
-        let reading = self.changes.told.reading(&table, &mut self.server)?;
+        let table = self.changes.emitter.tables.read[at].clone();
+        let projection = self.changes.emitter.projection(&table, &mut self.server)?;
         let SnapshotProgress::UpTo { key, last } = table.read else { return Ok(false) };
-        self.settle()?;
+        self.wait_for_visibility()?;
         let (mut chunk, mut count, mut full) = (TextRows::default(), 0, None);
-        let selected = self.server.select((&reading, &reading.query(&last, *limit)), &mut chunk, |chunk| {
-            match full {
-                Some((bytes, values)) => {
-                    chunk.bytes.truncate(bytes);
-                    chunk.values.truncate(values);
+        let selected =
+            self.server.select((&projection, &projection.query(&last, *limit)), &mut chunk, |chunk| {
+                match full {
+                    Some((bytes, values)) => {
+                        chunk.bytes.truncate(bytes);
+                        chunk.values.truncate(values);
+                    }
+                    None => {
+                        count += 1;
+                        full = (chunk.num_bytes() > MAX_CHUNK_BYTES)
+                            .then_some((chunk.bytes.len(), chunk.values.len()));
+                    }
                 }
-                None => {
-                    count += 1;
-                    full = (chunk.num_bytes() > MAX_CHUNK_BYTES)
-                        .then_some((chunk.bytes.len(), chunk.values.len()));
-                }
-            }
-            true
-        });
+                true
+            });
         if let Err(error) = selected {
-            return self.excuse(at, error).map(|()| false);
+            return self.ignore_if_table_changed(at, error).map(|()| false);
         }
+
         let is_last = full.is_none() && count < *limit;
         *limit =
             if full.is_some() { count } else { (*limit + limit.div_ceil(8)).min(self.settings.chunk_rows) };
         self.catch_up()?;
-        let told = &mut self.changes.told;
-        let window = std::mem::take(&mut told.window);
-        if window.is_spoiled {
+        let emitter = &mut self.changes.emitter;
+        let window = std::mem::take(&mut emitter.window);
+        if window.is_invalidated {
             return self.send().map(|()| false);
         }
-        window.finish(&reading, (&chunk, is_last), &mut self.server, |row| {
-            reading.tell(row, INSERT, 0, &mut told.rows, &mut told.room)
+
+        window.finish(&projection, (&chunk, is_last), &mut self.server, |row| {
+            projection.emit(row, INSERT, 0, &mut emitter.rows, &mut emitter.scratch)
         })?;
-        let read = match chunk.rows(reading.sources.len()).next_back().filter(|_| !is_last) {
-            Some(row) => {
-                SnapshotProgress::UpTo { key, last: reading.key_of(row).map(<[u8]>::to_vec).collect() }
+        let read = match chunk.rows(projection.source_columns.len()).next_back() {
+            Some(row) if !is_last => {
+                SnapshotProgress::UpTo { key, last: projection.key_of(row).map(<[u8]>::to_vec).collect() }
             }
-            None => SnapshotProgress::All,
+            _ => SnapshotProgress::All,
         };
-        told.set_read(at, read);
+        emitter.set_snapshot_progress(at, read);
         self.send().map(|()| true)
     }
 
-    /// Reads a table without a key by one query, as it is at a moment around which the log has no change of it. False: this was none.
-    fn read_whole(&mut self, at: usize) -> OperatorResult<bool> {
-        let reading = self.changes.told.reading(&self.changes.told.tables.read[at], &mut self.server)?;
-        let (what, has_log) = (format!("cannot read table {}", reading.name), self.stream.is_some());
+    /// Reads a table without a key with a single query. This needs a snapshot around which the binlog has no
+    /// change to the table. Returns false if there was one, so the caller must retry.
+    fn read_keyless_table(&mut self, at: usize) -> OperatorResult<bool> {
+        let projection =
+            self.changes.emitter.projection(&self.changes.emitter.tables.read[at], &mut self.server)?;
+        let (what, has_log) = (format!("cannot read table {}", projection.name), self.stream.is_some());
         if has_log {
-            self.changes.told.window.of_whole = Some(at);
-            self.settle()?;
+            self.changes.emitter.window.keyless_table = Some(at);
+            self.wait_for_visibility()?;
             self.server.run(&what, "START TRANSACTION WITH CONSISTENT SNAPSHOT")?;
-            // Nobody alters it from here on.
-            self.server.run(&what, &format!("SELECT 1 FROM {} LIMIT 1", reading.name.quoted()))?;
+            // Reading the table blocks DDL on it until the transaction ends.
+            self.server.run(&what, &format!("SELECT 1 FROM {} LIMIT 1", projection.name.quoted()))?;
             self.catch_up()?;
             self.send()?;
-            if std::mem::take(&mut self.changes.told.window).is_spoiled {
+            if std::mem::take(&mut self.changes.emitter.window).is_invalidated {
                 return self.server.run(&what, "ROLLBACK").map(|()| false);
             }
         }
-        let Self { server, changes, told: progress, outlet, .. } = self;
-        changes.told.set_read(at, SnapshotProgress::Some);
+
+        let Self { server, changes, emitted: progress, sender, .. } = self;
+        changes.emitter.set_snapshot_progress(at, SnapshotProgress::Some);
         let mut take = |row: &mut TextRows| {
-            let told = &mut changes.told;
-            reading.tell(row.row(), INSERT, 0, &mut told.rows, &mut told.room)?;
+            let emitter = &mut changes.emitter;
+            projection.emit(row.row(), INSERT, 0, &mut emitter.rows, &mut emitter.scratch)?;
             row.clear();
-            if told.rows.is_full() {
-                let batch = told.rows.finish()?;
-                changes.note(progress);
-                outlet.send(Some(batch), progress).then_some(()).ok_or_else(unwanted)?;
+            if emitter.rows.is_full() {
+                let batch = emitter.rows.finish()?;
+                changes.store_progress(progress);
+                if !sender.send(Some(batch), progress) {
+                    return Err(reader_closed());
+                }
             }
             Ok(())
         };
-        let mut taken: OperatorResult<()> = Ok(());
-        server.select((&reading, &reading.query(&[], 0)), &mut TextRows::default(), |row| {
-            taken = take(row);
-            taken.is_ok()
+
+        let mut result: OperatorResult<()> = Ok(());
+        server.select((&projection, &projection.query(&[], 0)), &mut TextRows::default(), |row| {
+            result = take(row);
+            result.is_ok()
         })?;
-        if taken.is_err() {
-            self.server.rest();
+
+        if result.is_err() {
+            self.server.disconnect();
         }
-        taken?;
-        self.changes.told.set_read(at, SnapshotProgress::All);
+        result?;
+        self.changes.emitter.set_snapshot_progress(at, SnapshotProgress::All);
         self.send()?;
         if has_log {
             self.server.run(&what, "COMMIT")?;

@@ -7,7 +7,7 @@ use std::io::{self, BufRead, BufReader, Read};
 use flate2::bufread::{DeflateDecoder, ZlibDecoder};
 use streamkeeper_formats::file::input::zstd_reader;
 
-use super::events::{self, Body, HEADER};
+use super::events::{self, Body, HEADER_BYTES};
 use super::packed::big_endian;
 use crate::db::mysql::client::{MAX_EVENT_BYTES, Reader};
 
@@ -39,13 +39,13 @@ impl<'a> PayloadEvents<'a> {
         if self.stream.fill_buf().map_err(corrupt)?.is_empty() {
             return Ok(None);
         }
-        let mut header = [0; HEADER];
+        let mut header = [0; HEADER_BYTES];
         self.stream.read_exact(&mut header).map_err(corrupt)?;
         header[13..17].copy_from_slice(&self.end.to_le_bytes());
         let length = Reader(&header[9..]).number(4).unwrap_or_default() as usize;
         self.event.clear();
         self.event.extend(header);
-        append(&mut self.stream, length.wrapping_sub(HEADER), &mut self.event).map_err(corrupt)?;
+        append(&mut self.stream, length.wrapping_sub(HEADER_BYTES), &mut self.event).map_err(corrupt)?;
         Ok(Some(&self.event))
     }
 }

@@ -3,7 +3,7 @@
 use super::binlog_position::{Gtid, parse_tag};
 use crate::db::mysql::client::Reader;
 
-pub(super) const HEADER: usize = 19;
+pub(super) const HEADER_BYTES: usize = 19;
 const ROTATE: u8 = 4;
 const FORMAT: u8 = 15;
 /// Header flag of an event that a reader may skip if it does not know the type.
@@ -15,21 +15,21 @@ const HAS_XID: u64 = 64 | 128;
 const UNCOMMITTED_ALTER: u64 = 2 | 8;
 
 pub(super) struct Event<'a> {
-    /// Seconds since the epoch.
+    /// The event's timestamp, in epoch seconds.
     pub(super) time: u32,
-    /// Where the next one begins in the file; 0: this one is not in a file.
+    /// The file offset of the next event, or 0 if this event is not stored in a file.
     pub(super) end: u32,
     pub(super) body: Body<'a>,
 }
 
 pub(super) enum Body<'a> {
-    /// What follows is of this file, from this offset on.
+    /// The following events come from this file, starting at this offset.
     Rotate(&'a [u8], u64),
-    /// A file begins.
+    /// The format description event at the start of a file.
     Format,
-    /// The server has nothing to tell, up to this offset if it is not the event's end.
+    /// The server has no events to send, up to this offset or else up to the event's end.
     Heartbeat(Option<u64>),
-    /// A transaction begins. It is one statement, unless that is BEGIN.
+    /// Starts a transaction. It consists of a single statement, unless that statement is BEGIN.
     Begin {
         gtid: Option<Gtid>,
         is_single: bool,
@@ -40,7 +40,7 @@ pub(super) enum Body<'a> {
     Payload(&'a [u8]),
     Query(Query<'a>),
     Commit,
-    /// An XA transaction ends, which is decided later.
+    /// Ends the prepare phase of an XA transaction, which commits or rolls back later.
     Prepare,
     Table(TableMap<'a>),
     Rows(RowsEvent<'a>),
@@ -62,7 +62,7 @@ pub(super) struct TableMap<'a> {
     pub(super) id: u64,
     pub(super) database: &'a [u8],
     pub(super) table: &'a [u8],
-    pub(super) whole: &'a [u8],
+    pub(super) raw_body: &'a [u8],
     pub(super) columns: Reader<'a>,
 }
 
@@ -70,32 +70,33 @@ pub(super) struct RowsEvent<'a> {
     pub(super) table: u64,
     pub(super) has_old: bool,
     pub(super) has_new: bool,
-    /// The rows, or by which setting of the server they cannot be read.
+    /// The rows, or the server setting that is required to make them readable.
     pub(super) rows: Result<Reader<'a>, &'static str>,
 }
 
-/// Takes the checksum off an event, and looks at it. `has_checksums` follows what each file says of itself.
-pub(super) fn checked<'a>(event: &'a [u8], has_checksums: &mut bool) -> Result<&'a [u8], String> {
+/// Verifies and strips an event's checksum. Updates `has_checksums` from each file's format description
+/// event.
+pub(super) fn strip_checksum<'a>(event: &'a [u8], has_checksums: &mut bool) -> Result<&'a [u8], String> {
     let (Some(code), Some((rest, sum))) = (event.get(4), event.split_last_chunk::<4>()) else {
         return Err("an event is too short".into());
     };
-    let is_right = || crc32fast::hash(rest) == u32::from_le_bytes(*sum);
+    let is_valid = || crc32fast::hash(rest) == u32::from_le_bytes(*sum);
     match *code {
         FORMAT => {
             *has_checksums = rest.last() == Some(&1);
             Ok(rest)
         }
-        // The first one comes before any file has said so.
-        ROTATE => Ok(if is_right() { rest } else { event }),
+        // The first rotate event precedes any format description, so it may or may not have a checksum.
+        ROTATE => Ok(if is_valid() { rest } else { event }),
         _ if !*has_checksums => Ok(event),
-        _ if is_right() => Ok(rest),
+        _ if is_valid() => Ok(rest),
         _ => Err("an event has a wrong checksum".into()),
     }
 }
 
-/// An event without its checksum.
+/// Decodes an event whose checksum was stripped.
 pub(super) fn decode(event: &[u8]) -> Result<Event<'_>, String> {
-    let Some((header, body)) = event.split_at_checked(HEADER) else {
+    let Some((header, body)) = event.split_at_checked(HEADER_BYTES) else {
         return Err("an event is too short".into());
     };
     let field = |at: usize, bytes| Reader(&header[at..]).number(bytes).unwrap_or_default();
@@ -105,13 +106,13 @@ pub(super) fn decode(event: &[u8]) -> Result<Event<'_>, String> {
         43..=159 | 165.. if field(17, 2) & IGNORABLE == 0 => {
             return Err(format!("unknown event type {code}"));
         }
-        _ => body_of(code, field(5, 4) as u32, Reader(body))
+        _ => decode_body(code, field(5, 4) as u32, Reader(body))
             .ok_or_else(|| format!("an event of type {code} is malformed"))?,
     };
     Ok(Event { time: field(0, 4) as u32, end: field(13, 4) as u32, body })
 }
 
-fn body_of(code: u8, server: u32, mut body: Reader<'_>) -> Option<Body<'_>> {
+fn decode_body(code: u8, server: u32, mut body: Reader<'_>) -> Option<Body<'_>> {
     Some(match code {
         2 => Body::Query(query(body)?),
         ROTATE => {
@@ -121,7 +122,7 @@ fn body_of(code: u8, server: u32, mut body: Reader<'_>) -> Option<Body<'_>> {
         FORMAT => Body::Format,
         16 => Body::Commit,
         19 => {
-            let (whole, id) = (body.0, body.number(6)?);
+            let (raw_body, id) = (body.0, body.number(6)?);
             body.take(2)?;
             let mut name = || {
                 let length = body.number(1)? as usize;
@@ -130,11 +131,11 @@ fn body_of(code: u8, server: u32, mut body: Reader<'_>) -> Option<Body<'_>> {
             let (database, table) = (name()?, name()?);
             // A row without columns would have no bytes, so a rows event would never end.
             Reader(body.0).length().filter(|columns| *columns > 0)?;
-            Body::Table(TableMap { id, database, table, whole, columns: body })
+            Body::Table(TableMap { id, database, table, raw_body, columns: body })
         }
         23..=25 => Body::Rows(rows(body, code - 23, false)?),
         30..=32 => Body::Rows(rows(body, code - 30, true)?),
-        39 => unreadable(body, "binlog_row_value_options = ''")?,
+        39 => unreadable_rows(body, "binlog_row_value_options = ''")?,
         27 => Body::Heartbeat(None),
         41 => loop {
             let (field, value) = (body.length()?, body.text()?);
@@ -230,12 +231,12 @@ fn query(mut body: Reader<'_>) -> Option<Query<'_>> {
     }
 }
 
-fn unreadable<'a>(mut body: Reader<'a>, setting: &'static str) -> Option<Body<'a>> {
+fn unreadable_rows<'a>(mut body: Reader<'a>, setting: &'static str) -> Option<Body<'a>> {
     Some(Body::Rows(RowsEvent { table: body.number(6)?, has_old: true, has_new: true, rows: Err(setting) }))
 }
 
-/// `what`: 0 for inserts, 1 for updates, 2 for deletions.
-fn rows(mut body: Reader<'_>, what: u8, has_extra: bool) -> Option<RowsEvent<'_>> {
+/// Decodes a rows event. `operation` is 0 for inserts, 1 for updates and 2 for deletes.
+fn rows(mut body: Reader<'_>, operation: u8, has_extra: bool) -> Option<RowsEvent<'_>> {
     let table = body.number(6)?;
     body.take(2)?;
     if has_extra {
@@ -243,11 +244,11 @@ fn rows(mut body: Reader<'_>, what: u8, has_extra: bool) -> Option<RowsEvent<'_>
         body.take(length.checked_sub(2)?)?;
     }
     let count = body.length()?;
-    let mut is_whole = true;
-    for _ in 0..if what == 1 { 2 } else { 1 } {
+    let mut is_full_image = true;
+    for _ in 0..if operation == 1 { 2 } else { 1 } {
         let present = body.take(count.div_ceil(8))?;
-        is_whole &= (0..count).all(|at| present[at / 8] >> (at % 8) & 1 == 1);
+        is_full_image &= (0..count).all(|at| present[at / 8] >> (at % 8) & 1 == 1);
     }
-    let rows = if is_whole { Ok(body) } else { Err("binlog_row_image = FULL") };
-    Some(RowsEvent { table, has_old: what > 0, has_new: what < 2, rows })
+    let rows = if is_full_image { Ok(body) } else { Err("binlog_row_image = FULL") };
+    Some(RowsEvent { table, has_old: operation > 0, has_new: operation < 2, rows })
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use ring::rand::{SecureRandom, SystemRandom};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 
-use super::binlog_position::{Gtids, Offset, encoded};
+use super::binlog_position::{Gtids, Offset, encode_gtid_set};
 use super::changes::Changes;
 use super::progress::{BinlogPosition, Progress, SnapshotProgress};
 use super::server::{Server, literal};
@@ -27,10 +27,10 @@ pub(super) struct Session<'a> {
     pub(super) settings: &'a Settings,
     pub(super) server: Server,
     pub(super) changes: Changes,
-    /// `None`: only the tables are read.
+    /// The binlog connection, or `None` if only the snapshot is read.
     pub(super) stream: Option<Connection>,
-    pub(super) told: &'a mut Progress,
-    pub(super) outlet: &'a ChangeSender<Progress>,
+    pub(super) emitted: &'a mut Progress,
+    pub(super) sender: &'a ChangeSender<Progress>,
     sent_at: Instant,
 }
 
@@ -39,14 +39,15 @@ impl ChangeLogReader for Settings {
 
     const NAME: &str = "mysql-cdc";
 
-    fn attempt(&self, told: &mut Progress, outlet: &ChangeSender<Progress>) -> OperatorResult<()> {
+    fn attempt(&self, emitted: &mut Progress, sender: &ChangeSender<Progress>) -> OperatorResult<()> {
         let mut server = Server::open(&self.address)?;
         if !self.is_bounded() {
             check_variables(&server)?;
         }
-        let is_restored = !told.server.is_empty();
+
+        let is_restored = !emitted.server.is_empty();
         if !is_restored {
-            if !outlet.is_first && self.start == MySqlStartupMode::Initial {
+            if !sender.is_first_attempt && self.start == MySqlStartupMode::Initial {
                 notice::warn(format_args!(
                     "the job failed before its first checkpoint, and takes a new snapshot of {}: a \
                      sink that already published rows keeps those that were deleted in the meantime, \
@@ -54,26 +55,28 @@ impl ChangeLogReader for Settings {
                     self.names
                 ));
             }
-            *told = self.begin(&mut server)?;
-            outlet.send(None, told);
+            *emitted = self.begin(&mut server)?;
+            sender.send(None, emitted);
         }
-        self.go_on(told, &mut server)?;
-        let zone = self.zone.or_else(|| told.zone.parse().ok());
+        self.resume(emitted, &mut server)?;
+
+        let zone = self.zone.or_else(|| emitted.zone.parse().ok());
         let zone = zone.ok_or_else(|| {
-            server.fatal(format!("unknown server time zone {}: set 'server-time-zone'", told.zone))
+            server.fatal(format!("unknown server time zone {}: set 'server-time-zone'", emitted.zone))
         })?;
-        let mut changes = Changes::new(&self.interest, zone, told, outlet.memory.clone());
-        changes.told.is_restored = is_restored;
-        if told.at.gtids.is_some() {
-            // The server tells where that is in its own files.
+        let mut changes = Changes::new(&self.spec, zone, emitted, sender.memory.clone());
+        changes.emitter.is_restored = is_restored;
+        if emitted.at.gtids.is_some() {
+            // With GTIDs, the server reports the matching offset in its own files.
             changes.log.at.offset = Offset::default();
         }
-        let stream = (!self.is_bounded()).then(|| open(&self.address, &told.at)).transpose();
+
+        let stream = (!self.is_bounded()).then(|| open(&self.address, &emitted.at)).transpose();
         let stream = stream.map_err(|failure| server.failed("cannot read the binlog", failure))?;
         let mut session =
-            Session { settings: self, server, changes, stream, told, outlet, sent_at: Instant::now() };
+            Session { settings: self, server, changes, stream, emitted, sender, sent_at: Instant::now() };
         match session.run() {
-            Err(_) if outlet.wishes.are_over() => Ok(()),
+            Err(_) if sender.signals.is_closed() => Ok(()),
             done => done,
         }
     }
@@ -100,7 +103,7 @@ impl ChangeLogReader for Settings {
     }
 }
 
-/// A connection on which the log comes.
+/// Opens a connection that streams the binlog from `from`.
 pub(super) fn open(address: &Address, from: &BinlogPosition) -> Result<Connection, DatabaseError> {
     let mut connection = Connection::open(
         &Address { answer_timeout: Some(READ_TIMEOUT), ..address.clone() },
@@ -116,14 +119,17 @@ pub(super) fn open(address: &Address, from: &BinlogPosition) -> Result<Connectio
             &format!(", @slave_connect_state = {}, @slave_gtid_strict_mode = 1", literal(&gtids.to_string()));
     }
     connection.run(settings.as_bytes(), &mut |_| true)?;
-    // Nobody gives such an id to a server, and readers of the same table do not have to agree on theirs.
+
+    // Use a random server id from a range that real servers do not use, so readers need not coordinate their
+    // ids.
     let mut id = [0; 4];
     SystemRandom::new()
         .fill(&mut id)
         .map_err(|_| DatabaseError::settings("the system's random number generator failed"))?;
+
     let id = u32::from_le_bytes(id) >> 2 | 1 << 30;
     match &from.gtids {
-        Some(Gtids::MySql(servers)) => connection.ask_for_log_without(id, &encoded(servers))?,
+        Some(Gtids::MySql(servers)) => connection.ask_for_log_without(id, &encode_gtid_set(servers))?,
         Some(Gtids::MariaDb(_)) => connection.ask_for_log(id, "", 4)?,
         None => {
             let offset = u32::try_from(from.offset.bytes);
@@ -135,8 +141,8 @@ pub(super) fn open(address: &Address, from: &BinlogPosition) -> Result<Connectio
     Ok(connection)
 }
 
-/// What ends an attempt that nobody waits for.
-pub(super) fn unwanted() -> OperatorError {
+/// The error that ends an attempt after the source reader was closed.
+pub(super) fn reader_closed() -> OperatorError {
     OperatorError::fatal("the source reader was closed")
 }
 
@@ -144,17 +150,17 @@ impl Session<'_> {
     fn run(&mut self) -> OperatorResult<()> {
         self.read_tables()?;
         while self.stream.is_some() {
-            self.server.rest();
+            self.server.disconnect();
             self.read_event()?;
             let is_idle = self.stream.as_ref().is_some_and(|stream| !stream.has_more());
-            if (is_idle && self.changes.told.rows.len() > 0) || self.sent_at.elapsed() > EMIT_INTERVAL {
+            if (is_idle && self.changes.emitter.rows.len() > 0) || self.sent_at.elapsed() > EMIT_INTERVAL {
                 self.send()?;
             }
         }
         Ok(())
     }
 
-    /// Reads the log up to where it ends now.
+    /// Reads the binlog up to its current end.
     pub(super) fn catch_up(&mut self) -> OperatorResult<()> {
         if self.stream.is_some() {
             let end = self.server.end()?;
@@ -162,17 +168,19 @@ impl Session<'_> {
                 self.read_event()?;
             }
         }
-        self.changes.told.decide(&mut self.server)
+        self.changes.emitter.resolve_changes(&mut self.server)
     }
 
     fn read_event(&mut self) -> OperatorResult<()> {
-        let Some(stream) = self.stream.as_mut().filter(|_| !self.outlet.wishes.are_over()) else {
-            return Err(unwanted());
-        };
+        let Some(stream) = &mut self.stream else { return Err(reader_closed()) };
+        if self.sender.signals.is_closed() {
+            return Err(reader_closed());
+        }
+
         match stream.event() {
             Ok(event) => self.changes.log.take(event)?,
             Err(mut failure) => {
-                let at = &self.told.at;
+                let at = &self.emitted.at;
                 let at = at.gtids.as_ref().map_or_else(|| at.offset.to_string(), Gtids::to_string);
                 if !failure.is_transient && failure.is("HY000") {
                     failure.message += &format!(
@@ -183,32 +191,34 @@ impl Session<'_> {
                 return Err(self.server.failed(&format!("cannot read the binlog after {at}"), failure));
             }
         }
+
         if let Some((xid, commit)) = self.changes.log.unresolved_commit() {
             let events = self.find_prepared(&xid, &commit)?;
             self.changes.log.resolve_commit(events);
         }
         while self.changes.step(&mut self.server)? {
-            if self.changes.told.window.is_full() {
-                self.changes.told.decide(&mut self.server)?;
+            if self.changes.emitter.window.is_full() {
+                self.changes.emitter.resolve_changes(&mut self.server)?;
             }
-            if self.changes.told.rows.is_full() {
+            if self.changes.emitter.rows.is_full() {
                 self.send()?;
             }
         }
+
         // A checkpoint may be waiting for the end of a partly emitted transaction.
-        if self.told.within > 0 && self.changes.told.counter.is_at_boundary() {
+        if self.emitted.within > 0 && self.changes.emitter.counter.is_at_boundary() {
             self.send()?;
         }
         Ok(())
     }
 
-    /// Hands on the rows collected, and waits for room.
+    /// Sends the buffered rows, blocking while the channel is full.
     pub(super) fn send(&mut self) -> OperatorResult<()> {
-        self.changes.told.decide(&mut self.server)?;
-        let rows = &mut self.changes.told.rows;
+        self.changes.emitter.resolve_changes(&mut self.server)?;
+        let rows = &mut self.changes.emitter.rows;
         let batch = (rows.len() > 0).then(|| rows.finish()).transpose()?;
-        self.changes.note(self.told);
+        self.changes.store_progress(self.emitted);
         self.sent_at = Instant::now();
-        if self.outlet.send(batch, self.told) { Ok(()) } else { Err(unwanted()) }
+        if self.sender.send(batch, self.emitted) { Ok(()) } else { Err(reader_closed()) }
     }
 }

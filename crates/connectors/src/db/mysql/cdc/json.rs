@@ -5,30 +5,30 @@ use std::io::Write as _;
 use streamkeeper_text::base64;
 use streamkeeper_types::text::number::{parse_f64, write_i64};
 
-use super::packed::{decimal, write_clock, write_date_of, write_datetime};
+use super::packed::{write_clock, write_date_of, write_datetime, write_decimal};
 use crate::db::mysql::client::Reader;
 
 /// The server's limit on nesting depth.
 const MAX_DEPTH: usize = 101;
-/// Maximum bytes of text per byte of a document. The parts of a corrupt document may refer to each other, which
-/// would make its text exponentially large.
+/// Maximum bytes of text per byte of a document. The parts of a corrupt document may refer to each other,
+/// which would make its text exponentially large.
 const MAX_EXPANSION: usize = 16;
 
 /// Appends a document. `None`: it is malformed.
 pub(super) fn write(document: &[u8], out: &mut Vec<u8>) -> Option<()> {
     let limit = out.len() + (document.len() + 1) * MAX_EXPANSION;
     match document.split_first() {
-        Some((kind, bytes)) => value(*kind, bytes, 0, limit, out),
-        // What a column has that is NOT NULL and was given nothing.
-        None => value(4, &[0], 0, limit, out),
+        Some((kind, bytes)) => write_value(*kind, bytes, 0, limit, out),
+        // A NOT NULL column that was given no value is stored empty, and reads as JSON null.
+        None => write_value(4, &[0], 0, limit, out),
     }
 }
 
-fn value(kind: u8, bytes: &[u8], depth: usize, limit: usize, out: &mut Vec<u8>) -> Option<()> {
+fn write_value(kind: u8, bytes: &[u8], depth: usize, limit: usize, out: &mut Vec<u8>) -> Option<()> {
     let mut rest = Reader(bytes);
     match kind {
         _ if out.len() > limit => return None,
-        0..=3 if depth < MAX_DEPTH => container(kind, bytes, depth, limit, out)?,
+        0..=3 if depth < MAX_DEPTH => write_container(kind, bytes, depth, limit, out)?,
         4 => out.extend_from_slice(["null", "true", "false"].get(rest.number(1)? as usize)?.as_bytes()),
         5 => write_i64((rest.number(2)? as i16).into(), out),
         6 => write_i64(rest.number(2)? as i64, out),
@@ -36,16 +36,17 @@ fn value(kind: u8, bytes: &[u8], depth: usize, limit: usize, out: &mut Vec<u8>) 
         8 => write_i64(rest.number(4)? as i64, out),
         9 => write_i64(rest.number(8)? as i64, out),
         10 => write!(out, "{}", rest.number(8)?).ok()?,
-        11 => double(f64::from_bits(rest.number(8)?), out)?,
-        12 => string(sized(&mut rest)?, out),
-        15 => opaque(rest.number(1)?, sized(&mut rest)?, out)?,
+        11 => write_double(f64::from_bits(rest.number(8)?), out)?,
+        12 => write_string(read_length_prefixed(&mut rest)?, out),
+        15 => write_opaque(rest.number(1)?, read_length_prefixed(&mut rest)?, out)?,
         _ => return None,
     }
     Some(())
 }
 
-/// An object or an array, small or large: its keys and values are where entries at its beginning say.
-fn container(kind: u8, bytes: &[u8], depth: usize, limit: usize, out: &mut Vec<u8>) -> Option<()> {
+/// Appends an object or array in the small or large format. The entries at its start locate its keys and
+/// values.
+fn write_container(kind: u8, bytes: &[u8], depth: usize, limit: usize, out: &mut Vec<u8>) -> Option<()> {
     let (is_object, width) = (kind < 2, if kind & 1 == 1 { 4 } else { 2 });
     let mut values = Reader(bytes);
     let count = values.number(width)? as usize;
@@ -58,20 +59,20 @@ fn container(kind: u8, bytes: &[u8], depth: usize, limit: usize, out: &mut Vec<u
         }
         if is_object {
             let (offset, length) = (keys.number(width)? as usize, keys.number(2)? as usize);
-            string(bytes.get(offset..offset + length)?, out);
+            write_string(bytes.get(offset..offset + length)?, out);
             out.extend_from_slice(b": ");
         }
         let (kind, entry) = (values.number(1)? as u8, values.take(width)?);
-        let is_within = matches!((kind, width), (4..=6, _) | (7 | 8, 4));
-        let bytes = if is_within { entry } else { bytes.get(Reader(entry).number(width)? as usize..)? };
-        value(kind, bytes, depth + 1, limit, out)?;
+        let is_inlined = matches!((kind, width), (4..=6, _) | (7 | 8, 4));
+        let bytes = if is_inlined { entry } else { bytes.get(Reader(entry).number(width)? as usize..)? };
+        write_value(kind, bytes, depth + 1, limit, out)?;
     }
     out.push(if is_object { b'}' } else { b']' });
     Some(())
 }
 
-/// Bytes behind their length, which has seven bits a byte.
-fn sized<'a>(rest: &mut Reader<'a>) -> Option<&'a [u8]> {
+/// Reads a byte string with a varint length prefix (seven bits per byte).
+fn read_length_prefixed<'a>(rest: &mut Reader<'a>) -> Option<&'a [u8]> {
     let mut length = 0;
     for shift in (0..35).step_by(7) {
         let byte = rest.number(1)? as usize;
@@ -83,7 +84,7 @@ fn sized<'a>(rest: &mut Reader<'a>) -> Option<&'a [u8]> {
     None
 }
 
-fn string(text: &[u8], out: &mut Vec<u8>) {
+fn write_string(text: &[u8], out: &mut Vec<u8>) {
     out.push(b'"');
     for byte in text {
         match byte {
@@ -96,7 +97,7 @@ fn string(text: &[u8], out: &mut Vec<u8>) {
     out.push(b'"');
 }
 
-fn double(number: f64, out: &mut Vec<u8>) -> Option<()> {
+fn write_double(number: f64, out: &mut Vec<u8>) -> Option<()> {
     let begin = out.len();
     let is_whole = number.fract() == 0.0;
     let has_exponent = number != 0.0 && (number.abs() < 1e-15 || (number.abs() >= 1e15 && is_whole));
@@ -105,8 +106,8 @@ fn double(number: f64, out: &mut Vec<u8>) -> Option<()> {
         out.extend_from_slice(if has_exponent { b"" } else { b".0" });
         return Some(());
     };
-    // If two shortest forms are equally close, Rust picks the upper one and the server the even one. Formatting
-    // with a precision rounds to even.
+    // If two shortest forms are equally close, Rust picks the upper one and the server the even one.
+    // Formatting with a precision rounds to even.
     let digits = out[begin + point + 1..].iter().take_while(|byte| byte.is_ascii_digit()).count();
     let end = out.len();
     if has_exponent { write!(out, "{number:.digits$e}") } else { write!(out, "{number:.digits$}") }.ok()?;
@@ -115,10 +116,10 @@ fn double(number: f64, out: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// A value of a type that JSON does not have.
-fn opaque(kind: u64, bytes: &[u8], out: &mut Vec<u8>) -> Option<()> {
+/// Appends a value of a MySQL type that JSON does not have.
+fn write_opaque(kind: u64, bytes: &[u8], out: &mut Vec<u8>) -> Option<()> {
     if let (246, [precision, scale, digits @ ..]) = (kind, bytes) {
-        return decimal(digits, usize::from(*precision), usize::from(*scale), out);
+        return write_decimal(digits, usize::from(*precision), usize::from(*scale), out);
     }
     out.push(b'"');
     if matches!(kind, 7 | 10..=12) {
@@ -146,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_document_is_written_as_by_the_server_and_a_damaged_one_is_refused() {
+    fn binary_json_matches_the_server_text_and_corrupt_input_is_rejected() {
         let document = b"\x00\x01\x00\x19\x00\x0b\x00\x01\x00\x02\x0c\x00a\x02\x00\x0d\x00\x05\xff\xff\x0c\x0a\x00\x02x\n";
         let mut text = Vec::new();
         assert_eq!(write(document, &mut text), Some(()));

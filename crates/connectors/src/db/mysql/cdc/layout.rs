@@ -10,7 +10,7 @@ use super::tokenizer::{Token, TokenCursor};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct TableLayout {
     pub(super) columns: Vec<Column>,
-    /// Of new columns that name none.
+    /// The default character set for new columns.
     pub(super) charset: String,
 }
 
@@ -27,14 +27,14 @@ pub(super) enum Kind {
     Unsigned,
     Decimal,
     Float,
-    /// So many.
+    /// A BIT column with this many bits.
     Bits(u8),
     Year,
     Date,
     Time,
     DateTime,
     Timestamp,
-    /// In this character set.
+    /// A string in this character set.
     Text(String),
     Bytes,
     Enum(Vec<String>),
@@ -44,7 +44,7 @@ pub(super) enum Kind {
     Uuid,
     Inet4,
     Inet6,
-    /// By the name of its type.
+    /// An unsupported type, with its name.
     Other(String),
 }
 
@@ -77,8 +77,8 @@ enum Position {
     After(String),
 }
 
-/// As the server compares the names of columns.
-pub(super) fn is_same(one: &str, other: &str) -> bool {
+/// Compares column names case-insensitively, as the server does.
+pub(super) fn is_same_column_name(one: &str, other: &str) -> bool {
     one.chars().flat_map(char::to_lowercase).eq(other.chars().flat_map(char::to_lowercase))
 }
 
@@ -95,19 +95,22 @@ fn take_column_keyword(clause: &mut TokenCursor<'_>) -> bool {
 
 impl TableLayout {
     /// Parses what follows the table's name in CREATE TABLE. The result must be [resolved](Self::resolved).
-    pub(super) fn created(mut words: TokenCursor<'_>) -> Option<Self> {
+    pub(super) fn parse_create_table(mut words: TokenCursor<'_>) -> Option<Self> {
         let parts = words.enclosed()?;
         let charset = charset_in(words).unwrap_or_else(|| DEFAULT_CHARSET.to_owned());
         Some(Self { columns: columns_in(parts, &charset)?, charset })
     }
 
     /// Replaces [`DEFAULT_CHARSET`] with the character set of the table's database.
-    pub(super) fn resolved<E>(mut self, of_database: impl FnOnce() -> Result<String, E>) -> Result<Self, E> {
-        let default = text(DEFAULT_CHARSET);
+    pub(super) fn resolved<E>(
+        mut self,
+        database_charset: impl FnOnce() -> Result<String, E>,
+    ) -> Result<Self, E> {
+        let default = text_kind(DEFAULT_CHARSET);
         if self.charset == DEFAULT_CHARSET || self.columns.iter().any(|column| column.kind == default) {
-            let charset = of_database()?;
+            let charset = database_charset()?;
             for column in self.columns.iter_mut().filter(|column| column.kind == default) {
-                column.kind = text(&charset);
+                column.kind = text_kind(&charset);
             }
             if self.charset == DEFAULT_CHARSET {
                 self.charset = charset;
@@ -117,11 +120,11 @@ impl TableLayout {
     }
 
     pub(super) fn find(&self, name: &str) -> Option<usize> {
-        self.columns.iter().position(|column| is_same(&column.name, name))
+        self.columns.iter().position(|column| is_same_column_name(&column.name, name))
     }
 
-    /// Applies the clauses of an ALTER TABLE. The result must be [resolved](Self::resolved). `None`: a clause is not
-    /// understood, or does not apply to this layout.
+    /// Applies the clauses of an ALTER TABLE. The result must be [resolved](Self::resolved). `None`: a clause
+    /// is not understood, or does not apply to this layout.
     pub(super) fn altered(&self, clauses: &[TokenCursor<'_>], is_mariadb: bool) -> Option<Self> {
         let converted =
             clauses.iter().find(|clause| { **clause }.take("CONVERT TO")).and_then(|c| charset_in(*c));
@@ -133,11 +136,12 @@ impl TableLayout {
         let mut alteration = Alteration {
             old: self,
             charset: charset.or_else(|| converted.clone()).unwrap_or_else(|| self.charset.clone()),
-            kept: self.columns.iter().cloned().map(Some).collect(),
+            existing: self.columns.iter().cloned().map(Some).collect(),
             placed: Vec::new(),
             defined: Vec::new(),
         };
         clauses.iter().try_for_each(|clause| alteration.apply(*clause))?;
+
         let mut altered = alteration.finish()?;
         // MariaDB's JSON is an alias of LONGTEXT.
         let is_text = |kind: &Kind| matches!(kind, Kind::Text(_)) || (is_mariadb && *kind == Kind::Json);
@@ -151,20 +155,20 @@ impl TableLayout {
                 return None;
             }
             for column in altered.columns.iter_mut().filter(|column| is_text(&column.kind)) {
-                column.kind = text(&charset);
+                column.kind = text_kind(&charset);
             }
         }
         Some(altered)
     }
 }
 
-/// An ALTER TABLE in progress. As in the server, clauses refer to columns by their old names, and to positions by
-/// the new names.
+/// An ALTER TABLE in progress. As in the server, clauses refer to columns by their old names, and to
+/// positions by the new names.
 struct Alteration<'a> {
     old: &'a TableLayout,
     charset: String,
     /// The old columns with their new definitions; `None` if dropped.
-    kept: Vec<Option<Column>>,
+    existing: Vec<Option<Column>>,
     /// The columns that are added or moved, in the order of the clauses.
     placed: Vec<(Column, Option<Position>)>,
     /// The names that earlier clauses have defined.
@@ -177,19 +181,19 @@ impl Alteration<'_> {
         if is_change || clause.take("MODIFY") {
             self.redefine(clause, is_change)?;
         } else if clause.take("RENAME COLUMN") {
-            let may_lack = clause.take("IF EXISTS");
+            let if_exists = clause.take("IF EXISTS");
             let old = self.old.find(clause.unqualified_name()?);
             clause.take("TO");
             match old {
-                Some(at) => self.kept[at].as_mut()?.name = clause.unqualified_name()?.to_owned(),
-                None => may_lack.then_some(())?,
+                Some(at) => self.existing[at].as_mut()?.name = clause.unqualified_name()?.to_owned(),
+                None => if_exists.then_some(())?,
             }
         } else if clause.take("DROP") {
             if take_column_keyword(&mut clause) {
-                let may_lack = clause.take("IF EXISTS");
+                let if_exists = clause.take("IF EXISTS");
                 match self.old.find(clause.unqualified_name()?) {
-                    Some(at) => self.kept[at] = None,
-                    None => may_lack.then_some(())?,
+                    Some(at) => self.existing[at] = None,
+                    None => if_exists.then_some(())?,
                 }
             }
         } else if clause.take("ADD") && take_column_keyword(&mut clause) {
@@ -201,15 +205,15 @@ impl Alteration<'_> {
     /// Applies CHANGE, which names the old column first, or MODIFY.
     fn redefine(&mut self, mut clause: TokenCursor<'_>, is_change: bool) -> Option<()> {
         clause.take("COLUMN");
-        let may_lack = clause.take("IF EXISTS");
+        let if_exists = clause.take("IF EXISTS");
         let old = if is_change { clause.unqualified_name()? } else { { clause }.unqualified_name()? };
-        let (column, position) = definition(clause, &self.charset)?;
+        let (column, position) = parse_column(clause, &self.charset)?;
         match self.old.find(old) {
-            Some(at) => self.kept[at] = Some(column.clone()),
-            None if may_lack => return Some(()),
-            // A column that this statement adds is added again, after those so far.
+            Some(at) => self.existing[at] = Some(column.clone()),
+            None if if_exists => return Some(()),
+            // Redefining a column that this statement added moves it after the other added columns.
             None => {
-                let at = self.placed.iter().position(|(added, _)| is_same(&added.name, old))?;
+                let at = self.placed.iter().position(|(added, _)| is_same_column_name(&added.name, old))?;
                 self.placed.remove(at);
                 self.placed.push((column.clone(), None));
             }
@@ -220,14 +224,14 @@ impl Alteration<'_> {
     }
 
     fn add(&mut self, mut clause: TokenCursor<'_>) -> Option<()> {
-        let may_exist = clause.take("IF NOT EXISTS");
+        let if_not_exists = clause.take("IF NOT EXISTS");
         let added = match clause.enclosed() {
             Some(list) => columns_in(list, &self.charset)?.into_iter().map(|column| (column, None)).collect(),
-            None => vec![definition(clause, &self.charset)?],
+            None => vec![parse_column(clause, &self.charset)?],
         };
         for (column, position) in added {
-            let is_defined = self.defined.iter().any(|name| is_same(name, &column.name));
-            if may_exist && (is_defined || self.old.find(&column.name).is_some()) {
+            let is_defined = self.defined.iter().any(|name| is_same_column_name(name, &column.name));
+            if if_not_exists && (is_defined || self.old.find(&column.name).is_some()) {
                 continue;
             }
             self.defined.push(column.name.clone());
@@ -238,7 +242,7 @@ impl Alteration<'_> {
 
     fn finish(self) -> Option<TableLayout> {
         let mut layout =
-            TableLayout { columns: self.kept.into_iter().flatten().collect(), charset: self.charset };
+            TableLayout { columns: self.existing.into_iter().flatten().collect(), charset: self.charset };
         for (column, position) in self.placed {
             if let Some(at) = layout.find(&column.name) {
                 // A column cannot be added twice, so the tracked layout is wrong.
@@ -258,7 +262,7 @@ impl Alteration<'_> {
 
 fn columns_in(parts: TokenCursor<'_>, charset: &str) -> Option<Vec<Column>> {
     let columns = parts.list().into_iter().filter(|part| !{ *part }.take_any(NON_COLUMN_KEYWORDS));
-    columns.map(|part| Some(definition(part, charset)?.0)).collect()
+    columns.map(|part| Some(parse_column(part, charset)?.0)).collect()
 }
 
 /// The character set that the options of a table or a column name, directly or by a collation.
@@ -282,7 +286,7 @@ pub(super) fn charset_in(mut words: TokenCursor<'_>) -> Option<String> {
     }
 }
 
-pub(super) fn text(charset: &str) -> Kind {
+pub(super) fn text_kind(charset: &str) -> Kind {
     match charset {
         "binary" => Kind::Bytes,
         "utf8" => Kind::Text("utf8mb3".to_owned()),
@@ -290,8 +294,8 @@ pub(super) fn text(charset: &str) -> Kind {
     }
 }
 
-/// A column's name, its type, and what follows it.
-fn definition(mut words: TokenCursor<'_>, of_table: &str) -> Option<(Column, Option<Position>)> {
+/// Parses a column definition: its name, type, attributes and position.
+fn parse_column(mut words: TokenCursor<'_>, table_charset: &str) -> Option<(Column, Option<Position>)> {
     let name = words.unqualified_name()?.to_owned();
     let is_national = words.take("NATIONAL");
     let is_long_bytes = words.take("LONG VARBINARY");
@@ -323,15 +327,16 @@ fn definition(mut words: TokenCursor<'_>, of_table: &str) -> Option<(Column, Opt
             }
         } else if words.take("PARTITION BY") {
             break;
-        } else if let Some((_, meant)) = [("ASCII", "latin1"), ("UNICODE", "ucs2"), ("BYTE", "binary")]
+        } else if let Some((_, implied)) = [("ASCII", "latin1"), ("UNICODE", "ucs2"), ("BYTE", "binary")]
             .into_iter()
             .find(|(word, _)| words.take(word))
         {
-            charset.get_or_insert_with(|| meant.to_owned());
+            charset.get_or_insert_with(|| implied.to_owned());
         } else if !words.skip() {
             break;
         }
     }
+
     let kind = match type_name.as_str() {
         "serial" => Kind::Unsigned,
         "tinyint" | "smallint" | "mediumint" | "middleint" | "int" | "integer" | "bigint" | "int1"
@@ -350,10 +355,10 @@ fn definition(mut words: TokenCursor<'_>, of_table: &str) -> Option<(Column, Opt
         "time" => Kind::Time,
         "datetime" => Kind::DateTime,
         "timestamp" => Kind::Timestamp,
-        "nchar" | "nvarchar" => text("utf8"),
-        "char" | "character" | "varchar" if is_national => text("utf8"),
+        "nchar" | "nvarchar" => text_kind("utf8"),
+        "char" | "character" | "varchar" if is_national => text_kind("utf8"),
         "char" | "character" | "varchar" | "tinytext" | "text" | "mediumtext" | "longtext" | "long" => {
-            text(charset.as_deref().unwrap_or(of_table))
+            text_kind(charset.as_deref().unwrap_or(table_charset))
         }
         "binary" | "varbinary" | "tinyblob" | "blob" | "mediumblob" | "longblob" | "vector" => Kind::Bytes,
         "enum" => Kind::Enum(labels()?),
@@ -385,34 +390,35 @@ pub(super) mod tests {
     use super::super::tokenizer::{Syntax, tokens};
     use super::*;
 
-    pub(in super::super) fn created(text: &str) -> TableLayout {
-        let layout = TableLayout::created(TokenCursor(&tokens(text, Syntax::default(), usize::MAX)));
+    pub(in super::super) fn parse_create_table(text: &str) -> TableLayout {
+        let layout =
+            TableLayout::parse_create_table(TokenCursor(&tokens(text, Syntax::default(), usize::MAX)));
         layout.expect("a definition").resolved(|| Ok::<_, ()>("utf8mb4".into())).expect("infallible")
     }
 
-    pub(in super::super) fn shown(layout: &TableLayout) -> String {
+    pub(in super::super) fn describe_layout(layout: &TableLayout) -> String {
         let columns = layout.columns.iter().map(|column| format!("{} {:?}", column.name, column.kind));
         columns.collect::<Vec<_>>().join(", ").replace('"', "'")
     }
 
     #[test]
-    fn columns_are_found_among_all_else() {
-        let layout = created(
+    fn create_table_parser_skips_comments_keys_and_constraints() {
+        let layout = parse_create_table(
             "(`a``b` int(10) /*!50000 unsigned */ NOT NULL COMMENT 'first, after', -- key, \n `key` double precision, PRIMARY KEY (a, `key`), \
              t varchar(9) DEFAULT (concat('a', 'b') COLLATE gbk_bin), u text COLLATE gbk_bin, # c\n e enum('it''s', \"a\\\\b\"), n national char(2), \
              f bit, CONSTRAINT c CHECK (f > 0), b char(3) CHARACTER SET binary) ENGINE = InnoDB DEFAULT CHARSET=latin1",
         );
         let expected = "a`b Unsigned, key Float, t Text('latin1'), u Text('gbk'), e Enum(['it's', 'a\\\\b']), n Text('utf8mb3'), f Bits(1), b Bytes";
-        assert_eq!(shown(&layout), expected);
+        assert_eq!(describe_layout(&layout), expected);
     }
 
     #[test]
-    fn alter_table_does_what_the_server_does() {
-        let layout = created("(a int, b text, c date)");
+    fn alter_table_changes_the_layout_as_the_server_does() {
+        let layout = parse_create_table("(a int, b text, c date)");
         let altered = |clauses: &str| {
             let tokens = tokens(clauses, Syntax { sql_mode: 4, is_mariadb: false }, usize::MAX);
             let altered = layout.altered(&TokenCursor(&tokens).list(), false)?;
-            altered.resolved(|| Ok::<_, ()>("koi8r".into())).ok().map(|layout| shown(&layout))
+            altered.resolved(|| Ok::<_, ()>("koi8r".into())).ok().map(|layout| describe_layout(&layout))
         };
         for (clauses, expected) in [
             ("ADD x year FIRST, ADD INDEX (a), DROP COLUMN b, DROP PRIMARY KEY", "x Year, a Signed, c Date"),

@@ -7,10 +7,11 @@
 //! - `events`: binlog events; `compression`: compressed ones; `transactions`: filters committed transactions,
 //!   buffering them in a `spool`; `xa`: finds prepared XA transactions
 //! - `changes`: converts events to rows; `change_counter`: resumes inside a transaction
-//! - `table_map`: the columns that the binlog states; `statements`: DDL statements; `layout`: the columns that
-//!   follow from them; `tokenizer`: the SQL tokenizer; `added_columns`: columns that a job starts to read
-//! - `binlog_values`, `packed`, `json`: decode binlog values into `text_rows`; `projection`: converts those to batches,
-//!   with `charset` and `geometry`
+//! - `table_map`: the columns that the binlog states; `statements`: DDL statements; `layout`: the columns
+//!   that follow from them; `tokenizer`: the SQL tokenizer; `added_columns`: columns that a job starts to
+//!   read
+//! - `binlog_values`, `packed`, `json`: decode binlog values into `text_rows`; `projection`: converts those
+//!   to batches, with `charset` and `geometry`
 //! - `offline`: decodes a binlog without a server
 
 mod added_columns;
@@ -71,23 +72,24 @@ pub(crate) const CONNECTOR: Connector = Connector {
     source: Some(table_source),
     metadata: Some(MetadataKeys {
         keys: "'table_name', 'database_name', 'op_ts' and 'row_kind'",
-        type_of: |key| metadata_type(key).filter(|_| key != "schema_name"),
+        type_of: |key| if key == "schema_name" { None } else { metadata_type(key) },
         written: &[],
     }),
-    gives_changes: |given| !is_append_only(given),
+    gives_changes: |options| !is_append_only(options),
     ..Connector::new("mysql-cdc")
 };
 
 /// The startup mode, used when there is no checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum MySqlStartupMode {
-    /// With the tables, and then their log.
+    /// Reads the snapshot, and then the binlog.
     Initial,
-    /// With the tables, and nothing then.
+    /// Reads only the snapshot.
     Snapshot,
-    /// With what changes from now on.
+    /// Reads only new changes.
     Latest,
-    /// With the oldest log that is there, but not before a time in milliseconds since the epoch.
+    /// Reads from the oldest available binlog, optionally skipping changes before a time in epoch
+    /// milliseconds.
     Earliest(Option<i64>),
     At(BinlogPosition),
 }
@@ -98,12 +100,12 @@ struct Settings {
     /// The patterns of databases and tables, for messages.
     names: String,
     start: MySqlStartupMode,
-    interest: BinlogCaptureSpec,
-    /// `None`: the server's.
+    spec: BinlogCaptureSpec,
+    /// The `server-time-zone` option. `None` uses the server's setting.
     zone: Option<Zone>,
     chunk_rows: usize,
     adds_tables: bool,
-    /// How often a lost connection is tried again.
+    /// Maximum number of retries after a lost connection.
     retries: u32,
     max_checkpoint_delay: Duration,
 }
@@ -113,17 +115,18 @@ fn table_source(
     request: &ScanRequest,
     options: &Options<'_>,
 ) -> Result<ScanTable, ConnectorError> {
-    // A SET may be read as its labels.
-    let has_form = |kind: &TypeKind| {
+    // A SET column may be read as an array of its labels.
+    let is_readable = |kind: &TypeKind| {
         is_supported(kind)
             || matches!(kind, TypeKind::Array(item) if matches!(item.kind, TypeKind::Varchar(_) | TypeKind::Char(_)))
     };
-    if let Some(column) = table.columns.iter().find(|column| !has_form(&column.data_type.kind)) {
+    if let Some(column) = table.columns.iter().find(|column| !is_readable(&column.data_type.kind)) {
         return Err(ConnectorError::invalid(format!(
             "table `{}`: connector 'mysql-cdc' does not support column `{}` of type {}",
             table.name, column.name, column.data_type
         )));
     }
+
     let zone = options.get("server-time-zone").map(|name| {
         name.parse::<Zone>().ok().ok_or_else(|| {
             options.invalid("server-time-zone", name, "a zone such as 'Asia/Shanghai' or '+08:00'")
@@ -139,18 +142,19 @@ fn table_source(
         }
         rows => rows.unwrap_or(8096) as usize,
     };
+
     let has_kinds = !options.bool(APPEND_ONLY.name, false)?;
     let settings = Settings {
         address: address(&table.name, options)?,
         names: format!("{}.{}", options.required("database-name")?, options.required("table-name")?),
-        start: start(options)?,
-        interest: BinlogCaptureSpec {
+        start: startup_mode(options)?,
+        spec: BinlogCaptureSpec {
             pattern: Pattern {
                 database: pattern("database-name", None, options)?,
                 table: pattern("table-name", None, options)?,
                 identical_copies: pattern(IDENTICAL_COPIES, Some(ONLINE_SCHEMA_CHANGE_COPIES), options)?,
             },
-            wanted: Arc::new(CdcProjection::new(table, request, None, has_kinds)?),
+            projection: Arc::new(CdcProjection::new(table, request, None, has_kinds)?),
             key: table.primary_key.iter().map(|at| table.columns[*at].name.clone()).collect(),
             divergence: DivergenceMode::of(options)?.unwrap_or(DivergenceMode::Fail),
         },
@@ -161,7 +165,7 @@ fn table_source(
         max_checkpoint_delay: options.duration(MAX_CHECKPOINT_DELAY.name, Duration::ZERO)?,
     };
     options.finish()?;
-    let description = format!("mysql-cdc {} ({})", server::place(&settings.address), settings.names);
+    let description = format!("mysql-cdc {} ({})", server::endpoint(&settings.address), settings.names);
     Ok(ScanTable { source: Arc::new(CdcSource(Arc::new(settings))), description })
 }
 
@@ -175,7 +179,7 @@ fn pattern(option: &str, default: Option<&str>, options: &Options<'_>) -> Result
     whole.map_err(|_| options.invalid(option, text, "a name, or a regular expression without lookaround"))
 }
 
-fn start(options: &Options<'_>) -> Result<MySqlStartupMode, ConnectorError> {
+fn startup_mode(options: &Options<'_>) -> Result<MySqlStartupMode, ConnectorError> {
     Ok(match options.get("scan.startup.mode").map(str::to_ascii_lowercase).as_deref() {
         None | Some("initial") => MySqlStartupMode::Initial,
         Some("snapshot") => MySqlStartupMode::Snapshot,
@@ -186,7 +190,7 @@ fn start(options: &Options<'_>) -> Result<MySqlStartupMode, ConnectorError> {
             MySqlStartupMode::Earliest(options.number("scan.startup.timestamp-millis")?)
         }
         Some("specific-offset") => {
-            MySqlStartupMode::At(place(&options.within("scan.startup.specific-offset."))?)
+            MySqlStartupMode::At(specific_position(&options.within("scan.startup.specific-offset."))?)
         }
         Some(other) => {
             let modes = "initial, latest-offset, earliest-offset, specific-offset, timestamp or snapshot";
@@ -195,14 +199,14 @@ fn start(options: &Options<'_>) -> Result<MySqlStartupMode, ConnectorError> {
     })
 }
 
-fn place(options: &Options<'_>) -> Result<BinlogPosition, ConnectorError> {
+fn specific_position(options: &Options<'_>) -> Result<BinlogPosition, ConnectorError> {
     for name in ["skip-events", "skip-rows"] {
         if let Some(count) = options.get(name).filter(|count| *count != "0") {
             return Err(options.invalid(name, count, "0: reading must start at a transaction boundary"));
         }
     }
     if let Some(text) = options.get("gtid-set") {
-        let gtids = Gtids::of_mysql(text).or_else(|| Gtids::of_mariadb(text));
+        let gtids = Gtids::parse_mysql(text).or_else(|| Gtids::parse_mariadb(text));
         let gtids = gtids.ok_or_else(|| options.invalid("gtid-set", text, "a GTID set"))?;
         return Ok(BinlogPosition { gtids: Some(gtids), ..BinlogPosition::default() });
     }
@@ -212,7 +216,7 @@ fn place(options: &Options<'_>) -> Result<BinlogPosition, ConnectorError> {
     Ok(BinlogPosition { offset: Offset { file, bytes }, ..BinlogPosition::default() })
 }
 
-/// Where the server is, and who asks.
+/// Parses the server's address and credentials.
 fn address(table: &str, options: &Options<'_>) -> Result<Address, ConnectorError> {
     let mode = options.get("debezium.database.ssl.mode").map(|mode| ("sslMode".to_owned(), mode.to_owned()));
     let parameters = mode.into_iter().chain(options.within("jdbc.properties.").rest());
@@ -230,7 +234,7 @@ fn address(table: &str, options: &Options<'_>) -> Result<Address, ConnectorError
     address.connect_timeout = options.duration("connect.timeout", address.connect_timeout)?;
     // A query may wait for a table that is being altered.
     address.answer_timeout.get_or_insert(Duration::from_secs(600));
-    // Values come as they are stored, and so as the log has them.
+    // Make queries return values as stored, so that they match the binlog.
     address.settings.push("time_zone = '+00:00', sql_mode = '', character_set_results = NULL".to_owned());
     Ok(address)
 }

@@ -54,7 +54,7 @@ impl Catalog for EmptyServer {
 }
 
 impl KeyComparator for EmptyServer {
-    fn are_up_to(&mut self, keys: &[String], _: &str) -> OperatorResult<Vec<bool>> {
+    fn are_at_most(&mut self, keys: &[String], _: &str) -> OperatorResult<Vec<bool>> {
         Ok(vec![true; keys.len()])
     }
 }
@@ -66,11 +66,11 @@ impl KeyComparator for EmptyServer {
 pub fn decode_binlog(columns: &[Field], events: &[&[u8]]) -> OperatorResult<RecordBatch> {
     let table = TableDescriptor { columns: columns.to_vec(), ..TableDescriptor::default() };
     let request = ScanRequest { projection: (0..columns.len()).collect(), ..ScanRequest::default() };
-    let wanted = CdcProjection::new(&table, &request, None, true);
-    let wanted = Arc::new(wanted.map_err(|error| OperatorError::fatal(error.to_string()))?);
+    let projection = CdcProjection::new(&table, &request, None, true);
+    let projection = Arc::new(projection.map_err(|error| OperatorError::fatal(error.to_string()))?);
     let spec = BinlogCaptureSpec {
         pattern: ALL_TABLES.clone(),
-        wanted,
+        projection,
         key: Vec::new(),
         divergence: DivergenceMode::Warn,
     };
@@ -79,5 +79,5 @@ pub fn decode_binlog(columns: &[Field], events: &[&[u8]]) -> OperatorResult<Reco
         changes.log.take(event)?;
         while changes.step(&mut EmptyServer)? {}
     }
-    changes.told.rows.finish()
+    changes.emitter.rows.finish()
 }

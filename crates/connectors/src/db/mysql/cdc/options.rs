@@ -93,7 +93,7 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     needless("scan.parse.online.schema.changes.enabled"),
     needless("scan.snapshot.fetch.size"),
     needless("server-id"),
-    // Of Debezium, what changes how it gets values, and not what a column has in the end.
+    // Debezium options that affect how values are fetched, but not the resulting column values.
     needless("debezium.bigint.unsigned.handling.mode"),
     needless("debezium.connect.keep.alive"),
     needless("debezium.connect.keep.alive.interval.ms"),

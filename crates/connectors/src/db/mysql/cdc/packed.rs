@@ -4,20 +4,20 @@ pub(super) fn big_endian(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 
-/// Appends a number with zeros before it, if it has fewer digits.
+/// Appends a number, zero-padded to at least `digits` digits.
 fn write_padded(number: u64, digits: usize, out: &mut Vec<u8>) {
     let digits = digits.max(number.checked_ilog10().map_or(0, |log| log as usize + 1));
     out.extend((0..digits as u32).rev().map(|place| b'0' + (number / 10u64.pow(place) % 10) as u8));
 }
 
-/// How many bytes so many digits take: four for each nine.
+/// The packed size of this many decimal digits: four bytes per nine digits.
 pub(super) fn decimal_bytes(digits: usize) -> usize {
     digits / 9 * 4 + [0, 1, 1, 2, 2, 3, 3, 4, 4][digits % 9]
 }
 
-/// `None`: it is malformed.
-pub(super) fn decimal(bytes: &[u8], precision: usize, scale: usize, out: &mut Vec<u8>) -> Option<()> {
-    // The first bit is set unless it is negative, and then all are inverted.
+/// Appends a packed DECIMAL as text. Returns `None` if it is malformed.
+pub(super) fn write_decimal(bytes: &[u8], precision: usize, scale: usize, out: &mut Vec<u8>) -> Option<()> {
+    // The first bit is set for non-negative values. In negative values all bits are inverted.
     let is_negative = bytes.first()? & 0x80 == 0;
     let mut bytes = bytes
         .iter()
@@ -30,6 +30,7 @@ pub(super) fn decimal(bytes: &[u8], precision: usize, scale: usize, out: &mut Ve
         Some(())
     };
     out.extend(is_negative.then_some(b'-'));
+
     let (begin, whole) = (out.len(), precision.checked_sub(scale)?);
     out.push(b'0');
     group(whole % 9, out)?;
@@ -49,7 +50,7 @@ pub(super) fn write_day(year: u64, month: u64, day: u64, out: &mut Vec<u8>) {
     }
 }
 
-/// Hours, minutes and seconds, and so many digits of the microseconds.
+/// Appends hours, minutes and seconds, with `digits` fractional digits.
 pub(super) fn write_clock(parts: [u64; 3], micros: u64, digits: usize, out: &mut Vec<u8>) {
     for (at, part) in parts.into_iter().enumerate() {
         out.extend((at > 0).then_some(b':'));

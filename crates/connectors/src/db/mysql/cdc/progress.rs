@@ -1,7 +1,7 @@
 //! The checkpointed state of the MySQL CDC source: snapshot progress and binlog position.
 //!
-//! Invariant: for each table, the rows emitted so far are those covered by its [`SnapshotProgress`], as of the binlog
-//! position.
+//! Invariant: for each table, the rows emitted so far are those covered by its [`SnapshotProgress`], as of
+//! the binlog position.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -16,14 +16,16 @@ use crate::db::cdc::shared;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub(super) struct Progress {
-    /// What tells the server of the offsets from others; empty: nothing was begun.
+    /// The identity of the server to which the offsets refer. Empty before reading has started.
     pub(super) server: String,
     /// The patterns of databases and tables.
     pub(super) names: String,
-    /// The server's time zone when the job began. A row that is taken back must have the values that it was told with.
+    /// The server's time zone when the job started. It is fixed, because a retraction must match the row that
+    /// was emitted.
     pub(super) zone: String,
     pub(super) at: BinlogPosition,
-    /// The number of changes emitted of a transaction after `at`. It counts all tables that match the patterns.
+    /// The number of changes emitted of a transaction after `at`. It counts all tables that match the
+    /// patterns.
     #[serde(alias = "within_first")]
     pub(super) within: u64,
     /// That transaction's GTID, if it has one.
@@ -36,7 +38,8 @@ pub(super) struct Progress {
     pub(super) tables: Arc<Tables>,
 }
 
-/// Earlier releases would ignore `interrupted` and emit those rows again. They reject a state without `within`.
+/// Earlier releases would ignore `interrupted` and emit those rows again. They reject a state without
+/// `within`.
 impl Serialize for Progress {
     fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         if self.interrupted.is_empty() {
@@ -61,18 +64,20 @@ impl<'de> Deserialize<'de> for Progress {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct BinlogPosition {
     pub(super) offset: Offset,
-    /// `None`: the server has none, or reading began where they are not known.
+    /// The GTID set. `None` if the server has no GTIDs, or they were unknown at the start position.
     pub(super) gtids: Option<Gtids>,
-    /// Transactions are passed over until one is of this time, in milliseconds since the epoch.
+    /// Transactions are skipped until one reaches this time, in epoch milliseconds.
     pub(super) not_before: Option<i64>,
-    /// XA transactions that are prepared and not decided: their ids, and their events in Base64.
+    /// The XA transactions that are prepared but not yet committed or rolled back: their ids, and their
+    /// events in Base64.
     pub(super) prepared: Vec<(String, String)>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Tables {
     pub(super) read: Vec<Table>,
-    /// The newest of those that the log has made under other names: tools change a table by giving its name to a copy.
+    /// The layouts of the most recently created uncaptured tables. Online schema change tools rename such a
+    /// copy to replace a captured table.
     pub(super) others: Vec<(Name, TableLayout)>,
     /// Tables that exist and match the patterns, but are not captured, because the patterns have changed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -98,7 +103,7 @@ pub(super) struct Name {
 }
 
 impl Name {
-    /// As in a statement.
+    /// The quoted, qualified name for use in SQL.
     pub(super) fn quoted(&self) -> String {
         format!("{}.{}", quoted(&self.database), quoted(&self.table))
     }
@@ -119,7 +124,7 @@ pub(super) struct Table {
     pub(super) name: Name,
     #[serde(with = "shared")]
     pub(super) layout: Arc<TableLayout>,
-    /// `None`: the layout is that of the place in the log.
+    /// Set if the layout is from a later binlog position. `None` if it is valid at the current position.
     pub(super) assumed: Option<AssumedLayout>,
     pub(super) read: SnapshotProgress,
 }
@@ -128,7 +133,7 @@ pub(super) struct Table {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct AssumedLayout {
     pub(super) at: Offset,
-    /// Rows were told by it.
+    /// Whether rows were decoded with this layout.
     pub(super) is_used: bool,
 }
 
@@ -136,12 +141,12 @@ pub(super) struct AssumedLayout {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum SnapshotProgress {
     Nothing,
-    /// Those up to the one with these values of the key, as the server writes them; without values none.
+    /// The rows up to and including the key `last`, in the server's text form. No rows if `last` is empty.
     UpTo {
         key: Vec<KeyColumn>,
         last: Vec<Vec<u8>>,
     },
-    /// Some, of a table without a key.
+    /// An unknown part of a table without a key.
     Some,
     All,
 }
@@ -150,7 +155,7 @@ pub(super) enum SnapshotProgress {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct KeyColumn {
     pub(super) name: String,
-    /// Of a text.
+    /// The collation, for a string column.
     pub(super) collation: Option<String>,
 }
 
@@ -159,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_progress_of_a_release_is_read_and_written_unchanged() {
+    fn state_of_an_earlier_release_round_trips_unchanged() {
         let stored = concat!(
             r#"{"server":"s","names":"shop.t","zone":"+00:00","at":{"offset":{"file":"bin.000002","bytes":900},"#,
             r#""gtids":{"MySql":[[[1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,16],[[1,7]]]]},"not_before":null,"#,

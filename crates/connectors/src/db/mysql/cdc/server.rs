@@ -30,7 +30,7 @@ const SHOW_GENERATED_KEY: &str = "show_gipk_in_create_table_and_information_sche
 
 pub(super) struct Server {
     address: Address,
-    /// `None`: it is opened when it is needed.
+    /// The connection, which is opened on demand.
     connection: Option<Connection>,
     variables: HashMap<String, String>,
     /// Caches of the character sets by name, and of their names by collation id.
@@ -38,12 +38,12 @@ pub(super) struct Server {
     collations: HashMap<u16, String>,
 }
 
-/// For messages.
-pub(super) fn place(address: &Address) -> String {
+/// The server's host and port, for messages.
+pub(super) fn endpoint(address: &Address) -> String {
     address.hosts.iter().map(|(host, port)| format!("{host}:{port}")).collect()
 }
 
-/// A text as a constant.
+/// Quotes a string as an SQL literal.
 pub(super) fn literal(text: &str) -> String {
     format!("'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
 }
@@ -81,13 +81,13 @@ impl Server {
         (numbers.next().unwrap_or_default(), numbers.next().unwrap_or_default())
     }
 
-    /// What tells it from others.
+    /// The server's unique id.
     pub(super) fn identity(&self) -> &str {
         self.variable(if self.is_mariadb() { "server_id" } else { "server_uuid" })
     }
 
     pub(super) fn fatal(&self, message: impl std::fmt::Display) -> OperatorError {
-        OperatorError::fatal(format!("MySQL at {}: {message}", place(&self.address)))
+        OperatorError::fatal(format!("MySQL at {}: {message}", endpoint(&self.address)))
     }
 
     pub(super) fn failed(&self, what: &str, mut failure: DatabaseError) -> OperatorError {
@@ -99,11 +99,11 @@ impl Server {
                 self.address.user
             );
         }
-        failure.during(format_args!("MySQL at {}: {what}", place(&self.address)))
+        failure.during(format_args!("MySQL at {}: {what}", endpoint(&self.address)))
     }
 
-    /// Closes the connection, which has nothing to do for long and might be dropped on the way meanwhile.
-    pub(super) fn rest(&mut self) {
+    /// Closes the connection before a long idle period, during which the network might drop it.
+    pub(super) fn disconnect(&mut self) {
         self.connection = None;
     }
 
@@ -132,7 +132,8 @@ impl Server {
         Ok(rows)
     }
 
-    /// The first columns of a query's rows; NULL is empty. `what` is said if it fails.
+    /// Runs a query and returns its first `N` columns, with NULL as an empty string. `what` is the context
+    /// for errors.
     pub(super) fn rows<const N: usize>(
         &mut self,
         what: &str,
@@ -152,16 +153,17 @@ impl Server {
         self.rows::<0>(what, statement).map(drop)
     }
 
-    /// Appends the rows of a query of the reading's to `texts`, and calls `each` behind each. If that says no, the server is of no more use.
+    /// Runs a projection's query, appends each row to `texts`, and then calls `each`. If that returns false,
+    /// reading stops and the connection becomes unusable.
     pub(super) fn select(
         &mut self,
-        (reading, query): (&TableProjection, &str),
+        (projection, query): (&TableProjection, &str),
         texts: &mut TextRows,
         mut each: impl FnMut(&mut TextRows) -> bool,
     ) -> OperatorResult<()> {
         let mut take = |connection: &mut Connection| {
             connection.run(query.as_bytes(), &mut |row| {
-                for (value, source) in row.zip(&reading.sources) {
+                for (value, source) in row.zip(&projection.source_columns) {
                     let begin = texts.bytes.len();
                     if let Some(Value::Text(text)) = value {
                         source.append(text, &mut texts.bytes);
@@ -172,10 +174,10 @@ impl Server {
             })
         };
         let done = self.connection().and_then(&mut take);
-        done.map_err(|failure| self.failed(&format!("cannot read table {}", reading.name), failure))
+        done.map_err(|failure| self.failed(&format!("cannot read table {}", projection.name), failure))
     }
 
-    /// Where the log ends, and the databases that alone are in it, and that are not.
+    /// The end of the binlog, and the lists of databases that it is restricted to and that it excludes.
     pub(super) fn status(&mut self) -> OperatorResult<(Offset, String, String)> {
         let is_renamed = !self.is_mariadb() && self.version() >= (8, 2);
         let query = if is_renamed { "SHOW BINARY LOG STATUS" } else { "SHOW MASTER STATUS" };
@@ -183,7 +185,7 @@ impl Server {
         Ok((Offset { file, bytes: self.number(&bytes)? }, only, without))
     }
 
-    /// All that a query has seen is before this.
+    /// The current end of the binlog. Every change that a query has seen precedes it.
     pub(super) fn end(&mut self) -> OperatorResult<Offset> {
         Ok(self.status()?.0)
     }
@@ -192,8 +194,9 @@ impl Server {
         text.parse().map_err(|_| self.fatal(format!("expected a number, but the server returned '{text}'")))
     }
 
-    /// Whether queries see all transactions before `at`, behind which so many were read. A transaction is in the log a moment before it is seen.
-    pub(super) fn shows_all_before(&mut self, at: &Offset, later: u64) -> OperatorResult<bool> {
+    /// Whether all transactions before `at` are visible to queries. `later` is the number of transactions
+    /// read after `at`. A transaction reaches the binlog shortly before it becomes visible.
+    pub(super) fn is_visible_up_to(&mut self, at: &Offset, later: u64) -> OperatorResult<bool> {
         let what = "cannot query the committed transactions";
         if self.is_mariadb() {
             let rows = self.rows(what, "SHOW STATUS LIKE 'binlog\\_snapshot\\_%'")?;
@@ -202,8 +205,8 @@ impl Server {
             };
             return Ok(Offset { file: file.clone(), bytes: self.number(bytes)? }.reaches(at));
         }
-        // They are committed in the order of the log, so those that are on their way are its last ones.
-        let on_the_way = if self.variable("gtid_mode").starts_with("ON") {
+        // Transactions commit in binlog order, so those still in flight are the last ones.
+        let in_flight = if self.variable("gtid_mode").starts_with("ON") {
             let [owned] = self.row(what, "SELECT @@global.gtid_owned")?;
             owned.matches('#').count() as u64
         } else {
@@ -211,14 +214,14 @@ impl Server {
                 self.row(what, "SHOW GLOBAL STATUS LIKE 'Ongoing\\_anonymous\\_transaction\\_count'")?;
             self.number(&count)?
         };
-        Ok(on_the_way <= later)
+        Ok(in_flight <= later)
     }
 
-    /// The layout that a table has now; `None`: there is no such table.
-    pub(super) fn layout_now(&mut self, name: &Name) -> OperatorResult<Option<TableLayout>> {
-        // The query waits for an ALTER TABLE that is in the log and not done yet.
-        let shown = self.try_rows::<0>(&format!("SELECT 1 FROM {} LIMIT 0", name.quoted()));
-        let text = match shown.and_then(|_| self.try_rows(&format!("SHOW CREATE TABLE {}", name.quoted()))) {
+    /// A table's current layout, or `None` if it does not exist.
+    pub(super) fn current_layout(&mut self, name: &Name) -> OperatorResult<Option<TableLayout>> {
+        // This query blocks on an ALTER TABLE that is already in the binlog but has not finished.
+        let probe = self.try_rows::<0>(&format!("SELECT 1 FROM {} LIMIT 0", name.quoted()));
+        let text = match probe.and_then(|_| self.try_rows(&format!("SHOW CREATE TABLE {}", name.quoted()))) {
             Ok(rows) => rows.into_iter().next().map(|[_, text]| text).unwrap_or_default(),
             Err(failure) if failure.is(NO_TABLE) => return Ok(None),
             Err(failure) => return Err(self.failed(&format!("cannot inspect table {name}"), failure)),
@@ -226,22 +229,22 @@ impl Server {
         let tokens = tokens(&text, Syntax { sql_mode: 0, is_mariadb: self.is_mariadb() }, usize::MAX);
         let mut words = TokenCursor(&tokens);
         while { words }.enclosed().is_none() && words.skip() {}
-        let layout = TableLayout::created(words);
+        let layout = TableLayout::parse_create_table(words);
         let layout =
             layout.ok_or_else(|| self.fatal(format!("cannot parse the definition of table {name}")))?;
         layout.resolved(|| self.charset_of_database(&name.database)).map(Some)
     }
 
-    /// The primary key of a table, or else another whose columns are NOT NULL; empty: it has none.
+    /// A table's primary key, or else a unique key of NOT NULL columns. Empty if it has neither.
     pub(super) fn key(&mut self, name: &Name) -> OperatorResult<Vec<KeyColumn>> {
         let what = format!("cannot inspect table {name}");
         let parts: Vec<[String; 11]> = self.rows(&what, &format!("SHOW INDEX FROM {}", name.quoted()))?;
         let columns: Vec<[String; 3]> =
             self.rows(&what, &format!("SHOW FULL COLUMNS FROM {}", name.quoted()))?;
-        let column = |[_, is_shared, _, _, name, _, _, _, _, is_nullable, kind]: &[String; 11]| {
+        let column = |[_, non_unique, _, _, name, _, _, _, _, is_nullable, kind]: &[String; 11]| {
             let [_, _, collation] = columns.iter().find(|[column, ..]| column == name)?;
             let collation = Some(collation.clone()).filter(|collation| !collation.is_empty());
-            (is_shared == "0" && is_nullable.is_empty() && kind == "BTREE")
+            (non_unique == "0" && is_nullable.is_empty() && kind == "BTREE")
                 .then(|| KeyColumn { name: name.clone(), collation })
         };
         // The primary key comes first.
@@ -253,8 +256,8 @@ impl Server {
 impl Catalog for Server {
     fn layout(&mut self, name: &Name) -> OperatorResult<Option<(TableLayout, Offset)>> {
         loop {
-            let (before, end) = (self.layout_now(name)?, self.end()?);
-            if self.layout_now(name)? == before {
+            let (before, end) = (self.current_layout(name)?, self.end()?);
+            if self.current_layout(name)? == before {
                 return Ok(before.map(|layout| (layout, end)));
             }
         }
@@ -310,9 +313,9 @@ impl Catalog for Server {
 }
 
 impl KeyComparator for Server {
-    fn are_up_to(&mut self, keys: &[String], last: &str) -> OperatorResult<Vec<bool>> {
+    fn are_at_most(&mut self, keys: &[String], last: &str) -> OperatorResult<Vec<bool>> {
         let longest = keys.iter().map(String::len).max().unwrap_or_default() + last.len() + 10;
-        let mut answers = Vec::with_capacity(keys.len());
+        let mut results = Vec::with_capacity(keys.len());
         for keys in keys.chunks(MAX_QUERY_BYTES.div_ceil(longest)) {
             let comparisons: Vec<String> = keys.iter().map(|key| format!("({key}) <= ({last})")).collect();
             let [digits] =
@@ -320,8 +323,8 @@ impl KeyComparator for Server {
             if digits.len() != keys.len() {
                 return Err(self.fatal(format!("unexpected result when comparing keys with ({last})")));
             }
-            answers.extend(digits.bytes().map(|digit| digit == b'1'));
+            results.extend(digits.bytes().map(|digit| digit == b'1'));
         }
-        Ok(answers)
+        Ok(results)
     }
 }

@@ -34,7 +34,7 @@ const REQUIRED_VARIABLES: [(&str, &str); 4] = [
 const CATCH_UP_SECONDS: u64 = 5;
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Refuses a server whose log does not have all changes as whole rows.
+/// Rejects a server whose binlog does not record all changes as full row images.
 pub(super) fn check_variables(server: &Server) -> OperatorResult<()> {
     let is_wrong = |(name, value): &&(&str, &str)| !["", value].contains(&server.variable(name));
     let advice = |(name, value): &(&str, &str)| match *name {
@@ -53,13 +53,13 @@ pub(super) fn check_variables(server: &Server) -> OperatorResult<()> {
 }
 
 impl Settings {
-    /// The progress of a job that has read nothing.
+    /// Creates the initial progress of a new job.
     pub(super) fn begin(&self, server: &mut Server) -> OperatorResult<Progress> {
         let (mut tables, mut at) = (self.tables(server)?, BinlogPosition::default());
-        // Tables that are the same before and after a place was taken are so at that place.
-        let (mut is_settled, mut tries) = (self.start == MySqlStartupMode::Snapshot, 0);
+        // If the schemas are equal before and after a position is taken, they are valid at that position.
+        let (mut is_settled, mut attempts) = (self.start == MySqlStartupMode::Snapshot, 0);
         while !is_settled {
-            if tries == MAX_SCHEMA_ATTEMPTS {
+            if attempts == MAX_SCHEMA_ATTEMPTS {
                 return Err(OperatorError::recoverable(format!(
                     "cannot read consistent schemas of the tables {}: their columns keep changing",
                     self.names
@@ -67,17 +67,19 @@ impl Settings {
             }
             at = end(server)?;
             let before = std::mem::replace(&mut tables, self.tables(server)?);
-            (is_settled, tries) = (before == tables, tries + 1);
+            (is_settled, attempts) = (before == tables, attempts + 1);
         }
+
         if tables.is_empty() {
             return Err(server.fatal(format!(
                 "there is no table {} that user {} may read",
                 self.names, self.address.user
             )));
         }
+
         let earlier = match &self.start {
             MySqlStartupMode::Initial | MySqlStartupMode::Snapshot | MySqlStartupMode::Latest => None,
-            MySqlStartupMode::At(place) => Some(place.clone()),
+            MySqlStartupMode::At(position) => Some(position.clone()),
             MySqlStartupMode::Earliest(not_before) => {
                 let [file] = server.row("cannot list the binlog files", "SHOW BINARY LOGS")?;
                 Some(BinlogPosition {
@@ -95,7 +97,8 @@ impl Settings {
                 SnapshotProgress::All
             };
         }
-        let zone = self.look_at(&tables, server)?;
+
+        let zone = self.inspect_tables(&tables, server)?;
         let database_charsets =
             if earlier.is_none() { self.database_charsets(server)? } else { BTreeMap::new() };
         let tables = Arc::new(Tables { read: tables, database_charsets, ..Tables::default() });
@@ -112,13 +115,13 @@ impl Settings {
     fn database_charsets(&self, server: &mut Server) -> OperatorResult<BTreeMap<String, String>> {
         let query = "SELECT SCHEMA_NAME, DEFAULT_CHARACTER_SET_NAME FROM information_schema.SCHEMATA";
         let rows = server.rows("cannot list databases", query)?.into_iter();
-        Ok(rows.filter(|[name, _]| self.interest.pattern.database.is_match(name)).map(Into::into).collect())
+        Ok(rows.filter(|[name, _]| self.spec.pattern.database.is_match(name)).map(Into::into).collect())
     }
 
     fn names(&self, server: &mut Server) -> OperatorResult<Vec<Name>> {
         let query = "SELECT TABLE_SCHEMA, TABLE_NAME, TABLE_TYPE FROM information_schema.TABLES WHERE TABLE_TYPE NOT LIKE '%VIEW' ORDER BY 1, 2";
         let mut rows = server.rows("cannot list tables", query)?;
-        rows.retain(|[database, table, _]| self.interest.pattern.has(database, table));
+        rows.retain(|[database, table, _]| self.spec.pattern.has(database, table));
         if let Some([database, table, kind]) = rows.iter().find(|[.., kind]| kind != "BASE TABLE") {
             return Err(
                 server.fatal(format!("{database}.{table} is {kind}: only base tables can be captured"))
@@ -130,7 +133,7 @@ impl Settings {
     fn tables(&self, server: &mut Server) -> OperatorResult<Vec<Table>> {
         let mut tables = Vec::new();
         for name in self.names(server)? {
-            let layout = server.layout_now(&name)?.map(Arc::new);
+            let layout = server.current_layout(&name)?.map(Arc::new);
             tables.extend(layout.map(|layout| Table {
                 name,
                 layout,
@@ -141,24 +144,20 @@ impl Settings {
         Ok(tables)
     }
 
-    /// Says what will be missing or wrong of these tables, and gives the server's time zone.
-    fn look_at(&self, tables: &[Table], server: &mut Server) -> OperatorResult<String> {
+    /// Validates the tables, warns of changes or values that cannot be captured, and returns the server's
+    /// time zone.
+    fn inspect_tables(&self, tables: &[Table], server: &mut Server) -> OperatorResult<String> {
         let mut needs_zone = false;
         for table in tables {
-            let columns = &self.interest.wanted.columns;
-            let reading = TableProjection::new(
-                table,
-                columns,
-                &self.interest.key,
-                &BTreeSet::new(),
-                Zone::UTC,
-                server,
-            )?;
-            needs_zone |= reading.sources.iter().zip(columns).any(|(source, column)| {
+            let columns = &self.spec.projection.columns;
+            let projection =
+                TableProjection::new(table, columns, &self.spec.key, &BTreeSet::new(), Zone::UTC, server)?;
+            needs_zone |= projection.source_columns.iter().zip(columns).any(|(source, column)| {
                 let is_instant = matches!(column.data_type.kind, TypeKind::TimestampLtz(_));
                 source.kind == if is_instant { Kind::DateTime } else { Kind::Timestamp }
             });
         }
+
         if self.start != MySqlStartupMode::Snapshot {
             check_logged(tables, server)?;
         }
@@ -167,6 +166,7 @@ impl Settings {
         if zone.parse::<Zone>().is_ok() {
             return Ok(zone);
         }
+
         let query = "SELECT TIMESTAMPDIFF(MINUTE, NOW(), CONVERT_TZ(NOW(), '+00:00', @@global.time_zone))";
         let [minutes] = server.row("cannot query the time zone", query)?;
         let minutes: i32 =
@@ -187,15 +187,17 @@ impl Settings {
         Ok(zone)
     }
 
-    /// Looks whether this server has what comes behind the progress, and fits its tables to the pattern.
-    pub(super) fn go_on(&self, progress: &mut Progress, server: &mut Server) -> OperatorResult<()> {
-        let is_other = progress.server != server.identity();
+    /// Checks that this server can resume from `progress`, and updates the captured tables to match the
+    /// patterns.
+    pub(super) fn resume(&self, progress: &mut Progress, server: &mut Server) -> OperatorResult<()> {
+        let is_other_server = progress.server != server.identity();
         if self.start != MySqlStartupMode::Snapshot {
-            check_place(&progress.at, is_other, server)?;
+            check_position(&progress.at, is_other_server, server)?;
             check_interrupted(progress, server)?;
         }
+
         let Tables { read: tables, uncaptured, .. } = Arc::make_mut(&mut progress.tables);
-        if is_other {
+        if is_other_server {
             server.identity().clone_into(&mut progress.server);
             refetch_assumed_layouts(tables, &std::mem::take(&mut progress.at.offset), server)?;
         }
@@ -206,8 +208,9 @@ impl Settings {
                 progress.names
             )));
         }
+
         let has_other_patterns = std::mem::replace(&mut progress.names, self.names.clone()) != self.names;
-        tables.retain(|table| self.interest.pattern.has(&table.name.database, &table.name.table));
+        tables.retain(|table| self.spec.pattern.has(&table.name.database, &table.name.table));
         if let Some(table) = tables.iter().find(|table| table.read == SnapshotProgress::Some) {
             return Err(server.fatal(format!(
                 "cannot resume the partial snapshot of table {}, which has no key. \
@@ -238,30 +241,32 @@ impl Settings {
     }
 }
 
-/// Where the log ends. If there are GTIDs they count, and the offset is at them or behind them.
+/// The end of the binlog. If there are GTIDs they take precedence, and the offset is at or after them.
 fn end(server: &mut Server) -> OperatorResult<BinlogPosition> {
     let what = "cannot query the current binlog position";
     let gtids = if server.is_mariadb() {
-        Gtids::of_mariadb(&server.row::<1>(what, "SELECT @@global.gtid_binlog_pos")?[0])
+        Gtids::parse_mariadb(&server.row::<1>(what, "SELECT @@global.gtid_binlog_pos")?[0])
     } else if server.variable("gtid_mode") == "ON" {
-        Gtids::of_mysql(&server.row::<1>(what, "SELECT @@global.gtid_executed")?[0])
+        Gtids::parse_mysql(&server.row::<1>(what, "SELECT @@global.gtid_executed")?[0])
     } else {
         None
     };
     Ok(BinlogPosition { offset: server.end()?, gtids, ..BinlogPosition::default() })
 }
 
-/// Looks for changes of the tables that will not be in the log.
+/// Checks for settings and foreign keys that keep changes to these tables out of the binlog.
 fn check_logged(tables: &[Table], server: &mut Server) -> OperatorResult<()> {
     let (_, only, without) = server.status()?;
     for Table { name, .. } in tables {
         let has = |list: &str| list.split(',').any(|database| database == name.database);
-        if if only.is_empty() { has(&without) } else { !has(&only) } {
+        let is_excluded = if only.is_empty() { has(&without) } else { !has(&only) };
+        if is_excluded {
             return Err(server.fatal(format!(
                 "table {name} is excluded from the binlog: change --binlog-do-db or --binlog-ignore-db"
             )));
         }
     }
+
     let lacks_replicated =
         ["log_slave_updates", "log_replica_updates"].iter().any(|name| server.variable(name) == "OFF");
     if lacks_replicated && server.variable("read_only") != "OFF" {
@@ -270,6 +275,7 @@ fn check_logged(tables: &[Table], server: &mut Server) -> OperatorResult<()> {
          start it with --log-slave-updates",
         ));
     }
+
     let query = "SELECT CONSTRAINT_SCHEMA, TABLE_NAME, CONSTRAINT_NAME FROM information_schema.REFERENTIAL_CONSTRAINTS \
                  WHERE DELETE_RULE IN ('CASCADE', 'SET NULL') OR UPDATE_RULE IN ('CASCADE', 'SET NULL')";
     for [database, table, key] in server.rows("cannot list foreign keys", query)? {
@@ -299,7 +305,8 @@ fn warn_of_lossy_labels(table: &Table) {
     }
 }
 
-/// After a failover, the offsets of assumed layouts mean nothing. `read` is how far the previous server was read.
+/// After a failover, the offsets of assumed layouts mean nothing. `read` is how far the previous server was
+/// read.
 fn refetch_assumed_layouts(tables: &mut [Table], read: &Offset, server: &mut Server) -> OperatorResult<()> {
     for table in tables {
         table.assumed.take_if(|assumed| read.reaches(&assumed.at));
@@ -314,8 +321,12 @@ fn refetch_assumed_layouts(tables: &mut [Table], read: &Offset, server: &mut Ser
 
 /// Checks that the server has the transactions of which a part was emitted.
 fn check_interrupted(progress: &Progress, server: &mut Server) -> OperatorResult<()> {
+    if progress.at.gtids.is_none() {
+        return Ok(());
+    }
+
     let others = progress.interrupted.iter().filter_map(|(gtid, _)| gtid.as_ref());
-    for gtid in progress.within_gtid.iter().chain(others).filter(|_| progress.at.gtids.is_some()) {
+    for gtid in progress.within_gtid.iter().chain(others) {
         let is_mariadb = matches!(gtid, Gtid::MariaDb { .. });
         let mut set = if is_mariadb { Gtids::MariaDb(Vec::new()) } else { Gtids::MySql(Vec::new()) };
         set.add(gtid.clone());
@@ -333,7 +344,7 @@ fn check_interrupted(progress: &Progress, server: &mut Server) -> OperatorResult
     Ok(())
 }
 
-/// `set` contains just `gtid`.
+/// Whether the server has executed `gtid`. `set` must contain only that GTID.
 fn has_transaction(gtid: &Gtid, set: &Gtids, server: &mut Server) -> OperatorResult<bool> {
     let what = "cannot check the executed GTID set";
     let Gtid::MariaDb { domain, server: origin, number } = *gtid else {
@@ -342,13 +353,13 @@ fn has_transaction(gtid: &Gtid, set: &Gtids, server: &mut Server) -> OperatorRes
     };
     // The state has the last transaction of each server in each domain.
     let [state] = server.row(what, "SELECT @@global.gtid_binlog_state")?;
-    let Some(Gtids::MariaDb(state)) = Gtids::of_mariadb(&state) else { return Ok(false) };
+    let Some(Gtids::MariaDb(state)) = Gtids::parse_mariadb(&state) else { return Ok(false) };
     Ok(state.iter().any(|last| (last.0, last.1) == (domain, origin) && last.2 >= number))
 }
 
-fn check_place(at: &BinlogPosition, is_other: bool, server: &mut Server) -> OperatorResult<()> {
+fn check_position(at: &BinlogPosition, is_other_server: bool, server: &mut Server) -> OperatorResult<()> {
     match &at.gtids {
-        None if is_other => Err(server.fatal(format!(
+        None if is_other_server => Err(server.fatal(format!(
             "this is not the server whose binlog was read up to {}. Failing over to a replica \
              requires gtid_mode = ON. {RESNAPSHOT}",
             at.offset
@@ -359,14 +370,14 @@ fn check_place(at: &BinlogPosition, is_other: bool, server: &mut Server) -> Oper
                 literal(&gtids.to_string())
             );
             match server.row("cannot check the executed GTID set", &query)? {
-                [late] if late == "0" => Ok(()),
+                [timed_out] if timed_out == "0" => Ok(()),
                 _ => Err(server.fatal(format!(
                     "the server lacks transactions of {gtids} that were already read. \
                  {RESNAPSHOT}"
                 ))),
             }
         }
-        // MariaDB says itself if it lacks them.
+        // MariaDB itself reports missing GTIDs.
         Some(Gtids::MariaDb(_)) if server.is_mariadb() => Ok(()),
         Some(gtids) => {
             Err(server

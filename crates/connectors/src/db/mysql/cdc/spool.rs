@@ -1,7 +1,7 @@
 //! Buffers the events of one transaction: in memory, and beyond [`MAX_MEMORY_BYTES`] in a temporary file.
 //!
-//! Invariant: the content is the first `spilled` bytes of the file, followed by `tail`. Each event is preceded by
-//! its length, as in the prepared XA transactions of a checkpoint.
+//! Invariant: the content is the first `spilled` bytes of the file, followed by `tail`. Each event is
+//! preceded by its length, as in the prepared XA transactions of a checkpoint.
 
 use std::fs::File;
 use std::io;
@@ -37,7 +37,7 @@ impl Spool {
         self.tail.extend((event.len() as u32).to_le_bytes());
         self.tail.extend_from_slice(event);
         if self.tail.len() > MAX_MEMORY_BYTES {
-            self.spill().map_err(|error| self.failed(&error))?;
+            self.spill().map_err(|error| self.spill_error(&error))?;
         }
         Ok(())
     }
@@ -53,7 +53,7 @@ impl Spool {
         Ok(())
     }
 
-    fn failed(&self, error: &io::Error) -> OperatorError {
+    fn spill_error(&self, error: &io::Error) -> OperatorError {
         let directory = self.memory.directory().display();
         OperatorError::io(
             format_args!("cannot spill a large transaction to {directory} (io.tmp.dirs)"),
@@ -90,7 +90,8 @@ impl Spool {
     }
 
     pub(super) fn next(&mut self) -> OperatorResult<&[u8]> {
-        let Some(file) = self.file.as_ref().filter(|_| self.cursor < self.spilled) else {
+        let spill_file = if self.cursor < self.spilled { self.file.as_ref() } else { None };
+        let Some(file) = spill_file else {
             let rest = self.tail.get((self.cursor - self.spilled) as usize..).unwrap_or_default();
             let event = rest
                 .split_first_chunk()
@@ -100,9 +101,9 @@ impl Spool {
             return Ok(event);
         };
         let mut length = [0; 4];
-        file.read_exact_at(&mut length, self.cursor).map_err(|error| self.failed(&error))?;
+        file.read_exact_at(&mut length, self.cursor).map_err(|error| self.spill_error(&error))?;
         self.event.resize(u32::from_le_bytes(length) as usize, 0);
-        file.read_exact_at(&mut self.event, self.cursor + 4).map_err(|error| self.failed(&error))?;
+        file.read_exact_at(&mut self.event, self.cursor + 4).map_err(|error| self.spill_error(&error))?;
         self.cursor += 4 + self.event.len() as u64;
         Ok(&self.event)
     }

@@ -14,13 +14,13 @@ use super::tokenizer::{Syntax, Token, TokenCursor, tokens};
 use crate::db::cdc::RESNAPSHOT;
 
 /// Maximum number of uncaptured tables whose layout is tracked.
-const MAX_OTHERS: usize = 16;
+const MAX_UNCAPTURED_LAYOUTS: usize = 16;
 /// A DML statement names its table within this many tokens.
 const MAX_HEAD_TOKENS: usize = 12;
 
 /// Fetches the server's current schema information, which the binlog does not contain.
 pub(super) trait Catalog {
-    /// With the end of the log at that moment. `None`: there is no such table.
+    /// A table's current layout, with the current end of the binlog. `None` if the table does not exist.
     fn layout(&mut self, name: &Name) -> OperatorResult<Option<(TableLayout, Offset)>>;
     /// The character set of new tables.
     fn charset_of_database(&mut self, database: &str) -> OperatorResult<String>;
@@ -52,12 +52,12 @@ impl Pattern {
 /// A statement from the binlog.
 pub(super) struct Statement<'a> {
     pub(super) text: &'a str,
-    /// Of names that say none.
+    /// The default database for unqualified names.
     pub(super) database: &'a str,
     pub(super) syntax: Syntax,
     /// The default collation of a new database.
     pub(super) server_collation: Option<u16>,
-    /// Where it ends.
+    /// The statement's end offset.
     pub(super) at: Offset,
 }
 
@@ -67,18 +67,19 @@ pub(super) struct DdlApplier<'a> {
     pub(super) pattern: &'a Pattern,
     pub(super) tables: &'a mut Arc<Tables>,
     pub(super) catalog: &'a mut dyn Catalog,
-    /// The tables that are read and that it has named.
-    pub(super) touched: Vec<Name>,
+    /// The captured tables that the statement affected.
+    pub(super) affected_tables: Vec<Name>,
 }
 
 impl DdlApplier<'_> {
-    pub(super) fn follow(&mut self) -> OperatorResult<()> {
+    pub(super) fn apply(&mut self) -> OperatorResult<()> {
         let Statement { text, syntax, .. } = *self.statement;
         let head = tokens(text, syntax, MAX_HEAD_TOKENS);
         if TokenCursor(&head).take_any(&["INSERT", "REPLACE", "UPDATE", "DELETE", "LOAD"]) {
-            self.warn_of_written(&head);
+            self.warn_of_statement_based_dml(&head);
             return Ok(());
         }
+
         let all = tokens(text, syntax, usize::MAX);
         let mut words = TokenCursor(&all);
         if words.take("SET STATEMENT") {
@@ -122,13 +123,13 @@ impl DdlApplier<'_> {
                     "table {name} was truncated: as in Flink, its rows are not retracted. Use DELETE \
                      to retract them"
                 ));
-                self.touched.push(name);
+                self.affected_tables.push(name);
             }
         }
         Ok(())
     }
 
-    fn warn_of_written(&self, head: &[Token]) {
+    fn warn_of_statement_based_dml(&self, head: &[Token]) {
         let is_named = |table: &&Table| {
             head.iter().any(
                 |token| matches!(token, Token::Word(name) | Token::Quoted(name) if *name == table.name.table),
@@ -146,7 +147,7 @@ impl DdlApplier<'_> {
         }
     }
 
-    fn folded(&self, name: &str) -> String {
+    fn fold_case(&self, name: &str) -> String {
         if self.catalog.folds_names() { name.to_lowercase() } else { name.to_owned() }
     }
 
@@ -156,19 +157,19 @@ impl DdlApplier<'_> {
         let first = words.name()?;
         let (database, table) =
             if words.take_sign('.') { (first, words.name()?) } else { (self.statement.database, first) };
-        Some(Name { database: self.folded(database), table: self.folded(table) })
+        Some(Name { database: self.fold_case(database), table: self.fold_case(table) })
     }
 
     fn find(&self, name: &Name) -> Option<usize> {
         self.tables.read.iter().position(|table| table.name == *name)
     }
 
-    /// Whether what is known of the table is of a later place, so that it has this statement behind it already.
+    /// Whether the table's layout is from a later position, so that it already reflects this statement.
     fn is_ahead(&self, table: &Table) -> bool {
         table.assumed.as_ref().is_some_and(|assumed| assumed.at.reaches(&self.statement.at))
     }
 
-    /// The layout that a table has at this place, if it is known.
+    /// A table's layout at this binlog position, if it is known.
     fn layout(&self, name: &Name) -> Option<TableLayout> {
         match self.find(name).map(|at| &self.tables.read[at]) {
             Some(table) => (!self.is_ahead(table)).then(|| TableLayout::clone(&table.layout)),
@@ -189,7 +190,7 @@ impl DdlApplier<'_> {
         let Some(at) = self.find(name) else { return Ok(None) };
         // A layout from a later position is that of another table with this name.
         self.check_unused(&self.tables.read[at])?;
-        self.touched.push(name.clone());
+        self.affected_tables.push(name.clone());
         Ok(Some(Arc::make_mut(self.tables).read.remove(at)))
     }
 
@@ -225,7 +226,7 @@ impl DdlApplier<'_> {
     }
 
     fn set_database_charset(&mut self, database: &str, charset: &str) -> OperatorResult<()> {
-        let database = self.folded(database);
+        let database = self.fold_case(database);
         if self.pattern.database.is_match(&database) {
             let charset = match (charset, self.statement.server_collation) {
                 (DEFAULT_CHARSET, Some(collation)) => self.catalog.charset_of_collation(collation)?,
@@ -238,17 +239,17 @@ impl DdlApplier<'_> {
     }
 
     fn drop_database(&mut self, mut words: TokenCursor<'_>) -> OperatorResult<()> {
-        let Some(database) = words.name().map(|name| self.folded(name)) else { return Ok(()) };
+        let Some(database) = words.name().map(|name| self.fold_case(name)) else { return Ok(()) };
         Arc::make_mut(self.tables).database_charsets.remove(&database);
         self.drop(|name| name.database == database)
     }
 
-    /// Takes note of a table under a name that is free.
+    /// Starts tracking a table. Its name must not be tracked yet.
     fn add(&mut self, name: Name, layout: Option<TableLayout>, read: SnapshotProgress) -> OperatorResult<()> {
         if !self.pattern.has(&name.database, &name.table) {
             if let Some(layout) = layout {
                 let others = &mut Arc::make_mut(self.tables).others;
-                others.drain(..(others.len() + 1).saturating_sub(MAX_OTHERS));
+                others.drain(..(others.len() + 1).saturating_sub(MAX_UNCAPTURED_LAYOUTS));
                 others.push((name, layout));
             }
             return Ok(());
@@ -257,11 +258,11 @@ impl DdlApplier<'_> {
             Some(layout) => (layout, None),
             None => match self.catalog.layout(&name)? {
                 Some((layout, at)) => (layout, Some(AssumedLayout { at, is_used: false })),
-                // If it has had rows, they tell.
+                // The table no longer exists. If it had rows, their events trigger a warning.
                 None => return Ok(()),
             },
         };
-        self.touched.push(name.clone());
+        self.affected_tables.push(name.clone());
         Arc::make_mut(self.tables).read.push(Table { name, layout: Arc::new(layout), assumed, read });
         Ok(())
     }
@@ -269,7 +270,7 @@ impl DdlApplier<'_> {
     fn create(&mut self, mut words: TokenCursor<'_>) -> OperatorResult<()> {
         let may_exist = words.take("IF NOT EXISTS");
         let Some(name) = self.name(&mut words) else { return Ok(()) };
-        // MySQL logs the statement even if the table exists. Only of captured names is it known whether they do.
+        // MySQL logs the statement even if the table exists. Existence is tracked only for captured names.
         let is_known_absent = self.pattern.has(&name.database, &name.table)
             && self.find(&name).is_none()
             && !self.tables.uncaptured.contains(&name);
@@ -279,7 +280,7 @@ impl DdlApplier<'_> {
         let mut inner = { words }.enclosed().unwrap_or(words);
         let layout = match inner.take("LIKE") {
             true => self.name(&mut inner).and_then(|model| self.layout(&model)),
-            false => self.resolve(TableLayout::created(words), &name.database)?,
+            false => self.resolve(TableLayout::parse_create_table(words), &name.database)?,
         };
         if self.remove(&name)?.is_some_and(|table| !self.is_ahead(&table)) {
             notice::warn(format_args!("table {name} was replaced: as in Flink, its rows are not retracted"));
@@ -299,13 +300,14 @@ impl DdlApplier<'_> {
         self.warn_of_moved_rows(&name, &clauses, may_delete_rows);
         if let Some(at) = self.find(&name) {
             self.alter_captured(at, &clauses)?;
-            self.touched.push(name.clone());
+            self.affected_tables.push(name.clone());
         } else if let Some(layout) = self.layout(&name) {
             self.remove(&name)?;
             let altered =
                 self.resolve(layout.altered(&clauses, self.statement.syntax.is_mariadb), &name.database)?;
             self.add(name.clone(), altered, SnapshotProgress::All)?;
         }
+
         let new_name = |mut clause: TokenCursor<'_>| {
             if !clause.take("RENAME") || clause.take_any(&["COLUMN", "INDEX", "KEY"]) {
                 return None;
@@ -330,6 +332,7 @@ impl DdlApplier<'_> {
             "IMPORT",
             "DISCARD",
         ];
+
         let moving = clauses.iter().find(|clause| { **clause }.take_any(&MOVING_CLAUSES));
         let partner = moving.copied().and_then(|mut clause| {
             while !clause.take("TABLE") && clause.skip() {}
@@ -342,7 +345,7 @@ impl DdlApplier<'_> {
                     "ALTER TABLE may have added or removed rows of table {name}: as in Flink they are not \
                      captured, because the binlog does not contain them"
                 ));
-                self.touched.push(name);
+                self.affected_tables.push(name);
             }
         }
     }
@@ -363,11 +366,12 @@ impl DdlApplier<'_> {
                 table.name
             ));
         }
+
         let altered = table.layout.altered(clauses, self.statement.syntax.is_mariadb);
         let (layout, assumed) = match self.resolve(altered, &table.name.database)? {
             Some(layout) => (layout, None),
-            // The server's current layout is right unless the columns change again, which `check_unused` detects.
-            // If the table is gone, only rows with column names can be decoded.
+            // The server's current layout is right unless the columns change again, which `check_unused`
+            // detects. If the table is gone, only rows with column names can be decoded.
             None => {
                 let unknown = || (TableLayout::default(), self.statement.at.clone());
                 let (layout, at) = self.catalog.layout(&table.name)?.unwrap_or_else(unknown);
@@ -392,14 +396,16 @@ impl DdlApplier<'_> {
     }
 
     fn rename(&mut self, pairs: Vec<(Name, Name)>) -> OperatorResult<()> {
-        let mut left: Vec<Table> = Vec::new();
+        let mut renamed_away: Vec<Table> = Vec::new();
         for (from, to) in pairs {
             let layout = self.layout(&from);
             let moved = self.remove(&from)?;
-            let original = left.iter().position(|table| table.name == to).map(|at| left.remove(at));
+            let original =
+                renamed_away.iter().position(|table| table.name == to).map(|at| renamed_away.remove(at));
             let ahead = self.remove(&to)?;
             let is_read = self.pattern.has(&to.database, &to.table);
-            // An uncaptured table that replaces a captured one is taken for its copy, and continues its snapshot.
+            // An uncaptured table that replaces a captured one is taken for its copy, and continues its
+            // snapshot.
             let read =
                 moved.as_ref().or(original.as_ref()).or(ahead.as_ref()).map(|table| table.read.clone());
             if original.is_some_and(|table| table.read != SnapshotProgress::Nothing) {
@@ -409,9 +415,12 @@ impl DdlApplier<'_> {
                 self.check_identical_copy(&from, &format!("table {from} was renamed to {to}"))?;
             }
             self.add(to, layout, read.unwrap_or(SnapshotProgress::All))?;
-            left.extend(moved.filter(|_| !is_read));
+            if !is_read {
+                renamed_away.extend(moved);
+            }
         }
-        for Table { name, .. } in left {
+
+        for Table { name, .. } in renamed_away {
             notice::warn(format_args!(
                 "table {name} was renamed, and is no longer captured. Its rows are not retracted"
             ));
@@ -452,15 +461,15 @@ impl DdlApplier<'_> {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use super::super::layout::tests::created;
+    use super::super::layout::tests::parse_create_table;
     use super::*;
 
-    /// Has every table, with one column.
-    pub(in super::super) struct Now;
+    /// A mock catalog in which every table exists and has a single column, `now`.
+    pub(in super::super) struct MockCatalog;
 
-    impl Catalog for Now {
+    impl Catalog for MockCatalog {
         fn layout(&mut self, _: &Name) -> OperatorResult<Option<(TableLayout, Offset)>> {
-            Ok(Some((created("(now int)"), Offset { file: "bin.1".into(), bytes: 1000 })))
+            Ok(Some((parse_create_table("(now int)"), Offset { file: "bin.1".into(), bytes: 1000 })))
         }
 
         fn charset_of_database(&mut self, _: &str) -> OperatorResult<String> {
@@ -493,13 +502,19 @@ pub(super) mod tests {
         }
     }
 
-    fn follow(tables: &mut Arc<Tables>, statements: &str) -> OperatorResult<String> {
+    fn apply(tables: &mut Arc<Tables>, statements: &str) -> OperatorResult<String> {
         for text in statements.split(';') {
             let at = Offset { file: "bin.1".into(), bytes: 100 };
             let statement =
                 &Statement { text, database: "shop", syntax: Syntax::default(), server_collation: None, at };
-            DdlApplier { statement, pattern: &pattern(), tables, catalog: &mut Now, touched: Vec::new() }
-                .follow()?;
+            DdlApplier {
+                statement,
+                pattern: &pattern(),
+                tables,
+                catalog: &mut MockCatalog,
+                affected_tables: Vec::new(),
+            }
+            .apply()?;
         }
         let shown = |table: &Table| {
             let columns: Vec<&str> = table.layout.columns.iter().map(|column| column.name.as_str()).collect();
@@ -509,26 +524,26 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn tables_come_change_and_go() {
+    fn create_alter_rename_and_drop_update_the_captured_tables() {
         let mut tables = Arc::default();
         let made = "CREATE TABLE t (a int); CREATE TABLE other.t (x int); CREATE TABLE IF NOT EXISTS t (z int); \
                     /* by a tool */ alter table `shop`.`t` add b int first; CREATE TABLE t2 LIKE t; CREATE TEMPORARY TABLE t3 (a int)";
-        assert_eq!(follow(&mut tables, made).expect("followed"), "shop.t(b a) All, shop.t2(b a) All");
+        assert_eq!(apply(&mut tables, made).expect("followed"), "shop.t(b a) All, shop.t2(b a) All");
         Arc::make_mut(&mut tables).read[0].read = SnapshotProgress::Nothing;
         let copied = "CREATE TABLE _new LIKE t; ALTER TABLE _new DROP b; RENAME TABLE t TO _old, _new TO t; DROP TABLE _old, t2";
-        assert_eq!(follow(&mut tables, copied).expect("followed"), "shop.t(a) Nothing");
-        let refetched = follow(&mut tables, "ALTER TABLE t DROP b").expect("the server is asked");
+        assert_eq!(apply(&mut tables, copied).expect("followed"), "shop.t(a) Nothing");
+        let refetched = apply(&mut tables, "ALTER TABLE t DROP b").expect("the server is asked");
         assert_eq!(refetched, "shop.t(now) Nothing");
-        assert_eq!(follow(&mut tables, "DROP DATABASE shop").expect("followed"), "");
+        assert_eq!(apply(&mut tables, "DROP DATABASE shop").expect("followed"), "");
     }
 
     #[test]
-    fn a_layout_of_a_later_place_is_not_changed_again_and_must_not_have_been_used() {
+    fn ddl_before_an_assumed_layout_is_skipped_unless_the_layout_was_used() {
         let mut tables = Arc::default();
-        let told = follow(&mut tables, "RENAME TABLE unknown TO t; ALTER TABLE t CHANGE old now int");
-        assert_eq!(told.expect("followed"), "shop.t(now) All");
+        let result = apply(&mut tables, "RENAME TABLE unknown TO t; ALTER TABLE t CHANGE old now int");
+        assert_eq!(result.expect("followed"), "shop.t(now) All");
         Arc::make_mut(&mut tables).read[0].assumed.as_mut().expect("it was asked for").is_used = true;
-        assert!(follow(&mut tables, "ALTER TABLE t ADD INDEX (now)").is_ok());
+        assert!(apply(&mut tables, "ALTER TABLE t ADD INDEX (now)").is_ok());
         for statement in [
             "ALTER TABLE t MODIFY now int FIRST",
             "ALTER TABLE t DROP IF EXISTS gone",
@@ -536,7 +551,7 @@ pub(super) mod tests {
             "CREATE OR REPLACE TABLE t (now int)",
             "RENAME TABLE t TO old",
         ] {
-            let error = follow(&mut tables.clone(), statement).expect_err(statement);
+            let error = apply(&mut tables.clone(), statement).expect_err(statement);
             assert!(error.to_string().contains("were changed at bin.1:100"), "{error}");
         }
     }
@@ -550,29 +565,29 @@ pub(super) mod tests {
             "RENAME TABLE COPY TO t2",
         ] {
             let statements = format!("CREATE TABLE t (a int); CREATE TABLE COPY LIKE t; {swap}");
-            let follow = |copy| follow(&mut Arc::default(), &statements.replace("COPY", copy));
-            assert!(follow("_new").is_ok(), "{swap}");
-            let error = follow("fresh").expect_err(swap).to_string();
+            let apply = |copy| apply(&mut Arc::default(), &statements.replace("COPY", copy));
+            assert!(apply("_new").is_ok(), "{swap}");
+            let error = apply("fresh").expect_err(swap).to_string();
             assert!(error.contains("shop.fresh") && error.contains("identical-copies' = 'fresh'"), "{error}");
         }
     }
 
     #[test]
-    fn a_create_that_may_have_no_effect_defines_no_model() {
+    fn create_if_not_exists_of_an_uncaptured_table_records_no_layout() {
         let statements = "CREATE TABLE IF NOT EXISTS model (old int); CREATE TABLE t LIKE model; \
                           CREATE TABLE IF NOT EXISTS t2 (new int)";
         assert_eq!(
-            follow(&mut Arc::default(), statements).expect("followed"),
+            apply(&mut Arc::default(), statements).expect("followed"),
             "shop.t(now) All, shop.t2(new) All"
         );
     }
 
     #[test]
-    fn a_new_table_has_the_charset_that_its_database_had_then() {
+    fn new_table_inherits_the_database_charset_at_its_binlog_position() {
         let mut tables = Arc::default();
         let statements = "CREATE DATABASE shop CHARSET gbk; CREATE TABLE t (a text); \
                           ALTER DATABASE COLLATE koi8r_bin; CREATE TABLE t2 (a text)";
-        follow(&mut tables, statements).expect("followed");
+        apply(&mut tables, statements).expect("followed");
         assert_eq!(
             tables.read.iter().map(|table| &table.layout.charset).collect::<Vec<_>>(),
             ["gbk", "koi8r"]

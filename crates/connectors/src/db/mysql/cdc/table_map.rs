@@ -7,7 +7,7 @@
 use streamkeeper_dataflow::OperatorResult;
 
 use super::binlog_values::BinlogColumnType;
-use super::layout::{Column, Kind, TableLayout, text};
+use super::layout::{Column, Kind, TableLayout, text_kind};
 use super::statements::Catalog;
 use crate::db::mysql::client::Reader;
 
@@ -41,7 +41,8 @@ pub(super) struct LoggedColumn<'a> {
     labels: Option<Vec<&'a [u8]>>,
 }
 
-/// Decodes the part of a table map event after the table's name. `None`: it is malformed, or a type is unknown.
+/// Decodes the part of a table map event after the table's name. `None`: it is malformed, or a type is
+/// unknown.
 pub(super) fn columns(mut body: Reader<'_>, is_mariadb: bool) -> Option<Vec<LoggedColumn<'_>>> {
     let (codes, mut details) = (body.text()?, Reader(body.text()?));
     let column = |code: &u8| {
@@ -80,6 +81,7 @@ fn read_field<'a>(
         read_signedness(value.0, columns);
         return Some(());
     }
+
     // Each field lists the columns of certain types.
     let is_listed = |column: &&mut LoggedColumn<'a>| match field {
         DEFAULT_CHARSET | COLUMN_CHARSET => column.is_string() && (is_mariadb || column.code != GEOMETRY),
@@ -97,6 +99,7 @@ fn read_field<'a>(
         }
         return Some(());
     }
+
     for column in listed {
         match field {
             COLUMN_NAME => column.name = Some(value.text()?),
@@ -132,7 +135,7 @@ impl LoggedColumn<'_> {
 
     /// Whether this can be a column of the tracked kind.
     fn fits(&self, kind: &Kind) -> bool {
-        let is_unsigned = self.is_unsigned.filter(|_| !self.is_sign_ambiguous);
+        let is_unsigned = if self.is_sign_ambiguous { None } else { self.is_unsigned };
         match kind {
             Kind::Other(_) => true,
             Kind::Signed if is_unsigned == Some(true) => false,
@@ -140,7 +143,7 @@ impl LoggedColumn<'_> {
             Kind::Enum(_) => self.code == ENUM,
             Kind::Set(_) => self.code == SET,
             Kind::Geometry => self.code == GEOMETRY,
-            _ => self.stored.is_of(kind) && self.code != GEOMETRY,
+            _ => self.stored.can_store(kind) && self.code != GEOMETRY,
         }
     }
 
@@ -166,9 +169,9 @@ impl LoggedColumn<'_> {
             _ if self.code == GEOMETRY => Some(Kind::Geometry),
             // MariaDB logs these types as BINARY.
             (_, Some(Kind::Uuid | Kind::Inet4 | Kind::Inet6 | Kind::Other(_))) => {
-                charset.filter(|charset| charset != "binary").as_deref().map(text)
+                charset.filter(|charset| charset != "binary").as_deref().map(text_kind)
             }
-            _ => charset.as_deref().map(text),
+            _ => charset.as_deref().map(text_kind),
         };
         Ok(stated.or_else(|| tracked.cloned()).unwrap_or_else(|| Kind::Other(format!("code {}", self.code))))
     }
@@ -177,9 +180,9 @@ impl LoggedColumn<'_> {
     fn choice(&self, charset: Option<&str>, catalog: &mut dyn Catalog) -> OperatorResult<Option<Kind>> {
         let (Some(labels), Some(charset)) = (&self.labels, charset) else { return Ok(None) };
         let Some(charset) = catalog.charset(charset)? else { return Ok(None) };
-        let mut room = Vec::new();
+        let mut scratch = Vec::new();
         let labels =
-            labels.iter().map(|label| String::from_utf8_lossy(charset.decode(label, &mut room)).into());
+            labels.iter().map(|label| String::from_utf8_lossy(charset.decode(label, &mut scratch)).into());
         Ok(Some(if self.code == ENUM { Kind::Enum(labels.collect()) } else { Kind::Set(labels.collect()) }))
     }
 }
@@ -197,7 +200,8 @@ pub(super) fn fits(logged: &[LoggedColumn<'_>], layout: &TableLayout, is_mariadb
         && logged.iter().zip(&layout.columns).all(|(column, tracked)| column.fits(&tracked.kind))
 }
 
-/// The layout of the logged rows. Unless the columns [have names](has_names), they must [fit](fits) `tracked`.
+/// The layout of the logged rows. Unless the columns [have names](has_names), they must [fit](fits)
+/// `tracked`.
 pub(super) fn layout(
     logged: &[LoggedColumn<'_>],
     tracked: &TableLayout,
@@ -218,8 +222,8 @@ pub(super) fn layout(
 
 #[cfg(test)]
 mod tests {
-    use super::super::layout::tests::{created, shown};
-    use super::super::statements::tests::Now;
+    use super::super::layout::tests::{describe_layout, parse_create_table};
+    use super::super::statements::tests::MockCatalog;
     use super::*;
 
     /// An unsigned INT, a signed BIGINT and an ENUM, with the bitmap of nullable columns.
@@ -231,18 +235,19 @@ mod tests {
         let logged = columns(Reader(&event), false).expect("well-formed");
         assert!(has_names(&logged));
         let layout =
-            layout(&logged, &created("(a int unsigned, e enum('old'))"), &mut Now).expect("a layout");
-        assert_eq!(shown(&layout), "b Unsigned, a Signed, e Enum(['x', 'y'])");
+            layout(&logged, &parse_create_table("(a int unsigned, e enum('old'))"), &mut MockCatalog)
+                .expect("a layout");
+        assert_eq!(describe_layout(&layout), "b Unsigned, a Signed, e Enum(['x', 'y'])");
     }
 
     #[test]
     fn a_tracked_layout_must_agree_with_the_event() {
         let logged = columns(Reader(TYPES), false).expect("well-formed");
-        assert!(fits(&logged, &created("(b int unsigned, a bigint, e enum('x'))"), false));
-        assert!(!fits(&logged, &created("(a bigint, b int unsigned, e enum('x'))"), false));
-        assert!(!fits(&logged, &created("(b int unsigned, a bigint, e set('x'))"), false));
+        assert!(fits(&logged, &parse_create_table("(b int unsigned, a bigint, e enum('x'))"), false));
+        assert!(!fits(&logged, &parse_create_table("(a bigint, b int unsigned, e enum('x'))"), false));
+        assert!(!fits(&logged, &parse_create_table("(b int unsigned, a bigint, e set('x'))"), false));
         // MySQL's hidden BIGINT is the first column, not the last.
-        let one = created("(a int unsigned)");
+        let one = parse_create_table("(a int unsigned)");
         assert!(fits(&logged[..2], &one, true) && !fits(&logged[..2], &one, false));
     }
 }

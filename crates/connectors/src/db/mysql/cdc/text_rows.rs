@@ -20,7 +20,7 @@ impl TextRows {
         self.bytes.len() + size_of_val(&self.values[..])
     }
 
-    /// All of it as one row.
+    /// Views the whole buffer as a single row.
     pub(super) fn row(&self) -> Row<'_> {
         Row { bytes: &self.bytes, values: &self.values }
     }
@@ -37,7 +37,7 @@ pub(super) struct Row<'a> {
 }
 
 impl<'a> Row<'a> {
-    /// The values from this one on.
+    /// The values from index `first` onward.
     pub(super) fn values(self, first: usize) -> impl Iterator<Item = Option<&'a [u8]>> {
         self.values[first..].iter().map(|value| value.clone().map(|range| &self.bytes[range]))
     }

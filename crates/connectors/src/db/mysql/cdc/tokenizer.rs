@@ -5,7 +5,7 @@
 pub(super) enum Token {
     /// A keyword, a number, or a name without quotes.
     Word(String),
-    /// A name or a text in quotes. Which of them, its place tells.
+    /// A quoted identifier or string. Only the context distinguishes the two.
     Quoted(String),
     Sign(char),
 }
@@ -29,16 +29,18 @@ impl Syntax {
     }
 }
 
-/// The first `most` tokens of a statement.
-pub(super) fn tokens(statement: &str, syntax: Syntax, most: usize) -> Vec<Token> {
+/// The first `limit` tokens of a statement.
+pub(super) fn tokens(statement: &str, syntax: Syntax, limit: usize) -> Vec<Token> {
     let is_letter = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '$') || !c.is_ascii();
     let (mut tokens, mut rest) = (Vec::new(), statement);
-    while let Some(first) = rest.chars().next().filter(|_| tokens.len() < most) {
-        let behind = &rest[first.len_utf8()..];
+    while tokens.len() < limit
+        && let Some(first) = rest.chars().next()
+    {
+        let after = &rest[first.len_utf8()..];
         let is_dashes = rest.strip_prefix("--").is_some_and(|text| !text.starts_with(|c: char| c > ' '));
-        let for_mariadb = rest.strip_prefix("/*M!").filter(|_| syntax.is_mariadb);
+        let for_mariadb = if syntax.is_mariadb { rest.strip_prefix("/*M!") } else { None };
         rest = if let Some(code) = rest.strip_prefix("/*!").or(for_mariadb) {
-            // The server has run it: what it has left out is a plain comment in the log.
+            // The server executed this conditional comment. One that it skipped is logged as a plain comment.
             code.trim_start_matches(|c: char| c.is_ascii_digit())
         } else if let Some(comment) = rest.strip_prefix("/*") {
             comment.split_once("*/").map_or("", |(_, rest)| rest)
@@ -47,7 +49,7 @@ pub(super) fn tokens(statement: &str, syntax: Syntax, most: usize) -> Vec<Token>
         } else if first == '#' || is_dashes {
             rest.split_once('\n').map_or("", |(_, rest)| rest)
         } else if matches!(first, '`' | '\'' | '"') {
-            let (text, rest) = quoted(behind, first, syntax.has_escapes(first));
+            let (text, rest) = read_quoted(after, first, syntax.has_escapes(first));
             tokens.push(Token::Quoted(text));
             rest
         } else if is_letter(first) {
@@ -56,35 +58,35 @@ pub(super) fn tokens(statement: &str, syntax: Syntax, most: usize) -> Vec<Token>
             rest
         } else {
             tokens.extend((first > ' ').then_some(Token::Sign(first)));
-            behind
+            after
         };
     }
     tokens
 }
 
-/// What stands before the closing quote, and what behind it.
-fn quoted(text: &str, quote: char, has_escapes: bool) -> (String, &str) {
-    let (mut found, mut chars) = (String::new(), text.chars());
+/// Returns the unescaped text up to the closing quote, and the rest after it.
+fn read_quoted(text: &str, quote: char, has_escapes: bool) -> (String, &str) {
+    let (mut unescaped, mut chars) = (String::new(), text.chars());
     while let Some(c) = chars.next() {
         if c == quote && !chars.as_str().starts_with(quote) {
             break;
         }
         if c != quote && (c != '\\' || !has_escapes) {
-            found.push(c);
+            unescaped.push(c);
             continue;
         }
         match chars.next() {
-            Some('0') => found.push('\0'),
-            Some('b') => found.push('\u{8}'),
-            Some('n') => found.push('\n'),
-            Some('r') => found.push('\r'),
-            Some('t') => found.push('\t'),
-            Some('Z') => found.push('\u{1a}'),
-            Some(wildcard @ ('%' | '_')) => found.extend(['\\', wildcard]),
-            other => found.extend(other),
+            Some('0') => unescaped.push('\0'),
+            Some('b') => unescaped.push('\u{8}'),
+            Some('n') => unescaped.push('\n'),
+            Some('r') => unescaped.push('\r'),
+            Some('t') => unescaped.push('\t'),
+            Some('Z') => unescaped.push('\u{1a}'),
+            Some(wildcard @ ('%' | '_')) => unescaped.extend(['\\', wildcard]),
+            other => unescaped.extend(other),
         }
     }
-    (found, chars.as_str())
+    (unescaped, chars.as_str())
 }
 
 /// A cursor over tokens.
@@ -92,12 +94,12 @@ fn quoted(text: &str, quote: char, has_escapes: bool) -> (String, &str) {
 pub(super) struct TokenCursor<'a>(pub(super) &'a [Token]);
 
 impl<'a> TokenCursor<'a> {
-    /// Takes these keywords, which are separated by spaces, if they all come next.
+    /// Consumes these space-separated keywords if they all come next.
     pub(super) fn take(&mut self, keywords: &str) -> bool {
         let mut rest = self.0;
         for keyword in keywords.split(' ') {
             match rest {
-                [Token::Word(word), behind @ ..] if word.eq_ignore_ascii_case(keyword) => rest = behind,
+                [Token::Word(word), after @ ..] if word.eq_ignore_ascii_case(keyword) => rest = after,
                 _ => return false,
             }
         }
@@ -105,18 +107,18 @@ impl<'a> TokenCursor<'a> {
         true
     }
 
-    /// Takes the first of these that comes next.
+    /// Consumes the first of these keyword sequences that matches.
     pub(super) fn take_any(&mut self, choices: &[&str]) -> bool {
         choices.iter().any(|keywords| self.take(keywords))
     }
 
     pub(super) fn take_sign(&mut self, sign: char) -> bool {
-        let is_there = self.0.first() == Some(&Token::Sign(sign));
-        self.0 = &self.0[usize::from(is_there)..];
-        is_there
+        let is_next = self.0.first() == Some(&Token::Sign(sign));
+        self.0 = &self.0[usize::from(is_next)..];
+        is_next
     }
 
-    /// Takes a word or what is in quotes.
+    /// Consumes a word or a quoted token.
     pub(super) fn name(&mut self) -> Option<&'a str> {
         let [Token::Word(name) | Token::Quoted(name), rest @ ..] = self.0 else { return None };
         self.0 = rest;
@@ -133,7 +135,7 @@ impl<'a> TokenCursor<'a> {
         Some(name)
     }
 
-    /// Takes parentheses, and gives what is in them.
+    /// Consumes a parenthesized group, and returns its contents.
     pub(super) fn enclosed(&mut self) -> Option<Self> {
         if self.0.first() != Some(&Token::Sign('(')) {
             return None;
@@ -149,12 +151,12 @@ impl<'a> TokenCursor<'a> {
         Some(Self(inner))
     }
 
-    /// Takes a token, or parentheses with all that is in them. False: there is nothing left.
+    /// Skips one token or parenthesized group. Returns false at the end.
     pub(super) fn skip(&mut self) -> bool {
         self.enclosed().is_some() || self.0.split_off_first().is_some()
     }
 
-    /// What is between commas that are not in parentheses.
+    /// Splits the tokens at commas outside parentheses.
     pub(super) fn list(mut self) -> Vec<Self> {
         let (mut items, mut begin) = (Vec::new(), self.0);
         loop {

@@ -1,8 +1,8 @@
 //! Splits the binlog into transactions, and yields the events of the committed ones.
 //!
 //! The binlog also contains uncommitted changes: a transaction cut off by a crash, XA transactions that are
-//! rolled back later, and changes after a savepoint. So events are buffered in a [`Spool`] until their transaction
-//! ends. Invariant: `at` is the position before the transaction whose events are being yielded.
+//! rolled back later, and changes after a savepoint. So events are buffered in a [`Spool`] until their
+//! transaction ends. Invariant: `at` is the position before the transaction whose events are being yielded.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,10 +18,12 @@ use super::progress::BinlogPosition;
 use super::spool::Spool;
 use super::statements::Pattern;
 
-/// Maximum total size of the prepared XA transactions in a checkpoint. Others are read again when they commit.
+/// Maximum total size of the prepared XA transactions in a checkpoint. Others are read again when they
+/// commit.
 const MAX_PREPARED_BYTES: usize = 16 << 20;
 
-/// Stands for the events of such a transaction. Earlier releases would skip it if it were absent, but reject this.
+/// Stands for the events of such a transaction. Earlier releases would skip it if it were absent, but reject
+/// this.
 const NOT_STORED: &str = "not stored!";
 
 pub(super) struct Transactions {
@@ -38,9 +40,9 @@ pub(super) struct Transactions {
 #[derive(Default)]
 struct OpenTransaction {
     gtid: Option<Gtid>,
-    /// It ends with its first statement.
+    /// Whether the transaction ends with its first statement.
     is_single: bool,
-    /// It precedes the start timestamp, or has no effect.
+    /// Whether the transaction precedes the start timestamp, or has no effect.
     is_skipped: bool,
     has_rows: bool,
     /// [`Step::Begin`] was yielded.
@@ -89,7 +91,7 @@ impl Transactions {
 
     /// Takes the server's next event. [`Transactions::next`] must have nothing left to yield.
     pub(super) fn take(&mut self, bytes: &[u8]) -> OperatorResult<()> {
-        let bytes = events::checked(bytes, &mut self.has_checksums).map_err(|e| self.malformed(e))?;
+        let bytes = events::strip_checksum(bytes, &mut self.has_checksums).map_err(|e| self.malformed(e))?;
         let inflated = inflate_event(bytes).map_err(|e| self.malformed(e))?;
         let bytes = inflated.as_deref().unwrap_or(bytes);
         let event = events::decode(bytes).map_err(|e| self.malformed(e))?;
@@ -111,8 +113,10 @@ impl Transactions {
                 self.discard();
                 self.at.offset = Offset { file: String::from_utf8_lossy(file).into_owned(), bytes: offset };
             }
-            Body::Heartbeat(Some(offset)) if self.open.is_none() => self.pass(offset),
-            Body::Format | Body::Heartbeat(_) | Body::Other if self.open.is_none() => self.pass(end.into()),
+            Body::Heartbeat(Some(offset)) if self.open.is_none() => self.advance_to(offset),
+            Body::Format | Body::Heartbeat(_) | Body::Other if self.open.is_none() => {
+                self.advance_to(end.into())
+            }
             Body::Format | Body::Heartbeat(_) | Body::Other => {}
             Body::Payload(_) => return Err(self.malformed("a compressed transaction contains another")),
             Body::Begin { gtid, is_single, is_void } => {
@@ -151,14 +155,15 @@ impl Transactions {
         Ok(())
     }
 
-    fn pass(&mut self, offset: u64) {
+    fn advance_to(&mut self, offset: u64) {
         self.at.offset.bytes = self.at.offset.bytes.max(offset);
     }
 
-    /// The transaction of an event with this timestamp. If reading began at an offset, its first event may be missing.
+    /// The transaction of an event with this timestamp. If reading began at an offset, its first event may be
+    /// missing.
     fn open(&mut self, time: u32) -> &mut OpenTransaction {
         self.open.get_or_insert_with(|| {
-            // The binlog has whole seconds.
+            // Binlog timestamps have a precision of seconds.
             self.at.not_before.take_if(|millis| i64::from(time) >= *millis / 1000);
             OpenTransaction {
                 is_single: true,
@@ -233,7 +238,7 @@ impl Transactions {
     pub(super) fn unresolved_commit(&self) -> Option<(String, Offset)> {
         let open = self.open.as_ref()?;
         let (Some(XaPhase::Unresolved(xid)), Some(end)) = (&open.xa, open.end) else { return None };
-        Some((xid.clone(), Offset { file: self.at.offset.file.clone(), bytes: self.widen(end) }))
+        Some((xid.clone(), Offset { file: self.at.offset.file.clone(), bytes: self.widen_offset(end) }))
     }
 
     pub(super) fn resolve_commit(&mut self, events: Spool) {
@@ -246,17 +251,18 @@ impl Transactions {
     }
 
     /// Events state their end offset in 32 bits, but a transaction can make a file longer than that.
-    fn widen(&self, end: u32) -> u64 {
+    fn widen_offset(&self, end: u32) -> u64 {
         self.at.offset.bytes.saturating_add(u64::from(end.wrapping_sub(self.at.offset.bytes as u32)))
     }
 
-    /// Skips a transaction that has ended, instead of yielding it. Returns its events if it has prepared `xid`.
+    /// Skips a transaction that has ended, instead of yielding it. Returns its events if it has prepared
+    /// `xid`.
     pub(super) fn skip_unless_prepared(&mut self, xid: &str) -> Option<Spool> {
         let open = self.open.as_ref()?;
         let end = open.end?;
         let is_wanted = matches!(&open.xa, Some(XaPhase::Prepared(prepared)) if prepared == xid);
         let events = is_wanted.then(|| std::mem::replace(&mut self.spool, Spool::new(self.memory.clone())));
-        self.at.offset.bytes = self.widen(end);
+        self.at.offset.bytes = self.widen_offset(end);
         self.discard();
         events
     }
@@ -268,6 +274,7 @@ impl Transactions {
         if let Some(XaPhase::Unresolved(xid)) = &open.xa {
             return Err(malformed(&self.at.offset, format_args!("XA COMMIT {xid} has no XA PREPARE")));
         }
+
         let is_prepared = matches!(open.xa, Some(XaPhase::Prepared(_)));
         if !std::mem::replace(&mut open.is_announced, true) {
             return Ok(Some(Step::Begin {
@@ -279,6 +286,7 @@ impl Transactions {
             let event = events::decode(self.spool.next()?).map_err(|e| malformed(&self.at.offset, e))?;
             return Ok(Some(Step::Event(event, &self.at.offset.file)));
         }
+
         let OpenTransaction { gtid, xa, is_skipped, .. } = std::mem::take(open);
         if let Some(XaPhase::Prepared(xid) | XaPhase::Decided(xid)) = xa {
             self.at.prepared.retain(|(prepared, _)| *prepared != xid);
@@ -286,7 +294,7 @@ impl Transactions {
                 self.store_prepared(xid);
             }
         }
-        self.at.offset.bytes = self.widen(end);
+        self.at.offset.bytes = self.widen_offset(end);
         if self.at.gtids.take_if(|gtids| !gtid.is_some_and(|gtid| gtids.add(gtid))).is_some() {
             notice::warn(format_args!(
                 "the transaction before {} has no GTID: from now on the job resumes by file offset, and cannot \
@@ -318,8 +326,9 @@ pub(super) mod tests {
     use super::super::statements::tests::pattern;
     use super::*;
 
-    /// Events of MariaDB by short words: `{` and `}` around a transaction, `[` before a single statement, `t` for a table that is read and `o` for
-    /// another, `+1` for a row that is inserted into it and `-1` for one that is deleted, `xa` for the end of one that is prepared. All else is a statement.
+    /// Builds MariaDB events from a shorthand. `{` and `}` enclose a transaction, and `[` precedes a single
+    /// statement. `t` maps a captured table and `o` another one. `+1` inserts a row and `-1` deletes one.
+    /// `xa` prepares an XA transaction. Anything else is a statement.
     pub(in super::super) fn log(words: &str) -> Vec<Vec<u8>> {
         let (mut number, mut table) = (0u64, 0);
         let event = |(at, word): (usize, &str)| {
@@ -354,7 +363,7 @@ pub(super) mod tests {
     }
 
     /// The values of the committed rows.
-    fn given(transactions: &mut Transactions, words: &str) -> Result<Vec<u8>, String> {
+    fn committed_values(transactions: &mut Transactions, words: &str) -> Result<Vec<u8>, String> {
         yielded(transactions, &log(words))
     }
 
@@ -380,7 +389,7 @@ pub(super) mod tests {
         let rows = "+1|".repeat(50);
         let words = format!("{{|t|+2|SAVEPOINT a|{rows}ROLLBACK TO a|+3|}}|{{|t|{rows}{{|t|{rows}}}");
         assert_eq!(
-            given(&mut reader(BinlogPosition::default()), &words),
+            committed_values(&mut reader(BinlogPosition::default()), &words),
             Ok([&[2, 3][..], &[1; 50]].concat())
         );
     }
@@ -389,9 +398,11 @@ pub(super) mod tests {
     fn an_xa_transaction_that_is_not_in_the_checkpoint_is_found_in_the_binlog() {
         let words = format!("{{|t|+9|XA END 'a'|xa|[|XA COMMIT 'a'|{{|t|{}XA END 'a'|xa", "+1|".repeat(50));
         let mut main = reader(BinlogPosition::default());
-        assert_eq!(given(&mut main, &words), Ok(vec![9]));
+        assert_eq!(committed_values(&mut main, &words), Ok(vec![9]));
         assert!(matches!(&main.at.prepared[..], [(_, events)] if events == NOT_STORED));
-        assert!(given(&mut main, "[|XA COMMIT 'a'").is_err_and(|e| e.contains("has no XA PREPARE")));
+        assert!(
+            committed_values(&mut main, "[|XA COMMIT 'a'").is_err_and(|e| e.contains("has no XA PREPARE"))
+        );
         let (mut search, mut found) = (reader(BinlogPosition::default()), None);
         for event in log(&words) {
             search.take(&event).expect("well-formed");
@@ -422,28 +433,34 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn only_what_was_committed_is_given() {
-        let mut log = reader(BinlogPosition { gtids: Gtids::of_mariadb(""), ..BinlogPosition::default() });
+    fn only_committed_rows_are_yielded() {
+        let mut log = reader(BinlogPosition { gtids: Gtids::parse_mariadb(""), ..BinlogPosition::default() });
         let words =
             "{|t|+1|o|+9|}|{|t|+2|{|t|+3|ROLLBACK|{|t|+4|SAVEPOINT `a`|+5|ROLLBACK TO `a`|+6|COMMIT|{|t|+7";
-        assert_eq!(given(&mut log, words), Ok(vec![1, 4, 6]));
-        assert_eq!((log.at.offset.bytes, log.at.gtids), (2100, Gtids::of_mariadb("0-1-4")));
+        assert_eq!(committed_values(&mut log, words), Ok(vec![1, 4, 6]));
+        assert_eq!((log.at.offset.bytes, log.at.gtids), (2100, Gtids::parse_mariadb("0-1-4")));
     }
 
     #[test]
-    fn an_xa_transaction_waits_in_the_checkpoint_for_its_decision() {
+    fn prepared_xa_transaction_is_checkpointed_until_commit_or_rollback() {
         let mut log = reader(BinlogPosition::default());
-        assert_eq!(given(&mut log, "{|t|+1|XA END 'a'|xa|{|t|+2|XA END 'b'|xa|{|t|+3|}"), Ok(vec![3]));
+        assert_eq!(
+            committed_values(&mut log, "{|t|+1|XA END 'a'|xa|{|t|+2|XA END 'b'|xa|{|t|+3|}"),
+            Ok(vec![3])
+        );
         let mut log = reader(log.at);
-        assert_eq!(given(&mut log, "[|XA ROLLBACK 'a'|[|XA COMMIT 'b'"), Ok(vec![2]));
+        assert_eq!(committed_values(&mut log, "[|XA ROLLBACK 'a'|[|XA COMMIT 'b'"), Ok(vec![2]));
         assert_eq!(log.at.prepared, []);
     }
 
     #[test]
-    fn reading_begins_at_a_time_and_not_within_a_transaction() {
+    fn start_timestamp_skips_whole_transactions_and_start_inside_one_fails() {
         let mut log = reader(BinlogPosition { not_before: Some(2500), ..BinlogPosition::default() });
-        assert_eq!(given(&mut log, "{|t|+1|}|{|t|+2|}"), Ok(vec![2]));
-        assert!(given(&mut reader(BinlogPosition::default()), "+1|}").is_err_and(|e| e.contains("middle")));
+        assert_eq!(committed_values(&mut log, "{|t|+1|}|{|t|+2|}"), Ok(vec![2]));
+        assert!(
+            committed_values(&mut reader(BinlogPosition::default()), "+1|}")
+                .is_err_and(|e| e.contains("middle"))
+        );
     }
 
     #[test]

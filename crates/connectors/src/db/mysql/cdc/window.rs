@@ -1,4 +1,5 @@
-//! Reconciles a snapshot chunk with the changes made while it is read. Does I/O only through [`KeyComparator`].
+//! Reconciles a snapshot chunk with the changes made while it is read. Does I/O only through
+//! [`KeyComparator`].
 //!
 //! A change to a row that was already emitted is emitted. For other rows, the latest version is buffered and
 //! replaces the query's result. So the chunk reflects the end of the window, whenever the query ran within
@@ -17,13 +18,13 @@ const MAX_BYTES: usize = 64 << 20;
 
 /// Compares keys on the server, because only the server knows the order of its collations.
 pub(super) trait KeyComparator {
-    /// For each key, whether it is `last` or comes before it. All are constants, separated by commas.
-    fn are_up_to(&mut self, keys: &[String], last: &str) -> OperatorResult<Vec<bool>>;
+    /// Returns for each key whether it is at most `last`. A key is a comma-separated list of SQL literals.
+    fn are_at_most(&mut self, keys: &[String], last: &str) -> OperatorResult<Vec<bool>>;
 }
 
 /// The before or after image of a change, buffered until it is known whether to emit it.
 pub(super) struct Change {
-    pub(super) reading: Arc<TableProjection>,
+    pub(super) projection: Arc<TableProjection>,
     pub(super) row: TextRows,
     pub(super) kind: i8,
     pub(super) is_new: bool,
@@ -32,96 +33,101 @@ pub(super) struct Change {
 
 #[derive(Default)]
 pub(super) struct ChunkWindow {
-    undecided: Vec<Change>,
-    /// The last change of each row that was not told, by its key.
-    ahead: HashMap<Vec<u8>, Change>,
+    unresolved: Vec<Change>,
+    /// The latest change of each row that the snapshot has not emitted yet, by key.
+    ahead_of_snapshot: HashMap<Vec<u8>, Change>,
     bytes: usize,
-    /// A query within it is of no use.
-    pub(super) is_spoiled: bool,
-    /// The table that is to be read whole. Without a key no change can be put into what a query has seen, so each spoils it.
-    pub(super) of_whole: Option<usize>,
+    /// Whether a query that ran within this window must be repeated.
+    pub(super) is_invalidated: bool,
+    /// The keyless table that is being read. Its changes cannot be merged into a query's result, so each of
+    /// them invalidates the window.
+    pub(super) keyless_table: Option<usize>,
 }
 
-/// What tells a row from all others.
-fn identify(reading: &TableProjection, row: Row<'_>, key: &mut Vec<u8>) {
+/// Encodes a row's key into `key`.
+fn encode_key(projection: &TableProjection, row: Row<'_>, key: &mut Vec<u8>) {
     key.clear();
-    for text in reading.key_of(row) {
+    for text in projection.key_of(row) {
         key.extend(text.len().to_le_bytes());
         key.extend_from_slice(text);
     }
 }
 
-/// For each change, whether its row is the one with the key `last` or comes before it.
-fn are_up_to<'a>(
+/// Returns for each change whether its key is at most `last`.
+fn are_at_most<'a>(
     changes: &[Change],
     last: impl Iterator<Item = &'a [u8]>,
     server: &mut dyn KeyComparator,
 ) -> OperatorResult<Vec<bool>> {
-    let Some(Change { reading, .. }) = changes.last() else { return Ok(Vec::new()) };
-    let key = |change: &Change| change.reading.literals(change.reading.key_of(change.row.row())).join(", ");
-    server.are_up_to(&changes.iter().map(key).collect::<Vec<_>>(), &reading.literals(last).join(", "))
+    let Some(Change { projection, .. }) = changes.last() else { return Ok(Vec::new()) };
+    let key =
+        |change: &Change| change.projection.literals(change.projection.key_of(change.row.row())).join(", ");
+    server.are_at_most(&changes.iter().map(key).collect::<Vec<_>>(), &projection.literals(last).join(", "))
 }
 
 impl ChunkWindow {
     pub(super) fn add(&mut self, change: Change) {
         self.bytes += change.row.num_bytes();
-        self.undecided.push(change);
+        self.unresolved.push(change);
     }
 
-    /// Whether it is time to [decide](ChunkWindow::decide).
+    /// Whether the buffered changes should be [resolved](ChunkWindow::resolve_changes) now.
     pub(super) fn is_full(&self) -> bool {
-        self.undecided.len() >= 4096 || self.bytes > MAX_BYTES
+        self.unresolved.len() >= 4096 || self.bytes > MAX_BYTES
     }
 
-    /// Gives each change that was added, and whether its row was told, as those up to the key `last` were.
-    pub(super) fn decide(
+    /// Passes each buffered change to `take`, with whether the snapshot has emitted its row, that is, whether
+    /// its key is at most `last`.
+    pub(super) fn resolve_changes(
         &mut self,
         last: &[Vec<u8>],
         server: &mut dyn KeyComparator,
         mut take: impl FnMut(&Change, bool) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
-        let changes = std::mem::take(&mut self.undecided);
-        let are_told = match last {
+        let changes = std::mem::take(&mut self.unresolved);
+        let are_emitted = match last {
             [] => vec![false; changes.len()],
-            last => are_up_to(&changes, last.iter().map(Vec::as_slice), server)?,
+            last => are_at_most(&changes, last.iter().map(Vec::as_slice), server)?,
         };
-        for (change, is_told) in changes.into_iter().zip(are_told) {
-            take(&change, is_told)?;
-            let gone = if is_told {
+        for (change, is_emitted) in changes.into_iter().zip(are_emitted) {
+            take(&change, is_emitted)?;
+            let freed_bytes = if is_emitted {
                 Some(change.row.num_bytes())
             } else {
                 let mut key = Vec::new();
-                identify(&change.reading, change.row.row(), &mut key);
-                self.ahead.insert(key, change).map(|change| change.row.num_bytes())
+                encode_key(&change.projection, change.row.row(), &mut key);
+                self.ahead_of_snapshot.insert(key, change).map(|change| change.row.num_bytes())
             };
-            self.bytes -= gone.unwrap_or(0);
+            self.bytes -= freed_bytes.unwrap_or(0);
         }
         if self.bytes > MAX_BYTES {
-            *self = Self { is_spoiled: true, ..Self::default() };
+            *self = Self { is_invalidated: true, ..Self::default() };
         }
         Ok(())
     }
 
-    /// Gives the rows of a chunk as they are at the end of the window, all of whose changes are decided. `is_last`: no row was behind it.
+    /// Passes a chunk's rows to `take`, as of the end of the window. All changes must be resolved. `is_last`
+    /// means that no row follows the chunk.
     pub(super) fn finish(
         self,
-        reading: &TableProjection,
+        projection: &TableProjection,
         (chunk, is_last): (&TextRows, bool),
         server: &mut dyn KeyComparator,
         mut take: impl FnMut(Row<'_>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         let (mut key, mut last) = (Vec::new(), None);
-        for row in chunk.rows(reading.sources.len()) {
-            identify(reading, row, &mut key);
-            if !self.ahead.contains_key(&key) {
+        for row in chunk.rows(projection.source_columns.len()) {
+            encode_key(projection, row, &mut key);
+            if !self.ahead_of_snapshot.contains_key(&key) {
                 take(row)?;
             }
             last = Some(row);
         }
-        let changed: Vec<Change> = self.ahead.into_values().filter(|change| change.is_new).collect();
-        let are_within = match last.filter(|_| !is_last) {
-            Some(last) => are_up_to(&changed, reading.key_of(last), server)?,
-            None => vec![true; changed.len()],
+        let changed: Vec<Change> =
+            self.ahead_of_snapshot.into_values().filter(|change| change.is_new).collect();
+        let are_within = match last {
+            Some(last) if !is_last => are_at_most(&changed, projection.key_of(last), server)?,
+            _ => vec![true; changed.len()],
         };
         changed
             .iter()

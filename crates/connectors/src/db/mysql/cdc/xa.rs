@@ -4,7 +4,7 @@
 use streamkeeper_dataflow::OperatorResult;
 
 use super::binlog_position::Offset;
-use super::follow::{Session, open, unwanted};
+use super::follow::{Session, open, reader_closed};
 use super::progress::BinlogPosition;
 use super::spool::Spool;
 use super::transactions::Transactions;
@@ -33,11 +33,11 @@ impl Session<'_> {
         let start = BinlogPosition { offset: start, ..BinlogPosition::default() };
         let mut stream = open(&self.settings.address, &start).map_err(failed)?;
         let mut log =
-            Transactions::new(start, self.settings.interest.pattern.clone(), self.outlet.memory.clone());
+            Transactions::new(start, self.settings.spec.pattern.clone(), self.sender.memory.clone());
         let mut found = None;
         while log.at.offset.file == file && !log.at.offset.reaches(commit) {
-            if self.outlet.wishes.are_over() {
-                return Err(unwanted());
+            if self.sender.signals.is_closed() {
+                return Err(reader_closed());
             }
             log.take(stream.event().map_err(failed)?)?;
             found = log.skip_unless_prepared(xid).or(found);

@@ -1,7 +1,7 @@
 //! Decides whether a restored job can start to read a column.
 //!
-//! The rows emitted so far count as NULL in that column. This is right unless DDL filled it, or a change that the
-//! job has already passed had a value in it.
+//! The rows emitted so far count as NULL in that column. This is right unless DDL filled it, or a change that
+//! the job has already passed had a value in it.
 
 use std::sync::Arc;
 
@@ -23,13 +23,13 @@ impl Settings {
         stored: &Catalog,
         catalog: &Catalog,
     ) -> OperatorResult<()> {
-        let wanted = || self.interest.wanted.columns.iter().map(|column| &column.name);
+        let projected_names = || self.spec.projection.columns.iter().map(|column| &column.name);
         let has_emitted = table.is_read || table.last.is_some();
         let history = Arc::make_mut(&mut table.columns);
         let leaves: Vec<_> =
             catalog.leaves().filter(|leaf| catalog.streamed_as(leaf) == current.oid).collect();
 
-        let Some(read_before) = history.read.replace(wanted().cloned().collect()) else {
+        let Some(read_before) = history.read.replace(projected_names().cloned().collect()) else {
             for column in leaves.iter().flat_map(|leaf| &leaf.columns) {
                 history.written.insert(column.name.clone());
                 if column.has_default || column.has_missing_value {
@@ -50,17 +50,20 @@ impl Settings {
                 if is_filled {
                     history.filled.insert(column.name.clone());
                 }
-                if before.column(&column.name).is_none() && wanted().all(|name| *name != column.name) {
+                if before.column(&column.name).is_none() && projected_names().all(|name| *name != column.name)
+                {
                     warn_of_unread_column(catalog.root(leaf), &column.name);
                 }
             }
         }
 
-        for name in wanted().filter(|name| !read_before.contains(*name) && current.column(name).is_some()) {
+        for name in
+            projected_names().filter(|name| !read_before.contains(*name) && current.column(name).is_some())
+        {
             let may_have_values = history.filled.contains(name) || history.written.contains(name);
             let has_value = format!("num_nonnulls({}) > 0", quoted(name));
             if has_emitted && may_have_values && self.has_row(connection, current, &has_value)? {
-                self.interest.divergence.report_missed_values(current, name)?;
+                self.spec.divergence.report_missed_values(current, name)?;
             }
         }
         history.written.extend(read_before);

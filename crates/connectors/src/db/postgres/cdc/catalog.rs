@@ -1,5 +1,5 @@
-//! Reads the definitions of the publication and the tables. The WAL has no DDL, so checkpoints store them, and
-//! `drift` compares them with the current ones.
+//! Reads the definitions of the publication and the tables. The WAL has no DDL, so checkpoints store them,
+//! and `drift` compares them with the current ones.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,7 +9,7 @@ use streamkeeper_dataflow::OperatorResult;
 
 use super::Settings;
 use super::progress::{KeyColumn, Order, Table};
-use super::setup::one;
+use super::setup::first_value;
 use super::visibility::VisibleTransactions;
 use crate::db::cdc::DivergenceMode;
 use crate::db::postgres::client::{Connection, literal, quoted};
@@ -115,7 +115,10 @@ impl Catalog {
 
     /// The OID under which the replication stream has the changes of a table.
     pub(super) fn streamed_as(&self, table: &TableDefinition) -> u32 {
-        table.entries.last().filter(|_| self.is_via_root()).map_or(table.oid, |entry| entry.table)
+        match table.entries.last() {
+            Some(entry) if self.is_via_root() => entry.table,
+            _ => table.oid,
+        }
     }
 
     /// The matched tables that store rows.
@@ -124,7 +127,7 @@ impl Catalog {
     }
 
     /// The matched tables that appear in the replication stream, once they are published.
-    pub(super) fn streamed(&self) -> impl Iterator<Item = &TableDefinition> {
+    pub(super) fn streamed_tables(&self) -> impl Iterator<Item = &TableDefinition> {
         self.tables.iter().filter(|table| {
             let has_changes = !table.is_partitioned || (self.is_via_root() && !table.entries.is_empty());
             table.is_matched && has_changes && self.streamed_as(table) == table.oid
@@ -204,7 +207,7 @@ impl Settings {
         // The query's estimated cost would trigger JIT compilation, which takes far longer than running it.
         let probe = "SELECT to_regclass('pg_publication_namespace'), set_config(name, 'off', false) \
                      FROM pg_settings WHERE name = 'jit'";
-        let published_schemas = match one(&connection.query(probe).map_err(&failed)?) {
+        let published_schemas = match first_value(&connection.query(probe).map_err(&failed)?) {
             Some(_) => "SELECT oid, pnpubid, pnnspid FROM pg_publication_namespace",
             None => "SELECT 0::oid, 0::oid, 0::oid",
         };
@@ -222,14 +225,14 @@ impl Settings {
              SELECT * FROM ({}) AS definitions",
             literal(&self.publication),
             oids.join(","),
-            self.interest.divergence == DivergenceMode::Fail,
+            self.spec.divergence == DivergenceMode::Fail,
             matches("n.nspname", &self.schema),
             matches("c.relname", &self.table),
             include_str!("catalog.sql")
         );
         let rows = connection.query(&query).map_err(&failed)?;
 
-        let catalog = serde_json::from_str(one(&rows).unwrap_or_default())
+        let catalog = serde_json::from_str(first_value(&rows).unwrap_or_default())
             .map_err(|error| self.fatal(format!("cannot parse the table definitions: {error}")))?;
         let visible = rows.first().and_then(|row| VisibleTransactions::parse(row.get(1)?.as_deref()?));
         Ok((catalog, visible.ok_or_else(|| self.fatal("the server returned no transaction snapshot"))?))

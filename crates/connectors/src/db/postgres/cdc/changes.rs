@@ -12,8 +12,11 @@ use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use super::deferred::{DeferredRow, DeferredRows, MAX_DEFERRED_BYTES};
 use super::pgoutput::{Cell, Lsn, Message, Tuple};
 use super::progress::{Progress, Table};
-use super::relations::{Mode, Relations, WalCaptureSpec, no_old_rows, row_text, texts_of, wanted_cells};
-use super::rewind::texts;
+use super::relations::{
+    CapturedRelation, Mode, Relations, WalCaptureSpec, describe_row, for_each_projected_cell,
+    no_old_rows_message, texts_of,
+};
+use super::rewind::row_values;
 use super::snapshot::push_values;
 use crate::db::cdc::{ChangeBatchBuilder, RESNAPSHOT};
 
@@ -21,7 +24,7 @@ use crate::db::cdc::{ChangeBatchBuilder, RESNAPSHOT};
 const EPOCH_MS: i64 = 946_684_800_000;
 
 pub(super) struct Changes {
-    interest: WalCaptureSpec,
+    spec: WalCaptureSpec,
     pub(super) rows: ChangeBatchBuilder,
     pub(super) progress: Progress,
     relations: Relations,
@@ -29,18 +32,18 @@ pub(super) struct Changes {
     deferred: DeferredRows,
 }
 
-/// Fetches the current projected values of the row with the given key (the key of the [`WalCaptureSpec`]); `None`
-/// if the row does not exist.
+/// Fetches the current projected values of the row with the given key (the key of the [`WalCaptureSpec`]);
+/// `None` if the row does not exist.
 pub(super) type Fetch<'a> = dyn FnMut(&Table, &[&[u8]]) -> OperatorResult<Option<Vec<Option<String>>>> + 'a;
 
 struct Transaction {
     commit: Lsn,
-    /// Milliseconds since the epoch.
+    /// The commit time, in epoch milliseconds.
     time: i64,
-    /// How many changes came.
+    /// The number of changes received.
     changes: u64,
-    /// How many of them were told before.
-    told: u64,
+    /// The number of changes that were emitted before a restart.
+    emitted: u64,
     id: u32,
     /// The position after its commit, once that was received.
     end: Option<Lsn>,
@@ -50,7 +53,7 @@ impl Transaction {
     /// Counts a change. Returns false if it was emitted before a restart.
     fn advance(&mut self, progress: &mut Progress) -> bool {
         self.changes += 1;
-        let is_new = self.changes > self.told;
+        let is_new = self.changes > self.emitted;
         if is_new {
             progress.within = Some((self.commit, self.changes));
         }
@@ -58,11 +61,21 @@ impl Transaction {
     }
 }
 
+/// Whether `new` omits a projected value as unchanged, and `old` does not supply it.
+fn has_omitted_values(relation: &CapturedRelation, new: Tuple<'_>, old: Option<Tuple<'_>>) -> bool {
+    let mut is_omitted = false;
+    let result = for_each_projected_cell(relation, new, old, |_, cell| {
+        is_omitted |= cell == Cell::Unchanged;
+        Ok(())
+    });
+    result.is_ok() && is_omitted
+}
+
 impl Changes {
-    pub(super) fn new(interest: WalCaptureSpec, progress: Progress) -> Self {
-        let rows = ChangeBatchBuilder::new(interest.wanted.clone());
+    pub(super) fn new(spec: WalCaptureSpec, progress: Progress) -> Self {
+        let rows = ChangeBatchBuilder::new(spec.projection.clone());
         Self {
-            interest,
+            spec,
             rows,
             progress,
             relations: Relations::new(),
@@ -78,7 +91,7 @@ impl Changes {
 
     /// Whether the next change was emitted before a restart.
     fn is_replaying(&self) -> bool {
-        self.transaction.as_ref().is_some_and(|transaction| transaction.changes < transaction.told)
+        self.transaction.as_ref().is_some_and(|transaction| transaction.changes < transaction.emitted)
     }
 
     /// Whether this stream has passed no change of the relation, and will not skip the next one.
@@ -94,7 +107,7 @@ impl Changes {
     /// Emits up to a batch of deferred rows, and ends the transaction after the last one.
     pub(super) fn commit(&mut self) -> OperatorResult<()> {
         let Some(transaction) = &mut self.transaction else { return Ok(()) };
-        let kind = if self.interest.mode == Mode::All { INSERT } else { UPDATE_AFTER };
+        let kind = if self.spec.mode == Mode::All { INSERT } else { UPDATE_AFTER };
         while let Some(row) = self.deferred.pop() {
             if transaction.advance(&mut self.progress) {
                 let table = &self.progress.tables[row.table];
@@ -106,19 +119,19 @@ impl Changes {
                 return Ok(());
             }
         }
-        self.progress.pass(transaction.end.unwrap_or_default());
+        self.progress.advance_to(transaction.end.unwrap_or_default());
         self.transaction = None;
         Ok(())
     }
 
-    /// Takes a message of the log.
+    /// Processes one replication message.
     pub(super) fn take(&mut self, message: Message<'_>, fetch: &mut Fetch<'_>) -> OperatorResult<()> {
         match message {
             Message::Begin { commit, time, transaction: id } => {
-                let told = self.progress.within.filter(|(within, _)| *within == commit);
-                let told = told.map_or(0, |(_, changes)| changes);
+                let emitted = self.progress.within.filter(|(within, _)| *within == commit);
+                let emitted = emitted.map_or(0, |(_, changes)| changes);
                 let time = time / 1000 + EPOCH_MS;
-                self.transaction = Some(Transaction { commit, time, changes: 0, told, id, end: None });
+                self.transaction = Some(Transaction { commit, time, changes: 0, emitted, id, end: None });
             }
             Message::Commit { end } => {
                 if let Some(transaction) = &mut self.transaction {
@@ -127,23 +140,24 @@ impl Changes {
                 self.commit()?;
             }
             Message::Relation(relation) => {
-                self.interest.describe(&mut self.relations, &relation, &self.progress)?
+                self.spec.describe(&mut self.relations, &relation, &self.progress)?
             }
-            Message::Insert { relation, new } => self.change(relation, None, Some(new), 1, fetch)?,
+            Message::Insert { relation, new } => self.apply_change(relation, None, Some(new), 1, fetch)?,
             Message::Update { relation, old, new } => {
                 self.check_old_row(relation, old)?;
-                self.change(relation, old, Some(new), 0, fetch)?;
+                self.apply_change(relation, old, Some(new), 0, fetch)?;
             }
             Message::Delete { relation, old } => {
                 self.check_old_row(relation, Some(old))?;
-                self.change(relation, Some(old), None, -1, fetch)?;
+                self.apply_change(relation, Some(old), None, -1, fetch)?;
             }
             Message::Truncate { .. } if self.is_replaying() => {}
             Message::Truncate { relations } => {
-                for known in relations.iter().filter_map(|relation| self.relations.get(relation)?.as_ref()) {
-                    let table = &self.progress.tables[known.table];
+                for captured in relations.iter().filter_map(|relation| self.relations.get(relation)?.as_ref())
+                {
+                    let table = &self.progress.tables[captured.table];
                     if table.row_count != Some(0) {
-                        self.interest.divergence.report(format_args!(
+                        self.spec.divergence.report(format_args!(
                             "table {table} was truncated, which unlike DELETE does not retract its rows"
                         ))?;
                     }
@@ -155,17 +169,17 @@ impl Changes {
     }
 
     fn check_old_row(&self, relation: u32, old: Option<Tuple<'_>>) -> OperatorResult<()> {
-        if self.interest.mode == Mode::All
+        if self.spec.mode == Mode::All
             && old.is_none_or(|old| old.is_key)
-            && let Some(Some(known)) = self.relations.get(&relation)
+            && let Some(Some(captured)) = self.relations.get(&relation)
         {
-            let place = format!("table {}", self.progress.tables[known.table]);
-            return Err(OperatorError::fatal(format!("{}. {RESNAPSHOT}", no_old_rows(&place))));
+            let table_label = format!("table {}", self.progress.tables[captured.table]);
+            return Err(OperatorError::fatal(format!("{}. {RESNAPSHOT}", no_old_rows_message(&table_label))));
         }
         Ok(())
     }
 
-    fn change(
+    fn apply_change(
         &mut self,
         relation: u32,
         old: Option<Tuple<'_>>,
@@ -177,83 +191,81 @@ impl Changes {
             return Err(OperatorError::fatal("PostgreSQL's WAL has a change outside of a transaction"));
         };
         let is_new = transaction.advance(&mut self.progress);
-        let Some(Some(known)) = self.relations.get_mut(&relation) else { return Ok(()) };
-        let table = &mut self.progress.tables[known.table];
+        let Some(Some(captured)) = self.relations.get_mut(&relation) else { return Ok(()) };
+        let table = &mut self.progress.tables[captured.table];
         if is_new {
             table.count_rows(added_rows);
         }
         if let Some(new) = new {
             let has_value = |(at, _): &mut (usize, String)| new.cells().nth(*at) != Some(Cell::Null);
-            for (_, name) in known.unwritten.extract_if(.., has_value) {
+            for (_, name) in captured.unwritten.extract_if(.., has_value) {
                 Arc::make_mut(&mut table.columns).written.insert(name);
             }
         }
 
-        let known = &*known;
-        // An update that gives a row another key is the end of one row, and the beginning of another.
-        let is_other = |columns: &[usize]| match (old, new) {
+        let captured = &*captured;
+        // An update that changes the key is emitted as a delete and an insert.
+        let differs_in = |columns: &[usize]| match (old, new) {
             (Some(old), Some(new)) => texts_of(old, columns) != texts_of(new, columns),
             _ => false,
         };
-        let is_moved = is_other(&known.identity) || is_other(&known.key);
+        let is_key_changed = differs_in(&captured.identity) || differs_in(&captured.key);
 
         let is_deferrable =
             table.deferrable_since.is_some_and(|since| since < (transaction.commit, transaction.changes));
-        if is_deferrable && known.has_full_identity && self.interest.wanted.has_kinds {
+        if is_deferrable && captured.has_full_identity && self.spec.projection.has_kinds {
             let row = |tuple| -> OperatorResult<DeferredRow> {
-                let (values, _) = texts(known, tuple, old, self.interest.wanted.columns.len())?;
+                let (values, _) = row_values(captured, tuple, old, self.spec.projection.columns.len())?;
                 Ok(DeferredRow {
-                    table: known.table,
-                    key: table.sorted(&texts_of(tuple, &known.key)),
+                    table: captured.table,
+                    key: table.sort_key(&texts_of(tuple, &captured.key)),
                     values,
                 })
             };
             let was_deferred = old.map(row).transpose()?.is_some_and(|old| self.deferred.remove(&old));
             if self.deferred.is_full() && !was_deferred {
-                self.interest.divergence.report(format_args!(
+                self.spec.divergence.report(format_args!(
                     "a transaction assigns deferrable keys to more than {} GiB of rows of table {table}",
                     MAX_DEFERRED_BYTES >> 30
                 ))?;
-            } else if let Some(new) = new.take_if(|_| old.is_none() || is_moved || was_deferred) {
+            } else if let Some(new) = new.take_if(|_| old.is_none() || is_key_changed || was_deferred) {
                 self.deferred.insert(row(new)?);
             }
             if was_deferred {
                 return Ok(());
             }
         }
+
         if !is_new {
             return Ok(());
         }
 
-        let (before, after) = match (self.interest.mode, old.is_some() && new.is_some() && !is_moved) {
+        let (before, after) = match (self.spec.mode, old.is_some() && new.is_some() && !is_key_changed) {
             (Mode::Upsert, _) => (DELETE, UPDATE_AFTER),
             (Mode::All, true) => (UPDATE_BEFORE, UPDATE_AFTER),
             (Mode::All, false) => (DELETE, INSERT),
         };
-        let table = &self.progress.tables[known.table];
-        // Whoever keeps rows has this one by its old key, perhaps elsewhere, or not at all. What it has now is right, once the rest of the log has come.
-        let is_asked = (is_moved || self.interest.lacks_rows) && self.interest.wanted.marks_unchanged;
-        let lacks = |new: &Tuple<'_>| {
-            let mut lacks = false;
-            let look = wanted_cells(known, *new, old, |_, cell| {
-                lacks |= cell == Cell::Unchanged;
-                Ok(())
-            });
-            look.is_ok() && lacks
+        let table = &self.progress.tables[captured.table];
+        // Downstream state has this row under its old key, possibly in another subtask, or not at all. So
+        // omitted values are fetched from the table. They are correct once the stream has caught up.
+        let fetches_omitted =
+            (is_key_changed || self.spec.skips_snapshot) && self.spec.projection.marks_unchanged;
+        let current_row = match new {
+            Some(new) if fetches_omitted && has_omitted_values(captured, new, old) => {
+                fetch(table, &texts_of(new, &captured.identity))?
+            }
+            _ => None,
         };
-        let now = match new.filter(|new| is_asked && lacks(new)) {
-            Some(new) => fetch(table, &texts_of(new, &known.identity))?,
-            None => None,
-        };
+
         let (rows, time) = (&mut self.rows, transaction.time);
-        let mut tell = |kind, tuple, whole| -> OperatorResult<()> {
-            let pushed = wanted_cells(known, tuple, whole, |column, cell| match cell {
-                Cell::Unchanged if is_asked => {
-                    // Later changes may be in what the table has now.
-                    if !is_moved {
+        let mut emit = |kind, tuple, whole| -> OperatorResult<()> {
+            let pushed = for_each_projected_cell(captured, tuple, whole, |column, cell| match cell {
+                Cell::Unchanged if fetches_omitted => {
+                    // The fetched value may include later changes, so prefer the previous row if it is known.
+                    if !is_key_changed {
                         rows.mark_unchanged(column, true);
                     }
-                    match now.as_ref().and_then(|row| row.get(column)?.as_ref()) {
+                    match current_row.as_ref().and_then(|row| row.get(column)?.as_ref()) {
                         Some(text) => rows.push(column, Cell::Text(text.as_bytes())),
                         None => rows.push_unknown(column),
                     }
@@ -261,26 +273,27 @@ impl Changes {
                 cell => rows.push(column, cell),
             });
             pushed.map_err(|e| {
-                OperatorError::fatal(format!("{}: {e}", row_text(table, &texts_of(tuple, &known.key))))
+                OperatorError::fatal(format!("{}: {e}", describe_row(table, &texts_of(tuple, &captured.key))))
             })?;
             rows.end(kind, time, (&table.schema, &table.name));
             Ok(())
         };
-        let is_told = |_: &Tuple<'_>| self.interest.mode == Mode::All || new.is_none() || is_moved;
-        if let Some(old) = old.filter(is_told) {
-            tell(before, old, None)?;
+
+        let emits_old_row = self.spec.mode == Mode::All || new.is_none() || is_key_changed;
+        if emits_old_row && let Some(old) = old {
+            emit(before, old, None)?;
         }
-        new.map_or(Ok(()), |new| tell(after, new, old))
+        new.map_or(Ok(()), |new| emit(after, new, old))
     }
 
-    /// The server has nothing more to tell of the log before this place.
-    pub(super) fn pass(&mut self, place: Lsn) {
+    /// Advances the progress to `lsn`, before which the server has nothing more to send.
+    pub(super) fn advance_to(&mut self, lsn: Lsn) {
         if self.transaction.is_none() {
-            self.progress.pass(place);
+            self.progress.advance_to(lsn);
         }
     }
 
-    /// The rows collected; `None`: there are none.
+    /// Takes the buffered rows as a batch, if there are any.
     pub(super) fn finish(&mut self) -> OperatorResult<Option<RecordBatch>> {
         if self.rows.len() == 0 { Ok(None) } else { self.rows.finish().map(Some) }
     }
@@ -302,13 +315,13 @@ mod tests {
         let columns = ["id", "v"].map(|name| Field::new(name, DataType::string())).to_vec();
         let table = TableDescriptor { columns, ..TableDescriptor::default() };
         let request = ScanRequest { projection: vec![0, 1], ..ScanRequest::default() };
-        let wanted = CdcProjection::new(&table, &request, Some("shop"), true).expect("both are there");
+        let projection = CdcProjection::new(&table, &request, Some("shop"), true).expect("both are there");
         Changes::new(
             WalCaptureSpec {
                 mode,
-                wanted: Arc::new(wanted),
+                projection: Arc::new(projection),
                 key: vec!["id".into()],
-                lacks_rows: false,
+                skips_snapshot: false,
                 divergence: DivergenceMode::Fail,
             },
             progress,
@@ -322,7 +335,7 @@ mod tests {
         }
     }
 
-    /// The table as it is now.
+    /// Mocks the lookup of a row's current values.
     fn fetch(_: &Table, key: &[&[u8]]) -> OperatorResult<Option<Vec<Option<String>>>> {
         let key = String::from_utf8_lossy(key[0]);
         Ok(Some(vec![Some(key.to_string()), Some(format!("the value of {key}"))]))
@@ -346,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_have_their_kinds_and_the_columns_their_order() {
+    fn changes_get_their_row_kind_and_the_declared_column_order() {
         let (one, two) = ([Some("a"), Some("1")], [Some("b"), Some("1")]);
         let messages =
             log(9, 100, &[insert(3, &one), update(3, Some(&one), &two), delete(3, &two), insert(8, &one)]);
@@ -362,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_of_which_a_part_was_told_goes_on_behind_it() {
+    fn partly_emitted_transaction_resumes_after_the_emitted_changes() {
         let rows = ["1", "2", "3"].map(|id| insert(3, &[Some("a"), Some(id)]));
         let messages = log(9, 100, &rows);
         let progress = tables();
@@ -376,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn large_values_that_stayed_are_those_of_the_old_row_or_marked() {
+    fn unchanged_toast_values_come_from_the_old_row_or_are_marked() {
         let mut changes = changes(Mode::Upsert, tables());
         let old = [Some("large"), Some("1")];
         let new = [Some("\u{1}"), Some("1")];
@@ -386,12 +399,12 @@ mod tests {
                 messages.iter().find_map(|message| changes.take(decode(message).unwrap(), &mut fetch).err());
             failed.expect("it is not there").to_string()
         };
-        let said = fails(&mut changes, &log(10, 200, &[update(3, None, &new)]));
-        assert!(said.contains("public.t: column `v`"), "{said}");
-        let mut wanted = (*changes.interest.wanted).clone();
-        wanted.marks_unchanged = true;
-        let interest = WalCaptureSpec { wanted: Arc::new(wanted), ..changes.interest.clone() };
-        let mut marking = Changes::new(interest, tables());
+        let message_text = fails(&mut changes, &log(10, 200, &[update(3, None, &new)]));
+        assert!(message_text.contains("public.t: column `v`"), "{message_text}");
+        let mut projection = (*changes.spec.projection).clone();
+        projection.marks_unchanged = true;
+        let spec = WalCaptureSpec { projection: Arc::new(projection), ..changes.spec.clone() };
+        let mut marking = Changes::new(spec, tables());
         let messages = log(10, 200, &[insert(3, &old), update(3, None, &new)]);
         messages
             .iter()
@@ -421,12 +434,13 @@ mod tests {
     }
 
     #[test]
-    fn large_values_that_stayed_are_asked_for_if_the_table_was_not_read() {
+    fn unchanged_toast_values_are_fetched_without_a_snapshot() {
         let mut changes = changes(Mode::Upsert, tables());
-        let mut wanted = (*changes.interest.wanted).clone();
-        wanted.marks_unchanged = true;
-        changes.interest = WalCaptureSpec { wanted: Arc::new(wanted), lacks_rows: true, ..changes.interest };
-        changes.rows = ChangeBatchBuilder::new(changes.interest.wanted.clone());
+        let mut projection = (*changes.spec.projection).clone();
+        projection.marks_unchanged = true;
+        changes.spec =
+            WalCaptureSpec { projection: Arc::new(projection), skips_snapshot: true, ..changes.spec };
+        changes.rows = ChangeBatchBuilder::new(changes.spec.projection.clone());
         let (old, new) = ([Some("large"), Some("1")], [Some("\u{1}"), Some("1")]);
         let messages = log(9, 100, &[update(3, None, &new), update(3, Some(&old), &new)]);
         messages
@@ -444,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_that_has_the_name_of_another_one_is_not_read() {
+    fn table_with_the_same_name_but_another_oid_is_ignored() {
         let mut progress = tables();
         progress.tables[0].oid = 4;
         let mut changes = changes(Mode::All, progress);

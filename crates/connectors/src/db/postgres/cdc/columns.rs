@@ -11,9 +11,9 @@ use super::progress::Table;
 use crate::db::postgres::client::{Connection, literal};
 
 /// The first PostgreSQL version that can publish generated columns.
-pub(super) const WITH_GENERATED: u32 = 18;
+pub(super) const MIN_VERSION_FOR_GENERATED_COLUMNS: u32 = 18;
 /// The first PostgreSQL version that supports column lists in publications.
-const WITH_COLUMN_LISTS: u32 = 15;
+const MIN_VERSION_FOR_COLUMN_LISTS: u32 = 15;
 
 /// A column that the query reads.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,12 +21,12 @@ pub(super) struct Column {
     schema: String,
     table: String,
     name: String,
-    /// By what it is computed; `None`: its values are those of inserts and updates.
+    /// The generation expression, or `None` for an ordinary column.
     generated: Option<String>,
 }
 
 impl Settings {
-    /// The columns that are wanted, of all tables.
+    /// Looks up the projected columns in each table.
     pub(super) fn columns(
         &self,
         connection: &mut Connection,
@@ -51,21 +51,21 @@ impl Settings {
             let Some(rows) = by_table.get(&Some(oid)) else { continue };
             let of_table = || rows.iter().copied();
             let name = |row: &Vec<Option<String>>| row.get(1).cloned().flatten().unwrap_or_default();
-            for wanted in &self.interest.wanted.columns {
-                let Some(row) = of_table().find(|row| name(row) == wanted.name) else {
-                    let there: Vec<String> = of_table().map(|row| format!("`{}`", name(row))).collect();
+            for field in &self.spec.projection.columns {
+                let Some(row) = of_table().find(|row| name(row) == field.name) else {
+                    let available: Vec<String> = of_table().map(|row| format!("`{}`", name(row))).collect();
                     return Err(self.fatal(format!(
                         "table {}.{} has no column `{}`; its columns are {}",
                         table.schema,
                         table.name,
-                        wanted.name,
-                        there.join(", ")
+                        field.name,
+                        available.join(", ")
                     )));
                 };
                 columns.push(Column {
                     schema: table.schema.clone(),
                     table: table.name.clone(),
-                    name: wanted.name.clone(),
+                    name: field.name.clone(),
                     generated: row.get(2).cloned().flatten(),
                 });
             }
@@ -73,7 +73,7 @@ impl Settings {
         Ok(columns)
     }
 
-    /// Refuses columns that the log does not have.
+    /// Rejects columns that are not replicated.
     pub(super) fn check_columns(
         &self,
         connection: &mut Connection,
@@ -83,13 +83,14 @@ impl Settings {
         let publication = literal(&self.publication);
         let failed = self.failed("cannot query the publication");
         if let Some(column) = columns.iter().find(|column| column.generated.is_some())
-            && server.version < WITH_GENERATED
+            && server.version < MIN_VERSION_FOR_GENERATED_COLUMNS
         {
-            return Err(self.fatal(without(column, server.version, &self.publication)));
+            return Err(self.fatal(generated_column_message(column, server.version, &self.publication)));
         }
-        if server.version < WITH_COLUMN_LISTS {
+        if server.version < MIN_VERSION_FOR_COLUMN_LISTS {
             return Ok(());
         }
+
         let query = format!(
             "SELECT schemaname, tablename, unnest(attnames) FROM pg_publication_tables WHERE pubname = {publication}"
         );
@@ -101,13 +102,13 @@ impl Settings {
             }
         }
 
-        let is_there = |column: &&Column| {
+        let is_published = |column: &&Column| {
             published.get(&(&column.schema, &column.table)).is_none_or(|names| names.contains(&&column.name))
         };
-        match columns.iter().find(|column| !is_there(column)) {
+        match columns.iter().find(|column| !is_published(column)) {
             None => Ok(()),
             Some(column) if column.generated.is_some() => {
-                Err(self.fatal(without(column, server.version, &self.publication)))
+                Err(self.fatal(generated_column_message(column, server.version, &self.publication)))
             }
             Some(Column { schema, table, name, .. }) => Err(self.fatal(format!(
                 "the column list of publication '{}' for table {schema}.{table} does not include \
@@ -118,11 +119,11 @@ impl Settings {
     }
 }
 
-/// What to do about a generated column that is not in the log.
-fn without(column: &Column, version: u32, publication: &str) -> String {
+/// The error message for a generated column that is not replicated.
+fn generated_column_message(column: &Column, version: u32, publication: &str) -> String {
     let Column { schema, table, name, generated } = column;
     let expression = generated.as_deref().unwrap_or_default();
-    let publish = match version >= WITH_GENERATED {
+    let publish = match version >= MIN_VERSION_FOR_GENERATED_COLUMNS {
         true => format!(
             ", or run ALTER PUBLICATION \"{publication}\" SET (publish_generated_columns = stored) if it is STORED"
         ),
@@ -139,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_generated_column_is_refused_with_what_mends_it() {
+    fn generated_column_error_suggests_a_remedy_for_the_server_version() {
         let text = |text: &str| text.to_owned();
         let column = Column {
             schema: text("public"),
@@ -147,9 +148,12 @@ mod tests {
             name: text("gross"),
             generated: Some(text("(net * 1.19)")),
         };
-        let said = without(&column, 15, "p");
-        assert!(said.ends_with("as in `gross AS (net * 1.19)`"), "{said}");
-        let said = without(&column, 18, "p");
-        assert!(said.contains("ALTER PUBLICATION \"p\" SET (publish_generated_columns = stored)"), "{said}");
+        let message = generated_column_message(&column, 15, "p");
+        assert!(message.ends_with("as in `gross AS (net * 1.19)`"), "{message}");
+        let message = generated_column_message(&column, 18, "p");
+        assert!(
+            message.contains("ALTER PUBLICATION \"p\" SET (publish_generated_columns = stored)"),
+            "{message}"
+        );
     }
 }

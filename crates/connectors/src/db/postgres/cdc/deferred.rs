@@ -1,7 +1,7 @@
 //! Buffers the rows that take a deferrable key, until their transaction commits.
 //!
-//! `SET id = id + 1` gives a row its new key before the previous owner has released it. Emitting such rows after
-//! all deletions keeps the key unique after every change, which downstream operators rely on.
+//! `SET id = id + 1` gives a row its new key before the previous owner has released it. Emitting such rows
+//! after all deletions keeps the key unique after every change, which downstream operators rely on.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,7 @@
 //! Compares the checkpointed catalog with the current one, and reports DDL that changed rows or hid changes.
 //!
-//! DDL may have been undone between two checks, so the comparison uses OIDs and row versions, not only values.
+//! DDL may have been undone between two checks, so the comparison uses OIDs and row versions, not only
+//! values.
 
 use std::sync::Arc;
 
@@ -27,7 +28,7 @@ impl Settings {
         let mut tables = progress.tables.clone();
         for table in &mut tables {
             let Some(current) = self.locate(table, &stored, &catalog)? else { continue };
-            if current.has_deferrable_key(&self.interest.key) {
+            if current.has_deferrable_key(&self.spec.key) {
                 table.deferrable_since.get_or_insert(progress.within.unwrap_or_default());
             }
             if current.has_unmatched_children {
@@ -51,8 +52,8 @@ impl Settings {
         Ok(())
     }
 
-    pub(super) fn diverged(&self, cause: impl std::fmt::Display) -> OperatorResult<()> {
-        self.interest.divergence.report(format_args!("{}: {cause}", self.place()))
+    pub(super) fn report_divergence(&self, cause: impl std::fmt::Display) -> OperatorResult<()> {
+        self.spec.divergence.report(format_args!("{}: {cause}", self.endpoint()))
     }
 
     fn check_publication(&self, stored: &Catalog, catalog: &Catalog) -> OperatorResult<()> {
@@ -75,9 +76,9 @@ impl Settings {
 
         let has_partitions = catalog.tables.iter().any(|table| table.parent.is_some());
         if before.oid != current.oid {
-            self.diverged(format!("publication '{name}' was recreated, or replaces another one"))
+            self.report_divergence(format!("publication '{name}' was recreated, or replaces another one"))
         } else if !current.omitted.is_subset(&before.omitted) {
-            self.diverged(format!("publication '{name}' now omits {omitted}"))
+            self.report_divergence(format!("publication '{name}' now omits {omitted}"))
         } else if before.is_via_root != current.is_via_root && has_partitions {
             Err(self.fatal(format!(
                 "publish_via_partition_root of publication '{name}' was changed. {RESNAPSHOT}"
@@ -85,7 +86,7 @@ impl Settings {
         } else if before.omitted != current.omitted
             || (before.version != current.version && before.definition == current.definition)
         {
-            self.diverged(format!(
+            self.report_divergence(format!(
                 "publication '{name}' was altered, and may have omitted changes before that"
             ))
         } else {
@@ -138,22 +139,23 @@ impl Settings {
     ) -> OperatorResult<()> {
         let publication = &self.publication;
         if !before.entries.is_empty() && !before.entries.iter().any(|entry| table.entries.contains(entry)) {
-            self.diverged(format!(
+            self.report_divergence(format!(
                 "table {table} left publication '{publication}' for a while, or its row filter or column list was \
                  changed"
             ))?;
         }
         if !before.entries.is_empty() && table.unpublished_writes > before.unpublished_writes {
-            self.diverged(format!(
+            self.report_divergence(format!(
                 "table {table} has had changes that the `publish` option of publication '{publication}' omits"
             ))?;
         }
+
         if !table.is_logged {
-            self.diverged(format!("table {table} is now unlogged"))?;
+            self.report_divergence(format!("table {table} is now unlogged"))?;
         }
 
         let is_rewritten = before.file != table.file;
-        for name in self.interest.wanted.columns.iter().map(|column| &column.name) {
+        for name in self.spec.projection.columns.iter().map(|column| &column.name) {
             let Some(old) = before.column(name) else { continue };
             let Some(new) = table.column(name) else {
                 return Err(self.fatal(format!(
@@ -161,27 +163,31 @@ impl Settings {
                 )));
             };
             if old.number != new.number {
-                self.diverged(format!("column `{name}` of table {table} was replaced by another one"))?;
+                self.report_divergence(format!(
+                    "column `{name}` of table {table} was replaced by another one"
+                ))?;
             } else if is_rewritten && old.version != new.version {
-                self.diverged(format!(
+                self.report_divergence(format!(
                     "column `{name}` of table {table} was altered and rewritten, and the WAL lacks the converted values"
                 ))?;
             } else if !old.labels.is_subset(&new.labels) {
-                self.diverged(format!("an enum label of column `{name}` of table {table} was renamed"))?;
+                self.report_divergence(format!(
+                    "an enum label of column `{name}` of table {table} was renamed"
+                ))?;
             }
         }
 
         let omits_truncate = catalog.publication.as_ref().is_some_and(|it| it.omitted.contains("TRUNCATE"));
         if is_rewritten && (omits_truncate || catalog.streamed_as(table) != table.oid) {
-            self.diverged(format!(
+            self.report_divergence(format!(
                 "table {table} was truncated or rewritten, and publication '{publication}' does not show which"
             ))?;
         }
         Ok(())
     }
 
-    /// Checks the partitions whose changes are published as those of `root`. The stream does not name them, so
-    /// they cannot be added or removed individually.
+    /// Checks the partitions whose changes are published as those of `root`. The stream does not name them,
+    /// so they cannot be added or removed individually.
     fn check_partitions(
         &self,
         connection: &mut Connection,
@@ -192,7 +198,7 @@ impl Settings {
         for before in stored.leaves().filter(|leaf| stored.streamed_as(leaf) == root.oid) {
             match catalog.table(before.oid).filter(|leaf| catalog.streamed_as(leaf) == root.oid) {
                 Some(current) => self.check_table(before, current, catalog)?,
-                None => self.diverged(format!("partition {before} was dropped or detached"))?,
+                None => self.report_divergence(format!("partition {before} was dropped or detached"))?,
             }
         }
 
@@ -210,7 +216,7 @@ impl Settings {
                 let is_older =
                     format!("age(xmin) >= (SELECT age(xmin) FROM pg_inherits WHERE inhrelid = {oid})");
                 if self.has_row(connection, leaf, &is_older)? {
-                    self.diverged(format!(
+                    self.report_divergence(format!(
                         "partition {leaf} was attached with rows, which cannot be captured with \
                          publish_via_partition_root"
                     ))?;

@@ -1,7 +1,7 @@
 //! Takes a snapshot of PostgreSQL tables, and then streams their changes from the WAL.
 //!
-//! The captured tables and their definitions are fixed while a stream is open. After DDL, the reader closes the
-//! stream, checks the new catalog, and resumes as it does after a restart.
+//! The captured tables and their definitions are fixed while a stream is open. After DDL, the reader closes
+//! the stream, checks the new catalog, and resumes as it does after a restart.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -61,80 +61,81 @@ impl ChangeLogReader for Settings {
         self.max_checkpoint_delay
     }
 
-    fn needed_from(progress: &Progress) -> u64 {
+    fn oldest_needed_position(progress: &Progress) -> u64 {
         progress.next
     }
 
-    fn kept_checkpoints(&self) -> usize {
-        self.kept_checkpoints
+    fn retained_checkpoints(&self) -> usize {
+        self.retained_checkpoints
     }
 
-    fn attempt(&self, told: &mut Progress, outlet: &PostgresChangeSender) -> OperatorResult<()> {
-        let suffix = if told.tables.is_empty() { &self.slot_suffix } else { &told.slot_suffix };
+    fn attempt(&self, emitted: &mut Progress, sender: &PostgresChangeSender) -> OperatorResult<()> {
+        let suffix = if emitted.tables.is_empty() { &self.slot_suffix } else { &emitted.slot_suffix };
         let mut settings = Self { slot: slot_name(&self.slot, suffix), ..self.clone() };
-        let default = if told.is_strict || told.tables.is_empty() {
+        let default = if emitted.is_strict || emitted.tables.is_empty() {
             DivergenceMode::Fail
         } else {
             DivergenceMode::Warn
         };
-        settings.interest.divergence = self.divergence.unwrap_or(default);
-        settings.read(told, outlet)
+        settings.spec.divergence = self.divergence.unwrap_or(default);
+        settings.read(emitted, sender)
     }
 }
 
 impl Settings {
-    fn read(&self, told: &mut Progress, outlet: &PostgresChangeSender) -> OperatorResult<()> {
-        let mut connection = self.connect(&outlet.wishes)?;
-        if told.tables.is_empty() {
-            *told = self.begin(&mut connection, outlet.is_first)?;
-            if !outlet.send(None, told) {
+    fn read(&self, emitted: &mut Progress, sender: &PostgresChangeSender) -> OperatorResult<()> {
+        let mut connection = self.connect(&sender.signals)?;
+        if emitted.tables.is_empty() {
+            *emitted = self.begin(&mut connection, sender.is_first_attempt)?;
+            if !sender.send(None, emitted) {
                 return Ok(());
             }
         }
         if self.start == PostgresStartupMode::Snapshot {
-            return self.read_tables(&mut connection, told, outlet).map(drop);
+            return self.read_tables(&mut connection, emitted, sender).map(drop);
         }
 
         loop {
             let server = self.server(&mut connection)?;
-            self.recognise(&server, told)?;
-            let (catalog, visible) = self.catalog(&mut connection, &told.tables)?;
+            self.verify_origin(&server, emitted)?;
+            let (catalog, visible) = self.catalog(&mut connection, &emitted.tables)?;
             self.check_writes(&mut connection, &server, &catalog)?;
-            self.reconcile(&mut connection, told, catalog)?;
-            self.check_slot(&mut connection, told)?;
-            self.check_captured_columns(&mut connection, &server, told)?;
-            let pending = self.pending_tables(&mut connection, &server, told, &outlet.wishes)?;
-            if !outlet.send(None, told) || !self.read_tables(&mut connection, told, outlet)? {
+            self.reconcile(&mut connection, emitted, catalog)?;
+            self.check_slot(&mut connection, emitted)?;
+            self.check_captured_columns(&mut connection, &server, emitted)?;
+            let pending = self.pending_tables(&mut connection, &server, emitted, &sender.signals)?;
+            if !sender.send(None, emitted) || !self.read_tables(&mut connection, emitted, sender)? {
                 return Ok(());
             }
             drop(connection);
 
-            match self.follow(told, &pending, visible, outlet)? {
+            match self.follow(emitted, &pending, visible, sender)? {
                 StreamEnd::Closed => return Ok(()),
                 StreamEnd::CatalogChanged => {}
-                StreamEnd::FirstChange(table) => told.tables.push(table),
-                StreamEnd::PendingDue => self.apply_pending(&pending, told)?,
+                StreamEnd::FirstChange(table) => emitted.tables.push(table),
+                StreamEnd::PendingDue => self.apply_pending(&pending, emitted)?,
             }
-            connection = self.connect(&outlet.wishes)?;
+            connection = self.connect(&sender.signals)?;
         }
     }
 
-    /// Streams changes. `visible` has the transactions whose DDL the catalog of `told` includes.
+    /// Streams changes. `visible` has the transactions whose DDL the catalog of `emitted` includes.
     fn follow(
         &self,
-        told: &mut Progress,
+        emitted: &mut Progress,
         pending: &PendingTables,
         mut visible: VisibleTransactions,
-        outlet: &PostgresChangeSender,
+        sender: &PostgresChangeSender,
     ) -> OperatorResult<StreamEnd> {
-        let mut stream = Stream::start(self, told.next, &outlet.wishes)?;
-        let mut changes = Changes::new(self.interest.clone(), told.clone());
-        let catalog = Arc::clone(&told.catalog);
+        let mut stream = Stream::start(self, emitted.next, &sender.signals)?;
+        let mut changes = Changes::new(self.spec.clone(), emitted.clone());
+        let catalog = Arc::clone(&emitted.catalog);
         let mut sent_at = Instant::now();
         let mut checked_at = Instant::now();
+
         // The connection that fetches values which the WAL omits.
-        let mut asked = None;
-        while !outlet.wishes.are_over() {
+        let mut fetch_connection = None;
+        while !sender.signals.is_closed() {
             let mut end = None;
             let event = if changes.is_committing() { None } else { stream.next()? };
             match event {
@@ -142,17 +143,18 @@ impl Settings {
                     let message = pgoutput::decode(&message)
                         .map_err(|reason| self.fatal(format!("cannot decode the WAL: {reason}")))?;
                     if let Message::Relation(relation) = &message {
-                        end = self.check_relation(relation, &changes, pending, &mut visible, outlet)?;
+                        end = self.check_relation(relation, &changes, pending, &mut visible, sender)?;
                     }
                     if end.is_none() {
-                        changes
-                            .take(message, &mut |table, key| self.fetch(&mut asked, table, &catalog, key))?;
+                        changes.take(message, &mut |table, key| {
+                            self.fetch(&mut fetch_connection, table, &catalog, key)
+                        })?;
                     }
                 }
-                Some(ReplicationEvent::Passed(place)) => changes.pass(place),
+                Some(ReplicationEvent::Reached(lsn)) => changes.advance_to(lsn),
                 None if changes.is_committing() => changes.commit()?,
-                None if pending.due.is_some() => stream.tell(true)?,
-                None => asked = None,
+                None if pending.due.is_some() => stream.send_status(true)?,
+                None => fetch_connection = None,
             }
             stream.read = changes.progress.next;
 
@@ -160,7 +162,7 @@ impl Settings {
                 if pending.due.is_some_and(|due| changes.progress.next >= due) {
                     end = Some(StreamEnd::PendingDue);
                 } else if checked_at.elapsed() > self.catalog_check_interval {
-                    match self.has_catalog_changed(told, &mut visible) {
+                    match self.has_catalog_changed(emitted, &mut visible) {
                         Ok(true) => end = Some(StreamEnd::CatalogChanged),
                         Ok(false) => {}
                         // The stream itself detects an unavailable server.
@@ -172,23 +174,24 @@ impl Settings {
             }
 
             // A checkpoint may be waiting for the end of a partly emitted transaction.
-            let is_urgent = end.is_some() || (told.within.is_some() && changes.progress.within.is_none());
+            let is_urgent = end.is_some() || (emitted.within.is_some() && changes.progress.within.is_none());
             if !is_urgent && !changes.rows.is_full() && stream.has_more()? {
                 continue;
             }
+
             let batch = changes.finish()?;
-            // Progress without rows is reported only now and then.
+            // Progress without rows is sent at most once per second.
             let is_due = batch.is_some() || is_urgent || sent_at.elapsed() > Duration::from_secs(1);
-            if is_due && changes.progress != *told {
-                if !outlet.send_while(batch, &changes.progress, &mut || {
-                    // No session of ours keeps the server from shutting down meanwhile.
-                    asked = None;
-                    stream.hold()
+            if is_due && changes.progress != *emitted {
+                if !sender.send_while(batch, &changes.progress, &mut || {
+                    // Close the connection while blocked, so that it cannot delay a server shutdown.
+                    fetch_connection = None;
+                    stream.keep_alive_while_blocked()
                 })? {
                     break;
                 }
-                stream.is_back();
-                told.clone_from(&changes.progress);
+                stream.reset_idle_timer();
+                emitted.clone_from(&changes.progress);
                 sent_at = Instant::now();
             }
             if let Some(end) = end {
@@ -198,24 +201,28 @@ impl Settings {
         Ok(StreamEnd::Closed)
     }
 
-    /// Checks the catalog before a relation's next change. The server describes a relation again after any DDL.
+    /// Checks the catalog before a relation's next change. The server describes a relation again after any
+    /// DDL.
     fn check_relation(
         &self,
         relation: &Relation,
         changes: &Changes,
         pending: &PendingTables,
         visible: &mut VisibleTransactions,
-        outlet: &PostgresChangeSender,
+        sender: &PostgresChangeSender,
     ) -> OperatorResult<Option<StreamEnd>> {
-        let mut wanted = self.interest.wanted.columns.iter();
+        let mut projected = self.spec.projection.columns.iter();
         let may_match = changes.progress.catalog.table(relation.id).is_some()
-            || wanted.all(|column| relation.columns.iter().any(|(name, _)| *name == column.name));
-        let Some(transaction) = changes.transaction_id().filter(|_| may_match) else { return Ok(None) };
+            || projected.all(|column| relation.columns.iter().any(|(name, _)| *name == column.name));
+        if !may_match {
+            return Ok(None);
+        }
+        let Some(transaction) = changes.transaction_id() else { return Ok(None) };
 
         let mut delay = Duration::ZERO;
         while !visible.has(transaction) {
             std::thread::sleep(std::mem::replace(&mut delay, VISIBILITY_POLL_INTERVAL));
-            if outlet.wishes.are_over() {
+            if sender.signals.is_closed() {
                 return Ok(Some(StreamEnd::Closed));
             }
             if self.has_catalog_changed(&changes.progress, visible)? {
@@ -223,9 +230,10 @@ impl Settings {
             }
         }
 
-        let joining = pending
-            .joining_at_first_change(relation.id)
-            .filter(|_| changes.is_before_first_change(relation.id));
+        if !changes.is_before_first_change(relation.id) {
+            return Ok(None);
+        }
+        let joining = pending.joining_at_first_change(relation.id);
         Ok(joining.map(|table| StreamEnd::FirstChange(table.capture(false))))
     }
 
@@ -240,10 +248,10 @@ impl Settings {
         Ok(catalog != *progress.catalog)
     }
 
-    /// What is wanted of a row, as it is now.
+    /// Fetches the current projected values of a row.
     fn fetch(
         &self,
-        asked: &mut Option<Connection>,
+        fetch_connection: &mut Option<Connection>,
         table: &Table,
         catalog: &Catalog,
         key: &[&[u8]],
@@ -251,13 +259,13 @@ impl Settings {
         if table.is_gone {
             return Ok(None);
         }
-        let query = snapshot::row_query(table, catalog, &self.interest, key);
-        // It may have been closed while nobody asked: then a new one tells what is wrong.
-        if let Some(Ok(rows)) = asked.as_mut().map(|kept| kept.query(&query)) {
+        let query = snapshot::row_query(table, catalog, &self.spec, key);
+        // The cached connection may have been closed while idle, so retry on a new one and report that error.
+        if let Some(Ok(rows)) = fetch_connection.as_mut().map(|cached| cached.query(&query)) {
             return Ok(rows.into_iter().next());
         }
         let connection =
-            asked.insert(Connection::open(&self.address).map_err(self.failed("cannot connect"))?);
+            fetch_connection.insert(Connection::open(&self.address).map_err(self.failed("cannot connect"))?);
         let rows = connection.query(&query).map_err(self.failed("cannot re-read a row"))?;
         Ok(rows.into_iter().next())
     }

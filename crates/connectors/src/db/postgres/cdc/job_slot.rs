@@ -1,5 +1,5 @@
-//! The replication slot of a materialized table's job. A slot has a single consumer, so each job appends a suffix
-//! to `slot.name`, and its slot is dropped when the job is retired.
+//! The replication slot of a materialized table's job. A slot has a single consumer, so each job appends a
+//! suffix to `slot.name`, and its slot is dropped when the job is retired.
 //!
 //! Invariant: a slot without a suffix belongs to the user, and is never dropped here.
 
@@ -28,11 +28,11 @@ pub(super) fn slot_name(name: &str, suffix: &str) -> String {
     if suffix.is_empty() {
         return name.to_owned();
     }
-    let room = MAX_NAME_CHARS.saturating_sub(suffix.len() + 1);
-    if name.len() <= room {
+    let max_length = MAX_NAME_CHARS.saturating_sub(suffix.len() + 1);
+    if name.len() <= max_length {
         return format!("{name}_{suffix}");
     }
-    let start: String = name.chars().take(room.saturating_sub(8)).collect();
+    let start: String = name.chars().take(max_length.saturating_sub(8)).collect();
     format!("{start}{:08x}_{suffix}", crc32fast::hash(name.as_bytes()))
 }
 
@@ -73,9 +73,10 @@ pub(crate) fn release(options: &OptionMap) -> Result<(), String> {
     if !is_replaceable(options) || options.get(SUFFIX).is_none_or(String::is_empty) {
         return Err(remains("it does not belong to this job alone"));
     }
-    let given = Options::new("", CONNECTOR.name, options);
-    given.declare("", CONNECTOR.options);
-    let mut address = address("", &given).map_err(|error| remains(&error.to_string()))?;
+
+    let parser = Options::new("", CONNECTOR.name, options);
+    parser.declare("", CONNECTOR.options);
+    let mut address = address("", &parser).map_err(|error| remains(&error.to_string()))?;
     address.connect_timeout = address.connect_timeout.min(RELEASE_TIMEOUT);
     let started = Instant::now();
     loop {

@@ -1,7 +1,7 @@
 //! Adds new partitions and tables to a running capture, and removes those that are gone.
 //!
-//! A new table joins just before its first change in the stream, or else at the position where it was found. Its
-//! snapshot is rewound to that position, so rows that move between partitions stay in order.
+//! A new table joins just before its first change in the stream, or else at the position where it was found.
+//! Its snapshot is rewound to that position, so rows that move between partitions stay in order.
 
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ impl Settings {
         signals: &ReaderSignals,
     ) -> OperatorResult<PendingTables> {
         let mut added = Vec::new();
-        for table in progress.catalog.streamed() {
+        for table in progress.catalog.streamed_tables() {
             if progress.tables.iter().any(|captured| captured.oid == table.oid) {
                 continue;
             }
@@ -57,7 +57,7 @@ impl Settings {
 
             if let Err(error) = self.prepare_table(connection, server, table) {
                 // An empty table can wait: its replica identity is usually set by the next statement.
-                let is_strict = self.interest.divergence == DivergenceMode::Fail;
+                let is_strict = self.spec.divergence == DivergenceMode::Fail;
                 if error.is_recoverable() || (is_strict && self.has_row(connection, table, "true")?) {
                     return Err(error);
                 }
@@ -97,7 +97,7 @@ impl Settings {
     }
 
     pub(super) fn warn_of_partial_identity(&self, table: &TableDefinition) {
-        if self.interest.mode == Mode::All && !table.has_full_identity {
+        if self.spec.mode == Mode::All && !table.has_full_identity {
             notice::warn(format_args!(
                 "the job cannot read an UPDATE or DELETE of the new table {table} until you run ALTER TABLE {} \
                  REPLICA IDENTITY FULL",
@@ -121,9 +121,9 @@ impl Settings {
         );
         let mut writers = connection.query(&query).map_err(&failed)?;
         if !writers.is_empty() {
-            tracing::info!("{}: waiting for the open transactions on the new table {table}", self.place());
+            tracing::info!("{}: waiting for the open transactions on the new table {table}", self.endpoint());
         }
-        while !writers.is_empty() && !signals.are_over() {
+        while !writers.is_empty() && !signals.is_closed() {
             std::thread::sleep(WRITER_POLL_INTERVAL);
             let current = connection.query(&query).map_err(&failed)?;
             writers.retain(|writer| current.contains(writer));
@@ -138,7 +138,7 @@ impl Settings {
         progress: &mut Progress,
     ) -> OperatorResult<()> {
         for table in progress.tables.iter().filter(|table| table.is_gone && table.row_count != Some(0)) {
-            self.diverged(format!(
+            self.report_divergence(format!(
                 "table {table} was dropped or detached, or no longer matches 'table-name', and its rows cannot be \
                  retracted"
             ))?;

@@ -63,8 +63,8 @@ pub(crate) const CONNECTOR: Connector = Connector {
     options: &[options::OPTIONS],
     source: Some(table_source),
     metadata: Some(MetadataKeys { keys: METADATA, type_of: metadata_type, written: &[] }),
-    gives_changes: |given| !is_append_only(given),
-    gives_upserts: |given| is_upsert(given) && !is_append_only(given),
+    gives_changes: |options| !is_append_only(options),
+    gives_upserts: |options| is_upsert(options) && !is_append_only(options),
     ..Connector::new("postgres-cdc")
 };
 
@@ -75,57 +75,57 @@ const METADATA: &str = "'table_name', 'schema_name', 'database_name', 'op_ts' an
 /// The startup mode, used when there is no checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PostgresStartupMode {
-    /// With the tables, and then their log.
+    /// Reads the snapshot, and then the WAL.
     Initial,
-    /// With the tables, and nothing then.
+    /// Reads only the snapshot.
     Snapshot,
-    /// With what changes from now on.
+    /// Reads only new changes.
     Latest,
-    /// Where the slot was confirmed.
+    /// Reads from the slot's confirmed LSN.
     Committed,
 }
 
 /// Whether and how the publication is created automatically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Publication {
-    /// The job, for its tables.
+    /// The job publishes the captured tables.
     Tables,
-    /// The job, for all tables.
+    /// The job publishes all tables.
     All,
-    /// Somebody else.
-    Given,
+    /// The user must create the publication.
+    Existing,
 }
 
 /// The parsed options of a `postgres-cdc` table.
 #[derive(Clone)]
 struct Settings {
     address: Address,
-    /// Names, or patterns of them.
+    /// The schema name or pattern. `table` is the table name or pattern.
     schema: String,
     table: String,
     slot: String,
     /// The suffix of the slot of a job that starts without a checkpoint.
     slot_suffix: String,
     max_checkpoint_delay: Duration,
-    /// Whether standbys are to know the slot.
+    /// Whether to create a failover slot, which is synchronized to standbys.
     failover: bool,
     publication: String,
     create: Publication,
     start: PostgresStartupMode,
-    interest: WalCaptureSpec,
+    spec: WalCaptureSpec,
     /// `None` leaves the mode to the job's state.
     divergence: Option<DivergenceMode>,
     /// Whether new matching tables are captured. New partitions always are.
     adds_tables: bool,
     catalog_check_interval: Duration,
-    /// How often a lost connection is tried again.
+    /// Maximum number of retries after a lost connection.
     retries: u32,
-    /// How many complete checkpoints the server keeps the log for, beside the newest.
-    kept_checkpoints: usize,
+    /// The number of completed checkpoints, besides the latest, for which the server retains the WAL.
+    retained_checkpoints: usize,
 }
 
 impl Settings {
-    fn place(&self) -> String {
+    fn endpoint(&self) -> String {
         self.address.place()
     }
 }
@@ -137,8 +137,8 @@ fn is_readable(kind: &TypeKind) -> bool {
     }
 }
 
-fn is_upsert(given: &OptionMap) -> bool {
-    given.get("changelog-mode").is_some_and(|mode| mode.eq_ignore_ascii_case("upsert"))
+fn is_upsert(options: &OptionMap) -> bool {
+    options.get("changelog-mode").is_some_and(|mode| mode.eq_ignore_ascii_case("upsert"))
 }
 
 fn table_source(
@@ -154,6 +154,7 @@ fn table_source(
             "pgoutput, which is built into every server",
         ));
     }
+
     let start = match options.get("scan.startup.mode").map(str::to_ascii_lowercase).as_deref() {
         None | Some("initial") => PostgresStartupMode::Initial,
         Some("snapshot") => PostgresStartupMode::Snapshot,
@@ -164,6 +165,7 @@ fn table_source(
             return Err(options.invalid("scan.startup.mode", other, modes));
         }
     };
+
     let mode = match options.get("changelog-mode").map(str::to_ascii_lowercase).as_deref() {
         None | Some("all") => Mode::All,
         Some("upsert") if table.primary_key.is_empty() => {
@@ -182,12 +184,13 @@ fn table_source(
             table.name, column.name, column.data_type
         )));
     }
+
     let debezium = options.within("debezium.");
     let (publication, create) = publication(&debezium)?;
     let has_kinds = !options.bool(APPEND_ONLY.name, false)?;
-    let mut wanted = CdcProjection::new(table, request, Some(&address.database), has_kinds)?;
-    wanted.marks_unchanged = mode == Mode::Upsert && has_kinds;
-    wanted.infinity = InfinityMode::of(options)?;
+    let mut projection = CdcProjection::new(table, request, Some(&address.database), has_kinds)?;
+    projection.marks_unchanged = mode == Mode::Upsert && has_kinds;
+    projection.infinity = InfinityMode::of(options)?;
     let settings = Settings {
         schema: options.required("schema-name")?.to_owned(),
         table: options.required("table-name")?.to_owned(),
@@ -198,20 +201,21 @@ fn table_source(
         publication,
         create,
         start,
-        interest: WalCaptureSpec {
+        spec: WalCaptureSpec {
             mode,
-            wanted: Arc::new(wanted),
+            projection: Arc::new(projection),
             key: table.primary_key.iter().map(|at| table.columns[*at].name.clone()).collect(),
-            lacks_rows: matches!(start, PostgresStartupMode::Latest | PostgresStartupMode::Committed),
+            skips_snapshot: matches!(start, PostgresStartupMode::Latest | PostgresStartupMode::Committed),
             divergence: DivergenceMode::Fail,
         },
         divergence: DivergenceMode::of(options)?,
         adds_tables: options.bool("scan.newly-added-table.enabled", false)?,
         catalog_check_interval: options.duration("scan.catalog-check.interval", Duration::from_secs(5))?,
         retries: options.number("connect.max-retries")?.unwrap_or(3),
-        kept_checkpoints: options.number("scan.lsn-commit.checkpoints-num-delay")?.unwrap_or(3),
+        retained_checkpoints: options.number("scan.lsn-commit.checkpoints-num-delay")?.unwrap_or(3),
         address,
     };
+
     let is_name = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
     if settings.slot.is_empty() || !settings.slot.chars().all(is_name) {
         return Err(options.invalid(
@@ -225,11 +229,12 @@ fn table_source(
         return Err(options.invalid(job_slot::SUFFIX, &settings.slot_suffix, &expected));
     }
     options.finish()?;
-    let description = format!("postgres-cdc {} ({}.{})", settings.place(), settings.schema, settings.table);
+    let description =
+        format!("postgres-cdc {} ({}.{})", settings.endpoint(), settings.schema, settings.table);
     Ok(ScanTable { source: Arc::new(CdcSource(Arc::new(settings))), description })
 }
 
-/// Where the database of a table is, and who asks.
+/// Parses the database's address and credentials.
 fn address(table: &str, options: &Options<'_>) -> Result<Address, ConnectorError> {
     let port = options.number::<u16>("port")?.unwrap_or(5432);
     let mut address = Address::new(options.required("hostname")?, port, options.required("database-name")?);
@@ -246,13 +251,13 @@ fn address(table: &str, options: &Options<'_>) -> Result<Address, ConnectorError
     Ok(address)
 }
 
-/// Its name, and who makes it. Debezium would make one for all tables, which only a superuser may, and which stops updates of tables
-/// without a key.
+/// Parses the publication's name and creation mode. The default differs from Debezium's FOR ALL TABLES, which
+/// needs a superuser and blocks updates of tables without a key.
 fn publication(debezium: &Options<'_>) -> Result<(String, Publication), ConnectorError> {
     let create = match debezium.get("publication.autocreate.mode") {
         None | Some("filtered") => Publication::Tables,
         Some("all_tables") => Publication::All,
-        Some("disabled") => Publication::Given,
+        Some("disabled") => Publication::Existing,
         Some(other) => {
             let modes = "filtered, all_tables or disabled";
             return Err(debezium.invalid("publication.autocreate.mode", other, modes));

@@ -96,7 +96,7 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     needless("scan.incremental.snapshot.unbounded-chunk-first.enabled"),
     needless("scan.snapshot.fetch.size"),
     needless("table-id.include-database"),
-    // Of Debezium, what changes how fast it is, and not what is read.
+    // Debezium options that affect only performance, and not the data that is read.
     needless("debezium.database.tcpKeepAlive"),
     needless("debezium.heartbeat.interval.ms"),
     needless("debezium.max.batch.size"),

@@ -16,32 +16,32 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The replication slot of a table.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Slot {
-    /// Its name.
+    /// The slot's name.
     pub name: String,
-    /// `HOST:PORT/DATABASE`.
+    /// The slot's database, as `HOST:PORT/DATABASE`.
     pub place: String,
-    /// The statement that drops it.
+    /// The statement that drops the slot.
     pub drop: String,
 }
 
 /// A slot without a consumer, and the size of the WAL that it retains.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OrphanedSlot {
-    /// Which one.
+    /// The slot's name and database.
     pub slot: Slot,
-    /// Of the log that the server keeps for it.
+    /// The size of the WAL that the server retains for the slot.
     pub bytes: u64,
 }
 
-/// The slot that a table of these options has, unless it is read once only.
+/// The slot of a table with these options. `None` for other connectors and in `snapshot` mode.
 pub fn slot_of(table: &BTreeMap<String, String>) -> Option<Slot> {
-    let given = |name: &str| table.get(name).map(String::as_str);
-    if given("connector") != Some(CONNECTOR.name) || given("scan.startup.mode") == Some("snapshot") {
+    let option = |name: &str| table.get(name).map(String::as_str);
+    if option("connector") != Some(CONNECTOR.name) || option("scan.startup.mode") == Some("snapshot") {
         return None;
     }
-    let (host, port) = (given("hostname")?, given("port").unwrap_or("5432"));
-    let name = slot_name(given("slot.name")?, given(SUFFIX).unwrap_or_default());
-    Some(slot(&name, &format!("{host}:{port}/{}", given("database-name")?)))
+    let (host, port) = (option("hostname")?, option("port").unwrap_or("5432"));
+    let name = slot_name(option("slot.name")?, option(SUFFIX).unwrap_or_default());
+    Some(slot(&name, &format!("{host}:{port}/{}", option("database-name")?)))
 }
 
 fn slot(name: &str, place: &str) -> Slot {
@@ -49,14 +49,14 @@ fn slot(name: &str, place: &str) -> Slot {
     Slot { name: name.to_owned(), place: place.to_owned(), drop }
 }
 
-/// All slots that nobody reads now in the database of a table with these options.
+/// Lists the inactive slots in the database of a table with these options.
 ///
 /// # Errors
-/// Why the database does not tell.
+/// When the database cannot be queried.
 pub fn unread(table: &BTreeMap<String, String>) -> Result<Vec<OrphanedSlot>, String> {
-    let given = Options::new("", CONNECTOR.name, table);
-    given.declare("", CONNECTOR.options);
-    let mut address = address("", &given).map_err(|error| error.to_string())?;
+    let options = Options::new("", CONNECTOR.name, table);
+    options.declare("", CONNECTOR.options);
+    let mut address = address("", &options).map_err(|error| error.to_string())?;
     address.connect_timeout = address.connect_timeout.min(QUERY_TIMEOUT);
     let place = address.place();
     let query = "SELECT slot_name, pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn)::bigint FROM pg_replication_slots \
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_tells_its_slot() {
+    fn slot_is_derived_from_the_table_options() {
         let options = [
             ("connector", "postgres-cdc"),
             ("hostname", "db"),

@@ -4,13 +4,13 @@
 /// A log sequence number: a position in the WAL.
 pub(super) type Lsn = u64;
 
-/// `16/B374D848`.
-pub(super) fn shown(lsn: Lsn) -> String {
+/// Formats an LSN as PostgreSQL does, such as `16/B374D848`.
+pub(super) fn format_lsn(lsn: Lsn) -> String {
     format!("{:X}/{:X}", lsn >> 32, lsn & 0xffff_ffff)
 }
 
-/// The reverse of [`shown`].
-pub(super) fn lsn_of(text: &str) -> Option<Lsn> {
+/// Parses the format of [`format_lsn`].
+pub(super) fn parse_lsn(text: &str) -> Option<Lsn> {
     let (high, low) = text.split_once('/')?;
     Some(Lsn::from(u32::from_str_radix(high, 16).ok()?) << 32 | Lsn::from(u32::from_str_radix(low, 16).ok()?))
 }
@@ -19,17 +19,17 @@ pub(super) fn lsn_of(text: &str) -> Option<Lsn> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Message<'a> {
     Begin {
-        /// Where the record of its commit begins.
+        /// The start of the transaction's commit record.
         commit: Lsn,
-        /// Microseconds since 2000.
+        /// The commit time, in microseconds since 2000-01-01.
         time: i64,
         transaction: u32,
     },
     Commit {
-        /// Behind the record of the commit.
+        /// The position after the commit record.
         end: Lsn,
     },
-    /// How the rows of a table look from now on.
+    /// Describes a table's columns for the messages that follow.
     Relation(Relation),
     Insert {
         relation: u32,
@@ -37,7 +37,7 @@ pub(super) enum Message<'a> {
     },
     Update {
         relation: u32,
-        /// If the identity has changed, or is the whole row.
+        /// The old row. Present only if the replica identity has changed or is FULL.
         old: Option<Tuple<'a>>,
         new: Tuple<'a>,
     },
@@ -48,7 +48,7 @@ pub(super) enum Message<'a> {
     Truncate {
         relations: Vec<u32>,
     },
-    /// Nothing of rows.
+    /// A message that does not affect rows.
     Other,
 }
 
@@ -57,9 +57,9 @@ pub(super) struct Relation {
     pub(super) id: u32,
     pub(super) schema: String,
     pub(super) name: String,
-    /// By which columns an old row is told: `d` the primary key, `i` an index, `f` all.
+    /// The replica identity: `d` for the primary key, `i` for an index, `f` for all columns.
     pub(super) identity: u8,
-    /// Their names, and whether an old row is told by them.
+    /// Each column's name, and whether it is part of the replica identity.
     pub(super) columns: Vec<(String, bool)>,
 }
 
@@ -67,14 +67,14 @@ pub(super) struct Relation {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Tuple<'a> {
     bytes: &'a [u8],
-    /// An old row, of which only the columns are known by which it is told.
+    /// Whether this is an old row that has only the replica identity columns.
     pub(super) is_key: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cell<'a> {
     Null,
-    /// A large value that an update has left as it was. It is not in the log.
+    /// A TOAST value that an update left unchanged, and that the WAL omits.
     Unchanged,
     Text(&'a [u8]),
 }
@@ -86,10 +86,10 @@ impl<'a> Tuple<'a> {
     }
 }
 
-/// Takes a message apart.
+/// Decodes a `pgoutput` message.
 ///
 /// # Errors
-/// When it is cut off, or of a form that is not known.
+/// When the message is truncated or its type is unknown.
 pub(super) fn decode(bytes: &[u8]) -> Result<Message<'_>, String> {
     let kind = bytes.first().copied().unwrap_or_default();
     let mut reader = Reader(bytes.get(1..).unwrap_or_default());
@@ -101,7 +101,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Message<'_>, String> {
         b'U' => reader.update(),
         b'D' => reader.delete(),
         b'T' => reader.truncate(),
-        // The origin of a transaction, a type, a message of a program.
+        // Origin, type and logical decoding messages.
         b'O' | b'Y' | b'M' => Some(Message::Other),
         _ => return Err(format!("unknown message type {kind}")),
     };
@@ -140,7 +140,7 @@ impl<'a> Reader<'a> {
         self.byte().map(|_| text)
     }
 
-    /// `None`: there is none, or it is cut off.
+    /// Reads a value. Returns `None` at the end of the input, or if the value is truncated.
     fn cell(&mut self) -> Option<Cell<'a>> {
         Some(match self.byte()? {
             b'n' => Cell::Null,
@@ -153,7 +153,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// A row whose cells are whole.
+    /// Reads a row, and checks that none of its values is truncated.
     fn tuple(&mut self, kind: u8) -> Option<Tuple<'a>> {
         let count = u16::from_be_bytes(self.number()?);
         let all = self.0;
@@ -216,7 +216,7 @@ impl<'a> Reader<'a> {
 pub(super) mod tests {
     use super::*;
 
-    /// A row as the server writes it; `None` is NULL, `Some("\u{1}")` a large value that is unchanged.
+    /// Encodes a row as the server does. `None` is NULL, and `Some("\u{1}")` is an unchanged TOAST value.
     pub(in super::super) fn tuple(cells: &[Option<&str>]) -> Vec<u8> {
         let mut bytes = (cells.len() as u16).to_be_bytes().to_vec();
         for cell in cells {
@@ -270,14 +270,14 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn places_in_the_log_are_written_as_the_server_writes_them() {
-        assert_eq!(shown(0x16_B374_D848), "16/B374D848");
-        assert_eq!(lsn_of("16/B374D848"), Some(0x16_B374_D848));
-        assert_eq!(lsn_of("16"), None);
+    fn lsn_is_formatted_and_parsed_in_postgres_syntax() {
+        assert_eq!(format_lsn(0x16_B374_D848), "16/B374D848");
+        assert_eq!(parse_lsn("16/B374D848"), Some(0x16_B374_D848));
+        assert_eq!(parse_lsn("16"), None);
     }
 
     #[test]
-    fn messages_are_taken_apart() {
+    fn transaction_relation_and_update_messages_are_decoded() {
         let begin = begin(7, 9);
         assert_eq!(decode(&begin), Ok(Message::Begin { commit: 7, time: 1_000_000, transaction: 9 }));
         assert_eq!(decode(&commit(8)), Ok(Message::Commit { end: 8 }));
@@ -291,7 +291,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_is_cut_off_is_refused() {
+    fn truncated_and_unknown_messages_are_rejected() {
         let whole = [
             begin(1, 2),
             relation(3, "t", b'd', &["a"]),

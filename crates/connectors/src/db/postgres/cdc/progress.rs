@@ -25,11 +25,12 @@ pub(super) struct KeyColumn {
 /// The order in which the database returns a key column's values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Order {
-    /// That of whole numbers.
+    /// Integer order.
     Number,
-    /// Its own, which is that of the bytes of its text.
+    /// The type's native order, which equals the byte order of its text.
     Bytes,
-    /// That of the bytes of its text, if it is asked for it: its own depends on a language.
+    /// The byte order of the text. The query must request it, because the native order depends on a
+    /// collation.
     Text,
 }
 
@@ -41,15 +42,16 @@ pub(super) type Key = Vec<String>;
 pub(super) struct Table {
     pub(super) schema: String,
     pub(super) name: String,
-    /// Empty: it has none.
+    /// The primary key columns. Empty if there is no primary key.
     pub(super) key: Vec<KeyColumn>,
-    /// Of the last row that was told; `None`: none was.
+    /// The key of the last row that the snapshot emitted, if any.
     pub(super) last: Option<Key>,
     pub(super) is_read: bool,
-    /// The database's number for it, which another table of the same name has not; 0: an earlier version did not ask.
+    /// The table's OID, which distinguishes it from a recreated table of the same name. 0 in the state of
+    /// earlier releases.
     #[serde(default)]
     pub(super) oid: u32,
-    /// It was dropped or detached, and is removed once the stream has passed its last change.
+    /// Whether the table was dropped or detached. It is removed once the stream has passed its last change.
     #[serde(default)]
     pub(super) is_gone: bool,
     /// The number of rows emitted and not retracted, if that is known.
@@ -80,7 +82,7 @@ impl fmt::Display for Table {
 }
 
 impl Table {
-    /// One that is still to be read, or never will be.
+    /// A table whose snapshot has not started, or is skipped if `is_read` is set.
     pub(super) fn new(schema: String, name: String, is_read: bool) -> Self {
         Self {
             schema,
@@ -102,8 +104,8 @@ impl Table {
         }
     }
 
-    /// Bytes whose order is that in which the database gives rows of these keys, when it is asked as `snapshot` asks.
-    pub(super) fn sorted<T: AsRef<[u8]>>(&self, key: &[T]) -> Vec<u8> {
+    /// Encodes a key as bytes that sort in the same order as the rows of the snapshot query.
+    pub(super) fn sort_key<T: AsRef<[u8]>>(&self, key: &[T]) -> Vec<u8> {
         let mut bytes = Vec::new();
         for (column, text) in self.key.iter().zip(key) {
             let text = text.as_ref();
@@ -112,7 +114,7 @@ impl Table {
                 Order::Number => bytes.extend((number().unwrap_or_default() ^ i64::MIN).to_be_bytes()),
                 Order::Bytes | Order::Text => {
                     bytes.extend(text);
-                    // No text has it.
+                    // NUL is a safe terminator, because text cannot contain it.
                     bytes.push(0);
                 }
             }
@@ -124,13 +126,13 @@ impl Table {
 /// The progress of all table snapshots and of the WAL.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Progress {
-    /// Empty: nothing has begun.
+    /// The captured tables. Empty before reading has started.
     pub(super) tables: Vec<Table>,
-    /// All transactions that end before were told.
+    /// The resume position: all transactions that end before it were emitted.
     pub(super) next: Lsn,
-    /// Where the next one commits, and how many of its changes were told.
+    /// The commit LSN of a partly emitted transaction, and the number of its changes that were emitted.
     pub(super) within: Option<(Lsn, u64)>,
-    /// Whose log it is; `None`: an earlier version did not ask.
+    /// The cluster and timeline of the WAL. `None` in the state of earlier releases.
     #[serde(default)]
     pub(super) origin: Option<WalOrigin>,
     /// The suffix of the slot that was read. A restored job keeps it, whatever its options say.
@@ -145,42 +147,42 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    /// The log has nothing more to tell before this place.
-    pub(super) fn pass(&mut self, place: Lsn) {
-        self.next = self.next.max(place);
-        self.within = self.within.filter(|(commit, _)| *commit >= place);
+    /// Advances to `lsn`, before which the WAL has no more changes to emit.
+    pub(super) fn advance_to(&mut self, lsn: Lsn) {
+        self.next = self.next.max(lsn);
+        self.within = self.within.filter(|(commit, _)| *commit >= lsn);
     }
 }
 
 /// A transaction snapshot, as returned by `pg_current_snapshot()`: the transactions visible at one moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct TransactionSnapshot {
-    /// All below are over.
-    first: u64,
-    /// None from here on is.
+    /// `xmin`: all lower transaction ids have finished.
+    xmin: u64,
+    /// `xmax`: this id and all higher ones have not finished.
     next: u64,
-    /// Those between that are not.
+    /// The transactions between the two bounds that are in progress.
     running: Vec<u64>,
 }
 
 impl TransactionSnapshot {
-    /// From `first:next:running,running`.
+    /// Parses `xmin:xmax:running,running`.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split(':');
-        let (first, next) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        let (xmin, next) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
         let running = parts.next()?.split(',').filter(|id| !id.is_empty()).map(str::parse);
-        Some(Self { first, next, running: running.collect::<Result<_, _>>().ok()? })
+        Some(Self { xmin, next, running: running.collect::<Result<_, _>>().ok()? })
     }
 
-    /// Whether it shows all that `other` shows.
+    /// Whether all transactions that are visible in `other` are visible in this snapshot.
     pub(super) fn covers(&self, other: &Self) -> bool {
-        let is_over = |id: u64| id < other.first || (id < other.next && !other.running.contains(&id));
-        self.next >= other.next && !self.running.iter().any(|running| is_over(*running))
+        let is_finished = |id: u64| id < other.xmin || (id < other.next && !other.running.contains(&id));
+        self.next >= other.next && !self.running.iter().any(|running| is_finished(*running))
     }
 
-    /// Whether all transactions that were running or over at `other` are over.
-    pub(super) fn is_behind(&self, other: &Self) -> bool {
-        self.first >= other.next
+    /// Whether all transactions that had started at `other` have finished.
+    pub(super) fn is_entirely_after(&self, other: &Self) -> bool {
+        self.xmin >= other.next
     }
 }
 
@@ -189,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_earlier_versions_have_stored_is_read() {
+    fn state_of_earlier_releases_is_restored() {
         let stored = "{\"tables\":[{\"schema\":\"public\",\"name\":\"t\",\"key\":[{\"name\":\"id\",\"order\":\"Number\"}],\"last\":[\"7\"],\
                       \"is_read\":false}],\"next\":90,\"within\":[100,7]}";
         let progress: Progress = serde_json::from_str(stored).expect("it is one");
@@ -202,13 +204,15 @@ mod tests {
     }
 
     #[test]
-    fn a_moment_covers_another_once_all_that_the_other_shows_is_over() {
-        let moment = |text| TransactionSnapshot::parse(text).expect("a moment");
-        let other = moment("10:20:12");
-        assert!(moment("10:20:12").covers(&other));
-        assert!(!moment("10:20:13").covers(&other), "13 is over there");
-        assert!(!moment("10:18:").covers(&other));
-        assert!(moment("20:25:22").is_behind(&other) && !moment("12:25:").is_behind(&other));
+    fn snapshot_covers_another_if_it_sees_all_its_transactions() {
+        let snapshot = |text| TransactionSnapshot::parse(text).expect("a moment");
+        let other = snapshot("10:20:12");
+        assert!(snapshot("10:20:12").covers(&other));
+        assert!(!snapshot("10:20:13").covers(&other), "13 is over there");
+        assert!(!snapshot("10:18:").covers(&other));
+        assert!(
+            snapshot("20:25:22").is_entirely_after(&other) && !snapshot("12:25:").is_entirely_after(&other)
+        );
         assert!(TransactionSnapshot::parse("10:x:").is_none());
     }
 
@@ -219,16 +223,16 @@ mod tests {
             table.key.push(KeyColumn { name: String::new(), order });
         }
         let keys = [["-7", "b"], ["9", ""], ["9", "a"], ["9", "a b"], ["9", "ab"], ["10", "a"]];
-        let sorted = keys.map(|key| table.sorted(&key));
+        let sorted = keys.map(|key| table.sort_key(&key));
         assert!(sorted.is_sorted());
     }
 
     #[test]
-    fn what_was_told_of_a_transaction_is_forgotten_behind_it() {
+    fn partial_transaction_is_cleared_once_its_commit_is_passed() {
         let mut progress = Progress { within: Some((100, 7)), ..Progress::default() };
-        progress.pass(90);
+        progress.advance_to(90);
         assert_eq!((progress.next, progress.within), (90, Some((100, 7))));
-        progress.pass(105);
+        progress.advance_to(105);
         assert_eq!((progress.next, progress.within), (105, None));
     }
 }

@@ -11,9 +11,9 @@ use std::time::Duration;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 
 use super::catalog::{Catalog, TableDefinition};
-use super::columns::WITH_GENERATED;
+use super::columns::MIN_VERSION_FOR_GENERATED_COLUMNS;
 use super::identity::Server;
-use super::setup::{UNDEFINED_TABLE, one};
+use super::setup::{UNDEFINED_TABLE, first_value};
 use super::{Publication, Settings};
 use crate::db::DatabaseError;
 use crate::db::cdc::RESNAPSHOT;
@@ -36,7 +36,7 @@ struct BlockedTable {
 
 impl Settings {
     /// Returns the quoted names of the publication's tables.
-    fn published(&self, connection: &mut Connection) -> Result<BTreeSet<String>, DatabaseError> {
+    fn published_tables(&self, connection: &mut Connection) -> Result<BTreeSet<String>, DatabaseError> {
         let rows = connection.query(&format!(
             "SELECT schemaname, tablename FROM pg_publication_tables WHERE pubname = {}",
             literal(&self.publication)
@@ -69,7 +69,7 @@ impl Settings {
             covers_all_tables &= !exists;
 
             let statement = self.publishing_statement(server, &missing, exists, covers_all_tables);
-            if self.create == Publication::Given {
+            if self.create == Publication::Existing {
                 return Err(self.fatal(format!("the table's changes are not published. Run {statement}")));
             }
 
@@ -80,13 +80,14 @@ impl Settings {
                 statements +=
                     &format!("; COMMENT ON PUBLICATION {} IS '{OWNER_COMMENT}'", quoted(&self.publication));
             }
+
             match self.try_publish(&mut publisher, &statements) {
-                Ok(None) => tracing::info!("{}: {statement}", self.place()),
+                Ok(None) => tracing::info!("{}: {statement}", self.endpoint()),
                 Ok(Some(blocked)) if covers_all_tables => {
                     notice::warn(format_args!(
                         "{}: publishing only the captured tables, because FOR ALL TABLES would make UPDATE \
                          and DELETE fail on table {}",
-                        self.place(),
+                        self.endpoint(),
                         blocked.path
                     ));
                     covers_all_tables = false;
@@ -117,7 +118,8 @@ impl Settings {
         covers_all_tables: bool,
     ) -> String {
         let name = quoted(&self.publication);
-        // Without ONLY, inheriting tables are published too, although they do not inherit the replica identity.
+        // Without ONLY, inheriting tables are published too, although they do not inherit the replica
+        // identity.
         let tables = format!("TABLE ONLY {}", missing.join(", ONLY "));
         if exists {
             return format!("ALTER PUBLICATION {name} ADD {tables}");
@@ -130,9 +132,14 @@ impl Settings {
         } else {
             format!(" FOR {tables}")
         };
-        // REPLICA IDENTITY FULL includes generated columns, also those that no query reads or that are added later.
-        let options =
-            if server.version >= WITH_GENERATED { " WITH (publish_generated_columns = stored)" } else { "" };
+
+        // REPLICA IDENTITY FULL includes generated columns, also those that no query reads or that are added
+        // later.
+        let options = if server.version >= MIN_VERSION_FOR_GENERATED_COLUMNS {
+            " WITH (publish_generated_columns = stored)"
+        } else {
+            ""
+        };
         format!("CREATE PUBLICATION {name}{scope}{options}")
     }
 
@@ -142,11 +149,11 @@ impl Settings {
         connection: &mut Connection,
         statement: &str,
     ) -> Result<Option<BlockedTable>, DatabaseError> {
-        let published_before = self.published(connection)?;
+        let published_before = self.published_tables(connection)?;
         connection.query(&format!("BEGIN; SAVEPOINT unpublished; {statement}"))?;
 
         let mut blocked = Vec::new();
-        for path in self.published(connection)?.difference(&published_before) {
+        for path in self.published_tables(connection)?.difference(&published_before) {
             blocked.extend(self.probe_writes(connection, path)?);
         }
 
@@ -165,7 +172,8 @@ impl Settings {
         Ok(None)
     }
 
-    /// Detects DDL that has made a published table reject writes, and restores them if the publication is ours.
+    /// Detects DDL that has made a published table reject writes, and restores them if the publication is
+    /// ours.
     pub(super) fn check_writes(
         &self,
         connection: &mut Connection,
@@ -174,8 +182,8 @@ impl Settings {
     ) -> OperatorResult<()> {
         let failed = self.failed("cannot verify that the published tables accept writes");
         for table in catalog.leaves().filter(|table| !table.entries.is_empty()) {
-            let has_generated =
-                server.version >= WITH_GENERATED && table.columns.iter().any(|it| it.is_generated);
+            let has_generated = server.version >= MIN_VERSION_FOR_GENERATED_COLUMNS
+                && table.columns.iter().any(|it| it.is_generated);
             if table.has_identity() && !has_generated {
                 continue;
             }
@@ -206,8 +214,8 @@ impl Settings {
         Ok(())
     }
 
-    /// Unpublishes a blocked table and the other matched tables, to which the same DDL may apply. Returns false,
-    /// and changes nothing, if the publication is not ours or the table would still be blocked.
+    /// Unpublishes a blocked table and the other matched tables, to which the same DDL may apply. Returns
+    /// false, and changes nothing, if the publication is not ours or the table would still be blocked.
     fn withdraw(&self, table: &TableDefinition, catalog: &Catalog) -> Result<bool, DatabaseError> {
         let mut connection = Connection::open(&self.address)?;
         let comment = connection.query(&format!(
@@ -217,7 +225,10 @@ impl Settings {
         let is_listed =
             |it: &&TableDefinition| it.entries.iter().any(|entry| entry.is_explicit && entry.table == it.oid);
         let paths: Vec<String> = catalog.tables.iter().filter(is_listed).map(TableDefinition::path).collect();
-        if self.create == Publication::Given || one(&comment) != Some(OWNER_COMMENT) || paths.is_empty() {
+        if self.create == Publication::Existing
+            || first_value(&comment) != Some(OWNER_COMMENT)
+            || paths.is_empty()
+        {
             return Ok(false);
         }
 
@@ -240,8 +251,8 @@ impl Settings {
              AND NOT attisdropped ORDER BY attnum LIMIT 1",
             literal(path)
         ))?;
-        let update =
-            one(&columns).map(|column| format!("UPDATE ONLY {path} SET {} = DEFAULT", quoted(column)));
+        let update = first_value(&columns)
+            .map(|column| format!("UPDATE ONLY {path} SET {} = DEFAULT", quoted(column)));
 
         for write in update.into_iter().chain([format!("DELETE FROM ONLY {path}")]) {
             connection.query("SAVEPOINT probe")?;
@@ -263,7 +274,7 @@ impl Settings {
             }
             notice::warn(format_args!(
                 "{}: cannot verify that table {path} accepts UPDATE and DELETE once it is published: {}",
-                self.place(),
+                self.endpoint(),
                 error.message
             ));
         }
@@ -283,7 +294,7 @@ impl Settings {
             table.path,
             table.reason.trim_end_matches('.')
         );
-        if publication_exists && server.version >= WITH_GENERATED {
+        if publication_exists && server.version >= MIN_VERSION_FOR_GENERATED_COLUMNS {
             message.push_str(&format!(
                 ". For STORED generated columns, it is enough to run ALTER PUBLICATION {} SET \
                  (publish_generated_columns = stored), or to set a new 'debezium.publication.name'",
@@ -296,8 +307,8 @@ impl Settings {
 
 /// The quoted names of the tables that a new job must publish.
 ///
-/// Publishing a partitioned table also publishes its future partitions. They inherit its primary key but not its
-/// replica identity, so without a usable key each partition is published separately.
+/// Publishing a partitioned table also publishes its future partitions. They inherit its primary key but not
+/// its replica identity, so without a usable key each partition is published separately.
 pub(super) fn unpublished_tables(catalog: &Catalog) -> Vec<String> {
     let mut paths = BTreeSet::new();
     for leaf in catalog.leaves().filter(|leaf| leaf.entries.is_empty()) {

@@ -1,4 +1,5 @@
-//! Drops the replication slot before a resnapshot. Its WAL may be lost or undecodable, and is no longer needed.
+//! Drops the replication slot before a resnapshot. Its WAL may be lost or undecodable, and is no longer
+//! needed.
 
 use std::time::Instant;
 

@@ -11,7 +11,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::pgoutput::{self, Cell, Lsn, Message, Tuple};
 use super::progress::{Progress, Table};
-use super::relations::{CapturedRelation, Relations, WalCaptureSpec, texts_of, wanted_cells};
+use super::relations::{CapturedRelation, Relations, WalCaptureSpec, for_each_projected_cell, texts_of};
 use super::visibility::VisibleTransactions;
 use crate::db::cdc::RESNAPSHOT;
 
@@ -24,71 +24,72 @@ pub(super) type RowValues = Vec<Option<Box<[u8]>>>;
 /// The state of a row at the start LSN.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum OriginalRow {
-    /// There was none.
+    /// The row did not exist.
     Absent,
     Row(RowValues),
-    /// The same, but for large values that an update has left as they were: the table has them, if it has the row still.
-    Partly(RowValues),
-    /// Only its key is known, and that it has gone since.
-    Gone(RowValues),
+    /// The row without the TOAST values that an update left unchanged. The table has them if the row still
+    /// exists.
+    Incomplete(RowValues),
+    /// The row has since been deleted, and only its key is known.
+    Deleted(RowValues),
 }
 
 /// The differences between a table at the start LSN and its current contents.
 #[derive(Default)]
 pub(super) struct TableUndo {
-    /// By what [`Table::sorted`] makes of the key.
+    /// The original rows, by [`Table::sort_key`].
     pub(super) rows: BTreeMap<Vec<u8>, OriginalRow>,
-    /// Of a table without a key: how much more often each row was there.
+    /// For a table without a key: each row's original count minus its current count.
     pub(super) counts: HashMap<RowValues, i64>,
     /// The same by key, for a deferrable key. There, the first change of a key may be that of its next owner.
     keyed_counts: HashMap<(Vec<u8>, RowValues), i64>,
-    /// The key behind which rows are of interest.
-    behind: Option<Vec<u8>>,
+    /// The key after which the snapshot resumes. Rows up to it are ignored.
+    resume_after: Option<Vec<u8>>,
 }
 
 pub(super) struct Rewind<'a> {
-    interest: &'a WalCaptureSpec,
+    spec: &'a WalCaptureSpec,
     progress: &'a Progress,
     relations: Relations,
-    before: Vec<TableUndo>,
+    undos: Vec<TableUndo>,
     num_bytes: usize,
-    /// What the tables are read with.
-    shown: VisibleTransactions,
-    /// Whether they have what the log's current transaction did.
-    is_shown: bool,
-    /// Where the log is.
-    pub(super) place: Lsn,
+    /// The transactions that are visible to the snapshot query.
+    visible: VisibleTransactions,
+    /// Whether the current transaction is visible to the snapshot query.
+    is_visible: bool,
+    /// The WAL position reached so far.
+    pub(super) lsn: Lsn,
 }
 
 impl<'a> Rewind<'a> {
     pub(super) fn new(
-        interest: &'a WalCaptureSpec,
+        spec: &'a WalCaptureSpec,
         progress: &'a Progress,
-        shown: VisibleTransactions,
+        visible: VisibleTransactions,
     ) -> Self {
-        let behind = |table: &Table| table.last.as_ref().map(|last| table.sorted(last));
-        let before = progress
+        let resume_after = |table: &Table| table.last.as_ref().map(|last| table.sort_key(last));
+        let undos = progress
             .tables
             .iter()
-            .map(|table| TableUndo { behind: behind(table), ..TableUndo::default() })
+            .map(|table| TableUndo { resume_after: resume_after(table), ..TableUndo::default() })
             .collect();
         Self {
-            interest,
+            spec,
             progress,
             relations: Relations::new(),
-            before,
+            undos,
             num_bytes: 0,
-            shown,
-            is_shown: false,
-            place: 0,
+            visible,
+            is_visible: false,
+            lsn: 0,
         }
     }
 
-    /// What was different in each table.
+    /// Returns the undo information of each table.
     pub(super) fn finish(mut self) -> Vec<TableUndo> {
-        for undo in &mut self.before {
+        for undo in &mut self.undos {
             for ((key, row), count) in std::mem::take(&mut undo.keyed_counts) {
-                if count == 0 || undo.behind.as_ref().is_some_and(|behind| key <= *behind) {
+                if count == 0 || undo.resume_after.as_ref().is_some_and(|resume_after| key <= *resume_after) {
                     continue;
                 }
                 let original = undo.rows.entry(key).or_insert(OriginalRow::Absent);
@@ -97,26 +98,27 @@ impl<'a> Rewind<'a> {
                 }
             }
         }
-        self.before
+        self.undos
     }
 
-    /// Takes a message of the log.
+    /// Processes one replication message.
     pub(super) fn take(&mut self, message: &[u8]) -> OperatorResult<()> {
         let malformed = |reason| OperatorError::fatal(format!("cannot decode PostgreSQL's WAL: {reason}"));
         match pgoutput::decode(message).map_err(malformed)? {
             Message::Begin { commit, transaction, .. } => {
-                self.place = self.place.max(commit);
-                self.is_shown = self.shown.has(transaction);
+                self.lsn = self.lsn.max(commit);
+                self.is_visible = self.visible.has(transaction);
             }
             Message::Relation(relation) => {
-                self.interest.describe(&mut self.relations, &relation, self.progress)?;
+                self.spec.describe(&mut self.relations, &relation, self.progress)?;
             }
-            _ if !self.is_shown => {}
-            Message::Insert { relation, new } => self.change(relation, None, Some(new), true)?,
-            Message::Update { relation, old, new } => self.change(relation, old, Some(new), false)?,
-            Message::Delete { relation, old } => self.change(relation, Some(old), None, false)?,
+            _ if !self.is_visible => {}
+            Message::Insert { relation, new } => self.undo_change(relation, None, Some(new), true)?,
+            Message::Update { relation, old, new } => self.undo_change(relation, old, Some(new), false)?,
+            Message::Delete { relation, old } => self.undo_change(relation, Some(old), None, false)?,
             Message::Commit { .. } | Message::Truncate { .. } | Message::Other => {}
         }
+
         if self.num_bytes > MAX_BYTES {
             return Err(OperatorError::fatal(format!(
                 "more than {} GiB of rows have changed since the snapshot started. {RESNAPSHOT}",
@@ -126,65 +128,76 @@ impl<'a> Rewind<'a> {
         Ok(())
     }
 
-    fn change(
+    fn undo_change(
         &mut self,
         relation: u32,
         old: Option<Tuple<'_>>,
         new: Option<Tuple<'_>>,
         is_insert: bool,
     ) -> OperatorResult<()> {
-        let Some(Some(known)) = self.relations.get(&relation) else { return Ok(()) };
-        let (table, before) = (&self.progress.tables[known.table], &mut self.before[known.table]);
+        let Some(Some(captured)) = self.relations.get(&relation) else { return Ok(()) };
+        let (table, undo) = (&self.progress.tables[captured.table], &mut self.undos[captured.table]);
         if table.is_read {
             return Ok(());
         }
-        let wanted = &self.interest.wanted.columns;
-        let read = |tuple, old| texts(known, tuple, old, wanted.len());
-        let key = |tuple| table.sorted(&texts_of(tuple, &known.key));
+
+        let fields = &self.spec.projection.columns;
+        let read = |tuple, old| row_values(captured, tuple, old, fields.len());
+        let key = |tuple| table.sort_key(&texts_of(tuple, &captured.key));
         // An insert has the whole row under any replica identity.
-        let has_whole_rows = known.has_full_identity || is_insert;
+        let has_whole_rows = captured.has_full_identity || is_insert;
         if table.key.is_empty() || (table.deferrable_since.is_some() && has_whole_rows) {
             for (tuple, count) in [(old, 1), (new, -1)] {
                 let Some(tuple) = tuple else { continue };
                 let (row, _) = read(tuple, old)?;
                 self.num_bytes += row_bytes(&row);
                 if table.key.is_empty() {
-                    *before.counts.entry(row).or_default() += count;
+                    *undo.counts.entry(row).or_default() += count;
                 } else {
-                    *before.keyed_counts.entry((key(tuple), row)).or_default() += count;
+                    *undo.keyed_counts.entry((key(tuple), row)).or_default() += count;
                 }
             }
             return Ok(());
         }
-        let mut note = |key: Vec<u8>, was: OriginalRow| {
-            if before.behind.as_ref().is_some_and(|behind| key <= *behind) || before.rows.contains_key(&key) {
+
+        let mut record_original = |key: Vec<u8>, original: OriginalRow| {
+            if undo.resume_after.as_ref().is_some_and(|resume_after| key <= *resume_after)
+                || undo.rows.contains_key(&key)
+            {
                 return;
             }
             self.num_bytes += key.len()
-                + if let OriginalRow::Row(row) | OriginalRow::Partly(row) | OriginalRow::Gone(row) = &was {
+                + if let OriginalRow::Row(row) | OriginalRow::Incomplete(row) | OriginalRow::Deleted(row) =
+                    &original
+                {
                     row_bytes(row)
                 } else {
                     64
                 };
-            before.rows.insert(key, was);
+            undo.rows.insert(key, original);
         };
+
         let old_key = old.map(key);
         if let (Some(old), Some(key)) = (old, &old_key) {
             let (row, _) = read(old, None)?;
             if !old.is_key {
-                note(key.clone(), OriginalRow::Row(row));
-            } else if row.iter().zip(wanted).all(|(text, column)| text.is_some() || column.data_type.nullable)
+                record_original(key.clone(), OriginalRow::Row(row));
+            } else if row.iter().zip(fields).all(|(text, column)| text.is_some() || column.data_type.nullable)
             {
-                note(key.clone(), OriginalRow::Gone(row));
+                record_original(key.clone(), OriginalRow::Deleted(row));
             }
         }
+
         let Some(new) = new else { return Ok(()) };
         let new_key = key(new);
         if is_insert || old_key.is_some_and(|old| old != new_key) {
-            note(new_key, OriginalRow::Absent);
+            record_original(new_key, OriginalRow::Absent);
         } else if old.is_none() {
             let (row, is_whole) = read(new, None)?;
-            note(new_key, if is_whole { OriginalRow::Row(row) } else { OriginalRow::Partly(row) });
+            record_original(
+                new_key,
+                if is_whole { OriginalRow::Row(row) } else { OriginalRow::Incomplete(row) },
+            );
         }
         Ok(())
     }
@@ -195,15 +208,15 @@ pub(super) fn row_bytes(row: &RowValues) -> usize {
     row.iter().flatten().map(|text| text.len() + 24).sum::<usize>() + 64
 }
 
-/// The values that are wanted of a row, and whether all of them are known.
-pub(super) fn texts(
-    known: &CapturedRelation,
+/// A row's projected values, and whether all of them are known.
+pub(super) fn row_values(
+    captured: &CapturedRelation,
     tuple: Tuple<'_>,
     old: Option<Tuple<'_>>,
     width: usize,
 ) -> OperatorResult<(RowValues, bool)> {
     let (mut row, mut is_whole) = (vec![None; width], true);
-    wanted_cells(known, tuple, old, |column, cell| {
+    for_each_projected_cell(captured, tuple, old, |column, cell| {
         match cell {
             Cell::Text(text) => row[column] = Some(text.into()),
             Cell::Unchanged => is_whole = false,
@@ -227,38 +240,39 @@ mod tests {
     use crate::api::table::{ScanRequest, TableDescriptor};
     use crate::db::cdc::{CdcProjection, DivergenceMode};
 
-    fn before(mode: Mode, table: &Table, changes: &[Vec<u8>]) -> TableUndo {
+    fn undo_for(mode: Mode, table: &Table, changes: &[Vec<u8>]) -> TableUndo {
         let columns = ["id", "v"].map(|name| Field::new(name, DataType::string())).to_vec();
         let of = TableDescriptor { columns, ..TableDescriptor::default() };
         let request = ScanRequest { projection: vec![0, 1], ..ScanRequest::default() };
-        let wanted = Arc::new(CdcProjection::new(&of, &request, Some("shop"), true).expect("both are there"));
-        let interest = WalCaptureSpec {
+        let projection =
+            Arc::new(CdcProjection::new(&of, &request, Some("shop"), true).expect("both are there"));
+        let spec = WalCaptureSpec {
             mode,
-            wanted,
+            projection,
             key: Vec::new(),
-            lacks_rows: false,
+            skips_snapshot: false,
             divergence: DivergenceMode::Fail,
         };
-        let shown = VisibleTransactions::parse("9:11:10").expect("a snapshot");
+        let visible = VisibleTransactions::parse("9:11:10").expect("a snapshot");
         let progress = Progress { tables: vec![Table { oid: 3, ..table.clone() }], ..Progress::default() };
-        let mut rewind = Rewind::new(&interest, &progress, shown);
+        let mut rewind = Rewind::new(&spec, &progress, visible);
         let head = [relation(3, "t", b'f', &["v", "id"]), begin(100, 9)];
-        // The same again, by one that was not over when the tables were read.
+        // Repeat the changes in a transaction that is not visible to the snapshot.
         let again = [commit(105), begin(100, 10)];
         let messages = head.iter().chain(changes).chain(&again).chain(changes);
         for message in messages.chain([&commit(105)]) {
             rewind.take(message).expect("it is fine");
         }
-        assert_eq!(rewind.place, 100);
+        assert_eq!(rewind.lsn, 100);
         rewind.finish().remove(0)
     }
 
-    fn texts(row: [&str; 2]) -> RowValues {
+    fn row_values(row: [&str; 2]) -> RowValues {
         row.map(|text| Some(text.as_bytes().into())).to_vec()
     }
 
     #[test]
-    fn the_first_change_of_a_row_says_what_it_was() {
+    fn original_row_is_derived_from_its_first_change() {
         let mut table = Table::new("public".into(), "t".into(), false);
         table.key = vec![KeyColumn { name: "id".into(), order: Order::Number }];
         table.last = Some(vec!["1".into()]);
@@ -272,16 +286,16 @@ mod tests {
             update(3, None, &row("n", "5")),
             update(3, None, &row("\u{1}", "6")),
         ];
-        let before = before(Mode::All, &table, &changes);
-        let found: Vec<(Vec<u8>, OriginalRow)> = before.rows.into_iter().collect();
+        let undo = undo_for(Mode::All, &table, &changes);
+        let found: Vec<(Vec<u8>, OriginalRow)> = undo.rows.into_iter().collect();
         let expected = [
             ("2", OriginalRow::Absent),
-            ("3", OriginalRow::Row(texts(["3", "a"]))),
+            ("3", OriginalRow::Row(row_values(["3", "a"]))),
             ("4", OriginalRow::Absent),
-            ("5", OriginalRow::Row(texts(["5", "n"]))),
-            ("6", OriginalRow::Partly(vec![Some(b"6"[..].into()), None])),
+            ("5", OriginalRow::Row(row_values(["5", "n"]))),
+            ("6", OriginalRow::Incomplete(vec![Some(b"6"[..].into()), None])),
         ];
-        assert_eq!(found, expected.map(|(id, was)| (table.sorted(&[id]), was)));
+        assert_eq!(found, expected.map(|(id, original)| (table.sort_key(&[id]), original)));
     }
 
     #[test]
@@ -294,8 +308,8 @@ mod tests {
             delete(3, &row("b")),
             update(3, Some(&row("a")), &row("c")),
         ];
-        let before = before(Mode::All, &table, &changes);
-        let count = |v| before.counts[&texts(["1", v])];
+        let undo = undo_for(Mode::All, &table, &changes);
+        let count = |v| undo.counts[&row_values(["1", v])];
         assert_eq!([count("a"), count("b"), count("c")], [-1, 1, -1]);
     }
 }

@@ -11,14 +11,14 @@ use super::pgoutput::Cell;
 use crate::db::cdc::ChangeBatchBuilder;
 
 impl ChangeBatchBuilder {
-    /// Appends a value of the row that [`ChangeBatchBuilder::end`] ends.
+    /// Appends a value to the current row, which [`ChangeBatchBuilder::end`] completes.
     ///
     /// # Errors
-    /// When the column does not hold it.
+    /// When the value cannot be converted to the column's type.
     pub(super) fn push(&mut self, column: usize, cell: Cell<'_>) -> OperatorResult<()> {
-        let (into, Field { name, data_type }) = (&mut self.columns[column], &self.wanted.columns[column]);
+        let (into, Field { name, data_type }) = (&mut self.columns[column], &self.projection.columns[column]);
         let push_scalar = |into: &mut Column, text: &[u8]| {
-            push_text(into, text) || self.wanted.infinity.push(into, name, text)
+            push_text(into, text) || self.projection.infinity.push(into, name, text)
         };
         let push_value = |into: &mut Column, text: &[u8]| match into {
             Column::List { .. } => push_array(into, text, &push_scalar),
@@ -33,7 +33,7 @@ impl ChangeBatchBuilder {
                 return Ok(());
             }
             Cell::Text(text) => format!("cannot convert the value {}", shorten(text)),
-            Cell::Unchanged if self.wanted.marks_unchanged => {
+            Cell::Unchanged if self.projection.marks_unchanged => {
                 self.mark_unchanged(column, false);
                 return self.push_unknown(column);
             }
@@ -46,9 +46,9 @@ impl ChangeBatchBuilder {
         Err(OperatorError::fatal(format!("column `{name}` of type {data_type}: {reason}")))
     }
 
-    /// Appends something in place of a value that nobody knows: NULL, unless the column has none.
+    /// Appends a placeholder for an unknown value: NULL, or an empty or zero value if the column is NOT NULL.
     pub(super) fn push_unknown(&mut self, column: usize) -> OperatorResult<()> {
-        let (into, Field { name, data_type }) = (&mut self.columns[column], &self.wanted.columns[column]);
+        let (into, Field { name, data_type }) = (&mut self.columns[column], &self.projection.columns[column]);
         let is_pushed = match into {
             into if data_type.nullable => {
                 into.push_null();
@@ -72,7 +72,7 @@ impl ChangeBatchBuilder {
     }
 }
 
-/// Appends a value as PostgreSQL writes it; false when the column does not hold it.
+/// Appends a value in PostgreSQL's text format. Returns false if it cannot be converted to the column's type.
 fn push_text(column: &mut Column, text: &[u8]) -> bool {
     match column {
         Column::Text(column) => column.push(text),
@@ -143,10 +143,10 @@ mod tests {
     }
 
     #[test]
-    fn texts_become_values() {
+    fn postgres_text_values_are_parsed_into_typed_columns() {
         let request = ScanRequest { projection: vec![7, 0, 1, 2, 3, 4, 5, 6, 8], ..ScanRequest::default() };
-        let wanted = CdcProjection::new(&table(), &request, Some("shop"), true).expect("all are there");
-        let mut rows = ChangeBatchBuilder::new(Arc::new(wanted));
+        let projection = CdcProjection::new(&table(), &request, Some("shop"), true).expect("all are there");
+        let mut rows = ChangeBatchBuilder::new(Arc::new(projection));
         let texts: [&[u8]; 6] =
             [b"1", b"t", b"\\x00ff", b"2024-02-29 10:00:00.5+00", b"12.30", b"2024-02-29"];
         for (at, text) in texts.into_iter().enumerate() {
@@ -175,10 +175,10 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_does_not_fit_is_named_with_its_column() {
+    fn conversion_error_names_the_value_and_column() {
         let request = ScanRequest { projection: vec![0, 2], ..ScanRequest::default() };
-        let wanted = CdcProjection::new(&table(), &request, Some("shop"), true).expect("all are there");
-        let mut rows = ChangeBatchBuilder::new(Arc::new(wanted));
+        let projection = CdcProjection::new(&table(), &request, Some("shop"), true).expect("all are there");
+        let mut rows = ChangeBatchBuilder::new(Arc::new(projection));
         let error = rows.push(0, Cell::Text(b"many")).expect_err("no number").to_string();
         assert!(error.contains("column `id` of type BIGINT") && error.contains("many"), "{error}");
         assert!(rows.push(1, Cell::Text(b"\\x0")).is_err());

@@ -8,10 +8,10 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use super::catalog::{Catalog, TableDefinition};
 use super::identity::Server;
 use super::membership::empty_root;
-use super::pgoutput::{Lsn, lsn_of, shown};
+use super::pgoutput::{Lsn, format_lsn, parse_lsn};
 use super::progress::{Progress, Table, TransactionSnapshot};
 use super::publication::unpublished_tables;
-use super::relations::{Mode, no_old_rows};
+use super::relations::{Mode, no_old_rows_message};
 use super::{PostgresStartupMode, Settings};
 use crate::db::DatabaseError;
 use crate::db::postgres::client::{Connection, literal};
@@ -20,15 +20,15 @@ pub(super) const UNDEFINED_TABLE: &str = "42P01";
 
 /// Maximum WAL backlog of an existing slot that is replayed for a new snapshot. A slot with a larger backlog
 /// is recreated.
-const MAX_BACKLOG: Lsn = 256 << 20;
+const MAX_BACKLOG_BYTES: Lsn = 256 << 20;
 
 impl Settings {
     pub(super) fn fatal(&self, message: impl std::fmt::Display) -> OperatorError {
-        OperatorError::fatal(format!("{}: {message}", self.place()))
+        OperatorError::fatal(format!("{}: {message}", self.endpoint()))
     }
 
     pub(super) fn failed(&self, what: &str) -> impl Fn(DatabaseError) -> OperatorError + use<> {
-        let what = format!("{}: {what}", self.place());
+        let what = format!("{}: {what}", self.endpoint());
         let rereads_catalog = self.start != PostgresStartupMode::Snapshot;
         move |mut failure| {
             // A partition was dropped or renamed concurrently. The next attempt reads the catalog again.
@@ -37,28 +37,35 @@ impl Settings {
         }
     }
 
-    /// Prepares everything, and says where to begin.
-    pub(super) fn begin(&self, connection: &mut Connection, is_first: bool) -> OperatorResult<Progress> {
+    /// Sets up the publication and the slot, and returns the initial progress.
+    pub(super) fn begin(
+        &self,
+        connection: &mut Connection,
+        is_first_attempt: bool,
+    ) -> OperatorResult<Progress> {
         let is_read = matches!(self.start, PostgresStartupMode::Latest | PostgresStartupMode::Committed);
         let (catalog, _) = self.catalog(connection, &[])?;
         if self.start == PostgresStartupMode::Snapshot {
             let tables = self.tables(&Catalog { publication: None, ..catalog }, false)?;
             return Ok(Progress { tables, ..Progress::default() });
         }
+
         let tables = self.tables(&catalog, is_read)?;
         let server = self.server(connection)?;
         let level = connection.query("SHOW wal_level").map_err(self.failed("cannot query 'wal_level'"))?;
-        if one(&level) != Some("logical") {
+        if first_value(&level) != Some("logical") {
             return Err(self.fatal(
                 "logical replication is not enabled. Run ALTER SYSTEM SET wal_level = logical, and \
                  restart the server",
             ));
         }
-        for table in catalog.leaves().chain(catalog.streamed().filter(|table| table.is_partitioned)) {
+
+        for table in catalog.leaves().chain(catalog.streamed_tables().filter(|table| table.is_partitioned)) {
             self.check_logged(table)?;
             self.check_identity(table)?;
             self.check_row_filter(table)?;
         }
+
         let columns = self.columns(connection, &tables)?;
         let is_new = self.publish(connection, &server, unpublished_tables)?;
         self.check_columns(connection, &server, &columns)?;
@@ -68,13 +75,13 @@ impl Settings {
         self.reconcile(connection, &mut progress, catalog)?;
 
         let end = self.end_of_log(connection)?;
-        let slot = self.free_slot(connection, is_first)?;
+        let slot = self.wait_for_inactive_slot(connection, is_first_attempt)?;
         let next = match slot.map(|slot| slot.confirmed) {
             None => self.create_slot(connection, &server)?,
-            // Nobody needs so much of what was before: what the tables have now is shorter.
+            // Recreate the slot: the snapshot of the current rows makes such a large backlog unnecessary.
             Some(confirmed)
                 if self.start == PostgresStartupMode::Initial
-                    && end.saturating_sub(confirmed) > MAX_BACKLOG =>
+                    && end.saturating_sub(confirmed) > MAX_BACKLOG_BYTES =>
             {
                 let drop = format!("SELECT pg_drop_replication_slot({})", literal(&self.slot));
                 connection.query(&drop).map_err(self.failed("cannot recreate the slot"))?;
@@ -82,9 +89,10 @@ impl Settings {
             }
             Some(confirmed) => {
                 if is_new {
-                    // Changes made before are not in it, though their transactions may end later.
-                    let now = self.moment(connection)?;
-                    self.wait(connection, |moment| moment.is_behind(&now))?;
+                    // Changes made before the table was published are not streamed, even if they commit
+                    // later.
+                    let now = self.current_snapshot(connection)?;
+                    self.wait_for_snapshot(connection, |snapshot| snapshot.is_entirely_after(&now))?;
                 }
                 match self.start {
                     PostgresStartupMode::Latest => end,
@@ -106,7 +114,7 @@ impl Settings {
             )));
         }
 
-        let mut tables: Vec<Table> = catalog.streamed().map(|table| table.capture(is_read)).collect();
+        let mut tables: Vec<Table> = catalog.streamed_tables().map(|table| table.capture(is_read)).collect();
         tables.sort_by(|a, b| (&a.schema, &a.name).cmp(&(&b.schema, &b.name)));
         if tables.is_empty() {
             let missing = || self.fatal(format!("there is no table {}.{}", self.schema, self.table));
@@ -126,10 +134,10 @@ impl Settings {
     }
 
     fn check_identity(&self, table: &TableDefinition) -> OperatorResult<()> {
-        let place = format!("table {table}");
-        match self.interest.mode {
-            Mode::All if !table.has_full_identity => Err(self.fatal(no_old_rows(&place))),
-            Mode::Upsert if !table.has_identity() => Err(self.fatal(no_identity(&place))),
+        let table_label = format!("table {table}");
+        match self.spec.mode {
+            Mode::All if !table.has_full_identity => Err(self.fatal(no_old_rows_message(&table_label))),
+            Mode::Upsert if !table.has_identity() => Err(self.fatal(no_identity_message(&table_label))),
             _ => Ok(()),
         }
     }
@@ -144,11 +152,11 @@ impl Settings {
              capture all rows)",
             self.publication
         );
-        if self.interest.lacks_rows {
+        if self.spec.skips_snapshot {
             notice::warn(cause);
             return Ok(());
         }
-        self.diverged(cause)
+        self.report_divergence(cause)
     }
 
     /// Checks that the columns of the remaining tables exist and are published.
@@ -166,39 +174,39 @@ impl Settings {
     /// Checks that the slot still has the WAL after the checkpointed position.
     pub(super) fn check_slot(&self, connection: &mut Connection, progress: &Progress) -> OperatorResult<()> {
         match self.slot(connection)? {
-            None => Err(self.fatal(self.gone("slot '{slot}' no longer exists", None))),
+            None => Err(self.fatal(self.missing_changes_message("slot '{slot}' no longer exists", None))),
             Some(slot) if slot.confirmed > progress.next => {
-                let (confirmed, next) = (shown(slot.confirmed), shown(progress.next));
-                let why = format!(
+                let (confirmed, next) = (format_lsn(slot.confirmed), format_lsn(progress.next));
+                let reason = format!(
                     "slot '{{slot}}' was advanced to {confirmed} by another consumer, or recreated \
                      there, but the job must resume from {next}"
                 );
-                Err(self.fatal(self.gone(&why, Some(&slot))))
+                Err(self.fatal(self.missing_changes_message(&reason, Some(&slot))))
             }
             Some(_) => Ok(()),
         }
     }
 
-    /// What the database shows now.
-    fn moment(&self, connection: &mut Connection) -> OperatorResult<TransactionSnapshot> {
+    /// The server's current transaction snapshot.
+    fn current_snapshot(&self, connection: &mut Connection) -> OperatorResult<TransactionSnapshot> {
         let rows = connection
             .query("SELECT pg_current_snapshot()")
             .map_err(self.failed("cannot query the transaction snapshot"))?;
-        one(&rows)
+        first_value(&rows)
             .and_then(TransactionSnapshot::parse)
             .ok_or_else(|| self.fatal("the server returned no transaction snapshot"))
     }
 
-    pub(super) fn wait(
+    pub(super) fn wait_for_snapshot(
         &self,
         connection: &mut Connection,
         is_due: impl Fn(&TransactionSnapshot) -> bool,
     ) -> OperatorResult<()> {
-        let mut tell_at = Instant::now() + Duration::from_secs(10);
-        while !is_due(&self.moment(connection)?) {
-            if Instant::now() > tell_at {
-                tracing::warn!("{}: waiting for transactions that started before the job", self.place());
-                tell_at += Duration::from_secs(60);
+        let mut warn_at = Instant::now() + Duration::from_secs(10);
+        while !is_due(&self.current_snapshot(connection)?) {
+            if Instant::now() > warn_at {
+                tracing::warn!("{}: waiting for transactions that started before the job", self.endpoint());
+                warn_at += Duration::from_secs(60);
             }
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -210,24 +218,28 @@ impl Settings {
         let rows = connection
             .query("SELECT pg_logical_emit_message(true, 'streamkeeper', '')")
             .map_err(self.failed("cannot write a marker to the WAL with pg_logical_emit_message"))?;
-        one(&rows).and_then(lsn_of).ok_or_else(|| self.fatal("the server returned no WAL position"))
+        first_value(&rows)
+            .and_then(parse_lsn)
+            .ok_or_else(|| self.fatal("the server returned no WAL position"))
     }
 
     pub(super) fn end_of_log(&self, connection: &mut Connection) -> OperatorResult<Lsn> {
         let rows = connection.query("SELECT pg_current_wal_insert_lsn()");
         let rows = rows.map_err(self.failed("cannot query the current WAL position"))?;
-        one(&rows).and_then(lsn_of).ok_or_else(|| self.fatal("the server returned no WAL position"))
+        first_value(&rows)
+            .and_then(parse_lsn)
+            .ok_or_else(|| self.fatal("the server returned no WAL position"))
     }
 }
 
-fn no_identity(place: &str) -> String {
+fn no_identity_message(table_label: &str) -> String {
     format!(
-        "{place}: the table has no replica identity, so deleted rows cannot be identified. Add a \
+        "{table_label}: the table has no replica identity, so deleted rows cannot be identified. Add a \
          PRIMARY KEY that is not DEFERRABLE, or run ALTER TABLE … REPLICA IDENTITY FULL"
     )
 }
 
 /// The first value of the first row.
-pub(super) fn one(rows: &[Vec<Option<String>>]) -> Option<&str> {
+pub(super) fn first_value(rows: &[Vec<Option<String>>]) -> Option<&str> {
     rows.first()?.first()?.as_deref()
 }

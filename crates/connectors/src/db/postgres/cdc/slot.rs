@@ -7,14 +7,14 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 
 use super::Settings;
 use super::identity::Server;
-use super::pgoutput::{Lsn, lsn_of, shown};
+use super::pgoutput::{Lsn, format_lsn, parse_lsn};
 use super::progress::TransactionSnapshot;
-use super::setup::one;
+use super::setup::first_value;
 use crate::db::cdc::RESNAPSHOT;
 use crate::db::postgres::client::{Connection, literal, quoted};
 
 /// The first PostgreSQL version that supports failover slots.
-const WITH_FAILOVER: u32 = 17;
+const MIN_VERSION_FOR_FAILOVER: u32 = 17;
 
 /// How long a new job waits for a slot that is in use.
 const ACTIVE_SLOT_TIMEOUT: Duration = Duration::from_secs(4);
@@ -22,14 +22,14 @@ const ACTIVE_SLOT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The state of an existing slot.
 #[derive(Debug)]
 pub(super) struct Slot {
-    /// All before this place was confirmed.
+    /// The slot's `confirmed_flush_lsn`.
     pub(super) confirmed: Lsn,
-    /// Who reads it now, for a person.
+    /// A human-readable description of the slot's active consumer.
     pub(super) reader: Option<String>,
 }
 
 impl Settings {
-    /// The slot; `None`: there is none.
+    /// Queries the slot's state. Returns `None` if it does not exist.
     pub(super) fn slot(&self, connection: &mut Connection) -> OperatorResult<Option<Slot>> {
         let query = format!(
             "SELECT s.plugin, s.confirmed_flush_lsn, s.wal_status, s.database, s.active_pid, a.application_name, a.client_addr, \
@@ -48,46 +48,47 @@ impl Settings {
                  another 'slot.name'"
             )));
         }
+
         let reader = text(4).map(|process| {
             let program = text(5).filter(|name| !name.is_empty()).unwrap_or("a program");
             let from = text(6).map_or_else(String::new, |address| format!(" at {address}"));
             let since = text(7).map_or_else(String::new, |since| format!(", since {since} UTC"));
             format!("{program}{from} (process {process} of the server{since})")
         });
-        let slot = Slot { confirmed: text(1).and_then(lsn_of).unwrap_or_default(), reader };
+        let slot = Slot { confirmed: text(1).and_then(parse_lsn).unwrap_or_default(), reader };
         if text(2) == Some("lost") {
-            let why = "the server has removed WAL that slot '{slot}' needs (max_slot_wal_keep_size)";
-            return Err(self.fatal(self.gone(why, Some(&slot))));
+            let reason = "the server has removed WAL that slot '{slot}' needs (max_slot_wal_keep_size)";
+            return Err(self.fatal(self.missing_changes_message(reason, Some(&slot))));
         }
         Ok(Some(slot))
     }
 
-    /// The same, when nobody reads it.
-    pub(super) fn free_slot(
+    /// Like [`Self::slot`], but waits until the slot has no consumer.
+    pub(super) fn wait_for_inactive_slot(
         &self,
         connection: &mut Connection,
-        is_first: bool,
+        is_first_attempt: bool,
     ) -> OperatorResult<Option<Slot>> {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             let slot = self.slot(connection)?;
             let Some(reader) = slot.as_ref().and_then(|slot| slot.reader.as_deref()) else { return Ok(slot) };
-            // One who has just gone may be there for a moment, and longer if its machine has gone with it.
-            if begun.elapsed() > ACTIVE_SLOT_TIMEOUT {
-                let said = self.in_use(Some(reader));
-                return Err(if is_first {
-                    OperatorError::fatal(said)
+            // A disconnected consumer may hold the slot briefly, or longer if its machine has failed.
+            if started.elapsed() > ACTIVE_SLOT_TIMEOUT {
+                let message = self.in_use_message(Some(reader));
+                return Err(if is_first_attempt {
+                    OperatorError::fatal(message)
                 } else {
-                    OperatorError::recoverable(said)
+                    OperatorError::recoverable(message)
                 });
             }
             std::thread::sleep(Duration::from_millis(100));
         }
     }
 
-    /// That changes are missing, why, and what to do. Whoever drops the slot of another job does that job the same harm, so that the advice says whose
-    /// it is.
-    pub(super) fn gone(&self, why: &str, slot: Option<&Slot>) -> String {
+    /// The error message for missing changes, with the cause and the remedy. It names the slot's consumer,
+    /// because dropping another job's slot would make that job lose changes too.
+    pub(super) fn missing_changes_message(&self, reason: &str, slot: Option<&Slot>) -> String {
         let name = &self.slot;
         let advice = match slot.map(|slot| &slot.reader) {
             None => String::new(),
@@ -99,37 +100,40 @@ impl Settings {
                     .to_owned()
             }
         };
-        format!("{}, so changes are missing. {RESNAPSHOT}{advice}", why.replace("{slot}", name))
+        format!("{}, so changes are missing. {RESNAPSHOT}{advice}", reason.replace("{slot}", name))
     }
 
-    /// Answers from where on the log has all transactions that the database does not show from now on.
+    /// Creates the slot. Returns an LSN after which the stream has every transaction that later snapshots do
+    /// not see.
     pub(super) fn create_slot(&self, connection: &mut Connection, server: &Server) -> OperatorResult<Lsn> {
         let failed = self.failed("cannot create the slot");
-        let mut creating =
+        let mut replication =
             Connection::open_replication(&self.address).map_err(self.failed("cannot connect"))?;
-        if self.failover && server.version < WITH_FAILOVER {
+        if self.failover && server.version < MIN_VERSION_FOR_FAILOVER {
             notice::warn(format_args!(
                 "{}: PostgreSQL {} does not support failover slots ('debezium.slot.failover'): after \
                  a failover the job needs a new snapshot (--resnapshot)",
-                self.place(),
+                self.endpoint(),
                 server.version
             ));
         }
-        let command = create_command(&self.slot, self.failover && server.version >= WITH_FAILOVER);
-        let created = creating.query(&command).map_err(&failed)?;
+
+        let command = create_command(&self.slot, self.failover && server.version >= MIN_VERSION_FOR_FAILOVER);
+        let created = replication.query(&command).map_err(&failed)?;
         let text = |at: usize| created.first().and_then(|row| row.get(at)?.as_deref()).unwrap_or_default();
-        let next =
-            lsn_of(text(1)).ok_or_else(|| self.fatal("the server returned no start LSN for the new slot"))?;
+        let next = parse_lsn(text(1))
+            .ok_or_else(|| self.fatal("the server returned no start LSN for the new slot"))?;
         let query = format!(
             "BEGIN ISOLATION LEVEL REPEATABLE READ; SET TRANSACTION SNAPSHOT {}; SELECT pg_current_snapshot(); COMMIT",
             literal(text(2))
         );
         let before = connection.query(&query).map_err(&failed)?;
-        let before = one(&before).and_then(TransactionSnapshot::parse);
+        let before = first_value(&before).and_then(TransactionSnapshot::parse);
         let before = before.ok_or_else(|| self.fatal("the server returned no transaction snapshot"))?;
-        // A transaction is in the log a moment before others see it, or long before if a standby has to confirm it.
-        self.wait(connection, |moment| moment.covers(&before))?;
-        tracing::info!("{}: slot '{}' was created at {}", self.place(), self.slot, shown(next));
+        // A transaction is in the WAL before it is visible: briefly, or for long with synchronous
+        // replication.
+        self.wait_for_snapshot(connection, |snapshot| snapshot.covers(&before))?;
+        tracing::info!("{}: slot '{}' was created at {}", self.endpoint(), self.slot, format_lsn(next));
         Ok(next)
     }
 }
@@ -144,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn standbys_know_a_slot_if_the_version_has_that() {
+    fn create_slot_command_requests_failover_only_when_enabled() {
         assert_eq!(
             create_command("a", false),
             "CREATE_REPLICATION_SLOT \"a\" LOGICAL pgoutput EXPORT_SNAPSHOT"

@@ -10,7 +10,7 @@ use super::catalog::Catalog;
 use super::follow::PostgresChangeSender;
 use super::pgoutput::Cell;
 use super::progress::{Key, KeyColumn, Order, Progress, Table};
-use super::relations::{WalCaptureSpec, row_text};
+use super::relations::{WalCaptureSpec, describe_row};
 use super::rewind::{OriginalRow, Rewind, RowValues, TableUndo};
 use super::stream::{ReplicationEvent, Stream};
 use super::visibility::VisibleTransactions;
@@ -26,18 +26,19 @@ fn scan_target(table: &Table, catalog: &Catalog) -> String {
     }
 }
 
-/// The query for the rows behind a key: the columns of the key, then those that are wanted.
-fn query(table: &Table, catalog: &Catalog, wanted: &CdcProjection, behind: Option<&Key>) -> String {
+/// The query for the rows after a key. It selects the key columns, followed by the projected columns.
+fn query(table: &Table, catalog: &Catalog, projection: &CdcProjection, after: Option<&Key>) -> String {
     let ordered = |column: &KeyColumn| match column.order {
         Order::Number | Order::Bytes => quoted(&column.name),
         Order::Text => format!("{}::text COLLATE \"C\"", quoted(&column.name)),
     };
-    let names = table.key.iter().map(|key| &key.name).chain(wanted.columns.iter().map(|column| &column.name));
+    let names =
+        table.key.iter().map(|key| &key.name).chain(projection.columns.iter().map(|column| &column.name));
     let names: Vec<String> = names.map(|name| quoted(name)).collect();
     let key = table.key.iter().map(ordered).collect::<Vec<_>>().join(", ");
     let mut query = format!("SELECT {} FROM {}", names.join(", "), scan_target(table, catalog));
-    if let Some(behind) = behind {
-        let values: Vec<String> = behind.iter().map(|value| literal(value)).collect();
+    if let Some(after) = after {
+        let values: Vec<String> = after.iter().map(|value| literal(value)).collect();
         query.push_str(&format!(" WHERE ({key}) > ({})", values.join(", ")));
     }
     if !key.is_empty() {
@@ -46,23 +47,18 @@ fn query(table: &Table, catalog: &Catalog, wanted: &CdcProjection, behind: Optio
     query
 }
 
-/// The query for the columns that are wanted of the row with a key.
-pub(super) fn row_query(
-    table: &Table,
-    catalog: &Catalog,
-    interest: &WalCaptureSpec,
-    key: &[&[u8]],
-) -> String {
-    let names: Vec<String> = interest.wanted.columns.iter().map(|column| quoted(&column.name)).collect();
-    let is_it = interest.key.iter().zip(key);
-    let is_it =
-        is_it.map(|(name, text)| format!("{} = {}", quoted(name), literal(&String::from_utf8_lossy(text))));
-    let condition = is_it.collect::<Vec<_>>().join(" AND ");
+/// The query for the projected columns of the row with this key.
+pub(super) fn row_query(table: &Table, catalog: &Catalog, spec: &WalCaptureSpec, key: &[&[u8]]) -> String {
+    let names: Vec<String> = spec.projection.columns.iter().map(|column| quoted(&column.name)).collect();
+    let comparisons = spec.key.iter().zip(key);
+    let comparisons = comparisons
+        .map(|(name, text)| format!("{} = {}", quoted(name), literal(&String::from_utf8_lossy(text))));
+    let condition = comparisons.collect::<Vec<_>>().join(" AND ");
     format!("SELECT {} FROM {} WHERE {condition}", names.join(", "), scan_target(table, catalog))
 }
 
 /// Calls `take` with each value of a line of `COPY`'s text format.
-fn cells(
+fn for_each_copy_value(
     line: &[u8],
     text: &mut Vec<u8>,
     mut take: impl FnMut(usize, Cell<'_>) -> OperatorResult<()>,
@@ -74,60 +70,70 @@ fn cells(
         } else if !field.contains(&b'\\') {
             take(at, Cell::Text(field))?;
         } else {
-            text.clear();
-            let mut bytes = field.iter().copied();
-            while let Some(byte) = bytes.next() {
-                text.push(match byte {
-                    b'\\' => match bytes.next().unwrap_or(b'\\') {
-                        b'b' => 8,
-                        b'f' => 12,
-                        b'n' => b'\n',
-                        b'r' => b'\r',
-                        b't' => b'\t',
-                        b'v' => 11,
-                        other => other,
-                    },
-                    byte => byte,
-                });
-            }
+            unescape_copy_value(field, text);
             take(at, Cell::Text(text))?;
         }
     }
     Ok(())
 }
 
+/// Replaces the contents of `text` with the unescaped form of a `COPY` value.
+fn unescape_copy_value(field: &[u8], text: &mut Vec<u8>) {
+    text.clear();
+    let mut bytes = field.iter().copied();
+    while let Some(byte) = bytes.next() {
+        text.push(match byte {
+            b'\\' => match bytes.next().unwrap_or(b'\\') {
+                b'b' => 8,
+                b'f' => 12,
+                b'n' => b'\n',
+                b'r' => b'\r',
+                b't' => b'\t',
+                b'v' => 11,
+                other => other,
+            },
+            byte => byte,
+        });
+    }
+}
+
 impl Settings {
-    /// Reads the tables that were not read, and tells their rows as they were where the log begins. False: nobody wants them any more.
+    /// Reads the remaining tables, and emits their rows as of the start LSN. Returns false if the reader was
+    /// closed.
     pub(super) fn read_tables(
         &self,
         connection: &mut Connection,
-        told: &mut Progress,
-        outlet: &PostgresChangeSender,
+        emitted: &mut Progress,
+        sender: &PostgresChangeSender,
     ) -> OperatorResult<bool> {
         let is_due = |table: &Table| !table.is_read && !table.is_gone;
-        if !told.tables.iter().any(is_due) {
+        if !emitted.tables.iter().any(is_due) {
             return Ok(true);
         }
-        if let Some(table) =
-            told.tables.iter().find(|table| is_due(table) && table.last.as_ref().is_some_and(Vec::is_empty))
+        if let Some(table) = emitted
+            .tables
+            .iter()
+            .find(|table| is_due(table) && table.last.as_ref().is_some_and(Vec::is_empty))
         {
             return Err(self.fatal(format!(
                 "table {}.{} has no primary key, so its partial snapshot cannot be resumed. {RESNAPSHOT}",
                 table.schema, table.name
             )));
         }
-        // The log has all rows, whatever policies say of them: a user who sees some only is refused by the server.
+
+        // The WAL ignores row-level security. With `row_security = off`, the server rejects a user who would
+        // see only some rows.
         let row_security = if self.start == PostgresStartupMode::Snapshot { "on" } else { "off" };
         let begin = format!(
             "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL statement_timeout = 0; SET LOCAL row_security = {row_security}; \
              SET LOCAL idle_in_transaction_session_timeout = 0; SELECT txid_current_snapshot()"
         );
-        let shown = connection.query(&begin).map_err(self.failed("cannot read the tables"))?;
-        let shown = shown.first().and_then(|row| VisibleTransactions::parse(row.first()?.as_deref()?));
-        let shown = shown.ok_or_else(|| self.fatal("the server returned no transaction snapshot"))?;
-        let Some(before) = self.rewind(told, shown, outlet)? else { return Ok(false) };
-        for (at, before) in before.into_iter().enumerate() {
-            if is_due(&told.tables[at]) && !self.read_table(connection, told, at, before, outlet)? {
+        let visible = connection.query(&begin).map_err(self.failed("cannot read the tables"))?;
+        let visible = visible.first().and_then(|row| VisibleTransactions::parse(row.first()?.as_deref()?));
+        let visible = visible.ok_or_else(|| self.fatal("the server returned no transaction snapshot"))?;
+        let Some(undo) = self.rewind(emitted, visible, sender)? else { return Ok(false) };
+        for (at, undo) in undo.into_iter().enumerate() {
+            if is_due(&emitted.tables[at]) && !self.read_table(connection, emitted, at, undo, sender)? {
                 return Ok(false);
             }
         }
@@ -135,27 +141,27 @@ impl Settings {
         Ok(true)
     }
 
-    /// What was different in each table where the log begins, from how the database shows them since a moment ago. `None`: nobody wants
-    /// it any more.
+    /// Computes how each table at the start LSN differs from the snapshot that was just taken. Returns `None`
+    /// if the reader was closed.
     fn rewind(
         &self,
-        told: &Progress,
-        shown: VisibleTransactions,
-        outlet: &PostgresChangeSender,
+        emitted: &Progress,
+        visible: VisibleTransactions,
+        sender: &PostgresChangeSender,
     ) -> OperatorResult<Option<Vec<TableUndo>>> {
-        let mut rewind = Rewind::new(&self.interest, told, shown);
+        let mut rewind = Rewind::new(&self.spec, emitted, visible);
         if self.start != PostgresStartupMode::Snapshot {
             let mut other = Connection::open(&self.address).map_err(self.failed("cannot connect"))?;
             let end = self.write_marker(&mut other)?;
-            let mut stream = Stream::start(self, told.next, &outlet.wishes)?;
-            while rewind.place < end {
-                if outlet.wishes.are_over() {
+            let mut stream = Stream::start(self, emitted.next, &sender.signals)?;
+            while rewind.lsn < end {
+                if sender.signals.is_closed() {
                     return Ok(None);
                 }
                 match stream.next()? {
                     Some(ReplicationEvent::Message(message)) => rewind.take(&message)?,
-                    Some(ReplicationEvent::Passed(place)) => rewind.place = rewind.place.max(place),
-                    None => stream.tell(true)?,
+                    Some(ReplicationEvent::Reached(lsn)) => rewind.lsn = rewind.lsn.max(lsn),
+                    None => stream.send_status(true)?,
                 }
             }
         }
@@ -165,85 +171,90 @@ impl Settings {
     fn read_table(
         &self,
         connection: &mut Connection,
-        told: &mut Progress,
+        emitted: &mut Progress,
         at: usize,
-        mut before: TableUndo,
-        outlet: &PostgresChangeSender,
+        mut undo: TableUndo,
+        sender: &PostgresChangeSender,
     ) -> OperatorResult<bool> {
-        let table = told.tables[at].clone();
+        let table = emitted.tables[at].clone();
         let name = (table.schema.as_str(), table.name.as_str());
         let failed = self.failed(&format!("cannot read table {}.{}", name.0, name.1));
-        let wrong = |e: OperatorError| self.fatal(format!("table {}.{}: {e}", name.0, name.1));
-        let wanted = &self.interest.wanted;
-        let copy = format!("COPY ({}) TO STDOUT", query(&table, &told.catalog, wanted, table.last.as_ref()));
+        let with_table_context = |e: OperatorError| self.fatal(format!("table {}.{}: {e}", name.0, name.1));
+        let projection = &self.spec.projection;
+        let copy =
+            format!("COPY ({}) TO STDOUT", query(&table, &emitted.catalog, projection, table.last.as_ref()));
         connection.copy_out(&copy).map_err(&failed)?;
-        let mut rows = ChangeBatchBuilder::new(wanted.clone());
-        let (width, key_width) = (wanted.columns.len(), table.key.len());
+
+        let mut rows = ChangeBatchBuilder::new(projection.clone());
+        let (width, key_width) = (projection.columns.len(), table.key.len());
         let (mut key, mut unescaped) = (vec![Vec::new(); key_width], Vec::new());
-        let mut changed = std::mem::take(&mut before.rows).into_iter().peekable();
-        let is_counted = !before.counts.is_empty();
+        let mut changed = std::mem::take(&mut undo.rows).into_iter().peekable();
+        let is_counted = !undo.counts.is_empty();
         while let Some(line) = connection.copied().map_err(&failed)? {
-            let (mut is_told, mut row) = (false, RowValues::new());
-            let split = cells(&line, &mut unescaped, |at, cell| {
+            let (mut is_emitted, mut row) = (false, RowValues::new());
+            let split = for_each_copy_value(&line, &mut unescaped, |at, cell| {
                 if let (Some(key), Cell::Text(text)) = (key.get_mut(at), cell) {
                     text.clone_into(key);
                 }
                 if at + 1 == key_width && changed.peek().is_some() {
-                    let sorted = table.sorted(&key);
-                    while let Some((_, was)) = changed.next_if(|(key, _)| *key < sorted) {
-                        tell(&mut rows, &was, name)?;
+                    let sorted = table.sort_key(&key);
+                    while let Some((_, original)) = changed.next_if(|(key, _)| *key < sorted) {
+                        emit_original(&mut rows, &original, name)?;
                     }
-                    if let Some((_, was)) = changed.next_if(|(key, _)| *key == sorted)
-                        && !matches!(was, OriginalRow::Partly(_))
+                    if let Some((_, original)) = changed.next_if(|(key, _)| *key == sorted)
+                        && !matches!(original, OriginalRow::Incomplete(_))
                     {
-                        tell(&mut rows, &was, name)?;
-                        is_told = true;
+                        emit_original(&mut rows, &original, name)?;
+                        is_emitted = true;
                     }
                 }
-                match at.checked_sub(key_width).filter(|column| *column < width && !is_told) {
+                match at.checked_sub(key_width).filter(|column| *column < width && !is_emitted) {
                     None => {}
                     Some(column) if !is_counted => rows.push(column, cell)?,
                     Some(_) => row.push(if let Cell::Text(text) = cell { Some(text.into()) } else { None }),
                 }
                 Ok(())
             });
-            split.map_err(|e| self.fatal(format!("{}: {e}", row_text(&table, &key))))?;
-            if is_told {
+            split.map_err(|e| self.fatal(format!("{}: {e}", describe_row(&table, &key))))?;
+            if is_emitted {
                 continue;
             }
-            match before.counts.get_mut(&row).filter(|count| **count < 0) {
-                // It has come since.
+
+            match undo.counts.get_mut(&row).filter(|count| **count < 0) {
+                // The row was inserted after the start LSN.
                 Some(count) => {
                     *count += 1;
                     continue;
                 }
                 None if !is_counted => rows.end(INSERT, 0, name),
-                None => push(&mut rows, &row, INSERT, name).map_err(wrong)?,
+                None => push(&mut rows, &row, INSERT, name).map_err(with_table_context)?,
             }
+
             if rows.is_full() {
                 let last = key.iter().map(|text| String::from_utf8_lossy(text).into_owned()).collect();
-                told.tables[at].last = Some(last);
-                told.tables[at].count_rows(rows.count(INSERT) as i64);
-                if !outlet.send(Some(rows.finish()?), told) {
+                emitted.tables[at].last = Some(last);
+                emitted.tables[at].count_rows(rows.count(INSERT) as i64);
+                if !sender.send(Some(rows.finish()?), emitted) {
                     return Ok(false);
                 }
             }
         }
-        for (_, was) in changed {
-            tell(&mut rows, &was, name).map_err(wrong)?;
+
+        for (_, original) in changed {
+            emit_original(&mut rows, &original, name).map_err(with_table_context)?;
         }
-        for (row, count) in before.counts {
-            (0..count).try_for_each(|_| push(&mut rows, &row, INSERT, name)).map_err(wrong)?;
+        for (row, count) in undo.counts {
+            (0..count).try_for_each(|_| push(&mut rows, &row, INSERT, name)).map_err(with_table_context)?;
         }
 
-        let table = &mut told.tables[at];
+        let table = &mut emitted.tables[at];
         table.is_read = true;
         table.count_rows(rows.count(INSERT) as i64);
         if table.row_count == Some(0) {
             Arc::make_mut(&mut table.columns).written.clear();
         }
         let last = (rows.len() > 0).then(|| rows.finish()).transpose()?;
-        Ok(outlet.send(last, told))
+        Ok(sender.send(last, emitted))
     }
 }
 
@@ -259,12 +270,16 @@ fn push(rows: &mut ChangeBatchBuilder, row: &RowValues, kind: i8, name: (&str, &
     Ok(())
 }
 
-fn tell(rows: &mut ChangeBatchBuilder, was: &OriginalRow, name: (&str, &str)) -> OperatorResult<()> {
-    match was {
+fn emit_original(
+    rows: &mut ChangeBatchBuilder,
+    original: &OriginalRow,
+    name: (&str, &str),
+) -> OperatorResult<()> {
+    match original {
         OriginalRow::Absent => Ok(()),
         OriginalRow::Row(row) => push(rows, row, INSERT, name),
-        // It is gone by now: what is not known of it is of interest to nobody for long.
-        OriginalRow::Partly(row) => {
+        // The row has since been deleted, so its placeholders are only temporary.
+        OriginalRow::Incomplete(row) => {
             for (at, text) in row.iter().enumerate() {
                 match text {
                     Some(text) => rows.push(at, Cell::Text(text))?,
@@ -274,8 +289,11 @@ fn tell(rows: &mut ChangeBatchBuilder, was: &OriginalRow, name: (&str, &str)) ->
             rows.end(INSERT, 0, name);
             Ok(())
         }
-        // Whoever has seen it before a crash is to know that it is gone, and nobody believes that of a row that has not come.
-        OriginalRow::Gone(row) => push(rows, row, INSERT, name).and_then(|()| push(rows, row, DELETE, name)),
+        // A sink may have received the row before a crash, so it must see a delete. Insert the row first,
+        // because a delete of an unknown row is ignored.
+        OriginalRow::Deleted(row) => {
+            push(rows, row, INSERT, name).and_then(|()| push(rows, row, DELETE, name))
+        }
     }
 }
 
@@ -284,7 +302,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_taken_apart() {
+    fn copy_line_is_split_and_unescaped() {
         let (mut found, mut text) = (Vec::new(), Vec::new());
         let line = b"1\t\\N\ta\\tb\\\\\t\n";
         let take = |at, cell: Cell<'_>| {
@@ -298,7 +316,7 @@ mod tests {
             ));
             Ok(())
         };
-        cells(line, &mut text, take).expect("it is fine");
+        for_each_copy_value(line, &mut text, take).expect("it is fine");
         let expected = [(0, Some("1")), (1, None), (2, Some("a\tb\\")), (3, Some(""))];
         assert_eq!(found, expected.map(|(at, text)| (at, text.map(str::to_owned))));
     }

@@ -12,8 +12,8 @@ use bytes::{Buf, Bytes};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 
 use super::Settings;
-use super::pgoutput::{Lsn, shown};
-use super::setup::one;
+use super::pgoutput::{Lsn, format_lsn};
+use super::setup::first_value;
 use crate::db::DatabaseError;
 use crate::db::cdc::RESNAPSHOT;
 use crate::db::cdc::ReaderSignals;
@@ -34,7 +34,7 @@ const MAX_IDLE_STATUS_REQUESTS: u32 = 3;
 /// How long to wait for a message before doing other work.
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 /// The SQLSTATEs of a server that is shutting down or starting up.
-const SHUTDOWN: [&str; 3] = ["57P01", "57P02", "57P03"];
+const SHUTDOWN_CODES: [&str; 3] = ["57P01", "57P02", "57P03"];
 /// PostgreSQL's epoch (2000-01-01) in Unix seconds.
 const EPOCH_SECONDS: u64 = 946_684_800;
 
@@ -42,176 +42,177 @@ const EPOCH_SECONDS: u64 = 946_684_800;
 pub(super) enum ReplicationEvent {
     /// One of `pgoutput`'s messages.
     Message(Bytes),
-    /// All of interest before this place was sent.
-    Passed(Lsn),
+    /// The server has sent all relevant changes before this LSN.
+    Reached(Lsn),
 }
 
 pub(super) struct Stream<'a> {
     settings: &'a Settings,
-    wishes: &'a ReaderSignals,
+    signals: &'a ReaderSignals,
     connection: Connection,
-    /// How far was read.
+    /// The LSN up to which the stream was read.
     pub(super) read: Lsn,
-    /// What the server was told last, and when.
+    /// The LSN that was confirmed in the last status update.
     confirmed: Lsn,
-    told_at: Instant,
-    heard_at: Instant,
-    looked_at: Instant,
-    /// The server's process that sends the log.
-    process: String,
-    /// How often it has asked at which place.
-    asked: (Lsn, u32),
+    status_sent_at: Instant,
+    received_at: Instant,
+    probed_at: Instant,
+    /// The process id of the server's WAL sender.
+    sender_pid: String,
+    /// The LSN of the server's last status request, and the number of requests at that LSN.
+    status_requests: (Lsn, u32),
 }
 
 impl<'a> Stream<'a> {
     pub(super) fn start(
         settings: &'a Settings,
         next: Lsn,
-        wishes: &'a ReaderSignals,
+        signals: &'a ReaderSignals,
     ) -> OperatorResult<Self> {
         let command = format!(
             "START_REPLICATION SLOT {} LOGICAL {} (proto_version '1', publication_names '{}')",
             quoted(&settings.slot),
-            shown(next),
+            format_lsn(next),
             quoted(&settings.publication).replace('\'', "''")
         );
-        let (begun, mut is_told) = (Instant::now(), false);
+        let (started, mut has_warned) = (Instant::now(), false);
         loop {
             let connection = Connection::open_replication(&settings.address);
             let mut connection = connection.map_err(settings.failed("cannot connect"))?;
-            let process = connection.query("SELECT pg_backend_pid()");
-            let process = process.map_err(settings.failed("cannot stream the WAL"))?;
+            let sender_pid = connection.query("SELECT pg_backend_pid()");
+            let sender_pid = sender_pid.map_err(settings.failed("cannot stream the WAL"))?;
             match connection.follow(&command, POLL_TIMEOUT) {
                 Ok(()) => {
                     let now = Instant::now();
                     return Ok(Self {
                         settings,
-                        wishes,
+                        signals,
                         connection,
                         read: next,
                         confirmed: 0,
-                        told_at: now,
-                        heard_at: now,
-                        looked_at: now,
-                        process: one(&process).unwrap_or_default().to_owned(),
-                        asked: (0, 0),
+                        status_sent_at: now,
+                        received_at: now,
+                        probed_at: now,
+                        sender_pid: first_value(&sender_pid).unwrap_or_default().to_owned(),
+                        status_requests: (0, 0),
                     });
                 }
-                // The one before may have gone without a word.
-                Err(failure) if failure.is("55006") && begun.elapsed() < SLOT_TIMEOUT => {
-                    if !is_told && begun.elapsed() > Duration::from_secs(2) {
-                        is_told = true;
-                        notice::warn(settings.in_use(None));
+                // The previous consumer may have failed without closing its connection.
+                Err(failure) if failure.is("55006") && started.elapsed() < SLOT_TIMEOUT => {
+                    if !has_warned && started.elapsed() > Duration::from_secs(2) {
+                        has_warned = true;
+                        notice::warn(settings.in_use_message(None));
                     }
-                    std::thread::sleep(begun.elapsed().min(Duration::from_millis(200)));
+                    std::thread::sleep(started.elapsed().min(Duration::from_millis(200)));
                 }
-                Err(failure) => return Err(settings.stopped(failure)),
+                Err(failure) => return Err(settings.stream_error(failure)),
             }
         }
     }
 
-    /// What comes next; `None`: nothing for now.
+    /// The next event, or `None` if none arrives within the poll timeout.
     pub(super) fn next(&mut self) -> OperatorResult<Option<ReplicationEvent>> {
-        let news = self.connection.followed().map_err(|failure| self.settings.stopped(failure))?;
+        let message = self.connection.followed().map_err(|failure| self.settings.stream_error(failure))?;
         self.keep_alive()?;
         let now = Instant::now();
-        let Some(mut news) = news else {
-            if now - self.heard_at > IDLE_PROBE_DELAY {
-                self.look()?;
-                self.heard_at = now;
+        let Some(mut message) = message else {
+            if now - self.received_at > IDLE_PROBE_DELAY {
+                self.probe()?;
+                self.received_at = now;
             }
             return Ok(None);
         };
-        self.heard_at = now;
-        match (news.first(), news.len()) {
+        self.received_at = now;
+        match (message.first(), message.len()) {
             (Some(b'w'), 25..) => {
-                news.advance(25);
-                Ok(Some(ReplicationEvent::Message(news)))
+                message.advance(25);
+                Ok(Some(ReplicationEvent::Message(message)))
             }
             (Some(b'k'), 18..) => {
-                let place = news[1..9].iter().fold(0, |place, byte| place << 8 | Lsn::from(*byte));
-                if news[17] == 1 {
-                    self.tell(false)?;
-                    self.asked = (place, if self.asked.0 == place { self.asked.1 + 1 } else { 1 });
-                    if self.asked.1 > MAX_IDLE_STATUS_REQUESTS
-                        && self.looked_at.elapsed() > PROBE_INTERVAL / 4
+                let lsn = message[1..9].iter().fold(0, |lsn, byte| lsn << 8 | Lsn::from(*byte));
+                if message[17] == 1 {
+                    self.send_status(false)?;
+                    self.status_requests =
+                        (lsn, if self.status_requests.0 == lsn { self.status_requests.1 + 1 } else { 1 });
+                    if self.status_requests.1 > MAX_IDLE_STATUS_REQUESTS
+                        && self.probed_at.elapsed() > PROBE_INTERVAL / 4
                     {
-                        self.look()?;
+                        self.probe()?;
                     }
                 }
-                Ok(Some(ReplicationEvent::Passed(place)))
+                Ok(Some(ReplicationEvent::Reached(lsn)))
             }
             _ => Err(self.settings.fatal("the replication stream is malformed")),
         }
     }
 
-    /// Keeps the stream while nobody listens.
-    pub(super) fn hold(&mut self) -> OperatorResult<()> {
+    /// Keeps the stream alive while the reader is backpressured.
+    pub(super) fn keep_alive_while_blocked(&mut self) -> OperatorResult<()> {
         self.keep_alive()?;
-        let idle = self.heard_at.elapsed().min(self.looked_at.elapsed());
-        if idle > PROBE_INTERVAL { self.look() } else { Ok(()) }
+        let idle = self.received_at.elapsed().min(self.probed_at.elapsed());
+        if idle > PROBE_INTERVAL { self.probe() } else { Ok(()) }
     }
 
-    /// Asks by another connection whether the server still wants to be followed.
-    fn look(&mut self) -> OperatorResult<()> {
-        self.looked_at = Instant::now();
+    /// Checks over another connection that the server is up and still serves this stream.
+    fn probe(&mut self) -> OperatorResult<()> {
+        self.probed_at = Instant::now();
         let (settings, mut address) = (self.settings, self.settings.address.clone());
         address.connect_timeout = address.connect_timeout.min(PROBE_INTERVAL);
         let query = format!(
             "SELECT active_pid FROM pg_replication_slots WHERE slot_name = {}",
             literal(&settings.slot)
         );
-        let answer = Connection::open(&address).and_then(|mut connection| connection.query(&query));
-        let reason = match answer {
-            Ok(rows) if one(&rows) == Some(&self.process) => return Ok(()),
+        let result = Connection::open(&address).and_then(|mut connection| connection.query(&query));
+        let reason = match result {
+            Ok(rows) if first_value(&rows) == Some(&self.sender_pid) => return Ok(()),
             Ok(_) => "the server closed the replication stream".to_owned(),
-            Err(failure) if SHUTDOWN.iter().any(|code| failure.is(code)) => {
+            Err(failure) if SHUTDOWN_CODES.iter().any(|code| failure.is(code)) => {
                 "the server is shutting down; the job disconnects from the replication stream until \
                  it is back"
                     .to_owned()
             }
-            // It is there, and has too many connections for another one.
+            // The server is up, but rejected the probe, for example at its connection limit.
             Err(failure) if failure.code.is_some() => return Ok(()),
             Err(failure) => failure.message,
         };
-        Err(OperatorError::recoverable(format!("{}: {reason}", settings.place())))
+        Err(OperatorError::recoverable(format!("{}: {reason}", settings.endpoint())))
     }
 
-    /// Whether [`Stream::next`] has something without waiting.
+    /// Whether [`Stream::next`] can return an event without blocking.
     pub(super) fn has_more(&self) -> OperatorResult<bool> {
-        self.connection.has_message().map_err(|failure| self.settings.stopped(failure))
+        self.connection.has_message().map_err(|failure| self.settings.stream_error(failure))
     }
 
-    /// Tells the server what it has to know now, if there is something.
+    /// Sends a status update if one is due, or if there is a new LSN to confirm.
     pub(super) fn keep_alive(&mut self) -> OperatorResult<()> {
-        let is_due = self.told_at.elapsed() > STATUS_INTERVAL
-            || self.wishes.confirmed.load(Ordering::Relaxed) > self.confirmed;
-        if is_due { self.tell(true) } else { Ok(()) }
+        let is_due = self.status_sent_at.elapsed() > STATUS_INTERVAL
+            || self.signals.confirmed.load(Ordering::Relaxed) > self.confirmed;
+        if is_due { self.send_status(true) } else { Ok(()) }
     }
 
-    /// The same after a time in which nobody listened.
-    pub(super) fn is_back(&mut self) {
-        self.heard_at = Instant::now();
+    /// Resets the idle timer after a period of backpressure.
+    pub(super) fn reset_idle_timer(&mut self) {
+        self.received_at = Instant::now();
     }
 
-    /// Tells how far was read, and what is needed no more. `asks`: for an answer.
-    pub(super) fn tell(&mut self, asks: bool) -> OperatorResult<()> {
-        self.confirmed = self.wishes.confirmed.load(Ordering::Relaxed);
-        self.told_at = Instant::now();
+    /// Sends a status update with the read and confirmed LSNs. `requests_reply` asks the server to respond.
+    pub(super) fn send_status(&mut self, requests_reply: bool) -> OperatorResult<()> {
+        self.confirmed = self.signals.confirmed.load(Ordering::Relaxed);
+        self.status_sent_at = Instant::now();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let now = now.saturating_sub(Duration::from_secs(EPOCH_SECONDS)).as_micros() as u64;
         let mut status = vec![b'r'];
         for number in [self.read, self.confirmed, self.confirmed, now] {
             status.extend(number.to_be_bytes());
         }
-        status.push(u8::from(asks));
-        self.connection.tell(&status).map_err(|failure| self.settings.stopped(failure))
+        status.push(u8::from(requests_reply));
+        self.connection.tell(&status).map_err(|failure| self.settings.stream_error(failure))
     }
 }
 
 impl Settings {
-    /// Why the log does not go on, and what to do.
-    fn stopped(&self, failure: DatabaseError) -> OperatorError {
+    /// Converts a stream failure to an error with its cause and remedy.
+    fn stream_error(&self, failure: DatabaseError) -> OperatorError {
         if failure.is("42704") {
             return self.fatal(format!(
                 "cannot stream the WAL: {}. The slot may be older than the publication. {RESNAPSHOT}",
@@ -219,13 +220,13 @@ impl Settings {
             ));
         }
         match failure.is("55006") {
-            true => OperatorError::recoverable(self.in_use(None)),
+            true => OperatorError::recoverable(self.in_use_message(None)),
             false => self.failed("cannot stream the WAL")(failure),
         }
     }
 
-    /// That somebody else has the slot, and what to do.
-    pub(super) fn in_use(&self, reader: Option<&str>) -> String {
+    /// The error message for a slot that another consumer is using.
+    pub(super) fn in_use_message(&self, reader: Option<&str>) -> String {
         let reader = reader.map(str::to_owned).or_else(|| {
             let mut connection = Connection::open(&self.address).ok()?;
             self.slot(&mut connection).ok()??.reader
@@ -233,19 +234,19 @@ impl Settings {
         format!(
             "{}: slot '{}' is in use by {}. Each table of each job needs its own 'slot.name': choose \
              a different one if that is another job",
-            self.place(),
+            self.endpoint(),
             self.slot,
             reader.as_deref().unwrap_or("another consumer")
         )
     }
 
-    /// A connection. A server that starts, or has not shut down yet, will be there in a moment.
-    pub(super) fn connect(&self, wishes: &ReaderSignals) -> OperatorResult<Connection> {
-        let begun = Instant::now();
+    /// Opens a connection, retrying while the server is starting up or shutting down.
+    pub(super) fn connect(&self, signals: &ReaderSignals) -> OperatorResult<Connection> {
+        let started = Instant::now();
         loop {
             match Connection::open(&self.address) {
                 Err(failure)
-                    if failure.is("57P03") && begun.elapsed() < SLOT_TIMEOUT && !wishes.are_over() =>
+                    if failure.is("57P03") && started.elapsed() < SLOT_TIMEOUT && !signals.is_closed() =>
                 {
                     std::thread::sleep(Duration::from_millis(200));
                 }

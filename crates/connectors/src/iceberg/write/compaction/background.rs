@@ -20,7 +20,7 @@ const FINISH_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The compactor of one sink task. Dropping it cancels the running pass.
 pub(in crate::iceberg::write) struct BackgroundCompactor {
-    place: IcebergTableRef,
+    table_ref: IcebergTableRef,
     branch: String,
     commit_lock: Arc<Mutex<()>>,
     shared: Arc<Shared>,
@@ -53,11 +53,11 @@ struct Backlog {
 
 impl BackgroundCompactor {
     pub(in crate::iceberg::write) fn new(
-        place: IcebergTableRef,
+        table_ref: IcebergTableRef,
         branch: String,
         commit_lock: Arc<Mutex<()>>,
     ) -> Self {
-        Self { place, branch, commit_lock, shared: Arc::default() }
+        Self { table_ref, branch, commit_lock, shared: Arc::default() }
     }
 
     /// Applies table properties and sink options. Starts the thread when they first enable compaction.
@@ -71,7 +71,7 @@ impl BackgroundCompactor {
         let compaction = Compaction {
             is_cancelled: self.shared.is_cancelled.clone(),
             commit_lock: self.commit_lock.clone(),
-            ..Compaction::new(self.place.clone(), &self.branch)
+            ..Compaction::new(self.table_ref.clone(), &self.branch)
         };
         let shared = self.shared.clone();
         let notices = Notices::current();
@@ -83,7 +83,7 @@ impl BackgroundCompactor {
             Ok(thread) => state.thread = Some(thread),
             Err(error) => notice::warn(format_args!(
                 "cannot start a thread to compact {}: {error}",
-                self.place.description()
+                self.table_ref.description()
             )),
         }
     }
@@ -124,11 +124,11 @@ impl Shared {
     }
 
     fn run(&self, mut compaction: Compaction) {
-        let name = compaction.place.description();
-        let mut rest = Duration::ZERO;
+        let name = compaction.table_ref.description();
+        let mut cooldown = Duration::ZERO;
         let mut has_work_left = false;
         let mut conflicts = 0;
-        while let Some(options) = self.wait_until_due(rest, has_work_left) {
+        while let Some(options) = self.wait_until_due(cooldown, has_work_left) {
             let is_last = self.state().is_finishing;
             if !has_work_left {
                 compaction.first_sequence = None;
@@ -136,7 +136,7 @@ impl Shared {
 
             let started = Instant::now();
             let outcome = compaction.run_pass(&options);
-            rest = started.elapsed();
+            cooldown = started.elapsed();
             has_work_left = matches!(outcome, Ok(PassOutcome::Partial | PassOutcome::Conflict));
             match outcome {
                 Ok(PassOutcome::Conflict) => conflicts += 1,
@@ -161,7 +161,7 @@ impl Shared {
     }
 
     /// Waits for the next pass, and returns its options. `None`: there is no further pass.
-    fn wait_until_due(&self, rest: Duration, has_work_left: bool) -> Option<CompactionOptions> {
+    fn wait_until_due(&self, cooldown: Duration, has_work_left: bool) -> Option<CompactionOptions> {
         let since = Instant::now();
         let mut state = self.state();
         while !self.is_cancelled.load(Ordering::Relaxed) {
@@ -170,7 +170,7 @@ impl Shared {
                 || state.backlog.commits >= schedule.commits
                 || state.backlog.data_files >= schedule.data_files
                 || state.backlog.data_bytes >= schedule.data_bytes;
-            let delay = if is_due { rest } else { rest.max(schedule.interval) };
+            let delay = if is_due { cooldown } else { cooldown.max(schedule.interval) };
 
             let remaining = delay.saturating_sub(since.elapsed());
             if remaining.is_zero() || state.is_finishing {

@@ -1,7 +1,7 @@
 //! Validates a pass against the commits since its start, and commits it.
 //!
-//! New files get the data sequence number of the snapshot that the pass has read, so later equality deletes apply
-//! to them. The rewrite of a partition is valid if:
+//! New files get the data sequence number of the snapshot that the pass has read, so later equality deletes
+//! apply to them. The rewrite of a partition is valid if:
 //!
 //! 1. the partition still has exactly the same files up to that sequence number, which rules out overwrites,
 //!    rollbacks and other compactions;
@@ -34,7 +34,8 @@ const OPTIMISTIC_ATTEMPTS: u32 = 1;
 const MAX_FAILURES: u32 = 4;
 
 impl Compaction {
-    /// Commits the rewrites that are still valid, and drops the others. With `is_atomic`, they are all or none.
+    /// Commits the rewrites that are still valid, and drops the others. With `is_atomic`, they are all or
+    /// none.
     pub(super) fn commit(
         &mut self,
         base: &Table,
@@ -78,12 +79,13 @@ impl Compaction {
         undecided: &mut Vec<PendingSnapshot>,
         manifests: &mut Option<CompactionManifests>,
     ) -> OperatorResult<bool> {
-        let table = self.place.load(if undecided.is_empty() { History::Heads } else { History::All })?;
-        table.check_same(&base.metadata.uuid)?;
+        let table = self.table_ref.load(if undecided.is_empty() { History::Heads } else { History::All })?;
+        table.check_uuid(&base.metadata.uuid)?;
         check_writable(&table, &self.branch)?;
         if undecided.iter().any(|draft| table.metadata.find(draft.snapshot.id).is_some()) {
             return Ok(true);
         }
+
         for draft in std::mem::take(undecided) {
             if table.metadata.snapshots.iter().any(|other| other.sequence == draft.snapshot.sequence) {
                 draft.discard(&table);
@@ -113,7 +115,7 @@ impl Compaction {
         };
         let draft = manifests.insert(written).write_snapshot(&table, &self.branch)?;
         rewrites.iter_mut().for_each(|rewrite| rewrite.may_be_committed = true);
-        let committed = self.place.commit(&table, Update::Snapshot(&self.branch, &draft.snapshot));
+        let committed = self.table_ref.commit(&table, Update::Snapshot(&self.branch, &draft.snapshot));
         if let Ok(Some(_)) = committed {
             undecided.drain(..).for_each(|draft| draft.discard(&table));
             return Ok(true);
@@ -164,8 +166,8 @@ impl Compaction {
         sequence: i64,
         rewrites: &[PartitionRewrite],
     ) -> OperatorResult<CompactionManifests> {
-        // Iceberg's own compaction looks for new position deletes only in `overwrite` and `delete` snapshots. After
-        // a `replace`, it would commit rows whose equality deletes this pass has removed.
+        // Iceberg's own compaction looks for new position deletes only in `overwrite` and `delete` snapshots.
+        // After a `replace`, it would commit rows whose equality deletes this pass has removed.
         let operation =
             if rewrites.iter().any(|rewrite| rewrite.converts_deletes) { "overwrite" } else { "replace" };
         let summary = [("operation", operation), (COMPACTION_KEY, "true")];

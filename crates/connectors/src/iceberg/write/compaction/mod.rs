@@ -1,13 +1,15 @@
 //! Compacts a table: merges small files, and removes equality deletes.
 //!
-//! A *pass* reads one snapshot and commits one. It finds the rows that equality deletes apply to, by reading only
-//! key columns. Small files, and files with many deleted rows, are then rewritten. The others get position deletes.
+//! A *pass* reads one snapshot and commits one. It finds the rows that equality deletes apply to, by reading
+//! only key columns. Small files, and files with many deleted rows, are then rewritten. The others get
+//! position deletes.
 //!
 //! - `options`: the settings; `policy`: selects the files to rewrite (pure)
 //! - `rewrite`: writes the new files of a partition; `commit`: validates and commits them
 //! - `background`: runs passes beside a sink
 //!
-//! Invariant: a pass changes no row, and has no state in checkpoints. If it is killed, it leaves only orphan files.
+//! Invariant: a pass changes no row, and has no state in checkpoints. If it is killed, it leaves only orphan
+//! files.
 
 mod background;
 mod commit;
@@ -34,11 +36,12 @@ const MAX_CONFLICTS: u32 = 20;
 
 /// The compaction of one branch.
 pub(super) struct Compaction {
-    place: IcebergTableRef,
+    table_ref: IcebergTableRef,
     branch: String,
     listing: FileListing,
     is_cancelled: Arc<AtomicBool>,
-    /// The sink holds it while it commits. A pass takes it only after losing the race for a commit repeatedly.
+    /// The sink holds it while it commits. A pass takes it only after losing the race for a commit
+    /// repeatedly.
     commit_lock: Arc<Mutex<()>>,
     /// The table's sequence number at the first pass.
     first_sequence: Option<i64>,
@@ -64,9 +67,9 @@ enum PassOutcome {
 }
 
 impl Compaction {
-    pub(super) fn new(place: IcebergTableRef, branch: &str) -> Self {
+    pub(super) fn new(table_ref: IcebergTableRef, branch: &str) -> Self {
         Self {
-            place,
+            table_ref,
             branch: branch.to_owned(),
             listing: FileListing::default(),
             is_cancelled: Arc::default(),
@@ -96,7 +99,7 @@ impl Compaction {
     }
 
     fn run_pass(&mut self, options: &CompactionOptions) -> OperatorResult<PassOutcome> {
-        let table = Arc::new(self.place.load(History::Heads)?);
+        let table = Arc::new(self.table_ref.load(History::Heads)?);
         check_writable(&table, &self.branch)?;
         let Some(head) = table.metadata.reference(&self.branch) else { return Ok(PassOutcome::Complete) };
         let sequence = table.snapshot(head)?.sequence;

@@ -1,7 +1,7 @@
 //! Selects the files that a pass rewrites (pure).
 //!
-//! Invariant: a background merge at least doubles its largest file, counting a fixed cost for each file. So the
-//! number of times that a row is merged is logarithmic in the target file size.
+//! Invariant: a background merge at least doubles its largest file, counting a fixed cost for each file. So
+//! the number of times that a row is merged is logarithmic in the target file size.
 
 use super::options::CompactionOptions;
 
@@ -64,6 +64,7 @@ pub(super) fn file_groups(files: &[DataFileStats], options: &CompactionOptions) 
             group_bytes = 0;
         }
     }
+
     if group.len() > 1 || group.iter().any(|index| files[*index].needs_rewrite(options)) {
         groups.push(group);
     }

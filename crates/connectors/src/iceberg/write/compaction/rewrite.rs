@@ -1,7 +1,7 @@
 //! Writes the files that replace a partition's small data files and its delete files.
 //!
-//! Invariant: afterwards the partition needs no equality delete of the snapshot that was read, and each position
-//! delete file refers to one live data file.
+//! Invariant: afterwards the partition needs no equality delete of the snapshot that was read, and each
+//! position delete file refers to one live data file.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -32,7 +32,7 @@ pub(super) struct PartitionRewrite {
     pub(super) partition: Partition,
     /// The paths of all files that the partition had.
     pub(super) inputs: HashSet<String>,
-    /// By path.
+    /// The files to remove, by path.
     pub(super) removed: HashMap<String, ContentFile>,
     pub(super) added: Vec<ContentFile>,
     /// Whether equality deletes have become position deletes.
@@ -135,7 +135,9 @@ impl<'a> Rewriter<'a> {
             may_be_committed: false,
         };
         if rewrite.inputs.len() < entries.len() {
-            return Err(self.table.wrong("a file is listed twice: rewrite the table with INSERT OVERWRITE"));
+            return Err(self
+                .table
+                .invalid("a file is listed twice: rewrite the table with INSERT OVERWRITE"));
         }
 
         let mut files = self.resolve_deletes(&entries, &mut rewrite)?;
@@ -224,6 +226,7 @@ impl<'a> Rewriter<'a> {
             if !new_positions.is_empty() {
                 new_positions -= self.positions(entry, &own_deletes)?;
             }
+
             files.push(DataFile {
                 entry,
                 own_deletes,
