@@ -132,6 +132,8 @@ impl RecordMetadataBuilder {
         let rows = self.offsets.len();
         let (offsets, timestamps) = (std::mem::take(&mut self.offsets), std::mem::take(&mut self.timestamps));
         let (epochs, appended) = (std::mem::take(&mut self.epochs), std::mem::take(&mut self.appended));
+        let headers = self.headers.as_mut().map(|headers| headers.finish());
+
         let build_column = |metadata: &Metadata| -> OperatorResult<ArrayRef> {
             Ok(match metadata {
                 Metadata::Topic => {
@@ -150,13 +152,13 @@ impl RecordMetadataBuilder {
                     Arc::new(StringArray::from_iter_values(appended.iter().map(name)))
                 }
                 Metadata::Headers => {
-                    let headers = self.headers.as_mut().map(|headers| headers.finish());
                     let headers = headers
+                        .as_ref()
                         .ok_or_else(|| OperatorError::fatal("the headers column was not requested"))?;
-                    cast(&headers, &metadata.data_type().to_arrow())?
+                    cast(headers, &metadata.data_type().to_arrow())?
                 }
             })
         };
-        self.requested.clone().iter().map(build_column).collect()
+        self.requested.iter().map(build_column).collect()
     }
 }
