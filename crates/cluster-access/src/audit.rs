@@ -98,9 +98,9 @@ pub fn catalog_object(change: &Change) -> String {
 /// The audit log.
 #[derive(Debug)]
 pub struct AuditLogWriter {
-    done: Mutex<RotatingFile>,
+    accepted_log: Mutex<RotatingFile>,
     /// The log of rejected requests. `None` if the main file can have no sibling, as with `/dev/stdout`.
-    refused: Option<Mutex<RotatingFile>>,
+    rejected_log: Option<Mutex<RotatingFile>>,
 }
 
 impl AuditLogWriter {
@@ -113,45 +113,50 @@ impl AuditLogWriter {
         if let Some(directory) = path.parent().filter(|directory| *directory != Path::new("")) {
             private::create_dir_all(directory)?;
         }
-        let done = RotatingFile::open(path, *max_bytes, *kept)?.keeping_for(RETENTION, MAX_RETAINED_FILES);
-        let refused = RotatingFile::open(&beside(path), *max_bytes, *kept).inspect_err(|error| {
-            tracing::warn!(
-                "rejected requests are recorded in this log instead, because {} cannot be written: \
+
+        let accepted_log =
+            RotatingFile::open(path, *max_bytes, *kept)?.keeping_for(RETENTION, MAX_RETAINED_FILES);
+        let rejected_log =
+            RotatingFile::open(&rejected_log_path(path), *max_bytes, *kept).inspect_err(|error| {
+                tracing::warn!(
+                    "rejected requests are recorded in this log instead, because {} cannot be written: \
                  {error}",
-                beside(path).display()
-            );
-        });
-        Ok(Self { done: Mutex::new(done), refused: refused.ok().map(Mutex::new) })
+                    rejected_log_path(path).display()
+                );
+            });
+        Ok(Self { accepted_log: Mutex::new(accepted_log), rejected_log: rejected_log.ok().map(Mutex::new) })
     }
 
     /// Writes a line. Call it before sending the response.
-    pub fn write(&self, entry: &AuditEntry, is_refused: bool) {
-        self.write_with_objects(entry, &[], is_refused);
+    pub fn write(&self, entry: &AuditEntry, is_rejected: bool) {
+        self.write_with_objects(entry, &[], is_rejected);
     }
 
     /// Writes a line that names the tables and jobs that the request affected.
     #[doc(hidden)]
-    pub fn write_with_objects(&self, entry: &AuditEntry, objects: &[String], is_refused: bool) {
-        let short = |text: &str| match text.char_indices().nth(MAX_FIELD_CHARS) {
+    pub fn write_with_objects(&self, entry: &AuditEntry, objects: &[String], is_rejected: bool) {
+        let truncate = |text: &str| match text.char_indices().nth(MAX_FIELD_CHARS) {
             Some((end, _)) => format!("{}…", &text[..end]),
             None => text.to_owned(),
         };
         let entry = AuditEntry {
-            method: short(&entry.method),
-            path: short(&hidden(&entry.path)),
-            user: short(&entry.user),
+            method: truncate(&entry.method),
+            path: truncate(&hidden(&entry.path)),
+            user: truncate(&entry.user),
             ..entry.clone()
         };
         let omitted = objects.len().checked_sub(MAX_OBJECTS).filter(|omitted| *omitted > 0);
-        let objects = objects.iter().take(MAX_OBJECTS).map(|object| short(&hidden(object)));
+        let objects = objects.iter().take(MAX_OBJECTS).map(|object| truncate(&hidden(object)));
         let line = AuditLine {
             entry,
             objects: objects.chain(omitted.map(|count| format!("{count} more"))).collect(),
         };
+
         // Serialization cannot fail: every field is representable in JSON.
         let line = one_line(&serde_json::to_string(&line).unwrap_or_default()).into_owned() + "\n";
-        let file = if is_refused { self.refused.as_ref() } else { Some(&self.done) };
+        let file = if is_rejected { self.rejected_log.as_ref() } else { Some(&self.accepted_log) };
         let Some(file) = file else { return tracing::warn!("refused: {}", line.trim_end()) };
+
         let mut file = lock(file);
         if let Err(error) = file.append(line.as_bytes()) {
             tracing::error!(
@@ -163,9 +168,10 @@ impl AuditLogWriter {
 }
 
 /// The path for rejected requests: `a.audit.refused.jsonl` for `a.audit.jsonl`.
-fn beside(path: &Path) -> PathBuf {
-    let ending = path.extension().map_or_else(String::new, |ending| format!(".{}", ending.to_string_lossy()));
-    path.with_extension(format!("refused{ending}"))
+fn rejected_log_path(path: &Path) -> PathBuf {
+    let extension =
+        path.extension().map_or_else(String::new, |extension| format!(".{}", extension.to_string_lossy()));
+    path.with_extension(format!("refused{extension}"))
 }
 
 #[deprecated(note = "renamed to `AuditEntry`")]
@@ -202,9 +208,11 @@ mod tests {
             audit.write(&AuditEntry { method, ..entry("ü".repeat(60_000)) }, true);
         }
         assert_eq!(std::fs::read_to_string(&path).expect("read").lines().count(), 1);
-        let refused = std::fs::read_to_string(directory.path().join("a.audit.refused.jsonl")).expect("read");
+        let rejected_log =
+            std::fs::read_to_string(directory.path().join("a.audit.refused.jsonl")).expect("read");
         assert!(
-            refused.len() < 2_001 && refused.lines().all(|line| line.len() < 1_200 && line.contains("ü…\""))
+            rejected_log.len() < 2_001
+                && rejected_log.lines().all(|line| line.len() < 1_200 && line.contains("ü…\""))
         );
         // Recent files are retained, although the limit is one rotated file.
         for _ in 0..60 {

@@ -45,25 +45,25 @@ enum KeyMaterial {
         exponent: Vec<u8>,
     },
     /// A point on P-256.
-    Curve(Vec<u8>),
+    EcPoint(Vec<u8>),
 }
 
 impl VerificationKey {
     /// Whether the key matches a token's `kid` and `alg`.
-    fn is(&self, id: Option<&str>, algorithm: &str) -> bool {
-        let fits = matches!(
+    fn matches_header(&self, id: Option<&str>, algorithm: &str) -> bool {
+        let supports_algorithm = matches!(
             (&self.kind, algorithm),
-            (KeyMaterial::Rsa { .. }, "RS256") | (KeyMaterial::Curve(_), "ES256")
+            (KeyMaterial::Rsa { .. }, "RS256") | (KeyMaterial::EcPoint(_), "ES256")
         );
-        fits && (id.is_none() || self.id.is_none() || self.id.as_deref() == id)
+        supports_algorithm && (id.is_none() || self.id.is_none() || self.id.as_deref() == id)
     }
 
     /// Verifies a signature with this key.
-    pub(super) fn has_signed(&self, message: &[u8], signature: &[u8]) -> bool {
+    pub(super) fn verifies(&self, message: &[u8], signature: &[u8]) -> bool {
         let verified = match &self.kind {
             KeyMaterial::Rsa { modulus, exponent } => RsaPublicKeyComponents { n: modulus, e: exponent }
                 .verify(&RSA_PKCS1_2048_8192_SHA256, message, signature),
-            KeyMaterial::Curve(point) => {
+            KeyMaterial::EcPoint(point) => {
                 UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, point).verify(message, signature)
             }
         };
@@ -75,18 +75,18 @@ impl VerificationKey {
 pub(super) fn parse(text: &[u8]) -> Result<Vec<VerificationKey>, String> {
     let set: Value = serde_json::from_slice(text).map_err(|error| format!("invalid JSON: {error}"))?;
     let keys = set["keys"].as_array().ok_or("not a JWKS: the `keys` array is missing")?;
-    let keys: Vec<VerificationKey> = keys.iter().filter_map(key).collect();
+    let keys: Vec<VerificationKey> = keys.iter().filter_map(parse_key).collect();
     if keys.is_empty() { Err("the JWKS has no key for RS256 or ES256".into()) } else { Ok(keys) }
 }
 
-fn key(value: &Value) -> Option<VerificationKey> {
+fn parse_key(value: &Value) -> Option<VerificationKey> {
     let bytes = |name: &str| URL_SAFE_NO_PAD.decode(value[name].as_str()?.trim_end_matches('=')).ok();
     if value["use"].as_str().is_some_and(|purpose| purpose != "sig") {
         return None;
     }
     let kind = match value["kty"].as_str()? {
         "RSA" => KeyMaterial::Rsa { modulus: bytes("n")?, exponent: bytes("e")? },
-        "EC" if value["crv"] == "P-256" => KeyMaterial::Curve([vec![4], bytes("x")?, bytes("y")?].concat()),
+        "EC" if value["crv"] == "P-256" => KeyMaterial::EcPoint([vec![4], bytes("x")?, bytes("y")?].concat()),
         _ => return None,
     };
     Some(VerificationKey { id: value["kid"].as_str().map(str::to_owned), kind })
@@ -100,15 +100,15 @@ pub(super) enum JwksSource {
 }
 
 impl JwksSource {
-    pub(super) fn of_file(path: PathBuf) -> Result<Self, String> {
+    pub(super) fn from_file(path: PathBuf) -> Result<Self, String> {
         let read = {
             let path = path.clone();
             move || {
-                let wrong = |problem: &dyn std::fmt::Display| {
+                let describe_error = |problem: &dyn std::fmt::Display| {
                     format!("security.rest.oidc.keys {}: {problem}", path.display())
                 };
-                let text = std::fs::read(&path).map_err(|error| wrong(&error))?;
-                parse(&text).map(Arc::new).map_err(|error| wrong(&error))
+                let text = std::fs::read(&path).map_err(|error| describe_error(&error))?;
+                parse(&text).map(Arc::new).map_err(|error| describe_error(&error))
             }
         };
         let what = format!("token verification keys ({})", path.display());
@@ -116,8 +116,8 @@ impl JwksSource {
     }
 
     /// Fetches the JWKS from `url`. Without one, the URL is discovered from the issuer.
-    pub(super) fn of_provider(issuer: String, url: Option<String>, authorities: Option<PathBuf>) -> Self {
-        let client = Client::new(ClientSettings::new(FETCH_TIMEOUT, trusting(authorities)));
+    pub(super) fn from_provider(issuer: String, url: Option<String>, ca_file: Option<PathBuf>) -> Self {
+        let client = Client::new(ClientSettings::new(FETCH_TIMEOUT, trusting(ca_file)));
         Self::Provider(Box::new(OidcProvider { issuer, url, client, state: tokio::sync::Mutex::default() }))
     }
 
@@ -127,11 +127,12 @@ impl JwksSource {
         id: Option<&str>,
         algorithm: &str,
     ) -> Result<Vec<VerificationKey>, String> {
-        let among =
-            |keys: &[VerificationKey]| keys.iter().filter(|key| key.is(id, algorithm)).cloned().collect();
+        let select_matching = |keys: &[VerificationKey]| {
+            keys.iter().filter(|key| key.matches_header(id, algorithm)).cloned().collect()
+        };
         match self {
-            Self::File(keys) => Ok(among(&keys.current())),
-            Self::Provider(provider) => provider.find(&among).await,
+            Self::File(keys) => Ok(select_matching(&keys.current())),
+            Self::Provider(provider) => provider.find(&select_matching).await,
         }
     }
 }
@@ -153,24 +154,24 @@ impl std::fmt::Debug for OidcProvider {
 struct JwksCache {
     keys: Vec<VerificationKey>,
     /// The times of the last request to the provider and of its last response.
-    asked: Option<Instant>,
-    answered: Option<Instant>,
+    last_request_at: Option<Instant>,
+    last_response_at: Option<Instant>,
 }
 
 impl OidcProvider {
     async fn find(
         &self,
-        among: &(dyn Fn(&[VerificationKey]) -> Vec<VerificationKey> + Sync),
+        select_matching: &(dyn Fn(&[VerificationKey]) -> Vec<VerificationKey> + Sync),
     ) -> Result<Vec<VerificationKey>, String> {
         let mut state = self.state.lock().await;
-        let found = among(&state.keys);
-        let is_old = |since: Option<Instant>, age| since.is_none_or(|since| since.elapsed() > age);
-        if (found.is_empty() || is_old(state.answered, MAX_KEY_AGE))
-            && is_old(state.asked, MIN_REFRESH_INTERVAL)
+        let found = select_matching(&state.keys);
+        let is_older_than = |since: Option<Instant>, age| since.is_none_or(|since| since.elapsed() > age);
+        if (found.is_empty() || is_older_than(state.last_response_at, MAX_KEY_AGE))
+            && is_older_than(state.last_request_at, MIN_REFRESH_INTERVAL)
         {
-            state.asked = Some(Instant::now());
-            match self.ask().await {
-                Ok(keys) => (state.keys, state.answered) = (keys, Some(Instant::now())),
+            state.last_request_at = Some(Instant::now());
+            match self.fetch_keys().await {
+                Ok(keys) => (state.keys, state.last_response_at) = (keys, Some(Instant::now())),
                 Err(reason) => {
                     tracing::warn!("cannot fetch the JWKS from {}: {reason}", self.issuer);
                     if state.keys.is_empty() {
@@ -178,19 +179,20 @@ impl OidcProvider {
                     }
                 }
             }
-            return Ok(among(&state.keys));
+            return Ok(select_matching(&state.keys));
         }
         Ok(found)
     }
 
-    async fn ask(&self) -> Result<Vec<VerificationKey>, String> {
+    async fn fetch_keys(&self) -> Result<Vec<VerificationKey>, String> {
         let url = match &self.url {
             Some(url) => url.clone(),
             None => {
-                let about = format!("{}/.well-known/openid-configuration", self.issuer.trim_end_matches('/'));
-                let about: Value =
-                    serde_json::from_slice(&self.get(&about).await?).map_err(|error| error.to_string())?;
-                let url = about["jwks_uri"].as_str();
+                let discovery =
+                    format!("{}/.well-known/openid-configuration", self.issuer.trim_end_matches('/'));
+                let discovery: Value = serde_json::from_slice(&self.get(&discovery).await?)
+                    .map_err(|error| error.to_string())?;
+                let url = discovery["jwks_uri"].as_str();
                 url.ok_or("its OpenID configuration has no jwks_uri")?.to_owned()
             }
         };
@@ -198,16 +200,16 @@ impl OidcProvider {
     }
 
     async fn get(&self, url: &str) -> Result<Vec<u8>, String> {
-        let asking = async {
+        let fetch = async {
             let request = Request::get(url).body(Body::empty()).map_err(|error| error.to_string())?;
-            let answer =
+            let response =
                 self.client.ask(request, MAX_RESPONSE_BYTES).await.map_err(|error| error.to_string())?;
-            match answer.status {
-                status if status.is_success() => Ok(answer.body.to_vec()),
+            match response.status {
+                status if status.is_success() => Ok(response.body.to_vec()),
                 status => Err(format!("{url} answers {status}")),
             }
         };
-        tokio::time::timeout(FETCH_TIMEOUT, asking)
+        tokio::time::timeout(FETCH_TIMEOUT, fetch)
             .await
             .map_err(|_| format!("the request to {url} timed out"))?
     }

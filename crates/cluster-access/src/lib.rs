@@ -62,7 +62,7 @@ pub struct AccessSettings {
 #[derive(Debug)]
 pub struct Authenticator {
     users: Option<Reloadable<Arc<Users>>>,
-    logins: PasswordVerifier,
+    password_verifier: PasswordVerifier,
     tokens: Option<TokenValidator>,
 }
 
@@ -78,13 +78,14 @@ impl Authenticator {
         let users = settings.users.map(|path| {
             let read = {
                 let path = path.clone();
-                move || read(&path)
+                move || read_users(&path)
             };
             Reloadable::new(format!("REST API users ({})", path.display()), vec![path], read)
         });
+
         Ok(Some(Self {
             users: users.transpose()?,
-            logins: PasswordVerifier::default(),
+            password_verifier: PasswordVerifier::default(),
             tokens: settings.tokens.map(TokenValidator::new).transpose()?,
         }))
     }
@@ -103,15 +104,18 @@ impl Authenticator {
         let Some(authorization) = authorization else {
             let subject = certificate.and_then(|certificate| subject_name(certificate));
             let Some(subject) = subject else { return Err(AuthenticationError::Unknown) };
-            let role = users.as_ref().and_then(|users| users.of_certificate(&subject));
+            let role = users.as_ref().and_then(|users| users.certificate_role(&subject));
             // A browser that presented an unrelated certificate can still authenticate in another way.
             return role.map(|role| User { name: subject, role }).ok_or(AuthenticationError::Unknown);
         };
-        let (scheme, proof) = authorization.split_once(' ').unwrap_or((authorization, ""));
+
+        let (scheme, credentials) = authorization.split_once(' ').unwrap_or((authorization, ""));
         match (scheme.to_ascii_lowercase().as_str(), users, &self.tokens) {
-            ("basic", Some(users), _) => self.logins.judge(&users, proof.trim(), client).await,
+            ("basic", Some(users), _) => {
+                self.password_verifier.authenticate(&users, credentials.trim(), client).await
+            }
             ("bearer", _, Some(tokens)) => {
-                tokens.judge(proof.trim()).await.map_err(AuthenticationError::Wrong)
+                tokens.validate(credentials.trim()).await.map_err(AuthenticationError::Wrong)
             }
             ("basic", None, _) => Err(AuthenticationError::Wrong(
                 "This cluster does not use password authentication: send a token.".into(),
@@ -128,20 +132,20 @@ impl Authenticator {
     /// A user's password hash. An unknown user gets a dummy hash, which prevents user enumeration.
     pub fn password(&self, name: &str) -> PasswordHash {
         let users = self.users.as_ref().map(Reloadable::current);
-        let known = users.as_ref().and_then(|users| users.of_password(name));
-        known.map_or_else(|| PasswordHash::of_unknown(name), |(_, hashed)| hashed.clone())
+        let user = users.as_ref().and_then(|users| users.password_user(name));
+        user.map_or_else(|| PasswordHash::dummy_for_name(name), |(_, hash)| hash.clone())
     }
 
     /// The user that a verified client certificate identifies.
     pub fn holder(&self, certificate: &CertificateDer<'_>) -> Option<String> {
         let users = self.users.as_ref()?.current();
-        subject_name(certificate).filter(|subject| users.of_certificate(subject).is_some())
+        subject_name(certificate).filter(|subject| users.certificate_role(subject).is_some())
     }
 
     /// The current role of an authenticated user, or `None` if the user was removed.
     pub fn role(&self, name: &str) -> Option<Role> {
         let users = self.users.as_ref()?.current();
-        users.of_password(name).map(|(role, _)| role).or_else(|| users.of_certificate(name))
+        users.password_user(name).map(|(role, _)| role).or_else(|| users.certificate_role(name))
     }
 
     /// Whether bearer tokens are accepted.
@@ -150,7 +154,7 @@ impl Authenticator {
     }
 }
 
-fn read(path: &Path) -> Result<Arc<Users>, String> {
+fn read_users(path: &Path) -> Result<Arc<Users>, String> {
     let text = std::fs::read_to_string(path);
     let text = text.map_err(|error| format!("security.rest.users {}: {error}", path.display()))?;
     text.parse().map(Arc::new).map_err(|problem| format!("security.rest.users {}: {problem}", path.display()))

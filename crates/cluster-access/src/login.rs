@@ -35,8 +35,8 @@ const FAILURE_CACHE_TTL: Duration = Duration::from_secs(30);
 pub(super) struct PasswordVerifier {
     queue: Arc<VerificationQueue>,
     /// Cached results with their expiry times, keyed by an HMAC of name and password under a secret key.
-    known: Mutex<HashMap<[u8; 32], (bool, Instant)>>,
-    key: Option<hmac::Key>,
+    cache: Mutex<HashMap<[u8; 32], (bool, Instant)>>,
+    hmac_key: Option<hmac::Key>,
 }
 
 impl std::fmt::Debug for PasswordVerifier {
@@ -49,108 +49,120 @@ impl Default for PasswordVerifier {
     fn default() -> Self {
         Self {
             queue: Arc::default(),
-            known: Mutex::default(),
+            cache: Mutex::default(),
             // Without a random key, caching is disabled.
-            key: hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new()).ok(),
+            hmac_key: hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new()).ok(),
         }
     }
 }
 
 impl PasswordVerifier {
-    /// Authenticates a client by password. `proof` is `name:password` in Base64.
-    pub(super) async fn judge(
+    /// Authenticates a client by password. `credentials` is `name:password` in Base64.
+    pub(super) async fn authenticate(
         &self,
         users: &Users,
-        proof: &str,
+        credentials: &str,
         client: IpAddr,
     ) -> Result<User, AuthenticationError> {
-        let wrong = || AuthenticationError::Wrong("Invalid user name or password.".to_owned());
-        let plain = STANDARD.decode(proof).ok().and_then(|bytes| String::from_utf8(bytes).ok());
-        let plain = plain.ok_or_else(wrong)?;
-        let (name, password) = plain.split_once(':').ok_or_else(wrong)?;
+        let invalid_credentials = || AuthenticationError::Wrong("Invalid user name or password.".to_owned());
+        let decoded = STANDARD.decode(credentials).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+        let decoded = decoded.ok_or_else(invalid_credentials)?;
+        let (name, password) = decoded.split_once(':').ok_or_else(invalid_credentials)?;
+
         // An unknown user must be indistinguishable from a wrong password, even by timing.
-        let (role, hashed) = match users.of_password(name) {
-            Some((role, hashed)) => (Some(role), hashed.clone()),
-            None => (None, PasswordHash::of_nobody()),
+        let (role, hash) = match users.password_user(name) {
+            Some((role, hash)) => (Some(role), hash.clone()),
+            None => (None, PasswordHash::dummy()),
         };
+
         // The cache key includes the stored hash, so a password change invalidates the entry.
-        let sum = self.sum(&format!("{name}:{password}\n{hashed}"));
-        let is_right = match sum.and_then(|sum| self.recall(&sum)) {
-            Some(known) => known,
+        let cache_key = self.cache_key(&format!("{name}:{password}\n{hash}"));
+        let is_valid = match cache_key.and_then(|cache_key| self.cached_result(&cache_key)) {
+            Some(cached) => cached,
             None => {
                 let name = name.chars().take(MAX_NAME_CHARS).collect();
-                let client = LoginClient { address: network(client), name };
-                self.check(hashed, password.to_owned(), client, sum).await?
+                let client = LoginClient { address: throttled_address(client), name };
+                self.verify_throttled(hash, password.to_owned(), client, cache_key).await?
             }
         };
-        match role.filter(|_| is_right) {
-            Some(role) => Ok(User { name: name.to_owned(), role }),
-            None => Err(wrong()),
+
+        match role {
+            Some(role) if is_valid => Ok(User { name: name.to_owned(), role }),
+            _ => Err(invalid_credentials()),
         }
     }
 
-    async fn check(
+    async fn verify_throttled(
         &self,
-        hashed: PasswordHash,
+        hash: PasswordHash,
         password: String,
         client: LoginClient,
-        sum: Option<[u8; 32]>,
+        cache_key: Option<[u8; 32]>,
     ) -> Result<bool, AuthenticationError> {
-        let (turn, comes) = oneshot::channel();
-        lock(&self.queue).join(client.clone(), turn, Instant::now());
-        call_next(&self.queue);
-        let turn = comes.await.map_err(|_| AuthenticationError::Busy)?;
+        let (permit_sender, permit_receiver) = oneshot::channel();
+        lock(&self.queue).enqueue(client.clone(), permit_sender, Instant::now());
+        grant_next_permit(&self.queue);
+        let permit = permit_receiver.await.map_err(|_| AuthenticationError::Busy)?;
+
         // A request ahead in the queue may have verified the same credentials.
-        if let Some(known) = sum.and_then(|sum| self.recall(&sum)) {
-            return Ok(known);
+        if let Some(cached) = cache_key.and_then(|cache_key| self.cached_result(&cache_key)) {
+            return Ok(cached);
         }
+
         // The verification continues if the client disconnects, so it holds the permit.
         let check = move || {
-            let is_right = hashed.is_of(&password);
-            lock(&turn.0).learn(&client, is_right, Instant::now());
-            (is_right, turn)
+            let is_valid = hash.is_of(&password);
+            lock(&permit.0).record_result(&client, is_valid, Instant::now());
+            (is_valid, permit)
         };
-        let (is_right, turn) =
+        let (is_valid, permit) =
             tokio::task::spawn_blocking(check).await.map_err(|_| AuthenticationError::Busy)?;
-        sum.into_iter().for_each(|sum| self.remember(sum, is_right));
+        if let Some(cache_key) = cache_key {
+            self.cache_result(cache_key, is_valid);
+        }
+
         // Release the permit after caching, so that the next request can use the result.
-        drop(turn);
-        Ok(is_right)
+        drop(permit);
+        Ok(is_valid)
     }
 
-    fn sum(&self, text: &str) -> Option<[u8; 32]> {
-        hmac::sign(self.key.as_ref()?, text.as_bytes()).as_ref().try_into().ok()
+    fn cache_key(&self, text: &str) -> Option<[u8; 32]> {
+        hmac::sign(self.hmac_key.as_ref()?, text.as_bytes()).as_ref().try_into().ok()
     }
 
-    fn recall(&self, sum: &[u8; 32]) -> Option<bool> {
+    fn cached_result(&self, cache_key: &[u8; 32]) -> Option<bool> {
         let now = Instant::now();
-        let mut known = lock(&self.known);
-        let (is_right, until) = known.get_mut(sum).filter(|(_, until)| *until > now)?;
+        let mut cache = lock(&self.cache);
+        let (is_valid, expires_at) = cache.get_mut(cache_key).filter(|(_, expires_at)| *expires_at > now)?;
         // Renew the entry, so that an active client does not queue behind brute-force attempts.
-        if *is_right {
-            *until = now + SUCCESS_CACHE_TTL;
+        if *is_valid {
+            *expires_at = now + SUCCESS_CACHE_TTL;
         }
-        Some(*is_right)
+        Some(*is_valid)
     }
 
-    fn remember(&self, sum: [u8; 32], is_right: bool) {
+    fn cache_result(&self, cache_key: [u8; 32], is_valid: bool) {
         let now = Instant::now();
-        let mut known = lock(&self.known);
-        if known.len() >= MAX_CACHED_LOGINS {
-            known.retain(|_, (_, until)| *until > now);
+        let mut cache = lock(&self.cache);
+        if cache.len() >= MAX_CACHED_LOGINS {
+            cache.retain(|_, (_, expires_at)| *expires_at > now);
         }
+
         // Failed attempts must not evict successful ones.
-        if known.len() >= MAX_CACHED_LOGINS {
-            known.retain(|_, (is_right, _)| *is_right);
+        if cache.len() >= MAX_CACHED_LOGINS {
+            cache.retain(|_, (is_valid, _)| *is_valid);
         }
-        if known.len() < MAX_CACHED_LOGINS {
-            known.insert(sum, (is_right, now + if is_right { SUCCESS_CACHE_TTL } else { FAILURE_CACHE_TTL }));
+        if cache.len() < MAX_CACHED_LOGINS {
+            cache.insert(
+                cache_key,
+                (is_valid, now + if is_valid { SUCCESS_CACHE_TTL } else { FAILURE_CACHE_TTL }),
+            );
         }
     }
 }
 
 /// Reduces an IPv6 address to its /64 prefix, because one client controls all of it.
-fn network(address: IpAddr) -> IpAddr {
+fn throttled_address(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V6(address) => IpAddr::V6((address.to_bits() >> 64 << 64).into()),
         address => address,
@@ -164,17 +176,17 @@ struct VerificationPermit(Arc<VerificationQueue>, VerificationId);
 
 impl Drop for VerificationPermit {
     fn drop(&mut self) {
-        lock(&self.0).done(self.1);
-        call_next(&self.0);
+        lock(&self.0).finish(self.1);
+        grant_next_permit(&self.0);
     }
 }
 
 /// Grants a permit to the next queued request, if one may proceed.
-fn call_next(queue: &Arc<VerificationQueue>) {
+fn grant_next_permit(queue: &Arc<VerificationQueue>) {
     let next = lock(queue).next(Instant::now());
-    if let Some((number, next)) = next {
+    if let Some((id, next)) = next {
         // If the requester is gone, the permit is dropped and so released.
-        drop(next.send(VerificationPermit(queue.clone(), number)));
+        drop(next.send(VerificationPermit(queue.clone(), id)));
     }
 }
 
@@ -190,20 +202,21 @@ mod tests {
         let users: Users = format!("bob:operate:{kept}\n").parse().expect("users");
         let logins = PasswordVerifier::default();
         let client = IpAddr::from([127, 0, 0, 1]);
-        let judge =
-            |users: &Users, text: &str| runtime.block_on(logins.judge(users, &STANDARD.encode(text), client));
+        let judge = |users: &Users, text: &str| {
+            runtime.block_on(logins.authenticate(users, &STANDARD.encode(text), client))
+        };
         let bob = User { name: "bob".into(), role: Role::Operate };
         assert_eq!(judge(&users, "bob:open sesame"), Ok(bob.clone()));
         assert!(matches!(judge(&users, "bob:open"), Err(AuthenticationError::Wrong(_))));
         assert!(matches!(judge(&users, "eve:open sesame"), Err(AuthenticationError::Wrong(_))));
         assert!(matches!(
-            runtime.block_on(logins.judge(&users, "%%%", client)),
+            runtime.block_on(logins.authenticate(&users, "%%%", client)),
             Err(AuthenticationError::Wrong(_))
         ));
         // Cached credentials need no permit.
-        let (turn, _comes) = oneshot::channel();
+        let (permit, _comes) = oneshot::channel();
         let client = LoginClient { address: client, name: "bob".into() };
-        lock(&logins.queue).join(client, turn, Instant::now());
+        lock(&logins.queue).enqueue(client, permit, Instant::now());
         assert!(lock(&logins.queue).next(Instant::now()).is_some());
         assert_eq!(judge(&users, "bob:open sesame"), Ok(bob));
         assert!(matches!(judge(&users, "bob:open"), Err(AuthenticationError::Wrong(_))));

@@ -34,7 +34,7 @@ pub(super) struct LoginClient {
 #[derive(Debug)]
 struct QueuedLogin<T> {
     client: LoginClient,
-    turn: T,
+    notifier: T,
 }
 
 /// The number of failed attempts, and the time of the last one.
@@ -51,41 +51,47 @@ pub(super) type VerificationId = u64;
 pub(super) struct LoginThrottle<T> {
     /// The queued verifications, in order of arrival.
     waiting: Vec<QueuedLogin<T>>,
-    of_addresses: HashMap<IpAddr, FailedAttempts>,
-    of_clients: HashMap<LoginClient, FailedAttempts>,
+    failures_by_address: HashMap<IpAddr, FailedAttempts>,
+    failures_by_client: HashMap<LoginClient, FailedAttempts>,
     /// The running verifications. Each belongs to a client with fewer failures than the preceding ones.
-    checked: Vec<(VerificationId, FailureRank)>,
-    next: VerificationId,
+    running: Vec<(VerificationId, FailureRank)>,
+    last_id: VerificationId,
 }
 
 impl<T> Default for LoginThrottle<T> {
     fn default() -> Self {
         Self {
             waiting: Vec::new(),
-            of_addresses: HashMap::new(),
-            of_clients: HashMap::new(),
-            checked: Vec::new(),
-            next: 0,
+            failures_by_address: HashMap::new(),
+            failures_by_client: HashMap::new(),
+            running: Vec::new(),
+            last_id: 0,
         }
     }
 }
 
 impl<T> LoginThrottle<T> {
     fn rank(&self, client: &LoginClient, now: Instant) -> FailureRank {
-        let count = |known: Option<&FailedAttempts>| match known {
-            Some((count, last)) if now.duration_since(*last) < FAILURE_TTL => *count,
+        let recent_count = |failures: Option<&FailedAttempts>| match failures {
+            Some((recent_count, last)) if now.duration_since(*last) < FAILURE_TTL => *recent_count,
             _ => 0,
         };
-        (count(self.of_addresses.get(&client.address)), count(self.of_clients.get(client)))
+        (
+            recent_count(self.failures_by_address.get(&client.address)),
+            recent_count(self.failures_by_client.get(client)),
+        )
     }
 
     /// Queues a verification. If the queue is full, an entry is dropped, which its requester notices.
-    pub(super) fn join(&mut self, client: LoginClient, turn: T, now: Instant) {
+    pub(super) fn enqueue(&mut self, client: LoginClient, notifier: T, now: Instant) {
         let address = client.address;
-        self.waiting.push(QueuedLogin { client, turn });
-        let of_address = self.waiting.iter().filter(|waiting| waiting.client.address == address).count();
-        let has_guessed = |(_, last): &FailedAttempts| now.duration_since(*last) < FAILURE_TTL;
-        if of_address > MAX_QUEUED_PER_ADDRESS && self.of_addresses.get(&address).is_some_and(has_guessed) {
+        self.waiting.push(QueuedLogin { client, notifier });
+        let queued_from_address =
+            self.waiting.iter().filter(|waiting| waiting.client.address == address).count();
+        let has_failed_recently = |(_, last): &FailedAttempts| now.duration_since(*last) < FAILURE_TTL;
+        if queued_from_address > MAX_QUEUED_PER_ADDRESS
+            && self.failures_by_address.get(&address).is_some_and(has_failed_recently)
+        {
             self.drop_worst(|client| client.address == address, now);
         } else if self.waiting.len() > MAX_QUEUED {
             self.drop_worst(|_| true, now);
@@ -93,51 +99,55 @@ impl<T> LoginThrottle<T> {
     }
 
     /// Drops the newest of the matching entries with the most failures.
-    fn drop_worst(&mut self, is_meant: impl Fn(&LoginClient) -> bool, now: Instant) {
-        let meant = (0..self.waiting.len()).filter(|at| is_meant(&self.waiting[*at].client));
-        let worst = meant.max_by_key(|at| self.rank(&self.waiting[*at].client, now));
-        worst.map(|at| self.waiting.remove(at));
+    fn drop_worst(&mut self, is_candidate: impl Fn(&LoginClient) -> bool, now: Instant) {
+        let candidates = (0..self.waiting.len()).filter(|index| is_candidate(&self.waiting[*index].client));
+        let worst = candidates.max_by_key(|index| self.rank(&self.waiting[*index].client, now));
+        worst.map(|index| self.waiting.remove(index));
     }
 
     /// Dequeues the next verification, if one may start.
     pub(super) fn next(&mut self, now: Instant) -> Option<(VerificationId, T)> {
         let ranks = self.waiting.iter().map(|waiting| self.rank(&waiting.client, now));
-        let (at, rank) = ranks.enumerate().min_by_key(|(_, rank)| *rank)?;
-        let is_free =
-            self.checked.len() < MAX_CONCURRENT && self.checked.iter().all(|(_, other)| rank < *other);
-        if !is_free {
+        let (index, rank) = ranks.enumerate().min_by_key(|(_, rank)| *rank)?;
+        let can_start =
+            self.running.len() < MAX_CONCURRENT && self.running.iter().all(|(_, other)| rank < *other);
+        if !can_start {
             return None;
         }
-        self.next += 1;
-        self.checked.push((self.next, rank));
-        Some((self.next, self.waiting.remove(at).turn))
+        self.last_id += 1;
+        self.running.push((self.last_id, rank));
+        Some((self.last_id, self.waiting.remove(index).notifier))
     }
 
     /// Records that a verification has ended or was abandoned, so that the next one can start.
-    pub(super) fn done(&mut self, number: VerificationId) {
-        self.checked.retain(|(checked, _)| *checked != number);
+    pub(super) fn finish(&mut self, number: VerificationId) {
+        self.running.retain(|(id, _)| *id != number);
     }
 
     /// Records the result of a client's verification.
-    pub(super) fn learn(&mut self, client: &LoginClient, is_right: bool, now: Instant) {
-        if is_right {
-            self.of_addresses.remove(&client.address);
-            self.of_clients.remove(client);
+    pub(super) fn record_result(&mut self, client: &LoginClient, is_valid: bool, now: Instant) {
+        if is_valid {
+            self.failures_by_address.remove(&client.address);
+            self.failures_by_client.remove(client);
         } else {
-            count(&mut self.of_addresses, &client.address, now);
-            count(&mut self.of_clients, client, now);
+            record_failure(&mut self.failures_by_address, &client.address, now);
+            record_failure(&mut self.failures_by_client, client, now);
         }
     }
 }
 
-fn count<K: Clone + Eq + std::hash::Hash>(known: &mut HashMap<K, FailedAttempts>, key: &K, now: Instant) {
-    let is_held = |(_, last): &FailedAttempts| now.duration_since(*last) < FAILURE_TTL;
-    if known.len() >= MAX_CLIENTS {
-        known.retain(|_, guesses| is_held(guesses));
+fn record_failure<K: Clone + Eq + std::hash::Hash>(
+    failures: &mut HashMap<K, FailedAttempts>,
+    key: &K,
+    now: Instant,
+) {
+    let is_recent = |(_, last): &FailedAttempts| now.duration_since(*last) < FAILURE_TTL;
+    if failures.len() >= MAX_CLIENTS {
+        failures.retain(|_, attempts| is_recent(attempts));
     }
-    if known.len() < MAX_CLIENTS || known.contains_key(key) {
-        let before = known.get(key).filter(|guesses| is_held(guesses)).map_or(0, |(count, _)| *count);
-        known.insert(key.clone(), (before.saturating_add(1), now));
+    if failures.len() < MAX_CLIENTS || failures.contains_key(key) {
+        let before = failures.get(key).filter(|attempts| is_recent(attempts)).map_or(0, |(count, _)| *count);
+        failures.insert(key.clone(), (before.saturating_add(1), now));
     }
 }
 
@@ -146,10 +156,10 @@ mod tests {
     use super::*;
 
     fn client(last: u8) -> LoginClient {
-        named(last, "ann")
+        named_client(last, "ann")
     }
 
-    fn named(last: u8, name: &str) -> LoginClient {
+    fn named_client(last: u8, name: &str) -> LoginClient {
         LoginClient { address: IpAddr::from([10, 0, 0, last]), name: name.to_owned() }
     }
 
@@ -157,24 +167,24 @@ mod tests {
     fn client_with_failures_queues_behind_other_clients() {
         let now = Instant::now();
         let mut turns = LoginThrottle::default();
-        turns.learn(&client(1), false, now);
-        (0..20).for_each(|_| turns.join(client(1), "guess", now));
+        turns.record_result(&client(1), false, now);
+        (0..20).for_each(|_| turns.enqueue(client(1), "guess", now));
         assert_eq!(turns.waiting.len(), MAX_QUEUED_PER_ADDRESS);
         assert_eq!(turns.next(now), Some((1, "guess")));
         assert_eq!(turns.next(now), None, "one at a time");
-        (0..2).for_each(|_| turns.join(client(2), "login", now));
+        (0..2).for_each(|_| turns.enqueue(client(2), "login", now));
         assert_eq!(turns.next(now), Some((2, "login")), "nobody waits for a guess");
         assert_eq!(turns.next(now), None, "one at a time");
-        turns.done(1);
+        turns.finish(1);
         assert_eq!(turns.next(now), None, "one at a time");
-        turns.done(2);
+        turns.finish(2);
         assert_eq!(turns.next(now), Some((3, "login")));
-        turns.done(3);
+        turns.finish(3);
         // Failures expire after a while, and a correct password clears them at once.
-        turns.join(client(2), "login", now);
+        turns.enqueue(client(2), "login", now);
         assert_eq!(turns.next(now + FAILURE_TTL), Some((4, "guess")));
-        turns.done(4);
-        turns.learn(&client(1), true, now);
+        turns.finish(4);
+        turns.record_result(&client(1), true, now);
         assert_eq!(turns.next(now), Some((5, "guess")));
     }
 
@@ -182,9 +192,9 @@ mod tests {
     fn address_without_failures_may_queue_many_logins() {
         let now = Instant::now();
         let mut turns = LoginThrottle::default();
-        (0..MAX_QUEUED).for_each(|_| turns.join(client(1), "login", now));
+        (0..MAX_QUEUED).for_each(|_| turns.enqueue(client(1), "login", now));
         assert_eq!(turns.waiting.len(), MAX_QUEUED);
-        turns.join(client(2), "login", now);
+        turns.enqueue(client(2), "login", now);
         assert_eq!(turns.waiting.len(), MAX_QUEUED);
     }
 
@@ -192,9 +202,9 @@ mod tests {
     fn user_sharing_an_address_with_a_failing_client_is_served() {
         let now = Instant::now();
         let mut turns = LoginThrottle::default();
-        turns.learn(&client(1), false, now);
-        (0..20).for_each(|_| turns.join(client(1), "guess", now));
-        turns.join(named(1, "bob"), "login", now);
+        turns.record_result(&client(1), false, now);
+        (0..20).for_each(|_| turns.enqueue(client(1), "guess", now));
+        turns.enqueue(named_client(1, "bob"), "login", now);
         assert_eq!((turns.waiting.len(), turns.next(now)), (MAX_QUEUED_PER_ADDRESS, Some((1, "login"))));
     }
 
@@ -203,11 +213,11 @@ mod tests {
         let now = Instant::now();
         let mut turns = LoginThrottle::default();
         for last in 0..8 {
-            turns.learn(&client(last), false, now);
-            (0..MAX_QUEUED_PER_ADDRESS).for_each(|_| turns.join(client(last), "guess", now));
+            turns.record_result(&client(last), false, now);
+            (0..MAX_QUEUED_PER_ADDRESS).for_each(|_| turns.enqueue(client(last), "guess", now));
         }
         assert_eq!(turns.waiting.len(), MAX_QUEUED);
-        turns.join(client(99), "login", now);
+        turns.enqueue(client(99), "login", now);
         assert_eq!((turns.waiting.len(), turns.next(now)), (MAX_QUEUED, Some((1, "login"))));
     }
 }

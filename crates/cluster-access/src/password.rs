@@ -35,7 +35,7 @@ pub struct PasswordHash {
     is_scram: bool,
     rounds: NonZeroU32,
     salt: Vec<u8>,
-    sum: Vec<u8>,
+    digest: Vec<u8>,
 }
 
 impl PasswordHash {
@@ -48,11 +48,11 @@ impl PasswordHash {
         SystemRandom::new()
             .fill(&mut salt)
             .map_err(|_| "the system's random number generator failed".to_owned())?;
-        let hashed = Self { salt, ..Self::of_nobody() };
-        Ok(Self { sum: hashed.keys_of(&saslprep(password)), ..hashed })
+        let hash = Self { salt, ..Self::dummy() };
+        Ok(Self { digest: hash.derive_scram_keys(&saslprep(password)), ..hash })
     }
 
-    fn keys_of(&self, password: &str) -> Vec<u8> {
+    fn derive_scram_keys(&self, password: &str) -> Vec<u8> {
         Mechanism::Sha256.server_keys(&Mechanism::Sha256.salted_password(password, &self.salt, self.rounds))
     }
 
@@ -64,29 +64,30 @@ impl PasswordHash {
 
     fn matches(&self, password: &str) -> bool {
         if self.is_scram {
-            return secrets_equal(&self.keys_of(password), &self.sum);
+            return secrets_equal(&self.derive_scram_keys(password), &self.digest);
         }
-        pbkdf2::verify(PBKDF2_HMAC_SHA256, self.rounds, &self.salt, password.as_bytes(), &self.sum).is_ok()
+        pbkdf2::verify(PBKDF2_HMAC_SHA256, self.rounds, &self.salt, password.as_bytes(), &self.digest).is_ok()
     }
 
     /// The SCRAM-SHA-256 parameters: iteration count, salt, and StoredKey followed by ServerKey.
     pub fn for_scram(&self) -> (u32, Vec<u8>, Vec<u8>) {
-        let keys = if self.is_scram { self.sum.clone() } else { Mechanism::Sha256.server_keys(&self.sum) };
+        let keys =
+            if self.is_scram { self.digest.clone() } else { Mechanism::Sha256.server_keys(&self.digest) };
         (self.rounds.get(), self.salt.clone(), keys)
     }
 
     /// A dummy hash that matches no password, and takes as long to verify as a new one.
-    pub(super) fn of_nobody() -> Self {
-        Self { is_scram: true, rounds: DEFAULT_ROUNDS, salt: vec![0; 16], sum: vec![0; 64] }
+    pub(super) fn dummy() -> Self {
+        Self { is_scram: true, rounds: DEFAULT_ROUNDS, salt: vec![0; 16], digest: vec![0; 64] }
     }
 
     /// A dummy hash with a distinct salt for each name, so that an unknown user appears to exist.
-    pub(super) fn of_unknown(name: &str) -> Self {
+    pub(super) fn dummy_for_name(name: &str) -> Self {
         static KEY: LazyLock<Option<hmac::Key>> =
             LazyLock::new(|| hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new()).ok());
         let salt =
             KEY.as_ref().map_or(vec![0; 16], |key| hmac::sign(key, name.as_bytes()).as_ref()[..16].to_vec());
-        Self { salt, ..Self::of_nobody() }
+        Self { salt, ..Self::dummy() }
     }
 }
 
@@ -101,7 +102,7 @@ impl fmt::Display for PasswordHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = |bytes: &[u8]| STANDARD_NO_PAD.encode(bytes).replace('+', ".");
         let name = if self.is_scram { SCRAM } else { PBKDF2 };
-        write!(f, "${name}${}${}${}", self.rounds, text(&self.salt), text(&self.sum))
+        write!(f, "${name}${}${}${}", self.rounds, text(&self.salt), text(&self.digest))
     }
 }
 
@@ -109,24 +110,26 @@ impl FromStr for PasswordHash {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || {
+        let malformed = || {
             format!(
                 "expected a password hash of the form ${SCRAM}$ROUNDS$SALT$SUM; create it with \
              `streamkeeper user add`"
             )
         };
         let parts: Vec<&str> = text.split('$').collect();
-        let ["", name @ (SCRAM | PBKDF2), rounds, salt, sum] = parts[..] else { return Err(wrong()) };
-        let bytes = |text: &str| STANDARD_NO_PAD.decode(text.replace('.', "+")).map_err(|_| wrong());
-        let rounds = rounds.parse::<NonZeroU32>().map_err(|_| wrong())?;
+        let ["", name @ (SCRAM | PBKDF2), rounds, salt, digest] = parts[..] else { return Err(malformed()) };
+
+        let bytes = |text: &str| STANDARD_NO_PAD.decode(text.replace('.', "+")).map_err(|_| malformed());
+        let rounds = rounds.parse::<NonZeroU32>().map_err(|_| malformed())?;
         if rounds.get() > MAX_ROUNDS {
             return Err(format!("the password hash has {rounds} rounds; the maximum is {MAX_ROUNDS}"));
         }
-        let hashed = Self { is_scram: name == SCRAM, rounds, salt: bytes(salt)?, sum: bytes(sum)? };
-        if hashed.sum.len() < 16 || hashed.is_scram && hashed.sum.len() != 64 {
-            Err(wrong())
+
+        let hash = Self { is_scram: name == SCRAM, rounds, salt: bytes(salt)?, digest: bytes(digest)? };
+        if hash.digest.len() < 16 || hash.is_scram && hash.digest.len() != 64 {
+            Err(malformed())
         } else {
-            Ok(hashed)
+            Ok(hash)
         }
     }
 }
@@ -140,17 +143,17 @@ mod tests {
     use super::*;
 
     /// Python's `hashlib.pbkdf2_hmac("sha256", b"open sesame", b"salt+salt", 1000)`, in passlib's format.
-    const PASSLIB: &str = "$pbkdf2-sha256$1000$c2FsdCtzYWx0$SoqmdMTLvsmM9wUU9DXdbzV85NZuqE3dykxvpqL6bpQ";
+    const PASSLIB_HASH: &str = "$pbkdf2-sha256$1000$c2FsdCtzYWx0$SoqmdMTLvsmM9wUU9DXdbzV85NZuqE3dykxvpqL6bpQ";
 
     #[test]
     fn hash_verifies_only_its_own_password() {
-        let kept: PasswordHash = PASSLIB.parse().expect("it is well formed");
+        let kept: PasswordHash = PASSLIB_HASH.parse().expect("it is well formed");
         assert!(kept.is_of("open sesame") && !kept.is_of("open sesam"));
-        assert_eq!((kept.to_string(), format!("{kept:?}")), (PASSLIB.to_owned(), "…".to_owned()));
+        assert_eq!((kept.to_string(), format!("{kept:?}")), (PASSLIB_HASH.to_owned(), "…".to_owned()));
         let new = PasswordHash::new("x").expect("random bytes");
         assert!(new.is_of("x") && new != PasswordHash::new("x").expect("random bytes"));
-        assert!(!new.is_of("y") && !PasswordHash::of_unknown("x").is_of("x"));
-        assert_eq!(kept.for_scram().2, kept.keys_of("open sesame"), "both forms serve SCRAM");
+        assert!(!new.is_of("y") && !PasswordHash::dummy_for_name("x").is_of("x"));
+        assert_eq!(kept.for_scram().2, kept.derive_scram_keys("open sesame"), "both forms serve SCRAM");
         assert_eq!(new.to_string().parse(), Ok(new));
     }
 
@@ -158,10 +161,10 @@ mod tests {
     fn new_hashes_use_saslprep_and_earlier_hashes_still_verify() {
         let (typed, prepared) = ("cafe\u{301}\u{a0}1", "caf\u{e9} 1");
         let new = PasswordHash::new(typed).expect("random bytes");
-        assert_eq!(new.sum, new.keys_of(prepared));
+        assert_eq!(new.digest, new.derive_scram_keys(prepared));
         let quick = PasswordHash { rounds: NonZeroU32::MIN, ..new };
         for stored in [typed, prepared] {
-            let hash = PasswordHash { sum: quick.keys_of(stored), ..quick.clone() };
+            let hash = PasswordHash { digest: quick.derive_scram_keys(stored), ..quick.clone() };
             assert!(hash.is_of(typed) && !hash.is_of("cafe 1"), "{stored}");
         }
     }

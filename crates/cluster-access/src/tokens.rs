@@ -45,69 +45,74 @@ impl TokenValidator {
     pub(super) fn new(settings: TokenSettings) -> Result<Self, String> {
         let is_url = |text: &String| text.starts_with("https://") || text.starts_with("http://");
         let keys = match settings.keys.clone() {
-            Some(path) if !is_url(&path) => JwksSource::of_file(path.into())?,
-            url => JwksSource::of_provider(settings.issuer.clone(), url, settings.authorities.clone()),
+            Some(path) if !is_url(&path) => JwksSource::from_file(path.into())?,
+            url => JwksSource::from_provider(settings.issuer.clone(), url, settings.authorities.clone()),
         };
         Ok(Self { settings, keys })
     }
 
     /// Validates a token, and returns its user.
-    pub(super) async fn judge(&self, token: &str) -> Result<User, String> {
+    pub(super) async fn validate(&self, token: &str) -> Result<User, String> {
         let malformed = || "The token is malformed.".to_owned();
         let (signed, signature) = token.rsplit_once('.').ok_or_else(malformed)?;
-        let (head, claims) = signed.split_once('.').ok_or_else(malformed)?;
+        let (header, claims) = signed.split_once('.').ok_or_else(malformed)?;
         let bytes = |text: &str| URL_SAFE_NO_PAD.decode(text).map_err(|_| malformed());
         let json = |text: &str| serde_json::from_slice::<Value>(&bytes(text)?).map_err(|_| malformed());
-        let (head, claims, signature) = (json(head)?, json(claims)?, bytes(signature)?);
-        let algorithm = head["alg"].as_str().unwrap_or_default();
+        let (header, claims, signature) = (json(header)?, json(claims)?, bytes(signature)?);
+        let algorithm = header["alg"].as_str().unwrap_or_default();
         if !["RS256", "ES256"].contains(&algorithm) {
             return Err("The token must be signed with RS256 or ES256.".to_owned());
         }
-        let keys = self.keys.find(head["kid"].as_str(), algorithm).await?;
-        if !keys.iter().any(|key| key.has_signed(signed.as_bytes(), &signature)) {
+
+        let keys = self.keys.find(header["kid"].as_str(), algorithm).await?;
+        if !keys.iter().any(|key| key.verifies(signed.as_bytes(), &signature)) {
             return Err(format!("The token's signature does not match any key of {}.", self.settings.issuer));
         }
-        self.settings.read(&claims, now_ms() / 1000)
+        self.settings.validate_claims(&claims, now_ms() / 1000)
     }
 }
 
 impl TokenSettings {
     /// Validates the claims of a token whose signature was verified, and returns its user.
-    fn read(&self, claims: &Value, now: i64) -> Result<User, String> {
+    fn validate_claims(&self, claims: &Value, now: i64) -> Result<User, String> {
         if claims["iss"].as_str() != Some(&self.issuer) {
             return Err(format!("The token's issuer is not {}.", self.issuer));
         }
-        let is_meant = |value: &Value| value.as_str() == Some(&self.audience);
+        let is_our_audience = |value: &Value| value.as_str() == Some(&self.audience);
         let audience = &claims["aud"];
-        if !is_meant(audience) && !audience.as_array().is_some_and(|all| all.iter().any(is_meant)) {
+        if !is_our_audience(audience)
+            && !audience.as_array().is_some_and(|all| all.iter().any(is_our_audience))
+        {
             return Err(format!("The token's audience does not include {}.", self.audience));
         }
+
         let time = |name: &str| claims[name].as_f64().map(|seconds| seconds as i64);
         match time("exp") {
             None => return Err("The token has no expiration time (`exp` claim).".to_owned()),
-            Some(end) if end.saturating_add(MAX_CLOCK_SKEW_SECONDS) <= now => {
+            Some(expires_at) if expires_at.saturating_add(MAX_CLOCK_SKEW_SECONDS) <= now => {
                 return Err("The token has expired.".to_owned());
             }
             Some(_) => {}
         }
-        if time("nbf").is_some_and(|begin| begin.saturating_sub(MAX_CLOCK_SKEW_SECONDS) > now) {
+
+        if time("nbf").is_some_and(|not_before| not_before.saturating_sub(MAX_CLOCK_SKEW_SECONDS) > now) {
             return Err("The token is not valid yet.".to_owned());
         }
         let name = ["preferred_username", "email", "sub"].iter().find_map(|name| claims[*name].as_str());
         let name = name.unwrap_or("unknown").chars().filter(|char| !char.is_control()).take(200).collect();
-        let said = self.claim.split('.').fold(claims, |inside, name| &inside[name]);
-        let said = said.as_array().map_or_else(|| std::slice::from_ref(said), Vec::as_slice);
-        let role = said.iter().filter_map(|value| self.role(value.as_str()?)).max();
+        let claimed = self.claim.split('.').fold(claims, |object, name| &object[name]);
+        let claimed = claimed.as_array().map_or_else(|| std::slice::from_ref(claimed), Vec::as_slice);
+        let role = claimed.iter().filter_map(|value| self.map_role(value.as_str()?)).max();
         role.map(|role| User { name, role })
             .ok_or_else(|| format!("The token grants no role: its `{}` claim must name one.", self.claim))
     }
 
-    fn role(&self, said: &str) -> Option<Role> {
+    fn map_role(&self, claimed: &str) -> Option<Role> {
         if self.roles.is_empty() {
-            return said.parse().ok();
+            return claimed.parse().ok();
         }
         // An explicit mapping is exhaustive: the provider's own `administer` may mean something else.
-        self.roles.iter().filter(|(name, _)| name == said).map(|(_, role)| *role).max()
+        self.roles.iter().filter(|(name, _)| name == claimed).map(|(_, role)| *role).max()
     }
 }
 
@@ -136,7 +141,7 @@ mod tests {
             "iss": "https://id.example", "aud": ["other", "streamkeeper"], "exp": 1_000, "nbf": 900, "sub": "7",
             "preferred_username": "ann", "realm_access": { "roles": ["x", "see", "flink-admins"] },
         });
-        let read = |claims: &Value, now| settings(None).read(claims, now);
+        let read = |claims: &Value, now| settings(None).validate_claims(claims, now);
         assert_eq!(read(&good, 950), Ok(User { name: "ann".into(), role: Role::Administer }));
         assert!(read(&good, 1_029).is_ok() && read(&good, 871).is_ok());
         for (name, value, wanted) in [
@@ -153,7 +158,7 @@ mod tests {
             assert!(read(&bad, 950).is_err_and(|told| told.contains(wanted)), "{name}");
         }
         let unmapped = TokenSettings { roles: Vec::new(), ..settings(None) };
-        assert_eq!(unmapped.read(&good, 950).map(|user| user.role), Ok(Role::See));
+        assert_eq!(unmapped.validate_claims(&good, 950).map(|user| user.role), Ok(Role::See));
     }
 
     #[test]
@@ -171,18 +176,18 @@ mod tests {
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(&file, json!({ "keys": [{ "kty": "oct" }, key] }).to_string()).expect("written");
         let tokens = TokenValidator::new(settings(Some(file.path().display().to_string()))).expect("keys");
-        let token = |by: &EcdsaKeyPair, head: Value| {
+        let token = |by: &EcdsaKeyPair, header: Value| {
             let claims = json!({
                 "iss": "https://id.example", "aud": "streamkeeper", "exp": i64::from(u32::MAX), "sub": "ann",
                 "realm_access": { "roles": "flink-admins" },
             });
             let signed =
-                format!("{}.{}", text(head.to_string().as_bytes()), text(claims.to_string().as_bytes()));
+                format!("{}.{}", text(header.to_string().as_bytes()), text(claims.to_string().as_bytes()));
             let signature = by.sign(&random, signed.as_bytes()).expect("signed");
             format!("{signed}.{}", text(signature.as_ref()))
         };
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
-        let judge = |token: &str| runtime.block_on(tokens.judge(token));
+        let judge = |token: &str| runtime.block_on(tokens.validate(token));
         let good = token(&own, json!({ "alg": "ES256", "kid": "a" }));
         assert_eq!(judge(&good), Ok(User { name: "ann".into(), role: Role::Administer }));
         for bad in [

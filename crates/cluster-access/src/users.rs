@@ -35,16 +35,16 @@ impl Users {
     ///
     /// # Errors
     /// When the name is invalid.
-    pub fn set(&mut self, name: &str, role: Role, proof: UserCredential) -> Result<(), String> {
+    pub fn set(&mut self, name: &str, role: Role, credential: UserCredential) -> Result<(), String> {
         if name.trim() != name || name.is_empty() || name.starts_with('#') || name.contains(char::is_control)
         {
             return Err("a user name must not be empty, start with # or have leading or trailing whitespace"
                 .to_owned());
         }
-        if proof != UserCredential::Certificate && name.contains(':') {
+        if credential != UserCredential::Certificate && name.contains(':') {
             return Err("the name of a user with a password must not contain a colon".to_owned());
         }
-        self.0.insert(name.to_owned(), (role, proof));
+        self.0.insert(name.to_owned(), (role, credential));
         match self.0.len() > MAX_USERS {
             true => Err(format!("there are more than {MAX_USERS} users; use an OpenID provider instead")),
             false => Ok(()),
@@ -58,27 +58,30 @@ impl Users {
 
     /// Each user's name, role and credential.
     pub fn iter(&self) -> impl Iterator<Item = (&str, Role, &UserCredential)> {
-        self.0.iter().map(|(name, (role, proof))| (name.as_str(), *role, proof))
+        self.0.iter().map(|(name, (role, credential))| (name.as_str(), *role, credential))
     }
 
     /// The role and password hash of a user who authenticates by password.
-    pub(super) fn of_password(&self, name: &str) -> Option<(Role, &PasswordHash)> {
+    pub(super) fn password_user(&self, name: &str) -> Option<(Role, &PasswordHash)> {
         match self.0.get(name)? {
-            (role, UserCredential::Password(hashed)) => Some((*role, hashed)),
+            (role, UserCredential::Password(hash)) => Some((*role, hash)),
             (_, UserCredential::Certificate) => None,
         }
     }
 
     /// The role of the user with this certificate subject.
-    pub(super) fn of_certificate(&self, subject: &str) -> Option<Role> {
-        self.0.get(subject).filter(|(_, proof)| *proof == UserCredential::Certificate).map(|(role, _)| *role)
+    pub(super) fn certificate_role(&self, subject: &str) -> Option<Role> {
+        self.0
+            .get(subject)
+            .filter(|(_, credential)| *credential == UserCredential::Certificate)
+            .map(|(role, _)| *role)
     }
 }
 
 impl fmt::Display for Users {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.iter().try_for_each(|(name, role, proof)| match proof {
-            UserCredential::Password(hashed) => writeln!(f, "{name}:{role}:{hashed}"),
+        self.iter().try_for_each(|(name, role, credential)| match credential {
+            UserCredential::Password(hash) => writeln!(f, "{name}:{role}:{hash}"),
             UserCredential::Certificate => writeln!(f, "{name}:{role}:{CERTIFICATE}"),
         })
     }
@@ -89,27 +92,30 @@ impl FromStr for Users {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let mut users = Self::default();
-        for (at, line) in text.lines().enumerate() {
+        for (index, line) in text.lines().enumerate() {
             let line = line.trim();
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }
-            let wrong = |problem: String| format!("line {}: {problem}", at + 1);
+
+            let line_error = |problem: String| format!("line {}: {problem}", index + 1);
             // Certificate subjects may contain colons.
             let mut parts = line.rsplitn(3, ':');
-            let (Some(proof), Some(role), Some(name)) = (parts.next(), parts.next(), parts.next()) else {
-                return Err(wrong(
+            let (Some(credential), Some(role), Some(name)) = (parts.next(), parts.next(), parts.next())
+            else {
+                return Err(line_error(
                     "expected NAME:ROLE:PASSWORD; create the line with `streamkeeper user add`".into(),
                 ));
             };
-            let proof = match proof {
+
+            let credential = match credential {
                 CERTIFICATE => UserCredential::Certificate,
-                hashed => UserCredential::Password(hashed.parse().map_err(wrong)?),
+                hash => UserCredential::Password(hash.parse().map_err(line_error)?),
             };
             if users.0.contains_key(name) {
-                return Err(wrong("duplicate user".into()));
+                return Err(line_error("duplicate user".into()));
             }
-            users.set(name, role.parse().map_err(wrong)?, proof).map_err(wrong)?;
+            users.set(name, role.parse().map_err(line_error)?, credential).map_err(line_error)?;
         }
         Ok(users)
     }
@@ -123,20 +129,22 @@ pub use self::UserCredential as Proof;
 mod tests {
     use super::*;
 
-    const KEPT: &str = "$pbkdf2-sha256$1000$c2FsdCtzYWx0$SoqmdMTLvsmM9wUU9DXdbzV85NZuqE3dykxvpqL6bpQ";
+    const STORED_HASH: &str = "$pbkdf2-sha256$1000$c2FsdCtzYWx0$SoqmdMTLvsmM9wUU9DXdbzV85NZuqE3dykxvpqL6bpQ";
 
     #[test]
     fn users_are_read_and_written() {
-        let text = format!("# ours\n\nbob:see:{KEPT}\nCN=a\\:b,O=c:Operate:certificate\n");
+        let text = format!("# ours\n\nbob:see:{STORED_HASH}\nCN=a\\:b,O=c:Operate:certificate\n");
         let mut users: Users = text.parse().expect("well formed");
-        assert_eq!(users.of_password("bob").map(|(role, _)| role), Some(Role::See));
-        assert_eq!(users.of_certificate("CN=a\\:b,O=c"), Some(Role::Operate));
-        assert!(users.of_certificate("bob").is_none() && users.of_password("CN=a\\:b,O=c").is_none());
-        assert_eq!(users.to_string(), format!("CN=a\\:b,O=c:operate:certificate\nbob:see:{KEPT}\n"));
+        assert_eq!(users.password_user("bob").map(|(role, _)| role), Some(Role::See));
+        assert_eq!(users.certificate_role("CN=a\\:b,O=c"), Some(Role::Operate));
+        assert!(users.certificate_role("bob").is_none() && users.password_user("CN=a\\:b,O=c").is_none());
+        assert_eq!(users.to_string(), format!("CN=a\\:b,O=c:operate:certificate\nbob:see:{STORED_HASH}\n"));
         assert!(users.remove("bob") && !users.remove("bob"));
         for name in ["", " a", "#a", "a:b", "a\nb"] {
             assert!(
-                users.set(name, Role::See, UserCredential::Password(KEPT.parse().expect("kept"))).is_err(),
+                users
+                    .set(name, Role::See, UserCredential::Password(STORED_HASH.parse().expect("kept")))
+                    .is_err(),
                 "{name}"
             );
         }
