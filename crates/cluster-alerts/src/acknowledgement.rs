@@ -32,76 +32,80 @@ impl AlertEvaluator {
     /// When there are too many silences.
     pub fn handle(
         &mut self,
-        act: AlertAction,
-        chosen: &AlertSelector,
-        by: &ActionAuthor,
+        action: AlertAction,
+        selector: &AlertSelector,
+        author: &ActionAuthor,
         now: i64,
     ) -> Result<Vec<Alert>, String> {
         let state = &mut self.state;
-        match act {
+        match action {
             AlertAction::Acknowledge => {
-                let alerts = state.firing.iter_mut().filter(|alert| chosen.has(alert));
-                alerts.for_each(|alert| alert.acknowledged = Some(by.clone()));
+                let alerts = state.firing.iter_mut().filter(|alert| selector.has(alert));
+                alerts.for_each(|alert| alert.acknowledged = Some(author.clone()));
             }
             AlertAction::Silence(until_ms) => {
-                state.silences.retain(|silence| silence.chosen != *chosen);
+                state.silences.retain(|silence| silence.chosen != *selector);
                 if until_ms <= now {
                     // An empty selector ends all silences.
-                    state.silences.retain(|_| *chosen != AlertSelector::default());
+                    if *selector == AlertSelector::default() {
+                        state.silences.clear();
+                    }
                 } else if state.silences.len() < MAX_ENTRIES {
-                    state.silences.push(Silence { chosen: chosen.clone(), until_ms, by: by.clone() });
+                    state.silences.push(Silence { chosen: selector.clone(), until_ms, by: author.clone() });
                 } else {
                     return Err(format!(
                         "{MAX_ENTRIES} silences are active, which is the limit: end one first"
                     ));
                 }
             }
-            AlertAction::Resolve => return Ok(self.resolve(chosen, now)),
+            AlertAction::Resolve => return Ok(self.resolve(selector, now)),
         }
-        Ok(state.firing.iter().filter(|alert| chosen.has(alert)).cloned().collect())
+        Ok(state.firing.iter().filter(|alert| selector.has(alert)).cloned().collect())
     }
 
     /// Resolves the selected alerts and their dependent alerts.
-    fn resolve(&mut self, chosen: &AlertSelector, now: i64) -> Vec<Alert> {
+    fn resolve(&mut self, selector: &AlertSelector, now: i64) -> Vec<Alert> {
         let state = &mut self.state;
-        let causes: Vec<Alert> = state.firing.iter().filter(|alert| chosen.has(alert)).cloned().collect();
-        let follows = |alert: &Alert| {
+        let causes: Vec<Alert> = state.firing.iter().filter(|alert| selector.has(alert)).cloned().collect();
+        let is_dependent = |alert: &Alert| {
             let cause = alert.follows.as_ref();
-            cause.is_some_and(|cause| causes.iter().any(|of| of.is(&cause.rule, &cause.subject)))
+            cause.is_some_and(|cause| causes.iter().any(|root| root.has_key(&cause.rule, &cause.subject)))
         };
-        let (ended, lasting): (Vec<_>, Vec<_>) = std::mem::take(&mut state.firing)
+        let (resolved, still_firing): (Vec<_>, Vec<_>) = std::mem::take(&mut state.firing)
             .into_iter()
-            .partition(|alert| chosen.has(alert) || follows(alert));
-        state.firing = lasting;
-        for alert in &ended {
+            .partition(|alert| selector.has(alert) || is_dependent(alert));
+        state.firing = still_firing;
+        for alert in &resolved {
             let Alert { rule, subject, told_ms, .. } = alert;
             self.pending.remove(&(rule.clone(), subject.clone()));
             // The current count becomes the expected count.
             state.expected.remove(rule);
-            state.mended.retain(|mended| (&mended.rule, &mended.subject) != (rule, subject));
+            state.mended.retain(|resolution| (&resolution.rule, &resolution.subject) != (rule, subject));
             state.mended.push(ManualResolution { rule: rule.clone(), subject: subject.clone(), at_ms: now });
             if *told_ms > 0 {
                 let brings = BTreeMap::new();
                 state.changes.push(AlertChange {
                     phase: AlertPhase::Resolved,
-                    alert: alert.as_told(),
+                    alert: alert.with_notified_severity(),
                     at_ms: now,
                     brings,
                 });
             }
         }
-        let too_many = state.mended.len().saturating_sub(MAX_ENTRIES);
-        state.mended.drain(..too_many);
-        ended
+
+        let excess = state.mended.len().saturating_sub(MAX_ENTRIES);
+        state.mended.drain(..excess);
+        resolved
     }
 
     /// Whether a manual resolution suppresses this condition.
-    pub(super) fn is_mended(&self, cause: &AlertCondition, now: i64) -> bool {
-        let mut mended = self.state.mended.iter();
-        let mended = mended.find(|of| of.rule == cause.rule.name && of.subject == cause.subject);
-        mended.is_some_and(|mended| match cause.happened {
-            Some(at) => at <= mended.at_ms,
-            None => now - mended.at_ms < REFIRE_DELAY_MS,
+    pub(super) fn is_manually_resolved(&self, condition: &AlertCondition, now: i64) -> bool {
+        let mut resolution = self.state.mended.iter();
+        let resolution =
+            resolution.find(|entry| entry.rule == condition.rule.name && entry.subject == condition.subject);
+        resolution.is_some_and(|resolution| match condition.happened {
+            Some(at) => at <= resolution.at_ms,
+            None => now - resolution.at_ms < REFIRE_DELAY_MS,
         })
     }
 }
@@ -118,117 +122,125 @@ mod tests {
     const MINUTE: i64 = 60_000;
     const START: i64 = 1_000 * MINUTE;
 
-    struct World {
-        core: AlertEvaluator,
+    struct Fixture {
+        evaluator: AlertEvaluator,
         settings: Settings,
         now: i64,
     }
 
-    impl World {
+    impl Fixture {
         fn new() -> Self {
             let settings = json!({ "receivers": { "ops": { "command": ["/bin/true"] } }, "repeat": "1 h" });
             Self {
-                core: AlertEvaluator::default(),
+                evaluator: AlertEvaluator::default(),
                 settings: Settings::read(&settings).expect("valid"),
                 now: START,
             }
         }
 
         /// Advances time, and returns the phase and rule of each notification.
-        fn pass(&mut self, minutes: i64, causes: &[AlertCondition]) -> Vec<(AlertPhase, String)> {
-            let mut told = Vec::new();
+        fn advance(&mut self, minutes: i64, causes: &[AlertCondition]) -> Vec<(AlertPhase, String)> {
+            let mut notified = Vec::new();
             for _ in 0..minutes {
-                self.core.step(&self.settings, causes, self.now);
+                self.evaluator.step(&self.settings, causes, self.now);
                 self.now += MINUTE;
                 while let Some(message) = self.next_due() {
-                    told.extend(message.changes.into_iter().map(|change| (change.phase, change.alert.rule)));
-                    self.core.delivered("ops", message.id);
+                    notified
+                        .extend(message.changes.into_iter().map(|change| (change.phase, change.alert.rule)));
+                    self.evaluator.delivered("ops", message.id);
                 }
             }
-            told
+            notified
         }
 
         fn next_due(&self) -> Option<AlertMessage> {
-            self.core.due(&self.settings).next().map(|(_, due)| due.clone())
+            self.evaluator.due(&self.settings).next().map(|(_, due)| due.clone())
         }
 
-        fn act(&mut self, act: AlertAction, rule: &str) -> usize {
-            let chosen = AlertSelector { rule: rule.into(), ..AlertSelector::default() };
-            let by = ActionAuthor { name: "ann".into(), at_ms: self.now, comment: String::new() };
-            let done = self.core.handle(act, &chosen, &by, self.now).expect("there is room").len();
+        fn apply_action(&mut self, action: AlertAction, rule: &str) -> usize {
+            let selector = AlertSelector { rule: rule.into(), ..AlertSelector::default() };
+            let author = ActionAuthor { name: "ann".into(), at_ms: self.now, comment: String::new() };
+            let done =
+                self.evaluator.handle(action, &selector, &author, self.now).expect("there is room").len();
             // A new leader resumes from the persisted state.
-            let kept = serde_json::to_string(self.core.state()).expect("JSON");
-            self.core = AlertEvaluator::new(serde_json::from_str(&kept).expect("readable"));
+            let persisted = serde_json::to_string(self.evaluator.state()).expect("JSON");
+            self.evaluator = AlertEvaluator::new(serde_json::from_str(&persisted).expect("readable"));
             done
         }
     }
 
-    fn cause(rule: &'static Rule, happened: Option<i64>) -> AlertCondition {
+    fn condition(rule: &'static Rule, happened: Option<i64>) -> AlertCondition {
         AlertCondition { happened, ..AlertCondition::new(rule, "a", Some("a is ill".into())) }
     }
 
-    fn told(phase: AlertPhase, rule: &Rule) -> Vec<(AlertPhase, String)> {
+    fn notifications(phase: AlertPhase, rule: &Rule) -> Vec<(AlertPhase, String)> {
         vec![(phase, rule.name.to_owned())]
     }
 
     #[test]
     fn acknowledged_alert_is_notified_again_only_when_it_resolves() {
-        let (mut world, slots) = (World::new(), [cause(&SLOTS, None)]);
-        assert_eq!(world.pass(2, &slots), told(AlertPhase::Firing, &SLOTS));
+        let (mut world, slots) = (Fixture::new(), [condition(&SLOTS, None)]);
+        assert_eq!(world.advance(2, &slots), notifications(AlertPhase::Firing, &SLOTS));
         assert_eq!(
-            (world.act(AlertAction::Acknowledge, "slots"), world.act(AlertAction::Acknowledge, "no-leader")),
+            (
+                world.apply_action(AlertAction::Acknowledge, "slots"),
+                world.apply_action(AlertAction::Acknowledge, "no-leader")
+            ),
             (1, 0)
         );
-        assert!(world.pass(200, &slots).is_empty());
-        assert_eq!(world.pass(2, &[]), told(AlertPhase::Resolved, &SLOTS));
-        assert_eq!(world.pass(70, &slots).len(), 2, "another one is told, and told again");
+        assert!(world.advance(200, &slots).is_empty());
+        assert_eq!(world.advance(2, &[]), notifications(AlertPhase::Resolved, &SLOTS));
+        assert_eq!(world.advance(70, &slots).len(), 2, "another one is told, and told again");
     }
 
     #[test]
     fn silenced_alert_is_notified_after_the_silence_if_it_still_fires() {
-        let (mut world, slots) = (World::new(), [cause(&SLOTS, None)]);
-        world.act(AlertAction::Silence(START + 30 * MINUTE), "slots");
-        assert!(world.pass(20, &slots).is_empty() && world.pass(5, &[]).is_empty());
+        let (mut world, slots) = (Fixture::new(), [condition(&SLOTS, None)]);
+        world.apply_action(AlertAction::Silence(START + 30 * MINUTE), "slots");
+        assert!(world.advance(20, &slots).is_empty() && world.advance(5, &[]).is_empty());
         assert_eq!(
-            world.pass(10, &slots),
-            told(AlertPhase::Firing, &SLOTS),
+            world.advance(10, &slots),
+            notifications(AlertPhase::Firing, &SLOTS),
             "it lasts longer than the silence"
         );
-        world.act(AlertAction::Silence(i64::MAX), "");
-        assert!(world.pass(100, &slots).is_empty());
-        world.act(AlertAction::Silence(0), "");
-        assert_eq!(world.pass(1, &slots), told(AlertPhase::Lasting, &SLOTS));
+        world.apply_action(AlertAction::Silence(i64::MAX), "");
+        assert!(world.advance(100, &slots).is_empty());
+        world.apply_action(AlertAction::Silence(0), "");
+        assert_eq!(world.advance(1, &slots), notifications(AlertPhase::Lasting, &SLOTS));
     }
 
     #[test]
     fn manually_resolved_alert_fires_again_if_its_condition_holds() {
-        let (mut world, slots) = (World::new(), [cause(&SLOTS, None)]);
-        world.pass(2, &slots);
-        assert_eq!(world.act(AlertAction::Resolve, "slots"), 1);
-        assert_eq!(world.pass(8, &slots), told(AlertPhase::Resolved, &SLOTS));
-        assert_eq!(world.pass(5, &slots), told(AlertPhase::Firing, &SLOTS));
+        let (mut world, slots) = (Fixture::new(), [condition(&SLOTS, None)]);
+        world.advance(2, &slots);
+        assert_eq!(world.apply_action(AlertAction::Resolve, "slots"), 1);
+        assert_eq!(world.advance(8, &slots), notifications(AlertPhase::Resolved, &SLOTS));
+        assert_eq!(world.advance(5, &slots), notifications(AlertPhase::Firing, &SLOTS));
         // A job failure is a one-time event, so its alert fires again only after another failure.
-        let failed = [cause(&JOB_FAILED, Some(START))];
-        assert_eq!(world.pass(3, &failed)[0], told(AlertPhase::Firing, &JOB_FAILED)[0]);
-        world.act(AlertAction::Resolve, "");
-        assert_eq!(world.pass(500, &failed).len(), 1, "the end of it");
-        let again = [cause(&JOB_FAILED, Some(world.now))];
-        assert_eq!(world.pass(1, &again), told(AlertPhase::Firing, &JOB_FAILED));
+        let failed = [condition(&JOB_FAILED, Some(START))];
+        assert_eq!(world.advance(3, &failed)[0], notifications(AlertPhase::Firing, &JOB_FAILED)[0]);
+        world.apply_action(AlertAction::Resolve, "");
+        assert_eq!(world.advance(500, &failed).len(), 1, "the end of it");
+        let again = [condition(&JOB_FAILED, Some(world.now))];
+        assert_eq!(world.advance(1, &again), notifications(AlertPhase::Firing, &JOB_FAILED));
     }
 
     #[test]
     fn dependent_alerts_resolve_with_their_root_cause() {
-        let mut world = World::new();
-        assert_eq!(world.core.fewer(&TASKMANAGER_LOST, 2, MINUTE, START), None);
-        assert_eq!(world.core.fewer(&TASKMANAGER_LOST, 1, MINUTE, START), Some(2));
+        let mut world = Fixture::new();
+        assert_eq!(world.evaluator.fewer(&TASKMANAGER_LOST, 2, MINUTE, START), None);
+        assert_eq!(world.evaluator.fewer(&TASKMANAGER_LOST, 1, MINUTE, START), Some(2));
         let lost = AlertCondition::of_cluster(&TASKMANAGER_LOST, "one is gone".into());
-        let slots = AlertCondition { has_lost: true, ..cause(&SLOTS, None) };
-        assert_eq!(world.pass(2, &[slots, lost]), told(AlertPhase::Firing, &TASKMANAGER_LOST));
+        let slots = AlertCondition { has_lost: true, ..condition(&SLOTS, None) };
+        assert_eq!(world.advance(2, &[slots, lost]), notifications(AlertPhase::Firing, &TASKMANAGER_LOST));
         assert_eq!(
-            (world.core.state().firing.len(), world.act(AlertAction::Resolve, "taskmanager-lost")),
+            (
+                world.evaluator.state().firing.len(),
+                world.apply_action(AlertAction::Resolve, "taskmanager-lost")
+            ),
             (2, 2)
         );
-        assert!(world.core.state().firing.is_empty());
-        assert_eq!(world.core.fewer(&TASKMANAGER_LOST, 1, MINUTE, START), None, "that is all there are");
+        assert!(world.evaluator.state().firing.is_empty());
+        assert_eq!(world.evaluator.fewer(&TASKMANAGER_LOST, 1, MINUTE, START), None, "that is all there are");
     }
 }

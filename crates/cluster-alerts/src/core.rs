@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::delivery_retry::REMINDER_ID;
-use super::group::{ActiveCondition, causes as causes_of};
+use super::group::{ActiveCondition, find_root_causes};
 use super::rules::{Rule, RuleTiming, Severity};
 use super::settings::Settings;
 use super::state::{Alert, AlertChange, AlertMessage, AlertPhase, AlertState, RootCause, kept};
@@ -80,19 +80,19 @@ pub struct AlertEvaluator {
     /// The state that the leader persists.
     pub state: AlertState,
     /// Another evaluator's alerts, which may be root causes of this one's.
-    beside: Vec<Alert>,
+    external_alerts: Vec<Alert>,
     /// The start times of conditions that have not held long enough to fire.
     pub(super) pending: BTreeMap<AlertKey, i64>,
     /// For firing alerts whose conditions have cleared, the time at which they cleared.
-    calm: BTreeMap<AlertKey, i64>,
+    cleared_at: BTreeMap<AlertKey, i64>,
     /// Recently resolved alerts, each with its resolution time and flap count.
-    ended: BTreeMap<AlertKey, (i64, u32)>,
+    recently_resolved: BTreeMap<AlertKey, (i64, u32)>,
     /// The latest text of each firing alert. Notifications and the persisted state have the initial text.
-    seen: BTreeMap<AlertKey, String>,
+    latest_texts: BTreeMap<AlertKey, String>,
     /// For each root cause, the number of dependent alerts by rule.
-    brings: BTreeMap<AlertKey, BTreeMap<String, u32>>,
+    dependent_counts: BTreeMap<AlertKey, BTreeMap<String, u32>>,
     /// When the rate limit allows a full burst again.
-    rested: i64,
+    full_burst_at: i64,
 }
 
 impl AlertEvaluator {
@@ -110,182 +110,226 @@ impl AlertEvaluator {
     /// while.
     pub fn firing(&self) -> impl Iterator<Item = Alert> {
         self.state.firing.iter().map(|alert| {
-            let text = self.seen.get(&key_of(alert)).unwrap_or(&alert.text).clone();
+            let text = self.latest_texts.get(&key_of(alert)).unwrap_or(&alert.text).clone();
             Alert { text, ..alert.clone() }
         })
     }
 
     /// Sets another evaluator's firing alerts, as possible root causes.
     pub fn see_beside(&mut self, firing: &[Alert]) {
-        self.beside = firing.to_vec();
+        self.external_alerts = firing.to_vec();
     }
 
     /// Evaluates all current conditions, and returns the alerts that fired or resolved. The state has changed
     /// if there are any, or if a message is due.
-    pub fn step(&mut self, settings: &Settings, causes: &[AlertCondition], now: i64) -> Vec<AlertChange> {
+    pub fn step(&mut self, settings: &Settings, conditions: &[AlertCondition], now: i64) -> Vec<AlertChange> {
         self.state.silences.retain(|silence| silence.until_ms > now);
-        let mut changes = self.begin(settings, causes, now);
-        let ended = self.end(settings, causes, now);
+        let mut changes = self.fire_due_alerts(settings, conditions, now);
+        let resolved = self.resolve_cleared_alerts(settings, conditions, now);
         // Notify a resolution only if the alert itself was notified.
-        self.state.changes.extend(ended.iter().filter(|change| change.alert.told_ms > 0).cloned());
-        changes.extend(ended);
-        self.tell(settings, now);
-        self.pack(settings, now);
+        self.state.changes.extend(resolved.iter().filter(|change| change.alert.told_ms > 0).cloned());
+        changes.extend(resolved);
+        self.queue_notifications(settings, now);
+        self.batch_into_messages(settings, now);
+
         let firing = &self.state.firing;
-        let lasts = |(rule, subject): &AlertKey| firing.iter().any(|of| of.is(rule, subject));
-        self.seen.extend(causes.iter().filter_map(|cause| Some((cause.key(), kept(cause.text.as_deref()?)))));
-        self.seen.retain(|key, _| lasts(key));
-        self.ended.retain(|key, (at, _)| now - *at < FLAPPING_WINDOW_MS || lasts(key));
+        let is_firing = |(rule, subject): &AlertKey| {
+            firing.iter().any(|firing_alert| firing_alert.has_key(rule, subject))
+        };
+        self.latest_texts.extend(
+            conditions
+                .iter()
+                .filter_map(|condition| Some((condition.key(), kept(condition.text.as_deref()?)))),
+        );
+        self.latest_texts.retain(|key, _| is_firing(key));
+        self.recently_resolved.retain(|key, (at, _)| now - *at < FLAPPING_WINDOW_MS || is_firing(key));
         changes
     }
 
-    fn begin(&mut self, settings: &Settings, causes: &[AlertCondition], now: i64) -> Vec<AlertChange> {
+    fn fire_due_alerts(
+        &mut self,
+        settings: &Settings,
+        conditions: &[AlertCondition],
+        now: i64,
+    ) -> Vec<AlertChange> {
         let mut pending = BTreeMap::new();
-        let (mut seen, mut held): (Vec<(AlertKey, Option<&AlertCondition>)>, Vec<ActiveCondition<'_>>) =
-            (Vec::new(), Vec::new());
-        for cause in causes {
-            let key = cause.key();
-            self.calm.remove(&key);
-            let firing = self.find(&key).map(|alert| alert.since_ms);
+        let mut active: Vec<ActiveCondition<'_>> = Vec::new();
+        // For each active condition: its key, and the condition itself unless its alert already fires.
+        let mut candidates: Vec<(AlertKey, Option<&AlertCondition>)> = Vec::new();
+        for condition in conditions {
+            let key = condition.key();
+            self.cleared_at.remove(&key);
+            let firing_since = self.find(&key).map(|alert| alert.since_ms);
             // A clock may be set back.
-            let waits = self.pending.get(&key).map(|since| (*since).min(now));
-            let since = firing.or(waits).or(cause.text.is_some().then_some(now));
+            let pending_since = self.pending.get(&key).map(|since| (*since).min(now));
+            let since = firing_since.or(pending_since).or(condition.text.is_some().then_some(now));
             let Some(since) = since else { continue };
-            if firing.is_none() {
+            if firing_since.is_none() {
                 pending.insert(key.clone(), since);
             }
-            if (cause.text.is_some() || firing.is_some()) && !self.is_mended(cause, now) {
-                held.push(ActiveCondition {
-                    rule: cause.rule,
-                    subject: &cause.subject,
+            if (condition.text.is_some() || firing_since.is_some())
+                && !self.is_manually_resolved(condition, now)
+            {
+                active.push(ActiveCondition {
+                    rule: condition.rule,
+                    subject: &condition.subject,
                     since,
-                    has_lost: cause.has_lost,
+                    has_lost: condition.has_lost,
                 });
-                seen.push((key, Some(cause).filter(|_| firing.is_none())));
+                candidates.push((key, firing_since.is_none().then_some(condition)));
             }
         }
-        let beside = std::mem::take(&mut self.beside);
-        for alert in &beside {
+
+        let external_alerts = std::mem::take(&mut self.external_alerts);
+        for alert in &external_alerts {
             if let Some(rule) = alert.rule() {
-                held.push(ActiveCondition {
+                active.push(ActiveCondition {
                     rule,
                     subject: &alert.subject,
                     since: alert.since_ms,
                     has_lost: false,
                 });
-                seen.push(((alert.rule.clone(), alert.subject.clone()), None));
+                candidates.push(((alert.rule.clone(), alert.subject.clone()), None));
             }
         }
-        let origins = causes_of(&held);
-        self.brings.clear();
-        for (place, origin) in origins.iter().enumerate() {
-            if let Some(origin) = origin {
-                let brings = self.brings.entry(seen[*origin].0.clone()).or_default();
-                *brings.entry(held[place].rule.name.to_owned()).or_default() += 1;
+
+        let root_causes = find_root_causes(&active);
+        self.dependent_counts.clear();
+        for (index, root) in root_causes.iter().enumerate() {
+            if let Some(root) = root {
+                let brings = self.dependent_counts.entry(candidates[*root].0.clone()).or_default();
+                *brings.entry(active[index].rule.name.to_owned()).or_default() += 1;
             }
         }
+
         // A dependent alert that fires makes its root cause fire too.
         let mut due = BTreeSet::new();
-        for (place, one) in held.iter().enumerate() {
-            let must_last = match one.rule.time {
-                RuleTiming::For(_) => settings.time_ms(one.rule),
+        for (index, entry) in active.iter().enumerate() {
+            let min_duration_ms = match entry.rule.time {
+                RuleTiming::For(_) => settings.time_ms(entry.rule),
                 RuleTiming::Within(_) => 0,
             };
-            if seen[place].1.is_some() && now - one.since >= must_last {
+            if candidates[index].1.is_some() && now - entry.since >= min_duration_ms {
                 due.extend(
-                    [Some(place), origins[place]].into_iter().flatten().map(|at| (origins[at].is_some(), at)),
+                    [Some(index), root_causes[index]]
+                        .into_iter()
+                        .flatten()
+                        .map(|at| (root_causes[at].is_some(), at)),
                 );
             }
         }
-        let mut begun = Vec::new();
-        for (_, place) in due {
-            let Some((key, cause)) = seen[place].1.map(|cause| (&seen[place].0, cause)) else { continue };
-            let room =
-                if origins[place].is_some() { MAX_FIRING - RESERVED_FOR_ROOT_CAUSES } else { MAX_FIRING };
-            if self.state.firing.len() >= room {
+
+        let mut fired = Vec::new();
+        for (_, index) in due {
+            let (key, Some(condition)) = &candidates[index] else { continue };
+            let limit =
+                if root_causes[index].is_some() { MAX_FIRING - RESERVED_FOR_ROOT_CAUSES } else { MAX_FIRING };
+            if self.state.firing.len() >= limit {
                 continue;
             }
+
             pending.remove(key);
             let alert = Alert {
                 rule: key.0.clone(),
                 subject: key.1.clone(),
-                text: kept(cause.text.as_deref().unwrap_or_default()),
-                since_ms: held[place].since,
+                text: kept(condition.text.as_deref().unwrap_or_default()),
+                since_ms: active[index].since,
                 ..Alert::default()
             };
             self.state.firing.push(alert.clone());
-            begun.push(AlertChange { phase: AlertPhase::Firing, alert, at_ms: now, brings: BTreeMap::new() });
+            fired.push(AlertChange { phase: AlertPhase::Firing, alert, at_ms: now, brings: BTreeMap::new() });
         }
-        let follows =
-            seen.iter().zip(&origins).filter_map(|((key, _), origin)| Some((key, &seen[(*origin)?].0)));
-        let follows = follows.map(|(key, origin)| (key.clone(), origin.clone())).collect();
-        self.attribute(&follows, &beside, now);
+
+        let root_by_alert = candidates
+            .iter()
+            .zip(&root_causes)
+            .filter_map(|((key, _), root)| Some((key, &candidates[(*root)?].0)));
+        let root_by_alert = root_by_alert.map(|(key, root)| (key.clone(), root.clone())).collect();
+        self.assign_root_causes(&root_by_alert, &external_alerts, now);
         self.pending = pending;
-        begun
+        fired
     }
 
     /// Assigns each alert its root cause. A resolved root cause stays assigned for a while.
-    fn attribute(&mut self, follows: &BTreeMap<AlertKey, AlertKey>, beside: &[Alert], now: i64) {
-        let firing: BTreeSet<AlertKey> = self.state.firing.iter().chain(beside).map(key_of).collect();
+    fn assign_root_causes(
+        &mut self,
+        root_by_alert: &BTreeMap<AlertKey, AlertKey>,
+        external_alerts: &[Alert],
+        now: i64,
+    ) {
+        let firing: BTreeSet<AlertKey> =
+            self.state.firing.iter().chain(external_alerts).map(key_of).collect();
         let mut worst: BTreeMap<AlertKey, Severity> = BTreeMap::new();
         for alert in &mut self.state.firing {
-            let known = follows.get(&key_of(alert)).filter(|cause| firing.contains(*cause));
-            if let Some((rule, subject)) = known.cloned() {
+            let firing_root = root_by_alert.get(&key_of(alert)).filter(|cause| firing.contains(*cause));
+            if let Some((rule, subject)) = firing_root.cloned() {
                 alert.follows = Some(RootCause { rule, subject, ended_ms: None });
             }
+
             alert.follows = alert.follows.take().and_then(|mut cause| {
                 let key = (cause.rule.clone(), cause.subject.clone());
                 if firing.contains(&key) {
                     cause.ended_ms = None;
-                    let of_cause = worst.entry(key).or_insert(Severity::Warning);
-                    *of_cause = alert.severity().max(*of_cause);
+                    let root_severity = worst.entry(key).or_insert(Severity::Warning);
+                    *root_severity = alert.severity().max(*root_severity);
                     return Some(cause);
                 }
-                let ended = *cause.ended_ms.get_or_insert(now);
-                (now - ended < AFTERMATH_WINDOW_MS).then_some(cause)
+                let recently_resolved = *cause.ended_ms.get_or_insert(now);
+                (now - recently_resolved < AFTERMATH_WINDOW_MS).then_some(cause)
             });
         }
+
         for alert in &mut self.state.firing {
             alert.worst = worst.get(&key_of(alert)).copied();
         }
     }
 
-    fn end(&mut self, settings: &Settings, causes: &[AlertCondition], now: i64) -> Vec<AlertChange> {
-        let seen: BTreeSet<(&str, &str)> =
-            causes.iter().map(|cause| (cause.rule.name, cause.subject.as_str())).collect();
-        let (mut lasting, mut ended) = (Vec::new(), Vec::new());
+    fn resolve_cleared_alerts(
+        &mut self,
+        settings: &Settings,
+        conditions: &[AlertCondition],
+        now: i64,
+    ) -> Vec<AlertChange> {
+        let active_keys: BTreeSet<(&str, &str)> =
+            conditions.iter().map(|condition| (condition.rule.name, condition.subject.as_str())).collect();
+        let (mut still_firing, mut resolved) = (Vec::new(), Vec::new());
         for alert in std::mem::take(&mut self.state.firing) {
             let key = key_of(&alert);
-            if seen.contains(&(&*alert.rule, &*alert.subject)) {
-                lasting.push(alert);
+            if active_keys.contains(&(&*alert.rule, &*alert.subject)) {
+                still_firing.push(alert);
                 continue;
             }
-            let since =
-                *self.calm.entry(key.clone()).and_modify(|since| *since = (*since).min(now)).or_insert(now);
-            let came_back = self.ended.get(&key).map_or(0, |(_, times)| *times);
-            let must_last =
-                settings.settle_ms().saturating_mul((1_i64 << came_back.min(32)).min(MAX_FLAPPING_FACTOR));
-            if now - since < must_last {
-                lasting.push(alert);
+
+            let since = *self
+                .cleared_at
+                .entry(key.clone())
+                .and_modify(|since| *since = (*since).min(now))
+                .or_insert(now);
+            let flap_count = self.recently_resolved.get(&key).map_or(0, |(_, times)| *times);
+            let min_duration_ms =
+                settings.settle_ms().saturating_mul((1_i64 << flap_count.min(32)).min(MAX_FLAPPING_FACTOR));
+            if now - since < min_duration_ms {
+                still_firing.push(alert);
                 continue;
             }
-            self.calm.remove(&key);
-            self.ended.insert(key, (now, came_back + 1));
-            let alert = alert.as_told();
-            ended.push(AlertChange {
+
+            self.cleared_at.remove(&key);
+            self.recently_resolved.insert(key, (now, flap_count + 1));
+            let alert = alert.with_notified_severity();
+            resolved.push(AlertChange {
                 phase: AlertPhase::Resolved,
                 alert,
                 at_ms: now,
                 brings: BTreeMap::new(),
             });
         }
-        self.state.firing = lasting;
-        ended
+        self.state.firing = still_firing;
+        resolved
     }
 
     /// Queues notifications for root causes that are new, more severe than before, or due for a repeat.
-    fn tell(&mut self, settings: &Settings, now: i64) {
-        let every = settings.repeat_ms();
+    fn queue_notifications(&mut self, settings: &Settings, now: i64) {
+        let repeat_ms = settings.repeat_ms();
         let AlertState { firing, changes, silences, .. } = &mut self.state;
         for alert in firing.iter_mut().filter(|alert| alert.follows.is_none() && alert.acknowledged.is_none())
         {
@@ -293,55 +337,73 @@ impl AlertEvaluator {
                 continue;
             }
             let (severity, own) = (alert.severity(), alert.own_severity());
-            let is_wanted = settings.receivers.values().any(|of| of.wants(severity));
-            let is_new = settings.receivers.values().any(|of| of.wants(severity) && !of.wants(own));
+            let is_wanted = settings.receivers.values().any(|receiver| receiver.wants(severity));
+            let has_new_receiver =
+                settings.receivers.values().any(|receiver| receiver.wants(severity) && !receiver.wants(own));
             let phase = match alert.told_ms {
                 0 if is_wanted => AlertPhase::Firing,
                 0 => continue,
-                _ if is_new && !alert.is_told_worst => AlertPhase::Firing,
-                told if every > 0 && now - told >= every => AlertPhase::Lasting,
+                _ if has_new_receiver && !alert.is_told_worst => AlertPhase::Firing,
+                notified_ms if repeat_ms > 0 && now - notified_ms >= repeat_ms => AlertPhase::Lasting,
                 _ => continue,
             };
+
             alert.told_ms = now;
             alert.is_told_worst |= severity > own;
-            let brings = self.brings.get(&key_of(alert)).cloned().unwrap_or_default();
+            let brings = self.dependent_counts.get(&key_of(alert)).cloned().unwrap_or_default();
             changes.push(AlertChange { phase, alert: alert.clone(), at_ms: now, brings });
         }
     }
 
     /// Batches the changes into messages, subject to the rate limit.
-    fn pack(&mut self, settings: &Settings, now: i64) {
+    fn batch_into_messages(&mut self, settings: &Settings, now: i64) {
         // A clock may be set back.
-        self.rested = self.rested.clamp(now, now + MAX_BURST * BATCH_INTERVAL_MS);
-        while !self.state.changes.is_empty() && self.rested <= now + (MAX_BURST - 1) * BATCH_INTERVAL_MS {
+        self.full_burst_at = self.full_burst_at.clamp(now, now + MAX_BURST * BATCH_INTERVAL_MS);
+        while !self.state.changes.is_empty()
+            && self.full_burst_at <= now + (MAX_BURST - 1) * BATCH_INTERVAL_MS
+        {
             let count = self.state.changes.len().min(MAX_CHANGES_PER_MESSAGE);
             let changes: Vec<AlertChange> = self.state.changes.drain(..count).collect();
             let wants = |(name, receiver): (&String, &super::settings::Receiver)| {
                 changes.iter().any(|change| receiver.wants(change.alert.severity())).then(|| name.clone())
             };
-            let to: BTreeSet<String> = settings.receivers.iter().filter_map(wants).collect();
-            if to.is_empty() {
-                let is_told =
-                    |of: &Alert| changes.iter().any(|change| change.alert.is(&of.rule, &of.subject));
-                self.state.firing.iter_mut().filter(|of| is_told(of)).for_each(|alert| alert.told_ms = 0);
+            let recipients: BTreeSet<String> = settings.receivers.iter().filter_map(wants).collect();
+            if recipients.is_empty() {
+                let is_in_batch = |firing_alert: &Alert| {
+                    changes
+                        .iter()
+                        .any(|change| change.alert.has_key(&firing_alert.rule, &firing_alert.subject))
+                };
+                self.state
+                    .firing
+                    .iter_mut()
+                    .filter(|firing_alert| is_in_batch(firing_alert))
+                    .for_each(|alert| alert.told_ms = 0);
                 continue;
             }
+
             self.state.last_id += 1;
             let left_out = std::mem::take(&mut self.state.left_out);
-            self.state.messages.push(AlertMessage { id: self.state.last_id, changes, to, left_out });
-            self.rested += BATCH_INTERVAL_MS;
+            self.state.messages.push(AlertMessage {
+                id: self.state.last_id,
+                changes,
+                to: recipients,
+                left_out,
+            });
+            self.full_burst_at += BATCH_INTERVAL_MS;
         }
+
         let waiting = |state: &AlertState| {
             state.changes.len() + state.messages.iter().map(|message| message.changes.len()).sum::<usize>()
         };
         while waiting(&self.state) > MAX_CHANGES {
-            let lost = if self.state.messages.is_empty() {
+            let dropped = if self.state.messages.is_empty() {
                 self.state.changes.remove(0);
                 1
             } else {
                 self.state.messages.remove(0).changes.len() as u64
             };
-            self.state.left_out += lost;
+            self.state.left_out += dropped;
         }
     }
 
@@ -357,7 +419,7 @@ impl AlertEvaluator {
             phase: AlertPhase::Lasting,
             alert: alert.clone(),
             at_ms: now,
-            brings: self.brings.get(&key_of(alert)).cloned().unwrap_or_default(),
+            brings: self.dependent_counts.get(&key_of(alert)).cloned().unwrap_or_default(),
         };
         let changes = self.state.firing.iter().filter(|alert| alert.told_ms > 0).map(change).collect();
         AlertMessage { id: REMINDER_ID, changes, to: BTreeSet::new(), left_out: 0 }
@@ -385,18 +447,19 @@ impl AlertEvaluator {
     }
 
     /// Returns the expected count if the current count has fallen below it.
-    pub fn fewer(&mut self, of: &Rule, now_there: u64, forget_ms: i64, now: i64) -> Option<u64> {
-        let expected = self.state.expected.get(of.name).copied().unwrap_or(0);
-        let since = self.state.firing.iter().find(|alert| alert.rule == of.name).map(|alert| alert.since_ms);
-        if now_there > expected || since.is_some_and(|since| now - since > forget_ms) {
-            self.state.expected.insert(of.name.to_owned(), now_there);
+    pub fn fewer(&mut self, rule: &Rule, current_count: u64, expiry_ms: i64, now: i64) -> Option<u64> {
+        let expected = self.state.expected.get(rule.name).copied().unwrap_or(0);
+        let since =
+            self.state.firing.iter().find(|alert| alert.rule == rule.name).map(|alert| alert.since_ms);
+        if current_count > expected || since.is_some_and(|since| now - since > expiry_ms) {
+            self.state.expected.insert(rule.name.to_owned(), current_count);
             return None;
         }
-        (now_there < expected).then_some(expected)
+        (current_count < expected).then_some(expected)
     }
 
     fn find(&self, (rule, subject): &AlertKey) -> Option<&Alert> {
-        self.state.firing.iter().find(|alert| alert.is(rule, subject))
+        self.state.firing.iter().find(|alert| alert.has_key(rule, subject))
     }
 }
 

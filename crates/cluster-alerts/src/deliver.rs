@@ -10,7 +10,7 @@ use serde_json::Value;
 use streamkeeper_net::client::{Client, ClientSettings, trusting, whole};
 use streamkeeper_net::response::ResponseClass;
 
-use super::message::{ClusterIdentity, as_json, bodies, summary};
+use super::message::{ClusterIdentity, as_json, summary, webhook_bodies};
 use super::settings::{Receiver, Webhook, check_url};
 use super::smtp;
 use super::state::{AlertChange, AlertMessage};
@@ -31,11 +31,11 @@ pub struct DeliveryError {
     /// A description of the failure.
     pub reason: String,
     /// Whether the receiver rejected the message, so that retrying it unchanged is pointless.
-    pub(super) is_refused: bool,
+    pub(super) is_rejected: bool,
     /// The retry delay that the receiver requested.
-    pub(super) pause: Duration,
+    pub(super) retry_after: Duration,
     /// The indexes of the requests or recipients for which delivery has succeeded.
-    pub(super) taken: BTreeSet<usize>,
+    pub(super) delivered_parts: BTreeSet<usize>,
 }
 
 /// The result of a delivery. On success, it may describe recipients that will never get the message.
@@ -43,30 +43,34 @@ pub type DeliveryResult = Result<Option<String>, DeliveryError>;
 
 impl From<String> for DeliveryError {
     fn from(reason: String) -> Self {
-        Self { reason, is_refused: false, pause: Duration::ZERO, taken: BTreeSet::new() }
+        Self { reason, is_rejected: false, retry_after: Duration::ZERO, delivered_parts: BTreeSet::new() }
     }
 }
 
-/// Delivers the changes that the receiver subscribes to. Skips the parts in `taken`, which it already has.
+/// Delivers the changes that the receiver subscribes to. Skips the parts in `delivered_parts`, which it
+/// already has.
 pub fn deliver(
     receiver: &Receiver,
     message: &AlertMessage,
     sender: &ClusterIdentity,
-    taken: &BTreeSet<usize>,
+    delivered_parts: &BTreeSet<usize>,
 ) -> DeliveryResult {
     let wanted = |change: &&AlertChange| receiver.wants(change.alert.severity());
     let changes = message.changes.iter().filter(wanted).cloned().collect();
     let message = AlertMessage { changes, ..message.clone() };
     if let Some(command) = &receiver.command {
-        return run(command, &message, sender).map(|()| None);
+        return run_command(command, &message, sender).map(|()| None);
     }
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| error.to_string())?;
     runtime.block_on(async {
         let sending = async {
             match (&receiver.webhook, &receiver.email) {
-                (Some(webhook), _) => post(webhook, &message, sender, taken).await.map(|()| None),
-                (_, Some(email)) => smtp::send(email, &message, sender, taken).await,
+                (Some(webhook), _) => {
+                    post_webhook(webhook, &message, sender, delivered_parts).await.map(|()| None)
+                }
+                (_, Some(email)) => smtp::send(email, &message, sender, delivered_parts).await,
                 _ => Ok(None),
             }
         };
@@ -75,40 +79,49 @@ pub fn deliver(
     })
 }
 
-async fn post(
+async fn post_webhook(
     webhook: &Webhook,
     message: &AlertMessage,
     sender: &ClusterIdentity,
-    taken: &BTreeSet<usize>,
+    delivered_parts: &BTreeSet<usize>,
 ) -> Result<(), DeliveryError> {
     let url = webhook.url.resolve()?;
     check_url(&url)?;
     let key = webhook.key.as_ref().map(|key| key.resolve()).transpose()?;
     let client = Client::new(ClientSettings::new(DELIVERY_TIMEOUT, trusting(webhook.authorities.clone())));
-    let bodies = bodies(webhook.shape, message, sender, key.as_deref(), now_ms());
-    for (at, body) in bodies.iter().enumerate().filter(|(at, _)| !taken.contains(at)) {
+    let bodies = webhook_bodies(webhook.shape, message, sender, key.as_deref(), now_ms());
+    for (index, body) in bodies.iter().enumerate().filter(|(index, _)| !delivered_parts.contains(index)) {
         let mut request = Request::post(&url).header(header::CONTENT_TYPE, "application/json");
-        if let Some(key) =
-            key.as_deref().filter(|_| webhook.shape != super::settings::WebhookFormat::PagerDuty)
+        if let Some(key) = key.as_deref()
+            && webhook.shape != super::settings::WebhookFormat::PagerDuty
         {
             request = request.header(header::AUTHORIZATION, format!("Bearer {key}"));
         }
+
         // The URL may be a secret, so the error must not quote it.
         let request =
             request.body(body.to_string()).map_err(|_| "the webhook's URL or key is invalid".to_owned())?;
-        let failed = |reason: String| DeliveryError { taken: (0..at).collect(), ..reason.into() };
-        let answer = client.send(request).await.map_err(|error| failed(error.to_string()))?;
+        let failed =
+            |reason: String| DeliveryError { delivered_parts: (0..index).collect(), ..reason.into() };
+        let response = client.send(request).await.map_err(|error| failed(error.to_string()))?;
+
         // The message is delivered, so the response body is irrelevant and is not awaited.
-        if answer.status().is_success() {
+        if response.status().is_success() {
             continue;
         }
-        let answer = whole(answer, MAX_RESPONSE_BYTES).await.map_err(|error| failed(error.to_string()))?;
-        let pause = if let ResponseClass::Again(pause) = answer.meaning() { pause } else { Duration::ZERO };
-        let is_refused = matches!(answer.status.as_u16(), 400 | 413 | 422);
+
+        let response =
+            whole(response, MAX_RESPONSE_BYTES).await.map_err(|error| failed(error.to_string()))?;
+        let retry_after = if let ResponseClass::Again(retry_after) = response.meaning() {
+            retry_after
+        } else {
+            Duration::ZERO
+        };
+        let is_rejected = matches!(response.status.as_u16(), 400 | 413 | 422);
         return Err(DeliveryError {
-            is_refused,
-            pause,
-            ..failed(format!("the webhook responded with {}", answer.said()))
+            is_rejected,
+            retry_after,
+            ..failed(format!("the webhook responded with {}", response.said()))
         });
     }
     Ok(())
@@ -116,10 +129,14 @@ async fn post(
 
 /// Runs a program, which gets the message as JSON on standard input, and the first of its alerts in
 /// environment variables.
-fn run(command: &[String], message: &AlertMessage, sender: &ClusterIdentity) -> Result<(), DeliveryError> {
+fn run_command(
+    command: &[String],
+    message: &AlertMessage,
+    sender: &ClusterIdentity,
+) -> Result<(), DeliveryError> {
     let (Some(program), Some(change)) = (command.first(), message.changes.first()) else { return Ok(()) };
-    let told = as_json(message, sender);
-    let first = &told["alerts"][0];
+    let payload = as_json(message, sender);
+    let first = &payload["alerts"][0];
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let mut child = Command::new(program)
         .args(&command[1..])
@@ -135,11 +152,12 @@ fn run(command: &[String], message: &AlertMessage, sender: &ClusterIdentity) -> 
         .stdout(Stdio::null())
         .spawn()
         .map_err(|error| format!("cannot run {program}: {error}"))?;
+
     if let Some(mut input) = child.stdin.take() {
         // Write on a separate thread, because a program that does not read its input must not block delivery.
-        let told = told.to_string() + "\n";
-        let written = std::thread::Builder::new().name("alert-input".into()).spawn(move || {
-            match input.write_all(told.as_bytes()) {
+        let payload = payload.to_string() + "\n";
+        let writer = std::thread::Builder::new().name("alert-input".into()).spawn(move || {
+            match input.write_all(payload.as_bytes()) {
                 Err(error) if error.kind() != ErrorKind::BrokenPipe => {
                     tracing::warn!(
                         "cannot write the whole alert message to the command's standard input: {error}"
@@ -148,14 +166,17 @@ fn run(command: &[String], message: &AlertMessage, sender: &ClusterIdentity) -> 
                 _ => {}
             }
         });
-        written.map_err(|error| error.to_string())?;
+        writer.map_err(|error| error.to_string())?;
     }
-    let began = Instant::now();
+
+    let started_at = Instant::now();
     loop {
         match child.try_wait() {
             Ok(Some(status)) if status.success() => return Ok(()),
             Ok(Some(status)) => return Err(format!("{program} failed with {status}").into()),
-            Ok(None) if began.elapsed() < COMMAND_TIMEOUT => std::thread::sleep(Duration::from_millis(20)),
+            Ok(None) if started_at.elapsed() < COMMAND_TIMEOUT => {
+                std::thread::sleep(Duration::from_millis(20))
+            }
             Ok(None) => {
                 let _ = child.kill();
                 let _ = child.wait();

@@ -28,12 +28,12 @@ pub struct DeliveryRetry {
     pub error: Option<String>,
     failures: u32,
     /// How often the receiver has rejected the last message.
-    refusals: u32,
+    rejections: u32,
     not_before: i64,
     /// When the firing alerts were last resent.
-    reminded: i64,
+    last_resend_ms: i64,
     /// The id of a partially delivered message, and its delivered parts.
-    taken: (u64, BTreeSet<usize>),
+    delivered_parts: (u64, BTreeSet<usize>),
 }
 
 impl DeliveryRetry {
@@ -45,16 +45,16 @@ impl DeliveryRetry {
     /// Whether the firing alerts are due to be resent.
     pub fn is_forgetting(&self, now: i64) -> bool {
         // A clock may be set back.
-        (now - self.reminded).abs() >= RESEND_INTERVAL_MS
+        (now - self.last_resend_ms).abs() >= RESEND_INTERVAL_MS
     }
 
     /// Records the start of a delivery. Returns the parts of the message that are already delivered.
     pub fn begin(&mut self, message: u64, now: i64) -> BTreeSet<usize> {
         self.is_busy = true;
-        if message == REMINDER_ID || self.reminded == 0 {
-            self.reminded = now;
+        if message == REMINDER_ID || self.last_resend_ms == 0 {
+            self.last_resend_ms = now;
         }
-        if self.taken.0 == message { self.taken.1.clone() } else { BTreeSet::new() }
+        if self.delivered_parts.0 == message { self.delivered_parts.1.clone() } else { BTreeSet::new() }
     }
 
     /// Records the result of a delivery. Returns whether the message needs no further attempt.
@@ -66,39 +66,42 @@ impl DeliveryRetry {
         now: i64,
     ) -> bool {
         self.is_busy = false;
-        let (DeliveryError { reason, is_refused, pause, taken }, is_done) = match outcome {
+        let (DeliveryError { reason, is_rejected, retry_after, delivered_parts }, is_done) = match outcome {
             Ok(None) => {
-                (self.failures, self.refusals, self.not_before, self.error) = (0, 0, 0, None);
+                (self.failures, self.rejections, self.not_before, self.error) = (0, 0, 0, None);
                 return true;
             }
-            Ok(Some(left_out)) => (left_out.into(), true),
+            Ok(Some(partial_failure)) => (partial_failure.into(), true),
             Err(failure) => (failure, false),
         };
+
         if self.error.as_ref() != Some(&reason) {
-            let then = if is_done { "the other recipients got it" } else { "retrying" };
-            tracing::warn!("cannot deliver alert message {message} to {receiver}: {reason}; {then}");
+            let consequence = if is_done { "the other recipients got it" } else { "retrying" };
+            tracing::warn!("cannot deliver alert message {message} to {receiver}: {reason}; {consequence}");
         }
+
         self.error = Some(reason);
         self.failures += 1;
-        self.refusals += u32::from(is_refused);
-        if is_done || self.refusals >= MAX_REJECTIONS {
+        self.rejections += u32::from(is_rejected);
+        if is_done || self.rejections >= MAX_REJECTIONS {
             if !is_done {
                 tracing::error!("dropping alert message {message}: {receiver} keeps rejecting it");
             }
-            (self.failures, self.refusals, self.not_before) = (0, 0, 0);
+            (self.failures, self.rejections, self.not_before) = (0, 0, 0);
             return true;
         }
-        if self.taken.0 != message {
-            self.taken = (message, BTreeSet::new());
+
+        if self.delivered_parts.0 != message {
+            self.delivered_parts = (message, BTreeSet::new());
         }
-        self.taken.1.extend(taken);
-        self.not_before = now + after(self.failures, pause);
+        self.delivered_parts.1.extend(delivered_parts);
+        self.not_before = now + retry_delay_ms(self.failures, retry_after);
         false
     }
 }
 
 /// The milliseconds until a receiver is retried, given its earlier failures and the delay that it requested.
-fn after(failures: u32, requested: Duration) -> i64 {
+fn retry_delay_ms(failures: u32, requested: Duration) -> i64 {
     BACKOFF.delay_at_least(failures, requested).as_millis() as i64
 }
 
@@ -109,17 +112,17 @@ mod tests {
     #[test]
     fn retry_sends_only_the_undelivered_parts() {
         let (mut way, mut now) = (DeliveryRetry::default(), 1_000_000);
-        let away = |taken: &[usize]| DeliveryError {
-            taken: taken.iter().copied().collect(),
+        let away = |delivered_parts: &[usize]| DeliveryError {
+            delivered_parts: delivered_parts.iter().copied().collect(),
             ..DeliveryError::from("away".to_owned())
         };
-        for (taken, pause) in [(&[0][..], 2_000), (&[0, 2], 4_000), (&[], 8_000)] {
+        for (delivered_parts, retry_after) in [(&[0][..], 2_000), (&[0, 2], 4_000), (&[], 8_000)] {
             way.begin(7, now);
-            assert!(!way.is_free(now) && !way.end("a", 7, Err(away(taken)), now));
-            assert!(!way.is_free(now + pause - 1) && way.is_free(now + pause), "{pause}");
-            now += pause;
+            assert!(!way.is_free(now) && !way.end("a", 7, Err(away(delivered_parts)), now));
+            assert!(!way.is_free(now + retry_after - 1) && way.is_free(now + retry_after), "{retry_after}");
+            now += retry_after;
         }
-        let busy = DeliveryError { pause: Duration::from_secs(60), ..away(&[]) };
+        let busy = DeliveryError { retry_after: Duration::from_secs(60), ..away(&[]) };
         assert_eq!(way.begin(7, now), [0, 2].into());
         assert!(!way.end("a", 7, Err(busy), now) && !way.is_free(now + 59_999));
         assert!(way.end("a", 7, Ok(None), now) && way.is_free(now) && way.error.is_none());
@@ -129,7 +132,7 @@ mod tests {
     #[test]
     fn rejected_message_is_dropped_and_partial_delivery_is_reported() {
         let mut way = DeliveryRetry::default();
-        let refused = || Err(DeliveryError { is_refused: true, ..DeliveryError::from("no".to_owned()) });
+        let refused = || Err(DeliveryError { is_rejected: true, ..DeliveryError::from("no".to_owned()) });
         (0..9).for_each(|_| assert!(!way.end("a", 1, Err("away".to_owned().into()), 0)));
         let given_up: Vec<bool> = (0..5).map(|_| way.end("a", 1, refused(), 0)).collect();
         assert_eq!(given_up, [false, false, false, false, true]);

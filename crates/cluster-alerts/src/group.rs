@@ -24,34 +24,49 @@ pub(super) struct ActiveCondition<'a> {
 }
 
 /// For each condition, the index of its root cause, or `None` if it is a root cause itself.
-pub(super) fn causes(held: &[ActiveCondition<'_>]) -> Vec<Option<usize>> {
-    let places: BTreeMap<(&str, &str), usize> =
-        held.iter().enumerate().map(|(place, one)| ((one.rule.name, one.subject), place)).collect();
-    let before = |one: &ActiveCondition<'_>| {
-        let found = one.rule.follows.iter().flat_map(|name| {
-            let of_cluster = places.get(&(*name, "")).filter(|_| !one.subject.is_empty());
-            // Any server or process may be the cause of a cluster-wide condition.
-            let of_any = places.range((*name, "")..).next().filter(|((rule, _), _)| rule == name);
-            let of_any = of_any.map(|(_, place)| place).filter(|_| one.subject.is_empty());
-            places.get(&(*name, one.subject)).or(of_cluster).or(of_any)
-        });
-        let mut found = found.copied().filter(|place| {
-            let cause = &held[*place];
-            let is_loss = [&TASKMANAGER_LOST, &TASKMANAGERS_DIE].contains(&cause.rule);
-            let is_concerned = !is_loss || one.has_lost || one.subject.is_empty();
-            is_concerned && cause.since <= one.since.saturating_add(DETECTION_SLACK_MS)
-        });
-        found.next()
-    };
-    let before: Vec<Option<usize>> = held.iter().map(before).collect();
-    let first = |place: Option<usize>| {
-        let mut place = place?;
+pub(super) fn find_root_causes(active: &[ActiveCondition<'_>]) -> Vec<Option<usize>> {
+    let indexes: BTreeMap<(&str, &str), usize> = active
+        .iter()
+        .enumerate()
+        .map(|(index, condition)| ((condition.rule.name, condition.subject), index))
+        .collect();
+
+    let direct_causes: Vec<Option<usize>> =
+        active.iter().map(|condition| direct_cause(condition, active, &indexes)).collect();
+
+    let root_of = |index: Option<usize>| {
+        let mut index = index?;
         for _ in 0..ALL_RULES.len() {
-            place = before[place].unwrap_or(place);
+            index = direct_causes[index].unwrap_or(index);
         }
-        Some(place)
+        Some(index)
     };
-    before.iter().map(|place| first(*place)).collect()
+    direct_causes.iter().map(|index| root_of(*index)).collect()
+}
+
+/// The index of the active condition that directly causes `effect`. `indexes` is keyed by rule and subject.
+fn direct_cause<'a>(
+    effect: &ActiveCondition<'a>,
+    active: &[ActiveCondition<'a>],
+    indexes: &BTreeMap<(&'a str, &'a str), usize>,
+) -> Option<usize> {
+    let candidates = effect.rule.follows.iter().filter_map(|name| {
+        let fallback = if effect.subject.is_empty() {
+            // Any server or process may be the cause of a cluster-wide condition.
+            let first = indexes.range((*name, "")..).next();
+            first.filter(|((rule, _), _)| rule == name).map(|(_, index)| index)
+        } else {
+            indexes.get(&(*name, ""))
+        };
+        indexes.get(&(*name, effect.subject)).or(fallback)
+    });
+
+    candidates.copied().find(|index| {
+        let cause = &active[*index];
+        let is_loss = [&TASKMANAGER_LOST, &TASKMANAGERS_DIE].contains(&cause.rule);
+        let is_affected = !is_loss || effect.has_lost || effect.subject.is_empty();
+        is_affected && cause.since <= effect.since.saturating_add(DETECTION_SLACK_MS)
+    })
 }
 
 /// Sorts root causes by severity and then by age, each followed by its dependent alerts.
@@ -74,26 +89,33 @@ mod tests {
     use super::super::state::RootCause;
     use super::*;
 
-    fn held(rule: &'static Rule, subject: &'static str, since: i64) -> ActiveCondition<'static> {
+    fn active_condition(rule: &'static Rule, subject: &'static str, since: i64) -> ActiveCondition<'static> {
         ActiveCondition { rule, subject, since, has_lost: false }
     }
 
     #[test]
     fn root_cause_is_matched_by_job_and_start_time() {
-        let lost = |rule, subject, since| ActiveCondition { has_lost: true, ..held(rule, subject, since) };
-        let found = causes(&[
+        let lost = |rule, subject, since| ActiveCondition {
+            has_lost: true,
+            ..active_condition(rule, subject, since)
+        };
+        let found = find_root_causes(&[
             lost(&SLOTS, "a", 20),
-            held(&SLOTS, "b", 20),
+            active_condition(&SLOTS, "b", 20),
             lost(&NO_CHECKPOINT, "a", 90),
-            held(&NO_CHECKPOINT, "c", 90),
-            held(&TASKMANAGER_LOST, "", 10),
-            held(&BACK_PRESSURE, "c", 80),
+            active_condition(&NO_CHECKPOINT, "c", 90),
+            active_condition(&TASKMANAGER_LOST, "", 10),
+            active_condition(&BACK_PRESSURE, "c", 80),
         ]);
         assert_eq!(found, [Some(4), None, Some(4), Some(5), None, None]);
-        let later = [held(&NO_CHECKPOINT, "c", 90), held(&BACK_PRESSURE, "c", 90 + DETECTION_SLACK_MS + 1)];
-        assert_eq!(causes(&later), [None, None]);
-        let of_server = [held(&ZOOKEEPER_LATENCY, "", 9), held(&ZOOKEEPER_DISK, "zk1:2181", 9)];
-        assert_eq!(causes(&of_server), [Some(1), None]);
+        let later = [
+            active_condition(&NO_CHECKPOINT, "c", 90),
+            active_condition(&BACK_PRESSURE, "c", 90 + DETECTION_SLACK_MS + 1),
+        ];
+        assert_eq!(find_root_causes(&later), [None, None]);
+        let of_server =
+            [active_condition(&ZOOKEEPER_LATENCY, "", 9), active_condition(&ZOOKEEPER_DISK, "zk1:2181", 9)];
+        assert_eq!(find_root_causes(&of_server), [Some(1), None]);
     }
 
     #[test]

@@ -31,12 +31,12 @@ pub struct ClusterIdentity {
 }
 
 /// Formats a timestamp for JSON payloads.
-fn time(ms: i64) -> String {
+fn format_timestamp(ms: i64) -> String {
     let time = DateTime::<Utc>::from_timestamp_millis(ms).unwrap_or_default();
     time.to_rfc3339_opts(SecondsFormat::Millis, true)
 }
 
-fn word(phase: AlertPhase) -> &'static str {
+fn phase_name(phase: AlertPhase) -> &'static str {
     match phase {
         AlertPhase::Firing => "firing",
         AlertPhase::Lasting => "lasting",
@@ -45,13 +45,13 @@ fn word(phase: AlertPhase) -> &'static str {
 }
 
 /// A clause that lists an alert's dependent alerts; empty if it has none.
-fn brings(brings: &BTreeMap<String, u32>) -> String {
-    let listed: Vec<String> = brings.iter().map(|(rule, count)| format!("{count} x {rule}")).collect();
+fn dependents_clause(dependents: &BTreeMap<String, u32>) -> String {
+    let listed: Vec<String> = dependents.iter().map(|(rule, count)| format!("{count} x {rule}")).collect();
     if listed.is_empty() { String::new() } else { format!("; also causing: {}", listed.join(", ")) }
 }
 
 /// An alert's deduplication key, which is stable from firing to resolution.
-fn key(sender: &ClusterIdentity, change: &AlertChange) -> String {
+fn dedup_key(sender: &ClusterIdentity, change: &AlertChange) -> String {
     format!("{}:{}:{}:{}", sender.cluster, change.alert.rule, change.alert.subject, change.alert.since_ms)
 }
 
@@ -84,13 +84,14 @@ pub(super) fn as_json(message: &AlertMessage, sender: &ClusterIdentity) -> Value
     let alerts = message.changes.iter().map(|change| {
         let alert = &change.alert;
         let notification = [
-            ("status", json!(word(change.phase))),
-            ("since", json!(time(alert.since_ms))),
-            ("ended", json!((change.phase == AlertPhase::Resolved).then(|| time(change.at_ms)))),
-            ("key", json!(key(sender, change))),
+            ("status", json!(phase_name(change.phase))),
+            ("since", json!(format_timestamp(alert.since_ms))),
+            ("ended", json!((change.phase == AlertPhase::Resolved).then(|| format_timestamp(change.at_ms)))),
+            ("key", json!(dedup_key(sender, change))),
         ];
         alert_json(alert, &change.brings, notification)
     });
+
     json!({
         "id": message.id,
         "cluster": sender.cluster,
@@ -106,11 +107,16 @@ pub(super) fn summary(message: &AlertMessage) -> String {
     let count = |phase| message.changes.iter().filter(|change| change.phase == phase).count();
     match message.changes.as_slice() {
         [change] => {
-            format!("[{}] {}{}", word(change.phase), change.alert.text, brings(&change.brings))
+            format!(
+                "[{}] {}{}",
+                phase_name(change.phase),
+                change.alert.text,
+                dependents_clause(&change.brings)
+            )
         }
         _ => {
             let counts = [AlertPhase::Firing, AlertPhase::Lasting, AlertPhase::Resolved]
-                .map(|phase| (count(phase), word(phase)));
+                .map(|phase| (count(phase), phase_name(phase)));
             let counts =
                 counts.iter().filter(|(count, _)| *count > 0).map(|(count, word)| format!("{count} {word}"));
             format!("{} alerts: {}", message.changes.len(), counts.collect::<Vec<_>>().join(", "))
@@ -118,84 +124,93 @@ pub(super) fn summary(message: &AlertMessage) -> String {
     }
 }
 
-/// Renders a human-readable message. `quoted` escapes text for the receiver's markup.
+/// Renders a human-readable message. `escape` escapes text for the receiver's markup.
 pub(super) fn as_text(
     message: &AlertMessage,
     sender: &ClusterIdentity,
-    quoted: impl Fn(&str) -> String,
+    escape: impl Fn(&str) -> String,
 ) -> String {
     let mut text = String::new();
-    for AlertChange { phase, alert, at_ms, brings: found } in message.changes.iter().take(MAX_LISTED_ALERTS) {
-        let (rule, seen) = (quoted(&alert.rule), quoted(&alert.text));
-        text.push_str(&format!("[{}] {rule}: {seen}{}\n", word(*phase), brings(found)));
+    for AlertChange { phase, alert, at_ms, brings: dependents } in
+        message.changes.iter().take(MAX_LISTED_ALERTS)
+    {
+        let (rule, description) = (escape(&alert.rule), escape(&alert.text));
+        text.push_str(&format!(
+            "[{}] {rule}: {description}{}\n",
+            phase_name(*phase),
+            dependents_clause(dependents)
+        ));
         if *phase == AlertPhase::Resolved {
             text.push_str(&format!("  lasted {} s\n", (at_ms - alert.since_ms).max(0) / 1_000));
         } else if let Some(rule) = alert.rule() {
-            text.push_str(&format!("  {}\n  To do: {}\n", quoted(rule.means), quoted(rule.change)));
+            text.push_str(&format!("  {}\n  To do: {}\n", escape(rule.means), escape(rule.change)));
         }
     }
+
     let more = message.changes.len().saturating_sub(MAX_LISTED_ALERTS) as u64 + message.left_out;
     if more > 0 {
         text.push_str(&format!("and {more} more\n"));
     }
-    text.push_str(&format!("cluster {}, {}\n", quoted(&sender.cluster), quoted(&sender.page)));
+    text.push_str(&format!("cluster {}, {}\n", escape(&sender.cluster), escape(&sender.page)));
     text
 }
 
 /// The request bodies to send to a webhook, in order.
-pub(super) fn bodies(
-    shape: WebhookFormat,
+pub(super) fn webhook_bodies(
+    format: WebhookFormat,
     message: &AlertMessage,
     sender: &ClusterIdentity,
     key: Option<&str>,
     now: i64,
 ) -> Vec<Value> {
-    match shape {
+    match format {
         WebhookFormat::Json => vec![as_json(message, sender)],
         WebhookFormat::Slack => {
-            let quoted = |text: &str| text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-            vec![json!({ "text": as_text(message, sender, quoted) })]
+            let escape = |text: &str| text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+            vec![json!({ "text": as_text(message, sender, escape) })]
         }
-        WebhookFormat::Teams => vec![teams(message, sender)],
+        WebhookFormat::Teams => vec![teams_card(message, sender)],
         WebhookFormat::PagerDuty => {
-            let told = message.changes.iter().filter(|change| change.phase != AlertPhase::Lasting);
-            told.map(|change| pager_duty(change, sender, key.unwrap_or_default())).collect()
+            let transitions = message.changes.iter().filter(|change| change.phase != AlertPhase::Lasting);
+            transitions.map(|change| pager_duty_event(change, sender, key.unwrap_or_default())).collect()
         }
         WebhookFormat::Alertmanager => {
-            vec![message.changes.iter().map(|change| alertmanager(change, sender, now)).collect()]
+            vec![message.changes.iter().map(|change| alertmanager_alert(change, sender, now)).collect()]
         }
     }
 }
 
-fn teams(message: &AlertMessage, sender: &ClusterIdentity) -> Value {
+fn teams_card(message: &AlertMessage, sender: &ClusterIdentity) -> Value {
     // These characters are markup in a text block.
-    let quoted = |text: &str| {
-        text.chars().fold(String::new(), |mut quoted, c| {
+    let escape = |text: &str| {
+        text.chars().fold(String::new(), |mut escaped, c| {
             if matches!(c, '\\' | '*' | '_' | '[' | ']' | '`' | '#') {
-                quoted.push('\\');
+                escaped.push('\\');
             }
-            quoted.push(c);
-            quoted
+            escaped.push(c);
+            escaped
         })
     };
+
     let block = |text: String, weight: &str| json!({ "type": "TextBlock", "text": text, "weight": weight, "wrap": true });
-    let text = as_text(message, sender, quoted).replace('\n', "\n\n");
+    let text = as_text(message, sender, escape).replace('\n', "\n\n");
     let card = json!({
         "type": "AdaptiveCard",
         "$schema": "http://adaptivecards.io/schemas/adaptive-card.json",
         "version": "1.4",
-        "body": [block(quoted(&summary(message)), "bolder"), block(text, "default")],
+        "body": [block(escape(&summary(message)), "bolder"), block(text, "default")],
     });
     let attachment = json!({ "contentType": "application/vnd.microsoft.card.adaptive", "content": card });
     json!({ "type": "message", "attachments": [attachment] })
 }
 
-fn pager_duty(change: &AlertChange, sender: &ClusterIdentity, routing_key: &str) -> Value {
+fn pager_duty_event(change: &AlertChange, sender: &ClusterIdentity, routing_key: &str) -> Value {
     let alert = &change.alert;
-    let mut key = key(sender, change);
+    let mut key = dedup_key(sender, change);
     if key.len() > MAX_DEDUP_KEY_BYTES {
         key = format!("{:x}", xxhash_rust::xxh3::xxh3_128(key.as_bytes()));
     }
+
     let event = json!({
         "routing_key": routing_key,
         "event_action": if change.phase == AlertPhase::Resolved { "resolve" } else { "trigger" },
@@ -203,21 +218,23 @@ fn pager_duty(change: &AlertChange, sender: &ClusterIdentity, routing_key: &str)
         "client": "Streamkeeper",
         "client_url": sender.page,
     });
+
     let rule = alert.rule();
     let payload = json!({
-        "summary": format!("{}{}", alert.text, brings(&change.brings)),
+        "summary": format!("{}{}", alert.text, dependents_clause(&change.brings)),
         "source": sender.cluster,
         "severity": alert.severity().name(),
-        "timestamp": time(alert.since_ms),
+        "timestamp": format_timestamp(alert.since_ms),
         "class": alert.rule,
         "custom_details": { "means": rule.map(|rule| rule.means), "change": rule.map(|rule| rule.change) },
     });
+
     let mut event = event;
     event["payload"] = payload;
     event
 }
 
-fn alertmanager(change: &AlertChange, sender: &ClusterIdentity, now: i64) -> Value {
+fn alertmanager_alert(change: &AlertChange, sender: &ClusterIdentity, now: i64) -> Value {
     let alert = &change.alert;
     let rule = alert.rule();
     let end = if change.phase == AlertPhase::Resolved { change.at_ms } else { now + ALERTMANAGER_EXPIRY_MS };
@@ -229,12 +246,12 @@ fn alertmanager(change: &AlertChange, sender: &ClusterIdentity, now: i64) -> Val
             "subject": alert.subject,
         },
         "annotations": {
-            "summary": format!("{}{}", alert.text, brings(&change.brings)),
+            "summary": format!("{}{}", alert.text, dependents_clause(&change.brings)),
             "description": rule.map_or("", |rule| rule.means),
             "action": rule.map_or("", |rule| rule.change),
         },
-        "startsAt": time(alert.since_ms),
-        "endsAt": time(end),
+        "startsAt": format_timestamp(alert.since_ms),
+        "endsAt": format_timestamp(end),
         "generatorURL": sender.page,
     })
 }
@@ -269,7 +286,7 @@ mod tests {
     #[test]
     fn each_receiver_gets_its_format_with_user_text_escaped() {
         let both = message(&[AlertPhase::Firing, AlertPhase::Resolved]);
-        let of = |shape| bodies(shape, &both, &sender(), Some("routing"), 600_000);
+        let of = |shape| webhook_bodies(shape, &both, &sender(), Some("routing"), 600_000);
         let own = &of(WebhookFormat::Json)[0];
         assert_eq!(
             (&own["id"], &own["alerts"][0]["status"], &own["alerts"][1]["ended"]),
@@ -291,7 +308,8 @@ mod tests {
         );
         let far = ClusterIdentity { cluster: "/x".repeat(200), ..sender() };
         let key = |phase| {
-            bodies(WebhookFormat::PagerDuty, &message(&[phase]), &far, None, 0)[0]["dedup_key"].clone()
+            webhook_bodies(WebhookFormat::PagerDuty, &message(&[phase]), &far, None, 0)[0]["dedup_key"]
+                .clone()
         };
         assert_eq!(key(AlertPhase::Firing), key(AlertPhase::Resolved));
         assert!(key(AlertPhase::Firing).as_str().is_some_and(|key| key.len() <= MAX_DEDUP_KEY_BYTES));

@@ -76,7 +76,7 @@ const SECOND: i64 = 1_000;
 const MINUTE: i64 = 60 * SECOND;
 const DAY: i64 = 24 * 60 * MINUTE;
 
-const fn from(default: f64, unit: &'static str) -> Option<Threshold> {
+const fn threshold(default: f64, unit: &'static str) -> Option<Threshold> {
     Some(Threshold { default, unit })
 }
 
@@ -98,7 +98,7 @@ pub const JOB_RESTARTS: Rule = Rule {
     name: "job-restarts",
     severity: Severity::Error,
     when: "a job has restarted repeatedly",
-    threshold: from(3.0, "restarts"),
+    threshold: threshold(3.0, "restarts"),
     time: RuleTiming::Within(10 * MINUTE),
     means: "each restart reprocesses the input since the last checkpoint, so the job falls behind",
     change: "check the causes: streamkeeper events JOB",
@@ -110,7 +110,7 @@ pub const NO_CHECKPOINT: Rule = Rule {
     name: "no-checkpoint",
     severity: Severity::Error,
     when: "a job has completed no checkpoint for several checkpoint intervals",
-    threshold: from(5.0, "intervals"),
+    threshold: threshold(5.0, "intervals"),
     time: RuleTiming::For(30 * SECOND),
     means: "nothing is committed, and a restart goes back to the last checkpoint",
     change: "streamkeeper events JOB shows why checkpoints fail; back pressure and slow checkpoint storage \
@@ -135,7 +135,7 @@ pub const SLOW_CHECKPOINT: Rule = Rule {
     name: "slow-checkpoint",
     severity: Severity::Warning,
     when: "a checkpoint takes several times the checkpoint interval",
-    threshold: from(3.0, "intervals"),
+    threshold: threshold(3.0, "intervals"),
     time: RuleTiming::For(0),
     means: "commits are delayed, and a restart reprocesses more input",
     change: "check which phase the alert names: slow writes point to the checkpoint disk or file server, \
@@ -170,7 +170,7 @@ pub const EVENT_TIME: Rule = Rule {
     severity: Severity::Warning,
     when: "a job's watermark lag exceeds its lowest lag by the threshold, or an idle partition or file \
      holds back the watermark",
-    threshold: from(300.0, "seconds"),
+    threshold: threshold(300.0, "seconds"),
     time: RuleTiming::For(10 * SECOND),
     means: "window results are delayed, or never emitted",
     change: "check for an idle source (the alert names a partition without rows; see \
@@ -192,7 +192,7 @@ pub const TASK_HANGS: Rule = Rule {
     name: "task-hangs",
     severity: Severity::Error,
     when: "a task is stuck in one call, such as a write to a table whose database does not respond",
-    threshold: from(30.0, "seconds"),
+    threshold: threshold(30.0, "seconds"),
     time: RuleTiming::For(0),
     means: "the job makes no progress, and completes no checkpoint",
     change: "check whether the database, disk or function that the alert names responds",
@@ -216,7 +216,7 @@ pub const SKEW: Rule = Rule {
     name: "skew",
     severity: Severity::Warning,
     when: "one subtask is busy with most of the rows, while the others are idle",
-    threshold: from(80.0, "percent"),
+    threshold: threshold(80.0, "percent"),
     time: RuleTiming::For(20 * SECOND),
     means: "that subtask limits the job's throughput, and a higher parallelism does not help",
     change: "filter out the hot key if it is a placeholder (an empty string, a default), or aggregate in two \
@@ -230,7 +230,7 @@ pub const BACK_PRESSURE: Rule = Rule {
     severity: Severity::Warning,
     when: "a task is back-pressured by downstream tasks, or a source by an operator of its own chain, and \
      the job is not catching up",
-    threshold: from(50.0, "percent"),
+    threshold: threshold(50.0, "percent"),
     time: RuleTiming::For(40 * SECOND),
     means: "the job reads more slowly than it could, and its checkpoints take longer",
     change: "speed up the slow task: streamkeeper rescale JOB -p N, or use a faster sink or function",
@@ -242,7 +242,7 @@ pub const LATE_ROWS: Rule = Rule {
     name: "late-rows",
     severity: Severity::Warning,
     when: "a share of a job's rows was dropped as late",
-    threshold: from(1.0, "percent"),
+    threshold: threshold(1.0, "percent"),
     time: RuleTiming::Within(MINUTE),
     means: "these rows are missing from the results",
     change: "increase the delay in the table's WATERMARK, if these rows should be included",
@@ -254,7 +254,7 @@ pub const MALFORMED_ROWS: Rule = Rule {
     name: "malformed-rows",
     severity: Severity::Warning,
     when: "a share of a job's rows could not be parsed, and was skipped or filled with NULLs",
-    threshold: from(1.0, "percent"),
+    threshold: threshold(1.0, "percent"),
     time: RuleTiming::Within(MINUTE),
     means: "these rows, or some of their values, are missing from the results",
     change: "compare what the source sends with the table's columns and format",
@@ -329,7 +329,7 @@ pub const TASKMANAGERS_DIE: Rule = Rule {
     name: "taskmanagers-die",
     severity: Severity::Warning,
     when: "several TaskManagers have died while running the same job",
-    threshold: from(2.0, "TaskManagers"),
+    threshold: threshold(2.0, "TaskManagers"),
     time: RuleTiming::Within(10 * MINUTE),
     means: "the job may be crashing them, for example by exhausting memory, and all jobs on them restart too",
     change: "cancel the job, or give it dedicated TaskManagers, and check their logs and the system log (out \
@@ -342,7 +342,7 @@ pub const MEMORY: Rule = Rule {
     name: "memory",
     severity: Severity::Warning,
     when: "a TaskManager's free memory is at or below the threshold, and below 16 GiB",
-    threshold: from(10.0, "percent"),
+    threshold: threshold(10.0, "percent"),
     time: RuleTiming::For(10 * SECOND),
     means: "when memory runs out, the operating system kills the process, and all jobs on it restart",
     change: "add TaskManagers or memory, reduce the slots (taskmanager.numberOfTaskSlots), or set a state \
@@ -367,7 +367,7 @@ pub const CHECKPOINT_DISK: Rule = Rule {
     name: "checkpoint-disk",
     severity: Severity::Warning,
     when: "the checkpoint disk's usage has reached the threshold, and less than 50 GiB are free",
-    threshold: from(90.0, "percent"),
+    threshold: threshold(90.0, "percent"),
     time: RuleTiming::For(10 * SECOND),
     means: "when it is full no checkpoint completes, and nothing is committed",
     change: "delete unneeded checkpoints (streamkeeper gc lists them), or move execution.checkpointing.dir \
@@ -380,7 +380,7 @@ pub const CLOCK: Rule = Rule {
     name: "clock",
     severity: Severity::Warning,
     when: "a TaskManager's clock differs from the leading JobManager's",
-    threshold: from(2.0, "seconds"),
+    threshold: threshold(2.0, "seconds"),
     time: RuleTiming::For(10 * SECOND),
     means: "processing time and the timestamps of logs and events differ between hosts, and reported lag is \
      wrong",
@@ -455,7 +455,7 @@ pub const ZOOKEEPER_LATENCY: Rule = Rule {
     name: "zookeeper-latency",
     severity: Severity::Warning,
     when: "ZooKeeper's request latency is high",
-    threshold: from(200.0, "milliseconds"),
+    threshold: threshold(200.0, "milliseconds"),
     time: RuleTiming::For(MINUTE),
     means: "every checkpoint, job submission and leader change waits for ZooKeeper writes",
     change: "use faster disks for the servers' dataLogDir, or move the servers closer",
@@ -467,7 +467,7 @@ pub const ZOOKEEPER_DISK: Rule = Rule {
     name: "zookeeper-disk",
     severity: Severity::Warning,
     when: "a ZooKeeper server is slow to fsync its transaction log",
-    threshold: from(100.0, "milliseconds"),
+    threshold: threshold(100.0, "milliseconds"),
     time: RuleTiming::For(MINUTE),
     means: "every write waits for the fsync, and so does every checkpoint",
     change: "put dataLogDir on a dedicated low-latency disk",
@@ -479,7 +479,7 @@ pub const CERTIFICATE: Rule = Rule {
     name: "certificate",
     severity: Severity::Warning,
     when: "a certificate of the leading JobManager is about to expire",
-    threshold: from(21.0, "days"),
+    threshold: threshold(21.0, "days"),
     time: RuleTiming::For(0),
     means: "once it has expired, the processes reject each other's connections",
     change: "install a new certificate at security.ssl.internal.cert and .ca on all hosts; the processes \
@@ -571,10 +571,10 @@ mod tests {
 
     use super::*;
 
-    const BEGIN: &str = "<!-- rules -->\n";
-    const END: &str = "<!-- end of rules -->\n";
+    const TABLE_START_MARKER: &str = "<!-- rules -->\n";
+    const TABLE_END_MARKER: &str = "<!-- end of rules -->\n";
 
-    fn time(time: RuleTiming) -> String {
+    fn describe_timing(time: RuleTiming) -> String {
         let (word, ms) = match time {
             RuleTiming::For(ms) => ("for", ms),
             RuleTiming::Within(ms) => ("within", ms),
@@ -593,7 +593,8 @@ mod tests {
         for rule in ALL_RULES {
             let count = rule.threshold.map(|of| format!(": {} {}", of.default, of.unit)).unwrap_or_default();
             let is_bad = if rule.severity == Severity::Error { " (error)" } else { "" };
-            let (when, time, means, change) = (rule.when, time(rule.time), rule.means, rule.change);
+            let (when, time, means, change) =
+                (rule.when, describe_timing(rule.time), rule.means, rule.change);
             let _ = writeln!(
                 table,
                 "| `{}`{is_bad} | {when}{count}{time} | {means}. To do: {change} |",
@@ -602,22 +603,23 @@ mod tests {
         }
         let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/operations/alerts.md");
         let old = std::fs::read_to_string(&page).expect("a page of the manual");
-        let (before, rest) = old.split_once(BEGIN).expect("the rules");
-        let (_, after) = rest.split_once(END).expect("their end");
-        expect_file![page].assert_eq(&format!("{before}{BEGIN}{table}{END}{after}"));
+        let (before, rest) = old.split_once(TABLE_START_MARKER).expect("the rules");
+        let (_, after) = rest.split_once(TABLE_END_MARKER).expect("their end");
+        expect_file![page]
+            .assert_eq(&format!("{before}{TABLE_START_MARKER}{table}{TABLE_END_MARKER}{after}"));
     }
 
     /// The length of a rule's longest chain of causes.
-    fn depth(of: &Rule, left: usize) -> usize {
+    fn cause_chain_length(of: &Rule, left: usize) -> usize {
         assert!(left > 0, "{} follows from itself", of.name);
         let before =
             of.follows.iter().map(|name| rule(name).unwrap_or_else(|| panic!("there is no rule {name}")));
-        before.map(|before| 1 + depth(before, left - 1)).max().unwrap_or(0)
+        before.map(|before| 1 + cause_chain_length(before, left - 1)).max().unwrap_or(0)
     }
 
     #[test]
     fn rule_names_are_unique_and_causes_are_acyclic() {
         assert!(ALL_RULES.iter().all(|of| rule(of.name) == Some(of)));
-        assert!(ALL_RULES.iter().any(|of| depth(of, ALL_RULES.len()) > 1));
+        assert!(ALL_RULES.iter().any(|of| cause_chain_length(of, ALL_RULES.len()) > 1));
     }
 }

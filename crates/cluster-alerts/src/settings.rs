@@ -222,10 +222,10 @@ impl Settings {
                 "{error}; the valid fields are `rules`, `receivers`, `repeat` and `settle` (docs/operations/alerts.md)"
             )
         })?;
-        for (name, of) in &settings.rules {
+        for (name, overrides) in &settings.rules {
             let rule = rule(name)
                 .ok_or_else(|| format!("unknown rule `{name}`: `streamkeeper alerts` lists the rules"))?;
-            match (of.threshold, rule.threshold) {
+            match (overrides.threshold, rule.threshold) {
                 (Some(_), None) => return Err(format!("{name} has no threshold to set")),
                 (Some(value), _) if !value.is_finite() || value < 0.0 => {
                     return Err(format!("{name}: its threshold must be 0 or more"));
@@ -233,37 +233,39 @@ impl Settings {
                 _ => {}
             }
         }
+
         if settings.receivers.len() > MAX_RECEIVERS {
             return Err(format!(
                 "there are {} receivers; the maximum is {MAX_RECEIVERS}",
                 settings.receivers.len()
             ));
         }
+
         for (name, receiver) in &settings.receivers {
             if name.is_empty() || name.len() > MAX_NAME_BYTES || name.chars().any(char::is_control) {
                 return Err(format!("`{}` is not a valid receiver name", name.escape_debug()));
             }
-            receiver.check().map_err(|reason| format!("receiver {name}: {reason}"))?;
+            receiver.validate().map_err(|reason| format!("receiver {name}: {reason}"))?;
         }
         Ok(settings)
     }
 
     /// Whether a rule is enabled.
     pub fn is_enabled(&self, rule: &Rule) -> bool {
-        self.rules.get(rule.name).and_then(|of| of.enabled).unwrap_or(true)
+        self.rules.get(rule.name).and_then(|overrides| overrides.enabled).unwrap_or(true)
     }
 
     /// A rule's threshold.
     pub fn threshold(&self, rule: &Rule) -> f64 {
-        let said = self.rules.get(rule.name).and_then(|of| of.threshold);
-        said.or(rule.threshold.map(|threshold| threshold.default)).unwrap_or_default()
+        let configured = self.rules.get(rule.name).and_then(|overrides| overrides.threshold);
+        configured.or(rule.threshold.map(|threshold| threshold.default)).unwrap_or_default()
     }
 
     /// A rule's time, in milliseconds.
     pub fn time_ms(&self, rule: &Rule) -> i64 {
         self.rules
             .get(rule.name)
-            .and_then(|of| of.time.as_ref())
+            .and_then(|overrides| overrides.time.as_ref())
             .map_or(rule.time.ms(), ConfiguredDuration::ms)
     }
 
@@ -278,15 +280,15 @@ impl Settings {
     }
 }
 
-fn is_hidden(text: &Text) -> bool {
+fn is_redacted(text: &Text) -> bool {
     matches!(text, Text::Plain(text) if text.contains(HIDDEN))
 }
 
 impl Receiver {
-    fn check(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<(), String> {
         match (&self.webhook, &self.email, &self.command) {
-            (Some(webhook), None, None) => webhook.check(),
-            (None, Some(email), None) => email.check(),
+            (Some(webhook), None, None) => webhook.validate(),
+            (None, Some(email), None) => email.validate(),
             (None, None, Some(command)) => match command.first() {
                 Some(program)
                     if program.starts_with('/') && !command.iter().any(|part| part.contains('\0')) =>
@@ -302,33 +304,33 @@ impl Receiver {
     /// Whether the receiver is notified of this severity.
     #[doc(hidden)]
     pub fn wants(&self, severity: Severity) -> bool {
-        self.severity.is_none_or(|least| severity >= least)
+        self.severity.is_none_or(|minimum| severity >= minimum)
     }
 
     /// Describes the receiver, without secrets.
     pub fn describe(&self) -> String {
         match (&self.webhook, &self.email, &self.command) {
             (Some(webhook), ..) => match &webhook.url {
-                Text::Plain(url) => masked(url),
+                Text::Plain(url) => redact_url(url),
                 Text::Secret(_) => "a webhook with a secret URL".into(),
             },
             (_, Some(email), _) => format!("mail to {}", email.to.join(", ")),
-            (.., Some(command)) => hidden_arguments(command).join(" "),
+            (.., Some(command)) => redact_arguments(command).join(" "),
             _ => String::new(),
         }
     }
 }
 
 impl Webhook {
-    fn check(&self) -> Result<(), String> {
-        if is_hidden(&self.url) || self.key.as_ref().is_some_and(is_hidden) {
+    fn validate(&self) -> Result<(), String> {
+        if is_redacted(&self.url) || self.key.as_ref().is_some_and(is_redacted) {
             return Err(format!("{HIDDEN} is a placeholder for hidden text: enter the full URL"));
         }
         if let Text::Plain(url) = &self.url {
             check_url(url)?;
         }
         if matches!(self.key, Some(Text::Plain(_))) {
-            return Err(plain("key"));
+            return Err(plaintext_secret_error("key"));
         }
         if self.shape == WebhookFormat::PagerDuty && self.key.is_none() {
             return Err("PagerDuty needs its integration's routing key as `key`".into());
@@ -349,7 +351,7 @@ pub(super) fn check_url(url: &str) -> Result<(), String> {
     }
 }
 
-fn plain(what: &str) -> String {
+fn plaintext_secret_error(what: &str) -> String {
     format!(
         "`{what}` must not be given in plain text: use a secret reference, {{\"$secret\": {{\"file\": \
      \"/path\"}}}}"
@@ -357,14 +359,14 @@ fn plain(what: &str) -> String {
 }
 
 impl Email {
-    fn check(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<(), String> {
         let port =
             self.server.rsplit_once(':').map(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
         if port != Some(true) {
             return Err(format!("the mail server `{}` is not of the form host:port", self.server));
         }
         if matches!(self.password, Some(Text::Plain(_))) {
-            return Err(plain("password"));
+            return Err(plaintext_secret_error("password"));
         }
         if self.user.is_some() != self.password.is_some() {
             return Err("`user` and `password` must be set together".into());
@@ -372,13 +374,15 @@ impl Email {
         if self.to.is_empty() || self.to.len() > 50 {
             return Err("an email receiver needs 1 to 50 recipients".into());
         }
+
         let is_address = |address: &&String| {
-            let wrong = |c: char| {
+            let is_forbidden = |c: char| {
                 c.is_whitespace() || c.is_control() || matches!(c, '<' | '>' | ',' | ';') || !c.is_ascii()
             };
             address.split_once('@').is_some_and(|(name, host)| !name.is_empty() && !host.is_empty())
-                && !address.contains(wrong)
+                && !address.contains(is_forbidden)
         };
+
         match std::iter::once(&self.from).chain(&self.to).find(|address| !is_address(address)) {
             None => Ok(()),
             Some(address) => Err(format!("`{}` is not a valid email address", address.escape_debug())),
@@ -387,7 +391,7 @@ impl Email {
 }
 
 /// Masks the parts of a URL that may be secret: user, path and query.
-fn masked(url: &str) -> String {
+fn redact_url(url: &str) -> String {
     let Some((scheme, rest)) = url.split_once("://") else { return HIDDEN.into() };
     let end = rest.find(['/', '?']).unwrap_or(rest.len());
     let (host, path) = rest.split_at(end);
@@ -396,13 +400,13 @@ fn masked(url: &str) -> String {
 }
 
 /// Redacts the values of arguments whose names suggest a secret.
-fn hidden_arguments(command: &[String]) -> Vec<String> {
+fn redact_arguments(command: &[String]) -> Vec<String> {
     let shown = command.iter().enumerate().map(|(index, part)| {
         let before = index.checked_sub(1).map_or("", |before| command[before].as_str());
-        let is_named = before.starts_with('-') && !before.contains('=') && is_secret(before);
+        let follows_secret_flag = before.starts_with('-') && !before.contains('=') && is_secret(before);
         match part.split_once('=') {
             Some((name, _)) if index > 0 && is_secret(name) => format!("{name}={HIDDEN}"),
-            _ if is_named => HIDDEN.into(),
+            _ if follows_secret_flag => HIDDEN.into(),
             _ => part.clone(),
         }
     });
@@ -416,13 +420,13 @@ pub fn shown(mut data: Value) -> Value {
         if let Some(url) = receiver.pointer_mut("/webhook/url")
             && let Some(text) = url.as_str()
         {
-            *url = masked(text).into();
+            *url = redact_url(text).into();
         }
         let command = receiver
             .get("command")
             .and_then(|command| serde_json::from_value::<Vec<String>>(command.clone()).ok());
         if let Some(command) = command {
-            receiver["command"] = hidden_arguments(&command).into();
+            receiver["command"] = redact_arguments(&command).into();
         }
     }
     data
@@ -434,6 +438,7 @@ pub fn merge(data: &mut Value, change: Value) {
         *data = change;
         return;
     };
+
     if !data.is_object() {
         *data = Value::Object(serde_json::Map::new());
     }

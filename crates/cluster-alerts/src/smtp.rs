@@ -39,9 +39,9 @@ struct SmtpReply {
 
 impl SmtpReply {
     /// Formats the reply as a human-readable error.
-    fn refusal(&self, what: &str) -> String {
+    fn error_message(&self, step: &str) -> String {
         let text: String = self.text.chars().take(300).collect();
-        format!("{what}: the mail server replied {} {text}", self.code)
+        format!("{step}: the mail server replied {} {text}", self.code)
     }
 }
 
@@ -52,13 +52,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SmtpConnection<S> {
         Self(BufReader::new(stream))
     }
 
-    async fn reply(&mut self) -> io::Result<SmtpReply> {
+    async fn read_reply(&mut self) -> io::Result<SmtpReply> {
         let mut text = String::new();
         for _ in 0..MAX_REPLY_LINES {
             let mut line = Vec::new();
             (&mut self.0).take(MAX_LINE_BYTES).read_until(b'\n', &mut line).await?;
             let line = String::from_utf8_lossy(&line);
-            let code = line.get(..3).and_then(|code| code.parse().ok()).filter(|_| line.ends_with('\n'));
+            let is_complete = line.ends_with('\n');
+            let code = if is_complete { line.get(..3).and_then(|code| code.parse().ok()) } else { None };
             let code = code
                 .ok_or_else(|| io::Error::other("the server sent no SMTP reply, or closed the connection"))?;
             let rest = line.get(3..).unwrap_or_default();
@@ -69,6 +70,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SmtpConnection<S> {
                     .chars()
                     .map(|c| if c.is_control() { ' ' } else { c }),
             );
+
             if !rest.starts_with('-') {
                 return Ok(SmtpReply { code, text });
             }
@@ -77,55 +79,61 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SmtpConnection<S> {
         Err(io::Error::other("the SMTP reply is too long"))
     }
 
-    /// Reads a reply whose code must start with the digit `wanted`. `what` names the step in the error.
-    async fn expect(&mut self, what: &str, wanted: u16) -> Result<SmtpReply, DeliveryError> {
-        let reply = self.reply().await.map_err(|error| format!("{what}: {error}"))?;
-        if reply.code / 100 == wanted { Ok(reply) } else { Err(reply.refusal(what).into()) }
+    /// Reads a reply whose code must start with the digit `expected_class`. `step` names the step in the
+    /// error.
+    async fn expect(&mut self, step: &str, expected_class: u16) -> Result<SmtpReply, DeliveryError> {
+        let reply = self.read_reply().await.map_err(|error| format!("{step}: {error}"))?;
+        if reply.code / 100 == expected_class { Ok(reply) } else { Err(reply.error_message(step).into()) }
     }
 
     /// Sends a command, and returns the reply.
-    async fn ask(&mut self, line: &str, what: &str) -> Result<SmtpReply, DeliveryError> {
-        let asked = async {
+    async fn send_command(&mut self, line: &str, step: &str) -> Result<SmtpReply, DeliveryError> {
+        let exchange = async {
             self.0.write_all(format!("{line}\r\n").as_bytes()).await?;
             self.0.flush().await?;
-            self.reply().await
+            self.read_reply().await
         };
-        Ok(asked.await.map_err(|error| format!("{what}: {error}"))?)
+        Ok(exchange.await.map_err(|error| format!("{step}: {error}"))?)
     }
 
-    /// Sends a command, and expects a reply whose code starts with the digit `wanted`.
-    async fn say(&mut self, line: &str, what: &str, wanted: u16) -> Result<SmtpReply, DeliveryError> {
-        let reply = self.ask(line, what).await?;
-        if reply.code / 100 == wanted { Ok(reply) } else { Err(reply.refusal(what).into()) }
+    /// Sends a command, and expects a reply whose code starts with the digit `expected_class`.
+    async fn send_expecting(
+        &mut self,
+        line: &str,
+        step: &str,
+        expected_class: u16,
+    ) -> Result<SmtpReply, DeliveryError> {
+        let reply = self.send_command(line, step).await?;
+        if reply.code / 100 == expected_class { Ok(reply) } else { Err(reply.error_message(step).into()) }
     }
 }
 
-/// Sends a message to all recipients except those in `taken`, which already have it.
+/// Sends a message to all recipients except those in `delivered_parts`, which already have it.
 pub(super) async fn send(
     email: &Email,
     message: &AlertMessage,
     sender: &ClusterIdentity,
-    taken: &BTreeSet<usize>,
+    delivered_parts: &BTreeSet<usize>,
 ) -> DeliveryResult {
     let unreachable = |error: io::Error| format!("cannot connect to {}: {error}", email.server);
     let stream = TcpStream::connect(&email.server).await.map_err(unreachable)?;
-    let text = text(email, message, sender);
+    let text = format_email(email, message, sender);
     match email.tls {
         SmtpTls::None => {
             let mut connection = SmtpConnection::new(stream);
             connection.expect("SMTP greeting", 2).await?;
-            converse(connection, email, &text, taken).await
+            submit_mail(connection, email, &text, delivered_parts).await
         }
         SmtpTls::Always => {
-            let mut connection = SmtpConnection::new(secured(email, stream).await.map_err(unreachable)?);
+            let mut connection = SmtpConnection::new(start_tls(email, stream).await.map_err(unreachable)?);
             connection.expect("SMTP greeting", 2).await?;
-            converse(connection, email, &text, taken).await
+            submit_mail(connection, email, &text, delivered_parts).await
         }
         SmtpTls::Starttls => {
             let mut connection = SmtpConnection::new(stream);
             connection.expect("SMTP greeting", 2).await?;
-            let abilities = connection.say(EHLO, "EHLO", 2).await?.text;
-            if !offers(&abilities, "STARTTLS") {
+            let extensions = connection.send_expecting(EHLO, "EHLO", 2).await?.text;
+            if !advertises(&extensions, "STARTTLS") {
                 return Err(
                     "the mail server does not offer STARTTLS; set `\"tls\": \"none\"` to send without \
                  encryption"
@@ -133,96 +141,107 @@ pub(super) async fn send(
                         .into(),
                 );
             }
-            connection.say("STARTTLS", "STARTTLS", 2).await?;
+
+            connection.send_expecting("STARTTLS", "STARTTLS", 2).await?;
             // Data received before the TLS handshake could have been injected.
             if !connection.0.buffer().is_empty() {
                 return Err("the mail server sent plaintext data after STARTTLS".to_owned().into());
             }
-            let stream = secured(email, connection.0.into_inner()).await.map_err(unreachable)?;
-            converse(SmtpConnection::new(stream), email, &text, taken).await
+            let stream = start_tls(email, connection.0.into_inner()).await.map_err(unreachable)?;
+            submit_mail(SmtpConnection::new(stream), email, &text, delivered_parts).await
         }
     }
 }
 
-async fn secured(email: &Email, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+async fn start_tls(email: &Email, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
     let (host, _) = email.server.rsplit_once(':').unwrap_or((&email.server, ""));
     let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
     TlsConnector::from(trusting(email.authorities.clone())()?).connect(name, stream).await
 }
 
 /// Whether the reply to EHLO advertises this extension.
-fn offers(abilities: &str, word: &str) -> bool {
-    abilities.lines().any(|line| line.split(' ').next().is_some_and(|first| first.eq_ignore_ascii_case(word)))
+fn advertises(extensions: &str, word: &str) -> bool {
+    extensions
+        .lines()
+        .any(|line| line.split(' ').next().is_some_and(|first| first.eq_ignore_ascii_case(word)))
 }
 
-async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
+async fn submit_mail<S: AsyncRead + AsyncWrite + Unpin>(
     mut connection: SmtpConnection<S>,
     email: &Email,
     text: &str,
-    taken: &BTreeSet<usize>,
+    delivered_parts: &BTreeSet<usize>,
 ) -> DeliveryResult {
-    let abilities = connection.say(EHLO, "EHLO", 2).await?.text;
+    let extensions = connection.send_expecting(EHLO, "EHLO", 2).await?.text;
     if let (Some(user), Some(password)) = (&email.user, &email.password) {
         let password = password.resolve()?;
-        let ways = abilities.lines().find_map(|line| line.strip_prefix("AUTH ")).unwrap_or_default();
-        let knows = |way: &str| ways.split(' ').any(|known| known.eq_ignore_ascii_case(way));
-        if knows("LOGIN") && !knows("PLAIN") {
-            connection.say("AUTH LOGIN", "authentication", 3).await?;
-            connection.say(&STANDARD.encode(user), "authentication", 3).await?;
-            connection.say(&STANDARD.encode(password), "authentication", 2).await?;
+        let mechanisms = extensions.lines().find_map(|line| line.strip_prefix("AUTH ")).unwrap_or_default();
+        let supports =
+            |mechanism: &str| mechanisms.split(' ').any(|known| known.eq_ignore_ascii_case(mechanism));
+        if supports("LOGIN") && !supports("PLAIN") {
+            connection.send_expecting("AUTH LOGIN", "authentication", 3).await?;
+            connection.send_expecting(&STANDARD.encode(user), "authentication", 3).await?;
+            connection.send_expecting(&STANDARD.encode(password), "authentication", 2).await?;
         } else {
-            let both = STANDARD.encode(format!("\0{user}\0{password}"));
-            connection.say(&format!("AUTH PLAIN {both}"), "authentication", 2).await?;
+            let credentials = STANDARD.encode(format!("\0{user}\0{password}"));
+            connection.send_expecting(&format!("AUTH PLAIN {credentials}"), "authentication", 2).await?;
         }
     }
-    connection.say(&format!("MAIL FROM:<{}>", email.from), "the sender", 2).await?;
+
+    connection.send_expecting(&format!("MAIL FROM:<{}>", email.from), "the sender", 2).await?;
     // A rejected recipient does not prevent delivery to the others.
-    let (mut taken, mut later, mut never) = (taken.clone(), Vec::new(), Vec::new());
-    let before = taken.len();
-    for (at, to) in email.to.iter().enumerate().filter(|(at, _)| !taken.contains(at)).collect::<Vec<_>>() {
-        match connection.ask(&format!("RCPT TO:<{to}>"), to).await? {
-            SmtpReply { code: 200..=299, .. } => drop(taken.insert(at)),
-            reply @ SmtpReply { code: 400..=499, .. } => later.push(reply.refusal(to)),
-            reply => never.push(reply.refusal(to)),
+    let (mut delivered_parts, mut deferred, mut rejected) = (delivered_parts.clone(), Vec::new(), Vec::new());
+    let delivered_before = delivered_parts.len();
+    for (index, to) in
+        email.to.iter().enumerate().filter(|(index, _)| !delivered_parts.contains(index)).collect::<Vec<_>>()
+    {
+        match connection.send_command(&format!("RCPT TO:<{to}>"), to).await? {
+            SmtpReply { code: 200..=299, .. } => drop(delivered_parts.insert(index)),
+            reply @ SmtpReply { code: 400..=499, .. } => deferred.push(reply.error_message(to)),
+            reply => rejected.push(reply.error_message(to)),
         }
     }
-    let refused = [&*never, &*later].concat().join("; ");
-    if taken.is_empty() {
-        return Err(refused.into());
+
+    let errors = [&*rejected, &*deferred].concat().join("; ");
+    if delivered_parts.is_empty() {
+        return Err(errors.into());
     }
-    if taken.len() > before {
-        connection.say("DATA", "DATA", 3).await?;
-        connection.say(&format!("{text}."), "the message", 2).await?;
+    if delivered_parts.len() > delivered_before {
+        connection.send_expecting("DATA", "DATA", 3).await?;
+        connection.send_expecting(&format!("{text}."), "the message", 2).await?;
     }
+
     // The message is delivered even if QUIT fails.
-    let _ = connection.say("QUIT", "QUIT", 2).await;
-    match later.is_empty() {
-        true => Ok(Some(refused).filter(|refused| !refused.is_empty())),
+    let _ = connection.send_expecting("QUIT", "QUIT", 2).await;
+    match deferred.is_empty() {
+        true => Ok(Some(errors).filter(|errors| !errors.is_empty())),
         // Deferred recipients are retried, but only a few times, so that later messages are not delayed for
         // long.
-        false => Err(DeliveryError { taken, is_refused: true, ..refused.into() }),
+        false => Err(DeliveryError { delivered_parts, is_rejected: true, ..errors.into() }),
     }
 }
 
 /// The email's headers and body, including the final line terminator.
-fn text(email: &Email, message: &AlertMessage, sender: &ClusterIdentity) -> String {
+fn format_email(email: &Email, message: &AlertMessage, sender: &ClusterIdentity) -> String {
     let host = email.from.rsplit('@').next().unwrap_or("localhost");
-    let is_bad = message.changes.iter().any(|change| change.phase != AlertPhase::Resolved);
+    let has_firing_alert = message.changes.iter().any(|change| change.phase != AlertPhase::Resolved);
     let cluster = xxhash_rust::xxh3::xxh3_64(sender.cluster.as_bytes());
-    let made = message.changes.first().map_or(0, |change| change.at_ms);
+    let created_ms = message.changes.first().map_or(0, |change| change.at_ms);
     let mut text = format!("From: <{}>\r\n", email.from);
     text.push_str(&format!(
         "To: {}\r\n",
         email.to.iter().map(|to| format!("<{to}>")).collect::<Vec<_>>().join(",\r\n ")
     ));
-    text.push_str(&format!("Subject: {}\r\n", words(&summary(message))));
+    text.push_str(&format!("Subject: {}\r\n", encode_words(&summary(message))));
     text.push_str(&format!("Date: {}\r\n", Utc::now().to_rfc2822()));
+
     // The id is stable across retries.
-    text.push_str(&format!("Message-ID: <{}.{made}.{cluster:x}@{host}>\r\n", message.id));
+    text.push_str(&format!("Message-ID: <{}.{created_ms}.{cluster:x}@{host}>\r\n", message.id));
     text.push_str("Auto-Submitted: auto-generated\r\nMIME-Version: 1.0\r\n");
-    if is_bad {
+    if has_firing_alert {
         text.push_str("Importance: high\r\n");
     }
+
     text.push_str("Content-Type: text/plain; charset=utf-8\r\nContent-Transfer-Encoding: base64\r\n\r\n");
     let body = STANDARD.encode(as_text(message, sender, str::to_owned).replace('\n', "\r\n"));
     for line in body.as_bytes().chunks(76) {
@@ -233,7 +252,7 @@ fn text(email: &Email, message: &AlertMessage, sender: &ClusterIdentity) -> Stri
 }
 
 /// Encodes arbitrary text as RFC 2047 encoded words.
-fn words(text: &str) -> String {
+fn encode_words(text: &str) -> String {
     let mut words = Vec::new();
     let mut rest = text;
     while !rest.is_empty() && words.len() < 5 {
@@ -283,7 +302,7 @@ mod tests {
 
     #[test]
     fn user_text_cannot_inject_headers_or_commands() {
-        let text = text(&email(), &message(), &ClusterIdentity::default());
+        let text = format_email(&email(), &message(), &ClusterIdentity::default());
         assert!(
             text.lines().all(|line| line.len() <= 78 && line.is_ascii() && !line.starts_with('.')),
             "{text}"
@@ -294,16 +313,18 @@ mod tests {
 
     /// Starts a mock SMTP server with these replies by recipient. Its thread returns all that one client
     /// sent.
-    fn server(answers: &'static [(&'static str, &'static str)]) -> (String, std::thread::JoinHandle<String>) {
+    fn start_mock_server(
+        answers: &'static [(&'static str, &'static str)],
+    ) -> (String, std::thread::JoinHandle<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
         let answering = std::thread::spawn(move || {
             let (stream, _) = listener.accept().expect("a client");
             let (mut lines, mut said) = (std::io::BufReader::new(&stream).lines(), "220 a\r\n");
-            let (mut heard, mut is_text) = (String::new(), false);
+            let (mut received, mut is_text) = (String::new(), false);
             loop {
                 (&stream).write_all(said.as_bytes()).expect("sent");
-                let Some(Ok(line)) = lines.next() else { return heard };
+                let Some(Ok(line)) = lines.next() else { return received };
                 is_text = line == "DATA" || is_text && line != ".";
                 said = match answers.iter().find(|(address, _)| line == format!("RCPT TO:<{address}>")) {
                     Some((_, refusal)) => refusal,
@@ -311,7 +332,7 @@ mod tests {
                     None if is_text => "",
                     None => "250 good\r\n",
                 };
-                heard += &(line + "\n");
+                received += &(line + "\n");
             }
         });
         (address, answering)
@@ -320,32 +341,38 @@ mod tests {
     #[test]
     fn rejected_recipient_does_not_block_other_recipients() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-        let send = |answers, taken: &[usize]| {
-            let (address, answering) = server(answers);
+        let send = |answers, delivered_parts: &[usize]| {
+            let (address, answering) = start_mock_server(answers);
             let email =
                 Email { server: address, to: ["ada", "bob", "cy"].map(str::to_owned).into(), ..email() };
-            let taken = taken.iter().copied().collect();
-            let sent = runtime.block_on(super::send(&email, &message(), &ClusterIdentity::default(), &taken));
+            let delivered_parts = delivered_parts.iter().copied().collect();
+            let sent = runtime.block_on(super::send(
+                &email,
+                &message(),
+                &ClusterIdentity::default(),
+                &delivered_parts,
+            ));
             (sent, answering.join().expect("it has ended"))
         };
         // Later recipients get the message, and the rejected one is reported.
-        let (sent, heard) = send(&[("bob", "550 who is that?\r\n")], &[]);
+        let (sent, received) = send(&[("bob", "550 who is that?\r\n")], &[]);
         assert_eq!(sent, Ok(Some("bob: the mail server replied 550 who is that?".into())));
-        assert!(heard.contains("RCPT TO:<cy>\nDATA\n"), "{heard}");
+        assert!(received.contains("RCPT TO:<cy>\nDATA\n"), "{received}");
         // A deferred recipient is retried, without those that have the message.
         let (sent, _) = send(&[("bob", "550 who is that?\r\n"), ("cy", "451 later\r\n")], &[]);
         let failure = sent.expect_err("not all have it");
-        assert!(failure.is_refused && failure.taken == [0].into(), "{failure:?}");
+        assert!(failure.is_rejected && failure.delivered_parts == [0].into(), "{failure:?}");
         assert_eq!(
             failure.reason,
             "bob: the mail server replied 550 who is that?; cy: the mail server replied 451 later"
         );
-        let (sent, heard) = send(&[], &[0, 1]);
+        let (sent, received) = send(&[], &[0, 1]);
         assert_eq!(sent, Ok(None));
-        assert!(heard.contains("RCPT TO:<cy>\nDATA\n") && !heard.contains("TO:<ada>"), "{heard}");
+        assert!(received.contains("RCPT TO:<cy>\nDATA\n") && !received.contains("TO:<ada>"), "{received}");
         // If all recipients are rejected, delivery is retried until one accepts.
-        let (sent, heard) = send(&[("ada", "550 no\r\n"), ("bob", "550 no\r\n"), ("cy", "550 no\r\n")], &[]);
-        assert!(sent.is_err_and(|failure| !failure.is_refused && failure.taken.is_empty()));
-        assert!(!heard.contains("DATA"), "{heard}");
+        let (sent, received) =
+            send(&[("ada", "550 no\r\n"), ("bob", "550 no\r\n"), ("cy", "550 no\r\n")], &[]);
+        assert!(sent.is_err_and(|failure| !failure.is_rejected && failure.delivered_parts.is_empty()));
+        assert!(!received.contains("DATA"), "{received}");
     }
 }

@@ -83,12 +83,12 @@ impl Alert {
     }
 
     /// The alert with the severity that was notified, so that the same receivers get its resolution.
-    pub(super) fn as_told(&self) -> Self {
+    pub(super) fn with_notified_severity(&self) -> Self {
         Self { worst: self.is_told_worst.then_some(Severity::Error).max(self.worst), ..self.clone() }
     }
 
     /// Whether the alert has this rule and subject.
-    pub(super) fn is(&self, rule: &str, subject: &str) -> bool {
+    pub(super) fn has_key(&self, rule: &str, subject: &str) -> bool {
         self.rule == rule && self.subject == subject
     }
 }
