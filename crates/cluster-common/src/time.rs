@@ -7,12 +7,12 @@ use std::time::Instant;
 use streamkeeper_dataflow::time::{Clock, SystemClock};
 
 thread_local! {
-    static SIMULATED: Cell<Option<i64>> = const { Cell::new(None) };
+    static SIMULATED_NOW_MS: Cell<Option<i64>> = const { Cell::new(None) };
 }
 
 /// Milliseconds since 1970.
 pub fn now_ms() -> i64 {
-    if let Some(now) = SIMULATED.get() {
+    if let Some(now) = SIMULATED_NOW_MS.get() {
         return now;
     }
     SystemClock.now_ms()
@@ -20,7 +20,7 @@ pub fn now_ms() -> i64 {
 
 /// The monotonic clock, in milliseconds.
 pub fn monotonic_ms() -> u64 {
-    if let Some(now) = SIMULATED.get() {
+    if let Some(now) = SIMULATED_NOW_MS.get() {
         return now.unsigned_abs();
     }
     static START: OnceLock<Instant> = OnceLock::new();
@@ -45,5 +45,5 @@ impl ClockReading {
 
 /// Makes both clocks return `now_ms` on this thread; `None` restores the real clocks.
 pub fn simulate(now_ms: Option<i64>) {
-    SIMULATED.set(now_ms);
+    SIMULATED_NOW_MS.set(now_ms);
 }

@@ -114,7 +114,7 @@ impl Kind {
     }
 
     /// Whether the event needs an operator's attention.
-    fn is_bad(self) -> bool {
+    fn needs_attention(self) -> bool {
         matches!(
             self,
             Self::LeadershipLost
@@ -173,7 +173,7 @@ pub struct ClusterEvent {
 
 impl ClusterEvent {
     /// Serializes the event as a line of the journal file, including the newline.
-    pub(super) fn line(&self) -> String {
+    pub(super) fn to_json_line(&self) -> String {
         // Serialization cannot fail: every field is representable in JSON.
         one_line(&serde_json::to_string(self).unwrap_or_default()).into_owned() + "\n"
     }
@@ -181,19 +181,19 @@ impl ClusterEvent {
     /// Writes the event to the process's log.
     pub(super) fn log(&self) {
         let Self { epoch, kind, subject, reason, .. } = self;
-        let (actor, job, event) = (some(&self.actor), some(&self.job), kind.name());
-        let said =
+        let (actor, job, event) = (non_empty(&self.actor), non_empty(&self.job), kind.name());
+        let details =
             [subject.as_str(), reason].iter().filter(|text| !text.is_empty()).copied().collect::<Vec<_>>();
-        let said = said.join(": ");
-        if kind.is_bad() {
-            tracing::warn!(target: "streamkeeper::events", job, epoch, actor, "{event} {said}");
+        let details = details.join(": ");
+        if kind.needs_attention() {
+            tracing::warn!(target: "streamkeeper::events", job, epoch, actor, "{event} {details}");
         } else {
-            tracing::info!(target: "streamkeeper::events", job, epoch, actor, "{event} {said}");
+            tracing::info!(target: "streamkeeper::events", job, epoch, actor, "{event} {details}");
         }
     }
 }
 
-fn some(text: &str) -> Option<&str> {
+fn non_empty(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
 }
 
@@ -238,7 +238,7 @@ impl JournalEntry {
         Self { reason: cut(hidden(&reason.to_string()).into_owned(), MAX_TEXT_BYTES), ..self }
     }
 
-    pub(super) fn event(self, seq: u64, time_ms: i64, epoch: u64, jobmanager: &str) -> ClusterEvent {
+    pub(super) fn into_event(self, seq: u64, time_ms: i64, epoch: u64, jobmanager: &str) -> ClusterEvent {
         let Self { kind, actor, job, subject, reason } = self;
         ClusterEvent {
             seq,
@@ -275,8 +275,8 @@ mod tests {
             .actor("taskmanager t")
             .subject("map (1)")
             .reason("a\nb");
-        let event = new.event(7, 1_000, 2, "jm");
-        let line = event.line();
+        let event = new.into_event(7, 1_000, 2, "jm");
+        let line = event.to_json_line();
         assert_eq!(
             line,
             "{\"seq\":7,\"time_ms\":1000,\"epoch\":2,\"jobmanager\":\"jm\",\"kind\":\"task-failed\",\"actor\":\"taskmanager t\",\

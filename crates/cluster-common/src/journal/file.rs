@@ -20,13 +20,13 @@ pub(super) struct JournalContents {
     /// The latest events, oldest first.
     pub(super) events: VecDeque<ClusterEvent>,
     /// A description of the corruption, if any.
-    pub(super) damage: Option<String>,
+    pub(super) corruption: Option<String>,
 }
 
 /// Reads the journal files, oldest first.
-pub(super) fn read(path: &Path, kept: usize) -> io::Result<JournalContents> {
-    let (mut events, mut damaged, mut place) = (VecDeque::new(), 0usize, String::new());
-    for path in crate::logs::generations(path, kept) {
+pub(super) fn read(path: &Path, retained_files: usize) -> io::Result<JournalContents> {
+    let (mut events, mut corrupt_lines, mut last_error) = (VecDeque::new(), 0usize, String::new());
+    for path in crate::logs::generations(path, retained_files) {
         let mut reader = BufReader::new(File::open(&path)?);
         let (mut line, mut number) = (Vec::new(), 0);
         loop {
@@ -35,43 +35,52 @@ pub(super) fn read(path: &Path, kept: usize) -> io::Result<JournalContents> {
             if (&mut reader).take(MAX_LINE_BYTES).read_until(b'\n', &mut line)? == 0 {
                 break;
             }
+
             match serde_json::from_slice::<ClusterEvent>(&line) {
                 Ok(event) => events.push_back(event),
                 Err(error) => {
-                    damaged += 1;
-                    place = format!("{} line {number}: {error}", path.display());
+                    corrupt_lines += 1;
+                    last_error = format!("{} line {number}: {error}", path.display());
                 }
             }
+
             if events.len() > MAX_EVENTS {
                 events.pop_front();
             }
         }
     }
-    let damage = (damaged > 0).then(|| format!("skipped {damaged} unreadable lines; the last one: {place}"));
-    Ok(JournalContents { events, damage })
+
+    let corruption = (corrupt_lines > 0)
+        .then(|| format!("skipped {corrupt_lines} unreadable lines; the last one: {last_error}"));
+    Ok(JournalContents { events, corruption })
 }
 
 /// Opens the file for appending after its last complete line.
-pub(super) fn append(path: &Path, max_bytes: u64, kept: usize) -> io::Result<RotatingFile> {
-    cut_torn_line(path)?;
-    RotatingFile::open(path, max_bytes, kept)
+pub(super) fn open_for_append(
+    path: &Path,
+    max_bytes: u64,
+    retained_files: usize,
+) -> io::Result<RotatingFile> {
+    truncate_torn_line(path)?;
+    RotatingFile::open(path, max_bytes, retained_files)
 }
 
-fn cut_torn_line(path: &Path) -> io::Result<()> {
+fn truncate_torn_line(path: &Path) -> io::Result<()> {
     let mut file = match File::options().read(true).write(true).open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
     let length = file.metadata()?.len();
-    let begin = length.saturating_sub(MAX_LINE_BYTES);
-    file.seek(SeekFrom::Start(begin))?;
-    let mut end = Vec::new();
-    (&mut file).take(MAX_LINE_BYTES).read_to_end(&mut end)?;
-    let whole = end.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+    let tail_offset = length.saturating_sub(MAX_LINE_BYTES);
+    file.seek(SeekFrom::Start(tail_offset))?;
+
+    let mut tail = Vec::new();
+    (&mut file).take(MAX_LINE_BYTES).read_to_end(&mut tail)?;
+    let complete_bytes = tail.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
     // A tail this long without a newline is not a torn journal line, so it is left unchanged.
-    if (whole > 0 || begin == 0) && whole < end.len() {
-        file.set_len(begin + whole as u64)?;
+    if (complete_bytes > 0 || tail_offset == 0) && complete_bytes < tail.len() {
+        file.set_len(tail_offset + complete_bytes as u64)?;
     }
     Ok(())
 }
@@ -85,27 +94,29 @@ mod tests {
     fn older_files_are_read_first_and_only_corrupt_lines_are_lost() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("events");
-        let mut file = append(&path, 400, 2).expect("opened");
+        let mut file = open_for_append(&path, 400, 2).expect("opened");
         for seq in 0..40 {
-            file.append(JournalEntry::new(Kind::JobRunning).event(seq, 0, 1, "jm").line().as_bytes())
-                .expect("written");
+            file.append(
+                JournalEntry::new(Kind::JobRunning).into_event(seq, 0, 1, "jm").to_json_line().as_bytes(),
+            )
+            .expect("written");
         }
         let found = read(&path, 2).expect("read");
         let seqs: Vec<u64> = found.events.iter().map(|event| event.seq).collect();
         assert!(seqs.len() < 40 && seqs.last() == Some(&39) && seqs.is_sorted(), "{seqs:?}");
-        assert_eq!(found.damage, None);
+        assert_eq!(found.corruption, None);
         let text = std::fs::read_to_string(&path).expect("read");
         std::fs::write(&path, format!("not json\n{text}{{\"seq\"")).expect("written");
         let again = read(&path, 2).expect("read");
         assert_eq!(again.events.len(), seqs.len());
-        let damage = again.damage.expect("it is noticed");
+        let corruption = again.corruption.expect("it is noticed");
         assert!(
-            damage.starts_with("skipped 2 unreadable lines") && damage.contains("events line"),
-            "{damage}"
+            corruption.starts_with("skipped 2 unreadable lines") && corruption.contains("events line"),
+            "{corruption}"
         );
-        drop(append(&path, 4_000, 2).expect("opened"));
-        let damage = read(&path, 2).expect("read").damage.expect("the other line stays");
-        assert!(damage.starts_with("skipped 1 unreadable lines"), "{damage}");
+        drop(open_for_append(&path, 4_000, 2).expect("opened"));
+        let corruption = read(&path, 2).expect("read").corruption.expect("the other line stays");
+        assert!(corruption.starts_with("skipped 1 unreadable lines"), "{corruption}");
     }
 
     #[test]
@@ -116,7 +127,9 @@ mod tests {
         let found = read(&path, 0).expect("read");
         assert!(
             found.events.is_empty()
-                && found.damage.is_some_and(|damage| damage.starts_with("skipped 3 unreadable lines"))
+                && found
+                    .corruption
+                    .is_some_and(|corruption| corruption.starts_with("skipped 3 unreadable lines"))
         );
     }
 }

@@ -59,11 +59,11 @@ impl JobJournal {
     /// Records whether a revision of a configuration document took effect. `Err` holds the reason for
     /// ignoring it.
     pub fn configuration(&self, document: &str, outcome: Result<String, &str>) {
-        let new = match outcome {
+        let entry = match outcome {
             Ok(how) => JournalEntry::new(Kind::ConfigInForce).reason(how),
             Err(why) => JournalEntry::new(Kind::ConfigRefused).reason(why),
         };
-        self.journal.record(new.job(self.job).subject(document));
+        self.journal.record(entry.job(self.job).subject(document));
     }
 }
 
@@ -104,23 +104,25 @@ impl Journal {
     /// When the file cannot be read or written, or a thread cannot be spawned. Corruption is recorded as an
     /// event instead.
     pub fn open(jobmanager: &str, path: &Path, max_bytes: u64, kept: usize) -> io::Result<Self> {
-        let found = file::read(path, kept)?;
-        let mut appended = file::append(path, max_bytes, kept)?;
+        let contents = file::read(path, kept)?;
+        let mut log_file = file::open_for_append(path, max_bytes, kept)?;
         let (sender, lines) = sync_channel::<String>(MAX_QUEUED_EVENTS);
         let write = move || {
             for line in lines {
-                if let Err(error) = appended.append(line.as_bytes()) {
+                if let Err(error) = log_file.append(line.as_bytes()) {
                     tracing::error!(
                         "cannot write an event to the journal {}: {error}",
-                        appended.path().display()
+                        log_file.path().display()
                     );
                 }
             }
         };
+
         std::thread::Builder::new().name("journal".into()).spawn(write)?;
-        let journal = Self::new(jobmanager, EventRing::of(found.events), Some(sender));
-        if let Some(damage) = found.damage {
-            journal.record(JournalEntry::new(Kind::JournalDamaged).subject(path.display()).reason(damage));
+        let journal = Self::new(jobmanager, EventRing::from_events(contents.events), Some(sender));
+        if let Some(corruption) = contents.corruption {
+            journal
+                .record(JournalEntry::new(Kind::JournalDamaged).subject(path.display()).reason(corruption));
         }
         Ok(journal)
     }
@@ -148,8 +150,8 @@ impl Journal {
     }
 
     /// Records and logs an event, without blocking.
-    pub fn record(&self, new: JournalEntry) {
-        if let Err(lost) = self.keep(new) {
+    pub fn record(&self, entry: JournalEntry) {
+        if let Err(lost) = self.try_record(entry) {
             let missed = self.0.missed.fetch_add(lost, Ordering::Relaxed) + lost;
             tracing::warn!(
                 missed,
@@ -158,26 +160,27 @@ impl Journal {
         }
     }
 
-    fn keep(&self, new: JournalEntry) -> Result<(), u64> {
+    fn try_record(&self, entry: JournalEntry) -> Result<(), u64> {
         let event = {
             let mut ring = self.ring();
             let epoch = self.0.epoch.load(Ordering::Relaxed);
-            let event = new.event(ring.next(), now_ms(), epoch, &self.0.jobmanager);
+            let event = entry.into_event(ring.next_seq(), now_ms(), epoch, &self.0.jobmanager);
             ring.push(event.clone());
             event
         };
+
         event.log();
         let Some(file) = &self.0.file else { return Ok(()) };
-        let before = self.0.missed.load(Ordering::Relaxed);
-        match file.try_send(event.line()) {
-            Ok(()) if before == 0 => Ok(()),
+        let missed_before = self.0.missed.load(Ordering::Relaxed);
+        match file.try_send(event.to_json_line()) {
+            Ok(()) if missed_before == 0 => Ok(()),
             Ok(()) => {
-                self.0.missed.fetch_sub(before, Ordering::Relaxed);
+                self.0.missed.fetch_sub(missed_before, Ordering::Relaxed);
                 let reason = format!(
-                    "{before} earlier events are missing from this file, because writes to it were \
+                    "{missed_before} earlier events are missing from this file, because writes to it were \
                      too slow"
                 );
-                self.keep(JournalEntry::new(Kind::JournalIncomplete).reason(reason))
+                self.try_record(JournalEntry::new(Kind::JournalIncomplete).reason(reason))
             }
             Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) => Err(1),
         }

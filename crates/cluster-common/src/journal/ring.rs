@@ -36,23 +36,23 @@ impl EventFilter {
 #[derive(Debug, Default)]
 pub(super) struct EventRing {
     events: VecDeque<ClusterEvent>,
-    next: u64,
+    next_seq: u64,
 }
 
 impl EventRing {
     /// Creates a buffer with these events, oldest first.
-    pub(super) fn of(events: VecDeque<ClusterEvent>) -> Self {
-        let next = events.back().map_or(0, |event| event.seq + 1);
-        Self { events, next }
+    pub(super) fn from_events(events: VecDeque<ClusterEvent>) -> Self {
+        let next_seq = events.back().map_or(0, |event| event.seq + 1);
+        Self { events, next_seq }
     }
 
     /// The number of the next event.
-    pub(super) fn next(&self) -> u64 {
-        self.next
+    pub(super) fn next_seq(&self) -> u64 {
+        self.next_seq
     }
 
     pub(super) fn push(&mut self, event: ClusterEvent) {
-        self.next = event.seq + 1;
+        self.next_seq = event.seq + 1;
         self.events.push_back(event);
         if self.events.len() > MAX_EVENTS {
             self.events.pop_front();
@@ -83,14 +83,14 @@ mod tests {
     use super::*;
 
     fn event(seq: u64, time_ms: i64, jobmanager: &str, job: &str) -> ClusterEvent {
-        JournalEntry::new(Kind::JobRunning).job(job).event(seq, time_ms, 1, jobmanager)
+        JournalEntry::new(Kind::JobRunning).job(job).into_event(seq, time_ms, 1, jobmanager)
     }
 
     #[test]
     fn latest_events_are_retained_and_numbered() {
         let mut ring = EventRing::default();
         for time in 0..MAX_EVENTS as i64 + 10 {
-            ring.push(event(ring.next(), time, "jm", if time % 2 == 0 { "a" } else { "b" }));
+            ring.push(event(ring.next_seq(), time, "jm", if time % 2 == 0 { "a" } else { "b" }));
         }
         let all = ring.select(&EventFilter::default());
         assert_eq!((all.len(), all[0].seq), (MAX_EVENTS, 10));
@@ -98,8 +98,8 @@ mod tests {
         let query = EventFilter { job: Some("b".into()), since_ms: last - 8, limit: 3 };
         let times: Vec<i64> = ring.select(&query).iter().map(|event| event.time_ms).collect();
         assert_eq!(times, [last - 4, last - 2, last]);
-        let again = EventRing::of(all.into());
-        assert_eq!(again.next(), ring.next());
+        let again = EventRing::from_events(all.into());
+        assert_eq!(again.next_seq(), ring.next_seq());
     }
 
     #[test]

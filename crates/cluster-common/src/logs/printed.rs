@@ -25,19 +25,19 @@ pub fn printed_by(job: &str) -> String {
 /// The per-job output files of one process.
 #[derive(Debug)]
 pub struct JobOutputFiles {
-    place: LogNameLease,
+    lease: LogNameLease,
     /// The files by job id, oldest first.
     files: Vec<(String, RotatingFile)>,
 }
 
 impl JobOutputFiles {
     /// Starts without files, and deletes those of the previous process with this name.
-    pub fn new(place: LogNameLease) -> Self {
-        for file in place.files().list().iter().filter(|file| file.name.contains(FILE_SUFFIX)) {
-            let path = place.file("out").with_file_name(&file.name);
-            remove(&path);
+    pub fn new(lease: LogNameLease) -> Self {
+        for file in lease.files().list().iter().filter(|file| file.name.contains(FILE_SUFFIX)) {
+            let path = lease.file("out").with_file_name(&file.name);
+            remove_or_log(&path);
         }
-        Self { place, files: Vec::new() }
+        Self { lease, files: Vec::new() }
     }
 
     /// Appends lines to a job's file.
@@ -49,16 +49,16 @@ impl JobOutputFiles {
             return file.append(lines);
         }
         if self.files.len() >= MAX_JOBS {
-            remove(&self.files.remove(0).1.path().to_owned());
+            remove_or_log(&self.files.remove(0).1.path().to_owned());
         }
-        let mut file = RotatingFile::open(&self.place.file(&printed_by(job)), MAX_BYTES, 0)?;
+        let mut file = RotatingFile::open(&self.lease.file(&printed_by(job)), MAX_BYTES, 0)?;
         file.append(lines)?;
         self.files.push((job.to_owned(), file));
         Ok(())
     }
 }
 
-fn remove(path: &PathBuf) {
+fn remove_or_log(path: &PathBuf) {
     if let Err(error) = std::fs::remove_file(path) {
         tracing::debug!("{} stays: {error}", path.display());
     }
@@ -71,14 +71,14 @@ mod tests {
     #[test]
     fn each_job_has_its_own_file_up_to_the_limit() {
         let directory = tempfile::tempdir().expect("a directory");
-        let place = LogNameLease::take(directory.path(), "taskmanager").expect("a name");
-        let names = || place.files().list().into_iter().map(|file| file.name).collect::<Vec<_>>();
-        let mut printed = JobOutputFiles::new(place.clone());
+        let lease = LogNameLease::take(directory.path(), "taskmanager").expect("a name");
+        let names = || lease.files().list().into_iter().map(|file| file.name).collect::<Vec<_>>();
+        let mut printed = JobOutputFiles::new(lease.clone());
         for line in ["a", "b"] {
             printed.append("1", line.as_bytes()).expect("written");
         }
         assert_eq!(names(), ["taskmanager-0.out.job-1"]);
-        assert_eq!(std::fs::read(place.file(&printed_by("1"))).expect("there"), b"ab");
+        assert_eq!(std::fs::read(lease.file(&printed_by("1"))).expect("there"), b"ab");
         for job in 0..30 {
             printed.append(&format!("x{job}"), b"c").expect("written");
         }
@@ -86,7 +86,7 @@ mod tests {
             (names().len(), names().contains(&"taskmanager-0.out.job-1".to_owned())),
             (MAX_JOBS, false)
         );
-        drop(JobOutputFiles::new(place.clone()));
+        drop(JobOutputFiles::new(lease.clone()));
         assert!(names().is_empty());
     }
 }

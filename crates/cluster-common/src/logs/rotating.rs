@@ -17,9 +17,9 @@ pub struct RotatingFile {
     file: File,
     bytes: u64,
     max_bytes: u64,
-    kept: usize,
+    retained_files: usize,
     /// The age up to which extra files are retained, and the maximum number of files.
-    young: Option<(Duration, usize)>,
+    retention: Option<(Duration, usize)>,
 }
 
 impl RotatingFile {
@@ -27,15 +27,22 @@ impl RotatingFile {
     ///
     /// # Errors
     /// When it cannot be opened for writing.
-    pub fn open(path: &Path, max_bytes: u64, kept: usize) -> io::Result<Self> {
-        let file = append(path)?;
+    pub fn open(path: &Path, max_bytes: u64, retained_files: usize) -> io::Result<Self> {
+        let file = open_for_append(path)?;
         let bytes = file.metadata()?.len();
-        Ok(Self { path: path.to_owned(), file, bytes, max_bytes: max_bytes.max(1), kept, young: None })
+        Ok(Self {
+            path: path.to_owned(),
+            file,
+            bytes,
+            max_bytes: max_bytes.max(1),
+            retained_files,
+            retention: None,
+        })
     }
 
-    /// Also retains the files that were modified within `time`, up to `most` of them.
-    pub fn keeping_for(self, time: Duration, most: usize) -> Self {
-        Self { young: Some((time, most)), ..self }
+    /// Also retains the files that were modified within `max_age`, up to `max_files` of them.
+    pub fn keeping_for(self, max_age: Duration, max_files: usize) -> Self {
+        Self { retention: Some((max_age, max_files)), ..self }
     }
 
     /// The path of the current file.
@@ -48,8 +55,8 @@ impl RotatingFile {
     /// # Errors
     /// On an I/O error. The bytes may have been written in part.
     pub fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let most = usize::try_from(self.max_bytes).unwrap_or(usize::MAX);
-        let bytes = &bytes[..bytes.len().min(most)];
+        let max_length = usize::try_from(self.max_bytes).unwrap_or(usize::MAX);
+        let bytes = &bytes[..bytes.len().min(max_length)];
         if self.bytes > 0 && self.bytes + bytes.len() as u64 > self.max_bytes {
             self.rotate()?;
         }
@@ -59,57 +66,60 @@ impl RotatingFile {
     }
 
     fn rotate(&mut self) -> io::Result<()> {
-        let kept = self.kept.max(self.young_ones());
-        if kept == 0 {
+        let retained_files = self.retained_files.max(self.recent_file_count());
+        if retained_files == 0 {
             self.file.set_len(0)?;
             self.bytes = 0;
             return Ok(());
         }
-        for number in (1..kept).rev() {
-            let (from, to) = (numbered(&self.path, number), numbered(&self.path, number + 1));
+
+        for number in (1..retained_files).rev() {
+            let (from, to) = (rotated_path(&self.path, number), rotated_path(&self.path, number + 1));
             match std::fs::rename(from, to) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
             }
         }
-        std::fs::rename(&self.path, numbered(&self.path, 1))?;
+
+        std::fs::rename(&self.path, rotated_path(&self.path, 1))?;
         // Files that were retained for being recent may now exceed the limit.
-        for number in kept + 1.. {
-            match std::fs::remove_file(numbered(&self.path, number)) {
+        for number in retained_files + 1.. {
+            match std::fs::remove_file(rotated_path(&self.path, number)) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => break,
                 removed => removed?,
             }
         }
-        self.file = append(&self.path)?;
+
+        self.file = open_for_append(&self.path)?;
         self.bytes = 0;
         Ok(())
     }
 
     /// The number of rotated files that is needed to retain all recent ones.
-    fn young_ones(&self) -> usize {
-        let Some((time, most)) = self.young else { return 0 };
-        let is_young = |path: PathBuf| {
+    fn recent_file_count(&self) -> usize {
+        let Some((max_age, max_files)) = self.retention else { return 0 };
+        let is_recent = |path: PathBuf| {
             let written = std::fs::metadata(path).and_then(|metadata| metadata.modified());
-            written.is_ok_and(|written| written.elapsed().map_or(true, |elapsed| elapsed < time))
+            written.is_ok_and(|written| written.elapsed().map_or(true, |elapsed| elapsed < max_age))
         };
         // The current file is about to be rotated, so it counts too.
-        1 + (1..most).take_while(|number| is_young(numbered(&self.path, *number))).count()
+        1 + (1..max_files).take_while(|number| is_recent(rotated_path(&self.path, *number))).count()
     }
 }
 
 /// The log's existing files, oldest first.
-pub fn generations(path: &Path, kept: usize) -> Vec<PathBuf> {
-    let older = (1..=kept).rev().map(|number| numbered(path, number));
+pub fn generations(path: &Path, retained_files: usize) -> Vec<PathBuf> {
+    let older = (1..=retained_files).rev().map(|number| rotated_path(path, number));
     older.chain([path.to_owned()]).filter(|path| path.exists()).collect()
 }
 
-fn numbered(path: &Path, number: usize) -> PathBuf {
+fn rotated_path(path: &Path, number: usize) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(format!(".{number}"));
     name.into()
 }
 
-fn append(path: &Path) -> io::Result<File> {
+fn open_for_append(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).open(path)
 }
 
