@@ -25,19 +25,19 @@ use streamkeeper_dataflow::network::harness::Edge;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
+type BenchResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-const ROWS: i64 = 8192;
-const CHUNK: usize = 1 << 20;
+const ROWS_PER_BATCH: i64 = 8192;
+const CHUNK_BYTES: usize = 1 << 20;
 
-fn main() -> Outcome<()> {
+fn main() -> BenchResult<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     if args.first().is_some_and(|arg| arg == "--other-side") {
-        return other_side(&args[1], number(&args[2])?, number(&args[3])?);
+        return run_consumer(&args[1], parse_number(&args[2])?, parse_number(&args[3])?);
     }
-    let number_at = |at: usize, default: usize| args.get(at).map_or(Ok(default), |arg| number(arg));
+    let number_at = |at: usize, default: usize| args.get(at).map_or(Ok(default), |arg| parse_number(arg));
     let (gib, channels, capacity) = (number_at(0, 8)?, number_at(1, 2)?, number_at(2, 1024)? << 10);
-    let batches: Vec<RecordBatch> = (0..16).map(bids).collect::<Outcome<_>>()?;
+    let batches: Vec<RecordBatch> = (0..16).map(bids).collect::<BenchResult<_>>()?;
     let batch_bytes = batches[0].num_bytes();
     let count = (gib << 30) / batch_bytes / channels;
 
@@ -49,20 +49,20 @@ fn main() -> Outcome<()> {
         .stdout(Stdio::piped())
         .spawn()?;
     let mut says = BufReader::new(other.stdout.take().ok_or("no output")?).lines();
-    let mut next = || -> Outcome<String> { Ok(says.next().ok_or("the other process has ended")??) };
+    let mut next = || -> BenchResult<String> { Ok(says.next().ok_or("the other process has ended")??) };
     let (bare, address) = (next()?, next()?);
 
     println!(
-        "{ROWS} rows of {} bytes a batch, {channels} channels of {} KiB",
-        batch_bytes / ROWS as usize,
+        "{ROWS_PER_BATCH} rows of {} bytes a batch, {channels} channels of {} KiB",
+        batch_bytes / ROWS_PER_BATCH as usize,
         capacity >> 10
     );
     let total = count * channels * batch_bytes;
 
     let (start, cpu) = (Instant::now(), cpu_seconds());
     let mut stream = TcpStream::connect(bare)?;
-    let chunk = vec![7; CHUNK];
-    for _ in 0..total / CHUNK {
+    let chunk = vec![7; CHUNK_BYTES];
+    for _ in 0..total / CHUNK_BYTES {
         stream.write_all(&chunk)?;
     }
     drop(stream);
@@ -72,13 +72,13 @@ fn main() -> Outcome<()> {
     let places = vec![Some(address.as_str()); channels];
     let (producers, _) = edge(&vec![None; channels], &places, capacity).connect(&exchange)?;
     let (start, cpu) = (Instant::now(), cpu_seconds());
-    std::thread::scope(|scope| -> Outcome<()> {
+    std::thread::scope(|scope| -> BenchResult<()> {
         let tasks: Vec<_> = producers
             .into_iter()
             .flatten()
             .map(|mut producer| {
                 let batches = &batches;
-                scope.spawn(move || -> Outcome<()> {
+                scope.spawn(move || -> BenchResult<()> {
                     (0..count).try_for_each(|n| producer.emit(batches[n % batches.len()].clone()))?;
                     Ok(producer.broadcast(&Control::End)?)
                 })
@@ -88,7 +88,7 @@ fn main() -> Outcome<()> {
     })?;
     let (there, rows): (f64, i64) = (next()?.parse()?, next()?.parse()?);
     report("exchange", total, start.elapsed(), cpu_seconds() - cpu, there);
-    if rows != (count * channels) as i64 * ROWS {
+    if rows != (count * channels) as i64 * ROWS_PER_BATCH {
         return Err(format!("{rows} rows arrived").into());
     }
     println!("  {:.1} M rows per CPU-second of both", rows as f64 / 1e6 / (cpu_seconds() - cpu + there));
@@ -97,7 +97,7 @@ fn main() -> Outcome<()> {
 }
 
 /// The consuming process: prints its addresses, then its CPU seconds for each part.
-fn other_side(from: &str, channels: usize, capacity: usize) -> Outcome<()> {
+fn run_consumer(from: &str, channels: usize, capacity: usize) -> BenchResult<()> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let runtime = runtime()?;
     let exchange = runtime.block_on(NetworkEnvironment::start(&settings()))?;
@@ -105,19 +105,19 @@ fn other_side(from: &str, channels: usize, capacity: usize) -> Outcome<()> {
 
     let (mut stream, _) = listener.accept()?;
     let cpu = cpu_seconds();
-    let mut buffer = vec![0; CHUNK];
+    let mut buffer = vec![0; CHUNK_BYTES];
     while stream.read(&mut buffer)? > 0 {}
     println!("{}", cpu_seconds() - cpu);
 
     let cpu = cpu_seconds();
     let places = vec![Some(from); channels];
     let (_, consumers) = edge(&places, &vec![None; channels], capacity).connect(&exchange)?;
-    let rows = std::thread::scope(|scope| -> Outcome<usize> {
+    let rows = std::thread::scope(|scope| -> BenchResult<usize> {
         let tasks: Vec<_> = consumers
             .into_iter()
             .flatten()
             .map(|mut consumer| {
-                scope.spawn(move || -> Outcome<usize> {
+                scope.spawn(move || -> BenchResult<usize> {
                     let mut rows = 0;
                     while let Element::Batch(batch) = consumer.receive(0, Duration::from_secs(60))? {
                         rows += batch.num_rows();
@@ -141,8 +141,8 @@ fn edge<'a>(
     Edge { id, exchange: Exchange::Forward, producers, consumers, capacity_bytes }
 }
 
-fn bids(batch: i64) -> Outcome<RecordBatch> {
-    let ids = || batch * ROWS..(batch + 1) * ROWS;
+fn bids(batch: i64) -> BenchResult<RecordBatch> {
+    let ids = || batch * ROWS_PER_BATCH..(batch + 1) * ROWS_PER_BATCH;
     let text = |make: &dyn Fn(i64) -> String| -> ArrayRef {
         Arc::new(ids().map(|n| Some(make(n))).collect::<StringArray>())
     };
@@ -184,6 +184,6 @@ fn settings() -> NetworkSettings {
     NetworkSettings { bind_host: host.clone(), port: 0, host, connect_timeout, tls: None }
 }
 
-fn number(text: &str) -> Outcome<usize> {
+fn parse_number(text: &str) -> BenchResult<usize> {
     Ok(text.parse().map_err(|_| format!("`{text}` is no number; GIB CHANNELS CAPACITY_KIB are wanted"))?)
 }

@@ -29,7 +29,7 @@ const SCRATCH_BYTES: usize = 16 << 10;
 const MAX_INITIAL_ALLOCATION: usize = 4 << 20;
 
 /// Frames are batched up to this size before they are written.
-const GATHER_BYTES: usize = 1 << 20;
+const WRITE_BATCH_BYTES: usize = 1 << 20;
 
 /// Frame parts up to this size are copied, because each part of a vectored write has a cost.
 const MAX_COPIED_PART_BYTES: usize = 2048;
@@ -74,19 +74,19 @@ pub(super) async fn read(
         activity: &link.activity,
     };
     loop {
-        let header = Header::decode(input.header().await?)?;
+        let header = Header::decode(input.read_header().await?)?;
         let (handle, length) = (header.handle, header.length as usize);
         counters.bytes_in.fetch_add((HEADER_BYTES + length) as u64, Ordering::Relaxed);
         let kind = match header.kind {
             Kind::Data => FrameKind::Data,
             Kind::Control => FrameKind::Control,
             Kind::Open => {
-                let (id, window) = decode_open(&input.payload(length).await?)?;
+                let (id, window) = decode_open(&input.read_payload(length).await?)?;
                 link.on_open(handle, id, window)?;
                 continue;
             }
             Kind::Grant => {
-                link.on_grant(handle, decode_grant(&input.payload(length).await?)?)?;
+                link.on_grant(handle, decode_grant(&input.read_payload(length).await?)?)?;
                 continue;
             }
             Kind::Close if handle == HEARTBEAT_HANDLE => {
@@ -102,10 +102,11 @@ pub(super) async fn read(
                 continue;
             }
         };
+
         match link.receiver_of(handle) {
             Some(end) => {
                 end.admit(kind, length)?;
-                let frame = input.payload(length).await?;
+                let frame = input.read_payload(length).await?;
                 end.deliver(kind, Buffer::from(frame));
             }
             // The receiver was dropped when its generation ended.
@@ -133,7 +134,7 @@ impl<R: AsyncRead + Unpin> FrameReader<'_, R> {
         Ok(())
     }
 
-    async fn header(&mut self) -> Result<[u8; HEADER_BYTES], ConnectionError> {
+    async fn read_header(&mut self) -> Result<[u8; HEADER_BYTES], ConnectionError> {
         loop {
             if let Some((header, _)) = self.scratch.split_first_chunk::<HEADER_BYTES>() {
                 let header = *header;
@@ -146,10 +147,10 @@ impl<R: AsyncRead + Unpin> FrameReader<'_, R> {
 
     /// Reads a payload into its own allocation. Allocators usually align it for any type; otherwise Arrow
     /// copies the columns.
-    async fn payload(&mut self, length: usize) -> Result<Bytes, ConnectionError> {
-        let here = self.scratch.len().min(length);
+    async fn read_payload(&mut self, length: usize) -> Result<Bytes, ConnectionError> {
+        let buffered = self.scratch.len().min(length);
         let mut payload = BytesMut::with_capacity(length.min(MAX_INITIAL_ALLOCATION));
-        payload.extend_from_slice(&self.scratch.split_to(here));
+        payload.extend_from_slice(&self.scratch.split_to(buffered));
         while payload.len() < length {
             let missing = length - payload.len();
             if payload.len() == payload.capacity() {
@@ -165,9 +166,9 @@ impl<R: AsyncRead + Unpin> FrameReader<'_, R> {
 
     async fn skip(&mut self, mut length: usize) -> Result<(), ConnectionError> {
         loop {
-            let here = self.scratch.len().min(length);
-            let _ = self.scratch.split_to(here);
-            length -= here;
+            let buffered = self.scratch.len().min(length);
+            let _ = self.scratch.split_to(buffered);
+            length -= buffered;
             if length == 0 {
                 return Ok(());
             }
@@ -182,13 +183,13 @@ pub(super) async fn write(
     mut output: impl AsyncWrite + Unpin,
     counters: &Counters,
 ) -> Result<(), ConnectionError> {
-    let mut gathered = WriteBatch::default();
+    let mut batch = WriteBatch::default();
     loop {
-        link.take_frames(|frame| gathered.add(frame)).await;
-        counters.bytes_out.fetch_add(gathered.bytes as u64, Ordering::Relaxed);
-        gathered.write(&mut output).await?;
+        link.take_frames(|frame| batch.add(frame)).await;
+        counters.bytes_out.fetch_add(batch.bytes as u64, Ordering::Relaxed);
+        batch.write(&mut output).await?;
         output.flush().await?;
-        gathered.clear();
+        batch.clear();
     }
 }
 
@@ -216,7 +217,7 @@ impl WriteBatch {
                 _ => self.segments.push(Segment::Shared(part)),
             }
         }
-        self.bytes < GATHER_BYTES && self.segments.len() < PARTS_PER_WRITE
+        self.bytes < WRITE_BATCH_BYTES && self.segments.len() < PARTS_PER_WRITE
     }
 
     fn copy(&mut self, bytes: &[u8]) {
@@ -238,6 +239,7 @@ impl WriteBatch {
                     Segment::Shared(buffer) => buffer,
                 });
             }
+
             let mut slices = &mut slices[..segments.len()];
             IoSlice::advance_slices(&mut slices, 0);
             while !slices.is_empty() {
@@ -258,7 +260,7 @@ impl WriteBatch {
 }
 
 /// Sends heartbeats until the peer has been silent for `timeout`. `None` disables them.
-async fn monitor(link: &Link, timeout: Option<Duration>) -> Result<(), ConnectionError> {
+async fn run_heartbeats(link: &Link, timeout: Option<Duration>) -> Result<(), ConnectionError> {
     let Some(timeout) = timeout else { return std::future::pending().await };
     link.send_heartbeat(true);
     let mut silence = Duration::ZERO;
@@ -279,26 +281,27 @@ pub(super) fn run(
     timeout: Option<Duration>,
     on_error: impl Fn(&Arc<Link>, &ConnectionError) + Clone + Send + Sync + 'static,
 ) {
-    let ended = move |link: &Arc<Link>, result: Result<(), ConnectionError>| {
+    let on_exit = move |link: &Arc<Link>, result: Result<(), ConnectionError>| {
         if let Err(error) = result {
             on_error(link, &error);
         }
     };
     let reader = {
-        let (link, counters, ended) = (link.clone(), counters.clone(), ended.clone());
+        let (link, counters, on_exit) = (link.clone(), counters.clone(), on_exit.clone());
         tokio::spawn(async move {
             // They share a task, so the monitor cannot tick while the reader is starved.
             let result = tokio::select! {
                 result = read(&link, input, &counters) => result,
-                result = monitor(&link, timeout) => result,
+                result = run_heartbeats(&link, timeout) => result,
             };
-            ended(&link, result);
+            on_exit(&link, result);
         })
     };
+
     let writer = {
         let (link, counters) = (link.clone(), counters.clone());
-        tokio::spawn(async move { ended(&link, write(&link, output, &counters).await) })
+        tokio::spawn(async move { on_exit(&link, write(&link, output, &counters).await) })
     };
-    link.keep(reader.abort_handle());
-    link.keep(writer.abort_handle());
+    link.register_task(reader.abort_handle());
+    link.register_task(writer.abort_handle());
 }

@@ -31,9 +31,9 @@ pub(super) fn cost(kind: FrameKind, length: usize) -> u64 {
     }
 }
 
-/// Whether a batch may be sent while `out` bytes are in flight.
-fn fits(window: u64, out: u64, cost: u64) -> bool {
-    out <= window / 4 || out.saturating_add(cost) <= window
+/// Whether a batch may be sent while `in_flight` bytes are in flight.
+fn fits_window(window: u64, in_flight: u64, cost: u64) -> bool {
+    in_flight <= window / 4 || in_flight.saturating_add(cost) <= window
 }
 
 /// The sender's side of a channel's flow control.
@@ -50,7 +50,8 @@ impl SendWindow {
     }
 
     pub(super) fn may_send(&self, kind: FrameKind, cost: u64) -> bool {
-        self.window.is_some_and(|window| kind == FrameKind::Control || fits(window, self.in_flight, cost))
+        self.window
+            .is_some_and(|window| kind == FrameKind::Control || fits_window(window, self.in_flight, cost))
     }
 
     pub(super) fn on_sent(&mut self, cost: u64) {
@@ -74,8 +75,8 @@ impl SendWindow {
 pub(super) struct ReceiveWindow {
     window: u64,
     /// Bytes that were received and not consumed yet.
-    held: u64,
-    controls: u64,
+    buffered: u64,
+    control_count: u64,
     control_bytes: u64,
     /// Bytes that were consumed and not granted back yet.
     consumed: u64,
@@ -83,25 +84,25 @@ pub(super) struct ReceiveWindow {
 
 impl ReceiveWindow {
     pub(super) fn new(window: u64) -> Self {
-        Self { window, held: 0, controls: 0, control_bytes: 0, consumed: 0 }
+        Self { window, buffered: 0, control_count: 0, control_bytes: 0, consumed: 0 }
     }
 
     /// Checks a frame against the window, before its payload is read.
     pub(super) fn on_arrival(&mut self, kind: FrameKind, length: usize) -> Result<(), ProtocolViolation> {
         let cost = cost(kind, length);
         match kind {
-            FrameKind::Data if !fits(self.window, self.held, cost) => {
-                let Self { window, held, .. } = self;
+            FrameKind::Data if !fits_window(self.window, self.buffered, cost) => {
+                let Self { window, buffered, .. } = self;
                 return Err(ProtocolViolation(format!(
-                    "received {cost} bytes without credit: {held} of {window} are buffered"
+                    "received {cost} bytes without credit: {buffered} of {window} are buffered"
                 )));
             }
             FrameKind::Data => {}
             FrameKind::Control => {
-                self.controls += 1;
+                self.control_count += 1;
                 self.control_bytes += length as u64;
                 let limit = self.window / CONTROL_COST + MAX_CONTROLS;
-                if self.controls > limit || self.control_bytes > MAX_CONTROL_BYTES {
+                if self.control_count > limit || self.control_bytes > MAX_CONTROL_BYTES {
                     return Err(ProtocolViolation(format!(
                         "received more than {limit} control messages, or more than \
                          {MAX_CONTROL_BYTES} bytes of them"
@@ -109,20 +110,20 @@ impl ReceiveWindow {
                 }
             }
         }
-        self.held += cost;
+        self.buffered += cost;
         Ok(())
     }
 
     /// Records that the task has consumed a frame. Returns the credit to grant now, if any.
     pub(super) fn on_consumed(&mut self, kind: FrameKind, length: usize) -> Option<u64> {
         let cost = cost(kind, length);
-        self.held = self.held.saturating_sub(cost);
+        self.buffered = self.buffered.saturating_sub(cost);
         if kind == FrameKind::Control {
-            self.controls = self.controls.saturating_sub(1);
+            self.control_count = self.control_count.saturating_sub(1);
             self.control_bytes = self.control_bytes.saturating_sub(length as u64);
         }
         self.consumed += cost;
-        (self.consumed > self.held.min(self.window / 4)).then(|| std::mem::take(&mut self.consumed))
+        (self.consumed > self.buffered.min(self.window / 4)).then(|| std::mem::take(&mut self.consumed))
     }
 }
 

@@ -20,7 +20,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::handshake::{self, MAX_ADDRESS_BYTES, wrong};
+use super::handshake::{self, MAX_ADDRESS_BYTES, invalid_data};
 use super::link::Link;
 use super::tls::{InternalTls, TlsSettings, server_name};
 use super::{Counters, NetworkStats, connection};
@@ -84,7 +84,7 @@ struct ExchangeState {
     tls: Option<InternalTls>,
     runtime: Handle,
     /// Handles connections from readers of materialized tables.
-    readers: OnceLock<TableReaderHandler>,
+    table_reader_handler: OnceLock<TableReaderHandler>,
     monitor: OnceLock<Monitor>,
     /// The unreachable peers, each with the task that probes it.
     unreachable: Mutex<HashMap<Arc<str>, AbortHandle>>,
@@ -129,14 +129,17 @@ impl NetworkEnvironment {
     /// When the port is in use, or the TLS files are invalid.
     pub async fn start(settings: &NetworkSettings) -> Result<Self, Error> {
         let bind = (settings.bind_host.as_str(), settings.port);
-        let listen = |source| Error::Listen { address: format!("{}:{}", bind.0, bind.1), source };
-        let listener = TcpListener::bind(bind).await.map_err(listen)?;
-        let port = listener.local_addr().map_err(listen)?.port();
+        let listen_error = |source| Error::Listen { address: format!("{}:{}", bind.0, bind.1), source };
+        let listener = TcpListener::bind(bind).await.map_err(listen_error)?;
+        let port = listener.local_addr().map_err(listen_error)?.port();
         let host = &settings.host;
         let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
         if address.len() > MAX_ADDRESS_BYTES {
-            return Err(listen(wrong(format!("taskmanager.host is longer than {MAX_ADDRESS_BYTES} bytes"))));
+            return Err(listen_error(invalid_data(format!(
+                "taskmanager.host is longer than {MAX_ADDRESS_BYTES} bytes"
+            ))));
         }
+
         let shared = Arc::new(ExchangeState {
             address: address.into(),
             links: Mutex::default(),
@@ -144,11 +147,11 @@ impl NetworkEnvironment {
             connect_timeout: settings.connect_timeout,
             tls: settings.tls.as_ref().map(InternalTls::new).transpose()?,
             runtime: Handle::current(),
-            readers: OnceLock::new(),
+            table_reader_handler: OnceLock::new(),
             monitor: OnceLock::new(),
             unreachable: Mutex::default(),
         });
-        let listener = tokio::spawn(accept(Arc::downgrade(&shared), listener)).abort_handle();
+        let listener = tokio::spawn(accept_loop(Arc::downgrade(&shared), listener)).abort_handle();
         Ok(Self { shared, listener })
     }
 
@@ -159,8 +162,11 @@ impl NetworkEnvironment {
 
     /// Sets the handler for connections from table readers. Only the first call has an effect.
     #[doc(hidden)]
-    pub fn take_readers(&self, readers: impl Fn(TableSocket) -> io::Result<()> + Send + Sync + 'static) {
-        self.shared.readers.get_or_init(|| Box::new(readers));
+    pub fn take_readers(
+        &self,
+        table_reader_handler: impl Fn(TableSocket) -> io::Result<()> + Send + Sync + 'static,
+    ) {
+        self.shared.table_reader_handler.get_or_init(|| Box::new(table_reader_handler));
     }
 
     /// Enables heartbeats on new connections. The listener gets the addresses of all unreachable peers whenever
@@ -181,7 +187,7 @@ impl NetworkEnvironment {
     pub fn probe(&self, peer: String) {
         let shared = self.shared.clone();
         self.shared.runtime.spawn(async move {
-            if !shared.responds(&peer, QUICK_PROBE_TIMEOUT).await {
+            if !shared.responds_to_probe(&peer, QUICK_PROBE_TIMEOUT).await {
                 shared.mark_unreachable(&peer.into());
             }
         });
@@ -200,7 +206,7 @@ impl Drop for NetworkEnvironment {
         self.listener.abort();
         let ended = Links { by_peer: HashMap::new(), are_closed: true };
         let links = std::mem::replace(&mut *lock(&self.shared.links), ended);
-        links.by_peer.into_values().for_each(|link| link.lose("this process closed it"));
+        links.by_peer.into_values().for_each(|link| link.fail("this process closed it"));
         lock(&self.shared.unreachable).values().for_each(AbortHandle::abort);
     }
 }
@@ -234,6 +240,7 @@ impl ExchangeState {
         if let Some(link) = links.by_peer.get(peer).filter(|link| !link.is_lost()) {
             return link.clone();
         }
+
         let link = Link::new(peer.into());
         links.by_peer.insert(link.peer.clone(), link.clone());
         drop(links);
@@ -243,18 +250,18 @@ impl ExchangeState {
                 && !new.is_connected()
             {
                 shared.mark_unreachable(&new.peer);
-                new.lose(&reason.to_string());
-                shared.forget(&new);
+                new.fail(&reason.to_string());
+                shared.remove_link(&new);
             }
         });
-        link.keep(connecting.abort_handle());
+        link.register_task(connecting.abort_handle());
         link
     }
 
     async fn connect(self: &Arc<Self>, link: &Arc<Link>) -> io::Result<()> {
         let deadline = Instant::now() + self.connect_timeout;
         if *self.address == *link.peer {
-            return Err(wrong("the address is this process's own"));
+            return Err(invalid_data("the address is this process's own"));
         }
         if self.address > link.peer {
             let dial_back = async {
@@ -263,19 +270,21 @@ impl ExchangeState {
                     sleep(DIAL_BACK_DELAY).await;
                 }
             };
-            let timed_out = |_| wrong(format!("the peer did not connect within {:?}", self.connect_timeout));
+            let timed_out =
+                |_| invalid_data(format!("the peer did not connect within {:?}", self.connect_timeout));
             return timeout_at(deadline, dial_back).await.map_err(timed_out);
         }
+
         loop {
-            let last = match timeout_at(deadline, self.dial(link)).await {
+            let last_error = match timeout_at(deadline, self.dial(link)).await {
                 Ok(Ok(())) => return Ok(()),
                 // Permanent errors are not retried.
                 Ok(Err(e)) if e.kind() == io::ErrorKind::InvalidData => return Err(e),
                 Ok(Err(e)) => e,
-                Err(_) => wrong(format!("no response within {:?}", self.connect_timeout)),
+                Err(_) => invalid_data(format!("no response within {:?}", self.connect_timeout)),
             };
             if Instant::now() + RETRY_DELAY >= deadline {
-                return Err(last);
+                return Err(last_error);
             }
             sleep(RETRY_DELAY).await;
         }
@@ -290,7 +299,7 @@ impl ExchangeState {
 
         let _handshake = link.handshake.lock().await;
         if !link.is_connected() {
-            let stream = self.greet(socket, &self.address, &link.peer).await?;
+            let stream = self.initiate_handshake(socket, &self.address, &link.peer).await?;
             self.attach(link, stream);
         }
         Ok(())
@@ -300,65 +309,72 @@ impl ExchangeState {
         self.monitor.get().map(|monitor| monitor.heartbeat_timeout)
     }
 
-    fn configure(&self, socket: &TcpStream) -> io::Result<()> {
+    fn configure_socket(&self, socket: &TcpStream) -> io::Result<()> {
         // An earlier release sends no heartbeats, but its host acknowledges ours.
         set_ack_timeout(socket, self.heartbeat_timeout());
         socket.set_nodelay(true)
     }
 
     /// Performs the handshake of the connecting side.
-    async fn greet(&self, stream: TcpStream, sender: &str, peer: &str) -> io::Result<Stream> {
-        self.configure(&stream)?;
+    async fn initiate_handshake(&self, stream: TcpStream, sender: &str, peer: &str) -> io::Result<Stream> {
+        self.configure_socket(&stream)?;
         let mut stream = match &self.tls {
             None => Stream::plain(stream),
             Some(tls) => {
                 let connected = TlsConnector::from(tls.client()).connect(server_name(peer)?, stream).await;
-                Stream::tls(connected.map_err(explained)?)
+                Stream::tls(connected.map_err(with_tls_hint)?)
             }
         };
-        handshake::say(&mut stream.output, sender, peer).await?;
-        let hello = handshake::hear(&mut stream.input).await?;
+        handshake::write_hello(&mut stream.output, sender, peer).await?;
+        let hello = handshake::read_hello(&mut stream.input).await?;
         match hello.from == peer {
             true => Ok(stream),
-            false => Err(wrong(format!("a different process responded: {}", hello.from))),
+            false => Err(invalid_data(format!("a different process responded: {}", hello.from))),
         }
     }
 
     /// Performs the handshake of the accepting side.
-    async fn answer(self: &Arc<Self>, mut stream: TcpStream) -> io::Result<()> {
-        self.configure(&stream)?;
+    async fn accept_handshake(self: &Arc<Self>, mut stream: TcpStream) -> io::Result<()> {
+        self.configure_socket(&stream)?;
         let mut first = [0];
-        let is_there = stream.peek(&mut first).await? > 0;
-        if let Some(side) = tls_mismatch::other_settings(first[0], self.tls.is_some()).filter(|_| is_there) {
+        let has_data = stream.peek(&mut first).await? > 0;
+        if let Some(side) = tls_mismatch::other_settings(first[0], self.tls.is_some())
+            && has_data
+        {
             // Closing with unread data would reset the connection, and discard the response.
             let _ = stream.read(&mut [0; 16 << 10]).await?;
             stream.write_all(&tls_mismatch::PROTOCOL_VERSION_ALERT).await?;
-            return Err(wrong(tls_mismatch::explain_side(side)));
+            return Err(invalid_data(tls_mismatch::explain_side(side)));
         }
+
         let mut magic = [0; 4];
         let mut stream = match &self.tls {
             None => {
                 stream.read_exact(&mut magic).await?;
                 if magic == table_socket::MAGIC {
-                    return self.hand_over(TableSocket::new(stream.into_std()?, |socket| Box::new(socket))?);
+                    return self.serve_table_reader(TableSocket::new(stream.into_std()?, |socket| {
+                        Box::new(socket)
+                    })?);
                 }
                 Stream::plain(stream)
             }
             Some(tls) => {
-                let mut stream = TlsAcceptor::from(tls.server()).accept(stream).await.map_err(explained)?;
+                let mut stream =
+                    TlsAcceptor::from(tls.server()).accept(stream).await.map_err(with_tls_hint)?;
                 stream.read_exact(&mut magic).await?;
                 if magic == table_socket::MAGIC {
                     let (socket, tls) = stream.into_inner();
-                    return self.hand_over(TableSocket::new(socket.into_std()?, |socket| {
+                    return self.serve_table_reader(TableSocket::new(socket.into_std()?, |socket| {
                         Box::new(rustls::StreamOwned::new(tls, socket))
                     })?);
                 }
                 Stream::tls(stream)
             }
         };
-        let hello = handshake::hear(&mut AsyncReadExt::chain(&magic[..], &mut stream.input)).await?;
+
+        let hello = handshake::read_hello(&mut AsyncReadExt::chain(&magic[..], &mut stream.input)).await?;
         if *hello.to != *self.address {
-            return Err(wrong(format!(
+            return Err(invalid_data(format!(
                 "{} wanted to connect to {}, but this is {}",
                 hello.from, hello.to, self.address
             )));
@@ -366,21 +382,24 @@ impl ExchangeState {
         if *hello.from >= *self.address {
             return self.accept_dial_back(&hello.from, stream).await;
         }
-        handshake::say(&mut stream.output, &self.address, &hello.from).await?;
+
+        handshake::write_hello(&mut stream.output, &self.address, &hello.from).await?;
         if hello.from == PROBE_SENDER {
             return Ok(());
         }
+
         let mut links = lock(&self.links);
         if links.are_closed {
             return Ok(());
         }
-        let known = links.by_peer.get(hello.from.as_str()).cloned();
-        let waiting = known.clone().filter(|link| !link.is_lost() && !link.is_connected());
+
+        let existing = links.by_peer.get(hello.from.as_str()).cloned();
+        let waiting = existing.clone().filter(|link| !link.is_lost() && !link.is_connected());
         let link = waiting.unwrap_or_else(|| Link::new(hello.from.into()));
         links.by_peer.insert(link.peer.clone(), link.clone());
         drop(links);
-        if let Some(old) = known.filter(|known| !Arc::ptr_eq(known, &link)) {
-            old.lose("the peer reconnected");
+        if let Some(old) = existing.filter(|existing| !Arc::ptr_eq(existing, &link)) {
+            old.fail("the peer reconnected");
         }
         self.attach(&link, stream);
         Ok(())
@@ -391,19 +410,21 @@ impl ExchangeState {
         let Some(link) = lock(&self.links).by_peer.get(peer).cloned() else { return Ok(()) };
         let Ok(_handshake) = link.handshake.try_lock() else { return Ok(()) };
         if !link.is_connected() && !link.is_lost() {
-            handshake::say(&mut stream.output, &self.address, peer).await?;
+            handshake::write_hello(&mut stream.output, &self.address, peer).await?;
             self.attach(&link, stream);
         }
         Ok(())
     }
 
     /// Passes a table reader's connection to its handler.
-    fn hand_over(&self, socket: TableSocket) -> io::Result<()> {
-        self.readers.get().ok_or_else(|| wrong("this process does not serve materialized tables"))?(socket)
+    fn serve_table_reader(&self, socket: TableSocket) -> io::Result<()> {
+        self.table_reader_handler
+            .get()
+            .ok_or_else(|| invalid_data("this process does not serve materialized tables"))?(socket)
     }
 
     fn attach(self: &Arc<Self>, link: &Arc<Link>, stream: Stream) {
-        if !link.connect() {
+        if !link.mark_connected() {
             return;
         }
         self.mark_reachable(&link.peer);
@@ -415,9 +436,10 @@ impl ExchangeState {
             if error.suggests_broken_path() {
                 shared.mark_unreachable(&link.peer);
             }
-            link.lose(&error.to_string());
-            shared.forget(link);
+            link.fail(&error.to_string());
+            shared.remove_link(link);
         };
+
         connection::run(
             link,
             stream.input,
@@ -439,54 +461,55 @@ impl ExchangeState {
         }
         let probing = self.runtime.spawn(self.clone().probe_until_reachable(peer.clone()));
         unreachable.insert(peer.clone(), probing.abort_handle());
-        self.report(&unreachable);
+        self.report_unreachable(&unreachable);
     }
 
     fn mark_reachable(&self, peer: &str) {
         let mut unreachable = lock(&self.unreachable);
         if let Some(probing) = unreachable.remove(peer) {
             probing.abort();
-            self.report(&unreachable);
+            self.report_unreachable(&unreachable);
         }
     }
 
-    fn report(&self, unreachable: &HashMap<Arc<str>, AbortHandle>) {
+    fn report_unreachable(&self, unreachable: &HashMap<Arc<str>, AbortHandle>) {
         if let Some(monitor) = self.monitor.get() {
             (monitor.on_unreachable)(unreachable.keys().map(ToString::to_string).collect());
         }
     }
 
-    async fn responds(&self, peer: &str, within: Duration) -> bool {
-        let greet = async { self.greet(TcpStream::connect(peer).await?, PROBE_SENDER, peer).await };
+    async fn responds_to_probe(&self, peer: &str, within: Duration) -> bool {
+        let greet =
+            async { self.initiate_handshake(TcpStream::connect(peer).await?, PROBE_SENDER, peer).await };
         matches!(timeout(within, greet).await, Ok(Ok(_)))
     }
 
     async fn probe_until_reachable(self: Arc<Self>, peer: Arc<str>) {
         let expires_at = Instant::now() + UNREACHABLE_TTL;
-        while Instant::now() < expires_at && !self.responds(&peer, PROBE_INTERVAL).await {
+        while Instant::now() < expires_at && !self.responds_to_probe(&peer, PROBE_INTERVAL).await {
             sleep(PROBE_INTERVAL).await;
         }
         self.mark_reachable(&peer);
     }
 
     /// Removes a failed link, so that a new one can replace it.
-    fn forget(&self, link: &Arc<Link>) {
+    fn remove_link(&self, link: &Arc<Link>) {
         let mut links = lock(&self.links);
-        if links.by_peer.get(&link.peer).is_some_and(|known| Arc::ptr_eq(known, link)) {
+        if links.by_peer.get(&link.peer).is_some_and(|existing| Arc::ptr_eq(existing, link)) {
             links.by_peer.remove(&link.peer);
         }
     }
 }
 
 /// Adds the remedy to an error that mismatched TLS settings have caused.
-fn explained(error: io::Error) -> io::Error {
+fn with_tls_hint(error: io::Error) -> io::Error {
     match tls_mismatch::explain(&error) {
-        Some(reason) => wrong(reason),
+        Some(reason) => invalid_data(reason),
         None => error,
     }
 }
 
-async fn accept(shared: Weak<ExchangeState>, listener: TcpListener) {
+async fn accept_loop(shared: Weak<ExchangeState>, listener: TcpListener) {
     let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
     loop {
         let Ok(permit) = handshakes.clone().acquire_owned().await else { return };
@@ -498,11 +521,12 @@ async fn accept(shared: Weak<ExchangeState>, listener: TcpListener) {
                 continue;
             }
         };
+
         let Some(shared) = shared.upgrade() else { return };
         tokio::spawn(async move {
-            let answered = timeout(shared.connect_timeout, shared.answer(stream)).await;
-            let answered = answered.unwrap_or_else(|_| Err(wrong("the handshake timed out")));
-            if let Err(error) = answered {
+            let result = timeout(shared.connect_timeout, shared.accept_handshake(stream)).await;
+            let result = result.unwrap_or_else(|_| Err(invalid_data("the handshake timed out")));
+            if let Err(error) = result {
                 if error.kind() == io::ErrorKind::UnexpectedEof {
                     // The peer only checked whether the port is open.
                     tracing::debug!(%from, "a data exchange connection was closed before the handshake");

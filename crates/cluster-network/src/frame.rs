@@ -70,6 +70,7 @@ impl Header {
             (6, [0, 0, 0]) => (Kind::Finish, 0..=0),
             _ => return Err(ProtocolViolation(format!("invalid frame header {bytes:02x?}"))),
         };
+
         if !lengths.contains(&(length as usize)) {
             return Err(ProtocolViolation(format!("invalid length for a {kind:?} frame: {length} bytes")));
         }
@@ -94,10 +95,10 @@ pub(super) fn encode_open(id: &ChannelId, window: u64) -> [u8; OPEN_BYTES] {
 
 /// Reads what [`encode_open`] wrote.
 pub(super) fn decode_open(bytes: &[u8]) -> Result<(ChannelId, u64), ProtocolViolation> {
-    let wrong = || ProtocolViolation("malformed Open frame".into());
-    let (job, rest) = bytes.split_first_chunk::<16>().ok_or_else(wrong)?;
-    let (generation, rest) = rest.split_first_chunk::<8>().ok_or_else(wrong)?;
-    let (numbers, window) = rest.split_first_chunk::<12>().ok_or_else(wrong)?;
+    let malformed = || ProtocolViolation("malformed Open frame".into());
+    let (job, rest) = bytes.split_first_chunk::<16>().ok_or_else(malformed)?;
+    let (generation, rest) = rest.split_first_chunk::<8>().ok_or_else(malformed)?;
+    let (numbers, window) = rest.split_first_chunk::<12>().ok_or_else(malformed)?;
     let [e0, e1, e2, e3, p0, p1, p2, p3, c0, c1, c2, c3] = *numbers;
     let id = ChannelId {
         job: *job,

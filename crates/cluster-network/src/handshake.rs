@@ -21,7 +21,11 @@ pub(super) struct Hello {
     pub(super) to: String,
 }
 
-pub(super) async fn say(stream: &mut (impl AsyncWrite + Unpin), from: &str, to: &str) -> io::Result<()> {
+pub(super) async fn write_hello(
+    stream: &mut (impl AsyncWrite + Unpin),
+    from: &str,
+    to: &str,
+) -> io::Result<()> {
     let mut bytes = MAGIC.to_vec();
     bytes.extend(VERSION.to_le_bytes());
     for address in [from, to] {
@@ -32,33 +36,33 @@ pub(super) async fn say(stream: &mut (impl AsyncWrite + Unpin), from: &str, to: 
     stream.flush().await
 }
 
-pub(super) async fn hear(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Hello> {
+pub(super) async fn read_hello(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Hello> {
     let mut magic = [0; 4];
     stream.read_exact(&mut magic).await?;
     if magic != MAGIC {
-        return Err(wrong("the peer is not a TaskManager, or has different TLS settings"));
+        return Err(invalid_data("the peer is not a TaskManager, or has different TLS settings"));
     }
     let version = stream.read_u16_le().await?;
     if version != VERSION {
-        return Err(wrong(format!(
+        return Err(invalid_data(format!(
             "the peer uses protocol version {version}, but this process uses {VERSION}"
         )));
     }
-    Ok(Hello { from: address(stream).await?, to: address(stream).await? })
+    Ok(Hello { from: read_address(stream).await?, to: read_address(stream).await? })
 }
 
-async fn address(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<String> {
+async fn read_address(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<String> {
     let length = usize::from(stream.read_u16_le().await?);
     if length > MAX_ADDRESS_BYTES {
-        return Err(wrong(format!(
+        return Err(invalid_data(format!(
             "the handshake has an address of {length} bytes; the limit is {MAX_ADDRESS_BYTES}"
         )));
     }
     let mut bytes = vec![0; length];
     stream.read_exact(&mut bytes).await?;
-    String::from_utf8(bytes).map_err(|_| wrong("the handshake has an address that is not valid UTF-8"))
+    String::from_utf8(bytes).map_err(|_| invalid_data("the handshake has an address that is not valid UTF-8"))
 }
 
-pub(super) fn wrong(what: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what.into())
+pub(super) fn invalid_data(message: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message.into())
 }

@@ -111,7 +111,7 @@ pub fn connect(a: &Endpoint, b: &Endpoint, socket_bytes: usize) -> Vec<IoLoop> {
 pub fn disconnect(a: &Endpoint, b: &Endpoint, reason: &str) {
     for (here, there) in [(a, b), (b, a)] {
         if let Some(link) = lock(&here.links).remove(&there.address) {
-            link.lose(reason);
+            link.fail(reason);
         }
     }
 }

@@ -45,7 +45,7 @@ struct ReceiveQueue {
     window: ReceiveWindow,
     /// Whether the sender has ended the channel.
     finished: bool,
-    lost: Option<Arc<str>>,
+    loss_reason: Option<Arc<str>>,
 }
 
 impl ReceiverEnd {
@@ -72,7 +72,7 @@ struct LinkState {
     receivers: HashMap<u64, Arc<ReceiverEnd>>,
     next_handle: u64,
     is_connected: bool,
-    lost: Option<Arc<str>>,
+    loss_reason: Option<Arc<str>>,
     /// The async tasks that connect, read and write.
     tasks: Vec<AbortHandle>,
 }
@@ -83,7 +83,7 @@ pub(super) struct Link {
     pub(super) peer: Arc<str>,
     state: Mutex<LinkState>,
     /// Wakes the writer when there are frames to send.
-    pending: Notify,
+    writer_wakeup: Notify,
     pub(super) activity: Activity,
     /// Held during a handshake, so that two processes that dial each other agree on one connection.
     pub(super) handshake: tokio::sync::Mutex<()>,
@@ -96,13 +96,14 @@ impl Link {
             receivers: HashMap::new(),
             next_handle: 0,
             is_connected: false,
-            lost: None,
+            loss_reason: None,
             tasks: Vec::new(),
         };
+
         Arc::new(Self {
             peer,
             state: Mutex::new(state),
-            pending: Notify::new(),
+            writer_wakeup: Notify::new(),
             activity: Activity::default(),
             handshake: tokio::sync::Mutex::default(),
         })
@@ -117,7 +118,7 @@ impl Link {
         let end = Arc::new(SenderEnd { has_room: AtomicBool::new(true), producer });
         let registered = lock(&self.state).outbox.register(channel, capacity as u64, end.clone());
         let key = registered.unwrap_or_else(|violation| {
-            self.lose(&violation.to_string());
+            self.fail(&violation.to_string());
             SenderKey::MAX
         });
         Box::new(LinkSender { link: self.clone(), key, end })
@@ -132,24 +133,25 @@ impl Link {
         let mut state = lock(&self.state);
         let handle = state.next_handle;
         state.next_handle += 1;
-        let arrived = ReceiveQueue {
+        let queue = ReceiveQueue {
             frames: VecDeque::new(),
             window: ReceiveWindow::new(capacity as u64),
             finished: false,
-            lost: state.lost.clone(),
+            loss_reason: state.loss_reason.clone(),
         };
-        let end = Arc::new(ReceiverEnd { state: Mutex::new(arrived), consumer });
-        if state.lost.is_none() {
+        let end = Arc::new(ReceiverEnd { state: Mutex::new(queue), consumer });
+        if state.loss_reason.is_none() {
             state.receivers.insert(handle, end.clone());
             state.outbox.open(handle, channel, capacity as u64);
         }
+
         drop(state);
-        self.pending.notify_one();
+        self.writer_wakeup.notify_one();
         Box::new(LinkReceiver { link: self.clone(), handle, end })
     }
 
     pub(super) fn is_lost(&self) -> bool {
-        lock(&self.state).lost.is_some()
+        lock(&self.state).loss_reason.is_some()
     }
 
     pub(super) fn is_connected(&self) -> bool {
@@ -157,37 +159,39 @@ impl Link {
     }
 
     /// Registers an async task that is aborted when the link ends.
-    pub(super) fn keep(&self, task: AbortHandle) {
+    pub(super) fn register_task(&self, task: AbortHandle) {
         let mut state = lock(&self.state);
-        match state.lost {
+        match state.loss_reason {
             Some(_) => task.abort(),
             None => state.tasks.push(task),
         }
     }
 
     /// Marks the link as connected. Returns `false` if it already was.
-    pub(super) fn connect(&self) -> bool {
+    pub(super) fn mark_connected(&self) -> bool {
         let mut state = lock(&self.state);
-        !std::mem::replace(&mut state.is_connected, true) && state.lost.is_none()
+        !std::mem::replace(&mut state.is_connected, true) && state.loss_reason.is_none()
     }
 
     /// Fails all channels. Only the first reason counts.
-    pub(super) fn lose(&self, reason: &str) {
+    pub(super) fn fail(&self, reason: &str) {
         let mut state = lock(&self.state);
-        if state.lost.is_some() {
+        if state.loss_reason.is_some() {
             return;
         }
+
         let reason: Arc<str> =
             format!("lost the connection to the process at {}: {reason}", self.peer).into();
-        state.lost = Some(reason.clone());
+        state.loss_reason = Some(reason.clone());
         let outbox = std::mem::replace(&mut state.outbox, Outbox::new());
         let receivers = std::mem::take(&mut state.receivers);
         let tasks = std::mem::take(&mut state.tasks);
+
         // Under the lock, so that a sender that sees the loss has room.
         outbox.wakers().for_each(|end| end.wake());
         drop(state);
         for end in receivers.into_values() {
-            lock(&end.state).lost = Some(reason.clone());
+            lock(&end.state).loss_reason = Some(reason.clone());
             end.consumer.notify();
         }
         // The caller may be one of these tasks, and is aborted at its next await.
@@ -197,26 +201,26 @@ impl Link {
     /// Calls `take` with frames to write as long as it wants more, waiting for the first.
     pub(super) async fn take_frames(&self, mut take: impl FnMut(OutFrame) -> bool) {
         loop {
-            let mut took = false;
+            let mut has_frames = false;
             {
                 let mut state = lock(&self.state);
                 while let Some(frame) = state.outbox.next() {
-                    took = true;
+                    has_frames = true;
                     if !take(frame) {
                         break;
                     }
                 }
             }
-            if took {
+            if has_frames {
                 return;
             }
-            self.pending.notified().await;
+            self.writer_wakeup.notified().await;
         }
     }
 
     pub(super) fn send_heartbeat(&self, is_first: bool) {
         lock(&self.state).outbox.heartbeat(is_first);
-        self.pending.notify_one();
+        self.writer_wakeup.notify_one();
     }
 
     /// The receiver with this handle, unless it was dropped.
@@ -226,7 +230,7 @@ impl Link {
 
     pub(super) fn on_open(&self, handle: u64, id: ChannelId, window: u64) -> Result<(), ProtocolViolation> {
         lock(&self.state).outbox.on_open(handle, id, window)?;
-        self.pending.notify_one();
+        self.writer_wakeup.notify_one();
         Ok(())
     }
 
@@ -236,7 +240,7 @@ impl Link {
             end.wake();
         }
         drop(state);
-        self.pending.notify_one();
+        self.writer_wakeup.notify_one();
         Ok(())
     }
 
@@ -273,16 +277,18 @@ impl FrameSender for LinkSender {
                 self.link.peer
             )));
         }
+
         let mut state = lock(&self.link.state);
-        if state.lost.is_some() {
+        if state.loss_reason.is_some() {
             drop(state);
             return self.check_connection();
         }
+
         // Store the flag under the lock, so that it cannot overwrite the result of a later grant.
         let has_room = state.outbox.push(self.key, kind, parts, monotonic::now());
         self.end.has_room.store(has_room, Ordering::Release);
         drop(state);
-        self.link.pending.notify_one();
+        self.link.writer_wakeup.notify_one();
         Ok(())
     }
 
@@ -292,13 +298,13 @@ impl FrameSender for LinkSender {
 
     fn block_until_empty(&mut self) {
         let mut state = lock(&self.link.state);
-        if state.lost.is_none() {
+        if state.loss_reason.is_none() {
             self.end.has_room.store(state.outbox.block_until_empty(self.key), Ordering::Release);
         }
     }
 
     fn check_connection(&self) -> OperatorResult<()> {
-        match &lock(&self.link.state).lost {
+        match &lock(&self.link.state).loss_reason {
             // A sender of a lost link has no room only if its receiver had left before, and wants no more frames.
             Some(reason) if self.has_room() => Err(OperatorError::recoverable(reason)),
             _ => Ok(()),
@@ -309,7 +315,7 @@ impl FrameSender for LinkSender {
 impl Drop for LinkSender {
     fn drop(&mut self) {
         lock(&self.link.state).outbox.finish(self.key);
-        self.link.pending.notify_one();
+        self.link.writer_wakeup.notify_one();
     }
 }
 
@@ -321,21 +327,22 @@ struct LinkReceiver {
 
 impl FrameReceiver for LinkReceiver {
     fn receive(&mut self) -> OperatorResult<Option<(FrameKind, Buffer)>> {
-        let mut arrived = lock(&self.end.state);
-        let Some((kind, frame)) = arrived.frames.pop_front() else {
-            return match &arrived.lost {
+        let mut queue = lock(&self.end.state);
+        let Some((kind, frame)) = queue.frames.pop_front() else {
+            return match &queue.loss_reason {
                 Some(reason) => Err(OperatorError::recoverable(reason)),
                 None => Ok(None),
             };
         };
-        let due = arrived.window.on_consumed(kind, frame.len());
-        drop(arrived);
-        if let Some(bytes) = due {
+
+        let credit = queue.window.on_consumed(kind, frame.len());
+        drop(queue);
+        if let Some(bytes) = credit {
             let mut state = lock(&self.link.state);
             if state.receivers.contains_key(&self.handle) {
                 state.outbox.grant(self.handle, bytes);
                 drop(state);
-                self.link.pending.notify_one();
+                self.link.writer_wakeup.notify_one();
             }
         }
         Ok(Some((kind, frame)))
@@ -348,7 +355,7 @@ impl Drop for LinkReceiver {
         if state.receivers.remove(&self.handle).is_some() {
             state.outbox.close(self.handle);
             drop(state);
-            self.link.pending.notify_one();
+            self.link.writer_wakeup.notify_one();
         }
     }
 }

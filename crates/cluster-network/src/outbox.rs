@@ -98,9 +98,9 @@ pub(super) struct Outbox<W> {
     by_id: HashMap<ChannelId, SenderKey>,
     by_handle: HashMap<u64, ChannelBinding>,
     /// Handles and windows of receivers whose senders are not registered yet.
-    waiting: HashMap<ChannelId, (u64, u64)>,
+    unbound_receivers: HashMap<ChannelId, (u64, u64)>,
     ready: VecDeque<SenderKey>,
-    notices: VecDeque<FlowControlFrame>,
+    flow_control_frames: VecDeque<FlowControlFrame>,
     grants: HashMap<u64, u64>,
 }
 
@@ -111,9 +111,9 @@ impl<W: Clone> Outbox<W> {
             next_key: 0,
             by_id: HashMap::new(),
             by_handle: HashMap::new(),
-            waiting: HashMap::new(),
+            unbound_receivers: HashMap::new(),
             ready: VecDeque::new(),
-            notices: VecDeque::new(),
+            flow_control_frames: VecDeque::new(),
             grants: HashMap::new(),
         }
     }
@@ -121,8 +121,8 @@ impl<W: Clone> Outbox<W> {
     /// Queues a heartbeat, unless a flow control frame is waiting, which serves as one. The first is always
     /// sent, because it announces that this process sends heartbeats.
     pub(super) fn heartbeat(&mut self, is_first: bool) {
-        if is_first || self.notices.is_empty() {
-            self.notices.push_back(FlowControlFrame::Close(HEARTBEAT_HANDLE));
+        if is_first || self.flow_control_frames.is_empty() {
+            self.flow_control_frames.push_back(FlowControlFrame::Close(HEARTBEAT_HANDLE));
         }
     }
 
@@ -147,7 +147,8 @@ impl<W: Clone> Outbox<W> {
             finished: false,
             closed: false,
         };
-        if let Some((handle, window)) = self.waiting.remove(&id) {
+
+        if let Some((handle, window)) = self.unbound_receivers.remove(&id) {
             outgoing.open(handle, window)?;
             self.by_handle.insert(handle, ChannelBinding::Sender(key));
         } else {
@@ -166,7 +167,7 @@ impl<W: Clone> Outbox<W> {
             outgoing.queue.push_back(QueuedFrame { kind, parts, length });
         }
         let has_room = outgoing.has_room();
-        self.check_ready(key);
+        self.enqueue_if_ready(key);
         has_room
     }
 
@@ -185,7 +186,7 @@ impl<W: Clone> Outbox<W> {
         if outgoing.closed || outgoing.handle.is_none() {
             self.remove(key);
         } else {
-            self.check_ready(key);
+            self.enqueue_if_ready(key);
         }
     }
 
@@ -196,24 +197,25 @@ impl<W: Clone> Outbox<W> {
         id: ChannelId,
         window: u64,
     ) -> Result<(), ProtocolViolation> {
-        if self.by_handle.contains_key(&handle) || self.waiting.contains_key(&id) {
+        if self.by_handle.contains_key(&handle) || self.unbound_receivers.contains_key(&id) {
             return Err(ProtocolViolation(format!("{id} was opened twice")));
         }
         let Some(key) = self.by_id.remove(&id) else {
-            if self.waiting.len() >= MAX_UNBOUND_RECEIVERS {
+            if self.unbound_receivers.len() >= MAX_UNBOUND_RECEIVERS {
                 return Err(ProtocolViolation(format!(
                     "more than {MAX_UNBOUND_RECEIVERS} receivers are waiting for their senders"
                 )));
             }
-            self.waiting.insert(id, (handle, window));
+            self.unbound_receivers.insert(id, (handle, window));
             self.by_handle.insert(handle, ChannelBinding::Waiting(id));
             return Ok(());
         };
+
         self.by_handle.insert(handle, ChannelBinding::Sender(key));
         if let Some(outgoing) = self.senders.get_mut(&key) {
             outgoing.open(handle, window)?;
         }
-        self.check_ready(key);
+        self.enqueue_if_ready(key);
         Ok(())
     }
 
@@ -230,7 +232,7 @@ impl<W: Clone> Outbox<W> {
         outgoing.window.on_grant(bytes)?;
         let has_room_again = outgoing.in_flight.taken(bytes, now) && !outgoing.closed;
         let woken = has_room_again.then(|| outgoing.waker.clone());
-        self.check_ready(key);
+        self.enqueue_if_ready(key);
         Ok(woken)
     }
 
@@ -238,7 +240,7 @@ impl<W: Clone> Outbox<W> {
     pub(super) fn on_close(&mut self, handle: u64) -> Option<W> {
         match self.by_handle.remove(&handle)? {
             ChannelBinding::Waiting(id) => {
-                self.waiting.remove(&id);
+                self.unbound_receivers.remove(&id);
                 None
             }
             ChannelBinding::Sender(key) => {
@@ -256,28 +258,28 @@ impl<W: Clone> Outbox<W> {
 
     /// Queues an `Open` frame for a local receiver.
     pub(super) fn open(&mut self, handle: u64, id: ChannelId, window: u64) {
-        self.notices.push_back(FlowControlFrame::Open(handle, id, window));
+        self.flow_control_frames.push_back(FlowControlFrame::Open(handle, id, window));
     }
 
     /// Queues a credit grant for a local receiver.
     pub(super) fn grant(&mut self, handle: u64, bytes: u64) {
-        let due = self.grants.entry(handle).or_insert_with(|| {
-            self.notices.push_back(FlowControlFrame::Grant(handle));
+        let credit = self.grants.entry(handle).or_insert_with(|| {
+            self.flow_control_frames.push_back(FlowControlFrame::Grant(handle));
             0
         });
-        *due += bytes;
+        *credit += bytes;
     }
 
     /// Queues a `Close` frame for a dropped receiver.
     pub(super) fn close(&mut self, handle: u64) {
         self.grants.remove(&handle);
-        self.notices.push_back(FlowControlFrame::Close(handle));
+        self.flow_control_frames.push_back(FlowControlFrame::Close(handle));
     }
 
     /// The next frame to write.
     pub(super) fn next(&mut self) -> Option<OutFrame> {
-        while let Some(notice) = self.notices.pop_front() {
-            let (kind, handle, payload) = match notice {
+        while let Some(frame) = self.flow_control_frames.pop_front() {
+            let (kind, handle, payload) = match frame {
                 FlowControlFrame::Open(handle, id, window) => {
                     (Kind::Open, handle, encode_open(&id, window).to_vec())
                 }
@@ -290,17 +292,23 @@ impl<W: Clone> Outbox<W> {
             let header = Header { kind, length: payload.len() as u32, handle };
             return Some(OutFrame { header, parts: vec![Buffer::from_vec(payload)] });
         }
+
         while let Some(key) = self.ready.pop_front() {
             let Some(outgoing) = self.senders.get_mut(&key) else { continue };
             outgoing.is_ready = false;
-            let Some(handle) = outgoing.handle.filter(|_| outgoing.may_send()) else { continue };
+            let Some(handle) = outgoing.handle else { continue };
+            if !outgoing.may_send() {
+                continue;
+            }
+
             let Some(QueuedFrame { kind, parts, length }) = outgoing.queue.pop_front() else {
                 self.remove(key);
                 let header = Header { kind: Kind::Finish, length: 0, handle };
                 return Some(OutFrame { header, parts: Vec::new() });
             };
+
             outgoing.window.on_sent(cost(kind, length));
-            self.check_ready(key);
+            self.enqueue_if_ready(key);
             let kind = match kind {
                 FrameKind::Data => Kind::Data,
                 FrameKind::Control => Kind::Control,
@@ -315,7 +323,7 @@ impl<W: Clone> Outbox<W> {
         self.senders.values().filter(|outgoing| !outgoing.closed).map(|outgoing| &outgoing.waker)
     }
 
-    fn check_ready(&mut self, key: SenderKey) {
+    fn enqueue_if_ready(&mut self, key: SenderKey) {
         let Some(outgoing) = self.senders.get_mut(&key) else { return };
         if !outgoing.is_ready && outgoing.handle.is_some() && !outgoing.closed && outgoing.may_send() {
             outgoing.is_ready = true;

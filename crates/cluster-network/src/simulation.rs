@@ -24,8 +24,8 @@ enum Step {
     Open(usize),
     Consume(usize),
     /// The oldest frame in flight arrives.
-    Arrive,
-    ArriveBack,
+    DeliverToConsumer,
+    DeliverToProducer,
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -36,8 +36,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         2 => channel().prop_map(Step::Watermark),
         1 => channel().prop_map(Step::Open),
         4 => channel().prop_map(Step::Consume),
-        5 => Just(Step::Arrive),
-        5 => Just(Step::ArriveBack),
+        5 => Just(Step::DeliverToConsumer),
+        5 => Just(Step::DeliverToProducer),
     ];
     prop::collection::vec(step, 0..400)
 }
@@ -54,33 +54,34 @@ struct ExchangeSimulation {
     keys: Vec<u64>,
     has_room: Vec<bool>,
     receivers: HashMap<u64, Receiver>,
-    forth: VecDeque<OutFrame>,
-    back: VecDeque<OutFrame>,
+    to_consumer: VecDeque<OutFrame>,
+    to_producer: VecDeque<OutFrame>,
     /// By channel, the frames that were sent and those that were consumed.
     sent: Vec<Vec<(FrameKind, Vec<u8>)>>,
-    taken: Vec<Vec<(FrameKind, Vec<u8>)>>,
+    consumed: Vec<Vec<(FrameKind, Vec<u8>)>>,
     now: Instant,
 }
 
-fn id(channel: usize) -> ChannelId {
+fn channel_id(channel: usize) -> ChannelId {
     ChannelId { job: [7; 16], generation: 1, edge: 0, producer: 0, consumer: channel as u32 }
 }
 
 impl ExchangeSimulation {
     fn new() -> Self {
         let mut producer = Outbox::new();
-        let keys =
-            (0..CHANNELS).map(|c| producer.register(id(c), CAPACITY, c).expect("registered")).collect();
+        let keys = (0..CHANNELS)
+            .map(|c| producer.register(channel_id(c), CAPACITY, c).expect("registered"))
+            .collect();
         Self {
             producer,
             consumer: Outbox::new(),
             keys,
             has_room: vec![true; CHANNELS],
             receivers: HashMap::new(),
-            forth: VecDeque::new(),
-            back: VecDeque::new(),
+            to_consumer: VecDeque::new(),
+            to_producer: VecDeque::new(),
             sent: vec![Vec::new(); CHANNELS],
-            taken: vec![Vec::new(); CHANNELS],
+            consumed: vec![Vec::new(); CHANNELS],
             now: Instant::now(),
         }
     }
@@ -98,9 +99,9 @@ impl ExchangeSimulation {
 
     fn open(&mut self, channel: usize) {
         let handle = channel as u64;
-        if let Entry::Vacant(place) = self.receivers.entry(handle) {
-            place.insert(Receiver { window: ReceiveWindow::new(CAPACITY), frames: VecDeque::new() });
-            self.consumer.open(handle, id(channel), CAPACITY);
+        if let Entry::Vacant(entry) = self.receivers.entry(handle) {
+            entry.insert(Receiver { window: ReceiveWindow::new(CAPACITY), frames: VecDeque::new() });
+            self.consumer.open(handle, channel_id(channel), CAPACITY);
         }
     }
 
@@ -111,12 +112,12 @@ impl ExchangeSimulation {
         if let Some(bytes) = receiver.window.on_consumed(kind, frame.len()) {
             self.consumer.grant(handle, bytes);
         }
-        self.taken[channel].push((kind, frame.to_vec()));
+        self.consumed[channel].push((kind, frame.to_vec()));
     }
 
-    fn arrive(&mut self) -> bool {
-        self.forth.extend(std::iter::from_fn(|| self.producer.next()));
-        let Some(OutFrame { header, parts }) = self.forth.pop_front() else { return false };
+    fn deliver_to_consumer(&mut self) -> bool {
+        self.to_consumer.extend(std::iter::from_fn(|| self.producer.next()));
+        let Some(OutFrame { header, parts }) = self.to_consumer.pop_front() else { return false };
         let bytes: Vec<u8> = parts.iter().flat_map(|part| part.iter().copied()).collect();
         assert_eq!(header.length as usize, bytes.len());
         let kind = match header.kind {
@@ -134,9 +135,9 @@ impl ExchangeSimulation {
         true
     }
 
-    fn arrive_back(&mut self) -> bool {
-        self.back.extend(std::iter::from_fn(|| self.consumer.next()));
-        let Some(OutFrame { header, parts }) = self.back.pop_front() else { return false };
+    fn deliver_to_producer(&mut self) -> bool {
+        self.to_producer.extend(std::iter::from_fn(|| self.consumer.next()));
+        let Some(OutFrame { header, parts }) = self.to_producer.pop_front() else { return false };
         match header.kind {
             Kind::Open => {
                 let (id, window) = decode_open(&parts[0]).expect("an Open");
@@ -162,15 +163,15 @@ impl ExchangeSimulation {
             Step::Watermark(channel) => self.send(channel, FrameKind::Control, 9),
             Step::Open(channel) => self.open(channel),
             Step::Consume(channel) => self.consume(channel),
-            Step::Arrive => drop(self.arrive()),
-            Step::ArriveBack => drop(self.arrive_back()),
+            Step::DeliverToConsumer => drop(self.deliver_to_consumer()),
+            Step::DeliverToProducer => drop(self.deliver_to_producer()),
         }
     }
 
     /// Delivers all frames, and consumes those of `channels`.
-    fn settle(&mut self, channels: &[usize]) {
+    fn run_until_idle(&mut self, channels: &[usize]) {
         loop {
-            let mut moved = self.arrive() | self.arrive_back();
+            let mut moved = self.deliver_to_consumer() | self.deliver_to_producer();
             for &channel in channels {
                 moved |= self.receivers.get(&(channel as u64)).is_some_and(|r| !r.frames.is_empty());
                 self.consume(channel);
@@ -191,8 +192,8 @@ proptest! {
         steps.iter().for_each(|step| world.run(step));
         let all: Vec<usize> = (0..CHANNELS).collect();
         all.iter().for_each(|channel| world.open(*channel));
-        world.settle(&all);
-        prop_assert_eq!(&world.taken, &world.sent);
+        world.run_until_idle(&all);
+        prop_assert_eq!(&world.consumed, &world.sent);
         prop_assert!(world.has_room.iter().all(|has_room| *has_room));
     }
 
@@ -206,8 +207,8 @@ proptest! {
             }
         }
         let others: Vec<usize> = (1..CHANNELS).collect();
-        world.settle(&others);
-        prop_assert_eq!(&world.taken[1..], &world.sent[1..]);
+        world.run_until_idle(&others);
+        prop_assert_eq!(&world.consumed[1..], &world.sent[1..]);
         // The blocked channel buffers at most its capacity plus one step's output.
         let held: usize = world.sent[0].iter().map(|(_, bytes)| bytes.len()).sum();
         prop_assert!(held <= CAPACITY as usize + MAX_BATCH_BYTES);
@@ -218,7 +219,7 @@ proptest! {
 fn closing_a_receiver_drops_its_frames_and_blocks_its_sender() {
     let mut world = ExchangeSimulation::new();
     world.open(0);
-    world.settle(&[]);
+    world.run_until_idle(&[]);
     for _ in 0..20 {
         world.send(0, FrameKind::Data, 400);
     }
@@ -241,14 +242,17 @@ fn dropped_sender_finishes_after_its_frames_or_is_discarded_without_a_receiver()
     let mut world = ExchangeSimulation::new();
     world.send(1, FrameKind::Data, 10);
     world.producer.finish(world.keys[1]);
-    world.producer.on_open(9, id(1), CAPACITY).expect("it waits for a sender of its generation");
+    world.producer.on_open(9, channel_id(1), CAPACITY).expect("it waits for a sender of its generation");
     assert!(world.producer.next().is_none());
-    world.producer.on_open(4, id(0), CAPACITY).expect("opened");
+    world.producer.on_open(4, channel_id(0), CAPACITY).expect("opened");
     world.send(0, FrameKind::Data, 10);
     world.producer.finish(world.keys[0]);
     let kinds: Vec<Kind> =
         std::iter::from_fn(|| world.producer.next()).map(|frame| frame.header.kind).collect();
     assert_eq!(kinds, [Kind::Data, Kind::Finish]);
-    assert!(world.producer.on_open(9, id(2), CAPACITY).is_err(), "a handle is used once");
-    assert!(world.producer.on_open(10, id(2), CAPACITY + 1).is_err(), "both ends have the same capacity");
+    assert!(world.producer.on_open(9, channel_id(2), CAPACITY).is_err(), "a handle is used once");
+    assert!(
+        world.producer.on_open(10, channel_id(2), CAPACITY + 1).is_err(),
+        "both ends have the same capacity"
+    );
 }

@@ -9,7 +9,7 @@ use streamkeeper_tls::SettingNames;
 pub use streamkeeper_tls::Settings as TlsSettings;
 use streamkeeper_tls::reload::Reloadable;
 
-use super::handshake::wrong;
+use super::handshake::invalid_data;
 use streamkeeper_cluster_common::Error;
 
 /// The configuration keys that apply when key stores are used.
@@ -66,5 +66,5 @@ pub fn server_name(address: &str) -> io::Result<ServerName<'static>> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']');
     ServerName::try_from(host.to_owned())
-        .map_err(|_| wrong(format!("`{host}` is not a valid TLS server name")))
+        .map_err(|_| invalid_data(format!("`{host}` is not a valid TLS server name")))
 }

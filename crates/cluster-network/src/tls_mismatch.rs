@@ -18,7 +18,7 @@ const SUPPRESSION_WINDOW: Duration = Duration::from_secs(600);
 const MAX_WARNINGS: usize = 32;
 
 /// The content type of a TLS handshake record.
-const HANDSHAKE: u8 = 22;
+const HANDSHAKE_RECORD_TYPE: u8 = 22;
 
 /// The TLS alert (`protocol_version`) that a process without TLS sends to a TLS client. A client without TLS
 /// sees it as an invalid response.
@@ -35,7 +35,7 @@ pub enum TlsSide {
 
 /// Detects from a connection's first byte that only one side uses TLS. `has_tls` is this process's setting.
 pub fn other_settings(first: u8, has_tls: bool) -> Option<TlsSide> {
-    match (first == HANDSHAKE, has_tls) {
+    match (first == HANDSHAKE_RECORD_TYPE, has_tls) {
         (false, true) => Some(TlsSide::Here),
         (true, false) => Some(TlsSide::There),
         _ => None,
@@ -66,7 +66,7 @@ pub fn explain(error: &io::Error) -> Option<String> {
              JobManagers and TaskManagers"
                 .to_owned()
         }
-        TlsError::InvalidCertificate(error) if is_unknown(error) => {
+        TlsError::InvalidCertificate(error) if is_untrusted(error) => {
             "the peer's certificate is signed by an unknown CA: add that CA to this process's \
              security.ssl.internal.ca (or .truststore)"
                 .to_owned()
@@ -86,7 +86,7 @@ pub fn explain(error: &io::Error) -> Option<String> {
 }
 
 /// Whether the error means that the certificate is untrusted, which includes unknown self-signed ones.
-fn is_unknown(error: &CertificateError) -> bool {
+fn is_untrusted(error: &CertificateError) -> bool {
     matches!(error, CertificateError::UnknownIssuer) || format!("{error:?}").contains("CaUsedAsEndEntity")
 }
 
@@ -96,7 +96,8 @@ static RECENT_WARNINGS: Mutex<VecDeque<(Instant, String)>> = Mutex::new(VecDeque
 /// Logs a warning about an incompatible peer, unless it was logged recently.
 pub fn warn(other: impl std::fmt::Display, reason: &str) {
     let text = format!("cannot communicate with {other}: {reason}");
-    if is_news(&mut RECENT_WARNINGS.lock().unwrap_or_else(PoisonError::into_inner), &text, Instant::now()) {
+    if should_log(&mut RECENT_WARNINGS.lock().unwrap_or_else(PoisonError::into_inner), &text, Instant::now())
+    {
         tracing::warn!("{text}");
     }
 }
@@ -109,15 +110,15 @@ pub fn warn_of_peer(address: io::Result<std::net::SocketAddr>, reason: &str) {
     }
 }
 
-fn is_news(said: &mut VecDeque<(Instant, String)>, text: &str, now: Instant) -> bool {
-    while said.front().is_some_and(|(at, _)| now.duration_since(*at) >= SUPPRESSION_WINDOW) {
-        said.pop_front();
+fn should_log(recent: &mut VecDeque<(Instant, String)>, text: &str, now: Instant) -> bool {
+    while recent.front().is_some_and(|(at, _)| now.duration_since(*at) >= SUPPRESSION_WINDOW) {
+        recent.pop_front();
     }
-    let is_news = said.len() < MAX_WARNINGS && !said.iter().any(|(_, known)| known == text);
-    if is_news {
-        said.push_back((now, text.to_owned()));
+    let should_log = recent.len() < MAX_WARNINGS && !recent.iter().any(|(_, known)| known == text);
+    if should_log {
+        recent.push_back((now, text.to_owned()));
     }
-    is_news
+    should_log
 }
 
 #[cfg(test)]
@@ -126,19 +127,23 @@ mod tests {
 
     #[test]
     fn repeated_mismatch_warning_is_suppressed() {
-        let (mut said, now) = (VecDeque::new(), Instant::now());
+        let (mut recent, now) = (VecDeque::new(), Instant::now());
         assert!(
-            is_news(&mut said, "a", now) && !is_news(&mut said, "a", now) && is_news(&mut said, "b", now)
+            should_log(&mut recent, "a", now)
+                && !should_log(&mut recent, "a", now)
+                && should_log(&mut recent, "b", now)
         );
-        assert!((0..1_000).filter(|n| is_news(&mut said, &n.to_string(), now)).count() == MAX_WARNINGS - 2);
-        assert!(is_news(&mut said, "a", now + SUPPRESSION_WINDOW), "after a while it is said again");
+        assert!(
+            (0..1_000).filter(|n| should_log(&mut recent, &n.to_string(), now)).count() == MAX_WARNINGS - 2
+        );
+        assert!(should_log(&mut recent, "a", now + SUPPRESSION_WINDOW), "after a while it is said again");
     }
 
     #[test]
     fn first_byte_reveals_a_tls_mismatch() {
-        assert_eq!((other_settings(HANDSHAKE, true), other_settings(0, false)), (None, None));
+        assert_eq!((other_settings(HANDSHAKE_RECORD_TYPE, true), other_settings(0, false)), (None, None));
         assert_eq!(
-            (other_settings(0, true), other_settings(HANDSHAKE, false)),
+            (other_settings(0, true), other_settings(HANDSHAKE_RECORD_TYPE, false)),
             (Some(TlsSide::Here), Some(TlsSide::There))
         );
         let alert = |alert| explain(&io::Error::other(TlsError::AlertReceived(alert)));

@@ -13,15 +13,15 @@ use streamkeeper_dataflow::live_config::{ConfigDocument, ConfigSnapshot};
 use streamkeeper_dataflow::network::EdgeId;
 use streamkeeper_dataflow::network::harness::{Consumer, Edge, Producer};
 
-use crate::support::{PATIENCE, exchange};
+use crate::support::{TIMEOUT, exchange};
 
-trait Keys: Batch {
-    fn of(keys: &[i64]) -> Self;
+trait KeyedBatch: Batch {
+    fn from_keys(keys: &[i64]) -> Self;
     fn keys(&self) -> Vec<i64>;
 }
 
-impl Keys for Records<(i64, String)> {
-    fn of(keys: &[i64]) -> Self {
+impl KeyedBatch for Records<(i64, String)> {
+    fn from_keys(keys: &[i64]) -> Self {
         let values = keys.iter().map(|key| (*key, format!("value of {key}")));
         Self::new(values.collect(), keys.to_vec())
     }
@@ -32,8 +32,8 @@ impl Keys for Records<(i64, String)> {
     }
 }
 
-impl Keys for RecordBatch {
-    fn of(keys: &[i64]) -> Self {
+impl KeyedBatch for RecordBatch {
+    fn from_keys(keys: &[i64]) -> Self {
         let texts: StringArray = keys.iter().map(|key| Some(format!("value of {key}"))).collect();
         let columns: [(&str, ArrayRef); 2] =
             [("key", Arc::new(Int64Array::from(keys.to_vec()))), ("text", Arc::new(texts))];
@@ -42,14 +42,14 @@ impl Keys for RecordBatch {
 
     fn keys(&self) -> Vec<i64> {
         let keys = self.column(0).as_any().downcast_ref::<Int64Array>().expect("keys").values().to_vec();
-        assert_eq!(self, &Self::of(&keys));
+        assert_eq!(self, &Self::from_keys(&keys));
         keys
     }
 }
 
 struct ByKey;
 
-impl<B: Keys> KeySelector<B> for ByKey {
+impl<B: KeyedBatch> KeySelector<B> for ByKey {
     fn hash(&self, batch: &B, hashes: &mut Vec<u64>) -> OperatorResult<()> {
         hashes.clear();
         hashes.extend(batch.keys().into_iter().map(hash_i64));
@@ -60,10 +60,10 @@ impl<B: Keys> KeySelector<B> for ByKey {
 const ROWS: i64 = 20_000;
 
 /// Producer `p` emits the numbers with `n % 2 == p`.
-fn produce<B: Keys>(mut producer: Producer<B>, p: i64, config: Arc<ConfigSnapshot>) {
+fn produce<B: KeyedBatch>(mut producer: Producer<B>, p: i64, config: Arc<ConfigSnapshot>) {
     let keys: Vec<i64> = (0..ROWS).filter(|key| key % 2 == p).collect();
     let send = |producer: &mut Producer<B>, keys: &[i64]| {
-        keys.chunks(300).for_each(|keys| producer.emit(B::of(keys)).expect("emitted"));
+        keys.chunks(300).for_each(|keys| producer.emit(B::from_keys(keys)).expect("emitted"));
     };
     let (before, after) = keys.split_at(keys.len() / 2);
     send(&mut producer, before);
@@ -76,10 +76,14 @@ fn produce<B: Keys>(mut producer: Producer<B>, p: i64, config: Arc<ConfigSnapsho
 }
 
 /// Keys of one channel before and after the barrier.
-fn consume<B: Keys>(consumer: &mut Consumer<B>, channel: usize, config: &ConfigSnapshot) -> [Vec<i64>; 2] {
+fn consume<B: KeyedBatch>(
+    consumer: &mut Consumer<B>,
+    channel: usize,
+    config: &ConfigSnapshot,
+) -> [Vec<i64>; 2] {
     let (mut keys, mut part) = ([Vec::new(), Vec::new()], 0);
     loop {
-        match consumer.receive(channel, PATIENCE).expect("not lost") {
+        match consumer.receive(channel, TIMEOUT).expect("not lost") {
             Element::Batch(batch) => keys[part].extend(batch.keys()),
             Element::Control(Control::Watermark(watermark)) => assert_eq!((part, watermark), (0, ROWS / 4)),
             Element::Control(Control::Barrier(barrier)) => {
@@ -93,7 +97,7 @@ fn consume<B: Keys>(consumer: &mut Consumer<B>, channel: usize, config: &ConfigS
     }
 }
 
-fn hash_partitioned<B: Keys>() {
+fn hash_partitioned<B: KeyedBatch>() {
     let processes: [NetworkEnvironment; 2] = [exchange(), exchange()];
     let addresses = processes.each_ref().map(|process| process.address());
     let document = ConfigDocument { revision: 4, data: "a limit".into() };
@@ -163,7 +167,7 @@ fn oversized_batch_is_split_into_several_frames() {
     producer.emit(batch).expect("emitted");
     let (mut pieces, mut next) = (0, 0);
     while next < rows {
-        let Ok(Element::Batch(piece)) = consumer.receive(0, PATIENCE) else { panic!("a piece is missing") };
+        let Ok(Element::Batch(piece)) = consumer.receive(0, TIMEOUT) else { panic!("a piece is missing") };
         assert!(piece.values.iter().zip(next..).all(|(value, n)| *value == [n; 32]));
         next += piece.values.len() as u64;
         pieces += 1;

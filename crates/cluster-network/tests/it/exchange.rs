@@ -47,7 +47,7 @@ fn a_channel_that_is_not_read_holds_a_bounded_amount_and_does_not_block_its_neig
     let mut sent = 0;
     fill(&mut blocked, &mut sent);
     for n in 0..1000u32 {
-        neighbour.data(&n.to_le_bytes().repeat(1000));
+        neighbour.send_data(&n.to_le_bytes().repeat(1000));
         read.expect(Data, &n.to_le_bytes().repeat(1000));
     }
     neighbour.send(Control, b"barrier");
@@ -55,7 +55,7 @@ fn a_channel_that_is_not_read_holds_a_bounded_amount_and_does_not_block_its_neig
     // The in-flight limit may have grown because the barrier was consumed quickly, but it is still bounded.
     fill(&mut blocked, &mut sent);
     (0..sent).for_each(|n| unread.expect(Data, &[n as u8; 1000]));
-    blocked.data(b"there is room again");
+    blocked.send_data(b"there is room again");
     unread.expect(Data, b"there is room again");
 }
 
@@ -64,7 +64,7 @@ fn a_control_passes_a_channel_whose_credit_is_used_up() {
     let (a, b) = (exchange(), exchange());
     let (mut sender, mut receiver) = pair(&a, &b, channel(1, 0), CAPACITY);
     let size = CAPACITY;
-    sender.data(&vec![1; size]);
+    sender.send_data(&vec![1; size]);
     assert!(!sender.has_room());
     sender.push(Control, b"watermark");
     eventually("both arrive while nothing is consumed", || b.stats().bytes_in as usize >= 16 + size + 16 + 9);
@@ -78,7 +78,7 @@ fn a_batch_larger_than_the_whole_credit_passes() {
     let (mut sender, mut receiver) = pair(&a, &b, channel(1, 0), CAPACITY);
     let large: Vec<u8> = (0..9_000_000u32).map(|n| (n >> 8) as u8).collect();
     for _ in 0..3 {
-        sender.data(&large);
+        sender.send_data(&large);
         sender.push(Control, b"watermark");
         assert!(!sender.has_room());
         receiver.expect(Data, &large);
@@ -96,7 +96,7 @@ fn sender_buffers_up_to_its_capacity_until_the_receiver_opens() {
         sent += 1;
     }
     assert!(sent * 5000 <= CAPACITY + 5000);
-    other.data(b"the connection is there");
+    other.send_data(b"the connection is there");
     other_receiver.expect(Data, b"the connection is there");
     assert!(b.stats().bytes_in < 5000, "nothing was sent for which nobody is there");
     let mut late = receiver(&b, a.address(), channel(1, 0), CAPACITY);
@@ -104,7 +104,7 @@ fn sender_buffers_up_to_its_capacity_until_the_receiver_opens() {
     // Now the receiver opens before the sender.
     let mut early = receiver(&a, b.address(), channel(1, 2), CAPACITY);
     let mut late = sender(&b, a.address(), channel(1, 2), CAPACITY);
-    late.data(b"here I am");
+    late.send_data(b"here I am");
     early.expect(Data, b"here I am");
 }
 
@@ -112,12 +112,12 @@ fn sender_buffers_up_to_its_capacity_until_the_receiver_opens() {
 fn channels_of_different_generations_are_independent() {
     let (a, b) = (exchange(), exchange());
     let mut zombie = sender(&a, b.address(), channel(1, 0), CAPACITY);
-    zombie.data(b"of generation 1");
+    zombie.send_data(b"of generation 1");
     let (mut sender, mut receiver) = pair(&a, &b, channel(2, 0), CAPACITY);
-    sender.data(b"of generation 2");
+    sender.send_data(b"of generation 2");
     receiver.expect(Data, b"of generation 2");
-    zombie.data(b"of generation 1");
-    sender.data(b"of generation 2");
+    zombie.send_data(b"of generation 1");
+    sender.send_data(b"of generation 2");
     receiver.expect(Data, b"of generation 2");
 }
 
@@ -126,13 +126,13 @@ fn dropped_receiver_stops_only_its_own_sender() {
     let (a, b) = (exchange(), exchange());
     let (mut left, receiver) = pair(&a, &b, channel(1, 0), CAPACITY);
     let (mut other, mut other_receiver) = pair(&a, &b, channel(1, 1), CAPACITY);
-    left.data(b"x");
+    left.send_data(b"x");
     drop(receiver);
     eventually("the sender is told", || !left.has_room());
-    other.data(b"y");
+    other.send_data(b"y");
     other_receiver.expect(Data, b"y");
     drop(b);
-    other.lost();
+    other.wait_for_error();
     assert!(!left.has_room(), "nobody waits for what it would send, so it does not fail");
 }
 
@@ -141,13 +141,13 @@ fn frames_of_a_finished_sender_survive_the_exit_of_its_process() {
     let (a, b) = (exchange(), exchange());
     let (mut first, mut receiver) = pair(&a, &b, channel(1, 0), CAPACITY);
     let (mut other, mut other_receiver) = pair(&a, &b, channel(1, 1), CAPACITY);
-    first.data(&[1; 30_000]);
+    first.send_data(&[1; 30_000]);
     receiver.expect(Data, &[1; 30_000]);
     (0..3).for_each(|_| first.push(Data, &[2; 30_000]));
     drop(first);
     (0..3).for_each(|_| receiver.expect(Data, &[2; 30_000]));
     // Frames of one connection are in order: the end of the first channel has arrived with this.
-    other.data(b"later");
+    other.send_data(b"later");
     other_receiver.expect(Data, b"later");
     drop(a);
     other_receiver.try_receive().expect_err("lost");
@@ -160,15 +160,15 @@ fn a_lost_connection_fails_its_channels_and_no_others_and_the_next_generation_ma
     let (mut to_b, mut at_b) = pair(&a, &b, channel(1, 0), CAPACITY);
     let (_from_b, mut at_a) = pair(&b, &a, channel(1, 1), CAPACITY);
     let (mut to_c, mut at_c) = pair(&a, &c, channel(1, 2), CAPACITY);
-    to_b.data(b"x");
+    to_b.send_data(b"x");
     at_b.expect(Data, b"x");
     let address = b.address().to_owned();
     let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).expect("a port");
     drop(b);
-    for error in [at_a.try_receive().expect_err("lost"), to_b.lost()] {
+    for error in [at_a.try_receive().expect_err("lost"), to_b.wait_for_error()] {
         assert!(error.is_recoverable() && error.to_string().contains(&address), "{error}");
     }
-    to_c.data(b"y");
+    to_c.send_data(b"y");
     at_c.expect(Data, b"y");
     eventually("the link is gone", || a.stats().connections == 1);
     let mut started = None;
@@ -180,7 +180,7 @@ fn a_lost_connection_fails_its_channels_and_no_others_and_the_next_generation_ma
     });
     let b = started.expect("it has begun");
     let (mut to_b, mut at_b) = pair(&a, &b, channel(2, 0), CAPACITY);
-    to_b.data(b"z");
+    to_b.send_data(b"z");
     at_b.expect(Data, b"z");
 }
 

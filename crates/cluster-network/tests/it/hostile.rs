@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use streamkeeper_cluster_network::NetworkEnvironment;
 use streamkeeper_dataflow::network::FrameKind::Data;
 
-use crate::support::{PATIENCE, Receiver, channel, eventually, exchange, pair, receiver};
+use crate::support::{Receiver, TIMEOUT, channel, eventually, exchange, pair, receiver};
 
 /// An address that is smaller than any of loopback, so that its process connects.
 const PEER: &str = "0.0.0.0:1";
@@ -37,7 +37,7 @@ fn header(kind: u8, handle: u64, length: u32) -> Vec<u8> {
 
 fn connect(to: &NetworkEnvironment) -> TcpStream {
     let mut stream = TcpStream::connect(to.address()).expect("connected");
-    stream.set_read_timeout(Some(PATIENCE)).expect("set");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("set");
     stream.write_all(&hello(PEER, to.address())).expect("written");
     let mut answer = vec![0; hello(to.address(), PEER).len()];
     stream.read_exact(&mut answer).expect("answered");
@@ -46,7 +46,7 @@ fn connect(to: &NetworkEnvironment) -> TcpStream {
 }
 
 /// A receiver of a hostile sender, the sender's connection, and the receiver's handle.
-fn victim(of: &NetworkEnvironment, generation: u64) -> (Receiver, TcpStream, u64) {
+fn receiver_with_raw_peer(of: &NetworkEnvironment, generation: u64) -> (Receiver, TcpStream, u64) {
     let receiver = receiver(of, PEER, channel(generation, 0), CAPACITY);
     let mut stream = connect(of);
     let mut open = [0; 60];
@@ -71,7 +71,7 @@ fn protocol_violation_closes_the_connection_with_a_reason() {
         (|handle| header(1, handle, 200 << 20), "closed"),
     ];
     for (n, (attack, reason)) in attacks.into_iter().enumerate() {
-        let (mut receiver, mut stream, handle) = victim(&a, n as u64);
+        let (mut receiver, mut stream, handle) = receiver_with_raw_peer(&a, n as u64);
         // It may be closed before all is written.
         let _ = stream.write_all(&attack(handle));
         stream.shutdown(std::net::Shutdown::Write).unwrap_or_default();
@@ -89,7 +89,7 @@ fn protocol_violation_closes_the_connection_with_a_reason() {
 #[test]
 fn frame_for_a_closed_receiver_is_dropped_and_counted() {
     let a = exchange();
-    let (old, mut stream, handle) = victim(&a, 1);
+    let (old, mut stream, handle) = receiver_with_raw_peer(&a, 1);
     drop(old);
     let mut new = receiver(&a, PEER, channel(2, 0), CAPACITY);
     let mut frames = [0; 16 + 60];
@@ -118,7 +118,7 @@ fn misaddressed_or_malformed_handshake_is_rejected() {
     ];
     for hello in hellos {
         let mut stream = TcpStream::connect(a.address()).expect("connected");
-        stream.set_read_timeout(Some(PATIENCE)).expect("set");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("set");
         stream.write_all(&hello).expect("written");
         let mut answer = Vec::new();
         // Closing with unread data resets the connection.
@@ -131,7 +131,7 @@ fn misaddressed_or_malformed_handshake_is_rejected() {
 #[test]
 fn reconnecting_peer_replaces_its_old_connection() {
     let a = exchange();
-    let (mut old, _stream, _) = victim(&a, 1);
+    let (mut old, _stream, _) = receiver_with_raw_peer(&a, 1);
     let _new = connect(&a);
     let error = old.try_receive().expect_err("lost").to_string();
     assert!(error.contains("reconnected"), "{error}");
@@ -155,7 +155,7 @@ fn peer_that_stops_sending_heartbeats_is_reported_before_its_channels_fail() {
     assert_eq!(reported.try_recv(), Ok([peer].into()));
 }
 
-fn nonsense() -> impl Strategy<Value = Vec<u8>> {
+fn arbitrary_frames() -> impl Strategy<Value = Vec<u8>> {
     let payload = || prop::collection::vec(any::<u8>(), 0..80);
     let any_frame =
         (0u8..8, 0u64..4, payload()).prop_map(|(kind, handle, bytes)| frame(kind, handle, &bytes));
@@ -171,23 +171,23 @@ fn garbage_input_does_not_affect_other_connections() {
     let (a, b) = (exchange(), exchange());
     let (mut to_b, mut at_b) = pair(&a, &b, channel(1, 0), CAPACITY);
     let (mut to_a, mut at_a) = pair(&b, &a, channel(1, 1), CAPACITY);
-    to_b.data(b"connected");
+    to_b.send_data(b"connected");
     at_b.expect(Data, b"connected");
     let mut runner = proptest::test_runner::TestRunner::new(ProptestConfig::with_cases(200));
     let generation = std::cell::Cell::new(10);
     runner
-        .run(&nonsense(), |bytes| {
+        .run(&arbitrary_frames(), |bytes| {
             generation.set(generation.get() + 1);
-            let (_receiver, mut stream, _) = victim(&a, generation.get());
+            let (_receiver, mut stream, _) = receiver_with_raw_peer(&a, generation.get());
             let _ = stream.write_all(&bytes);
             drop(stream);
             eventually("only the other process is connected", || a.stats().connections == 1);
             Ok(())
         })
         .expect("no harm");
-    to_b.data(b"still here");
+    to_b.send_data(b"still here");
     at_b.expect(Data, b"still here");
-    to_a.data(b"still here");
+    to_a.send_data(b"still here");
     at_a.expect(Data, b"still here");
     assert_eq!(b.stats().connections, 1);
 }

@@ -11,7 +11,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use tokio::runtime::Runtime;
 
 /// The timeout for expected events.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
     tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime")
@@ -19,7 +19,7 @@ pub(crate) static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
 
 pub(crate) fn settings(port: u16, tls: Option<TlsSettings>) -> NetworkSettings {
     let host = "127.0.0.1".to_owned();
-    NetworkSettings { bind_host: host.clone(), port, host, connect_timeout: PATIENCE, tls }
+    NetworkSettings { bind_host: host.clone(), port, host, connect_timeout: TIMEOUT, tls }
 }
 
 pub(crate) fn exchange() -> NetworkEnvironment {
@@ -77,7 +77,7 @@ impl Sender {
 
     /// Sends as soon as there is room.
     pub(crate) fn send(&mut self, kind: FrameKind, bytes: &[u8]) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !self.try_send(kind, bytes).expect("not lost") {
             assert!(Instant::now() < deadline, "no room in time");
             self.signal.wait(Some(deadline));
@@ -89,7 +89,7 @@ impl Sender {
         self.frames.send(kind, parts(bytes)).expect("not lost");
     }
 
-    pub(crate) fn data(&mut self, bytes: &[u8]) {
+    pub(crate) fn send_data(&mut self, bytes: &[u8]) {
         self.send(FrameKind::Data, bytes);
     }
 
@@ -98,8 +98,8 @@ impl Sender {
     }
 
     /// The error when the connection is lost.
-    pub(crate) fn lost(&mut self) -> OperatorError {
-        let deadline = Instant::now() + PATIENCE;
+    pub(crate) fn wait_for_error(&mut self) -> OperatorError {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             match self.try_send(FrameKind::Control, b"?") {
                 Err(error) => return error,
@@ -116,7 +116,7 @@ impl Receiver {
     }
 
     pub(crate) fn try_receive(&mut self) -> OperatorResult<(FrameKind, Buffer)> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             if let Some(frame) = self.frames.receive()? {
                 return Ok(frame);
@@ -139,7 +139,7 @@ impl Receiver {
 
 /// Waits until `holds`.
 pub(crate) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !holds() {
         assert!(Instant::now() < deadline, "in time: {what}");
         std::thread::yield_now();

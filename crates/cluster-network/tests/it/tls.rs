@@ -7,21 +7,21 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair}
 use streamkeeper_cluster_network::{NetworkEnvironment, TlsSettings};
 use streamkeeper_dataflow::network::FrameKind::Data;
 
-use crate::support::{PATIENCE, RUNTIME, channel, pair, receiver, settings};
+use crate::support::{RUNTIME, TIMEOUT, channel, pair, receiver, settings};
 
-pub(crate) type Authority = CertifiedIssuer<'static, KeyPair>;
+pub(crate) type CertificateAuthority = CertifiedIssuer<'static, KeyPair>;
 
-pub(crate) fn authority() -> Authority {
+pub(crate) fn new_ca() -> CertificateAuthority {
     let mut params = CertificateParams::new(Vec::new()).expect("parameters");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     CertifiedIssuer::self_signed(params, KeyPair::generate().expect("a key")).expect("a certificate")
 }
 
-pub(crate) fn files(
+pub(crate) fn write_tls_files(
     directory: &Path,
     name: &str,
-    issuer: &Authority,
-    trusted: &Authority,
+    issuer: &CertificateAuthority,
+    trusted: &CertificateAuthority,
     host: &str,
 ) -> TlsSettings {
     let key = KeyPair::generate().expect("a key");
@@ -50,16 +50,16 @@ fn start(host: &str, connect_timeout: Duration, tls: Option<TlsSettings>) -> Net
 #[test]
 fn frames_are_delivered_over_tls() {
     let directory = tempfile::tempdir().expect("a directory");
-    let ours = authority();
+    let ours = new_ca();
     let [a, b] = ["127.0.0.1", "localhost"]
-        .map(|host| start(host, PATIENCE, Some(files(directory.path(), host, &ours, &ours, host))));
+        .map(|host| start(host, TIMEOUT, Some(write_tls_files(directory.path(), host, &ours, &ours, host))));
     let (mut to_b, mut at_b) = pair(&a, &b, channel(1, 0), 1 << 16);
     let (mut to_a, mut at_a) = pair(&b, &a, channel(1, 1), 1 << 16);
     let large: Vec<u8> = (0..1_000_000u32).map(|n| (n >> 4) as u8).collect();
     for _ in 0..5 {
-        to_b.data(&large);
+        to_b.send_data(&large);
         at_b.expect(Data, &large);
-        to_a.data(b"small");
+        to_a.send_data(b"small");
         at_a.expect(Data, b"small");
     }
 }
@@ -76,19 +76,21 @@ fn x509_version_1_certificates_are_accepted() {
             file(format!("{name}.key")),
             file("authority.pem".into()),
         );
-        start(host, PATIENCE, Some(tls))
+        start(host, TIMEOUT, Some(tls))
     });
     let (mut to_b, mut at_b) = pair(&a, &b, channel(1, 0), 1 << 16);
-    to_b.data(b"small");
+    to_b.send_data(b"small");
     at_b.expect(Data, b"small");
 }
 
 #[test]
 fn peer_without_a_trusted_certificate_is_rejected_in_both_directions() {
     let directory = tempfile::tempdir().expect("a directory");
-    let (ours, theirs) = (authority(), authority());
+    let (ours, theirs) = (new_ca(), new_ca());
     for (own, other) in [("127.0.0.1", "localhost"), ("localhost", "127.0.0.1")] {
-        let tls = |name, issuer, trusted, host| Some(files(directory.path(), name, issuer, trusted, host));
+        let tls = |name, issuer, trusted, host| {
+            Some(write_tls_files(directory.path(), name, issuer, trusted, host))
+        };
         let mut strangers = vec![
             ("without TLS", None),
             ("of another authority", tls("c", &theirs, &ours, other)),
@@ -114,8 +116,8 @@ fn peer_without_a_trusted_certificate_is_rejected_in_both_directions() {
 #[test]
 fn invalid_tls_files_are_named_in_the_error() {
     let directory = tempfile::tempdir().expect("a directory");
-    let ours = authority();
-    drop(files(directory.path(), "a", &ours, &ours, "127.0.0.1"));
+    let ours = new_ca();
+    drop(write_tls_files(directory.path(), "a", &ours, &ours, "127.0.0.1"));
     std::fs::write(directory.path().join("empty.pem"), "").expect("written");
     for (certificates, key, authorities, wrong) in [
         ("empty", "a.key", "a.authority", "empty.pem"),

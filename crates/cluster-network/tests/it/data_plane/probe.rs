@@ -180,7 +180,7 @@ struct Keys {
 }
 
 impl Keys {
-    fn of(&self, id: u64) -> u64 {
+    fn key_hash(&self, id: u64) -> u64 {
         mix(id % self.keys + ((self.vertex as u64) << 32))
     }
 }
@@ -188,7 +188,7 @@ impl Keys {
 impl KeySelector<Rows> for Keys {
     fn hash(&self, batch: &Rows, hashes: &mut Vec<u64>) -> OperatorResult<()> {
         hashes.clear();
-        hashes.extend(batch.values.iter().map(|(id, ..)| self.of(*id)));
+        hashes.extend(batch.values.iter().map(|(id, ..)| self.key_hash(*id)));
         Ok(())
     }
 }
@@ -274,7 +274,7 @@ impl Operator<Rows, Rows> for Probe {
             if distribution == Some(Distribution::Broadcast) && !is_mine {
                 continue;
             }
-            let group = keys.as_ref().map(|keys| key_group(keys.of(id), KEY_GROUPS));
+            let group = keys.as_ref().map(|keys| key_group(keys.key_hash(id), KEY_GROUPS));
             ensure(group.is_none_or(|group| context.key_groups.contains(&group)), "a key is misrouted")?;
             let digests = self.digests.entry(group.unwrap_or(0)).or_default();
             digests[input] = digests[input].wrapping_add(id);

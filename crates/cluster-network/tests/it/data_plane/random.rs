@@ -15,8 +15,8 @@ impl Random {
         (mix(self.0) % end as u64) as usize
     }
 
-    pub(crate) fn between(&mut self, least: usize, most: usize) -> usize {
-        least + self.below(most - least + 1)
+    pub(crate) fn between(&mut self, min: usize, max: usize) -> usize {
+        min + self.below(max - min + 1)
     }
 
     pub(crate) fn one_in(&mut self, times: usize) -> bool {

@@ -67,7 +67,7 @@ pub(crate) struct World {
     takeover_round: Option<usize>,
     /// The response to a rescale's checkpoint.
     rescale: Option<mpsc::Receiver<Result<CheckpointId, String>>>,
-    checked: BTreeSet<CheckpointId>,
+    verified_checkpoints: BTreeSet<CheckpointId>,
     /// The job has finished or was cancelled, and its tasks are to exit.
     is_ending: bool,
     summary: Summary,
@@ -89,7 +89,7 @@ impl World {
             round: 0,
             takeover_round: None,
             rescale: None,
-            checked: BTreeSet::new(),
+            verified_checkpoints: BTreeSet::new(),
             is_ending: false,
             summary: Summary::default(),
         }
@@ -108,31 +108,31 @@ impl World {
                 (progress, progress_round, slept_ms) = (now_progress, self.round, 0);
             }
             if was_busy && self.round - progress_round > MAX_ROUNDS_WITHOUT_PROGRESS {
-                return Err(self.hang("spins"));
+                return Err(self.describe_hang("spins"));
             } else if was_busy {
-                self.pass_step_time();
+                self.advance_by_step_time();
             } else if self.is_ending && self.tasks.is_empty() {
                 self.summary.aborts = self.cluster.control.get().aborted.len() as u64;
                 return Ok(self.summary);
             } else {
-                let ms = self.time_to_next_deadline().ok_or_else(|| self.hang("hangs"))?;
+                let ms = self.time_to_next_deadline().ok_or_else(|| self.describe_hang("hangs"))?;
                 slept_ms += ms;
                 let is_slow = !self.scenario.costs.is_empty();
                 let max_sleep_ms =
                     if is_slow { MAX_SLOW_SLEEP_MS } else { MAX_SLEEP * self.scenario.time_unit_ms };
                 if slept_ms > max_sleep_ms {
-                    return Err(self.hang("hangs"));
+                    return Err(self.describe_hang("hangs"));
                 }
-                self.pass(ms);
+                self.advance_clock(ms);
             }
         }
     }
 
     /// Describes a hang. It runs on for a while, since the stall detector may name the wait cycle.
-    fn hang(&mut self, how: &str) -> String {
+    fn describe_hang(&mut self, how: &str) -> String {
         let hang = format!("the job {how} in round {} with {} tasks left", self.round, self.tasks.len());
         for _ in 0..45 {
-            self.pass(1_000);
+            self.advance_clock(1_000);
             if let Err(cycle) = (0..20).try_for_each(|_| self.step_round().map(drop)) {
                 return format!("{hang}; {cycle}");
             }
@@ -146,7 +146,7 @@ impl World {
         Ok(self.step_control_plane()? | self.step_actors()?)
     }
 
-    fn pass(&mut self, ms: i64) {
+    fn advance_clock(&mut self, ms: i64) {
         let now_ms = self.clock.now_ms() + ms;
         self.clock.set(now_ms);
         self.busy_until_ms.retain(|_, until_ms| *until_ms > now_ms);
@@ -154,11 +154,11 @@ impl World {
     }
 
     /// Now and then the machine pauses for long enough that channels are debloated to one batch.
-    fn pass_step_time(&mut self) {
+    fn advance_by_step_time(&mut self) {
         if self.round < TIMED_ROUNDS {
             let pauses = self.scenario.costs.is_empty() && self.random.one_in(200);
             let ms = if pauses { 300 } else { self.random.below(2) as i64 };
-            self.pass(ms);
+            self.advance_clock(ms);
         }
     }
 
@@ -266,12 +266,12 @@ impl World {
         let completed = std::mem::take(&mut control.completed);
         drop(control);
         for checkpoint in completed {
-            if self.checked.insert(checkpoint) {
+            if self.verified_checkpoints.insert(checkpoint) {
                 self.check_checkpoint(checkpoint)?;
             }
         }
         if is_finished {
-            let last = self.checked.last().ok_or("the job finishes without a checkpoint")?;
+            let last = self.verified_checkpoints.last().ok_or("the job finishes without a checkpoint")?;
             self.ledger.check_cut(&self.scenario, *last)?;
             self.ledger.check_end(&self.scenario, *last)?;
             self.end(&Order::Exit);
