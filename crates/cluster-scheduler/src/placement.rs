@@ -42,24 +42,26 @@ pub struct PlacementCandidate {
 /// Places `current.len()` slots; `current` says where they are now. `None`: there are not enough.
 pub fn place(current: &[Option<WorkerId>], candidates: &[PlacementCandidate]) -> Option<Vec<WorkerId>> {
     let mut hosts: Vec<Host<'_>> = candidates.iter().map(Host::new).collect();
-    hosts.sort_by(|a, b| a.of.worker.cmp(&b.of.worker));
+    hosts.sort_by(|a, b| a.candidate.worker.cmp(&b.candidate.worker));
     let mut placed: Vec<Option<usize>> = vec![None; current.len()];
     for (slot, worker) in current.iter().enumerate() {
-        let host = worker.as_ref().and_then(|w| hosts.binary_search_by(|host| host.of.worker.cmp(w)).ok());
+        let host =
+            worker.as_ref().and_then(|w| hosts.binary_search_by(|host| host.candidate.worker.cmp(w)).ok());
         if let Some(host) = host.filter(|host| hosts[*host].has_room()) {
-            hosts[host].mine += 1;
+            hosts[host].job_slots += 1;
             placed[slot] = Some(host);
         }
     }
+
     for slot in placed.iter_mut().filter(|slot| slot.is_none()) {
         let best = (0..hosts.len()).filter(|host| hosts[*host].has_room()).min_by(|a, b| {
             let (a, b) = (&hosts[*a], &hosts[*b]);
-            a.mine.cmp(&b.mine).then_with(|| a.load().cmp(&b.load()))
+            a.job_slots.cmp(&b.job_slots).then_with(|| a.load().cmp(&b.load()))
         })?;
-        hosts[best].mine += 1;
+        hosts[best].job_slots += 1;
         *slot = Some(best);
     }
-    placed.into_iter().map(|host| Some(hosts[host?].of.worker.clone())).collect()
+    placed.into_iter().map(|host| Some(hosts[host?].candidate.worker.clone())).collect()
 }
 
 /// Evens out slot usage with few moves, and returns the new placements of the jobs that move. First each job
@@ -87,7 +89,8 @@ pub fn rebalance<J: Ord + Copy>(
             balance.jobs.push(counts);
         }
     }
-    balance.settle();
+
+    balance.even_out();
     let moved = movable.into_iter().zip(balance.jobs).map(|((job, placed), counts)| {
         let better = with_counts(placed, &ids, counts);
         (job, better, placed)
@@ -105,6 +108,7 @@ fn with_counts(placed: &[WorkerId], ids: &[&WorkerId], mut counts: Vec<usize>) -
             *slot = Some(worker.clone());
         }
     }
+
     let left = counts.into_iter().zip(ids).flat_map(|(count, id)| std::iter::repeat_n(*id, count));
     let mut left = left.cloned();
     better
@@ -123,58 +127,58 @@ struct SlotBalance {
 }
 
 impl SlotBalance {
-    fn settle(&mut self) {
+    fn even_out(&mut self) {
         // One move may free the slot that another job needs.
         while self.even_out_jobs() | self.even_out_hosts() {}
     }
 
     fn even_out_jobs(&mut self) -> bool {
-        let mut any = false;
+        let mut has_moved = false;
         for job in 0..self.jobs.len() {
-            while let Some((from, to)) = self.uneven(job) {
-                self.shift(job, from, to);
-                any = true;
+            while let Some((from, to)) = self.find_job_imbalance(job) {
+                self.move_slot(job, from, to);
+                has_moved = true;
             }
         }
-        any
+        has_moved
     }
 
     /// The hosts with most and with fewest slots of a job, if these differ by more than one.
-    fn uneven(&self, job: usize) -> Option<(usize, usize)> {
+    fn find_job_imbalance(&self, job: usize) -> Option<(usize, usize)> {
         let counts = &self.jobs[job];
         let most = (0..counts.len()).max_by_key(|host| (counts[*host], self.load(*host), *host))?;
-        let room = (0..counts.len()).filter(|host| self.has_room(*host));
-        let fewest = room.min_by_key(|host| (counts[*host], self.load(*host), *host))?;
+        let hosts_with_room = (0..counts.len()).filter(|host| self.has_room(*host));
+        let fewest = hosts_with_room.min_by_key(|host| (counts[*host], self.load(*host), *host))?;
         (counts[most] > counts[fewest] + 1).then_some((most, fewest))
     }
 
     fn even_out_hosts(&mut self) -> bool {
-        let mut any = false;
-        while let Some((job, from, to)) = self.unlevel() {
-            self.shift(job, from, to);
-            any = true;
+        let mut has_moved = false;
+        while let Some((job, from, to)) = self.find_host_leveling_move() {
+            self.move_slot(job, from, to);
+            has_moved = true;
         }
-        any
+        has_moved
     }
 
     /// Finds a job that can move a slot to the emptiest host, and leave that host less utilized than the
     /// source was.
-    fn unlevel(&self) -> Option<(usize, usize, usize)> {
-        let room = (0..self.slots.len()).filter(|host| self.has_room(*host));
-        let to = room.min_by_key(|host| (load(self.used[*host] + 1, self.slots[*host]), *host))?;
+    fn find_host_leveling_move(&self) -> Option<(usize, usize, usize)> {
+        let hosts_with_room = (0..self.slots.len()).filter(|host| self.has_room(*host));
+        let to = hosts_with_room.min_by_key(|host| (load(self.used[*host] + 1, self.slots[*host]), *host))?;
         let fuller =
             |from: &usize| self.used[*from] * self.slots[to] > (self.used[to] + 1) * self.slots[*from];
         let mut full: Vec<usize> = (0..self.slots.len()).filter(fuller).collect();
         full.sort_by_key(|host| Reverse(self.load(*host)));
         full.into_iter().find_map(|from| {
-            let gives = |job: &usize| self.jobs[*job][from] > self.jobs[*job][to];
+            let can_donate = |job: &usize| self.jobs[*job][from] > self.jobs[*job][to];
             // Prefer small jobs, because a move pauses the whole job.
             let size = |job: &usize| self.jobs[*job].iter().sum::<usize>();
-            Some(((0..self.jobs.len()).filter(gives).min_by_key(size)?, from, to))
+            Some(((0..self.jobs.len()).filter(can_donate).min_by_key(size)?, from, to))
         })
     }
 
-    fn shift(&mut self, job: usize, from: usize, to: usize) {
+    fn move_slot(&mut self, job: usize, from: usize, to: usize) {
         self.jobs[job][from] -= 1;
         self.jobs[job][to] += 1;
         self.used[from] -= 1;
@@ -199,20 +203,22 @@ fn load(used: usize, slots: usize) -> usize {
 /// will own; `None`: any other TaskManager will do. None of the `hosts` TaskManagers gets more than its even
 /// share.
 pub fn rescaled(current: &[WorkerId], new: usize, max_parallelism: u16, hosts: usize) -> Vec<Option<usize>> {
-    let most = new.div_ceil(hosts.max(1));
-    let mut given: BTreeMap<&WorkerId, usize> = BTreeMap::new();
+    let max_per_host = new.div_ceil(hosts.max(1));
+    let mut assigned: BTreeMap<&WorkerId, usize> = BTreeMap::new();
     let mut best = Vec::with_capacity(new);
     for slot in 0..new {
-        let wanted = range_of(slot, new, max_parallelism);
-        let common = |old: usize| {
-            let has = range_of(old, current.len(), max_parallelism);
-            has.end.min(wanted.end).saturating_sub(has.start.max(wanted.start))
+        let new_range = range_of(slot, new, max_parallelism);
+        let overlap = |old: usize| {
+            let old_range = range_of(old, current.len(), max_parallelism);
+            old_range.end.min(new_range.end).saturating_sub(old_range.start.max(new_range.start))
         };
-        let room = |old: &usize| common(*old) > 0 && given.get(&current[*old]).is_none_or(|n| *n < most);
-        let used = |old: usize| given.get(&current[old]).copied().unwrap_or(0);
-        let found = (0..current.len()).filter(room).min_by_key(|old| (Reverse(common(*old)), used(*old)));
+        let is_eligible =
+            |old: &usize| overlap(*old) > 0 && assigned.get(&current[*old]).is_none_or(|n| *n < max_per_host);
+        let used = |old: usize| assigned.get(&current[old]).copied().unwrap_or(0);
+        let found =
+            (0..current.len()).filter(is_eligible).min_by_key(|old| (Reverse(overlap(*old)), used(*old)));
         if let Some(old) = found {
-            *given.entry(&current[old]).or_default() += 1;
+            *assigned.entry(&current[old]).or_default() += 1;
         }
         best.push(found);
     }
@@ -220,22 +226,22 @@ pub fn rescaled(current: &[WorkerId], new: usize, max_parallelism: u16, hosts: u
 }
 
 struct Host<'a> {
-    of: &'a PlacementCandidate,
+    candidate: &'a PlacementCandidate,
     /// Slots of this job.
-    mine: usize,
+    job_slots: usize,
 }
 
 impl<'a> Host<'a> {
-    fn new(of: &'a PlacementCandidate) -> Self {
-        Self { of, mine: 0 }
+    fn new(candidate: &'a PlacementCandidate) -> Self {
+        Self { candidate, job_slots: 0 }
     }
 
     fn has_room(&self) -> bool {
-        self.of.used + self.mine < self.of.slots
+        self.candidate.used + self.job_slots < self.candidate.slots
     }
 
     fn load(&self) -> usize {
-        load(self.of.used + self.mine, self.of.slots) + self.of.pressure
+        load(self.candidate.used + self.job_slots, self.candidate.slots) + self.candidate.pressure
     }
 }
 
@@ -338,9 +344,9 @@ mod tests {
     proptest! {
         #[test]
         fn placements_are_full_sticky_even_and_do_not_depend_on_order((current, candidates) in cluster()) {
-            let room: usize = candidates.iter().map(|c| c.slots - c.used).sum();
+            let free_slots: usize = candidates.iter().map(|c| c.slots - c.used).sum();
             let placed = place(&current, &candidates);
-            prop_assert_eq!(placed.is_some(), room >= current.len());
+            prop_assert_eq!(placed.is_some(), free_slots >= current.len());
             let reversed: Vec<_> = candidates.iter().rev().cloned().collect();
             prop_assert_eq!(&placed, &place(&current, &reversed));
             let Some(placed) = placed else { return Ok(()) };
@@ -396,8 +402,8 @@ mod tests {
             }
             if parallelisms.iter().all(|parallelism| *parallelism == 1) {
                 for (full, slots) in &hosts {
-                    for (empty, room) in &hosts {
-                        let gains = used(&after, full) * room > (used(&after, empty) + 1) * slots;
+                    for (empty, free_slots) in &hosts {
+                        let gains = used(&after, full) * free_slots > (used(&after, empty) + 1) * slots;
                         prop_assert!(!gains, "{full} is fuller than {empty}");
                     }
                 }

@@ -90,26 +90,26 @@ pub fn restore_ms(load: SlotLoad) -> f64 {
 pub fn plan(
     hosts: Vec<BalanceHost<'_>>,
     jobs: Vec<BalanceJob>,
-    allows: &dyn Fn(usize, usize) -> bool,
+    allows_placement: &dyn Fn(usize, usize) -> bool,
     limit: usize,
 ) -> Vec<Transfer> {
     let used: f64 = hosts.iter().map(|host| host.used_cores).sum();
     let mean = used / hosts.iter().map(|host| host.cores).sum::<f64>();
-    let mut round = Round::new(hosts, jobs, allows);
-    let mut open: Vec<usize> = (0..round.hosts.len()).collect();
+    let mut round = Round::new(hosts, jobs, allows_placement);
+    let mut candidates: Vec<usize> = (0..round.hosts.len()).collect();
     let mut transfers = Vec::new();
     while transfers.len() < limit {
         let deviation = |host: &usize| (round.hosts[*host].utilization() - mean).abs();
-        let worst = open.iter().copied().max_by(|a, b| deviation(a).total_cmp(&deviation(b)));
+        let worst = candidates.iter().copied().max_by(|a, b| deviation(a).total_cmp(&deviation(b)));
         let band = if transfers.is_empty() { TOLERANCE } else { TARGET_DEVIATION };
         let Some(worst) = worst.filter(|host| deviation(host) > band * mean) else { break };
         // A swap pauses two jobs, so it is the last resort.
-        match round.best(worst, false).or_else(|| round.best(worst, true)) {
+        match round.best_transfer(worst, false).or_else(|| round.best_transfer(worst, true)) {
             Some(transfer) => {
                 round.apply(&transfer);
                 transfers.push(transfer);
             }
-            None => open.retain(|host| *host != worst),
+            None => candidates.retain(|host| *host != worst),
         }
     }
     transfers
@@ -119,7 +119,7 @@ pub fn plan(
 struct Round<'a> {
     hosts: Vec<BalanceHost<'a>>,
     jobs: Vec<BalanceJob>,
-    allows: &'a dyn Fn(usize, usize) -> bool,
+    allows_placement: &'a dyn Fn(usize, usize) -> bool,
     /// By host, the slots that have not moved in this round.
     movable: Vec<Vec<SlotIndex>>,
     /// By host, whether it takes part in a swap. It has one slot too many until both jobs have moved.
@@ -132,7 +132,7 @@ impl<'a> Round<'a> {
     fn new(
         hosts: Vec<BalanceHost<'a>>,
         jobs: Vec<BalanceJob>,
-        allows: &'a dyn Fn(usize, usize) -> bool,
+        allows_placement: &'a dyn Fn(usize, usize) -> bool,
     ) -> Self {
         let mut movable = vec![Vec::new(); hosts.len()];
         for (index, job) in jobs.iter().enumerate() {
@@ -141,7 +141,7 @@ impl<'a> Round<'a> {
             }
         }
         let (is_swapping, is_moving) = (vec![false; hosts.len()], vec![false; jobs.len()]);
-        Self { hosts, jobs, allows, movable, is_swapping, is_moving }
+        Self { hosts, jobs, allows_placement, movable, is_swapping, is_moving }
     }
 
     fn load(&self, (job, slot): SlotIndex) -> SlotLoad {
@@ -149,7 +149,7 @@ impl<'a> Round<'a> {
     }
 
     /// The move, or the swap, between `host` and any other host that has the highest net gain.
-    fn best(&self, host: usize, swaps: bool) -> Option<Transfer> {
+    fn best_transfer(&self, host: usize, swaps: bool) -> Option<Transfer> {
         let mut best: Option<Transfer> = None;
         let mut consider = |transfer: Option<Transfer>| {
             let net = |transfer: &Transfer| transfer.gain_ms - transfer.cost_ms;
@@ -160,6 +160,7 @@ impl<'a> Round<'a> {
                 best = Some(transfer);
             }
         };
+
         for other in (0..self.hosts.len()).filter(|other| *other != host) {
             let is_busier = self.hosts[host].utilization() > self.hosts[other].utilization();
             let (from, to) = if is_busier { (host, other) } else { (other, host) };
@@ -186,6 +187,7 @@ impl<'a> Round<'a> {
         if gain * source.cores < MIN_GAIN_CORES.max(MIN_GAIN_FRACTION * source.used_cores) {
             return None;
         }
+
         let cost = |slot: SlotIndex, is_paused: bool| {
             let pause = if is_paused || self.is_moving[slot.0] { 0.0 } else { self.jobs[slot.0].pause_ms };
             pause + restore_ms(self.load(slot))
@@ -204,18 +206,20 @@ impl<'a> Round<'a> {
             let keeps_zone = slots.len() == 1 || self.hosts[from].zone == self.hosts[to].zone;
             (is_within_job || keeps_zone && count(from) > count(to))
                 && self.load(slot).state_bytes <= self.hosts[to].free_bytes
-                && (self.allows)(slot.0, to)
+                && (self.allows_placement)(slot.0, to)
         };
-        let is_alike = |swap: SlotIndex| self.jobs[swap.0].takes_slots == self.jobs[slot.0].takes_slots;
-        may_move(slot, from, to) && swap.is_none_or(|swap| is_alike(swap) && may_move(swap, to, from))
+        let has_same_slot_use =
+            |swap: SlotIndex| self.jobs[swap.0].takes_slots == self.jobs[slot.0].takes_slots;
+        may_move(slot, from, to)
+            && swap.is_none_or(|swap| has_same_slot_use(swap) && may_move(swap, to, from))
     }
 
     fn apply(&mut self, transfer: &Transfer) {
         let Transfer { slot, swap, from, to, .. } = *transfer;
-        self.shift(slot, from, to);
+        self.move_slot(slot, from, to);
         match swap {
             Some(swap) => {
-                self.shift(swap, to, from);
+                self.move_slot(swap, to, from);
                 (self.is_swapping[from], self.is_swapping[to]) = (true, true);
             }
             // The slot that it leaves is not free before the job has moved.
@@ -223,7 +227,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    fn shift(&mut self, slot: SlotIndex, from: usize, to: usize) {
+    fn move_slot(&mut self, slot: SlotIndex, from: usize, to: usize) {
         let load = self.load(slot);
         self.hosts[from].used_cores -= load.cores;
         self.hosts[to].used_cores += load.cores;
@@ -241,7 +245,7 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     /// Balances jobs, given as the host and cores of each slot, on two hosts. Returns the slots that move.
-    fn moved(
+    fn moved_slots(
         jobs: &[&[(usize, f64)]],
         state_bytes: u64,
         change: impl Fn(&mut BalanceHost<'_>),
@@ -266,28 +270,40 @@ mod tests {
 
     #[test]
     fn busy_jobs_separate_by_a_move_or_by_a_swap() {
-        assert_eq!(moved(TWO_BUSY, 0, |_| ()), [((0, 0), None)]);
-        assert_eq!(moved(TWO_BUSY, 0, |host| host.free_slots = 0), [((0, 0), Some((2, 0)))]);
+        assert_eq!(moved_slots(TWO_BUSY, 0, |_| ()), [((0, 0), None)]);
+        assert_eq!(moved_slots(TWO_BUSY, 0, |host| host.free_slots = 0), [((0, 0), Some((2, 0)))]);
         let skewed: &[&[_]] = &[&[(0, 1.0), (1, 0.0), (0, 1.0), (1, 0.0)]];
-        assert_eq!(moved(skewed, 0, |_| ()), [((0, 0), Some((0, 1)))], "the job stays evenly spread");
+        assert_eq!(moved_slots(skewed, 0, |_| ()), [((0, 0), Some((0, 1)))], "the job stays evenly spread");
     }
 
     #[test]
     fn nothing_moves_unless_the_gain_exceeds_the_cost() {
-        assert_eq!(moved(&[&[(0, 3.0)]], 0, |_| ()), [], "the peak would only move");
-        assert_eq!(moved(&[&[(0, 0.01)], &[(0, 0.01)]], 0, |_| ()), [], "noise");
-        assert_eq!(moved(&[&[(0, 3.0)], &[(0, 0.25)], &[(1, 2.75)]], 0, |_| ()), [], "within the tolerance");
-        assert_eq!(moved(TWO_BUSY, GIB, |_| ()).len(), 1);
-        assert_eq!(moved(TWO_BUSY, 10 * GIB, |_| ()), [], "restoring takes too long");
-        assert_eq!(moved(TWO_BUSY, GIB, |host| host.free_bytes = GIB / 2), [], "the state does not fit");
-        assert_eq!(moved(TWO_BUSY, 0, |host| host.cores = 1.0), [], "the target is small");
+        assert_eq!(moved_slots(&[&[(0, 3.0)]], 0, |_| ()), [], "the peak would only move");
+        assert_eq!(moved_slots(&[&[(0, 0.01)], &[(0, 0.01)]], 0, |_| ()), [], "noise");
+        assert_eq!(
+            moved_slots(&[&[(0, 3.0)], &[(0, 0.25)], &[(1, 2.75)]], 0, |_| ()),
+            [],
+            "within the tolerance"
+        );
+        assert_eq!(moved_slots(TWO_BUSY, GIB, |_| ()).len(), 1);
+        assert_eq!(moved_slots(TWO_BUSY, 10 * GIB, |_| ()), [], "restoring takes too long");
+        assert_eq!(
+            moved_slots(TWO_BUSY, GIB, |host| host.free_bytes = GIB / 2),
+            [],
+            "the state does not fit"
+        );
+        assert_eq!(moved_slots(TWO_BUSY, 0, |host| host.cores = 1.0), [], "the target is small");
     }
 
     #[test]
     fn a_job_is_not_split_over_zones() {
         let job: &[&[_]] = &[&[(0, 1.0), (0, 1.0)]];
-        assert_eq!(moved(job, 0, |_| ()).len(), 1);
-        assert_eq!(moved(job, 0, |host| host.zone = "other"), []);
-        assert_eq!(moved(TWO_BUSY, 0, |host| host.zone = "other").len(), 1, "a whole job may change zones");
+        assert_eq!(moved_slots(job, 0, |_| ()).len(), 1);
+        assert_eq!(moved_slots(job, 0, |host| host.zone = "other"), []);
+        assert_eq!(
+            moved_slots(TWO_BUSY, 0, |host| host.zone = "other").len(),
+            1,
+            "a whole job may change zones"
+        );
     }
 }

@@ -28,7 +28,7 @@ pub enum Incident {
 /// The failures of one job.
 #[derive(Debug, Default)]
 struct JobFailures {
-    latest: Option<Incident>,
+    last_incident: Option<Incident>,
     /// The times of the failures that have not led to a block yet.
     recent: BTreeMap<WorkerId, Vec<u64>>,
     /// When each block expires.
@@ -45,7 +45,7 @@ pub struct Blocklist {
     timeout_ms: u64,
     jobs: BTreeMap<JobId, JobFailures>,
     /// When each block for all jobs expires.
-    for_all: BTreeMap<WorkerId, u64>,
+    global_blocks: BTreeMap<WorkerId, u64>,
 }
 
 impl Blocklist {
@@ -60,18 +60,20 @@ impl Blocklist {
             return false;
         }
         let failures = self.jobs.entry(job).or_default();
-        if failures.latest.replace(incident) == Some(incident) {
+        if failures.last_incident.replace(incident) == Some(incident) {
             return false;
         }
         if failures.blocked.contains_key(worker) {
             return false;
         }
+
         let recent = failures.recent.entry(worker.clone()).or_default();
         recent.retain(|at| now.saturating_sub(*at) < self.timeout_ms);
         recent.push(now);
         if recent.len() < self.max_failures {
             return false;
         }
+
         failures.recent.remove(worker);
         failures.blocked.insert(worker.clone(), now.saturating_add(self.timeout_ms));
         failures.has_recovered = false;
@@ -100,14 +102,17 @@ impl Blocklist {
         if std::mem::replace(&mut failures.has_recovered, true) {
             return Vec::new();
         }
+
         let mut suspects: Vec<WorkerId> = failures.blocked.keys().cloned().collect();
         suspects.retain(|worker| {
-            let is_witness = |of: &&JobFailures| of.has_recovered && of.blocked.contains_key(worker);
-            let blocks = self.jobs.values().filter(is_witness).count() >= MIN_RECOVERED_JOBS
-                && !self.for_all.contains_key(worker)
-                && self.for_all.len() < workers / 2;
+            let has_recovered_elsewhere = |job_failures: &&JobFailures| {
+                job_failures.has_recovered && job_failures.blocked.contains_key(worker)
+            };
+            let blocks = self.jobs.values().filter(has_recovered_elsewhere).count() >= MIN_RECOVERED_JOBS
+                && !self.global_blocks.contains_key(worker)
+                && self.global_blocks.len() < workers / 2;
             if blocks {
-                self.for_all.insert(worker.clone(), now.saturating_add(self.timeout_ms));
+                self.global_blocks.insert(worker.clone(), now.saturating_add(self.timeout_ms));
             }
             blocks
         });
@@ -116,7 +121,7 @@ impl Blocklist {
 
     /// Lifts the blocks whose time is over.
     pub fn expire(&mut self, now: u64) {
-        self.for_all.retain(|_, until| *until > now);
+        self.global_blocks.retain(|_, until| *until > now);
         for failures in self.jobs.values_mut() {
             failures.blocked.retain(|_, until| *until > now);
         }
@@ -129,7 +134,7 @@ impl Blocklist {
 
     /// Drops the records of a TaskManager that has left.
     pub fn remove_worker(&mut self, worker: &WorkerId) {
-        self.for_all.remove(worker);
+        self.global_blocks.remove(worker);
         for failures in self.jobs.values_mut() {
             failures.recent.remove(worker);
             failures.blocked.remove(worker);
@@ -138,17 +143,22 @@ impl Blocklist {
 
     /// Whether a job should avoid a TaskManager.
     pub fn blocks(&self, job: JobId, worker: &WorkerId) -> bool {
-        self.blocks_all(worker) || self.jobs.get(&job).is_some_and(|of| of.blocked.contains_key(worker))
+        self.blocks_all(worker)
+            || self.jobs.get(&job).is_some_and(|job_failures| job_failures.blocked.contains_key(worker))
     }
 
     /// Whether all jobs should avoid a TaskManager.
     pub fn blocks_all(&self, worker: &WorkerId) -> bool {
-        self.for_all.contains_key(worker)
+        self.global_blocks.contains_key(worker)
     }
 
     /// The jobs whose own failures have blocked a TaskManager.
     pub fn blocked_jobs(&self, worker: &WorkerId) -> Vec<JobId> {
-        self.jobs.iter().filter(|(_, of)| of.blocked.contains_key(worker)).map(|(job, _)| *job).collect()
+        self.jobs
+            .iter()
+            .filter(|(_, job_failures)| job_failures.blocked.contains_key(worker))
+            .map(|(job, _)| *job)
+            .collect()
     }
 }
 
@@ -161,20 +171,20 @@ mod tests {
     }
 
     /// Fails three attempts of a job on a TaskManager, and returns which of them blocked it.
-    fn fail(list: &mut Blocklist, n: u8, worker: &str, first: u32) -> [bool; 3] {
+    fn fail_three_attempts(list: &mut Blocklist, n: u8, worker: &str, first: u32) -> [bool; 3] {
         [0, 1, 2].map(|at| list.record_failure(job(n), &worker.into(), Incident::Attempt(first + at), 100))
     }
 
     #[test]
     fn repeated_failures_block_a_task_manager_for_the_job_until_the_timeout() {
         let mut list = Blocklist::new(3, 1_000);
-        assert_eq!(fail(&mut list, 1, "a", 0), [false, false, true]);
+        assert_eq!(fail_three_attempts(&mut list, 1, "a", 0), [false, false, true]);
         assert!(list.blocks(job(1), &"a".into()) && !list.blocks(job(2), &"a".into()));
         list.expire(1_099);
         assert_eq!(list.blocked_jobs(&"a".into()), [job(1)]);
         list.expire(1_100);
         assert!(!list.blocks(job(1), &"a".into()));
-        assert_eq!(fail(&mut Blocklist::new(0, 1_000), 1, "a", 0), [false; 3], "disabled");
+        assert_eq!(fail_three_attempts(&mut Blocklist::new(0, 1_000), 1, "a", 0), [false; 3], "disabled");
     }
 
     #[test]
@@ -195,7 +205,7 @@ mod tests {
         let mut list = Blocklist::new(3, 1_000);
         for n in 1..5 {
             for (first, worker) in [(0, "a"), (3, "b"), (6, "c")] {
-                fail(&mut list, n, worker, first);
+                fail_three_attempts(&mut list, n, worker, first);
             }
         }
         assert!(!list.blocks(job(9), &"a".into()), "they fail everywhere");

@@ -62,8 +62,10 @@ impl Loads {
         for sample in samples.values().flatten() {
             *busy.entry(sample.worker).or_default() += sample.busy;
         }
+
         let cores = |sample: &SlotSample<'_>| {
-            let used = processes.get(sample.worker).map_or(0.0, |of| of.load_permille as f64 / 1000.0);
+            let used =
+                processes.get(sample.worker).map_or(0.0, |process| process.load_permille as f64 / 1000.0);
             let total = busy.get(sample.worker).copied().filter(|total| *total > 0.0);
             total.map_or(0.0, |total| sample.busy * (used / total).min(MAX_CPU_PER_BUSY))
         };

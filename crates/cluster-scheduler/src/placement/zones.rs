@@ -13,8 +13,8 @@ pub fn place_by_zone(
     current: &[Option<WorkerId>],
     candidates: &[PlacementCandidate],
 ) -> Option<Vec<WorkerId>> {
-    let staying = count_on(current, candidates);
-    let zone = best_zone(current, candidates).filter(|zone| count_on(current, zone) == staying);
+    let staying = count_slots_on(current, candidates);
+    let zone = best_zone(current, candidates).filter(|zone| count_slots_on(current, zone) == staying);
     place(current, zone.as_deref().unwrap_or(candidates))
 }
 
@@ -32,17 +32,18 @@ fn best_zone(
     for candidate in candidates {
         zones.entry(&candidate.zone).or_default().push(candidate.clone());
     }
-    let room = |zone: &[PlacementCandidate]| zone.iter().map(|host| host.slots - host.used).sum::<usize>();
+    let free_slots =
+        |zone: &[PlacementCandidate]| zone.iter().map(|host| host.slots - host.used).sum::<usize>();
     let utilization = |zone: &[PlacementCandidate]| {
         let used: usize = zone.iter().map(|host| host.used * 1000 + host.slots * host.pressure).sum();
         used / zone.iter().map(|host| host.slots).sum::<usize>().max(1)
     };
-    let fitting = zones.into_values().filter(|zone| room(zone) >= current.len());
-    fitting.min_by_key(|zone| (Reverse(count_on(current, zone)), utilization(zone)))
+    let fitting = zones.into_values().filter(|zone| free_slots(zone) >= current.len());
+    fitting.min_by_key(|zone| (Reverse(count_slots_on(current, zone)), utilization(zone)))
 }
 
 /// How many of the slots are on one of `hosts`.
-fn count_on(current: &[Option<WorkerId>], hosts: &[PlacementCandidate]) -> usize {
+fn count_slots_on(current: &[Option<WorkerId>], hosts: &[PlacementCandidate]) -> usize {
     current.iter().flatten().filter(|worker| hosts.iter().any(|host| host.worker == **worker)).count()
 }
 

@@ -85,6 +85,7 @@ impl AdaptiveScheduler {
         if self.starved_since_ms.is_some() != is_starved {
             (self.starved_since_ms, self.differs_since_ms) = (is_starved.then_some(now_ms), None);
         }
+
         let best = job.bounds.upper.min(job.available);
         let is_sufficient = job.available >= job.bounds.lower.max(job.fixed_slots);
         if !is_sufficient || best == job.parallelism || !(job.is_running || is_starved) {
@@ -92,6 +93,7 @@ impl AdaptiveScheduler {
             self.is_requested &= !job.is_running;
             return None;
         }
+
         let since_ms = *self.differs_since_ms.get_or_insert(now_ms);
         let after = |delay_ms: u64| since_ms.saturating_add(delay_ms);
         // A reactive job has no parallelism at which more slots would be useless.
@@ -146,25 +148,33 @@ mod tests {
     }
 
     /// The first decision from `from_s` on, and the second in which it is made.
-    fn first(scheduler: &mut AdaptiveScheduler, job: JobResources, from_s: u64) -> Option<(u32, u64)> {
+    fn first_decision(
+        scheduler: &mut AdaptiveScheduler,
+        job: JobResources,
+        from_s: u64,
+    ) -> Option<(u32, u64)> {
         (from_s..from_s + 400).find_map(|s| Some((scheduler.decide(&SETTINGS, 60_000, job, s * 1_000)?, s)))
     }
 
     #[test]
     fn a_job_without_its_slots_starts_on_fewer_after_the_stabilization_timeout() {
-        let fresh = |job| first(&mut AdaptiveScheduler::default(), job, 0);
+        let fresh = |job| first_decision(&mut AdaptiveScheduler::default(), job, 0);
         assert_eq!(fresh(job(8, false, 3)), Some((3, 10)));
         assert_eq!(fresh(job(8, false, 8)), None, "it restarts on the slots that it has");
         assert_eq!(fresh(JobResources { fixed_slots: 4, ..job(8, false, 3) }), None);
         assert_eq!(fresh(job(12, false, 9)), Some((8, 0)), "more slots would be useless");
         let mut scheduler = AdaptiveScheduler::default();
-        assert_eq!(first(&mut scheduler, job(8, false, 1), 0), None, "below the lower bound");
-        assert_eq!(first(&mut scheduler, job(8, false, 2), 400), Some((2, 400)), "past the wait timeout");
+        assert_eq!(first_decision(&mut scheduler, job(8, false, 1), 0), None, "below the lower bound");
+        assert_eq!(
+            first_decision(&mut scheduler, job(8, false, 2), 400),
+            Some((2, 400)),
+            "past the wait timeout"
+        );
     }
 
     #[test]
     fn a_running_job_grows_after_the_cooldown_and_when_slots_are_stable() {
-        let fresh = |job| first(&mut AdaptiveScheduler::default(), job, 0);
+        let fresh = |job| first_decision(&mut AdaptiveScheduler::default(), job, 0);
         assert_eq!(fresh(job(3, true, 9)), Some((8, 30)));
         assert_eq!(fresh(job(3, true, 5)), Some((5, 60)));
         assert_eq!(fresh(job(3, true, 2)), Some((2, 1)), "a TaskManager is draining");
@@ -175,9 +185,9 @@ mod tests {
     fn a_request_takes_effect_at_once_but_only_once() {
         let mut scheduler = AdaptiveScheduler::default();
         scheduler.on_request();
-        assert_eq!(first(&mut scheduler, job(3, true, 5), 0), Some((5, 1)));
+        assert_eq!(first_decision(&mut scheduler, job(3, true, 5), 0), Some((5, 1)));
         assert_eq!(scheduler.decide(&SETTINGS, 60_000, job(5, true, 5), 2_000), None);
-        assert_eq!(first(&mut scheduler, job(5, true, 6), 3), Some((6, 63)));
+        assert_eq!(first_decision(&mut scheduler, job(5, true, 6), 3), Some((6, 63)));
     }
 
     #[test]

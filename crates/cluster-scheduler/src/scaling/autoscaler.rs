@@ -61,7 +61,7 @@ impl Obstacle {
 #[derive(Debug, Clone)]
 struct ScaleUp {
     at_ms: u64,
-    from: u32,
+    previous_parallelism: u32,
     throughput: f64,
     slowest_operator: Option<OperatorLoad>,
     utilization: f64,
@@ -77,7 +77,7 @@ pub struct Autoscaler {
     target: u32,
     generation: Option<u64>,
     /// Samples before this time are ignored.
-    stable_ms: u64,
+    stable_from_ms: u64,
     next_sample_ms: u64,
     window: VecDeque<Observation>,
     load: Option<JobLoad>,
@@ -95,7 +95,7 @@ impl Autoscaler {
             settings,
             target: parallelism,
             generation: None,
-            stable_ms: 0,
+            stable_from_ms: 0,
             next_sample_ms: 0,
             window: VecDeque::new(),
             load: None,
@@ -153,6 +153,7 @@ impl Autoscaler {
         if self.generation.replace(sample.generation) != Some(sample.generation) {
             self.restart_window(now_ms);
         }
+
         let bounds = Bounds::new(
             limits.lower.max(self.settings.min_parallelism),
             limits.upper.min(self.settings.max_parallelism),
@@ -166,16 +167,20 @@ impl Autoscaler {
         {
             // Time spent blocked counts as busy, and says nothing about the job's capacity.
             self.restart_window(now_ms);
-            return self.hold(Obstacle::Blocked(format!("a task has been {call} for {} s", ms / 1_000)));
+            return self
+                .report_obstacle(Obstacle::Blocked(format!("a task has been {call} for {} s", ms / 1_000)));
         }
+
         self.obstacle.take_if(|obstacle| matches!(obstacle, Obstacle::Blocked(_)));
-        if now_ms < self.stable_ms {
+        if now_ms < self.stable_from_ms {
             return None;
         }
+
         self.window.push_back(Observation { job: sample, operators });
         while self.window.get(1).is_some_and(|second| now_ms - second.job.at_ms >= window_ms) {
             self.window.pop_front();
         }
+
         let load = self.load_since(now_ms.checked_sub(window_ms)?)?;
         let decision = self.evaluate(&load, bounds, now_ms);
         self.load = Some(load);
@@ -184,7 +189,7 @@ impl Autoscaler {
 
     fn restart_window(&mut self, now_ms: u64) {
         self.window.clear();
-        self.stable_ms = now_ms.saturating_add(self.settings.stabilization_ms);
+        self.stable_from_ms = now_ms.saturating_add(self.settings.stabilization_ms);
         (self.overloaded_since_ms, self.underutilized) = (None, None);
     }
 
@@ -202,12 +207,13 @@ impl Autoscaler {
         }
         if let Some(reason) = load.unscalable_bottleneck() {
             (self.overloaded_since_ms, self.underutilized) = (None, None);
-            return self.hold(Obstacle::Unscalable(reason));
+            return self.report_obstacle(Obstacle::Unscalable(reason));
         }
         if load.is_overloaded(&self.settings) {
             self.underutilized = None;
             return self.on_overload(load, current, bounds, now_ms);
         }
+
         self.overloaded_since_ms = None;
         // A load that hovers around the threshold must not report its obstacle again and again.
         self.obstacle.take_if(|_| load.utilization() < self.settings.target_utilization);
@@ -215,6 +221,7 @@ impl Autoscaler {
         if self.target <= current && load.is_underutilized(&self.settings) {
             return self.on_underutilization(load, required, current, bounds, now_ms);
         }
+
         self.underutilized = None;
         // A decision that has not taken effect is withdrawn as far as the load no longer calls for it.
         let settled = bounds.clamp(required.min(self.target).max(current));
@@ -230,17 +237,20 @@ impl Autoscaler {
             return None;
         }
         if let Some(reason) = self.ineffective_scale_up(load, current) {
-            return self.hold(Obstacle::Ineffective(reason));
+            return self.report_obstacle(Obstacle::Ineffective(reason));
         }
+
         // After a jump in the input, the window's average is still below the new rate.
         let recent = self.load_since(now_ms - self.settings.window_ms / 3)?;
         if !recent.is_overloaded(&self.settings) || recent.unscalable_bottleneck().is_some() {
             return None;
         }
+
         let required = |load: &JobLoad| load.required_parallelism(&self.settings);
         let measured = if required(&recent) > required(load) { &recent } else { load };
         let largest_step = (f64::from(current) * (1.0 + self.settings.max_scale_up_factor)).ceil() as u32;
         let parallelism = bounds.clamp(required(measured).min(largest_step));
+
         // While a rescale waits for its barrier the sources pause, so the input looks lower than it is.
         if self.target > current && parallelism <= self.target {
             return None;
@@ -248,11 +258,12 @@ impl Autoscaler {
         if parallelism <= current {
             let reason =
                 format!("{}, but {current} is the highest useful or allowed parallelism", load.describe());
-            return self.hold(Obstacle::AtMaximum(reason));
+            return self.report_obstacle(Obstacle::AtMaximum(reason));
         }
+
         self.scale_up = Some(ScaleUp {
             at_ms: now_ms,
-            from: current,
+            previous_parallelism: current,
             throughput: recent.throughput,
             slowest_operator: recent.slowest_operator().cloned(),
             utilization: recent.utilization(),
@@ -264,7 +275,10 @@ impl Autoscaler {
     /// Describes the latest scale-up if it raised the throughput too little, as with a throttled sink or hosts
     /// without spare CPU.
     fn ineffective_scale_up(&self, load: &JobLoad, current: u32) -> Option<String> {
-        let before = self.scale_up.as_ref().filter(|before| before.is_saturated && before.from < current)?;
+        let before = self
+            .scale_up
+            .as_ref()
+            .filter(|before| before.is_saturated && before.previous_parallelism < current)?;
         let (subject, old_rate, new_rate) = if let Some(old) = &before.slowest_operator
             && let Some(new) = load.operator(&old.id)
         {
@@ -273,13 +287,13 @@ impl Autoscaler {
             ("the throughput".to_owned(), before.throughput, load.throughput)
         };
 
-        let expected_gain = old_rate * (f64::from(current) / f64::from(before.from) - 1.0);
+        let expected_gain = old_rate * (f64::from(current) / f64::from(before.previous_parallelism) - 1.0);
         let min_gain = expected_gain * self.settings.effectiveness_threshold?;
         (new_rate - old_rate < min_gain).then(|| {
             format!(
                 "going from parallelism {} to {current} changed {subject} only from {old_rate:.0} to \
                  {new_rate:.0} records/s; an external system or the hosts' CPUs may be the limit",
-                before.from
+                before.previous_parallelism
             )
         })
     }
@@ -308,9 +322,10 @@ impl Autoscaler {
     /// estimate from busy times can be too low: at parallelism 1, for example, all operators share one thread.
     fn measured_minimum(&self, load: &JobLoad) -> u32 {
         let Some(before) = self.scale_up.as_ref().filter(|before| before.throughput > 0.0) else { return 1 };
-        let busy_subtasks = f64::from(before.from) * before.utilization * load.input_rate / before.throughput;
+        let busy_subtasks =
+            f64::from(before.previous_parallelism) * before.utilization * load.input_rate / before.throughput;
         let tolerated = f64::midpoint(self.settings.target_utilization, self.settings.max_utilization);
-        ((busy_subtasks / tolerated).ceil() as u32).min(before.from + 1)
+        ((busy_subtasks / tolerated).ceil() as u32).min(before.previous_parallelism + 1)
     }
 
     fn rescale(&mut self, parallelism: u32, reason: String, now_ms: u64) -> Option<Decision> {
@@ -322,7 +337,7 @@ impl Autoscaler {
         Some(Decision::Rescale { parallelism, reason })
     }
 
-    fn hold(&mut self, obstacle: Obstacle) -> Option<Decision> {
+    fn report_obstacle(&mut self, obstacle: Obstacle) -> Option<Decision> {
         let before = self.obstacle.replace(obstacle.clone());
         let is_new = before.is_none_or(|before| discriminant(&before) != discriminant(&obstacle));
         is_new.then_some(Decision::Hold(obstacle))

@@ -9,7 +9,7 @@ use super::operators::{self, OperatorLoad, OperatorSample};
 use super::settings::{AutoscalerSettings, BusyAggregator};
 
 /// A subtask that is busy for this share of the time is a bottleneck.
-const SATURATED: f64 = 0.9;
+const SATURATED_BUSY_FRACTION: f64 = 0.9;
 
 /// If one key has this share of a subtask's records, more subtasks relieve it too little.
 const HOT_KEY_PERCENT: u8 = 75;
@@ -122,7 +122,7 @@ struct VertexLoad {
     parallelism: u32,
     /// The aggregated share of time that its subtasks were busy, and the highest one.
     busy: f64,
-    peak: f64,
+    peak_busy: f64,
     rate_in: f64,
     rate_out: f64,
     /// The rate that it must handle, as a multiple of the rate that it handled.
@@ -147,7 +147,7 @@ struct SubtaskRates {
 
 impl SubtaskRates {
     fn is_active(&self) -> bool {
-        self.records_in > 0.0 || self.busy >= SATURATED
+        self.records_in > 0.0 || self.busy >= SATURATED_BUSY_FRACTION
     }
 
     fn between((first, last): (&SubtaskSample, &SubtaskSample)) -> Self {
@@ -170,7 +170,7 @@ impl JobLoad {
         for (index, (before, vertex)) in first.job.vertices.iter().zip(&last.job.vertices).enumerate() {
             let rates: Vec<_> =
                 before.subtasks.iter().zip(&vertex.subtasks).map(SubtaskRates::between).collect();
-            let mut load = VertexLoad::of(vertex, &rates, aggregator);
+            let mut load = VertexLoad::from_rates(vertex, &rates, aggregator);
             let seconds = vertex.seconds_since(before);
             let chain = first.operators.iter().zip(&last.operators).filter(|(_, last)| last.vertex == index);
             load.operators = chain.map(|(first, last)| OperatorLoad::between(first, last, seconds)).collect();
@@ -180,7 +180,7 @@ impl JobLoad {
             } else {
                 let inputs = vertex.inputs.iter().filter_map(|input| job.vertices.get(*input));
                 let inputs: Vec<_> = inputs.collect();
-                load.inherit(&inputs);
+                load.inherit_demand(&inputs);
                 if let ([producer], true) = (&inputs[..], vertex.is_forwarded) {
                     // A backpressured source subtask may have read nothing, although it has a split.
                     let active = rates.iter().filter(|rates| rates.is_active()).count();
@@ -210,7 +210,7 @@ impl JobLoad {
         self.backlog = self.backlog.into_iter().chain(backlog).reduce(|a, b| a + b);
     }
 
-    fn considered(&self) -> impl Iterator<Item = &VertexLoad> {
+    fn included_vertices(&self) -> impl Iterator<Item = &VertexLoad> {
         self.vertices.iter().filter(|vertex| vertex.role != VertexRole::Excluded)
     }
 
@@ -238,21 +238,24 @@ impl JobLoad {
 
     /// Whether a vertex, rather than the input, limits the throughput.
     pub(crate) fn is_saturated(&self) -> bool {
-        self.considered().any(|vertex| vertex.peak >= SATURATED)
+        self.included_vertices().any(|vertex| vertex.peak_busy >= SATURATED_BUSY_FRACTION)
     }
 
     /// Whether the job cannot handle its input and its backlog at the maximum utilization.
     pub(crate) fn is_overloaded(&self, settings: &AutoscalerSettings) -> bool {
         // A backlog of an idle job has another cause, such as watermark alignment or a rate limit.
         self.utilization() >= settings.target_utilization
-            && self.scalable().any(|vertex| vertex.load(settings.max_utilization, 0.0, settings) > 1.0)
+            && self
+                .scalable()
+                .any(|vertex| vertex.required_capacity(settings.max_utilization, 0.0, settings) > 1.0)
     }
 
     /// Whether all vertices are below the minimum utilization, and no backlog needs the spare capacity.
     pub(crate) fn is_underutilized(&self, settings: &AutoscalerSettings) -> bool {
         let is_behind = self.backlog.unwrap_or(0.0) > self.throughput * settings.lag_threshold_s;
-        let is_below =
-            |vertex: &VertexLoad| vertex.load(settings.min_utilization, settings.restart_s, settings) < 1.0;
+        let is_below = |vertex: &VertexLoad| {
+            vertex.required_capacity(settings.min_utilization, settings.restart_s, settings) < 1.0
+        };
         settings.min_utilization > 0.0 && !is_behind && self.scalable().all(is_below)
     }
 
@@ -263,7 +266,9 @@ impl JobLoad {
 
     /// Why more subtasks would not relieve the job's bottleneck, if that is so.
     pub(crate) fn unscalable_bottleneck(&self) -> Option<String> {
-        self.considered().filter(|vertex| vertex.peak >= SATURATED).find_map(VertexLoad::limit)
+        self.included_vertices()
+            .filter(|vertex| vertex.peak_busy >= SATURATED_BUSY_FRACTION)
+            .find_map(VertexLoad::unscalable_reason)
     }
 
     /// The measurements behind a decision, for its event.
@@ -288,22 +293,24 @@ impl JobLoad {
 }
 
 impl VertexLoad {
-    fn of(vertex: &VertexSample, rates: &[SubtaskRates], aggregator: BusyAggregator) -> Self {
+    fn from_rates(vertex: &VertexSample, rates: &[SubtaskRates], aggregator: BusyAggregator) -> Self {
         let shares = || rates.iter().map(|rates| rates.busy);
-        let peak = shares().fold(0.0, f64::max);
+        let peak_busy = shares().fold(0.0, f64::max);
         // The busy times of a backpressured vertex are too short to tell its subtasks apart.
-        let weight = |rates: &SubtaskRates| if peak >= SATURATED { rates.busy } else { rates.records_in };
+        let weight = |rates: &SubtaskRates| {
+            if peak_busy >= SATURATED_BUSY_FRACTION { rates.busy } else { rates.records_in }
+        };
         let busiest = vertex.subtasks.iter().zip(rates).max_by(|a, b| weight(a.1).total_cmp(&weight(b.1)));
         Self {
             name: vertex.name.clone(),
             role: vertex.role,
             parallelism: vertex.parallelism(),
             busy: match aggregator {
-                BusyAggregator::Max => peak,
+                BusyAggregator::Max => peak_busy,
                 BusyAggregator::Avg => shares().sum::<f64>() / f64::from(vertex.parallelism()),
-                BusyAggregator::Min => shares().fold(peak, f64::min),
+                BusyAggregator::Min => shares().fold(peak_busy, f64::min),
             },
-            peak,
+            peak_busy,
             rate_in: rates.iter().map(|rates| rates.records_in).sum(),
             rate_out: rates.iter().map(|rates| rates.records_out).sum(),
             demand: 1.0,
@@ -315,7 +322,7 @@ impl VertexLoad {
     }
 
     /// Takes demand and backlog from the producers, weighted by their output.
-    fn inherit(&mut self, inputs: &[&Self]) {
+    fn inherit_demand(&mut self, inputs: &[&Self]) {
         let total: f64 = inputs.iter().map(|input| input.rate_out).sum();
         if total > 0.0 {
             self.demand = inputs.iter().map(|input| input.demand * input.rate_out / total).sum();
@@ -325,14 +332,14 @@ impl VertexLoad {
 
     /// The capacity that the vertex needs as a multiple of its present one: to handle its input at this
     /// utilization, and to catch up in time on its backlog and on a pause of `pause_s`.
-    fn load(&self, utilization: f64, pause_s: f64, settings: &AutoscalerSettings) -> f64 {
+    fn required_capacity(&self, utilization: f64, pause_s: f64, settings: &AutoscalerSettings) -> f64 {
         let behind_s = self.backlog_s + self.demand * pause_s;
         let catch_up = if settings.catch_up_s > 0.0 { behind_s / settings.catch_up_s } else { 0.0 };
         self.busy * (self.demand / utilization + catch_up)
     }
 
     fn required_parallelism(&self, settings: &AutoscalerSettings) -> u32 {
-        let load = self.load(settings.target_utilization, settings.restart_s, settings);
+        let load = self.required_capacity(settings.target_utilization, settings.restart_s, settings);
         let current = f64::from(self.parallelism);
         let required = match (self.splits.map(f64::from), &self.hot_key) {
             // The busiest subtask has the most splits, and only whole splits move.
@@ -350,7 +357,7 @@ impl VertexLoad {
         (required.ceil() as u32).max(1)
     }
 
-    fn limit(&self) -> Option<String> {
+    fn unscalable_reason(&self) -> Option<String> {
         let Self { name, parallelism, .. } = self;
         let reason = match (&self.hot_key, self.splits) {
             _ if self.role == VertexRole::Fixed => format!("its parallelism is fixed at {parallelism}"),
@@ -366,6 +373,7 @@ impl VertexLoad {
             }
             _ => return None,
         };
+
         let detail =
             operators::slowest(&self.operators).map(|slow| format!("; it works mostly in {}", slow.name));
         Some(format!("`{name}` is the bottleneck, and {reason}{}", detail.unwrap_or_default()))

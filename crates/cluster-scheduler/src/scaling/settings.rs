@@ -6,10 +6,10 @@ use streamkeeper_dataflow::config::{AUTOSCALER, Config, SCHEDULER};
 
 /// The key for how long the set of TaskManagers must be stable before a running job uses it.
 pub const STABILIZATION: &str = "jobmanager.adaptive-scheduler.executing.resource-stabilization-timeout";
-const SUBMISSION_STABILIZATION: &str =
+const SUBMISSION_STABILIZATION_KEY: &str =
     "jobmanager.adaptive-scheduler.submission.resource-stabilization-timeout";
-const WAIT_TIMEOUT: &str = "jobmanager.adaptive-scheduler.submission.resource-wait-timeout";
-const COOLDOWN: &str = "jobmanager.adaptive-scheduler.executing.cooldown-after-rescaling";
+const WAIT_TIMEOUT_KEY: &str = "jobmanager.adaptive-scheduler.submission.resource-wait-timeout";
+const COOLDOWN_KEY: &str = "jobmanager.adaptive-scheduler.executing.cooldown-after-rescaling";
 const DEFAULT_SUBMISSION_STABILIZATION_MS: u64 = 10_000;
 
 /// Metrics are reported about once per second, so a shorter window would hold no rate.
@@ -88,10 +88,11 @@ impl ScalingSettings {
     /// The settings of a job with this configuration, or `None` if it uses the default scheduler.
     pub fn of(configuration: &BTreeMap<String, String>) -> Option<Self> {
         let keys = ScalingKeys::of(configuration);
-        let autoscaler = keys.is("job.autoscaler.enabled", "true").then(|| keys.autoscaler());
+        let autoscaler = keys.has_value("job.autoscaler.enabled", "true").then(|| keys.autoscaler());
         let is_autoscaled = autoscaler.as_ref().is_some_and(|settings| settings.applies_decisions);
-        let is_reactive = keys.is("scheduler-mode", "reactive");
-        let is_elastic = autoscaler.is_some() || is_reactive || keys.is("jobmanager.scheduler", "adaptive");
+        let is_reactive = keys.has_value("scheduler-mode", "reactive");
+        let is_elastic =
+            autoscaler.is_some() || is_reactive || keys.has_value("jobmanager.scheduler", "adaptive");
         is_elastic.then(|| Self { scheduler: keys.scheduler(is_reactive && !is_autoscaled), autoscaler })
     }
 
@@ -101,13 +102,17 @@ impl ScalingSettings {
     /// Names the keys that contradict each other.
     pub fn check(configuration: &BTreeMap<String, String>) -> Result<(), String> {
         let keys = ScalingKeys::of(configuration);
+        if !keys.has_value("job.autoscaler.enabled", "true") {
+            return Ok(());
+        }
+
         let ordered = [
             ("utilization.min", "utilization.target"),
             ("utilization.target", "utilization.max"),
             ("vertex.min-parallelism", "vertex.max-parallelism"),
         ];
-        for (low, high) in ordered.into_iter().filter(|_| keys.is("job.autoscaler.enabled", "true")) {
-            if let (Some(smaller), Some(larger)) = (keys.number(low), keys.number(high))
+        for (low, high) in ordered {
+            if let (Some(smaller), Some(larger)) = (keys.autoscaler_number(low), keys.autoscaler_number(high))
                 && smaller > larger
             {
                 return Err(format!(
@@ -134,46 +139,53 @@ impl ScalingKeys {
         Self(config)
     }
 
-    fn is(&self, key: &str, value: &str) -> bool {
+    fn has_value(&self, key: &str, value: &str) -> bool {
         self.0.get(key).is_some_and(|set| set.trim().eq_ignore_ascii_case(value))
     }
 
-    fn ms(&self, key: &str) -> Option<u64> {
+    fn duration_ms(&self, key: &str) -> Option<u64> {
         self.0.get(key).map(|_| u64::try_from(self.0.duration(key).as_millis()).unwrap_or(u64::MAX))
     }
 
     /// The value of `job.autoscaler.NAME`.
-    fn number(&self, name: &str) -> Option<f64> {
+    fn autoscaler_number(&self, name: &str) -> Option<f64> {
         self.0.get(&format!("job.autoscaler.{name}"))?.trim().parse().ok()
     }
 
     fn scheduler(&self, is_reactive: bool) -> SchedulerSettings {
         let default_stabilization = if is_reactive { 0 } else { DEFAULT_SUBMISSION_STABILIZATION_MS };
-        let waits_forever = self.0.get(WAIT_TIMEOUT).is_some_and(|value| value.trim().starts_with('-'));
+        let waits_forever = self.0.get(WAIT_TIMEOUT_KEY).is_some_and(|value| value.trim().starts_with('-'));
         SchedulerSettings {
             is_reactive,
-            submission_stabilization_ms: self.ms(SUBMISSION_STABILIZATION).unwrap_or(default_stabilization),
-            wait_timeout_ms: self.ms(WAIT_TIMEOUT).filter(|_| !waits_forever).unwrap_or(u64::MAX),
-            executing_stabilization_ms: self.ms(STABILIZATION),
-            cooldown_ms: self.ms(COOLDOWN).unwrap_or(0),
+            submission_stabilization_ms: self
+                .duration_ms(SUBMISSION_STABILIZATION_KEY)
+                .unwrap_or(default_stabilization),
+            wait_timeout_ms: if waits_forever {
+                u64::MAX
+            } else {
+                self.duration_ms(WAIT_TIMEOUT_KEY).unwrap_or(u64::MAX)
+            },
+            executing_stabilization_ms: self.duration_ms(STABILIZATION),
+            cooldown_ms: self.duration_ms(COOLDOWN_KEY).unwrap_or(0),
         }
     }
 
     fn autoscaler(&self) -> AutoscalerSettings {
         let key = |name: &str| format!("job.autoscaler.{name}");
-        let ms = |name: &str| self.ms(&key(name)).unwrap_or(0);
+        let ms = |name: &str| self.duration_ms(&key(name)).unwrap_or(0);
         let seconds = |name: &str| ms(name) as f64 / 1000.0;
-        let number = |name: &str| self.number(name).unwrap_or(0.0);
+        let number = |name: &str| self.autoscaler_number(name).unwrap_or(0.0);
         let target = number("utilization.target").clamp(MIN_TARGET_UTILIZATION, MAX_MEASURABLE_UTILIZATION);
         let boundary = number("target.utilization.boundary");
-        let min = self.number("utilization.min").unwrap_or(target - boundary);
-        let max = self.number("utilization.max").unwrap_or(target + boundary);
+        let min = self.autoscaler_number("utilization.min").unwrap_or(target - boundary);
+        let max = self.autoscaler_number("utilization.max").unwrap_or(target + boundary);
+
         // A list is written with semicolons, or as a YAML sequence.
         let excluded = self.0.get(&key("vertex.exclude.ids")).unwrap_or_default();
         let excluded = excluded.split(|c: char| !c.is_ascii_alphanumeric()).filter(|id| !id.is_empty());
         let aggregator = key("metrics.busy-time.aggregator");
         AutoscalerSettings {
-            applies_decisions: self.is(&key("scaling.enabled"), "true"),
+            applies_decisions: self.has_value(&key("scaling.enabled"), "true"),
             window_ms: ms("metrics.window").max(MIN_WINDOW_MS),
             stabilization_ms: ms("stabilization.interval"),
             min_utilization: min.clamp(0.0, target),
@@ -188,13 +200,15 @@ impl ScalingKeys {
             catch_up_s: seconds("catch-up.duration"),
             restart_s: seconds("restart.time"),
             lag_threshold_s: seconds("backlog-processing.lag-threshold"),
-            aggregator: match () {
-                () if self.is(&aggregator, "avg") => BusyAggregator::Avg,
-                () if self.is(&aggregator, "min") => BusyAggregator::Min,
-                () => BusyAggregator::Max,
+            aggregator: if self.has_value(&aggregator, "avg") {
+                BusyAggregator::Avg
+            } else if self.has_value(&aggregator, "min") {
+                BusyAggregator::Min
+            } else {
+                BusyAggregator::Max
             },
             effectiveness_threshold: self
-                .is(&key("scaling.effectiveness.detection.enabled"), "true")
+                .has_value(&key("scaling.effectiveness.detection.enabled"), "true")
                 .then(|| number("scaling.effectiveness.threshold")),
             history_ms: ms("history.max.age"),
         }
@@ -219,8 +233,8 @@ mod tests {
     #[test]
     fn a_job_is_elastic_only_on_request() {
         assert_eq!(settings(&[]), None);
-        assert_eq!(settings(&[("jobmanager.scheduler", "Default"), (COOLDOWN, "1 s")]), None);
-        let adaptive = settings(&[("jobmanager.scheduler", "Adaptive"), (WAIT_TIMEOUT, "-1")]).unwrap();
+        assert_eq!(settings(&[("jobmanager.scheduler", "Default"), (COOLDOWN_KEY, "1 s")]), None);
+        let adaptive = settings(&[("jobmanager.scheduler", "Adaptive"), (WAIT_TIMEOUT_KEY, "-1")]).unwrap();
         let expected = SchedulerSettings {
             is_reactive: false,
             submission_stabilization_ms: 10_000,
