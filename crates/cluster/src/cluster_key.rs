@@ -26,34 +26,34 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// The cluster's key, loaded on first use.
 pub(crate) struct ClusterKey {
     cluster: Cluster,
-    known: Mutex<CachedKey>,
+    cache: Mutex<CachedKey>,
 }
 
 #[derive(Default)]
 struct CachedKey {
     key: Option<hmac::Key>,
-    looked: Option<Instant>,
+    loaded_at: Option<Instant>,
     /// Since when the key is suspected to be stale.
-    doubted: Option<Instant>,
+    suspected_since: Option<Instant>,
 }
 
 impl ClusterKey {
     pub(crate) fn new(cluster: Cluster) -> Self {
-        Self { cluster, known: Mutex::default() }
+        Self { cluster, cache: Mutex::default() }
     }
 
     /// The key for verifying peers, which is created if it is missing. `None` if it is not loaded from
     /// ZooKeeper yet. Concurrent callers wait for the same load.
     pub(crate) async fn get(&self) -> Option<hmac::Key> {
-        let mut known = self.known.lock().await;
-        let pause = if known.key.is_some() { MIN_REFRESH_INTERVAL } else { RETRY_DELAY };
-        let is_due = known.looked.is_none_or(|looked| looked.elapsed() > pause);
-        if is_due && (known.key.is_none() || known.doubted.is_some()) {
-            match timeout(FETCH_TIMEOUT, self.look(true))
+        let mut cache = self.cache.lock().await;
+        let min_interval = if cache.key.is_some() { MIN_REFRESH_INTERVAL } else { RETRY_DELAY };
+        let is_due = cache.loaded_at.is_none_or(|loaded_at| loaded_at.elapsed() > min_interval);
+        if is_due && (cache.key.is_none() || cache.suspected_since.is_some()) {
+            match timeout(FETCH_TIMEOUT, self.load(true))
                 .await
                 .unwrap_or_else(|_| Err("the ZooKeeper request timed out".into()))
             {
-                Ok(key) => known.key = key,
+                Ok(key) => cache.key = key,
                 Err(error) => {
                     tracing::warn!(
                         "cannot load the cluster key, so processes may fail to authenticate each other: \
@@ -61,37 +61,37 @@ impl ClusterKey {
                     )
                 }
             }
-            (known.looked, known.doubted) = (Some(Instant::now()), None);
+            (cache.loaded_at, cache.suspected_since) = (Some(Instant::now()), None);
         }
-        known.key.clone()
+        cache.key.clone()
     }
 
     /// The key for authenticating to peers. `None` if it does not exist or was never loaded. Does not wait
     /// while ZooKeeper is disconnected.
-    pub(crate) async fn shown(&self) -> Option<hmac::Key> {
-        let mut known = self.known.lock().await;
+    pub(crate) async fn for_signing(&self) -> Option<hmac::Key> {
+        let mut cache = self.cache.lock().await;
         let is_connected = self.cluster.zookeeper().status().state == State::Connected;
         if is_connected
-            && (known.key.is_none() || known.doubted.is_some())
-            && let Ok(Ok(Some(key))) = timeout(FETCH_TIMEOUT, self.look(false)).await
+            && (cache.key.is_none() || cache.suspected_since.is_some())
+            && let Ok(Ok(Some(key))) = timeout(FETCH_TIMEOUT, self.load(false)).await
         {
-            (known.key, known.doubted) = (Some(key), None);
+            (cache.key, cache.suspected_since) = (Some(key), None);
         }
-        known.key.clone()
+        cache.key.clone()
     }
 
     /// Marks the key as possibly stale after a mismatch. Returns whether that has lasted longer than the peer
     /// needs to create a key.
-    pub(crate) async fn doubt(&self) -> bool {
-        self.known.lock().await.doubted.get_or_insert_with(Instant::now).elapsed()
+    pub(crate) async fn mark_suspect(&self) -> bool {
+        self.cache.lock().await.suspected_since.get_or_insert_with(Instant::now).elapsed()
             > MIN_REFRESH_INTERVAL + RETRY_DELAY
     }
 
-    async fn look(&self, makes: bool) -> Result<Option<hmac::Key>, String> {
+    async fn load(&self, create_if_missing: bool) -> Result<Option<hmac::Key>, String> {
         let (zookeeper, path) = (self.cluster.zookeeper(), self.cluster.layout().rest_key());
         let mut found = zookeeper.get(&path).await;
         if matches!(found, Err(ZkError::NoNode { .. })) {
-            if !makes {
+            if !create_if_missing {
                 return Ok(None);
             }
             let mut new = [0; KEY_BYTES];
@@ -102,6 +102,7 @@ impl ClusterKey {
                 Err(error) => return Err(error.to_string()),
             }
         }
+
         let (bytes, _) = found.map_err(|error| error.to_string())?;
         match bytes.len() {
             KEY_BYTES => Ok(Some(hmac::Key::new(hmac::HMAC_SHA256, &bytes))),
@@ -111,15 +112,15 @@ impl ClusterKey {
 }
 
 /// Signs a message with the key.
-pub(crate) fn prove(key: &hmac::Key, said: &[u8]) -> String {
-    hex::encode(hmac::sign(key, said))
+pub(crate) fn sign_message(key: &hmac::Key, message: &[u8]) -> String {
+    hex::encode(hmac::sign(key, message))
 }
 
 /// Verifies a message's signature.
-pub(crate) fn is_proven(key: &hmac::Key, said: &[u8], proof: &[u8]) -> bool {
-    let pairs = proof.chunks(2).map(|pair| std::str::from_utf8(pair).unwrap_or_default());
-    let sum: Vec<u8> = pairs.map_while(|pair| u8::from_str_radix(pair, 16).ok()).collect();
-    hmac::verify(key, said, &sum).is_ok()
+pub(crate) fn verify_signature(key: &hmac::Key, message: &[u8], signature: &[u8]) -> bool {
+    let pairs = signature.chunks(2).map(|pair| std::str::from_utf8(pair).unwrap_or_default());
+    let tag: Vec<u8> = pairs.map_while(|pair| u8::from_str_radix(pair, 16).ok()).collect();
+    hmac::verify(key, message, &tag).is_ok()
 }
 
 #[cfg(test)]
@@ -129,11 +130,14 @@ mod tests {
     #[test]
     fn signature_verifies_only_with_the_same_key_and_message() {
         let [key, other] = [1, 2].map(|byte| hmac::Key::new(hmac::HMAC_SHA256, &[byte; KEY_BYTES]));
-        let proof = prove(&key, b"tm-1");
-        assert!(is_proven(&key, b"tm-1", proof.as_bytes()));
-        assert!(!is_proven(&key, b"tm-2", proof.as_bytes()) && !is_proven(&other, b"tm-1", proof.as_bytes()));
-        for made_up in ["", "none", "zz", &proof[2..]] {
-            assert!(!is_proven(&key, b"tm-1", made_up.as_bytes()), "{made_up}");
+        let signature = sign_message(&key, b"tm-1");
+        assert!(verify_signature(&key, b"tm-1", signature.as_bytes()));
+        assert!(
+            !verify_signature(&key, b"tm-2", signature.as_bytes())
+                && !verify_signature(&other, b"tm-1", signature.as_bytes())
+        );
+        for made_up in ["", "none", "zz", &signature[2..]] {
+            assert!(!verify_signature(&key, b"tm-1", made_up.as_bytes()), "{made_up}");
         }
     }
 }

@@ -29,9 +29,9 @@ use crate::journal::JournalOptions;
 use crate::rpc::Heartbeat;
 use crate::scaling::settings::STABILIZATION;
 
-const GC_INTERVAL: &str = "streamkeeper.checkpoint-gc.interval";
+const GC_INTERVAL_KEY: &str = "streamkeeper.checkpoint-gc.interval";
 
-const WITH_APPLICATION: &str = "execution.shutdown-on-application-finish";
+const SHUTDOWN_WITH_APPLICATION_KEY: &str = "execution.shutdown-on-application-finish";
 
 /// The key that selects whether the cluster uses a shared ZooKeeper. Unlike in Flink, it does unless the
 /// value is NONE.
@@ -113,7 +113,7 @@ pub const PROCESSES: &[Setting] = &[
          interval of [load balancing](../operations/placement.md#load-balancing)",
     ),
     setting(
-        GC_INTERVAL,
+        GC_INTERVAL_KEY,
         Kind::Duration,
         "10 min",
         "how often the leader removes [checkpoints that no job needs](../operations/operations.md#deleting-unneeded-checkpoints); 0: never",
@@ -148,7 +148,7 @@ pub const PROCESSES: &[Setting] = &[
         "maximum disk space of the event journal",
     ),
     setting(
-        WITH_APPLICATION,
+        SHUTDOWN_WITH_APPLICATION_KEY,
         Kind::Boolean,
         "true",
         "whether the processes of a [compiled program](../operations/cluster.md#compiled-programs) exit when its \
@@ -184,7 +184,7 @@ impl ClusterConfig {
 
     /// Whether the processes of a compiled program end when its job has.
     pub fn ends_with_application(&self) -> bool {
-        self.is_true(WITH_APPLICATION)
+        self.is_true(SHUTDOWN_WITH_APPLICATION_KEY)
     }
 
     /// The ZooKeeper connect string; `None` if the cluster uses no shared ZooKeeper.
@@ -225,7 +225,7 @@ impl ClusterConfig {
 
     /// How often the leader removes checkpoints that no job needs; 0: never.
     pub fn gc_interval(&self) -> Duration {
-        self.0.duration(GC_INTERVAL)
+        self.0.duration(GC_INTERVAL_KEY)
     }
 
     /// How long the set of TaskManagers must be stable before running jobs are spread over new ones.
@@ -242,9 +242,9 @@ impl ClusterConfig {
     /// The host and port of the PostgreSQL endpoint; `None` if it is disabled.
     pub fn postgres_bind(&self) -> Option<(String, u16)> {
         self.0.get("sql.postgres.port").filter(|port| !port.is_empty())?;
-        let otherwise = if self.has_rest_login() { self.text("rest.bind-address") } else { "127.0.0.1" };
+        let default_host = if self.has_rest_login() { self.text("rest.bind-address") } else { "127.0.0.1" };
         let host = self.0.get("sql.postgres.bind-address").filter(|host| !host.is_empty());
-        Some((host.unwrap_or(otherwise).to_owned(), self.port("sql.postgres.port")))
+        Some((host.unwrap_or(default_host).to_owned(), self.port("sql.postgres.port")))
     }
 
     /// The PostgreSQL endpoint's maximum numbers of connections and of running queries.
@@ -270,8 +270,8 @@ impl ClusterConfig {
     pub fn rest_address(&self) -> Option<String> {
         let (host, port) = (self.0.get("rest.address"), self.port("rest.port"));
         // Port 0 makes a server choose any free port, so clients cannot use it.
-        let is_told = host.is_some() || self.0.get("rest.port").is_some_and(|_| port != 0);
-        is_told.then(|| format!("{}:{port}", host.unwrap_or("localhost")))
+        let is_configured = host.is_some() || self.0.get("rest.port").is_some() && port != 0;
+        is_configured.then(|| format!("{}:{port}", host.unwrap_or("localhost")))
     }
 
     /// The bind host, port and advertised host of a TaskManager's data exchange.
@@ -300,8 +300,8 @@ impl ClusterConfig {
 
     /// `env.log.dir`: the log directory, if it is configured. `Some(None)` disables log files.
     pub fn log_directory(&self) -> Option<Option<PathBuf>> {
-        let said = self.0.get("env.log.dir")?;
-        Some((!said.eq_ignore_ascii_case("none")).then(|| PathBuf::from(said)))
+        let configured = self.0.get("env.log.dir")?;
+        Some((!configured.eq_ignore_ascii_case("none")).then(|| PathBuf::from(configured)))
     }
 
     /// `env.log.max-file-bytes` and `env.log.max`: the size of a log file, and how many older ones are kept.
@@ -323,8 +323,8 @@ impl ClusterConfig {
 
     /// The default checkpoint directory for jobs.
     pub fn checkpoint_directory(&self) -> Option<PathBuf> {
-        let of_jobs = self.0.job().checkpoint_directory;
-        of_jobs.or_else(|| {
+        let job_directory = self.0.job().checkpoint_directory;
+        job_directory.or_else(|| {
             let storage = self.0.get("high-availability.storageDir")?;
             Some(PathBuf::from(without_scheme(storage.trim())))
         })
@@ -340,13 +340,17 @@ pub fn zookeeper(config: &Config, quorum: &str) -> Result<Options> {
     let connection_timeout = config.duration(ZOOKEEPER_CONNECTION_TIMEOUT);
     let mut is_creator =
         config.get(ZOOKEEPER_ACL).is_some_and(|acl| acl.trim().eq_ignore_ascii_case("creator"));
-    let mut digest = config.get(ZOOKEEPER_DIGEST).map(|place| login(ZOOKEEPER_DIGEST, place)).transpose()?;
-    let of_client = config.entries().iter().filter(|(key, _)| is_of_zookeeper_client(key));
-    let of_client = of_client.map(|(key, value)| (key.as_str(), value.as_str()));
-    let settings = ClientSettings::read(of_client, None, [])
+    let mut digest = config
+        .get(ZOOKEEPER_DIGEST)
+        .map(|location| read_credentials(ZOOKEEPER_DIGEST, location))
+        .transpose()?;
+    let client_entries = config.entries().iter().filter(|(key, _)| is_of_zookeeper_client(key));
+    let client_entries = client_entries.map(|(key, value)| (key.as_str(), value.as_str()));
+    let settings = ClientSettings::read(client_entries, None, [])
         .map_err(|error| Error::ZooKeeperClient(error.to_string()))?;
     let mut security = Security::of(&settings).map_err(|error| Error::ZooKeeperClient(error.to_string()))?;
     security.sasl = sasl(config)?.or(security.sasl);
+
     let has_certificate = settings.secure && settings.tls.key_store.is_some();
     if digest.is_none()
         && let Some(secret) = hosts_secret(config)?
@@ -361,6 +365,7 @@ pub fn zookeeper(config: &Config, quorum: &str) -> Result<Options> {
         );
         return Err(Error::Login { key: ZOOKEEPER_DIGEST, reason });
     }
+
     Ok(Options {
         session_timeout: config.duration(ZOOKEEPER_SESSION_TIMEOUT),
         connection_timeout,
@@ -377,21 +382,22 @@ pub fn zookeeper(config: &Config, quorum: &str) -> Result<Options> {
 /// # Errors
 /// When the credentials cannot be read.
 pub fn sasl(config: &Config) -> Result<Option<ZooKeeperLogin>> {
-    let login = config.get(ZOOKEEPER_SASL).map(|place| login(ZOOKEEPER_SASL, place)).transpose()?;
+    let login =
+        config.get(ZOOKEEPER_SASL).map(|location| read_credentials(ZOOKEEPER_SASL, location)).transpose()?;
     Ok(login.map(|(user, password)| ZooKeeperLogin { user, password: Password(password) }))
 }
 
 /// Reads a user and password from the configured secret location.
-fn login(key: &'static str, place: &str) -> Result<(String, String)> {
+fn read_credentials(key: &'static str, location: &str) -> Result<(String, String)> {
     let fail = |reason: String| Error::Login { key, reason };
     let secret =
-        Secret::from_reference(place).ok_or_else(|| fail("expected env:NAME or file:PATH".into()))?;
+        Secret::from_reference(location).ok_or_else(|| fail("expected env:NAME or file:PATH".into()))?;
     let plain = secret.resolve(None).map_err(|error| fail(error.to_string()))?;
     match plain.expose().split_once(':') {
         Some((user, password)) if !user.is_empty() && !password.is_empty() => {
             Ok((user.into(), password.into()))
         }
-        _ => Err(fail(format!("{place} does not contain user:password"))),
+        _ => Err(fail(format!("{location} does not contain user:password"))),
     }
 }
 
@@ -446,17 +452,17 @@ mod tests {
     fn creator_acl_requires_credentials() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(&file, "me:a:b\n").expect("written");
-        let place = format!("file:{}", file.path().display());
+        let location = format!("file:{}", file.path().display());
         let options =
             |pairs: &[(&str, &str)]| config(&[&[(ZOOKEEPER_QUORUM, "a:1")], pairs].concat()).zookeeper();
-        let creator = options(&[(ZOOKEEPER_ACL, "Creator"), (ZOOKEEPER_DIGEST, &place)]).expect("valid");
+        let creator = options(&[(ZOOKEEPER_ACL, "Creator"), (ZOOKEEPER_DIGEST, &location)]).expect("valid");
         assert_eq!((creator.access, creator.digest), (Access::Creator, Some(("me".into(), "a:b".into()))));
         assert_eq!(options(&[]).expect("valid").access, Access::Open);
         // Credentials can also be derived from the hosts' shared secret.
-        let shared = options(&[(HOSTS_SECRET, &place)]);
+        let shared = options(&[(HOSTS_SECRET, &location)]);
         assert!(shared.is_err_and(|error| error.to_string().contains("fewer than 16 characters")));
         std::fs::write(&file, "a secret of all hosts\n").expect("written");
-        let shared = options(&[(HOSTS_SECRET, &place)]).expect("valid");
+        let shared = options(&[(HOSTS_SECRET, &location)]).expect("valid");
         assert!(
             shared.access == Access::Creator && shared.digest.is_some_and(|(user, _)| user == "streamkeeper")
         );
@@ -464,7 +470,7 @@ mod tests {
         let refused = |pairs: &[(&str, &str)]| options(pairs).expect_err("refused").to_string();
         assert!(refused(&[(ZOOKEEPER_ACL, "creator")]).contains("env:NAME or file:PATH"));
         std::fs::write(&file, "hunter2").expect("written");
-        let malformed = refused(&[(ZOOKEEPER_DIGEST, &place)]);
+        let malformed = refused(&[(ZOOKEEPER_DIGEST, &location)]);
         assert!(malformed.contains("does not contain user:password") && !malformed.contains("hunter2"));
     }
 
@@ -472,10 +478,11 @@ mod tests {
     fn tls_and_sasl_use_zookeeper_client_settings() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(&file, "me:pw\n").expect("written");
-        let place = format!("file:{}", file.path().display());
+        let location = format!("file:{}", file.path().display());
         let options =
             |pairs: &[(&str, &str)]| config(&[&[(ZOOKEEPER_QUORUM, "a:1")], pairs].concat()).zookeeper();
-        let sasl = options(&[(ZOOKEEPER_SASL, &place), (ZOOKEEPER_ACL, "creator")]).expect("valid").security;
+        let sasl =
+            options(&[(ZOOKEEPER_SASL, &location), (ZOOKEEPER_ACL, "creator")]).expect("valid").security;
         assert_eq!(sasl.sasl.map(|login| (login.user, login.password.0)), Some(("me".into(), "pw".into())));
         let secure = ("zookeeper.client.secure", "true");
         assert!(options(&[secure]).expect("valid").security.tls.is_some());

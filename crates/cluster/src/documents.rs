@@ -78,11 +78,11 @@ pub fn write(
     author: String,
 ) -> Result<WritePlan> {
     let DocumentUpdate { data, rollback_to, schema, comment, expected_revision, .. } = change;
-    let refused = |reason: String| Error::InvalidDocument { scope: scope.to_string(), reason };
+    let invalid = |reason: String| Error::InvalidDocument { scope: scope.to_string(), reason };
     let comment = comment.unwrap_or_default();
     let edit = if let Some(revision) = rollback_to {
         if data.is_some() || schema.is_some() {
-            return Err(refused(
+            return Err(invalid(
                 "a rollback restores the content and schema of the old revision; do not specify either"
                     .into(),
             ));
@@ -105,8 +105,9 @@ pub fn write(
         };
         Edit { author, time: now(), comment, data, schema, expected }
     };
+
     if *scope == Scope::Alerts {
-        Settings::read(&edit.data).map_err(refused)?;
+        Settings::read(&edit.data).map_err(invalid)?;
     }
     block_on(store.write(scope, edit, &BTreeSet::new()))
 }
@@ -117,19 +118,19 @@ pub fn write(
 /// Those of [`write()`], and [`Error::InvalidDocument`] when a key cannot be set or does not exist.
 #[doc(hidden)]
 pub fn patch(store: &ConfigStore, scope: &Scope, patch: &DocumentPatch, author: &str) -> Result<WritePlan> {
-    let refused = |reason: String| Error::InvalidDocument { scope: scope.to_string(), reason };
+    let invalid = |reason: String| Error::InvalidDocument { scope: scope.to_string(), reason };
     modify(store, scope, patch, author, |current| {
         let mut data = match current {
             Some(document) => document.data.clone(),
             None if patch.unset.is_empty() => serde_json::json!({}),
             None => return Err(not_found(scope)),
         };
-        patch.unset.iter().try_for_each(|key| keys::remove(&mut data, key)).map_err(refused)?;
+        patch.unset.iter().try_for_each(|key| keys::remove(&mut data, key)).map_err(invalid)?;
         patch
             .set
             .iter()
             .try_for_each(|(key, value)| keys::set(&mut data, key, value.clone()))
-            .map_err(refused)?;
+            .map_err(invalid)?;
         Ok(DocumentUpdate { data: Some(data), ..DocumentUpdate::default() })
     })
 }
@@ -162,10 +163,12 @@ fn modify(
         let found = block_on(store.find(scope))?.followed();
         let read = found.in_force().map_or(0, |document| document.revision);
         let expected = note.expected_revision.unwrap_or(read);
+
         // The update must be derived from the revision that it replaces.
         if expected != read && (expected != 0 || found.existing().is_some()) {
             return Err(Error::Conflict { scope: scope.to_string(), expected, found: read });
         }
+
         let update = DocumentUpdate {
             comment: note.comment.clone(),
             expected_revision: Some(read),

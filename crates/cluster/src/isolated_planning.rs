@@ -34,51 +34,52 @@ const MAX_ABANDONED_THREADS: usize = 4;
 /// Wraps a planner so that its panics and hangs do not affect the caller.
 pub(crate) struct IsolatedPlanner {
     planner: Arc<dyn Planner>,
-    patience: Duration,
-    left_behind: Arc<AtomicUsize>,
+    timeout: Duration,
+    abandoned_threads: Arc<AtomicUsize>,
 }
 
 impl IsolatedPlanner {
     pub(crate) fn planner(planner: Arc<dyn Planner>) -> Arc<dyn Planner> {
-        Arc::new(Self::patient(planner, PLANNING_TIMEOUT))
+        Arc::new(Self::with_timeout(planner, PLANNING_TIMEOUT))
     }
 
-    fn patient(planner: Arc<dyn Planner>, patience: Duration) -> Self {
-        Self { planner, patience, left_behind: Arc::default() }
+    fn with_timeout(planner: Arc<dyn Planner>, timeout: Duration) -> Self {
+        Self { planner, timeout, abandoned_threads: Arc::default() }
     }
 
     fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&dyn Planner) -> T + Send + 'static,
     ) -> Result<T, PlanError> {
-        let later = |reason: String| PlanError { reason, may_pass: true };
-        if self.left_behind.load(Ordering::Relaxed) >= MAX_ABANDONED_THREADS {
+        let retryable = |reason: String| PlanError { reason, may_pass: true };
+        if self.abandoned_threads.load(Ordering::Relaxed) >= MAX_ABANDONED_THREADS {
             let busy = format!(
                 "{MAX_ABANDONED_THREADS} jobs that exceeded the planning timeout are still being planned; \
                  try again later"
             );
-            return Err(later(busy));
+            return Err(retryable(busy));
         }
-        let (planner, left_behind) = (self.planner.clone(), self.left_behind.clone());
+
+        let (planner, abandoned_threads) = (self.planner.clone(), self.abandoned_threads.clone());
         // With a rendezvous channel, the thread knows whether the caller has received its result.
-        let (answer, answered) = sync_channel(0);
+        let (result_sender, result_receiver) = sync_channel(0);
         let run = move || {
-            let done = catch_unwind(AssertUnwindSafe(|| work(&*planner)));
-            if answer.send(done).is_err() {
-                left_behind.fetch_sub(1, Ordering::Relaxed);
+            let result = catch_unwind(AssertUnwindSafe(|| work(&*planner)));
+            if result_sender.send(result).is_err() {
+                abandoned_threads.fetch_sub(1, Ordering::Relaxed);
             }
         };
         let thread = std::thread::Builder::new().name("job-planner".into()).stack_size(STACK_BYTES);
-        thread.spawn(run).map_err(|e| later(format!("cannot start a thread for planning: {e}")))?;
-        match answered.recv_timeout(self.patience) {
-            Ok(Ok(done)) => Ok(done),
-            Ok(Err(panic)) => Err(format!("the planner panicked: {}", message(&*panic)).into()),
+        thread.spawn(run).map_err(|e| retryable(format!("cannot start a thread for planning: {e}")))?;
+        match result_receiver.recv_timeout(self.timeout) {
+            Ok(Ok(result)) => Ok(result),
+            Ok(Err(panic)) => Err(format!("the planner panicked: {}", panic_message(&*panic)).into()),
             Err(RecvTimeoutError::Disconnected) => Err("the planner exited without a result".into()),
             Err(RecvTimeoutError::Timeout) => {
                 // Increment before the channel closes, because that makes the thread decrement the count.
-                self.left_behind.fetch_add(1, Ordering::Relaxed);
-                let seconds = self.patience.as_secs();
-                Err(later(format!("planning exceeded the limit of {seconds} seconds")))
+                self.abandoned_threads.fetch_add(1, Ordering::Relaxed);
+                let seconds = self.timeout.as_secs();
+                Err(retryable(format!("planning exceeded the limit of {seconds} seconds")))
             }
         }
     }
@@ -126,17 +127,17 @@ impl Planner for IsolatedPlanner {
         })
     }
 
-    fn follow(&self, spec: &JobSpec, job: Reconfigurer, notes: JobJournal) -> Option<Box<dyn Send + Sync>> {
+    fn follow(&self, spec: &JobSpec, job: Reconfigurer, journal: JobJournal) -> Option<Box<dyn Send + Sync>> {
         // The job was planned, so its passwords can be decrypted.
         let (spec, name) = (sealed::open_job(spec).unwrap_or_else(|_| spec.clone()), spec.name.clone());
-        self.run(move |planner| planner.follow(&spec, job, notes)).unwrap_or_else(|error| {
+        self.run(move |planner| planner.follow(&spec, job, journal)).unwrap_or_else(|error| {
             tracing::error!(job = name, "cannot watch the job's configuration documents: {error}");
             None
         })
     }
 }
 
-fn message(panic: &(dyn Any + Send)) -> &str {
+fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<&str>().copied();
     text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message")
 }
@@ -166,22 +167,22 @@ mod tests {
     fn planner_panic_or_hang_becomes_an_error() {
         let (go_on, waits) = channel();
         let mut aside =
-            IsolatedPlanner::patient(Arc::new(ScriptedPlanner(Mutex::new(waits))), PLANNING_TIMEOUT);
+            IsolatedPlanner::with_timeout(Arc::new(ScriptedPlanner(Mutex::new(waits))), PLANNING_TIMEOUT);
         let plan = |aside: &IsolatedPlanner, name: &str| {
             let planned = aside.plan(&JobSpec { name: name.into(), ..JobSpec::default() });
             let error = planned.err().expect("there is no plan");
             (error.reason, error.may_pass)
         };
         assert_eq!(plan(&aside, "panic"), ("the planner panicked: at the disco".into(), false));
-        aside.patience = Duration::from_millis(10);
+        aside.timeout = Duration::from_millis(10);
         for _ in 0..MAX_ABANDONED_THREADS {
             let (reason, may_pass) = plan(&aside, "wait");
             assert!(reason.contains("exceeded the limit") && may_pass, "{reason}");
         }
         assert!(plan(&aside, "other").0.contains("still being planned"));
-        aside.patience = PLANNING_TIMEOUT;
+        aside.timeout = PLANNING_TIMEOUT;
         drop(go_on);
-        while aside.left_behind.load(Ordering::Relaxed) > 0 {
+        while aside.abandoned_threads.load(Ordering::Relaxed) > 0 {
             std::thread::yield_now();
         }
         assert_eq!(plan(&aside, "other").0, "it has ended");

@@ -34,16 +34,16 @@ impl LineageOwner {
     }
 
     /// Reads the owner of a lineage; `None` if it has no owner file.
-    pub(crate) fn read(place: &JobCheckpointLocation) -> io::Result<Option<Self>> {
-        match disk::read(&owner_file(place)) {
-            Ok(text) => Ok(Some(serde_json::from_slice(&text).map_err(corrupt)?)),
+    pub(crate) fn read(location: &JobCheckpointLocation) -> io::Result<Option<Self>> {
+        match disk::read(&owner_file(location)) {
+            Ok(text) => Ok(Some(serde_json::from_slice(&text).map_err(corrupt_file_error)?)),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
     }
 
     /// Whether it is this submission of this job.
-    pub(crate) fn is(&self, job: &str, submitted_ms: u64) -> bool {
+    pub(crate) fn is_submission(&self, job: &str, submitted_ms: u64) -> bool {
         self.job == job && (submitted_ms == 0 || self.submitted_ms == submitted_ms)
     }
 
@@ -54,15 +54,15 @@ impl LineageOwner {
 
     /// Claims a lineage for a job that has no checkpoints yet. Returns `false` if the lineage belongs to another submission,
     /// or holds files of an unknown one. Idempotent.
-    pub(crate) fn claim_new(&self, place: &JobCheckpointLocation) -> io::Result<bool> {
-        let is_empty = match disk::list(&lineage_directory(place)) {
+    pub(crate) fn claim_new(&self, location: &JobCheckpointLocation) -> io::Result<bool> {
+        let is_empty = match disk::list(&lineage_directory(location)) {
             Err(error) if error.kind() == ErrorKind::NotFound => true,
             entries => entries?.is_empty(),
         };
-        if is_empty && self.create(place)? {
+        if is_empty && self.create(location)? {
             return Ok(true);
         }
-        match Self::read(place) {
+        match Self::read(location) {
             // Its writer has not finished, or has died.
             Err(error) if error.kind() == ErrorKind::InvalidData => Ok(false),
             found => Ok(found?.as_ref() == Some(self)),
@@ -71,19 +71,19 @@ impl LineageOwner {
 
     /// Claims the lineage that the job's documents name, in case it has no owner file. Returns the owner if that is another
     /// submission.
-    pub(crate) fn claim_existing(&self, place: &JobCheckpointLocation) -> io::Result<Option<Self>> {
-        let found = match Self::read(place)? {
-            None if self.create(place)? => None,
-            None => Self::read(place)?,
+    pub(crate) fn claim_existing(&self, location: &JobCheckpointLocation) -> io::Result<Option<Self>> {
+        let found = match Self::read(location)? {
+            None if self.create(location)? => None,
+            None => Self::read(location)?,
             found => found,
         };
-        Ok(found.filter(|found| !found.is(&self.job, self.submitted_ms)))
+        Ok(found.filter(|found| !found.is_submission(&self.job, self.submitted_ms)))
     }
 
     /// Records that the job has ended and left checkpoints in its lineage.
-    pub(crate) fn mark_ended(&self, place: &JobCheckpointLocation) -> io::Result<()> {
+    pub(crate) fn mark_ended(&self, location: &JobCheckpointLocation) -> io::Result<()> {
         let text = serde_json::to_vec(&Self { has_ended: true, ..self.clone() })?;
-        let path = owner_file(place);
+        let path = owner_file(location);
         match is_remote(&path) {
             true => disk::write_object(&path, text, true).map(drop),
             false => private::write(&path, &text),
@@ -91,8 +91,8 @@ impl LineageOwner {
     }
 
     /// Writes the owner file unless there is one. Returns whether it did.
-    fn create(&self, place: &JobCheckpointLocation) -> io::Result<bool> {
-        let (path, text) = (owner_file(place), serde_json::to_vec(self)?);
+    fn create(&self, location: &JobCheckpointLocation) -> io::Result<bool> {
+        let (path, text) = (owner_file(location), serde_json::to_vec(self)?);
         if is_remote(&path) {
             return disk::write_object(&path, text, false);
         }
@@ -109,22 +109,22 @@ impl LineageOwner {
 }
 
 /// Frees a lineage whose checkpoints were deleted.
-pub(crate) fn release(place: &JobCheckpointLocation) -> io::Result<()> {
-    disk::remove_file(&owner_file(place))?;
+pub(crate) fn release(location: &JobCheckpointLocation) -> io::Result<()> {
+    disk::remove_file(&owner_file(location))?;
     // It fails if files are left, which `gc` finds.
-    let _ = disk::remove_directory(&lineage_directory(place));
+    let _ = disk::remove_directory(&lineage_directory(location));
     Ok(())
 }
 
-fn lineage_directory(place: &JobCheckpointLocation) -> PathBuf {
-    place.directory.join(&place.lineage)
+fn lineage_directory(location: &JobCheckpointLocation) -> PathBuf {
+    location.directory.join(&location.lineage)
 }
 
-fn owner_file(place: &JobCheckpointLocation) -> PathBuf {
-    lineage_directory(place).join(OWNER_FILE)
+fn owner_file(location: &JobCheckpointLocation) -> PathBuf {
+    lineage_directory(location).join(OWNER_FILE)
 }
 
-fn corrupt(error: serde_json::Error) -> io::Error {
+fn corrupt_file_error(error: serde_json::Error) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, format!("{OWNER_FILE} is corrupt: {error}"))
 }
 
@@ -135,29 +135,29 @@ mod tests {
     #[test]
     fn a_lineage_has_one_owner_until_it_is_released() {
         let root = tempfile::tempdir().expect("a directory");
-        let place = JobCheckpointLocation { directory: root.path().join("c"), lineage: "a1".into() };
+        let location = JobCheckpointLocation { directory: root.path().join("c"), lineage: "a1".into() };
         let owner = |submitted_ms, cluster: &str| LineageOwner::new("a1", submitted_ms, cluster.into());
-        let claims = |owner: LineageOwner| owner.claim_new(&place).expect("writable");
+        let claims = |owner: LineageOwner| owner.claim_new(&location).expect("writable");
         let all = [owner(1, "prod"), owner(1, "prod"), owner(2, "prod"), owner(1, "staging")];
         assert_eq!(all.map(claims), [true, true, false, false]);
-        assert_eq!(owner(1, "moved").claim_existing(&place).expect("readable"), None);
-        assert_eq!(owner(2, "prod").claim_existing(&place).expect("readable"), Some(owner(1, "prod")));
+        assert_eq!(owner(1, "moved").claim_existing(&location).expect("readable"), None);
+        assert_eq!(owner(2, "prod").claim_existing(&location).expect("readable"), Some(owner(1, "prod")));
         assert_ne!(owner(1, "prod").alternative_lineage(), owner(2, "prod").alternative_lineage());
 
-        owner(1, "prod").mark_ended(&place).expect("writable");
+        owner(1, "prod").mark_ended(&location).expect("writable");
         assert!(!claims(owner(2, "prod")), "retained checkpoints keep the lineage");
-        release(&place).expect("writable");
+        release(&location).expect("writable");
         assert!(claims(owner(2, "prod")));
     }
 
     #[test]
     fn checkpoints_of_an_earlier_release_are_claimed_only_by_their_job() {
         let root = tempfile::tempdir().expect("a directory");
-        let place = JobCheckpointLocation { directory: root.path().into(), lineage: "a1".into() };
+        let location = JobCheckpointLocation { directory: root.path().into(), lineage: "a1".into() };
         std::fs::create_dir_all(root.path().join("a1/chk-3")).expect("writable");
         let owner = LineageOwner::new("a1", 1, "prod".into());
-        assert!(!owner.claim_new(&place).expect("readable"));
-        assert_eq!(owner.claim_existing(&place).expect("writable"), None);
-        assert_eq!(LineageOwner::read(&place).expect("readable"), Some(owner));
+        assert!(!owner.claim_new(&location).expect("readable"));
+        assert_eq!(owner.claim_existing(&location).expect("writable"), None);
+        assert_eq!(LineageOwner::read(&location).expect("readable"), Some(owner));
     }
 }

@@ -50,7 +50,9 @@ pub(crate) fn store(spec: &mut JobSpec, record: &PlanRecord) {
 
 /// Stores what the spec's graph was planned with, so that other processes replay the planner's decisions.
 pub(crate) fn store_planned(spec: &mut JobSpec, graph: &JobGraph) {
-    if let Some(info) = graph.plan_info().filter(|_| is_versioned(spec)) {
+    if let Some(info) = graph.plan_info()
+        && is_versioned(spec)
+    {
         store(spec, &info.record);
     }
 }
@@ -81,11 +83,11 @@ pub(crate) fn limit_to_cluster(spec: &mut JobSpec, cluster: &Cluster) -> Result<
 }
 
 /// Gives a spec the plan of its state, unless the user has set another version. Returns whether the spec changed.
-pub(crate) fn inherit(spec: &mut JobSpec, of_state: &PlanRecord) -> bool {
+pub(crate) fn inherit(spec: &mut JobSpec, state_plan: &PlanRecord) -> bool {
     let own = plan_record(spec);
-    let changes = own != *of_state && (is_open(spec) || own.version == of_state.version);
+    let changes = own != *state_plan && (is_open(spec) || own.version == state_plan.version);
     if changes {
-        store(spec, of_state);
+        store(spec, state_plan);
     }
     changes
 }

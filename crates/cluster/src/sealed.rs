@@ -40,13 +40,14 @@ fn key() -> Option<&'static Key> {
 
 /// The key for values that all processes of the cluster must be able to decrypt.
 fn sealing_key() -> Option<&'static Key> {
-    key().filter(|_| Key::may_seal())
+    let process_key = key()?;
+    Key::may_seal().then_some(process_key)
 }
 
 /// Encrypts a job's passwords for storage.
 pub(crate) fn seal_job(mut spec: JobSpec) -> JobSpec {
     if let Some(key) = sealing_key() {
-        change_job(&mut spec, &|value| seal(key, value));
+        map_job_secrets(&mut spec, &|value| encrypt(key, value));
     }
     spec
 }
@@ -56,7 +57,7 @@ pub(crate) fn seal_changes(changes: &mut [Change]) {
     let Some(key) = sealing_key() else { return };
     for change in changes {
         if let Change::Object { content: Some(object), .. } = change {
-            object.statement = with_secrets(&object.statement, &|value| seal(key, value));
+            object.statement = map_secrets(&object.statement, &|value| encrypt(key, value));
         }
     }
 }
@@ -89,9 +90,9 @@ pub(crate) fn is_same_job(one: &JobSpec, other: &JobSpec) -> bool {
 /// When this process cannot decrypt a value that another one has encrypted.
 pub(crate) fn open_job(spec: &JobSpec) -> Result<JobSpec, String> {
     let mut opened = spec.clone();
-    change_job(&mut opened, &|value| open(key(), value));
-    let left = |text: &String| text.contains(CIPHERTEXT_PREFIX);
-    match opened.statements.iter().chain(opened.configuration.values()).any(left) {
+    map_job_secrets(&mut opened, &|value| decrypt(key(), value));
+    let is_encrypted = |text: &String| text.contains(CIPHERTEXT_PREFIX);
+    match opened.statements.iter().chain(opened.configuration.values()).any(is_encrypted) {
         true => Err(format!(
             "cannot decrypt passwords that another process encrypted: give this process the same \
              {KEY_ENV}"
@@ -108,7 +109,7 @@ pub fn open_catalog(catalog: &Catalog) -> Catalog {
     let changes: Vec<Change> = sealed
         .map(|(database, name, object)| {
             let mut content = object.value.clone();
-            content.statement = with_secrets(&content.statement, &|value| open(key(), value));
+            content.statement = map_secrets(&content.statement, &|value| decrypt(key(), value));
             let (database, object_name, version) =
                 (database.to_owned(), name.to_owned(), Some(object.version));
             Change::Object { database, object: object_name, content: Some(content), version }
@@ -118,19 +119,19 @@ pub fn open_catalog(catalog: &Catalog) -> Catalog {
 }
 
 /// Redacts a document's secrets for display, including those in statements that were stored without a key.
-pub(crate) fn shown(text: String) -> String {
+pub(crate) fn redact_document(text: String) -> String {
     let Ok(mut document) = serde_json::from_str::<Value>(&text) else { return text };
-    if hide(&mut document) { document.to_string() } else { text }
+    if redact_json(&mut document) { document.to_string() } else { text }
 }
 
 /// Redacts a SQL script for display. Encrypted values remain, so that the script can be resubmitted.
 pub fn shown_script(script: &str) -> String {
-    with_secrets(script, &|value| (!value.starts_with(CIPHERTEXT_PREFIX)).then(|| HIDDEN.to_owned()))
+    map_secrets(script, &|value| (!value.starts_with(CIPHERTEXT_PREFIX)).then(|| HIDDEN.to_owned()))
 }
 
 /// Decrypts a statement's passwords, if this process has their key.
 pub fn opened(statement: &str) -> String {
-    with_secrets(statement, &|value| open(key(), value))
+    map_secrets(statement, &|value| decrypt(key(), value))
 }
 
 /// Whether a value is still encrypted.
@@ -141,7 +142,7 @@ pub fn is_sealed(value: &str) -> bool {
 /// Whether a statement contains a plaintext password.
 pub fn has_plain_passwords(statement: &str) -> bool {
     let is_plain = Cell::new(false);
-    with_secrets(statement, &|value| {
+    map_secrets(statement, &|value| {
         is_plain.set(is_plain.get() || !value.is_empty() && !value.starts_with(CIPHERTEXT_PREFIX));
         None
     });
@@ -149,7 +150,7 @@ pub fn has_plain_passwords(statement: &str) -> bool {
 }
 
 /// Redacts the secrets in a JSON value. Returns whether there were any.
-fn hide(value: &mut Value) -> bool {
+fn redact_json(value: &mut Value) -> bool {
     match value {
         Value::String(text) => {
             let hidden = hidden(text).into_owned();
@@ -157,33 +158,38 @@ fn hide(value: &mut Value) -> bool {
             *text = hidden;
             changed
         }
-        Value::Array(items) => items.iter_mut().fold(false, |changed, item| hide(item) | changed),
+        Value::Array(items) => items.iter_mut().fold(false, |changed, item| redact_json(item) | changed),
         Value::Object(fields) => fields.iter_mut().fold(false, |changed, (key, value)| match value {
             Value::String(text) if is_secret(key) || secret::is_parameter_list(key) => {
                 let shown = secret::shown(key, text);
                 (std::mem::replace(text, shown) != *text) | changed
             }
-            value => hide(value) | changed,
+            value => redact_json(value) | changed,
         }),
         _ => false,
     }
 }
 
-fn change_job(spec: &mut JobSpec, change: &dyn Fn(&str) -> Option<String>) {
+fn map_job_secrets(spec: &mut JobSpec, change: &dyn Fn(&str) -> Option<String>) {
     // The statements of a program are its arguments.
     if spec.kind != JobKind::Sql {
         return;
     }
     for statement in &mut spec.statements {
-        *statement = with_secrets(statement, change);
+        *statement = map_secrets(statement, change);
     }
     for (key, value) in &mut spec.configuration {
-        *value = changed(key, is_secret(key), value, change);
+        *value = map_option_secrets(key, is_secret(key), value, change);
     }
 }
 
 /// Applies `change` to an option's whole value if it is a secret, or else to its secret parts.
-fn changed(key: &str, is_secret: bool, value: &str, change: &dyn Fn(&str) -> Option<String>) -> String {
+fn map_option_secrets(
+    key: &str,
+    is_secret: bool,
+    value: &str,
+    change: &dyn Fn(&str) -> Option<String>,
+) -> String {
     if is_secret {
         change(value).unwrap_or_else(|| value.to_owned())
     } else {
@@ -192,7 +198,7 @@ fn changed(key: &str, is_secret: bool, value: &str, change: &dyn Fn(&str) -> Opt
 }
 
 /// Encrypts a value. Returns `None` if it is to stay unchanged.
-fn seal(key: &Key, value: &str) -> Option<String> {
+fn encrypt(key: &Key, value: &str) -> Option<String> {
     let is_plain = !value.is_empty() && !value.starts_with(CIPHERTEXT_PREFIX);
     // A value that exceeds the size limit of secrets is not treated as one.
     is_plain
@@ -200,35 +206,38 @@ fn seal(key: &Key, value: &str) -> Option<String> {
         .map(|sealed| format!("{CIPHERTEXT_PREFIX}{sealed}"))
 }
 
-fn open(key: Option<&Key>, value: &str) -> Option<String> {
+fn decrypt(key: Option<&Key>, value: &str) -> Option<String> {
     let plain = key?.open(value.strip_prefix(CIPHERTEXT_PREFIX)?).ok()?;
     Some(plain.expose().to_owned())
 }
 
 /// Applies `change` to a statement's secrets: the values of options such as `'password'`, and the passwords
 /// in URL options.
-fn with_secrets(statement: &str, change: &dyn Fn(&str) -> Option<String>) -> String {
+fn map_secrets(statement: &str, change: &dyn Fn(&str) -> Option<String>) -> String {
     let mut out = String::with_capacity(statement.len());
     let mut rest = statement;
-    // `named` is the last string literal, if at most `=` has followed it. `assigned` is whether `=` has.
-    let (mut named, mut assigned) = (None::<String>, false);
+    // `last_literal` is the last string literal, if at most `=` has followed it. `has_equals` is whether `=`
+    // has.
+    let (mut last_literal, mut has_equals) = (None::<String>, false);
     while let Some(first) = rest.chars().next() {
-        let length = token(rest);
-        let (text, behind) = rest.split_at(length);
-        rest = behind;
+        let length = token_length(rest);
+        let (text, after) = rest.split_at(length);
+        rest = after;
         if first == '\'' {
             let value = text[1..].strip_suffix('\'').unwrap_or_default().replace("''", "'");
-            match named.filter(|_| assigned).map(|key| changed(&key, names_secret(&key), &value, change)) {
+            let option_key = if has_equals { last_literal } else { None };
+            match option_key.map(|key| map_option_secrets(&key, names_secret(&key), &value, change)) {
                 Some(new) if new != value => out.push_str(&format!("'{}'", new.replace('\'', "''"))),
                 _ => out.push_str(text),
             }
-            (named, assigned) = ((!assigned).then_some(value), false);
+            (last_literal, has_equals) = ((!has_equals).then_some(value), false);
             continue;
         }
+
         if first == '=' {
-            assigned = named.is_some();
+            has_equals = last_literal.is_some();
         } else if !first.is_whitespace() {
-            (named, assigned) = (None, false);
+            (last_literal, has_equals) = (None, false);
         }
         out.push_str(text);
     }
@@ -236,21 +245,22 @@ fn with_secrets(statement: &str, change: &dyn Fn(&str) -> Option<String>) -> Str
 }
 
 /// The length of the first token: a string literal, a quoted name, a comment, or one character.
-fn token(text: &str) -> usize {
-    let to = |end: &str, from: usize| text[from..].find(end).map_or(text.len(), |at| from + at + end.len());
+fn token_length(text: &str) -> usize {
+    let end_of =
+        |end: &str, from: usize| text[from..].find(end).map_or(text.len(), |at| from + at + end.len());
     match text.as_bytes() {
         [b'\'', ..] => {
-            let mut end = to("'", 1);
+            let mut end = end_of("'", 1);
             while text[end..].starts_with('\'') {
-                end = to("'", end + 1);
+                end = end_of("'", end + 1);
             }
             end
         }
-        [b'`', ..] => to("`", 1),
-        [b'-', b'-', ..] => to("\n", 2),
+        [b'`', ..] => end_of("`", 1),
+        [b'-', b'-', ..] => end_of("\n", 2),
         // Hints are not comments.
         [b'/', b'*', b'+', ..] => 3,
-        [b'/', b'*', ..] => to("*/", 2),
+        [b'/', b'*', ..] => end_of("*/", 2),
         _ => text.chars().next().map_or(0, char::len_utf8),
     }
 }
@@ -264,7 +274,7 @@ mod tests {
         let key = Key::from_hex_digits(&"a".repeat(64)).expect("a key");
         let statement = "CREATE TABLE t (a STRING) -- 'password' = 'x'\nWITH ('connector' = 'jdbc', /* 'password' = 'x' */ 'password'='it''s' , \
                          'Properties.sasl.JAAS.config' = 'user \"ü\"', 'url' = 'password') /*+ OPTIONS('token' = 'b') */ SELECT `'password' = 'x'`";
-        let sealed = with_secrets(statement, &|value| seal(&key, value));
+        let sealed = map_secrets(statement, &|value| encrypt(&key, value));
         for secret in ["it''s", "ü", "'b'"] {
             assert!(!sealed.contains(secret), "{sealed}");
         }
@@ -272,10 +282,10 @@ mod tests {
             (sealed.matches(CIPHERTEXT_PREFIX).count(), sealed.matches("'password' = 'x'").count()),
             (3, 3)
         );
-        assert_eq!(with_secrets(statement, &|value| seal(&key, value)), sealed, "it is known again");
-        assert_eq!(with_secrets(&sealed, &|value| seal(&key, value)), sealed, "it is sealed once");
-        assert_eq!(with_secrets(&sealed, &|value| open(Some(&key), value)), statement);
-        assert_eq!(with_secrets(&sealed, &|value| open(None, value)), sealed);
+        assert_eq!(map_secrets(statement, &|value| encrypt(&key, value)), sealed, "it is known again");
+        assert_eq!(map_secrets(&sealed, &|value| encrypt(&key, value)), sealed, "it is sealed once");
+        assert_eq!(map_secrets(&sealed, &|value| decrypt(Some(&key), value)), statement);
+        assert_eq!(map_secrets(&sealed, &|value| decrypt(None, value)), sealed);
         assert!(
             has_plain_passwords(statement)
                 && !has_plain_passwords(&sealed)
@@ -287,15 +297,15 @@ mod tests {
     fn only_the_password_in_a_url_is_sealed() {
         let key = Key::from_hex_digits(&"a".repeat(64)).expect("a key");
         let statement = "CREATE TABLE t (a STRING) WITH ('url' = 'jdbc:mysql://al:hunter2@h/d?user=al&password=hunter2&a=b', 'path' = 'x')";
-        let sealed = with_secrets(statement, &|value| seal(&key, value));
+        let sealed = map_secrets(statement, &|value| encrypt(&key, value));
         assert!(
             !sealed.contains("hunter2")
                 && sealed.contains("@h/d?user=al&password=")
                 && sealed.contains("&a=b'"),
             "{sealed}"
         );
-        assert_eq!(with_secrets(&sealed, &|value| seal(&key, value)), sealed, "it is sealed once");
-        assert_eq!(with_secrets(&sealed, &|value| open(Some(&key), value)), statement);
+        assert_eq!(map_secrets(&sealed, &|value| encrypt(&key, value)), sealed, "it is sealed once");
+        assert_eq!(map_secrets(&sealed, &|value| decrypt(Some(&key), value)), statement);
         let shown = "'jdbc:mysql://al:******@h/d?user=al&password=******&a=b', 'path' = 'x')";
         assert!(
             hidden(statement).ends_with(shown) && hidden(&sealed).ends_with(shown),
@@ -306,7 +316,7 @@ mod tests {
             configuration: [("s3.endpoint".into(), "http://al:hunter2@h".into())].into(),
             ..JobSpec::default()
         };
-        change_job(&mut spec, &|value| seal(&key, value));
+        map_job_secrets(&mut spec, &|value| encrypt(&key, value));
         assert!(
             spec.configuration["s3.endpoint"].starts_with(&format!("http://al:{CIPHERTEXT_PREFIX}")),
             "{spec:?}"
@@ -317,7 +327,7 @@ mod tests {
     fn documents_are_shown_without_secrets() {
         let text = r#"{ "n": 1.50, "spec": ["CREATE TABLE t WITH ('password' = 'hunter2', 'a' = 'b')"], "s3.secret-key": "hunter2",
             "error": "no answer of http://al:hunter2@h?token=hunter2 within 3 s", "url": "WITH ('url' = 'http://al:hunter2@h?token=hunter2', 'a' = 'b')" }"#;
-        let shown = shown(text.to_owned());
+        let shown = redact_document(text.to_owned());
         assert!(
             shown.contains("http://al:******@h?token=****** within 3 s")
                 && shown.contains("token=******', 'a' = 'b'"),
@@ -332,14 +342,14 @@ mod tests {
             "what is sealed can be submitted again"
         );
         for text in [r#"{ "n": 1.50 }"#, "it's no JSON, 'password' = 'x'"] {
-            assert_eq!(super::shown(text.to_owned()), text);
+            assert_eq!(super::redact_document(text.to_owned()), text);
         }
     }
 
     #[test]
     fn unterminated_tokens_are_left_unchanged() {
         for text in ["'", "'password' = '", "/*", "--", "`", "'password' = 'a''", "'password' =", "é'"] {
-            assert_eq!(with_secrets(text, &|_| None), text);
+            assert_eq!(map_secrets(text, &|_| None), text);
         }
     }
 }

@@ -40,9 +40,9 @@ pub(crate) struct StorageProbe {
 }
 
 impl StorageProbe {
-    /// Runs the probe on the leader, and blocks. `ask` sends the file's path to a TaskManager, and returns whether
-    /// it could.
-    pub(crate) fn run(&self, ask: impl Fn(&WorkerId, &Path) -> bool) -> io::Result<ProbeResults> {
+    /// Runs the probe on the leader, and blocks. `send_probe` sends the file's path to a TaskManager, and
+    /// returns whether it could.
+    pub(crate) fn run(&self, send_probe: impl Fn(&WorkerId, &Path) -> bool) -> io::Result<ProbeResults> {
         let file = self.directory.join(format!(".probe-{}", incarnation()));
         if is_remote(&file) {
             disk::write_object(&file, Vec::new(), true)?;
@@ -53,10 +53,10 @@ impl StorageProbe {
             File::create_new(&file)?;
         }
 
-        let asked = self.workers.iter().filter(|worker| ask(worker, &file)).count();
+        let probed_count = self.workers.iter().filter(|worker| send_probe(worker, &file)).count();
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
         let mut results = ProbeResults::new();
-        while results.len() < asked {
+        while results.len() < probed_count {
             let remaining = deadline.saturating_duration_since(Instant::now());
             let Ok(response) = self.responses.recv_timeout(remaining) else { break };
             if response.file == file {

@@ -11,13 +11,13 @@ use streamkeeper_net::certificates::x509::Certificate;
 pub(super) fn first_to_expire(files: &[PathBuf]) -> Option<(&Path, i64)> {
     let expiries = files.iter().filter_map(|file| {
         let certificates = CertificateDer::pem_file_iter(file).ok()?.flatten();
-        Some((file.as_path(), certificates.filter_map(|certificate| expires(&certificate)).min()?))
+        Some((file.as_path(), certificates.filter_map(|certificate| expiry_ms(&certificate)).min()?))
     });
     expiries.min_by_key(|(_, at)| *at)
 }
 
 /// The end of a certificate's validity, in milliseconds since the Unix epoch.
-fn expires(certificate: &[u8]) -> Option<i64> {
+fn expiry_ms(certificate: &[u8]) -> Option<i64> {
     Certificate::parse(certificate)?.not_after()?.as_millis().try_into().ok()
 }
 

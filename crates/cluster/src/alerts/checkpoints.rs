@@ -7,7 +7,7 @@ use streamkeeper_cluster_alerts::settings::Settings;
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::checkpoint::increment::FILES_LOST;
 
-use super::observe::{RuleMatches, called};
+use super::observe::{RuleMatches, job_label};
 use super::tasks::slowest_operator;
 use crate::jobmanager::view::{CheckpointOutcome, CheckpointView, JobView};
 
@@ -15,60 +15,74 @@ use crate::jobmanager::view::{CheckpointOutcome, CheckpointView, JobView};
 const MIN_SLOW_CHECKPOINT_MS: i64 = 5_000;
 
 /// Evaluates a job's checkpoint rules. `since` is when the job was first observed.
-pub(super) fn look(job: &JobView, since: i64, settings: &Settings, now: i64) -> RuleMatches {
+pub(super) fn evaluate(job: &JobView, since: i64, settings: &Settings, now: i64) -> RuleMatches {
     let interval = job.checkpointing.as_ref().and_then(|checkpointing| checkpointing.interval_ms);
-    let Some(interval) = interval.and_then(|interval| i64::try_from(interval).ok()).filter(|_| !job.rests())
-    else {
+    let Some(interval) = interval.and_then(|interval| i64::try_from(interval).ok()) else {
         return Vec::new();
     };
-    let mut seen = RuleMatches::new();
-    seen.extend(slow(job, interval, settings, now));
+
+    if job.rests() {
+        return Vec::new();
+    }
+
+    let mut matches = RuleMatches::new();
+    matches.extend(detect_slow_checkpoint(job, interval, settings, now));
     let completed = job.history.checkpoints.iter().filter_map(|checkpoint| match checkpoint.outcome {
         CheckpointOutcome::Completed(at) => Some(at),
         _ => None,
     });
     let completed = completed.max();
-    let without = now - completed.unwrap_or(since).max(since).max(idle_until(job, now).unwrap_or(since));
+    let ms_without_checkpoint =
+        now - completed.unwrap_or(since).max(since).max(idle_until(job, now).unwrap_or(since));
+
     // A checkpoint that takes longer than the interval delays the next.
     let took = job.history.latest_completed().map_or(0, |checkpoint| checkpoint.duration_ms());
-    let intervals = without as f64 / interval.max(took).max(1) as f64;
+    let intervals = ms_without_checkpoint as f64 / interval.max(took).max(1) as f64;
     if intervals >= settings.threshold(&NO_CHECKPOINT).max(1.0) {
         let failed = job.history.checkpoints.iter().rev().find_map(|checkpoint| match &checkpoint.outcome {
             CheckpointOutcome::Failed(_, reason) => Some(format!("; the last one failed: {reason}")),
             _ => None,
         });
-        let under_way = || {
+        let describe_pending = || {
             let checkpoint = job.history.in_progress()?;
-            Some(format!("; in the checkpoint in progress, {}", longest(job, checkpoint, now)?))
+            Some(format!(
+                "; in the checkpoint in progress, {}",
+                describe_longest_phase(job, checkpoint, now)?
+            ))
         };
+
         let text = format!(
             "{}: no checkpoint has completed for {} s, with an interval of {} s{}",
-            called(job),
-            without / 1_000,
+            job_label(job),
+            ms_without_checkpoint / 1_000,
             interval as f64 / 1e3,
-            failed.or_else(under_way).unwrap_or_default()
+            failed.or_else(describe_pending).unwrap_or_default()
         );
-        seen.push((&NO_CHECKPOINT, Some(text)));
+        matches.push((&NO_CHECKPOINT, Some(text)));
     } else if completed.is_none() {
-        seen.push((&NO_CHECKPOINT, None));
+        matches.push((&NO_CHECKPOINT, None));
     }
-    seen
+    matches
 }
 
 /// An idle materialized table triggers no checkpoints, so its time without one starts at the next trigger.
 fn idle_until(job: &JobView, now: i64) -> Option<i64> {
     let is_running_table = job.table.is_some() && job.state == JobState::Running;
-    let latest = job.history.latest_completed().filter(|_| is_running_table)?.id;
+    if !is_running_table {
+        return None;
+    }
+
+    let latest = job.history.latest_completed()?.id;
     let later = job.history.checkpoints.iter().filter(|checkpoint| checkpoint.id > latest);
     Some(later.map(|checkpoint| checkpoint.triggered_ms).min().unwrap_or(now))
 }
 
 /// A recent notice of the job that files of its checkpoints are missing.
-pub(super) fn files_lost(job: &JobView, settings: &Settings, now: i64) -> Option<AlertCondition> {
+pub(super) fn detect_lost_files(job: &JobView, settings: &Settings, now: i64) -> Option<AlertCondition> {
     let notices = job.notices.iter().filter(|notice| notice.text.starts_with(FILES_LOST));
     let last = notices.max_by_key(|notice| notice.last_ms)?;
     (now - last.last_ms < settings.time_ms(&CHECKPOINT_FILES_LOST)).then(|| {
-        let text = Some(format!("{}: {}", called(job), last.sentence()));
+        let text = Some(format!("{}: {}", job_label(job), last.sentence()));
         AlertCondition {
             happened: Some(last.last_ms),
             ..AlertCondition::new(&CHECKPOINT_FILES_LOST, &*job.id, text)
@@ -77,30 +91,31 @@ pub(super) fn files_lost(job: &JobView, settings: &Settings, now: i64) -> Option
 }
 
 /// Detects that the pending checkpoint, or else the last one, takes much longer than the interval.
-fn slow(
+fn detect_slow_checkpoint(
     job: &JobView,
     interval: i64,
     settings: &Settings,
     now: i64,
 ) -> Option<(&'static streamkeeper_cluster_alerts::rules::Rule, Option<String>)> {
-    let is_one = |checkpoint: &&CheckpointView| checkpoint.savepoint.is_none();
+    let is_not_savepoint = |checkpoint: &&CheckpointView| checkpoint.savepoint.is_none();
     let took = |checkpoint: &CheckpointView| match checkpoint.outcome {
         CheckpointOutcome::InProgress => now - checkpoint.triggered_ms,
         _ => checkpoint.duration_ms(),
     };
-    let checkpoints = [job.history.in_progress().filter(is_one), job.history.latest_completed()];
+    let checkpoints = [job.history.in_progress().filter(is_not_savepoint), job.history.latest_completed()];
     let slowest = checkpoints.into_iter().flatten().max_by_key(|checkpoint| took(checkpoint))?;
     let took = took(slowest);
     let intervals = took as f64 / interval.max(1) as f64;
     if took < MIN_SLOW_CHECKPOINT_MS || intervals < settings.threshold(&SLOW_CHECKPOINT).max(1.0) {
         return None;
     }
+
     let end =
         if slowest.outcome == CheckpointOutcome::InProgress { now } else { slowest.triggered_ms + took };
-    let why = longest(job, slowest, end).map(|why| format!(": {why}")).unwrap_or_default();
+    let why = describe_longest_phase(job, slowest, end).map(|why| format!(": {why}")).unwrap_or_default();
     let text = format!(
         "{}: checkpoint {} takes {} s, with an interval of {} s{why}",
-        called(job),
+        job_label(job),
         slowest.id,
         took / 1_000,
         interval as f64 / 1e3
@@ -109,7 +124,7 @@ fn slow(
 }
 
 /// Describes a checkpoint's longest phase up to `end`, and its subtask.
-fn longest(job: &JobView, checkpoint: &CheckpointView, end: i64) -> Option<String> {
+fn describe_longest_phase(job: &JobView, checkpoint: &CheckpointView, end: i64) -> Option<String> {
     let tasks = job
         .vertices
         .iter()
@@ -123,19 +138,21 @@ fn longest(job: &JobView, checkpoint: &CheckpointView, end: i64) -> Option<Strin
             (times.captured, "", "were spent snapshotting the state of"),
             (times.written, "", "were spent writing the state of"),
         ];
-        parts.map(|(ms, begin, what)| (ms, begin, what, task))
+        parts.map(|(ms, prefix, suffix)| (ms, prefix, suffix, task))
     });
+
     // Among tasks that wait for the same barrier, the most upstream one is holding it back.
-    let most = parts.reduce(|most, part| if part.0 > most.0 { part } else { most })?;
-    let (ms, begin, what, (vertex, subtask)) = most;
-    let begin = if begin.is_empty() { String::new() } else { format!("{begin} ") };
+    let longest = parts.reduce(|longest, part| if part.0 > longest.0 { part } else { longest })?;
+    let (ms, prefix, suffix, (vertex, subtask)) = longest;
+    let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix} ") };
+
     // Only the write runs outside of the tasks' threads, where no operator can delay it.
     let is_write = ms == checkpoint.times((vertex, subtask), end).written;
     let cause = match slowest_operator(job) {
         Some(operator) if !is_write => format!("; {operator}"),
         _ => String::new(),
     };
-    Some(format!("{begin}{} s {what} {} [{subtask}]{cause}", ms / 1_000, job.title(vertex)))
+    Some(format!("{prefix}{} s {suffix} {} [{subtask}]{cause}", ms / 1_000, job.title(vertex)))
 }
 
 #[cfg(test)]
@@ -157,7 +174,7 @@ mod tests {
             let mut job = job_of(&[]);
             let notice = Notice { source: 1, kind: Kind::Warning, text: text.into(), times: 1, rows: 0 };
             Arc::make_mut(&mut job.notices).add(&notice, 0);
-            files_lost(&job, &Settings::default(), now).is_some()
+            detect_lost_files(&job, &Settings::default(), now).is_some()
         };
         let lost = format!("{FILES_LOST} in /c");
         assert_eq!(
@@ -169,14 +186,14 @@ mod tests {
     #[test]
     fn slow_checkpoint_alert_names_the_longest_phase() {
         let mut history = CheckpointHistory::default();
-        let mut look = |change: &dyn Fn(&mut CheckpointHistory), now| {
+        let mut evaluate = |change: &dyn Fn(&mut CheckpointHistory), now| {
             change(&mut history);
             let checkpointing = CheckpointSettingsView::from(&Config::default().job());
             let checkpointing = Some(CheckpointSettingsView { interval_ms: Some(2_000), ..checkpointing });
             let job = job_of(&[(&[], &[&[]]), (&[0], &[&[], &[]])]);
             let job = JobView { history: Arc::new(history.clone()), checkpointing, ..job };
-            let seen = super::look(&job, 0, &Settings::default(), now).into_iter();
-            seen.filter_map(|(rule, text)| Some((rule.name, text?))).collect::<Vec<_>>()
+            let matches = super::evaluate(&job, 0, &Settings::default(), now).into_iter();
+            matches.filter_map(|(rule, text)| Some((rule.name, text?))).collect::<Vec<_>>()
         };
         let state = CheckpointedSize { bytes: 7, written: 7 };
         let begin = |history: &mut CheckpointHistory| {
@@ -185,15 +202,15 @@ mod tests {
             history.acknowledged(1, &[(0, 0)], state, 20);
             history.passed(1, (1, 0), BarrierTimings::default(), 20);
         };
-        assert!(look(&begin, 4_000).is_empty());
+        assert!(evaluate(&begin, 4_000).is_empty());
         let text = "job hourly (ab): checkpoint 1 takes 6 s, with an interval of 2 s: the barrier took 6 s to reach v1 [1]";
-        assert_eq!(look(&|_| {}, 6_000), [("slow-checkpoint", text.to_owned())]);
+        assert_eq!(evaluate(&|_| {}, 6_000), [("slow-checkpoint", text.to_owned())]);
         let end = |history: &mut CheckpointHistory| {
             history.passed(1, (1, 1), BarrierTimings::default(), 6_000);
             history.acknowledged(1, &[(1, 0), (1, 1)], state, 20_000);
             history.completed(1, 20_000);
         };
-        let slow = look(&end, 21_000);
+        let slow = evaluate(&end, 21_000);
         assert!(slow[0].1.ends_with(": 14 s were spent writing the state of v1 [0]"), "{slow:?}");
 
         // The tasks of a process wait for the last one's barrier, and then write quickly.
@@ -206,7 +223,7 @@ mod tests {
             history.acknowledged(2, &[(1, 0), (1, 1)], state, 50_100);
             history.completed(2, 50_100);
         };
-        let slow = look(&delayed, 51_000);
+        let slow = evaluate(&delayed, 51_000);
         assert!(slow[0].1.ends_with(": the barrier took 20 s to reach v1 [1]"), "{slow:?}");
     }
 }

@@ -39,11 +39,11 @@ pub(super) struct DiskUsage {
 #[derive(Debug, Default)]
 pub(super) struct TaskManagerTracker {
     /// The TaskManagers that are connected or were at the last evaluation, with their jobs.
-    known: BTreeMap<String, TrackedTaskManager>,
+    tracked: BTreeMap<String, TrackedTaskManager>,
     /// The departed TaskManagers, oldest first.
-    gone: VecDeque<DepartedTaskManager>,
+    departed: VecDeque<DepartedTaskManager>,
     /// The time of this leader's first evaluation.
-    since: Option<i64>,
+    first_evaluation_ms: Option<i64>,
 }
 
 #[derive(Debug, Default)]
@@ -63,76 +63,103 @@ struct DepartedTaskManager {
 
 impl TaskManagerTracker {
     /// Evaluates the rules for TaskManagers and their hosts.
-    pub(super) fn look(&mut self, view: &ClusterView, settings: &Settings, now: i64) -> Vec<AlertCondition> {
-        self.see(view, now);
-        let mut causes = memory(view, settings);
-        causes.extend(super::spill::look(&view.jobs, *self.since.get_or_insert(now), settings, now));
-        causes.extend(clocks(view, settings));
-        causes.extend(self.deaths(view, settings, now));
-        causes
+    pub(super) fn evaluate(
+        &mut self,
+        view: &ClusterView,
+        settings: &Settings,
+        now: i64,
+    ) -> Vec<AlertCondition> {
+        self.update_membership(view, now);
+        let mut conditions = detect_low_memory(view, settings);
+        conditions.extend(super::spill::evaluate(
+            &view.jobs,
+            *self.first_evaluation_ms.get_or_insert(now),
+            settings,
+            now,
+        ));
+        conditions.extend(detect_clock_skew(view, settings));
+        conditions.extend(self.detect_repeated_deaths(view, settings, now));
+        conditions
     }
 
     /// Names the most recently departed TaskManagers.
-    pub(super) fn lost(&self, count: u64) -> String {
+    pub(super) fn recently_departed_names(&self, count: u64) -> String {
         let count = usize::try_from(count).unwrap_or(usize::MAX).min(MAX_LISTED_JOBS);
-        let names: Vec<&str> = self.gone.iter().rev().take(count).map(|gone| &*gone.worker).collect();
+        let names: Vec<&str> =
+            self.departed.iter().rev().take(count).map(|departed| &*departed.worker).collect();
         names.join(", ")
     }
 
-    fn see(&mut self, view: &ClusterView, now: i64) {
+    fn update_membership(&mut self, view: &ClusterView, now: i64) {
         let mut jobs: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
         for job in view.jobs.iter().filter(|job| !job.state.is_terminal()) {
             for subtask in job.vertices.iter().flat_map(|vertex| &vertex.subtasks) {
-                let there = jobs.entry(&subtask.worker).or_default();
-                if !there.contains(&job.id) {
-                    there.insert(job.id.clone());
+                let worker_jobs = jobs.entry(&subtask.worker).or_default();
+                if !worker_jobs.contains(&job.id) {
+                    worker_jobs.insert(job.id.clone());
                 }
             }
         }
+
         let members: BTreeMap<&str, bool> =
             view.task_managers.iter().map(|worker| (&*worker.id, worker.connected)).collect();
         for (id, _) in members.iter().filter(|(_, is_connected)| **is_connected) {
             let jobs = jobs.remove(id).unwrap_or_default();
-            self.known.insert((*id).to_owned(), TrackedTaskManager { jobs, lost_since: None });
+            self.tracked.insert((*id).to_owned(), TrackedTaskManager { jobs, lost_since: None });
             // A TaskManager that has reconnected no longer counts as departed.
-            self.gone.retain(|gone| gone.worker != *id);
+            self.departed.retain(|departed| departed.worker != *id);
         }
-        let gone = &mut self.gone;
-        self.known.retain(|id, known| {
+
+        let departed = &mut self.departed;
+        self.tracked.retain(|id, tracked| {
             let has_died = match members.get(&**id) {
                 Some(true) => return true,
-                Some(false) if now - *known.lost_since.get_or_insert(now) < DEATH_TIMEOUT_MS => return true,
+                Some(false) if now - *tracked.lost_since.get_or_insert(now) < DEATH_TIMEOUT_MS => {
+                    return true;
+                }
                 found => found.is_some(),
             };
-            let jobs = std::mem::take(&mut known.jobs);
-            gone.push_back(DepartedTaskManager { worker: id.clone(), at: now, has_died, jobs });
+            let jobs = std::mem::take(&mut tracked.jobs);
+            departed.push_back(DepartedTaskManager { worker: id.clone(), at: now, has_died, jobs });
             false
         });
-        let too_many = gone.len().saturating_sub(MAX_DEPARTED);
-        gone.drain(..too_many);
+        let excess = departed.len().saturating_sub(MAX_DEPARTED);
+        departed.drain(..excess);
     }
 
     /// Detects TaskManagers that keep dying while they run the same job.
-    fn deaths(&self, view: &ClusterView, settings: &Settings, now: i64) -> Option<AlertCondition> {
-        let within = settings.time_ms(&TASKMANAGERS_DIE);
+    fn detect_repeated_deaths(
+        &self,
+        view: &ClusterView,
+        settings: &Settings,
+        now: i64,
+    ) -> Option<AlertCondition> {
+        let window_ms = settings.time_ms(&TASKMANAGERS_DIE);
         // A TaskManager that still has its znode may only be cut off from the leader.
-        let is_member =
-            |gone: &DepartedTaskManager| view.task_managers.iter().any(|worker| worker.id == gone.worker);
+        let is_member = |departed: &DepartedTaskManager| {
+            view.task_managers.iter().any(|worker| worker.id == departed.worker)
+        };
         let died: Vec<&DepartedTaskManager> = self
-            .gone
+            .departed
             .iter()
-            .filter(|gone| gone.has_died && now - gone.at < within && !is_member(gone))
+            .filter(|departed| departed.has_died && now - departed.at < window_ms && !is_member(departed))
             .collect();
         if (died.len() as f64) < settings.threshold(&TASKMANAGERS_DIE).max(2.0) {
             return None;
         }
+
         let (first, others) = died.split_first()?;
-        let suspects = first.jobs.iter().filter(|job| others.iter().all(|gone| gone.jobs.contains(*job)));
+        let suspects =
+            first.jobs.iter().filter(|job| others.iter().all(|departed| departed.jobs.contains(*job)));
         let suspects: Vec<String> = suspects
             .map(|id| {
-                view.jobs.iter().find(|job| job.id == *id).map_or_else(|| id.clone(), super::observe::called)
+                view.jobs
+                    .iter()
+                    .find(|job| job.id == *id)
+                    .map_or_else(|| id.clone(), super::observe::job_label)
             })
             .collect();
+
         let named = suspects.iter().take(MAX_LISTED_JOBS).map(String::as_str).collect::<Vec<_>>().join(", ");
         let text = match suspects.len() {
             0 => return None,
@@ -147,18 +174,18 @@ fn gib(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 30)
 }
 
-fn memory(view: &ClusterView, settings: &Settings) -> Vec<AlertCondition> {
-    let of = |worker: &TaskManagerView| {
+fn detect_low_memory(view: &ClusterView, settings: &Settings) -> Vec<AlertCondition> {
+    let to_condition = |worker: &TaskManagerView| {
         let process = &worker.process;
-        let left = 100.0 * process.free_bytes as f64 / process.physical_bytes as f64;
+        let free_percent = 100.0 * process.free_bytes as f64 / process.physical_bytes as f64;
         // Memory figures are available only on Linux.
-        let is_little = worker.connected
+        let is_low = worker.connected
             && process.physical_bytes > 0
             && process.free_bytes < AMPLE_MEMORY_BYTES
-            && left <= settings.threshold(&MEMORY);
+            && free_percent <= settings.threshold(&MEMORY);
         let text = || {
             format!(
-                "TaskManager {}: {left:.0} % of memory is free, {:.1} of {:.1} GiB; the process uses \
+                "TaskManager {}: {free_percent:.0} % of memory is free, {:.1} of {:.1} GiB; the process uses \
                  {:.1} GiB",
                 worker.id,
                 gib(process.free_bytes),
@@ -166,60 +193,66 @@ fn memory(view: &ClusterView, settings: &Settings) -> Vec<AlertCondition> {
                 gib(process.resident_bytes)
             )
         };
-        is_little.then(|| AlertCondition::new(&MEMORY, &*worker.id, Some(text())))
+        is_low.then(|| AlertCondition::new(&MEMORY, &*worker.id, Some(text())))
     };
-    view.task_managers.iter().filter_map(of).collect()
+    view.task_managers.iter().filter_map(to_condition).collect()
 }
 
 /// Detects clock skew relative to this JobManager. If all clocks differ, the JobManager's own is blamed.
-fn clocks(view: &ClusterView, settings: &Settings) -> Vec<AlertCondition> {
-    let most = settings.threshold(&CLOCK).max(0.1) * 1e3;
+fn detect_clock_skew(view: &ClusterView, settings: &Settings) -> Vec<AlertCondition> {
+    let max_skew_ms = settings.threshold(&CLOCK).max(0.1) * 1e3;
     let workers: Vec<&TaskManagerView> =
         view.task_managers.iter().filter(|worker| worker.connected).collect();
-    let off: Vec<&&TaskManagerView> =
-        workers.iter().filter(|worker| worker.ahead_ms.abs() as f64 >= most).collect();
-    let by = |ahead_ms: i64| {
+    let skewed: Vec<&&TaskManagerView> =
+        workers.iter().filter(|worker| worker.ahead_ms.abs() as f64 >= max_skew_ms).collect();
+    let describe_offset = |ahead_ms: i64| {
         let seconds = ahead_ms.unsigned_abs() as f64 / 1e3;
         format!("{seconds:.0} s {}", if ahead_ms > 0 { "ahead of" } else { "behind" })
     };
-    if let [first, _, ..] = off[..]
-        && off.len() == workers.len()
-        && off.iter().all(|worker| (worker.ahead_ms - first.ahead_ms).abs() as f64 <= most)
+    if let [first, _, ..] = skewed[..]
+        && skewed.len() == workers.len()
+        && skewed.iter().all(|worker| (worker.ahead_ms - first.ahead_ms).abs() as f64 <= max_skew_ms)
     {
-        let text =
-            format!("the leading JobManager's clock is {} those of all TaskManagers", by(-first.ahead_ms));
+        let text = format!(
+            "the leading JobManager's clock is {} those of all TaskManagers",
+            describe_offset(-first.ahead_ms)
+        );
         return vec![AlertCondition::of_cluster(&CLOCK, text)];
     }
-    let of = |worker: &&&TaskManagerView| {
-        let text =
-            format!("the clock of TaskManager {} is {} the JobManager's", worker.id, by(worker.ahead_ms));
+
+    let to_condition = |worker: &&&TaskManagerView| {
+        let text = format!(
+            "the clock of TaskManager {} is {} the JobManager's",
+            worker.id,
+            describe_offset(worker.ahead_ms)
+        );
         AlertCondition::new(&CLOCK, &*worker.id, Some(text))
     };
-    off.iter().map(of).collect()
+    skewed.iter().map(to_condition).collect()
 }
 
 /// Processes that the leader rejects, given with their protocol versions.
 pub(super) fn rejected_peers(peers: &BTreeMap<String, u32>) -> Vec<AlertCondition> {
-    let of = |(peer, protocol): (&String, &u32)| {
+    let to_condition = |(peer, protocol): (&String, &u32)| {
         let text = format!("process {peer} is rejected: {}", rejections::describe(*protocol));
         AlertCondition::new(&INCOMPATIBLE_RELEASE, &**peer, Some(text))
     };
-    peers.iter().map(of).collect()
+    peers.iter().map(to_condition).collect()
 }
 
 /// Disks that are nearly full.
-pub(super) fn disks(disks: &[DiskUsage], settings: &Settings) -> Vec<AlertCondition> {
-    let of = |disk: &DiskUsage| {
+pub(super) fn detect_full_disks(disks: &[DiskUsage], settings: &Settings) -> Vec<AlertCondition> {
+    let to_condition = |disk: &DiskUsage| {
         let percent = 100.0 * disk.used as f64 / (disk.used + disk.free).max(1) as f64;
-        let place = disk.directory.display();
+        let directory = disk.directory.display();
         let text = format!(
-            "the checkpoint disk is {percent:.0} % full: {:.1} GiB are free in {place}",
+            "the checkpoint disk is {percent:.0} % full: {:.1} GiB are free in {directory}",
             gib(disk.free)
         );
         (percent >= settings.threshold(&CHECKPOINT_DISK) && disk.free < AMPLE_DISK_BYTES)
             .then(|| AlertCondition::of_cluster(&CHECKPOINT_DISK, text))
     };
-    disks.iter().filter_map(of).take(1).collect()
+    disks.iter().filter_map(to_condition).take(1).collect()
 }
 
 #[cfg(test)]
@@ -228,7 +261,7 @@ mod tests {
 
     use super::*;
     use crate::jobmanager::view::lag::tests::job_of;
-    use crate::jobmanager::view::{JobView, ProcessStatus, of_documents};
+    use crate::jobmanager::view::{JobView, ProcessStatus, view_from_documents};
 
     fn worker(id: &str, connected: bool) -> TaskManagerView {
         let process =
@@ -245,30 +278,30 @@ mod tests {
         job
     }
 
-    fn texts(causes: Vec<AlertCondition>) -> Vec<String> {
-        causes.into_iter().filter_map(|cause| cause.text).collect()
+    fn texts(conditions: Vec<AlertCondition>) -> Vec<String> {
+        conditions.into_iter().filter_map(|cause| cause.text).collect()
     }
 
     #[test]
     fn low_memory_and_clock_skew_are_reported_per_host() {
-        let look = |workers: Vec<TaskManagerView>| {
+        let evaluate = |workers: Vec<TaskManagerView>| {
             let view = ClusterView { task_managers: workers, ..ClusterView::default() };
-            texts(TaskManagerTracker::default().look(&view, &Settings::default(), 0))
+            texts(TaskManagerTracker::default().evaluate(&view, &Settings::default(), 0))
         };
-        assert!(look(vec![worker("a", true), TaskManagerView::default()]).is_empty());
+        assert!(evaluate(vec![worker("a", true), TaskManagerView::default()]).is_empty());
         let mut full = worker("a", true);
         full.process.free_bytes = 6 << 30;
         assert_eq!(
-            look(vec![full]),
+            evaluate(vec![full]),
             ["TaskManager a: 6 % of memory is free, 6.0 of 100.0 GiB; the process uses 0.0 GiB"]
         );
-        let off = |id, ahead_ms| TaskManagerView { ahead_ms, ..worker(id, true) };
+        let skewed = |id, ahead_ms| TaskManagerView { ahead_ms, ..worker(id, true) };
         assert_eq!(
-            look(vec![off("a", -3_600_000), off("b", 30)]),
+            evaluate(vec![skewed("a", -3_600_000), skewed("b", 30)]),
             ["the clock of TaskManager a is 3600 s behind the JobManager's"]
         );
         assert_eq!(
-            look(vec![off("a", -9_000), off("b", -9_100)]),
+            evaluate(vec![skewed("a", -9_000), skewed("b", -9_100)]),
             ["the leading JobManager's clock is 9 s ahead of those of all TaskManagers"]
         );
     }
@@ -276,31 +309,31 @@ mod tests {
     #[test]
     fn job_that_keeps_crashing_task_managers_is_named() {
         let mut machines = TaskManagerTracker::default();
-        let mut look = |workers: &[(&str, bool)], jobs: &[JobView], second: i64| {
+        let mut evaluate = |workers: &[(&str, bool)], jobs: &[JobView], second: i64| {
             let workers = workers.iter().map(|(id, connected)| worker(id, *connected)).collect();
             let view = ClusterView { task_managers: workers, jobs: jobs.to_vec(), ..ClusterView::default() };
-            let causes = machines.look(&view, &Settings::default(), second * 1_000);
-            (texts(causes), machines.lost(1))
+            let conditions = machines.evaluate(&view, &Settings::default(), second * 1_000);
+            (texts(conditions), machines.recently_departed_names(1))
         };
         let jobs = |of_bad, of_good: &[&str]| [job("bad", of_bad), job("good", of_good)];
-        look(&[("a", true), ("b", true), ("c", true)], &jobs(&["a"], &["a", "b"]), 0);
-        look(&[("a", false), ("b", true), ("c", true)], &jobs(&["c"], &["b"]), 1);
+        evaluate(&[("a", true), ("b", true), ("c", true)], &jobs(&["a"], &["a", "b"]), 0);
+        evaluate(&[("a", false), ("b", true), ("c", true)], &jobs(&["c"], &["b"]), 1);
         assert_eq!(
-            look(&[("a", false), ("b", true), ("c", true)], &jobs(&["c"], &["b"]), 9),
+            evaluate(&[("a", false), ("b", true), ("c", true)], &jobs(&["c"], &["b"]), 9),
             (vec![], "a".into())
         );
-        look(&[("b", true), ("c", false)], &jobs(&["b"], &["b"]), 10);
-        let (told, _) = look(&[("b", true), ("c", false)], &jobs(&["b"], &["b"]), 15);
+        evaluate(&[("b", true), ("c", false)], &jobs(&["b"], &["b"]), 10);
+        let (told, _) = evaluate(&[("b", true), ("c", false)], &jobs(&["b"], &["b"]), 15);
         assert!(told.is_empty(), "c still has its session");
-        let (told, lost) = look(&[("b", true)], &jobs(&["b"], &["b"]), 20);
+        let (told, lost) = evaluate(&[("b", true)], &jobs(&["b"], &["b"]), 20);
         assert_eq!(
             (told, &*lost),
             (vec!["2 TaskManagers have died, each while running job hourly (bad)".to_owned()], "c")
         );
-        assert!(look(&[("b", true)], &jobs(&["b"], &["b"]), 2_000).0.is_empty(), "that was long ago");
+        assert!(evaluate(&[("b", true)], &jobs(&["b"], &["b"]), 2_000).0.is_empty(), "that was long ago");
         // A TaskManager that is stopped deregisters at once.
-        look(&[], &[of_documents("x", &Job::default())], 2_001);
-        assert!(!machines.gone.back().expect("b").has_died);
+        evaluate(&[], &[view_from_documents("x", &Job::default())], 2_001);
+        assert!(!machines.departed.back().expect("b").has_died);
     }
 
     #[test]
@@ -310,7 +343,7 @@ mod tests {
             used: used << 30,
             free: free << 30,
         };
-        let told = |disk| texts(disks(&[disk], &Settings::default()));
+        let told = |disk| texts(detect_full_disks(&[disk], &Settings::default()));
         assert!(told(disk(80, 20)).is_empty() && told(disk(9_500, 500)).is_empty());
         assert_eq!(told(disk(95, 5)), ["the checkpoint disk is 95 % full: 5.0 GiB are free in /shared"]);
     }

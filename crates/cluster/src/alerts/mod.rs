@@ -88,7 +88,7 @@ pub struct AlertsSnapshot {
 #[derive(Clone)]
 pub struct Alerts {
     sender: ClusterIdentity,
-    shown: Arc<Mutex<AlertsSnapshot>>,
+    snapshot: Arc<Mutex<AlertsSnapshot>>,
     events: watch::AlertingSender,
 }
 
@@ -108,7 +108,7 @@ impl Alerts {
         let scheme = if options.tls.is_some() { "https" } else { "http" };
         let sender = ClusterIdentity { cluster, page: format!("{scheme}://{}/", options.page) };
         let (events, inbox) = channel();
-        let alerts = Self { sender, shown: Arc::default(), events };
+        let alerts = Self { sender, snapshot: Arc::default(), events };
         watch::start(handle, options, alerts.clone(), inbox)?;
         Ok(alerts)
     }
@@ -119,13 +119,13 @@ impl Alerts {
     /// When the action cannot be applied or persisted.
     pub fn act(
         &self,
-        act: AlertAction,
-        chosen: AlertSelector,
-        by: ActionAuthor,
+        action: AlertAction,
+        selector: AlertSelector,
+        author: ActionAuthor,
     ) -> std::result::Result<Vec<Alert>, String> {
-        let (done, outcome) = channel();
-        let asked = self.events.send(watch::AlertingEvent::Asked(act, chosen, by, done));
-        asked.map_err(|_| "alerting has stopped on this JobManager")?;
+        let (reply, outcome) = channel();
+        let sent = self.events.send(watch::AlertingEvent::ActionRequested(action, selector, author, reply));
+        sent.map_err(|_| "alerting has stopped on this JobManager")?;
         outcome.recv_timeout(ACTION_TIMEOUT).map_err(|_| "timed out waiting for ZooKeeper".to_owned())?
     }
 
@@ -135,7 +135,7 @@ impl Alerts {
     }
 
     fn lock(&self) -> MutexGuard<'_, AlertsSnapshot> {
-        lock(&self.shown)
+        lock(&self.snapshot)
     }
 
     /// Sends a test message to one receiver or to all, and waits for the results. No alert changes its state.
@@ -152,6 +152,7 @@ impl Alerts {
             told_ms: now,
             ..Alert::default()
         };
+
         let change = |phase| AlertChange { phase, alert: alert.clone(), at_ms: now, brings: BTreeMap::new() };
         let message = AlertMessage {
             id: now.unsigned_abs(),
@@ -168,6 +169,7 @@ impl Alerts {
                     scope.spawn(move || deliver::deliver(&all, message, &self.sender, &BTreeSet::new())),
                 )
             };
+
             let sent: Vec<_> = chosen.map(send).collect();
             let outcome = |sent: std::thread::ScopedJoinHandle<'_, deliver::DeliveryResult>| match sent
                 .join()

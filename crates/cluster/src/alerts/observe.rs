@@ -44,12 +44,12 @@ pub(super) struct JobObservations(BTreeMap<String, JobObservation>);
 #[derive(Debug)]
 struct JobObservation {
     /// When the job was first observed.
-    since: i64,
+    first_seen_ms: i64,
     /// The job's watermark at the first observation, and its lowest event-time lag since.
     event_time: Option<(i64, i64)>,
     pace: EventTimePace,
     restarts: CounterWindow,
-    read: CounterWindow,
+    rows_read: CounterWindow,
     late: CounterWindow,
     malformed: CounterWindow,
 }
@@ -65,11 +65,11 @@ struct EventTimePace {
 }
 
 impl EventTimePace {
-    fn look(&mut self, event_time: i64, now: i64) {
+    fn record(&mut self, event_time: i64, now: i64) {
         let (at, before) = *self.last.get_or_insert((now, event_time));
-        let passed = now - at;
-        if !(0..PACE_WINDOW_MS).contains(&passed) {
-            self.is_catching_up = event_time - before > passed + passed / 5;
+        let elapsed_ms = now - at;
+        if !(0..PACE_WINDOW_MS).contains(&elapsed_ms) {
+            self.is_catching_up = event_time - before > elapsed_ms + elapsed_ms / 5;
             self.last = Some((now, event_time));
         }
     }
@@ -81,82 +81,88 @@ struct CounterWindow {
     last: Option<u64>,
     total: u64,
     /// Samples of time and total. The first one is at the start of the window.
-    looks: VecDeque<(i64, u64)>,
+    samples: VecDeque<(i64, u64)>,
 }
 
 impl CounterWindow {
     /// Records the counter's current value. The counter resets when tasks restart.
-    fn add(&mut self, value: u64, within: i64, now: i64) {
+    fn add(&mut self, value: u64, window_ms: i64, now: i64) {
         let last = self.last.replace(value).unwrap_or(value);
         self.total += if value >= last { value - last } else { value };
-        if self.looks.back().is_none_or(|(at, _)| now - at >= within / SAMPLES_PER_WINDOW || *at > now) {
-            self.looks.push_back((now, self.total));
+        if self.samples.back().is_none_or(|(at, _)| now - at >= window_ms / SAMPLES_PER_WINDOW || *at > now) {
+            self.samples.push_back((now, self.total));
         }
-        while self.looks.get(1).is_some_and(|(at, _)| now - at >= within) {
-            self.looks.pop_front();
+        while self.samples.get(1).is_some_and(|(at, _)| now - at >= window_ms) {
+            self.samples.pop_front();
         }
     }
 
-    fn within(&self) -> u64 {
-        self.total - self.looks.front().map_or(self.total, |(_, total)| *total)
+    fn increase(&self) -> u64 {
+        self.total - self.samples.front().map_or(self.total, |(_, total)| *total)
     }
 
     /// Whether the samples cover the whole window.
-    fn is_known(&self, within: i64, now: i64) -> bool {
-        self.looks.front().is_some_and(|(at, _)| now - at >= within)
+    fn covers_window(&self, window_ms: i64, now: i64) -> bool {
+        self.samples.front().is_some_and(|(at, _)| now - at >= window_ms)
     }
 }
 
 /// A job's name in alert texts.
-pub(super) fn called(job: &JobView) -> String {
+pub(super) fn job_label(job: &JobView) -> String {
     let id = job.id.get(..8).unwrap_or(&job.id);
     if job.name.is_empty() { format!("job {id}") } else { format!("job {} ({id})", job.name) }
 }
 
 /// Sums a metric over all subtasks, or only over those of sources.
-fn sum(job: &JobView, of_sources: bool, name: &str) -> u64 {
-    let vertices = job.vertices.iter().filter(|vertex| !of_sources || vertex.shape.is_source);
+fn sum_metric(job: &JobView, sources_only: bool, name: &str) -> u64 {
+    let vertices = job.vertices.iter().filter(|vertex| !sources_only || vertex.shape.is_source);
     let values = vertices.flat_map(|vertex| &vertex.subtasks).filter_map(|subtask| subtask.metric(name));
     values.map(|value| value.unsigned_abs()).sum()
 }
 
 impl JobObservations {
     /// Evaluates the rules for jobs.
-    pub(super) fn look(&mut self, view: &ClusterView, settings: &Settings, now: i64) -> Vec<AlertCondition> {
-        let mut causes = Vec::new();
+    pub(super) fn evaluate(
+        &mut self,
+        view: &ClusterView,
+        settings: &Settings,
+        now: i64,
+    ) -> Vec<AlertCondition> {
+        let mut conditions = Vec::new();
         // Queries raise no alerts, because their clients see the outcome directly.
         let jobs: Vec<&JobView> = view.jobs.iter().filter(|job| !job.is_query).collect();
         let live: BTreeMap<&str, &JobView> =
             jobs.iter().filter(|job| !job.state.is_terminal()).map(|job| (&*job.id, *job)).collect();
         self.0.retain(|id, _| live.contains_key(&**id));
-        causes.extend(failed(&jobs, settings, now));
-        causes.extend(jobs.iter().filter_map(|job| lost(job, settings, now)));
-        causes.extend(live.values().filter_map(|job| deadlocked(job, settings, now)));
+        conditions.extend(detect_failed_jobs(&jobs, settings, now));
+        conditions.extend(jobs.iter().filter_map(|job| detect_lost_rows(job, settings, now)));
+        conditions.extend(live.values().filter_map(|job| detect_deadlock(job, settings, now)));
         for job in live.into_values() {
-            causes.extend(lossy_plan(job));
-            causes.extend(checkpoints::files_lost(job, settings, now));
-            let known = self.0.entry(job.id.clone()).or_insert_with(|| JobObservation {
-                since: now,
+            conditions.extend(detect_lossy_plan(job));
+            conditions.extend(checkpoints::detect_lost_files(job, settings, now));
+            let observation = self.0.entry(job.id.clone()).or_insert_with(|| JobObservation {
+                first_seen_ms: now,
                 event_time: None,
                 pace: EventTimePace::default(),
                 restarts: CounterWindow::default(),
-                read: CounterWindow::default(),
+                rows_read: CounterWindow::default(),
                 late: CounterWindow::default(),
                 malformed: CounterWindow::default(),
             });
-            let has_lost = has_lost(job, now);
-            let seen = known.look(job, settings, now).into_iter();
-            causes.extend(seen.map(|(rule, text)| AlertCondition {
+
+            let has_lost = has_lost_task_manager(job, now);
+            let matches = observation.evaluate(job, settings, now).into_iter();
+            conditions.extend(matches.map(|(rule, text)| AlertCondition {
                 has_lost,
                 ..AlertCondition::new(rule, &*job.id, text)
             }));
         }
-        causes
+        conditions
     }
 }
 
 /// Whether a job has lost a TaskManager recently, or waits for the slots that it had.
-fn has_lost(job: &JobView, now: i64) -> bool {
+fn has_lost_task_manager(job: &JobView, now: i64) -> bool {
     let is_loss = |failure: &Failure| {
         failure.task.is_none() && !failure.worker.is_empty() && now - failure.at_ms < LOSS_IMPACT_MS
     };
@@ -165,23 +171,25 @@ fn has_lost(job: &JobView, now: i64) -> bool {
 }
 
 /// Detects recently failed jobs that have not been resubmitted.
-fn failed(jobs: &[&JobView], settings: &Settings, now: i64) -> Vec<AlertCondition> {
-    let within = settings.time_ms(&JOB_FAILED);
+fn detect_failed_jobs(jobs: &[&JobView], settings: &Settings, now: i64) -> Vec<AlertCondition> {
+    let window_ms = settings.time_ms(&JOB_FAILED);
     let ended = |job: &&&JobView| {
-        job.state == JobState::Failed && i64::try_from(job.ended_ms).is_ok_and(|ended| now - ended < within)
+        job.state == JobState::Failed
+            && i64::try_from(job.ended_ms).is_ok_and(|ended| now - ended < window_ms)
     };
-    let follows = |failed: &JobView, job: &JobView| {
+    let is_resubmission = |failed: &JobView, job: &JobView| {
         job.name == failed.name
             && job.submitted_ms >= failed.ended_ms
             && !matches!(job.state, JobState::Failed | JobState::Created)
     };
-    let failed = jobs.iter().filter(ended).filter(|failed| !jobs.iter().any(|job| follows(failed, job)));
+    let failed =
+        jobs.iter().filter(ended).filter(|failed| !jobs.iter().any(|job| is_resubmission(failed, job)));
     let cause = |job: &&JobView| {
         let error = job.error.as_deref().unwrap_or("the cause is unknown");
-        let text = format!("{} has failed: {error}", called(job));
+        let text = format!("{} has failed: {error}", job_label(job));
         AlertCondition {
             happened: i64::try_from(job.ended_ms).ok(),
-            has_lost: has_lost(job, now),
+            has_lost: has_lost_task_manager(job, now),
             ..AlertCondition::new(&JOB_FAILED, &*job.id, Some(text))
         }
     };
@@ -189,18 +197,18 @@ fn failed(jobs: &[&JobView], settings: &Settings, now: i64) -> Vec<AlertConditio
 }
 
 /// Detects that a job has lost rows recently, whether or not it still runs.
-fn lost(job: &JobView, settings: &Settings, now: i64) -> Option<AlertCondition> {
-    let within = settings.time_ms(&ROWS_LOST);
-    let of_late = |notice: &&NoticeView| notice.kind.is_loss() && now - notice.last_ms < within;
-    let last = job.notices.iter().filter(of_late).max_by_key(|notice| notice.last_ms)?;
-    let text = Some(format!("{}: {}", called(job), last.sentence()));
+fn detect_lost_rows(job: &JobView, settings: &Settings, now: i64) -> Option<AlertCondition> {
+    let window_ms = settings.time_ms(&ROWS_LOST);
+    let is_recent_loss = |notice: &&NoticeView| notice.kind.is_loss() && now - notice.last_ms < window_ms;
+    let last = job.notices.iter().filter(is_recent_loss).max_by_key(|notice| notice.last_ms)?;
+    let text = Some(format!("{}: {}", job_label(job), last.sentence()));
     Some(AlertCondition { happened: Some(last.last_ms), ..AlertCondition::new(&ROWS_LOST, &*job.id, text) })
 }
 
 /// Whether a job's plan can lose rows. That is unknown until this leader has planned the job.
-fn lossy_plan(job: &JobView) -> Option<AlertCondition> {
+fn detect_lossy_plan(job: &JobView) -> Option<AlertCondition> {
     let text = match &job.notices.plan {
-        Some(plan) => Some(format!("{}: {}", called(job), plan.loss_warning()?)),
+        Some(plan) => Some(format!("{}: {}", job_label(job), plan.loss_warning()?)),
         None if job.vertices.is_empty() => None,
         None => return None,
     };
@@ -208,9 +216,9 @@ fn lossy_plan(job: &JobView) -> Option<AlertCondition> {
 }
 
 /// The latest deadlock of a job, if it is recent.
-fn deadlocked(job: &JobView, settings: &Settings, now: i64) -> Option<AlertCondition> {
+fn detect_deadlock(job: &JobView, settings: &Settings, now: i64) -> Option<AlertCondition> {
     let last = job.failures.entries.iter().rfind(|failure| failure.message.starts_with(STALL_MESSAGE))?;
-    let text = Some(format!("{}: {}", called(job), last.message));
+    let text = Some(format!("{}: {}", job_label(job), last.message));
     let cause =
         AlertCondition { happened: Some(last.at_ms), ..AlertCondition::new(&DEADLOCK, &*job.id, text) };
     (now - last.at_ms < settings.time_ms(&DEADLOCK)).then_some(cause)
@@ -220,75 +228,84 @@ fn deadlocked(job: &JobView, settings: &Settings, now: i64) -> Option<AlertCondi
 pub(super) type RuleMatches = Vec<(&'static Rule, Option<String>)>;
 
 impl JobObservation {
-    fn look(&mut self, job: &JobView, settings: &Settings, now: i64) -> RuleMatches {
-        let mut seen = self.restarts(job, settings, now);
-        seen.extend(checkpoints::look(job, self.since, settings, now));
+    fn evaluate(&mut self, job: &JobView, settings: &Settings, now: i64) -> RuleMatches {
+        let mut matches = self.evaluate_restarts(job, settings, now);
+        matches.extend(checkpoints::evaluate(job, self.first_seen_ms, settings, now));
         if let Some(reason) = job.problems.iter().find(|problem| problem.starts_with(WAITS_FOR_SLOTS)) {
-            seen.push((&SLOTS, Some(format!("{}: {reason}", called(job)))));
+            matches.push((&SLOTS, Some(format!("{}: {reason}", job_label(job)))));
         }
+
         // A leader that has just taken over has not heard from the tasks yet.
         let has_metrics =
             job.vertices.iter().flat_map(|v| &v.subtasks).any(|subtask| !subtask.metrics.is_empty());
         if !has_metrics {
             let unknown = [&TASK_HANGS, &SKEW, &BACK_PRESSURE, &EVENT_TIME, &LATE_ROWS, &MALFORMED_ROWS];
-            seen.extend(unknown.map(|rule| (rule, None)));
-            return seen;
+            matches.extend(unknown.map(|rule| (rule, None)));
+            return matches;
         }
-        seen.extend(self.event_time(job, settings, now));
-        seen.extend(tasks::look(job, settings, self.pace.is_catching_up));
-        seen.extend(self.rows(job, settings, now));
-        seen
+
+        matches.extend(self.evaluate_event_time(job, settings, now));
+        matches.extend(tasks::evaluate(job, settings, self.pace.is_catching_up));
+        matches.extend(self.evaluate_dropped_rows(job, settings, now));
+        matches
     }
 
-    fn restarts(&mut self, job: &JobView, settings: &Settings, now: i64) -> RuleMatches {
-        let within = settings.time_ms(&JOB_RESTARTS);
-        self.restarts.add(u64::from(job.restarts), within, now);
+    fn evaluate_restarts(&mut self, job: &JobView, settings: &Settings, now: i64) -> RuleMatches {
+        let window_ms = settings.time_ms(&JOB_RESTARTS);
+        self.restarts.add(u64::from(job.restarts), window_ms, now);
         // For a recently submitted job, restarts before the first observation count too.
-        let is_young = i64::try_from(job.submitted_ms).is_ok_and(|submitted| now - submitted < within);
-        let restarts = self.restarts.within().max(if is_young { u64::from(job.restarts) } else { 0 });
+        let is_young = i64::try_from(job.submitted_ms).is_ok_and(|submitted| now - submitted < window_ms);
+        let restarts = self.restarts.increase().max(if is_young { u64::from(job.restarts) } else { 0 });
         let cause = || {
             let last =
                 job.failures.entries.back().map(|failure| format!("; last failure: {}", failure.message));
-            format!("{} was restarted {restarts} times{}", called(job), last.unwrap_or_default())
+            format!("{} was restarted {restarts} times{}", job_label(job), last.unwrap_or_default())
         };
         if restarts as f64 >= settings.threshold(&JOB_RESTARTS).max(1.0) {
             vec![(&JOB_RESTARTS, Some(cause()))]
-        } else if !self.restarts.is_known(within, now) {
+        } else if !self.restarts.covers_window(window_ms, now) {
             vec![(&JOB_RESTARTS, None)]
         } else {
             Vec::new()
         }
     }
 
-    fn event_time(&mut self, job: &JobView, settings: &Settings, now: i64) -> RuleMatches {
+    fn evaluate_event_time(&mut self, job: &JobView, settings: &Settings, now: i64) -> RuleMatches {
         // The notice is repeated for as long as the watermark is held back.
         let held_back = job.notices.iter().filter(|notice| notice.kind == Kind::HeldBack);
         if let Some(notice) =
             held_back.filter(|notice| now - notice.last_ms < HELD_BACK_REPORT_INTERVAL_MS).last()
         {
-            return vec![(&EVENT_TIME, Some(format!("{}: {}", called(job), notice.text)))];
+            return vec![(&EVENT_TIME, Some(format!("{}: {}", job_label(job), notice.text)))];
         }
+
         let Some(slowest) = job.event_time() else { return Vec::new() };
-        self.pace.look(slowest, now);
-        let behind = now.saturating_sub(slowest);
-        let (first, least) = self.event_time.unwrap_or((slowest, behind));
-        self.event_time = Some((first, least.min(behind)));
-        let fallen = behind.saturating_sub(least) / 1_000;
-        if (fallen as f64) < settings.threshold(&EVENT_TIME).max(1.0) {
+        self.pace.record(slowest, now);
+        let lag_ms = now.saturating_sub(slowest);
+        let (first, min_lag_ms) = self.event_time.unwrap_or((slowest, lag_ms));
+        self.event_time = Some((first, min_lag_ms.min(lag_ms)));
+
+        let lag_growth_s = lag_ms.saturating_sub(min_lag_ms) / 1_000;
+        if (lag_growth_s as f64) < settings.threshold(&EVENT_TIME).max(1.0) {
             // The watermark may have stalled before this leader took over.
             return if slowest <= first { vec![(&EVENT_TIME, None)] } else { Vec::new() };
         }
-        let text =
-            format!("{}: its event-time lag has grown by {fallen} s, to {} s", called(job), behind / 1_000);
+
+        let text = format!(
+            "{}: its event-time lag has grown by {lag_growth_s} s, to {} s",
+            job_label(job),
+            lag_ms / 1_000
+        );
         vec![(&EVENT_TIME, Some(text))]
     }
 
-    fn rows(&mut self, job: &JobView, settings: &Settings, now: i64) -> RuleMatches {
-        let read = sum(job, true, "numRecordsIn");
+    fn evaluate_dropped_rows(&mut self, job: &JobView, settings: &Settings, now: i64) -> RuleMatches {
+        let rows_read = sum_metric(job, true, "numRecordsIn");
         let (late, malformed) =
-            (sum(job, false, "numLateRecordsDropped"), sum(job, false, "numRecordsInErrors"));
+            (sum_metric(job, false, "numLateRecordsDropped"), sum_metric(job, false, "numRecordsInErrors"));
         let longest = settings.time_ms(&LATE_ROWS).max(settings.time_ms(&MALFORMED_ROWS));
-        self.read.add(read, longest, now);
+        self.rows_read.add(rows_read, longest, now);
+
         // One row with a future timestamp makes all others late.
         let ahead = job
             .event_time()
@@ -300,28 +317,28 @@ impl JobObservation {
              has a wrong clock"
             )
         });
-        let mut seen = Vec::new();
+        let mut matches = Vec::new();
         for (rule, growth, value, what) in [
             (&LATE_ROWS, &mut self.late, late, "were dropped as late"),
             (&MALFORMED_ROWS, &mut self.malformed, malformed, "were malformed"),
         ] {
-            let within = settings.time_ms(rule);
-            growth.add(value, within, now);
-            let rows = growth.within();
-            let percent = rows as f64 * 100.0 / self.read.within().max(rows).max(1) as f64;
+            let window_ms = settings.time_ms(rule);
+            growth.add(value, window_ms, now);
+            let rows = growth.increase();
+            let percent = rows as f64 * 100.0 / self.rows_read.increase().max(rows).max(1) as f64;
             if rows >= MIN_AFFECTED_ROWS && percent >= settings.threshold(rule) {
-                let why = ahead.as_deref().filter(|_| rule.name == LATE_ROWS.name).unwrap_or_default();
+                let why = if rule.name == LATE_ROWS.name { ahead.as_deref().unwrap_or_default() } else { "" };
                 let text = format!(
                     "{}: {rows} rows {what} within {} s ({percent:.1} %){why}",
-                    called(job),
-                    within / 1_000
+                    job_label(job),
+                    window_ms / 1_000
                 );
-                seen.push((rule, Some(text)));
-            } else if !growth.is_known(within, now) {
-                seen.push((rule, None));
+                matches.push((rule, Some(text)));
+            } else if !growth.covers_window(window_ms, now) {
+                matches.push((rule, None));
             }
         }
-        seen
+        matches
     }
 }
 
@@ -337,13 +354,17 @@ mod tests {
     use super::*;
     use crate::jobmanager::view::{
         CheckpointHistory, CheckpointOutcome, CheckpointSettingsView, CheckpointView, SubtaskView,
-        VertexDescription, VertexView, of_documents,
+        VertexDescription, VertexView, view_from_documents,
     };
 
     const SECOND: i64 = 1_000;
 
     fn job(id: &str) -> JobView {
-        JobView { name: "hourly".into(), state: JobState::Running, ..of_documents(id, &Job::default()) }
+        JobView {
+            name: "hourly".into(),
+            state: JobState::Running,
+            ..view_from_documents(id, &Job::default())
+        }
     }
 
     fn with_metrics(metrics: &[(&'static str, i64)], waits: f64) -> JobView {
@@ -372,23 +393,24 @@ mod tests {
         }
     }
 
-    fn names(memory: &mut JobObservations, jobs: Vec<JobView>, now: i64) -> Vec<&'static str> {
-        let causes = memory.look(&ClusterView { jobs, ..ClusterView::default() }, &Settings::default(), now);
-        causes.iter().filter(|cause| cause.text.is_some()).map(|cause| cause.rule.name).collect()
+    fn matching_rules(observations: &mut JobObservations, jobs: Vec<JobView>, now: i64) -> Vec<&'static str> {
+        let conditions =
+            observations.evaluate(&ClusterView { jobs, ..ClusterView::default() }, &Settings::default(), now);
+        conditions.iter().filter(|cause| cause.text.is_some()).map(|cause| cause.rule.name).collect()
     }
 
     #[test]
     fn failed_job_alert_resolves_on_resubmission_or_after_a_day() {
         let failed =
             JobView { state: JobState::Failed, ended_ms: 5_000, error: Some("no room".into()), ..job("a") };
-        let look = |jobs: Vec<JobView>, now| names(&mut JobObservations::default(), jobs, now);
-        assert_eq!(look(vec![failed.clone()], 6_000), ["job-failed"]);
-        assert!(look(vec![failed.clone()], 25 * 3_600_000).is_empty());
+        let evaluate = |jobs: Vec<JobView>, now| matching_rules(&mut JobObservations::default(), jobs, now);
+        assert_eq!(evaluate(vec![failed.clone()], 6_000), ["job-failed"]);
+        assert!(evaluate(vec![failed.clone()], 25 * 3_600_000).is_empty());
         let query = JobView { is_query: true, ..failed.clone() };
-        assert!(look(vec![query], 6_000).is_empty(), "whoever made it has seen that");
+        assert!(evaluate(vec![query], 6_000).is_empty(), "whoever made it has seen that");
         let again = JobView { submitted_ms: 7_000, ..job("b") };
-        assert!(look(vec![failed.clone(), again.clone()], 8_000).is_empty());
-        assert_eq!(look(vec![failed, JobView { name: "other".into(), ..again }], 8_000), ["job-failed"]);
+        assert!(evaluate(vec![failed.clone(), again.clone()], 8_000).is_empty());
+        assert_eq!(evaluate(vec![failed, JobView { name: "other".into(), ..again }], 8_000), ["job-failed"]);
     }
 
     #[test]
@@ -401,22 +423,33 @@ mod tests {
             task: None,
             worker: String::new(),
         });
-        assert_eq!(names(&mut JobObservations::default(), vec![stalled.clone()], 599 * SECOND), ["deadlock"]);
-        assert!(names(&mut JobObservations::default(), vec![stalled], 600 * SECOND).is_empty());
+        assert_eq!(
+            matching_rules(&mut JobObservations::default(), vec![stalled.clone()], 599 * SECOND),
+            ["deadlock"]
+        );
+        assert!(matching_rules(&mut JobObservations::default(), vec![stalled], 600 * SECOND).is_empty());
     }
 
     #[test]
     fn restarts_count_only_within_the_window() {
-        let mut memory = JobObservations::default();
-        let mut seen = Vec::new();
+        let mut observations = JobObservations::default();
+        let mut matches = Vec::new();
         for minute in 0..40 {
             let restarts = u32::try_from(minute).expect("few").min(5);
-            let found = names(&mut memory, vec![JobView { restarts, ..job("a") }], minute * 60 * SECOND);
-            seen.push(found.contains(&"job-restarts"));
+            let found = matching_rules(
+                &mut observations,
+                vec![JobView { restarts, ..job("a") }],
+                minute * 60 * SECOND,
+            );
+            matches.push(found.contains(&"job-restarts"));
         }
-        let (begin, end) = (seen.iter().position(|fires| *fires), seen.iter().rposition(|fires| *fires));
-        assert_eq!((begin, seen[begin.unwrap()..=end.unwrap()].iter().all(|fires| *fires)), (Some(3), true));
-        assert!((9..14).contains(&end.unwrap()), "{seen:?}");
+        let (begin, end) =
+            (matches.iter().position(|fires| *fires), matches.iter().rposition(|fires| *fires));
+        assert_eq!(
+            (begin, matches[begin.unwrap()..=end.unwrap()].iter().all(|fires| *fires)),
+            (Some(3), true)
+        );
+        assert!((9..14).contains(&end.unwrap()), "{matches:?}");
     }
 
     #[test]
@@ -431,7 +464,7 @@ mod tests {
             acknowledged: BTreeMap::new(),
             operators: BTreeMap::new(),
         };
-        let look = |memory: &mut JobObservations, checkpoint, now| {
+        let evaluate = |observations: &mut JobObservations, checkpoint, now| {
             let history =
                 CheckpointHistory { checkpoints: [checkpoint].into(), ..CheckpointHistory::default() };
             let settings = Config::default().job();
@@ -440,59 +473,66 @@ mod tests {
                 ..CheckpointSettingsView::from(&settings)
             };
             let job = JobView { history: Arc::new(history), checkpointing: Some(checkpointing), ..job("a") };
-            names(memory, vec![job], now)
+            matching_rules(observations, vec![job], now)
         };
-        let mut memory = JobObservations::default();
-        assert!(look(&mut memory, checkpoint(None, 0), 0).is_empty());
-        assert_eq!(look(&mut memory, checkpoint(None, 0), 5_000), ["slow-checkpoint", "no-checkpoint"]);
-        assert!(look(&mut memory, checkpoint(Some(6_000), 10), 10_000).is_empty());
-        assert_eq!(look(&mut memory, checkpoint(Some(6_000), 10), 11_000), ["no-checkpoint"]);
-        assert!(look(&mut memory, checkpoint(Some(6_000), 4_000), 20_000).is_empty());
+        let mut observations = JobObservations::default();
+        assert!(evaluate(&mut observations, checkpoint(None, 0), 0).is_empty());
+        assert_eq!(
+            evaluate(&mut observations, checkpoint(None, 0), 5_000),
+            ["slow-checkpoint", "no-checkpoint"]
+        );
+        assert!(evaluate(&mut observations, checkpoint(Some(6_000), 10), 10_000).is_empty());
+        assert_eq!(evaluate(&mut observations, checkpoint(Some(6_000), 10), 11_000), ["no-checkpoint"]);
+        assert!(evaluate(&mut observations, checkpoint(Some(6_000), 4_000), 20_000).is_empty());
     }
 
     #[test]
     fn late_rows_alert_depends_on_their_share() {
-        let mut memory = JobObservations::default();
-        let mut look = |read, late, second| {
-            let job = with_metrics(&[("numRecordsIn", read), ("numLateRecordsDropped", late)], 0.0);
-            names(&mut memory, vec![job], second * SECOND)
+        let mut observations = JobObservations::default();
+        let mut evaluate = |rows_read, late, second| {
+            let job = with_metrics(&[("numRecordsIn", rows_read), ("numLateRecordsDropped", late)], 0.0);
+            matching_rules(&mut observations, vec![job], second * SECOND)
         };
-        assert!(look(1_000, 900, 0).is_empty(), "what was before this leader is not of late");
-        assert!(look(11_000, 950, 10).is_empty());
-        assert_eq!(look(12_000, 1_200, 20), ["late-rows"]);
+        assert!(evaluate(1_000, 900, 0).is_empty(), "what was before this leader is not of late");
+        assert!(evaluate(11_000, 950, 10).is_empty());
+        assert_eq!(evaluate(12_000, 1_200, 20), ["late-rows"]);
         // The task has restarted, which resets its counters.
-        assert_eq!(look(10, 0, 30), ["late-rows"]);
-        assert!(look(20, 0, 100).is_empty());
+        assert_eq!(evaluate(10, 0, 30), ["late-rows"]);
+        assert!(evaluate(20, 0, 100).is_empty());
     }
 
     #[test]
     fn stalled_watermark_raises_an_alert_but_a_replay_does_not() {
-        let mut memory = JobObservations::default();
-        let mut look = |watermark, second| {
-            names(
-                &mut memory,
+        let mut observations = JobObservations::default();
+        let mut evaluate = |watermark, second| {
+            matching_rules(
+                &mut observations,
                 vec![with_metrics(&[("currentInputWatermark", watermark)], 0.0)],
                 second * SECOND,
             )
         };
-        assert!(look(MIN_WATERMARK, 0).is_empty());
+        assert!(evaluate(MIN_WATERMARK, 0).is_empty());
         for second in 0..1_000 {
-            assert!(look(-1_000_000_000 + second * 5 * SECOND, second).is_empty());
+            assert!(evaluate(-1_000_000_000 + second * 5 * SECOND, second).is_empty());
         }
         let last = -1_000_000_000 + 5_000 * SECOND;
-        assert!(look(last, 1_200).is_empty());
-        assert_eq!(look(last, 1_400), ["event-time"]);
-        assert!(look(last + 500 * SECOND, 1_410).is_empty());
+        assert!(evaluate(last, 1_200).is_empty());
+        assert_eq!(evaluate(last, 1_400), ["event-time"]);
+        assert!(evaluate(last + 500 * SECOND, 1_410).is_empty());
     }
 
     #[test]
     fn missing_slots_and_backpressure_raise_alerts() {
         let mut waits = with_metrics(&[("numRecordsIn", 1)], 950.0);
         waits.problems = vec![format!("{WAITS_FOR_SLOTS}: 4 needed, 2 available")];
-        assert_eq!(names(&mut JobObservations::default(), vec![waits], 0), ["slots", "back-pressure"]);
-        for (waits, seen) in [(1_000.0, &["back-pressure"][..]), (450.0, &["back-pressure"]), (50.0, &[])] {
+        assert_eq!(
+            matching_rules(&mut JobObservations::default(), vec![waits], 0),
+            ["slots", "back-pressure"]
+        );
+        for (waits, matches) in [(1_000.0, &["back-pressure"][..]), (450.0, &["back-pressure"]), (50.0, &[])]
+        {
             let stuck = with_metrics(&[("numRecordsIn", 1)], waits);
-            assert_eq!(names(&mut JobObservations::default(), vec![stuck], 0), seen);
+            assert_eq!(matching_rules(&mut JobObservations::default(), vec![stuck], 0), matches);
         }
     }
 }

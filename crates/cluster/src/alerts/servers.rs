@@ -21,16 +21,13 @@ const MAX_SERVERS: usize = 16;
 pub(super) struct ServerSample {
     pub(super) address: String,
     /// Whether it serves clients.
-    pub(super) serves: bool,
+    pub(super) is_serving: bool,
     /// The number of log fsyncs since the server started, and their total milliseconds.
-    pub(super) syncs: Option<(f64, f64)>,
+    pub(super) fsync_totals: Option<(f64, f64)>,
 }
 
 /// Queries all servers that a session may connect to. Blocks.
-pub(super) fn ask(options: &Options) -> Vec<ServerSample> {
-    let word = |address: &str, word| {
-        four_letter_word_by(address, word, REQUEST_TIMEOUT, options.security.tls.as_ref())
-    };
+pub(super) fn sample_servers(options: &Options) -> Vec<ServerSample> {
     let hosts = options
         .quorum
         .split('/')
@@ -39,44 +36,49 @@ pub(super) fn ask(options: &Options) -> Vec<ServerSample> {
         .split(',')
         .map(str::trim)
         .filter(|host| !host.is_empty());
-    let server = |host: &str| {
-        let address = match host.rsplit_once(':') {
-            Some((_, port)) if port.parse::<u16>().is_ok() => host.to_owned(),
-            _ => format!("{host}:2181"),
-        };
-        let serves = match word(&address, "srvr") {
-            // A server responds even if the command is disabled. An empty response comes from a proxy alone.
-            Ok(answer) => !answer.is_empty() && !answer.contains("not currently serving"),
-            Err(_) => false,
-        };
-        let told = word(&address, "mntr").ok().filter(|_| serves);
-        let number = |key: &str| {
-            let line = told.as_ref()?.lines().find_map(|line| line.strip_prefix(key));
-            line?.trim().parse().ok()
-        };
-        let syncs = number("zk_cnt_fsynctime\t").zip(number("zk_sum_fsynctime\t"));
-        ServerSample { address, serves, syncs }
+    hosts.take(MAX_SERVERS).map(|host| sample_server(host, options)).collect()
+}
+
+fn sample_server(host: &str, options: &Options) -> ServerSample {
+    let address = match host.rsplit_once(':') {
+        Some((_, port)) if port.parse::<u16>().is_ok() => host.to_owned(),
+        _ => format!("{host}:2181"),
     };
-    hosts.take(MAX_SERVERS).map(server).collect()
+    let send = |word| four_letter_word_by(&address, word, REQUEST_TIMEOUT, options.security.tls.as_ref());
+
+    let is_serving = match send("srvr") {
+        // A server responds even if the command is disabled. An empty response comes from a proxy alone.
+        Ok(response) => !response.is_empty() && !response.contains("not currently serving"),
+        Err(_) => false,
+    };
+
+    let metrics = send("mntr").ok();
+    let metric = |key: &str| {
+        let line = metrics.as_ref()?.lines().find_map(|line| line.strip_prefix(key));
+        line?.trim().parse().ok()
+    };
+    let fsync_totals =
+        if is_serving { metric("zk_cnt_fsynctime\t").zip(metric("zk_sum_fsynctime\t")) } else { None };
+    ServerSample { address, is_serving, fsync_totals }
 }
 
 /// The current and the previous sample of each ZooKeeper server.
 #[derive(Debug, Default)]
 pub(super) struct EnsembleMonitor {
-    now: Vec<ServerSample>,
-    before: Vec<ServerSample>,
+    current: Vec<ServerSample>,
+    previous: Vec<ServerSample>,
     /// The mean fsync time between the last two samples, by address.
     sync_ms: BTreeMap<String, f64>,
 }
 
 impl EnsembleMonitor {
     /// Records new samples.
-    pub(super) fn take(&mut self, told: Vec<ServerSample>) {
-        self.before = std::mem::replace(&mut self.now, told);
-        for server in &self.now {
-            let earlier = self.before.iter().find(|earlier| earlier.address == server.address);
+    pub(super) fn record(&mut self, samples: Vec<ServerSample>) {
+        self.previous = std::mem::replace(&mut self.current, samples);
+        for server in &self.current {
+            let earlier = self.previous.iter().find(|earlier| earlier.address == server.address);
             let (Some((count, sum)), Some((count_before, sum_before))) =
-                (server.syncs, earlier.and_then(|earlier| earlier.syncs))
+                (server.fsync_totals, earlier.and_then(|earlier| earlier.fsync_totals))
             else {
                 self.sync_ms.remove(&server.address);
                 continue;
@@ -88,31 +90,34 @@ impl EnsembleMonitor {
         }
     }
 
-    pub(super) fn judge(&self, settings: &Settings) -> Vec<AlertCondition> {
-        let mut causes = Vec::new();
+    pub(super) fn evaluate(&self, settings: &Settings) -> Vec<AlertCondition> {
+        let mut conditions = Vec::new();
         // A single missed response may be transient.
-        let is_away = |server: &&ServerSample| {
-            let earlier = self.before.iter().find(|earlier| earlier.address == server.address);
-            !server.serves && earlier.is_some_and(|earlier| !earlier.serves)
+        let is_down = |server: &&ServerSample| {
+            let earlier = self.previous.iter().find(|earlier| earlier.address == server.address);
+            !server.is_serving && earlier.is_some_and(|earlier| !earlier.is_serving)
         };
-        let serving = self.now.len() - self.now.iter().filter(is_away).count();
+        let serving = self.current.len() - self.current.iter().filter(is_down).count();
+
         // An ensemble of two can never tolerate a failure.
-        if self.now.len() >= 3 && serving <= self.now.len() / 2 + 1 {
-            let away: Vec<&str> = self.now.iter().filter(is_away).map(|server| &*server.address).collect();
+        if self.current.len() >= 3 && serving <= self.current.len() / 2 + 1 {
+            let down: Vec<&str> =
+                self.current.iter().filter(is_down).map(|server| &*server.address).collect();
             let text = format!(
                 "{serving} of {} ZooKeeper servers are serving; down: {}",
-                self.now.len(),
-                away.join(", ")
+                self.current.len(),
+                down.join(", ")
             );
-            causes.push(AlertCondition::of_cluster(&ZOOKEEPER_QUORUM, text));
+            conditions.push(AlertCondition::of_cluster(&ZOOKEEPER_QUORUM, text));
         }
+
         let slow = self.sync_ms.iter().filter(|(_, ms)| **ms >= settings.threshold(&ZOOKEEPER_DISK).max(1.0));
-        causes.extend(slow.map(|(address, ms)| {
+        conditions.extend(slow.map(|(address, ms)| {
             let text =
                 format!("ZooKeeper server {address}: an fsync of its transaction log takes {ms:.0} ms");
             AlertCondition::new(&ZOOKEEPER_DISK, address, Some(text))
         }));
-        causes
+        conditions
     }
 }
 
@@ -120,13 +125,13 @@ impl EnsembleMonitor {
 mod tests {
     use super::*;
 
-    fn server(address: &str, serves: bool, syncs: (f64, f64)) -> ServerSample {
-        ServerSample { address: address.into(), serves, syncs: serves.then_some(syncs) }
+    fn server(address: &str, is_serving: bool, fsync_totals: (f64, f64)) -> ServerSample {
+        ServerSample { address: address.into(), is_serving, fsync_totals: is_serving.then_some(fsync_totals) }
     }
 
     fn rules(servers: &EnsembleMonitor) -> Vec<(&'static str, String)> {
-        let causes = servers.judge(&Settings::default());
-        causes.into_iter().map(|cause| (cause.rule.name, cause.subject)).collect()
+        let conditions = servers.evaluate(&Settings::default());
+        conditions.into_iter().map(|cause| (cause.rule.name, cause.subject)).collect()
     }
 
     #[test]
@@ -139,16 +144,16 @@ mod tests {
                 server("c", !gone, (5.0, 5.0)),
             ]
         };
-        servers.take(three(false, 5_000.0));
+        servers.record(three(false, 5_000.0));
         assert!(rules(&servers).is_empty(), "what was before is not known");
         let mut slow = three(true, 5_000.0);
-        slow[0].syncs = Some((20.0, 7_000.0));
-        servers.take(slow.clone());
+        slow[0].fsync_totals = Some((20.0, 7_000.0));
+        servers.record(slow.clone());
         assert_eq!(rules(&servers), [("zookeeper-disk", "a".into())]);
-        slow[0].syncs = Some((30.0, 9_000.0));
-        servers.take(slow);
+        slow[0].fsync_totals = Some((30.0, 9_000.0));
+        servers.record(slow);
         assert_eq!(rules(&servers), [("zookeeper-quorum", String::new()), ("zookeeper-disk", "a".into())]);
-        servers.take(vec![server("a", true, (1.0, 1.0))]);
+        servers.record(vec![server("a", true, (1.0, 1.0))]);
         assert!(rules(&servers).is_empty());
     }
 }

@@ -8,7 +8,7 @@ use streamkeeper_cluster_alerts::rules::SPILL_DISK;
 use streamkeeper_cluster_alerts::settings::Settings;
 use streamkeeper_dataflow::spill::is_spill_failure;
 
-use super::observe::called;
+use super::observe::job_label;
 use crate::jobmanager::view::{JobView, NoticeView};
 
 /// TaskManagers replay their old warnings to a new leader within this time, in milliseconds.
@@ -18,14 +18,14 @@ const REPLAY_MS: i64 = 15_000;
 const MAX_LISTED_JOBS: usize = 3;
 
 /// Detects failed spills. `leads_since` is the time of this leader's first evaluation.
-pub(super) fn look(
+pub(super) fn evaluate(
     jobs: &[JobView],
     leads_since: i64,
     settings: &Settings,
     now: i64,
 ) -> Option<AlertCondition> {
-    let within = settings.time_ms(&SPILL_DISK);
-    let is_recent = |notice: &&NoticeView| now - notice.last_ms < within && is_spill_failure(&notice.text);
+    let window_ms = settings.time_ms(&SPILL_DISK);
+    let is_recent = |notice: &&NoticeView| now - notice.last_ms < window_ms && is_spill_failure(&notice.text);
     let is_adopted = |job: &JobView| i64::try_from(job.submitted_ms).is_ok_and(|at| at < leads_since);
     let (mut failures, mut is_unknown) = (Vec::new(), false);
     for job in jobs {
@@ -37,10 +37,12 @@ pub(super) fn look(
             None => is_unknown |= is_adopted(job) && now - leads_since < REPLAY_MS,
         }
     }
+
     let Some((_, notice)) = failures.first() else {
         return is_unknown.then(|| AlertCondition::new(&SPILL_DISK, "", None));
     };
-    let mut names: Vec<String> = failures.iter().take(MAX_LISTED_JOBS).map(|(job, _)| called(job)).collect();
+    let mut names: Vec<String> =
+        failures.iter().take(MAX_LISTED_JOBS).map(|(job, _)| job_label(job)).collect();
     if failures.len() > MAX_LISTED_JOBS {
         names.push(format!("and {} more", failures.len() - MAX_LISTED_JOBS));
     }
@@ -57,7 +59,7 @@ mod tests {
     use streamkeeper_dataflow::spill::SpilledRows;
 
     use super::*;
-    use crate::jobmanager::view::of_documents;
+    use crate::jobmanager::view::view_from_documents;
 
     fn failure() -> String {
         let mut spilled = SpilledRows::new(Path::new("/dev/null/spill"), false);
@@ -66,7 +68,7 @@ mod tests {
 
     /// A job that was submitted at 1 s, and has warned at `at`.
     fn job(id: &str, text: String, at: i64) -> JobView {
-        let mut job = JobView { submitted_ms: 1_000, ..of_documents(id, &Job::default()) };
+        let mut job = JobView { submitted_ms: 1_000, ..view_from_documents(id, &Job::default()) };
         let notice = Notice { source: 1, kind: Kind::Warning, text, times: 1, rows: 0 };
         Arc::make_mut(&mut job.notices).add(&notice, at);
         job
@@ -76,15 +78,15 @@ mod tests {
     fn failed_spills_raise_one_alert_that_names_the_directory_and_ends() {
         let jobs = [job("a", failure(), 2_000), job("b", "other".into(), 2_000), job("c", failure(), 3_000)];
         let text =
-            look(&jobs, 0, &Settings::default(), 4_000).and_then(|cause| cause.text).expect("an alert");
+            evaluate(&jobs, 0, &Settings::default(), 4_000).and_then(|cause| cause.text).expect("an alert");
         assert!(text.starts_with("job a, job c: ") && text.contains("/dev/null/spill"), "{text}");
-        assert_eq!(look(&jobs, 0, &Settings::default(), 93_000), None);
+        assert_eq!(evaluate(&jobs, 0, &Settings::default(), 93_000), None);
     }
 
     #[test]
     fn a_leader_change_neither_raises_nor_ends_the_alert() {
         let fires = |job: JobView, now| {
-            look(&[job], 500_000, &Settings::default(), now).map(|cause| cause.text.is_some())
+            evaluate(&[job], 500_000, &Settings::default(), now).map(|cause| cause.text.is_some())
         };
         assert_eq!(fires(job("a", "other".into(), 500_000), 500_000), Some(false), "not replayed yet");
         assert_eq!(fires(job("a", failure(), 501_000), 520_000), Some(false), "it may be an old warning");

@@ -3,7 +3,7 @@
 use streamkeeper_cluster_alerts::rules::{BACK_PRESSURE, SKEW, TASK_HANGS};
 use streamkeeper_cluster_alerts::settings::Settings;
 
-use super::observe::{RuleMatches, called};
+use super::observe::{RuleMatches, job_label};
 use crate::jobmanager::view::{JobView, OperatorDescription, SubtaskView, VertexView};
 
 /// The input rate from which the busiest subtask's share of the rows is meaningful.
@@ -13,26 +13,29 @@ const MIN_ROWS_PER_SECOND: f64 = 1.0;
 const MAX_BATCH_MS: u64 = 300_000;
 
 /// Evaluates the rules for a job's tasks.
-pub(super) fn look(job: &JobView, settings: &Settings, is_catching_up: bool) -> RuleMatches {
-    let waits = || back_pressure(job, settings).filter(|_| !is_catching_up);
-    let found =
-        [(&TASK_HANGS, hangs(job, settings)), (&SKEW, skew(job, settings)), (&BACK_PRESSURE, waits())];
+pub(super) fn evaluate(job: &JobView, settings: &Settings, is_catching_up: bool) -> RuleMatches {
+    let backpressure = || if is_catching_up { None } else { detect_backpressure(job, settings) };
+    let found = [
+        (&TASK_HANGS, detect_stuck_task(job, settings)),
+        (&SKEW, detect_skew(job, settings)),
+        (&BACK_PRESSURE, backpressure()),
+    ];
     found.into_iter().filter(|(_, text)| text.is_some()).collect()
 }
 
 /// A time metric, as a percentage of the subtask's time.
-fn share(subtask: &SubtaskView, name: &str) -> f64 {
+fn time_percent(subtask: &SubtaskView, name: &str) -> f64 {
     subtask.rate(name).unwrap_or_default() / 10.0
 }
 
-fn busy(subtask: &SubtaskView) -> f64 {
-    share(subtask, "busyTimeMsPerSecond")
+fn busy_percent(subtask: &SubtaskView) -> f64 {
+    time_percent(subtask, "busyTimeMsPerSecond")
 }
 
 /// The percentage of time for which a task is backpressured. A task that has done no work counts as stuck,
 /// although a rate-limited source is sometimes idle.
-fn waiting(subtask: &SubtaskView) -> f64 {
-    match (share(subtask, "backPressuredTimeMsPerSecond"), busy(subtask)) {
+fn backpressured_percent(subtask: &SubtaskView) -> f64 {
+    match (time_percent(subtask, "backPressuredTimeMsPerSecond"), busy_percent(subtask)) {
         (waits, busy) if busy < 0.1 && waits > 10.0 => 100.0,
         (waits, _) => waits,
     }
@@ -40,8 +43,8 @@ fn waiting(subtask: &SubtaskView) -> f64 {
 
 /// Detects a task that is stuck in one call. With bounded input, a computation such as a sort may take long.
 /// A skewed subtask has large batches, so its hot key is blamed for a while instead.
-fn hangs(job: &JobView, settings: &Settings) -> Option<String> {
-    let least = settings.threshold(&TASK_HANGS).max(1.0) * 1e3;
+fn detect_stuck_task(job: &JobView, settings: &Settings) -> Option<String> {
+    let min_call_ms = settings.threshold(&TASK_HANGS).max(1.0) * 1e3;
     let is_unbounded = job.vertices.iter().any(|vertex| vertex.shape.is_unbounded);
     let calls = job.vertices.iter().enumerate().flat_map(|(at, vertex)| {
         let subtasks = vertex.subtasks.iter().enumerate();
@@ -51,10 +54,10 @@ fn hangs(job: &JobView, settings: &Settings) -> Option<String> {
         let vertex = &job.vertices[at];
         settings.is_enabled(&SKEW)
             && vertex.subtasks[index].hot_key.is_some()
-            && skewed(vertex, settings).is_some_and(|skewed| skewed.index == index)
+            && find_skewed_subtask(vertex, settings).is_some_and(|skewed| skewed.index == index)
     };
     let hangs: Vec<_> = calls
-        .filter(|(.., call)| call.ms as f64 >= least && (call.is_outside || is_unbounded))
+        .filter(|(.., call)| call.ms as f64 >= min_call_ms && (call.is_outside || is_unbounded))
         .filter(|(at, index, call)| call.is_outside || call.ms >= MAX_BATCH_MS || !has_hot_key(*at, *index))
         .collect();
     let (at, index, call) = hangs.iter().max_by_key(|(.., call)| (call.is_outside, call.ms))?;
@@ -63,7 +66,7 @@ fn hangs(job: &JobView, settings: &Settings) -> Option<String> {
         2 => "; another subtask is also stuck".to_owned(),
         count => format!("; {} other subtasks are also stuck", count - 1),
     };
-    Some(format!("{}: {} [{index}] has been {}{others}", called(job), job.title(*at), call.sentence()))
+    Some(format!("{}: {} [{index}] has been {}{others}", job_label(job), job.title(*at), call.sentence()))
 }
 
 /// A subtask that is busy while its siblings are mostly idle, because it gets most of the rows. Shares are
@@ -75,35 +78,38 @@ struct SkewedSubtask {
     rows: f64,
 }
 
-fn skewed(vertex: &VertexView, settings: &Settings) -> Option<SkewedSubtask> {
+fn find_skewed_subtask(vertex: &VertexView, settings: &Settings) -> Option<SkewedSubtask> {
     let subtasks = vertex.subtasks.iter().enumerate();
-    let (index, busiest) = subtasks.max_by(|(_, one), (_, other)| busy(one).total_cmp(&busy(other)))?;
+    let (index, busiest) =
+        subtasks.max_by(|(_, one), (_, other)| busy_percent(one).total_cmp(&busy_percent(other)))?;
     let others = (vertex.subtasks.len() - 1) as f64;
-    let rest = |of: &dyn Fn(&SubtaskView) -> f64| {
-        (vertex.subtasks.iter().map(of).sum::<f64>() - of(busiest)).max(0.0) / others
+    let mean_of_others = |measure: &dyn Fn(&SubtaskView) -> f64| {
+        (vertex.subtasks.iter().map(measure).sum::<f64>() - measure(busiest)).max(0.0) / others
     };
-    let of_late = |subtask: &SubtaskView| subtask.rate("numRecordsInPerSecond").unwrap_or_default();
+    let input_rate = |subtask: &SubtaskView| subtask.rate("numRecordsInPerSecond").unwrap_or_default();
+
     // Rows are counted when their batch starts. If a batch outlasts the rate window, as on a busy machine,
     // the totals are more reliable.
-    let is_at_one_batch =
-        of_late(busiest) < MIN_ROWS_PER_SECOND && busiest.call.as_ref().is_none_or(|call| !call.is_outside);
+    let is_at_one_batch = input_rate(busiest) < MIN_ROWS_PER_SECOND
+        && busiest.call.as_ref().is_none_or(|call| !call.is_outside);
     let rows = |subtask: &SubtaskView| match is_at_one_batch {
         true => subtask.metric("numRecordsIn").unwrap_or_default() as f64,
-        false => of_late(subtask),
+        false => input_rate(subtask),
     };
-    let (load, load_of_others) = (busy(busiest), rest(&busy));
+    let (load, load_of_others) = (busy_percent(busiest), mean_of_others(&busy_percent));
     let is_skewed = others > 0.0
         && load >= settings.threshold(&SKEW).max(1.0)
         && load_of_others <= load / 2.0
-        && (of_late(busiest) >= MIN_ROWS_PER_SECOND || is_at_one_batch && busiest.hot_key.is_some())
-        && rows(busiest) >= 2.0 * rest(&rows);
-    let rows = 100.0 * rows(busiest) / (rows(busiest) + others * rest(&rows)).max(MIN_ROWS_PER_SECOND);
+        && (input_rate(busiest) >= MIN_ROWS_PER_SECOND || is_at_one_batch && busiest.hot_key.is_some())
+        && rows(busiest) >= 2.0 * mean_of_others(&rows);
+    let rows =
+        100.0 * rows(busiest) / (rows(busiest) + others * mean_of_others(&rows)).max(MIN_ROWS_PER_SECOND);
     is_skewed.then_some(SkewedSubtask { index, load, load_of_others, rows })
 }
 
-fn skew(job: &JobView, settings: &Settings) -> Option<String> {
-    let of_vertex = |(at, vertex): (usize, &VertexView)| {
-        let SkewedSubtask { index, load, load_of_others, rows } = skewed(vertex, settings)?;
+fn detect_skew(job: &JobView, settings: &Settings) -> Option<String> {
+    let describe_vertex = |(at, vertex): (usize, &VertexView)| {
+        let SkewedSubtask { index, load, load_of_others, rows } = find_skewed_subtask(vertex, settings)?;
         let key = vertex.subtasks[index].hot_key.as_ref();
         let key = key
             .map(|key| format!(": key {} accounts for {} % of them", key.key, key.percent))
@@ -111,50 +117,55 @@ fn skew(job: &JobView, settings: &Settings) -> Option<String> {
         Some(format!(
             "{}: {} [{index}] is busy {load:.0} % of the time, and the others {load_of_others:.0} %, \
              because it gets {rows:.0} % of the rows{key}",
-            called(job),
+            job_label(job),
             job.title(at)
         ))
     };
-    job.vertices.iter().enumerate().find_map(of_vertex)
+    job.vertices.iter().enumerate().find_map(describe_vertex)
 }
 
 /// A source task that is busy for at least this share of the time is saturated: it never waits for input.
 const SATURATED_PERCENT: f64 = 90.0;
 
 /// The operator that accounts for most of a subtask's busy time, if any, with its percentage.
-fn slowest<'a>(
+fn dominant_operator<'a>(
     vertex: &'a VertexView,
     subtask: &SubtaskView,
 ) -> Option<(usize, &'a OperatorDescription, f64)> {
     let share = |at: usize| Some(subtask.operators.get(at)?.rate("busyTimeMsPerSecond")? / 10.0);
     let operators = vertex.shape.chain.iter().enumerate();
     let shares = operators.filter_map(|(at, operator)| Some((at, operator, share(at)?)));
-    let most = shares.max_by(|one, other| one.2.total_cmp(&other.2))?;
-    (most.2 >= busy(subtask) / 2.0 && most.2 > 0.0).then_some(most)
+    let dominant = shares.max_by(|one, other| one.2.total_cmp(&other.2))?;
+    (dominant.2 >= busy_percent(subtask) / 2.0 && dominant.2 > 0.0).then_some(dominant)
 }
 
-fn busiest(vertex: &VertexView) -> Option<&SubtaskView> {
-    vertex.subtasks.iter().max_by(|one, other| busy(one).total_cmp(&busy(other)))
+fn busiest_subtask(vertex: &VertexView) -> Option<&SubtaskView> {
+    vertex.subtasks.iter().max_by(|one, other| busy_percent(one).total_cmp(&busy_percent(other)))
 }
 
 /// The first sentence of a backpressure alert. The web UI's front page shows only this (`page/firing.js`).
 fn headline(job: &JobView, culprit: &str, percent: f64) -> String {
-    format!("{} is backpressured: {culprit} takes {percent:.0} % of the time", called(job))
+    format!("{} is backpressured: {culprit} takes {percent:.0} % of the time", job_label(job))
 }
 
 /// Describes the operator that takes the largest share of a subtask's time, if that is at least half.
 pub(super) fn slowest_operator(job: &JobView) -> Option<String> {
-    let operators = job.vertices.iter().filter_map(|vertex| slowest(vertex, busiest(vertex)?));
+    let operators =
+        job.vertices.iter().filter_map(|vertex| dominant_operator(vertex, busiest_subtask(vertex)?));
     let (_, operator, percent) = operators.max_by(|one, other| one.2.total_cmp(&other.2))?;
     (percent >= 50.0).then(|| format!("{} takes {percent:.0} % of its task's time", operator.culprit()))
 }
 
 /// Detects a source that slow chained operators throttle, which does not show as backpressure.
-fn slow_source(job: &JobView, settings: &Settings) -> Option<String> {
-    let of_vertex = |vertex: &VertexView| {
-        let subtask = busiest(vertex).filter(|_| vertex.shape.is_unbounded)?;
-        let (at, operator, share) = slowest(vertex, subtask)?;
-        let is_slow = busy(subtask) >= SATURATED_PERCENT
+fn detect_throttled_source(job: &JobView, settings: &Settings) -> Option<String> {
+    let describe_vertex = |vertex: &VertexView| {
+        if !vertex.shape.is_unbounded {
+            return None;
+        }
+
+        let subtask = busiest_subtask(vertex)?;
+        let (at, operator, share) = dominant_operator(vertex, subtask)?;
+        let is_slow = busy_percent(subtask) >= SATURATED_PERCENT
             && at > 0
             && share >= settings.threshold(&BACK_PRESSURE).max(1.0);
         is_slow.then(|| {
@@ -166,52 +177,61 @@ fn slow_source(job: &JobView, settings: &Settings) -> Option<String> {
             )
         })
     };
-    job.vertices.iter().find_map(of_vertex)
+    job.vertices.iter().find_map(describe_vertex)
 }
 
 /// Detects a backpressured task. With bounded input that is normal, because some task is always the
 /// bottleneck.
-fn back_pressure(job: &JobView, settings: &Settings) -> Option<String> {
-    waits_for_others(job, settings).or_else(|| slow_source(job, settings))
+fn detect_backpressure(job: &JobView, settings: &Settings) -> Option<String> {
+    detect_slow_downstream(job, settings).or_else(|| detect_throttled_source(job, settings))
 }
 
-fn waits_for_others(job: &JobView, settings: &Settings) -> Option<String> {
-    let most =
-        |vertex: &VertexView, of: fn(&SubtaskView) -> f64| vertex.subtasks.iter().map(of).fold(0.0, f64::max);
+fn detect_slow_downstream(job: &JobView, settings: &Settings) -> Option<String> {
+    let max_over_subtasks = |vertex: &VertexView, measure: fn(&SubtaskView) -> f64| {
+        vertex.subtasks.iter().map(measure).fold(0.0, f64::max)
+    };
     let vertices = job.vertices.iter().enumerate();
     let (at, waits) = vertices
-        .map(|(at, vertex)| (at, most(vertex, waiting)))
+        .map(|(at, vertex)| (at, max_over_subtasks(vertex, backpressured_percent)))
         .max_by(|(_, one), (_, other)| one.total_cmp(other))?;
     if waits < settings.threshold(&BACK_PRESSURE).max(1.0)
         || !job.vertices.iter().any(|v| v.shape.is_unbounded)
     {
         return None;
     }
+
     // The vertices are in topological order.
-    let mut behind = vec![false; job.vertices.len()];
+    let mut is_downstream = vec![false; job.vertices.len()];
     for (index, vertex) in job.vertices.iter().enumerate().skip(at + 1) {
-        behind[index] =
-            vertex.shape.inputs.iter().any(|(from, _)| *from == at || behind.get(*from) == Some(&true));
+        is_downstream[index] = vertex
+            .shape
+            .inputs
+            .iter()
+            .any(|(from, _)| *from == at || is_downstream.get(*from) == Some(&true));
     }
-    let slow = job.vertices.iter().enumerate().filter(|(index, _)| behind[*index]);
-    let slow = slow.max_by(|(_, one), (_, other)| most(one, busy).total_cmp(&most(other, busy)));
+
+    let slow = job.vertices.iter().enumerate().filter(|(index, _)| is_downstream[*index]);
+    let slow = slow.max_by(|(_, one), (_, other)| {
+        max_over_subtasks(one, busy_percent).total_cmp(&max_over_subtasks(other, busy_percent))
+    });
     let waiting = format!("{} waits {waits:.0} % of the time for", job.title(at));
-    let Some((index, slow)) = slow.filter(|(_, slow)| most(slow, busy) >= 10.0) else {
-        return Some(format!("{} is backpressured: {waiting} downstream tasks", called(job)));
+    let Some((index, slow)) = slow.filter(|(_, slow)| max_over_subtasks(slow, busy_percent) >= 10.0) else {
+        return Some(format!("{} is backpressured: {waiting} downstream tasks", job_label(job)));
     };
+
     let call = slow.subtasks.iter().filter_map(|subtask| subtask.call.as_ref()).max_by_key(|call| call.ms);
     let call = call.map(|call| format!(", {} now", call.sentence())).unwrap_or_default();
-    let operator = busiest(slow).and_then(|subtask| slowest(slow, subtask));
+    let operator = busiest_subtask(slow).and_then(|subtask| dominant_operator(slow, subtask));
     let first = match operator {
         Some((_, operator, share)) => headline(job, &operator.culprit(), share),
-        None => headline(job, &job.title(index), most(slow, busy)),
+        None => headline(job, &job.title(index), max_over_subtasks(slow, busy_percent)),
     };
-    let operator = operator.filter(|_| slow.shape.chain.len() > 1 || call.is_empty());
+    let operator = if slow.shape.chain.len() > 1 || call.is_empty() { operator } else { None };
     let operator = operator.map(|(_, operator, _)| format!(", mostly in {}", operator.in_short()));
     Some(format!(
         "{first}. {waiting} {}, which is busy {:.0} % of the time{}{call}",
         job.title(index),
-        most(slow, busy),
+        max_over_subtasks(slow, busy_percent),
         operator.unwrap_or_default()
     ))
 }
@@ -235,8 +255,8 @@ mod tests {
         }
     }
 
-    fn found(job: &JobView) -> Vec<(&'static str, String)> {
-        let found = look(job, &Settings::default(), false).into_iter();
+    fn matching_rules(job: &JobView) -> Vec<(&'static str, String)> {
+        let found = evaluate(job, &Settings::default(), false).into_iter();
         found.map(|(rule, text)| (rule.name, text.unwrap_or_default())).collect()
     }
 
@@ -245,17 +265,17 @@ mod tests {
         let mut job = job_of(&[(&[], &[&[]]), (&[0], &[&[], &[]])]);
         let call = |ms, is_outside| Some(CallView { what: "writing to table x".into(), ms, is_outside });
         job.vertices[1].subtasks[1].call = call(29_000, true);
-        assert!(found(&job).is_empty());
+        assert!(matching_rules(&job).is_empty());
         job.vertices[1].subtasks[1].call = call(61_000, true);
-        let hangs = found(&job);
+        let hangs = matching_rules(&job);
         assert_eq!(
             hangs[0],
             ("task-hangs", "job hourly (ab): v1 [1] has been writing to table x for 61 s".into())
         );
         job.vertices[1].subtasks[1].call = call(61_000, false);
-        assert_eq!(found(&job).len(), 1);
+        assert_eq!(matching_rules(&job).len(), 1);
         std::sync::Arc::make_mut(&mut job.vertices[0].shape).is_unbounded = false;
-        assert!(found(&job).is_empty(), "a batch may be sorted for long");
+        assert!(matching_rules(&job).is_empty(), "a batch may be sorted for long");
     }
 
     #[test]
@@ -263,7 +283,7 @@ mod tests {
         let mut job = job_of(&[(&[], &[&[]]), (&[0], &[&[], &[], &[]])]);
         with_load(&mut job, 1, &[(10.0, 0.0, 50.0), (100.0, 0.0, 900.0), (10.0, 0.0, 50.0)]);
         job.vertices[1].subtasks[1].hot_key = Some(HotKey { key: "EWR".into(), percent: 97 });
-        let skew = found(&job);
+        let skew = matching_rules(&job);
         assert_eq!((skew.len(), skew[0].0), (1, "skew"));
         assert!(
             skew[0].1.contains("v1 [1] is busy 100 %")
@@ -271,9 +291,9 @@ mod tests {
             "{skew:?}"
         );
         with_load(&mut job, 1, &[(10.0, 0.0, 50.0), (100.0, 0.0, 50.0), (10.0, 0.0, 50.0)]);
-        assert!(found(&job).is_empty(), "it has no more rows than others");
+        assert!(matching_rules(&job).is_empty(), "it has no more rows than others");
         with_load(&mut job, 1, &[(90.0, 0.0, 50.0), (100.0, 0.0, 900.0), (90.0, 0.0, 50.0)]);
-        assert!(found(&job).is_empty(), "all have much to do");
+        assert!(matching_rules(&job).is_empty(), "all have much to do");
     }
 
     #[test]
@@ -286,7 +306,7 @@ mod tests {
             let subtask = &mut job.vertices[1].subtasks[1];
             subtask.call = Some(CallView { what: "computing Calc".into(), ms, is_outside });
             subtask.hot_key = has_key.then(|| HotKey { key: "EWR".into(), percent: 97 });
-            found(&job).into_iter().map(|(rule, _)| rule).collect::<Vec<_>>()
+            matching_rules(&job).into_iter().map(|(rule, _)| rule).collect::<Vec<_>>()
         };
         assert_eq!(rules(61_000, false, true), ["skew"]);
         assert_eq!(rules(61_000, false, false), ["task-hangs"]);
@@ -316,7 +336,7 @@ mod tests {
                 rates: vec![("busyTimeMsPerSecond", share * 10.0)],
             };
             job.vertices[0].subtasks[0].operators = shares.map(operator).into();
-            found(&job)
+            matching_rules(&job)
         };
         let text = "job hourly (ab) is backpressured: slow() takes 90 % of the time. clicks[Source] could read faster, \
                     but spends that time in Calc(select=[slow(n)])";
@@ -333,7 +353,7 @@ mod tests {
         with_load(&mut job, 3, &[(100.0, 0.0, 10.0)]);
         let text = "job hourly (ab) is backpressured: v2 takes 99 % of the time. v0 waits 95 % of the time for v2, \
                     which is busy 99 % of the time";
-        assert_eq!(found(&job), [("back-pressure", text.to_owned())]);
-        assert!(look(&job, &Settings::default(), true).is_empty(), "it makes up for what it has missed");
+        assert_eq!(matching_rules(&job), [("back-pressure", text.to_owned())]);
+        assert!(evaluate(&job, &Settings::default(), true).is_empty(), "it makes up for what it has missed");
     }
 }

@@ -31,9 +31,9 @@ use streamkeeper_files::path::is_remote;
 use streamkeeper_zookeeper::{State as Session, block_on};
 
 use super::certificates::first_to_expire;
-use super::machines::{DiskUsage, TaskManagerTracker, disks, rejected_peers};
+use super::machines::{DiskUsage, TaskManagerTracker, detect_full_disks, rejected_peers};
 use super::observe::JobObservations;
-use super::servers::{EnsembleMonitor, ServerSample, ask};
+use super::servers::{EnsembleMonitor, ServerSample, sample_servers};
 use super::{AlertOptions, Alerts, DeliveryStatus, standby};
 use crate::error::{Error, Result};
 use crate::jobmanager::JobManagerHandle;
@@ -70,18 +70,18 @@ pub(super) enum MessageOrigin {
     /// The leader of an epoch.
     Leader(u64),
     /// This process's local evaluator.
-    Itself,
+    Local,
 }
 
 pub(super) enum AlertingEvent {
     /// The result of a delivery, with the receiver and the message id.
-    Sent(MessageOrigin, String, u64, DeliveryResult),
+    Delivered(MessageOrigin, String, u64, DeliveryResult),
     /// New samples of the ZooKeeper servers.
     Servers(Vec<ServerSample>),
     /// The usage of the checkpoint disks.
     Disks(Vec<DiskUsage>),
     /// An operator's action, with the channel for its result.
-    Asked(AlertAction, AlertSelector, ActionAuthor, Outbox<ActionResult>),
+    ActionRequested(AlertAction, AlertSelector, ActionAuthor, Outbox<ActionResult>),
 }
 
 /// The alerts that an operator's action affected, or why it failed.
@@ -93,15 +93,15 @@ pub(super) type AlertingSender = Outbox<AlertingEvent>;
 /// The alerting state that this process has only while it leads.
 struct LeaderAlerting {
     epoch: u64,
-    core: AlertEvaluator,
+    evaluator: AlertEvaluator,
     /// The alert state's document; `None` if it must be acquired again.
     document: Option<AlertDocument>,
     /// The last persisted state.
-    kept: AlertState,
+    persisted: AlertState,
     /// State changes that are not in the journal yet.
-    news: Vec<AlertChange>,
-    memory: JobObservations,
-    machines: TaskManagerTracker,
+    unjournaled_changes: Vec<AlertChange>,
+    job_observations: JobObservations,
+    task_manager_tracker: TaskManagerTracker,
 }
 
 struct AlertingThread {
@@ -110,24 +110,24 @@ struct AlertingThread {
     alerts: Alerts,
     events: AlertingSender,
     /// The results of actions, to be sent once the state is persisted.
-    done: Vec<(Outbox<ActionResult>, ActionResult)>,
+    pending_replies: Vec<(Outbox<ActionResult>, ActionResult)>,
     settings: Option<WatchedSubtree<AlertSettings>>,
     leading: Option<LeaderAlerting>,
     /// The evaluator for alerts that cannot be stored in ZooKeeper.
-    own: AlertEvaluator,
-    ways: BTreeMap<(MessageOrigin, String), DeliveryRetry>,
+    local_evaluator: AlertEvaluator,
+    delivery_retries: BTreeMap<(MessageOrigin, String), DeliveryRetry>,
     servers: EnsembleMonitor,
     disks: Vec<DiskUsage>,
     /// When the disks were last checked; `None` during a check, which may block on a file server.
-    looked_at_disks: Option<i64>,
+    disks_polled_ms: Option<i64>,
     candidates: Vec<String>,
     /// The latency of the last ZooKeeper request.
-    answer_ms: f64,
-    looked_at_candidates: i64,
-    asked_servers: i64,
+    zookeeper_latency_ms: f64,
+    candidates_polled_ms: i64,
+    servers_polled_ms: i64,
     /// Whether the known leader says that it leads, and when it was asked.
-    is_led: bool,
-    asked_leader: i64,
+    has_leader: bool,
+    leader_probed_ms: i64,
 }
 
 /// Spawns the alerting thread.
@@ -138,27 +138,29 @@ pub(super) fn start(
     inbox: Inbox<AlertingEvent>,
 ) -> Result<()> {
     // Local message ids start at the current time, so that they collide with no others.
-    let own = AlertEvaluator::new(AlertState { last_id: now_ms().unsigned_abs(), ..AlertState::default() });
+    let local_evaluator =
+        AlertEvaluator::new(AlertState { last_id: now_ms().unsigned_abs(), ..AlertState::default() });
     let watch = AlertingThread {
         handle,
         options,
         events: alerts.events.clone(),
         alerts,
-        done: Vec::new(),
+        pending_replies: Vec::new(),
         settings: None,
         leading: None,
-        own,
-        ways: BTreeMap::new(),
+        local_evaluator,
+        delivery_retries: BTreeMap::new(),
         servers: EnsembleMonitor::default(),
         disks: Vec::new(),
-        looked_at_disks: Some(0),
+        disks_polled_ms: Some(0),
         candidates: Vec::new(),
-        answer_ms: 0.0,
-        looked_at_candidates: 0,
-        asked_servers: 0,
-        is_led: true,
-        asked_leader: 0,
+        zookeeper_latency_ms: 0.0,
+        candidates_polled_ms: 0,
+        servers_polled_ms: 0,
+        has_leader: true,
+        leader_probed_ms: 0,
     };
+
     std::thread::Builder::new()
         .name("alerts".into())
         .spawn(move || watch.run(&inbox))
@@ -171,19 +173,19 @@ impl AlertingThread {
         let mut next = Instant::now() + EVALUATION_INTERVAL;
         loop {
             match inbox.recv_timeout(next.saturating_duration_since(Instant::now())) {
-                Ok(event) => self.take(event),
+                Ok(event) => self.on_event(event),
                 Err(RecvTimeoutError::Timeout) => {
                     // The JobManager has been stopped.
-                    let Ok(took) = self.look() else { return };
+                    let Ok(took) = self.evaluate() else { return };
                     next = Instant::now()
                         + (took * DUTY_CYCLE_DIVISOR).clamp(EVALUATION_INTERVAL, MAX_EVALUATION_INTERVAL);
                 }
                 Err(RecvTimeoutError::Disconnected) => return,
             }
-            self.keep();
-            self.send();
-            self.show();
-            self.answer();
+            self.persist_state();
+            self.start_deliveries();
+            self.publish_snapshot();
+            self.reply_to_actions();
         }
     }
 
@@ -196,39 +198,42 @@ impl AlertingThread {
     }
 
     /// Evaluates all rules. Returns the time spent on the jobs.
-    fn look(&mut self) -> Result<Duration> {
+    fn evaluate(&mut self) -> Result<Duration> {
         let now = now_ms();
         let mut took = Duration::ZERO;
         let (leads, leader) = self.handle.leadership()?;
-        self.follow_settings();
-        self.look_at_candidates(now);
+        self.refresh_settings();
+        self.poll_candidates(now);
+
         let epoch = leader
             .as_ref()
             .filter(|leader| leads && leader.leader == self.handle.id())
             .map(|leader| leader.epoch);
         let settings = self.settings();
         match epoch {
-            Some(epoch) => self.begin_to_lead(epoch),
+            Some(epoch) => self.acquire_leader_state(epoch),
             None => self.leading = None,
         }
+
         if self.leading.is_some() {
-            self.ask_servers(&settings, now);
-            self.look_at_disks(now);
+            self.poll_servers(&settings, now);
+            self.poll_disks(now);
             let began = Instant::now();
             let view = self.handle.view()?;
-            self.lead(&view, &settings, now);
+            self.evaluate_cluster_rules(&view, &settings, now);
             took = began.elapsed();
         }
-        let mut causes = self.own_causes(leads, leader.as_ref(), now);
-        causes.retain(|cause| settings.is_enabled(cause.rule));
-        for change in self.own.step(&settings, &causes, now) {
-            self.note(&change);
+
+        let mut conditions = self.local_conditions(leads, leader.as_ref(), now);
+        conditions.retain(|cause| settings.is_enabled(cause.rule));
+        for change in self.local_evaluator.step(&settings, &conditions, now) {
+            self.journal_change(&change);
         }
         Ok(took)
     }
 
     /// Loads the settings as soon as ZooKeeper is available, and watches them.
-    fn follow_settings(&mut self) {
+    fn refresh_settings(&mut self) {
         if self.settings.is_none() && self.is_connected() {
             let cluster = self.handle.cluster();
             let followed = block_on(async {
@@ -240,32 +245,37 @@ impl AlertingThread {
                 Err(_) => {}
             }
         }
+
         let Some(known) = self.settings.as_ref().map(WatchedSubtree::peek) else { return };
-        let mut shown = self.alerts.lock();
+        let mut snapshot = self.alerts.lock();
         let followed = known.followed();
         let revision = followed.in_force().map_or(0, |document| document.revision);
-        if revision == shown.revision && shown.problem.as_deref() == followed.problem() {
+        if revision == snapshot.revision && snapshot.problem.as_deref() == followed.problem() {
             return;
         }
-        shown.problem = followed.problem().map(str::to_owned);
-        if let Some(document) = followed.in_force().filter(|_| revision != shown.revision) {
+
+        snapshot.problem = followed.problem().map(str::to_owned);
+        if let Some(document) = followed.in_force()
+            && revision != snapshot.revision
+        {
             match Settings::read(&document.data) {
-                Ok(settings) => shown.settings = Arc::new(settings),
+                Ok(settings) => snapshot.settings = Arc::new(settings),
                 Err(reason) => {
                     tracing::warn!("ignoring revision {revision} of the alert settings: {reason}");
-                    shown.problem = Some(format!("revision {revision} is ignored: {reason}"));
+                    snapshot.problem = Some(format!("revision {revision} is ignored: {reason}"));
                     return;
                 }
             }
-            shown.revision = revision;
+            snapshot.revision = revision;
         }
     }
 
-    fn look_at_candidates(&mut self, now: i64) {
-        if now - self.looked_at_candidates < CANDIDATE_POLL_INTERVAL_MS || !self.is_connected() {
+    fn poll_candidates(&mut self, now: i64) {
+        if now - self.candidates_polled_ms < CANDIDATE_POLL_INTERVAL_MS || !self.is_connected() {
             return;
         }
-        self.looked_at_candidates = now;
+        self.candidates_polled_ms = now;
+
         let cluster = self.handle.cluster();
         let began = Instant::now();
         let found = block_on(async {
@@ -276,48 +286,51 @@ impl AlertingThread {
             })
             .await
         });
+
         match found {
             Ok(Ok((took, candidates))) => {
-                self.answer_ms = took.as_secs_f64() * 1e3;
+                self.zookeeper_latency_ms = took.as_secs_f64() * 1e3;
                 self.candidates = candidates.into_iter().map(|candidate| candidate.id).collect();
             }
             Ok(Err(error)) => tracing::debug!("cannot read the election candidates: {error}"),
-            Err(_) => self.answer_ms = ZOOKEEPER_TIMEOUT.as_secs_f64() * 1e3,
+            Err(_) => self.zookeeper_latency_ms = ZOOKEEPER_TIMEOUT.as_secs_f64() * 1e3,
         }
     }
 
     /// Polls the ZooKeeper servers periodically. It uses a separate thread, because an unavailable server
     /// blocks it.
-    fn ask_servers(&mut self, settings: &Settings, now: i64) {
-        if now - self.asked_servers
+    fn poll_servers(&mut self, settings: &Settings, now: i64) {
+        if now - self.servers_polled_ms
             < settings.time_ms(&ZOOKEEPER_QUORUM).clamp(1_000, SERVER_POLL_INTERVAL_MS)
         {
             return;
         }
-        self.asked_servers = now;
+
+        self.servers_polled_ms = now;
         let options = self.handle.cluster().zookeeper().options().clone();
         let events = self.events.clone();
-        let asking = std::thread::Builder::new().name("alerts-servers".into()).spawn(move || {
+        let spawned = std::thread::Builder::new().name("alerts-servers".into()).spawn(move || {
             // The alerting thread may have stopped.
-            let _ = events.send(AlertingEvent::Servers(ask(&options)));
+            let _ = events.send(AlertingEvent::Servers(sample_servers(&options)));
         });
-        if let Err(error) = asking {
+        if let Err(error) = spawned {
             tracing::warn!("cannot query the ZooKeeper servers: {error}");
         }
     }
 
     /// Checks the usage of the checkpoint disks. It uses a separate thread, because an unavailable file
     /// server blocks it.
-    fn look_at_disks(&mut self, now: i64) {
+    fn poll_disks(&mut self, now: i64) {
         let Some(directory) = self.options.checkpoints.clone().filter(|directory| !is_remote(directory))
         else {
             return;
         };
-        if self.looked_at_disks.take_if(|last| now - *last >= DISK_POLL_INTERVAL_MS).is_none() {
+
+        if self.disks_polled_ms.take_if(|last| now - *last >= DISK_POLL_INTERVAL_MS).is_none() {
             return;
         }
         let events = self.events.clone();
-        let looking = std::thread::Builder::new().name("alerts-disks".into()).spawn(move || {
+        let spawned = std::thread::Builder::new().name("alerts-disks".into()).spawn(move || {
             // The directory may not exist before the first checkpoint.
             let disk = rustix::fs::statvfs(&directory).ok().map(|found| DiskUsage {
                 directory,
@@ -327,41 +340,44 @@ impl AlertingThread {
             // The alerting thread may have stopped.
             let _ = events.send(AlertingEvent::Disks(disk.into_iter().collect()));
         });
-        if let Err(error) = looking {
+
+        if let Err(error) = spawned {
             tracing::warn!("cannot check the checkpoint disk: {error}");
-            self.looked_at_disks = Some(now);
+            self.disks_polled_ms = Some(now);
         }
     }
 
     /// Loads the previous leader's state, or acquires the document again after a failed write.
-    fn begin_to_lead(&mut self, epoch: u64) {
+    fn acquire_leader_state(&mut self, epoch: u64) {
         if self.leading.as_ref().is_some_and(|leading| leading.epoch == epoch && leading.document.is_some())
             || !self.is_connected()
         {
             return;
         }
+
         let (cluster, id) = (self.handle.cluster(), self.handle.id());
-        let taken = block_on(async {
+        let acquired = block_on(async {
             tokio::time::timeout(ZOOKEEPER_TIMEOUT, AlertDocument::take::<AlertState>(cluster, id, epoch))
                 .await
         });
-        match taken {
-            Ok(Ok(Some((document, kept)))) => {
-                let kept = kept.unwrap_or_default();
+        match acquired {
+            Ok(Ok(Some((document, persisted)))) => {
+                let persisted = persisted.unwrap_or_default();
                 match self.leading.as_mut().filter(|leading| leading.epoch == epoch) {
-                    Some(leading) => (leading.document, leading.kept) = (Some(document), kept),
+                    Some(leading) => (leading.document, leading.persisted) = (Some(document), persisted),
                     None => {
-                        let core = AlertEvaluator::new(kept.clone());
-                        let (memory, machines) = (JobObservations::default(), TaskManagerTracker::default());
+                        let evaluator = AlertEvaluator::new(persisted.clone());
+                        let (job_observations, task_manager_tracker) =
+                            (JobObservations::default(), TaskManagerTracker::default());
                         let document = Some(document);
                         self.leading = Some(LeaderAlerting {
                             epoch,
-                            core,
+                            evaluator,
                             document,
-                            kept,
-                            news: Vec::new(),
-                            memory,
-                            machines,
+                            persisted,
+                            unjournaled_changes: Vec::new(),
+                            job_observations,
+                            task_manager_tracker,
                         });
                     }
                 }
@@ -372,105 +388,123 @@ impl AlertingThread {
         }
     }
 
-    fn lead(&mut self, view: &ClusterView, settings: &Settings, now: i64) {
+    fn evaluate_cluster_rules(&mut self, view: &ClusterView, settings: &Settings, now: i64) {
         let Some(leading) = &mut self.leading else { return };
-        let mut causes = leading.memory.look(view, settings, now);
-        causes.extend(leading.machines.look(view, settings, now));
-        causes.extend(disks(&self.disks, settings));
-        causes.extend(rejected_peers(&self.handle.rejected_peers()));
-        let mut of_cluster = |rule, text| causes.push(AlertCondition::of_cluster(rule, text));
-        leading.core.see_beside(&self.own.state().firing);
+        let mut conditions = leading.job_observations.evaluate(view, settings, now);
+        conditions.extend(leading.task_manager_tracker.evaluate(view, settings, now));
+        conditions.extend(detect_full_disks(&self.disks, settings));
+        conditions.extend(rejected_peers(&self.handle.rejected_peers()));
+
+        let mut add_condition = |rule, text| conditions.push(AlertCondition::of_cluster(rule, text));
+        leading.evaluator.see_beside(&self.local_evaluator.state().firing);
         let workers = view.task_managers.iter().filter(|worker| worker.connected).count();
-        if let Some(expected) = leading.core.fewer(&TASKMANAGER_LOST, workers as u64, BASELINE_RESET_MS, now)
+        if let Some(expected) =
+            leading.evaluator.fewer(&TASKMANAGER_LOST, workers as u64, BASELINE_RESET_MS, now)
         {
-            let lost = match leading.machines.lost(expected - workers as u64) {
+            let lost = match leading.task_manager_tracker.recently_departed_names(expected - workers as u64) {
                 names if names.is_empty() => String::new(),
                 names => format!("; last lost: {names}"),
             };
             let are = if workers == 1 { "TaskManager is" } else { "TaskManagers are" };
             let text = format!("{workers} {are} connected, down from {expected}{lost}");
-            of_cluster(&TASKMANAGER_LOST, text);
+            add_condition(&TASKMANAGER_LOST, text);
         }
+
         let managers = self.candidates.len();
         // No JobManager is known before the first poll.
         if managers > 0
-            && let Some(expected) = leading.core.fewer(&NO_STANDBY, managers as u64, BASELINE_RESET_MS, now)
+            && let Some(expected) =
+                leading.evaluator.fewer(&NO_STANDBY, managers as u64, BASELINE_RESET_MS, now)
             && managers == 1
         {
-            of_cluster(
+            add_condition(
                 &NO_STANDBY,
                 format!("1 JobManager and no standby; there were {expected} JobManagers"),
             );
         }
-        if self.answer_ms >= settings.threshold(&ZOOKEEPER_LATENCY).max(1.0) {
-            of_cluster(&ZOOKEEPER_LATENCY, format!("ZooKeeper takes {:.0} ms to respond", self.answer_ms));
+
+        if self.zookeeper_latency_ms >= settings.threshold(&ZOOKEEPER_LATENCY).max(1.0) {
+            add_condition(
+                &ZOOKEEPER_LATENCY,
+                format!("ZooKeeper takes {:.0} ms to respond", self.zookeeper_latency_ms),
+            );
         }
         if let Some((file, at)) = first_to_expire(&self.options.certificates) {
             let days = (at - now) as f64 / 86_400_000.0;
             if days <= settings.threshold(&CERTIFICATE) {
                 let text =
                     if days < 0.0 { "has expired".into() } else { format!("expires in {days:.0} days") };
-                of_cluster(&CERTIFICATE, format!("a certificate in {} {text}", file.display()));
+                add_condition(&CERTIFICATE, format!("a certificate in {} {text}", file.display()));
             }
         }
-        causes.extend(self.servers.judge(settings));
-        causes.retain(|cause| settings.is_enabled(cause.rule));
-        let changes = leading.core.step(settings, &causes, now);
-        leading.core.forget(|name| settings.receivers.contains_key(name));
-        leading.news.extend(changes);
+
+        conditions.extend(self.servers.evaluate(settings));
+        conditions.retain(|cause| settings.is_enabled(cause.rule));
+        let changes = leading.evaluator.step(settings, &conditions, now);
+        leading.evaluator.forget(|name| settings.receivers.contains_key(name));
+        leading.unjournaled_changes.extend(changes);
     }
 
     /// Evaluates the rules for ZooKeeper and leadership.
-    fn own_causes(&mut self, leads: bool, leader: Option<&LeaderDocument>, now: i64) -> Vec<AlertCondition> {
+    fn local_conditions(
+        &mut self,
+        leads: bool,
+        leader: Option<&LeaderDocument>,
+        now: i64,
+    ) -> Vec<AlertCondition> {
         let cause = |rule, text| vec![AlertCondition::of_cluster(rule, text)];
-        let me = self.handle.id().to_owned();
+        let own_id = self.handle.id().to_owned();
         let trouble = self.handle.cluster().trouble();
         if leads {
-            self.is_led = true;
+            self.has_leader = true;
             if !self.is_connected() {
                 let why = trouble.unwrap_or_else(|| "has no connection to ZooKeeper".into());
-                return cause(&ZOOKEEPER_LOST, format!("the leader {me} {why}"));
+                return cause(&ZOOKEEPER_LOST, format!("the leader {own_id} {why}"));
             }
-            return trouble.map_or_else(Vec::new, |why| cause(&ZOOKEEPER_REFUSES, format!("{me} {why}")));
+            return trouble.map_or_else(Vec::new, |why| cause(&ZOOKEEPER_REFUSES, format!("{own_id} {why}")));
         }
-        let led = leader.map_or("", |leader| leader.leader.as_str());
-        if !standby::is_first(&self.candidates, led, &me) {
+
+        let last_leader = leader.map_or("", |leader| leader.leader.as_str());
+        if !standby::is_first_standby(&self.candidates, last_leader, &own_id) {
             return Vec::new();
         }
+
         // Probe the leader at the candidate poll interval, and more often while there is none.
-        if now - self.asked_leader >= CANDIDATE_POLL_INTERVAL_MS || !self.is_led {
-            self.asked_leader = now;
+        if now - self.leader_probed_ms >= CANDIDATE_POLL_INTERVAL_MS || !self.has_leader {
+            self.leader_probed_ms = now;
             let address =
-                leader.filter(|leader| leader.leader != me).map(|leader| leader.rest_address.as_str());
-            self.is_led = address
+                leader.filter(|leader| leader.leader != own_id).map(|leader| leader.rest_address.as_str());
+            self.has_leader = address
                 .filter(|address| !address.is_empty())
-                .is_some_and(|address| standby::leads(address, self.options.tls.as_ref()));
+                .is_some_and(|address| standby::confirms_leadership(address, self.options.tls.as_ref()));
         }
-        if self.is_led {
+
+        if self.has_leader {
             return Vec::new();
         }
-        let last = if led.is_empty() { String::new() } else { format!("; the last one was {led}") };
-        let why = trouble.map(|why| format!("; {me} {why}")).unwrap_or_default();
+        let last =
+            if last_leader.is_empty() { String::new() } else { format!("; the last one was {last_leader}") };
+        let why = trouble.map(|why| format!("; {own_id} {why}")).unwrap_or_default();
         cause(&NO_LEADER, format!("there is no leading JobManager{last}{why}"))
     }
 
-    fn take(&mut self, event: AlertingEvent) {
+    fn on_event(&mut self, event: AlertingEvent) {
         match event {
-            AlertingEvent::Servers(told) => self.servers.take(told),
-            AlertingEvent::Disks(found) => (self.disks, self.looked_at_disks) = (found, Some(now_ms())),
-            AlertingEvent::Asked(act, chosen, by, asks) => {
-                let done = self.act(act, &chosen, &by);
-                self.done.push((asks, done));
+            AlertingEvent::Servers(samples) => self.servers.record(samples),
+            AlertingEvent::Disks(found) => (self.disks, self.disks_polled_ms) = (found, Some(now_ms())),
+            AlertingEvent::ActionRequested(action, chosen, by, reply) => {
+                let result = self.apply_action(action, &chosen, &by);
+                self.pending_replies.push((reply, result));
             }
-            AlertingEvent::Sent(by, receiver, id, outcome) => {
-                let way = self.ways.entry((by, receiver.clone())).or_default();
-                if !way.end(&receiver, id, outcome, now_ms()) {
+            AlertingEvent::Delivered(by, receiver, id, outcome) => {
+                let retry = self.delivery_retries.entry((by, receiver.clone())).or_default();
+                if !retry.end(&receiver, id, outcome, now_ms()) {
                     return;
                 }
                 match (by, &mut self.leading) {
-                    (MessageOrigin::Itself, _) => self.own.delivered(&receiver, id),
+                    (MessageOrigin::Local, _) => self.local_evaluator.delivered(&receiver, id),
                     (MessageOrigin::Leader(epoch), Some(leading)) if leading.epoch == epoch => {
-                        leading.core.delivered(&receiver, id)
+                        leading.evaluator.delivered(&receiver, id)
                     }
                     // The next leader sends it again.
                     _ => {}
@@ -479,14 +513,19 @@ impl AlertingThread {
         }
     }
 
-    fn act(&mut self, act: AlertAction, chosen: &AlertSelector, by: &ActionAuthor) -> ActionResult {
+    fn apply_action(
+        &mut self,
+        action: AlertAction,
+        chosen: &AlertSelector,
+        by: &ActionAuthor,
+    ) -> ActionResult {
         let now = now_ms();
         let leading = self
             .leading
             .as_mut()
             .ok_or("this JobManager is not the leader, or is not connected to ZooKeeper yet")?;
-        let mut alerts = leading.core.handle(act, chosen, by, now)?;
-        if act == AlertAction::Resolve {
+        let mut alerts = leading.evaluator.handle(action, chosen, by, now)?;
+        if action == AlertAction::Resolve {
             let change = |alert: &Alert| AlertChange {
                 phase: AlertPhase::Resolved,
                 alert: Alert {
@@ -496,36 +535,42 @@ impl AlertingThread {
                 at_ms: now,
                 brings: BTreeMap::new(),
             };
-            leading.news.extend(alerts.iter().map(change));
+            leading.unjournaled_changes.extend(alerts.iter().map(change));
         }
-        alerts.extend(self.own.handle(act, chosen, by, now)?);
+        alerts.extend(self.local_evaluator.handle(action, chosen, by, now)?);
         Ok(alerts)
     }
 
     /// Responds to the pending actions, with an error if the state was not persisted.
-    fn answer(&mut self) {
-        let is_kept = self.leading.as_ref().is_some_and(|leading| *leading.core.state() == leading.kept);
-        for (asks, done) in std::mem::take(&mut self.done) {
-            let unkept = || {
+    fn reply_to_actions(&mut self) {
+        let is_persisted =
+            self.leading.as_ref().is_some_and(|leading| *leading.evaluator.state() == leading.persisted);
+        for (reply, result) in std::mem::take(&mut self.pending_replies) {
+            let not_persisted = || {
                 Err("the change is in effect on this JobManager, but is not stored in ZooKeeper yet: it \
                  will be lost if the leader changes"
                     .into())
             };
             // The requester may be gone.
-            let _ = asks.send(done.and_then(|alerts| if is_kept { Ok(alerts) } else { unkept() }));
+            let _ =
+                reply.send(result.and_then(|alerts| if is_persisted { Ok(alerts) } else { not_persisted() }));
         }
     }
 
     /// Persists the state if it has changed.
-    fn keep(&mut self) {
+    fn persist_state(&mut self) {
         let is_connected = self.is_connected();
         let Some(leading) = &mut self.leading else { return };
-        if *leading.core.state() != leading.kept {
-            let Some(mut document) = leading.document.take().filter(|_| is_connected) else { return };
-            let state = leading.core.state();
+        if *leading.evaluator.state() != leading.persisted {
+            let Some(mut document) = leading.document.take() else { return };
+            if !is_connected {
+                return;
+            }
+
+            let state = leading.evaluator.state();
             match block_on(async { tokio::time::timeout(ZOOKEEPER_TIMEOUT, document.write(state)).await }) {
                 Ok(Ok(())) => {
-                    leading.kept = state.clone();
+                    leading.persisted = state.clone();
                     leading.document = Some(document);
                 }
                 Ok(Err(error)) => {
@@ -534,12 +579,13 @@ impl AlertingThread {
                 Err(_) => return,
             }
         }
-        for change in std::mem::take(&mut leading.news) {
-            self.note(&change);
+
+        for change in std::mem::take(&mut leading.unjournaled_changes) {
+            self.journal_change(&change);
         }
     }
 
-    fn note(&self, change: &AlertChange) {
+    fn journal_change(&self, change: &AlertChange) {
         let kind = if change.phase == AlertPhase::Resolved { Kind::AlertResolved } else { Kind::AlertFiring };
         let subject = &change.alert.subject;
         let job = if subject.parse::<crate::job_id::JobId>().is_ok() { subject } else { "" };
@@ -549,34 +595,38 @@ impl AlertingThread {
     }
 
     /// Starts the delivery of persisted messages.
-    fn send(&mut self) {
+    fn start_deliveries(&mut self) {
         let (settings, now) = (self.settings(), now_ms());
-        let leading = self.leading.as_ref().filter(|leading| *leading.core.state() == leading.kept);
-        let leading = leading.map(|leading| (MessageOrigin::Leader(leading.epoch), &leading.core));
-        for (by, core) in leading.into_iter().chain([(MessageOrigin::Itself, &self.own)]) {
+        let leading = self.leading.as_ref().filter(|leading| *leading.evaluator.state() == leading.persisted);
+        let leading = leading.map(|leading| (MessageOrigin::Leader(leading.epoch), &leading.evaluator));
+        for (origin, evaluator) in leading.into_iter().chain([(MessageOrigin::Local, &self.local_evaluator)])
+        {
             let mut due: BTreeMap<&str, Cow<'_, AlertMessage>> =
-                core.due(&settings).map(|(name, message)| (name, Cow::Borrowed(message))).collect();
+                evaluator.due(&settings).map(|(name, message)| (name, Cow::Borrowed(message))).collect();
             for (name, receiver) in settings.receivers.iter().filter(|(_, receiver)| receiver.forgets()) {
-                let way = self.ways.entry((by, name.clone())).or_default();
-                let mut lasting = core.state().firing.iter();
-                if way.is_forgetting(now) && lasting.any(|alert| receiver.wants(alert.severity())) {
-                    due.entry(name).or_insert_with(|| Cow::Owned(core.lasting(now)));
+                let retry = self.delivery_retries.entry((origin, name.clone())).or_default();
+                let mut lasting = evaluator.state().firing.iter();
+                if retry.is_forgetting(now) && lasting.any(|alert| receiver.wants(alert.severity())) {
+                    due.entry(name).or_insert_with(|| Cow::Owned(evaluator.lasting(now)));
                 }
             }
+
             for (name, message) in due {
-                let way = self.ways.entry((by, name.to_owned())).or_default();
-                if let Some(receiver) = settings.receivers.get(name).filter(|_| way.is_free(now)) {
-                    let taken = way.begin(message.id, now);
+                let retry = self.delivery_retries.entry((origin, name.to_owned())).or_default();
+                if let Some(receiver) = settings.receivers.get(name)
+                    && retry.is_free(now)
+                {
+                    let delivered_parts = retry.begin(message.id, now);
                     let (receiver, message) = (receiver.clone(), message.into_owned());
                     let (events, name, sender) =
                         (self.events.clone(), name.to_owned(), self.alerts.sender.clone());
                     let sending = std::thread::Builder::new().name("alert".into()).spawn(move || {
-                        let outcome = deliver(&receiver, &message, &sender, &taken);
+                        let outcome = deliver(&receiver, &message, &sender, &delivered_parts);
                         // If the alerting thread has stopped, the next leader resends the message.
-                        let _ = events.send(AlertingEvent::Sent(by, name, message.id, outcome));
+                        let _ = events.send(AlertingEvent::Delivered(origin, name, message.id, outcome));
                     });
                     if let Err(error) = sending {
-                        way.is_busy = false;
+                        retry.is_busy = false;
                         tracing::warn!("cannot start a thread to deliver an alert: {error}");
                     }
                 }
@@ -584,23 +634,33 @@ impl AlertingThread {
         }
     }
 
-    fn show(&mut self) {
+    fn publish_snapshot(&mut self) {
         let epoch = self.leading.as_ref().map(|leading| leading.epoch);
-        self.ways.retain(|(by, _), way| {
-            way.is_busy || *by == MessageOrigin::Itself || epoch.map(MessageOrigin::Leader) == Some(*by)
+        self.delivery_retries.retain(|(origin, _), retry| {
+            retry.is_busy
+                || *origin == MessageOrigin::Local
+                || epoch.map(MessageOrigin::Leader) == Some(*origin)
         });
+
         let settings = self.settings();
-        let cores = || self.leading.as_ref().map(|leading| &leading.core).into_iter().chain([&self.own]);
+        let evaluators = || {
+            self.leading.as_ref().map(|leading| &leading.evaluator).into_iter().chain([&self.local_evaluator])
+        };
         let receivers = settings.receivers.keys().map(|name| {
-            let error = self.ways.iter().find_map(|((_, of), way)| way.error.clone().filter(|_| of == name));
-            let waiting = cores().map(|core| core.waiting(name)).sum();
+            let error = self
+                .delivery_retries
+                .iter()
+                .filter(|((_, receiver), _)| receiver == name)
+                .find_map(|(_, retry)| retry.error.clone());
+            let waiting = evaluators().map(|evaluator| evaluator.waiting(name)).sum();
             (name.clone(), DeliveryStatus { waiting, error })
         });
+
         let receivers = receivers.collect();
-        let firing = in_order(cores().flat_map(AlertEvaluator::firing).collect());
+        let firing = in_order(evaluators().flat_map(AlertEvaluator::firing).collect());
         let silences =
-            self.leading.as_ref().map_or_else(Vec::new, |leading| leading.core.state().silences.clone());
-        let mut shown = self.alerts.lock();
-        (shown.firing, shown.receivers, shown.silences) = (firing, receivers, silences);
+            self.leading.as_ref().map_or_else(Vec::new, |leading| leading.evaluator.state().silences.clone());
+        let mut snapshot = self.alerts.lock();
+        (snapshot.firing, snapshot.receivers, snapshot.silences) = (firing, receivers, silences);
     }
 }

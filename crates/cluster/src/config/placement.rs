@@ -12,46 +12,46 @@ use crate::taskmanager::HostOptions;
 
 /// The key of a process's zone label.
 pub(crate) const ZONE: &str = "streamkeeper.zone";
-const ZOOKEEPER_ZONES: &str = "streamkeeper.zookeeper.zones";
-const DRAIN_TIMEOUT: &str = "taskmanager.drain.timeout";
-const LOAD_BALANCING: &str = "streamkeeper.load-balancing.enabled";
-const MAX_FAILURES: &str = "streamkeeper.blocklist.max-failures";
-const BLOCK_TIMEOUT: &str = "streamkeeper.blocklist.timeout";
-const LOCAL_RECOVERY: &str = "execution.state-recovery.from-local";
-const LOCAL_DIRECTORIES: &str = "taskmanager.state.local.root-dirs";
+const ZOOKEEPER_ZONES_KEY: &str = "streamkeeper.zookeeper.zones";
+const DRAIN_TIMEOUT_KEY: &str = "taskmanager.drain.timeout";
+const LOAD_BALANCING_KEY: &str = "streamkeeper.load-balancing.enabled";
+const MAX_FAILURES_KEY: &str = "streamkeeper.blocklist.max-failures";
+const BLOCK_TIMEOUT_KEY: &str = "streamkeeper.blocklist.timeout";
+const LOCAL_RECOVERY_KEY: &str = "execution.state-recovery.from-local";
+const LOCAL_DIRECTORIES_KEY: &str = "taskmanager.state.local.root-dirs";
 
 /// The settings of placement.
 #[doc(hidden)]
 pub const SETTINGS: &[Setting] = &[
     setting(
-        DRAIN_TIMEOUT,
+        DRAIN_TIMEOUT_KEY,
         Kind::Duration,
         "15 s",
         "how long a TaskManager waits after SIGTERM for [its jobs to move](../operations/placement.md#shutdown); 0: it exits at once",
     ),
     setting(
-        LOAD_BALANCING,
+        LOAD_BALANCING_KEY,
         Kind::Boolean,
         "true",
         "whether running jobs move to [even out CPU use](../operations/placement.md#load-balancing)",
     ),
     setting(
-        MAX_FAILURES,
+        MAX_FAILURES_KEY,
         Kind::Integer(0, 1_000),
         "3",
         "a job avoids a TaskManager after this many failures on it; 0 disables the [blocklist](../operations/placement.md#blocklist)",
     ),
-    setting(BLOCK_TIMEOUT, Kind::Duration, "10 min", "how long a failure counts, and how long a block lasts"),
+    setting(BLOCK_TIMEOUT_KEY, Kind::Duration, "10 min", "how long a failure counts, and how long a block lasts"),
     setting(ZONE, Kind::Text, "", "the [zone](../operations/placement.md#zones) of a JobManager or TaskManager"),
     setting(
-        ZOOKEEPER_ZONES,
+        ZOOKEEPER_ZONES_KEY,
         Kind::Checked(|text| parse_zones(text).map(drop)),
         "",
         "the zones of the ZooKeeper servers, for `doctor`: `zk1=a,zk2=b,zk3=c`",
     )
     .otherwise("that of a process on the same host"),
     setting(
-        LOCAL_RECOVERY,
+        LOCAL_RECOVERY_KEY,
         Kind::Boolean,
         "",
         "whether a TaskManager stores a [local copy](../operations/placement.md#local-recovery) of its checkpointed state",
@@ -59,7 +59,7 @@ pub const SETTINGS: &[Setting] = &[
     .or_by(&["state.backend.local-recovery"])
     .otherwise("`true` for checkpoints in an object store"),
     setting(
-        LOCAL_DIRECTORIES,
+        LOCAL_DIRECTORIES_KEY,
         Kind::Text,
         "",
         "directory for the local copies; if several are listed, the first is used",
@@ -72,35 +72,35 @@ impl ClusterConfig {
     /// A JobManager's settings for load balancing and the blocklist.
     pub fn placement(&self) -> PlacementOptions {
         PlacementOptions {
-            balances_load: self.is_true(LOAD_BALANCING),
-            max_failures: usize::try_from(self.0.integer(MAX_FAILURES)).unwrap_or_default(),
-            block_timeout: self.0.duration(BLOCK_TIMEOUT),
+            balances_load: self.is_true(LOAD_BALANCING_KEY),
+            max_failures: usize::try_from(self.0.integer(MAX_FAILURES_KEY)).unwrap_or_default(),
+            block_timeout: self.0.duration(BLOCK_TIMEOUT_KEY),
         }
     }
 
     /// A TaskManager's zone and local recovery. Local copies are in `spill_directory` by default.
     pub fn host_options(&self, spill_directory: &Path) -> HostOptions {
         let set = |key| Some(self.text(key).trim()).filter(|value| !value.is_empty());
-        let listed = set(LOCAL_DIRECTORIES).and_then(|all| all.split([',', '|']).next());
+        let listed = set(LOCAL_DIRECTORIES_KEY).and_then(|all| all.split([',', '|']).next());
         let directory =
             listed.map_or(spill_directory.into(), |one| PathBuf::from(without_scheme(one.trim())));
         HostOptions {
             zone: set(ZONE).map(str::to_owned),
-            local_recovery: set(LOCAL_RECOVERY).map(|_| self.is_true(LOCAL_RECOVERY)),
+            local_recovery: set(LOCAL_RECOVERY_KEY).map(|_| self.is_true(LOCAL_RECOVERY_KEY)),
             local_state_root: Some(directory),
         }
     }
 
     /// `taskmanager.drain.timeout`.
     pub fn drain_timeout(&self) -> Duration {
-        self.0.duration(DRAIN_TIMEOUT)
+        self.0.duration(DRAIN_TIMEOUT_KEY)
     }
 
     /// The configured zones of the ZooKeeper servers, by host. `cluster` is the configuration of a JobManager,
     /// which applies if this one names none.
     pub fn zookeeper_zones(&self, cluster: Option<&BTreeMap<String, String>>) -> BTreeMap<String, String> {
-        let own = Some(self.text(ZOOKEEPER_ZONES)).filter(|text| !text.is_empty());
-        let text = own.or_else(|| cluster?.get(ZOOKEEPER_ZONES).map(String::as_str));
+        let own = Some(self.text(ZOOKEEPER_ZONES_KEY)).filter(|text| !text.is_empty());
+        let text = own.or_else(|| cluster?.get(ZOOKEEPER_ZONES_KEY).map(String::as_str));
         // A value is validated when it is set.
         text.and_then(|text| parse_zones(text).ok()).unwrap_or_default()
     }

@@ -30,15 +30,15 @@ const MIN_SECRET_BYTES: usize = 16;
 /// # Errors
 /// When it cannot be read, or is too short.
 pub fn hosts_secret(config: &Config) -> Result<Option<Plain>> {
-    let Some(place) = config.get(HOSTS_SECRET) else { return Ok(None) };
+    let Some(location) = config.get(HOSTS_SECRET) else { return Ok(None) };
     let fail = |reason: &dyn std::fmt::Display| Error::HostsSecret(reason.to_string());
-    let reference = Reference::from_reference(place);
+    let reference = Reference::from_reference(location);
     let reference = reference.ok_or_else(|| fail(&"expected env:NAME or file:PATH"))?;
     let secret = reference.resolve(None).map_err(|error| fail(&error))?;
     let secret = Plain::new(secret.expose().trim());
     match secret.expose().len() < MIN_SECRET_BYTES {
         true => Err(fail(&format!(
-            "{place} contains fewer than {MIN_SECRET_BYTES} characters; generate a secret with \
+            "{location} contains fewer than {MIN_SECRET_BYTES} characters; generate a secret with \
              `openssl rand -hex 32`"
         ))),
         false => Ok(Some(secret)),
@@ -224,7 +224,7 @@ impl RestCredentials {
     }
 
     /// `user:password`, or a token, which has no colon.
-    fn of(text: &str) -> Self {
+    fn from_plaintext(text: &str) -> Self {
         use base64::Engine;
         use base64::engine::general_purpose::STANDARD;
         Self(match text.contains(':') {
@@ -257,7 +257,7 @@ impl ClusterConfig {
         if !self.is_true("security.ssl.internal.enabled") {
             return Ok(None);
         }
-        let mut settings = self.certificates("internal");
+        let mut settings = self.tls_settings("internal");
         let is_pem = self.0.get("security.ssl.internal.cert").is_some();
         let needed = [
             (&settings.key_store, if is_pem { "key" } else { "keystore" }),
@@ -265,17 +265,19 @@ impl ClusterConfig {
         ];
         for (store, name) in needed {
             if store.is_none() {
-                return Err(missing("internal", name));
+                return Err(missing_key_error("internal", name));
             }
         }
+
         if is_pem && self.0.get("security.ssl.internal.key").is_none() {
-            return Err(missing("internal", "key"));
+            return Err(missing_key_error("internal", "key"));
         }
         // With Flink one certificate is a secret that all processes share, whatever hosts they are on.
         settings.host = match settings.host {
             HostCheck::Always => HostCheck::UnlessKnown,
             other => other,
         };
+
         if settings.protocols.is_empty() {
             settings.protocols = vec!["TLSv1.3".to_owned()];
         }
@@ -289,7 +291,7 @@ impl ClusterConfig {
 
     /// Keys and certificates for a client of the REST API.
     pub fn rest_certificates(&self) -> Settings {
-        self.certificates("rest")
+        self.tls_settings("rest")
     }
 
     /// A JobManager's REST TLS settings, as both client and server, if TLS is enabled.
@@ -300,13 +302,14 @@ impl ClusterConfig {
         if !self.rest_is_secure() {
             return Ok(None);
         }
-        let mut settings = self.certificates("rest");
+        let mut settings = self.tls_settings("rest");
         if settings.key_store.is_none() {
-            return Err(missing("rest", "keystore"));
+            return Err(missing_key_error("rest", "keystore"));
         }
         if self.0.get("security.ssl.rest.cert").is_some() && self.0.get("security.ssl.rest.key").is_none() {
-            return Err(missing("rest", "key"));
+            return Err(missing_key_error("rest", "key"));
         }
+
         settings.client_auth = match (self.rest_asks_for_certificates(), &settings.trust_store) {
             (true, None) => {
                 return Err(Error::MissingKey(
@@ -336,7 +339,7 @@ impl ClusterConfig {
     }
 
     /// The TLS settings for `part`, which is `internal` or `rest`.
-    fn certificates(&self, part: &str) -> Settings {
+    fn tls_settings(&self, part: &str) -> Settings {
         let get = |name: &str| {
             let own = self.0.get(&format!("security.ssl.{part}.{name}"));
             own.or_else(|| self.0.get(&format!("security.ssl.{name}"))).map(str::to_owned)
@@ -350,14 +353,16 @@ impl ClusterConfig {
             let password = get(&format!("{name}-password")).map(Secret);
             Some(Store { location: get(name)?.into(), kind, password, ..Store::default() })
         };
+
         let file = |name: &str| self.path(&format!("security.ssl.{part}.{name}"));
-        let of_pem = file("cert").map(|location| Store { location, key: file("key"), ..Store::default() });
-        let authorities = file("ca").map(|location| Store { location, ..Store::default() });
-        let own = of_pem.or_else(|| store("keystore"));
+        let pem_key_store =
+            file("cert").map(|location| Store { location, key: file("key"), ..Store::default() });
+        let ca_store = file("ca").map(|location| Store { location, ..Store::default() });
+        let own = pem_key_store.or_else(|| store("keystore"));
         let algorithms = self.text("security.ssl.algorithms").split(',').map(str::trim);
         Settings {
             key_store: own.map(|own| Store { key_password: get("key-password").map(Secret), ..own }),
-            trust_store: authorities.or_else(|| store("truststore")),
+            trust_store: ca_store.or_else(|| store("truststore")),
             revoked: file("crl"),
             fingerprint: get("cert.fingerprint"),
             cipher_suites: algorithms.filter(|name| !name.is_empty()).map(str::to_owned).collect(),
@@ -401,9 +406,9 @@ impl ClusterConfig {
     /// # Errors
     /// When the credentials cannot be read.
     pub fn login(&self) -> Result<Option<RestCredentials>> {
-        let Some(place) = self.0.get(LOGIN) else { return Ok(None) };
+        let Some(location) = self.0.get(LOGIN) else { return Ok(None) };
         let fail = |reason: String| Error::RestLogin(reason);
-        let reference = Reference::from_reference(place);
+        let reference = Reference::from_reference(location);
         let reference = reference.ok_or_else(|| fail("expected env:NAME or file:PATH".into()))?;
         let plain = reference.resolve(None).map_err(|error| fail(error.to_string()))?;
         Self::login_of(plain.expose()).map(Some)
@@ -418,11 +423,11 @@ impl ClusterConfig {
         if text.is_empty() || text.contains(char::is_control) {
             return Err(Error::RestLogin("expected user:password, or a token, on one line".into()));
         }
-        Ok(RestCredentials::of(text))
+        Ok(RestCredentials::from_plaintext(text))
     }
 }
 
-fn missing(part: &str, name: &str) -> Error {
+fn missing_key_error(part: &str, name: &str) -> Error {
     Error::MissingKey(format!("security.ssl.{part}.enabled"), format!("security.ssl.{part}.{name}"))
 }
 

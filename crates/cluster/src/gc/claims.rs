@@ -42,15 +42,15 @@ impl LineageClaim {
         }
     }
 
-    /// Collects the files of the kept checkpoints. `named_by` returns `None` for a deleted checkpoint.
-    /// Returns `false` if any is unreadable.
+    /// Collects the files of the kept checkpoints. `referenced_files` returns `None` for a deleted
+    /// checkpoint. Returns `false` if any is unreadable.
     pub(super) fn keep_files(
         &mut self,
-        named_by: impl Fn(u64) -> Result<Option<BTreeSet<String>>, String>,
+        referenced_files: impl Fn(u64) -> Result<Option<BTreeSet<String>>, String>,
     ) -> bool {
         let mut all_read = true;
         for checkpoint in self.kept.clone() {
-            let reason = match named_by(checkpoint) {
+            let reason = match referenced_files(checkpoint) {
                 Ok(Some(files)) => {
                     self.files.extend(files);
                     continue;
@@ -63,6 +63,7 @@ impl LineageClaim {
                 Ok(None) => format!("checkpoint {checkpoint} is missing"),
                 Err(reason) => reason,
             };
+
             // The unreadable checkpoint may reference files of other checkpoints.
             all_read = false;
             self.untouchable = Some(format!("a required checkpoint is corrupt: {reason}"));
@@ -93,7 +94,7 @@ impl From<(LineageLocation, LineageClaim)> for NeededCheckpoints {
 
 impl NeededCheckpoints {
     /// Converts this into a claim whose files are not collected yet.
-    pub(super) fn claim(self) -> (LineageLocation, LineageClaim) {
+    pub(super) fn into_claim(self) -> (LineageLocation, LineageClaim) {
         let Self { directory, lineage, job, kept, live_from, untouchable } = self;
         (
             LineageLocation { directory, lineage },
@@ -104,7 +105,7 @@ impl NeededCheckpoints {
 
 /// The checkpoints that all jobs need. Jobs share a lineage if one resumes where another has ended. An ended
 /// job counts only if its lineage still `belongs_to` its id and submission time.
-pub(super) fn of(
+pub(super) fn collect_claims(
     jobs: &JobsView,
     mut belongs_to: impl FnMut(&LineageLocation, &str, u64) -> bool,
 ) -> BTreeMap<LineageLocation, LineageClaim> {
@@ -112,41 +113,45 @@ pub(super) fn of(
     for (id, job) in jobs.jobs() {
         let result = job.result.as_ref().map(|result| &result.value);
         let is_owner = result.is_none_or(|result| {
-            place_of(&result.checkpoint).is_some_and(|place| belongs_to(&place, id, result.submitted_ms))
+            lineage_location(&result.checkpoint)
+                .is_some_and(|location| belongs_to(&location, id, result.submitted_ms))
         });
         if is_owner {
-            claim(id, job, &mut claims);
+            add_job_claims(id, job, &mut claims);
         }
     }
     claims
 }
 
-fn claim(id: &str, job: &Job, claims: &mut BTreeMap<LineageLocation, LineageClaim>) {
+fn add_job_claims(id: &str, job: &Job, claims: &mut BTreeMap<LineageLocation, LineageClaim>) {
     let pointer = match &job.result {
         Some(result) => Some(&result.value.checkpoint),
         None => job.checkpoint.as_ref().map(|pointer| &pointer.value),
     };
     let details = job.assignment.as_ref().map(|assignment| AssignmentDetails::of(&assignment.value));
-    let damaged = |part| job.problems.contains_key(&part);
+    let is_corrupt = |part| job.problems.contains_key(&part);
     let mut add =
-        |place: LineageLocation, kept: &[u64], live_from: Option<u64>, untouchable: Option<&str>| {
-            let claim: &mut LineageClaim = claims.entry(place).or_default();
+        |location: LineageLocation, kept: &[u64], live_from: Option<u64>, untouchable: Option<&str>| {
+            let claim: &mut LineageClaim = claims.entry(location).or_default();
             claim.job = id.to_owned();
             claim.kept.extend(kept);
             claim.live_from = claim.live_from.into_iter().chain(live_from).min();
             claim.untouchable = claim.untouchable.take().or(untouchable.map(str::to_owned));
         };
-    let live = job.result.is_none();
-    if let Some((pointer, place)) = pointer.zip(pointer.and_then(place_of)) {
-        add(place, &needed(pointer), pointer.latest().filter(|_| live), None);
+
+    let is_live = job.result.is_none();
+    if let Some((pointer, location)) = pointer.zip(pointer.and_then(lineage_location)) {
+        add(location, &retained_checkpoints(pointer), if is_live { pointer.latest() } else { None }, None);
     }
-    if !live {
+    if !is_live {
         return;
     }
+
     // A job without a completed checkpoint, or with an unreadable document, may need any checkpoint.
-    let begun = pointer.is_some_and(|pointer| pointer.latest().is_some());
-    let unclear = [JobPart::Spec, JobPart::Assignment, JobPart::Checkpoint].into_iter().any(damaged);
-    let why = match (begun, unclear) {
+    let has_checkpoint = pointer.is_some_and(|pointer| pointer.latest().is_some());
+    let has_corrupt_documents =
+        [JobPart::Spec, JobPart::Assignment, JobPart::Checkpoint].into_iter().any(is_corrupt);
+    let protection_reason = match (has_checkpoint, has_corrupt_documents) {
         (_, true) => Some("its job has unreadable documents"),
         (false, false) => Some("its job has not completed a checkpoint yet"),
         (true, false) => None,
@@ -154,40 +159,42 @@ fn claim(id: &str, job: &Job, claims: &mut BTreeMap<LineageLocation, LineageClai
     match details {
         Some(Ok(Some(details))) => {
             // Once a job has its own checkpoint, it no longer needs the one that it was restored from.
-            let place = LineageLocation { directory: details.directory, lineage: details.lineage };
-            let restored: Vec<u64> = details.restored.into_iter().filter(|_| !begun).collect();
-            add(place.clone(), &restored, why.map(|_| 0), why);
+            let location = LineageLocation { directory: details.directory, lineage: details.lineage };
+            let restored: Vec<u64> =
+                if has_checkpoint { Vec::new() } else { details.restored.into_iter().collect() };
+            add(location.clone(), &restored, protection_reason.map(|_| 0), protection_reason);
             // After a move, the pointer names the old directory until the next checkpoint.
-            if let Some(pointer) = pointer.filter(|pointer| pointer.lineage == place.lineage) {
-                add(place, &needed(pointer), pointer.latest(), None);
+            if let Some(pointer) = pointer.filter(|pointer| pointer.lineage == location.lineage) {
+                add(location, &retained_checkpoints(pointer), pointer.latest(), None);
             }
             return;
         }
         _ => {
             // An empty path matches any directory.
-            let place = LineageLocation { directory: PathBuf::new(), lineage: id.to_owned() };
-            add(place, &[], Some(0), Some("its job has not been scheduled yet"));
+            let location = LineageLocation { directory: PathBuf::new(), lineage: id.to_owned() };
+            add(location, &[], Some(0), Some("its job has not been scheduled yet"));
         }
     }
+
     let configuration = job.spec.as_ref().map(|spec| &spec.value.configuration);
     let recovery = configuration.and_then(|configuration| configuration.get("execution.state-recovery.path"));
     // A savepoint belongs to no lineage.
-    let begins_with = recovery.and_then(|path| find(&directory(path)).ok());
-    if let Some(RestoreSource::Checkpoint(location)) = begins_with {
-        let place = LineageLocation { directory: location.directory, lineage: location.lineage };
-        add(place, &[location.checkpoint], None, why);
+    let restore_source = recovery.and_then(|path| find(&directory(path)).ok());
+    if let Some(RestoreSource::Checkpoint(source)) = restore_source {
+        let location = LineageLocation { directory: source.directory, lineage: source.lineage };
+        add(location, &[source.checkpoint], None, protection_reason);
     }
 }
 
 /// The lineage that a pointer names, if any.
-fn place_of(pointer: &CheckpointPointer) -> Option<LineageLocation> {
-    let place =
+fn lineage_location(pointer: &CheckpointPointer) -> Option<LineageLocation> {
+    let location =
         || LineageLocation { directory: directory(&pointer.directory), lineage: pointer.lineage.clone() };
-    (!pointer.lineage.is_empty()).then(place)
+    (!pointer.lineage.is_empty()).then(location)
 }
 
 /// The retained checkpoints, including those that are retained because rows were lost.
-fn needed(pointer: &CheckpointPointer) -> Vec<u64> {
+fn retained_checkpoints(pointer: &CheckpointPointer) -> Vec<u64> {
     pointer.retained.iter().chain(&pointer.kept).copied().collect()
 }
 
@@ -209,7 +216,7 @@ mod tests {
     }
 
     /// The claim of a job that was restored from checkpoint 3, and has completed these checkpoints.
-    fn needs(completed: &[u64], ended: bool) -> LineageClaim {
+    fn claim_of_job(completed: &[u64], ended: bool) -> LineageClaim {
         let details = AssignmentDetails {
             directory: "/c".into(),
             lineage: JOB.into(),
@@ -232,16 +239,16 @@ mod tests {
             }
         };
         let mut claims = BTreeMap::new();
-        claim(JOB, &job, &mut claims);
+        add_job_claims(JOB, &job, &mut claims);
         assert_eq!(claims.len(), 1, "{claims:?}");
         claims.into_values().next().unwrap_or_default()
     }
 
     #[test]
     fn restored_checkpoint_is_needed_until_the_job_completes_its_own() {
-        let begun = needs(&[], false);
-        assert_eq!((begun.kept, begun.untouchable.is_some()), (BTreeSet::from([3]), true));
-        let running = needs(&[7, 8], false);
+        let started = claim_of_job(&[], false);
+        assert_eq!((started.kept, started.untouchable.is_some()), (BTreeSet::from([3]), true));
+        let running = claim_of_job(&[7, 8], false);
         assert_eq!((running.kept, running.untouchable), (BTreeSet::from([7, 8]), None));
     }
 
@@ -260,7 +267,7 @@ mod tests {
         let pointer = CheckpointPointer { lineage: JOB.into(), directory: "/old".into(), retained, kept };
         let job = Job { assignment: versioned(assignment), checkpoint: versioned(pointer), ..Job::default() };
         let mut claims = BTreeMap::new();
-        claim(JOB, &job, &mut claims);
+        add_job_claims(JOB, &job, &mut claims);
         for directory in ["/new", "/old"] {
             let claim = &claims[&LineageLocation { directory: directory.into(), lineage: JOB.into() }];
             assert_eq!((&claim.kept, claim.live_from), (&BTreeSet::from([2, 6]), Some(6)), "{directory}");
@@ -272,10 +279,10 @@ mod tests {
         let gone = |checkpoint| {
             Ok((checkpoint != 7).then(|| BTreeSet::from([format!("chk-{checkpoint}/_metadata")])))
         };
-        let mut ended = needs(&[7, 8], true);
+        let mut ended = claim_of_job(&[7, 8], true);
         assert!(ended.keep_files(gone));
         assert_eq!((ended.kept, ended.untouchable), (BTreeSet::from([8]), None));
-        let mut running = needs(&[7, 8], false);
+        let mut running = claim_of_job(&[7, 8], false);
         assert!(!running.keep_files(gone) && running.untouchable.is_some());
     }
 }

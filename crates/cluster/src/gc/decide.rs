@@ -52,62 +52,67 @@ pub(super) fn decide(
     named: &BTreeSet<String>,
     now_ms: i64,
 ) -> Vec<GcFinding> {
-    found.iter().filter_map(|found| decide_one(found, claims, named, now_ms)).collect()
+    found.iter().filter_map(|found| classify_checkpoint(found, claims, named, now_ms)).collect()
 }
 
-fn decide_one(
-    found: &CheckpointListing,
+fn classify_checkpoint(
+    listing: &CheckpointListing,
     claims: &BTreeMap<LineageLocation, LineageClaim>,
     named: &BTreeSet<String>,
     now_ms: i64,
 ) -> Option<GcFinding> {
-    let anywhere = LineageLocation { directory: PathBuf::new(), lineage: found.place.lineage.clone() };
-    let untouchable = claims.get(&anywhere);
-    let claim = claims.get(&found.place).or(untouchable);
+    let anywhere = LineageLocation { directory: PathBuf::new(), lineage: listing.location.lineage.clone() };
+    let wildcard_claim = claims.get(&anywhere);
+    let claim = claims.get(&listing.location).or(wildcard_claim);
     let (verdict, reason) = match claim {
-        None if named.contains(&found.place.lineage) => (GcVerdict::Orphan, "named by --lineage".to_owned()),
+        None if named.contains(&listing.location.lineage) => {
+            (GcVerdict::Orphan, "named by --lineage".to_owned())
+        }
         None => (GcVerdict::Unknown, "belongs to no job of this cluster".to_owned()),
-        Some(claim) => judge(found, claim, untouchable, now_ms)?,
+        Some(claim) => classify_claimed(listing, claim, wildcard_claim, now_ms)?,
     };
-    let below = |name: &str| format!("chk-{}/{name}", found.checkpoint);
-    let free = found
+
+    let relative_path = |name: &str| format!("chk-{}/{name}", listing.checkpoint);
+    let unreferenced = listing
         .files
         .iter()
-        .filter(|file| !claim.is_some_and(|claim| claim.files.contains(&below(&file.name))));
-    let free: Vec<_> = free.collect();
-    if free.is_empty() && !found.files.is_empty() {
+        .filter(|file| !claim.is_some_and(|claim| claim.files.contains(&relative_path(&file.name))));
+    let unreferenced: Vec<_> = unreferenced.collect();
+    if unreferenced.is_empty() && !listing.files.is_empty() {
         return None;
     }
+
     Some(GcFinding {
-        lineage: found.place.lineage.clone(),
-        checkpoint: found.checkpoint,
+        lineage: listing.location.lineage.clone(),
+        checkpoint: listing.checkpoint,
         job: claim.map(|claim| claim.job.clone()).unwrap_or_default(),
-        path: found.path.clone(),
-        files: free.iter().map(|file| found.path.join(&file.name)).collect(),
-        bytes: free.iter().map(|file| file.bytes).sum(),
+        path: listing.path.clone(),
+        files: unreferenced.iter().map(|file| listing.path.join(&file.name)).collect(),
+        bytes: unreferenced.iter().map(|file| file.bytes).sum(),
         verdict,
         reason,
     })
 }
 
 /// Classifies a checkpoint of a known lineage. Returns `None` if it is needed.
-fn judge(
-    found: &CheckpointListing,
+fn classify_claimed(
+    listing: &CheckpointListing,
     claim: &LineageClaim,
-    untouchable: Option<&LineageClaim>,
+    wildcard_claim: Option<&LineageClaim>,
     now_ms: i64,
 ) -> Option<(GcVerdict, String)> {
-    if claim.kept.contains(&found.checkpoint) {
+    if claim.kept.contains(&listing.checkpoint) {
         return None;
     }
-    let reason = claim.untouchable.as_ref().or(untouchable.and_then(|claim| claim.untouchable.as_ref()));
+    let reason = claim.untouchable.as_ref().or(wildcard_claim.and_then(|claim| claim.untouchable.as_ref()));
     if let Some(reason) = reason {
         return Some((GcVerdict::Unclear, reason.clone()));
     }
-    let what = if found.has_manifest() { "complete, but unreferenced" } else { "incomplete" };
+
+    let what = if listing.has_manifest() { "complete, but unreferenced" } else { "incomplete" };
     match claim.live_from {
-        Some(latest) if found.checkpoint > latest => {
-            let newest = found.files.iter().map(|file| file.modified_ms).chain([found.modified_ms]).max();
+        Some(latest) if listing.checkpoint > latest => {
+            let newest = listing.files.iter().map(|file| file.modified_ms).chain([listing.modified_ms]).max();
             let age = now_ms.saturating_sub(newest.unwrap_or(i64::MAX));
             (age > MAX_IN_PROGRESS_AGE_MS)
                 .then(|| (GcVerdict::Orphan, format!("{what}, and older than an hour")))
@@ -124,15 +129,15 @@ mod tests {
 
     const NOW: i64 = 10 * MAX_IN_PROGRESS_AGE_MS;
 
-    fn place(lineage: &str) -> LineageLocation {
+    fn location(lineage: &str) -> LineageLocation {
         LineageLocation { directory: "/c".into(), lineage: lineage.into() }
     }
 
-    fn found(lineage: &str, checkpoint: u64, files: &[&str], age_ms: i64) -> CheckpointListing {
+    fn listing(lineage: &str, checkpoint: u64, files: &[&str], age_ms: i64) -> CheckpointListing {
         let modified_ms = NOW - age_ms;
         let file = |name: &&str| CheckpointFile { name: (*name).to_owned(), bytes: 10, modified_ms };
         CheckpointListing {
-            place: place(lineage),
+            location: location(lineage),
             checkpoint,
             path: format!("/c/{lineage}/chk-{checkpoint}").into(),
             files: files.iter().map(file).collect(),
@@ -152,22 +157,22 @@ mod tests {
 
     /// The checkpoint id and verdict of each finding.
     fn verdicts(found: &[CheckpointListing], claim: LineageClaim, named: &[&str]) -> Vec<(u64, GcVerdict)> {
-        let claims = BTreeMap::from([(place("a"), claim)]);
+        let claims = BTreeMap::from([(location("a"), claim)]);
         let named = named.iter().map(|&name| name.to_owned()).collect();
         decide(found, &claims, &named, NOW).iter().map(|f| (f.checkpoint, f.verdict)).collect()
     }
 
-    const WHOLE: &[&str] = &["_metadata", "state-t"];
+    const COMPLETE_FILES: &[&str] = &["_metadata", "state-t"];
 
     #[test]
     fn unreferenced_checkpoint_is_an_orphan_if_superseded_or_stale() {
         let all = [
-            found("a", 3, WHOLE, 0),
-            found("a", 4, &["state-t"], 0),
-            found("a", 5, WHOLE, 0),
-            found("a", 6, &["state-t"], MAX_IN_PROGRESS_AGE_MS),
-            found("a", 7, &["state-t"], MAX_IN_PROGRESS_AGE_MS + 1),
-            found("a", 8, &[], MAX_IN_PROGRESS_AGE_MS + 1),
+            listing("a", 3, COMPLETE_FILES, 0),
+            listing("a", 4, &["state-t"], 0),
+            listing("a", 5, COMPLETE_FILES, 0),
+            listing("a", 6, &["state-t"], MAX_IN_PROGRESS_AGE_MS),
+            listing("a", 7, &["state-t"], MAX_IN_PROGRESS_AGE_MS + 1),
+            listing("a", 8, &[], MAX_IN_PROGRESS_AGE_MS + 1),
         ];
         let orphan = |checkpoint| (checkpoint, GcVerdict::Orphan);
         assert_eq!(verdicts(&all, claim(&[5], &[], Some(5)), &[]), [3, 4, 7, 8].map(orphan));
@@ -176,9 +181,10 @@ mod tests {
 
     #[test]
     fn files_shared_with_a_needed_checkpoint_are_retained() {
-        let all = [found("a", 3, &["_metadata", "state-t", "state-u"], 0), found("a", 4, &["state-t"], 0)];
+        let all =
+            [listing("a", 3, &["_metadata", "state-t", "state-u"], 0), listing("a", 4, &["state-t"], 0)];
         let claims =
-            BTreeMap::from([(place("a"), claim(&[5], &["chk-3/state-t", "chk-4/state-t"], Some(5)))]);
+            BTreeMap::from([(location("a"), claim(&[5], &["chk-3/state-t", "chk-4/state-t"], Some(5)))]);
         let findings = decide(&all, &claims, &BTreeSet::new(), NOW);
         assert_eq!(findings.len(), 1);
         let kept = ["/c/a/chk-3/_metadata", "/c/a/chk-3/state-u"].map(PathBuf::from);
@@ -187,13 +193,13 @@ mod tests {
 
     #[test]
     fn unknown_lineage_is_retained_unless_the_user_names_it() {
-        let all = [found("b", 1, WHOLE, 0)];
+        let all = [listing("b", 1, COMPLETE_FILES, 0)];
         let none = claim(&[], &[], None);
         assert_eq!(verdicts(&all, none.clone(), &[]), [(1, GcVerdict::Unknown)]);
         assert_eq!(verdicts(&all, none.clone(), &["c"]), [(1, GcVerdict::Unknown)]);
         assert_eq!(verdicts(&all, none, &["b"]), [(1, GcVerdict::Orphan)]);
         assert_eq!(
-            verdicts(&[found("a", 1, WHOLE, 0)], claim(&[1], &[], None), &["a"]),
+            verdicts(&[listing("a", 1, COMPLETE_FILES, 0)], claim(&[1], &[], None), &["a"]),
             [],
             "named, but needed"
         );
@@ -202,10 +208,14 @@ mod tests {
     #[test]
     fn unclear_checkpoint_is_retained_even_if_its_lineage_is_named() {
         let unclear = LineageClaim { untouchable: Some("damaged".into()), ..claim(&[5], &[], Some(5)) };
-        assert_eq!(verdicts(&[found("a", 1, WHOLE, 0)], unclear.clone(), &["a"]), [(1, GcVerdict::Unclear)]);
+        assert_eq!(
+            verdicts(&[listing("a", 1, COMPLETE_FILES, 0)], unclear.clone(), &["a"]),
+            [(1, GcVerdict::Unclear)]
+        );
         let anywhere = LineageLocation { directory: PathBuf::new(), lineage: "a".into() };
-        let claims = BTreeMap::from([(anywhere, unclear), (place("a"), claim(&[5], &[], None))]);
-        let verdict = decide(&[found("a", 1, WHOLE, 0)], &claims, &BTreeSet::new(), NOW)[0].verdict;
+        let claims = BTreeMap::from([(anywhere, unclear), (location("a"), claim(&[5], &[], None))]);
+        let verdict =
+            decide(&[listing("a", 1, COMPLETE_FILES, 0)], &claims, &BTreeSet::new(), NOW)[0].verdict;
         assert_eq!(verdict, GcVerdict::Unclear);
     }
 }

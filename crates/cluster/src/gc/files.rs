@@ -16,7 +16,7 @@ use super::claims::LineageLocation;
 /// The files found for one checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct CheckpointListing {
-    pub(super) place: LineageLocation,
+    pub(super) location: LineageLocation,
     pub(super) checkpoint: u64,
     pub(super) path: PathBuf,
     pub(super) files: Vec<CheckpointFile>,
@@ -41,17 +41,21 @@ pub(super) struct CheckpointFile {
 /// All checkpoints in a directory, complete or not; none when it does not exist.
 pub(super) fn list(directory: &Path) -> io::Result<Vec<CheckpointListing>> {
     let mut found = Vec::new();
-    for (lineage, about) in entries(directory)? {
+    for (lineage, metadata) in entries(directory)? {
         let is_lineage = lineage.len() == 32 && lineage.bytes().all(|byte| byte.is_ascii_hexdigit());
-        if !is_lineage || about.kind != Kind::Directory {
+        if !is_lineage || metadata.kind != Kind::Directory {
             continue;
         }
-        let below = directory.join(&lineage);
-        for (name, about) in entries(&below)? {
+
+        let lineage_directory = directory.join(&lineage);
+        for (name, metadata) in entries(&lineage_directory)? {
             let checkpoint = name.strip_prefix("chk-").and_then(|n| n.parse().ok());
-            if let Some(checkpoint) = checkpoint.filter(|_| about.kind == Kind::Directory) {
-                let place = LineageLocation { directory: directory.to_path_buf(), lineage: lineage.clone() };
-                found.push(checkpoint_at(place, checkpoint, below.join(name), &about)?);
+            if let Some(checkpoint) = checkpoint
+                && metadata.kind == Kind::Directory
+            {
+                let location =
+                    LineageLocation { directory: directory.to_path_buf(), lineage: lineage.clone() };
+                found.push(checkpoint_at(location, checkpoint, lineage_directory.join(name), &metadata)?);
             }
         }
     }
@@ -59,24 +63,28 @@ pub(super) fn list(directory: &Path) -> io::Result<Vec<CheckpointListing>> {
 }
 
 fn checkpoint_at(
-    place: LineageLocation,
+    location: LineageLocation,
     checkpoint: u64,
     path: PathBuf,
-    about: &PathMetadata,
+    metadata: &PathMetadata,
 ) -> io::Result<CheckpointListing> {
-    let files = entries(&path)?.into_iter().filter(|(_, about)| about.kind == Kind::File);
+    let files = entries(&path)?.into_iter().filter(|(_, metadata)| metadata.kind == Kind::File);
     let mut files: Vec<CheckpointFile> = files
-        .map(|(name, about)| CheckpointFile { name, bytes: about.length, modified_ms: modified_ms(&about) })
+        .map(|(name, metadata)| CheckpointFile {
+            name,
+            bytes: metadata.length,
+            modified_ms: modified_ms(&metadata),
+        })
         .collect();
     files.sort_by(|a, b| a.name.cmp(&b.name));
     // An S3 directory is only a prefix, and has no modification time.
-    let modified_ms = if is_remote(&path) { 0 } else { modified_ms(about) };
-    Ok(CheckpointListing { place, checkpoint, path, files, modified_ms })
+    let modified_ms = if is_remote(&path) { 0 } else { modified_ms(metadata) };
+    Ok(CheckpointListing { location, checkpoint, path, files, modified_ms })
 }
 
 /// The modification time. An unknown one counts as the newest possible.
-pub(super) fn modified_ms(about: &PathMetadata) -> i64 {
-    let since = about.modified.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+pub(super) fn modified_ms(metadata: &PathMetadata) -> i64 {
+    let since = metadata.modified.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
     since.and_then(|since| i64::try_from(since.as_millis()).ok()).unwrap_or(i64::MAX)
 }
 
@@ -93,9 +101,12 @@ pub(super) fn entries(directory: &Path) -> io::Result<Vec<(String, PathMetadata)
 ///
 /// # Errors
 /// When the manifest cannot be read.
-pub(super) fn named_by(place: &LineageLocation, checkpoint: u64) -> Result<Option<BTreeSet<String>>, String> {
+pub(super) fn referenced_files(
+    location: &LineageLocation,
+    checkpoint: u64,
+) -> Result<Option<BTreeSet<String>>, String> {
     let name = format!("chk-{checkpoint}/_metadata");
-    let path = place.directory.join(&place.lineage).join(&name);
+    let path = location.directory.join(&location.lineage).join(&name);
     let text = match disk::read_to_string(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         read => read.map_err(|error| format!("{}: {error}", path.display()))?,

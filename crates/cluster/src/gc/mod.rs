@@ -58,7 +58,9 @@ pub fn needs(cluster: &Cluster) -> Result<Vec<NeededCheckpoints>> {
     block_on(cluster.sync())?;
     let jobs = block_on(JobStore::new(cluster.clone()).list())?;
     let mut owners = owners::Owners::default();
-    let claims = claims::of(&jobs, |place, job, submitted_ms| owners.belongs_to(place, job, submitted_ms));
+    let claims = claims::collect_claims(&jobs, |location, job, submitted_ms| {
+        owners.belongs_to(location, job, submitted_ms)
+    });
     Ok(claims.into_iter().map(NeededCheckpoints::from).collect())
 }
 
@@ -83,27 +85,30 @@ pub fn find_by<E: From<Error>>(
     let mut directories: BTreeSet<PathBuf> = options.directories.iter().map(|path| absolute(path)).collect();
     directories
         .extend(needs()?.into_iter().map(|need| need.directory).filter(|directory| is_absolute(directory)));
+
     let mut found = Vec::new();
     for directory in &directories {
         found.extend(files::list(directory).map_err(|reason| gc_error(directory, reason))?);
     }
+
     // A running job replaces its checkpoints, so an unreadable one is corrupt only if it is still needed.
     let mut claims = BTreeMap::new();
     for _ in 0..MAX_READ_ATTEMPTS {
-        claims = needs()?.into_iter().map(NeededCheckpoints::claim).collect();
+        claims = needs()?.into_iter().map(NeededCheckpoints::into_claim).collect();
         let mut all_read = true;
-        for (place, claim) in &mut claims {
-            if claim.live_from.is_some() || !options.lineages.contains(&place.lineage) {
+        for (location, claim) in &mut claims {
+            if claim.live_from.is_some() || !options.lineages.contains(&location.lineage) {
                 let with_manifest =
-                    found.iter().filter(|found| found.place == *place && found.has_manifest());
+                    found.iter().filter(|found| found.location == *location && found.has_manifest());
                 claim.keep_newer(with_manifest.map(|found| found.checkpoint));
             }
-            all_read &= claim.keep_files(|checkpoint| files::named_by(place, checkpoint));
+            all_read &= claim.keep_files(|checkpoint| files::referenced_files(location, checkpoint));
         }
         if all_read {
             break;
         }
     }
+
     // At the minimum time, no checkpoint exceeds the age limit.
     let now = if options.spares_in_progress { i64::MIN } else { now_ms() };
     Ok(decide::decide(&found, &claims, &options.lineages, now))

@@ -16,18 +16,21 @@ pub(super) struct Owners {
 }
 
 impl Owners {
-    /// Whether all that is at `place` is known to belong to this submission of `job`.
-    pub(super) fn belongs_to(&mut self, place: &LineageLocation, job: &str, submitted_ms: u64) -> bool {
+    /// Whether all that is at `location` is known to belong to this submission of `job`.
+    pub(super) fn belongs_to(&mut self, location: &LineageLocation, job: &str, submitted_ms: u64) -> bool {
         let list =
-            || Some(files::entries(&place.directory).ok()?.into_iter().map(|(name, _)| name).collect());
-        let Some(lineages) = self.lineages.entry(place.directory.clone()).or_insert_with(list) else {
+            || Some(files::entries(&location.directory).ok()?.into_iter().map(|(name, _)| name).collect());
+        let Some(lineages) = self.lineages.entry(location.directory.clone()).or_insert_with(list) else {
             return false;
         };
-        if !lineages.contains(&place.lineage) {
+        if !lineages.contains(&location.lineage) {
             return true;
         }
-        let place =
-            JobCheckpointLocation { directory: place.directory.clone(), lineage: place.lineage.clone() };
-        LineageOwner::read(&place).is_ok_and(|owner| owner.is_none_or(|owner| owner.is(job, submitted_ms)))
+        let location = JobCheckpointLocation {
+            directory: location.directory.clone(),
+            lineage: location.lineage.clone(),
+        };
+        LineageOwner::read(&location)
+            .is_ok_and(|owner| owner.is_none_or(|owner| owner.is_submission(job, submitted_ms)))
     }
 }

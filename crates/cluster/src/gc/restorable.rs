@@ -25,14 +25,14 @@ pub struct RestorePoint {
     pub job: String,
 }
 
-/// Lists up to `most` restore points, newest first. A missing directory has none.
+/// Lists up to `limit` restore points, newest first. A missing directory has none.
 ///
 /// # Errors
 /// When a directory cannot be listed.
 pub fn restorable(
     checkpoints: Option<&Path>,
     savepoints: Option<&Path>,
-    most: usize,
+    limit: usize,
 ) -> io::Result<Vec<RestorePoint>> {
     let mut found = Vec::new();
     for checkpoint in checkpoints.map(files::list).transpose()?.into_iter().flatten() {
@@ -40,15 +40,17 @@ pub fn restorable(
             found.push((file.modified_ms, checkpoint.path, false));
         }
     }
+
     let directories = savepoints.map(files::entries).transpose()?.into_iter().flatten();
-    for (name, _) in directories.filter(|(_, about)| about.kind == Kind::Directory) {
+    for (name, _) in directories.filter(|(_, metadata)| metadata.kind == Kind::Directory) {
         let path = savepoints.unwrap_or(Path::new("")).join(name);
-        if let Ok(about) = disk::about(&path.join(METADATA)) {
-            found.push((modified_ms(&about), path, true));
+        if let Ok(metadata) = disk::about(&path.join(METADATA)) {
+            found.push((modified_ms(&metadata), path, true));
         }
     }
+
     found.sort_by(|a, b| b.cmp(a));
-    found.truncate(most);
+    found.truncate(limit);
     let with_name = |(completed_ms, path, is_savepoint): (i64, PathBuf, bool)| {
         let text = disk::read_to_string(&path.join(METADATA)).unwrap_or_default();
         let job = Manifest::decode(&text).map(|manifest| manifest.job).unwrap_or_default();
@@ -80,7 +82,7 @@ mod tests {
             let time = std::time::UNIX_EPOCH + std::time::Duration::from_secs(at as u64 + 1);
             file.set_modified(time).expect("a time");
         }
-        let find = |most| restorable(Some(&checkpoints), Some(&savepoints), most).expect("a list");
+        let find = |limit| restorable(Some(&checkpoints), Some(&savepoints), limit).expect("a list");
         let found: Vec<_> =
             find(9).into_iter().map(|one| (one.path, one.is_savepoint, one.completed_ms)).collect();
         assert_eq!(found, [(all[2].clone(), true, 2_000), (all[0].clone(), false, 1_000)]);

@@ -21,6 +21,7 @@ pub(crate) fn sweep(cluster: &Cluster, directory: &Path) -> Result<()> {
     if orphans.is_empty() {
         return Ok(());
     }
+
     let failed = remove(&orphans);
     let bytes: u64 = orphans.iter().map(|finding| finding.bytes).sum();
     tracing::info!("deleted the files of {} orphaned checkpoints, {bytes} bytes", orphans.len());

@@ -65,6 +65,7 @@ impl JobFile {
             self.copy(store, &mut File::create(&copy)?)?;
             return Ok(copy);
         }
+
         let mut content = Vec::new();
         self.copy(store, &mut content)?;
         let files: Vec<(&str, &[u8])> = postcard::from_bytes(&content).map_err(corrupt)?;

@@ -14,22 +14,26 @@ use crate::jobmanager::documents::{AssignmentDetails, desired, retained_spec};
 pub(super) fn needed_chunks<'a>(jobs: impl Iterator<Item = &'a Job>) -> Option<BTreeSet<String>> {
     let mut needed = BTreeSet::new();
     for job in jobs {
-        for spec in versions(job)? {
+        for spec in runnable_specs(job)? {
             needed.extend(files_of(&spec).ok()?.into_iter().flat_map(|file| file.chunks));
         }
     }
     Some(needed)
 }
 
-fn versions(job: &Job) -> Option<Vec<JobSpec>> {
+fn runnable_specs(job: &Job) -> Option<Vec<JobSpec>> {
     if let Some(result) = job.result.as_ref().map(|result| &result.value) {
         let may_rerun = result.state == JobState::Failed || result.checkpoint.latest().is_some();
-        return Some(may_rerun.then(|| retained_spec::kept(result)).flatten().into_iter().collect());
+        return Some(may_rerun.then(|| retained_spec::load(result)).flatten().into_iter().collect());
     }
     if !job.is_live() {
         return Some(Vec::new());
     }
-    let mut versions = vec![job.spec.as_ref().filter(|_| job.problems.is_empty())?.value.clone()];
+    if !job.problems.is_empty() {
+        return None;
+    }
+
+    let mut versions = vec![job.spec.as_ref()?.value.clone()];
     if desired::last_upgrade(job).is_some_and(|upgrade| !upgrade.has_ended()) {
         versions
             .extend(job.desired.as_ref().and_then(|known| desired::version(&known.value)).map(|v| v.spec));
@@ -65,14 +69,14 @@ mod tests {
         Some(Versioned { value, version: 0 })
     }
 
-    fn needs(job: &Job) -> Option<String> {
+    fn needed_digits(job: &Job) -> Option<String> {
         needed_chunks([job].into_iter()).map(|chunks| chunks.iter().map(|chunk| &chunk[..1]).collect())
     }
 
     #[test]
     fn a_job_needs_the_files_of_each_version_that_may_still_run() {
         let mut job = Job { spec: stored(spec("1")), ..Job::default() };
-        assert_eq!(needs(&job).as_deref(), Some("1"));
+        assert_eq!(needed_digits(&job).as_deref(), Some("1"));
         let next = UpgradeRequest {
             id: "a".into(),
             spec: spec("2"),
@@ -81,19 +85,19 @@ mod tests {
         };
         job.desired =
             stored(Desired { details: desired::with_version(Value::Null, &next, 0), ..Desired::default() });
-        assert_eq!(needs(&job).as_deref(), Some("12"));
+        assert_eq!(needed_digits(&job).as_deref(), Some("12"));
         job.problems.insert(JobPart::Spec, "not JSON".into());
-        assert_eq!(needs(&job), None);
+        assert_eq!(needed_digits(&job), None);
     }
 
     #[test]
     fn an_ended_job_needs_its_files_if_it_has_failed_or_left_a_checkpoint() {
         let ended = |state, retained| {
             let mut details = json!({});
-            retained_spec::keep(&mut details, &spec("1"), state);
+            retained_spec::store(&mut details, &spec("1"), state);
             let checkpoint = CheckpointPointer { retained, ..CheckpointPointer::default() };
             let result = JobResult { state, details, checkpoint, ..JobResult::default() };
-            needs(&Job { result: stored(result), ..Job::default() }).expect("readable")
+            needed_digits(&Job { result: stored(result), ..Job::default() }).expect("readable")
         };
         assert_eq!([ended(JobState::Failed, vec![]), ended(JobState::Canceled, vec![3])], ["1", "1"]);
         assert_eq!([ended(JobState::Canceled, vec![]), ended(JobState::Finished, vec![])], ["", ""]);

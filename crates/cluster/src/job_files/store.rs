@@ -66,18 +66,18 @@ pub(crate) struct ChunkStore {
     checkpoint_directory: PathBuf,
     max_bytes: u64,
     /// Shared by uploads and submissions, exclusive for deletion.
-    access: RwLock<()>,
+    deletion_lock: RwLock<()>,
     pending: Mutex<BTreeMap<String, PendingChunk>>,
     /// The needed chunks and the time of the last sweep, if it left no others and nothing was written since.
-    swept: Mutex<Option<(BTreeSet<String>, Instant)>>,
+    last_sweep: Mutex<Option<(BTreeSet<String>, Instant)>>,
 }
 
 impl ChunkStore {
     pub(crate) fn new(cluster: Cluster, checkpoint_directory: &Path, max_bytes: u64) -> Self {
         let checkpoint_directory =
             absolute(checkpoint_directory).unwrap_or_else(|_| checkpoint_directory.to_owned());
-        let (access, pending, swept) = Default::default();
-        Self { cluster, checkpoint_directory, max_bytes, access, pending, swept }
+        let (deletion_lock, pending, last_sweep) = Default::default();
+        Self { cluster, checkpoint_directory, max_bytes, deletion_lock, pending, last_sweep }
     }
 
     /// The size limit of one job's files; 0: jobs carry no files.
@@ -87,7 +87,7 @@ impl ChunkStore {
 
     /// Prevents this JobManager from deleting chunks until the result is dropped.
     pub(crate) fn retain_all(&self) -> RwLockReadGuard<'_, ()> {
-        self.access.read().unwrap_or_else(PoisonError::into_inner)
+        self.deletion_lock.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn directory(&self) -> Result<PathBuf> {
@@ -142,7 +142,7 @@ impl ChunkStore {
 
     /// Always writes, which renews the chunk's age and repairs a corrupt copy.
     fn write(&self, directory: &Path, name: &str, chunk: &[u8]) -> Result<()> {
-        *lock(&self.swept) = None;
+        *lock(&self.last_sweep) = None;
         let path = directory.join(name);
         let written = match is_remote(directory) {
             true => disk::write_object(&path, chunk.to_vec(), true).map(drop),
@@ -151,7 +151,7 @@ impl ChunkStore {
                 .and_then(|()| private::write_new_for_all(&path, chunk))
                 .and_then(|is_new| if is_new { Ok(()) } else { private::write(&path, chunk) }),
         };
-        written.map_err(|reason| failed(directory, reason))
+        written.map_err(|reason| storage_error(directory, reason))
     }
 
     /// Checks that a job's files are within the limit, and records the store in its spec. Returns the path of a
@@ -162,12 +162,13 @@ impl ChunkStore {
         if files.is_empty() {
             return Ok(None);
         }
+
         let (directory, mut bytes) = (self.directory()?, 0);
         for file in files {
             for name in &file.chunks {
                 bytes += match disk::about(&directory.join(name)) {
                     Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Some(file.path)),
-                    about => about.map_err(|reason| failed(&directory, reason))?.length,
+                    about => about.map_err(|reason| storage_error(&directory, reason))?.length,
                 };
                 if bytes > self.max_bytes {
                     return Err(invalid(too_large(self.max_bytes)));
@@ -190,21 +191,22 @@ impl ChunkStore {
 
     /// Deletes the chunks that no job needs. `cached` is a recent view of the jobs, which only avoids work.
     pub(crate) fn sweep(&self, cached: &JobsView) -> Result<()> {
-        let Some(needed) = needs(cached) else { return Ok(()) };
+        let Some(needed) = chunks_needed_by(cached) else { return Ok(()) };
         // Recorded first, so that a write during the sweep resets it.
         {
-            let mut swept = lock(&self.swept);
-            if swept
+            let mut last_sweep = lock(&self.last_sweep);
+            if last_sweep
                 .as_ref()
                 .is_some_and(|(known, at)| *known == needed && at.elapsed() < FULL_SWEEP_INTERVAL)
             {
                 return Ok(());
             }
-            *swept = Some((needed.clone(), Instant::now()));
+            *last_sweep = Some((needed.clone(), Instant::now()));
         }
+
         let is_complete = self.delete_except(&needed);
         if !matches!(is_complete, Ok(true)) {
-            *lock(&self.swept) = None;
+            *lock(&self.last_sweep) = None;
         }
         is_complete.map(drop)
     }
@@ -214,23 +216,26 @@ impl ChunkStore {
         let directory = self.directory()?;
         let listed = match disk::list(&directory) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(true),
-            listed => listed.map_err(|reason| failed(&directory, reason))?,
+            listed => listed.map_err(|reason| storage_error(&directory, reason))?,
         };
         let mut unneeded: Vec<String> = listed.into_iter().map(|(name, _)| name).collect();
         unneeded.retain(|name| is_digest(name) && !expected.contains(name));
+
         let count = unneeded.len();
         unneeded.retain(|name| !self.is_awaited(&directory, name));
         if unneeded.is_empty() {
             return Ok(count == 0);
         }
-        let Ok(_exclusive) = self.access.try_write() else { return Ok(false) };
+
+        let Ok(_exclusive) = self.deletion_lock.try_write() else { return Ok(false) };
         block_on(self.cluster.sync())?;
         let jobs = block_on(JobStore::new(self.cluster.clone()).list())?;
-        let Some(needed) = needs(&jobs) else { return Ok(false) };
+        let Some(needed) = chunks_needed_by(&jobs) else { return Ok(false) };
         unneeded.retain(|name| !needed.contains(name) && !self.is_awaited(&directory, name));
         for name in &unneeded {
-            disk::remove_file(&directory.join(name)).map_err(|reason| failed(&directory, reason))?;
+            disk::remove_file(&directory.join(name)).map_err(|reason| storage_error(&directory, reason))?;
         }
+
         // It fails while other chunks are left.
         let _ = disk::remove_directory(&directory);
         Ok(unneeded.len() == count)
@@ -245,11 +250,11 @@ impl ChunkStore {
     }
 }
 
-fn needs(jobs: &JobsView) -> Option<BTreeSet<String>> {
+fn chunks_needed_by(jobs: &JobsView) -> Option<BTreeSet<String>> {
     needed_chunks(jobs.jobs().map(|(_, job)| &**job))
 }
 
-fn failed(directory: &Path, reason: io::Error) -> Error {
+fn storage_error(directory: &Path, reason: io::Error) -> Error {
     Error::Gc { directory: directory.to_owned(), reason }
 }
 
@@ -257,13 +262,18 @@ fn failed(directory: &Path, reason: io::Error) -> Error {
 pub(crate) fn relocated(mut spec: JobSpec, checkpoint_directory: &Path) -> JobSpec {
     let moved = || {
         let stored = store_of(&spec)?;
-        let here = absolute(checkpoint_directory).ok()?.join(DIRECTORY).join(stored.file_name()?);
-        let files = files_of(&spec).ok().filter(|_| here != stored)?;
+        let new_store = absolute(checkpoint_directory).ok()?.join(DIRECTORY).join(stored.file_name()?);
+        if new_store == stored {
+            return None;
+        }
+
+        let files = files_of(&spec).ok()?;
         let mut chunks = files.iter().flat_map(|file| &file.chunks);
-        chunks.all(|name| disk::is_file(&here.join(name))).then_some(here)
+        chunks.all(|name| disk::is_file(&new_store.join(name))).then_some(new_store)
     };
-    if let Some(here) = moved() {
-        set_detail(&mut spec, STORE, json!(here.to_string_lossy()));
+
+    if let Some(new_store) = moved() {
+        set_detail(&mut spec, STORE, json!(new_store.to_string_lossy()));
     }
     spec
 }

@@ -37,7 +37,7 @@ pub(super) struct CatalogCache {
 #[derive(Clone)]
 struct CatalogSnapshot {
     raw: Arc<Catalog>,
-    good: Arc<Catalog>,
+    valid: Arc<Catalog>,
 }
 
 impl CatalogCache {
@@ -55,7 +55,7 @@ impl CatalogCache {
         let mut known = self.known.clone();
         let told = block_on(async {
             let known = tokio::time::timeout(SYNC_TIMEOUT, known.wait_for(Option::is_some)).await;
-            known.ok()?.ok()?.as_ref().map(|known| known.good.clone())
+            known.ok()?.ok()?.as_ref().map(|known| known.valid.clone())
         });
         told.ok_or(Error::CatalogUnknown)
     }
@@ -97,19 +97,19 @@ async fn watch_catalog(
                 let mut raw = followed.now();
                 loop {
                     let known = sender.borrow().clone();
-                    let before = known.as_ref().map(|known| known.good.clone()).unwrap_or_default();
+                    let before = known.as_ref().map(|known| known.valid.clone()).unwrap_or_default();
                     let held = raw.clone();
                     let planner = planner.clone();
-                    let good = tokio::task::spawn_blocking(move || {
+                    let valid = tokio::task::spawn_blocking(move || {
                         held.without(planner.check_catalog(&held, false), &before)
                     });
-                    let Ok(good) = good.await else { return };
+                    let Ok(valid) = valid.await else { return };
                     if let Some(known) = known.filter(|_| journal.leads()) {
-                        journal_entries(&known.raw, &raw, &known.good, &good)
+                        journal_entries(&known.raw, &raw, &known.valid, &valid)
                             .into_iter()
                             .for_each(|note| journal.record(note));
                     }
-                    sender.send_replace(Some(CatalogSnapshot { raw, good: Arc::new(good) }));
+                    sender.send_replace(Some(CatalogSnapshot { raw, valid: Arc::new(valid) }));
                     match followed.changed().await {
                         Ok(now) => raw = now,
                         Err(error) => break tracing::debug!("{error}; re-establishing the watch"),
@@ -127,8 +127,8 @@ async fn watch_catalog(
 fn journal_entries(
     before: &Catalog,
     now: &Catalog,
-    good_before: &Catalog,
-    good: &Catalog,
+    valid_before: &Catalog,
+    valid: &Catalog,
 ) -> Vec<JournalEntry> {
     let mut journal_entries = Vec::new();
     let mut changed = |what: String, how: String| {
@@ -158,9 +158,9 @@ fn journal_entries(
     for (name, _) in before.databases().filter(|(name, _)| !has(now, name)) {
         changed(format!("database {name}"), "dropped".into());
     }
-    let known: Vec<_> = good_before.problems().collect();
+    let known: Vec<_> = valid_before.problems().collect();
     for (object, problem) in
-        good.problems().filter(|problem| !known.contains(problem)).take(MAX_JOURNALED_CHANGES)
+        valid.problems().filter(|problem| !known.contains(problem)).take(MAX_JOURNALED_CHANGES)
     {
         journal_entries.push(JournalEntry::new(Kind::CatalogRefused).subject(object).reason(problem));
     }
@@ -189,14 +189,14 @@ mod tests {
         let before = Catalog::default().with(&[change("a", Some(table("x"))), change("b", Some(table("x")))]);
         let now = before.with(&[change("b", None), change("c", Some(table("secret")))]);
         let wrong = [(("db".to_owned(), "c".to_owned()), "no such connector".to_owned())];
-        let good = now.without(wrong.into(), &before);
-        let told = format!("{:?}", journal_entries(&before, &now, &before, &good));
+        let valid = now.without(wrong.into(), &before);
+        let told = format!("{:?}", journal_entries(&before, &now, &before, &valid));
         for expected in
             ["table db.c", "created", "table db.b", "dropped", "CatalogRefused", "no such connector"]
         {
             assert!(told.contains(expected), "{expected}: {told}");
         }
         assert!(!told.contains("secret") && !told.contains("db.a"), "{told}");
-        assert!(journal_entries(&now, &now, &good, &good).is_empty());
+        assert!(journal_entries(&now, &now, &valid, &valid).is_empty());
     }
 }

@@ -69,7 +69,7 @@ impl Connections {
         let connections = lock(&self.open);
         let Some(open) = connections.get(worker).filter(|open| open.ready) else { return false };
         open.connection.send(&message);
-        message.since() <= open.connection.protocol()
+        message.min_protocol() <= open.connection.protocol()
     }
 
     /// Breaks all connections, to simulate a network failure.

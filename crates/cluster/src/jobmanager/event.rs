@@ -16,12 +16,12 @@ use super::job::messages::MasterId;
 use super::job::start::StartedJob;
 use super::masters::StartedMaster;
 use super::view::{ClusterView, JobView};
-use crate::cluster_key::{ClusterKey, is_proven};
+use crate::cluster_key::{ClusterKey, verify_signature};
 use crate::job_id::JobId;
 use crate::lock::lock;
 use crate::rpc::connection;
 use crate::rpc::message::{FromTaskManager, Hello, PeerRole, UNAUTHENTICATED_REFUSAL, Welcome};
-use crate::rpc::server::{HelloHandler, answer};
+use crate::rpc::server::{HelloHandler, send_welcome};
 use crate::rpc::stream::Stream;
 
 /// An event for the main thread. A leading number is the epoch that the event belongs to.
@@ -83,11 +83,11 @@ pub(crate) fn on_hello(
     let is_unauthenticated = move |role: &PeerRole| {
         let (PeerRole::TaskManager { id, proof, .. }, Some(key)) = (role, &key) else { return false };
         block_on(async {
-            let is_right = |key| is_proven(&key, id.as_bytes(), proof.as_bytes());
+            let is_right = |key| verify_signature(&key, id.as_bytes(), proof.as_bytes());
             let is_known = key.get().await.is_some_and(is_right);
             // Recheck the key even if the peer sent no proof, so that a deleted key is recreated.
             if !is_known {
-                key.doubt().await;
+                key.mark_suspect().await;
             }
             !is_known
         })
@@ -101,12 +101,12 @@ pub(crate) fn on_hello(
             }
             (role, Some(_)) if is_unauthenticated(role) => UNAUTHENTICATED_REFUSAL.to_owned(),
             (_, Some(epoch)) => {
-                if answer(&mut stream, &Welcome::Accepted { epoch }).is_ok() {
+                if send_welcome(&mut stream, &Welcome::Accepted { epoch }).is_ok() {
                     let _ = events.send(Event::Hello(epoch, hello, stream));
                 }
                 return;
             }
         };
-        let _ = answer(&mut stream, &Welcome::Refused(refusal));
+        let _ = send_welcome(&mut stream, &Welcome::Refused(refusal));
     })
 }

@@ -15,7 +15,7 @@ pub(crate) struct Fence {
 
 impl Fence {
     /// Runs `send`, unless the master was replaced.
-    pub(crate) fn pass(&self, send: impl FnOnce()) {
+    pub(crate) fn run_if_open(&self, send: impl FnOnce()) {
         let closed = lock(&self.closed);
         if !*closed {
             send();
@@ -50,14 +50,14 @@ mod tests {
     fn closed_fence_drops_commands_and_wakes_waiters() {
         let fence = Fence::default();
         let mut passed = 0;
-        fence.pass(|| passed += 1);
+        fence.run_if_open(|| passed += 1);
         std::thread::scope(|scope| {
             let waiting = scope.spawn(|| fence.wait());
             assert!(!fence.is_closed());
             fence.close();
             waiting.join().unwrap();
         });
-        fence.pass(|| passed += 1);
+        fence.run_if_open(|| passed += 1);
         assert_eq!((passed, fence.is_closed()), (1, true));
     }
 }

@@ -26,7 +26,7 @@ impl JobManagerHandle {
             });
             self.files().add(&local)?;
             let inherited = previous.map(files_of).transpose().map_err(|reason| invalid(spec, reason))?;
-            let files = updated(inherited.unwrap_or_default(), &local);
+            let files = merge_files(inherited.unwrap_or_default(), &local);
             if !files.is_empty() {
                 set_files(spec, &files);
             }
@@ -42,7 +42,7 @@ impl JobManagerHandle {
 }
 
 /// The `local` files, followed by those `inherited` ones that they do not replace.
-fn updated(inherited: Vec<JobFile>, local: &[PackedFile]) -> Vec<JobFile> {
+fn merge_files(inherited: Vec<JobFile>, local: &[PackedFile]) -> Vec<JobFile> {
     let local = local.iter().map(PackedFile::file);
     let is_replaced = |old: &JobFile| local.clone().any(|new| new.path == old.path);
     local.clone().cloned().chain(inherited.into_iter().filter(|old| !is_replaced(old))).collect()

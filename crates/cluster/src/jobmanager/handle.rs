@@ -404,7 +404,7 @@ impl JobManagerHandle {
 
     /// The jobs' documents as this JobManager last saw them. `None` before ZooKeeper has sent them.
     pub(super) fn job_documents(&self) -> Result<Option<Arc<streamkeeper_coordination::jobs::JobsView>>> {
-        self.ask(Event::JobDocuments)
+        self.query_main_thread(Event::JobDocuments)
     }
 
     pub(super) fn input_tables(&self, spec: &JobSpec) -> Vec<streamkeeper_dataflow::queryable::TableName> {
@@ -425,7 +425,7 @@ impl JobManagerHandle {
 
     /// Deletes the files that no job needs any more.
     pub(super) fn sweep_files(&self) -> Result<()> {
-        self.ask(Event::JobDocuments)?.map_or(Ok(()), |jobs| self.files().sweep(&jobs))
+        self.query_main_thread(Event::JobDocuments)?.map_or(Ok(()), |jobs| self.files().sweep(&jobs))
     }
 
     /// The protocol version of each peer that this JobManager is rejecting, by id.
@@ -438,7 +438,7 @@ impl JobManagerHandle {
     /// # Errors
     /// [`Error::Stopped`].
     pub fn view(&self) -> Result<ClusterView> {
-        let mut view = self.ask(Event::View)?;
+        let mut view = self.query_main_thread(Event::View)?;
         let rejected = self.rejected_peers();
         // A rejected TaskManager has a znode, but its slots are of no use.
         view.task_managers.retain(|worker| worker.connected || !rejected.contains_key(&worker.id));
@@ -461,12 +461,12 @@ impl JobManagerHandle {
     /// # Errors
     /// [`Error::Stopped`].
     pub fn job(&self, job: JobId) -> Result<Option<JobView>> {
-        self.ask(|reply| Event::Job(job, reply))
+        self.query_main_thread(|reply| Event::Job(job, reply))
     }
 
     /// The scaling state of one job, or of all; `None` if this JobManager is not the leader.
     pub(crate) fn scaling(&self, job: Option<JobId>) -> Option<ScalingView> {
-        self.ask(|reply| Event::Request(dispatcher::Event::Scaling(job, reply))).ok()
+        self.query_main_thread(|reply| Event::Request(dispatcher::Event::Scaling(job, reply))).ok()
     }
 
     /// Whether this JobManager is the leader, and the current or most recent leader.
@@ -474,7 +474,7 @@ impl JobManagerHandle {
     /// # Errors
     /// [`Error::Stopped`].
     pub fn leadership(&self) -> Result<(bool, Option<LeaderDocument>)> {
-        self.ask(Event::Leadership)
+        self.query_main_thread(Event::Leadership)
     }
 
     /// The current or most recent leader.
@@ -491,7 +491,7 @@ impl JobManagerHandle {
     /// # Errors
     /// [`Error::Stopped`].
     pub fn begin(&self, id: &str, asked: OperationKind) -> Result<bool> {
-        self.ask(|reply| Event::Ask(id.to_owned(), asked, reply))
+        self.query_main_thread(|reply| Event::Ask(id.to_owned(), asked, reply))
     }
 
     /// Deletes a savepoint, and records the outcome as operation `id`.
@@ -519,7 +519,7 @@ impl JobManagerHandle {
     /// # Errors
     /// [`Error::Stopped`].
     pub fn operation(&self, id: &str) -> Result<Option<Operation>> {
-        self.ask(|reply| Event::Operation(id.to_owned(), reply))
+        self.query_main_thread(|reply| Event::Operation(id.to_owned(), reply))
     }
 
     /// Reads a TaskManager's log; `None` if this JobManager is not the leader, or no response arrives in
@@ -556,7 +556,7 @@ impl JobManagerHandle {
         Ok(response.recv_timeout(timeout).ok())
     }
 
-    fn ask<T>(&self, question: impl FnOnce(Sender<T>) -> Event) -> Result<T> {
+    fn query_main_thread<T>(&self, question: impl FnOnce(Sender<T>) -> Event) -> Result<T> {
         let stopped = || Error::Stopped("the JobManager");
         let (reply, response) = mpsc::channel();
         self.events.send(question(reply)).map_err(|_| stopped())?;

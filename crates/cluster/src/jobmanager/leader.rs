@@ -22,7 +22,7 @@ use crate::job_id::JobId;
 use crate::journal::{JournalEntry, Kind};
 use crate::rpc::connection::{self, Connection};
 use crate::rpc::message::{Command, FromTaskManager};
-use crate::rpc::server::refuses;
+use crate::rpc::server::refuses_connections;
 use crate::storage_probe::{ProbeResults, StorageProbe};
 use crate::time::{ClockReading, monotonic_ms};
 
@@ -126,7 +126,7 @@ impl Leader {
             Effect::ProbeStorage(probe) => self.probe_storage(probe),
             Effect::Tell(job, command) => {
                 if let Some(master) = self.masters.get(job) {
-                    tell(&self.context, master, command);
+                    send_to_master(&self.context, master, command);
                 }
             }
             Effect::Recover(job, id) => {
@@ -143,14 +143,14 @@ impl Leader {
                 let fence = self.masters.starting(order.job, order.master);
                 self.run(order.job, move |context| start::start(context, *order, fence));
             }
-            Effect::Conclude { job, master: id, broken, settings, status } => {
+            Effect::Conclude { job, master: id, external_failure, settings, status } => {
                 let Some(master) = self.masters.ended(job) else { return };
-                self.run(job, move |context| match end::outcome(master, broken) {
+                self.run(job, move |context| match end::outcome(master, external_failure) {
                     Ok(None) => {}
                     Ok(Some((state, error))) => {
                         end::end(context, Termination { job, state, error, settings }, &status);
                     }
-                    Err(why) => context.tell(Event::Started(job, id, Err(why))),
+                    Err(why) => context.notify_dispatcher(Event::Started(job, id, Err(why))),
                 });
             }
             Effect::End(termination, status) => {
@@ -185,11 +185,11 @@ impl Leader {
                     probe.directory.display()
                 );
             }
-            context.tell(Event::StorageProbed(probe.directory, results.unwrap_or_default()));
+            context.notify_dispatcher(Event::StorageProbed(probe.directory, results.unwrap_or_default()));
         };
         if let Err(error) = std::thread::Builder::new().name("storage-probe".into()).spawn(run) {
             tracing::warn!("cannot probe the checkpoint storage: {error}");
-            self.context.tell(Event::StorageProbed(directory, ProbeResults::new()));
+            self.context.notify_dispatcher(Event::StorageProbed(directory, ProbeResults::new()));
         }
     }
 
@@ -203,14 +203,14 @@ impl Leader {
             // The connections of a process that dies may be closed before its port is.
             let timeout = Duration::from_millis(RECONNECT_TIMEOUT_MS);
             let mut backoff = Backoff::new(Duration::from_millis(10), timeout);
-            while !refuses(&address) {
+            while !refuses_connections(&address) {
                 let delay = backoff.next_delay();
                 if delay == timeout {
                     return;
                 }
                 std::thread::sleep(delay);
             }
-            context.tell(Event::Dead(worker));
+            context.notify_dispatcher(Event::Dead(worker));
         };
         if let Err(error) = std::thread::Builder::new().name("probe".into()).spawn(probe) {
             tracing::warn!("cannot probe whether a TaskManager is dead: {error}");
@@ -218,7 +218,7 @@ impl Leader {
     }
 }
 
-fn tell(context: &LeaderContext, master: &JobHandle, command: MasterCommand) {
+fn send_to_master(context: &LeaderContext, master: &JobHandle, command: MasterCommand) {
     match command {
         MasterCommand::Cancel => master.cancel(),
         MasterCommand::Report(worker, report) => master.report(&worker, report),
@@ -230,7 +230,8 @@ fn tell(context: &LeaderContext, master: &JobHandle, command: MasterCommand) {
             let precedes_upgrade =
                 matches!((&trigger, &purpose), (Trigger::Checkpoint, TriggerPurpose::Upgrade(..)));
             let context = context.clone();
-            let reply = Reply::new(move |outcome| context.tell(Event::Answered(purpose, outcome)));
+            let reply =
+                Reply::new(move |outcome| context.notify_dispatcher(Event::Answered(purpose, outcome)));
             if precedes_upgrade {
                 master.trigger_aligned_checkpoint(reply);
             } else {

@@ -40,7 +40,7 @@ pub(crate) trait LeaderStore: Send + Sync {
     fn update(&self, update: JobUpdate) -> Result<(), StoreError>;
 
     /// Restores a job's spec if it was modified or deleted externally. Returns whether it was.
-    fn put_back_spec(&self, job: &str, spec: &JobSpec) -> Result<bool, StoreError>;
+    fn restore_modified_spec(&self, job: &str, spec: &JobSpec) -> Result<bool, StoreError>;
 
     /// Replaces a job's checkpoint pointer.
     fn complete_checkpoint(&self, job: &str, pointer: &CheckpointPointer) -> Result<(), StoreError>;
@@ -71,7 +71,7 @@ impl LeaderStore for Leadership {
         persist(self, || self.update_jobs(&updates))
     }
 
-    fn put_back_spec(&self, job: &str, spec: &JobSpec) -> Result<bool, StoreError> {
+    fn restore_modified_spec(&self, job: &str, spec: &JobSpec) -> Result<bool, StoreError> {
         persist(self, || self.put_back_spec(job, spec))
     }
 

@@ -55,13 +55,13 @@ pub(super) struct MainThread {
     planner: Arc<dyn Planner>,
     events: Sender<Event>,
     leading: LeaderEpoch,
-    following: JobManagerWatches,
+    watches: JobManagerWatches,
     standby: Standby,
     takeover: Takeover,
     /// The leaders that this JobManager has deposed as dead, and has not reached since.
     presumed_dead: Vec<String>,
     /// Leadership that was granted, but is waiting for the first snapshots from ZooKeeper.
-    granted: Option<Arc<dyn LeaderStore>>,
+    pending_leadership: Option<Arc<dyn LeaderStore>>,
     leader: Option<Leader>,
     /// Whether this JobManager lost its ZooKeeper connection while it was the leader.
     suspended: bool,
@@ -82,7 +82,7 @@ impl MainThread {
         planner: Arc<dyn Planner>,
         events: Sender<Event>,
         leading: LeaderEpoch,
-        following: JobManagerWatches,
+        watches: JobManagerWatches,
     ) -> Self {
         let standby = Standby::new(
             setup.id.clone(),
@@ -96,11 +96,11 @@ impl MainThread {
             planner,
             events,
             leading,
-            following,
+            watches,
             standby,
             takeover: Takeover::default(),
             presumed_dead: Vec::new(),
-            granted: None,
+            pending_leadership: None,
             leader: None,
             suspended: false,
             leader_document: None,
@@ -121,8 +121,8 @@ impl MainThread {
             };
             match event {
                 Ok(Event::Stop) | Err(RecvTimeoutError::Disconnected) => break,
-                Ok(event) => self.turn(Some(event)),
-                Err(RecvTimeoutError::Timeout) => self.turn(None),
+                Ok(event) => self.handle_event_or_tick(Some(event)),
+                Err(RecvTimeoutError::Timeout) => self.handle_event_or_tick(None),
             }
         }
         self.step_down("the process is shutting down");
@@ -134,7 +134,7 @@ impl MainThread {
     }
 
     /// Handles an event, or a timer tick for `None`.
-    fn turn(&mut self, event: Option<Event>) {
+    fn handle_event_or_tick(&mut self, event: Option<Event>) {
         if self.takeover.end_cooldown(monotonic_ms()) {
             self.check_leader();
         }
@@ -171,19 +171,19 @@ impl MainThread {
                 if let Some(leader) = self.leader_document.as_ref().filter(|leader| leader.epoch == epoch) {
                     self.presumed_dead.retain(|id| *id != leader.leader);
                 }
-                self.standby.reached(epoch, address, stream);
+                self.standby.on_connected(epoch, address, stream);
             }
-            Event::WatchBroken(epoch, address) => self.standby.broken(epoch, address),
-            Event::LeaderDead(epoch) => self.on_leader_refuses(epoch),
+            Event::WatchBroken(epoch, address) => self.standby.on_disconnected(epoch, address),
+            Event::LeaderDead(epoch) => self.on_leader_connection_refused(epoch),
 
-            Event::Dispatcher(epoch, event) if self.leads_in(epoch).is_some() => return event,
+            Event::Dispatcher(epoch, event) if self.leader_for_epoch(epoch).is_some() => return event,
             Event::Rpc(epoch, worker, number, event) => {
-                if let Some(leader) = self.leads_in(epoch) {
+                if let Some(leader) = self.leader_for_epoch(epoch) {
                     return leader.on_rpc(worker, number, event);
                 }
             }
             Event::Started(epoch, job, id, master, started) => {
-                if let Some(leader) = self.leads_in(epoch) {
+                if let Some(leader) = self.leader_for_epoch(epoch) {
                     return leader.on_started(job, id, master, started);
                 }
             }
@@ -217,7 +217,7 @@ impl MainThread {
 
     /// Deposes a leader whose port refuses connections. If that process leads again, it was alive, and a firewall
     /// rejects the connections. Deposing it again would let two JobManagers alternate forever.
-    fn on_leader_refuses(&mut self, epoch: u64) {
+    fn on_leader_connection_refused(&mut self, epoch: u64) {
         let Some(leader) = self.leader_document.as_ref().filter(|leader| leader.epoch == epoch) else {
             return;
         };
@@ -249,10 +249,10 @@ impl MainThread {
         self.record(
             JournalEntry::new(Kind::LeaderDead).subject(&leader.leader).reason(format!("{why}; deposing it")),
         );
-        self.following.depose(leader.leader.clone());
+        self.watches.depose(leader.leader.clone());
     }
 
-    fn leads_in(&mut self, epoch: u64) -> Option<&mut Leader> {
+    fn leader_for_epoch(&mut self, epoch: u64) -> Option<&mut Leader> {
         self.leader.as_mut().filter(|leader| leader.epoch() == epoch)
     }
 
@@ -304,7 +304,7 @@ impl MainThread {
 
     /// Accepts leadership after winning the election.
     fn grant(&mut self, store: Arc<dyn LeaderStore>) {
-        self.granted = Some(store);
+        self.pending_leadership = Some(store);
         self.suspended = false;
         self.lead();
     }
@@ -315,9 +315,9 @@ impl MainThread {
             return;
         };
         let Some(drains) = self.drains.clone() else { return };
-        let Some(store) = self.granted.take() else { return };
+        let Some(store) = self.pending_leadership.take() else { return };
 
-        self.standby.rest();
+        self.standby.stop_monitoring();
         let epoch = store.epoch();
         let context = LeaderContext {
             connections: Arc::new(Connections::new(epoch)),
@@ -342,7 +342,7 @@ impl MainThread {
 
     fn step_down(&mut self, why: &str) {
         *lock(&self.leading) = None;
-        self.granted = None;
+        self.pending_leadership = None;
         self.standbys.clear();
         if let Some(leader) = self.leader.take() {
             let reason = format!("{why}; tasks keep running");
@@ -371,7 +371,7 @@ impl MainThread {
             Some(leader) if leader.leader != self.setup.id => {
                 self.standby.watch(leader.epoch, leader.rpc_address.clone());
             }
-            _ => self.standby.rest(),
+            _ => self.standby.stop_monitoring(),
         }
     }
 
@@ -428,8 +428,8 @@ pub(super) struct Simulated<'a>(&'a mut MainThread);
 #[cfg(test)]
 impl Simulated<'_> {
     /// Handles an event, or a timer tick for `None`.
-    pub(super) fn turn(self, event: Option<Event>) {
-        self.0.turn(event);
+    pub(super) fn handle_event_or_tick(self, event: Option<Event>) {
+        self.0.handle_event_or_tick(event);
     }
 
     pub(super) fn next_tick(&self) -> Option<u64> {
@@ -448,7 +448,7 @@ impl Simulated<'_> {
     }
 
     /// The epoch in which a handshake would be accepted, if any.
-    pub(super) fn greets(&self) -> Option<u64> {
+    pub(super) fn accepting_epoch(&self) -> Option<u64> {
         *lock(&self.0.leading)
     }
 

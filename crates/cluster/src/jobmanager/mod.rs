@@ -246,7 +246,7 @@ impl JobManager {
         let mut periodic_tasks =
             vec![PeriodicTask::start(&handle, failure, FILE_SWEEP_INTERVAL, JobManagerHandle::sweep_files)?];
         let checkpoints = options.checkpoint_directory.clone();
-        let tables = JobManagerHandle::cancel_unnamed;
+        let tables = JobManagerHandle::cancel_unreferenced;
         if !options.gc_interval.is_zero() {
             let sweep = move |handle: &JobManagerHandle| gc::sweep(handle.cluster(), &checkpoints);
             periodic_tasks.push(PeriodicTask::start(

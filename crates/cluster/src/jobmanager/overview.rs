@@ -7,10 +7,10 @@ use streamkeeper_coordination::membership::TaskManagers;
 use super::dispatcher::{Dispatcher, TaskManager};
 use super::job::ManagedJob;
 use super::job::phase::Phase;
-use super::view::metrics::{named, of_chain, rates};
+use super::view::metrics::{named, operator_views, rates};
 use super::view::{
     CallView, CheckpointSettingsView, ClusterView, JobView, SubtaskView, TaskManagerView, VertexView,
-    of_documents,
+    view_from_documents,
 };
 use crate::job_id::JobId;
 use crate::time::{monotonic_ms, now_ms};
@@ -45,7 +45,7 @@ impl Overview<'_> {
                 connected: known.is_some(),
                 process: known.map(|known| known.process).unwrap_or_default(),
                 ahead_ms: known.map_or(0, |known| known.ahead_ms),
-                last_heartbeat_ms: known.map_or(0, |known| known.heard_ms),
+                last_heartbeat_ms: known.map_or(0, |known| known.last_message_ms),
             }
         });
         let jobs = self.jobs.iter().flat_map(|jobs| jobs.jobs());
@@ -53,7 +53,7 @@ impl Overview<'_> {
             leader: self.leader.cloned(),
             is_leader: self.dispatcher.is_some(),
             task_managers: task_managers.collect(),
-            jobs: jobs.map(|(id, job)| self.with_tasks(of_documents(id, job))).collect(),
+            jobs: jobs.map(|(id, job)| self.with_tasks(view_from_documents(id, job))).collect(),
         }
     }
 
@@ -61,11 +61,11 @@ impl Overview<'_> {
     pub(super) fn job(&self, job: JobId) -> Option<JobView> {
         let id = job.to_string();
         match self.jobs.and_then(|jobs| jobs.job(&id)) {
-            Some(known) => Some(self.with_tasks(of_documents(&id, known))),
+            Some(known) => Some(self.with_tasks(view_from_documents(&id, known))),
             // The job was submitted here, and the ZooKeeper watch has not fired yet.
             None => {
                 self.dispatcher?.jobs().get(&job)?;
-                Some(self.with_tasks(of_documents(&id, &Job::default())))
+                Some(self.with_tasks(view_from_documents(&id, &Job::default())))
             }
         }
     }
@@ -134,7 +134,7 @@ fn subtask(job: &ManagedJob, vertex: usize, subtask: usize, now: u64) -> Subtask
                 worker: known.worker.clone(),
                 metrics: named(values),
                 rates: rates(&growth),
-                operators: of_chain(values, &growth),
+                operators: operator_views(values, &growth),
                 call: known.call.filter(|_| !known.is_over()).and_then(call),
                 hot_key: known.hot_key.clone(),
                 own: known.own.clone(),

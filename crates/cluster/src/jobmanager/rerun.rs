@@ -3,7 +3,7 @@
 use streamkeeper_coordination::jobs::{JobKind, JobState, JobStore, SubmitOutcome};
 use streamkeeper_zookeeper::block_on;
 
-use super::documents::retained_spec::{kept, next};
+use super::documents::retained_spec::{for_rerun, load};
 use super::handle::JobManagerHandle;
 use crate::error::{Error, Result};
 use crate::job_id::JobId;
@@ -18,7 +18,7 @@ impl JobManagerHandle {
     pub fn rerun(&self, job: JobId, id: JobId) -> Result<(SubmitOutcome, Option<String>)> {
         let known = block_on(JobStore::new(self.cluster().clone()).get(&job.to_string()))?;
         let Some(result) = known.result.map(|result| result.value) else { return Err(Error::StillRuns(job)) };
-        let Some(spec) = kept(&result) else {
+        let Some(spec) = load(&result) else {
             let reason = match (result.state, result.kind) {
                 (JobState::Finished, _) => "it finished successfully, so there is nothing to rerun",
                 (_, JobKind::Sql) => {
@@ -36,7 +36,7 @@ impl JobManagerHandle {
         let pointer = &result.checkpoint;
         let from =
             pointer.latest().map(|latest| format!("{}/{}/chk-{latest}", pointer.directory, pointer.lineage));
-        let submitted = self.submit(id, next(spec, from.as_deref()))?;
+        let submitted = self.submit(id, for_rerun(spec, from.as_deref()))?;
         Ok((submitted, from))
     }
 }

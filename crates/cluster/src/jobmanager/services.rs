@@ -20,24 +20,25 @@ pub(crate) trait Services: Send + Sync {
     fn io_executor(&self) -> IoExecutor;
 
     /// Opens a job's checkpoint storage.
-    fn storage(&self, place: &JobCheckpointLocation) -> std::result::Result<Arc<CheckpointStorage>, Error>;
+    fn storage(&self, location: &JobCheckpointLocation)
+    -> std::result::Result<Arc<CheckpointStorage>, Error>;
 
     /// Whether there is a complete checkpoint.
-    fn has(&self, place: &JobCheckpointLocation, checkpoint: CheckpointId) -> bool;
+    fn has_checkpoint(&self, location: &JobCheckpointLocation, checkpoint: CheckpointId) -> bool;
 
     /// Whether a lineage may exist. Opening the storage of one that does not would create a directory.
-    fn may_exist(&self, place: &JobCheckpointLocation) -> bool;
+    fn may_exist(&self, location: &JobCheckpointLocation) -> bool;
 
     /// The owner of a lineage; `None` if its owner file is missing or unreadable.
-    fn owner(&self, place: &JobCheckpointLocation) -> Option<LineageOwner>;
+    fn owner(&self, location: &JobCheckpointLocation) -> Option<LineageOwner>;
 
     /// As [`LineageOwner::claim_new`].
-    fn claim_new(&self, place: &JobCheckpointLocation, owner: &LineageOwner) -> io::Result<bool>;
+    fn claim_new(&self, location: &JobCheckpointLocation, owner: &LineageOwner) -> io::Result<bool>;
 
     /// As [`LineageOwner::claim_existing`].
     fn claim_existing(
         &self,
-        place: &JobCheckpointLocation,
+        location: &JobCheckpointLocation,
         owner: &LineageOwner,
     ) -> io::Result<Option<LineageOwner>>;
 
@@ -62,33 +63,36 @@ impl Services for SystemServices {
         IoExecutor::start()
     }
 
-    fn storage(&self, place: &JobCheckpointLocation) -> std::result::Result<Arc<CheckpointStorage>, Error> {
-        CheckpointStorage::directory(&place.directory, &place.lineage).map(Arc::new)
+    fn storage(
+        &self,
+        location: &JobCheckpointLocation,
+    ) -> std::result::Result<Arc<CheckpointStorage>, Error> {
+        CheckpointStorage::directory(&location.directory, &location.lineage).map(Arc::new)
     }
 
-    fn has(&self, place: &JobCheckpointLocation, checkpoint: CheckpointId) -> bool {
-        let directory = place.directory.clone();
-        CheckpointLocation { directory, lineage: place.lineage.clone(), checkpoint }.is_complete()
+    fn has_checkpoint(&self, location: &JobCheckpointLocation, checkpoint: CheckpointId) -> bool {
+        let directory = location.directory.clone();
+        CheckpointLocation { directory, lineage: location.lineage.clone(), checkpoint }.is_complete()
     }
 
-    fn may_exist(&self, place: &JobCheckpointLocation) -> bool {
-        is_remote(&place.directory) || place.directory.join(&place.lineage).is_dir()
+    fn may_exist(&self, location: &JobCheckpointLocation) -> bool {
+        is_remote(&location.directory) || location.directory.join(&location.lineage).is_dir()
     }
 
-    fn owner(&self, place: &JobCheckpointLocation) -> Option<LineageOwner> {
-        LineageOwner::read(place).ok().flatten()
+    fn owner(&self, location: &JobCheckpointLocation) -> Option<LineageOwner> {
+        LineageOwner::read(location).ok().flatten()
     }
 
-    fn claim_new(&self, place: &JobCheckpointLocation, owner: &LineageOwner) -> io::Result<bool> {
-        owner.claim_new(place)
+    fn claim_new(&self, location: &JobCheckpointLocation, owner: &LineageOwner) -> io::Result<bool> {
+        owner.claim_new(location)
     }
 
     fn claim_existing(
         &self,
-        place: &JobCheckpointLocation,
+        location: &JobCheckpointLocation,
         owner: &LineageOwner,
     ) -> io::Result<Option<LineageOwner>> {
-        owner.claim_existing(place)
+        owner.claim_existing(location)
     }
 
     fn start_master(&self, setup: MasterSetup) -> std::result::Result<JobHandle, Error> {

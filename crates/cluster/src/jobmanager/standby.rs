@@ -47,22 +47,22 @@ impl Standby {
     pub(super) fn watch(&mut self, epoch: u64, address: String) {
         if address.is_empty() {
             // The leader advertises no address.
-            return self.rest();
+            return self.stop_monitoring();
         }
         if self.watched.swap(epoch, Ordering::AcqRel) != epoch {
             self.connection = None;
-            self.reach(epoch, address);
+            self.connect_in_background(epoch, address);
         }
     }
 
     /// Stops monitoring.
-    pub(super) fn rest(&mut self) {
+    pub(super) fn stop_monitoring(&mut self) {
         self.watched.store(0, Ordering::Release);
         self.connection = None;
     }
 
     /// Monitors a newly established connection to the leader.
-    pub(super) fn reached(&mut self, epoch: u64, address: String, stream: Stream) {
+    pub(super) fn on_connected(&mut self, epoch: u64, address: String, stream: Stream) {
         if self.watched.load(Ordering::Acquire) != epoch {
             return;
         }
@@ -75,20 +75,20 @@ impl Standby {
         };
         match Connection::open(stream, self.heartbeat, &FromTaskManager::Heartbeat, on_event) {
             Ok(connection) => self.connection = Some(connection),
-            Err(_) => self.reach(epoch, address),
+            Err(_) => self.connect_in_background(epoch, address),
         }
     }
 
     /// Reconnects after the connection broke, which also detects a dead leader.
-    pub(super) fn broken(&mut self, epoch: u64, address: String) {
+    pub(super) fn on_disconnected(&mut self, epoch: u64, address: String) {
         if self.watched.load(Ordering::Acquire) == epoch {
             self.connection = None;
-            self.reach(epoch, address);
+            self.connect_in_background(epoch, address);
         }
     }
 
     /// Connects on a separate thread, retrying until the leader responds, is dead, or is no longer monitored.
-    fn reach(&self, epoch: u64, address: String) {
+    fn connect_in_background(&self, epoch: u64, address: String) {
         let role = PeerRole::Standby { id: self.id.clone() };
         let hello = Hello { protocol: PROTOCOL, cluster: self.cluster.clone(), role };
         let events = self.events.clone();
@@ -118,6 +118,6 @@ impl Standby {
 
 impl Drop for Standby {
     fn drop(&mut self) {
-        self.rest();
+        self.stop_monitoring();
     }
 }

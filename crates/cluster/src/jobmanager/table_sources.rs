@@ -18,7 +18,7 @@ impl JobManagerHandle {
     /// The spec of a job, if it is still stored.
     pub(super) fn spec_of(&self, job: JobId) -> Result<Option<JobSpec>> {
         let Some(known) = self.documents(job)? else { return Ok(None) };
-        let retained = || retained_spec::kept(&known.result.as_ref()?.value);
+        let retained = || retained_spec::load(&known.result.as_ref()?.value);
         Ok(known.spec.as_ref().map(|spec| spec.value.clone()).or_else(retained))
     }
 

@@ -116,7 +116,7 @@ impl JobManagerHandle {
 
     fn serve_last_checkpoint(&self, table: &TableEntry<'_>, failed: &Job) -> Result<()> {
         let order = RefreshRequest { wish: RefreshAction::Suspend, ..RefreshRequest::default() };
-        let next = self.carry_out(&table.name, table.details.jobs().next(), Some(failed), &order)?;
+        let next = self.apply_refresh(&table.name, table.details.jobs().next(), Some(failed), &order)?;
         let NextRefreshJob::Begins(spec) = next else { return Ok(()) };
         let job = JobId::random();
         self.submit(job, *spec)?;
@@ -124,7 +124,7 @@ impl JobManagerHandle {
             reason: format!(
                 "its job {}. Its rows are those of the last checkpoint; after a fix, ALTER MATERIALIZED \
                  TABLE … RESUME continues from there, and REFRESH recomputes them",
-                ending(failed)
+                describe_ending(failed)
             ),
             frozen_ms: failed.result.as_ref().map(|result| result.value.ended_ms),
         };
@@ -138,7 +138,7 @@ impl JobManagerHandle {
         let (Some(id), Some(running)) = (id, job.as_ref().filter(|job| job.result.is_none())) else {
             let reason = format!(
                 "the job of its last ALTER or REFRESH {}. Its previous definition and rows stay in effect",
-                job.as_ref().map_or_else(|| "has disappeared".to_owned(), ending)
+                job.as_ref().map_or_else(|| "has disappeared".to_owned(), describe_ending)
             );
             let frozen = table.details.stale.clone().filter(|stale| stale.frozen_ms.is_some());
             let stale = Some(Staleness { reason, frozen_ms: frozen.and_then(|stale| stale.frozen_ms) });
@@ -192,7 +192,7 @@ impl JobManagerHandle {
 fn has_failed_with_rows(job: &Job) -> bool {
     let failed = job.result.as_ref().map(|result| &result.value).filter(|of| of.state == JobState::Failed);
     failed.is_some_and(|result| {
-        retained_spec::kept(result).is_some_and(|spec| {
+        retained_spec::load(result).is_some_and(|spec| {
             TableMarker::of(&spec).is_some_and(|marker| !marker.is_suspended)
                 && (result.checkpoint.latest().is_some() || spec.configuration.contains_key(PATH))
         })
@@ -200,7 +200,7 @@ fn has_failed_with_rows(job: &Job) -> bool {
 }
 
 /// Describes how a job has ended, as a verb phrase.
-fn ending(job: &Job) -> String {
+fn describe_ending(job: &Job) -> String {
     match job.result.as_ref().and_then(|result| result.value.error.as_ref()) {
         Some(error) => format!("has failed ({})", error.chars().take(MAX_ERROR_CHARS).collect::<String>()),
         None => "was cancelled or stopped".to_owned(),

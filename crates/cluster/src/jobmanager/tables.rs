@@ -25,12 +25,14 @@ use crate::job_id::JobId;
 use crate::journal::{JournalEntry, Kind};
 use crate::sealed;
 use crate::tables::{
-    RefreshAction, RefreshRequest, Replacement, TableDetails, TableMarker, generation, job_of, take_order,
+    RefreshAction, RefreshRequest, Replacement, TableDetails, TableMarker, generation, job_of,
+    take_refresh_request,
 };
 use crate::time::now_ms;
 
-/// How long to wait for a job to apply a request, and the polling interval.
-const TIMEOUT_AND_POLL_INTERVAL: (Duration, Duration) = (Duration::from_secs(20), Duration::from_millis(10));
+/// How long to wait for a job to apply a request.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// An unreferenced refresh job is not cancelled for this long, because its table may be about to reference
 /// it.
@@ -49,10 +51,10 @@ struct AffectedJobs {
 fn requested_spec(change: &Change) -> Option<JobSpec> {
     let Change::Object { content: Some(content), .. } = change else { return None };
     // An invalid request is rejected when it is carried out.
-    take_order(&mut content.clone()).ok()?.map(|order| order.spec)
+    take_refresh_request(&mut content.clone()).ok()?.map(|order| order.spec)
 }
 
-fn refused(table: &TableName, reason: impl ToString) -> Error {
+fn table_error(table: &TableName, reason: impl ToString) -> Error {
     Error::Table { table: table.to_string(), reason: reason.to_string() }
 }
 
@@ -88,7 +90,7 @@ impl JobManagerHandle {
     /// Cancels a job unless its table references it, and waits until readers no longer find it.
     pub(super) fn retire(&self, table: &TableName, job: JobId) {
         let spec = self.spec_of(job);
-        match self.cancel_unless_named(table, job, true) {
+        match self.cancel_unless_referenced(table, job, true) {
             Ok(true) => drop(self.wait_for(job, |job| job.result.is_some())),
             Ok(false) => {}
             Err(error) => tracing::warn!(
@@ -103,8 +105,12 @@ impl JobManagerHandle {
     fn begin_change(&self, change: &mut Change, jobs: &mut AffectedJobs) -> Result<()> {
         let Change::Object { database, object, content, version } = change else { return Ok(()) };
         let table = TableName { database: database.clone(), name: object.clone() };
-        let order =
-            content.as_mut().map(take_order).transpose().map_err(|error| refused(&table, error))?.flatten();
+        let order = content
+            .as_mut()
+            .map(take_refresh_request)
+            .transpose()
+            .map_err(|error| table_error(&table, error))?
+            .flatten();
         let (Some(content), Some(order)) = (content, order) else {
             let known =
                 self.catalog()?.get(database, object).and_then(|known| TableDetails::of(&known.value));
@@ -114,13 +120,16 @@ impl JobManagerHandle {
         block_on(self.cluster().sync())?;
         let known = block_on(CatalogStore::new(self.cluster().clone()).get(database, object))?;
         if known.as_ref().map(|known| known.version) != *version {
-            return Err(refused(&table, "it was modified concurrently; check its definition, and try again"));
+            return Err(table_error(
+                &table,
+                "it was modified concurrently; check its definition, and try again",
+            ));
         }
         let known = known.map(|known| known.value);
         let old = known.as_ref().and_then(TableDetails::of).unwrap_or_default();
         jobs.previous.extend(old.jobs().map(|job| (table.clone(), job)));
         let documents = old.jobs().next().map(|job| self.documents(job)).transpose()?.flatten();
-        let (job, inputs) = match self.carry_out(&table, old.jobs().next(), documents.as_ref(), &order)? {
+        let (job, inputs) = match self.apply_refresh(&table, old.jobs().next(), documents.as_ref(), &order)? {
             // Without inputs, the supervisor would add them, in conflict with the client's next statement.
             NextRefreshJob::Stays(job) => (job, self.spec_of(job)?.map(|spec| self.input_tables(&spec))),
             NextRefreshJob::Begins(spec) => {
@@ -151,7 +160,7 @@ impl JobManagerHandle {
     }
 
     /// Applies a refresh request. `known` are the documents of the `old` job.
-    pub(super) fn carry_out(
+    pub(super) fn apply_refresh(
         &self,
         table: &TableName,
         old: Option<JobId>,
@@ -160,7 +169,7 @@ impl JobManagerHandle {
     ) -> Result<NextRefreshJob> {
         let known = known.filter(|_| order.wish != RefreshAction::Create);
         let spec = next_spec(table, known, order)
-            .ok_or_else(|| refused(table, "its refresh job is no longer known: REFRESH the table"));
+            .ok_or_else(|| table_error(table, "its refresh job is no longer known: REFRESH the table"));
         match (order.wish, old, known) {
             (RefreshAction::Create | RefreshAction::Refresh, ..) => {
                 Ok(NextRefreshJob::Begins(Box::new(spec?)))
@@ -170,8 +179,8 @@ impl JobManagerHandle {
                 self.switch(table, old, spec?, &order.settings)?;
                 Ok(NextRefreshJob::Stays(old))
             }
-            (_, Some(old), Some(known)) => self.go_on(table, old, known, spec?, order),
-            _ => Err(refused(table, "it has no refresh job: REFRESH recomputes it")),
+            (_, Some(old), Some(known)) => self.resume_from_checkpoint(table, old, known, spec?, order),
+            _ => Err(table_error(table, "it has no refresh job: REFRESH recomputes it")),
         }
     }
 
@@ -195,9 +204,11 @@ impl JobManagerHandle {
         let known = self.wait_for(job, |job| job.result.is_some() || outcome(job).is_some())?;
         match known.as_ref().map(outcome) {
             Some(Some(last)) if last.state == UpgradeState::Completed => Ok(()),
-            Some(Some(last)) => Err(refused(table, last.reason.unwrap_or_default())),
-            Some(None) => Err(refused(table, format!("its job {job} has ended in the meantime; try again"))),
-            None => Err(refused(
+            Some(Some(last)) => Err(table_error(table, last.reason.unwrap_or_default())),
+            Some(None) => {
+                Err(table_error(table, format!("its job {job} has ended in the meantime; try again")))
+            }
+            None => Err(table_error(
                 table,
                 format!("its job {job} has not applied the change yet, and will after its next checkpoint"),
             )),
@@ -206,7 +217,7 @@ impl JobManagerHandle {
 
     /// The job that resumes from the last checkpoint of a job that is not running. A job in a restart loop
     /// cannot be upgraded, so it is cancelled.
-    fn go_on(
+    fn resume_from_checkpoint(
         &self,
         table: &TableName,
         job: JobId,
@@ -222,10 +233,10 @@ impl JobManagerHandle {
         }
         let ended = self.wait_for(job, |job| job.result.is_some())?.and_then(|job| job.result);
         let result = ended
-            .ok_or_else(|| refused(table, format!("its job {job} is being cancelled; try again")))?
+            .ok_or_else(|| table_error(table, format!("its job {job} is being cancelled; try again")))?
             .value;
         if result.state == JobState::Finished {
-            return Err(refused(
+            return Err(table_error(
                 table,
                 format!(
                     "its job was stopped: RESUME WITH ('{PATH}' = '…') resumes from a savepoint, and \
@@ -235,8 +246,8 @@ impl JobManagerHandle {
         }
         let at = &result.checkpoint;
         let from = at.latest().map(|latest| format!("{}/{}/chk-{latest}", at.directory, at.lineage));
-        let began = retained_spec::kept(&result).and_then(|mut spec| spec.configuration.remove(PATH));
-        Ok(NextRefreshJob::Begins(Box::new(retained_spec::next(spec, from.or(began).as_deref()))))
+        let began = retained_spec::load(&result).and_then(|mut spec| spec.configuration.remove(PATH));
+        Ok(NextRefreshJob::Begins(Box::new(retained_spec::for_rerun(spec, from.or(began).as_deref()))))
     }
 
     pub(super) fn documents(&self, job: JobId) -> Result<Option<Job>> {
@@ -246,21 +257,21 @@ impl JobManagerHandle {
         }
     }
 
-    /// Waits until a job's documents satisfy `is_so`, and returns them. Returns `None` on timeout.
-    pub(super) fn wait_for(&self, job: JobId, is_so: impl Fn(&Job) -> bool) -> Result<Option<Job>> {
+    /// Waits until a job's documents satisfy `condition`, and returns them. Returns `None` on timeout.
+    pub(super) fn wait_for(&self, job: JobId, condition: impl Fn(&Job) -> bool) -> Result<Option<Job>> {
         let began = Instant::now();
         loop {
             let known = self.documents(job)?;
-            if known.as_ref().is_none_or(&is_so) || began.elapsed() > TIMEOUT_AND_POLL_INTERVAL.0 {
-                return Ok(known.filter(is_so));
+            if known.as_ref().is_none_or(&condition) || began.elapsed() > APPLY_TIMEOUT {
+                return Ok(known.filter(condition));
             }
-            std::thread::sleep(TIMEOUT_AND_POLL_INTERVAL.1);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
     /// Cancels a job unless its table references it, and returns whether it did. With `discards`, its
     /// checkpoints are deleted, unless another job may have been restored from them.
-    fn cancel_unless_named(&self, table: &TableName, job: JobId, discards: bool) -> Result<bool> {
+    fn cancel_unless_referenced(&self, table: &TableName, job: JobId, discards: bool) -> Result<bool> {
         block_on(self.cluster().sync())?;
         let object = block_on(CatalogStore::new(self.cluster().clone()).get(&table.database, &table.name))?;
         let named = object.as_ref().and_then(|object| job_of(&object.value));
@@ -278,7 +289,7 @@ impl JobManagerHandle {
     }
 
     /// Cancels the refresh jobs that no table references. Their checkpoints are retained.
-    pub(super) fn cancel_unnamed(&self) -> Result<()> {
+    pub(super) fn cancel_unreferenced(&self) -> Result<()> {
         let catalog = self.catalog()?;
         for job in self.view()?.jobs {
             let (Some(TableMarker { table, .. }), Ok(id)) = (&job.table, job.id.parse()) else { continue };
@@ -286,7 +297,7 @@ impl JobManagerHandle {
                 catalog.get(&table.database, &table.name).is_some_and(|object| references(&object.value, id));
             if !is_named
                 && now_ms() - job.submitted_ms as i64 > ORPHAN_GRACE_MS
-                && self.cancel_unless_named(table, id, false)?
+                && self.cancel_unless_referenced(table, id, false)?
             {
                 let note = JournalEntry::new(Kind::Request).job(id).actor("leader").subject("cancel");
                 self.journal().record(
@@ -322,7 +333,7 @@ fn is_running(job: &Job) -> bool {
 /// The spec of a table's job after a request. `None` if neither the request nor the job's documents have its
 /// statements.
 fn next_spec(table: &TableName, known: Option<&Job>, order: &RefreshRequest) -> Option<JobSpec> {
-    let of_result = |job: &Job| retained_spec::kept(&job.result.as_ref()?.value);
+    let of_result = |job: &Job| retained_spec::load(&job.result.as_ref()?.value);
     let old =
         known.and_then(|job| job.spec.as_ref().map(|spec| spec.value.clone()).or_else(|| of_result(job)));
     let mut spec = match old {

@@ -13,7 +13,7 @@ use axum::middleware::Next;
 use axum::response::Response;
 use streamkeeper_coordination::Cluster;
 
-use crate::cluster_key::{ClusterKey, is_proven, prove};
+use crate::cluster_key::{ClusterKey, sign_message, verify_signature};
 
 /// The header that names the JobManager that forwarded a request.
 pub(crate) const FORWARDED_BY: HeaderName = HeaderName::from_static("x-streamkeeper-forwarded-by");
@@ -37,41 +37,47 @@ impl ForwardSigner {
 
     /// Signs an outgoing request.
     pub(crate) async fn sign(&self, method: &Method, uri: &Uri, headers: &mut HeaderMap) {
-        let proof = self.0.get().await.and_then(|key| prove(&key, &said(method, uri, headers)).parse().ok());
-        headers.insert(SIGNATURE, proof.unwrap_or(NO_SIGNATURE));
+        let signature = self
+            .0
+            .get()
+            .await
+            .and_then(|key| sign_message(&key, &signed_bytes(method, uri, headers)).parse().ok());
+        headers.insert(SIGNATURE, signature.unwrap_or(NO_SIGNATURE));
     }
 
     /// Strips the forwarding headers from a request, unless it comes from another JobManager.
-    async fn judge(&self, method: &Method, uri: &Uri, headers: &mut HeaderMap) {
-        let Some(proof) = headers.remove(SIGNATURE).filter(|_| headers.contains_key(FORWARDED_BY)) else {
+    async fn strip_unverified_headers(&self, method: &Method, uri: &Uri, headers: &mut HeaderMap) {
+        let is_forwarded = headers.contains_key(FORWARDED_BY);
+        let (Some(signature), true) = (headers.remove(SIGNATURE), is_forwarded) else {
             headers.remove(FORWARDED_BY);
             headers.remove(FORWARDED_FOR);
             return;
         };
-        let is_right = |key| is_proven(&key, &said(method, uri, headers), proof.as_bytes());
-        if !self.0.get().await.is_some_and(is_right) {
+        let is_valid =
+            |key| verify_signature(&key, &signed_bytes(method, uri, headers), signature.as_bytes());
+        if !self.0.get().await.is_some_and(is_valid) {
             headers.remove(FORWARDED_FOR);
-            if proof != NO_SIGNATURE {
-                self.0.doubt().await;
+            if signature != NO_SIGNATURE {
+                self.0.mark_suspect().await;
             }
         }
     }
 }
 
 /// The bytes that the signature covers.
-fn said(method: &Method, uri: &Uri, headers: &HeaderMap) -> Vec<u8> {
+fn signed_bytes(method: &Method, uri: &Uri, headers: &HeaderMap) -> Vec<u8> {
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let header = |name: &HeaderName| headers.get(name).map_or(&b""[..], |value| value.as_bytes());
     [method.as_str().as_bytes(), path.as_bytes(), header(&FORWARDED_BY), header(&FORWARDED_FOR)].join(&b'\n')
 }
 
 /// Middleware that prevents clients from impersonating a JobManager.
-pub(crate) async fn judge(
-    State(proofs): State<Arc<ForwardSigner>>,
+pub(crate) async fn verify_forwarding(
+    State(signer): State<Arc<ForwardSigner>>,
     request: Request,
     next: Next,
 ) -> Response {
     let (mut parts, body) = request.into_parts();
-    proofs.judge(&parts.method, &parts.uri, &mut parts.headers).await;
+    signer.strip_unverified_headers(&parts.method, &parts.uri, &mut parts.headers).await;
     next.run(Request::from_parts(parts, body)).await
 }

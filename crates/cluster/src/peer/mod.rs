@@ -23,10 +23,10 @@ use self::forward_signature::{FORWARDED_BY, ForwardSigner};
 use self::tls::RestTls;
 
 /// The liveness endpoint, which also reports whether the JobManager leads.
-pub(crate) const LIVENESS: &str = "/healthz";
+pub(crate) const LIVENESS_PATH: &str = "/healthz";
 
 /// The readiness endpoint.
-pub(crate) const READINESS: &str = "/readyz";
+pub(crate) const READINESS_PATH: &str = "/readyz";
 
 /// Timeout for connecting to another JobManager.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,38 +35,38 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether the JobManager with this REST API says that it leads; `None`: it does not answer.
-pub(crate) async fn says_that_it_leads(address: &str, tls: Option<RestTls>) -> Option<bool> {
-    let way = PeerClient { me: "a standby".into(), tls, login: None, proofs: None };
-    let answer = way.ask(address, LIVENESS, 64 << 10).await.ok()?;
-    serde_json::from_slice::<Value>(&answer).ok()?["leads"].as_bool()
+pub(crate) async fn query_leadership(address: &str, tls: Option<RestTls>) -> Option<bool> {
+    let client = PeerClient { own_id: "a standby".into(), tls, authorization: None, signer: None };
+    let body = client.get(address, LIVENESS_PATH, 64 << 10).await.ok()?;
+    serde_json::from_slice::<Value>(&body).ok()?["leads"].as_bool()
 }
 
 /// A client for requests to other JobManagers.
 #[derive(Clone)]
 pub(crate) struct PeerClient {
-    me: String,
+    own_id: String,
     tls: Option<RestTls>,
     /// The credentials of the client on whose behalf requests are sent.
-    login: Option<HeaderValue>,
+    authorization: Option<HeaderValue>,
     /// Signs requests as this JobManager; `None` if no signature is needed.
-    proofs: Option<Arc<ForwardSigner>>,
+    signer: Option<Arc<ForwardSigner>>,
 }
 
 impl PeerClient {
     pub(crate) fn new(
-        me: &str,
+        own_id: &str,
         tls: Option<RestTls>,
-        login: Option<HeaderValue>,
-        proofs: Arc<ForwardSigner>,
+        authorization: Option<HeaderValue>,
+        signer: Arc<ForwardSigner>,
     ) -> Self {
-        Self { me: me.to_owned(), tls, login, proofs: Some(proofs) }
+        Self { own_id: own_id.to_owned(), tls, authorization, signer: Some(signer) }
     }
 
     /// Sends a GET request to another JobManager, and returns a body of at most `max_bytes`.
-    pub(crate) async fn ask(&self, address: &str, path: &str, max_bytes: usize) -> Result<Bytes, String> {
+    pub(crate) async fn get(&self, address: &str, path: &str, max_bytes: usize) -> Result<Bytes, String> {
         let mut request = Request::get(path).body(Body::empty()).map_err(|e| e.to_string())?;
-        if let Some(login) = &self.login {
-            request.headers_mut().insert(header::AUTHORIZATION, login.clone());
+        if let Some(authorization) = &self.authorization {
+            request.headers_mut().insert(header::AUTHORIZATION, authorization.clone());
         }
         let response = self.send(request, address).await?;
         let status = response.status();
@@ -81,14 +81,16 @@ impl PeerClient {
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
         let url = format!("{scheme}://{address}{path}");
         *request.uri_mut() = url.parse::<Uri>().map_err(|e| e.to_string())?;
+
         let headers = request.headers_mut();
         headers.remove(header::HOST);
-        headers.insert(FORWARDED_BY, HeaderValue::from_str(&self.me).map_err(|e| e.to_string())?);
-        if let Some(proofs) = &self.proofs {
+        headers.insert(FORWARDED_BY, HeaderValue::from_str(&self.own_id).map_err(|e| e.to_string())?);
+        if let Some(signer) = &self.signer {
             let (mut parts, body) = request.into_parts();
-            proofs.sign(&parts.method, &parts.uri, &mut parts.headers).await;
+            signer.sign(&parts.method, &parts.uri, &mut parts.headers).await;
             request = Request::from_parts(parts, body);
         }
+
         let tls = self.tls.clone().map_or_else(|| trusting(None), |tls| Arc::new(move || Ok(tls.client())));
         let settings =
             ClientSettings { idleness: RESPONSE_TIMEOUT, ..ClientSettings::new(CONNECT_TIMEOUT, tls) };

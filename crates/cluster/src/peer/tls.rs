@@ -30,7 +30,7 @@ impl RestTls {
             .map_err(Error::RestTls)
     }
 
-    pub(crate) fn secured(&self) -> ListenerTls {
+    pub(crate) fn listener_tls(&self) -> ListenerTls {
         let sides = self.0.clone();
         ListenerTls { config: Arc::new(move || sides.current().1), takes_plain: false }
     }

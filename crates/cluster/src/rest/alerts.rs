@@ -24,7 +24,7 @@ use crate::time::now_ms;
 /// How many times an update is attempted when it conflicts with a concurrent one.
 const MAX_ATTEMPTS: usize = 5;
 
-fn alerts(api: &ApiState) -> Result<&Alerts, RestError> {
+fn alerting(api: &ApiState) -> Result<&Alerts, RestError> {
     let none =
         || RestError::new(StatusCode::SERVICE_UNAVAILABLE, "Alerting is not running on this JobManager.");
     api.options.alerts.as_ref().ok_or_else(none)
@@ -32,33 +32,35 @@ fn alerts(api: &ApiState) -> Result<&Alerts, RestError> {
 
 /// `GET /v1/streamkeeper/alerts`.
 pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
-    let shown = alerts(api)?.shown();
-    let firing: Vec<Value> = shown.firing.iter().map(|alert| firing(alert, &shown)).collect();
+    let snapshot = alerting(api)?.shown();
+    let firing: Vec<Value> =
+        snapshot.firing.iter().map(|alert| firing_alert_json(alert, &snapshot)).collect();
     let causes: Vec<&Value> = firing.iter().filter(|alert| alert["follows"].is_null()).collect();
-    let receivers = shown.settings.receivers.iter();
+    let receivers = snapshot.settings.receivers.iter();
     Ok(json!({
-        "revision": shown.revision,
-        "problem": shown.problem,
+        "revision": snapshot.revision,
+        "problem": snapshot.problem,
         "causes": causes,
         "firing": firing,
-        "silences": shown.silences.iter().map(silence).collect::<Vec<_>>(),
-        "rules": ALL_RULES.iter().map(|of| rule(of, &shown)).collect::<Vec<_>>(),
-        "receivers": receivers.map(|(name, of)| receiver(name, of, &shown)).collect::<Vec<_>>(),
-        "repeat_ms": shown.settings.repeat_ms(),
-        "settle_ms": shown.settings.settle_ms(),
+        "silences": snapshot.silences.iter().map(silence_json).collect::<Vec<_>>(),
+        "rules": ALL_RULES.iter().map(|of| rule_json(of, &snapshot)).collect::<Vec<_>>(),
+        "receivers": receivers.map(|(name, of)| receiver_json(name, of, &snapshot)).collect::<Vec<_>>(),
+        "repeat_ms": snapshot.settings.repeat_ms(),
+        "settle_ms": snapshot.settings.settle_ms(),
     })
     .into())
 }
 
-fn firing(alert: &Alert, shown: &AlertsSnapshot) -> Value {
-    let follows = |of: &&Alert| {
-        of.follows.as_ref().is_some_and(|cause| cause.rule == alert.rule && cause.subject == alert.subject)
+fn firing_alert_json(alert: &Alert, snapshot: &AlertsSnapshot) -> Value {
+    let is_dependent = |other: &&Alert| {
+        other.follows.as_ref().is_some_and(|cause| cause.rule == alert.rule && cause.subject == alert.subject)
     };
     let mut consequences = BTreeMap::new();
-    for of in shown.firing.iter().filter(follows) {
-        *consequences.entry(of.rule.clone()).or_default() += 1;
+    for other in snapshot.firing.iter().filter(is_dependent) {
+        *consequences.entry(other.rule.clone()).or_default() += 1;
     }
-    let silence = shown.silences.iter().filter(|silence| silence.chosen.has(alert));
+
+    let silence = snapshot.silences.iter().filter(|silence| silence.chosen.has(alert));
     let cause = alert
         .follows
         .as_ref()
@@ -66,24 +68,24 @@ fn firing(alert: &Alert, shown: &AlertsSnapshot) -> Value {
     let status = [
         ("since_ms", json!(alert.since_ms)),
         ("follows", json!(cause)),
-        ("acknowledged", json!(alert.acknowledged.as_ref().map(person))),
+        ("acknowledged", json!(alert.acknowledged.as_ref().map(author_json))),
         ("silent_until_ms", json!(silence.map(|silence| silence.until_ms).max())),
     ];
     alert_json(alert, &consequences, status)
 }
 
-fn person(person: &ActionAuthor) -> Value {
-    json!({ "by": person.name, "at_ms": person.at_ms, "comment": person.comment })
+fn author_json(author: &ActionAuthor) -> Value {
+    json!({ "by": author.name, "at_ms": author.at_ms, "comment": author.comment })
 }
 
-fn silence(silence: &Silence) -> Value {
-    let Silence { chosen, until_ms, by } = silence;
-    json!({ "rule": chosen.rule, "subject": chosen.subject, "until_ms": until_ms, "by": by.name, "comment": by.comment })
+fn silence_json(silence: &Silence) -> Value {
+    let Silence { chosen: selector, until_ms, by } = silence;
+    json!({ "rule": selector.rule, "subject": selector.subject, "until_ms": until_ms, "by": by.name, "comment": by.comment })
 }
 
-fn rule(rule: &Rule, shown: &AlertsSnapshot) -> Value {
-    let settings = &shown.settings;
-    let firing = shown.firing.iter().filter(|alert| alert.rule == rule.name).count();
+fn rule_json(rule: &Rule, snapshot: &AlertsSnapshot) -> Value {
+    let settings = &snapshot.settings;
+    let firing = snapshot.firing.iter().filter(|alert| alert.rule == rule.name).count();
     json!({
         "name": rule.name,
         "severity": rule.severity.name(),
@@ -101,8 +103,8 @@ fn rule(rule: &Rule, shown: &AlertsSnapshot) -> Value {
     })
 }
 
-fn receiver(name: &str, receiver: &Receiver, shown: &AlertsSnapshot) -> Value {
-    let DeliveryStatus { waiting, error } = shown.receivers.get(name).cloned().unwrap_or_default();
+fn receiver_json(name: &str, receiver: &Receiver, snapshot: &AlertsSnapshot) -> Value {
+    let DeliveryStatus { waiting, error } = snapshot.receivers.get(name).cloned().unwrap_or_default();
     let kind = match (&receiver.webhook, &receiver.email) {
         (Some(_), _) => "webhook",
         (_, Some(_)) => "email",
@@ -140,6 +142,7 @@ pub(super) fn change(api: &ApiState, call: &RestRequest) -> Result<Reply, RestEr
     if !change.is_object() {
         return Err(RestError::bad_request("`change` must be an object with the settings to change"));
     }
+
     let store = store(api);
     for attempt in 1.. {
         let found = block_on(store.find(&Scope::Alerts)).map_err(crate::Error::from)?.followed();
@@ -149,6 +152,7 @@ pub(super) fn change(api: &ApiState, call: &RestRequest) -> Result<Reply, RestEr
         };
         merge(&mut data, change.clone());
         Settings::read(&data).map_err(RestError::bad_request)?;
+
         let edit = Edit {
             author: call.author(author.clone()),
             time: now(),
@@ -157,6 +161,7 @@ pub(super) fn change(api: &ApiState, call: &RestRequest) -> Result<Reply, RestEr
             schema: SchemaEdit::Keep,
             expected: Some(expected_revision.unwrap_or(revision)),
         };
+
         match block_on(store.write(&Scope::Alerts, edit, &BTreeSet::new())) {
             Ok(written) => return Ok(json!({ "revision": written.document.revision }).into()),
             Err(streamkeeper_coordination::Error::Conflict { .. })
@@ -182,31 +187,31 @@ struct AlertActionRequest {
 
 /// `POST /v1/streamkeeper/alerts/acknowledge`: acknowledges alerts.
 pub(super) fn acknowledge(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    act(api, call, |time| {
+    apply_action(api, call, |time| {
         time.is_none().then_some(AlertAction::Acknowledge).ok_or("`for` applies only to a silence")
     })
 }
 
 /// `POST /v1/streamkeeper/alerts/resolve`: resolves alerts manually.
 pub(super) fn resolve(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    act(api, call, |time| {
+    apply_action(api, call, |time| {
         time.is_none().then_some(AlertAction::Resolve).ok_or("`for` applies only to a silence")
     })
 }
 
 /// `POST /v1/streamkeeper/alerts/silence`: suppresses notifications for a time.
 pub(super) fn silence_for(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    act(api, call, |time| {
+    apply_action(api, call, |time| {
         let time =
             time.ok_or("a silence needs a duration in `for`, such as \"2 h\"; \"0 s\" ends a silence")?;
         Ok(AlertAction::Silence(if time.ms() == 0 { 0 } else { now_ms().saturating_add(time.ms()) }))
     })
 }
 
-fn act(
+fn apply_action(
     api: &ApiState,
     call: &RestRequest,
-    what: impl FnOnce(Option<ConfiguredDuration>) -> Result<AlertAction, &'static str>,
+    to_action: impl FnOnce(Option<ConfiguredDuration>) -> Result<AlertAction, &'static str>,
 ) -> Result<Reply, RestError> {
     let body: &[u8] = if call.body.is_empty() { b"{}" } else { &call.body };
     let AlertActionRequest { rule: name, subject, time, author, comment } = serde_json::from_slice(body)
@@ -216,19 +221,22 @@ fn act(
             "unknown rule {name}: `streamkeeper alerts list` shows the rules"
         )));
     }
-    let act = what(time).map_err(|reason| RestError::bad_request(reason.to_owned()))?;
+
+    let action = to_action(time).map_err(|reason| RestError::bad_request(reason.to_owned()))?;
     let by = ActionAuthor { name: kept(&call.author(author)), at_ms: now_ms(), comment: kept(&comment) };
-    let chosen = AlertSelector { rule: name, subject: kept(&subject) };
-    let done = alerts(api)?.act(act, chosen, by);
-    let done = done.map_err(|reason| RestError::new(StatusCode::SERVICE_UNAVAILABLE, reason))?;
-    if done.is_empty() && !matches!(act, AlertAction::Silence(_)) {
+    let selector = AlertSelector { rule: name, subject: kept(&subject) };
+    let affected = alerting(api)?.act(action, selector, by);
+    let affected = affected.map_err(|reason| RestError::new(StatusCode::SERVICE_UNAVAILABLE, reason))?;
+    if affected.is_empty() && !matches!(action, AlertAction::Silence(_)) {
         return Err(RestError::not_found(
             "no such alert is firing: `streamkeeper alerts` shows the firing alerts".to_owned(),
         ));
     }
-    let alerts =
-        done.iter().map(|alert| json!({ "rule": alert.rule, "subject": alert.subject, "text": alert.text }));
-    let until = if let AlertAction::Silence(until @ 1..) = act { Some(until) } else { None };
+
+    let alerts = affected
+        .iter()
+        .map(|alert| json!({ "rule": alert.rule, "subject": alert.subject, "text": alert.text }));
+    let until = if let AlertAction::Silence(until @ 1..) = action { Some(until) } else { None };
     Ok(json!({ "alerts": alerts.collect::<Vec<_>>(), "until_ms": until }).into())
 }
 
@@ -244,7 +252,7 @@ pub(super) fn test(api: &ApiState, call: &RestRequest) -> Result<Reply, RestErro
     let body: &[u8] = if call.body.is_empty() { b"{}" } else { &call.body };
     let TestReceiverRequest { receiver } = serde_json::from_slice(body)
         .map_err(|e| RestError::bad_request(format!("invalid request body for a receiver test: {e}")))?;
-    let alerts = alerts(api)?;
+    let alerts = alerting(api)?;
     if let Some(name) =
         receiver.as_ref().filter(|name| !alerts.shown().settings.receivers.contains_key(*name))
     {

@@ -54,20 +54,20 @@ pub(super) struct ApiState {
     pub(super) handle: JobManagerHandle,
     pub(super) options: RestOptions,
     pub(super) address: SocketAddr,
-    pub(super) pages: OriginPolicy,
+    pub(super) origin_policy: OriginPolicy,
     pub(super) audit: Option<Arc<AuditLogWriter>>,
-    pub(super) proofs: Arc<ForwardSigner>,
+    pub(super) signer: Arc<ForwardSigner>,
     /// Permits for requests that write to ZooKeeper. While it is unavailable, reads must not queue behind
     /// them.
-    writers: Arc<Semaphore>,
+    writer_permits: Arc<Semaphore>,
     /// Permits for all requests except health checks, which must not queue.
-    workers: Arc<Semaphore>,
+    worker_permits: Arc<Semaphore>,
     process: Mutex<ProcessMeter>,
     /// The metric history, collected while this JobManager leads.
     pub(super) trends: Trends,
     /// The SQL Gateway sessions that this JobManager owns.
     pub(super) sessions: Sessions,
-    pub(super) owners: QueryOwners,
+    pub(super) query_owners: QueryOwners,
 }
 
 impl ApiState {
@@ -83,24 +83,24 @@ impl ApiState {
             AuditLogWriter::open(audit).map(Arc::new).map_err(failed)
         });
         let audit = audit.transpose()?;
-        let writers = Arc::new(Semaphore::new(MAX_WRITERS));
-        let workers = Arc::new(Semaphore::new(MAX_WORKER_THREADS));
-        let pages = origin_check::of(&options, address.port());
-        let proofs = Arc::new(ForwardSigner::new(handle.cluster().clone()));
+        let writer_permits = Arc::new(Semaphore::new(MAX_WRITERS));
+        let worker_permits = Arc::new(Semaphore::new(MAX_WORKER_THREADS));
+        let origin_policy = origin_check::allowed_origins(&options, address.port());
+        let signer = Arc::new(ForwardSigner::new(handle.cluster().clone()));
         let (process, trends) = (Mutex::default(), Trends::default());
         Ok(Arc::new(Self {
             sessions: Sessions::new(handle.id(), options.gateway),
-            owners: QueryOwners::default(),
+            query_owners: QueryOwners::default(),
             handle,
             options,
             address,
-            pages,
+            origin_policy,
             audit,
-            proofs,
+            signer,
             process,
             trends,
-            writers,
-            workers,
+            writer_permits,
+            worker_permits,
         }))
     }
 
@@ -110,8 +110,8 @@ impl ApiState {
     }
 
     /// A client for requests to other JobManagers with these credentials.
-    pub(super) fn way(&self, login: Option<HeaderValue>) -> PeerClient {
-        PeerClient::new(self.handle.id(), self.options.tls.clone(), login, self.proofs.clone())
+    pub(super) fn peer_client(&self, login: Option<HeaderValue>) -> PeerClient {
+        PeerClient::new(self.handle.id(), self.options.tls.clone(), login, self.signer.clone())
     }
 
     /// The job that a request is about.
@@ -160,7 +160,7 @@ impl RestRequest {
     }
 
     /// Derives a request from the same client, with these path parameters.
-    pub(super) fn with(
+    pub(super) fn derive_request(
         &self,
         path: &str,
         params: &[(&str, &str)],
@@ -168,23 +168,23 @@ impl RestRequest {
     ) -> Result<Self, RestError> {
         let uri =
             path.parse().map_err(|_| RestError::bad_request(format!("`{path}` is not a valid path")))?;
-        let none = Err(RawPathParamsRejection::MissingPathParams(Default::default()));
+        let no_params = Err(RawPathParamsRejection::MissingPathParams(Default::default()));
         let body = body.map(Value::to_string).unwrap_or_default();
         Ok(Self {
             params: params.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect(),
             user: self.user.clone(),
             role: self.role,
             authorization: self.authorization.clone(),
-            ..read(&uri, none, Ok(body.into()), self.client.clone())?
+            ..parse_request(&uri, no_params, Ok(body.into()), self.client.clone())?
         })
     }
 
     /// A request that has only this query string.
     #[cfg(test)]
-    pub(super) fn of_query(query: &str) -> Self {
+    pub(super) fn from_query(query: &str) -> Self {
         let uri = format!("/?{query}").parse().expect("a URI");
-        let none = Err(RawPathParamsRejection::MissingPathParams(Default::default()));
-        read(&uri, none, Ok(Bytes::new()), String::new()).expect("it is read")
+        let no_params = Err(RawPathParamsRejection::MissingPathParams(Default::default()));
+        parse_request(&uri, no_params, Ok(Bytes::new()), String::new()).expect("it is read")
     }
 
     /// All path parameters.
@@ -216,12 +216,12 @@ impl RestRequest {
     /// Parses a typed path parameter.
     pub(super) fn parse<T: std::str::FromStr>(&self, name: &str) -> Result<T, RestError> {
         let text = self.param(name);
-        text.parse().map_err(|_| unresolved("path", name, text))
+        text.parse().map_err(|_| invalid_parameter("path", name, text))
     }
 }
 
 /// Flink's error message for an invalid parameter.
-pub(super) fn unresolved(kind: &str, name: &str, value: &str) -> RestError {
+pub(super) fn invalid_parameter(kind: &str, name: &str, value: &str) -> RestError {
     RestError::bad_request(format!(
         "Bad request, could not parse parameters: Cannot resolve {kind} parameter ({name}) from value \"{value}\"."
     ))
@@ -238,47 +238,53 @@ pub(super) fn request_id(property: &str, given: Option<String>) -> Result<String
 /// The handler of one route.
 pub(super) type RestHandler = fn(&ApiState, &RestRequest) -> Result<Reply, RestError>;
 
-/// Routes a method to a handler that may block. With `is_noted`, all requests except GET are journaled.
-pub(super) fn serve(method: MethodFilter, act: RestHandler, is_noted: bool) -> MethodRouter<Arc<ApiState>> {
+/// Routes a method to a handler that may block. With `is_journaled`, all requests except GET are journaled.
+pub(super) fn serve(
+    method: MethodFilter,
+    handler: RestHandler,
+    is_journaled: bool,
+) -> MethodRouter<Arc<ApiState>> {
     type PathParams = Result<RawPathParams, RawPathParamsRejection>;
     type BodyResult = Result<Bytes, BytesRejection>;
-    let answer = move |State(api): State<Arc<ApiState>>,
-                       Client { name, user, role }: Client,
-                       uri: Uri,
-                       mut headers: HeaderMap,
-                       params: PathParams,
-                       body: BodyResult| async move {
+    let respond = move |State(api): State<Arc<ApiState>>,
+                        Client { name, user, role }: Client,
+                        uri: Uri,
+                        mut headers: HeaderMap,
+                        params: PathParams,
+                        body: BodyResult| async move {
         let authorization = headers.remove(header::AUTHORIZATION);
-        let call = match read(&uri, params, body, name) {
+        let call = match parse_request(&uri, params, body, name) {
             Ok(call) => RestRequest { authorization, user, role, ..call },
             Err(error) => return error.into_response(),
         };
         let writer = match method {
             MethodFilter::GET => None,
-            _ => match timeout(QUEUE_TIMEOUT, api.writers.clone().acquire_owned()).await {
-                Ok(Ok(place)) => Some(place),
-                Ok(Err(_)) | Err(_) => return busy().into_response(),
+            _ => match timeout(QUEUE_TIMEOUT, api.writer_permits.clone().acquire_owned()).await {
+                Ok(Ok(permit)) => Some(permit),
+                Ok(Err(_)) | Err(_) => return too_many_writers_error().into_response(),
             },
         };
+
         // The semaphore is never closed.
-        let worker = match [peer::LIVENESS, peer::READINESS].contains(&uri.path()) {
+        let worker = match [peer::LIVENESS_PATH, peer::READINESS_PATH].contains(&uri.path()) {
             true => None,
-            false => api.workers.clone().acquire_owned().await.ok(),
+            false => api.worker_permits.clone().acquire_owned().await.ok(),
         };
         let objects = call.objects.clone();
-        let answered = tokio::task::spawn_blocking(move || {
+        let result = tokio::task::spawn_blocking(move || {
             // Hold the permit until the handler returns, even if the client disconnects.
             let _worker = worker;
-            let answered = act(&api, &call);
-            if is_noted && method != MethodFilter::GET {
-                api.handle.journal().record(requests::note(&uri, &call, &answered));
+            let result = handler(&api, &call);
+            if is_journaled && method != MethodFilter::GET {
+                api.handle.journal().record(requests::journal_entry(&uri, &call, &result));
             }
-            answered
+            result
         })
         .await;
+
         drop(writer);
-        let mut response = match answered {
-            Ok(Ok(Reply::Later(pause, reply))) => {
+        let mut response = match result {
+            Ok(Ok(Reply::Delayed(pause, reply))) => {
                 tokio::time::sleep(pause).await;
                 reply.into_response()
             }
@@ -291,15 +297,15 @@ pub(super) fn serve(method: MethodFilter, act: RestHandler, is_noted: bool) -> M
         response.extensions_mut().insert(objects);
         response
     };
-    on(method, answer)
+    on(method, respond)
 }
 
-fn busy() -> RestError {
+fn too_many_writers_error() -> RestError {
     let message = format!("{MAX_WRITERS} requests are already waiting for ZooKeeper; try again.");
     RestError::new(StatusCode::SERVICE_UNAVAILABLE, message)
 }
 
-fn read(
+fn parse_request(
     uri: &Uri,
     params: Result<RawPathParams, RawPathParamsRejection>,
     body: Result<Bytes, BytesRejection>,
@@ -312,6 +318,7 @@ fn read(
         ),
         status => RestError::new(status, e.body_text()),
     })?;
+
     let params = match params {
         Ok(params) => params.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
         Err(RawPathParamsRejection::MissingPathParams(_)) => Vec::new(),
@@ -344,7 +351,7 @@ mod tests {
     #[test]
     fn query_string_is_parsed_as_form_urlencoded() {
         let uri = "/x?get=0.a,b%2Cc&get=d&mode=a+b%zz&flag".parse::<Uri>().expect("a URI");
-        let call = read(
+        let call = parse_request(
             &uri,
             Err(RawPathParamsRejection::MissingPathParams(Default::default())),
             Ok(Bytes::new()),

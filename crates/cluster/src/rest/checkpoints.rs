@@ -6,8 +6,8 @@ use serde_json::{Map, Value, json};
 use streamkeeper_dataflow::element::BarrierKind;
 use streamkeeper_files::path::uri;
 
-use super::api::{ApiState, Reply, RestError, RestRequest, unresolved};
-use super::jobs::ms;
+use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
+use super::jobs::saturating_i64;
 use super::statistics::summary;
 use super::vertices::vertex_of;
 use crate::jobmanager::view::{
@@ -25,7 +25,7 @@ pub(super) fn statistics(api: &ApiState, call: &RestRequest) -> Result<Reply, Re
         || history.checkpoints.iter().filter(|c| matches!(c.outcome, CheckpointOutcome::Completed(_)));
     let failed =
         history.checkpoints.iter().rev().find(|c| matches!(c.outcome, CheckpointOutcome::Failed(..)));
-    let size = |of: fn(&CheckpointView) -> u64| summary(completed().map(|c| ms(of(c))));
+    let size = |measure: fn(&CheckpointView) -> u64| summary(completed().map(|c| saturating_i64(measure(c))));
     let zero = || summary(completed().map(|_| 0));
     let restored = history.last_restored.as_ref().map(|restored| {
         json!({
@@ -35,6 +35,7 @@ pub(super) fn statistics(api: &ApiState, call: &RestRequest) -> Result<Reply, Re
             "external_path": path(&job, restored.id),
         })
     });
+
     Ok(json!({
         "counts": {
             "restored": history.restored,
@@ -52,12 +53,12 @@ pub(super) fn statistics(api: &ApiState, call: &RestRequest) -> Result<Reply, Re
             "persisted_data": zero(),
         },
         "latest": {
-            "completed": history.latest_completed().map(|c| checkpoint(&job, c, false)),
-            "savepoint": history.latest_savepoint().map(|c| checkpoint(&job, c, false)),
-            "failed": failed.map(|c| checkpoint(&job, c, false)),
+            "completed": history.latest_completed().map(|c| checkpoint_json(&job, c, false)),
+            "savepoint": history.latest_savepoint().map(|c| checkpoint_json(&job, c, false)),
+            "failed": failed.map(|c| checkpoint_json(&job, c, false)),
             "restored": restored,
         },
-        "history": history.checkpoints.iter().rev().map(|c| checkpoint(&job, c, false)).collect::<Vec<_>>(),
+        "history": history.checkpoints.iter().rev().map(|c| checkpoint_json(&job, c, false)).collect::<Vec<_>>(),
     })
     .into())
 }
@@ -75,9 +76,9 @@ pub(super) fn config(api: &ApiState, call: &RestRequest) -> Result<Reply, RestEr
     Ok(json!({
         "mode": "exactly_once",
         // Flink's number for "never".
-        "interval": settings.interval_ms.map_or(i64::MAX, ms),
-        "timeout": ms(settings.timeout_ms),
-        "min_pause": ms(settings.min_pause_ms),
+        "interval": settings.interval_ms.map_or(i64::MAX, saturating_i64),
+        "timeout": saturating_i64(settings.timeout_ms),
+        "min_pause": saturating_i64(settings.min_pause_ms),
         "max_concurrent": 1,
         "externalization": {
             "enabled": settings.externalized,
@@ -99,21 +100,23 @@ pub(super) fn config(api: &ApiState, call: &RestRequest) -> Result<Reply, RestEr
 /// `GET /jobs/:jobid/checkpoints/details/:checkpointid`.
 pub(super) fn details(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
-    Ok(checkpoint(&job, find(&job, call)?, true).into())
+    Ok(checkpoint_json(&job, requested_checkpoint(&job, call)?, true).into())
 }
 
 /// `GET /jobs/:jobid/checkpoints/details/:checkpointid/subtasks/:vertexid`.
 pub(super) fn subtasks(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
-    let found = find(&job, call)?;
+    let found = requested_checkpoint(&job, call)?;
     let (index, vertex) = vertex_of(&job, call)?;
-    let mut details = of_vertex(found, index, vertex);
+    let mut details = vertex_statistics(found, index, vertex);
     let acknowledged = || (0..vertex.subtasks.len()).filter_map(|s| found.acknowledged.get(&(index, s)));
-    let size = |of: fn(&CheckpointedSize) -> u64| summary(acknowledged().map(|task| ms(of(&task.state))));
+    let size = |measure: fn(&CheckpointedSize) -> u64| {
+        summary(acknowledged().map(|task| saturating_i64(measure(&task.state))))
+    };
     let zero = || summary(acknowledged().map(|_| 0));
     let all = (0..vertex.subtasks.len()).filter(|s| found.acknowledged.contains_key(&(index, *s)));
     let times: Vec<CheckpointTimings> = all.map(|s| found.times((index, s), now_ms())).collect();
-    let time = |of: fn(&CheckpointTimings) -> i64| summary(times.iter().map(of));
+    let time = |measure: fn(&CheckpointTimings) -> i64| summary(times.iter().map(measure));
     details.insert(
         "summary".into(),
         json!({
@@ -130,6 +133,7 @@ pub(super) fn subtasks(api: &ApiState, call: &RestRequest) -> Result<Reply, Rest
             "start_delay": time(|times| times.waited),
         }),
     );
+
     let subtask = |subtask| match found.acknowledged.get(&(index, subtask)) {
         Some(task) => {
             let CheckpointTimings { waited, aligned, captured, written } =
@@ -155,9 +159,9 @@ pub(super) fn subtasks(api: &ApiState, call: &RestRequest) -> Result<Reply, Rest
     Ok(Value::Object(details).into())
 }
 
-fn find<'a>(job: &'a JobView, call: &RestRequest) -> Result<&'a CheckpointView, RestError> {
+fn requested_checkpoint<'a>(job: &'a JobView, call: &RestRequest) -> Result<&'a CheckpointView, RestError> {
     let text = call.param("checkpointid");
-    let id = text.parse().map_err(|_| unresolved("path", "checkpointid", text))?;
+    let id = text.parse().map_err(|_| invalid_parameter("path", "checkpointid", text))?;
     let missing =
         || RestError::not_found(format!("Could not find checkpointing statistics for checkpoint {id}."));
     job.history.checkpoint(id).ok_or_else(missing)
@@ -168,7 +172,7 @@ pub(super) fn path(job: &JobView, checkpoint: u64) -> String {
     uri(&format!("{}/chk-{checkpoint}", job.checkpoint_directory))
 }
 
-fn status(outcome: &CheckpointOutcome) -> &'static str {
+fn status_name(outcome: &CheckpointOutcome) -> &'static str {
     match outcome {
         CheckpointOutcome::InProgress => "IN_PROGRESS",
         CheckpointOutcome::Completed(_) => "COMPLETED",
@@ -177,19 +181,20 @@ fn status(outcome: &CheckpointOutcome) -> &'static str {
 }
 
 /// A checkpoint as JSON. Only a request for a single checkpoint includes the per-vertex statistics.
-fn checkpoint(job: &JobView, checkpoint: &CheckpointView, with_tasks: bool) -> Value {
+fn checkpoint_json(job: &JobView, checkpoint: &CheckpointView, with_tasks: bool) -> Value {
     let tasks = if with_tasks {
         let vertices = job.vertices.iter().enumerate();
         vertices
-            .map(|(v, vertex)| (vertex.shape.id.clone(), of_vertex(checkpoint, v, vertex).into()))
+            .map(|(v, vertex)| (vertex.shape.id.clone(), vertex_statistics(checkpoint, v, vertex).into()))
             .collect()
     } else {
         Map::new()
     };
-    let mut shown = json!({
-        "className": status(&checkpoint.outcome).to_lowercase(),
+
+    let mut object = json!({
+        "className": status_name(&checkpoint.outcome).to_lowercase(),
         "id": checkpoint.id,
-        "status": status(&checkpoint.outcome),
+        "status": status_name(&checkpoint.outcome),
         "is_savepoint": checkpoint.savepoint.is_some(),
         "savepointFormat": checkpoint.savepoint.is_some().then_some("CANONICAL"),
         "trigger_timestamp": checkpoint.triggered_ms,
@@ -211,28 +216,30 @@ fn checkpoint(job: &JobView, checkpoint: &CheckpointView, with_tasks: bool) -> V
         },
         "tasks": tasks,
     });
+
     match &checkpoint.outcome {
         CheckpointOutcome::InProgress => {}
         CheckpointOutcome::Completed(_) => {
             let savepoint = checkpoint.savepoint.as_ref().map(|path| uri(path));
-            shown["external_path"] = savepoint.unwrap_or_else(|| path(job, checkpoint.id)).into();
-            let kept = checkpoint.savepoint.is_some() || job.checkpoints.contains(&checkpoint.id);
-            shown["discarded"] = (!kept).into();
+            object["external_path"] = savepoint.unwrap_or_else(|| path(job, checkpoint.id)).into();
+            let is_retained = checkpoint.savepoint.is_some() || job.checkpoints.contains(&checkpoint.id);
+            object["discarded"] = (!is_retained).into();
         }
         CheckpointOutcome::Failed(at, reason) => {
-            shown["failure_timestamp"] = (*at).into();
-            shown["failure_message"] = reason.as_str().into();
+            object["failure_timestamp"] = (*at).into();
+            object["failure_message"] = reason.as_str().into();
         }
     }
-    shown
+    object
 }
 
-fn of_vertex(checkpoint: &CheckpointView, index: usize, vertex: &VertexView) -> Map<String, Value> {
+fn vertex_statistics(checkpoint: &CheckpointView, index: usize, vertex: &VertexView) -> Map<String, Value> {
     let acknowledged = || (0..vertex.subtasks.len()).filter_map(|s| checkpoint.acknowledged.get(&(index, s)));
-    let bytes = |of: fn(&CheckpointedSize) -> u64| acknowledged().map(|task| of(&task.state)).sum::<u64>();
+    let bytes =
+        |measure: fn(&CheckpointedSize) -> u64| acknowledged().map(|task| measure(&task.state)).sum::<u64>();
     let latest = acknowledged().map(|task| task.at_ms).max();
     let count = acknowledged().count();
-    let status = match status(&checkpoint.outcome) {
+    let status = match status_name(&checkpoint.outcome) {
         _ if count == vertex.subtasks.len() => "COMPLETED",
         other => other,
     };
@@ -249,6 +256,7 @@ fn of_vertex(checkpoint: &CheckpointView, index: usize, vertex: &VertexView) -> 
         "num_subtasks": vertex.subtasks.len(),
         "num_acknowledged_subtasks": count,
     });
+
     match fields {
         Value::Object(fields) => fields,
         _ => Map::new(),

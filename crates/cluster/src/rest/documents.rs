@@ -11,7 +11,7 @@ use streamkeeper_coordination::config::edit::WritePlan;
 use streamkeeper_coordination::config::store::ConfigStore;
 use streamkeeper_zookeeper::block_on;
 
-use super::api::{ApiState, Reply, RestError, RestRequest, unresolved};
+use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
 use crate::alerts::settings;
 use crate::documents::{self, DocumentPatch, DocumentUpdate};
 
@@ -24,7 +24,7 @@ pub(super) fn store(api: &ApiState) -> ConfigStore {
 }
 
 /// An up-to-date view of the documents, even if another ZooKeeper server handled the last write.
-fn fresh(api: &ApiState) -> Result<ConfigStore, RestError> {
+fn synced_store(api: &ApiState) -> Result<ConfigStore, RestError> {
     let store = store(api);
     block_on(store.sync()).map_err(crate::Error::from)?;
     Ok(store)
@@ -34,27 +34,28 @@ fn scope(call: &RestRequest) -> Result<Scope, RestError> {
     Scope::parse(call.param("scope")).map_err(|e| RestError::bad_request(e.to_string()))
 }
 
-fn shown(scope: &Scope, document: &Document, whole: bool) -> Value {
-    let mut shown = json!({
+fn document_json(scope: &Scope, document: &Document, with_content: bool) -> Value {
+    let mut object = json!({
         "scope": scope.to_string(),
         "revision": document.revision,
         "author": document.author,
         "time": document.time,
         "comment": document.comment,
     });
-    if whole {
-        shown["schema"] = document.schema.clone().unwrap_or(Value::Null);
-        shown["data"] = match scope {
+
+    if with_content {
+        object["schema"] = document.schema.clone().unwrap_or(Value::Null);
+        object["data"] = match scope {
             Scope::Alerts => settings::shown(document.data.clone()),
             _ => document.data.clone(),
         };
     }
-    shown
+    object
 }
 
 /// `GET /v1/streamkeeper/config`: lists the documents with their current revisions.
 pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
-    let store = fresh(api)?;
+    let store = synced_store(api)?;
     let (mut scopes, mut in_force) = (Vec::new(), Vec::new());
     for scope in &block_on(store.list()).map_err(crate::Error::from)? {
         let followed = block_on(store.find(scope)).map_err(crate::Error::from)?.followed();
@@ -63,7 +64,8 @@ pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> 
         }
         scopes.push(scope.to_string());
         let none = || json!({ "scope": scope.to_string() });
-        let mut document = followed.in_force().map_or_else(none, |document| shown(scope, document, false));
+        let mut document =
+            followed.in_force().map_or_else(none, |document| document_json(scope, document, false));
         document["problem"] = followed.problem().into();
         in_force.push(document);
     }
@@ -72,29 +74,30 @@ pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> 
 
 /// `GET /v1/streamkeeper/config/:scope`: the current revision, or the one that `revision` selects.
 pub(super) fn get(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    let (store, scope) = (fresh(api)?, scope(call)?);
+    let (store, scope) = (synced_store(api)?, scope(call)?);
     if let Some(text) = call.query("revision") {
-        let revision = text.parse().map_err(|_| unresolved("query", "revision", text))?;
+        let revision = text.parse().map_err(|_| invalid_parameter("query", "revision", text))?;
         let document = block_on(store.revision(&scope, revision)).map_err(crate::Error::from)?;
-        return Ok(shown(&scope, &document, true).into());
+        return Ok(document_json(&scope, &document, true).into());
     }
     let followed = block_on(store.find(&scope)).map_err(crate::Error::from)?.followed();
     let Some(document) = followed.existing() else {
         return Err(RestError::not_found(format!("there is no {scope}")));
     };
-    let mut answer = shown(&scope, document, true);
-    answer["problem"] = followed.problem().into();
-    Ok(answer.into())
+    let mut response = document_json(&scope, document, true);
+    response["problem"] = followed.problem().into();
+    Ok(response.into())
 }
 
 /// `GET /v1/streamkeeper/config-history/:scope`: its revisions, the newest first.
 pub(super) fn history(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let scope = scope(call)?;
-    let documents = block_on(fresh(api)?.history(&scope, MAX_HISTORY)).map_err(crate::Error::from)?;
+    let documents = block_on(synced_store(api)?.history(&scope, MAX_HISTORY)).map_err(crate::Error::from)?;
     if documents.is_empty() {
         return Err(RestError::not_found(format!("there is no {scope}")));
     }
-    let revisions: Vec<Value> = documents.iter().map(|document| shown(&scope, document, false)).collect();
+    let revisions: Vec<Value> =
+        documents.iter().map(|document| document_json(&scope, document, false)).collect();
     Ok(json!({ "revisions": revisions }).into())
 }
 
@@ -111,7 +114,7 @@ pub(super) fn put(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError
     }
     let author = call.author(change.author.clone());
     let written = documents::write(&store(api), &scope, change, author).map_err(crate::Error::from)?;
-    Ok(reply(&scope, written))
+    Ok(write_reply(&scope, written))
 }
 
 /// `PATCH /v1/streamkeeper/config/:scope`: sets and removes single keys.
@@ -121,7 +124,10 @@ pub(super) fn patch(api: &ApiState, call: &RestRequest) -> Result<Reply, RestErr
         return Err(RestError::bad_request("the request must have `set` or `unset`"));
     }
     let author = call.author(patch.author.clone());
-    Ok(reply(&scope, documents::patch(&store(api), &scope, &patch, &author).map_err(crate::Error::from)?))
+    Ok(write_reply(
+        &scope,
+        documents::patch(&store(api), &scope, &patch, &author).map_err(crate::Error::from)?,
+    ))
 }
 
 /// `DELETE /v1/streamkeeper/config/:scope`: deletes the document, and retains its history.
@@ -131,7 +137,10 @@ pub(super) fn delete(api: &ApiState, call: &RestRequest) -> Result<Reply, RestEr
         return Err(RestError::bad_request("DELETE removes the whole document; use PATCH for single keys"));
     }
     let author = call.author(note.author.clone());
-    Ok(reply(&scope, documents::delete(&store(api), &scope, &note, &author).map_err(crate::Error::from)?))
+    Ok(write_reply(
+        &scope,
+        documents::delete(&store(api), &scope, &note, &author).map_err(crate::Error::from)?,
+    ))
 }
 
 fn patch_body(call: &RestRequest) -> Result<DocumentPatch, RestError> {
@@ -143,8 +152,8 @@ fn patch_body(call: &RestRequest) -> Result<DocumentPatch, RestError> {
     })
 }
 
-fn reply(scope: &Scope, written: WritePlan) -> Reply {
-    let mut answer = shown(scope, &written.document, false);
-    answer["warning"] = written.warning.into();
-    Reply::Json(StatusCode::OK, answer)
+fn write_reply(scope: &Scope, written: WritePlan) -> Reply {
+    let mut response = document_json(scope, &written.document, false);
+    response["warning"] = written.warning.into();
+    Reply::Json(StatusCode::OK, response)
 }

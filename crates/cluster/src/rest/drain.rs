@@ -26,7 +26,7 @@ struct DrainBody {
 
 /// `GET /v1/streamkeeper/taskmanagers`.
 pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
-    Ok(json!(view(api)?).into())
+    Ok(json!(placement_view(api)?).into())
 }
 
 /// `POST /v1/streamkeeper/taskmanagers/:taskmanagerid/drain`.
@@ -35,58 +35,60 @@ pub(super) fn drain(api: &ApiState, call: &RestRequest) -> Result<Reply, RestErr
         if call.body.is_empty() { Ok(DrainBody::default()) } else { serde_json::from_slice(&call.body) };
     let DrainBody { force } =
         body.map_err(|error| RestError::bad_request(format!("invalid request body for a drain: {error}")))?;
-    let (view, name) = (view(api)?, call.param("taskmanagerid"));
-    let matching = matching(&view, name);
+    let (view, name) = (placement_view(api)?, call.param("taskmanagerid"));
+    let matching = matching_task_managers(&view, name);
     let key = match matching.as_slice() {
         [] => return Err(not_found(&view, name)),
         [only] if name == DEFAULT_RESOURCE_ID => only.id.as_str(),
         _ if name == DEFAULT_RESOURCE_ID => {
             let reason =
-                format!("several TaskManagers have the default resource id; name one of {}", ids(&view));
+                format!("several TaskManagers have the default resource id; name one of {}", list_ids(&view));
             return Err(RestError::bad_request(reason));
         }
         _ => name,
     };
+
     let since_ms = now_ms().unsigned_abs();
-    update(api, |drains| {
+    update_drains(api, |drains| {
         drains.taskmanagers.retain(|name, request| {
-            let is_gone = is_process_id(name) && view.taskmanagers.iter().all(|known| known.id != *name);
+            let is_gone =
+                is_process_id(name) && view.taskmanagers.iter().all(|task_manager| task_manager.id != *name);
             !is_gone || since_ms.saturating_sub(request.since_ms) < STALE_REQUEST_MS
         });
         let new = || DrainRequest { since_ms, author: call.author(None), force };
         drains.taskmanagers.entry(key.to_owned()).or_insert_with(new).force = force;
     })?;
-    Ok(Reply::Json(StatusCode::ACCEPTED, affected(&matching)))
+    Ok(Reply::Json(StatusCode::ACCEPTED, affected_json(&matching)))
 }
 
 /// `POST /v1/streamkeeper/taskmanagers/:taskmanagerid/undrain`.
 pub(super) fn undrain(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    let (view, name) = (view(api)?, call.param("taskmanagerid"));
-    let matching = matching(&view, name);
-    let covers = |key: &str| key == name || matching.iter().any(|known| is_named(known, key));
-    let has_changed = update(api, |drains| drains.taskmanagers.retain(|key, _| !covers(key)))?;
+    let (view, name) = (placement_view(api)?, call.param("taskmanagerid"));
+    let matching = matching_task_managers(&view, name);
+    let covers = |key: &str| key == name || matching.iter().any(|task_manager| is_named(task_manager, key));
+    let has_changed = update_drains(api, |drains| drains.taskmanagers.retain(|key, _| !covers(key)))?;
     if matching.is_empty() && !has_changed {
         return Err(not_found(&view, name));
     }
-    Ok(affected(&matching).into())
+    Ok(affected_json(&matching).into())
 }
 
-fn view(api: &ApiState) -> Result<PlacementView, RestError> {
+fn placement_view(api: &ApiState) -> Result<PlacementView, RestError> {
     let no_leader =
         || RestError::new(StatusCode::SERVICE_UNAVAILABLE, "This JobManager is no longer the leader.");
     api.handle.placement()?.ok_or_else(no_leader)
 }
 
-fn update(api: &ApiState, change: impl Fn(&mut Drains)) -> Result<bool, RestError> {
+fn update_drains(api: &ApiState, change: impl Fn(&mut Drains)) -> Result<bool, RestError> {
     Ok(block_on(api.handle.cluster().update_drains(change)).map_err(Error::from)?)
 }
 
-fn is_named(known: &TaskManagerPlacement, name: &str) -> bool {
-    known.id == name || known.resource_id.as_deref().unwrap_or(DEFAULT_RESOURCE_ID) == name
+fn is_named(task_manager: &TaskManagerPlacement, name: &str) -> bool {
+    task_manager.id == name || task_manager.resource_id.as_deref().unwrap_or(DEFAULT_RESOURCE_ID) == name
 }
 
-fn matching<'a>(view: &'a PlacementView, name: &str) -> Vec<&'a TaskManagerPlacement> {
-    view.taskmanagers.iter().filter(|known| is_named(known, name)).collect()
+fn matching_task_managers<'a>(view: &'a PlacementView, name: &str) -> Vec<&'a TaskManagerPlacement> {
+    view.taskmanagers.iter().filter(|task_manager| is_named(task_manager, name)).collect()
 }
 
 /// Whether a name ends like a TaskManager's id, with the eight hexadecimal digits of an incarnation.
@@ -94,13 +96,14 @@ fn is_process_id(name: &str) -> bool {
     name.rsplit_once('-').is_some_and(|(_, end)| end.len() == 8 && end.bytes().all(|c| c.is_ascii_hexdigit()))
 }
 
-fn affected(matching: &[&TaskManagerPlacement]) -> serde_json::Value {
+fn affected_json(matching: &[&TaskManagerPlacement]) -> serde_json::Value {
     json!({ "taskmanagers": matching.iter().map(|known| &known.id).collect::<Vec<_>>() })
 }
 
-fn ids(view: &PlacementView) -> String {
+fn list_ids(view: &PlacementView) -> String {
     const MAX_LISTED: usize = 10;
-    let ids: Vec<&str> = view.taskmanagers.iter().take(MAX_LISTED).map(|known| known.id.as_str()).collect();
+    let ids: Vec<&str> =
+        view.taskmanagers.iter().take(MAX_LISTED).map(|task_manager| task_manager.id.as_str()).collect();
     ids.join(", ") + if view.taskmanagers.len() > MAX_LISTED { ", …" } else { "" }
 }
 
@@ -108,7 +111,10 @@ fn not_found(view: &PlacementView, name: &str) -> RestError {
     RestError::not_found(match view.taskmanagers.is_empty() {
         true => format!("TaskManager {name} not found: none is registered"),
         false => {
-            format!("TaskManager {name} not found; give a taskmanager.resource-id, or one of {}", ids(view))
+            format!(
+                "TaskManager {name} not found; give a taskmanager.resource-id, or one of {}",
+                list_ids(view)
+            )
         }
     })
 }

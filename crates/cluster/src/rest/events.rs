@@ -11,7 +11,7 @@ use serde_json::json;
 use streamkeeper_coordination::election::CandidateInfo;
 use streamkeeper_zookeeper::{State, block_on};
 
-use super::api::{ApiState, Reply, RestError, RestRequest, unresolved};
+use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
 use crate::job_id::JobId;
 use crate::journal::{ClusterEvent, EventFilter, MAX_EVENTS, merge};
 use crate::peer::PeerClient;
@@ -38,19 +38,19 @@ struct EventsResponse {
 
 /// `GET /v1/streamkeeper/events`.
 pub(super) fn events(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    let query = query(call)?;
+    let query = parse_filter(call)?;
     let own = api.handle.journal().select(&query);
-    let mut asked = vec![api.handle.id().to_owned()];
+    let mut responders = vec![api.handle.id().to_owned()];
     let mut missing = Vec::new();
     let mut journals = vec![own];
     if call.query("local") != Some("true") {
-        let way = api.way(call.authorization.clone());
-        match others(api) {
+        let client = api.peer_client(call.authorization.clone());
+        match other_job_managers(api) {
             Ok(others) => {
-                for (id, answer) in ask_all(&way, &others, &path(&query)) {
-                    match answer {
+                for (id, response) in query_peers(&client, &others, &peer_request_path(&query)) {
+                    match response {
                         Ok(events) => {
-                            asked.push(id);
+                            responders.push(id);
                             journals.push(events);
                         }
                         Err(reason) => missing.push(json!({ "jobmanager": id, "reason": reason })),
@@ -61,15 +61,16 @@ pub(super) fn events(api: &ApiState, call: &RestRequest) -> Result<Reply, RestEr
         }
     }
     let events = merge(journals, query.limit);
-    Ok(json!({ "events": events, "jobmanagers": asked, "missing": missing }).into())
+    Ok(json!({ "events": events, "jobmanagers": responders, "missing": missing }).into())
 }
 
-fn query(call: &RestRequest) -> Result<EventFilter, RestError> {
-    let job =
-        call.query("job").map(|text| text.parse::<JobId>().map_err(|_| unresolved("query", "job", text)));
+fn parse_filter(call: &RestRequest) -> Result<EventFilter, RestError> {
+    let job = call
+        .query("job")
+        .map(|text| text.parse::<JobId>().map_err(|_| invalid_parameter("query", "job", text)));
     let number = |name: &str| {
         call.query(name)
-            .map(|text| text.parse::<i64>().map_err(|_| unresolved("query", name, text)))
+            .map(|text| text.parse::<i64>().map_err(|_| invalid_parameter("query", name, text)))
             .transpose()
     };
     let limit = match number("limit")? {
@@ -77,20 +78,20 @@ fn query(call: &RestRequest) -> Result<EventFilter, RestError> {
         Some(limit) => usize::try_from(limit)
             .ok()
             .filter(|limit| (1..=MAX_EVENTS).contains(limit))
-            .ok_or_else(|| unresolved("query", "limit", call.query("limit").unwrap_or_default()))?,
+            .ok_or_else(|| invalid_parameter("query", "limit", call.query("limit").unwrap_or_default()))?,
     };
     let job = job.transpose()?.map(|job| job.to_string());
     Ok(EventFilter { job, since_ms: number("since")?.unwrap_or(i64::MIN), limit })
 }
 
 /// The request path that sends this query to another JobManager.
-fn path(query: &EventFilter) -> String {
+fn peer_request_path(query: &EventFilter) -> String {
     let job = query.job.as_ref().map(|job| format!("&job={job}")).unwrap_or_default();
     format!("{PATH}?local=true&limit={}&since={}{job}", query.limit, query.since_ms)
 }
 
 /// The other JobManagers whose sessions live.
-pub(super) fn others(api: &ApiState) -> Result<Vec<CandidateInfo>, String> {
+pub(super) fn other_job_managers(api: &ApiState) -> Result<Vec<CandidateInfo>, String> {
     let cluster = api.handle.cluster();
     if cluster.zookeeper().status().state != State::Connected {
         return Err("cannot list the other JobManagers: ZooKeeper is unreachable".into());
@@ -105,34 +106,34 @@ pub(super) fn others(api: &ApiState) -> Result<Vec<CandidateInfo>, String> {
 }
 
 /// Queries the JobManagers concurrently, so that an unresponsive one does not delay the others.
-fn ask_all(
-    way: &PeerClient,
+fn query_peers(
+    client: &PeerClient,
     others: &[CandidateInfo],
     path: &str,
 ) -> Vec<(String, Result<Vec<ClusterEvent>, String>)> {
-    let (sender, answers) = mpsc::channel();
+    let (sender, responses) = mpsc::channel();
     for other in others {
-        let (sender, way, path) = (sender.clone(), way.clone(), path.to_owned());
+        let (sender, client, path) = (sender.clone(), client.clone(), path.to_owned());
         let CandidateInfo { id, rest_address, .. } = other.clone();
         tokio::spawn(async move {
-            let answer = if rest_address.is_empty() {
+            let response = if rest_address.is_empty() {
                 Err("it has no REST API".to_owned())
             } else {
-                let answer = way.ask(&rest_address, &path, MAX_RESPONSE_BYTES);
-                match tokio::time::timeout(REQUEST_TIMEOUT, answer).await {
-                    Ok(answer) => answer.and_then(|text| read(&text)),
+                let response = client.get(&rest_address, &path, MAX_RESPONSE_BYTES);
+                match tokio::time::timeout(REQUEST_TIMEOUT, response).await {
+                    Ok(response) => response.and_then(|text| parse_events(&text)),
                     Err(_) => Err("the request timed out".to_owned()),
                 }
             };
             // The requester may be gone.
-            let _ = sender.send((id, answer));
+            let _ = sender.send((id, response));
         });
     }
     drop(sender);
-    answers.iter().collect()
+    responses.iter().collect()
 }
 
-fn read(text: &[u8]) -> Result<Vec<ClusterEvent>, String> {
-    let answer = serde_json::from_slice::<EventsResponse>(text);
-    answer.map(|answer| answer.events).map_err(|e| format!("invalid response: {e}"))
+fn parse_events(text: &[u8]) -> Result<Vec<ClusterEvent>, String> {
+    let response = serde_json::from_slice::<EventsResponse>(text);
+    response.map(|response| response.events).map_err(|e| format!("invalid response: {e}"))
 }

@@ -93,11 +93,11 @@ pub(super) fn job(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError
         "lag_ms": view.lag_ms(now_ms()),
         "can_rerun": view.can_rerun,
         "problems": view.problems,
-        "last_failure": view.failures.entries.back().map(failure),
+        "last_failure": view.failures.entries.back().map(failure_json),
         "next_try_ms": Some(view.next_try_ms).filter(|at| *at > 0),
-        "notices": view.notices.iter().map(notice).collect::<Vec<_>>(),
+        "notices": view.notices.iter().map(notice_json).collect::<Vec<_>>(),
         "plan": view.notices.plan.as_ref().map(plan_summary),
-        "upgrade": view.upgrade.as_ref().map(upgrade::shown),
+        "upgrade": view.upgrade.as_ref().map(upgrade::status_json),
         "checkpoints": {
             "retained": view.checkpoints,
             "paths": view.checkpoints.iter().map(|id| view.checkpoint_path(*id)).collect::<Vec<_>>(),
@@ -107,22 +107,23 @@ pub(super) fn job(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError
             "last_id": latest.map(|c| c.id),
             "last_duration_ms": latest.map(|c| c.duration_ms()),
             "last_size_bytes": latest.map(|c| c.bytes()),
-            "in_progress": history.in_progress().map(|checkpoint| under_way(&view, checkpoint)),
+            "in_progress": history.in_progress().map(|checkpoint| pending_checkpoint_json(&view, checkpoint)),
         },
-        "vertices": view.vertices.iter().enumerate().map(|(at, of)| vertex(&view, at, of)).collect::<Vec<_>>(),
+        "vertices": view.vertices.iter().enumerate().map(|(at, of)| vertex_json(&view, at, of)).collect::<Vec<_>>(),
     })
     .into())
 }
 
 /// A pending checkpoint as JSON, with the tasks that it waits for.
-fn under_way(job: &JobView, checkpoint: &CheckpointView) -> Value {
-    let subtasks = |is: &dyn Fn(Subtask) -> bool| {
-        let of = |(v, vertex): (usize, &VertexView)| {
-            let found: Vec<usize> = (0..vertex.subtasks.len()).filter(|s| is((v, *s))).collect();
+fn pending_checkpoint_json(job: &JobView, checkpoint: &CheckpointView) -> Value {
+    let subtasks = |is_selected: &dyn Fn(Subtask) -> bool| {
+        let vertex_entry = |(v, vertex): (usize, &VertexView)| {
+            let found: Vec<usize> = (0..vertex.subtasks.len()).filter(|s| is_selected((v, *s))).collect();
             (!found.is_empty()).then(|| json!({ "task": job.title(v), "subtasks": found }))
         };
-        job.vertices.iter().enumerate().filter_map(of).collect::<Vec<_>>()
+        job.vertices.iter().enumerate().filter_map(vertex_entry).collect::<Vec<_>>()
     };
+
     let has_passed = |task: &Subtask| checkpoint.passed.contains_key(task);
     let has_written = |task: &Subtask| checkpoint.acknowledged.contains_key(task);
     json!({
@@ -134,7 +135,7 @@ fn under_way(job: &JobView, checkpoint: &CheckpointView) -> Value {
 }
 
 /// The cause of a job's last restart or failure, as JSON.
-fn failure(failure: &Failure) -> Value {
+fn failure_json(failure: &Failure) -> Value {
     let Failure { at_ms, message, task, worker } = failure;
     let (task, subtask, attempt) = match task {
         Some((task, subtask, attempt)) => (Some(task), Some(subtask), Some(attempt)),
@@ -151,7 +152,7 @@ fn failure(failure: &Failure) -> Value {
 }
 
 /// A job's notice as JSON.
-fn notice(notice: &NoticeView) -> Value {
+fn notice_json(notice: &NoticeView) -> Value {
     json!({
         "kind": notice.kind,
         "text": notice.text,
@@ -201,7 +202,7 @@ pub(super) fn tables(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError
 }
 
 /// Describes each operator of a vertex, with its row counts, time and state size.
-fn operators(job: &JobView, at: usize, vertex: &VertexView) -> Vec<Value> {
+fn operators_json(job: &JobView, at: usize, vertex: &VertexView) -> Vec<Value> {
     let has_time = !job.state.is_terminal();
     let operators = vertex.shape.chain.iter().zip(vertex.operators()).enumerate();
     let shown = operators.map(|(operator, (shape, totals))| {
@@ -218,7 +219,7 @@ fn operators(job: &JobView, at: usize, vertex: &VertexView) -> Vec<Value> {
     shown.collect()
 }
 
-fn vertex(job: &JobView, at: usize, vertex: &VertexView) -> Value {
+fn vertex_json(job: &JobView, at: usize, vertex: &VertexView) -> Value {
     let shape = &vertex.shape;
     let inputs: Vec<_> =
         shape.inputs.iter().map(|(from, exchange)| json!({ "vertex": from, "exchange": exchange })).collect();
@@ -242,6 +243,7 @@ fn vertex(job: &JobView, at: usize, vertex: &VertexView) -> Value {
             "hot_key": subtask.hot_key.as_ref().map(|hot| json!({ "key": hot.key, "percent": hot.percent })),
         })
     });
+
     json!({
         "id": shape.id,
         "name": shape.name,
@@ -251,7 +253,7 @@ fn vertex(job: &JobView, at: usize, vertex: &VertexView) -> Value {
         "is_unbounded": shape.is_unbounded,
         "is_sink": shape.is_sink,
         "inputs": inputs,
-        "operators": operators(job, at, vertex),
+        "operators": operators_json(job, at, vertex),
         "subtasks": subtasks.collect::<Vec<_>>(),
     })
 }
@@ -264,7 +266,8 @@ pub(super) fn openapi(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError>
 /// `GET /v1/streamkeeper/jobmanagers`: the live JobManagers, with their web UI addresses.
 pub(super) fn job_managers(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let (own, scheme) = (api.handle.id(), api.options.scheme());
-    let found = events::others(api).map_err(|e| RestError::new(StatusCode::SERVICE_UNAVAILABLE, e))?;
+    let found =
+        events::other_job_managers(api).map_err(|e| RestError::new(StatusCode::SERVICE_UNAVAILABLE, e))?;
     let others = found.iter().filter(|other| !other.rest_address.is_empty());
     let others =
         others.map(|other| json!({ "id": other.id, "url": format!("{scheme}://{}", other.rest_address) }));

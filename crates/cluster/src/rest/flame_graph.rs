@@ -5,7 +5,7 @@
 
 use serde_json::{Value, json};
 
-use super::api::{ApiState, Reply, RestError, RestRequest, unresolved};
+use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
 use super::vertices::{subtask_of_index, vertex_of};
 use crate::jobmanager::view::VertexView;
 use crate::time::now_ms;
@@ -17,72 +17,75 @@ const TIMESTAMP_NO_DATA_YET: i64 = -3;
 /// `GET
 /// /jobs/:jobid/vertices/:vertexid/flamegraph`. `type` is `FULL`, `ON_CPU` (busy) or `OFF_CPU` (waiting); `subtaskindex`
 /// chooses a subtask.
-pub(super) fn of_vertex(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+pub(super) fn vertex_flame_graph(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     let (_, vertex) = vertex_of(&job, call)?;
     let kind = call.query("type").unwrap_or("FULL").to_ascii_uppercase();
-    let (works, waits) = match kind.as_str() {
+    let (includes_busy, includes_waiting) = match kind.as_str() {
         "FULL" => (true, true),
         "ON_CPU" => (true, false),
         "OFF_CPU" => (false, true),
-        _ => return Err(unresolved("query", "type", &kind)),
+        _ => return Err(invalid_parameter("query", "type", &kind)),
     };
     let vertex = match call.query("subtaskindex") {
         None => vertex.clone(),
         Some(index) => {
-            let index = index.parse().map_err(|_| unresolved("query", "subtaskindex", index))?;
+            let index = index.parse().map_err(|_| invalid_parameter("query", "subtaskindex", index))?;
             let subtask = subtask_of_index(vertex, index)?;
             VertexView { shape: vertex.shape.clone(), subtasks: vec![subtask.clone()] }
         }
     };
+
     if job.state.is_terminal() {
         return Ok(json!({ "endTimestamp": TIMESTAMP_JOB_ENDED }).into());
     }
     if vertex.subtasks.iter().all(|subtask| subtask.metrics.is_empty()) {
         return Ok(json!({ "endTimestamp": TIMESTAMP_NO_DATA_YET }).into());
     }
+
     let mut children = Vec::new();
-    if works {
-        children.extend(chain(&vertex));
+    if includes_busy {
+        children.extend(operator_chain_node(&vertex));
     }
-    if waits {
-        children.extend(waiting(&vertex));
+    if includes_waiting {
+        children.extend(waiting_nodes(&vertex));
     }
-    Ok(json!({ "endTimestamp": now_ms(), "data": node("root", sum(&children), children) }).into())
+    Ok(json!({ "endTimestamp": now_ms(), "data": node("root", total_value(&children), children) }).into())
 }
 
 fn node(name: &str, value: u64, children: Vec<Value>) -> Value {
     json!({ "name": name, "value": value, "children": children })
 }
 
-fn sum(nodes: &[Value]) -> u64 {
+fn total_value(nodes: &[Value]) -> u64 {
     nodes.iter().filter_map(|node| node["value"].as_u64()).sum()
 }
 
 /// Converts a rate to whole milliseconds per second.
-fn ms(rate: f64) -> u64 {
+fn round_ms(rate: f64) -> u64 {
     rate.max(0.0).round() as u64
 }
 
 /// The flame graph node of the first operator, with the operators that it calls stacked on top.
-fn chain(vertex: &VertexView) -> Option<Value> {
+fn operator_chain_node(vertex: &VertexView) -> Option<Value> {
     let subtasks = vertex.subtasks.len() as f64;
     let operators = vertex.shape.chain.iter().zip(vertex.operators()).rev();
-    operators.fold(None, |behind: Option<Value>, (shape, totals)| {
-        let children: Vec<Value> = behind.into_iter().collect();
-        let own = ms(totals.busy_percent * 10.0 * subtasks);
-        Some(node(&shape.in_short(), own + sum(&children), children))
+    operators.fold(None, |downstream: Option<Value>, (shape, totals)| {
+        let children: Vec<Value> = downstream.into_iter().collect();
+        let own = round_ms(totals.busy_percent * 10.0 * subtasks);
+        Some(node(&shape.in_short(), own + total_value(&children), children))
     })
 }
 
-fn waiting(vertex: &VertexView) -> Vec<Value> {
-    let of = |name, rate| {
+fn waiting_nodes(vertex: &VertexView) -> Vec<Value> {
+    let waiting_node = |name, rate| {
         let all: f64 = vertex.subtasks.iter().filter_map(|subtask| subtask.rate(rate)).sum();
-        (ms(all) > 0).then(|| node(name, ms(all), Vec::new()))
+        (round_ms(all) > 0).then(|| node(name, round_ms(all), Vec::new()))
     };
-    let idle = of("(waiting for input)", "idleTimeMsPerSecond");
-    let held = of("(back pressure: waiting for downstream tasks)", "backPressuredTimeMsPerSecond");
-    idle.into_iter().chain(held).collect()
+    let idle = waiting_node("(waiting for input)", "idleTimeMsPerSecond");
+    let backpressured =
+        waiting_node("(back pressure: waiting for downstream tasks)", "backPressuredTimeMsPerSecond");
+    idle.into_iter().chain(backpressured).collect()
 }
 
 #[cfg(test)]
@@ -105,7 +108,7 @@ mod tests {
         vertex.subtasks[0].rates = vec![("idleTimeMsPerSecond", 200.0)];
         let sink = node("totals[Sink]", 50, Vec::new());
         let calc = node("Calc", 700, vec![sink]);
-        assert_eq!(chain(&vertex), Some(node("clicks[Source]", 800, vec![calc])));
-        assert_eq!(waiting(&vertex), [node("(waiting for input)", 200, Vec::new())]);
+        assert_eq!(operator_chain_node(&vertex), Some(node("clicks[Source]", 800, vec![calc])));
+        assert_eq!(waiting_nodes(&vertex), [node("(waiting for input)", 200, Vec::new())]);
     }
 }

@@ -13,7 +13,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
 use super::api::{ApiState, RestError};
-use super::gateway::sessions::mark;
+use super::gateway::sessions::handle_prefix;
 use super::requests;
 use super::{events, extensions, gateway, origin_check, page, prometheus};
 use crate::access::User;
@@ -26,24 +26,30 @@ const LOCAL_PATHS: [&str; 6] = [
     extensions::JOB_MANAGERS,
     events::PATH,
     prometheus::PATH,
-    peer::LIVENESS,
-    peer::READINESS,
+    peer::LIVENESS_PATH,
+    peer::READINESS_PATH,
 ];
 
 /// Serves a request locally if this JobManager leads, and otherwise forwards it to the leader.
 pub(super) async fn to_leader(State(api): State<Arc<ApiState>>, request: Request, next: Next) -> Response {
     let uri = request.uri();
-    let asks_this_one = uri.query().is_some_and(|query| query.split('&').any(|pair| pair == "local=true"));
-    if LOCAL_PATHS.contains(&uri.path()) || page::is_of(uri.path()) || asks_this_one && own_log(uri.path()) {
+    let is_local_request = uri.query().is_some_and(|query| query.split('&').any(|pair| pair == "local=true"));
+    if LOCAL_PATHS.contains(&uri.path())
+        || page::serves_path(uri.path())
+        || is_local_request && is_job_manager_log(uri.path())
+    {
         return next.run(request).await;
     }
+
     let has_only_certificate = request.extensions().get::<User>().is_some()
         && !request.headers().contains_key(header::AUTHORIZATION);
     if let Some(session) = gateway::session_of(uri.path()) {
         let is_forwarded = request.headers().contains_key(FORWARDED_BY);
-        let Some(owner) = owner(&api, session, is_forwarded).await else { return next.run(request).await };
+        let Some(owner) = session_owner(&api, session, is_forwarded).await else {
+            return next.run(request).await;
+        };
         if has_only_certificate {
-            return sent_there(&api, request.uri(), &owner);
+            return redirect_to(&api, request.uri(), &owner);
         }
         return forward(&api, request, &owner).await.unwrap_or_else(|reason| {
             let message = format!(
@@ -53,21 +59,24 @@ pub(super) async fn to_leader(State(api): State<Arc<ApiState>>, request: Request
             RestError::new(StatusCode::SERVICE_UNAVAILABLE, message).into_response()
         });
     }
+
     // A session fetches rows from the leader with its client's credentials. A certificate cannot be
     // forwarded, so such a client must open its session on the leader.
-    if gateway::is_of(uri.path()) && !has_only_certificate {
+    if gateway::serves_path(uri.path()) && !has_only_certificate {
         return next.run(request).await;
     }
+
     let handle = api.handle.clone();
-    let known = tokio::task::spawn_blocking(move || handle.leadership()).await;
-    let (leads, leader) = match known {
-        Ok(Ok(known)) => known,
+    let leadership = tokio::task::spawn_blocking(move || handle.leadership()).await;
+    let (leads, leader) = match leadership {
+        Ok(Ok(leadership)) => leadership,
         Ok(Err(error)) => return RestError::from(error).into_response(),
         Err(_) => return no_leader("this JobManager is shutting down").into_response(),
     };
     if leads {
         return next.run(request).await;
     }
+
     let Some(leader) = leader.filter(|leader| leader.leader != api.handle.id()) else {
         let why = api.handle.cluster().trouble();
         let why = why.map_or_else(
@@ -76,6 +85,7 @@ pub(super) async fn to_leader(State(api): State<Arc<ApiState>>, request: Request
         );
         return no_leader(&why).into_response();
     };
+
     if request.headers().contains_key(FORWARDED_BY) {
         return no_leader("the leader is changing").into_response();
     }
@@ -83,8 +93,9 @@ pub(super) async fn to_leader(State(api): State<Arc<ApiState>>, request: Request
         return no_leader(&format!("the leader {} has no REST API", leader.leader)).into_response();
     }
     if has_only_certificate {
-        return sent_there(&api, request.uri(), &leader.rest_address);
+        return redirect_to(&api, request.uri(), &leader.rest_address);
     }
+
     match forward(&api, request, &leader.rest_address).await {
         Ok(response) => response,
         Err(reason) => {
@@ -94,18 +105,18 @@ pub(super) async fn to_leader(State(api): State<Arc<ApiState>>, request: Request
 }
 
 /// The address of the JobManager that owns a SQL Gateway session, if that is another live one.
-async fn owner(api: &Arc<ApiState>, session: &str, is_forwarded: bool) -> Option<String> {
-    if is_forwarded || session.starts_with(&mark(api.handle.id())) {
+async fn session_owner(api: &Arc<ApiState>, session: &str, is_forwarded: bool) -> Option<String> {
+    if is_forwarded || session.starts_with(&handle_prefix(api.handle.id())) {
         return None;
     }
     let api = api.clone();
-    let others = tokio::task::spawn_blocking(move || events::others(&api)).await.ok()?.ok()?;
-    let owner = others.into_iter().find(|other| session.starts_with(&mark(&other.id)));
+    let others = tokio::task::spawn_blocking(move || events::other_job_managers(&api)).await.ok()?.ok()?;
+    let owner = others.into_iter().find(|other| session.starts_with(&handle_prefix(&other.id)));
     owner.map(|owner| owner.rest_address).filter(|address| !address.is_empty())
 }
 
 /// Whether a path is for a JobManager's own log. With `local=true`, such a request is not forwarded.
-fn own_log(path: &str) -> bool {
+fn is_job_manager_log(path: &str) -> bool {
     let path = path.strip_prefix("/v1").unwrap_or(path);
     path.starts_with("/jobmanager/log") || path == "/jobmanager/stdout"
 }
@@ -119,20 +130,20 @@ fn no_leader(reason: &str) -> RestError {
 }
 
 /// Redirects a client to the leader, so that it can present its certificate there.
-fn sent_there(api: &ApiState, uri: &Uri, leader: &str) -> Response {
+fn redirect_to(api: &ApiState, uri: &Uri, leader: &str) -> Response {
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
-    let there = format!("{}://{leader}{path}", api.options.scheme());
-    let message = format!("A request with a client certificate cannot be forwarded: send it to {there}");
+    let location = format!("{}://{leader}{path}", api.options.scheme());
+    let message = format!("A request with a client certificate cannot be forwarded: send it to {location}");
     let mut response = RestError::new(StatusCode::TEMPORARY_REDIRECT, message).into_response();
-    if let Ok(there) = HeaderValue::from_str(&there) {
-        response.headers_mut().insert(header::LOCATION, there);
+    if let Ok(location) = HeaderValue::from_str(&location) {
+        response.headers_mut().insert(header::LOCATION, location);
     }
     response
 }
 
 async fn forward(api: &ApiState, request: Request, address: &str) -> Result<Response, String> {
     let (mut parts, body) = request.into_parts();
-    let client = requests::of(&parts);
+    let client = requests::describe_client(&parts);
     let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
     parts.uri = path.parse::<Uri>().map_err(|e| e.to_string())?;
     for hop in
@@ -140,11 +151,13 @@ async fn forward(api: &ApiState, request: Request, address: &str) -> Result<Resp
     {
         parts.headers.remove(hop);
     }
+
     match HeaderValue::from_str(&client) {
         Ok(client) => parts.headers.insert(FORWARDED_FOR, client),
         Err(_) => parts.headers.remove(FORWARDED_FOR),
     };
-    let mut response = api.way(None).send(Request::from_parts(parts, body), address).await?;
+
+    let mut response = api.peer_client(None).send(Request::from_parts(parts, body), address).await?;
     response.headers_mut().remove(header::CONNECTION);
     Ok(response)
 }

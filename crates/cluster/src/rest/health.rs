@@ -19,7 +19,7 @@ pub(super) fn ready(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError>
     let (leads, leader) = api.handle.leadership()?;
     let leader = leader.map(|leader| leader.leader).unwrap_or_default();
     let cluster = api.handle.cluster();
-    match missing(&leader, cluster.zookeeper().status().state) {
+    match not_ready_reason(&leader, cluster.zookeeper().status().state) {
         None => Ok(json!({ "status": "ok", "leads": leads, "leader": leader }).into()),
         Some(reason) => {
             let why = cluster.trouble().map_or_else(String::new, |why| format!(" This JobManager {why}."));
@@ -29,7 +29,7 @@ pub(super) fn ready(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError>
 }
 
 /// Why the JobManager is not ready, or `None` if it is.
-fn missing(leader: &str, zookeeper: State) -> Option<&'static str> {
+fn not_ready_reason(leader: &str, zookeeper: State) -> Option<&'static str> {
     match (zookeeper, leader.is_empty()) {
         (State::Connected, false) => None,
         (State::Connected, true) => Some("Not ready: no leader has been elected yet."),
@@ -45,9 +45,9 @@ mod tests {
 
     #[test]
     fn readiness_requires_a_leader_and_a_zookeeper_connection() {
-        assert_eq!(missing("jm", State::Connected), None);
+        assert_eq!(not_ready_reason("jm", State::Connected), None);
         for (leader, state) in [("", State::Connected), ("jm", State::Suspended), ("jm", State::Lost)] {
-            assert!(missing(leader, state).is_some(), "{leader} {state:?}");
+            assert!(not_ready_reason(leader, state).is_some(), "{leader} {state:?}");
         }
     }
 }

@@ -7,7 +7,7 @@ use streamkeeper_dataflow::config::secret::shown;
 use streamkeeper_dataflow::restart::RestartStrategy;
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
-use super::jobs::{duration, end, ms, plan_of};
+use super::jobs::{duration, end_time_ms, plan_of, saturating_i64};
 use crate::jobmanager::view::{Failure, JobView};
 use crate::time::now_ms;
 
@@ -34,7 +34,8 @@ pub(super) fn config(api: &ApiState, call: &RestRequest) -> Result<Reply, RestEr
 }
 
 fn restart_strategy(job: &JobView) -> String {
-    let times = |most: Option<u32>| most.map_or("no limit".into(), |most| format!("at most {most} attempts"));
+    let describe_limit =
+        |limit: Option<u32>| limit.map_or("no limit".into(), |limit| format!("at most {limit} attempts"));
     match job.settings.as_ref().map(|settings| &settings.restart) {
         None => "Cluster level default restart strategy".into(),
         Some(RestartStrategy::None) => "Restart deactivated.".into(),
@@ -46,7 +47,7 @@ fn restart_strategy(job: &JobView) -> String {
         }
         Some(RestartStrategy::ExponentialDelay { initial_ms, max_ms, multiplier, attempts, .. }) => {
             let delays = format!("{initial_ms} ms to {max_ms} ms, multiplier {multiplier}");
-            format!("Restart with exponential delay: {delays}; {}.", times(*attempts))
+            format!("Restart with exponential delay: {delays}; {}.", describe_limit(*attempts))
         }
     }
 }
@@ -59,22 +60,31 @@ fn parallelism(job: &JobView) -> usize {
 /// `GET /jobs/:jobid/exceptions`, the latest first, at most `maxExceptions`.
 pub(super) fn exceptions(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
-    let most = match call.query("maxExceptions") {
-        Some(text) => text.parse().map_err(|_| super::api::unresolved("query", "maxExceptions", text))?,
+    let limit = match call.query("maxExceptions") {
+        Some(text) => {
+            text.parse().map_err(|_| super::api::invalid_parameter("query", "maxExceptions", text))?
+        }
         None => usize::MAX,
     };
-    let mut entries: Vec<Value> = job.failures.entries.iter().rev().map(exception).collect();
-    if let Some(error) = job.error.as_ref().filter(|_| job.state == JobState::Failed) {
-        let failed =
-            Failure { at_ms: ms(job.ended_ms), message: error.clone(), task: None, worker: String::new() };
-        entries.insert(0, exception(&failed));
+    let mut entries: Vec<Value> = job.failures.entries.iter().rev().map(exception_json).collect();
+    if let Some(error) = job.error.as_ref()
+        && job.state == JobState::Failed
+    {
+        let failed = Failure {
+            at_ms: saturating_i64(job.ended_ms),
+            message: error.clone(),
+            task: None,
+            worker: String::new(),
+        };
+        entries.insert(0, exception_json(&failed));
     }
-    let truncated = job.failures.truncated || entries.len() > most;
-    entries.truncate(most);
+
+    let truncated = job.failures.truncated || entries.len() > limit;
+    entries.truncate(limit);
     Ok(json!({ "exceptionHistory": { "entries": entries, "truncated": truncated } }).into())
 }
 
-fn exception(failure: &Failure) -> Value {
+fn exception_json(failure: &Failure) -> Value {
     let task = failure.task.as_ref();
     let name = match task {
         Some(_) => "TaskFailure",
@@ -134,7 +144,7 @@ pub(super) fn applications(api: &ApiState, _: &RestRequest) -> Result<Reply, Res
             "id": job.id,
             "name": format!("SingleJobApplication({})", job.name),
             "start-time": job.submitted_ms,
-            "end-time": end(job),
+            "end-time": end_time_ms(job),
             "duration": duration(job, now),
             "status": job.state,
             "jobs": { job.state.to_string(): 1 },

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 use streamkeeper_coordination::jobs::JobState;
 
-use super::api::{ApiState, Reply, RestError, RestRequest, unresolved};
+use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
 use crate::alerts::rules::Severity;
 use crate::jobmanager::view::{ClusterView, JobView, SubtaskView, VertexView};
 use crate::time::now_ms;
@@ -36,7 +36,7 @@ struct AttentionReason {
 /// A job, with the values by which it is filtered and sorted.
 struct JobListEntry<'a> {
     job: &'a JobView,
-    need: Option<AttentionReason>,
+    attention: Option<AttentionReason>,
     rows_per_s: Option<f64>,
     lag_ms: Option<f64>,
     /// The busiest task, and its busy percentage.
@@ -89,31 +89,32 @@ fn rounded(rate: f64) -> f64 {
 }
 
 /// Parses an enumerated query parameter. The first choice is the default.
-fn choice<T: Copy>(call: &RestRequest, name: &str, all: &[(&str, T)]) -> Result<T, RestError> {
+fn parse_choice<T: Copy>(call: &RestRequest, name: &str, all: &[(&str, T)]) -> Result<T, RestError> {
     let Some(wanted) = call.query(name) else { return Ok(all[0].1) };
     let found = all.iter().find(|(word, _)| *word == wanted);
-    found.map(|(_, value)| *value).ok_or_else(|| unresolved("query", name, wanted))
+    found.map(|(_, value)| *value).ok_or_else(|| invalid_parameter("query", name, wanted))
 }
 
 /// `GET /v1/streamkeeper/overview`.
 pub(super) fn list(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    let (show, sort) = (choice(call, "show", &FILTERS)?, choice(call, "sort", &SORTS)?);
-    let is_reversed = choice(call, "reverse", &[("false", false), ("true", true)])?;
+    let (show, sort) = (parse_choice(call, "show", &FILTERS)?, parse_choice(call, "sort", &SORTS)?);
+    let is_reversed = parse_choice(call, "reverse", &[("false", false), ("true", true)])?;
     let limit = call.query("limit").map(|text| {
         let limit = text.parse::<usize>().ok().filter(|limit| (1..=MAX_LIMIT).contains(limit));
-        limit.ok_or_else(|| unresolved("query", "limit", text))
+        limit.ok_or_else(|| invalid_parameter("query", "limit", text))
     });
     let limit = limit.transpose()?.unwrap_or(DEFAULT_LIMIT);
     let view = api.handle.view()?;
-    let needs = needs(api, &view);
+    let reasons = attention_reasons(api, &view);
     let entries: Vec<JobListEntry<'_>> =
-        view.jobs.iter().map(|job| entry(job, &needs, &api.trends)).collect();
+        view.jobs.iter().map(|job| entry(job, &reasons, &api.trends)).collect();
     let search = call.query("search").unwrap_or_default().trim().to_lowercase();
     let mut found: Vec<&JobListEntry<'_>> =
-        entries.iter().filter(|entry| entry.fits(show, &search)).collect();
-    found.sort_by(|a, b| if is_reversed { order(sort, b, a) } else { order(sort, a, b) });
+        entries.iter().filter(|entry| entry.matches_filter(show, &search)).collect();
+    found.sort_by(|a, b| if is_reversed { compare_jobs(sort, b, a) } else { compare_jobs(sort, a, b) });
+
     let matching = found.len();
-    let shown: Vec<Value> = found.iter().take(limit).map(|entry| entry.shown(&api.trends)).collect();
+    let shown: Vec<Value> = found.iter().take(limit).map(|entry| entry.to_json(&api.trends)).collect();
     Ok(json!({ "summary": summary(&entries), "matching": matching, "jobs": shown }).into())
 }
 
@@ -126,12 +127,13 @@ fn summary(all: &[JobListEntry<'_>]) -> Value {
     for entry in &entries {
         *states.entry(entry.job.state.to_string()).or_insert(0_usize) += 1;
     }
+
     let lags = entries.iter().filter_map(|entry| Some((entry, entry.lag_ms?)));
     let lag = lags.max_by(|(_, a), (_, b)| a.total_cmp(b));
     json!({
         "total": entries.len(),
         "states": states,
-        "attention": count(&|entry| entry.need.is_some()),
+        "attention": count(&|entry| entry.attention.is_some()),
         "running": count(&|entry| !entry.job.state.is_terminal()),
         "ended": count(&|entry| entry.job.state.is_terminal()),
         "queries": queries.iter().filter(|entry| !entry.job.state.is_terminal()).count(),
@@ -141,25 +143,26 @@ fn summary(all: &[JobListEntry<'_>]) -> Value {
 }
 
 /// Each job's most severe problem, from its alerts or, without alerting, from its state.
-fn needs(api: &ApiState, view: &ClusterView) -> BTreeMap<String, AttentionReason> {
+fn attention_reasons(api: &ApiState, view: &ClusterView) -> BTreeMap<String, AttentionReason> {
     let firing = api.options.alerts.as_ref().map(|alerts| alerts.shown().firing);
-    let watches = firing.is_some();
+    let has_alerting = firing.is_some();
     let mut found: BTreeMap<String, AttentionReason> = BTreeMap::new();
     let alerts = firing.into_iter().flatten().enumerate();
     for (rank, alert) in alerts.filter(|(_, alert)| !alert.subject.is_empty()) {
-        let need = AttentionReason {
+        let attention = AttentionReason {
             severity: alert.severity(),
             rank,
             text: without_name(&alert.text, &alert.subject),
         };
         match found.get(&alert.subject) {
-            Some(known) if known.severity >= need.severity => {}
-            _ => drop(found.insert(alert.subject, need)),
+            Some(known) if known.severity >= attention.severity => {}
+            _ => drop(found.insert(alert.subject, attention)),
         }
     }
+
     for job in &view.jobs {
-        if let Some(need) = by_state(job, watches, now_ms()) {
-            found.entry(job.id.clone()).or_insert(need);
+        if let Some(attention) = attention_from_state(job, has_alerting, now_ms()) {
+            found.entry(job.id.clone()).or_insert(attention);
         }
     }
     found
@@ -172,20 +175,21 @@ fn without_name(text: &str, job: &str) -> String {
     rest.trim_start_matches([':', ' ']).to_owned()
 }
 
-fn by_state(job: &JobView, watches: bool, now: i64) -> Option<AttentionReason> {
-    let need = |severity, text: String| Some(AttentionReason { severity, rank: usize::MAX, text });
+fn attention_from_state(job: &JobView, has_alerting: bool, now: i64) -> Option<AttentionReason> {
+    let attention = |severity, text: String| Some(AttentionReason { severity, rank: usize::MAX, text });
     let last = || job.failures.entries.back().map(|failure| failure.message.clone());
     match job.state {
         JobState::Failed
-            if !watches && i64::try_from(job.ended_ms).is_ok_and(|at| now - at < FAILURE_ATTENTION_MS) =>
+            if !has_alerting
+                && i64::try_from(job.ended_ms).is_ok_and(|at| now - at < FAILURE_ATTENTION_MS) =>
         {
-            need(Severity::Error, job.error.clone().unwrap_or_default())
+            attention(Severity::Error, job.error.clone().unwrap_or_default())
         }
         JobState::Restarting | JobState::Failing => {
-            need(Severity::Warning, job.problems.first().cloned().or_else(last).unwrap_or_default())
+            attention(Severity::Warning, job.problems.first().cloned().or_else(last).unwrap_or_default())
         }
         state if !state.is_terminal() => {
-            job.problems.first().and_then(|problem| need(Severity::Warning, problem.clone()))
+            job.problems.first().and_then(|problem| attention(Severity::Warning, problem.clone()))
         }
         _ => None,
     }
@@ -193,21 +197,23 @@ fn by_state(job: &JobView, watches: bool, now: i64) -> Option<AttentionReason> {
 
 fn entry<'a>(
     job: &'a JobView,
-    needs: &BTreeMap<String, AttentionReason>,
+    reasons: &BTreeMap<String, AttentionReason>,
     trends: &Trends,
 ) -> JobListEntry<'a> {
-    let lives = !job.state.is_terminal();
-    let latest = |measure| trends.latest(&job.id, measure).filter(|_| lives);
+    let is_live = !job.state.is_terminal();
+    let latest = |measure| if is_live { trends.latest(&job.id, measure) } else { None };
     let busy = |(at, vertex): (usize, &VertexView)| {
         let rates =
             vertex.subtasks.iter().filter_map(|subtask: &SubtaskView| subtask.rate("busyTimeMsPerSecond"));
         rates.reduce(f64::max).map(|per_second| (at, per_second / 10.0))
     };
-    let loads = job.vertices.iter().enumerate().filter(|_| lives).filter_map(busy);
-    let busiest = loads.max_by(|(_, a), (_, b)| a.total_cmp(b)).map(|(at, busy)| (job.title(at), busy));
+    let loads = job.vertices.iter().enumerate().filter_map(busy);
+    let busiest = if is_live { loads.max_by(|(_, a), (_, b)| a.total_cmp(b)) } else { None };
+    let busiest = busiest.map(|(index, busy)| (job.title(index), busy));
+
     JobListEntry {
         job,
-        need: needs.get(&job.id).cloned(),
+        attention: reasons.get(&job.id).cloned(),
         rows_per_s: latest("rows_in_per_s"),
         lag_ms: latest("lag_ms"),
         busiest,
@@ -215,10 +221,10 @@ fn entry<'a>(
 }
 
 impl JobListEntry<'_> {
-    fn fits(&self, show: JobFilter, search: &str) -> bool {
+    fn matches_filter(&self, show: JobFilter, search: &str) -> bool {
         let is_shown = match show {
             JobFilter::All => true,
-            JobFilter::Attention => self.need.is_some(),
+            JobFilter::Attention => self.attention.is_some(),
             JobFilter::Running => !self.job.state.is_terminal(),
             JobFilter::Ended => self.job.state.is_terminal(),
             JobFilter::Queries => true,
@@ -229,16 +235,16 @@ impl JobListEntry<'_> {
     }
 
     fn severity(&self) -> Option<Severity> {
-        self.need.as_ref().map(|need| need.severity)
+        self.attention.as_ref().map(|attention| attention.severity)
     }
 
     fn rank(&self) -> usize {
-        self.need.as_ref().map_or(usize::MAX, |need| need.rank)
+        self.attention.as_ref().map_or(usize::MAX, |attention| attention.rank)
     }
 
-    fn shown(&self, trends: &Trends) -> Value {
-        let Self { job, need, .. } = self;
-        let curve = trends.curve(&job.id, "rows_in_per_s", SPARKLINE_POINTS);
+    fn to_json(&self, trends: &Trends) -> Value {
+        let Self { job, attention, .. } = self;
+        let curve = trends.downsample(&job.id, "rows_in_per_s", SPARKLINE_POINTS);
         let curve = curve.into_iter().map(|value| value.map(|value| rounded(value.into())));
         json!({
             "jobid": job.id,
@@ -248,7 +254,7 @@ impl JobListEntry<'_> {
             "ended_ms": job.ended_ms,
             "parallelism": job.parallelism,
             "restarts": job.restarts,
-            "attention": need.as_ref().map(|need| json!({ "severity": need.severity.name(), "text": need.text })),
+            "attention": attention.as_ref().map(|attention| json!({ "severity": attention.severity.name(), "text": attention.text })),
             "rows_per_s": self.rows_per_s.map(rounded),
             "rows_per_s_before": curve.collect::<Vec<_>>(),
             "busiest_task": self.busiest.as_ref().map(|(task, busy)| json!({ "name": task, "busy_percent": rounded(*busy) })),
@@ -258,25 +264,26 @@ impl JobListEntry<'_> {
 }
 
 /// Largest numbers first, and unknown ones last.
-fn largest(a: Option<f64>, b: Option<f64>) -> Ordering {
+fn descending(a: Option<f64>, b: Option<f64>) -> Ordering {
     b.unwrap_or(f64::NEG_INFINITY).total_cmp(&a.unwrap_or(f64::NEG_INFINITY))
 }
 
 /// A total order of jobs, so that rows keep their positions across refreshes.
-fn order(sort: JobSortKey, a: &JobListEntry<'_>, b: &JobListEntry<'_>) -> Ordering {
+fn compare_jobs(sort: JobSortKey, a: &JobListEntry<'_>, b: &JobListEntry<'_>) -> Ordering {
     let by_name = || a.job.name.to_lowercase().cmp(&b.job.name.to_lowercase());
     let living_first = || a.job.state.is_terminal().cmp(&b.job.state.is_terminal());
     let chosen = match sort {
         JobSortKey::Attention => b.severity().cmp(&a.severity()).then_with(|| a.rank().cmp(&b.rank())),
         JobSortKey::Name => by_name(),
         JobSortKey::State => a.job.state.to_string().cmp(&b.job.state.to_string()),
-        JobSortKey::Rows => largest(a.rows_per_s, b.rows_per_s),
+        JobSortKey::Rows => descending(a.rows_per_s, b.rows_per_s),
         JobSortKey::Busy => {
-            largest(a.busiest.as_ref().map(|(_, busy)| *busy), b.busiest.as_ref().map(|(_, busy)| *busy))
+            descending(a.busiest.as_ref().map(|(_, busy)| *busy), b.busiest.as_ref().map(|(_, busy)| *busy))
         }
-        JobSortKey::Lag => largest(a.lag_ms, b.lag_ms),
+        JobSortKey::Lag => descending(a.lag_ms, b.lag_ms),
         JobSortKey::Started => b.job.started_ms.cmp(&a.job.started_ms),
     };
+
     // Among ended jobs, the most recent comes first.
     chosen
         .then_with(living_first)
@@ -290,11 +297,11 @@ mod tests {
     use streamkeeper_coordination::jobs::Job;
 
     use super::*;
-    use crate::jobmanager::view::of_documents;
+    use crate::jobmanager::view::view_from_documents;
 
     fn entry(job: &JobView, severity: Option<Severity>, lag_ms: Option<f64>) -> JobListEntry<'_> {
-        let need = severity.map(|severity| AttentionReason { severity, rank: 0, text: String::new() });
-        JobListEntry { job, need, rows_per_s: None, lag_ms, busiest: None }
+        let attention = severity.map(|severity| AttentionReason { severity, rank: 0, text: String::new() });
+        JobListEntry { job, attention, rows_per_s: None, lag_ms, busiest: None }
     }
 
     #[test]
@@ -303,7 +310,7 @@ mod tests {
             name: name.into(),
             state,
             ended_ms,
-            ..of_documents(name, &Job::default())
+            ..view_from_documents(name, &Job::default())
         };
         let query = JobView { is_query: true, ..job("query: SELECT old", JobState::Running, 0) };
         let jobs = [
@@ -314,26 +321,26 @@ mod tests {
             job("A", JobState::Running, 0),
             job("slow", JobState::Running, 0),
         ];
-        let need = |job: &JobView| match job.name.as_str() {
+        let attention = |job: &JobView| match job.name.as_str() {
             "failed" => Some(Severity::Error),
             "slow" => Some(Severity::Warning),
             _ => None,
         };
         let lag = |job: &JobView| (job.name == "b").then_some(7.0);
-        let mut entries: Vec<_> = jobs.iter().map(|job| entry(job, need(job), lag(job))).collect();
+        let mut entries: Vec<_> = jobs.iter().map(|job| entry(job, attention(job), lag(job))).collect();
         let mut names = |sort| {
-            entries.sort_by(|a, b| order(sort, a, b));
+            entries.sort_by(|a, b| compare_jobs(sort, a, b));
             entries.iter().map(|entry| entry.job.name.as_str()).collect::<Vec<_>>()
         };
         assert_eq!(names(JobSortKey::Attention), ["failed", "slow", "A", "b", "new", "old"]);
         assert_eq!(names(JobSortKey::Lag), ["b", "A", "slow", "new", "old", "failed"]);
-        let fits = |show, search| entries.iter().filter(|entry| entry.fits(show, search)).count();
+        let fits = |show, search| entries.iter().filter(|entry| entry.matches_filter(show, search)).count();
         assert_eq!(
             (fits(JobFilter::Ended, ""), fits(JobFilter::Attention, "ow"), fits(JobFilter::All, "ld")),
             (3, 1, 1)
         );
         entries.push(entry(&query, None, None));
-        let fits = |show| entries.iter().filter(|entry| entry.fits(show, "old")).count();
+        let fits = |show| entries.iter().filter(|entry| entry.matches_filter(show, "old")).count();
         assert_eq!((fits(JobFilter::All), fits(JobFilter::Running), fits(JobFilter::Queries)), (1, 0, 1));
         let summary = summary(&entries);
         assert_eq!((&summary["total"], &summary["queries"]), (&json!(6), &json!(1)));

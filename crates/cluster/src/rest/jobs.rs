@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 use streamkeeper_coordination::Error as Coordination;
 use streamkeeper_coordination::jobs::JobState;
 
-use super::api::{ApiState, Reply, RestError, RestRequest, unresolved};
+use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
 use super::rescaling::scaling_of;
 use crate::error::Error;
 use crate::jobmanager::view::{JobView, SubtaskView, VertexView};
@@ -55,16 +55,17 @@ pub(super) fn overview(api: &ApiState, _: &RestRequest) -> Result<Reply, RestErr
         let subtasks = || job.vertices.iter().flat_map(|vertex| &vertex.subtasks);
         let mut tasks = Map::new();
         tasks.insert("total".into(), subtasks().count().into());
-        for (state, count) in counts(subtasks()) {
+        for (state, count) in task_state_counts(subtasks()) {
             tasks.insert(state.to_lowercase(), count);
         }
+
         json!({
             "jid": job.id,
             "name": job.name,
             "jobType": "STREAMING",
             "schedulerType": scheduler_type(job),
             "start-time": job.submitted_ms,
-            "end-time": end(job),
+            "end-time": end_time_ms(job),
             "duration": duration(job, now),
             "state": job.state,
             "last-modification": job.since_ms.max(job.ended_ms).max(job.submitted_ms),
@@ -90,8 +91,9 @@ pub(super) fn cancel(api: &ApiState, call: &RestRequest) -> Result<Reply, RestEr
                            \"cancel\" instead. For a graceful shutdown, please use \"jobs/:jobId/stop\" instead.";
             return Err(RestError::bad_request(message));
         }
-        other => return Err(unresolved("query", "mode", other)),
+        other => return Err(invalid_parameter("query", "mode", other)),
     }
+
     match api.handle.cancel(id) {
         Ok(()) => {}
         Err(Error::Coordination(Coordination::NoJob { .. })) => {
@@ -117,7 +119,7 @@ pub(super) fn details(api: &ApiState, call: &RestRequest) -> Result<Reply, RestE
     let all = job.vertices.iter().flat_map(|vertex| &vertex.subtasks);
     let scalable = scaling_of(api, call)?.and_then(|scaling| scaling.scalable).unwrap_or_default();
     let vertices = job.vertices.iter().enumerate();
-    let vertices = vertices.map(|(index, v)| vertex(v, &job, scalable.get(index) == Some(&false), now));
+    let vertices = vertices.map(|(index, v)| vertex_json(v, &job, scalable.get(index) == Some(&false), now));
     Ok(json!({
         "jid": job.id,
         "application-id": job.id,
@@ -127,13 +129,13 @@ pub(super) fn details(api: &ApiState, call: &RestRequest) -> Result<Reply, RestE
         "job-type": "STREAMING",
         "schedulerType": scheduler_type(&job),
         "start-time": job.submitted_ms,
-        "end-time": end(&job),
+        "end-time": end_time_ms(&job),
         "duration": duration(&job, now),
         "maxParallelism": -1,
         "now": now,
         "timestamps": timestamps(&job),
         "vertices": vertices.collect::<Vec<_>>(),
-        "status-counts": counts(all),
+        "status-counts": task_state_counts(all),
         "plan": plan_of(&job),
         "pending-operators": 0,
     })
@@ -159,7 +161,7 @@ fn timestamps(job: &JobView) -> Value {
 }
 
 /// A vertex among a job's details.
-fn vertex(vertex: &VertexView, job: &JobView, is_fixed: bool, now: i64) -> Value {
+fn vertex_json(vertex: &VertexView, job: &JobView, is_fixed: bool, now: i64) -> Value {
     let shape = &vertex.shape;
     let (start, end) = (vertex.start_ms(), vertex.end_ms());
     json!({
@@ -173,7 +175,7 @@ fn vertex(vertex: &VertexView, job: &JobView, is_fixed: bool, now: i64) -> Value
         "start-time": start,
         "end-time": end,
         "duration": elapsed(start, end, now),
-        "tasks": counts(&vertex.subtasks),
+        "tasks": task_state_counts(&vertex.subtasks),
         "metrics": io_metrics(&vertex.subtasks),
     })
 }
@@ -187,9 +189,10 @@ pub(super) fn plan_of(job: &JobView) -> Value {
             "operator": "",
             "parallelism": shape.parallelism,
             "operator_strategy": "",
-            "description": description(&shape.name),
+            "description": format_operator_chain(&shape.name),
             "optimizer_properties": {},
         });
+
         if !shape.inputs.is_empty() {
             let inputs = shape.inputs.iter().enumerate().map(|(num, (from, exchange))| {
                 json!({
@@ -203,6 +206,7 @@ pub(super) fn plan_of(job: &JobView) -> Value {
         }
         node
     };
+
     json!({
         "jid": job.id,
         "name": job.name,
@@ -213,7 +217,7 @@ pub(super) fn plan_of(job: &JobView) -> Value {
 }
 
 /// Formats an operator chain as Flink does, with one operator per line.
-fn description(name: &str) -> String {
+fn format_operator_chain(name: &str) -> String {
     let mut text = String::new();
     for (depth, operator) in name.split(" -> ").enumerate() {
         if depth > 0 {
@@ -227,7 +231,9 @@ fn description(name: &str) -> String {
 }
 
 /// How many of the tasks are in which state.
-pub(super) fn counts<'a>(subtasks: impl IntoIterator<Item = &'a SubtaskView>) -> Map<String, Value> {
+pub(super) fn task_state_counts<'a>(
+    subtasks: impl IntoIterator<Item = &'a SubtaskView>,
+) -> Map<String, Value> {
     let mut counts = [0_u64; TASK_STATES.len()];
     for subtask in subtasks {
         if let Some(state) = TASK_STATES.iter().position(|state| *state == subtask.state) {
@@ -247,6 +253,7 @@ pub(super) fn io_metrics<'a>(subtasks: impl IntoIterator<Item = &'a SubtaskView>
             *sum += subtask.metric(metric).unwrap_or(0);
         }
     }
+
     let [read_bytes, write_bytes, read_records, write_records, back_pressured, idle, busy] = sums;
     json!({
         "read-bytes": read_bytes,
@@ -275,13 +282,13 @@ pub(super) const IO_METRICS: [(&str, &str); 7] = [
 ];
 
 /// When a job ended; -1: not yet.
-pub(super) fn end(job: &JobView) -> i64 {
-    if job.ended_ms == 0 { -1 } else { ms(job.ended_ms) }
+pub(super) fn end_time_ms(job: &JobView) -> i64 {
+    if job.ended_ms == 0 { -1 } else { saturating_i64(job.ended_ms) }
 }
 
 /// A job's duration in milliseconds.
 pub(super) fn duration(job: &JobView, now: i64) -> i64 {
-    elapsed(ms(job.submitted_ms), end(job), now)
+    elapsed(saturating_i64(job.submitted_ms), end_time_ms(job), now)
 }
 
 /// The time from `start` to `end`, or to `now` if there is no end yet; -1 before the start.
@@ -293,6 +300,6 @@ pub(super) fn elapsed(start: i64, end: i64, now: i64) -> i64 {
     }
 }
 
-pub(super) fn ms(time: u64) -> i64 {
+pub(super) fn saturating_i64(time: u64) -> i64 {
     i64::try_from(time).unwrap_or(i64::MAX)
 }

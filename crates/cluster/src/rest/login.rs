@@ -24,26 +24,31 @@ use crate::peer::forward_signature::{FORWARDED_BY, FORWARDED_FOR};
 use crate::time::now_ms;
 
 /// Authenticates, authorizes and audits a request.
-pub(super) async fn judge(State(api): State<Arc<ApiState>>, mut request: Request, next: Next) -> Response {
+pub(super) async fn authorize_and_audit(
+    State(api): State<Arc<ApiState>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
     let path = request.extensions().get().map(MatchedPath::as_str);
     // An unmatched request changes nothing, and a read-only user can send any number of them.
-    let leads_nowhere = path.is_none();
-    let needs = routes::needs(request.method(), path);
-    let mut entry = entry(&request);
+    let is_unmatched = path.is_none();
+    let required = routes::required_role(request.method(), path);
+    let mut entry = audit_entry(&request);
     let is_change = ![Method::GET, Method::HEAD, Method::OPTIONS].contains(request.method());
-    let judged = match (&api.options.access, needs) {
-        (None, _) | (_, RequiredRole::Nothing) => Ok(None),
+    let authorized = match (&api.options.access, required) {
+        (None, _) | (_, RequiredRole::Unauthenticated) => Ok(None),
         (Some(access), RequiredRole::Role(role)) => {
             let certificate = request.extensions().get::<ClientCertificate>();
-            let asked = format!("{} {}", request.method(), request.uri().path());
+            let request_line = format!("{} {}", request.method(), request.uri().path());
             let peer = request.extensions().get::<ConnectInfo<SocketAddr>>();
             let peer =
                 peer.map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |ConnectInfo(peer)| peer.ip().to_canonical());
-            admit(access, request.headers(), certificate, &asked, role, peer).await
+            authorize(access, request.headers(), certificate, &request_line, role, peer).await
         }
     };
-    let has_login = api.options.access.is_some();
-    let (response, is_refused) = match judged {
+
+    let requires_authentication = api.options.access.is_some();
+    let (response, is_rejected) = match authorized {
         Ok(user) => {
             if let Some(user) = user {
                 (entry.user, entry.role) = (user.name.clone(), user.role.name());
@@ -61,19 +66,25 @@ pub(super) async fn judge(State(api): State<Arc<ApiState>>, mut request: Request
                 None => {
                     let certificate = request.extensions().get::<ClientCertificate>().is_some();
                     let by_certificate = || certificate.then(|| "a certificate".to_owned());
-                    entry.user = claimed(request.headers()).or_else(by_certificate).unwrap_or_default();
+                    entry.user =
+                        claimed_identity(request.headers()).or_else(by_certificate).unwrap_or_default();
                 }
             }
             (response, true)
         }
     };
-    let is_kept = (is_change || is_refused) && (!has_login || !entry.user.is_empty());
-    let Some(audit) = api.audit.clone().filter(|_| is_kept) else { return response };
+
+    let is_audited = (is_change || is_rejected) && (!requires_authentication || !entry.user.is_empty());
+    if !is_audited {
+        return response;
+    }
+
+    let Some(audit) = api.audit.clone() else { return response };
     entry.status = response.status().as_u16();
     entry.time_ms = now_ms();
     // Write the audit line before the client gets the response.
     let objects = response.extensions().get::<AffectedObjects>().cloned().unwrap_or_default();
-    let write = move || audit.write_with_objects(&entry, &lock(&objects.0), is_refused || leads_nowhere);
+    let write = move || audit.write_with_objects(&entry, &lock(&objects.0), is_rejected || is_unmatched);
     if tokio::task::spawn_blocking(write).await.is_err() {
         tracing::error!("a request could not be written to the audit log");
     }
@@ -81,26 +92,27 @@ pub(super) async fn judge(State(api): State<Arc<ApiState>>, mut request: Request
 }
 
 /// Returns the authorized user, or else the rejected user and the error response.
-async fn admit(
+async fn authorize(
     access: &Authenticator,
     headers: &HeaderMap,
     certificate: Option<&ClientCertificate>,
-    asked: &str,
+    request_line: &str,
     role: Role,
     peer: IpAddr,
 ) -> Result<Option<User>, (Option<User>, Response)> {
     let authorization = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
     let certificate = certificate.map(|ClientCertificate(own)| own);
-    let refused = match access.judge(authorization, certificate, peer).await {
+    let error = match access.judge(authorization, certificate, peer).await {
         Ok(user) if user.role >= role => return Ok(Some(user)),
         Ok(user) => {
             let message =
-                format!("{} has the role `{}`, but {asked} requires `{role}`.", user.name, user.role);
+                format!("{} has the role `{}`, but {request_line} requires `{role}`.", user.name, user.role);
             return Err((Some(user), RestError::new(StatusCode::FORBIDDEN, message).into_response()));
         }
-        Err(refused) => refused,
+        Err(error) => error,
     };
-    let (status, message) = match refused {
+
+    let (status, message) = match error {
         AuthenticationError::Unknown => (
             StatusCode::UNAUTHORIZED,
             "Authentication required: send a user name and password, or a token (docs/reference/rest.md, Login)."
@@ -112,13 +124,14 @@ async fn admit(
             "Too many password checks are in progress; try again.".to_owned(),
         ),
     };
+
     let mut response = RestError::new(status, message).into_response();
     if status == StatusCode::UNAUTHORIZED {
-        let ask = |text| (header::WWW_AUTHENTICATE, HeaderValue::from_static(text));
-        let (name, value) = ask(r#"Basic realm="Streamkeeper", charset="UTF-8""#);
+        let challenge = |text| (header::WWW_AUTHENTICATE, HeaderValue::from_static(text));
+        let (name, value) = challenge(r#"Basic realm="Streamkeeper", charset="UTF-8""#);
         response.headers_mut().append(name, value);
         if access.takes_tokens() {
-            let (name, value) = ask(r#"Bearer realm="Streamkeeper""#);
+            let (name, value) = challenge(r#"Bearer realm="Streamkeeper""#);
             response.headers_mut().append(name, value);
         }
     }
@@ -126,18 +139,20 @@ async fn admit(
 }
 
 /// The identity that a client with an invalid password or token claims.
-fn claimed(headers: &HeaderMap) -> Option<String> {
-    let (scheme, proof) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+fn claimed_identity(headers: &HeaderMap) -> Option<String> {
+    let (scheme, credentials) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     if !scheme.eq_ignore_ascii_case("basic") {
         return Some("a token".to_owned());
     }
-    let plain = String::from_utf8(STANDARD.decode(proof.trim()).ok()?).ok()?;
+    let plain = String::from_utf8(STANDARD.decode(credentials.trim()).ok()?).ok()?;
     plain.split_once(':').map(|(name, _)| name.to_owned()).filter(|name| !name.is_empty())
 }
 
-fn entry(request: &Request) -> AuditEntry {
-    let text = |name| request.headers().get(name).and_then(|value: &HeaderValue| value.to_str().ok());
-    let short = |text: Option<&str>| {
+fn audit_entry(request: &Request) -> AuditEntry {
+    let text = |name: &header::HeaderName| {
+        request.headers().get(name).and_then(|value: &HeaderValue| value.to_str().ok())
+    };
+    let truncate = |text: Option<&str>| {
         text.unwrap_or_default().chars().take(requests::MAX_USER_AGENT_CHARS).collect::<String>()
     };
     let peer = request.extensions().get::<ConnectInfo<SocketAddr>>();
@@ -147,8 +162,8 @@ fn entry(request: &Request) -> AuditEntry {
         user: String::new(),
         role: "",
         from: peer.map_or_else(String::new, |ConnectInfo(address)| address.to_string()),
-        forwarded_for: short(text(&FORWARDED_FOR).filter(|_| is_forwarded)),
-        agent: short(text(&header::USER_AGENT)),
+        forwarded_for: if is_forwarded { truncate(text(&FORWARDED_FOR)) } else { String::new() },
+        agent: truncate(text(&header::USER_AGENT)),
         method: request.method().to_string(),
         path: request.uri().path_and_query().map_or_else(String::new, |path| path.to_string()),
         status: 0,

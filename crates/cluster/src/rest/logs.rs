@@ -9,7 +9,7 @@ use std::time::Duration;
 use axum::body::Body;
 use serde_json::json;
 
-use super::api::{ApiState, Reply, RestError, RestRequest, unresolved};
+use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
 use super::task_managers::find;
 use crate::rpc::message::{LogName, LogReply, LogRequest};
 use axum::http::StatusCode;
@@ -22,51 +22,55 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// `GET /jobmanager/logs`.
 pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
-    files(own(api)(LogRequest::List)?)
+    file_list_reply(local_log_reader(api)(LogRequest::List)?)
 }
 
 /// `GET /jobmanager/log`.
 pub(super) fn log(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    contents(call, &LogName::Log, own(api))
+    file_contents_reply(call, &LogName::Log, local_log_reader(api))
 }
 
 /// `GET /jobmanager/stdout`.
-pub(super) fn out(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    contents(call, &LogName::Out, own(api))
+pub(super) fn stdout(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+    file_contents_reply(call, &LogName::Out, local_log_reader(api))
 }
 
 /// `GET /jobmanager/logs/:filename`.
-pub(super) fn named(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    contents(call, &LogName::Named(call.param("filename").to_owned()), own(api))
+pub(super) fn named_log(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+    file_contents_reply(call, &LogName::Named(call.param("filename").to_owned()), local_log_reader(api))
 }
 
 /// `GET /taskmanagers/:taskmanagerid/logs`.
-pub(super) fn list_of_task_manager(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    files(of_task_manager(api, call)?(LogRequest::List)?)
+pub(super) fn task_manager_logs(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+    file_list_reply(task_manager_log_reader(api, call)?(LogRequest::List)?)
 }
 
 /// `GET /taskmanagers/:taskmanagerid/log`.
-pub(super) fn log_of_task_manager(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    contents(call, &LogName::Log, of_task_manager(api, call)?)
+pub(super) fn task_manager_log(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+    file_contents_reply(call, &LogName::Log, task_manager_log_reader(api, call)?)
 }
 
 /// `GET /taskmanagers/:taskmanagerid/stdout`.
-pub(super) fn out_of_task_manager(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    contents(call, &LogName::Out, of_task_manager(api, call)?)
+pub(super) fn task_manager_stdout(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+    file_contents_reply(call, &LogName::Out, task_manager_log_reader(api, call)?)
 }
 
 /// `GET /taskmanagers/:taskmanagerid/logs/:filename`.
-pub(super) fn named_of_task_manager(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    contents(call, &LogName::Named(call.param("filename").to_owned()), of_task_manager(api, call)?)
+pub(super) fn task_manager_named_log(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+    file_contents_reply(
+        call,
+        &LogName::Named(call.param("filename").to_owned()),
+        task_manager_log_reader(api, call)?,
+    )
 }
 
 /// Returns a function that serves log requests from this process's files.
-fn own(api: &ApiState) -> impl Fn(LogRequest) -> Result<LogReply, RestError> {
-    |request| Ok(request.answer(api.options.log_files.as_ref()))
+fn local_log_reader(api: &ApiState) -> impl Fn(LogRequest) -> Result<LogReply, RestError> {
+    |request| Ok(request.serve(api.options.log_files.as_ref()))
 }
 
 /// Returns a function that sends log requests to the TaskManager in the request's path.
-fn of_task_manager(
+fn task_manager_log_reader(
     api: &ApiState,
     call: &RestRequest,
 ) -> Result<impl Fn(LogRequest) -> Result<LogReply, RestError>, RestError> {
@@ -81,7 +85,7 @@ fn of_task_manager(
     })
 }
 
-fn files(reply: LogReply) -> Result<Reply, RestError> {
+fn file_list_reply(reply: LogReply) -> Result<Reply, RestError> {
     let files = match reply {
         LogReply::Files(files) => files,
         // As in Flink, having no log files is not an error.
@@ -91,25 +95,27 @@ fn files(reply: LogReply) -> Result<Reply, RestError> {
     Ok(json!({ "logs": files.iter().map(entry).collect::<Vec<_>>() }).into())
 }
 
-fn contents(
+fn file_contents_reply(
     call: &RestRequest,
     name: &LogName,
-    ask: impl Fn(LogRequest) -> Result<LogReply, RestError>,
+    read_log: impl Fn(LogRequest) -> Result<LogReply, RestError>,
 ) -> Result<Reply, RestError> {
-    let from =
-        call.query("from").map(|text| text.parse::<u64>().map_err(|_| unresolved("query", "from", text)));
-    let piece = |offset| match ask(LogRequest::Read(name.clone(), offset))? {
-        LogReply::Piece(piece) => Ok(piece),
+    let from = call
+        .query("from")
+        .map(|text| text.parse::<u64>().map_err(|_| invalid_parameter("query", "from", text)));
+    let chunk = |offset| match read_log(LogRequest::Read(name.clone(), offset))? {
+        LogReply::Piece(chunk) => Ok(chunk),
         LogReply::Missing(reason) => Err(RestError::not_found(format!("Unable to load the log: {reason}."))),
         LogReply::Files(_) => Err(RestError::not_found("Unable to load the log.")),
     };
+
     // A read past the end returns only the file's size.
-    let size = piece(u64::MAX)?.size;
+    let size = chunk(u64::MAX)?.size;
     let mut offset = from.transpose()?.unwrap_or_else(|| size.saturating_sub(MAX_LOG_BYTES));
     let end = size.min(offset.saturating_add(MAX_LOG_BYTES));
     let mut bytes = Vec::new();
     while offset < end {
-        let next = piece(offset)?.bytes;
+        let next = chunk(offset)?.bytes;
         if next.is_empty() {
             // The file was rotated in the meantime.
             break;
@@ -135,13 +141,13 @@ mod tests {
         std::fs::write(directory.path().join("a.log"), &text).expect("written");
         let files = LogFiles::new(directory.path(), "a");
         let read = |query: &str| {
-            let call = RestRequest::of_query(query);
-            match contents(&call, &LogName::Log, |request| Ok(request.answer(Some(&files)))) {
+            let call = RestRequest::from_query(query);
+            match file_contents_reply(&call, &LogName::Log, |request| Ok(request.serve(Some(&files)))) {
                 Ok(Reply::Text(_, body)) => {
                     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
                     Ok(runtime.block_on(axum::body::to_bytes(body, usize::MAX)).expect("a body").to_vec())
                 }
-                Ok(Reply::Json(..) | Reply::File(..) | Reply::Later(..)) => panic!("no text"),
+                Ok(Reply::Json(..) | Reply::File(..) | Reply::Delayed(..)) => panic!("no text"),
                 Err(error) => Err(error.status),
             }
         };

@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::source::PENDING_RECORDS;
 
-use super::api::{ApiState, Reply, RestError, RestRequest, unresolved};
+use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
 use super::checkpoints::path;
 use super::statistics::{AGGREGATES, aggregated};
 use super::task_managers::find;
@@ -21,10 +21,10 @@ use crate::time::now_ms;
 pub(super) type Metrics = Vec<(String, Value)>;
 
 /// `GET /jobmanager/metrics`.
-pub(super) fn of_job_manager(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+pub(super) fn get_job_manager_metrics(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let mut metrics = process(&api.process());
     metrics.extend(cluster(&api.handle.view()?));
-    Ok(asked(call, metrics))
+    Ok(requested_metrics_reply(call, metrics))
 }
 
 /// The leader's cluster-wide metrics.
@@ -41,94 +41,95 @@ pub(super) fn cluster(view: &ClusterView) -> Metrics {
 }
 
 /// `GET /taskmanagers/:taskmanagerid/metrics`.
-pub(super) fn of_task_manager(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+pub(super) fn get_task_manager_metrics(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let view = api.handle.view()?;
-    Ok(asked(call, process(&find(&view, call)?.process)))
+    Ok(requested_metrics_reply(call, process(&find(&view, call)?.process)))
 }
 
 /// `GET /taskmanagers/metrics`.
-pub(super) fn of_task_managers(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+pub(super) fn aggregate_task_manager_metrics(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let view = api.handle.view()?;
-    let only = call.query_list("taskmanagers");
-    let chosen = view.task_managers.iter().filter(|t| only.is_empty() || only.contains(&t.id.as_str()));
-    aggregates(call, &chosen.map(|t| process(&t.process)).collect::<Vec<_>>())
+    let requested = call.query_list("taskmanagers");
+    let chosen =
+        view.task_managers.iter().filter(|t| requested.is_empty() || requested.contains(&t.id.as_str()));
+    aggregated_metrics_reply(call, &chosen.map(|t| process(&t.process)).collect::<Vec<_>>())
 }
 
 /// `GET /jobs/:jobid/metrics`.
-pub(super) fn of_job(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    Ok(asked(call, job(&api.job(call)?)))
+pub(super) fn get_job_metrics(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+    Ok(requested_metrics_reply(call, job(&api.job(call)?)))
 }
 
 /// `GET /jobs/metrics`.
-pub(super) fn of_jobs(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+pub(super) fn aggregate_job_metrics(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let view = api.handle.view()?;
-    let only = call.query_list("jobs");
+    let requested = call.query_list("jobs");
     let chosen = view.jobs.iter().filter(|job| !job.state.is_terminal());
-    let chosen = chosen.filter(|job| only.is_empty() || only.contains(&job.id.as_str()));
-    aggregates(call, &chosen.map(job).collect::<Vec<_>>())
+    let chosen = chosen.filter(|job| requested.is_empty() || requested.contains(&job.id.as_str()));
+    aggregated_metrics_reply(call, &chosen.map(job).collect::<Vec<_>>())
 }
 
 /// `GET /jobs/:jobid/vertices/:vertexid/metrics`.
-pub(super) fn of_vertex(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+pub(super) fn get_vertex_metrics(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     let (_, vertex) = vertex_of(&job, call)?;
     let metrics = vertex.subtasks.iter().enumerate().flat_map(|(s, subtask)| {
-        of_subtask_and_operators(vertex, subtask)
+        subtask_and_operator_metrics(vertex, subtask)
             .into_iter()
             .map(move |(name, value)| (format!("{s}.{name}"), value))
     });
-    Ok(asked(call, metrics.collect()))
+    Ok(requested_metrics_reply(call, metrics.collect()))
 }
 
 /// `GET …/jm-operator-metrics`: always empty, because operator coordinators have no metrics.
-pub(super) fn of_coordinator(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+pub(super) fn get_coordinator_metrics(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     vertex_of(&job, call)?;
-    Ok(asked(call, Vec::new()))
+    Ok(requested_metrics_reply(call, Vec::new()))
 }
 
 /// `GET …/subtasks/:subtaskindex/metrics`.
-pub(super) fn of_subtask(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+pub(super) fn get_subtask_metrics(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     let (_, vertex) = vertex_of(&job, call)?;
     let (_, subtask) = subtask_of(vertex, call)?;
-    Ok(asked(call, of_subtask_and_operators(vertex, subtask)))
+    Ok(requested_metrics_reply(call, subtask_and_operator_metrics(vertex, subtask)))
 }
 
 /// `GET …/subtasks/metrics`.
-pub(super) fn of_subtasks(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+pub(super) fn aggregate_subtask_metrics(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     let (_, vertex) = vertex_of(&job, call)?;
-    let ranges = ranges(call)?;
+    let ranges = parse_subtask_ranges(call)?;
     let chosen = |index: usize| ranges.is_empty() || ranges.iter().any(|range| range.contains(&index));
     let subtasks = vertex.subtasks.iter().enumerate().filter(|(index, _)| chosen(*index));
-    aggregates(
+    aggregated_metrics_reply(
         call,
-        &subtasks.map(|(_, subtask)| of_subtask_and_operators(vertex, subtask)).collect::<Vec<_>>(),
+        &subtasks.map(|(_, subtask)| subtask_and_operator_metrics(vertex, subtask)).collect::<Vec<_>>(),
     )
 }
 
 /// Parses subtask ranges, such as `subtasks=0-2,5`.
-fn ranges(call: &RestRequest) -> Result<Vec<std::ops::RangeInclusive<usize>>, RestError> {
+fn parse_subtask_ranges(call: &RestRequest) -> Result<Vec<std::ops::RangeInclusive<usize>>, RestError> {
     let range = |text: &str| {
         let (first, last) = text.split_once('-').unwrap_or((text, text));
         Some(first.trim().parse().ok()?..=last.trim().parse().ok()?)
     };
     let all = call.query_list("subtasks").into_iter();
-    all.map(|text| range(text).ok_or_else(|| unresolved("query", "subtasks", text))).collect()
+    all.map(|text| range(text).ok_or_else(|| invalid_parameter("query", "subtasks", text))).collect()
 }
 
 /// A subtask's metrics, including user-defined ones.
-pub(super) fn of_task(subtask: &SubtaskView) -> Metrics {
-    let mut all = measured(&subtask.metrics, &subtask.rates);
+pub(super) fn task_metrics(subtask: &SubtaskView) -> Metrics {
+    let mut all = to_metrics(&subtask.metrics, &subtask.rates);
     let own = subtask.own.iter().filter(|(name, _)| subtask.metric(name).is_none());
     all.extend(own.map(|(name, value)| (name.clone(), json!(value))));
     all
 }
 
 /// An operator's metrics.
-pub(super) fn of_operator(operator: &OperatorView) -> Metrics {
-    measured(&operator.metrics, &operator.rates)
+pub(super) fn operator_metrics(operator: &OperatorView) -> Metrics {
+    to_metrics(&operator.metrics, &operator.rates)
 }
 
 /// The `pendingRecords` of a source's subtask, which in Flink is a metric of the source operator.
@@ -137,7 +138,7 @@ pub(super) fn backlog(subtask: &SubtaskView) -> Metrics {
     pending.map(|(name, value)| (name.clone(), json!(*value as i64))).collect()
 }
 
-fn measured(values: &[(&str, i64)], rates: &[(&str, f64)]) -> Metrics {
+fn to_metrics(values: &[(&str, i64)], rates: &[(&str, f64)]) -> Metrics {
     let value = |(name, value): &(&str, i64)| match *name {
         "isBackPressured" => ((*name).to_owned(), json!(*value != 0)),
         _ => ((*name).to_owned(), json!(value)),
@@ -147,17 +148,17 @@ fn measured(values: &[(&str, i64)], rates: &[(&str, f64)]) -> Metrics {
 }
 
 /// A subtask's metrics, and those of its operators, prefixed with the operator's name.
-fn of_subtask_and_operators(vertex: &VertexView, subtask: &SubtaskView) -> Metrics {
-    let mut metrics = of_task(subtask);
+fn subtask_and_operator_metrics(vertex: &VertexView, subtask: &SubtaskView) -> Metrics {
+    let mut metrics = task_metrics(subtask);
     for (index, (shape, operator)) in vertex.shape.chain.iter().zip(&subtask.operators).enumerate() {
         // Flink replaces the same characters in metric names.
         let scope = shape.name.replace([' ', '.', ':', ','], "_");
         metrics.extend(
-            of_operator(operator).into_iter().map(|(name, value)| (format!("{scope}.{name}"), value)),
+            operator_metrics(operator).into_iter().map(|(name, value)| (format!("{scope}.{name}"), value)),
         );
         if vertex.shape.is_source && index == 0 {
             // Flink names a source `Source: NAME`, and its autoscaler finds the metrics by that prefix.
-            let of_source = of_operator(operator).into_iter().chain(backlog(subtask));
+            let of_source = operator_metrics(operator).into_iter().chain(backlog(subtask));
             metrics.extend(of_source.map(|(name, value)| (format!("Source__{scope}.{name}"), value)));
         }
     }
@@ -218,15 +219,15 @@ pub(super) fn job(job: &JobView) -> Metrics {
 }
 
 /// Lists all metric names, or returns the requested values as text. Unknown names are omitted.
-fn asked(call: &RestRequest, metrics: Metrics) -> Reply {
-    let only = call.query_list("get");
-    let entry = |(name, value): (String, Value)| match only.is_empty() {
+fn requested_metrics_reply(call: &RestRequest, metrics: Metrics) -> Reply {
+    let requested = call.query_list("get");
+    let entry = |(name, value): (String, Value)| match requested.is_empty() {
         true => Some(json!({ "id": name })),
-        false => only.contains(&name.as_str()).then(|| {
+        false => requested.contains(&name.as_str()).then(|| {
             // Format doubles as Java does.
-            let text = match value.as_f64().filter(|_| value.is_f64()) {
-                Some(number) => format!("{number:?}"),
-                None => value.as_str().map_or_else(|| value.to_string(), str::to_owned),
+            let text = match value.as_f64() {
+                Some(number) if value.is_f64() => format!("{number:?}"),
+                _ => value.as_str().map_or_else(|| value.to_string(), str::to_owned),
             };
             json!({ "id": name, "value": text })
         }),
@@ -235,25 +236,27 @@ fn asked(call: &RestRequest, metrics: Metrics) -> Reply {
 }
 
 /// Lists all metric names, or aggregates the requested metrics over several entities.
-fn aggregates(call: &RestRequest, all: &[Metrics]) -> Result<Reply, RestError> {
-    let only = call.query_list("get");
+fn aggregated_metrics_reply(call: &RestRequest, all: &[Metrics]) -> Result<Reply, RestError> {
+    let requested = call.query_list("get");
     let functions = call.query_list("agg");
     if let Some(other) = functions.iter().find(|name| !AGGREGATES.contains(name)) {
-        return Err(unresolved("query", "agg", other));
+        return Err(invalid_parameter("query", "agg", other));
     }
+
     let mut values: Map<String, Value> = Map::new();
     for (name, value) in all.iter().flatten() {
-        if only.is_empty() || only.contains(&name.as_str()) {
+        if requested.is_empty() || requested.contains(&name.as_str()) {
             let known = values.entry(name.as_str()).or_insert_with(|| json!([]));
             if let Some(known) = known.as_array_mut() {
                 known.push(value.clone());
             }
         }
     }
+
     let entries = values.into_iter().map(|(name, values)| {
         let mut entry = Map::new();
         entry.insert("id".into(), name.into());
-        if !only.is_empty() {
+        if !requested.is_empty() {
             let numbers: Vec<f64> =
                 values.as_array().into_iter().flatten().filter_map(Value::as_f64).collect();
             entry.extend(aggregated(&numbers, &functions));

@@ -153,10 +153,10 @@ impl RestListener {
             connections: MAX_CONNECTIONS,
             idleness: Some(options.idleness_timeout),
             body: Some(BODY_TIMEOUT),
-            always: &[peer::LIVENESS, peer::READINESS],
+            always: &[peer::LIVENESS_PATH, peer::READINESS_PATH],
         };
         let scheme = options.scheme();
-        let secured = options.tls.as_ref().map(RestTls::secured);
+        let listener_tls = options.tls.as_ref().map(RestTls::listener_tls);
         let (access, tls) = (options.access.clone(), options.tls.clone());
         let api = ApiState::new(handle, options, self.address)?;
         let security = SecurityContext { access, tls, audit: api.audit.clone() };
@@ -167,9 +167,9 @@ impl RestListener {
             let served: std::io::Result<()> = runtime.block_on(async {
                 let listener = tokio::net::TcpListener::from_std(listener)?;
                 tokio::select! {
-                    never = http::serve(listener, router, limits, secured) => match never {},
+                    never = http::serve(listener, router, limits, listener_tls) => match never {},
                     () = end_idle_sessions(api.clone()) => Ok(()),
-                    () = look(api) => Ok(()),
+                    () = sample_trends(api) => Ok(()),
                     _ = stopped => Ok(()),
                 }
             });
@@ -185,23 +185,23 @@ impl RestListener {
 }
 
 /// Samples the cluster's metrics periodically while this JobManager leads, until it stops.
-async fn look(api: Arc<ApiState>) {
+async fn sample_trends(api: Arc<ApiState>) {
     // Use a separate meter, because the API reports the CPU load since its previous request.
     let meter = Arc::new(Mutex::new(ProcessMeter::default()));
-    let mut times = tokio::time::interval(trends::SAMPLE_INTERVAL);
-    times.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticker = tokio::time::interval(trends::SAMPLE_INTERVAL);
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        times.tick().await;
+        ticker.tick().await;
         let (api, meter) = (api.clone(), meter.clone());
-        let look = move || {
+        let take_sample = move || {
             let view = api.handle.view()?;
             let latencies = api.handle.cluster().zookeeper().metrics().latency_ms;
-            let latencies = latencies.map(|[_, half, _, most, _]| [half, most]);
+            let latencies = latencies.map(|[_, p50, _, p99, _]| [p50, p99]);
             let process = lock(&meter).read();
-            api.trends.look(ClockReading::read(), &view, &process, latencies);
+            api.trends.record_sample(ClockReading::read(), &view, &process, latencies);
             Ok::<_, Error>(())
         };
-        if let Ok(Err(_)) = tokio::task::spawn_blocking(look).await {
+        if let Ok(Err(_)) = tokio::task::spawn_blocking(take_sample).await {
             return std::future::pending().await;
         }
     }
@@ -212,7 +212,8 @@ async fn end_idle_sessions(api: Arc<ApiState>) {
     loop {
         tokio::time::sleep(SESSION_EXPIRY_INTERVAL).await;
         let (api, idle) = (api.clone(), api.sessions.take_idle(Instant::now()));
-        let end = move || idle.iter().for_each(|session| gateway::sessions::end(&api.handle, session));
+        let end =
+            move || idle.iter().for_each(|session| gateway::sessions::close_operations(&api.handle, session));
         if tokio::task::spawn_blocking(end).await.is_err() {
             tracing::error!(
                 "cannot close idle sessions; their queries keep running until the client heartbeat times out"

@@ -28,23 +28,23 @@ const MAX_LOGGED_PATH_CHARS: usize = 200;
 const HOST_NAME_KEYS: [&str; 2] = ["rest.address", "jobmanager.rpc.address"];
 
 /// The allowed origins of a JobManager that listens on `port`.
-pub(super) fn of(options: &RestOptions, port: u16) -> OriginPolicy {
+pub(super) fn allowed_origins(options: &RestOptions, port: u16) -> OriginPolicy {
     OriginPolicy::new(HOST_NAME_KEYS.iter().filter_map(|key| options.configuration.get(*key).cloned()), port)
 }
 
 /// Middleware that rejects cross-origin requests.
-pub(super) async fn refuse_others(
+pub(super) async fn reject_cross_origin(
     State(api): State<Arc<ApiState>>,
     request: Request,
     next: Next,
 ) -> Response {
-    match api.pages.refusal(request.method(), request.headers(), request.extensions()) {
+    match api.origin_policy.refusal(request.method(), request.headers(), request.extensions()) {
         None => next.run(request).await,
         Some(reason) => {
             // Truncate, so that an unauthenticated client cannot flood other entries out of the log.
             let path: String = request.uri().path().chars().take(MAX_LOGGED_PATH_CHARS).collect();
-            let reason_told: String = reason.chars().take(2 * MAX_LOGGED_PATH_CHARS).collect();
-            tracing::info!(path, "rejected a REST request: {reason_told}");
+            let logged_reason: String = reason.chars().take(2 * MAX_LOGGED_PATH_CHARS).collect();
+            tracing::info!(path, "rejected a REST request: {logged_reason}");
             RestError::new(StatusCode::FORBIDDEN, reason).into_response()
         }
     }

@@ -23,7 +23,9 @@ const CACHE_TTL: Duration = Duration::from_secs(60);
 
 /// Records the submitting user as the owner of a query.
 pub(super) fn assign(mut spec: JobSpec, call: &RestRequest) -> JobSpec {
-    if let Some(user) = call.user.as_deref().filter(|_| is_query(&spec.details)) {
+    if let Some(user) = call.user.as_deref()
+        && is_query(&spec.details)
+    {
         spec.details[OWNER] = user.into();
     }
     spec
@@ -43,7 +45,7 @@ pub(super) fn check(api: &ApiState, call: &RestRequest, job: JobId) -> Result<()
 }
 
 fn owner(api: &ApiState, job: JobId, user: &str) -> Result<Option<String>, RestError> {
-    let mut cache = lock(&api.owners);
+    let mut cache = lock(&api.query_owners);
     cache.retain(|_, (_, fetched)| fetched.elapsed() < CACHE_TTL);
     if let Some((owner, fetched)) =
         cache.get_mut(&job).filter(|(owner, _)| owner.as_ref().is_none_or(|owner| owner == user))
@@ -51,6 +53,7 @@ fn owner(api: &ApiState, job: JobId, user: &str) -> Result<Option<String>, RestE
         *fetched = Instant::now();
         return Ok(owner.clone());
     }
+
     drop(cache);
     let spec = match block_on(JobStore::new(api.handle.cluster().clone()).get(&job.to_string())) {
         Err(CoordinationError::NoJob { .. }) => {
@@ -58,9 +61,10 @@ fn owner(api: &ApiState, job: JobId, user: &str) -> Result<Option<String>, RestE
         }
         found => found.map_err(crate::Error::from)?.spec,
     };
+
     // A job that has ended has neither a spec nor rows.
     let Some(spec) = spec else { return Ok(None) };
     let owner = spec.value.details[OWNER].as_str().map(str::to_owned);
-    lock(&api.owners).insert(job, (owner.clone(), Instant::now()));
+    lock(&api.query_owners).insert(job, (owner.clone(), Instant::now()));
     Ok(owner)
 }

@@ -75,7 +75,7 @@ const FILES: &[(&str, &str)] = files![
 ];
 
 /// Whether a path belongs to the web UI.
-pub(super) fn is_of(path: &str) -> bool {
+pub(super) fn serves_path(path: &str) -> bool {
     matches!(path, "/" | "/page.css" | "/page.js") || path.starts_with(PATH_PREFIX)
 }
 
@@ -97,11 +97,11 @@ pub(super) fn file(_: &ApiState, call: &RestRequest) -> Result<Reply, RestError>
 }
 
 /// `GET /page.css`, the stylesheet's path in the first release.
-pub(super) fn first_css(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
+pub(super) fn legacy_css(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     Ok(Reply::File(CSS, "@import \"page/page.css\";\n"))
 }
 
 /// `GET /page.js`, the script's path in the first release.
-pub(super) fn first_js(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
+pub(super) fn legacy_js(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     Ok(Reply::File(JAVASCRIPT, "import \"./page/page.js\";\n"))
 }

@@ -44,20 +44,22 @@ pub(super) fn metrics(api: &ApiState, _: &RestRequest) -> Result<Reply, RestErro
     let host = api.options.configuration.get("jobmanager.rpc.address").map_or("localhost", String::as_str);
     let mut page = Exposition::new(MAX_BYTES);
     let zookeeper = api.handle.cluster().zookeeper();
-    page.zookeeper(zookeeper.status(), &zookeeper.metrics());
+    page.add_zookeeper(zookeeper.status(), &zookeeper.metrics());
     if let Some(scaling) = api.handle.scaling(None) {
-        page.scaling(&scaling);
+        page.add_scaling(&scaling);
     }
     if view.is_leader {
         match api.handle.table_reports() {
-            Ok(tables) => tables.iter().for_each(|table| page.table(table)),
+            Ok(tables) => tables.iter().for_each(|table| page.add_table(table)),
             Err(error) => tracing::warn!("the metrics omit the materialized tables: {error}"),
         }
     }
-    page.job_manager(&view, host, &api.process());
+
+    page.add_job_manager(&view, host, &api.process());
     if let Some(alerts) = &api.options.alerts {
-        page.alerts(&alerts.shown());
+        page.add_alerts(&alerts.shown());
     }
+
     let mut text = page.text();
     if let Some(keeper) = &api.options.keeper_metrics {
         text.push_str(&keeper.text());
@@ -68,8 +70,8 @@ pub(super) fn metrics(api: &ApiState, _: &RestRequest) -> Result<Reply, RestErro
 /// Samples grouped by metric, as the text format requires.
 struct Exposition {
     families: BTreeMap<String, MetricFamily>,
-    left: usize,
-    left_out: u64,
+    remaining_bytes: usize,
+    omitted_samples: u64,
 }
 
 struct MetricFamily {
@@ -81,12 +83,12 @@ type Labels<'a> = &'a [(&'a str, &'a str)];
 
 impl Exposition {
     fn new(max_bytes: usize) -> Self {
-        Self { families: BTreeMap::new(), left: max_bytes, left_out: 0 }
+        Self { families: BTreeMap::new(), remaining_bytes: max_bytes, omitted_samples: 0 }
     }
 
     /// Adds the metrics of this process's ZooKeeper client.
-    fn zookeeper(&mut self, status: Status, metrics: &ZooKeeperMetrics) {
-        self.own(&[
+    fn add_zookeeper(&mut self, status: Status, metrics: &ZooKeeperMetrics) {
+        self.add_native_metrics(&[
             ("zookeeper_connected", u64::from(status.state == State::Connected)),
             ("zookeeper_connections", status.connections),
             ("zookeeper_reconnects", status.connections.saturating_sub(1)),
@@ -99,33 +101,36 @@ impl Exposition {
             ("zookeeper_watches", metrics.watches),
             ("zookeeper_watch_events", metrics.watch_events),
         ]);
+
         for (quantile, ms) in QUANTILES.iter().zip(metrics.latency_ms.iter().flatten()) {
             let help =
                 || "latency of this JobManager's recent ZooKeeper requests, in milliseconds".to_owned();
             let family = "streamkeeper_zookeeper_request_latency_ms".to_owned();
-            self.sample(family, help, &[("quantile", quantile)], &json!(ms));
+            self.add_sample(family, help, &[("quantile", quantile)], &json!(ms));
         }
     }
 
-    fn job_manager(&mut self, view: &ClusterView, host: &str, process: &ProcessStatus) {
+    fn add_job_manager(&mut self, view: &ClusterView, host: &str, process: &ProcessStatus) {
         let host = ("host", host);
-        self.add("jobmanager", &[host], metrics::process(process));
-        self.own(&[("jobmanager_leads", u64::from(view.is_leader))]);
+        self.add_flink_metrics("jobmanager", &[host], metrics::process(process));
+        self.add_native_metrics(&[("jobmanager_leads", u64::from(view.is_leader))]);
         if !view.is_leader {
             return;
         }
-        self.add("jobmanager", &[host], metrics::cluster(view));
+
+        self.add_flink_metrics("jobmanager", &[host], metrics::cluster(view));
         let live = || view.jobs.iter().filter(|job| !job.state.is_terminal());
         for job in live() {
             let labels = [("job_id", job.id.as_str()), host, ("job_name", job.name.as_str())];
-            self.add("jobmanager_job", &labels, metrics::job(job));
+            self.add_flink_metrics("jobmanager_job", &labels, metrics::job(job));
         }
+
         let mut hosts = BTreeMap::new();
         for worker in &view.task_managers {
             let host = worker.exchange_address.rsplit_once(':').map_or("", |(host, _)| host);
             hosts.insert(worker.id.as_str(), host);
             let labels = [("host", host), ("tm_id", worker.id.as_str())];
-            self.add("taskmanager", &labels, metrics::process(&worker.process));
+            self.add_flink_metrics("taskmanager", &labels, metrics::process(&worker.process));
         }
         for job in live() {
             for vertex in &job.vertices {
@@ -141,14 +146,23 @@ impl Exposition {
                         ("job_name", job.name.as_str()),
                         ("subtask_index", index.as_str()),
                     ];
-                    self.add("taskmanager_job_task", &labels, metrics::of_task(subtask));
+
+                    self.add_flink_metrics("taskmanager_job_task", &labels, metrics::task_metrics(subtask));
                     let mut backlog = metrics::backlog(subtask);
                     for (shape, operator) in vertex.shape.chain.iter().zip(&subtask.operators) {
                         let (id, name) = (("operator_id", &*shape.id), ("operator_name", &*shape.name));
                         let labels = [&labels[..], &[id, name]].concat();
-                        self.add("taskmanager_job_task_operator", &labels, metrics::of_operator(operator));
+                        self.add_flink_metrics(
+                            "taskmanager_job_task_operator",
+                            &labels,
+                            metrics::operator_metrics(operator),
+                        );
                         // The backlog belongs to the first operator, which is the source.
-                        self.add("taskmanager_job_task_operator", &labels, std::mem::take(&mut backlog));
+                        self.add_flink_metrics(
+                            "taskmanager_job_task_operator",
+                            &labels,
+                            std::mem::take(&mut backlog),
+                        );
                     }
                 }
             }
@@ -156,8 +170,8 @@ impl Exposition {
     }
 
     /// The slots that jobs want, by which Kubernetes' HPA or KEDA can size the cluster.
-    fn scaling(&mut self, view: &ScalingView) {
-        self.own(&[("slots_wanted", view.slots_wanted.into())]);
+    fn add_scaling(&mut self, view: &ScalingView) {
+        self.add_native_metrics(&[("slots_wanted", view.slots_wanted.into())]);
         for job in &view.jobs {
             let labels = [("job_id", job.jobid.as_str()), ("job_name", job.name.as_str())];
             let recommended = job.autoscaler.as_ref().map(|autoscaler| autoscaler.recommended_parallelism);
@@ -166,12 +180,12 @@ impl Exposition {
                 ("job_slots_wanted", Some(job.slots_wanted)),
                 ("job_recommended_parallelism", recommended),
             ] {
-                self.sample(format!("streamkeeper_{name}"), || name.to_owned(), &labels, &json!(value));
+                self.add_sample(format!("streamkeeper_{name}"), || name.to_owned(), &labels, &json!(value));
             }
         }
     }
 
-    fn table(&mut self, TableReport { status, stale, refreshing, .. }: &TableReport) {
+    fn add_table(&mut self, TableReport { status, stale, refreshing, .. }: &TableReport) {
         let labels = [
             ("database", &*status.table.database),
             ("job_id", &*status.jobid),
@@ -186,54 +200,60 @@ impl Exposition {
             ("stale", "1 if the rows are stale", &labels[..], json!(stale.is_some())),
             ("refreshing", "1 while the table is being recomputed", &labels[..], json!(refreshing.is_some())),
         ] {
-            self.sample(format!("streamkeeper_table_{name}"), || help.to_owned(), labels, &value);
+            self.add_sample(format!("streamkeeper_table_{name}"), || help.to_owned(), labels, &value);
         }
     }
 
     /// Adds the number of firing alerts by rule. Only the leader knows the cluster's alerts.
-    fn alerts(&mut self, shown: &AlertsSnapshot) {
+    fn add_alerts(&mut self, snapshot: &AlertsSnapshot) {
         for rule in ALL_RULES {
-            let firing = shown.firing.iter().filter(|alert| alert.rule == rule.name).count();
+            let firing = snapshot.firing.iter().filter(|alert| alert.rule == rule.name).count();
             let family = "streamkeeper_alerts_firing".to_owned();
-            self.sample(family, || "firing alerts".to_owned(), &[("rule", rule.name)], &json!(firing));
+            self.add_sample(family, || "firing alerts".to_owned(), &[("rule", rule.name)], &json!(firing));
         }
     }
 
-    fn add(&mut self, scope: &str, labels: Labels<'_>, metrics: Metrics) {
+    fn add_flink_metrics(&mut self, scope: &str, labels: Labels<'_>, metrics: Metrics) {
         for (name, value) in metrics {
-            let family = format!("flink_{scope}_{}", filtered(&name));
-            self.sample(family, || format!("{name} (scope: {scope})"), labels, &value);
+            let family = format!("flink_{scope}_{}", sanitize(&name));
+            self.add_sample(family, || format!("{name} (scope: {scope})"), labels, &value);
         }
     }
 
     /// Adds metrics that have no equivalent in Flink.
-    fn own(&mut self, metrics: &[(&str, u64)]) {
+    fn add_native_metrics(&mut self, metrics: &[(&str, u64)]) {
         for (name, value) in metrics {
-            self.sample(format!("streamkeeper_{name}"), || (*name).to_owned(), &[], &json!(value));
+            self.add_sample(format!("streamkeeper_{name}"), || (*name).to_owned(), &[], &json!(value));
         }
     }
 
-    fn sample(&mut self, family: String, help: impl FnOnce() -> String, labels: Labels<'_>, value: &Value) {
+    fn add_sample(
+        &mut self,
+        family: String,
+        help: impl FnOnce() -> String,
+        labels: Labels<'_>,
+        value: &Value,
+    ) {
         let Some(value) = value.as_f64().or(value.as_bool().map(f64::from)) else { return };
         let labels: Vec<String> =
             labels.iter().map(|(label, of)| format!("{label}=\"{}\"", label_value(label, of))).collect();
         let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
         let sample = format!("{family}{labels} {value:?}\n");
-        if sample.len() > self.left {
+        if sample.len() > self.remaining_bytes {
             // Omit all later samples too, or a subtask would be reported only in part.
-            self.left = 0;
-            self.left_out += 1;
+            self.remaining_bytes = 0;
+            self.omitted_samples += 1;
             return;
         }
-        self.left -= sample.len();
+        self.remaining_bytes -= sample.len();
         let new = || MetricFamily { help: help(), samples: String::new() };
         self.families.entry(family).or_insert_with(new).samples.push_str(&sample);
     }
 
     fn text(mut self) -> String {
-        self.left = usize::MAX;
-        let left_out = self.left_out;
-        self.own(&[("metrics_left_out", left_out)]);
+        self.remaining_bytes = usize::MAX;
+        let omitted_samples = self.omitted_samples;
+        self.add_native_metrics(&[("metrics_left_out", omitted_samples)]);
         let mut text = String::new();
         for (name, MetricFamily { help, samples }) in &self.families {
             // Writing to a string does not fail.
@@ -245,14 +265,14 @@ impl Exposition {
 
 /// Sanitizes a label value. Quantiles and alert rule names are unchanged.
 fn label_value(label: &str, value: &str) -> String {
-    if matches!(label, "quantile" | "rule") { value.to_owned() } else { filtered(value) }
+    if matches!(label, "quantile" | "rule") { value.to_owned() } else { sanitize(value) }
 }
 
 /// Sanitizes a name or label value as Flink's reporter does by default. It is truncated, so that a very long
 /// job name cannot displace other samples.
-fn filtered(text: &str) -> String {
-    let kept = |c: char| if c.is_ascii_alphanumeric() || c == ':' || c == '_' { c } else { '_' };
-    text.chars().take(MAX_LABEL_CHARS).map(kept).collect()
+fn sanitize(text: &str) -> String {
+    let sanitize_char = |c: char| if c.is_ascii_alphanumeric() || c == ':' || c == '_' { c } else { '_' };
+    text.chars().take(MAX_LABEL_CHARS).map(sanitize_char).collect()
 }
 
 #[cfg(test)]
@@ -264,7 +284,7 @@ mod tests {
     use super::*;
     use crate::jobmanager::view::{
         JobView, OperatorDescription, OperatorView, SubtaskView, TaskManagerView, VertexDescription,
-        VertexView, of_documents,
+        VertexView, view_from_documents,
     };
 
     const ZOOKEEPER: Status =
@@ -307,7 +327,7 @@ mod tests {
             state: JobState::Running,
             restarts: 4,
             vertices: vec![VertexView { shape: Arc::new(shape), subtasks: vec![subtask(7), subtask(9)] }],
-            ..of_documents(&"12".repeat(16), &Job::default())
+            ..view_from_documents(&"12".repeat(16), &Job::default())
         };
         let ended = JobView { state: JobState::Failed, id: "ended".into(), ..job.clone() };
         let worker = TaskManagerView {
@@ -332,8 +352,8 @@ mod tests {
             latency_ms: Some([0.5, 1.0, 2.0, 3.0, 4.5]),
             ..ZooKeeperMetrics::default()
         };
-        page.zookeeper(ZOOKEEPER, &metrics);
-        page.job_manager(view, "here", &ProcessStatus::default());
+        page.add_zookeeper(ZOOKEEPER, &metrics);
+        page.add_job_manager(view, "here", &ProcessStatus::default());
         page.text()
     }
 
@@ -342,7 +362,7 @@ mod tests {
         let text = page(&view(true), MAX_BYTES);
         let job = "12".repeat(16);
         let task = "ab".repeat(16);
-        let of_task = |name: &str, index: usize, value: &str| {
+        let task_sample = |name: &str, index: usize, value: &str| {
             format!(
                 "flink_taskmanager_job_task_{name}{{job_id=\"{job}\",task_id=\"{task}\",host=\"box\",tm_id=\"tm_1\",\
                  task_name=\"Source:_a____b\",task_attempt_num=\"3\",job_name=\"it_s__mine_\",\
@@ -358,11 +378,11 @@ mod tests {
             format!(
                 "flink_jobmanager_job_numRestarts{{job_id=\"{job}\",host=\"here\",job_name=\"it_s__mine_\"}} 4.0"
             ),
-            of_task("numRecordsIn", 0, "7.0"),
-            of_task("numRecordsIn", 1, "9.0"),
-            of_task("busyTimeMsPerSecond", 1, "12.5"),
-            of_task("isBackPressured", 1, "1.0"),
-            of_task("operator_numRecordsOut", 0, "3.0").replace(
+            task_sample("numRecordsIn", 0, "7.0"),
+            task_sample("numRecordsIn", 1, "9.0"),
+            task_sample("busyTimeMsPerSecond", 1, "12.5"),
+            task_sample("isBackPressured", 1, "1.0"),
+            task_sample("operator_numRecordsOut", 0, "3.0").replace(
                 "subtask_index=\"0\"",
                 "subtask_index=\"0\",operator_id=\"cd\",operator_name=\"Source:_a\"",
             ),

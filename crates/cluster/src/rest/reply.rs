@@ -25,7 +25,7 @@ pub(super) enum Reply {
     /// A static file of the web UI, with its content type.
     File(&'static str, &'static str),
     /// A response that is sent after a delay, without blocking a thread.
-    Later(Duration, Box<Reply>),
+    Delayed(Duration, Box<Reply>),
 }
 
 impl From<Value> for Reply {
@@ -41,7 +41,7 @@ impl IntoResponse for Reply {
                 (status, [(header::CONTENT_TYPE, JSON)], value.to_string()).into_response()
             }
             Self::Text(kind, body) => ([(header::CONTENT_TYPE, kind)], body).into_response(),
-            Self::Later(_, reply) => reply.into_response(),
+            Self::Delayed(_, reply) => reply.into_response(),
             Self::File(kind, text) => {
                 let headers = [
                     (header::CONTENT_TYPE, kind),

@@ -31,7 +31,7 @@ impl<S: Sync> FromRequestParts<S> for Client {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
-        let from = of(parts);
+        let from = describe_client(parts);
         let user = parts.extensions.get::<User>();
         let role = user.map_or(Role::Administer, |user| user.role);
         let name = match user {
@@ -44,7 +44,7 @@ impl<S: Sync> FromRequestParts<S> for Client {
 
 /// The client's address, for forwarding or for the journal. Forwarding headers are trusted, because
 /// `forward_signature` has verified them.
-pub(super) fn of(parts: &Parts) -> String {
+pub(super) fn describe_client(parts: &Parts) -> String {
     let text = |name: &HeaderName| parts.headers.get(name).and_then(|value| value.to_str().ok());
     if parts.headers.contains_key(FORWARDED_BY)
         && let Some(client) = text(&FORWARDED_FOR)
@@ -60,14 +60,21 @@ pub(super) fn of(parts: &Parts) -> String {
 }
 
 /// The journal entry for a request and its outcome.
-pub(super) fn note(uri: &Uri, call: &RestRequest, answered: &Result<Reply, RestError>) -> JournalEntry {
-    let (kind, outcome) = match answered {
-        Ok(Reply::Json(status, value)) => (Kind::Request, format!("{}{}", status.as_u16(), named(value))),
-        Ok(Reply::Text(..) | Reply::File(..) | Reply::Later(..)) => (Kind::Request, "200".into()),
+pub(super) fn journal_entry(
+    uri: &Uri,
+    call: &RestRequest,
+    result: &Result<Reply, RestError>,
+) -> JournalEntry {
+    let (kind, outcome) = match result {
+        Ok(Reply::Json(status, value)) => {
+            (Kind::Request, format!("{}{}", status.as_u16(), trigger_id_suffix(value)))
+        }
+        Ok(Reply::Text(..) | Reply::File(..) | Reply::Delayed(..)) => (Kind::Request, "200".into()),
         Err(error) => (Kind::RequestRefused, format!("{}: {}", error.status.as_u16(), error.message)),
     };
+
     let path = uri.path_and_query().map_or("", |path| path.as_str());
-    let job = match answered {
+    let job = match result {
         Ok(Reply::Json(_, value)) => value["jobid"].as_str().unwrap_or_default(),
         _ => "",
     };
@@ -76,17 +83,17 @@ pub(super) fn note(uri: &Uri, call: &RestRequest, answered: &Result<Reply, RestE
     JournalEntry::new(kind)
         .actor(format!("client {}", call.client))
         .job(job)
-        .subject(what(path))
+        .subject(operation_name(path))
         .reason(outcome)
 }
 
 /// A suffix that names the trigger id of the operation that a request has started, if any.
-fn named(answer: &serde_json::Value) -> String {
-    answer["request-id"].as_str().map(|id| format!(", request {id}")).unwrap_or_default()
+fn trigger_id_suffix(response: &serde_json::Value) -> String {
+    response["request-id"].as_str().map(|id| format!(", request {id}")).unwrap_or_default()
 }
 
 /// The CLI's name for a request, or else its path.
-fn what(path: &str) -> &str {
+fn operation_name(path: &str) -> &str {
     let (plain, query) = path.split_once('?').unwrap_or((path, ""));
     let plain = plain.strip_prefix("/v1").unwrap_or(plain);
     let parts: Vec<&str> = plain.split('/').skip(1).collect();
@@ -121,7 +128,7 @@ mod tests {
     fn requests_are_journaled_under_their_cli_names() {
         let told =
             ["/jobs/ab?mode=cancel", "/v1/jobs/ab/stop", "/v1/streamkeeper/jobs", "/jobs/ab?mode=x", "/new"]
-                .map(what);
+                .map(operation_name);
         assert_eq!(told, ["cancel", "stop", "submit", "/jobs/ab?mode=x", "/new"]);
     }
 
@@ -132,7 +139,7 @@ mod tests {
             for (name, value) in headers {
                 request = request.header(*name, *value);
             }
-            of(&request.body(()).expect("a request").into_parts().0)
+            describe_client(&request.body(()).expect("a request").into_parts().0)
         };
         assert_eq!(client(&[("x-forwarded-for", "1.2.3.4:5"), ("user-agent", "curl/8")]), "unknown (curl/8)");
         assert_eq!(

@@ -46,26 +46,26 @@ pub(super) fn scaling(api: &ApiState, _: &RestRequest) -> Result<Reply, RestErro
 pub(super) fn requirements(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     let scaling = scaling_of(api, call)?;
-    let of_vertex = |(shape, is_scalable): (&VertexDescription, bool)| {
-        let (lower, upper) = match scaling.as_ref().filter(|_| is_scalable) {
-            Some(scaling) => {
-                let of_job = (scaling.lower_bound, scaling.upper_bound);
-                scaling.vertex_bounds.get(&shape.id).copied().unwrap_or(of_job)
+    let vertex_entry = |(shape, is_scalable): (&VertexDescription, bool)| {
+        let (lower, upper) = match scaling.as_ref() {
+            Some(scaling) if is_scalable => {
+                let job_bounds = (scaling.lower_bound, scaling.upper_bound);
+                scaling.vertex_bounds.get(&shape.id).copied().unwrap_or(job_bounds)
             }
-            None => (1, u32::try_from(shape.parallelism).unwrap_or(u32::MAX)),
+            _ => (1, u32::try_from(shape.parallelism).unwrap_or(u32::MAX)),
         };
         (shape.id.clone(), json!({ "parallelism": { "lowerBound": lower, "upperBound": upper } }))
     };
-    Ok(Value::Object(vertices(&job, scaling.as_ref()).map(of_vertex).collect()).into())
+    Ok(Value::Object(vertices(&job, scaling.as_ref()).map(vertex_entry).collect()).into())
 }
 
 /// `PUT /jobs/:jobid/resource-requirements`.
 pub(super) fn change(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
-    let wanted: BTreeMap<String, Requirement> = serde_json::from_slice(&call.body)
+    let requested: BTreeMap<String, Requirement> = serde_json::from_slice(&call.body)
         .map_err(|e| RestError::bad_request(format!("Request did not match expected format: {e}")))?;
     let bounds =
-        scalable_bounds(&job, scaling_of(api, call)?.as_ref(), &wanted).map_err(RestError::bad_request)?;
+        scalable_bounds(&job, scaling_of(api, call)?.as_ref(), &requested).map_err(RestError::bad_request)?;
     let upper = bounds.values().map(|(_, upper)| *upper).max();
     let upper = upper.ok_or_else(|| RestError::bad_request("the job is starting; try again"))?;
     check_autoscaler_bounds(&job, upper).map_err(RestError::bad_request)?;
@@ -95,9 +95,9 @@ fn vertices<'a>(
 fn scalable_bounds(
     job: &JobView,
     scaling: Option<&JobScalingView>,
-    wanted: &BTreeMap<String, Requirement>,
+    requested: &BTreeMap<String, Requirement>,
 ) -> Result<BTreeMap<String, (u32, u32)>, String> {
-    if let Some(unknown) = wanted.keys().find(|id| job.vertices.iter().all(|v| v.shape.id != **id)) {
+    if let Some(unknown) = requested.keys().find(|id| job.vertices.iter().all(|v| v.shape.id != **id)) {
         return Err(format!("the job has no vertex {unknown}"));
     }
     let max = u32::from(job.max_parallelism.max(1));
@@ -107,7 +107,7 @@ fn scalable_bounds(
     };
     let mut bounds = BTreeMap::new();
     for (shape, is_scalable) in vertices(job, scaling) {
-        let Some(Requirement { parallelism }) = wanted.get(&shape.id) else {
+        let Some(Requirement { parallelism }) = requested.get(&shape.id) else {
             return Err(format!("the requirements of vertex {} ({}) are missing", shape.id, shape.name));
         };
         let lower = bound(parallelism.lower_bound.unwrap_or(DEFAULT_BOUND), 1);
@@ -119,6 +119,7 @@ fn scalable_bounds(
                 shape.id, shape.name
             )
         })?;
+
         if is_scalable {
             bounds.insert(shape.id.clone(), valid);
         }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::results::{Reply as Rows, Request};
 
-use super::api::{ApiState, Reply, RestError, RestRequest, unresolved};
+use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
 use super::{ownership, scripts};
 use axum::http::StatusCode;
 
@@ -24,20 +24,20 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Returns the available rows from a position, without waiting. The request acknowledges all earlier rows.
 pub(super) fn fetch(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let number = |name: &str| {
-        let parse = |text: &str| text.parse::<u64>().map_err(|_| unresolved("query", name, text));
+        let parse = |text: &str| text.parse::<u64>().map_err(|_| invalid_parameter("query", name, text));
         call.query(name).map(parse).transpose()
     };
     let attempt = number("attempt")?.map(u32::try_from).transpose();
     let request = Request {
         attempt: attempt
-            .map_err(|_| unresolved("query", "attempt", call.query("attempt").unwrap_or_default()))?,
+            .map_err(|_| invalid_parameter("query", "attempt", call.query("attempt").unwrap_or_default()))?,
         from: number("from")?.unwrap_or(0),
         max_bytes: number("max-bytes")?.unwrap_or(DEFAULT_BYTES),
     };
     let as_text = match call.query("form") {
         None | Some("arrow") => false,
         Some("text") => true,
-        Some(other) => return Err(unresolved("query", "form", other)),
+        Some(other) => return Err(invalid_parameter("query", "form", other)),
     };
     ownership::check(api, call, call.job()?)?;
     match api.handle.fetch(call.job()?, request, FETCH_TIMEOUT)? {
@@ -49,11 +49,16 @@ pub(super) fn fetch(api: &ApiState, call: &RestRequest) -> Result<Reply, RestErr
                 true => scripts::rows(api, &call.job()?.to_string(), &batches)?,
                 false => json!([]),
             };
-            let batches = batches.iter().filter(|_| !as_text).map(|batch| STANDARD.encode(batch));
+            let encoded: Vec<String> = if as_text {
+                Vec::new()
+            } else {
+                batches.iter().map(|batch| STANDARD.encode(batch)).collect()
+            };
+
             Ok(json!({
                 "state": JobState::Running,
                 "attempt": attempt,
-                "batches": batches.collect::<Vec<_>>(),
+                "batches": encoded,
                 "rows": rows,
                 "next": next,
                 "ended": has_end,

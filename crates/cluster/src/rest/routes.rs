@@ -25,14 +25,14 @@ use crate::peer::{self, forward_signature};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RequiredRole {
     /// No authentication, for clients without credentials, such as load balancers.
-    Nothing,
+    Unauthenticated,
     /// This role, or a higher one.
     Role(Role),
 }
 
 type Routes = &'static [(MethodFilter, RequiredRole, &'static str, RestHandler)];
 
-const ANYBODY: RequiredRole = RequiredRole::Nothing;
+const PUBLIC: RequiredRole = RequiredRole::Unauthenticated;
 const SEE: RequiredRole = RequiredRole::Role(Role::See);
 /// Required to run, change and stop jobs.
 const OPERATE: RequiredRole = RequiredRole::Role(Role::Operate);
@@ -51,7 +51,7 @@ const FLINK_ROUTES: Routes = &[
     (GET, SEE, "/jobs/{jobid}", jobs::details),
     (MethodFilter::PATCH, OPERATE, "/jobs/{jobid}", jobs::cancel),
     (GET, SEE, "/jobs/{jobid}/status", jobs::status),
-    (GET, SEE, "/jobs/metrics", metrics::of_jobs),
+    (GET, SEE, "/jobs/metrics", metrics::aggregate_job_metrics),
     (GET, SEE, "/jobs/{jobid}/plan", job_info::plan),
     (GET, SEE, "/jobs/{jobid}/config", job_info::config),
     (GET, SEE, "/jobs/{jobid}/jobmanager/config", configuration::config_of_job),
@@ -59,7 +59,7 @@ const FLINK_ROUTES: Routes = &[
     (GET, SEE, "/jobs/{jobid}/exceptions", job_info::exceptions),
     (GET, SEE, "/jobs/{jobid}/accumulators", job_info::accumulators),
     (GET, SEE, "/jobs/{jobid}/execution-result", job_info::result),
-    (GET, SEE, "/jobs/{jobid}/metrics", metrics::of_job),
+    (GET, SEE, "/jobs/{jobid}/metrics", metrics::get_job_metrics),
     (GET, SEE, "/jobs/{jobid}/checkpoints", checkpoints::statistics),
     (GET, SEE, "/jobs/{jobid}/checkpoints/config", checkpoints::config),
     (GET, SEE, "/jobs/{jobid}/checkpoints/details/{checkpointid}", checkpoints::details),
@@ -70,9 +70,9 @@ const FLINK_ROUTES: Routes = &[
     (GET, SEE, "/jobs/{jobid}/vertices/{vertexid}/accumulators", vertices::accumulators),
     (GET, SEE, "/jobs/{jobid}/vertices/{vertexid}/backpressure", vertices::back_pressure),
     (GET, SEE, "/jobs/{jobid}/vertices/{vertexid}/watermarks", vertices::watermarks),
-    (GET, SEE, "/jobs/{jobid}/vertices/{vertexid}/metrics", metrics::of_vertex),
-    (GET, SEE, "/jobs/{jobid}/vertices/{vertexid}/jm-operator-metrics", metrics::of_coordinator),
-    (GET, SEE, "/jobs/{jobid}/vertices/{vertexid}/subtasks/metrics", metrics::of_subtasks),
+    (GET, SEE, "/jobs/{jobid}/vertices/{vertexid}/metrics", metrics::get_vertex_metrics),
+    (GET, SEE, "/jobs/{jobid}/vertices/{vertexid}/jm-operator-metrics", metrics::get_coordinator_metrics),
+    (GET, SEE, "/jobs/{jobid}/vertices/{vertexid}/subtasks/metrics", metrics::aggregate_subtask_metrics),
     (GET, SEE, "/jobs/{jobid}/vertices/{vertexid}/subtasks/accumulators", vertices::subtask_accumulators),
     (GET, SEE, "/jobs/{jobid}/vertices/{vertexid}/subtasks/{subtaskindex}", vertices::subtask),
     (
@@ -81,7 +81,12 @@ const FLINK_ROUTES: Routes = &[
         "/jobs/{jobid}/vertices/{vertexid}/subtasks/{subtaskindex}/attempts/{attempt}",
         vertices::subtask,
     ),
-    (GET, SEE, "/jobs/{jobid}/vertices/{vertexid}/subtasks/{subtaskindex}/metrics", metrics::of_subtask),
+    (
+        GET,
+        SEE,
+        "/jobs/{jobid}/vertices/{vertexid}/subtasks/{subtaskindex}/metrics",
+        metrics::get_subtask_metrics,
+    ),
     (
         GET,
         SEE,
@@ -89,20 +94,20 @@ const FLINK_ROUTES: Routes = &[
         vertices::attempt_accumulators,
     ),
     (GET, SEE, "/taskmanagers", task_managers::list),
-    (GET, SEE, "/taskmanagers/metrics", metrics::of_task_managers),
+    (GET, SEE, "/taskmanagers/metrics", metrics::aggregate_task_manager_metrics),
     (GET, SEE, "/taskmanagers/{taskmanagerid}", task_managers::details),
-    (GET, SEE, "/taskmanagers/{taskmanagerid}/metrics", metrics::of_task_manager),
-    (GET, SEE, "/taskmanagers/{taskmanagerid}/log", logs::log_of_task_manager),
-    (GET, SEE, "/taskmanagers/{taskmanagerid}/stdout", logs::out_of_task_manager),
-    (GET, SEE, "/taskmanagers/{taskmanagerid}/logs", logs::list_of_task_manager),
-    (GET, SEE, "/taskmanagers/{taskmanagerid}/logs/{filename}", logs::named_of_task_manager),
+    (GET, SEE, "/taskmanagers/{taskmanagerid}/metrics", metrics::get_task_manager_metrics),
+    (GET, SEE, "/taskmanagers/{taskmanagerid}/log", logs::task_manager_log),
+    (GET, SEE, "/taskmanagers/{taskmanagerid}/stdout", logs::task_manager_stdout),
+    (GET, SEE, "/taskmanagers/{taskmanagerid}/logs", logs::task_manager_logs),
+    (GET, SEE, "/taskmanagers/{taskmanagerid}/logs/{filename}", logs::task_manager_named_log),
     (GET, SEE, "/jobmanager/config", configuration::config),
     (GET, SEE, "/jobmanager/environment", configuration::environment),
-    (GET, SEE, "/jobmanager/metrics", metrics::of_job_manager),
+    (GET, SEE, "/jobmanager/metrics", metrics::get_job_manager_metrics),
     (GET, SEE, "/jobmanager/log", logs::log),
-    (GET, SEE, "/jobmanager/stdout", logs::out),
+    (GET, SEE, "/jobmanager/stdout", logs::stdout),
     (GET, SEE, "/jobmanager/logs", logs::list),
-    (GET, SEE, "/jobmanager/logs/{filename}", logs::named),
+    (GET, SEE, "/jobmanager/logs/{filename}", logs::named_log),
     (GET, SEE, "/applications/overview", job_info::applications),
     (GET, SEE, "/jars", cluster::jars),
     (GET, SEE, "/datasets", cluster::datasets),
@@ -111,7 +116,7 @@ const FLINK_ROUTES: Routes = &[
     (DELETE, ADMINISTER, "/cluster", job_info::unsupported),
     (GET, SEE, "/jobmanager/thread-dump", job_info::unsupported),
     (GET, SEE, "/taskmanagers/{taskmanagerid}/thread-dump", job_info::unsupported),
-    (GET, SEE, "/jobs/{jobid}/vertices/{vertexid}/flamegraph", flame_graph::of_vertex),
+    (GET, SEE, "/jobs/{jobid}/vertices/{vertexid}/flamegraph", flame_graph::vertex_flame_graph),
     (GET, SEE, "/jobs/{jobid}/resource-requirements", rescaling::requirements),
     (MethodFilter::PUT, OPERATE, "/jobs/{jobid}/resource-requirements", rescaling::change),
     (POST, OPERATE, "/jobs/{jobid}/checkpoints", savepoints::checkpoint),
@@ -131,7 +136,7 @@ const EXTENSION_ROUTES: Routes = &[
     (GET, OPERATE, "/v1/streamkeeper/jobs/{jobid}/results", results::fetch),
     (GET, SEE, "/v1/streamkeeper/jobs/{jobid}/upgrade", upgrade::last),
     (POST, OPERATE, "/v1/streamkeeper/jobs/{jobid}/upgrade", upgrade::upgrade),
-    (GET, SEE, "/v1/streamkeeper/jobs/{jobid}/sql", scripts::of_job),
+    (GET, SEE, "/v1/streamkeeper/jobs/{jobid}/sql", scripts::job_script),
     (GET, SEE, "/v1/streamkeeper/files", files::limits),
     (POST, OPERATE, "/v1/streamkeeper/files", files::upload),
     (POST, OPERATE, "/v1/streamkeeper/sql", scripts::plan),
@@ -168,12 +173,12 @@ const EXTENSION_ROUTES: Routes = &[
     (GET, SEE, extensions::JOB_MANAGERS, extensions::job_managers),
     (GET, SEE, "/v1/streamkeeper/openapi.json", extensions::openapi),
     (GET, SEE, prometheus::PATH, prometheus::metrics),
-    (GET, ANYBODY, peer::LIVENESS, health::live),
-    (GET, ANYBODY, peer::READINESS, health::ready),
+    (GET, PUBLIC, peer::LIVENESS_PATH, health::live),
+    (GET, PUBLIC, peer::READINESS_PATH, health::ready),
     (GET, SEE, "/", page::html),
     (GET, SEE, "/page/{file}", page::file),
-    (GET, SEE, "/page.css", page::first_css),
-    (GET, SEE, "/page.js", page::first_js),
+    (GET, SEE, "/page.css", page::legacy_css),
+    (GET, SEE, "/page.js", page::legacy_js),
 ];
 
 /// The SQL Gateway's routes. They are also served under each of its version prefixes.
@@ -194,28 +199,33 @@ const GATEWAY_ROUTES: Routes = &[
     (GET, OPERATE, "/sessions/{session}/operations/{operation}/result/{token}", gateway::result),
 ];
 
-fn no_file(uri: &Uri) -> RestError {
+fn file_not_found(uri: &Uri) -> RestError {
     RestError::not_found(format!("Unable to load requested file {}.", uri.path()))
 }
 
 /// The role that a request requires. `path` is the matched route; without one, the request only gets an
 /// error.
-pub(super) fn needs(method: &Method, path: Option<&str>) -> RequiredRole {
+pub(super) fn required_role(method: &Method, path: Option<&str>) -> RequiredRole {
     let Some(path) = path else { return SEE };
     let method = if method == Method::HEAD { Method::GET } else { method.clone() };
     let method = MethodFilter::try_from(method).ok();
-    let of = |routes: Routes, path: &str| {
-        let found = routes.iter().find(|(by, _, at, _)| Some(*by) == method && *at == path);
-        found.map(|(_, needs, ..)| *needs)
+    let lookup = |routes: Routes, path: &str| {
+        let found = routes
+            .iter()
+            .find(|(route_method, _, route_path, _)| Some(*route_method) == method && *route_path == path);
+        found.map(|(_, required, ..)| *required)
     };
     let flink = path.strip_prefix("/v1").filter(|path| path.starts_with('/')).unwrap_or(path);
-    let of_gateway = || of(GATEWAY_ROUTES, gateway::without_version(path));
-    of(EXTENSION_ROUTES, path).or_else(|| of(FLINK_ROUTES, flink)).or_else(of_gateway).unwrap_or(ADMINISTER)
+    let lookup_gateway = || lookup(GATEWAY_ROUTES, gateway::without_version(path));
+    lookup(EXTENSION_ROUTES, path)
+        .or_else(|| lookup(FLINK_ROUTES, flink))
+        .or_else(lookup_gateway)
+        .unwrap_or(ADMINISTER)
 }
 
 /// Sets the `Date` header. The HTTP server's own value is cached until the clock passes it, which can take
 /// hours after a clock jump.
-async fn dated(mut response: Response) -> Response {
+async fn set_date_header(mut response: Response) -> Response {
     let now = chrono::Utc::now().format("%a, %d %b %Y %H:%M:%S GMT").to_string();
     if let Ok(now) = HeaderValue::try_from(now) {
         response.headers_mut().insert(header::DATE, now);
@@ -226,35 +236,37 @@ async fn dated(mut response: Response) -> Response {
 /// Builds the router for all endpoints.
 pub(super) fn router(api: Arc<ApiState>) -> Router {
     let mut router = Router::new();
-    for (method, _, path, act) in FLINK_ROUTES {
-        router = router.route(path, serve(*method, *act, true));
-        router = router.route(&format!("/v1{path}"), serve(*method, *act, true));
+    for (method, _, path, handler) in FLINK_ROUTES {
+        router = router.route(path, serve(*method, *handler, true));
+        router = router.route(&format!("/v1{path}"), serve(*method, *handler, true));
     }
-    for (method, _, path, act) in EXTENSION_ROUTES {
-        router = router.route(path, serve(*method, *act, true));
+    for (method, _, path, handler) in EXTENSION_ROUTES {
+        router = router.route(path, serve(*method, *handler, true));
     }
+
     // The gateway journals its own changes, because most of its requests do not change the cluster.
-    for (method, _, path, act) in GATEWAY_ROUTES {
+    for (method, _, path, handler) in GATEWAY_ROUTES {
         for version in [""].iter().chain(&gateway::VERSIONS) {
-            router = router.route(&format!("{version}{path}"), serve(*method, *act, false));
+            router = router.route(&format!("{version}{path}"), serve(*method, *handler, false));
         }
     }
+
     router
-        .fallback(async |uri: Uri| no_file(&uri))
+        .fallback(async |uri: Uri| file_not_found(&uri))
         .method_not_allowed_fallback(async |method: Method, uri: Uri| {
             // Flink treats such a request as one for a web UI file.
             if method == Method::GET && !uri.path().starts_with("/v1/streamkeeper/") {
-                return no_file(&uri);
+                return file_not_found(&uri);
             }
             let message = format!("Method {method} is not allowed for {}.", uri.path());
             RestError::new(StatusCode::METHOD_NOT_ALLOWED, message)
         })
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .layer(from_fn_with_state(api.clone(), forward::to_leader))
-        .layer(from_fn_with_state(api.clone(), login::judge))
-        .layer(from_fn_with_state(api.clone(), origin_check::refuse_others))
-        .layer(from_fn_with_state(api.proofs.clone(), forward_signature::judge))
-        .layer(map_response(dated))
+        .layer(from_fn_with_state(api.clone(), login::authorize_and_audit))
+        .layer(from_fn_with_state(api.clone(), origin_check::reject_cross_origin))
+        .layer(from_fn_with_state(api.signer.clone(), forward_signature::verify_forwarding))
+        .layer(map_response(set_date_header))
         .with_state(api)
 }
 
@@ -264,23 +276,23 @@ mod tests {
 
     #[test]
     fn mutating_routes_require_more_than_the_see_role() {
-        for (method, needs, path, _) in FLINK_ROUTES.iter().chain(EXTENSION_ROUTES).chain(GATEWAY_ROUTES) {
-            let is_open = [peer::LIVENESS, peer::READINESS].contains(path);
-            assert_eq!(*needs == ANYBODY, is_open, "{path}");
-            assert!(*method == GET || [OPERATE, ADMINISTER].contains(needs), "{path}");
+        for (method, required, path, _) in FLINK_ROUTES.iter().chain(EXTENSION_ROUTES).chain(GATEWAY_ROUTES) {
+            let is_open = [peer::LIVENESS_PATH, peer::READINESS_PATH].contains(path);
+            assert_eq!(*required == PUBLIC, is_open, "{path}");
+            assert!(*method == GET || [OPERATE, ADMINISTER].contains(required), "{path}");
         }
     }
 
     #[test]
     fn unlisted_path_requires_the_highest_role() {
-        assert_eq!(needs(&Method::GET, Some("/v1/jobs/{jobid}")), SEE);
-        assert_eq!(needs(&Method::HEAD, Some("/jobs/{jobid}")), SEE);
-        assert_eq!(needs(&Method::PATCH, Some("/jobs/{jobid}")), OPERATE);
-        assert_eq!(needs(&Method::PUT, Some("/v1/streamkeeper/config/{*scope}")), ADMINISTER);
-        assert_eq!(needs(&Method::GET, Some("/v4/sessions/{session}")), OPERATE);
+        assert_eq!(required_role(&Method::GET, Some("/v1/jobs/{jobid}")), SEE);
+        assert_eq!(required_role(&Method::HEAD, Some("/jobs/{jobid}")), SEE);
+        assert_eq!(required_role(&Method::PATCH, Some("/jobs/{jobid}")), OPERATE);
+        assert_eq!(required_role(&Method::PUT, Some("/v1/streamkeeper/config/{*scope}")), ADMINISTER);
+        assert_eq!(required_role(&Method::GET, Some("/v4/sessions/{session}")), OPERATE);
         for (method, path) in [(Method::DELETE, "/jobs/{jobid}"), (Method::GET, "/new"), (Method::TRACE, "/")]
         {
-            assert_eq!(needs(&method, Some(path)), ADMINISTER, "{method} {path}");
+            assert_eq!(required_role(&method, Some(path)), ADMINISTER, "{method} {path}");
         }
     }
 }

@@ -78,51 +78,51 @@ struct DisposalRequest {
 /// `POST /jobs/:jobid/savepoints`.
 pub(super) fn trigger(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
-    let SavepointRequest { target_directory, cancel_job, trigger_id, format_type: _ } = body(call)?;
-    let savepoint = target(api, &job, target_directory, "target-directory")?;
+    let SavepointRequest { target_directory, cancel_job, trigger_id, format_type: _ } = parse_body(call)?;
+    let savepoint = new_savepoint_path(api, &job, target_directory, "target-directory")?;
     let trigger =
         if cancel_job { Trigger::Stop { savepoint, drain: false } } else { Trigger::Savepoint(savepoint) };
-    begin(api, call, trigger_id, trigger)
+    start_operation(api, call, trigger_id, trigger)
 }
 
 /// `POST /jobs/:jobid/stop`.
 pub(super) fn stop(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
-    let StopRequest { target_directory, drain, trigger_id, format_type: _ } = body(call)?;
-    let savepoint = target(api, &job, target_directory, "targetDirectory")?;
-    begin(api, call, trigger_id, Trigger::Stop { savepoint, drain })
+    let StopRequest { target_directory, drain, trigger_id, format_type: _ } = parse_body(call)?;
+    let savepoint = new_savepoint_path(api, &job, target_directory, "targetDirectory")?;
+    start_operation(api, call, trigger_id, Trigger::Stop { savepoint, drain })
 }
 
 /// `POST /jobs/:jobid/checkpoints`.
 pub(super) fn checkpoint(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     api.job(call)?;
-    let CheckpointRequest { trigger_id, checkpoint_type: _ } = body(call)?;
-    begin(api, call, trigger_id, Trigger::Checkpoint)
+    let CheckpointRequest { trigger_id, checkpoint_type: _ } = parse_body(call)?;
+    start_operation(api, call, trigger_id, Trigger::Checkpoint)
 }
 
 /// `GET /jobs/:jobid/savepoints/:triggerid`.
 pub(super) fn savepoint_status(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    let (trigger, outcome) = of_job(api, call, "savepoint")?;
-    let Some(path) = trigger.savepoint() else { return Err(unknown(call, "savepoint")) };
-    Ok(status(&outcome, |_| json!({ "location": uri(&path.to_string_lossy()) })))
+    let (trigger, outcome) = find_job_operation(api, call, "savepoint")?;
+    let Some(path) = trigger.savepoint() else { return Err(unknown_operation_error(call, "savepoint")) };
+    Ok(status_reply(&outcome, |_| json!({ "location": uri(&path.to_string_lossy()) })))
 }
 
 /// `GET /jobs/:jobid/checkpoints/:triggerid`.
 pub(super) fn checkpoint_status(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    let (trigger, outcome) = of_job(api, call, "checkpoint")?;
+    let (trigger, outcome) = find_job_operation(api, call, "checkpoint")?;
     if trigger.savepoint().is_some() {
-        return Err(unknown(call, "checkpoint"));
+        return Err(unknown_operation_error(call, "checkpoint"));
     }
-    Ok(status(&outcome, |checkpoint| json!({ "checkpointId": checkpoint })))
+    Ok(status_reply(&outcome, |checkpoint| json!({ "checkpointId": checkpoint })))
 }
 
 /// `POST /savepoint-disposal`.
 pub(super) fn dispose(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let DisposalRequest { savepoint_path } = serde_json::from_slice(&call.body).map_err(malformed)?;
-    let path = absolute(&savepoint_path, "savepoint-path")?;
-    let id = fresh();
+    let path = parse_absolute_path(&savepoint_path, "savepoint-path")?;
+    let id = random_id();
     if !api.handle.dispose(&id, &path)? {
-        return Err(too_much());
+        return Err(busy_error());
     }
     Ok(json!({ "request-id": id }).into())
 }
@@ -131,13 +131,13 @@ pub(super) fn dispose(api: &ApiState, call: &RestRequest) -> Result<Reply, RestE
 pub(super) fn disposal_status(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     match api.handle.operation(&call.trigger()?)? {
         Some(Operation { asked: OperationKind::Disposal, outcome, .. }) => {
-            Ok(status(&outcome, |_| json!({})))
+            Ok(status_reply(&outcome, |_| json!({})))
         }
-        _ => Err(unknown(call, "savepoint disposal")),
+        _ => Err(unknown_operation_error(call, "savepoint disposal")),
     }
 }
 
-fn begin(
+fn start_operation(
     api: &ApiState,
     call: &RestRequest,
     id: Option<String>,
@@ -148,15 +148,15 @@ fn begin(
     if !api.handle.begin(&id, OperationKind::Trigger(job, trigger))? {
         // A retry with the same trigger id starts no second operation.
         let known = api.handle.operation(&id)?;
-        let same =
+        let is_retry =
             known.is_some_and(|known| matches!(known.asked, OperationKind::Trigger(of, _) if of == job));
         let view = api.job(call)?;
-        match same {
+        match is_retry {
             true => {}
             false if view.state.is_terminal() => {
                 return Err(RestError::not_found(format!("Job {job} has ended: {}", view.state)));
             }
-            false => return Err(too_much()),
+            false => return Err(busy_error()),
         }
     }
     Ok(Reply::Json(StatusCode::ACCEPTED, json!({ "request-id": id })))
@@ -165,19 +165,25 @@ fn begin(
 /// An operation's result: a checkpoint id or an error. `None` while it is in progress.
 type OperationOutcome = Option<Result<u64, String>>;
 
-fn of_job(api: &ApiState, call: &RestRequest, what: &str) -> Result<(Trigger, OperationOutcome), RestError> {
+fn find_job_operation(
+    api: &ApiState,
+    call: &RestRequest,
+    kind: &str,
+) -> Result<(Trigger, OperationOutcome), RestError> {
     api.job(call)?;
     let job = call.job()?;
     match api.handle.operation(&call.trigger()?)? {
-        Some(Operation { asked: OperationKind::Trigger(of, trigger), outcome, .. }) if of == job => {
+        Some(Operation { asked: OperationKind::Trigger(target_job, trigger), outcome, .. })
+            if target_job == job =>
+        {
             Ok((trigger, outcome))
         }
-        _ => Err(unknown(call, what)),
+        _ => Err(unknown_operation_error(call, kind)),
     }
 }
 
 /// An operation as Flink shows it.
-fn status(outcome: &OperationOutcome, done: impl FnOnce(u64) -> Value) -> Reply {
+fn status_reply(outcome: &OperationOutcome, done: impl FnOnce(u64) -> Value) -> Reply {
     let (id, operation) = match outcome {
         None => ("IN_PROGRESS", Value::Null),
         Some(Ok(checkpoint)) => ("COMPLETED", done(*checkpoint)),
@@ -201,10 +207,11 @@ pub(super) fn directory(
     property: &str,
 ) -> Result<PathBuf, RestError> {
     match directory {
-        Some(directory) => absolute(&directory, property),
+        Some(directory) => parse_absolute_path(&directory, property),
         None => {
-            let of_job = job.settings.as_ref().and_then(|settings| settings.savepoint_directory.clone());
-            of_job.or_else(|| api.options.savepoints.clone()).ok_or_else(|| {
+            let job_directory =
+                job.settings.as_ref().and_then(|settings| settings.savepoint_directory.clone());
+            job_directory.or_else(|| api.options.savepoints.clone()).ok_or_else(|| {
                 RestError::bad_request(format!(
                     "Config key [execution.checkpointing.savepoint-dir] is not set. Property [{property}] must be provided. On the command \
                      line that is `savepoint JOB DIR`, `stop -p DIR` or `upgrade --savepoint-dir DIR`."
@@ -215,19 +222,19 @@ pub(super) fn directory(
 }
 
 /// The directory of a new savepoint, named as Flink names them.
-fn target(
+fn new_savepoint_path(
     api: &ApiState,
     job: &JobView,
     given: Option<String>,
     property: &str,
 ) -> Result<PathBuf, RestError> {
     let directory = directory(api, job, given, property)?;
-    let (short, random) = (job.id.get(..6).unwrap_or(&job.id), fresh());
+    let (short, random) = (job.id.get(..6).unwrap_or(&job.id), random_id());
     Ok(directory.join(format!("savepoint-{short}-{}", random.get(..12).unwrap_or(&random))))
 }
 
 /// Requires an absolute path, because all processes of the cluster must resolve it.
-fn absolute(text: &str, property: &str) -> Result<PathBuf, RestError> {
+fn parse_absolute_path(text: &str, property: &str) -> Result<PathBuf, RestError> {
     let path =
         parse_directory(text).map_err(|e| RestError::bad_request(format!("{property} `{text}`: {e}")))?;
     if !is_absolute(&path) {
@@ -239,7 +246,7 @@ fn absolute(text: &str, property: &str) -> Result<PathBuf, RestError> {
 }
 
 /// Parses an optional request body.
-fn body<T: DeserializeOwned + Default>(call: &RestRequest) -> Result<T, RestError> {
+fn parse_body<T: DeserializeOwned + Default>(call: &RestRequest) -> Result<T, RestError> {
     if call.body.is_empty() {
         Ok(T::default())
     } else {
@@ -252,21 +259,21 @@ fn malformed(error: serde_json::Error) -> RestError {
     RestError::bad_request(format!("Request did not match expected format: {error}"))
 }
 
-fn too_much() -> RestError {
+fn busy_error() -> RestError {
     RestError::new(
         StatusCode::SERVICE_UNAVAILABLE,
         "The job is starting, or too many operations are in progress; try again.",
     )
 }
 
-fn unknown(call: &RestRequest, what: &str) -> RestError {
+fn unknown_operation_error(call: &RestRequest, kind: &str) -> RestError {
     let id = call.param("triggerid");
     RestError::not_found(format!(
-        "There is no {what} operation with triggerId={id} (any more); if the leader has changed, \
+        "There is no {kind} operation with triggerId={id} (any more); if the leader has changed, \
          trigger it again."
     ))
 }
 
-fn fresh() -> String {
+fn random_id() -> String {
     JobId::random().to_string()
 }

@@ -40,21 +40,21 @@ pub(super) fn plan(api: &ApiState, call: &RestRequest) -> Result<Reply, RestErro
                 .map(Reply::from)
                 .map_err(|e| RestError::bad_request(format!("cannot serialize the plan: {e}")))
         }
-        Err(ScriptError { message, place }) => {
-            let place = place.map(|[line, column, end_line, end_column]| {
+        Err(ScriptError { message, place: span }) => {
+            let span = span.map(|[line, column, end_line, end_column]| {
                 json!({ "line": line, "column": column, "end_line": end_line, "end_column": end_column })
             });
-            Ok(Reply::Json(StatusCode::BAD_REQUEST, json!({ "errors": [message], "place": place })))
+            Ok(Reply::Json(StatusCode::BAD_REQUEST, json!({ "errors": [message], "place": span })))
         }
     }
 }
 
 /// `GET /v1/streamkeeper/jobs/:jobid/sql`: the job as a script, which `upgrade` takes. Passwords are redacted
 /// for read-only users.
-pub(super) fn of_job(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+pub(super) fn job_script(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let console = console(api)?;
     let job = api.job(call)?;
-    let script = match spec(api, &job.id)? {
+    let script = match read_spec(api, &job.id)? {
         Some(spec) if spec.kind == JobKind::Sql => Some(console.script_of(&spec, &api.options.configuration)),
         _ => None,
     };
@@ -64,7 +64,7 @@ pub(super) fn of_job(api: &ApiState, call: &RestRequest) -> Result<Reply, RestEr
 }
 
 /// The job's spec; `None` if the job has ended.
-fn spec(api: &ApiState, job: &str) -> Result<Option<JobSpec>, RestError> {
+fn read_spec(api: &ApiState, job: &str) -> Result<Option<JobSpec>, RestError> {
     let store = JobStore::new(api.handle.cluster().clone());
     let known = block_on(store.get(job)).map_err(crate::Error::from)?;
     Ok(known.spec.map(|spec| spec.value))
@@ -72,7 +72,7 @@ fn spec(api: &ApiState, job: &str) -> Result<Option<JobSpec>, RestError> {
 
 /// Rows of a query's job, as text.
 pub(super) fn rows(api: &ApiState, job: &str, batches: &[Vec<u8>]) -> Result<Value, RestError> {
-    let submitted = || match spec(api, job) {
+    let submitted = || match read_spec(api, job) {
         Ok(found) => found.ok_or_else(|| format!("job {job} has ended")),
         Err(error) => Err(error.message),
     };

@@ -23,16 +23,16 @@ pub(super) fn percentile(sorted: &[i64], p: f64) -> Option<f64> {
 pub(super) fn summary(values: impl IntoIterator<Item = i64>) -> Value {
     let mut sorted: Vec<i64> = values.into_iter().collect();
     sorted.sort_unstable();
-    let of = |p| percentile(&sorted, p).map_or_else(|| json!("NaN"), |value| json!(value));
+    let quantile = |p| percentile(&sorted, p).map_or_else(|| json!("NaN"), |value| json!(value));
     json!({
         "min": sorted.first().copied().unwrap_or(0),
         "max": sorted.last().copied().unwrap_or(0),
         "avg": mean(&sorted),
-        "p50": of(0.5),
-        "p90": of(0.9),
-        "p95": of(0.95),
-        "p99": of(0.99),
-        "p999": of(0.999),
+        "p50": quantile(0.5),
+        "p90": quantile(0.9),
+        "p95": quantile(0.95),
+        "p99": quantile(0.99),
+        "p999": quantile(0.999),
     })
 }
 
@@ -40,16 +40,16 @@ pub(super) fn summary(values: impl IntoIterator<Item = i64>) -> Value {
 pub(super) fn aggregate(values: impl IntoIterator<Item = i64>) -> Value {
     let mut sorted: Vec<i64> = values.into_iter().collect();
     sorted.sort_unstable();
-    let of = |p| percentile(&sorted, p).unwrap_or(0.0) as i64;
+    let quantile = |p| percentile(&sorted, p).unwrap_or(0.0) as i64;
     json!({
-        "p25": of(0.25),
+        "p25": quantile(0.25),
         "min": sorted.first().copied().unwrap_or(0),
         "avg": mean(&sorted),
-        "median": of(0.5),
+        "median": quantile(0.5),
         "max": sorted.last().copied().unwrap_or(0),
         "sum": sum(&sorted),
-        "p95": of(0.95),
-        "p75": of(0.75),
+        "p95": quantile(0.95),
+        "p75": quantile(0.75),
     })
 }
 
@@ -65,16 +65,16 @@ fn mean(values: &[i64]) -> i64 {
 pub(super) const AGGREGATES: [&str; 4] = ["min", "max", "avg", "sum"];
 
 /// Computes the requested `AGGREGATES`. `values` must not be empty.
-pub(super) fn aggregated(values: &[f64], asked: &[&str]) -> Map<String, Value> {
+pub(super) fn aggregated(values: &[f64], requested: &[&str]) -> Map<String, Value> {
     let sum: f64 = values.iter().sum();
-    let of = |name: &str| match name {
+    let compute = |name: &str| match name {
         "min" => values.iter().copied().fold(f64::INFINITY, f64::min),
         "max" => values.iter().copied().fold(f64::NEG_INFINITY, f64::max),
         "avg" => sum / values.len() as f64,
         _ => sum,
     };
-    let asked = AGGREGATES.iter().filter(|name| asked.is_empty() || asked.contains(name));
-    asked.map(|name| ((*name).to_owned(), json!(of(name)))).collect()
+    let requested = AGGREGATES.iter().filter(|name| requested.is_empty() || requested.contains(name));
+    requested.map(|name| ((*name).to_owned(), json!(compute(name)))).collect()
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use crate::jobmanager::view::{ClusterView, ProcessStatus, TaskManagerView};
 /// `GET /taskmanagers`.
 pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let view = api.handle.view()?;
-    let all: Vec<_> = view.task_managers.iter().map(|t| Value::Object(entry(t, &view))).collect();
+    let all: Vec<_> = view.task_managers.iter().map(|t| Value::Object(task_manager_json(t, &view))).collect();
     Ok(json!({ "taskmanagers": all }).into())
 }
 
@@ -18,10 +18,10 @@ pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> 
 pub(super) fn details(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let view = api.handle.view()?;
     let task_manager = find(&view, call)?;
-    let mut details = entry(task_manager, &view);
-    let slots: Vec<_> = tasks(&view, &task_manager.id)
+    let mut details = task_manager_json(task_manager, &view);
+    let slots: Vec<_> = task_counts_by_job(&view, &task_manager.id)
         .filter(|(_, tasks)| *tasks > 0)
-        .map(|(job, tasks)| json!({ "jobId": job, "resource": resource(1), "assignedTasks": tasks }))
+        .map(|(job, tasks)| json!({ "jobId": job, "resource": resource_profile(1), "assignedTasks": tasks }))
         .collect();
     details.insert("allocatedSlots".into(), slots.into());
     details.insert("metrics".into(), metrics(&task_manager.process));
@@ -36,7 +36,7 @@ pub(super) fn find<'a>(view: &'a ClusterView, call: &RestRequest) -> Result<&'a 
 }
 
 /// The jobs that have not ended, each with the number of its tasks on this TaskManager.
-fn tasks<'a>(view: &'a ClusterView, worker: &'a str) -> impl Iterator<Item = (&'a str, usize)> {
+fn task_counts_by_job<'a>(view: &'a ClusterView, worker: &'a str) -> impl Iterator<Item = (&'a str, usize)> {
     view.jobs.iter().filter(|job| !job.state.is_terminal()).map(move |job| {
         let subtasks = job.vertices.iter().flat_map(|vertex| &vertex.subtasks);
         let here = subtasks.filter(|s| s.worker == worker && matches!(s.state, "RUNNING" | "FINISHED"));
@@ -44,9 +44,9 @@ fn tasks<'a>(view: &'a ClusterView, worker: &'a str) -> impl Iterator<Item = (&'
     })
 }
 
-fn entry(task_manager: &TaskManagerView, view: &ClusterView) -> Map<String, Value> {
+fn task_manager_json(task_manager: &TaskManagerView, view: &ClusterView) -> Map<String, Value> {
     let port = task_manager.exchange_address.rsplit(':').next().and_then(|port| port.parse::<u16>().ok());
-    let assigned: usize = tasks(view, &task_manager.id).map(|(_, tasks)| tasks).sum();
+    let assigned: usize = task_counts_by_job(view, &task_manager.id).map(|(_, tasks)| tasks).sum();
     let entry = json!({
         "id": task_manager.id,
         "path": format!("streamkeeper://{}/{}", task_manager.exchange_address, task_manager.id),
@@ -56,8 +56,8 @@ fn entry(task_manager: &TaskManagerView, view: &ClusterView) -> Map<String, Valu
         "slotsNumber": task_manager.slots,
         "freeSlots": task_manager.free_slots,
         "assignedTasks": assigned,
-        "totalResource": resource(task_manager.slots),
-        "freeResource": resource(task_manager.free_slots),
+        "totalResource": resource_profile(task_manager.slots),
+        "freeResource": resource_profile(task_manager.free_slots),
         "hardware": {
             "cpuCores": task_manager.process.cores,
             "physicalMemory": task_manager.process.physical_bytes,
@@ -77,6 +77,7 @@ fn entry(task_manager: &TaskManagerView, view: &ClusterView) -> Map<String, Valu
             "totalProcessMemory": task_manager.process.resident_bytes,
         },
     });
+
     match entry {
         Value::Object(fields) => fields,
         _ => Map::new(),
@@ -84,7 +85,7 @@ fn entry(task_manager: &TaskManagerView, view: &ClusterView) -> Map<String, Valu
 }
 
 /// Flink's resource profile for this many slots, with one core each.
-fn resource(slots: usize) -> Value {
+fn resource_profile(slots: usize) -> Value {
     json!({
         "cpuCores": slots as f64,
         "taskHeapMemory": 0,

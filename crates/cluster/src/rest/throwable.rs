@@ -13,17 +13,17 @@ use base64::engine::general_purpose::STANDARD;
 const MAX_MESSAGE_UNITS: usize = 16_384;
 
 /// `serialVersionUID`s of the three classes.
-const SERIALIZED_THROWABLE: i64 = 7_284_183_123_441_947_635;
-const EXCEPTION: i64 = -3_387_516_993_124_229_948;
-const THROWABLE: i64 = -3_042_686_055_658_047_285;
+const SERIALIZED_THROWABLE_UID: i64 = 7_284_183_123_441_947_635;
+const EXCEPTION_UID: i64 = -3_387_516_993_124_229_948;
+const THROWABLE_UID: i64 = -3_042_686_055_658_047_285;
 
 const STREAM_HEADER: [u8; 4] = [0xac, 0xed, 0, 5];
-const NULL: u8 = 0x70;
-const REFERENCE: u8 = 0x71;
-const CLASS: u8 = 0x72;
-const OBJECT: u8 = 0x73;
-const STRING: u8 = 0x74;
-const END: u8 = 0x78;
+const TC_NULL: u8 = 0x70;
+const TC_REFERENCE: u8 = 0x71;
+const TC_CLASSDESC: u8 = 0x72;
+const TC_OBJECT: u8 = 0x73;
+const TC_STRING: u8 = 0x74;
+const TC_ENDBLOCKDATA: u8 = 0x78;
 /// The flag of a class whose fields use default serialization.
 const SERIALIZABLE: u8 = 2;
 /// The handle of the stream's first string, which is the type of the first field. The outermost class has the
@@ -33,45 +33,52 @@ const STRING_TYPE: [u8; 4] = [0, 0x7e, 0, 1];
 /// An exception of this class with this message, in Base64.
 pub(super) fn serialized(class: &str, message: &str) -> String {
     let mut stream = STREAM_HEADER.to_vec();
-    stream.push(OBJECT);
+    stream.push(TC_OBJECT);
     let fields = ["fullStringifiedStackTrace", "originalErrorClassName"];
-    describe(&mut stream, "org.apache.flink.util.SerializedThrowable", SERIALIZED_THROWABLE, &fields, true);
-    describe(&mut stream, "java.lang.Exception", EXCEPTION, &[], false);
-    describe(&mut stream, "java.lang.Throwable", THROWABLE, &["detailMessage"], false);
-    stream.push(NULL);
+    write_class_descriptor(
+        &mut stream,
+        "org.apache.flink.util.SerializedThrowable",
+        SERIALIZED_THROWABLE_UID,
+        &fields,
+        true,
+    );
+
+    write_class_descriptor(&mut stream, "java.lang.Exception", EXCEPTION_UID, &[], false);
+    write_class_descriptor(&mut stream, "java.lang.Throwable", THROWABLE_UID, &["detailMessage"], false);
+    stream.push(TC_NULL);
     // The values, from the topmost class down.
     for value in [message, message, class] {
-        stream.push(STRING);
-        write(&mut stream, value);
+        stream.push(TC_STRING);
+        write_utf(&mut stream, value);
     }
     STANDARD.encode(stream)
 }
 
 /// Writes the descriptor of a class whose fields are strings. `first` means that the stream has no string
 /// type yet.
-fn describe(stream: &mut Vec<u8>, name: &str, version: i64, fields: &[&str], first: bool) {
-    stream.push(CLASS);
-    write(stream, name);
+fn write_class_descriptor(stream: &mut Vec<u8>, name: &str, version: i64, fields: &[&str], first: bool) {
+    stream.push(TC_CLASSDESC);
+    write_utf(stream, name);
     stream.extend(version.to_be_bytes());
     stream.push(SERIALIZABLE);
     stream.extend(u16::try_from(fields.len()).unwrap_or(0).to_be_bytes());
     for (index, field) in fields.iter().enumerate() {
         stream.push(b'L');
-        write(stream, field);
+        write_utf(stream, field);
         if first && index == 0 {
-            stream.push(STRING);
-            write(stream, "Ljava/lang/String;");
+            stream.push(TC_STRING);
+            write_utf(stream, "Ljava/lang/String;");
         } else {
-            stream.push(REFERENCE);
+            stream.push(TC_REFERENCE);
             stream.extend(STRING_TYPE);
         }
     }
-    stream.push(END);
+    stream.push(TC_ENDBLOCKDATA);
 }
 
 /// Writes a length-prefixed string in Java's modified UTF-8, which encodes each UTF-16 unit separately and
 /// has no zero byte.
-fn write(stream: &mut Vec<u8>, text: &str) {
+fn write_utf(stream: &mut Vec<u8>, text: &str) {
     let mut bytes = Vec::with_capacity(text.len());
     for unit in text.encode_utf16().take(MAX_MESSAGE_UNITS) {
         let low = |shift: u16| 0x80 | u8::try_from(unit >> shift & 0x3f).unwrap_or(0);
@@ -95,7 +102,7 @@ mod tests {
     fn strings_are_in_modified_utf_8_and_bounded() {
         let written = |text: &str| {
             let mut stream = Vec::new();
-            write(&mut stream, text);
+            write_utf(&mut stream, text);
             stream
         };
         assert_eq!(written("a"), [0, 1, 0x61]);
@@ -109,7 +116,7 @@ mod tests {
     #[test]
     fn a_throwable_is_an_object_stream() {
         let stream = STANDARD.decode(serialized("a.B", "no")).expect("Base64");
-        assert_eq!(stream[..8], [0xac, 0xed, 0, 5, OBJECT, CLASS, 0, 41]);
+        assert_eq!(stream[..8], [0xac, 0xed, 0, 5, TC_OBJECT, TC_CLASSDESC, 0, 41]);
         assert!(stream.ends_with(b"\x78\x70\x74\0\x02no\x74\0\x02no\x74\0\x03a.B"));
     }
 }

@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
-use super::api::{ApiState, Reply, RestError, RestRequest, unresolved};
+use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
 use crate::time::ClockReading;
 use crate::trends::TrendSubject;
 
@@ -13,16 +13,17 @@ const MAX_MINUTES: u32 = 7 * 24 * 60;
 pub(super) fn trends(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let minutes = call.query("minutes").unwrap_or("15");
     let minutes = minutes.parse().ok().filter(|minutes| (1..=MAX_MINUTES).contains(minutes));
-    let minutes =
-        minutes.ok_or_else(|| unresolved("query", "minutes", call.query("minutes").unwrap_or_default()))?;
-    let of = match (call.query("job"), call.query("taskmanager")) {
+    let minutes = minutes
+        .ok_or_else(|| invalid_parameter("query", "minutes", call.query("minutes").unwrap_or_default()))?;
+    let subject = match (call.query("job"), call.query("taskmanager")) {
         (Some(job), _) => TrendSubject::Job(job.to_owned()),
         (None, Some(worker)) => TrendSubject::TaskManager(worker.to_owned()),
         (None, None) => TrendSubject::Cluster,
     };
-    let Some((measures, window)) = api.trends.window(&of, minutes, ClockReading::read()) else {
+    let Some((measures, window)) = api.trends.window(&subject, minutes, ClockReading::read()) else {
         return Ok(json!({ "from_ms": 0, "step_ms": 0, "series": {} }).into());
     };
+
     let series =
         measures.iter().zip(window.values).map(|((name, _), values)| ((*name).to_owned(), json!(values)));
     let series: Map<String, Value> = series.collect();

@@ -45,14 +45,15 @@ pub(super) fn upgrade(api: &ApiState, call: &RestRequest) -> Result<Reply, RestE
     if job.state.is_terminal() {
         return Err(RestError::new(StatusCode::CONFLICT, format!("job {} has ended: {}", job.id, job.state)));
     }
+
     let savepoint_directory = match dry_run {
         // No savepoint is taken.
         true => PathBuf::new(),
         false => savepoints::directory(api, &job, savepoint_directory, "savepoint_directory")?,
     };
-    let wanted =
+    let upgrade =
         UpgradeRequest { id: id.clone(), spec, parallelism: parallelism.unwrap_or(0), savepoint_directory };
-    let state = match api.handle.fit(call.job()?, &wanted) {
+    let state = match api.handle.fit(call.job()?, &upgrade) {
         // The upgrade below reports the error, and changes nothing.
         Err(_) if !dry_run => StateCompatibility::default(),
         state => state?,
@@ -62,28 +63,29 @@ pub(super) fn upgrade(api: &ApiState, call: &RestRequest) -> Result<Reply, RestE
     if dry_run {
         return Ok(json!({ "id": id, "already": false, "state": state }).into());
     }
-    let begun = api.handle.upgrade(call.job()?, wanted)?;
-    let began = Instant::now();
+
+    let is_new = api.handle.upgrade(call.job()?, upgrade)?;
+    let started_at = Instant::now();
     // Wait until the upgrade is visible, so that the client's next poll finds it.
-    while begun
-        && began.elapsed() < VISIBILITY_TIMEOUT
+    while is_new
+        && started_at.elapsed() < VISIBILITY_TIMEOUT
         && api.job(call)?.upgrade.is_none_or(|last| last.id != id)
     {
         std::thread::sleep(POLL_INTERVAL);
     }
-    let status = if begun { StatusCode::ACCEPTED } else { StatusCode::OK };
-    Ok(Reply::Json(status, json!({ "id": id, "already": !begun, "state": state })))
+    let status = if is_new { StatusCode::ACCEPTED } else { StatusCode::OK };
+    Ok(Reply::Json(status, json!({ "id": id, "already": !is_new, "state": state })))
 }
 
 /// `GET /v1/streamkeeper/jobs/:jobid/upgrade`: the status of the last upgrade.
 pub(super) fn last(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     let none = || RestError::not_found(format!("Job {} has not been upgraded.", job.id));
-    Ok(job.upgrade.as_ref().map(shown).ok_or_else(none)?.into())
+    Ok(job.upgrade.as_ref().map(status_json).ok_or_else(none)?.into())
 }
 
 /// An upgrade's status as JSON.
-pub(super) fn shown(upgraded: &UpgradeStatus) -> Value {
+pub(super) fn status_json(upgraded: &UpgradeStatus) -> Value {
     let UpgradeStatus { id, state, savepoint, restored, reason } = upgraded;
     json!({ "id": id, "state": state, "savepoint": savepoint, "restored": restored, "reason": reason })
 }

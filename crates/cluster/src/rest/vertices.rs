@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
-use super::api::{ApiState, Reply, RestError, RestRequest, unresolved};
-use super::jobs::{IO_METRICS, TASK_STATES, counts, elapsed, io_metrics};
+use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
+use super::jobs::{IO_METRICS, TASK_STATES, elapsed, io_metrics, task_state_counts};
 use super::statistics::aggregate;
 use crate::jobmanager::view::{JobView, SubtaskView, VertexView};
 use crate::time::now_ms;
@@ -20,7 +20,7 @@ pub(super) fn vertex_of<'a>(
 ) -> Result<(usize, &'a VertexView), RestError> {
     let id = call.param("vertexid");
     if id.len() != 32 || !id.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        return Err(unresolved("path", "vertexid", id));
+        return Err(invalid_parameter("path", "vertexid", id));
     }
     let missing = || RestError::not_found(format!("JobVertex {id} not found"));
     let mut vertices = job.vertices.iter().enumerate();
@@ -45,7 +45,7 @@ pub(super) fn subtask_of_index(vertex: &VertexView, index: usize) -> Result<&Sub
 struct TaskManagerEndpoints(BTreeMap<String, String>);
 
 impl TaskManagerEndpoints {
-    fn of<'a>(&'a self, worker: &'a str) -> &'a str {
+    fn address_of<'a>(&'a self, worker: &'a str) -> &'a str {
         match self.0.get(worker).map(String::as_str) {
             Some(address) if !address.is_empty() => address,
             _ if worker.is_empty() => "(unassigned)",
@@ -55,7 +55,10 @@ impl TaskManagerEndpoints {
     }
 }
 
-fn look(api: &ApiState, call: &RestRequest) -> Result<(JobView, TaskManagerEndpoints), RestError> {
+fn job_with_endpoints(
+    api: &ApiState,
+    call: &RestRequest,
+) -> Result<(JobView, TaskManagerEndpoints), RestError> {
     let job = api.job(call)?;
     let view = api.handle.view()?;
     let endpoints = view.task_managers.into_iter().map(|t| (t.id, t.exchange_address)).collect();
@@ -64,10 +67,11 @@ fn look(api: &ApiState, call: &RestRequest) -> Result<(JobView, TaskManagerEndpo
 
 /// `GET /jobs/:jobid/vertices/:vertexid`.
 pub(super) fn details(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    let (job, endpoints) = look(api, call)?;
+    let (job, endpoints) = job_with_endpoints(api, call)?;
     let (_, vertex) = vertex_of(&job, call)?;
     let now = now_ms();
-    let subtasks = vertex.subtasks.iter().enumerate().map(|(s, subtask)| shown(s, subtask, &endpoints, now));
+    let subtasks =
+        vertex.subtasks.iter().enumerate().map(|(s, subtask)| subtask_json(s, subtask, &endpoints, now));
     Ok(json!({
         "id": vertex.shape.id,
         "name": vertex.shape.name,
@@ -82,19 +86,22 @@ pub(super) fn details(api: &ApiState, call: &RestRequest) -> Result<Reply, RestE
 
 /// `GET …/subtasktimes`.
 pub(super) fn times(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    let (job, endpoints) = look(api, call)?;
+    let (job, endpoints) = job_with_endpoints(api, call)?;
     let (_, vertex) = vertex_of(&job, call)?;
     let now = now_ms();
     let subtasks = vertex.subtasks.iter().enumerate().map(|(s, subtask)| {
-        let at = |state: &str| subtask.since.iter().find(|(of, _)| *of == state).map_or(0, |(_, at)| *at);
+        let at = |state: &str| {
+            subtask.since.iter().find(|(entered, _)| *entered == state).map_or(0, |(_, at)| *at)
+        };
         let timestamps = TASK_STATES.iter().map(|state| ((*state).to_owned(), at(state).into()));
         json!({
             "subtask": s,
-            "endpoint": endpoints.of(&subtask.worker),
+            "endpoint": endpoints.address_of(&subtask.worker),
             "duration": elapsed(subtask.since.first().map_or(-1, |(_, at)| *at), subtask.end_ms(), now),
             "timestamps": Value::Object(timestamps.collect()),
         })
     });
+
     Ok(json!({
         "id": vertex.shape.id,
         "name": vertex.shape.name,
@@ -106,46 +113,48 @@ pub(super) fn times(api: &ApiState, call: &RestRequest) -> Result<Reply, RestErr
 
 /// `GET …/taskmanagers`.
 pub(super) fn task_managers(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    let (job, endpoints) = look(api, call)?;
+    let (job, endpoints) = job_with_endpoints(api, call)?;
     let (_, vertex) = vertex_of(&job, call)?;
     let now = now_ms();
     let mut workers: BTreeMap<&str, Vec<SubtaskView>> = BTreeMap::new();
     for subtask in &vertex.subtasks {
         workers.entry(&subtask.worker).or_default().push(subtask.clone());
     }
-    let shown = workers.into_iter().map(|(worker, subtasks)| {
+
+    let entries = workers.into_iter().map(|(worker, subtasks)| {
         let here = VertexView { shape: vertex.shape.clone(), subtasks };
         let (start, end) = (here.start_ms(), here.end_ms());
         json!({
-            "endpoint": endpoints.of(worker),
+            "endpoint": endpoints.address_of(worker),
             "status": here.state(),
             "start-time": start,
             "end-time": end,
             "duration": elapsed(start, end, now),
             "metrics": io_metrics(&here.subtasks),
-            "status-counts": counts(&here.subtasks),
+            "status-counts": task_state_counts(&here.subtasks),
             "taskmanager-id": if worker.is_empty() { "(unassigned)" } else { worker },
             "aggregated": aggregated(&here.subtasks.iter().collect::<Vec<_>>(), now),
         })
     });
+
     Ok(json!({
         "id": vertex.shape.id,
         "name": vertex.shape.name,
         "now": now,
-        "taskmanagers": shown.collect::<Vec<_>>(),
+        "taskmanagers": entries.collect::<Vec<_>>(),
     })
     .into())
 }
 
 /// `GET …/subtasks/:subtaskindex`, and `GET …/attempts/:attempt` below it.
 pub(super) fn subtask(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    let (job, endpoints) = look(api, call)?;
+    let (job, endpoints) = job_with_endpoints(api, call)?;
     let (_, vertex) = vertex_of(&job, call)?;
     let (index, subtask) = subtask_of(vertex, call)?;
     if !call.param("attempt").is_empty() {
         check_attempt(index, subtask, call)?;
     }
-    Ok(shown(index, subtask, &endpoints, now_ms()).into())
+    Ok(subtask_json(index, subtask, &endpoints, now_ms()).into())
 }
 
 /// Rejects a request for any attempt but the current one.
@@ -183,16 +192,17 @@ pub(super) fn accumulators(api: &ApiState, call: &RestRequest) -> Result<Reply, 
 
 /// `GET …/subtasks/accumulators`: there are none.
 pub(super) fn subtask_accumulators(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    let (job, endpoints) = look(api, call)?;
+    let (job, endpoints) = job_with_endpoints(api, call)?;
     let (_, vertex) = vertex_of(&job, call)?;
     let subtasks = vertex.subtasks.iter().enumerate().map(|(s, subtask)| {
         json!({
             "subtask": s,
             "attempt": subtask.attempt,
-            "endpoint": endpoints.of(&subtask.worker),
+            "endpoint": endpoints.address_of(&subtask.worker),
             "user-accumulators": [],
         })
     });
+
     Ok(json!({
         "id": vertex.shape.id,
         "parallelism": vertex.shape.parallelism,
@@ -213,25 +223,26 @@ pub(super) fn back_pressure(api: &ApiState, call: &RestRequest) -> Result<Reply,
         worst = worst.max(blocked);
         subtasks.push(json!({
             "subtask": index,
-            "backpressureLevel": level(blocked),
+            "backpressureLevel": backpressure_level(blocked),
             "ratio": blocked,
             "idleRatio": ratio(subtask, "idleTimeMsPerSecond"),
             "busyRatio": ratio(subtask, "busyTimeMsPerSecond"),
-            "backpressure-level": level(blocked),
+            "backpressure-level": backpressure_level(blocked),
         }));
     }
+
     Ok(json!({
         "status": "ok",
-        "backpressureLevel": level(worst),
+        "backpressureLevel": backpressure_level(worst),
         "end-timestamp": now_ms(),
         "subtasks": subtasks,
-        "backpressure-level": level(worst),
+        "backpressure-level": backpressure_level(worst),
     })
     .into())
 }
 
 /// Flink's backpressure level for a ratio. The thresholds are 0.1 and 0.5.
-fn level(ratio: f64) -> &'static str {
+fn backpressure_level(ratio: f64) -> &'static str {
     match ratio {
         ..=0.1 => "ok",
         ..=0.5 => "low",
@@ -250,15 +261,15 @@ pub(super) fn watermarks(api: &ApiState, call: &RestRequest) -> Result<Reply, Re
     Ok(Value::Array(watermarks.collect()).into())
 }
 
-fn shown(index: usize, subtask: &SubtaskView, endpoints: &TaskManagerEndpoints, now: i64) -> Value {
+fn subtask_json(index: usize, subtask: &SubtaskView, endpoints: &TaskManagerEndpoints, now: i64) -> Value {
     let (start, end) = (subtask.start_ms(), subtask.end_ms());
     let durations =
-        TIMED_STATES.iter().map(|state| ((*state).to_owned(), time_in(subtask, state, now).into()));
+        TIMED_STATES.iter().map(|state| ((*state).to_owned(), time_in_state(subtask, state, now).into()));
     json!({
         "subtask": index,
         "status": subtask.state,
         "attempt": subtask.attempt,
-        "endpoint": endpoints.of(&subtask.worker),
+        "endpoint": endpoints.address_of(&subtask.worker),
         "start-time": start,
         "end-time": end,
         "duration": elapsed(start, end, now),
@@ -270,8 +281,8 @@ fn shown(index: usize, subtask: &SubtaskView, endpoints: &TaskManagerEndpoints, 
 }
 
 /// How long a subtask was in a state, or has been.
-fn time_in(subtask: &SubtaskView, state: &str, now: i64) -> i64 {
-    let Some(at) = subtask.since.iter().position(|(of, _)| *of == state) else { return 0 };
+fn time_in_state(subtask: &SubtaskView, state: &str, now: i64) -> i64 {
+    let Some(at) = subtask.since.iter().position(|(entered, _)| *entered == state) else { return 0 };
     let end = subtask.since.get(at + 1).map_or(now, |(_, next)| *next);
     (end - subtask.since[at].1).max(0)
 }
@@ -284,10 +295,11 @@ fn aggregated(subtasks: &[&SubtaskView], now: i64) -> Value {
             ((*name).to_owned(), aggregate(values))
         })
         .collect();
+
     let durations: Map<String, Value> = TIMED_STATES
         .iter()
         .map(|state| {
-            let times = subtasks.iter().map(|subtask| time_in(subtask, state, now));
+            let times = subtasks.iter().map(|subtask| time_in_state(subtask, state, now));
             ((*state).to_owned(), aggregate(times))
         })
         .collect();

@@ -20,7 +20,7 @@ const MAX_SERVERS: usize = 16;
 pub(super) fn znode(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let path = call.query("path").unwrap_or("/");
     let found = block_on(look(api.handle.cluster(), path)).map_err(crate::Error::from)?;
-    let text = found.data.and_then(|data| String::from_utf8(data).ok()).map(sealed::shown);
+    let text = found.data.and_then(|data| String::from_utf8(data).ok()).map(sealed::redact_document);
     Ok(json!({
         "path": found.path,
         "text": text,
@@ -42,14 +42,14 @@ pub(super) fn ensemble(api: &ApiState, _: &RestRequest) -> Result<Reply, RestErr
     let options = zookeeper.options();
     let hosts = options.quorum.split('/').next().unwrap_or_default().split(',').take(MAX_SERVERS);
     let addresses: Vec<String> = hosts.map(with_port).collect();
-    let servers: Vec<Value> = addresses.iter().map(|address| server(address, options)).collect();
+    let servers: Vec<Value> = addresses.iter().map(|address| server_status(address, options)).collect();
     let status = zookeeper.status();
     let session = format!("{:#x}", status.session_id);
     Ok(json!({
         "connected": status.state == streamkeeper_zookeeper::State::Connected,
         "session": session,
         "servers": servers,
-        "replicas": replicas(&addresses, options),
+        "replicas": replica_consistency(&addresses, options),
     })
     .into())
 }
@@ -63,47 +63,49 @@ fn with_port(address: &str) -> String {
 
 /// Checks replica consistency: counts the transactions whose digests match, among those that several servers
 /// report.
-fn replicas(addresses: &[String], options: &Options) -> Value {
-    let told = addresses.iter().filter(|_| addresses.len() > 1).filter_map(|address| {
+fn replica_consistency(addresses: &[String], options: &Options) -> Value {
+    let comparable = if addresses.len() > 1 { addresses } else { &[] };
+    let digests = comparable.iter().filter_map(|address| {
         // Skip servers that are unreachable or do not support this command.
-        read_digests(&ask(address, "hash", options).ok()?)
+        read_digests(&send_command(address, "hash", options).ok()?)
     });
-    let told: Vec<_> = told.collect();
-    let compared = compare_digests(&told);
-    json!({ "servers": told.len(), "compared": compared.zxids, "equal": compared.equal })
+    let digests: Vec<_> = digests.collect();
+    let compared = compare_digests(&digests);
+    json!({ "servers": digests.len(), "compared": compared.zxids, "equal": compared.equal })
 }
 
-fn ask(address: &str, word: &str, options: &Options) -> std::io::Result<String> {
+fn send_command(address: &str, word: &str, options: &Options) -> std::io::Result<String> {
     four_letter_word_by(address, word, REQUEST_TIMEOUT, options.security.tls.as_ref())
 }
 
-fn server(address: &str, options: &Options) -> Value {
+fn server_status(address: &str, options: &Options) -> Value {
     let start = Instant::now();
-    let (answer, error) = match ask(address, "srvr", options) {
-        Ok(answer) if answer.contains("Mode: ") => (answer, None),
+    let (response, error) = match send_command(address, "srvr", options) {
+        Ok(response) if response.contains("Mode: ") => (response, None),
         Ok(_) => (
             String::new(),
             Some("the server does not respond to `srvr`: check 4lw.commands.whitelist".to_owned()),
         ),
         Err(error) => (String::new(), Some(error.to_string())),
     };
-    let told = srvr(&answer);
+
+    let fields = parse_srvr(&response);
     json!({
         "address": address,
-        "mode": told.get("Mode"),
-        "version": told.get("Zookeeper version"),
-        "zxid": told.get("Zxid"),
-        "connections": told.get("Connections"),
-        "znodes": told.get("Node count"),
-        "latency_ms": told.get("Latency min/avg/max"),
+        "mode": fields.get("Mode"),
+        "version": fields.get("Zookeeper version"),
+        "zxid": fields.get("Zxid"),
+        "connections": fields.get("Connections"),
+        "znodes": fields.get("Node count"),
+        "latency_ms": fields.get("Latency min/avg/max"),
         "took_ms": u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX),
         "error": error,
     })
 }
 
 /// Parses the `key: value` lines of a `srvr` response.
-fn srvr(answer: &str) -> serde_json::Map<String, Value> {
-    let lines = answer.lines().filter_map(|line| line.split_once(": "));
+fn parse_srvr(response: &str) -> serde_json::Map<String, Value> {
+    let lines = response.lines().filter_map(|line| line.split_once(": "));
     lines.map(|(name, value)| (name.to_owned(), Value::from(value))).collect()
 }
 
@@ -113,10 +115,10 @@ mod tests {
 
     #[test]
     fn srvr_response_is_parsed_into_named_fields() {
-        let told = srvr(
+        let fields = parse_srvr(
             "Zookeeper version: 3.8.0-1, built on x\nLatency min/avg/max: 0/0.5/3\nMode: leader\nNode count: 5\n",
         );
-        assert_eq!((told["Mode"].as_str(), told["Node count"].as_str()), (Some("leader"), Some("5")));
-        assert_eq!(told["Latency min/avg/max"], "0/0.5/3");
+        assert_eq!((fields["Mode"].as_str(), fields["Node count"].as_str()), (Some("leader"), Some("5")));
+        assert_eq!(fields["Latency min/avg/max"], "0/0.5/3");
     }
 }

@@ -54,7 +54,7 @@ pub(crate) enum Event<T> {
 pub(crate) struct Connection {
     queue: SyncSender<Vec<u8>>,
     queued_bytes: Arc<AtomicUsize>,
-    end: Arc<Transport>,
+    transport: Arc<Transport>,
     protocol: u32,
 }
 
@@ -73,21 +73,22 @@ impl Connection {
     /// When a thread cannot be spawned, or the stream is already closed.
     pub(crate) fn open<In: DeserializeOwned>(
         stream: Stream,
-        times: Heartbeat,
+        timing: Heartbeat,
         heartbeat: &impl Serialize,
         mut on_event: impl FnMut(Event<In>) + Send + 'static,
     ) -> std::io::Result<Self> {
         let heartbeat = frame::encode(heartbeat).map_err(std::io::Error::other)?;
-        stream.configure(times.timeout)?;
+        stream.configure(timing.timeout)?;
         let (queue, frames) = sync_channel(MAX_QUEUED_FRAMES);
         let queued_bytes = Arc::new(AtomicUsize::new(0));
         let writer = Writer { stream: stream.try_clone()?, frames, queued_bytes: queued_bytes.clone() };
-        let from = stream.try_clone()?;
+        let read_half = stream.try_clone()?;
         std::thread::Builder::new()
             .name("rpc-write".into())
-            .spawn(move || writer.run(&heartbeat, times.interval))?;
+            .spawn(move || writer.run(&heartbeat, timing.interval))?;
+
         let reading = std::thread::Builder::new().name("rpc-read".into()).spawn(move || {
-            let mut reader = BufReader::new(from);
+            let mut reader = BufReader::new(read_half);
             let mut buffer = Vec::new();
             let error = loop {
                 match frame::read(&mut reader, &mut buffer) {
@@ -96,13 +97,14 @@ impl Connection {
                 }
             };
             reader.get_ref().shutdown();
-            on_event(Event::Closed(describe(&error, times.timeout)));
+            on_event(Event::Closed(describe_read_error(&error, timing.timeout)));
         });
+
         if let Err(error) = reading {
             stream.shutdown();
             return Err(error);
         }
-        Ok(Self { queue, queued_bytes, end: Arc::new(Transport::Stream(stream)), protocol: PROTOCOL })
+        Ok(Self { queue, queued_bytes, transport: Arc::new(Transport::Stream(stream)), protocol: PROTOCOL })
     }
 
     /// Sets the protocol version that the handshake agreed on.
@@ -118,7 +120,7 @@ impl Connection {
     /// Sends a message, or closes the connection if the peer is not reading. The reader thread reports the
     /// closure. A message that is newer than the connection's protocol version is dropped.
     pub(crate) fn send(&self, message: &impl Message) {
-        if message.since() > self.protocol {
+        if message.min_protocol() > self.protocol {
             return;
         }
         let sent = frame::encode(message).and_then(|frame| {
@@ -136,7 +138,7 @@ impl Connection {
 
     /// Closes the connection; what has not been written is lost.
     pub(crate) fn close(&self) {
-        match self.end.as_ref() {
+        match self.transport.as_ref() {
             Transport::Stream(stream) => stream.shutdown(),
             #[cfg(test)]
             Transport::Simulated(closed) => closed.store(true, Ordering::Relaxed),
@@ -147,14 +149,14 @@ impl Connection {
     #[cfg(test)]
     pub(crate) fn simulated() -> (Self, Receiver<Vec<u8>>) {
         let (queue, frames) = sync_channel(MAX_QUEUED_FRAMES);
-        let end = Arc::new(Transport::Simulated(Default::default()));
-        (Self { queue, queued_bytes: Arc::default(), end, protocol: PROTOCOL }, frames)
+        let transport = Arc::new(Transport::Simulated(Default::default()));
+        (Self { queue, queued_bytes: Arc::default(), transport, protocol: PROTOCOL }, frames)
     }
 
     /// Whether this side has closed a simulated connection.
     #[cfg(test)]
     pub(crate) fn is_closed(&self) -> bool {
-        matches!(self.end.as_ref(), Transport::Simulated(closed) if closed.load(Ordering::Relaxed))
+        matches!(self.transport.as_ref(), Transport::Simulated(closed) if closed.load(Ordering::Relaxed))
     }
 }
 
@@ -192,7 +194,7 @@ impl Writer {
     }
 }
 
-fn describe(error: &std::io::Error, timeout: Duration) -> String {
+fn describe_read_error(error: &std::io::Error, timeout: Duration) -> String {
     match error.kind() {
         std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut => {
             format!("nothing was received for {} ms", timeout.as_millis())
@@ -211,13 +213,13 @@ mod tests {
 
     /// Numbers from 10,000 are messages of the next protocol version.
     impl Message for u64 {
-        fn since(&self) -> u32 {
+        fn min_protocol(&self) -> u32 {
             PROTOCOL + u32::from(*self >= 10_000)
         }
     }
 
     impl Message for String {
-        fn since(&self) -> u32 {
+        fn min_protocol(&self) -> u32 {
             PROTOCOL
         }
     }
@@ -237,9 +239,10 @@ mod tests {
         (client, listener.accept().expect("accepts").0)
     }
 
-    fn open(stream: TcpStream, times: Heartbeat) -> (Connection, mpsc::Receiver<Event<u64>>) {
+    fn open(stream: TcpStream, timing: Heartbeat) -> (Connection, mpsc::Receiver<Event<u64>>) {
         let (events, inbox) = mpsc::channel();
-        let connection = Connection::open(stream.into(), times, &0u64, move |event| drop(events.send(event)));
+        let connection =
+            Connection::open(stream.into(), timing, &0u64, move |event| drop(events.send(event)));
         (connection.expect("threads"), inbox)
     }
 
@@ -258,14 +261,14 @@ mod tests {
 
     #[test]
     fn heartbeats_keep_a_connection_and_silence_ends_it() {
-        let times = Heartbeat { interval: Duration::from_millis(20), timeout: Duration::from_millis(200) };
+        let timing = Heartbeat { interval: Duration::from_millis(20), timeout: Duration::from_millis(200) };
         let (a, b) = pair();
-        let (_silent, (_b, inbox)) = (a.try_clone(), open(b, times));
+        let (_silent, (_b, inbox)) = (a.try_clone(), open(b, timing));
         let closed = inbox.recv().expect("an end");
         assert!(matches!(&closed, Event::Closed(reason) if reason.contains("200 ms")), "{closed:?}");
 
         let (a, b) = pair();
-        let ((_a, _), (_b, inbox)) = (open(a, times), open(b, times));
+        let ((_a, _), (_b, inbox)) = (open(a, timing), open(b, timing));
         for _ in 0..20 {
             assert!(matches!(inbox.recv(), Ok(Event::Message(0))));
         }

@@ -194,8 +194,8 @@ fn messages_of_the_previous_release_keep_their_encoding() {
     let all = [
         samples::<Hello>(|_| true),
         samples::<Welcome>(|_| true),
-        samples::<FromLeader>(|message| message.since() < PROTOCOL),
-        samples::<FromTaskManager>(|message| message.since() < PROTOCOL),
+        samples::<FromLeader>(|message| message.min_protocol() < PROTOCOL),
+        samples::<FromTaskManager>(|message| message.min_protocol() < PROTOCOL),
     ];
     expect_file!["encodings.txt"].assert_eq(&all.join("\n"));
 }

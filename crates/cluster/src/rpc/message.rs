@@ -40,8 +40,8 @@ pub(crate) enum PeerRole {
         id: WorkerId,
         /// The highest epoch that it has heard of.
         epoch: u64,
-        /// The [signature](crate::cluster_key::prove) of its id, which proves that it can read the cluster's
-        /// znodes; empty if it could not.
+        /// The [signature](crate::cluster_key::sign_message) of its id, which proves that it can read the
+        /// cluster's znodes; empty if it could not.
         proof: String,
     },
     /// A JobManager that wants to know when this one dies.
@@ -191,7 +191,7 @@ pub(crate) enum LogReply {
 
 impl LogRequest {
     /// Serves the request from these files. Blocks.
-    pub(crate) fn answer(&self, files: Option<&LogFiles>) -> LogReply {
+    pub(crate) fn serve(&self, files: Option<&LogFiles>) -> LogReply {
         let Some(files) = files else {
             return LogReply::Missing("the process writes no log file; set env.log.dir to enable one".into());
         };

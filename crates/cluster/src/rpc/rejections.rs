@@ -19,7 +19,7 @@ pub(crate) const REMEDY: &str = "a cluster can mix only two consecutive releases
                                  processes, and upgrade one release at a time";
 
 /// The response to a peer that offers an unsupported version.
-pub(crate) fn refusal(protocol: u32) -> String {
+pub(crate) fn rejection_message(protocol: u32) -> String {
     format!("{PROTOCOL_REFUSAL} {MIN_PROTOCOL} to {PROTOCOL}, not {protocol}")
 }
 

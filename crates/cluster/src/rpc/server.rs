@@ -35,29 +35,29 @@ type PendingHandshakes = Mutex<BTreeMap<u64, TcpStream>>;
 /// One connection's entry in [`PendingHandshakes`].
 struct HandshakeGuard {
     number: u64,
-    strangers: Arc<PendingHandshakes>,
+    pending: Arc<PendingHandshakes>,
 }
 
 impl HandshakeGuard {
     /// Registers a pending handshake, and evicts the oldest if there are too many.
-    fn take(number: u64, socket: &TcpStream, strangers: &Arc<PendingHandshakes>) -> io::Result<Self> {
+    fn register(number: u64, socket: &TcpStream, pending: &Arc<PendingHandshakes>) -> io::Result<Self> {
         let socket = socket.try_clone()?;
-        let mut known = lock(strangers);
-        if known.len() >= MAX_PENDING_HANDSHAKES
-            && let Some((_, silent)) = known.pop_first()
+        let mut sockets = lock(pending);
+        if sockets.len() >= MAX_PENDING_HANDSHAKES
+            && let Some((_, oldest)) = sockets.pop_first()
         {
             // The peer may already have closed the socket.
-            let _ = silent.shutdown(Shutdown::Both);
+            let _ = oldest.shutdown(Shutdown::Both);
         }
-        known.insert(number, socket);
-        drop(known);
-        Ok(Self { number, strangers: strangers.clone() })
+        sockets.insert(number, socket);
+        drop(sockets);
+        Ok(Self { number, pending: pending.clone() })
     }
 }
 
 impl Drop for HandshakeGuard {
     fn drop(&mut self) {
-        lock(&self.strangers).remove(&self.number);
+        lock(&self.pending).remove(&self.number);
     }
 }
 
@@ -89,26 +89,31 @@ impl Server {
         let rejected = Arc::<RejectedPeers>::default();
         let rejections = rejected.clone();
         let accept = move || {
-            let strangers = Arc::<PendingHandshakes>::default();
+            let pending = Arc::<PendingHandshakes>::default();
             for (number, stream) in (0..).zip(listener.incoming()) {
                 if stop.load(Ordering::Acquire) {
                     return;
                 }
-                let taken = stream
-                    .and_then(|stream| Ok((HandshakeGuard::take(number, &stream, &strangers)?, stream)));
-                let Ok((place, stream)) = taken else {
+                let registered = stream
+                    .and_then(|stream| Ok((HandshakeGuard::register(number, &stream, &pending)?, stream)));
+                let Ok((guard, stream)) = registered else {
                     // Too many open files, most likely: the next attempt must not spin.
                     std::thread::sleep(Duration::from_millis(10));
                     continue;
                 };
+
                 let (cluster, tls, on_hello) = (cluster.clone(), tls.clone(), on_hello.clone());
                 let rejected = rejections.clone();
-                let greet = move || {
-                    if let Err(error) = greet(stream, place, &cluster, &tls, &rejected, on_hello.as_ref()) {
+                let run_handshake = move || {
+                    if let Err(error) =
+                        accept_handshake(stream, guard, &cluster, &tls, &rejected, on_hello.as_ref())
+                    {
                         tracing::debug!("an RPC handshake failed: {error}");
                     }
                 };
-                if let Err(error) = std::thread::Builder::new().name("rpc-greet".into()).spawn(greet) {
+
+                if let Err(error) = std::thread::Builder::new().name("rpc-greet".into()).spawn(run_handshake)
+                {
                     tracing::warn!("cannot start an RPC handshake: {error}");
                 }
             }
@@ -144,9 +149,9 @@ impl Drop for Server {
     }
 }
 
-fn greet(
+fn accept_handshake(
     socket: TcpStream,
-    place: HandshakeGuard,
+    guard: HandshakeGuard,
     cluster: &str,
     tls: &RpcTls,
     rejected: &RejectedPeers,
@@ -159,9 +164,10 @@ fn greet(
         // The peer only checked whether the port is open.
         return Ok(());
     }
-    if let Some(side) = tls_mismatch::other_settings(first[0], tls.is_on()) {
-        return turn_away(socket, side);
+    if let Some(side) = tls_mismatch::other_settings(first[0], tls.is_enabled()) {
+        return reject_tls_mismatch(socket, side);
     }
+
     let from = socket.peer_addr()?;
     let mut stream = tls.server(socket).inspect_err(|error| {
         if let Some(reason) = tls_mismatch::explain(error) {
@@ -170,8 +176,9 @@ fn greet(
     })?;
     let mut payload = Vec::new();
     frame::read_payload(&mut stream, &mut payload)?;
+
     // The guard holds a clone of the socket, which would keep the connection open.
-    drop(place);
+    drop(guard);
     // In every version, `Hello` starts with the protocol version.
     let (protocol, _) = postcard::take_from_bytes::<u32>(&payload).map_err(io::Error::other)?;
     let hello = frame::decode::<Hello>(&payload);
@@ -183,13 +190,14 @@ fn greet(
             let other = format!("{peer} at {}", from.ip().to_canonical());
             tls_mismatch::warn(other, &format!("{}; {REMEDY}", rejections::describe(protocol)));
         }
-        return answer(&mut stream, &Welcome::Refused(rejections::refusal(protocol)));
+        return send_welcome(&mut stream, &Welcome::Refused(rejections::rejection_message(protocol)));
     }
+
     let hello = hello?;
     rejected.accept(&peer);
     if hello.cluster != cluster {
         let refusal = format!("this is cluster {cluster}, not {}", hello.cluster);
-        return answer(&mut stream, &Welcome::Refused(refusal));
+        return send_welcome(&mut stream, &Welcome::Refused(refusal));
     }
     on_hello(hello, stream);
     Ok(())
@@ -202,13 +210,13 @@ fn peer_id(hello: &Hello) -> String {
 }
 
 /// Rejects a peer with mismatched TLS settings in the protocol that it uses, and logs the mismatch.
-fn turn_away(mut socket: TcpStream, side: TlsSide) -> io::Result<()> {
+fn reject_tls_mismatch(mut socket: TcpStream, side: TlsSide) -> io::Result<()> {
     tls_mismatch::warn_of_peer(socket.peer_addr(), tls_mismatch::explain_side(side));
     match side {
         TlsSide::Here => {
             // Closing with unread data would reset the connection, and discard the response.
             let _: Hello = frame::read(&mut socket, &mut Vec::new())?;
-            answer(
+            send_welcome(
                 &mut socket.into(),
                 &Welcome::Refused(tls_mismatch::explain_side(TlsSide::There).to_owned()),
             )
@@ -221,7 +229,7 @@ fn turn_away(mut socket: TcpStream, side: TlsSide) -> io::Result<()> {
 }
 
 /// Sends the response to a `Hello`.
-pub(crate) fn answer(stream: &mut Stream, welcome: &Welcome) -> io::Result<()> {
+pub(crate) fn send_welcome(stream: &mut Stream, welcome: &Welcome) -> io::Result<()> {
     stream.write_all(&frame::encode(welcome).map_err(io::Error::other)?)
 }
 
@@ -247,12 +255,14 @@ pub(crate) fn connect(address: &str, tls: &RpcTls, hello: &Hello) -> io::Result<
 pub(crate) fn negotiate(address: &str, tls: &RpcTls, hello: &mut Hello) -> io::Result<(Stream, u64)> {
     loop {
         match connect(address, tls, hello) {
-            Err(error) if is_protocol_refusal(&error) && hello.protocol > MIN_PROTOCOL => hello.protocol -= 1,
-            Err(error) if is_protocol_refusal(&error) => {
+            Err(error) if is_protocol_rejection(&error) && hello.protocol > MIN_PROTOCOL => {
+                hello.protocol -= 1
+            }
+            Err(error) if is_protocol_rejection(&error) => {
                 tls_mismatch::warn(format!("the JobManager at {address}"), &incompatibility(&error));
                 return Err(error);
             }
-            reached => return reached,
+            result => return result,
         }
     }
 }
@@ -260,11 +270,11 @@ pub(crate) fn negotiate(address: &str, tls: &RpcTls, hello: &mut Hello) -> io::R
 /// Whether a JobManager responds to a handshake. The handshake names no cluster, so even a leader rejects it.
 pub(crate) fn responds(address: &str, tls: &RpcTls) -> bool {
     let role = PeerRole::Standby { id: "probe".into() };
-    shake_hands(address, tls, &Hello { protocol: MIN_PROTOCOL, cluster: String::new(), role }).is_ok()
+    handshake(address, tls, &Hello { protocol: MIN_PROTOCOL, cluster: String::new(), role }).is_ok()
 }
 
 /// Whether a JobManager has rejected the protocol version.
-pub(crate) fn is_protocol_refusal(error: &io::Error) -> bool {
+pub(crate) fn is_protocol_rejection(error: &io::Error) -> bool {
     error.to_string().starts_with(PROTOCOL_REFUSAL)
 }
 
@@ -276,7 +286,7 @@ pub(crate) fn incompatibility(refusal: &io::Error) -> String {
     )
 }
 
-fn shake_hands(address: &str, tls: &RpcTls, hello: &Hello) -> io::Result<(Stream, Welcome)> {
+fn handshake(address: &str, tls: &RpcTls, hello: &Hello) -> io::Result<(Stream, Welcome)> {
     let socket = dial(address, HANDSHAKE_TIMEOUT)?;
     socket.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
     socket.set_write_timeout(Some(HANDSHAKE_TIMEOUT))?;
@@ -288,7 +298,7 @@ fn shake_hands(address: &str, tls: &RpcTls, hello: &Hello) -> io::Result<(Stream
 }
 
 fn try_connect(address: &str, tls: &RpcTls, hello: &Hello) -> io::Result<(Stream, u64)> {
-    let (stream, welcome) = shake_hands(address, tls, hello)?;
+    let (stream, welcome) = handshake(address, tls, hello)?;
     match welcome {
         Welcome::Accepted { epoch } => Ok((stream, epoch)),
         Welcome::Refused(reason) => Err(io::Error::new(io::ErrorKind::PermissionDenied, reason)),
@@ -310,13 +320,14 @@ pub(crate) fn dial(address: &str, timeout: Duration) -> io::Result<TcpStream> {
             }
         }
     }
+
     let none =
         || io::Error::new(io::ErrorKind::NotFound, format!("{address} does not resolve to any IP address"));
     Err(failure.unwrap_or_else(none))
 }
 
 /// Whether `host:port` refuses connections. The host is then up, and the process that had the port is dead.
-pub(crate) fn refuses(address: &str) -> bool {
+pub(crate) fn refuses_connections(address: &str) -> bool {
     dial(address, Duration::from_millis(250)).is_err_and(|e| e.kind() == io::ErrorKind::ConnectionRefused)
 }
 
@@ -331,7 +342,7 @@ mod tests {
     #[test]
     fn incompatible_peers_are_rejected_with_a_reason() {
         let welcome =
-            |_: Hello, mut stream: Stream| drop(answer(&mut stream, &Welcome::Accepted { epoch: 3 }));
+            |_: Hello, mut stream: Stream| drop(send_welcome(&mut stream, &Welcome::Accepted { epoch: 3 }));
         let server =
             Server::start("127.0.0.1:0", "/c", RpcTls::default(), Arc::new(welcome)).expect("a port");
         let address = server.address().to_string();
@@ -359,7 +370,7 @@ mod tests {
     #[test]
     fn a_newer_peer_falls_back_to_the_version_of_the_previous_release() {
         let welcome =
-            |_: Hello, mut stream: Stream| drop(answer(&mut stream, &Welcome::Accepted { epoch: 3 }));
+            |_: Hello, mut stream: Stream| drop(send_welcome(&mut stream, &Welcome::Accepted { epoch: 3 }));
         let server =
             Server::start("127.0.0.1:0", "/c", RpcTls::default(), Arc::new(welcome)).expect("a port");
         for (offered, agreed) in [(PROTOCOL, PROTOCOL), (PROTOCOL + 2, PROTOCOL)] {
@@ -373,12 +384,12 @@ mod tests {
     #[test]
     fn silent_connections_do_not_block_other_peers() {
         let welcome =
-            |_: Hello, mut stream: Stream| drop(answer(&mut stream, &Welcome::Accepted { epoch: 3 }));
+            |_: Hello, mut stream: Stream| drop(send_welcome(&mut stream, &Welcome::Accepted { epoch: 3 }));
         let server =
             Server::start("127.0.0.1:0", "/c", RpcTls::default(), Arc::new(welcome)).expect("a port");
-        let silent = || TcpStream::connect(server.address()).expect("connected");
-        let mut first = silent();
-        let _others: Vec<_> = (0..MAX_PENDING_HANDSHAKES).map(|_| silent()).collect();
+        let connect_silently = || TcpStream::connect(server.address()).expect("connected");
+        let mut first = connect_silently();
+        let _others: Vec<_> = (0..MAX_PENDING_HANDSHAKES).map(|_| connect_silently()).collect();
         let address = server.address().to_string();
         assert_eq!(connect(&address, &RpcTls::default(), &hello(PROTOCOL, "/c")).expect("welcome").1, 3);
         assert_eq!(first.read(&mut [0]).expect("closed"), 0, "it has given way");
@@ -402,7 +413,7 @@ mod tests {
         };
         let (with, without) = (RpcTls::new(Some(&settings)).expect("valid"), RpcTls::default());
         let accept =
-            |_: Hello, mut stream: Stream| drop(answer(&mut stream, &Welcome::Accepted { epoch: 3 }));
+            |_: Hello, mut stream: Stream| drop(send_welcome(&mut stream, &Welcome::Accepted { epoch: 3 }));
         for (server, client, wanted) in
             [(&with, &without, "the peer uses TLS"), (&without, &with, "does not use TLS")]
         {
@@ -420,9 +431,9 @@ mod tests {
         let server =
             Server::start("127.0.0.1:0", "/c", RpcTls::default(), Arc::new(|_, _| ())).expect("a port");
         let address = server.address().to_string();
-        assert!(!refuses(&address));
+        assert!(!refuses_connections(&address));
         drop(server);
-        while !refuses(&address) {
+        while !refuses_connections(&address) {
             std::thread::yield_now();
         }
     }

@@ -31,7 +31,7 @@ impl RpcTls {
     }
 
     /// Whether TLS is enabled.
-    pub(crate) fn is_on(&self) -> bool {
+    pub(crate) fn is_enabled(&self) -> bool {
         self.0.is_some()
     }
 
@@ -42,7 +42,7 @@ impl RpcTls {
     pub(crate) fn client(&self, socket: TcpStream, address: &str) -> io::Result<Stream> {
         let Some(tls) = &self.0 else { return Ok(Stream { socket, tls: None }) };
         let connection = ClientConnection::new(tls.client(), server_name(address)?);
-        Stream::shake_hands(socket, connection.map_err(io::Error::other)?.into())
+        Stream::handshake(socket, connection.map_err(io::Error::other)?.into())
     }
 
     /// Performs the server's TLS handshake, if TLS is enabled.
@@ -52,7 +52,7 @@ impl RpcTls {
     pub(crate) fn server(&self, socket: TcpStream) -> io::Result<Stream> {
         let Some(tls) = &self.0 else { return Ok(Stream { socket, tls: None }) };
         let connection = ServerConnection::new(tls.server());
-        Stream::shake_hands(socket, connection.map_err(io::Error::other)?.into())
+        Stream::handshake(socket, connection.map_err(io::Error::other)?.into())
     }
 }
 
@@ -61,7 +61,7 @@ struct TlsSession {
     connection: Mutex<Connection>,
     /// Held while writing to the socket, so that records are sent in encryption order. Lock it before
     /// `connection`.
-    writing: Mutex<()>,
+    write_lock: Mutex<()>,
 }
 
 /// A TCP connection with optional TLS.
@@ -77,11 +77,11 @@ impl From<TcpStream> for Stream {
 }
 
 impl Stream {
-    fn shake_hands(mut socket: TcpStream, mut connection: Connection) -> io::Result<Self> {
+    fn handshake(mut socket: TcpStream, mut connection: Connection) -> io::Result<Self> {
         while connection.is_handshaking() {
             connection.complete_io(&mut socket)?;
         }
-        let session = TlsSession { connection: Mutex::new(connection), writing: Mutex::default() };
+        let session = TlsSession { connection: Mutex::new(connection), write_lock: Mutex::default() };
         Ok(Self { socket, tls: Some(Arc::new(session)) })
     }
 
@@ -118,14 +118,17 @@ impl Read for Stream {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 done => return done,
             }
-            let mut sealed = [0; READ_BYTES];
-            let bytes = self.socket.read(&mut sealed)?;
+
+            let mut ciphertext = [0; READ_BYTES];
+            let bytes = self.socket.read(&mut ciphertext)?;
             let mut connection = lock(&tls.connection);
-            let mut rest = &sealed[..bytes];
+            let mut rest = &ciphertext[..bytes];
+
             // End of stream. Buffered plaintext has already been returned.
             if rest.is_empty() {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
+
             while !rest.is_empty() && connection.read_tls(&mut rest)? > 0 {
                 let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
                 connection.process_new_packets().map_err(invalid)?;
@@ -137,18 +140,18 @@ impl Read for Stream {
 impl Write for Stream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let Some(tls) = &self.tls else { return self.socket.write(bytes) };
-        let _order = lock(&tls.writing);
-        let mut sealed = Vec::new();
-        let taken = {
+        let _order = lock(&tls.write_lock);
+        let mut ciphertext = Vec::new();
+        let written = {
             let mut connection = lock(&tls.connection);
-            let taken = connection.writer().write(bytes)?;
+            let written = connection.writer().write(bytes)?;
             while connection.wants_write() {
-                connection.write_tls(&mut sealed)?;
+                connection.write_tls(&mut ciphertext)?;
             }
-            taken
+            written
         };
-        self.socket.write_all(&sealed)?;
-        Ok(taken)
+        self.socket.write_all(&ciphertext)?;
+        Ok(written)
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -17,20 +17,20 @@ pub const PROTOCOL: u32 = 10;
 pub(crate) const MIN_PROTOCOL: u32 = 8;
 
 /// The protocol version in a process's description of itself, which releases before version 9 omit.
-fn advertised(description: &Value) -> Option<u64> {
+fn advertised_protocol(description: &Value) -> Option<u64> {
     description["protocol"].as_u64()
 }
 
 /// Whether a TaskManager with these details in its znode runs the previous release.
 pub(crate) fn is_previous_release(details: &Value) -> bool {
-    let has_older_protocol = advertised(details).is_none_or(|protocol| protocol < PROTOCOL.into());
+    let has_older_protocol = advertised_protocol(details).is_none_or(|protocol| protocol < PROTOCOL.into());
     details["version"].is_string() && (has_older_protocol || supported_by(details) < LATEST_VERSION)
 }
 
 /// Names the release of a process, from the `version`, `protocol` and `plan_version` that it reports.
 pub fn describe_release(description: &Value) -> Option<String> {
     let version = description["version"].as_str()?;
-    Some(match advertised(description) {
+    Some(match advertised_protocol(description) {
         Some(protocol) => {
             format!("{version} (RPC protocol {protocol}, plan version {})", supported_by(description))
         }
@@ -41,13 +41,13 @@ pub fn describe_release(description: &Value) -> Option<String> {
 /// A message of an established connection.
 pub(crate) trait Message: serde::Serialize {
     /// The protocol version that introduced this message.
-    fn since(&self) -> u32;
+    fn min_protocol(&self) -> u32;
 }
 
 // The matches have no wildcard, so a new variant does not compile until it declares its version.
 
 impl Message for FromLeader {
-    fn since(&self) -> u32 {
+    fn min_protocol(&self) -> u32 {
         match self.command {
             Command::Heartbeat
             | Command::Open(_)
@@ -66,7 +66,7 @@ impl Message for FromLeader {
 }
 
 impl Message for FromTaskManager {
-    fn since(&self) -> u32 {
+    fn min_protocol(&self) -> u32 {
         match self {
             Self::Heartbeat
             | Self::Register(_)

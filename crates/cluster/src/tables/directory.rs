@@ -24,8 +24,10 @@ use crate::jobmanager::documents::AssignmentDetails;
 use crate::lock::lock;
 use crate::time::now_ms;
 
-/// How long a cached location is used: normally, and once it is suspected to be stale.
-const CACHE_TTL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(20));
+/// How long a cached location is used.
+const CACHE_TTL: Duration = Duration::from_secs(1);
+/// How long a cached location is used once it is suspected to be stale.
+const SUSPECT_CACHE_TTL: Duration = Duration::from_millis(20);
 
 /// Timeout of a lookup in ZooKeeper.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -40,7 +42,7 @@ const RESTORE_GRACE_MS: i64 = 15_000;
 static LOCAL_TASK_MANAGERS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 /// Registers a TaskManager as local, so that its shards are read without the network.
-pub(crate) fn is_here(worker: &str) {
+pub(crate) fn register_local_task_manager(worker: &str) {
     lock(&LOCAL_TASK_MANAGERS).insert(worker.to_owned());
 }
 
@@ -52,16 +54,16 @@ struct ShardAssignment {
 }
 
 struct CachedLocation {
-    place: ShardAssignment,
+    assignment: ShardAssignment,
     location: Arc<TableLocation>,
-    looked: Instant,
+    refreshed_at: Instant,
 }
 
 /// Resolves and caches the locations of materialized tables.
 pub(crate) struct TableDirectory {
     cluster: Cluster,
     credentials: Credentials,
-    known: Mutex<BTreeMap<TableName, CachedLocation>>,
+    cache: Mutex<BTreeMap<TableName, CachedLocation>>,
     peers: Mutex<BTreeMap<String, Weak<Peer>>>,
 }
 
@@ -69,15 +71,15 @@ impl TableDirectory {
     /// Creates the directory through which this process resolves tables until it is dropped.
     pub(crate) fn open(cluster: Cluster, credentials: Credentials) -> Arc<Self> {
         let directory =
-            Arc::new(Self { cluster, credentials, known: Mutex::default(), peers: Mutex::default() });
+            Arc::new(Self { cluster, credentials, cache: Mutex::default(), peers: Mutex::default() });
         queryable::look_in(&(directory.clone() as Arc<dyn queryable::Directory>));
         directory
     }
 
     /// Looks a table up in ZooKeeper. The outer error means that ZooKeeper is unavailable.
-    async fn look(&self, table: &TableName) -> Result<Result<ShardAssignment, ShardError>, String> {
+    async fn look_up(&self, table: &TableName) -> Result<Result<ShardAssignment, ShardError>, String> {
         use streamkeeper_coordination::Error;
-        let look = async {
+        let lookup = async {
             self.cluster.sync().await?;
             let object = CatalogStore::new(self.cluster.clone()).get(&table.database, &table.name).await?;
             let Some(id) = object.and_then(|object| job_of(&object.value)) else {
@@ -87,25 +89,26 @@ impl TableDirectory {
                 Err(Error::NoJob { .. }) => Ok(Err(ShardError::Gone(format!(
                     "its job {id} does not exist: ALTER MATERIALIZED TABLE … REFRESH recomputes the table"
                 )))),
-                found => found.map(|job| place(&id.to_string(), &job)),
+                found => found.map(|job| shard_assignment(&id.to_string(), &job)),
             }
         };
-        let looked = tokio::time::timeout(LOOKUP_TIMEOUT, look)
+
+        let result = tokio::time::timeout(LOOKUP_TIMEOUT, lookup)
             .await
             .map_err(|_| "the ZooKeeper request timed out")?;
-        looked.map_err(|error| error.to_string())
+        result.map_err(|error| error.to_string())
     }
 
     /// The shards of a job, whether or not a table references it yet. The result is not cached.
     pub(crate) fn locate_job(&self, id: &str, job: &Job) -> Result<TableLocation, ShardError> {
-        Ok(self.locate(&place(id, job)?))
+        Ok(self.locate(&shard_assignment(id, job)?))
     }
 
-    fn locate(&self, place: &ShardAssignment) -> TableLocation {
+    fn locate(&self, assignment: &ShardAssignment) -> TableLocation {
         let mut peers = lock(&self.peers);
         peers.retain(|_, peer| peer.strong_count() > 0);
         let shard = |(subtask, worker): (usize, &Worker)| -> Arc<dyn Shard> {
-            let (lineage, address) = (place.lineage.clone(), &worker.exchange_address);
+            let (lineage, address) = (assignment.lineage.clone(), &worker.exchange_address);
             if lock(&LOCAL_TASK_MANAGERS).contains(&worker.id) {
                 return Arc::new(LocalShard { lineage, subtask });
             }
@@ -114,45 +117,50 @@ impl TableDirectory {
             peers.insert(address.clone(), Arc::downgrade(&peer));
             Arc::new(RemoteShard { peer, lineage, subtask })
         };
-        TableLocation::new(place.workers.iter().enumerate().map(shard).collect())
+        TableLocation::new(assignment.workers.iter().enumerate().map(shard).collect())
     }
 }
 
 impl queryable::Directory for TableDirectory {
-    fn find(&self, table: &TableName, is_doubted: bool) -> Result<Arc<TableLocation>, ShardError> {
+    fn find(&self, table: &TableName, is_suspect: bool) -> Result<Arc<TableLocation>, ShardError> {
         let mut last = None;
-        if let Some(known) = lock(&self.known).get_mut(table) {
-            let is_fresh = known.looked.elapsed() < if is_doubted { CACHE_TTL.1 } else { CACHE_TTL.0 };
+        if let Some(cached) = lock(&self.cache).get_mut(table) {
+            let is_fresh =
+                cached.refreshed_at.elapsed() < if is_suspect { SUSPECT_CACHE_TTL } else { CACHE_TTL };
             if is_fresh || self.cluster.zookeeper().status().state != State::Connected {
-                return Ok(known.location.clone());
+                return Ok(cached.location.clone());
             }
             // Other readers use the cached location during this lookup.
-            (known.looked, last) = (Instant::now(), Some(known.location.clone()));
+            (cached.refreshed_at, last) = (Instant::now(), Some(cached.location.clone()));
         }
-        let place = match block_on(self.look(table)) {
-            Ok(place) => place,
+
+        let assignment = match block_on(self.look_up(table)) {
+            Ok(assignment) => assignment,
             Err(reason) => {
                 return last.ok_or_else(|| ShardError::Passing(format!("its location is unknown: {reason}")));
             }
         };
-        let mut all = lock(&self.known);
-        let known = all.remove(table);
-        let place = place?;
-        let location =
-            known.filter(|known| known.place == place).map(|known| known.location).unwrap_or_else(|| {
-                all.retain(|_, known| known.looked.elapsed() < IDLE_TIMEOUT);
-                Arc::new(self.locate(&place))
+        let mut entries = lock(&self.cache);
+        let cached = entries.remove(table);
+        let assignment = assignment?;
+        let location = cached
+            .filter(|cached| cached.assignment == assignment)
+            .map(|cached| cached.location)
+            .unwrap_or_else(|| {
+                entries.retain(|_, cached| cached.refreshed_at.elapsed() < IDLE_TIMEOUT);
+                Arc::new(self.locate(&assignment))
             });
-        all.insert(
+
+        entries.insert(
             table.clone(),
-            CachedLocation { place, location: location.clone(), looked: Instant::now() },
+            CachedLocation { assignment, location: location.clone(), refreshed_at: Instant::now() },
         );
         Ok(location)
     }
 }
 
 /// Where the subtasks of a job's last vertex are.
-fn place(id: &str, job: &Job) -> Result<ShardAssignment, ShardError> {
+fn shard_assignment(id: &str, job: &Job) -> Result<ShardAssignment, ShardError> {
     if let Some(result) = job.result.as_ref().map(|result| &result.value) {
         let how = match (result.state, &result.error) {
             (JobState::Failed, Some(error)) => format!("has failed ({error})"),
@@ -168,12 +176,13 @@ fn place(id: &str, job: &Job) -> Result<ShardAssignment, ShardError> {
             && now_ms().saturating_sub_unsigned(result.ended_ms) < RESTORE_GRACE_MS;
         return Err(if is_being_restored { ShardError::Passing(reason) } else { ShardError::Gone(reason) });
     }
-    let waits =
+
+    let not_started =
         || ShardError::Passing(format!("its job {id} has not been started: it may be waiting for slots"));
-    let assignment = &job.assignment.as_ref().ok_or_else(waits)?.value;
-    let details = AssignmentDetails::of(assignment).map_err(ShardError::Passing)?.ok_or_else(waits)?;
+    let assignment = &job.assignment.as_ref().ok_or_else(not_started)?.value;
+    let details = AssignmentDetails::of(assignment).map_err(ShardError::Passing)?.ok_or_else(not_started)?;
     let vertices = assignment.regions.iter().flat_map(|region| &region.subtasks);
-    let last = vertices.max_by_key(|(vertex, _)| vertex.parse::<usize>().ok()).ok_or_else(waits)?;
+    let last = vertices.max_by_key(|(vertex, _)| vertex.parse::<usize>().ok()).ok_or_else(not_started)?;
     let workers = details.workers().into_iter().take(last.1.len()).collect();
     Ok(ShardAssignment { lineage: details.lineage, workers })
 }

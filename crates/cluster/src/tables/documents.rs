@@ -88,9 +88,11 @@ impl RefreshRequest {
 ///
 /// # Errors
 /// When the request is malformed.
-pub(crate) fn take_order(object: &mut CatalogObject) -> Result<Option<RefreshRequest>, serde_json::Error> {
-    let order = object.details.as_object_mut().and_then(|details| details.remove(MATERIALIZED));
-    order.map(RefreshRequest::deserialize).transpose()
+pub(crate) fn take_refresh_request(
+    object: &mut CatalogObject,
+) -> Result<Option<RefreshRequest>, serde_json::Error> {
+    let request = object.details.as_object_mut().and_then(|details| details.remove(MATERIALIZED));
+    request.map(RefreshRequest::deserialize).transpose()
 }
 
 /// The state of a materialized table in its catalog object. Earlier releases read only `job`, and drop the

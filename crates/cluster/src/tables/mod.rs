@@ -20,7 +20,7 @@ mod staleness;
 mod wire;
 
 pub use self::documents::{RefreshAction, RefreshRequest, TableMarker, job_of};
-pub(crate) use self::documents::{Replacement, Staleness, TableDetails, take_order};
+pub(crate) use self::documents::{Replacement, Staleness, TableDetails, take_refresh_request};
 pub use self::staleness::stale_tables;
 
 #[deprecated(note = "renamed to `RefreshAction`")]

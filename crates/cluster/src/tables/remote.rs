@@ -15,17 +15,22 @@ use streamkeeper_dataflow::queryable::{
 };
 use streamkeeper_zookeeper::block_on;
 
-use super::wire::{Message, ReadKind, TableConnection, VERSION, unexpected};
-use crate::cluster_key::{ClusterKey, prove};
+use super::wire::{Message, ReadKind, TableConnection, VERSION, protocol_error};
+use crate::cluster_key::{ClusterKey, sign_message};
 use crate::lock::lock;
 use crate::network::tls::{InternalTls, server_name};
 
-/// The timeout for connecting and for status requests, and the timeout for everything else. A subscriber gets
-/// a message every five seconds.
-const TIMEOUTS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(10));
+/// The timeout for connecting and for status requests.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The maximum number of idle connections per TaskManager, and how long they are kept.
-const IDLE_POOL_LIMITS: (usize, Duration) = (32, Duration::from_secs(60));
+/// The timeout for all other requests. A subscriber gets a message every five seconds.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum number of idle connections per TaskManager.
+const MAX_IDLE_CONNECTIONS: usize = 32;
+
+/// A connection that has been idle for this long is not reused.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The credentials with which a process authenticates to the cluster's TaskManagers.
 #[derive(Clone)]
@@ -47,7 +52,7 @@ impl Peer {
         Self { address, credentials, idle: Mutex::default() }
     }
 
-    fn trouble(&self, error: &io::Error) -> ShardError {
+    fn on_io_error(&self, error: &io::Error) -> ShardError {
         // The idle connections are probably broken too.
         lock(&self.idle).clear();
         let reason = match error.kind() {
@@ -61,18 +66,19 @@ impl Peer {
         ))
     }
 
-    fn wire(&self) -> io::Result<TableConnection> {
-        let kept = lock(&self.idle).pop().filter(|(since, _)| since.elapsed() < IDLE_POOL_LIMITS.1);
-        kept.map_or_else(|| self.connect(), |(_, wire)| Ok(wire))
+    fn acquire_connection(&self) -> io::Result<TableConnection> {
+        let pooled = lock(&self.idle).pop().filter(|(since, _)| since.elapsed() < IDLE_TIMEOUT);
+        pooled.map_or_else(|| self.connect(), |(_, connection)| Ok(connection))
     }
 
     fn connect(&self) -> io::Result<TableConnection> {
-        let mut socket = Err(unexpected("the host name does not resolve to any address"));
+        let mut socket = Err(protocol_error("the host name does not resolve to any address"));
         for address in self.address.to_socket_addrs()? {
-            socket = socket.or_else(|_| TcpStream::connect_timeout(&address, TIMEOUTS.0));
+            socket = socket.or_else(|_| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT));
         }
+
         let tls = |sides: &InternalTls| {
-            ClientConnection::new(sides.client(), server_name(&self.address)?).map_err(unexpected)
+            ClientConnection::new(sides.client(), server_name(&self.address)?).map_err(protocol_error)
         };
         let tls = self.credentials.tls.as_ref().map(tls).transpose()?;
         let socket = TableSocket::new(socket?, |socket| -> Box<dyn Stream> {
@@ -81,16 +87,17 @@ impl Peer {
                 None => Box::new(socket),
             }
         })?;
-        let mut wire = TableConnection::new(socket);
-        wire.wait_at_most(TIMEOUTS.0)?;
-        wire.put_magic();
-        wire.send()?;
-        let Message::Challenge { version: VERSION, nonce } = wire.take()? else {
-            return Err(unexpected("the TaskManager uses another protocol version"));
+        let mut connection = TableConnection::new(socket);
+        connection.set_timeout(CONNECT_TIMEOUT)?;
+        connection.write_magic();
+        connection.flush()?;
+
+        let Message::Challenge { version: VERSION, nonce } = connection.read_message()? else {
+            return Err(protocol_error("the TaskManager uses another protocol version"));
         };
-        let proof = block_on(self.credentials.key.shown()).map(|key| prove(&key, &nonce));
-        wire.put(&Message::Proof(proof.unwrap_or_default()))?;
-        Ok(wire)
+        let proof = block_on(self.credentials.key.for_signing()).map(|key| sign_message(&key, &nonce));
+        connection.write_message(&Message::Proof(proof.unwrap_or_default()))?;
+        Ok(connection)
     }
 }
 
@@ -112,14 +119,15 @@ impl Shard for RemoteShard {
         version: Option<&TableVersion>,
     ) -> Result<Box<dyn ShardResponse>, ShardError> {
         let ask = || {
-            let (what, patience) = match question {
-                ShardQuery::Status => (ReadKind::Status, TIMEOUTS.0),
-                ShardQuery::Keys(_) => (ReadKind::Keys, TIMEOUTS.1),
-                ShardQuery::All => (ReadKind::All, TIMEOUTS.1),
-                ShardQuery::Follow => (ReadKind::Follow, TIMEOUTS.1),
+            let (what, timeout) = match question {
+                ShardQuery::Status => (ReadKind::Status, CONNECT_TIMEOUT),
+                ShardQuery::Keys(_) => (ReadKind::Keys, READ_TIMEOUT),
+                ShardQuery::All => (ReadKind::All, READ_TIMEOUT),
+                ShardQuery::Follow => (ReadKind::Follow, READ_TIMEOUT),
             };
-            let mut wire = self.peer.wire()?;
-            wire.wait_at_most(patience)?;
+            let mut connection = self.peer.acquire_connection()?;
+            connection.set_timeout(timeout)?;
+
             let ask = Message::Ask {
                 lineage: self.lineage.clone(),
                 subtask: self.subtask,
@@ -127,36 +135,38 @@ impl Shard for RemoteShard {
                 seen: *seen,
                 what,
             };
-            wire.put_extended(&ask, version)?;
+
+            connection.write_extended(&ask, version)?;
             if let ShardQuery::Keys(keys) = question {
-                wire.put_rows(keys)?;
+                connection.write_rows(keys)?;
             }
-            wire.send().map(|()| wire)
+            connection.flush().map(|()| connection)
         };
-        let wire = ask().map_err(|error| self.peer.trouble(&error))?;
-        Ok(Box::new(ResponseStream { peer: self.peer.clone(), wire, details: None }))
+        let connection = ask().map_err(|error| self.peer.on_io_error(&error))?;
+        Ok(Box::new(ResponseStream { peer: self.peer.clone(), connection, details: None }))
     }
 }
 
 struct ResponseStream {
     peer: Arc<Peer>,
-    wire: TableConnection,
+    connection: TableConnection,
     details: Option<ShardDetails>,
 }
 
 impl ShardResponse for ResponseStream {
     fn head(&mut self) -> Result<ShardHeader, ShardError> {
         let message;
-        (message, self.details) = self.wire.take_extended().map_err(|error| self.peer.trouble(&error))?;
+        (message, self.details) =
+            self.connection.read_extended().map_err(|error| self.peer.on_io_error(&error))?;
         match message {
             Message::Head(head) => Ok(head),
-            Message::End(Err(trouble)) => Err(trouble),
-            _ => Err(self.peer.trouble(&unexpected("unexpected response message"))),
+            Message::End(Err(error)) => Err(error),
+            _ => Err(self.peer.on_io_error(&protocol_error("unexpected response message"))),
         }
     }
 
-    fn read(self: Box<Self>, each: &mut dyn FnMut(ShardChunk) -> bool) -> Result<(), ShardError> {
-        self.read_versions(&mut |chunk, _| each(chunk))
+    fn read(self: Box<Self>, on_chunk: &mut dyn FnMut(ShardChunk) -> bool) -> Result<(), ShardError> {
+        self.read_versions(&mut |chunk, _| on_chunk(chunk))
     }
 
     fn details(&self) -> Option<&ShardDetails> {
@@ -165,25 +175,26 @@ impl ShardResponse for ResponseStream {
 
     fn read_versions(
         self: Box<Self>,
-        each: &mut dyn FnMut(ShardChunk, Option<&Provenance>) -> bool,
+        on_chunk: &mut dyn FnMut(ShardChunk, Option<&Provenance>) -> bool,
     ) -> Result<(), ShardError> {
-        let Self { peer, mut wire, .. } = *self;
-        let broken = |error| peer.trouble(&error);
+        let Self { peer, mut connection, .. } = *self;
+        let broken = |error| peer.on_io_error(&error);
         loop {
-            let (message, reached) = wire.take_extended::<Provenance>().map_err(broken)?;
-            let piece = match message {
-                Message::Rows => ShardChunk::Rows(wire.take_rows().map_err(broken)?),
+            let (message, reached) = connection.read_extended::<Provenance>().map_err(broken)?;
+            let chunk = match message {
+                Message::Rows => ShardChunk::Rows(connection.read_rows().map_err(broken)?),
                 Message::Whole => ShardChunk::Whole,
                 Message::End(ended) => {
                     let mut idle = lock(&peer.idle);
-                    if idle.len() < IDLE_POOL_LIMITS.0 {
-                        idle.push((Instant::now(), wire));
+                    if idle.len() < MAX_IDLE_CONNECTIONS {
+                        idle.push((Instant::now(), connection));
                     }
                     return ended;
                 }
-                _ => return Err(broken(unexpected("unexpected response message"))),
+                _ => return Err(broken(protocol_error("unexpected response message"))),
             };
-            if !each(piece, reached.as_ref()) {
+
+            if !on_chunk(chunk, reached.as_ref()) {
                 return Ok(());
             }
         }

@@ -13,110 +13,128 @@ use streamkeeper_dataflow::queryable::{Request, ShardChunk, ShardError, ShardQue
 use streamkeeper_zookeeper::block_on;
 use tokio::sync::Semaphore;
 
-use super::wire::{Message, ReadKind, TableConnection, VERSION, unexpected};
-use crate::cluster_key::{ClusterKey, is_proven};
+use super::wire::{Message, ReadKind, TableConnection, VERSION, protocol_error};
+use crate::cluster_key::{ClusterKey, verify_signature};
 
 const MAX_READERS: usize = 2048;
 
-/// The timeout for a reader's authentication, and the timeout for everything later. A reader whose own client
-/// is slow may not read for a long time.
-const TIMEOUTS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(600));
+const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The timeout after authentication. A reader whose own client is slow may not read for a long time.
+const IO_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Rows are buffered up to this size, so that a short response is one packet.
 const FLUSH_BYTES: usize = 32 << 10;
 
 /// Returns the handler for readers' connections.
-pub(crate) fn readers(key: Arc<ClusterKey>) -> impl Fn(TableSocket) -> io::Result<()> + Send + Sync {
-    let room = Arc::new(Semaphore::new(MAX_READERS));
+pub(crate) fn reader_handler(key: Arc<ClusterKey>) -> impl Fn(TableSocket) -> io::Result<()> + Send + Sync {
+    let permits = Arc::new(Semaphore::new(MAX_READERS));
     move |socket| {
-        let mut wire = TableConnection::new(socket);
+        let mut connection = TableConnection::new(socket);
         let full =
             |_| io::Error::other(format!("{MAX_READERS} table readers are connected, which is the limit"));
-        let (place, key) = (room.clone().try_acquire_owned().map_err(full)?, key.clone());
+        let (permit, key) = (permits.clone().try_acquire_owned().map_err(full)?, key.clone());
         let serve = move || {
-            if let Err(error) = admit(&mut wire, &key).and_then(|()| answer_all(&mut wire)) {
+            if let Err(error) =
+                authenticate(&mut connection, &key).and_then(|()| serve_requests(&mut connection))
+            {
                 tracing::debug!(%error, "a table reader disconnected");
             }
-            drop(place);
+            drop(permit);
         };
         std::thread::Builder::new().name("table-server".into()).spawn(serve).map(drop)
     }
 }
 
-fn admit(wire: &mut TableConnection, key: &ClusterKey) -> io::Result<()> {
+fn authenticate(connection: &mut TableConnection, key: &ClusterKey) -> io::Result<()> {
     let mut nonce = [0; 16];
     SystemRandom::new()
         .fill(&mut nonce)
         .map_err(|_| io::Error::other("the system's random number generator failed"))?;
-    wire.wait_at_most(TIMEOUTS.0)?;
-    wire.put(&Message::Challenge { version: VERSION, nonce })?;
-    wire.send()?;
-    let Message::Proof(proof) = wire.take()? else {
-        return Err(unexpected("the reader did not authenticate"));
+
+    connection.set_timeout(AUTHENTICATION_TIMEOUT)?;
+    connection.write_message(&Message::Challenge { version: VERSION, nonce })?;
+    connection.flush()?;
+    let Message::Proof(proof) = connection.read_message()? else {
+        return Err(protocol_error("the reader did not authenticate"));
     };
-    if block_on(key.shown()).is_some_and(|key| !is_proven(&key, &nonce, proof.as_bytes())) {
-        block_on(key.doubt());
+
+    if block_on(key.for_signing()).is_some_and(|key| !verify_signature(&key, &nonce, proof.as_bytes())) {
+        block_on(key.mark_suspect());
         let reason = "the reader did not authenticate with the cluster's key";
         tracing::warn!("rejected a request for a table's rows: {reason}");
-        wire.put(&Message::End(Err(ShardError::Passing(reason.into()))))?;
-        return wire.send().and(Err(unexpected(reason)));
+        connection.write_message(&Message::End(Err(ShardError::Passing(reason.into()))))?;
+        return connection.flush().and(Err(protocol_error(reason)));
     }
-    wire.wait_at_most(TIMEOUTS.1)
+    connection.set_timeout(IO_TIMEOUT)
 }
 
-fn answer_all(wire: &mut TableConnection) -> io::Result<()> {
+fn serve_requests(connection: &mut TableConnection) -> io::Result<()> {
     loop {
         let (Message::Ask { lineage, subtask, wanted, seen, what }, version) =
-            wire.take_extended::<TableVersion>()?
+            connection.read_extended::<TableVersion>()?
         else {
-            return Err(unexpected("unexpected request message"));
+            return Err(protocol_error("unexpected request message"));
         };
+
         let question = match what {
             ReadKind::Status => ShardQuery::Status,
-            ReadKind::Keys => ShardQuery::Keys(wire.take_rows()?),
+            ReadKind::Keys => ShardQuery::Keys(connection.read_rows()?),
             ReadKind::All => ShardQuery::All,
             ReadKind::Follow => ShardQuery::Follow,
         };
-        let ended =
-            answer(wire, &lineage, subtask, &Request { wanted: &wanted, seen, question }, version.as_ref())?;
-        wire.put(&Message::End(ended))?;
-        wire.send()?;
+        let ended = serve_request(
+            connection,
+            &lineage,
+            subtask,
+            &Request { wanted: &wanted, seen, question },
+            version.as_ref(),
+        )?;
+        connection.write_message(&Message::End(ended))?;
+        connection.flush()?;
     }
 }
 
-fn answer(
-    wire: &mut TableConnection,
+fn serve_request(
+    connection: &mut TableConnection,
     lineage: &str,
     subtask: usize,
     request: &Request<'_>,
     version: Option<&TableVersion>,
 ) -> io::Result<Result<(), ShardError>> {
-    let begun = served(lineage, subtask)
+    let started = served(lineage, subtask)
         .and_then(|shard| shard.ask_at(request, version))
-        .and_then(|mut answer| Ok((answer.head()?, answer)));
-    let (head, answer) = match begun {
-        Ok(begun) => begun,
-        Err(trouble) => return Ok(Err(trouble)),
+        .and_then(|mut response| Ok((response.head()?, response)));
+    let (head, response) = match started {
+        Ok(started) => started,
+        Err(error) => return Ok(Err(error)),
     };
-    wire.put_extended(&Message::Head(head), answer.details())?;
+    connection.write_extended(&Message::Head(head), response.details())?;
     if matches!(request.question, ShardQuery::All | ShardQuery::Follow) {
-        wire.send()?;
+        connection.flush()?;
     }
+
     let mut sent = Ok(());
-    let ended = answer.read_versions(&mut |piece, reached| {
-        sent = give(wire, piece, reached);
+    let ended = response.read_versions(&mut |chunk, reached| {
+        sent = write_chunk(connection, chunk, reached);
         sent.is_ok()
     });
     sent.map(|()| ended)
 }
 
-fn give(wire: &mut TableConnection, piece: ShardChunk, reached: Option<&Provenance>) -> io::Result<()> {
-    match piece {
-        ShardChunk::Whole => wire.put_extended(&Message::Whole, reached).and_then(|()| wire.send()),
+fn write_chunk(
+    connection: &mut TableConnection,
+    chunk: ShardChunk,
+    reached: Option<&Provenance>,
+) -> io::Result<()> {
+    match chunk {
+        ShardChunk::Whole => {
+            connection.write_extended(&Message::Whole, reached).and_then(|()| connection.flush())
+        }
         ShardChunk::Rows(rows) => {
-            wire.put(&Message::Rows)?;
-            wire.put_rows(&rows)?;
-            if wire.unsent_bytes() >= FLUSH_BYTES { wire.send() } else { Ok(()) }
+            connection.write_message(&Message::Rows)?;
+            connection.write_rows(&rows)?;
+            if connection.unsent_bytes() >= FLUSH_BYTES { connection.flush() } else { Ok(()) }
         }
     }
 }

@@ -15,27 +15,30 @@ use super::TableDetails;
 pub fn stale_tables<'a>(
     objects: impl Iterator<Item = (&'a str, &'a str, &'a CatalogObject)>,
 ) -> BTreeMap<TableName, String> {
-    let of = |(database, name, object): (&str, &str, &CatalogObject)| {
+    let table_entry = |(database, name, object): (&str, &str, &CatalogObject)| {
         let details = TableDetails::of(object)?;
         Some((TableName { database: database.to_owned(), name: name.to_owned() }, details))
     };
-    let tables: BTreeMap<TableName, TableDetails> = objects.filter_map(of).collect();
+    let tables: BTreeMap<TableName, TableDetails> = objects.filter_map(table_entry).collect();
     let (mut stale, mut frozen) = (BTreeMap::new(), BTreeSet::new());
     for (name, own) in tables.iter().filter_map(|(name, details)| Some((name, details.stale.as_ref()?))) {
         stale.insert(name.clone(), own.reason.clone());
         frozen.extend(own.frozen_ms.map(|_| name));
     }
+
     loop {
-        let known = frozen.len();
+        let frozen_before = frozen.len();
         for (name, details) in &tables {
             let mut inputs = details.inputs.iter().flatten();
             let broken = inputs.find(|input| frozen.contains(input) || !tables.contains_key(input));
-            if let Some(input) = broken.filter(|_| frozen.insert(name)) {
+            if let Some(input) = broken
+                && frozen.insert(name)
+            {
                 let state = if tables.contains_key(input) { "is stale" } else { "has been dropped" };
                 stale.insert(name.clone(), format!("its input `{input}` {state}"));
             }
         }
-        if frozen.len() == known {
+        if frozen.len() == frozen_before {
             return stale;
         }
     }

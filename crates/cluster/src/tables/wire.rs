@@ -61,33 +61,33 @@ pub(super) struct TableConnection {
     stream: BufReader<Box<dyn Stream>>,
     /// The underlying socket, for setting timeouts.
     socket: TcpStream,
-    patience: Option<Duration>,
+    timeout: Option<Duration>,
     unsent: Vec<u8>,
 }
 
-pub(super) fn unexpected(what: impl ToString) -> io::Error {
+pub(super) fn protocol_error(what: impl ToString) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.to_string())
 }
 
 impl TableConnection {
     pub(super) fn new(TableSocket { stream, socket }: TableSocket) -> Self {
-        Self { stream: BufReader::new(stream), socket, patience: None, unsent: Vec::new() }
+        Self { stream: BufReader::new(stream), socket, timeout: None, unsent: Vec::new() }
     }
 
     /// Sets the read and write timeouts.
-    pub(super) fn wait_at_most(&mut self, patience: Duration) -> io::Result<()> {
-        if self.patience.replace(patience) != Some(patience) {
-            self.socket.set_read_timeout(Some(patience))?;
-            self.socket.set_write_timeout(Some(patience))?;
+    pub(super) fn set_timeout(&mut self, timeout: Duration) -> io::Result<()> {
+        if self.timeout.replace(timeout) != Some(timeout) {
+            self.socket.set_read_timeout(Some(timeout))?;
+            self.socket.set_write_timeout(Some(timeout))?;
         }
         Ok(())
     }
 
-    pub(super) fn put_magic(&mut self) {
+    pub(super) fn write_magic(&mut self) {
         self.unsent.extend(MAGIC);
     }
 
-    fn put_frame(
+    fn write_frame(
         &mut self,
         limit: usize,
         write: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
@@ -95,69 +95,69 @@ impl TableConnection {
         let start = self.unsent.len();
         self.unsent.extend([0; 4]);
         write(&mut self.unsent)?;
-        let length = within(self.unsent.len() - start - 4, limit)? as u32;
+        let length = check_frame_size(self.unsent.len() - start - 4, limit)? as u32;
         self.unsent[start..start + 4].copy_from_slice(&length.to_le_bytes());
         Ok(())
     }
 
-    pub(super) fn put(&mut self, message: &Message) -> io::Result<()> {
-        self.put_extended(message, None::<&()>)
+    pub(super) fn write_message(&mut self, message: &Message) -> io::Result<()> {
+        self.write_extended(message, None::<&()>)
     }
 
-    pub(super) fn put_extended(
+    pub(super) fn write_extended(
         &mut self,
         message: &Message,
         extension: Option<&impl Serialize>,
     ) -> io::Result<()> {
-        self.put_frame(MAX_MESSAGE_BYTES, |bytes| {
-            bytes.extend(postcard::to_extend(message, Vec::new()).map_err(unexpected)?);
+        self.write_frame(MAX_MESSAGE_BYTES, |bytes| {
+            bytes.extend(postcard::to_extend(message, Vec::new()).map_err(protocol_error)?);
             if let Some(extension) = extension {
-                bytes.extend(postcard::to_extend(extension, Vec::new()).map_err(unexpected)?);
+                bytes.extend(postcard::to_extend(extension, Vec::new()).map_err(protocol_error)?);
             }
             Ok(())
         })
     }
 
-    pub(super) fn put_rows(&mut self, rows: &RecordBatch) -> io::Result<()> {
-        self.put_frame(MAX_ROWS_BYTES, |bytes| rows.encode(bytes).map_err(unexpected))
+    pub(super) fn write_rows(&mut self, rows: &RecordBatch) -> io::Result<()> {
+        self.write_frame(MAX_ROWS_BYTES, |bytes| rows.encode(bytes).map_err(protocol_error))
     }
 
     pub(super) fn unsent_bytes(&self) -> usize {
         self.unsent.len()
     }
 
-    pub(super) fn send(&mut self) -> io::Result<()> {
+    pub(super) fn flush(&mut self) -> io::Result<()> {
         self.stream.get_mut().write_all(&std::mem::take(&mut self.unsent))?;
         self.stream.get_mut().flush()
     }
 
-    fn frame(&mut self, limit: usize) -> io::Result<Vec<u8>> {
+    fn read_frame(&mut self, limit: usize) -> io::Result<Vec<u8>> {
         let mut length = [0; 4];
         self.stream.read_exact(&mut length)?;
-        let mut bytes = vec![0; within(u32::from_le_bytes(length) as usize, limit)?];
+        let mut bytes = vec![0; check_frame_size(u32::from_le_bytes(length) as usize, limit)?];
         self.stream.read_exact(&mut bytes)?;
         Ok(bytes)
     }
 
-    pub(super) fn take(&mut self) -> io::Result<Message> {
-        postcard::from_bytes(&self.frame(MAX_MESSAGE_BYTES)?).map_err(unexpected)
+    pub(super) fn read_message(&mut self) -> io::Result<Message> {
+        postcard::from_bytes(&self.read_frame(MAX_MESSAGE_BYTES)?).map_err(protocol_error)
     }
 
-    pub(super) fn take_extended<T: DeserializeOwned>(&mut self) -> io::Result<(Message, Option<T>)> {
-        let frame = self.frame(MAX_MESSAGE_BYTES)?;
-        let (message, rest) = postcard::take_from_bytes(&frame).map_err(unexpected)?;
+    pub(super) fn read_extended<T: DeserializeOwned>(&mut self) -> io::Result<(Message, Option<T>)> {
+        let frame = self.read_frame(MAX_MESSAGE_BYTES)?;
+        let (message, rest) = postcard::take_from_bytes(&frame).map_err(protocol_error)?;
         let extension = (!rest.is_empty()).then(|| postcard::from_bytes(rest)).transpose();
-        Ok((message, extension.map_err(unexpected)?))
+        Ok((message, extension.map_err(protocol_error)?))
     }
 
-    pub(super) fn take_rows(&mut self) -> io::Result<RecordBatch> {
-        RecordBatch::decode(&self.frame(MAX_ROWS_BYTES)?).map_err(unexpected)
+    pub(super) fn read_rows(&mut self) -> io::Result<RecordBatch> {
+        RecordBatch::decode(&self.read_frame(MAX_ROWS_BYTES)?).map_err(protocol_error)
     }
 }
 
-fn within(bytes: usize, limit: usize) -> io::Result<usize> {
+fn check_frame_size(bytes: usize, limit: usize) -> io::Result<usize> {
     if bytes > limit {
-        Err(unexpected(format!("a frame has {bytes} bytes, and the limit is {limit}")))
+        Err(protocol_error(format!("a frame has {bytes} bytes, and the limit is {limit}")))
     } else {
         Ok(bytes)
     }
@@ -172,12 +172,12 @@ mod tests {
     fn messages_of_the_previous_release_keep_their_encoding() {
         let samples = samples::<Message>(|_| true);
         // Later releases may append variants.
-        for bytes in RELEASED {
+        for bytes in RELEASED_ENCODINGS {
             assert!(samples.lines().any(|line| line.split(' ').next() == Some(bytes)), "{bytes}: {samples}");
         }
     }
 
-    const RELEASED: [&str; 13] = [
+    const RELEASED_ENCODINGS: [&str; 13] = [
         "000102030405060708090a0b0c0d0e0f1011",
         "01027b7d",
         "02027b7d0101027b7d01027b7d01020300",

@@ -44,7 +44,7 @@ pub(super) struct HostedJob {
     /// Distinguishes this instance from closed ones with the same job id.
     pub(super) instance: u64,
     /// The connection attempt on which the inventory was sent. Reports may follow on it.
-    pub(super) reported_on: Option<u64>,
+    pub(super) inventory_attempt: Option<u64>,
     executor: TaskExecutor,
     graph: Arc<JobGraph>,
     metrics: GraphMetrics,
@@ -107,7 +107,7 @@ impl HostedJob {
         Ok(Self {
             open,
             instance,
-            reported_on: None,
+            inventory_attempt: None,
             executor,
             graph,
             metrics,

@@ -63,7 +63,7 @@ pub(crate) struct LeaderLink {
     failures: u32,
     zookeeper: bool,
     /// Since when both the leader and ZooKeeper have been unreachable.
-    alone_since: Option<Millis>,
+    isolated_since: Option<Millis>,
     paused: bool,
 }
 
@@ -77,7 +77,7 @@ impl LeaderLink {
             attempt: 0,
             failures: 0,
             zookeeper: false,
-            alone_since: Some(now),
+            isolated_since: Some(now),
             paused: false,
         }
     }
@@ -98,7 +98,7 @@ impl LeaderLink {
     }
 
     /// Whether to execute a command from `epoch` that arrives on connection `attempt`.
-    pub(crate) fn obeys(&self, attempt: u64, epoch: u64) -> bool {
+    pub(crate) fn accepts_command(&self, attempt: u64, epoch: u64) -> bool {
         attempt == self.attempt
             && self.state == LeaderConnectionState::Connected(epoch)
             && epoch == self.epoch
@@ -115,7 +115,8 @@ impl LeaderLink {
             LeaderConnectionState::Waiting(due) if self.address.is_some() => Some(due),
             _ => None,
         };
-        let pause = self.alone_since.filter(|_| !self.paused).map(|since| since.saturating_add(self.grace));
+        let pause =
+            self.isolated_since.filter(|_| !self.paused).map(|since| since.saturating_add(self.grace));
         connect.into_iter().chain(pause).min()
     }
 
@@ -141,7 +142,7 @@ impl LeaderLink {
             {
                 if epoch < self.epoch {
                     effects.push(Effect::Disconnect(attempt));
-                    self.wait(now);
+                    self.schedule_reconnect(now);
                 } else {
                     self.epoch = epoch;
                     self.failures = 0;
@@ -153,7 +154,7 @@ impl LeaderLink {
                 if self.is_connected() {
                     effects.push(Effect::LeaderLost);
                 }
-                self.wait(now);
+                self.schedule_reconnect(now);
             }
             Event::Connected(attempt, _) => effects.push(Effect::Disconnect(attempt)),
             Event::ZooKeeper(connected) => self.zookeeper = connected,
@@ -180,7 +181,7 @@ impl LeaderLink {
     }
 
     /// Schedules a reconnect: immediately at first, then with exponential backoff.
-    fn wait(&mut self, now: Millis) {
+    fn schedule_reconnect(&mut self, now: Millis) {
         let pause = match self.failures {
             0 => 0,
             failures => BACKOFF.delay_ms(failures),
@@ -191,11 +192,11 @@ impl LeaderLink {
 
     fn pause(&mut self, now: Millis, effects: &mut Vec<Effect>) {
         if self.zookeeper || self.is_connected() {
-            self.alone_since = None;
+            self.isolated_since = None;
         } else {
-            self.alone_since.get_or_insert(now);
+            self.isolated_since.get_or_insert(now);
         }
-        let pause = self.alone_since.is_some_and(|since| now >= since.saturating_add(self.grace));
+        let pause = self.isolated_since.is_some_and(|since| now >= since.saturating_add(self.grace));
         if std::mem::replace(&mut self.paused, pause) != pause {
             effects.push(Effect::Pause(pause));
         }
@@ -223,9 +224,9 @@ mod tests {
         let mut link = link();
         assert_eq!(link.step(leader(1, "a"), 0), [connect(1, "a")]);
         assert_eq!(link.step(Event::Connected(1, 1), 5), [Effect::Register]);
-        assert!(link.obeys(1, 1) && !link.obeys(1, 0) && !link.obeys(0, 1));
+        assert!(link.accepts_command(1, 1) && !link.accepts_command(1, 0) && !link.accepts_command(0, 1));
         assert_eq!(link.step(Event::Closed(1), 10), [Effect::LeaderLost, connect(2, "a")]);
-        assert!(!link.obeys(1, 1));
+        assert!(!link.accepts_command(1, 1));
         assert_eq!(link.step(Event::Closed(2), 11), [], "then it waits");
         assert_eq!(link.next_tick(), Some(31));
         assert_eq!(link.step(Event::Tick, 31), [connect(3, "a")]);
@@ -243,7 +244,7 @@ mod tests {
         assert_eq!(link.step(Event::Closed(1), 3), [], "the old connection is nobody's loss");
         // The JobManager at this address does not know yet that it was deposed.
         assert_eq!(link.step(Event::Connected(2, 2), 4), [Effect::Disconnect(2), connect(3, "b")]);
-        assert!(!link.obeys(2, 2));
+        assert!(!link.accepts_command(2, 2));
         assert_eq!(link.step(Event::Connected(3, 3), 5), [Effect::Register]);
         assert_eq!(link.step(leader(3, "b"), 6), []);
     }

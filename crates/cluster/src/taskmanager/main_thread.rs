@@ -26,7 +26,7 @@ use super::local_state::{LocalState, ORPHAN_TIMEOUT};
 use super::pending::PendingJob;
 use super::shutdown::DrainStatus;
 use super::survey::{SurveySchedule, survey};
-use crate::cluster_key::{ClusterKey, prove};
+use crate::cluster_key::{ClusterKey, sign_message};
 use crate::job_id::JobId;
 use crate::leader_report::{REACHABILITY_KEY, Reachability, UNSHARED_STORAGE_KEY};
 use crate::logs::LogFiles;
@@ -39,7 +39,7 @@ use crate::rpc::message::{
     Command, FromLeader, FromTaskManager, Hello, LogRequest, OpenJob, PeerRole, Registration,
     UNAUTHENTICATED_REFUSAL,
 };
-use crate::rpc::server::{incompatibility, is_protocol_refusal, negotiate};
+use crate::rpc::server::{incompatibility, is_protocol_rejection, negotiate};
 use crate::rpc::stream::{RpcTls, Stream};
 use crate::rpc::version::{Message, PROTOCOL};
 use crate::storage_probe;
@@ -114,7 +114,7 @@ pub(super) struct TaskManagerSetup {
     pub(super) document: watch::Sender<TaskManagerDocument>,
 }
 
-fn no_thread(error: &io::Error) -> OperatorError {
+fn spawn_error(error: &io::Error) -> OperatorError {
     OperatorError::recoverable(format!("cannot start a thread for planning: {error}"))
 }
 
@@ -126,7 +126,7 @@ pub(super) struct TaskManagerThread {
     /// The epoch of the latest registration, for task logs.
     epoch: Arc<AtomicU64>,
     /// The stream and protocol version of a successful attempt, until `register` takes them.
-    reached: Option<(Stream, u32)>,
+    pending_stream: Option<(Stream, u32)>,
     connection: Option<(u64, Connection)>,
     jobs: BTreeMap<JobId, HostedJob>,
     /// Jobs that are being planned, or whose tasks are being stopped.
@@ -155,7 +155,7 @@ impl TaskManagerThread {
             events,
             link,
             epoch: Arc::default(),
-            reached: None,
+            pending_stream: None,
             connection: None,
             jobs: BTreeMap::new(),
             pending: BTreeMap::new(),
@@ -206,20 +206,20 @@ impl TaskManagerThread {
             Event::Link(event) => self.step(event),
             Event::Reached(attempt, Ok((stream, epoch, protocol))) => {
                 self.publish_rejection(None);
-                self.reached = Some((stream, protocol));
+                self.pending_stream = Some((stream, protocol));
                 self.step(link::Event::Connected(attempt, epoch));
-                self.reached = None;
+                self.pending_stream = None;
             }
             Event::Reached(attempt, Err(error)) => {
                 tracing::debug!("cannot connect to the leader: {error}");
-                self.publish_rejection(is_protocol_refusal(&error).then(|| incompatibility(&error)));
+                self.publish_rejection(is_protocol_rejection(&error).then(|| incompatibility(&error)));
                 if !self.link.is_connected() {
                     self.start_survey();
                 }
                 self.step(link::Event::Closed(attempt));
             }
             Event::Rpc(attempt, connection::Event::Message(FromLeader { epoch, command })) => {
-                if self.link.obeys(attempt, epoch) {
+                if self.link.accepts_command(attempt, epoch) {
                     self.on_command(attempt, command);
                 } else if !matches!(command, Command::Heartbeat) {
                     tracing::warn!(
@@ -235,7 +235,7 @@ impl TaskManagerThread {
             Event::Report(job, instance, report) => {
                 let hosted = self.jobs.get(&job).filter(|hosted| hosted.instance == instance);
                 // The next inventory covers any report that is dropped here.
-                let Some(attempt) = hosted.and_then(|hosted| hosted.reported_on) else { return };
+                let Some(attempt) = hosted.and_then(|hosted| hosted.inventory_attempt) else { return };
                 self.send(attempt, &FromTaskManager::Report(job, report));
             }
             Event::Blocked(job, blocked) => {
@@ -251,14 +251,14 @@ impl TaskManagerThread {
                 };
                 hosted.idle = since.map(|_| false);
                 // Without a connection the job gets a new master, which assumes that it is active.
-                if let Some(attempt) = hosted.reported_on {
+                if let Some(attempt) = hosted.inventory_attempt {
                     self.send(attempt, &FromTaskManager::Idle(job, since));
                 }
             }
             Event::Inventory(job, instance, attempt, request, inventory) => {
                 let hosted = self.jobs.get_mut(&job).filter(|hosted| hosted.instance == instance);
                 if let Some(hosted) = hosted {
-                    hosted.reported_on = Some(attempt);
+                    hosted.inventory_attempt = Some(attempt);
                     self.send(attempt, &FromTaskManager::Inventory(job, request, Some(inventory)));
                 }
             }
@@ -292,7 +292,7 @@ impl TaskManagerThread {
         let is_first = !std::mem::replace(&mut self.is_leaving, true);
         match &self.connection {
             _ if self.is_released => DrainStatus::Complete,
-            Some((_, connection)) if connection.protocol() >= FromTaskManager::Leaving.since() => {
+            Some((_, connection)) if connection.protocol() >= FromTaskManager::Leaving.min_protocol() => {
                 if is_first {
                     tracing::info!("shutting down: asking the leader to move all jobs away");
                     connection.send(&FromTaskManager::Leaving);
@@ -355,20 +355,19 @@ impl TaskManagerThread {
         let tls = self.setup.tls.clone();
 
         let reach = move || {
-            let proof = block_on(key.shown()).map_or_else(String::new, |key| prove(&key, id.as_bytes()));
+            let proof =
+                block_on(key.for_signing()).map_or_else(String::new, |key| sign_message(&key, id.as_bytes()));
             let mut hello =
                 Hello { protocol: PROTOCOL, cluster, role: PeerRole::TaskManager { id, epoch, proof } };
-            let reached = negotiate(&address, &tls, &mut hello);
-            if let Err(refused) = &reached
+            let result = negotiate(&address, &tls, &mut hello);
+            if let Err(refused) = &result
                 && refused.to_string() == UNAUTHENTICATED_REFUSAL
-                && block_on(key.doubt())
+                && block_on(key.mark_suspect())
             {
                 tls_mismatch::warn(format!("the JobManager at {address}"), UNAUTHENTICATED_REFUSAL);
             }
-            let _ = events.send(Event::Reached(
-                attempt,
-                reached.map(|(stream, epoch)| (stream, epoch, hello.protocol)),
-            ));
+            let _ = events
+                .send(Event::Reached(attempt, result.map(|(stream, epoch)| (stream, epoch, hello.protocol))));
         };
         if let Err(error) = std::thread::Builder::new().name("rpc-connect".into()).spawn(reach) {
             let _ = failed.send(Event::Reached(attempt, Err(error)));
@@ -417,7 +416,7 @@ impl TaskManagerThread {
 
     /// Opens the new connection, and sends the registration and the task inventories.
     fn register(&mut self) {
-        let Some((stream, protocol)) = self.reached.take() else { return };
+        let Some((stream, protocol)) = self.pending_stream.take() else { return };
         let attempt = self.link.attempt();
         let events = self.events.clone();
         let on_event = move |event| drop(events.send(Event::Rpc(attempt, event)));
@@ -566,7 +565,7 @@ impl TaskManagerThread {
             }
             Command::TakeInventory(job, request) => match self.jobs.get_mut(&job) {
                 Some(hosted) => {
-                    hosted.reported_on = None;
+                    hosted.inventory_attempt = None;
                     hosted.take_inventory(attempt, request, &self.events);
                 }
                 None => self.send(attempt, &FromTaskManager::Inventory(job, request, None)),
@@ -581,7 +580,7 @@ impl TaskManagerThread {
         };
         let files = self.setup.log_files.clone();
         let read = move || {
-            let reply = request.answer(files.as_ref());
+            let reply = request.serve(files.as_ref());
             connection.send(&FromTaskManager::Log(number, reply));
         };
         if let Err(error) = std::thread::Builder::new().name("log-read".into()).spawn(read) {
@@ -624,7 +623,7 @@ impl TaskManagerThread {
         };
         match std::thread::Builder::new().name("job-open".into()).spawn(plan) {
             Ok(_) => drop(self.pending.insert(id, PendingJob::opening(attempt))),
-            Err(error) => drop(self.failed.insert(id, no_thread(&error))),
+            Err(error) => drop(self.failed.insert(id, spawn_error(&error))),
         }
     }
 
@@ -642,7 +641,7 @@ impl TaskManagerThread {
         };
         match std::thread::Builder::new().name("job-replan".into()).spawn(plan) {
             Ok(_) => drop(self.pending.insert(id, PendingJob::opening(attempt))),
-            Err(error) => self.give_up(id, no_thread(&error)),
+            Err(error) => self.fail_job(id, spawn_error(&error)),
         }
     }
 
@@ -651,10 +650,10 @@ impl TaskManagerThread {
         let waiting = self.pending.remove(&id).map(PendingJob::into_commands).unwrap_or_default();
         // After a reconnect the tasks may have resumed, so discard the plan and let the current leader
         // decide.
-        if self.is_connected_by(attempt) {
+        if self.is_current_connection(attempt) {
             match (self.jobs.get_mut(&id), planned) {
                 (Some(job), Ok(planned)) => job.replan(open, planned),
-                (_, Err(reason)) => self.give_up(id, reason),
+                (_, Err(reason)) => self.fail_job(id, reason),
                 (None, Ok(_)) => {}
             }
         }
@@ -662,13 +661,13 @@ impl TaskManagerThread {
     }
 
     /// Closes a job that cannot run here, and records the cause.
-    fn give_up(&mut self, id: JobId, reason: OperatorError) {
+    fn fail_job(&mut self, id: JobId, reason: OperatorError) {
         tracing::warn!("giving up job {id} on this TaskManager: {reason}");
         self.close(id);
         self.failed.insert(id, reason);
     }
 
-    fn is_connected_by(&self, attempt: u64) -> bool {
+    fn is_current_connection(&self, attempt: u64) -> bool {
         self.connection.as_ref().is_some_and(|(of, _)| *of == attempt)
     }
 
@@ -687,7 +686,7 @@ impl TaskManagerThread {
             }
             Ok(mut job) => {
                 // The job has no tasks yet, so reports need not wait for an inventory.
-                job.reported_on = self.connection.as_ref().map(|(attempt, _)| *attempt);
+                job.inventory_attempt = self.connection.as_ref().map(|(attempt, _)| *attempt);
                 self.failed.remove(&id);
                 self.jobs.insert(id, job);
             }
@@ -715,7 +714,7 @@ impl TaskManagerThread {
 
     fn execute_queued(&mut self, waiting: Vec<(u64, Command)>) {
         for (attempt, command) in waiting {
-            if self.is_connected_by(attempt) {
+            if self.is_current_connection(attempt) {
                 self.on_command(attempt, command);
             }
         }

@@ -177,7 +177,7 @@ impl TaskManager {
         let key = Arc::new(ClusterKey::new(cluster.clone()));
         let tls = options.tls.as_ref().map(InternalTls::new).transpose()?;
         let directory = TableDirectory::open(cluster.clone(), Credentials { tls, key: key.clone() });
-        directory::is_here(&id);
+        directory::register_local_task_manager(&id);
 
         let local_state = |root| Arc::new(LocalState::new(root, &options.name, host.local_recovery));
         let setup = main_thread::TaskManagerSetup {
@@ -216,7 +216,7 @@ impl TaskManager {
 
     /// Serves reads of its materialized tables to other processes, on the data exchange port.
     pub fn serve_tables(&self, exchange: &NetworkEnvironment) {
-        exchange.take_readers(serve::readers(self.key.clone()));
+        exchange.take_readers(serve::reader_handler(self.key.clone()));
     }
 
     /// Applies `heartbeat.timeout` to the data exchange, and reports its unreachable peers to the leader.

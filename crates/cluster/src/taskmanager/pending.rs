@@ -10,7 +10,7 @@ const MAX_QUEUED_COMMANDS: usize = 1_000;
 #[derive(Debug, Default)]
 pub(super) struct PendingJob {
     /// The connection attempt that requested planning; `None` if the job's tasks are being stopped.
-    opens: Option<u64>,
+    opening_attempt: Option<u64>,
     /// The queued commands, each with its connection attempt.
     waiting: Vec<(u64, Command)>,
 }
@@ -18,25 +18,25 @@ pub(super) struct PendingJob {
 impl PendingJob {
     /// A job that is being planned at the request of connection `attempt`.
     pub(super) fn opening(attempt: u64) -> Self {
-        Self { opens: Some(attempt), waiting: Vec::new() }
+        Self { opening_attempt: Some(attempt), waiting: Vec::new() }
     }
 
     /// Whether the leader on connection `attempt` has sent a command for this job.
     pub(super) fn is_known_to(&self, attempt: u64) -> bool {
-        self.opens == Some(attempt) || self.waiting.iter().any(|(of, _)| *of == attempt)
+        self.opening_attempt == Some(attempt) || self.waiting.iter().any(|(of, _)| *of == attempt)
     }
 
     /// Queues a command. Returns it instead if the queue is full, or the job is stopping and will not be
     /// reopened.
     pub(super) fn wait(&mut self, attempt: u64, command: Command) -> Option<Command> {
-        let opens = self.opens.is_some();
-        let is_wanted = opens || !self.waiting.is_empty() || matches!(command, Command::Open(_));
+        let opening_attempt = self.opening_attempt.is_some();
+        let is_wanted = opening_attempt || !self.waiting.is_empty() || matches!(command, Command::Open(_));
         if !is_wanted || self.waiting.len() >= MAX_QUEUED_COMMANDS {
             return Some(command);
         }
         match command {
             // The `Close` cancels the queued `Open`.
-            Command::Close(_) if !opens => self.waiting.clear(),
+            Command::Close(_) if !opening_attempt => self.waiting.clear(),
             command => self.waiting.push((attempt, command)),
         }
         None

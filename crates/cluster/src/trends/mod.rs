@@ -52,92 +52,103 @@ pub(crate) struct Trends(Mutex<TrendState>);
 
 #[derive(Debug, Default)]
 struct TrendState {
-    looks: u64,
-    kept: BTreeMap<TrendSubject, SubjectHistory>,
+    round: u64,
+    histories: BTreeMap<TrendSubject, SubjectHistory>,
 }
 
 /// The metric history of one entity.
 #[derive(Debug)]
 struct SubjectHistory {
     /// The last sampling round that included the entity.
-    seen: u64,
+    last_round: u64,
     samples: TimeSeries,
     /// A job's row counters in that round.
-    counted: Option<RowCounts>,
+    row_counts: Option<RowCounts>,
 }
 
 impl TrendState {
     /// Gets or creates an entity's history. Returns `None` if the entity limit is reached.
-    fn of(&mut self, of: TrendSubject) -> Option<&mut SubjectHistory> {
-        if self.kept.len() >= MAX_ENTITIES && !self.kept.contains_key(&of) {
-            let oldest = self.kept.iter().min_by_key(|(_, kept)| kept.seen);
+    fn history_mut(&mut self, subject: TrendSubject) -> Option<&mut SubjectHistory> {
+        if self.histories.len() >= MAX_ENTITIES && !self.histories.contains_key(&subject) {
+            let oldest = self.histories.iter().min_by_key(|(_, history)| history.last_round);
             // An entity from the previous round may still appear later in this one.
-            let gone = oldest.filter(|(_, kept)| kept.seen + 1 < self.looks).map(|(of, _)| of.clone())?;
-            self.kept.remove(&gone);
+            let evicted = oldest
+                .filter(|(_, history)| history.last_round + 1 < self.round)
+                .map(|(subject, _)| subject.clone())?;
+            self.histories.remove(&evicted);
         }
-        let new = || SubjectHistory { seen: 0, samples: TimeSeries::new(of.measures()), counted: None };
-        let kept = self.kept.entry(of.clone()).or_insert_with(new);
-        kept.seen = self.looks;
-        Some(kept)
+
+        let new = || SubjectHistory {
+            last_round: 0,
+            samples: TimeSeries::new(subject.measures()),
+            row_counts: None,
+        };
+        let history = self.histories.entry(subject.clone()).or_insert_with(new);
+        history.last_round = self.round;
+        Some(history)
     }
 }
 
 impl Trends {
     /// Takes a sample. `latencies` are the median and 99th percentile of ZooKeeper requests, in milliseconds.
-    pub(crate) fn look(
+    pub(crate) fn record_sample(
         &self,
         now: ClockReading,
         view: &ClusterView,
         process: &ProcessStatus,
         latencies: Option<[f64; 2]>,
     ) {
-        let (now_ms, steady_ms) = (now.unix_ms, steady(now));
+        let (now_ms, steady_ms) = (now.unix_ms, monotonic_ms(now));
         let mut state = self.state();
         if !view.is_leader {
             // Only the leader sees tasks, so a former leader's history is stale.
-            state.kept.clear();
+            state.histories.clear();
             return;
         }
-        state.looks += 1;
-        if let Some(kept) = state.of(TrendSubject::Cluster) {
-            kept.samples.add(steady_ms, &sample::of_cluster(view, process, latencies));
+
+        state.round += 1;
+        if let Some(history) = state.history_mut(TrendSubject::Cluster) {
+            history.samples.add(steady_ms, &sample::sample_cluster(view, process, latencies));
         }
+
         for worker in &view.task_managers {
-            let Some(kept) = state.of(TrendSubject::TaskManager(worker.id.clone())) else { continue };
-            kept.samples.add(steady_ms, &sample::of_process(&worker.process));
+            let Some(history) = state.history_mut(TrendSubject::TaskManager(worker.id.clone())) else {
+                continue;
+            };
+            history.samples.add(steady_ms, &sample::sample_process(&worker.process));
         }
         for job in view.jobs.iter().filter(|job| !job.state.is_terminal()) {
-            let Some(kept) = state.of(TrendSubject::Job(job.id.clone())) else { continue };
-            let counted = RowCounts::of(job, now.ms);
-            let before = kept.counted.replace(counted);
-            kept.samples.add(steady_ms, &sample::of_job(job, now_ms, counted, before));
+            let Some(history) = state.history_mut(TrendSubject::Job(job.id.clone())) else { continue };
+            let row_counts = RowCounts::of(job, now.ms);
+            let before = history.row_counts.replace(row_counts);
+            history.samples.add(steady_ms, &sample::sample_job(job, now_ms, row_counts, before));
         }
     }
 
     /// The latest sample of a job's metric.
     pub(crate) fn latest(&self, job: &str, measure: &str) -> Option<f64> {
         let state = self.state();
-        let kept = state.kept.get(&TrendSubject::Job(job.to_owned()))?;
-        kept.samples.latest(measure).map(f64::from)
+        let history = state.histories.get(&TrendSubject::Job(job.to_owned()))?;
+        history.samples.latest(measure).map(f64::from)
     }
 
     /// The last 15 minutes of a job's metric, downsampled to at most `points`.
-    pub(crate) fn curve(&self, job: &str, measure: &str, points: usize) -> Vec<Option<f32>> {
+    pub(crate) fn downsample(&self, job: &str, measure: &str, points: usize) -> Vec<Option<f32>> {
         let state = self.state();
-        let kept = state.kept.get(&TrendSubject::Job(job.to_owned()));
-        kept.map(|kept| kept.samples.curve(measure, points)).unwrap_or_default()
+        let history = state.histories.get(&TrendSubject::Job(job.to_owned()));
+        history.map(|history| history.samples.downsample(measure, points)).unwrap_or_default()
     }
 
     /// An entity's metric names and their recent values; `None` if it has no samples.
     pub(crate) fn window(
         &self,
-        of: &TrendSubject,
+        subject: &TrendSubject,
         minutes: u32,
         now: ClockReading,
     ) -> Option<(Measures, SeriesWindow)> {
-        let mut window = self.state().kept.get(of)?.samples.window(minutes);
-        window.from_ms += now.unix_ms - steady(now);
-        Some((of.measures(), window))
+        let mut window = self.state().histories.get(subject)?.samples.window(minutes);
+        window.from_ms += now.unix_ms - monotonic_ms(now);
+        Some((subject.measures(), window))
     }
 
     fn state(&self) -> MutexGuard<'_, TrendState> {
@@ -145,7 +156,7 @@ impl Trends {
     }
 }
 
-fn steady(now: ClockReading) -> i64 {
+fn monotonic_ms(now: ClockReading) -> i64 {
     i64::try_from(now.ms).unwrap_or(i64::MAX)
 }
 
@@ -178,20 +189,20 @@ mod tests {
         let trends = Trends::default();
         let process = ProcessStatus::default();
         let at = |ms| ClockReading { ms, unix_ms: 1_000_000 };
-        let of = |id: usize| trends.window(&TrendSubject::TaskManager(id.to_string()), 15, at(10_000));
-        trends.look(at(5_000), &view(0..MAX_ENTITIES + 9), &process, Some([1.0, 2.0]));
-        trends.look(at(10_000), &view(0..MAX_ENTITIES + 9), &process, None);
-        assert!((0..MAX_ENTITIES - 1).all(|id| of(id).is_some()) && of(MAX_ENTITIES).is_none());
+        let window_of = |id: usize| trends.window(&TrendSubject::TaskManager(id.to_string()), 15, at(10_000));
+        trends.record_sample(at(5_000), &view(0..MAX_ENTITIES + 9), &process, Some([1.0, 2.0]));
+        trends.record_sample(at(10_000), &view(0..MAX_ENTITIES + 9), &process, None);
+        assert!((0..MAX_ENTITIES - 1).all(|id| window_of(id).is_some()) && window_of(MAX_ENTITIES).is_none());
         assert!(trends.window(&TrendSubject::Cluster, 15, at(10_000)).is_some());
-        let (measures, window) = of(150).expect("it is kept");
+        let (measures, window) = window_of(150).expect("it is kept");
         assert_eq!((measures[0].0, &window.values[0]), ("memory_bytes", &vec![Some(150.0); 2]));
         for look in 3..5 {
-            trends.look(at(look * 5_000), &view(100..MAX_ENTITIES + 9), &process, None);
+            trends.record_sample(at(look * 5_000), &view(100..MAX_ENTITIES + 9), &process, None);
         }
-        assert!((100..MAX_ENTITIES + 9).all(|id| of(id).is_some()));
-        assert_eq!(trends.state().kept.len(), MAX_ENTITIES);
-        trends.look(at(25_000), &ClusterView::default(), &process, None);
-        assert!(trends.state().kept.is_empty());
+        assert!((100..MAX_ENTITIES + 9).all(|id| window_of(id).is_some()));
+        assert_eq!(trends.state().histories.len(), MAX_ENTITIES);
+        trends.record_sample(at(25_000), &ClusterView::default(), &process, None);
+        assert!(trends.state().histories.is_empty());
     }
 
     #[test]
@@ -199,7 +210,7 @@ mod tests {
         let trends = Trends::default();
         let at = |ms: u64, jump: i64| ClockReading { ms, unix_ms: 1_000_000_000 + ms as i64 + jump };
         for (ms, jump) in [(5_000, 0), (10_000, 3_600_000), (15_000, -7_200_000), (20_000, 0)] {
-            trends.look(at(ms, jump), &view(0..1), &ProcessStatus::default(), None);
+            trends.record_sample(at(ms, jump), &view(0..1), &ProcessStatus::default(), None);
         }
         let (_, window) =
             trends.window(&TrendSubject::TaskManager("0".into()), 15, at(20_000, 0)).expect("it is kept");

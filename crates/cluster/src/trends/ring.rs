@@ -30,7 +30,7 @@ pub(super) struct TimeSeries {
 #[derive(Debug, Clone)]
 struct Ring {
     step_ms: i64,
-    room: usize,
+    capacity: usize,
     /// The number of the latest step.
     latest: i64,
     /// The values of all measures, step by step.
@@ -52,9 +52,9 @@ pub(crate) struct SeriesWindow {
 
 impl TimeSeries {
     pub(super) fn new(measures: Measures) -> Self {
-        let ring = |(step_ms, room)| Ring {
+        let ring = |(step_ms, capacity)| Ring {
             step_ms,
-            room,
+            capacity,
             latest: 0,
             values: VecDeque::new(),
             counts: vec![0; measures.len()],
@@ -71,15 +71,15 @@ impl TimeSeries {
 
     /// The newest value of the measure of this name.
     pub(super) fn latest(&self, name: &str) -> Option<f32> {
-        let measure = self.measures.iter().position(|(of, _)| *of == name)?;
+        let measure = self.measures.iter().position(|(measure_name, _)| *measure_name == name)?;
         let ring = &self.rings[0];
         let begin = ring.values.len().checked_sub(self.measures.len())?;
         Some(ring.values[begin + measure]).filter(|value| !value.is_nan())
     }
 
     /// A metric's values in the finest ring, downsampled to at most `points`.
-    pub(super) fn curve(&self, name: &str, points: usize) -> Vec<Option<f32>> {
-        let Some(measure) = self.measures.iter().position(|(of, _)| *of == name) else {
+    pub(super) fn downsample(&self, name: &str, points: usize) -> Vec<Option<f32>> {
+        let Some(measure) = self.measures.iter().position(|(measure_name, _)| *measure_name == name) else {
             return Vec::new();
         };
         let steps: Vec<f32> =
@@ -88,15 +88,15 @@ impl TimeSeries {
             let known = || steps.iter().filter(|value| !value.is_nan());
             (known().count() > 0).then(|| known().sum::<f32>() / known().count() as f32)
         };
-        let together = steps.len().div_ceil(points).max(1);
-        steps.rchunks(together).rev().map(mean).collect()
+        let steps_per_point = steps.len().div_ceil(points).max(1);
+        steps.rchunks(steps_per_point).rev().map(mean).collect()
     }
 
     /// The last `minutes`, in the finest steps that reach so far back.
     pub(super) fn window(&self, minutes: u32) -> SeriesWindow {
         let wanted = i64::from(minutes) * 60_000;
-        let reaches = |(step, room): &(i64, usize)| step * *room as i64 >= wanted;
-        let level = LEVELS.iter().position(reaches).unwrap_or(LEVELS.len() - 1);
+        let covers_range = |(step, capacity): &(i64, usize)| step * *capacity as i64 >= wanted;
+        let level = LEVELS.iter().position(covers_range).unwrap_or(LEVELS.len() - 1);
         self.rings[level].window(self.measures.len(), wanted)
     }
 }
@@ -105,18 +105,20 @@ impl Ring {
     fn add(&mut self, now_ms: i64, measures: Measures, sample: &[Option<f64>]) {
         let width = measures.len();
         let number = now_ms.div_euclid(self.step_ms);
-        if self.values.is_empty() || number - self.latest > self.room as i64 {
+        if self.values.is_empty() || number - self.latest > self.capacity as i64 {
             self.values.clear();
             self.latest = number - 1;
         }
+
         while self.latest < number {
             self.latest += 1;
-            if self.values.len() == self.room * width {
+            if self.values.len() == self.capacity * width {
                 self.values.drain(..width);
             }
             self.values.extend(std::iter::repeat_n(f32::NAN, width));
             self.counts.fill(0);
         }
+
         let begin = self.values.len() - width;
         for (measure, value) in sample.iter().enumerate() {
             let Some(value) = value.map(|value| value as f32).filter(|value| value.is_finite()) else {
@@ -134,14 +136,14 @@ impl Ring {
 
     fn window(&self, width: usize, wanted_ms: i64) -> SeriesWindow {
         let steps = self.values.len() / width.max(1);
-        let shown = steps.min((wanted_ms / self.step_ms).max(1) as usize);
+        let step_count = steps.min((wanted_ms / self.step_ms).max(1) as usize);
         let value = |step: usize, measure: usize| {
-            Some(self.values[(steps - shown + step) * width + measure]).filter(|value| !value.is_nan())
+            Some(self.values[(steps - step_count + step) * width + measure]).filter(|value| !value.is_nan())
         };
         SeriesWindow {
-            from_ms: (self.latest + 1 - shown as i64) * self.step_ms,
+            from_ms: (self.latest + 1 - step_count as i64) * self.step_ms,
             step_ms: self.step_ms,
-            values: (0..width).map(|m| (0..shown).map(|step| value(step, m)).collect()).collect(),
+            values: (0..width).map(|m| (0..step_count).map(|step| value(step, m)).collect()).collect(),
         }
     }
 }
@@ -150,11 +152,12 @@ impl Ring {
 mod tests {
     use super::*;
 
-    const TWO: Measures = &[("mean", StepAggregation::Mean), ("highest", StepAggregation::Highest)];
+    const MEAN_AND_HIGHEST: Measures =
+        &[("mean", StepAggregation::Mean), ("highest", StepAggregation::Highest)];
 
     #[test]
     fn older_values_have_coarser_steps_and_all_are_bounded() {
-        let mut samples = TimeSeries::new(TWO);
+        let mut samples = TimeSeries::new(MEAN_AND_HIGHEST);
         for at in 0..40_000 {
             samples.add(at * 5_000, &[Some(at as f64), Some((at % 6) as f64)]);
         }
@@ -168,33 +171,33 @@ mod tests {
         assert_eq!(hour.values[1][117], Some(5.0));
         let day = samples.window(100_000);
         assert_eq!((day.step_ms, day.values[0].len()), (300_000, 288));
-        assert!(samples.rings.iter().all(|ring| ring.values.len() == ring.room * 2));
+        assert!(samples.rings.iter().all(|ring| ring.values.len() == ring.capacity * 2));
     }
 
     #[test]
     fn curve_is_exact_for_a_short_history_and_averaged_for_a_long_one() {
-        let mut samples = TimeSeries::new(TWO);
-        assert_eq!((samples.curve("mean", 3), samples.latest("mean")), (vec![], None));
+        let mut samples = TimeSeries::new(MEAN_AND_HIGHEST);
+        assert_eq!((samples.downsample("mean", 3), samples.latest("mean")), (vec![], None));
         for at in 0..3 {
             samples.add(at * 5_000, &[Some(at as f64), None]);
         }
-        assert_eq!(samples.curve("mean", 3), [Some(0.0), Some(1.0), Some(2.0)]);
+        assert_eq!(samples.downsample("mean", 3), [Some(0.0), Some(1.0), Some(2.0)]);
         assert_eq!((samples.latest("mean"), samples.latest("highest")), (Some(2.0), None));
         samples.add(15_000, &[None, Some(1.0)]);
-        assert_eq!(samples.curve("mean", 3), [Some(0.5), Some(2.0)]);
+        assert_eq!(samples.downsample("mean", 3), [Some(0.5), Some(2.0)]);
         assert_eq!((samples.latest("mean"), samples.latest("highest")), (None, Some(1.0)));
     }
 
     #[test]
     fn gaps_are_preserved_across_clock_jumps() {
-        let mut samples = TimeSeries::new(TWO);
+        let mut samples = TimeSeries::new(MEAN_AND_HIGHEST);
         samples.add(100_000, &[Some(1.0), None]);
         samples.add(115_000, &[Some(4.0), Some(f64::INFINITY)]);
         // A sample from the past counts for the latest step.
         samples.add(50_000, &[Some(6.0), None]);
-        let shown = samples.window(1);
-        assert_eq!(shown.values, [[Some(1.0), None, None, Some(5.0)], [None; 4]]);
-        assert_eq!(shown.from_ms, 100_000);
+        let window = samples.window(1);
+        assert_eq!(window.values, [[Some(1.0), None, None, Some(5.0)], [None; 4]]);
+        assert_eq!(window.from_ms, 100_000);
         // A large jump, as after a suspend, clears the history without iterating over the gap.
         samples.add(i64::MAX / 2, &[Some(2.0), None]);
         assert_eq!(samples.window(1).values[0], [Some(2.0)]);

@@ -36,7 +36,7 @@ pub(super) const JOB_MEASURES: Measures = &[
     ("rows_counted_percent", StepAggregation::Mean),
 ];
 
-pub(super) fn of_cluster(
+pub(super) fn sample_cluster(
     view: &ClusterView,
     process: &ProcessStatus,
     latencies: Option<[f64; 2]>,
@@ -47,12 +47,12 @@ pub(super) fn of_cluster(
         Some(process.resident_bytes as f64),
         Some(memory as f64),
         Some(free as f64),
-        latencies.map(|[half, _]| half),
-        latencies.map(|[_, most]| most),
+        latencies.map(|[p50, _]| p50),
+        latencies.map(|[_, p99]| p99),
     ]
 }
 
-pub(super) fn of_process(process: &ProcessStatus) -> [Option<f64>; PROCESS_MEASURES.len()] {
+pub(super) fn sample_process(process: &ProcessStatus) -> [Option<f64>; PROCESS_MEASURES.len()] {
     let cpu = process.load_permille as f64 / 10.0;
     [Some(process.resident_bytes as f64), Some(cpu), Some(process.open_files as f64)]
 }
@@ -66,9 +66,9 @@ pub(super) struct RowCounts {
 
 impl RowCounts {
     pub(super) fn of(job: &JobView, at_ms: u64) -> Self {
-        let sum = |is: fn(&VertexView) -> bool, name: &str| {
+        let sum = |is_selected: fn(&VertexView) -> bool, name: &str| {
             let subtasks =
-                job.vertices.iter().filter(|vertex| is(vertex)).flat_map(|vertex| &vertex.subtasks);
+                job.vertices.iter().filter(|vertex| is_selected(vertex)).flat_map(|vertex| &vertex.subtasks);
             subtasks.filter_map(|subtask| subtask.metric(name)).sum()
         };
         let read = sum(|vertex| vertex.shape.is_source, "numRecordsIn");
@@ -77,18 +77,18 @@ impl RowCounts {
 
     /// Rows per second since `before`; `None` if a task restart has reset the counters.
     fn rates_since(self, before: Option<Self>) -> [Option<f64>; 2] {
-        let grown = |which: usize| {
+        let rate = |which: usize| {
             let before = before.filter(|before| before.at_ms < self.at_ms)?;
             let rows = self.rows[which] - before.rows[which];
             (rows >= 0).then(|| rows as f64 * 1000.0 / (self.at_ms - before.at_ms) as f64)
         };
-        [grown(0), grown(1)]
+        [rate(0), rate(1)]
     }
 }
 
 /// Samples a job's metrics. `now_ms` is wall-clock time. Rates come from `counted` and `before`, because the
 /// tasks' own rates cover less time when a TaskManager is slow to report.
-pub(super) fn of_job(
+pub(super) fn sample_job(
     job: &JobView,
     now_ms: i64,
     counted: RowCounts,
@@ -112,7 +112,7 @@ pub(super) fn of_job(
         checkpoint.map(|checkpoint| checkpoint.duration_ms() as f64),
         checkpoint.map(|checkpoint| checkpoint.bytes() as f64),
         Some(if is_available(job) { 100.0 } else { 0.0 }),
-        share_counted(&sources().collect::<Vec<_>>(), &subtasks().collect::<Vec<_>>()),
+        accepted_rows_percent(&sources().collect::<Vec<_>>(), &subtasks().collect::<Vec<_>>()),
     ]
 }
 
@@ -134,7 +134,7 @@ fn is_available(job: &JobView) -> bool {
 }
 
 /// The share of input rows that were neither malformed nor too late for a window.
-fn share_counted(sources: &[&SubtaskView], all: &[&SubtaskView]) -> Option<f64> {
+fn accepted_rows_percent(sources: &[&SubtaskView], all: &[&SubtaskView]) -> Option<f64> {
     let sum =
         |of: &[&SubtaskView], name: &str| of.iter().filter_map(|subtask| subtask.metric(name)).sum::<i64>();
     let read = sum(sources, "numRecordsIn");

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 /// Reads the files under a directory, by module path. `lib.rs` is skipped, because it defines nothing.
-fn read(directory: &Path, parent: &str, code: &mut BTreeMap<String, String>) {
+fn read_modules(directory: &Path, parent: &str, code: &mut BTreeMap<String, String>) {
     for entry in std::fs::read_dir(directory).expect("a directory") {
         let path = entry.expect("an entry").path();
         let name = path.file_stem().expect("a name").to_string_lossy().into_owned();
         let module = format!("{parent}::{name}").trim_start_matches("::").to_owned();
         if path.is_dir() {
-            read(&path, &module, code);
+            read_modules(&path, &module, code);
         } else if path.extension().is_some_and(|ending| ending == "rs") && module != "lib" {
             let text = std::fs::read_to_string(&path).expect("a text");
             // Ignore the imports of the test module, which comes last in a file.
@@ -44,7 +44,7 @@ fn paths(code: &str) -> BTreeSet<String> {
 }
 
 /// Resolves a path, as written in the module `from`, to a module.
-fn target(path: &str, from: &str, code: &BTreeMap<String, String>) -> Option<String> {
+fn resolve_module(path: &str, from: &str, code: &BTreeMap<String, String>) -> Option<String> {
     let (mut from, mut path) = (from, path.trim_start_matches("self::"));
     while let Some(rest) = path.strip_prefix("super::") {
         (from, path) = (from.rsplit_once("::").map_or("", |(parent, _)| parent), rest);
@@ -60,10 +60,12 @@ fn target(path: &str, from: &str, code: &BTreeMap<String, String>) -> Option<Str
 /// For each module of a crate, the modules that it imports directly or indirectly.
 fn transitive_imports(name: &str) -> BTreeMap<String, BTreeSet<String>> {
     let mut code = BTreeMap::new();
-    read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name).join("src"), "", &mut code);
+    read_modules(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name).join("src"), "", &mut code);
     let imports: BTreeMap<&String, BTreeSet<String>> = code
         .iter()
-        .map(|(module, text)| (module, paths(text).iter().filter_map(|p| target(p, module, &code)).collect()))
+        .map(|(module, text)| {
+            (module, paths(text).iter().filter_map(|p| resolve_module(p, module, &code)).collect())
+        })
         .collect();
     let reached = |module: &String| {
         let (mut reached, mut next) = (BTreeSet::new(), vec![module.clone()]);

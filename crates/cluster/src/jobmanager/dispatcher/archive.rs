@@ -15,7 +15,7 @@ const MAX_ARCHIVED: usize = 100;
 pub(crate) struct JobArchive(VecDeque<(JobId, ManagedJob)>);
 
 impl JobArchive {
-    pub(crate) fn keep(&mut self, id: JobId, job: ManagedJob) {
+    pub(crate) fn insert(&mut self, id: JobId, job: ManagedJob) {
         self.0.push_back((id, job));
         if self.0.len() > MAX_ARCHIVED {
             self.0.pop_front();

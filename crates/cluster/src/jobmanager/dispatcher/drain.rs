@@ -118,7 +118,7 @@ impl Dispatcher {
             let is_here = slots.reserved(*id).contains(worker) || job.has_tasks_on(worker);
             if is_here && job.can_move() && (mode == DrainMode::Forced || fits_elsewhere(&slots, *id)) {
                 // The next master leaves out the draining TaskManagers, wherever there is room by then.
-                job.rescale.better_slots = Some(Vec::new());
+                job.rescale.target_slots = Some(Vec::new());
                 let leaves = JournalEntry::new(Kind::AssignmentChanged).job(id).actor("leader");
                 let reason = format!("moving off TaskManager {worker}, which is draining");
                 self.effects.push(Effect::Record(leaves.reason(reason)));
@@ -127,9 +127,9 @@ impl Dispatcher {
             let is_stuck = job.status == JobStatus::Restarting || job.waits_for_slots();
             let is_deploying = progress.jobs.contains(id) && !job.all_tasks_run() && !is_stuck;
             let is_endless_query =
-                job.client_ms.is_some() && job.graph.vertices.iter().any(|v| v.is_unbounded);
+                job.last_fetch_ms.is_some() && job.graph.vertices.iter().any(|v| v.is_unbounded);
             // Under a graceful drain, its next placement might keep these slots.
-            let is_done = mode == DrainMode::Forced && is_at_rest(job, worker, self.now.unix_ms);
+            let is_done = mode == DrainMode::Forced && will_be_placed_again(job, worker, self.now.unix_ms);
             let depends = (is_here || is_deploying) && !is_done;
             if is_unreported || depends && !(is_leaving && is_endless_query) {
                 remaining.insert(*id);
@@ -194,7 +194,7 @@ fn fits_elsewhere(slots: &SlotManager, job: JobId) -> bool {
 }
 
 /// Whether a job loses nothing with a TaskManager although it has slots there: it will be placed again anyway.
-fn is_at_rest(job: &ManagedJob, worker: &WorkerId, unix_ms: i64) -> bool {
+fn will_be_placed_again(job: &ManagedJob, worker: &WorkerId, unix_ms: i64) -> bool {
     let is_delayed = matches!(job.phase, Phase::Waiting(_)) || job.graph.next_try_ms > unix_ms;
     job.waits_for_slots() || is_delayed && !job.has_tasks_on(worker)
 }
@@ -203,7 +203,7 @@ fn is_at_rest(job: &ManagedJob, worker: &WorkerId, unix_ms: i64) -> bool {
 fn obstacle(slots: &SlotManager, id: JobId, job: &ManagedJob, worker: &WorkerId) -> String {
     let needed = slots.reserved(id).len();
     let room = slots.preferred_room(id);
-    let why = if job.client_ms.is_some() {
+    let why = if job.last_fetch_ms.is_some() {
         "is a query, which cannot move: wait until it ends, or cancel it".to_owned()
     } else if !fits_elsewhere(slots, id) && slots.drain_mode(worker) == Some(DrainMode::Graceful) {
         format!(

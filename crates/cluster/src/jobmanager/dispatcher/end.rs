@@ -33,14 +33,14 @@ impl Dispatcher {
     /// Handles a status change from a job master.
     pub(super) fn on_status(&mut self, id: JobId, master: MasterId, status: JobStatus) {
         let Some(job) = self.jobs.get_mut(&id).filter(|job| job.master == master) else { return };
-        self.effects.extend(journal_entries::of_status(id, job, status).map(Effect::Record));
+        self.effects.extend(journal_entries::status_entry(id, job, status).map(Effect::Record));
         job.on_status(status);
         self.check_drains_at = Some(self.now.ms);
-        self.conclude(id);
+        self.finalize_if_terminal(id);
     }
 
     /// Finalizes a job if its master has reported a terminal status.
-    pub(super) fn conclude(&mut self, id: JobId) {
+    pub(super) fn finalize_if_terminal(&mut self, id: JobId) {
         let has_ended =
             |status| matches!(status, JobStatus::Finished | JobStatus::Canceled | JobStatus::Failed);
         if !self.jobs.get(&id).is_some_and(|job| has_ended(job.status)) || self.roll_back_failed_trial(id) {
@@ -53,7 +53,7 @@ impl Dispatcher {
             self.effects.push(Effect::Conclude {
                 job: id,
                 master: job.master,
-                broken: job.broken.take(),
+                external_failure: job.external_failure.take(),
                 settings: job.graph.settings.clone(),
                 status: job.documents.status.clone(),
             });
@@ -63,7 +63,7 @@ impl Dispatcher {
     /// Fails a job for a cause outside its master.
     pub(super) fn on_broken(&mut self, id: JobId, reason: String) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
-        job.broken = Some(reason);
+        job.external_failure = Some(reason);
         if matches!(job.phase, Phase::Running(_)) {
             self.effects.push(Effect::Tell(id, MasterCommand::Cancel));
         }
@@ -96,13 +96,13 @@ impl Dispatcher {
         self.ended.insert(id);
         if let Some(mut job) = self.jobs.remove(&id) {
             job.graph.on_end(job.status == JobStatus::Finished, self.now);
-            self.archive.keep(id, job);
+            self.archive.insert(id, job);
         }
-        self.forget(id);
+        self.remove_job(id);
     }
 
     /// Removes a job and releases its slots.
-    pub(super) fn forget(&mut self, id: JobId) {
+    pub(super) fn remove_job(&mut self, id: JobId) {
         self.jobs.remove(&id);
         self.effects.push(Effect::Forget(id));
         lock(&self.slots).release(id);

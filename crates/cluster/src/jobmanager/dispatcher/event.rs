@@ -107,7 +107,7 @@ pub(crate) enum Effect {
         job: JobId,
         master: MasterId,
         /// A failure cause from outside the job master.
-        broken: Option<String>,
+        external_failure: Option<String>,
         settings: Option<JobSettings>,
         status: SharedStatus,
     },

@@ -22,7 +22,7 @@ impl Dispatcher {
             };
             self.on_submitted(id, String::new());
             if let Some(job) = self.jobs.get_mut(&id)
-                && job.see(documents)
+                && job.update_documents(documents)
             {
                 for problem in job.documents.new_problems() {
                     let refused = JournalEntry::new(Kind::JobDocumentRefused).job(id).subject(&job.name);
@@ -32,12 +32,12 @@ impl Dispatcher {
             }
             if let Some(request) = documents.desired.as_ref().map(|desired| &desired.value) {
                 if let Some(job) = self.jobs.get_mut(&id) {
-                    job.rescale.want(desired::parallelism(request));
-                    job.upgrade.want(desired::version(request));
+                    job.rescale.set_requested(desired::parallelism(request));
+                    job.upgrade.set_requested(desired::version(request));
                     let version = documents.desired.as_ref().map_or(0, |desired| desired.version);
                     let lower = desired::min_parallelism(request);
                     let upper = job.wanted_parallelism();
-                    job.scaling.see_request(ResourceRequest { version, lower, upper });
+                    job.scaling.apply_request(ResourceRequest { version, lower, upper });
                 }
                 let latest = documents.checkpoint.as_ref().and_then(|pointer| pointer.value.latest());
                 self.end_trial(id, latest);

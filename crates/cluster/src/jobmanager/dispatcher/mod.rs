@@ -115,7 +115,7 @@ pub(crate) struct TaskManager {
     /// The outstanding inventories by job, with the master that needs each; 0 if it follows the registration.
     pending: BTreeMap<JobId, MasterId>,
     /// When the last message arrived, in Unix milliseconds.
-    pub(crate) heard_ms: i64,
+    pub(crate) last_message_ms: i64,
     /// The resource usage of the TaskManager's process.
     pub(crate) process: ProcessStatus,
     /// How far the TaskManager's clock is ahead of the leader's.
@@ -193,7 +193,7 @@ impl Dispatcher {
             Event::Submitted(job, name) => self.on_submitted(job, name),
             Event::Ask(id, asked, reply) => {
                 // Here and below, the caller may have stopped waiting.
-                let _ = reply.send(self.ask(&id, asked));
+                let _ = reply.send(self.start_operation(&id, asked));
             }
             Event::ReadLog(worker, request, reply) => self.read_log(worker, request, reply),
             Event::Scaling(job, reply) => drop(reply.send(self.scaling_view(job))),

@@ -82,9 +82,9 @@ impl Dispatcher {
             let Some(job) = self.jobs.get_mut(id) else { return false };
             let is_restarting = job.phase.master().is_some_and(|master| !master.all_tasks_run);
             if is_restarting || matches!(job.rescale.step, RescaleStep::Retry(_)) {
-                job.rescale.better_slots = None;
+                job.rescale.target_slots = None;
             }
-            job.rescale.better_slots.is_some()
+            job.rescale.target_slots.is_some()
         });
     }
 
@@ -114,7 +114,7 @@ impl Dispatcher {
         };
         for (id, planned) in moves {
             let Some(job) = self.jobs.get_mut(&id) else { continue };
-            job.rescale.better_slots = Some(planned.slots.clone());
+            job.rescale.target_slots = Some(planned.slots.clone());
             self.balancer.moved_at.insert(id, self.now.ms);
             self.balancer.pending.insert(id, planned);
         }
@@ -132,7 +132,7 @@ impl Dispatcher {
             return;
         }
         let planned = self.balancer.pending.remove(&id);
-        let (Some(better), Some(details)) = (job.rescale.better_slots.take(), &mut recovered.details) else {
+        let (Some(better), Some(details)) = (job.rescale.target_slots.take(), &mut recovered.details) else {
             return;
         };
         let planned = planned.filter(|planned| planned.slots == better);

@@ -36,7 +36,7 @@ impl<T> PendingRequests<T> {
     }
 
     /// Delivers a TaskManager's response to the waiting caller.
-    pub(crate) fn answered(&mut self, worker: &WorkerId, number: u64, reply: T) {
+    pub(crate) fn on_response(&mut self, worker: &WorkerId, number: u64, reply: T) {
         let asked = self.waiting.iter().position(|(of, asked, _)| *of == number && asked == worker);
         if let Some((_, _, waits)) = asked.and_then(|at| self.waiting.remove(at)) {
             // The caller may have stopped waiting.
@@ -67,9 +67,9 @@ mod tests {
         let (first, answer) = ask("a");
         let (_, never) = ask("b");
         (2..MAX_PENDING).for_each(|_| drop(ask("c")));
-        requests.answered(&"a".into(), oldest, 1);
-        requests.answered(&"b".into(), first, 2);
-        requests.answered(&"a".into(), first, 1);
+        requests.on_response(&"a".into(), oldest, 1);
+        requests.on_response(&"b".into(), first, 2);
+        requests.on_response(&"a".into(), first, 1);
         requests.lost(&"b".into());
         assert_eq!(answer.recv(), Ok(1));
         assert!(answer.recv().is_err() && never.recv().is_err());

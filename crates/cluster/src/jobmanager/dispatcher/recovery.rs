@@ -12,7 +12,7 @@ use streamkeeper_dataflow::job::JobStatus;
 use super::{Dispatcher, Effect};
 use crate::job_id::JobId;
 use crate::jobmanager::documents::RecoveredJob;
-use crate::jobmanager::documents::desired::upgraded;
+use crate::jobmanager::documents::desired::stored_upgrade_status;
 use crate::jobmanager::job::ManagedJob;
 use crate::jobmanager::job::backoff::{StartError, StartRetry};
 use crate::jobmanager::job::messages::{MasterCommand, MasterId};
@@ -80,7 +80,7 @@ impl Dispatcher {
 
         let status = recovered.documents.status.as_ref().map(|status| status.value.clone());
         let status = status.unwrap_or_default();
-        if let Some(known) = upgraded(&status) {
+        if let Some(known) = stored_upgrade_status(&status) {
             job.upgrade.is_written(&known);
         }
         *lock(&job.documents.status) = status;
@@ -186,25 +186,25 @@ impl Dispatcher {
             self.effects.push(Effect::Record(rescaled.reason(reason)));
         }
 
-        let ends = job.cancelled || job.broken.is_some();
+        let ends = job.cancelled || job.external_failure.is_some();
         let cancel = ends.then_some(MasterCommand::Cancel);
         // Slots may have been freed after the master checked for them, but before it could be notified.
         let commands = cancel.into_iter().chain(undelivered).chain([MasterCommand::ResourcesChanged]);
         self.effects.extend(commands.map(|command| Effect::Tell(id, command)));
-        self.conclude(id);
+        self.finalize_if_terminal(id);
     }
 
     /// Removes, fails or retries a job whose master could not be started.
     pub(super) fn on_start_error(&mut self, id: JobId, why: StartError) {
         match why {
-            StartError::Gone => self.forget(id),
+            StartError::Gone => self.remove_job(id),
             StartError::Fatal(reason) => self.end(id, JobState::Failed, Some(reason)),
-            StartError::Recoverable(reason) => self.wait(id, reason),
+            StartError::Recoverable(reason) => self.schedule_start_retry(id, reason),
         }
     }
 
     /// Schedules a retry of the job's start. Its tasks keep running.
-    fn wait(&mut self, id: JobId, reason: String) {
+    fn schedule_start_retry(&mut self, id: JobId, reason: String) {
         if self.jobs.get(&id).is_some_and(|job| job.cancelled) {
             return self.end(id, JobState::Canceled, None);
         }
@@ -228,7 +228,7 @@ impl Dispatcher {
     /// Advances a job's backoff and returns the retry time. Journals the reason only if it has changed.
     pub(super) fn back_off(&mut self, id: JobId, reason: String) -> u64 {
         let Some(job) = self.jobs.get_mut(&id) else { return 0 };
-        let backoff = StartRetry::again(job.backoff.as_ref(), reason);
+        let backoff = StartRetry::after_failure(job.backoff.as_ref(), reason);
         if job.backoff.as_ref().is_none_or(|before| before.reason != backoff.reason) {
             let waits = JournalEntry::new(Kind::JobWaiting).job(id).actor("leader").subject(&job.name);
             let waits = waits.reason(format!("{}; retrying", backoff.reason));
@@ -243,8 +243,8 @@ impl Dispatcher {
     pub(super) fn retry(&mut self) {
         let now = self.now.ms;
         for job in self.jobs.values_mut() {
-            if let Phase::Ending(unwritten) = &mut job.phase
-                && let Some(due) = unwritten.take_if(|unwritten| unwritten.retry_ms <= now)
+            if let Phase::Ending(unwritten_spec) = &mut job.phase
+                && let Some(due) = unwritten_spec.take_if(|unwritten_spec| unwritten_spec.retry_ms <= now)
             {
                 let status = job.documents.status.clone();
                 self.effects.push(Effect::End(due.termination, status));

@@ -19,7 +19,7 @@ const MAX_UNDELIVERED: usize = 65_536;
 impl Dispatcher {
     pub(super) fn on_message(&mut self, worker: &WorkerId, message: FromTaskManager) {
         if let Some(known) = self.task_managers.get_mut(worker) {
-            known.heard_ms = self.now.unix_ms;
+            known.last_message_ms = self.now.unix_ms;
         }
         match message {
             FromTaskManager::Heartbeat => {}
@@ -35,8 +35,8 @@ impl Dispatcher {
             FromTaskManager::StorageProbed(file, is_shared) => {
                 self.on_probe_response(ProbeResponse { worker: worker.clone(), file, is_shared });
             }
-            FromTaskManager::Log(number, reply) => self.logs.answered(worker, number, reply),
-            FromTaskManager::Results(number, reply) => self.results.answered(worker, number, reply),
+            FromTaskManager::Log(number, reply) => self.logs.on_response(worker, number, reply),
+            FromTaskManager::Results(number, reply) => self.results.on_response(worker, number, reply),
             FromTaskManager::Register(registration) => self.on_registered(registration),
             FromTaskManager::Inventory(id, request, inventory) => {
                 self.on_inventory(worker, id, request, inventory);
@@ -96,7 +96,7 @@ impl Dispatcher {
             self.count_failure(worker, id, &report);
         }
         let Some(job) = self.jobs.get_mut(&id) else { return };
-        self.effects.extend(journal_entries::of_report(id, job, worker, &report).map(Effect::Record));
+        self.effects.extend(journal_entries::report_entry(id, job, worker, &report).map(Effect::Record));
         job.graph.on_report(worker, &report, self.now);
 
         if let Report::Exited(task, Some(error)) = &report
@@ -132,7 +132,7 @@ impl Dispatcher {
             self.probe_storage_of(id);
         }
         if let Some(job) = self.jobs.get_mut(&id) {
-            self.effects.extend(journal_entries::of_action(id, job, &action).map(Effect::Record));
+            self.effects.extend(journal_entries::action_entry(id, job, &action).map(Effect::Record));
             job.graph.on_action(action, self.now);
         }
     }

@@ -17,7 +17,7 @@ use crate::rpc::message::{Command, LogReply, LogRequest};
 
 impl Dispatcher {
     /// Starts an asynchronous operation. Returns `false` if it is rejected.
-    pub(super) fn ask(&mut self, id: &str, asked: OperationKind) -> bool {
+    pub(super) fn start_operation(&mut self, id: &str, asked: OperationKind) -> bool {
         match asked {
             OperationKind::Trigger(job, trigger) => self.queue_trigger(id, job, trigger),
             OperationKind::Disposal => self.operations.begin(id, asked),
@@ -54,7 +54,7 @@ impl Dispatcher {
         reply: Sender<results::Reply>,
     ) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
-        let Some(last_fetch_ms) = &mut job.client_ms else {
+        let Some(last_fetch_ms) = &mut job.last_fetch_ms else {
             let is_known = job.graph.settings.is_some();
             let refused = results::Reply::Refused(format!(
                 "job {id} is not a query: it writes its rows to sink tables"

@@ -43,7 +43,7 @@ impl Dispatcher {
             let room = slots.room(*id);
             if !slots.has_room(*id, wanted as usize) {
                 job.rescale.room = Some((wanted, room));
-                if job.rescale.better_slots.is_none() {
+                if job.rescale.target_slots.is_none() {
                     continue;
                 }
                 // Its slots move while the rescale waits.

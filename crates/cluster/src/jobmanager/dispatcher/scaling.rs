@@ -68,11 +68,11 @@ impl Dispatcher {
             bounds.upper = shares.get(id).map_or(bounds.upper, |share| bounds.clamp(*share));
             promised -= promised_to(job);
             // A job that can do without the TaskManagers on which it fails shrinks away from them.
-            let healthy = count(slots.preferred_room(*id));
+            let healthy = saturating_u32(slots.preferred_room(*id));
             let room = if healthy >= bounds.lower.max(elasticity.fixed_slots) {
                 healthy
             } else {
-                count(slots.room(*id)).max(u32::from(slots.has_room(*id, 1)))
+                saturating_u32(slots.room(*id)).max(u32::from(slots.has_room(*id, 1)))
             };
             // A materialized table at parallelism 1 may need no slot.
             let room = room.max(u32::from(slots.has_room(*id, 1)));
@@ -96,7 +96,7 @@ impl Dispatcher {
         let others = self.jobs.iter().filter(|(_, job)| !job.scaling.is_reactive());
         let others: u32 = others.map(|(id, job)| self.slots_wanted(*id, job)).sum();
         let reserved = others + bounds.iter().map(|bounds| bounds.lower).sum::<u32>();
-        let spare = count(lock(&self.slots).capacity(*any)).saturating_sub(reserved);
+        let spare = saturating_u32(lock(&self.slots).capacity(*any)).saturating_sub(reserved);
         ids.into_iter().zip(reactive_shares(&bounds, spare)).collect()
     }
 
@@ -145,7 +145,7 @@ impl Dispatcher {
     }
 }
 
-fn count(slots: usize) -> u32 {
+fn saturating_u32(slots: usize) -> u32 {
     u32::try_from(slots).unwrap_or(u32::MAX)
 }
 
@@ -155,7 +155,7 @@ fn parallelism_wanted(job: &ManagedJob) -> u32 {
         return 0;
     }
     let planned = job.graph.vertices.iter().map(|vertex| vertex.parallelism).max().unwrap_or(0);
-    let wanted = job.scaling.slots_wanted().unwrap_or_else(|| job.upper_bound().max(count(planned)));
+    let wanted = job.scaling.slots_wanted().unwrap_or_else(|| job.upper_bound().max(saturating_u32(planned)));
     if job.is_table && wanted == 1 { 0 } else { wanted }
 }
 

@@ -73,7 +73,7 @@ impl Dispatcher {
 
         let known = self.task_managers.entry(id.clone()).or_default();
         known.pending = pending;
-        known.heard_ms = self.now.unix_ms;
+        known.last_message_ms = self.now.unix_ms;
         if self.task_managers.len() > self.peak_task_managers {
             self.peak_task_managers = self.task_managers.len();
             self.has_grown = true;
@@ -165,9 +165,9 @@ impl Dispatcher {
         for (id, slots) in better {
             // Only running jobs can move in place. A query cannot, because its TaskManager holds its rows.
             let moves =
-                |job: &&mut ManagedJob| job.client_ms.is_none() && matches!(job.phase, Phase::Running(_));
+                |job: &&mut ManagedJob| job.last_fetch_ms.is_none() && matches!(job.phase, Phase::Running(_));
             if let Some(job) = self.jobs.get_mut(&id).filter(moves) {
-                job.rescale.better_slots.get_or_insert(slots);
+                job.rescale.target_slots.get_or_insert(slots);
             }
         }
     }

@@ -192,7 +192,7 @@ fn slots_move_to_more_task_managers_and_back_after_a_loss_only_if_that_pays() {
         steps.0.task_managers.values_mut().for_each(|known| known.process = process);
         steps.1.ms += 60_000;
         steps.take(Event::Tick);
-        steps.0.jobs.get_mut(&JOB).expect("it runs").rescale.better_slots.take().is_some()
+        steps.0.jobs.get_mut(&JOB).expect("it runs").rescale.target_slots.take().is_some()
     };
     steps.register_slots("b", 4, &[]);
     assert!(moves(&mut steps, 100), "somebody has added one");
@@ -223,7 +223,7 @@ fn savepoints_and_stops_survive_the_replacement_of_the_master_at_any_point() {
         for progress in [Queued, Triggered, Written] {
             let request = OperationKind::Trigger(JOB, trigger.clone());
             let mut steps = Steps::of_job_on(&["a"]);
-            assert!(steps.0.ask("op", request.clone()), "the job needs no master yet");
+            assert!(steps.0.start_operation("op", request.clone()), "the job needs no master yet");
             steps.register("a", &[JOB]);
             steps.inventory("a", 0);
             assert!(is_sent(steps.started(1)));

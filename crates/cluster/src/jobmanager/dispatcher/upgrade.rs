@@ -102,7 +102,7 @@ impl Dispatcher {
     pub(super) fn roll_back_failed_trial(&mut self, id: JobId) -> bool {
         let Some(job) = self.jobs.get(&id) else { return false };
         let fails = job.status == JobStatus::Failed && job.upgrade.is_on_trial();
-        if !fails || job.broken.is_some() || job.cancelled {
+        if !fails || job.external_failure.is_some() || job.cancelled {
             return false;
         }
         let reason = job.graph.failures.entries.back();

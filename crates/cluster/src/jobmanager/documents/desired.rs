@@ -132,7 +132,7 @@ pub(crate) fn cancelled(discards: bool) -> Desired {
 }
 
 /// Whether the job is cancelled and its checkpoints are to be deleted.
-pub(crate) fn discards(desired: &Desired) -> bool {
+pub(crate) fn discards_checkpoints(desired: &Desired) -> bool {
     desired.state == DesiredState::Canceled && desired.details.get(DISCARD).is_some_and(|said| said == true)
 }
 
@@ -181,7 +181,7 @@ pub(super) fn with(details: Value, key: &str, value: Value) -> Value {
 }
 
 /// The stored status of the last upgrade.
-pub(crate) fn upgraded(status: &JobStatus) -> Option<UpgradeStatus> {
+pub(crate) fn stored_upgrade_status(status: &JobStatus) -> Option<UpgradeStatus> {
     UpgradeStatus::deserialize(status.details.get(UPGRADE)?).ok()
 }
 
@@ -193,7 +193,7 @@ pub(crate) fn with_upgraded(status: JobStatus, upgraded: &UpgradeStatus) -> JobS
 
 /// The status of the last upgrade, derived from all of a job's documents; `None` if none was requested.
 pub(crate) fn last_upgrade(job: &Job) -> Option<UpgradeStatus> {
-    let known = job.status.as_ref().and_then(|status| upgraded(&status.value));
+    let known = job.status.as_ref().and_then(|status| stored_upgrade_status(&status.value));
     let wanted = job.desired.as_ref().and_then(|desired| version(&desired.value));
     let latest = job.checkpoint.as_ref().and_then(|pointer| pointer.value.latest());
     match (known, wanted) {

@@ -171,7 +171,7 @@ pub(crate) fn assignment(
     graph: &JobGraph,
     slots: &[Worker],
     attempts: &BTreeMap<VertexId, u32>,
-    place: &JobCheckpointLocation,
+    location: &JobCheckpointLocation,
     restored: Option<CheckpointId>,
     parallelism: u32,
     before: Option<&PreviousVersion>,
@@ -192,8 +192,8 @@ pub(crate) fn assignment(
         slots: slots.iter().map(|worker| worker.id.clone()).collect(),
         exchange: slots.iter().map(|w| (w.id.clone(), w.exchange_address.clone())).collect(),
         attempts: attempts.clone(),
-        directory: place.directory.clone(),
-        lineage: place.lineage.clone(),
+        directory: location.directory.clone(),
+        lineage: location.lineage.clone(),
         restored,
         parallelism,
         before: before.cloned(),
@@ -204,7 +204,7 @@ pub(crate) fn assignment(
 
 /// The status once slots have been placed. As in Flink the job runs from then on, though its tasks may still be starting: so a
 /// status costs no write of its own.
-pub(crate) fn placed(before: &JobStatus, now_ms: u64) -> JobStatus {
+pub(crate) fn status_after_placement(before: &JobStatus, now_ms: u64) -> JobStatus {
     let began = before.started_ms != 0;
     JobStatus {
         state: JobState::Running,
@@ -234,7 +234,7 @@ pub(crate) fn with_suspended(mut status: JobStatus, is_suspended: bool) -> JobSt
 }
 
 /// The status when there are not enough slots; `None`: as it was.
-pub(crate) fn starved(before: &JobStatus, now_ms: u64) -> Option<JobStatus> {
+pub(crate) fn status_without_slots(before: &JobStatus, now_ms: u64) -> Option<JobStatus> {
     (before.state == JobState::Running).then(|| JobStatus {
         state: JobState::Restarting,
         since_ms: now_ms,
@@ -252,15 +252,18 @@ mod tests {
     #[test]
     fn a_job_runs_once_it_was_placed_and_each_later_time_is_a_restart() {
         let created = JobStatus { state: JobState::Created, since_ms: 1, ..JobStatus::default() };
-        assert_eq!(starved(&created, 2), None, "it still waits for the first time");
-        let first = placed(&created, 5);
+        assert_eq!(status_without_slots(&created, 2), None, "it still waits for the first time");
+        let first = status_after_placement(&created, 5);
         assert_eq!(
             (first.state, first.since_ms, first.started_ms, first.restarts),
             (JobState::Running, 5, 5, 0)
         );
-        let waits = starved(&first, 7).expect("it ran");
-        assert_eq!((waits.state, waits.since_ms, starved(&waits, 8)), (JobState::Restarting, 7, None));
-        let again = placed(&waits, 9);
+        let waits = status_without_slots(&first, 7).expect("it ran");
+        assert_eq!(
+            (waits.state, waits.since_ms, status_without_slots(&waits, 8)),
+            (JobState::Restarting, 7, None)
+        );
+        let again = status_after_placement(&waits, 9);
         assert_eq!(
             (again.state, again.since_ms, again.started_ms, again.restarts),
             (JobState::Running, 9, 5, 1)

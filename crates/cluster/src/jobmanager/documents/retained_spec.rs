@@ -18,7 +18,7 @@ pub(crate) const PATH: &str = "execution.state-recovery.path";
 const CLAIM: &str = "execution.state-recovery.claim-mode";
 
 /// Stores the spec in a result's details, if the job can be rerun.
-pub(crate) fn keep(details: &mut Value, spec: &JobSpec, state: JobState) {
+pub(crate) fn store(details: &mut Value, spec: &JobSpec, state: JobState) {
     if state == JobState::Finished || spec.kind != JobKind::Sql || spec.statements.is_empty() {
         return;
     }
@@ -29,17 +29,17 @@ pub(crate) fn keep(details: &mut Value, spec: &JobSpec, state: JobState) {
 }
 
 /// The spec that a result retains.
-pub(crate) fn kept(result: &JobResult) -> Option<JobSpec> {
+pub(crate) fn load(result: &JobResult) -> Option<JobSpec> {
     serde_json::from_value(result.details.get(KEY)?.clone()).ok()
 }
 
 /// Whether the job can be run again.
-pub(crate) fn is_kept(result: &JobResult) -> bool {
+pub(crate) fn is_retained(result: &JobResult) -> bool {
     result.details.get(KEY).is_some_and(|spec| !TableMarker::is_in(&spec["details"]))
 }
 
 /// The spec for a rerun: from the checkpoint `from`, or else with the original restore settings.
-pub(crate) fn next(spec: JobSpec, from: Option<&str>) -> JobSpec {
+pub(crate) fn for_rerun(spec: JobSpec, from: Option<&str>) -> JobSpec {
     let mut next = JobSpec { submitted_ms: 0, ..spec };
     if let Some(from) = from {
         next.configuration.insert(PATH.to_owned(), from.to_owned());
@@ -60,18 +60,18 @@ mod tests {
         let spec = JobSpec { statements: vec!["INSERT".into()], ..spec };
         let result = |state, spec: &JobSpec| {
             let mut details = serde_json::json!({ "checkpointing": 1 });
-            keep(&mut details, spec, state);
+            store(&mut details, spec, state);
             JobResult { details, ..JobResult::default() }
         };
         let failed = result(JobState::Failed, &spec);
-        assert_eq!((kept(&failed).as_ref(), is_kept(&failed)), (Some(&spec), true));
-        assert!(!is_kept(&result(JobState::Finished, &spec)));
+        assert_eq!((load(&failed).as_ref(), is_retained(&failed)), (Some(&spec), true));
+        assert!(!is_retained(&result(JobState::Finished, &spec)));
         let large = JobSpec { statements: vec!["x".repeat(MAX_BYTES)], ..spec.clone() };
-        assert!(!is_kept(&result(JobState::Failed, &large)));
-        let from = next(spec.clone(), Some("/c/l/chk-7"));
+        assert!(!is_retained(&result(JobState::Failed, &large)));
+        let from = for_rerun(spec.clone(), Some("/c/l/chk-7"));
         let keys: Vec<_> =
             from.configuration.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
         assert_eq!(keys, [(PATH, "/c/l/chk-7"), ("parallelism.default", "2")]);
-        assert_eq!(next(spec.clone(), None).configuration, spec.configuration, "it begins as it did");
+        assert_eq!(for_rerun(spec.clone(), None).configuration, spec.configuration, "it begins as it did");
     }
 }

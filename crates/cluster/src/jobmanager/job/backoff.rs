@@ -61,17 +61,17 @@ impl From<PlanError> for StartError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StartRetry {
     pub(crate) reason: String,
-    tries: u32,
+    attempts: u32,
 }
 
 impl StartRetry {
     /// Counts another failed attempt.
-    pub(crate) fn again(before: Option<&Self>, reason: String) -> Self {
-        Self { reason, tries: before.map_or(1, |before| before.tries.saturating_add(1)) }
+    pub(crate) fn after_failure(before: Option<&Self>, reason: String) -> Self {
+        Self { reason, attempts: before.map_or(1, |before| before.attempts.saturating_add(1)) }
     }
 
     pub(crate) fn pause_ms(&self) -> u64 {
-        BACKOFF.delay_ms(self.tries - 1)
+        BACKOFF.delay_ms(self.attempts - 1)
     }
 }
 
@@ -84,7 +84,7 @@ mod tests {
         let mut backoff = None;
         let mut pauses = Vec::new();
         for _ in 0..8 {
-            let next = StartRetry::again(backoff.as_ref(), "it does not answer".into());
+            let next = StartRetry::after_failure(backoff.as_ref(), "it does not answer".into());
             pauses.push(next.pause_ms() / 1_000);
             backoff = Some(next);
         }

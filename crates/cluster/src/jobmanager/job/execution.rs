@@ -57,7 +57,7 @@ impl Execution {
     }
 
     /// Corrects the last state of a task that seemed cancelled but had finished.
-    pub(crate) fn finished_instead(&mut self) {
+    pub(crate) fn correct_to_finished(&mut self) {
         if let Some((_, at)) = self.since.pop() {
             self.enter("FINISHED", at);
         }
@@ -140,7 +140,7 @@ mod tests {
         );
         task.enter("CANCELED", 11);
         assert!(task.is_over());
-        task.finished_instead();
+        task.correct_to_finished();
         assert_eq!(task.since.last(), Some(&("FINISHED", 11)));
     }
 }

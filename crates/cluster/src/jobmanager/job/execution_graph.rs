@@ -71,7 +71,7 @@ impl ExecutionGraph {
             Report::Exited(task, None) => {
                 let known = self.executions.get(&(task.vertex, task.subtask));
                 let finished = known.is_some_and(|k| k.attempt == task.attempt && k.state() == "FINISHED");
-                let finished = finished || self.checkpoints.has_last();
+                let finished = finished || self.checkpoints.has_final_checkpoint();
                 self.enter(worker, *task, if finished { "FINISHED" } else { "CANCELED" }, now);
             }
             Report::Passed(task, checkpoint, passage) => {
@@ -204,7 +204,7 @@ impl ExecutionGraph {
     pub(crate) fn on_end(&mut self, finished: bool, now: ClockReading) {
         for task in self.executions.values_mut() {
             match task.state() {
-                "CANCELED" if finished => task.finished_instead(),
+                "CANCELED" if finished => task.correct_to_finished(),
                 _ if task.is_over() => {}
                 _ => task.enter(if finished { "FINISHED" } else { "CANCELED" }, now.unix_ms),
             }

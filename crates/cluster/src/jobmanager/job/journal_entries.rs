@@ -17,7 +17,7 @@ use crate::journal::{JournalEntry, Kind};
 const MAX_LISTED_SLOTS: usize = 32;
 
 /// The journal entry for a TaskManager's report, if any.
-pub(crate) fn of_report(
+pub(crate) fn report_entry(
     id: JobId,
     job: &ManagedJob,
     worker: &WorkerId,
@@ -45,7 +45,7 @@ pub(crate) fn of_report(
 }
 
 /// The journal entry for a master's action, if any. An action is reported once per TaskManager.
-pub(crate) fn of_action(id: JobId, job: &ManagedJob, action: &MasterAction) -> Option<JournalEntry> {
+pub(crate) fn action_entry(id: JobId, job: &ManagedJob, action: &MasterAction) -> Option<JournalEntry> {
     match action {
         MasterAction::AbortCheckpoint(checkpoint) => {
             checkpoint_failed(id, job, *checkpoint, "aborted: a task failed, or the checkpoint timed out")
@@ -81,7 +81,7 @@ fn checkpoint_failed(id: JobId, job: &ManagedJob, checkpoint: u64, reason: &str)
 }
 
 /// The journal entry for a status change. Call this before updating `job`.
-pub(crate) fn of_status(id: JobId, job: &ManagedJob, status: JobStatus) -> Option<JournalEntry> {
+pub(crate) fn status_entry(id: JobId, job: &ManagedJob, status: JobStatus) -> Option<JournalEntry> {
     if job.status == status {
         return None;
     }
@@ -138,7 +138,7 @@ mod tests {
 
     const JOB: JobId = JobId([1; 16]);
 
-    fn shown(new: &JournalEntry) -> String {
+    fn describe_entry(new: &JournalEntry) -> String {
         format!("{new:?}")
     }
 
@@ -151,11 +151,14 @@ mod tests {
                 ClockReading::default(),
             );
         }
-        assert_eq!(of_action(JOB, &job, &MasterAction::CompleteCheckpoint(1)), None);
-        let failed = of_action(JOB, &job, &MasterAction::AbortCheckpoint(2)).expect("told");
-        assert!(shown(&failed).contains("checkpoint 2"), "{failed:?}");
-        let savepoint = of_action(JOB, &job, &MasterAction::CompleteCheckpoint(3)).expect("told");
-        assert!(shown(&savepoint).contains("SavepointCompleted") && shown(&savepoint).contains("/s"));
+        assert_eq!(action_entry(JOB, &job, &MasterAction::CompleteCheckpoint(1)), None);
+        let failed = action_entry(JOB, &job, &MasterAction::AbortCheckpoint(2)).expect("told");
+        assert!(describe_entry(&failed).contains("checkpoint 2"), "{failed:?}");
+        let savepoint = action_entry(JOB, &job, &MasterAction::CompleteCheckpoint(3)).expect("told");
+        assert!(
+            describe_entry(&savepoint).contains("SavepointCompleted")
+                && describe_entry(&savepoint).contains("/s")
+        );
         job.graph.on_action(MasterAction::CompleteCheckpoint(3), ClockReading::default());
         job.graph.on_action(MasterAction::AbortCheckpoint(2), ClockReading::default());
         for action in [
@@ -163,7 +166,7 @@ mod tests {
             MasterAction::CompleteCheckpoint(3),
             MasterAction::AbortCheckpoint(9),
         ] {
-            assert_eq!(of_action(JOB, &job, &action), None);
+            assert_eq!(action_entry(JOB, &job, &action), None);
         }
     }
 
@@ -173,14 +176,15 @@ mod tests {
         let text = "the broker has dropped them".to_owned();
         let notice = Notice { source: 1, kind: notice::Kind::Uncommitted, text, times: 1, rows: 7 };
         let report = Report::Notice(notice.clone());
-        let told = of_report(JOB, &job, &"tm".to_owned(), &report).expect("told");
+        let told = report_entry(JOB, &job, &"tm".to_owned(), &report).expect("told");
         assert!(
-            shown(&told).contains("RowsLost") && shown(&told).contains("7 ROWS ARE LOST: the broker"),
+            describe_entry(&told).contains("RowsLost")
+                && describe_entry(&told).contains("7 ROWS ARE LOST: the broker"),
             "{told:?}"
         );
         job.graph.on_report(&"tm".to_owned(), &report, ClockReading::default());
-        assert_eq!(of_report(JOB, &job, &"tm".to_owned(), &report), None);
-        assert_eq!(of_action(JOB, &job, &MasterAction::Notice(notice)), None, "whoever says it");
+        assert_eq!(report_entry(JOB, &job, &"tm".to_owned(), &report), None);
+        assert_eq!(action_entry(JOB, &job, &MasterAction::Notice(notice)), None, "whoever says it");
         assert_eq!(job.graph.notices.rows_lost(), 7);
     }
 
@@ -189,14 +193,20 @@ mod tests {
         let mut job = ManagedJob::new(1, String::new(), ClockReading::default());
         let task = TaskId { vertex: 0, subtask: 1, attempt: 4 };
         let report = Report::Exited(task, Some(OperatorError::recoverable("the disk is full")));
-        let failed = of_report(JOB, &job, &"tm".to_owned(), &report).expect("told");
-        assert!(shown(&failed).contains("(2/0), attempt 4") && shown(&failed).contains("taskmanager tm"));
-        assert_eq!(of_report(JOB, &job, &"tm".to_owned(), &Report::Exited(task, None)), None);
+        let failed = report_entry(JOB, &job, &"tm".to_owned(), &report).expect("told");
+        assert!(
+            describe_entry(&failed).contains("(2/0), attempt 4")
+                && describe_entry(&failed).contains("taskmanager tm")
+        );
+        assert_eq!(report_entry(JOB, &job, &"tm".to_owned(), &Report::Exited(task, None)), None);
         job.graph.on_report(&"tm".to_owned(), &report, ClockReading::default());
         job.status = JobStatus::Running;
-        let restarting = of_status(JOB, &job, JobStatus::Restarting).expect("told");
-        assert!(shown(&restarting).contains("attempt 4: ") && shown(&restarting).contains("disk is full"));
-        assert_eq!(of_status(JOB, &job, JobStatus::Running), None, "it runs already");
+        let restarting = status_entry(JOB, &job, JobStatus::Restarting).expect("told");
+        assert!(
+            describe_entry(&restarting).contains("attempt 4: ")
+                && describe_entry(&restarting).contains("disk is full")
+        );
+        assert_eq!(status_entry(JOB, &job, JobStatus::Running), None, "it runs already");
     }
 
     #[test]

@@ -15,7 +15,7 @@ use crate::jobmanager::documents::{self, SharedStatus};
 #[derive(Default)]
 pub(crate) struct CachedDocuments {
     /// The latest snapshot from ZooKeeper.
-    shown: Option<Arc<Job>>,
+    snapshot: Option<Arc<Job>>,
     /// The validation errors of that snapshot.
     problems: Vec<String>,
     pub(crate) status: SharedStatus,
@@ -33,8 +33,8 @@ pub(crate) struct ActiveSpec {
 
 impl CachedDocuments {
     /// Caches a snapshot from ZooKeeper. Returns `None` if it is already cached.
-    pub(crate) fn see(&mut self, documents: &Arc<Job>) -> Option<DocumentsChange> {
-        let before = self.shown.replace(documents.clone());
+    pub(crate) fn update_documents(&mut self, documents: &Arc<Job>) -> Option<DocumentsChange> {
+        let before = self.snapshot.replace(documents.clone());
         match before {
             Some(before) if Arc::ptr_eq(&before, documents) => None,
             Some(_) => Some(DocumentsChange::Changed),
@@ -44,7 +44,7 @@ impl CachedDocuments {
 
     /// Returns the validation errors that are new since the last call.
     pub(crate) fn new_problems(&mut self) -> Vec<String> {
-        let now = self.shown.as_deref().map(documents::problems).unwrap_or_default();
+        let now = self.snapshot.as_deref().map(documents::problems).unwrap_or_default();
         let before = std::mem::replace(&mut self.problems, now.clone());
         now.into_iter().filter(|problem| !before.contains(problem)).collect()
     }
@@ -52,8 +52,8 @@ impl CachedDocuments {
     /// The spec to restore, if the stored one was modified externally.
     pub(crate) fn spec_to_restore(&self) -> Option<Arc<JobSpec>> {
         let known = self.spec.as_ref()?;
-        let shown = self.shown.as_ref()?;
-        known.needs_restore(shown).then(|| known.spec.clone())
+        let snapshot = self.snapshot.as_ref()?;
+        known.needs_restore(snapshot).then(|| known.spec.clone())
     }
 }
 
@@ -69,7 +69,7 @@ pub(crate) enum DocumentsChange {
 impl ActiveSpec {
     /// Whether the stored spec is missing, corrupt, or different from this one.
     fn needs_restore(&self, documents: &Job) -> bool {
-        let same = documents.spec.as_ref().is_some_and(|shown| shown.value == *self.spec);
+        let same = documents.spec.as_ref().is_some_and(|snapshot| snapshot.value == *self.spec);
         self.is_written && documents.is_live() && (!same || documents.problems.contains_key(&JobPart::Spec))
     }
 
@@ -90,17 +90,17 @@ mod tests {
     #[test]
     fn modified_spec_is_restored_only_if_the_active_spec_was_stored() {
         let named = |name: &str| JobSpec { name: name.into(), ..JobSpec::default() };
-        let shown = |spec| Job { spec: Some(Versioned { value: spec, version: 1 }), ..Job::default() };
+        let snapshot = |spec| Job { spec: Some(Versioned { value: spec, version: 1 }), ..Job::default() };
         let corrupt = Job {
             problems: BTreeMap::from([(JobPart::Spec, "it is no JSON".to_owned())]),
-            ..shown(named("a"))
+            ..snapshot(named("a"))
         };
         let mut known = ActiveSpec { spec: Arc::new(named("a")), is_written: true };
-        assert!(!known.needs_restore(&shown(named("a"))));
-        assert!(known.needs_restore(&shown(named("b"))) && known.needs_restore(&corrupt));
+        assert!(!known.needs_restore(&snapshot(named("a"))));
+        assert!(known.needs_restore(&snapshot(named("b"))) && known.needs_restore(&corrupt));
         assert!(!known.needs_restore(&Job::default()), "the job is gone");
         assert!(known.is_modified_externally(&named("b")) && !known.is_modified_externally(&named("a")));
         known.is_written = false;
-        assert!(!known.needs_restore(&shown(named("b"))) && !known.is_modified_externally(&named("b")));
+        assert!(!known.needs_restore(&snapshot(named("b"))) && !known.is_modified_externally(&named("b")));
     }
 }

@@ -7,7 +7,7 @@ use streamkeeper_dataflow::source::{ASSIGNED_SPLITS, PENDING_RECORDS};
 use super::execution::Execution;
 use super::execution_graph::ExecutionGraph;
 use crate::jobmanager::view::CallView;
-use crate::jobmanager::view::metrics::{named, of_chain};
+use crate::jobmanager::view::metrics::{named, operator_views};
 use crate::scaling::load::{JobSample, SubtaskSample, VertexRole, VertexSample};
 use crate::scaling::operators::OperatorSample;
 
@@ -56,7 +56,7 @@ impl ExecutionGraph {
         let mut samples = Vec::new();
         for (vertex, shape) in self.vertices.iter().enumerate() {
             let tasks = (0..shape.parallelism).filter_map(|subtask| self.executions.get(&(vertex, subtask)));
-            let chains: Vec<_> = tasks.map(|task| of_chain(task.samples.values(), &[])).collect();
+            let chains: Vec<_> = tasks.map(|task| operator_views(task.samples.values(), &[])).collect();
             for (index, operator) in shape.chain.iter().enumerate() {
                 let total = |name: &str| {
                     chains.iter().filter_map(|chain| chain.get(index)?.metric(name)).sum::<i64>()

@@ -11,9 +11,9 @@ impl ManagedJob {
     /// Whether a move can begin now. A query never moves, because its rows are where its slots are.
     pub(crate) fn can_move(&self) -> bool {
         matches!(&self.phase, Phase::Running(master) if master.all_tasks_run)
-            && self.client_ms.is_none()
+            && self.last_fetch_ms.is_none()
             && !self.cancelled
-            && self.rescale.better_slots.is_none()
+            && self.rescale.target_slots.is_none()
             && !self.rescale.is_busy()
     }
 

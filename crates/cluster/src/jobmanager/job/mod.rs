@@ -66,14 +66,14 @@ pub(crate) struct ManagedJob {
     /// When cancellation was requested, on the monotonic clock.
     pub(crate) cancelled_ms: u64,
     /// A failure cause from outside the job master.
-    pub(crate) broken: Option<String>,
+    pub(crate) external_failure: Option<String>,
     /// The retry state, if the last attempt to start or finalize the job failed.
     pub(crate) backoff: Option<StartRetry>,
     pub(crate) rescale: Rescale,
     pub(crate) scaling: JobScaling,
     pub(crate) upgrade: Upgrade,
     /// When the client last fetched rows; `None` if the job is not a query.
-    pub(crate) client_ms: Option<u64>,
+    pub(crate) last_fetch_ms: Option<u64>,
     /// It refreshes a materialized table, so it takes no slot at parallelism 1.
     pub(crate) is_table: bool,
     /// Whether the job's submission or takeover has been journaled.
@@ -95,12 +95,12 @@ impl ManagedJob {
             graph: ExecutionGraph::new(now),
             cancelled: false,
             cancelled_ms: 0,
-            broken: None,
+            external_failure: None,
             backoff: None,
             rescale: Rescale::default(),
             scaling: JobScaling::default(),
             upgrade: Upgrade::default(),
-            client_ms: None,
+            last_fetch_ms: None,
             is_table: false,
             is_recorded: false,
             is_down: false,
@@ -109,8 +109,8 @@ impl ManagedJob {
 
     /// Caches the job's documents, and returns whether they may have changed. A change ends the job's
     /// backoff.
-    pub(crate) fn see(&mut self, documents: &Arc<Job>) -> bool {
-        let Some(seen) = self.documents.see(documents) else { return false };
+    pub(crate) fn update_documents(&mut self, documents: &Arc<Job>) -> bool {
+        let Some(seen) = self.documents.update_documents(documents) else { return false };
         if let Phase::Waiting(until) = &mut self.phase {
             *until = 0;
         }
@@ -170,7 +170,7 @@ impl ManagedJob {
         self.graph.max_parallelism = started.max_parallelism;
         self.graph.settings = Some(started.settings);
         Arc::make_mut(&mut self.graph.notices).plan = started.plan;
-        self.client_ms = started.is_query.then_some(now.ms);
+        self.last_fetch_ms = started.is_query.then_some(now.ms);
         if let Some(latest) = started.replanned {
             // The master may already have reported tasks of the new plan.
             self.graph.executions.retain(|_, task| task.attempt > latest);
@@ -220,7 +220,7 @@ impl ManagedJob {
     /// When a query's client times out (`client.heartbeat.timeout`).
     pub(crate) fn client_deadline(&self) -> Option<u64> {
         let (Some(last_fetch_ms), Some(settings), false) =
-            (self.client_ms, &self.graph.settings, self.cancelled)
+            (self.last_fetch_ms, &self.graph.settings, self.cancelled)
         else {
             return None;
         };
@@ -233,7 +233,7 @@ impl ManagedJob {
         let phase = match &self.phase {
             Phase::Reconciling(waiting) => waiting.next_due(now_ms),
             Phase::Waiting(until) => Some(*until),
-            Phase::Ending(Some(unwritten)) => Some(unwritten.retry_ms),
+            Phase::Ending(Some(unwritten_spec)) => Some(unwritten_spec.retry_ms),
             Phase::Recovering(_) | Phase::Starting(_) | Phase::Running(_) | Phase::Ending(None) => None,
         };
         let rescale = match self.rescale.step {

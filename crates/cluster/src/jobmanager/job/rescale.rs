@@ -15,9 +15,9 @@ pub(crate) struct Rescale {
     /// The requested parallelism, not counting an upgrade's; 0 if there is none.
     pub(crate) wanted: u32,
     /// A parallelism that could not be planned, and is not retried.
-    refused: u32,
+    rejected_parallelism: u32,
     /// The TaskManagers to move the slots to. If empty, the job pauses and its next master chooses them.
-    pub(crate) better_slots: Option<Vec<WorkerId>>,
+    pub(crate) target_slots: Option<Vec<WorkerId>>,
     /// The required and the available number of slots, if too few are available.
     pub(crate) room: Option<(u32, usize)>,
     pub(crate) step: RescaleStep,
@@ -38,10 +38,10 @@ pub(crate) enum RescaleStep {
 
 impl Rescale {
     /// Sets the requested parallelism. A changed request clears an earlier rejection.
-    pub(crate) fn want(&mut self, wanted: u32) {
+    pub(crate) fn set_requested(&mut self, wanted: u32) {
         if self.wanted != wanted {
             self.wanted = wanted;
-            self.refused = 0;
+            self.rejected_parallelism = 0;
         }
     }
 
@@ -55,8 +55,8 @@ impl Rescale {
         if !is_due || self.current == 0 {
             return None;
         }
-        let other = wanted != 0 && wanted != self.current && wanted != self.refused;
-        if other { Some(wanted) } else { self.better_slots.as_ref().map(|_| 0) }
+        let other = wanted != 0 && wanted != self.current && wanted != self.rejected_parallelism;
+        if other { Some(wanted) } else { self.target_slots.as_ref().map(|_| 0) }
     }
 
     /// Describes the slots that the rescale is waiting for.
@@ -84,13 +84,13 @@ impl Rescale {
         if self.is_busy() {
             self.step = RescaleStep::Idle;
         }
-        self.better_slots = None;
+        self.target_slots = None;
     }
 
     /// Records the parallelism at which a master has started.
     pub(crate) fn started(&mut self, at: u32) {
         if let RescaleStep::Planned(tried) = self.step {
-            self.refused = if tried == at { 0 } else { tried };
+            self.rejected_parallelism = if tried == at { 0 } else { tried };
         }
         self.current = at;
         self.step = RescaleStep::Idle;
@@ -106,7 +106,7 @@ mod tests {
         let mut rescale = Rescale { current: 2, ..Rescale::default() };
         assert_eq!(rescale.due(4, 0), Some(4));
         rescale.step = RescaleStep::Checkpoint(4);
-        rescale.better_slots = Some(Vec::new());
+        rescale.target_slots = Some(Vec::new());
         assert_eq!(rescale.due(4, 0), None);
         rescale.failed(10);
         assert_eq!(
@@ -116,10 +116,10 @@ mod tests {
         rescale.step = RescaleStep::Planned(4);
         rescale.started(2);
         assert_eq!(rescale.due(4, 99), Some(0), "it could not be planned, and slots move all the same");
-        rescale.better_slots = None;
-        assert_eq!((rescale.due(4, 99), rescale.refused), (None, 4));
+        rescale.target_slots = None;
+        assert_eq!((rescale.due(4, 99), rescale.rejected_parallelism), (None, 4));
         rescale.step = RescaleStep::Planned(3);
         rescale.started(3);
-        assert_eq!((rescale.current, rescale.refused, rescale.due(4, 99)), (3, 0, Some(4)));
+        assert_eq!((rescale.current, rescale.rejected_parallelism, rescale.due(4, 99)), (3, 0, Some(4)));
     }
 }

@@ -68,7 +68,7 @@ impl JobScaling {
     }
 
     /// Applies the requirements in the job's documents.
-    pub(crate) fn see_request(&mut self, request: ResourceRequest) {
+    pub(crate) fn apply_request(&mut self, request: ResourceRequest) {
         // The requirements that a new leader finds may be older than the autoscaler's decisions.
         if self.request.replace(request).is_none_or(|before| before == request) {
             return;

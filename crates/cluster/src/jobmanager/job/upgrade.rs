@@ -8,7 +8,9 @@ use streamkeeper_coordination::jobs::JobStatus;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::task::TaskId;
 
-use crate::jobmanager::documents::desired::{UpgradeRequest, UpgradeState, UpgradeStatus, upgraded};
+use crate::jobmanager::documents::desired::{
+    UpgradeRequest, UpgradeState, UpgradeStatus, stored_upgrade_status,
+};
 
 /// How many times the savepoint and the checkpoint are attempted before the upgrade is abandoned.
 const MAX_TRIGGER_ATTEMPTS: u32 = 5;
@@ -46,7 +48,7 @@ pub(crate) enum NextVersion {
 pub(crate) struct Upgrade {
     pub(crate) wanted: Option<UpgradeRequest>,
     pub(crate) step: UpgradeStep,
-    tries: u32,
+    attempts: u32,
     not_before_ms: u64,
     /// While the running version is on trial, the checkpoint that it started from, if any.
     trial: Option<Option<CheckpointId>>,
@@ -57,10 +59,10 @@ pub(crate) struct Upgrade {
 
 impl Upgrade {
     /// Sets the upgrade request. A changed request resets the retries.
-    pub(crate) fn want(&mut self, wanted: Option<UpgradeRequest>) {
+    pub(crate) fn set_requested(&mut self, wanted: Option<UpgradeRequest>) {
         if self.wanted != wanted {
             self.wanted = wanted;
-            self.tries = 0;
+            self.attempts = 0;
             self.not_before_ms = 0;
         }
     }
@@ -72,7 +74,9 @@ impl Upgrade {
 
     /// The upgrade request, if `status` has no outcome for it yet.
     pub(crate) fn open(&self, status: &JobStatus) -> Option<&UpgradeRequest> {
-        self.wanted.as_ref().filter(|wanted| upgraded(status).is_none_or(|known| known.id != wanted.id))
+        self.wanted
+            .as_ref()
+            .filter(|wanted| stored_upgrade_status(status).is_none_or(|known| known.id != wanted.id))
     }
 
     /// The upgrade request, if it can start now.
@@ -93,7 +97,7 @@ impl Upgrade {
             matches!(known.state, UpgradeState::InProgress | UpgradeState::Completed)
                 && self.wanted.as_ref().is_some_and(|wanted| wanted.id == known.id)
         };
-        let known = upgraded(status).filter(is_active);
+        let known = stored_upgrade_status(status).filter(is_active);
         known.and(self.wanted.as_ref()).map_or(0, |wanted| wanted.parallelism)
     }
 
@@ -163,9 +167,9 @@ impl Upgrade {
     /// Records a failed savepoint or checkpoint, and returns whether the retries are exhausted.
     pub(crate) fn failed(&mut self, now_ms: u64) -> bool {
         self.step = UpgradeStep::Idle;
-        self.tries += 1;
+        self.attempts += 1;
         self.not_before_ms = now_ms + RETRY_DELAY_MS;
-        self.tries >= MAX_TRIGGER_ATTEMPTS
+        self.attempts >= MAX_TRIGGER_ATTEMPTS
     }
 }
 
@@ -201,7 +205,7 @@ mod tests {
         assert!(upgrade.failed(10), "it is given up");
         let refused = with_upgraded(status, &UpgradeStatus::failed("a", UpgradeState::Refused, None, "no"));
         assert!(upgrade.due(&refused, u64::MAX).is_none() && upgrade.next_due(&refused, 10).is_none());
-        upgrade.want(Some(request("b")));
+        upgrade.set_requested(Some(request("b")));
         assert!(upgrade.due(&refused, 0).is_some());
     }
 

@@ -14,11 +14,11 @@ impl ManagedJob {
         let slot_shortage = || self.phase.master().and_then(|master| lock(&master.slot_shortage).clone());
         let start = self.backoff.as_ref().map(|backoff| backoff.reason.clone()).or_else(slot_shortage);
         let slots = self.rescale.waits_for().or_else(|| self.scaling.waits_for(self.rescale.current));
-        start.into_iter().chain(slots).chain(self.stops(now_ms)).collect()
+        start.into_iter().chain(slots).chain(self.describe_stopping_tasks(now_ms)).collect()
     }
 
     /// Describes the cancelled tasks that have not stopped yet.
-    fn stops(&self, now_ms: u64) -> Option<String> {
+    fn describe_stopping_tasks(&self, now_ms: u64) -> Option<String> {
         let since_ms = now_ms.saturating_sub(self.cancelled_ms);
         if !self.cancelled || since_ms < REPORT_DELAY_MS {
             return None;

@@ -56,9 +56,9 @@ pub(super) enum ReplanReason {
 pub(super) struct AdoptionPlan {
     pub(super) begin: StartMode,
     /// TaskManagers with tasks of an earlier plan that stay paused until the first placement.
-    pub(super) standing: Vec<WorkerId>,
+    pub(super) paused_hosts: Vec<WorkerId>,
     /// TaskManagers with tasks of an earlier plan that must stop.
-    pub(super) superfluous: Vec<WorkerId>,
+    pub(super) hosts_to_stop: Vec<WorkerId>,
     /// If the plan has changed, the highest attempt number of the earlier plan.
     pub(super) replanned: Option<u32>,
 }
@@ -80,13 +80,13 @@ pub(super) fn adopt(
     let is_paused = are_paused(&inventories, pointer.latest());
     let outdated =
         remove_outdated_tasks(graph.fingerprint(), is_version_change, pointer.latest(), &mut inventories);
-    let OutdatedTaskHosts { standing, superfluous } = outdated;
+    let OutdatedTaskHosts { paused_hosts, hosts_to_stop } = outdated;
 
     let Some(assignment) = &recovered.details else {
         let begin = restored.map_or(StartMode::Fresh, StartMode::Restore);
-        return AdoptionPlan { begin, standing, superfluous, replanned: None };
+        return AdoptionPlan { begin, paused_hosts, hosts_to_stop, replanned: None };
     };
-    let is_new_plan = replan != ReplanReason::No || !standing.is_empty() || !superfluous.is_empty();
+    let is_new_plan = replan != ReplanReason::No || !paused_hosts.is_empty() || !hosts_to_stop.is_empty();
     let replanned = is_new_plan.then(|| assignment.highest_attempt());
     let attempts = match replanned {
         // The new plan's vertices have no attempt numbers of their own yet.
@@ -108,16 +108,16 @@ pub(super) fn adopt(
     }
 
     let adoption = Adoption { slots, attempts, inventories };
-    AdoptionPlan { begin: StartMode::Adopt { retained, adoption }, standing, superfluous, replanned }
+    AdoptionPlan { begin: StartMode::Adopt { retained, adoption }, paused_hosts, hosts_to_stop, replanned }
 }
 
 /// The TaskManagers that have tasks of an earlier plan.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct OutdatedTaskHosts {
     /// TaskManagers whose tasks are paused at the checkpoint that the new plan starts from.
-    standing: Vec<WorkerId>,
+    paused_hosts: Vec<WorkerId>,
     /// TaskManagers whose tasks cannot be reused.
-    superfluous: Vec<WorkerId>,
+    hosts_to_stop: Vec<WorkerId>,
 }
 
 /// Removes the tasks of earlier plans from the inventories.
@@ -137,9 +137,9 @@ fn remove_outdated_tasks(
         let is_paused_at_latest =
             latest.is_some() && inventory.tasks.iter().all(|task| task.standing == latest);
         let list = if is_paused_at_latest && !is_version_change {
-            &mut outdated.standing
+            &mut outdated.paused_hosts
         } else {
-            &mut outdated.superfluous
+            &mut outdated.hosts_to_stop
         };
         list.push(worker.clone());
         inventory.fingerprint = fingerprint;
@@ -205,13 +205,13 @@ mod tests {
         let mut inventories: BTreeMap<_, _> = all();
         let outdated = remove_outdated_tasks(7, false, Some(5), &mut inventories);
         assert_eq!(
-            (outdated.standing, outdated.superfluous),
+            (outdated.paused_hosts, outdated.hosts_to_stop),
             (workers(&["stands"]), workers(&["late", "runs"]))
         );
         let kept = inventories.iter().filter(|(_, inventory)| !inventory.tasks.is_empty());
         assert_eq!(kept.map(|(id, _)| id.as_str()).collect::<Vec<_>>(), ["mine"]);
         assert!(inventories.values().all(|inventory| inventory.fingerprint == 7));
         let outdated = remove_outdated_tasks(7, true, Some(5), &mut all());
-        assert_eq!(outdated.superfluous, workers(&["late", "mine", "runs", "stands"]), "another version");
+        assert_eq!(outdated.hosts_to_stop, workers(&["late", "mine", "runs", "stands"]), "another version");
     }
 }

@@ -40,7 +40,7 @@ pub(super) enum ExistingTasks {
 
 /// The checkpoint location and storage of a job that is being started.
 pub(super) struct JobCheckpoints {
-    pub(super) place: JobCheckpointLocation,
+    pub(super) location: JobCheckpointLocation,
     pub(super) storage: Arc<CheckpointStorage>,
     /// The checkpoint that the job was first started from.
     pub(super) restored: Option<CheckpointId>,
@@ -64,7 +64,7 @@ impl JobCheckpoints {
             None => {
                 let mut new = Self::claim(context, &owner, configured()?, &owner.job)?;
                 if let Some(path) = &settings.recovery_path {
-                    let lineage = new.place.lineage.clone();
+                    let lineage = new.location.lineage.clone();
                     new.restored = Some(match FlinkRestore::open(path)? {
                         Some(flink) => {
                             let job = job_config(&recovered.spec.name, lineage, settings, config.clone());
@@ -84,13 +84,13 @@ impl JobCheckpoints {
                 Self::claim(context, &owner, configured()?, &known.lineage)?
             }
             Some(known) => {
-                let place = JobCheckpointLocation {
+                let location = JobCheckpointLocation {
                     directory: known.directory.clone(),
                     lineage: known.lineage.clone(),
                 };
-                let storage = context.services.storage(&place)?;
-                check_owner(context, &owner, &place)?;
-                Self { place, storage, restored: known.restored }
+                let storage = context.services.storage(&location)?;
+                check_owner(context, &owner, &location)?;
+                Self { location, storage, restored: known.restored }
             }
         };
         if let Some(checkpoint) = recovered.completed().or(checkpoints.restored) {
@@ -114,23 +114,23 @@ impl JobCheckpoints {
     ) -> Result<Self, StartError> {
         let taken = directory.join(preferred);
         for lineage in [preferred.to_owned(), owner.alternative_lineage()] {
-            let location = directory.join(&lineage).display().to_string();
-            let place = JobCheckpointLocation { directory: directory.clone(), lineage };
-            let storage = context.services.storage(&place)?;
-            let failed = |reason| RuntimeError::CheckpointDirectory { location: location.clone(), reason };
-            if !context.services.claim_new(&place, owner).map_err(failed)? {
+            let path = directory.join(&lineage).display().to_string();
+            let location = JobCheckpointLocation { directory: directory.clone(), lineage };
+            let storage = context.services.storage(&location)?;
+            let failed = |reason| RuntimeError::CheckpointDirectory { location: path.clone(), reason };
+            if !context.services.claim_new(&location, owner).map_err(failed)? {
                 continue;
             }
-            if place.lineage != preferred {
+            if location.lineage != preferred {
                 let reason = format!(
-                    "{} belongs to another job with the same id, so this job's checkpoints are in {location}",
+                    "{} belongs to another job with the same id, so this job's checkpoints are in {path}",
                     taken.display()
                 );
                 context.record(
                     JournalEntry::new(Kind::JobWarning).job(&owner.job).actor("leader").reason(reason),
                 );
             }
-            return Ok(Self { place, storage, restored: None });
+            return Ok(Self { location, storage, restored: None });
         }
         Err(StartError::Fatal(format!(
             "checkpoint directory {} belongs to another job with the same id; submit the job with another id",
@@ -143,20 +143,20 @@ impl JobCheckpoints {
 fn check_owner(
     context: &LeaderContext,
     owner: &LineageOwner,
-    place: &JobCheckpointLocation,
+    location: &JobCheckpointLocation,
 ) -> Result<(), StartError> {
-    let location = place.directory.join(&place.lineage);
-    match context.services.claim_existing(place, owner) {
+    let path = location.directory.join(&location.lineage);
+    match context.services.claim_existing(location, owner) {
         Ok(None) => Ok(()),
         Ok(Some(other)) => Err(StartError::Recoverable(format!(
             "checkpoint directory {} belongs to another job with the same id, of the cluster at {}; put this job's checkpoints back \
              there, or cancel it and submit it with another id",
-            location.display(),
+            path.display(),
             other.cluster
         ))),
         // The job has been using the lineage, and must not stop for a full disk or a corrupt owner file.
         Err(error) => {
-            tracing::warn!("cannot verify the owner of {}: {error}", location.display());
+            tracing::warn!("cannot verify the owner of {}: {error}", path.display());
             Ok(())
         }
     }
@@ -178,9 +178,9 @@ pub(super) fn find(
         let stored =
             JobCheckpointLocation { directory: known.directory.clone(), lineage: known.lineage.clone() };
         // Existing tasks keep writing to their original directory.
-        let place = if has_tasks { stored } else { current(services, own, stored, checkpoint) };
-        check(services, own, &place, checkpoint)?;
-        known.directory = place.directory;
+        let location = if has_tasks { stored } else { current(services, own, stored, checkpoint) };
+        check(services, own, &location, checkpoint)?;
+        known.directory = location.directory;
     }
     Ok(())
 }
@@ -201,10 +201,14 @@ pub(super) fn current(
 ) -> JobCheckpointLocation {
     let here = JobCheckpointLocation { directory: own.to_path_buf(), lineage: stored.lineage.clone() };
     let is_another_jobs = || match (LineageOwner::read(&here), LineageOwner::read(&stored)) {
-        (Ok(Some(theirs)), Ok(Some(ours))) => !theirs.is(&ours.job, ours.submitted_ms),
+        (Ok(Some(theirs)), Ok(Some(ours))) => !theirs.is_submission(&ours.job, ours.submitted_ms),
         _ => false,
     };
-    if here != stored && services.has(&here, checkpoint) && !is_another_jobs() { here } else { stored }
+    if here != stored && services.has_checkpoint(&here, checkpoint) && !is_another_jobs() {
+        here
+    } else {
+        stored
+    }
 }
 
 /// Checks that a complete checkpoint exists.
@@ -214,24 +218,24 @@ pub(super) fn current(
 pub(super) fn check(
     services: &dyn Services,
     own: &Path,
-    place: &JobCheckpointLocation,
+    location: &JobCheckpointLocation,
     checkpoint: CheckpointId,
 ) -> Result<(), String> {
-    if services.has(place, checkpoint) {
+    if services.has_checkpoint(location, checkpoint) {
         return Ok(());
     }
-    let below = |directory: &Path| directory.join(&place.lineage).join(format!("chk-{checkpoint}"));
-    if let Err(error) = streamkeeper_files::disk::try_is_file(&below(&place.directory).join("_metadata")) {
-        return Err(format!("cannot access checkpoint {}: {error}", below(&place.directory).display()));
+    let below = |directory: &Path| directory.join(&location.lineage).join(format!("chk-{checkpoint}"));
+    if let Err(error) = streamkeeper_files::disk::try_is_file(&below(&location.directory).join("_metadata")) {
+        return Err(format!("cannot access checkpoint {}: {error}", below(&location.directory).display()));
     }
-    let also = match own == place.directory {
+    let also = match own == location.directory {
         true => String::new(),
         false => format!(", nor in {}", below(own).display()),
     };
     Err(format!(
         "the job must resume from checkpoint {checkpoint}, which is not in {}{also}; restore it \
          there, or cancel the job and resubmit it",
-        below(&place.directory).display()
+        below(&location.directory).display()
     ))
 }
 
@@ -243,15 +247,15 @@ mod tests {
     #[test]
     fn moved_or_copied_checkpoint_is_used_at_its_new_location() {
         let root = tempfile::tempdir().expect("a directory");
-        let place =
+        let location =
             |name: &str| JobCheckpointLocation { directory: root.path().join(name), lineage: "l".into() };
         let complete = |name: &str| {
-            let checkpoint: PathBuf = place(name).directory.join("l/chk-6");
+            let checkpoint: PathBuf = location(name).directory.join("l/chk-6");
             std::fs::create_dir_all(&checkpoint).expect("created");
             std::fs::write(checkpoint.join("_metadata"), "").expect("written");
         };
         let own = root.path().join("new");
-        let stored = place("old");
+        let stored = location("old");
         let reason = check(&SystemServices, &own, &stored, 6).expect_err("it is nowhere");
         assert!(reason.contains("old/l/chk-6, nor in") && reason.contains("new/l/chk-6;"), "{reason}");
         complete("old");
@@ -264,13 +268,13 @@ mod tests {
         complete("new");
         assert_eq!(
             current(&SystemServices, &own, stored.clone(), 6),
-            place("new"),
+            location("new"),
             "a copy leaves the original alone"
         );
         assert_eq!(current(&SystemServices, &own, stored.clone(), 7), stored, "an old copy");
         for (name, submitted_ms) in [("old", 1), ("new", 2)] {
             LineageOwner::new("l", submitted_ms, String::new())
-                .claim_existing(&place(name))
+                .claim_existing(&location(name))
                 .expect("writable");
         }
         assert_eq!(current(&SystemServices, &own, stored.clone(), 6), stored, "another job with the same id");

@@ -32,8 +32,8 @@ pub(super) fn probe(
     let plan = |parallelism| context.planner.plan(&JobSpec { parallelism, ..spec.clone() });
     let probed = || -> Result<Elasticity, PlanError> {
         let submitted = match (spec.parallelism, parallelism) {
-            (0, 0) => highest(&graph.vertices),
-            (0, _) => highest(&plan(0)?.graph.vertices),
+            (0, 0) => highest_parallelism(&graph.vertices),
+            (0, _) => highest_parallelism(&plan(0)?.graph.vertices),
             (submitted, _) => submitted,
         };
         let current = if parallelism > 0 { parallelism } else { submitted };
@@ -44,7 +44,7 @@ pub(super) fn probe(
         if fixed_vertices.len() == graph.vertices.len() {
             return Err("all of its operators have a fixed parallelism".into());
         }
-        let fixed_slots = highest(fixed_vertices.iter().map(|vertex| &graph.vertices[*vertex]));
+        let fixed_slots = highest_parallelism(fixed_vertices.iter().map(|vertex| &graph.vertices[*vertex]));
         Ok(Elasticity { settings, submitted, max_parallelism, fixed_vertices, fixed_slots, is_new })
     };
     match probed() {
@@ -64,7 +64,7 @@ pub(super) fn probe(
     }
 }
 
-fn highest<'a>(vertices: impl IntoIterator<Item = &'a Vertex>) -> u32 {
+fn highest_parallelism<'a>(vertices: impl IntoIterator<Item = &'a Vertex>) -> u32 {
     let highest = vertices.into_iter().map(|vertex| vertex.parallelism).max().unwrap_or(0);
     u32::try_from(highest).unwrap_or(u32::MAX)
 }

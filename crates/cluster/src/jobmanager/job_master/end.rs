@@ -36,9 +36,9 @@ const MAX_ERROR_BYTES: usize = 32 << 10;
 /// If the master could not read the latest checkpoint. A new master may succeed.
 pub(crate) fn outcome(
     master: JobHandle,
-    broken: Option<String>,
+    external_failure: Option<String>,
 ) -> Result<Option<(JobState, Option<String>)>, StartError> {
-    Ok(Some(match (broken, master.wait()) {
+    Ok(Some(match (external_failure, master.wait()) {
         (_, Ok(JobStatus::Suspended)) => return Ok(None),
         (Some(reason), _) => (JobState::Failed, Some(reason)),
         (None, Ok(JobStatus::Finished)) => (JobState::Finished, None),
@@ -61,7 +61,7 @@ pub(crate) fn end(context: &LeaderContext, termination: Termination, status: &Sh
         Err(StoreError::Deposed) => return,
         Err(StoreError::Refused(error)) => (Event::NotEnded(Box::new(termination), error.to_string()), None),
     };
-    context.tell(event);
+    context.notify_dispatcher(event);
     if let Some((remaining, is_retained)) = remaining {
         remaining.clean_up(context, is_retained);
     }
@@ -84,11 +84,14 @@ fn write_result(
     };
 
     let owner = context.owner(*job, known.spec.as_ref().map_or(0, |spec| spec.value.submitted_ms));
-    let mut remaining =
-        RemainingCheckpoints::of(&known, owner).found(context).or_claimed(context, settings.as_ref());
-    let is_discarded = known.desired.as_ref().is_some_and(|known| desired::discards(&known.value));
+    let mut remaining = RemainingCheckpoints::of(&known, owner)
+        .relocated(context)
+        .or_claimed_lineage(context, settings.as_ref());
+    let is_discarded =
+        known.desired.as_ref().is_some_and(|known| desired::discards_checkpoints(&known.value));
     let is_pointer_outdated = remaining.roll_forward(context);
-    let is_configured = settings.as_ref().is_none_or(|settings| retains(settings.retention, *state));
+    let is_configured =
+        settings.as_ref().is_none_or(|settings| retains_checkpoints(settings.retention, *state));
     let retained = !is_discarded && (is_configured || is_pointer_outdated);
     let spec = known.spec.map(|spec| spec.value).unwrap_or_default();
     let status = lock(status).clone();
@@ -102,7 +105,7 @@ fn write_result(
     match is_query(&spec.details) {
         true => details[QUERY] = true.into(),
         false if is_discarded => {}
-        false => retained_spec::keep(&mut details, &spec, *state),
+        false => retained_spec::store(&mut details, &spec, *state),
     }
 
     let error = error.as_deref().map(truncate_error);
@@ -144,7 +147,7 @@ fn truncate_error(text: &str) -> &str {
 }
 
 /// Whether checkpoints are retained after a job ends in `state`, as in Flink.
-fn retains(retention: Retention, state: JobState) -> bool {
+fn retains_checkpoints(retention: Retention, state: JobState) -> bool {
     match state {
         JobState::Finished => false,
         JobState::Canceled => retention == Retention::RetainOnCancellation,
@@ -182,19 +185,19 @@ impl RemainingCheckpoints {
     }
 
     /// Updates the checkpoint path, in case the cluster's directory was moved.
-    fn found(mut self, context: &LeaderContext) -> Self {
+    fn relocated(mut self, context: &LeaderContext) -> Self {
         if let Some(latest) = self.pointer.latest() {
             let CheckpointPointer { directory, lineage, .. } = &self.pointer;
             let stored = JobCheckpointLocation { directory: directory.into(), lineage: lineage.clone() };
-            let place =
+            let location =
                 checkpoints::current(&*context.services, &context.checkpoint_directory, stored, latest);
-            self.pointer.directory = place.directory.display().to_string();
+            self.pointer.directory = location.directory.display().to_string();
         }
         self
     }
 
     /// Finds the lineage of a job that was never placed. It may hold an imported checkpoint.
-    fn or_claimed(mut self, context: &LeaderContext, settings: Option<&JobSettings>) -> Self {
+    fn or_claimed_lineage(mut self, context: &LeaderContext, settings: Option<&JobSettings>) -> Self {
         if !self.is_unplaced {
             return self;
         }
@@ -202,10 +205,10 @@ impl RemainingCheckpoints {
         let directory = configured.unwrap_or(&context.checkpoint_directory);
         let Ok(directory) = streamkeeper_files::path::absolute(directory) else { return self };
         for lineage in [self.owner.job.clone(), self.owner.alternative_lineage()] {
-            let place = JobCheckpointLocation { directory: directory.clone(), lineage };
-            if LineageOwner::read(&place).is_ok_and(|owner| owner.as_ref() == Some(&self.owner)) {
+            let location = JobCheckpointLocation { directory: directory.clone(), lineage };
+            if LineageOwner::read(&location).is_ok_and(|owner| owner.as_ref() == Some(&self.owner)) {
                 self.pointer.directory = directory.display().to_string();
-                self.pointer.lineage = place.lineage;
+                self.pointer.lineage = location.lineage;
             }
         }
         self
@@ -214,13 +217,13 @@ impl RemainingCheckpoints {
     /// Advances the pointer to the newest marked checkpoint. Returns whether the pointer was outdated.
     fn roll_forward(&mut self, context: &LeaderContext) -> bool {
         let CheckpointPointer { directory, lineage, .. } = &self.pointer;
-        let place = JobCheckpointLocation { directory: directory.into(), lineage: lineage.clone() };
-        if lineage.is_empty() || !context.services.may_exist(&place) {
+        let location = JobCheckpointLocation { directory: directory.into(), lineage: lineage.clone() };
+        if lineage.is_empty() || !context.services.may_exist(&location) {
             return false;
         }
 
         // Unreachable storage must not prevent the end of a job.
-        let Ok(storage) = context.services.storage(&place) else { return false };
+        let Ok(storage) = context.services.storage(&location) else { return false };
         let Ok(listing) = storage.list() else { return false };
         let newer =
             CompletionMarker::newer_than(self.pointer.latest(), self.owner.submitted_ms, &storage, &listing);
@@ -237,28 +240,28 @@ impl RemainingCheckpoints {
         if lineage.is_empty() {
             return;
         }
-        let place = JobCheckpointLocation { directory: directory.into(), lineage };
+        let location = JobCheckpointLocation { directory: directory.into(), lineage };
         let failed = |error: &dyn std::fmt::Display| {
-            let location = place.directory.join(&place.lineage);
+            let lineage_path = location.directory.join(&location.lineage);
             tracing::warn!(
                 "cannot clean up the checkpoints of an ended job in {}: {error}",
-                location.display()
+                lineage_path.display()
             );
         };
 
-        let owner = match LineageOwner::read(&place) {
-            Ok(Some(other)) if !other.is(&self.owner.job, self.owner.submitted_ms) => {
+        let owner = match LineageOwner::read(&location) {
+            Ok(Some(other)) if !other.is_submission(&self.owner.job, self.owner.submitted_ms) => {
                 return failed(&"they belong to another job with the same id");
             }
             Ok(owner) => owner,
             Err(error) => return failed(&error),
         };
-        let (staying, superfluous): (Vec<CheckpointId>, Vec<CheckpointId>) =
+        let (staying, hosts_to_stop): (Vec<CheckpointId>, Vec<CheckpointId>) =
             retained.into_iter().partition(|id| is_retained || kept.contains(id));
-        if !superfluous.is_empty() {
-            match context.services.storage(&place) {
+        if !hosts_to_stop.is_empty() {
+            match context.services.storage(&location) {
                 Ok(storage) => {
-                    storage.delete_but_for(&superfluous, kept.iter().copied(), self.restored.is_none())
+                    storage.delete_but_for(&hosts_to_stop, kept.iter().copied(), self.restored.is_none())
                 }
                 Err(error) => return failed(&error),
             }
@@ -266,8 +269,8 @@ impl RemainingCheckpoints {
 
         let released = match owner {
             None => Ok(()),
-            Some(_) if staying.is_empty() && kept.is_empty() => lineage_owner::release(&place),
-            Some(owner) => owner.mark_ended(&place),
+            Some(_) if staying.is_empty() && kept.is_empty() => lineage_owner::release(&location),
+            Some(owner) => owner.mark_ended(&location),
         };
         released.unwrap_or_else(|error| failed(&error));
     }
@@ -280,7 +283,8 @@ mod tests {
     #[test]
     fn checkpoints_outlive_their_job_as_in_flink() {
         use JobState::{Canceled, Failed, Finished};
-        let retained = |retention| [Finished, Canceled, Failed].map(|state| retains(retention, state));
+        let retained =
+            |retention| [Finished, Canceled, Failed].map(|state| retains_checkpoints(retention, state));
         assert_eq!(retained(Retention::NoExternalizedCheckpoints), [false, false, false]);
         assert_eq!(retained(Retention::DeleteOnCancellation), [false, false, true]);
         assert_eq!(retained(Retention::RetainOnCancellation), [false, true, true]);

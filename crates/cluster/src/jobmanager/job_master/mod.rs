@@ -51,7 +51,7 @@ pub(crate) struct LeaderContext {
 
 impl LeaderContext {
     /// Sends an event to the leader's dispatcher.
-    pub(crate) fn tell(&self, event: dispatcher::Event) {
+    pub(crate) fn notify_dispatcher(&self, event: dispatcher::Event) {
         // The receiver is gone once the JobManager has stopped.
         let _ = self.events.send(Event::Dispatcher(self.store.epoch(), event));
     }

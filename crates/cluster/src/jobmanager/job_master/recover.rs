@@ -26,12 +26,12 @@ pub(crate) fn recover(context: &LeaderContext, job: JobId, master: MasterId) {
         Ok(found) if found.result.is_some() => Err(StartError::Gone),
         Ok(found) => RecoveredJob::of(found).map(Box::new).map_err(StartError::Recoverable),
     };
-    context.tell(Event::Recovered(job, master, recovered));
+    context.notify_dispatcher(Event::Recovered(job, master, recovered));
 }
 
 /// Restores a job's spec after an external modification.
 pub(crate) fn restore_spec(context: &LeaderContext, job: JobId, spec: &JobSpec) {
-    match context.store.put_back_spec(&job.to_string(), spec) {
+    match context.store.restore_modified_spec(&job.to_string(), spec) {
         Ok(true) => {
             let refused =
                 JournalEntry::new(Kind::JobDocumentRefused).job(job).actor("leader").subject("spec");

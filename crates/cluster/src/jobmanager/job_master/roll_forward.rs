@@ -53,12 +53,16 @@ pub(super) fn unplaced_job(
 ) -> Result<bool, String> {
     let owner = context.owner(job, recovered.spec.submitted_ms);
     for lineage in [owner.job.clone(), owner.alternative_lineage()] {
-        let place = JobCheckpointLocation { directory: directory.to_owned(), lineage };
-        if context.services.owner(&place).is_some_and(|found| found.is(&owner.job, owner.submitted_ms)) {
+        let location = JobCheckpointLocation { directory: directory.to_owned(), lineage };
+        if context
+            .services
+            .owner(&location)
+            .is_some_and(|found| found.is_submission(&owner.job, owner.submitted_ms))
+        {
             let details = AssignmentDetails {
                 attempts: (0..vertex_count).map(|vertex| (vertex, 0)).collect(),
-                directory: place.directory,
-                lineage: place.lineage,
+                directory: location.directory,
+                lineage: location.lineage,
                 ..AssignmentDetails::default()
             };
             return roll_forward(context, job, recovered, details, ExistingTasks::None);
@@ -75,16 +79,16 @@ fn has_own_copy(
     details: &AssignmentDetails,
 ) -> bool {
     let directory = context.checkpoint_directory.clone();
-    let place = JobCheckpointLocation { directory, lineage: details.lineage.clone() };
-    if place.directory == details.directory || !context.services.may_exist(&place) {
+    let location = JobCheckpointLocation { directory, lineage: details.lineage.clone() };
+    if location.directory == details.directory || !context.services.may_exist(&location) {
         return false;
     }
 
-    let Ok(listing) = context.services.storage(&place).and_then(|storage| storage.list()) else {
+    let Ok(listing) = context.services.storage(&location).and_then(|storage| storage.list()) else {
         return false;
     };
-    let is_of_job = match context.services.owner(&place) {
-        Some(owner) => owner.is(&job.to_string(), recovered.spec.submitted_ms),
+    let is_of_job = match context.services.owner(&location) {
+        Some(owner) => owner.is_submission(&job.to_string(), recovered.spec.submitted_ms),
         None => !listing.manifests.is_empty(),
     };
     is_of_job && listing.manifests.last().copied() >= recovered.latest()
@@ -97,26 +101,26 @@ fn roll_forward(
     mut details: AssignmentDetails,
     tasks: ExistingTasks,
 ) -> Result<bool, String> {
-    let place =
+    let location =
         JobCheckpointLocation { directory: details.directory.clone(), lineage: details.lineage.clone() };
-    let location = place.directory.join(&place.lineage);
+    let lineage_path = location.directory.join(&location.lineage);
     let submitted_ms = recovered.spec.submitted_ms;
     // The caller reports a lineage that is missing, or belongs to another job.
-    if !context.services.may_exist(&place) {
+    if !context.services.may_exist(&location) {
         return Ok(false);
     }
-    match context.services.owner(&place) {
-        Some(owner) if !owner.is(&job.to_string(), submitted_ms) => return Ok(false),
+    match context.services.owner(&location) {
+        Some(owner) if !owner.is_submission(&job.to_string(), submitted_ms) => return Ok(false),
         Some(owner) if owner.has_ended => {
             return Err(format!(
                 "the job ended after ZooKeeper's data was backed up; cancel it. Its checkpoints stay in {}",
-                location.display()
+                lineage_path.display()
             ));
         }
         _ => {}
     }
 
-    let storage = context.services.storage(&place).map_err(|error| error.to_string())?;
+    let storage = context.services.storage(&location).map_err(|error| error.to_string())?;
     let listing = storage.list().map_err(|error| error.to_string())?;
     let Some(marker) = CompletionMarker::newer_than(recovered.latest(), submitted_ms, &storage, &listing)?
     else {
@@ -127,7 +131,7 @@ fn roll_forward(
         return Err(format!(
             "the job was upgraded after ZooKeeper's data was backed up; cancel it, and submit its current \
              version with --from-savepoint {}",
-            location.display()
+            lineage_path.display()
         ));
     }
 
@@ -142,8 +146,8 @@ fn roll_forward(
         *attempt = (*attempt).max(marker.attempt.saturating_add(SKIPPED_ATTEMPTS));
     }
     let pointer = CheckpointPointer {
-        lineage: place.lineage,
-        directory: place.directory.display().to_string(),
+        lineage: location.lineage,
+        directory: location.directory.display().to_string(),
         retained: marker.retained,
         kept: marker.kept,
     };

@@ -23,7 +23,7 @@ use crate::jobmanager::fence::Fence;
 use crate::jobmanager::job::backoff::StartError;
 use crate::jobmanager::job::start::{StartRequest, StartedJob, are_paused, has_live_tasks};
 use crate::jobmanager::masters::StartedMaster;
-use crate::jobmanager::view::vertices::shapes;
+use crate::jobmanager::view::vertices::describe_vertices;
 use crate::journal::JobJournal;
 use crate::lock::lock;
 use crate::planner::JobPlan;
@@ -47,7 +47,7 @@ pub(crate) fn start(context: &LeaderContext, order: StartRequest, fence: Arc<Fen
         }
         Err(why) => {
             let why = if is_placed { why.into_recoverable() } else { why };
-            context.tell(dispatcher::Event::Started(job, id, Err(why)));
+            context.notify_dispatcher(dispatcher::Event::Started(job, id, Err(why)));
         }
     }
 }
@@ -77,10 +77,10 @@ fn try_start(
         roll_forward::placed_job(context, job, &mut recovered, tasks).map_err(StartError::Recoverable)?;
     checkpoints::find(context, &mut recovered, tasks != ExistingTasks::None)?;
     let version = version::choose(context, job, &recovered, &status, version, parallelism)?;
-    let JobVersion { spec, active_spec, previous, unwritten, parallelism: scaled } = version;
+    let JobVersion { spec, active_spec, previous, unwritten_spec, parallelism: scaled } = version;
     let mut spec = job_files::relocated(spec, &context.checkpoint_directory);
-    version::follow_state(context, &recovered, &mut spec);
-    if unwritten.is_some() {
+    version::adopt_checkpoint_plan(context, &recovered, &mut spec);
+    if unwritten_spec.is_some() {
         lock(&context.slots).clear_exclusions(job);
         handover.reset_restarts();
     }
@@ -96,31 +96,31 @@ fn try_start(
                 .map_err(StartError::Recoverable)?;
     }
     let checkpoints = JobCheckpoints::of(context, job, &recovered, &graph, &settings, &config, tasks)?;
-    let JobCheckpoints { place, storage, restored } = checkpoints;
+    let JobCheckpoints { location, storage, restored } = checkpoints;
 
-    let replan = match (&unwritten, parallelism) {
+    let replan = match (&unwritten_spec, parallelism) {
         (Some(_), _) => ReplanReason::Version,
         (None, Some(_)) => ReplanReason::Parallelism,
         (None, None) => ReplanReason::No,
     };
     let is_resumed = is_suspended(&lock(&status)) && tasks != ExistingTasks::Running;
-    let is_planned = unwritten.is_none() && (is_resumed || are_paused(&inventories, recovered.latest()));
+    let is_planned = unwritten_spec.is_none() && (is_resumed || are_paused(&inventories, recovered.latest()));
     let adopted = adoption::adopt(context, job, &recovered, restored, &graph, inventories, replan);
-    let AdoptionPlan { begin, standing, superfluous, replanned } = adopted;
-    for worker in &superfluous {
+    let AdoptionPlan { begin, paused_hosts, hosts_to_stop, replanned } = adopted;
+    for worker in &hosts_to_stop {
         // Fenced: closing the job could drop an inventory that a later master is waiting for.
-        fence.pass(|| context.connections.send(worker, Command::Close(job)));
+        fence.run_if_open(|| context.connections.send(worker, Command::Close(job)));
     }
 
     if settings.checkpoint_interval.is_some() {
-        lock(&context.slots).health.directories.insert(job, place.directory.clone());
+        lock(&context.slots).health.directories.insert(job, location.directory.clone());
     }
 
     let open = OpenJob {
         job,
         spec: serde_json::to_string(&sealed::for_workers(&spec)?).map_err(|e| e.to_string())?,
-        checkpoint_directory: place.directory.clone(),
-        lineage: place.lineage.clone(),
+        checkpoint_directory: location.directory.clone(),
+        lineage: location.lineage.clone(),
         fingerprint: graph.fingerprint(),
     };
     let trial = previous.as_ref().map(|previous| previous.checkpoint);
@@ -133,12 +133,12 @@ fn try_start(
         fence: fence.clone(),
         graph: graph.clone(),
         open,
-        place: place.clone(),
+        location: location.clone(),
         restored,
         parallelism: scaled,
         previous,
-        unwritten,
-        standing,
+        unwritten_spec,
+        paused_hosts,
         is_planned,
         status,
         slot_shortage,
@@ -151,24 +151,26 @@ fn try_start(
         job,
         store: context.store.clone(),
         fence,
-        place: place.clone(),
+        location: location.clone(),
         storage: storage.clone(),
         spec: active_spec.spec.clone(),
         highest_attempt,
         initial: recovered.pointer(),
     };
-    let vertices = shapes(&graph);
+    let vertices = describe_vertices(&graph);
     let max_parallelism = graph.max_parallelism;
     let is_query = graph.results.is_some();
     let plan = graph.plan_info().cloned();
     let status_context = context.clone();
     let setup = MasterSetup {
-        config: job_config(&name, place.lineage, &settings, config),
+        config: job_config(&name, location.lineage, &settings, config),
         storage,
         pointer: Arc::new(pointer),
         begin,
         workers: Box::new(workers),
-        on_status: Box::new(move |status| status_context.tell(dispatcher::Event::Status(job, id, status))),
+        on_status: Box::new(move |status| {
+            status_context.notify_dispatcher(dispatcher::Event::Status(job, id, status))
+        }),
         metrics: metrics_of(&graph),
         graph,
     };

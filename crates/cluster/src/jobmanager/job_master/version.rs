@@ -11,7 +11,7 @@ use streamkeeper_dataflow::job::{check_next_version, commit_checkpoint};
 use super::LeaderContext;
 use super::recover::write_upgraded;
 use crate::job_id::JobId;
-use crate::jobmanager::documents::desired::{UpgradeState, UpgradeStatus, upgraded};
+use crate::jobmanager::documents::desired::{UpgradeState, UpgradeStatus, stored_upgrade_status};
 use crate::jobmanager::documents::{PreviousVersion, RecoveredJob, SharedStatus};
 use crate::jobmanager::job::backoff::StartError;
 use crate::jobmanager::job::known_documents::ActiveSpec;
@@ -32,7 +32,7 @@ pub(super) struct JobVersion {
     /// The version to roll back to.
     pub(super) previous: Option<PreviousVersion>,
     /// After a version change, the spec and upgrade status to write with the first placement.
-    pub(super) unwritten: Option<(JobSpec, UpgradeStatus)>,
+    pub(super) unwritten_spec: Option<(JobSpec, UpgradeStatus)>,
 }
 
 /// A switch from the current version to another one.
@@ -61,14 +61,14 @@ pub(super) fn choose(
             parallelism,
             active_spec: ActiveSpec { spec: Arc::new(spec.clone()), is_written: false },
             previous,
-            unwritten: Some((spec, upgraded)),
+            unwritten_spec: Some((spec, upgraded)),
         },
         None => JobVersion {
             spec: recovered.spec.clone(),
             parallelism: recovered.details.as_ref().map_or(0, |details| details.parallelism),
             active_spec: ActiveSpec { spec: Arc::new(recovered.spec.clone()), is_written: true },
             previous: recovered.previous_version().cloned(),
-            unwritten: None,
+            unwritten_spec: None,
         },
     };
     if version.parallelism > 0 {
@@ -89,7 +89,7 @@ pub(super) fn choose(
 }
 
 /// Lets the latest checkpoint choose the plan of a SQL job whose spec stores no plan version.
-pub(super) fn follow_state(context: &LeaderContext, recovered: &RecoveredJob, spec: &mut JobSpec) {
+pub(super) fn adopt_checkpoint_plan(context: &LeaderContext, recovered: &RecoveredJob, spec: &mut JobSpec) {
     if spec.kind != JobKind::Sql || plan_version::is_versioned(spec) {
         return;
     }
@@ -147,7 +147,7 @@ fn switch(
                 tracing::warn!("job {job} keeps its new version, which has already completed a checkpoint");
                 return None;
             };
-            let known = upgraded(&lock(status));
+            let known = stored_upgrade_status(&lock(status));
             let (id, savepoint) = known.map_or_else(Default::default, |known| (known.id, known.savepoint));
             let upgraded = UpgradeStatus::failed(&id, UpgradeState::RolledBack, savepoint, reason);
             let PreviousVersion { spec, parallelism, .. } = previous.clone();
@@ -174,9 +174,9 @@ fn check_compatible(
 fn commit(context: &LeaderContext, recovered: &RecoveredJob) -> Result<(), String> {
     let (Some(at), Some(checkpoint)) = (&recovered.details, recovered.latest()) else { return Ok(()) };
     let mut spec = recovered.spec.clone();
-    follow_state(context, recovered, &mut spec);
+    adopt_checkpoint_plan(context, recovered, &mut spec);
     let JobPlan { graph, .. } = context.planner.plan(&spec)?;
-    let place = JobCheckpointLocation { directory: at.directory.clone(), lineage: at.lineage.clone() };
-    let storage = context.services.storage(&place).map_err(|e| e.to_string())?;
+    let location = JobCheckpointLocation { directory: at.directory.clone(), lineage: at.lineage.clone() };
+    let storage = context.services.storage(&location).map_err(|e| e.to_string())?;
     commit_checkpoint(&graph, &storage, checkpoint).map_err(|e| e.to_string())
 }

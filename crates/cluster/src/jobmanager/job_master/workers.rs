@@ -40,7 +40,7 @@ pub(super) struct JobWorkers {
     pub(super) fence: Arc<Fence>,
     pub(super) graph: Arc<JobGraph>,
     pub(super) open: OpenJob,
-    pub(super) place: JobCheckpointLocation,
+    pub(super) location: JobCheckpointLocation,
     /// The checkpoint that the job was first started from.
     pub(super) restored: Option<CheckpointId>,
     /// Overrides the spec's parallelism, unless it is 0.
@@ -48,9 +48,9 @@ pub(super) struct JobWorkers {
     /// The version to roll back to if this one completes no checkpoint.
     pub(super) previous: Option<PreviousVersion>,
     /// A spec that is not in ZooKeeper yet, with its upgrade status.
-    pub(super) unwritten: Option<(JobSpec, UpgradeStatus)>,
+    pub(super) unwritten_spec: Option<(JobSpec, UpgradeStatus)>,
     /// TaskManagers with tasks of an earlier plan that stay paused until the first placement.
-    pub(super) standing: Vec<WorkerId>,
+    pub(super) paused_hosts: Vec<WorkerId>,
     /// The next placement continues from a planned pause, so it is not a restart.
     pub(super) is_planned: bool,
     pub(super) status: SharedStatus,
@@ -115,7 +115,7 @@ impl JobWorkers {
             }
             Err(StoreError::Deposed) => Err(LeadershipLost),
             Err(StoreError::Refused(error)) => {
-                self.context.tell(Event::Broken(self.job, error.to_string()));
+                self.context.notify_dispatcher(Event::Broken(self.job, error.to_string()));
                 Ok(false)
             }
         }
@@ -151,7 +151,7 @@ impl Workers for JobWorkers {
                 self.context
                     .record(JournalEntry::new(Kind::JobWaiting).job(self.job).actor("leader").reason(reason));
             }
-            if let Some(status) = documents::starved(&before, now) {
+            if let Some(status) = documents::status_without_slots(&before, now) {
                 self.write(update.status(documents::with_suspended(status, self.is_planned)))?;
             }
             return Ok(None);
@@ -161,19 +161,19 @@ impl Workers for JobWorkers {
             &self.graph,
             &slots,
             attempts,
-            &self.place,
+            &self.location,
             self.restored,
             self.parallelism,
             self.previous.as_ref(),
         );
-        let mut status = documents::with_suspended(documents::placed(&before, now), false);
-        let is_in_place = std::mem::take(&mut self.is_planned) || !self.standing.is_empty();
+        let mut status = documents::with_suspended(documents::status_after_placement(&before, now), false);
+        let is_in_place = std::mem::take(&mut self.is_planned) || !self.paused_hosts.is_empty();
         if is_in_place {
             // An in-place move or rescale does not count as a restart.
             status.restarts = before.restarts;
         }
         let mut update = update.assignment(assignment);
-        if let Some((spec, upgraded)) = &self.unwritten {
+        if let Some((spec, upgraded)) = &self.unwritten_spec {
             update = update.spec(spec.clone());
             status = with_upgraded(status, upgraded);
         }
@@ -181,7 +181,7 @@ impl Workers for JobWorkers {
         if !self.write(update.status(status))? {
             return Ok(None);
         }
-        self.unwritten = None;
+        self.unwritten_spec = None;
         self.highest_attempt.fetch_max(attempts.values().copied().max().unwrap_or(0), Ordering::Relaxed);
 
         if let Some(moves) = journal_entries::moves(&ids, &journal_entries::ids(&slots)) {
@@ -195,21 +195,23 @@ impl Workers for JobWorkers {
         }
 
         // TaskManagers with a slot in the new plan reuse their paused tasks. The others close the job.
-        let left = std::mem::take(&mut self.standing).into_iter();
+        let left = std::mem::take(&mut self.paused_hosts).into_iter();
         for worker in left.filter(|worker| slots.iter().all(|slot| slot.id != *worker)) {
-            self.fence.pass(|| self.context.connections.send(&worker, Command::Close(self.job)));
+            self.fence.run_if_open(|| self.context.connections.send(&worker, Command::Close(self.job)));
         }
         Ok(Some(slots))
     }
 
     fn restarts(&mut self, reason: &str) {
         let restart = MasterAction::Restart(reason.to_owned());
-        self.fence.pass(|| self.context.tell(Event::Action(self.job, restart)));
+        self.fence.run_if_open(|| self.context.notify_dispatcher(Event::Action(self.job, restart)));
     }
 
     fn next_try(&mut self, in_ms: i64) {
         self.is_planned = false;
-        self.fence.pass(|| self.context.tell(Event::Action(self.job, MasterAction::NextTry(in_ms))));
+        self.fence.run_if_open(|| {
+            self.context.notify_dispatcher(Event::Action(self.job, MasterAction::NextTry(in_ms)))
+        });
     }
 
     fn handover(&self) -> Handover {
@@ -229,22 +231,22 @@ impl Workers for JobWorkers {
         let context = self.context.clone();
         let fence = self.fence.clone();
         Some(Box::new(move |notice| {
-            fence.pass(|| context.tell(Event::Action(job, MasterAction::Notice(notice))));
+            fence.run_if_open(|| context.notify_dispatcher(Event::Action(job, MasterAction::Notice(notice))));
         }))
     }
 
     fn send(&mut self, worker: &WorkerId, order: Order) {
-        self.fence.pass(|| {
+        self.fence.run_if_open(|| {
             if matches!(order, Order::Deploy(_)) {
                 debug_assert!(
-                    self.unwritten.is_none(),
+                    self.unwritten_spec.is_none(),
                     "deploying tasks of a version that is not stored in ZooKeeper"
                 );
                 self.context.connections.send(worker, Command::Open(Box::new(self.open.clone())));
             }
             if let Some(action) = self.action(worker, &order) {
                 // For monitoring only.
-                self.context.tell(Event::Action(self.job, action));
+                self.context.notify_dispatcher(Event::Action(self.job, action));
             }
             self.context.connections.send(worker, Command::Order(self.job, order));
         });
@@ -257,7 +259,7 @@ pub(super) struct PointerInZooKeeper {
     pub(super) job: JobId,
     pub(super) store: Arc<dyn LeaderStore>,
     pub(super) fence: Arc<Fence>,
-    pub(super) place: JobCheckpointLocation,
+    pub(super) location: JobCheckpointLocation,
     pub(super) storage: Arc<CheckpointStorage>,
     pub(super) spec: Arc<JobSpec>,
     pub(super) highest_attempt: Arc<AtomicU32>,
@@ -274,8 +276,8 @@ impl CheckpointStore for PointerInZooKeeper {
     /// Blocks until the outcome of the write is known. After a loss of leadership the outcome is not needed.
     fn publish(&self, pointer: &Pointer) -> Result<(), String> {
         let new = CheckpointPointer {
-            lineage: self.place.lineage.clone(),
-            directory: self.place.directory.display().to_string(),
+            lineage: self.location.lineage.clone(),
+            directory: self.location.directory.display().to_string(),
             retained: pointer.retained.clone(),
             kept: pointer.kept.clone(),
         };

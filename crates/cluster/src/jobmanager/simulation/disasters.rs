@@ -21,13 +21,13 @@ struct Backup {
 
 impl Simulation {
     fn back_up(&self) -> Backup {
-        self.say(|| "ZooKeeper is backed up".into());
+        self.trace(|| "ZooKeeper is backed up".into());
         Backup { zookeeper: lock(&self.zookeeper).clone(), upper_bound: self.upper_bound }
     }
 
     /// Kills all processes, restores ZooKeeper, and starts new ones. Epochs and attempts go back too.
     fn restore(&mut self, backup: &Backup) {
-        self.say(|| format!("ZooKeeper is rolled back to checkpoint {}", backup.zookeeper.pointer()));
+        self.trace(|| format!("ZooKeeper is rolled back to checkpoint {}", backup.zookeeper.pointer()));
         self.wires.clear();
         self.dead.extend(self.tms.iter().map(|tm| tm.me.id.clone()));
         self.jms = (0..self.jms.len()).map(|_| self.job_manager()).collect();
@@ -37,7 +37,7 @@ impl Simulation {
     }
 
     fn set_storage_down(&self, is_down: bool) {
-        self.say(|| format!("the checkpoint storage is down: {is_down}"));
+        self.trace(|| format!("the checkpoint storage is down: {is_down}"));
         self.object_store.set_down(is_down);
     }
 

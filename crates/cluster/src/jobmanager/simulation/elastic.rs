@@ -24,19 +24,19 @@ impl Simulation {
         match self.random.below(12) {
             0 | 1 if self.tms.len() > 1 => {
                 let gone = self.tms.remove(task_manager);
-                self.say(|| format!("{} is dead, and is not replaced", gone.me.id));
+                self.trace(|| format!("{} is dead, and is not replaced", gone.me.id));
                 self.dead.push(gone.me.id);
             }
             2 if self.tms.len() < MAX_TASK_MANAGERS => {
                 let new = self.task_manager();
-                self.say(|| format!("{} joins", new.me.id));
+                self.trace(|| format!("{} joins", new.me.id));
                 self.tms.push(new);
             }
             3 => {
                 let upper = 1 + self.random.below(MAX_PARALLELISM);
                 // One TaskManager always remains, and must be enough.
                 let lower = 1 + self.random.below(upper.min(SLOTS));
-                self.say(|| format!("a client requests parallelism {lower} to {upper}"));
+                self.trace(|| format!("a client requests parallelism {lower} to {upper}"));
                 lock(&self.zookeeper).request(lower, upper);
                 self.upper_bound = Some(upper);
             }

@@ -7,7 +7,7 @@ use crate::lock::lock;
 
 impl Simulation {
     /// Lets ZooKeeper or a leader detect dead processes.
-    pub(super) fn bury(&mut self) {
+    pub(super) fn detect_dead_processes(&mut self) {
         if self.dead.is_empty() {
             return;
         }
@@ -28,37 +28,37 @@ impl Simulation {
         match self.random.below(10) {
             0 => {
                 let new = self.job_manager();
-                self.say(|| format!("{} is dead, {} comes", self.jms[j].id, new.id));
+                self.trace(|| format!("{} is dead, {} comes", self.jms[j].id, new.id));
                 self.jms[j] = new;
             }
             1 => {
                 let new = self.task_manager();
                 let old = std::mem::replace(&mut self.tms[t], new);
-                self.say(|| format!("{} is dead, {} comes", old.me.id, self.tms[t].me.id));
+                self.trace(|| format!("{} is dead, {} comes", old.me.id, self.tms[t].me.id));
                 self.dead.push(old.me.id);
             }
             2 | 3 => {
-                if let Some(w) = self.wire() {
+                if let Some(w) = self.pick_connection() {
                     let wire = &mut self.wires[w];
                     wire.broken = true;
                     let what = format!("the connection of {} and {} breaks", wire.jm, wire.tm);
-                    self.say(|| what);
+                    self.trace(|| what);
                 }
             }
             4 | 5 => {
                 let pair = (self.jms[j].id.clone(), self.tms[t].me.id.clone());
                 if self.random.below(2) == 0 {
-                    self.say(|| format!("{} and {} are cut off", pair.0, pair.1));
-                    self.cuts.push(pair);
+                    self.trace(|| format!("{} and {} are cut off", pair.0, pair.1));
+                    self.partitions.push(pair);
                 } else {
-                    self.cuts.clear();
+                    self.partitions.clear();
                 }
             }
             6 => {
                 let jm = &mut self.jms[j];
                 jm.reachable = !jm.reachable;
                 let what = format!("{} reaches ZooKeeper: {}", jm.id, jm.reachable);
-                self.say(|| what);
+                self.trace(|| what);
             }
             7 => {
                 self.jms[j].session = false;
@@ -69,13 +69,13 @@ impl Simulation {
                     zookeeper.leader.leader.clear();
                 }
                 drop(zookeeper);
-                self.say(|| format!("the session of {} expires", self.jms[j].id));
+                self.trace(|| format!("the session of {} expires", self.jms[j].id));
                 self.elect(false);
             }
             8 => {
                 let mut ledger = lock(&self.job.ledger);
-                ledger.away = 2;
-                ledger.tell(|| "the sink is away".into());
+                ledger.failing_sink_starts = 2;
+                ledger.trace(|| "the sink is away".into());
             }
             _ if self.random.below(2) == 0 => self.elect(true),
             _ => {

@@ -69,15 +69,15 @@ pub(super) struct CommitLedger {
     /// Committed numbers.
     pub(super) numbers: BTreeSet<u64>,
     /// The number of upcoming sink task starts that fail because the sink is unreachable.
-    pub(super) away: usize,
+    pub(super) failing_sink_starts: usize,
     /// How many numbers the sources have emitted, including repetitions.
     pub(super) emitted: u64,
-    pub(super) tells: bool,
+    pub(super) is_verbose: bool,
 }
 
 impl CommitLedger {
-    pub(super) fn tell(&self, what: impl FnOnce() -> String) {
-        if self.tells {
+    pub(super) fn trace(&self, what: impl FnOnce() -> String) {
+        if self.is_verbose {
             println!("      {}", what());
         }
     }
@@ -194,7 +194,7 @@ impl Committer for SimulatedJob {
             let durable = ledger.durable.get(&transaction.id);
             assert_eq!(durable, Some(&transaction), "it is committed, but in no completed checkpoint");
             if ledger.done.insert(transaction.id.clone()) {
-                ledger.tell(|| format!("committed {}: {:?}", transaction.id, transaction.numbers));
+                ledger.trace(|| format!("committed {}: {:?}", transaction.id, transaction.numbers));
                 for number in transaction.numbers {
                     assert!(ledger.numbers.insert(number), "{number} is committed twice");
                 }
@@ -205,8 +205,8 @@ impl Committer for SimulatedJob {
 
     fn recover(&self, _: &str, _: Option<u32>, committables: &[Committable]) -> OperatorResult<()> {
         let mut ledger = lock(&self.ledger);
-        if ledger.away > 0 {
-            ledger.away -= 1;
+        if ledger.failing_sink_starts > 0 {
+            ledger.failing_sink_starts -= 1;
             return Err(OperatorError::recoverable("the sink is away"));
         }
         drop(ledger);

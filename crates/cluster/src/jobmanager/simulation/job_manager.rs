@@ -60,7 +60,7 @@ impl Services for SimulatedServices {
         Ok(self.0.storage.clone())
     }
 
-    fn has(&self, _: &JobCheckpointLocation, checkpoint: CheckpointId) -> bool {
+    fn has_checkpoint(&self, _: &JobCheckpointLocation, checkpoint: CheckpointId) -> bool {
         self.0.storage.manifest(checkpoint).is_ok()
     }
 
@@ -97,7 +97,7 @@ pub(super) struct JobManager {
     pub(super) thread: MainThread,
     pub(super) events: Sender<Event>,
     inbox: Receiver<Event>,
-    pub(super) here: Arc<SimulatedRuntime>,
+    pub(super) runtime: Arc<SimulatedRuntime>,
     /// Whether its ZooKeeper session is alive.
     pub(super) session: bool,
     /// Whether it can reach ZooKeeper. `suspended` is its own view of that.
@@ -114,7 +114,7 @@ impl JobManager {
         storage: Arc<CheckpointStorage>,
         job: &SimulatedJob,
     ) -> Self {
-        let here = Arc::new(SimulatedRuntime {
+        let runtime = Arc::new(SimulatedRuntime {
             now,
             skew,
             storage,
@@ -132,13 +132,13 @@ impl JobManager {
             checkpoint_directory: "/checkpoints".into(),
             stabilization: Duration::from_millis(300),
             placement: PlacementOptions { block_timeout: Duration::from_secs(30), ..Default::default() },
-            services: Arc::new(SimulatedServices(here.clone())),
+            services: Arc::new(SimulatedServices(runtime.clone())),
         };
         let (events, inbox) = channel();
         let (following, _) = JobManagerWatches::simulated();
         let thread = MainThread::new(setup, Arc::new(job.clone()), events.clone(), Arc::default(), following);
         let (session, reachable, suspended, store) = (true, true, false, None);
-        Self { id, thread, events, inbox, here, session, reachable, suspended, store }
+        Self { id, thread, events, inbox, runtime, session, reachable, suspended, store }
     }
 
     /// Lets the main thread handle its next event or a timer tick.
@@ -146,14 +146,14 @@ impl JobManager {
         let event = self.inbox.try_recv().ok();
         let due = self.thread.simulated().next_tick().is_some_and(|due| due <= crate::time::monotonic_ms());
         if event.is_some() || due {
-            self.thread.simulated().turn(event);
+            self.thread.simulated().handle_event_or_tick(event);
         }
     }
 
     /// Lets one job master handle an event or a timer tick, or write a checkpoint. A master that has to write
     /// waits for ZooKeeper.
     pub(super) fn step_masters(&mut self, random: &mut Random) {
-        let mut masters = lock(&self.here.masters);
+        let mut masters = lock(&self.runtime.masters);
         if !self.reachable || masters.is_empty() {
             return;
         }
@@ -161,7 +161,7 @@ impl JobManager {
         let master = &mut masters[n];
         if what == 0 && master.has_chore() {
             write(master);
-        } else if !master.step() && master.next_tick().is_some_and(|due| due <= self.here.now_ms()) {
+        } else if !master.step() && master.next_tick().is_some_and(|due| due <= self.runtime.now_ms()) {
             master.tick();
         }
         if let Some(failure) = master.failure().filter(|_| !master.cannot_restore()) {
@@ -176,9 +176,9 @@ impl JobManager {
         if !self.reachable {
             return;
         }
-        let next = lock(&self.here.work).iter().find_map(|work| work.try_recv().ok());
+        let next = lock(&self.runtime.work).iter().find_map(|work| work.try_recv().ok());
         let Some(work) = next else { return };
-        let mut masters = std::mem::take(&mut *lock(&self.here.masters));
+        let mut masters = std::mem::take(&mut *lock(&self.runtime.masters));
         for master in &mut masters {
             while master.step() {}
             if master.is_abandoned() && master.has_chore() {
@@ -186,15 +186,15 @@ impl JobManager {
             }
         }
         masters.retain(|master| !master.is_abandoned());
-        lock(&self.here.masters).extend(masters);
+        lock(&self.runtime.masters).extend(masters);
         work();
     }
 
     /// Updates the JobManager's view of ZooKeeper and of its leadership.
-    pub(super) fn see(&mut self, zookeeper: &Arc<Mutex<ZooKeeper>>, job: &SimulatedJob) {
+    pub(super) fn refresh_view(&mut self, zookeeper: &Arc<Mutex<ZooKeeper>>, job: &SimulatedJob) {
         if !self.reachable {
             if self.store.is_some() && !std::mem::replace(&mut self.suspended, true) {
-                self.thread.simulated().turn(Some(Event::Election(ElectionEvent::Suspended)));
+                self.thread.simulated().handle_event_or_tick(Some(Event::Election(ElectionEvent::Suspended)));
             }
             return;
         }
@@ -207,22 +207,22 @@ impl JobManager {
         {
             store.revoked.store(true, Ordering::Relaxed);
             self.store = None;
-            self.thread.simulated().turn(Some(Event::Election(ElectionEvent::Revoked)));
+            self.thread.simulated().handle_event_or_tick(Some(Event::Election(ElectionEvent::Revoked)));
         } else if self.store.is_some() && self.suspended {
-            self.thread.simulated().turn(Some(Event::Election(ElectionEvent::Resumed)));
+            self.thread.simulated().handle_event_or_tick(Some(Event::Election(ElectionEvent::Resumed)));
         }
         self.suspended = false;
         let drains = Event::Drains(Arc::new(drains));
         for event in [drains, Event::TaskManagers(members), Event::Jobs(jobs), Event::Leader(leader.clone())]
         {
-            self.thread.simulated().turn(Some(event));
+            self.thread.simulated().handle_event_or_tick(Some(event));
         }
         let is_new = self.store.is_none() && self.session && leader.leader == self.id;
         self.session = true;
         if is_new {
             let store = Arc::new(SimulatedStore {
                 zookeeper: zookeeper.clone(),
-                storage: self.here.storage.clone(),
+                storage: self.runtime.storage.clone(),
                 job: job.clone(),
                 epoch: leader.epoch,
                 version,

@@ -14,7 +14,7 @@ impl Simulation {
     /// Begins planned work on a TaskManager, or breaks it.
     pub(super) fn maintain(&mut self, t: usize) {
         if self.random.below(6) == 0 {
-            self.say(|| format!("{} loses a mount", self.tms[t].me.id));
+            self.trace(|| format!("{} loses a mount", self.tms[t].me.id));
             self.tms[t].is_broken = true;
         } else {
             self.plan_work(t);
@@ -26,22 +26,22 @@ impl Simulation {
         match self.random.below(5) {
             0 => {
                 let force = self.random.below(2) == 0;
-                self.say(|| format!("{id} is drained; forced: {force}"));
+                self.trace(|| format!("{id} is drained; forced: {force}"));
                 let request = DrainRequest { force, ..DrainRequest::default() };
                 lock(&self.zookeeper).drains.taskmanagers.insert(id, request);
             }
             1 => {
-                self.say(|| "all are undrained".into());
+                self.trace(|| "all are undrained".into());
                 lock(&self.zookeeper).drains.taskmanagers.clear();
             }
             2 | 3 => {
-                self.say(|| format!("{id} receives SIGTERM"));
+                self.trace(|| format!("{id} receives SIGTERM"));
                 self.tms[t].leave();
-                self.post();
+                self.collect_outgoing();
             }
             _ => {
-                self.hot = (0..2).map(|_| self.random.below(self.job.parallelism)).collect();
-                self.say(|| format!("subtasks {:?} are busy", self.hot));
+                self.busy_subtasks = (0..2).map(|_| self.random.below(self.job.parallelism)).collect();
+                self.trace(|| format!("subtasks {:?} are busy", self.busy_subtasks));
             }
         }
     }
@@ -51,7 +51,7 @@ impl Simulation {
         if self.tms[t].is_released {
             let new = self.task_manager();
             let old = std::mem::replace(&mut self.tms[t], new);
-            self.say(|| format!("{} has exited, {} comes", old.me.id, self.tms[t].me.id));
+            self.trace(|| format!("{} has exited, {} comes", old.me.id, self.tms[t].me.id));
             self.dead.push(old.me.id);
         } else {
             self.report_load(t);
@@ -110,7 +110,7 @@ fn planned_work_restarts_nothing_and_repeats_no_row() {
     for_each_seed(24, 1, |mut world| {
         for _ in 0..STEPS {
             world.step(false);
-            if world.random.below(4 * world.calm) == 0 {
+            if world.random.below(4 * world.steps_per_fault) == 0 {
                 let t = world.random.below(world.tms.len());
                 world.plan_work(t);
             }
@@ -127,7 +127,7 @@ fn busy_subtasks_end_up_apart_and_stay() {
         (world.job.parallelism, world.pace) = (4, 50);
         world.jms = (0..2).map(|_| world.job_manager()).collect();
         world.tms = (0..2).map(|_| world.task_manager()).collect();
-        world.hot = vec![0, 2];
+        world.busy_subtasks = vec![0, 2];
         world.run_until("the busy subtasks are apart", |slots| slots[0] != slots[2]);
         let attempts = world.outcome()[2];
         (0..STEPS).for_each(|_| world.step(false));
@@ -156,7 +156,7 @@ fn a_reactive_job_shrinks_away_from_a_broken_task_manager() {
         let broken = world.tms[0].me.id.clone();
         // Tasks fail when they are deployed again.
         world.tms[1].leave();
-        world.post();
+        world.collect_outgoing();
         world.run_until("the job has shrunk", |slots| slots.len() == 4 && !slots.contains(&broken));
     }
 }

@@ -37,8 +37,8 @@ use self::world::Simulation;
 const STEPS: usize = 4000;
 
 /// Runs a seed. Returns the numbers of epochs, checkpoints, attempts and rescales.
-fn simulate(seed: u64, tell: bool) -> [u64; 4] {
-    let mut world = Simulation::new(seed, tell);
+fn simulate(seed: u64, is_verbose: bool) -> [u64; 4] {
+    let mut world = Simulation::new(seed, is_verbose);
     (0..STEPS).for_each(|_| world.step(true));
     world.settle();
     world.outcome()

@@ -17,16 +17,16 @@ use crate::time::simulate;
 
 impl Simulation {
     fn is_cut(&self, jm: &str, tm: &str) -> bool {
-        self.cuts.iter().any(|(a, b)| a == jm && b == tm)
+        self.partitions.iter().any(|(a, b)| a == jm && b == tm)
     }
 
-    pub(super) fn wire(&mut self) -> Option<usize> {
+    pub(super) fn pick_connection(&mut self) -> Option<usize> {
         let open: Vec<usize> = (0..self.wires.len()).collect();
         (!open.is_empty()).then(|| open[self.random.below(open.len())])
     }
 
     pub(super) fn deliver_to_task_manager(&mut self) {
-        let Some(w) = self.wire() else { return };
+        let Some(w) = self.pick_connection() else { return };
         let now = self.now().unsigned_abs();
         let (jm_lives, cut) = {
             let wire = &self.wires[w];
@@ -40,7 +40,7 @@ impl Simulation {
         match frame {
             Some(frame) => {
                 let message: FromLeader = crate::rpc::read_frame(&frame);
-                if self.tell && !matches!(message.command, Command::Open(_)) {
+                if self.is_verbose && !matches!(message.command, Command::Open(_)) {
                     println!("{:5} {} -> {}: {message:?}", self.steps.get(), wire.jm, wire.tm);
                 }
                 tm.on_message(wire.attempt, message);
@@ -51,11 +51,11 @@ impl Simulation {
             }
             None => {}
         }
-        self.post();
+        self.collect_outgoing();
     }
 
     pub(super) fn deliver_to_job_manager(&mut self) {
-        let Some(w) = self.wire() else { return };
+        let Some(w) = self.pick_connection() else { return };
         let (tm_lives, cut) = {
             let wire = &self.wires[w];
             (self.tms.iter().any(|tm| tm.me.id == wire.tm), self.is_cut(&wire.jm, &wire.tm))
@@ -67,7 +67,7 @@ impl Simulation {
             return;
         };
         let message = if wire.broken || cut { None } else { wire.to_jm.pop_front() };
-        if let Some(message) = message.as_ref().filter(|_| self.tell) {
+        if let Some(message) = message.as_ref().filter(|_| self.is_verbose) {
             println!("{:5} {} -> {}: {message:?}", self.steps.get(), wire.tm, wire.jm);
         }
         let event = match message {
@@ -94,16 +94,21 @@ impl Simulation {
                 && !self.is_cut(&wire.jm, &wire.tm)
         };
         let Some(wire) = self.wires.iter().find(is_open) else { return };
-        let report = tm.load_report(&self.hot, self.now());
+        let report = tm.load_report(&self.busy_subtasks, self.now());
         let Some(jm) = self.jms.iter_mut().find(|jm| jm.id == wire.jm) else { return };
-        simulate(Some(jm.here.now_ms()));
+        simulate(Some(jm.runtime.now_ms()));
         for message in report.map(connection::Event::Message) {
-            jm.thread.simulated().turn(Some(Event::Rpc(wire.epoch, wire.tm.clone(), wire.number, message)));
+            jm.thread.simulated().handle_event_or_tick(Some(Event::Rpc(
+                wire.epoch,
+                wire.tm.clone(),
+                wire.number,
+                message,
+            )));
         }
     }
 
     /// Collects the TaskManagers' outgoing messages and closed connections.
-    pub(super) fn post(&mut self) {
+    pub(super) fn collect_outgoing(&mut self) {
         for tm in &mut self.tms {
             let mut out = std::mem::take(&mut tm.out);
             let closing = std::mem::take(&mut tm.closing);
@@ -119,7 +124,7 @@ impl Simulation {
     pub(super) fn work(&mut self, t: usize) {
         let (n, what) = (self.random.below(SLOTS), self.random.below(4));
         self.tms[t].work(n, what);
-        self.post();
+        self.collect_outgoing();
     }
 
     /// Lets a TaskManager discover the leader, connect, or handle a timer tick.
@@ -148,7 +153,7 @@ impl Simulation {
             };
             self.tms[t].step(event, now);
         }
-        self.post();
+        self.collect_outgoing();
     }
 
     /// Models the handshake at a JobManager's RPC port.
@@ -156,8 +161,8 @@ impl Simulation {
         let tm = &self.tms[t];
         let cut = self.is_cut(address, &tm.me.id);
         let jm = self.jms.iter_mut().find(|jm| jm.id == address).filter(|_| !cut)?;
-        let epoch = jm.thread.simulated().greets().filter(|epoch| *epoch >= tm.link.epoch())?;
-        simulate(Some(jm.here.now_ms()));
+        let epoch = jm.thread.simulated().accepting_epoch().filter(|epoch| *epoch >= tm.link.epoch())?;
+        simulate(Some(jm.runtime.now_ms()));
         let (connection, to_tm) = Connection::simulated();
         let number = jm.thread.simulated().connected(epoch, tm.me.id.clone(), connection.clone())?;
         self.wires.push(SimulatedConnection {

@@ -44,14 +44,14 @@ struct Slot {
     cancelled: bool,
     exited: bool,
     wants_split: bool,
-    no_more: bool,
+    no_more_splits: bool,
     /// The checkpoint after whose barrier the slot is paused.
     standing: Option<u64>,
     reader: Vec<(String, NumberRange)>,
     /// Ids of splits by the checkpoint whose barrier came before them.
     splits: BTreeMap<u64, Vec<String>>,
     triggered: u64,
-    mail: VecDeque<SlotCommand>,
+    mailbox: VecDeque<SlotCommand>,
     numbers: Vec<u64>,
     pending: BTreeMap<u64, Transaction>,
 }
@@ -63,11 +63,11 @@ impl Slot {
         if let Assignment::Split(split) = &assignment {
             self.splits.entry(self.triggered).or_default().push(split.id.clone());
         }
-        self.mail.push_back(SlotCommand::Assign(assignment));
+        self.mailbox.push_back(SlotCommand::Assign(assignment));
     }
 
     /// The transactions to commit when a checkpoint completes.
-    fn due(&mut self, checkpoint: u64) -> Vec<Vec<u8>> {
+    fn due_transactions(&mut self, checkpoint: u64) -> Vec<Vec<u8>> {
         let later = self.pending.split_off(&(checkpoint + 1));
         let due = std::mem::replace(&mut self.pending, later);
         due.values().map(|transaction| serde_json::to_vec(transaction).expect("JSON")).collect()
@@ -78,7 +78,7 @@ impl Slot {
 struct Executor {
     open: OpenJob,
     /// The attempt of the connection on which the inventory has been sent.
-    reported_on: u64,
+    inventory_attempt: u64,
     slots: BTreeMap<usize, Slot>,
     /// Slots that have passed the barrier; none once their state is written.
     snapshots: BTreeMap<u64, Option<BTreeMap<usize, Snapshot>>>,
@@ -164,11 +164,11 @@ impl TaskManager {
         self.out.push((self.link.attempt(), FromTaskManager::Leaving));
     }
 
-    /// The report of its CPU use, as if the `hot` subtasks had always been fully busy, and the others idle.
-    pub(super) fn load_report(&self, hot: &[usize], now: i64) -> [FromTaskManager; 2] {
+    /// The report of its CPU use, as if `busy_subtasks` had always been fully busy, and the others idle.
+    pub(super) fn load_report(&self, busy_subtasks: &[usize], now: i64) -> [FromTaskManager; 2] {
         let mut progress = Vec::new();
         for (s, slot) in self.executor.iter().flat_map(|executor| &executor.slots) {
-            if hot.contains(s) && !slot.exited {
+            if busy_subtasks.contains(s) && !slot.exited {
                 let metrics = vec![now; busy_time_index() + 1];
                 let task = tasks(*s, slot.attempt)[0];
                 progress.push(TaskProgress { task, metrics, call: None, hot_key: None, own: Vec::new() });
@@ -182,20 +182,20 @@ impl TaskManager {
 
     fn send_inventory(&mut self, attempt: u64, request: u64) {
         let Some(executor) = &mut self.executor else { return };
-        executor.reported_on = attempt;
+        executor.inventory_attempt = attempt;
         let inventory = executor.inventory(executor.open.fingerprint);
         self.out.push((attempt, FromTaskManager::Inventory(executor.open.job, request, Some(inventory))));
     }
 
     fn report(&mut self, report: Report) {
         if let Some(executor) = &self.executor {
-            self.out.push((executor.reported_on, FromTaskManager::Report(executor.open.job, report)));
+            self.out.push((executor.inventory_attempt, FromTaskManager::Report(executor.open.job, report)));
         }
     }
 
     /// Handles a message on the connection of `attempt`.
     pub(super) fn on_message(&mut self, attempt: u64, message: FromLeader) {
-        if !self.link.obeys(attempt, message.epoch) {
+        if !self.link.accepts_command(attempt, message.epoch) {
             return;
         }
         match message.command {
@@ -255,7 +255,7 @@ impl TaskManager {
                 for slot in executor.slots.values_mut().filter(|slot| !slot.exited) {
                     slot.triggered = slot.triggered.max(barrier.checkpoint);
                     let stands = barrier.kind == BarrierKind::Rescale;
-                    slot.mail.push_back(SlotCommand::Trigger(barrier.checkpoint, stands));
+                    slot.mailbox.push_back(SlotCommand::Trigger(barrier.checkpoint, stands));
                 }
             }
             Order::Assign(task, assignment) => {
@@ -269,7 +269,7 @@ impl TaskManager {
                     slot.splits = slot.splits.split_off(&checkpoint);
                     // As in a real executor, only the checkpoint's participants are notified.
                     if executor.snapshots.contains_key(&checkpoint) {
-                        slot.mail.push_back(SlotCommand::Completed(checkpoint));
+                        slot.mailbox.push_back(SlotCommand::Completed(checkpoint));
                     }
                 }
                 executor.complete(checkpoint);
@@ -307,14 +307,14 @@ impl TaskManager {
                 slot.exited = true;
                 tasks(s, attempt).into_iter().for_each(|task| self.report(Report::Exited(task, None)));
             }
-            0 | 1 => match slot.mail.pop_front() {
-                Some(SlotCommand::Trigger(checkpoint, stands)) => self.pass(s, checkpoint, stands),
+            0 | 1 => match slot.mailbox.pop_front() {
+                Some(SlotCommand::Trigger(checkpoint, stands)) => self.pass_barrier(s, checkpoint, stands),
                 Some(SlotCommand::Assign(Assignment::Split(split))) => {
                     slot.reader.push((split.id.clone(), NumberRange::of(&split)));
                 }
-                Some(SlotCommand::Assign(Assignment::NoMoreSplits)) => slot.no_more = true,
+                Some(SlotCommand::Assign(Assignment::NoMoreSplits)) => slot.no_more_splits = true,
                 Some(SlotCommand::Completed(checkpoint)) => {
-                    let due = slot.due(checkpoint);
+                    let due = slot.due_transactions(checkpoint);
                     self.job.commit(&due).expect("committed");
                 }
                 None => {}
@@ -329,7 +329,7 @@ impl TaskManager {
                         slot.reader.pop();
                     }
                 }
-                None if slot.wants_split || slot.no_more || !slot.mail.is_empty() => {}
+                None if slot.wants_split || slot.no_more_splits || !slot.mailbox.is_empty() => {}
                 None => {
                     slot.wants_split = true;
                     self.report(Report::RequestSplit(tasks(s, attempt)[0]));
@@ -338,7 +338,7 @@ impl TaskManager {
         }
     }
 
-    fn pass(&mut self, s: usize, checkpoint: u64, stands: bool) {
+    fn pass_barrier(&mut self, s: usize, checkpoint: u64, stands: bool) {
         let Some(executor) = &mut self.executor else { return };
         let Some(slot) = executor.slots.get_mut(&s) else { return };
         executor.highest = executor.highest.max(checkpoint);
@@ -373,10 +373,10 @@ impl TaskManager {
 }
 
 impl Executor {
-    fn new(open: OpenJob, reported_on: u64) -> Self {
+    fn new(open: OpenJob, inventory_attempt: u64) -> Self {
         Self {
             open,
-            reported_on,
+            inventory_attempt,
             slots: BTreeMap::new(),
             snapshots: BTreeMap::new(),
             closed: 0,

@@ -37,29 +37,29 @@ pub(super) struct Simulation {
     pub(super) tms: Vec<TaskManager>,
     pub(super) wires: Vec<SimulatedConnection>,
     /// The partitioned pairs of JobManager and TaskManager.
-    pub(super) cuts: Vec<(String, String)>,
+    pub(super) partitions: Vec<(String, String)>,
     /// TaskManagers that are dead.
     pub(super) dead: Vec<String>,
-    pub(super) born: usize,
+    pub(super) started_processes: usize,
     /// The latest requested upper bound of an elastic job.
     pub(super) upper_bound: Option<usize>,
     /// The mean number of steps per fault.
-    pub(super) calm: usize,
+    pub(super) steps_per_fault: usize,
     /// How fast time passes.
     pub(super) pace: usize,
     /// The subtasks that use a core each.
-    pub(super) hot: Vec<usize>,
-    pub(super) tell: bool,
+    pub(super) busy_subtasks: Vec<usize>,
+    pub(super) is_verbose: bool,
     pub(super) steps: Cell<usize>,
 }
 
 impl Simulation {
-    pub(super) fn new(seed: u64, tell: bool) -> Self {
+    pub(super) fn new(seed: u64, is_verbose: bool) -> Self {
         let mut random = Random(seed);
-        let calm = 25 << random.below(5);
+        let steps_per_fault = 25 << random.below(5);
         let pace = [12, 50, 200][random.below(3)];
         let job = SimulatedJob {
-            ledger: Arc::new(Mutex::new(CommitLedger { tells: tell, ..CommitLedger::default() })),
+            ledger: Arc::new(Mutex::new(CommitLedger { is_verbose, ..CommitLedger::default() })),
             parallelism: 2 + random.below(3),
             scheduler: SCHEDULERS[(seed % 4) as usize],
             trusts_pointer: false,
@@ -77,14 +77,14 @@ impl Simulation {
             jms: Vec::new(),
             tms: Vec::new(),
             wires: Vec::new(),
-            cuts: Vec::new(),
+            partitions: Vec::new(),
             dead: Vec::new(),
-            born: 0,
+            started_processes: 0,
             upper_bound: None,
-            calm,
+            steps_per_fault,
             pace,
-            hot: Vec::new(),
-            tell,
+            busy_subtasks: Vec::new(),
+            is_verbose,
             steps: Cell::new(0),
         };
         for _ in 0..JOB_MANAGERS {
@@ -98,8 +98,8 @@ impl Simulation {
         world
     }
 
-    pub(super) fn say(&self, what: impl FnOnce() -> String) {
-        if self.tell {
+    pub(super) fn trace(&self, what: impl FnOnce() -> String) {
+        if self.is_verbose {
             println!("{:5} {}", self.steps.get(), what());
         }
     }
@@ -109,20 +109,20 @@ impl Simulation {
     }
 
     pub(super) fn job_manager(&mut self) -> JobManager {
-        self.born += 1;
+        self.started_processes += 1;
         let skew = self.random.below(200_000) as i64 - 100_000;
-        let id = format!("jm-{}", self.born);
+        let id = format!("jm-{}", self.started_processes);
         JobManager::new(id, self.now.clone(), skew, self.storage.clone(), &self.job)
     }
 
     pub(super) fn task_manager(&mut self) -> TaskManager {
-        self.born += 1;
-        let id = format!("tm-{}", self.born);
+        self.started_processes += 1;
+        let id = format!("tm-{}", self.started_processes);
         TaskManager::new(id, self.job.clone(), self.storage.clone(), self.now().unsigned_abs())
     }
 
     fn at(&self, jm: usize) {
-        simulate(Some(self.jms[jm].here.now_ms()));
+        simulate(Some(self.jms[jm].runtime.now_ms()));
     }
 
     /// Runs one random step.
@@ -131,7 +131,7 @@ impl Simulation {
         let j = self.random.below(self.jms.len());
         let t = self.random.below(self.tms.len());
         self.at(j);
-        if faults && self.random.below(self.calm) == 0 {
+        if faults && self.random.below(self.steps_per_fault) == 0 {
             if self.random.below(4) == 0 {
                 self.maintain(t);
             } else if !self.change_resources(t) {
@@ -144,19 +144,19 @@ impl Simulation {
             8..=21 => self.jms[j].step(),
             22..=39 => self.jms[j].step_masters(&mut self.random),
             40..=42 => self.jms[j].do_work(),
-            43..=47 => self.jms[j].see(&self.zookeeper, &self.job),
+            43..=47 => self.jms[j].refresh_view(&self.zookeeper, &self.job),
             48..=60 => self.deliver_to_task_manager(),
             61..=73 => self.deliver_to_job_manager(),
             74..=86 => self.work(t),
             87 => self.heartbeat(t),
             88..=93 => self.step_link(t),
-            94..=97 => self.bury(),
+            94..=97 => self.detect_dead_processes(),
             _ => self.elect(false),
         }
 
         // A stepped master cannot report its end, so the next leader retries the restore.
-        if lock(&self.jms[j].here.masters).iter().any(SteppedMaster::cannot_restore) {
-            self.say(|| format!("{} cannot read the latest checkpoint, and is replaced", self.jms[j].id));
+        if lock(&self.jms[j].runtime.masters).iter().any(SteppedMaster::cannot_restore) {
+            self.trace(|| format!("{} cannot read the latest checkpoint, and is replaced", self.jms[j].id));
             self.jms[j] = self.job_manager();
         }
     }
@@ -179,16 +179,16 @@ impl Simulation {
         zookeeper.leader.leader.clone_from(&id);
         let epoch = zookeeper.leader.epoch;
         drop(zookeeper);
-        self.say(|| format!("{id} leads in epoch {epoch}"));
+        self.trace(|| format!("{id} leads in epoch {epoch}"));
     }
 
     /// Runs without faults until all rows are committed.
     pub(super) fn settle(&mut self) {
-        self.say(|| "the faults stop".into());
-        self.cuts.clear();
+        self.trace(|| "the faults stop".into());
+        self.partitions.clear();
         // A fast clock is a fault too: with many subtasks, every checkpoint would time out.
         self.pace = self.pace.min(50);
-        lock(&self.job.ledger).away = 0;
+        lock(&self.job.ledger).failing_sink_starts = 0;
         self.end_maintenance();
         self.jms.iter_mut().for_each(|jm| jm.reachable = true);
         for _ in 0..MAX_SETTLE_STEPS {
@@ -206,7 +206,7 @@ impl Simulation {
                 "{}: {}; {} masters",
                 jm.id,
                 jm.thread.simulated().describe(),
-                lock(&jm.here.masters).len()
+                lock(&jm.runtime.masters).len()
             );
         }
         let parallelism = lock(&self.zookeeper).parallelism();

@@ -137,7 +137,7 @@ impl SimulatedStore {
                 assigned,
                 "checkpoint {checkpoint} is of another attempt than is assigned"
             );
-            ledger.tell(|| format!("checkpoint {checkpoint} of epoch {} holds {transaction:?}", self.epoch));
+            ledger.trace(|| format!("checkpoint {checkpoint} of epoch {} holds {transaction:?}", self.epoch));
             ledger.durable.insert(transaction.id.clone(), transaction);
         }
         let expected: Vec<usize> = (0..details.map_or(0, |details| details.slots.len())).collect();
@@ -183,7 +183,7 @@ impl LeaderStore for SimulatedStore {
         })
     }
 
-    fn put_back_spec(&self, _: &str, spec: &JobSpec) -> Result<bool, StoreError> {
+    fn restore_modified_spec(&self, _: &str, spec: &JobSpec) -> Result<bool, StoreError> {
         panic!("the spec was never changed: {spec:?}");
     }
 

@@ -152,7 +152,8 @@ impl SlotManager {
         if missing == 0 {
             return candidates;
         }
-        let held = |host: &PlacementCandidate| self.held(job, is_shared, &host.worker).min(host.slots);
+        let held =
+            |host: &PlacementCandidate| self.reserved_count(job, is_shared, &host.worker).min(host.slots);
         let may_stay = |worker: &WorkerId| {
             let can_run = self.is_connected(worker) && !self.is_excluded(job, worker);
             can_run && self.drain_mode(worker) == Some(DrainMode::Graceful)
@@ -191,7 +192,7 @@ impl SlotManager {
                     // The job keeps what it has reserved, also in the middle of a swap.
                     used: others
                         .count(is_shared)
-                        .min(slots.saturating_sub(self.held(job, is_shared, worker))),
+                        .min(slots.saturating_sub(self.reserved_count(job, is_shared, worker))),
                     zone: self.zone(worker).to_owned(),
                     pressure: self.loads.pressure(worker, others.load),
                 }
@@ -200,7 +201,7 @@ impl SlotManager {
     }
 
     /// How many of a TaskManager's slots, or of its shared pool, a job has reserved.
-    fn held(&self, job: JobId, is_shared: bool, worker: &WorkerId) -> usize {
+    fn reserved_count(&self, job: JobId, is_shared: bool, worker: &WorkerId) -> usize {
         let held = self.reserved(job).iter().filter(|other| *other == worker).count();
         if self.is_sharing(job) == is_shared { held } else { 0 }
     }

@@ -66,7 +66,8 @@ impl SlotManager {
             |(worker, slots): &(&WorkerId, usize)| usage.get(worker).is_some_and(|of| of.slots > *slots);
         let overcommitted: BTreeSet<&WorkerId> = self.healthy().filter(is_over).map(|(id, _)| id).collect();
         let repair = |(job, pause_ms): (&JobId, &f64)| {
-            let planned = self.relieve(*job, &overcommitted).or_else(|| self.regroup(*job, *pause_ms))?;
+            let planned =
+                self.relieve_overcommitted(*job, &overcommitted).or_else(|| self.regroup(*job, *pause_ms))?;
             (!self.has_broken_pair(&planned.slots)).then_some((*job, planned))
         };
         match movable.iter().find_map(repair) {
@@ -107,7 +108,7 @@ impl SlotManager {
     }
 
     /// Moves a slot off a TaskManager on which a swap was left half done.
-    fn relieve(&self, job: JobId, overcommitted: &BTreeSet<&WorkerId>) -> Option<PlannedMove> {
+    fn relieve_overcommitted(&self, job: JobId, overcommitted: &BTreeSet<&WorkerId>) -> Option<PlannedMove> {
         let worker = self
             .reserved(job)
             .iter()

@@ -178,7 +178,7 @@ impl CheckpointHistory {
     }
 
     /// Whether the job's final checkpoint has completed.
-    pub(crate) fn has_last(&self) -> bool {
+    pub(crate) fn has_final_checkpoint(&self) -> bool {
         self.completed_where(|checkpoint| checkpoint.kind.ends_job()).is_some()
     }
 
@@ -196,7 +196,7 @@ impl CheckpointHistory {
         self.checkpoints.iter().find(|checkpoint| checkpoint.id == id)
     }
 
-    fn open(&mut self, id: CheckpointId) -> Option<&mut CheckpointView> {
+    fn in_progress_mut(&mut self, id: CheckpointId) -> Option<&mut CheckpointView> {
         self.checkpoints.iter_mut().find(|c| c.id == id && c.outcome == CheckpointOutcome::InProgress)
     }
 
@@ -228,7 +228,7 @@ impl CheckpointHistory {
 
     /// The barrier has passed a task.
     pub(crate) fn passed(&mut self, id: CheckpointId, task: Subtask, passage: BarrierTimings, now: i64) {
-        if let Some(checkpoint) = self.open(id) {
+        if let Some(checkpoint) = self.in_progress_mut(id) {
             checkpoint.passed.insert(task, BarrierPassage { at_ms: now, passage });
         }
     }
@@ -241,7 +241,7 @@ impl CheckpointHistory {
         state: CheckpointedSize,
         now: i64,
     ) {
-        let Some(checkpoint) = self.open(id) else { return };
+        let Some(checkpoint) = self.in_progress_mut(id) else { return };
         let share = |bytes: u64| bytes / (tasks.len() as u64).max(1);
         let state = CheckpointedSize { bytes: share(state.bytes), written: share(state.written) };
         for task in tasks {
@@ -251,14 +251,14 @@ impl CheckpointHistory {
 
     /// Adds to an operator's state size.
     pub(crate) fn has_state(&mut self, id: CheckpointId, operator: (VertexId, usize), bytes: u64) {
-        if let Some(checkpoint) = self.open(id) {
+        if let Some(checkpoint) = self.in_progress_mut(id) {
             *checkpoint.operators.entry(operator).or_default() += bytes;
         }
     }
 
     /// Marks a checkpoint as completed.
     pub(crate) fn completed(&mut self, id: CheckpointId, now: i64) {
-        if let Some(checkpoint) = self.open(id) {
+        if let Some(checkpoint) = self.in_progress_mut(id) {
             checkpoint.outcome = CheckpointOutcome::Completed(now);
             self.completed += 1;
         }

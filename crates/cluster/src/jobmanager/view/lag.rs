@@ -66,7 +66,7 @@ pub(crate) mod tests {
 
     use streamkeeper_coordination::jobs::{Job, JobState};
 
-    use super::super::{VertexDescription, of_documents};
+    use super::super::{VertexDescription, view_from_documents};
     use super::*;
 
     /// A vertex's inputs, and the metrics of its subtasks.
@@ -102,7 +102,7 @@ pub(crate) mod tests {
             name: "hourly".into(),
             state: JobState::Running,
             vertices: vertices.iter().enumerate().map(vertex).collect(),
-            ..of_documents("ab", &Job::default())
+            ..view_from_documents("ab", &Job::default())
         }
     }
 

@@ -25,7 +25,7 @@ impl OperatorView {
 
 /// Derives each chained operator's metrics from its task's values and rates. An operator's input is the
 /// previous operator's output.
-pub(crate) fn of_chain(values: &[i64], rates: &[f64]) -> Vec<OperatorView> {
+pub(crate) fn operator_views(values: &[i64], rates: &[f64]) -> Vec<OperatorView> {
     let names = TaskMetrics::default().snapshot();
     let at = |name: &str| names.iter().position(|(of, _)| *of == name).unwrap_or(usize::MAX);
     // The task's values are followed by two for each operator but the first, and then by one time for each.
@@ -113,13 +113,13 @@ mod tests {
         let own = values.len() - 3;
         values[own..].copy_from_slice(&[50, 20, 10]);
         let rates: Vec<f64> = values.iter().map(|value| *value as f64 / 10.0).collect();
-        let operators = of_chain(&values, &rates);
+        let operators = operator_views(&values, &rates);
         let shown = |view: &OperatorView| view.metrics.iter().map(|(_, value)| *value).collect::<Vec<_>>();
         let shown: Vec<_> = operators.iter().map(shown).collect();
         assert_eq!(shown, [vec![100, 60, 9, 9, 50], vec![60, 20, 9, 8, 20], vec![20, 5, 8, 7, 10]]);
         let rates =
             [("numRecordsInPerSecond", 6.0), ("numRecordsOutPerSecond", 2.0), ("busyTimeMsPerSecond", 2.0)];
         assert_eq!(operators[1].rates, rates);
-        assert_eq!(of_chain(&[], &[]), []);
+        assert_eq!(operator_views(&[], &[]), []);
     }
 }

@@ -277,7 +277,7 @@ impl SubtaskView {
 }
 
 /// Builds a job's view from its ZooKeeper documents alone.
-pub(crate) fn of_documents(id: &str, job: &Job) -> JobView {
+pub(crate) fn view_from_documents(id: &str, job: &Job) -> JobView {
     let status = job.status.as_ref().map(|status| &status.value);
     let result: Option<&JobResult> = job.result.as_ref().map(|result| &result.value);
     let spec = job.spec.as_ref().map(|spec| &spec.value);
@@ -294,7 +294,7 @@ pub(crate) fn of_documents(id: &str, job: &Job) -> JobView {
         since_ms: status.map_or(0, |s| s.since_ms),
         restarts: status.map(|s| s.restarts).or(result.map(|r| r.restarts)).unwrap_or(0),
         error: result.and_then(|r| r.error.clone()).or(status.and_then(|s| s.error.clone())),
-        can_rerun: result.is_some_and(documents::retained_spec::is_kept),
+        can_rerun: result.is_some_and(documents::retained_spec::is_retained),
         problems: documents::problems(job),
         checkpoints: pointer
             .or(result.map(|r| &r.checkpoint))

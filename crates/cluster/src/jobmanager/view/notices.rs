@@ -76,7 +76,7 @@ impl NoticeHistory {
     pub(crate) fn has(&self, notice: &Notice) -> bool {
         let among_others = || {
             let others = self.find(Kind::RowsLost, OVERFLOW_TEXT)?;
-            self.entries[others].sources.get(&number(notice))
+            self.entries[others].sources.get(&notice_hash(notice))
         };
         self.find(notice.kind, &notice.text).is_some() || among_others().is_some()
     }
@@ -90,7 +90,7 @@ impl NoticeHistory {
             match warnings.min_by_key(|at| self.entries[*at].last_ms) {
                 Some(oldest) => drop(self.entries.remove(oldest)),
                 None if !kind.is_loss() => return,
-                None => (kind, text, source) = (Kind::RowsLost, OVERFLOW_TEXT, number(notice)),
+                None => (kind, text, source) = (Kind::RowsLost, OVERFLOW_TEXT, notice_hash(notice)),
             }
         }
         let at = self.find(kind, text).unwrap_or_else(|| {
@@ -123,7 +123,7 @@ impl NoticeHistory {
 }
 
 /// A hash that identifies a notice's text and process.
-fn number(notice: &Notice) -> u64 {
+fn notice_hash(notice: &Notice) -> u64 {
     xxhash_rust::xxh3::xxh3_64_with_seed(notice.text.as_bytes(), notice.source)
 }
 

@@ -72,15 +72,15 @@ impl OperatorDescription {
 }
 
 /// Hashes a text to 32 hexadecimal digits.
-fn digits(text: &str) -> String {
+fn hex_id(text: &str) -> String {
     format!("{:032x}", xxhash_rust::xxh3::xxh3_128(text.as_bytes()))
 }
 
 /// Describes the vertices of a graph.
-pub(crate) fn shapes(graph: &JobGraph) -> Vec<Arc<VertexDescription>> {
+pub(crate) fn describe_vertices(graph: &JobGraph) -> Vec<Arc<VertexDescription>> {
     let shape = |vertex: &Vertex| VertexDescription {
-        id: digits(&vertex.uid),
-        slot_sharing_group: digits("default"),
+        id: hex_id(&vertex.uid),
+        slot_sharing_group: hex_id("default"),
         name: vertex.name.clone(),
         parallelism: vertex.parallelism,
         is_source: vertex.is_source(),
@@ -100,7 +100,7 @@ fn chain(graph: &JobGraph, vertex: &Vertex) -> Vec<OperatorDescription> {
         let name = if repeated { format!("{}[{index}]", operator.name) } else { operator.name.clone() };
         let does = graph.descriptions.get(&operator.uid).map(|does| hidden(does).into_owned());
         let uids = vertex.uids_of(index).to_vec();
-        OperatorDescription { id: digits(&operator.uid), name, does: does.unwrap_or_default(), uids }
+        OperatorDescription { id: hex_id(&operator.uid), name, does: does.unwrap_or_default(), uids }
     };
     operators.map(shape).collect()
 }

@@ -19,9 +19,9 @@ pub(super) enum PageRequest {
     /// A new page, with its start position and row limit.
     Next {
         from: u64,
-        most: u64,
+        max_rows: u64,
     },
-    Again(ServedPage),
+    Repeat(ServedPage),
     End,
 }
 
@@ -31,24 +31,24 @@ pub(super) struct Cursor {
     token: u64,
     last: ServedPage,
     /// The remaining row limit.
-    left: u64,
+    remaining_rows: u64,
     has_end: bool,
     /// The number of consecutive empty pages.
-    empty: u32,
+    empty_pages: u32,
 }
 
 impl Cursor {
     pub(super) fn new(limit: Option<u64>) -> Self {
-        Self { left: limit.unwrap_or(u64::MAX), ..Self::default() }
+        Self { remaining_rows: limit.unwrap_or(u64::MAX), ..Self::default() }
     }
 
     /// # Errors
     /// When the token is invalid. The error names the valid tokens.
     pub(super) fn page(&self, token: u64) -> Result<PageRequest, String> {
         match self.token.checked_sub(token) {
-            Some(0) if token > 0 && (self.has_end || self.left == 0) => Ok(PageRequest::End),
-            Some(0) => Ok(PageRequest::Next { from: self.position(), most: self.left }),
-            Some(1) => Ok(PageRequest::Again(self.last)),
+            Some(0) if token > 0 && (self.has_end || self.remaining_rows == 0) => Ok(PageRequest::End),
+            Some(0) => Ok(PageRequest::Next { from: self.position(), max_rows: self.remaining_rows }),
+            Some(1) => Ok(PageRequest::Repeat(self.last)),
             _ => Err(format!(
                 "Invalid page token {token}: the next page is {}, and only the page before it can be \
                  fetched again.",
@@ -58,12 +58,12 @@ impl Cursor {
     }
 
     /// Records that the next page was returned, with its batch and row counts.
-    pub(super) fn gave(&mut self, batches: usize, rows: u64, has_end: bool) {
+    pub(super) fn advance(&mut self, batches: usize, rows: u64, has_end: bool) {
         self.last = ServedPage { from: self.position(), batches, rows };
         self.token += 1;
-        self.left = self.left.saturating_sub(rows);
+        self.remaining_rows = self.remaining_rows.saturating_sub(rows);
         self.has_end = has_end;
-        self.empty = if batches > 0 || has_end { 0 } else { self.empty.saturating_add(1) };
+        self.empty_pages = if batches > 0 || has_end { 0 } else { self.empty_pages.saturating_add(1) };
     }
 
     fn position(&self) -> u64 {
@@ -71,13 +71,13 @@ impl Cursor {
     }
 
     /// The position after the end of the result, once it is known. Fetching it lets the job finish.
-    pub(super) fn behind_end(&self) -> Option<u64> {
+    pub(super) fn position_after_end(&self) -> Option<u64> {
         self.has_end.then(|| self.position() + 1)
     }
 
     /// The number of consecutive empty pages.
     pub(super) fn empty_pages(&self) -> u32 {
-        self.empty
+        self.empty_pages
     }
 }
 
@@ -89,27 +89,27 @@ mod tests {
     fn pages_are_sequential_and_the_last_can_be_refetched() {
         let mut cursor = Cursor::new(None);
         assert!(cursor.page(1).is_err());
-        cursor.gave(0, 0, false);
+        cursor.advance(0, 0, false);
         assert_eq!(
             (cursor.page(1), cursor.empty_pages()),
-            (Ok(PageRequest::Next { from: 0, most: u64::MAX }), 1)
+            (Ok(PageRequest::Next { from: 0, max_rows: u64::MAX }), 1)
         );
-        cursor.gave(2, 10, false);
-        assert_eq!(cursor.page(1), Ok(PageRequest::Again(ServedPage { from: 0, batches: 2, rows: 10 })));
+        cursor.advance(2, 10, false);
+        assert_eq!(cursor.page(1), Ok(PageRequest::Repeat(ServedPage { from: 0, batches: 2, rows: 10 })));
         assert!(cursor.page(0).is_err() && cursor.page(3).is_err() && cursor.page(u64::MAX).is_err());
         assert!(matches!(cursor.page(2), Ok(PageRequest::Next { from: 2, .. })));
-        assert_eq!(cursor.behind_end(), None);
-        cursor.gave(1, 5, true);
-        assert_eq!((cursor.page(3), cursor.behind_end()), (Ok(PageRequest::End), Some(4)));
+        assert_eq!(cursor.position_after_end(), None);
+        cursor.advance(1, 5, true);
+        assert_eq!((cursor.page(3), cursor.position_after_end()), (Ok(PageRequest::End), Some(4)));
     }
 
     #[test]
     fn row_limit_ends_the_result_after_at_least_one_page() {
         let mut cursor = Cursor::new(Some(7));
-        cursor.gave(1, 5, false);
-        assert_eq!(cursor.page(1), Ok(PageRequest::Next { from: 1, most: 2 }));
-        cursor.gave(1, 2, false);
-        assert_eq!((cursor.page(2), cursor.behind_end()), (Ok(PageRequest::End), None));
-        assert_eq!(Cursor::new(Some(0)).page(0), Ok(PageRequest::Next { from: 0, most: 0 }));
+        cursor.advance(1, 5, false);
+        assert_eq!(cursor.page(1), Ok(PageRequest::Next { from: 1, max_rows: 2 }));
+        cursor.advance(1, 2, false);
+        assert_eq!((cursor.page(2), cursor.position_after_end()), (Ok(PageRequest::End), None));
+        assert_eq!(Cursor::new(Some(0)).page(0), Ok(PageRequest::Next { from: 0, max_rows: 0 }));
     }
 }

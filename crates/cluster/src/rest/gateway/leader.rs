@@ -60,23 +60,36 @@ fn fetch(
         ended: bool,
         error: Option<String>,
     }
+
     let attempt = attempt.map(|attempt| format!("&attempt={attempt}")).unwrap_or_default();
     let path = format!("/v1/streamkeeper/jobs/{job}/results?from={from}&max-bytes={PAGE_BYTES}{attempt}");
-    let answer = ask(api, call.with(&path, &[("jobid", &job.to_string())], None)?, &path, results::fetch)?;
+    let response = execute_on_leader(
+        api,
+        call.derive_request(&path, &[("jobid", &job.to_string())], None)?,
+        &path,
+        results::fetch,
+    )?;
     let ResultsResponse { state, attempt, batches, ended, error } =
-        serde_json::from_value(answer).map_err(damaged)?;
-    let batches =
-        batches.iter().map(|batch| STANDARD.decode(batch)).collect::<Result<_, _>>().map_err(damaged)?;
+        serde_json::from_value(response).map_err(malformed_response)?;
+    let batches = batches
+        .iter()
+        .map(|batch| STANDARD.decode(batch))
+        .collect::<Result<_, _>>()
+        .map_err(malformed_response)?;
     Ok(FetchedBatches { state, attempt, batches, has_end: ended, error })
 }
 
 /// Stops a job with a savepoint, and returns the trigger id.
 pub(super) fn stop(api: &ApiState, call: &RestRequest, job: JobId, body: Value) -> Result<String, RestError> {
     let path = format!("/jobs/{job}/stop");
-    let answer =
-        ask(api, call.with(&path, &[("jobid", &job.to_string())], Some(&body))?, &path, savepoints::stop)?;
-    let id = answer["request-id"].as_str().and_then(|id| id.parse::<JobId>().ok());
-    id.map(|id| id.to_string()).ok_or_else(|| damaged("it has no request id"))
+    let response = execute_on_leader(
+        api,
+        call.derive_request(&path, &[("jobid", &job.to_string())], Some(&body))?,
+        &path,
+        savepoints::stop,
+    )?;
+    let id = response["request-id"].as_str().and_then(|id| id.parse::<JobId>().ok());
+    id.map(|id| id.to_string()).ok_or_else(|| malformed_response("it has no request id"))
 }
 
 fn savepoint(
@@ -86,8 +99,8 @@ fn savepoint(
     trigger: &str,
 ) -> Result<Option<String>, RestError> {
     let path = format!("/jobs/{job}/savepoints/{trigger}");
-    let call = call.with(&path, &[("jobid", &job.to_string()), ("triggerid", trigger)], None)?;
-    let operation = &ask(api, call, &path, savepoints::savepoint_status)?["operation"];
+    let call = call.derive_request(&path, &[("jobid", &job.to_string()), ("triggerid", trigger)], None)?;
+    let operation = &execute_on_leader(api, call, &path, savepoints::savepoint_status)?["operation"];
     match operation["failure-cause"]["stack-trace"].as_str() {
         Some(reason) => {
             Err(RestError::new(StatusCode::CONFLICT, format!("Job {job} was not stopped: {reason}")))
@@ -96,45 +109,52 @@ fn savepoint(
     }
 }
 
-fn damaged(reason: impl std::fmt::Display) -> RestError {
+fn malformed_response(reason: impl std::fmt::Display) -> RestError {
     RestError::new(StatusCode::BAD_GATEWAY, format!("Cannot parse the leader's response: {reason}"))
 }
 
-fn away(reason: impl std::fmt::Display) -> RestError {
+fn leader_unavailable(reason: impl std::fmt::Display) -> RestError {
     RestError::new(StatusCode::SERVICE_UNAVAILABLE, format!("The leader is unavailable: {reason}"))
 }
 
-/// Executes a request for `path` on the leader, by calling `act` if this JobManager leads. A request with a
-/// body is a POST.
-fn ask(api: &ApiState, call: RestRequest, path: &str, act: RestHandler) -> Result<Value, RestError> {
+/// Executes a request for `path` on the leader, by calling `handler` if this JobManager leads. A request with
+/// a body is a POST.
+fn execute_on_leader(
+    api: &ApiState,
+    call: RestRequest,
+    path: &str,
+    handler: RestHandler,
+) -> Result<Value, RestError> {
     let (leads, leader) = api.handle.leadership()?;
     if leads {
-        return match act(api, &call)? {
-            Reply::Json(_, answer) => Ok(answer),
-            _ => Err(damaged("invalid JSON")),
+        return match handler(api, &call)? {
+            Reply::Json(_, response) => Ok(response),
+            _ => Err(malformed_response("invalid JSON")),
         };
     }
+
     let leader = leader.filter(|leader| leader.leader != api.handle.id() && !leader.rest_address.is_empty());
-    let leader = leader.ok_or_else(|| away("no JobManager is currently the leader"))?;
+    let leader = leader.ok_or_else(|| leader_unavailable("no JobManager is currently the leader"))?;
     let method = if call.body.is_empty() { Method::GET } else { Method::POST };
     let mut request = Request::builder().method(method).uri(path).header(header::CONTENT_TYPE, JSON);
     if let Some(login) = call.authorization {
         request = request.header(header::AUTHORIZATION, login);
     }
-    let request = request.body(Body::from(call.body)).map_err(damaged)?;
-    let answered = async {
-        let answer = api.way(None).send(request, &leader.rest_address).await?;
-        let status = answer.status();
-        let body = axum::body::to_bytes(answer.into_body(), MAX_RESPONSE_BYTES).await;
+
+    let request = request.body(Body::from(call.body)).map_err(malformed_response)?;
+    let result = async {
+        let response = api.peer_client(None).send(request, &leader.rest_address).await?;
+        let status = response.status();
+        let body = axum::body::to_bytes(response.into_body(), MAX_RESPONSE_BYTES).await;
         Ok((status, body.map_err(|error| error.to_string())?))
     };
-    let answered: Result<_, String> =
-        block_on(async { tokio::time::timeout(REQUEST_TIMEOUT, answered).await })
-            .unwrap_or_else(|_| Err(format!("no response within {} s", REQUEST_TIMEOUT.as_secs())));
-    let (status, body) = answered.map_err(|reason| away(format!("{}: {reason}", leader.leader)))?;
-    let answer: Value = serde_json::from_slice(&body).map_err(damaged)?;
-    match answer["errors"][0].as_str() {
-        _ if status.is_success() => Ok(answer),
+    let result: Result<_, String> = block_on(async { tokio::time::timeout(REQUEST_TIMEOUT, result).await })
+        .unwrap_or_else(|_| Err(format!("no response within {} s", REQUEST_TIMEOUT.as_secs())));
+    let (status, body) =
+        result.map_err(|reason| leader_unavailable(format!("{}: {reason}", leader.leader)))?;
+    let response: Value = serde_json::from_slice(&body).map_err(malformed_response)?;
+    match response["errors"][0].as_str() {
+        _ if status.is_success() => Ok(response),
         reason => Err(RestError::new(
             status,
             reason.unwrap_or("The leader rejected the request without giving a reason."),

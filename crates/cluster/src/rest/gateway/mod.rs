@@ -25,8 +25,8 @@ use serde_json::json;
 
 use self::leader::LeaderClient;
 use self::operation::Operation;
-use self::sessions::{Session, end};
-use super::api::{ApiState, Reply, RestError, RestRequest, unresolved};
+use self::sessions::{Session, close_operations};
+use super::api::{ApiState, Reply, RestError, RestRequest, invalid_parameter};
 use super::cluster::FLINK_VERSION;
 use super::scripts::console;
 use crate::console::{RowFormat, Settings, StatementOutcome};
@@ -47,7 +47,7 @@ pub(super) fn session_of(path: &str) -> Option<&str> {
 }
 
 /// Whether a path is the gateway's.
-pub(super) fn is_of(path: &str) -> bool {
+pub(super) fn serves_path(path: &str) -> bool {
     matches!(without_version(path).split('/').nth(1), Some("info" | "api_versions" | "sessions"))
 }
 
@@ -71,7 +71,7 @@ struct CompleteStatementRequest {
     position: usize,
 }
 
-fn body<T: DeserializeOwned + Default>(call: &RestRequest) -> Result<T, RestError> {
+fn parse_body<T: DeserializeOwned + Default>(call: &RestRequest) -> Result<T, RestError> {
     if call.body.is_empty() {
         return Ok(T::default());
     }
@@ -80,11 +80,11 @@ fn body<T: DeserializeOwned + Default>(call: &RestRequest) -> Result<T, RestErro
 }
 
 fn session(api: &ApiState, call: &RestRequest) -> Result<Arc<Session>, RestError> {
-    api.sessions.of(call.param("session"), call.user.as_deref())
+    api.sessions.get(call.param("session"), call.user.as_deref())
 }
 
 fn statement(call: &RestRequest) -> Result<(String, Settings), RestError> {
-    let ExecuteStatementRequest { statement, execution_config, execution_timeout } = body(call)?;
+    let ExecuteStatementRequest { statement, execution_config, execution_timeout } = parse_body(call)?;
     if execution_timeout.is_some_and(|timeout| timeout > 0) {
         return Err(RestError::bad_request(
             "executionTimeout is not supported, as in Flink: cancel the operation.",
@@ -105,7 +105,7 @@ pub(super) fn versions(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError
 
 /// `POST /sessions`.
 pub(super) fn open(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    let OpenSessionRequest { properties } = body(call)?;
+    let OpenSessionRequest { properties } = parse_body(call)?;
     let sql = console(api)?.session(&properties.unwrap_or_default()).map_err(RestError::bad_request)?;
     let handle = api.sessions.open(call.user.clone(), sql, Instant::now())?;
     Ok(json!({ "sessionHandle": handle }).into())
@@ -122,7 +122,7 @@ pub(super) fn settings(api: &ApiState, call: &RestRequest) -> Result<Reply, Rest
 pub(super) fn close(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let session = session(api, call)?;
     api.sessions.remove(call.param("session"));
-    end(&api.handle, &session);
+    close_operations(&api.handle, &session);
     Ok(json!({ "status": "CLOSED" }).into())
 }
 
@@ -144,13 +144,14 @@ pub(super) fn configure(api: &ApiState, call: &RestRequest) -> Result<Reply, Res
              session: execute other statements instead.",
         ));
     }
-    statement::carry_out(api, call, outcome, changes)?;
+    statement::execute_outcome(api, call, outcome, changes)?;
     Ok(json!({}).into())
 }
 
 /// `GET /sessions/:session/complete-statement`, which has a body.
 pub(super) fn complete(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    let (session, CompleteStatementRequest { statement, position }) = (session(api, call)?, body(call)?);
+    let (session, CompleteStatementRequest { statement, position }) =
+        (session(api, call)?, parse_body(call)?);
     let candidates = lock(&session.sql).complete(&statement, position, &*api.handle.catalog()?);
     Ok(json!({ "candidates": candidates }).into())
 }
@@ -160,10 +161,11 @@ pub(super) fn execute(api: &ApiState, call: &RestRequest) -> Result<Reply, RestE
     let (session, (text, settings)) = (session(api, call)?, statement(call)?);
     // Hold the lock, so that the next statement sees this one's changes.
     let mut sql = lock(&session.sql);
-    api.sessions.make_room(&api.handle, &session)?;
+    api.sessions.evict_operations(&api.handle, &session)?;
     let planned = statement::plan(api, &mut **sql, &text, &settings);
-    let begun = planned.and_then(|(outcome, changes)| statement::carry_out(api, call, outcome, changes));
-    let handle = session.keep(begun.unwrap_or_else(Operation::failed));
+    let operation =
+        planned.and_then(|(outcome, changes)| statement::execute_outcome(api, call, outcome, changes));
+    let handle = session.add_operation(operation.unwrap_or_else(Operation::failed));
     Ok(json!({ "operationHandle": handle }).into())
 }
 
@@ -171,7 +173,7 @@ pub(super) fn execute(api: &ApiState, call: &RestRequest) -> Result<Reply, RestE
 pub(super) fn status(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let operation = session(api, call)?.operation(call.param("operation"))?;
     let mut operation = lock(&operation);
-    operation.follow(&LeaderClient(api, call));
+    operation.poll_awaited_event(&LeaderClient(api, call));
     Ok(json!({ "status": operation.status() }).into())
 }
 
@@ -197,10 +199,10 @@ pub(super) fn result(api: &ApiState, call: &RestRequest) -> Result<Reply, RestEr
         None => RowFormat::Json,
         Some(name) if name.eq_ignore_ascii_case("JSON") => RowFormat::Json,
         Some(name) if name.eq_ignore_ascii_case("PLAIN_TEXT") => RowFormat::PlainText,
-        Some(other) => return Err(unresolved("query", "rowFormat", other)),
+        Some(other) => return Err(invalid_parameter("query", "rowFormat", other)),
     };
-    let asked = page::PageAddress { path: &call.path, token: call.parse("token")?, format };
-    lock(&operation).page(&LeaderClient(api, call), &asked)
+    let address = page::PageAddress { path: &call.path, token: call.parse("token")?, format };
+    lock(&operation).page(&LeaderClient(api, call), &address)
 }
 
 /// `POST /sessions/:session/scripts`.

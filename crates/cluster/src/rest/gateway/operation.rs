@@ -22,8 +22,9 @@ use crate::jobmanager::JobManagerHandle;
 /// from a leader whose host is down.
 const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The initial and the maximum delay of an empty response, because clients poll again immediately.
-const EMPTY_RESPONSE_DELAY: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
+/// The initial delay of an empty response. Without a delay, clients would poll again immediately.
+const MIN_EMPTY_RESPONSE_DELAY: Duration = Duration::from_millis(2);
+const MAX_EMPTY_RESPONSE_DELAY: Duration = Duration::from_millis(100);
 
 /// Access to the cluster's jobs on behalf of one client request.
 pub(super) trait JobAccess {
@@ -69,7 +70,7 @@ struct Query {
     cursor: Cursor,
     attempt: Option<u32>,
     /// Whether the end of the result was returned.
-    is_over: bool,
+    is_finished: bool,
 }
 
 /// Since when a job's status has been unavailable.
@@ -78,8 +79,8 @@ struct UnavailableSince(Option<Instant>);
 
 impl UnavailableSince {
     /// Tolerates a brief unavailability by returning `None`. A new or slow leader may not know the job yet.
-    fn bear<T>(&mut self, answer: Result<T, RestError>) -> Result<Option<T>, RestError> {
-        match answer {
+    fn tolerate<T>(&mut self, response: Result<T, RestError>) -> Result<Option<T>, RestError> {
+        match response {
             Err(error)
                 if [StatusCode::SERVICE_UNAVAILABLE, StatusCode::NOT_FOUND].contains(&error.status) =>
             {
@@ -89,9 +90,9 @@ impl UnavailableSince {
                     Err(error)
                 }
             }
-            answer => {
+            response => {
                 self.0 = None;
-                answer.map(Some)
+                response.map(Some)
             }
         }
     }
@@ -99,12 +100,12 @@ impl UnavailableSince {
 
 pub(super) struct Operation {
     state: OperationState,
-    silence: UnavailableSince,
+    unavailable_since: UnavailableSince,
 }
 
 impl Operation {
     fn new(state: OperationState) -> Self {
-        Self { state, silence: UnavailableSince::default() }
+        Self { state, unavailable_since: UnavailableSince::default() }
     }
 
     pub(super) fn done(table: ResultTable) -> Self {
@@ -115,8 +116,8 @@ impl Operation {
         Self::new(OperationState::Failed(error.status, error.message))
     }
 
-    pub(super) fn awaits(job: JobId, what: AwaitedEvent) -> Self {
-        Self::new(OperationState::Awaits(job, what))
+    pub(super) fn awaits(job: JobId, event: AwaitedEvent) -> Self {
+        Self::new(OperationState::Awaits(job, event))
     }
 
     pub(super) fn query(job: JobId, rows: Box<dyn RowSerializer>, limit: Option<u64>) -> Self {
@@ -125,7 +126,7 @@ impl Operation {
             rows,
             cursor: Cursor::new(limit),
             attempt: None,
-            is_over: false,
+            is_finished: false,
         }))
     }
 
@@ -139,10 +140,10 @@ impl Operation {
         }
     }
 
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_finished(&self) -> bool {
         !matches!(
             self.state,
-            OperationState::Awaits(..) | OperationState::Query(Query { is_over: false, .. })
+            OperationState::Awaits(..) | OperationState::Query(Query { is_finished: false, .. })
         )
     }
 
@@ -157,7 +158,7 @@ impl Operation {
 
     /// Cancels the query or the awaited job. A completed operation is unchanged.
     pub(super) fn cancel(&mut self, handle: &JobManagerHandle) -> Result<(), RestError> {
-        if let OperationState::Query(Query { job, is_over: false, .. })
+        if let OperationState::Query(Query { job, is_finished: false, .. })
         | OperationState::Awaits(job, AwaitedEvent::Finish) = self.state
         {
             cancel(handle, job)?;
@@ -174,21 +175,25 @@ impl Operation {
     }
 
     /// Checks whether the awaited event has happened.
-    pub(super) fn follow(&mut self, jobs: &dyn JobAccess) {
-        let OperationState::Awaits(job, what) = &self.state else { return };
-        match self.silence.bear(awaited(jobs, *job, what)) {
+    pub(super) fn poll_awaited_event(&mut self, jobs: &dyn JobAccess) {
+        let OperationState::Awaits(job, event) = &self.state else { return };
+        match self.unavailable_since.tolerate(awaited_result(jobs, *job, event)) {
             Ok(Some(Some(table))) => self.state = OperationState::Done(table),
             Ok(_) => {}
             Err(error) => *self = Self::failed(error),
         }
     }
 
-    pub(super) fn page(&mut self, jobs: &dyn JobAccess, asked: &PageAddress<'_>) -> Result<Reply, RestError> {
-        self.follow(jobs);
+    pub(super) fn page(
+        &mut self,
+        jobs: &dyn JobAccess,
+        address: &PageAddress<'_>,
+    ) -> Result<Reply, RestError> {
+        self.poll_awaited_event(jobs);
         let query = match &mut self.state {
-            OperationState::Done(table) => return table.page(asked),
+            OperationState::Done(table) => return table.page(address),
             OperationState::Awaits(..) => {
-                return Ok(Reply::Later(EMPTY_RESPONSE_DELAY.1, Box::new(asked.not_ready())));
+                return Ok(Reply::Delayed(MAX_EMPTY_RESPONSE_DELAY, Box::new(address.not_ready())));
             }
             OperationState::Failed(status, message) => return Err(RestError::new(*status, message.clone())),
             OperationState::Canceled => {
@@ -196,23 +201,25 @@ impl Operation {
             }
             OperationState::Query(query) => query,
         };
-        let (from, most) = match query.cursor.page(asked.token).map_err(RestError::bad_request)? {
-            PageRequest::Next { from, most } => (from, most),
-            PageRequest::Again(given) => {
+
+        let (from, max_rows) = match query.cursor.page(address.token).map_err(RestError::bad_request)? {
+            PageRequest::Next { from, max_rows } => (from, max_rows),
+            PageRequest::Repeat(served) => {
                 let mut batches = Vec::new();
-                if given.batches > 0 {
-                    batches = jobs.fetch(query.job, query.attempt, given.from)?.batches;
+                if served.batches > 0 {
+                    batches = jobs.fetch(query.job, query.attempt, served.from)?.batches;
                 }
                 let gone =
                     || RestError::new(StatusCode::CONFLICT, "The rows of this page are no longer available.");
                 let (reply, _) =
-                    query.write(batches.get(..given.batches).ok_or_else(gone)?, given.rows, asked)?;
+                    query.write(batches.get(..served.batches).ok_or_else(gone)?, served.rows, address)?;
                 return Ok(reply);
             }
-            PageRequest::End => return Ok(query.finish(jobs, asked)),
+            PageRequest::End => return Ok(query.finish(jobs, address)),
         };
-        let fetched = self.silence.bear(jobs.fetch(query.job, query.attempt, from));
-        let (batches, has_end) = match fetched.and_then(|fetched| query.take(fetched)) {
+
+        let fetched = self.unavailable_since.tolerate(jobs.fetch(query.job, query.attempt, from));
+        let (batches, has_end) = match fetched.and_then(|fetched| query.accept_batches(fetched)) {
             Ok(taken) => taken,
             Err(error) => {
                 query.end(jobs.handle());
@@ -220,13 +227,14 @@ impl Operation {
                 return Err(error);
             }
         };
+
         // Serialize before advancing the cursor, so that the client can retry in the other format.
-        let (reply, rows) = query.write(&batches, most, asked)?;
-        query.cursor.gave(batches.len(), rows, has_end);
+        let (reply, rows) = query.write(&batches, max_rows, address)?;
+        query.cursor.advance(batches.len(), rows, has_end);
         Ok(match query.cursor.empty_pages() {
             0 => reply,
-            pages => Reply::Later(
-                EMPTY_RESPONSE_DELAY.0.saturating_mul(pages).min(EMPTY_RESPONSE_DELAY.1),
+            pages => Reply::Delayed(
+                MIN_EMPTY_RESPONSE_DELAY.saturating_mul(pages).min(MAX_EMPTY_RESPONSE_DELAY),
                 Box::new(reply),
             ),
         })
@@ -234,12 +242,12 @@ impl Operation {
 }
 
 impl Query {
-    fn head(&self) -> ResultHeader<'_> {
+    fn header(&self) -> ResultHeader<'_> {
         ResultHeader { columns: self.rows.columns(), job: Some(self.job), is_query: true, has_content: true }
     }
 
     /// Extracts the fetched batches and whether they are the last, or the error that ends the result.
-    fn take(&mut self, fetched: Option<FetchedBatches>) -> Result<(Vec<Vec<u8>>, bool), RestError> {
+    fn accept_batches(&mut self, fetched: Option<FetchedBatches>) -> Result<(Vec<Vec<u8>>, bool), RestError> {
         let Some(FetchedBatches { state, attempt, batches, has_end, error }) = fetched else {
             return Ok((Vec::new(), false));
         };
@@ -259,26 +267,26 @@ impl Query {
     fn write(
         &self,
         batches: &[Vec<u8>],
-        most: u64,
-        asked: &PageAddress<'_>,
+        max_rows: u64,
+        address: &PageAddress<'_>,
     ) -> Result<(Reply, u64), RestError> {
         let mut rows = Vec::new();
         let count =
-            self.rows.write(batches, most, asked.format, &mut rows).map_err(RestError::bad_request)?;
-        Ok((asked.page(&self.head(), Some(&rows)), count))
+            self.rows.write(batches, max_rows, address.format, &mut rows).map_err(RestError::bad_request)?;
+        Ok((address.page(&self.header(), Some(&rows)), count))
     }
 
     /// Acknowledges the last rows, which lets the job finish. The job is cancelled if its input continues, or
     /// if it cannot be notified.
-    fn finish(&mut self, jobs: &dyn JobAccess, asked: &PageAddress<'_>) -> Reply {
-        let behind = self.cursor.behind_end().filter(|_| !self.is_over);
-        self.is_over |= behind.is_some_and(|from| jobs.fetch(self.job, self.attempt, from).is_ok());
+    fn finish(&mut self, jobs: &dyn JobAccess, address: &PageAddress<'_>) -> Reply {
+        let end_position = if self.is_finished { None } else { self.cursor.position_after_end() };
+        self.is_finished |= end_position.is_some_and(|from| jobs.fetch(self.job, self.attempt, from).is_ok());
         self.end(jobs.handle());
-        asked.page(&self.head(), None)
+        address.page(&self.header(), None)
     }
 
     fn end(&mut self, handle: &JobManagerHandle) {
-        if !std::mem::replace(&mut self.is_over, true)
+        if !std::mem::replace(&mut self.is_finished, true)
             && let Err(error) = cancel(handle, self.job)
         {
             tracing::warn!(
@@ -299,22 +307,26 @@ pub(super) fn cancel(handle: &JobManagerHandle, job: JobId) -> Result<(), RestEr
 }
 
 /// The result of a statement that waits for a job, or `None` while it still waits.
-fn awaited(jobs: &dyn JobAccess, job: JobId, what: &AwaitedEvent) -> Result<Option<ResultTable>, RestError> {
+fn awaited_result(
+    jobs: &dyn JobAccess,
+    job: JobId,
+    event: &AwaitedEvent,
+) -> Result<Option<ResultTable>, RestError> {
     let view = jobs
         .handle()
         .job(job)?
         .ok_or_else(|| RestError::not_found(format!("Job {job} is no longer known.")))?;
     let failed = |message| Err(RestError::new(StatusCode::CONFLICT, message));
-    match (what, view.state) {
+    match (event, view.state) {
         (AwaitedEvent::Savepoint(trigger), state) => match jobs.savepoint(job, trigger) {
             Err(error) if error.status == StatusCode::NOT_FOUND => failed(format!(
                 "The leader has changed, so it is unknown whether the savepoint was taken: job {job} \
                  is {state}. Check the job's events."
             )),
             // Wait for the job to end, so that a job restored from the savepoint does not overlap with it.
-            path => Ok(path?
-                .filter(|_| state.is_terminal())
-                .map(|path| ResultTable::value("savepoint path", path))),
+            Ok(Some(path)) if state.is_terminal() => Ok(Some(ResultTable::value("savepoint path", path))),
+            Ok(_) => Ok(None),
+            Err(error) => Err(error),
         },
         (AwaitedEvent::End, state) => Ok(state.is_terminal().then(ResultTable::ok)),
         (AwaitedEvent::Finish, JobState::Finished) => Ok(Some(ResultTable::job(job))),

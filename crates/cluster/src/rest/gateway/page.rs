@@ -38,16 +38,16 @@ impl PageAddress<'_> {
     }
 
     /// Serializes a page. `rows` is a JSON array, or `None` at the end of the result.
-    pub(super) fn page(&self, head: &ResultHeader<'_>, rows: Option<&[u8]>) -> Reply {
-        let job = head.job.map(|job| format!(r#""jobID":"{job}","#)).unwrap_or_default();
+    pub(super) fn page(&self, header: &ResultHeader<'_>, rows: Option<&[u8]>) -> Reply {
+        let job = header.job.map(|job| format!(r#""jobID":"{job}","#)).unwrap_or_default();
         let next =
             rows.map(|_| format!(r#""nextResultUri":{},"#, self.uri(self.token + 1))).unwrap_or_default();
         let begin = format!(
             r#"{{"resultType":"{}","isQueryResult":{},{job}"resultKind":"{}",{next}"results":{{"columns":{},"rowFormat":{},"data":"#,
             if rows.is_some() { "PAYLOAD" } else { "EOS" },
-            head.is_query,
-            if head.has_content { "SUCCESS_WITH_CONTENT" } else { "SUCCESS" },
-            head.columns,
+            header.is_query,
+            if header.has_content { "SUCCESS_WITH_CONTENT" } else { "SUCCESS" },
+            header.columns,
             json!(self.format),
         );
         Reply::Text(JSON, Body::from([begin.as_bytes(), rows.unwrap_or(b"[]"), b"}}"].concat()))
@@ -72,7 +72,7 @@ pub(super) struct ResultTable {
 }
 
 impl ResultTable {
-    pub(super) fn of_kinds(columns: &[(&str, ColumnKind)], rows: Vec<Row>) -> Self {
+    pub(super) fn with_columns(columns: &[(&str, ColumnKind)], rows: Vec<Row>) -> Self {
         let columns = columns.iter().map(|(name, kind)| ((*name).to_owned(), *kind)).collect();
         Self { columns, rows, job: None, has_content: true }
     }
@@ -81,11 +81,11 @@ impl ResultTable {
     pub(super) fn new(names: &[String], rows: Vec<Row>) -> Self {
         let kind =
             |name: &str| if matches!(name, "null" | "used") { ColumnKind::Boolean } else { ColumnKind::Text };
-        Self::of_kinds(&names.iter().map(|name| (name.as_str(), kind(name))).collect::<Vec<_>>(), rows)
+        Self::with_columns(&names.iter().map(|name| (name.as_str(), kind(name))).collect::<Vec<_>>(), rows)
     }
 
     pub(super) fn value(name: &str, text: String) -> Self {
-        Self::of_kinds(&[(name, ColumnKind::Text)], vec![vec![Some(text)]])
+        Self::with_columns(&[(name, ColumnKind::Text)], vec![vec![Some(text)]])
     }
 
     pub(super) fn ok() -> Self {
@@ -104,7 +104,7 @@ impl ResultTable {
             .sum()
     }
 
-    pub(super) fn page(&self, asked: &PageAddress<'_>) -> Result<Reply, RestError> {
+    pub(super) fn page(&self, address: &PageAddress<'_>) -> Result<Reply, RestError> {
         let column = |(name, kind): &(String, ColumnKind)| {
             let described = match kind {
                 ColumnKind::Text => json!({ "type": "VARCHAR", "nullable": true, "length": i32::MAX }),
@@ -115,22 +115,25 @@ impl ResultTable {
             };
             json!({ "name": name, "logicalType": described, "comment": null })
         };
+
         let columns = self.columns.iter().map(column).collect();
-        let head =
+        let header =
             ResultHeader { columns: &columns, job: self.job, is_query: false, has_content: self.has_content };
-        let value =
-            |(text, (_, kind)): (&Option<String>, &(String, ColumnKind))| match (text, kind, asked.format) {
-                (Some(text), ColumnKind::Boolean, RowFormat::Json) => json!(text == "TRUE"),
-                (Some(text), ColumnKind::Instant, RowFormat::Json) => json!(text.replace(' ', "T") + "Z"),
-                _ => json!(text),
-            };
+        let value = |(text, (_, kind)): (&Option<String>, &(String, ColumnKind))| match (
+            text,
+            kind,
+            address.format,
+        ) {
+            (Some(text), ColumnKind::Boolean, RowFormat::Json) => json!(text == "TRUE"),
+            (Some(text), ColumnKind::Instant, RowFormat::Json) => json!(text.replace(' ', "T") + "Z"),
+            _ => json!(text),
+        };
+
         let row = |row: &Row| json!({ "kind": "INSERT", "fields": row.iter().zip(&self.columns).map(value).collect::<Value>() });
-        match asked.token {
-            0 => {
-                Ok(asked
-                    .page(&head, Some(self.rows.iter().map(row).collect::<Value>().to_string().as_bytes())))
-            }
-            1 => Ok(asked.page(&head, None)),
+        match address.token {
+            0 => Ok(address
+                .page(&header, Some(self.rows.iter().map(row).collect::<Value>().to_string().as_bytes()))),
+            1 => Ok(address.page(&header, None)),
             token => {
                 Err(RestError::bad_request(format!("Invalid page token {token}: all rows are on page 0.")))
             }

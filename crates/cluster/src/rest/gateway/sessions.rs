@@ -34,13 +34,13 @@ struct OperationEntry {
     handle: String,
     operation: Arc<Mutex<Operation>>,
     bytes: usize,
-    asked: Instant,
+    last_access: Instant,
 }
 
 /// A JobManager's sessions by handle, each with its last access time.
 pub(crate) struct Sessions {
     /// The prefix of this JobManager's session handles.
-    mark: String,
+    handle_prefix: String,
     limits: GatewayLimits,
     open: Mutex<BTreeMap<String, (Arc<Session>, Instant)>>,
 }
@@ -52,13 +52,13 @@ fn new_handle() -> String {
 }
 
 /// The prefix of a JobManager's session handles, from which other JobManagers identify the owner.
-pub(crate) fn mark(job_manager: &str) -> String {
+pub(crate) fn handle_prefix(job_manager: &str) -> String {
     format!("{:08x}", xxhash_rust::xxh3::xxh3_64(job_manager.as_bytes()) >> 32)
 }
 
 impl Sessions {
     pub(crate) fn new(job_manager: &str, limits: GatewayLimits) -> Self {
-        Self { mark: mark(job_manager), limits, open: Mutex::default() }
+        Self { handle_prefix: handle_prefix(job_manager), limits, open: Mutex::default() }
     }
 
     pub(super) fn open(
@@ -76,8 +76,9 @@ impl Sessions {
             );
             return Err(RestError::new(StatusCode::TOO_MANY_REQUESTS, message));
         }
+
         let (handle, session) = (
-            self.mark.clone() + &new_handle()[self.mark.len()..],
+            self.handle_prefix.clone() + &new_handle()[self.handle_prefix.len()..],
             Session { user, sql: Mutex::new(sql), operations: Mutex::default() },
         );
         open.insert(handle.clone(), (Arc::new(session), now));
@@ -85,9 +86,9 @@ impl Sessions {
     }
 
     /// Looks up a user's session, and resets its idle timer.
-    pub(super) fn of(&self, handle: &str, user: Option<&str>) -> Result<Arc<Session>, RestError> {
+    pub(super) fn get(&self, handle: &str, user: Option<&str>) -> Result<Arc<Session>, RestError> {
         let mut open = lock(&self.open);
-        let Some((session, asked)) =
+        let Some((session, last_access)) =
             open.get_mut(handle).filter(|(session, _)| session.user.as_deref() == user)
         else {
             return Err(RestError::not_found(format!(
@@ -96,7 +97,7 @@ impl Sessions {
                  affected."
             )));
         };
-        *asked = Instant::now();
+        *last_access = Instant::now();
         Ok(session.clone())
     }
 
@@ -107,35 +108,42 @@ impl Sessions {
     /// Removes and returns the sessions whose idle timeout has expired.
     pub(crate) fn take_idle(&self, now: Instant) -> Vec<Arc<Session>> {
         let mut idle = Vec::new();
-        lock(&self.open).retain(|_, (session, asked)| {
-            let is_idle = self.is_idle(now.saturating_duration_since(*asked));
+        lock(&self.open).retain(|_, (session, last_access)| {
+            let is_idle = self.is_idle(now.saturating_duration_since(*last_access));
             idle.extend(is_idle.then(|| session.clone()));
             !is_idle
         });
         idle
     }
 
-    fn is_idle(&self, unasked: Duration) -> bool {
-        !self.limits.idleness.is_zero() && unasked > self.limits.idleness
+    fn is_idle(&self, idle_time: Duration) -> bool {
+        !self.limits.idleness.is_zero() && idle_time > self.limits.idleness
     }
 
     /// Evicts finished operations until the session has room for another.
-    pub(super) fn make_room(&self, handle: &JobManagerHandle, session: &Session) -> Result<(), RestError> {
+    pub(super) fn evict_operations(
+        &self,
+        handle: &JobManagerHandle,
+        session: &Session,
+    ) -> Result<(), RestError> {
         loop {
             let mut operations = lock(&session.operations);
             let is_full = operations.len() >= MAX_OPERATIONS;
-            if !is_full && operations.iter().map(|kept| kept.bytes).sum::<usize>() <= MAX_RESULT_BYTES {
+            if !is_full && operations.iter().map(|entry| entry.bytes).sum::<usize>() <= MAX_RESULT_BYTES {
                 return Ok(());
             }
+
             // A locked operation is in use by a request.
-            let is_over =
-                |kept: &OperationEntry| kept.operation.try_lock().is_ok_and(|operation| operation.is_over());
-            let oldest =
-                operations.iter().position(|kept| is_over(kept) || self.is_idle(kept.asked.elapsed()));
+            let is_finished = |entry: &OperationEntry| {
+                entry.operation.try_lock().is_ok_and(|operation| operation.is_finished())
+            };
+            let oldest = operations
+                .iter()
+                .position(|entry| is_finished(entry) || self.is_idle(entry.last_access.elapsed()));
             let oldest = oldest.and_then(|at| operations.remove(at));
             drop(operations);
             match oldest {
-                Some(kept) => lock(&kept.operation).close(handle),
+                Some(entry) => lock(&entry.operation).close(handle),
                 None if is_full => {
                     let message = format!(
                         "{MAX_OPERATIONS} operations of this session are in progress, which is the \
@@ -151,14 +159,14 @@ impl Sessions {
 
 impl Session {
     /// Stores an operation, and returns its handle.
-    pub(super) fn keep(&self, operation: Operation) -> String {
+    pub(super) fn add_operation(&self, operation: Operation) -> String {
         let (handle, bytes) = (new_handle(), operation.bytes());
         let operation = Arc::new(Mutex::new(operation));
         lock(&self.operations).push_back(OperationEntry {
             handle: handle.clone(),
             operation,
             bytes,
-            asked: Instant::now(),
+            last_access: Instant::now(),
         });
         handle
     }
@@ -166,25 +174,25 @@ impl Session {
     /// Looks up an operation by its handle.
     pub(super) fn operation(&self, handle: &str) -> Result<Arc<Mutex<Operation>>, RestError> {
         let mut operations = lock(&self.operations);
-        let Some(kept) = operations.iter_mut().find(|kept| kept.handle == handle) else {
+        let Some(entry) = operations.iter_mut().find(|entry| entry.handle == handle) else {
             return Err(RestError::not_found(format!(
                 "Operation '{handle}' does not exist. It was closed, or it had finished and was evicted."
             )));
         };
-        kept.asked = Instant::now();
-        Ok(kept.operation.clone())
+        entry.last_access = Instant::now();
+        Ok(entry.operation.clone())
     }
 
     /// Removes an operation from the session, and returns it.
     pub(super) fn take_operation(&self, handle: &str) -> Result<Arc<Mutex<Operation>>, RestError> {
         let operation = self.operation(handle)?;
-        lock(&self.operations).retain(|kept| kept.handle != handle);
+        lock(&self.operations).retain(|entry| entry.handle != handle);
         Ok(operation)
     }
 }
 
 /// Closes all operations of a session that is gone.
-pub(crate) fn end(handle: &JobManagerHandle, session: &Session) {
+pub(crate) fn close_operations(handle: &JobManagerHandle, session: &Session) {
     let operations = std::mem::take(&mut *lock(&session.operations));
-    operations.iter().for_each(|kept| lock(&kept.operation).close(handle));
+    operations.iter().for_each(|entry| lock(&entry.operation).close(handle));
 }

@@ -19,9 +19,9 @@ use crate::console::{Session, Settings, StatementError, StatementOutcome};
 use crate::job_id::JobId;
 use crate::journal::{self, JournalEntry};
 
-/// How long to wait until a submitted job appears in the job list, and the polling interval.
-const VISIBILITY_TIMEOUT_AND_POLL_INTERVAL: (Duration, Duration) =
-    (Duration::from_secs(5), Duration::from_millis(2));
+/// How long to wait until a submitted job appears in the job list.
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 pub(super) fn plan(
     api: &ApiState,
@@ -29,17 +29,17 @@ pub(super) fn plan(
     text: &str,
     settings: &Settings,
 ) -> Result<(StatementOutcome, Vec<Change>), RestError> {
-    let refused = |StatementError { message, place, is_unfinished }| {
-        let place =
-            place.map(|(line, column)| format!("At line {line}, column {column}: ")).unwrap_or_default();
+    let to_rest_error = |StatementError { message, place: position, is_unfinished }| {
+        let position =
+            position.map(|(line, column)| format!("At line {line}, column {column}: ")).unwrap_or_default();
         // This text makes Flink's SQL client read more lines.
         let more = if is_unfinished { " (Encountered \"<EOF>\")" } else { "" };
-        RestError::bad_request(format!("{place}{message}{more}"))
+        RestError::bad_request(format!("{position}{message}{more}"))
     };
-    session.execute(text, settings, &*api.handle.catalog()?).map_err(refused)
+    session.execute(text, settings, &*api.handle.catalog()?).map_err(to_rest_error)
 }
 
-pub(super) fn carry_out(
+pub(super) fn execute_outcome(
     api: &ApiState,
     call: &RestRequest,
     outcome: StatementOutcome,
@@ -52,7 +52,7 @@ pub(super) fn carry_out(
         StatementOutcome::Done => Operation::done(ResultTable::ok()),
         StatementOutcome::Table(names, rows) => Operation::done(ResultTable::new(&names, rows)),
         StatementOutcome::Text(text) => Operation::done(ResultTable::value("result", text)),
-        StatementOutcome::Jobs => Operation::done(jobs(api)?),
+        StatementOutcome::Jobs => Operation::done(jobs_table(api)?),
         StatementOutcome::Query { spec, rows, limit } => {
             Operation::query(submit(api, call, spec)?, rows, limit)
         }
@@ -63,7 +63,7 @@ pub(super) fn carry_out(
                 cancel(&api.handle, job)?;
                 return Err(error);
             }
-            await_shown(api, job);
+            wait_until_listed(api, job);
             if is_awaited {
                 Operation::awaits(job, AwaitedEvent::Finish)
             } else {
@@ -74,7 +74,7 @@ pub(super) fn carry_out(
             let job: JobId = job.parse().map_err(RestError::bad_request)?;
             api.handle.cancel(job)?;
             call.audit(format!("cancel job {job}"));
-            note(api, call, "cancel", job);
+            journal_statement(api, call, "cancel", job);
             Operation::awaits(job, AwaitedEvent::End)
         }
         StatementOutcome::Stop { job, directory, drain } => {
@@ -83,7 +83,7 @@ pub(super) fn carry_out(
             let trigger =
                 leader::stop(api, call, job, json!({ "targetDirectory": directory, "drain": drain }))?;
             call.audit(format!("stop job {job}"));
-            note(api, call, "stop", job);
+            journal_statement(api, call, "stop", job);
             Operation::awaits(job, AwaitedEvent::Savepoint(trigger))
         }
     })
@@ -93,15 +93,15 @@ fn change_catalog(api: &ApiState, call: &RestRequest, changes: &[Change]) -> Res
     if !changes.is_empty() {
         api.handle.change_catalog(changes)?;
         changes.iter().for_each(|change| call.audit(catalog_object(change)));
-        note(api, call, "catalog change", "");
+        journal_statement(api, call, "catalog change", "");
     }
     Ok(())
 }
 
 /// Records the statement and its client in the journal, like other requests.
-fn note(api: &ApiState, call: &RestRequest, what: &str, job: impl std::fmt::Display) {
-    let note = JournalEntry::new(journal::Kind::Request).actor(format!("client {}", call.client));
-    api.handle.journal().record(note.job(job).subject(what).reason("in a SQL Gateway session"));
+fn journal_statement(api: &ApiState, call: &RestRequest, subject: &str, job: impl std::fmt::Display) {
+    let entry = JournalEntry::new(journal::Kind::Request).actor(format!("client {}", call.client));
+    api.handle.journal().record(entry.job(job).subject(subject).reason("in a SQL Gateway session"));
 }
 
 fn submit(api: &ApiState, call: &RestRequest, spec: JobSpec) -> Result<JobId, RestError> {
@@ -109,22 +109,22 @@ fn submit(api: &ApiState, call: &RestRequest, spec: JobSpec) -> Result<JobId, Re
     let object = format!("submit job {job} ({})", spec.name);
     api.handle.submit(job, ownership::assign(spec, call))?;
     call.audit(object);
-    note(api, call, "submit", job);
+    journal_statement(api, call, "submit", job);
     Ok(job)
 }
 
 /// Waits until the job is listed, because the next statement may be `SHOW JOBS`. The submission stands even
 /// on timeout.
-fn await_shown(api: &ApiState, job: JobId) {
-    let began = Instant::now();
+fn wait_until_listed(api: &ApiState, job: JobId) {
+    let started_at = Instant::now();
     while api.handle.job(job).is_ok_and(|job| job.is_none_or(|job| job.submitted_ms == 0))
-        && began.elapsed() < VISIBILITY_TIMEOUT_AND_POLL_INTERVAL.0
+        && started_at.elapsed() < VISIBILITY_TIMEOUT
     {
-        std::thread::sleep(VISIBILITY_TIMEOUT_AND_POLL_INTERVAL.1);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-fn jobs(api: &ApiState) -> Result<ResultTable, RestError> {
+fn jobs_table(api: &ApiState) -> Result<ResultTable, RestError> {
     let mut jobs = api.handle.view()?.jobs;
     jobs.sort_by_key(|job| job.submitted_ms);
     let rows = jobs.into_iter().map(|job| {
@@ -138,5 +138,5 @@ fn jobs(api: &ApiState) -> Result<ResultTable, RestError> {
         ("status", ColumnKind::Text),
         ("start time", ColumnKind::Instant),
     ];
-    Ok(ResultTable::of_kinds(&columns, rows.collect()))
+    Ok(ResultTable::with_columns(&columns, rows.collect()))
 }

@@ -9,7 +9,7 @@ use streamkeeper_cluster::{JobManager, TaskManager};
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_zookeeper::block_on;
 
-use super::numbers::{ALL, spec};
+use super::numbers::{TOTAL_NUMBERS, spec};
 use super::{JOB, TestCluster, job, keeper, leads, wait_for};
 
 /// Xorshift (Marsaglia 2003).
@@ -37,18 +37,18 @@ impl World {
         self.managers.iter().position(|manager| leads(&manager.handle()))
     }
 
-    fn name(&mut self, kind: &str) -> String {
+    fn next_name(&mut self, kind: &str) -> String {
         self.started += 1;
         format!("{kind}{}", self.started)
     }
 
-    fn fault(&mut self) -> &'static str {
+    fn inject_fault(&mut self) -> &'static str {
         let worker = self.random.below(self.workers.len());
         let leader = self.leader().unwrap_or(0);
         match self.random.below(7) {
             0 | 1 => {
                 drop(self.workers.swap_remove(worker));
-                let name = self.name("tm");
+                let name = self.next_name("tm");
                 self.workers.push(self.cluster.task_manager(&name, 2));
                 "a TaskManager dies"
             }
@@ -61,7 +61,7 @@ impl World {
                     std::thread::sleep(Duration::from_secs(1));
                     drop(session);
                 });
-                let name = self.name("jm");
+                let name = self.next_name("jm");
                 self.managers.push(self.cluster.job_manager(&name));
                 "the leader dies"
             }
@@ -101,13 +101,13 @@ fn run(seed: u64, faults: usize) {
     wait_for("a leader", || world.leader().is_some());
     world.managers[0].handle().submit(JOB, spec("numbers", 4)).unwrap();
     for number in 0..faults {
-        world.cluster.numbers.allow(ALL / faults as u64);
+        world.cluster.numbers.allow(TOTAL_NUMBERS / faults as u64);
         let pause = world.random.below(150) as u64;
         std::thread::sleep(Duration::from_millis(pause));
-        let fault = world.fault();
+        let fault = world.inject_fault();
         eprintln!("seed {seed}, fault {number}: {fault}");
     }
-    world.cluster.numbers.allow(100 * ALL);
+    world.cluster.numbers.allow(100 * TOTAL_NUMBERS);
     wait_for(&format!("seed {seed}: the job has ended"), || {
         let Some(leader) = world.leader() else { return false };
         let ended = job(&world.managers[leader].handle()).filter(|job| job.state.is_terminal());

@@ -26,7 +26,7 @@ use streamkeeper_keeper::storage::sim::SimDisk;
 use streamkeeper_zookeeper::{Options, block_on};
 use tokio::runtime::{Builder, Runtime};
 
-use self::numbers::{ALL, Numbers, PATIENCE, spec};
+use self::numbers::{Numbers, TIMEOUT, TOTAL_NUMBERS, spec};
 
 const JOB: JobId = JobId([7; 16]);
 
@@ -97,7 +97,7 @@ impl TestCluster {
     }
 
     /// Starts a TaskManager with one slot and custom options.
-    pub(crate) fn task_manager_that(
+    pub(crate) fn customized_task_manager(
         &self,
         name: &str,
         change: impl FnOnce(&mut TaskManagerOptions),
@@ -141,7 +141,7 @@ const HEARTBEAT: Heartbeat =
 pub(crate) fn wait_for(what: &str, mut done: impl FnMut() -> bool) {
     let began = Instant::now();
     while !done() {
-        assert!(began.elapsed() < PATIENCE, "{what}: not within {PATIENCE:?}");
+        assert!(began.elapsed() < TIMEOUT, "{what}: not within {TIMEOUT:?}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -188,7 +188,7 @@ pub(crate) fn leads(handle: &JobManagerHandle) -> bool {
 
 /// Releases the remaining input, and verifies the output.
 fn finish(cluster: &TestCluster, handle: &JobManagerHandle) -> JobView {
-    cluster.numbers.allow(100 * ALL);
+    cluster.numbers.allow(100 * TOTAL_NUMBERS);
     let job = wait_for_state(handle, JobState::Finished);
     cluster.numbers.check();
     job
@@ -200,7 +200,7 @@ fn a_job_runs_on_two_task_managers_and_finishes() {
     let manager = cluster.job_manager("jm");
     let workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     let handle = manager.handle();
-    cluster.numbers.allow(ALL / 3);
+    cluster.numbers.allow(TOTAL_NUMBERS / 3);
     wait_for("a leader", || leads(&handle));
     assert_eq!(handle.submit(JOB, spec("numbers", 4)).unwrap(), SubmitOutcome::New);
     let running = wait_for_tasks(&handle);
@@ -245,7 +245,7 @@ fn a_job_that_is_canceled_stops_and_frees_its_slots() {
     let manager = cluster.job_manager("jm");
     let _worker = cluster.task_manager("a", 2);
     let handle = manager.handle();
-    cluster.numbers.allow(ALL / 3);
+    cluster.numbers.allow(TOTAL_NUMBERS / 3);
     wait_for("a leader", || leads(&handle));
     handle.submit(JOB, spec("numbers", 2)).unwrap();
     wait_for_tasks(&handle);
@@ -261,7 +261,7 @@ fn tasks_of_a_lost_task_manager_restart_elsewhere() {
     let manager = cluster.job_manager("jm");
     let mut workers = vec![cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     let handle = manager.handle();
-    cluster.numbers.allow(ALL / 3);
+    cluster.numbers.allow(TOTAL_NUMBERS / 3);
     wait_for("a leader", || leads(&handle));
     handle.submit(JOB, spec("numbers", 4)).unwrap();
     wait_for_tasks(&handle);
@@ -270,7 +270,7 @@ fn tasks_of_a_lost_task_manager_restart_elsewhere() {
     let id = gone.id().to_owned();
     drop(gone);
     let spare = cluster.task_manager("c", 2);
-    cluster.numbers.allow(ALL);
+    cluster.numbers.allow(TOTAL_NUMBERS);
     wait_for("all tasks are elsewhere", || {
         let placed = placement(&job(&handle).unwrap());
         let elsewhere = |vertex: &Vec<(u32, String)>| {
@@ -284,25 +284,25 @@ fn tasks_of_a_lost_task_manager_restart_elsewhere() {
 }
 
 /// Runs a job, removes the leader, and asserts that another JobManager adopts the job unchanged.
-fn take_over(take_away: impl FnOnce(JobManager) -> Option<JobManager>) {
+fn assert_takeover(remove_leader: impl FnOnce(JobManager) -> Option<JobManager>) {
     let cluster = TestCluster::start();
     let first = cluster.job_manager("first");
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     wait_for("a leader", || leads(&first.handle()));
     let second = cluster.job_manager("second");
     let handle = second.handle();
-    cluster.numbers.allow(ALL / 3);
+    cluster.numbers.allow(TOTAL_NUMBERS / 3);
     first.handle().submit(JOB, spec("numbers", 4)).unwrap();
     let before = placement(&wait_for_tasks(&first.handle()));
     wait_for_checkpoint(&first.handle());
     wait_for("the standby knows of the job", || job(&handle).is_some());
-    let kept = take_away(first);
+    let kept = remove_leader(first);
     wait_for("the other leads", || leads(&handle));
     assert_eq!(placement(&wait_for_tasks(&handle)), before, "nothing was started again");
     wait_for_checkpoint(&handle);
     let committed = cluster.numbers.committed();
     let read = cluster.numbers.read.load(Ordering::SeqCst);
-    cluster.numbers.allow(ALL / 3);
+    cluster.numbers.allow(TOTAL_NUMBERS / 3);
     wait_for("it reads on", || cluster.numbers.read.load(Ordering::SeqCst) > read);
     wait_for("it commits", || cluster.numbers.committed() > committed);
     let ended = finish(&cluster, &handle);
@@ -314,7 +314,7 @@ fn take_over(take_away: impl FnOnce(JobManager) -> Option<JobManager>) {
 
 #[test]
 fn a_leader_that_leaves_is_replaced_and_no_task_restarts() {
-    take_over(|leader| {
+    assert_takeover(|leader| {
         leader.stop();
         None
     });
@@ -322,7 +322,7 @@ fn a_leader_that_leaves_is_replaced_and_no_task_restarts() {
 
 #[test]
 fn a_leader_that_is_dead_is_deposed_before_its_session_ends_and_no_task_restarts() {
-    take_over(|leader| {
+    assert_takeover(|leader| {
         // Keep the session alive.
         let session = leader.zookeeper().clone();
         drop(leader);
@@ -333,7 +333,7 @@ fn a_leader_that_is_dead_is_deposed_before_its_session_ends_and_no_task_restarts
 
 #[test]
 fn a_leader_that_has_lost_its_session_steps_down_and_no_task_restarts() {
-    take_over(|leader| {
+    assert_takeover(|leader| {
         block_on(leader.zookeeper().expire_session()).unwrap();
         Some(leader)
     });
@@ -345,14 +345,14 @@ fn temporary_zookeeper_outage_restarts_nothing() {
     let manager = cluster.job_manager("jm");
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     let handle = manager.handle();
-    cluster.numbers.allow(ALL / 3);
+    cluster.numbers.allow(TOTAL_NUMBERS / 3);
     wait_for("a leader", || leads(&handle));
     handle.submit(JOB, spec("numbers", 4)).unwrap();
     let before = placement(&wait_for_tasks(&handle));
     wait_for_checkpoint(&handle);
     drop(cluster.keeper.take());
     let read = cluster.numbers.read.load(Ordering::SeqCst);
-    cluster.numbers.allow(ALL / 6);
+    cluster.numbers.allow(TOTAL_NUMBERS / 6);
     wait_for("it reads on", || cluster.numbers.read.load(Ordering::SeqCst) > read);
     let directory = cluster.directory.path().join("zookeeper");
     cluster.keeper = Some(keeper(Some(cluster.address), &directory));
@@ -368,14 +368,14 @@ fn connections_that_break_restart_nothing() {
     let manager = cluster.job_manager("jm");
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     let handle = manager.handle();
-    cluster.numbers.allow(ALL / 3);
+    cluster.numbers.allow(TOTAL_NUMBERS / 3);
     wait_for("a leader", || leads(&handle));
     handle.submit(JOB, spec("numbers", 4)).unwrap();
     let before = placement(&wait_for_tasks(&handle));
     for _ in 0..5 {
         wait_for_checkpoint(&handle);
         manager.break_connections();
-        cluster.numbers.allow(ALL / 24);
+        cluster.numbers.allow(TOTAL_NUMBERS / 24);
     }
     wait_for_checkpoint(&handle);
     assert_eq!(placement(&wait_for_tasks(&handle)), before, "nothing was started again");
@@ -389,7 +389,7 @@ fn a_job_spreads_over_a_new_task_manager_at_a_checkpoint() {
     let manager = cluster.job_manager("jm");
     let _first = cluster.task_manager("a", 4);
     let handle = manager.handle();
-    cluster.numbers.allow(ALL / 3);
+    cluster.numbers.allow(TOTAL_NUMBERS / 3);
     wait_for("a leader", || leads(&handle));
     handle.submit(JOB, spec("numbers", 4)).unwrap();
     wait_for_tasks(&handle);
@@ -464,7 +464,7 @@ fn sources_pause_without_leader_and_zookeeper_and_then_resume() {
 }
 
 /// Transactions so far, by the server's zxid.
-fn transactions(cluster: &TestCluster) -> i64 {
+fn transaction_count(cluster: &TestCluster) -> i64 {
     cluster.keeper.as_ref().unwrap().core().ask(|core| core.last_proposed_zxid()).unwrap()
 }
 
@@ -474,7 +474,7 @@ fn zookeeper_writes_stay_within_their_budget() {
     let first = cluster.job_manager("first");
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     let handle = first.handle();
-    cluster.numbers.allow(ALL / 3);
+    cluster.numbers.allow(TOTAL_NUMBERS / 3);
     wait_for("a leader and TaskManagers", || {
         let view = handle.view().unwrap();
         view.is_leader && view.task_managers.iter().filter(|t| t.connected).count() == 2
@@ -483,21 +483,21 @@ fn zookeeper_writes_stay_within_their_budget() {
     let latches = Layout::default().latches();
     wait_for("a standby", || block_on(first.zookeeper().children(&latches)).unwrap().0.len() == 2);
 
-    let idle = transactions(&cluster);
+    let idle = transaction_count(&cluster);
     std::thread::sleep(5 * HEARTBEAT.interval);
-    assert_eq!(transactions(&cluster) - idle, 0, "nothing happens");
+    assert_eq!(transaction_count(&cluster) - idle, 0, "nothing happens");
 
     let mut unhurried = spec("numbers", 4);
     unhurried.configuration.insert("execution.checkpointing.interval".into(), "1 h".into());
     handle.submit(JOB, unhurried).unwrap();
     wait_for_tasks(&handle);
     assert_eq!(
-        transactions(&cluster) - idle,
+        transaction_count(&cluster) - idle,
         2,
         "from submission to running: the submission, the assignment"
     );
 
-    let before = transactions(&cluster);
+    let before = transaction_count(&cluster);
     // Closes the session, too.
     first.stop();
     wait_for("the other leads", || leads(&second.handle()));
@@ -506,7 +506,7 @@ fn zookeeper_writes_stay_within_their_budget() {
     // Five transactions: the session's close, the new leadership, the new leader's checkpoint, the final
     // checkpoint, and the result. If the old leader's exit is detected in two ways, the second takeover fails
     // but also consumes a zxid.
-    let cost = transactions(&cluster) - before;
+    let cost = transaction_count(&cluster) - before;
     assert!((5..=6).contains(&cost), "{cost} from one leader to the next, and to the end");
 }
 
@@ -520,7 +520,7 @@ fn a_zookeeper_whose_disk_is_full_for_a_while_ends_no_job() {
     let manager = cluster.job_manager("jm");
     let mut workers = vec![cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     let handle = manager.handle();
-    cluster.numbers.allow(ALL / 3);
+    cluster.numbers.allow(TOTAL_NUMBERS / 3);
     wait_for("a leader", || leads(&handle));
     handle.submit(JOB, spec("numbers", 2)).unwrap();
     let before = wait_for_tasks(&handle);

@@ -30,7 +30,7 @@ const BATCH: u64 = 50;
 const KEYS: i64 = 11;
 
 /// How many numbers there are.
-pub(crate) const ALL: u64 = SPLITS * PER_SPLIT;
+pub(crate) const TOTAL_NUMBERS: u64 = SPLITS * PER_SPLIT;
 
 /// What a test shares with the jobs of all its processes.
 #[derive(Clone, Default)]
@@ -41,9 +41,9 @@ pub(crate) struct Numbers {
     pub(crate) read: Arc<AtomicU64>,
     committed: Arc<Mutex<BTreeMap<String, Rows>>>,
     /// Holding this lock blocks the sink's writers.
-    pub(crate) target: Arc<Mutex<()>>,
+    pub(crate) sink_lock: Arc<Mutex<()>>,
     /// If it is set, planning fails with this error.
-    pub(crate) unplannable: Arc<Mutex<Option<PlanError>>>,
+    pub(crate) plan_error: Arc<Mutex<Option<PlanError>>>,
 }
 
 impl Numbers {
@@ -58,7 +58,7 @@ impl Numbers {
         let mut rows: Rows = committed.values().flatten().copied().collect();
         rows.sort_unstable();
         let numbers: Vec<i64> = rows.iter().map(|(number, _)| *number).collect();
-        assert_eq!(numbers, (0..ALL as i64).collect::<Vec<_>>(), "each number exactly once");
+        assert_eq!(numbers, (0..TOTAL_NUMBERS as i64).collect::<Vec<_>>(), "each number exactly once");
         let mut counts: HashMap<i64, Vec<i64>> = HashMap::new();
         for (number, count) in rows {
             counts.entry(number % KEYS).or_default().push(count);
@@ -111,7 +111,7 @@ impl Numbers {
 /// with its spec's parallelism.
 impl Planner for Numbers {
     fn plan(&self, spec: &JobSpec) -> Result<JobPlan, PlanError> {
-        if let Some(error) = &*self.unplannable.lock().unwrap() {
+        if let Some(error) = &*self.plan_error.lock().unwrap() {
             return Err(error.clone());
         }
         if spec.name == "wrong" {
@@ -285,7 +285,7 @@ impl Sink<Pairs> for Numbers {
             subtask: context.subtask,
             attempt: context.attempt,
             rows: Vec::new(),
-            target: self.target.clone(),
+            sink_lock: self.sink_lock.clone(),
         }))
     }
 
@@ -298,12 +298,12 @@ struct Writer {
     subtask: usize,
     attempt: u32,
     rows: Rows,
-    target: Arc<Mutex<()>>,
+    sink_lock: Arc<Mutex<()>>,
 }
 
 impl SinkWriter<Pairs> for Writer {
     fn write(&mut self, batch: Pairs) -> OperatorResult<()> {
-        drop(self.target.lock().unwrap());
+        drop(self.sink_lock.lock().unwrap());
         self.rows.extend(batch.values);
         Ok(())
     }
@@ -334,4 +334,4 @@ pub(crate) fn spec(name: &str, parallelism: u32) -> JobSpec {
 }
 
 /// The timeout for expected events.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(40);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(40);

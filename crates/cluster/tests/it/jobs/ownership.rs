@@ -7,11 +7,11 @@ use streamkeeper_cluster::gc::{self, GcOptions};
 use streamkeeper_cluster::{Error, JobId, JobManager, JobManagerHandle};
 use streamkeeper_coordination::jobs::{JobSpec, JobState};
 
-use super::numbers::{ALL, spec};
+use super::numbers::{TOTAL_NUMBERS, spec};
 use super::{JOB, TestCluster, finish, job, leads, wait_for, wait_for_state, wait_for_tasks};
 
 /// A job that takes a checkpoint only when it is rescaled or ends.
-fn quiet(key_values: &[(&str, &str)]) -> JobSpec {
+fn spec_without_periodic_checkpoints(key_values: &[(&str, &str)]) -> JobSpec {
     let mut spec = spec("numbers", 1);
     let all = [("execution.checkpointing.interval", "1 h")].iter().chain(key_values);
     spec.configuration.extend(all.map(|(key, value)| ((*key).to_owned(), (*value).to_owned())));
@@ -19,7 +19,7 @@ fn quiet(key_values: &[(&str, &str)]) -> JobSpec {
 }
 
 /// Starts a leader with the checkpoint directory `shared`.
-fn leader(cluster: &TestCluster, shared: &Path) -> JobManager {
+fn start_leader(cluster: &TestCluster, shared: &Path) -> JobManager {
     let mut options = cluster.job_manager_options("jm");
     options.checkpoint_directory = shared.to_owned();
     let manager = JobManager::start(options, Arc::new(cluster.numbers.clone())).unwrap();
@@ -28,9 +28,9 @@ fn leader(cluster: &TestCluster, shared: &Path) -> JobManager {
 }
 
 /// Runs a job at parallelism 2 that has completed one checkpoint. Returns the checkpoint's directory.
-fn run(cluster: &TestCluster, handle: &JobManagerHandle) -> PathBuf {
-    cluster.numbers.allow(ALL / 3);
-    handle.submit(JOB, quiet(&[])).unwrap();
+fn run_checkpointed_job(cluster: &TestCluster, handle: &JobManagerHandle) -> PathBuf {
+    cluster.numbers.allow(TOTAL_NUMBERS / 3);
+    handle.submit(JOB, spec_without_periodic_checkpoints(&[])).unwrap();
     wait_for_tasks(handle);
     handle.rescale(JOB, 2).unwrap();
     wait_for("the rescale", || job(handle).is_some_and(|job| job.parallelism == 2));
@@ -49,11 +49,11 @@ fn clusters_with_one_job_id_leave_each_others_checkpoints_alone() {
     for staging_ends_first in [false, true] {
         let shared = tempfile::tempdir().unwrap();
         let (production, staging) = (TestCluster::start(), TestCluster::start());
-        let managers = [leader(&production, shared.path()), leader(&staging, shared.path())];
+        let managers = [start_leader(&production, shared.path()), start_leader(&staging, shared.path())];
         let [ours, theirs] = managers.each_ref().map(JobManager::handle);
         let (worker, _other) = (production.task_manager("a", 2), staging.task_manager("b", 2));
         let run_and_cancel = || {
-            let checkpoint = run(&staging, &theirs);
+            let checkpoint = run_checkpointed_job(&staging, &theirs);
             theirs.cancel(JOB).unwrap();
             wait_for_state(&theirs, JobState::Canceled);
             wait_for("its lineage is deleted", || !checkpoint.parent().unwrap().exists());
@@ -61,7 +61,7 @@ fn clusters_with_one_job_id_leave_each_others_checkpoints_alone() {
         if staging_ends_first {
             run_and_cancel();
         }
-        let checkpoint = run(&production, &ours);
+        let checkpoint = run_checkpointed_job(&production, &ours);
         assert!(checkpoint.starts_with(shared.path().join(JOB.to_string())));
         if !staging_ends_first {
             run_and_cancel();
@@ -69,7 +69,7 @@ fn clusters_with_one_job_id_leave_each_others_checkpoints_alone() {
         collect_garbage(&theirs, shared.path());
 
         let path = checkpoint.display().to_string();
-        let claiming = quiet(&[
+        let claiming = spec_without_periodic_checkpoints(&[
             ("execution.state-recovery.path", &path),
             ("execution.state-recovery.claim-mode", "CLAIM"),
         ]);
@@ -88,9 +88,9 @@ fn clusters_with_one_job_id_leave_each_others_checkpoints_alone() {
 #[test]
 fn a_job_whose_state_is_lost_is_not_running_until_the_files_are_back() {
     let (cluster, shared) = (TestCluster::start(), tempfile::tempdir().unwrap());
-    let mut manager = leader(&cluster, shared.path());
+    let mut manager = start_leader(&cluster, shared.path());
     let worker = cluster.task_manager("a", 2);
-    let checkpoint = run(&cluster, &manager.handle());
+    let checkpoint = run_checkpointed_job(&cluster, &manager.handle());
     let away = shared.path().join("away");
     let files = std::fs::read_dir(&checkpoint).unwrap().map(|entry| entry.unwrap().path());
     let state = files
@@ -103,7 +103,7 @@ fn a_job_whose_state_is_lost_is_not_running_until_the_files_are_back() {
     for is_new_leader in [false, true] {
         if is_new_leader {
             drop(manager);
-            manager = leader(&cluster, shared.path());
+            manager = start_leader(&cluster, shared.path());
         }
         let handle = manager.handle();
         let names_file = |problem: &String| problem.contains("the file is missing");

@@ -22,7 +22,7 @@ fn job_scales_up_and_down_and_waits_for_slots() {
     let manager = cluster.job_manager("jm");
     let handle = manager.handle();
     let _first = cluster.task_manager("a", 2);
-    cluster.numbers.allow(ALL / 10);
+    cluster.numbers.allow(TOTAL_NUMBERS / 10);
     wait_for("a leader", || leads(&handle));
     handle.submit(JOB, spec("numbers", 1)).unwrap();
     wait_for_tasks(&handle);
@@ -36,7 +36,7 @@ fn job_scales_up_and_down_and_waits_for_slots() {
     assert_eq!((job(&handle).unwrap().parallelism, job(&handle).unwrap().wanted_parallelism), (2, 4));
     let _second = cluster.task_manager("b", 2);
     wait_for_parallelism(&handle, 4);
-    cluster.numbers.allow(ALL / 10);
+    cluster.numbers.allow(TOTAL_NUMBERS / 10);
     handle.rescale(JOB, 1).unwrap();
     wait_for_parallelism(&handle, 1);
     wait_for("free slots", || {
@@ -54,7 +54,7 @@ fn job_without_enough_slots_can_scale_down_to_the_available_ones() {
     let manager = cluster.job_manager("jm");
     let handle = manager.handle();
     let (_first, second) = (cluster.task_manager("a", 2), cluster.task_manager("b", 2));
-    cluster.numbers.allow(ALL / 10);
+    cluster.numbers.allow(TOTAL_NUMBERS / 10);
     wait_for("four slots", || {
         handle.view().unwrap().task_managers.iter().filter(|t| t.connected).count() == 2
     });
@@ -85,7 +85,7 @@ fn requested_rescale_survives_leader_changes() {
     first.submit(JOB, spec("numbers", 2)).unwrap();
     wait_for_tasks(&first);
     for (round, parallelism) in [3, 1, 4, 2, 4, 3, 1, 2].into_iter().enumerate() {
-        cluster.numbers.allow(ALL / 40);
+        cluster.numbers.allow(TOTAL_NUMBERS / 40);
         let at = leader(&managers);
         managers[1 - at].handle().rescale(JOB, parallelism).unwrap();
         // In most rounds, stop the leader at a varying point of the rescale.

@@ -4,16 +4,21 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair}
 
 use super::*;
 
-type Authority = CertifiedIssuer<'static, KeyPair>;
+type CertificateAuthority = CertifiedIssuer<'static, KeyPair>;
 
-fn authority() -> Authority {
+fn new_ca() -> CertificateAuthority {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
 }
 
 /// Writes a process's key, its certificate from `issuer`, and the certificate of the CA that it trusts.
-fn files(directory: &Path, name: &str, issuer: &Authority, trusted: &Authority) -> TlsSettings {
+fn write_tls_files(
+    directory: &Path,
+    name: &str,
+    issuer: &CertificateAuthority,
+    trusted: &CertificateAuthority,
+) -> TlsSettings {
     let key = KeyPair::generate().unwrap();
     let certificate =
         CertificateParams::new(["127.0.0.1".to_owned()]).unwrap().signed_by(&key, issuer).unwrap();
@@ -38,13 +43,13 @@ fn job_manager(cluster: &TestCluster, name: &str, tls: Option<TlsSettings>) -> J
 fn job_runs_and_is_adopted_over_tls() {
     let cluster = TestCluster::start();
     let directory = tempfile::tempdir().unwrap();
-    let ours = authority();
-    let tls = |name: &str| Some(files(directory.path(), name, &ours, &ours));
+    let ours = new_ca();
+    let tls = |name: &str| Some(write_tls_files(directory.path(), name, &ours, &ours));
     let first = job_manager(&cluster, "first", tls("first"));
     wait_for("a leader", || leads(&first.handle()));
     let second = job_manager(&cluster, "second", tls("second"));
     let _workers = ["a", "b"].map(|name| cluster.task_manager_with(name, 2, tls(name)));
-    cluster.numbers.allow(ALL / 3);
+    cluster.numbers.allow(TOTAL_NUMBERS / 3);
     first.handle().submit(JOB, spec("numbers", 4)).unwrap();
     let before = placement(&wait_for_tasks(&first.handle()));
     wait_for_checkpoint(&first.handle());
@@ -59,8 +64,8 @@ fn job_runs_and_is_adopted_over_tls() {
 fn peer_without_a_trusted_certificate_cannot_connect() {
     let cluster = TestCluster::start();
     let directory = tempfile::tempdir().unwrap();
-    let (ours, theirs) = (authority(), authority());
-    let tls = |name: &str, issuer, trusted| Some(files(directory.path(), name, issuer, trusted));
+    let (ours, theirs) = (new_ca(), new_ca());
+    let tls = |name: &str, issuer, trusted| Some(write_tls_files(directory.path(), name, issuer, trusted));
     let manager = job_manager(&cluster, "jm", tls("jm", &ours, &ours));
     let handle = manager.handle();
     wait_for("a leader", || leads(&handle));
@@ -76,7 +81,7 @@ fn peer_without_a_trusted_certificate_cannot_connect() {
         view.task_managers.iter().filter(|t| t.connected).map(|t| t.id.clone()).collect::<Vec<_>>()
     };
     wait_for("a TaskManager", || !connected().is_empty());
-    cluster.numbers.allow(ALL);
+    cluster.numbers.allow(TOTAL_NUMBERS);
     handle.submit(JOB, spec("numbers", 1)).unwrap();
     finish(&cluster, &handle);
     assert_eq!(connected(), [friend.id()]);

@@ -8,18 +8,18 @@ use streamkeeper_dataflow::checkpoint::savepoint;
 
 use super::*;
 
-const IGNORE: &str = "execution.state-recovery.ignore-unclaimed-state";
+const IGNORE_UNCLAIMED_STATE_KEY: &str = "execution.state-recovery.ignore-unclaimed-state";
 
-fn wish(cluster: &TestCluster, id: &str, spec: JobSpec) -> UpgradeRequest {
+fn upgrade_request(cluster: &TestCluster, id: &str, spec: JobSpec) -> UpgradeRequest {
     let savepoint_directory = cluster.directory.path().join("savepoints");
     UpgradeRequest { id: id.into(), spec, parallelism: 0, savepoint_directory }
 }
 
 /// Waits for an upgrade's final status.
-fn outcome(handle: &JobManagerHandle, id: &str) -> UpgradeStatus {
-    let look = || job(handle).and_then(|job| job.upgrade).filter(|last| last.id == id && last.has_ended());
-    wait_for(&format!("the end of upgrade {id}"), || look().is_some());
-    look().unwrap()
+fn wait_for_upgrade(handle: &JobManagerHandle, id: &str) -> UpgradeStatus {
+    let poll = || job(handle).and_then(|job| job.upgrade).filter(|last| last.id == id && last.has_ended());
+    wait_for(&format!("the end of upgrade {id}"), || poll().is_some());
+    poll().unwrap()
 }
 
 #[test]
@@ -28,32 +28,36 @@ fn upgrade_changes_the_version_and_keeps_the_current_parallelism() {
     let manager = cluster.job_manager("jm");
     let handle = manager.handle();
     let _worker = cluster.task_manager("a", 4);
-    cluster.numbers.allow(ALL / 4);
+    cluster.numbers.allow(TOTAL_NUMBERS / 4);
     wait_for("a leader", || leads(&handle));
     handle.submit(JOB, spec("numbers", 1)).unwrap();
     wait_for_tasks(&handle);
     wait_for_checkpoint(&handle);
     handle.rescale(JOB, 2).unwrap();
     wait_for("parallelism 2", || job(&handle).unwrap().parallelism == 2);
-    cluster.numbers.allow(ALL / 4);
+    cluster.numbers.allow(TOTAL_NUMBERS / 4);
 
-    assert!(handle.upgrade(JOB, wish(&cluster, "a", spec("second", 1))).unwrap());
-    let done = outcome(&handle, "a");
+    assert!(handle.upgrade(JOB, upgrade_request(&cluster, "a", spec("second", 1))).unwrap());
+    let done = wait_for_upgrade(&handle, "a");
     assert_eq!((done.state, done.reason), (UpgradeState::Completed, None));
     let taken = savepoint::read(&done.savepoint.unwrap()).unwrap();
     assert_eq!(taken.job, "numbers", "the savepoint is of the old version");
     let now = wait_for_tasks(&handle);
     assert_eq!((now.name.as_str(), now.parallelism, now.id.as_str()), ("second", 2, &*JOB.to_string()));
-    assert!(!handle.upgrade(JOB, wish(&cluster, "b", spec("second", 1))).unwrap(), "it runs so already");
+    assert!(
+        !handle.upgrade(JOB, upgrade_request(&cluster, "b", spec("second", 1))).unwrap(),
+        "it runs so already"
+    );
 
-    let third = UpgradeRequest { parallelism: 3, ..wish(&cluster, "c", spec("third", 1)) };
+    let third = UpgradeRequest { parallelism: 3, ..upgrade_request(&cluster, "c", spec("third", 1)) };
     assert!(handle.upgrade(JOB, third).unwrap());
-    assert_eq!(outcome(&handle, "c").state, UpgradeState::Completed);
+    assert_eq!(wait_for_upgrade(&handle, "c").state, UpgradeState::Completed);
     let now = wait_for_tasks(&handle);
     assert_eq!((now.name.as_str(), now.parallelism, now.wanted_parallelism), ("third", 3, 3));
     let ended = finish(&cluster, &handle);
     assert_eq!((ended.name.as_str(), ended.error), ("third", None));
-    let late = handle.upgrade(JOB, wish(&cluster, "d", spec("numbers", 1))).unwrap_err().to_string();
+    let late =
+        handle.upgrade(JOB, upgrade_request(&cluster, "d", spec("numbers", 1))).unwrap_err().to_string();
     assert!(late.contains("has ended"), "{late}");
 }
 
@@ -63,15 +67,17 @@ fn incompatible_upgrade_is_rejected_without_stopping_the_job() {
     let manager = cluster.job_manager("jm");
     let handle = manager.handle();
     let _worker = cluster.task_manager("a", 2);
-    cluster.numbers.allow(ALL / 4);
+    cluster.numbers.allow(TOTAL_NUMBERS / 4);
     wait_for("a leader", || leads(&handle));
-    let none = handle.upgrade(JOB, wish(&cluster, "x", spec("numbers", 1))).unwrap_err().to_string();
+    let none =
+        handle.upgrade(JOB, upgrade_request(&cluster, "x", spec("numbers", 1))).unwrap_err().to_string();
     assert!(none.contains("there is no job"), "{none}");
     handle.submit(JOB, spec("numbers", 2)).unwrap();
     wait_for_tasks(&handle);
     // After a commit, the latest checkpoint contains counts.
     wait_for("something committed", || cluster.numbers.committed() > 0);
-    let refused = |spec: JobSpec| handle.upgrade(JOB, wish(&cluster, "x", spec)).unwrap_err().to_string();
+    let refused =
+        |spec: JobSpec| handle.upgrade(JOB, upgrade_request(&cluster, "x", spec)).unwrap_err().to_string();
     assert!(refused(spec("wrong", 2)).contains("there is no such table"));
     let unlike = refused(spec("unlike", 2));
     assert!(unlike.contains("`counts`") && unlike.contains("--allow-non-restored-state"), "{unlike}");
@@ -80,28 +86,32 @@ fn incompatible_upgrade_is_rejected_without_stopping_the_job() {
     // This error is detected only after the request is accepted.
     let nowhere = UpgradeRequest {
         savepoint_directory: "/proc/nowhere".into(),
-        ..wish(&cluster, "y", spec("second", 2))
+        ..upgrade_request(&cluster, "y", spec("second", 2))
     };
     assert!(handle.upgrade(JOB, nowhere).unwrap());
-    let done = outcome(&handle, "y");
+    let done = wait_for_upgrade(&handle, "y");
     assert_eq!(done.state, UpgradeState::Refused);
     assert!(done.reason.as_ref().is_some_and(|reason| reason.contains("/proc/nowhere")), "{done:?}");
-    let slots = UpgradeRequest { parallelism: 4, ..wish(&cluster, "z", spec("second", 2)) };
+    let slots = UpgradeRequest { parallelism: 4, ..upgrade_request(&cluster, "z", spec("second", 2)) };
     assert!(handle.upgrade(JOB, slots).unwrap());
     assert_eq!(
-        outcome(&handle, "z").reason.as_deref(),
+        wait_for_upgrade(&handle, "z").reason.as_deref(),
         Some("the new version needs 4 slots, which are not available")
     );
     let now = wait_for_tasks(&handle);
     assert_eq!((now.name.as_str(), now.restarts, now.parallelism), ("numbers", 0, 2), "nothing was stopped");
 
     let mut unlike = spec("unlike", 2);
-    unlike.configuration.insert(IGNORE.into(), "true".into());
-    assert!(handle.upgrade(JOB, wish(&cluster, "w", unlike)).unwrap());
-    assert_eq!(outcome(&handle, "w").state, UpgradeState::Completed);
-    cluster.numbers.allow(100 * ALL);
+    unlike.configuration.insert(IGNORE_UNCLAIMED_STATE_KEY.into(), "true".into());
+    assert!(handle.upgrade(JOB, upgrade_request(&cluster, "w", unlike)).unwrap());
+    assert_eq!(wait_for_upgrade(&handle, "w").state, UpgradeState::Completed);
+    cluster.numbers.allow(100 * TOTAL_NUMBERS);
     wait_for_state(&handle, JobState::Finished);
-    assert_eq!(cluster.numbers.committed(), ALL as usize, "each number, though the counts began anew");
+    assert_eq!(
+        cluster.numbers.committed(),
+        TOTAL_NUMBERS as usize,
+        "each number, though the counts began anew"
+    );
 }
 
 #[test]
@@ -110,7 +120,7 @@ fn failing_version_is_rolled_back() {
     let manager = cluster.job_manager("jm");
     let handle = manager.handle();
     let _worker = cluster.task_manager("a", 2);
-    cluster.numbers.allow(ALL / 4);
+    cluster.numbers.allow(TOTAL_NUMBERS / 4);
     wait_for("a leader", || leads(&handle));
     handle.submit(JOB, spec("numbers", 2)).unwrap();
     wait_for_tasks(&handle);
@@ -119,9 +129,9 @@ fn failing_version_is_rolled_back() {
     once.configuration.insert("restart-strategy.type".into(), "none".into());
     for (id, failing) in [("often", spec("fails", 2)), ("once", once)] {
         wait_for_checkpoint(&handle);
-        cluster.numbers.allow(ALL / 8);
-        assert!(handle.upgrade(JOB, wish(&cluster, id, failing)).unwrap());
-        let done = outcome(&handle, id);
+        cluster.numbers.allow(TOTAL_NUMBERS / 8);
+        assert!(handle.upgrade(JOB, upgrade_request(&cluster, id, failing)).unwrap());
+        let done = wait_for_upgrade(&handle, id);
         assert_eq!(done.state, UpgradeState::RolledBack);
         assert!(done.reason.is_some_and(|reason| reason.contains("this version fails")));
         assert!(savepoint::is_savepoint(&done.savepoint.unwrap()));
@@ -149,11 +159,11 @@ fn upgrade_is_atomic_across_leader_changes() {
     wait_for_tasks(&first);
     let mut names = vec!["version-0".to_owned()];
     for round in 1..=8 {
-        cluster.numbers.allow(ALL / 40);
+        cluster.numbers.allow(TOTAL_NUMBERS / 40);
         let (at, name) =
             (leader(&managers), if round % 3 == 0 { "fails".into() } else { format!("version-{round}") });
         let id = format!("upgrade-{round}");
-        assert!(managers[at].handle().upgrade(JOB, wish(&cluster, &id, spec(&name, 3))).unwrap());
+        assert!(managers[at].handle().upgrade(JOB, upgrade_request(&cluster, &id, spec(&name, 3))).unwrap());
         // In most rounds, stop the leader at a varying point of the upgrade.
         if round % 4 != 3 {
             std::thread::sleep(Duration::from_millis(round * 13));
@@ -161,7 +171,7 @@ fn upgrade_is_atomic_across_leader_changes() {
             managers.push(cluster.job_manager(&format!("jm-{}", round + 1)));
         }
         let handle = managers[leader(&managers)].handle();
-        let done = outcome(&handle, &id);
+        let done = wait_for_upgrade(&handle, &id);
         match done.state {
             UpgradeState::Completed => names.push(name),
             UpgradeState::RolledBack => assert_eq!(name, "fails", "{done:?}"),

@@ -9,7 +9,7 @@ use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_coordination::layout::{JobPart, Layout};
 use streamkeeper_zookeeper::block_on;
 
-use super::numbers::{ALL, spec};
+use super::numbers::{TOTAL_NUMBERS, spec};
 use super::{
     JOB, TestCluster, finish, job, leads, placement, wait_for, wait_for_checkpoint, wait_for_state,
     wait_for_tasks,
@@ -18,10 +18,10 @@ use super::{
 type Placement = Vec<Vec<(u32, String)>>;
 
 /// Runs a job.
-fn run(cluster: &TestCluster) -> (JobManager, Placement) {
+fn start_job(cluster: &TestCluster) -> (JobManager, Placement) {
     let manager = cluster.job_manager("first");
     wait_for("a leader", || leads(&manager.handle()));
-    cluster.numbers.allow(ALL / 3);
+    cluster.numbers.allow(TOTAL_NUMBERS / 3);
     manager.handle().submit(JOB, spec("numbers", 4)).unwrap();
     let before = placement(&wait_for_tasks(&manager.handle()));
     wait_for_checkpoint(&manager.handle());
@@ -29,18 +29,19 @@ fn run(cluster: &TestCluster) -> (JobManager, Placement) {
 }
 
 fn wait_for_problem(handle: &JobManagerHandle, problem: &str) {
-    let told = || job(handle).is_some_and(|job| job.problems.iter().any(|told| told.contains(problem)));
-    wait_for(&format!("it says that {problem}"), told);
+    let reported =
+        || job(handle).is_some_and(|job| job.problems.iter().any(|reported| reported.contains(problem)));
+    wait_for(&format!("it says that {problem}"), reported);
 }
 
-fn wait_until_it_reads_on(cluster: &TestCluster) {
+fn wait_for_source_progress(cluster: &TestCluster) {
     let read = cluster.numbers.read.load(Ordering::SeqCst);
-    cluster.numbers.allow(ALL / 6);
+    cluster.numbers.allow(TOTAL_NUMBERS / 6);
     wait_for("it reads on", || cluster.numbers.read.load(Ordering::SeqCst) > read);
 }
 
 /// Asserts that the job keeps all its tasks, and finishes correctly.
-fn goes_on(cluster: &TestCluster, handle: &JobManagerHandle, before: &Placement) {
+fn assert_finishes_without_restart(cluster: &TestCluster, handle: &JobManagerHandle, before: &Placement) {
     wait_for_checkpoint(handle);
     let running = wait_for_tasks(handle);
     assert_eq!((&placement(&running), running.problems), (before, vec![]), "nothing was started again");
@@ -48,13 +49,13 @@ fn goes_on(cluster: &TestCluster, handle: &JobManagerHandle, before: &Placement)
 }
 
 /// Counts the invalid-document events that match `like`.
-fn refused(handle: &JobManagerHandle, like: impl Fn(&ClusterEvent) -> bool) -> usize {
+fn count_rejected_documents(handle: &JobManagerHandle, like: impl Fn(&ClusterEvent) -> bool) -> usize {
     let events = handle.journal().select(&EventFilter::default());
     events.iter().filter(|event| event.kind == Kind::JobDocumentRefused && like(event)).count()
 }
 
 /// Overwrites a job's document, as a ZooKeeper shell would. Returns the previous content.
-fn write(manager: &JobManager, part: JobPart, text: &[u8]) -> Vec<u8> {
+fn overwrite_document(manager: &JobManager, part: JobPart, text: &[u8]) -> Vec<u8> {
     let path = Layout::default().job_document(&JOB.to_string(), part);
     block_on(async {
         let (before, _) = manager.zookeeper().get(&path).await.unwrap();
@@ -67,24 +68,24 @@ fn write(manager: &JobManager, part: JobPart, text: &[u8]) -> Vec<u8> {
 fn a_job_that_cannot_be_planned_for_a_while_runs_on_and_restarts_nothing() {
     let cluster = TestCluster::start();
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
-    let (first, before) = run(&cluster);
-    *cluster.numbers.unplannable.lock().unwrap() = Some("there is no such table".into());
+    let (first, before) = start_job(&cluster);
+    *cluster.numbers.plan_error.lock().unwrap() = Some("there is no such table".into());
     first.stop();
     let manager = cluster.job_manager("second");
     let handle = manager.handle();
     wait_for_problem(&handle, "there is no such table");
     assert_eq!(job(&handle).unwrap().state, JobState::Running);
-    wait_until_it_reads_on(&cluster);
-    *cluster.numbers.unplannable.lock().unwrap() = None;
-    goes_on(&cluster, &handle, &before);
+    wait_for_source_progress(&cluster);
+    *cluster.numbers.plan_error.lock().unwrap() = None;
+    assert_finishes_without_restart(&cluster, &handle, &before);
 }
 
 #[test]
 fn a_job_that_cannot_be_planned_can_be_canceled() {
     let cluster = TestCluster::start();
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
-    let (first, _) = run(&cluster);
-    *cluster.numbers.unplannable.lock().unwrap() = Some("there is no such table".into());
+    let (first, _) = start_job(&cluster);
+    *cluster.numbers.plan_error.lock().unwrap() = Some("there is no such table".into());
     first.stop();
     let manager = cluster.job_manager("second");
     let handle = manager.handle();
@@ -104,7 +105,7 @@ fn a_job_that_cannot_be_planned_can_be_canceled() {
 fn job_resumes_from_temporarily_unavailable_checkpoints() {
     let cluster = TestCluster::start();
     let [lost, _other] = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
-    let (manager, _) = run(&cluster);
+    let (manager, _) = start_job(&cluster);
     let (checkpoints, away) =
         (cluster.directory.path().join("checkpoints"), cluster.directory.path().join("away"));
     std::fs::rename(&checkpoints, &away).unwrap();
@@ -123,22 +124,24 @@ fn job_resumes_from_temporarily_unavailable_checkpoints() {
 fn a_spec_that_a_shell_has_changed_is_restored() {
     let cluster = TestCluster::start();
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
-    let (manager, before) = run(&cluster);
+    let (manager, before) = start_job(&cluster);
     let handle = manager.handle();
     let other = br#"{"v":1,"name":"other","kind":"sql"}"#;
     for (n, text) in [b"broken".as_slice(), other].into_iter().enumerate() {
-        let in_force = write(&manager, JobPart::Spec, text);
-        wait_for("it is told", || refused(&handle, |event| event.subject == "spec") == n + 1);
-        assert_eq!(write(&manager, JobPart::Spec, &in_force), in_force, "it was put back");
+        let in_force = overwrite_document(&manager, JobPart::Spec, text);
+        wait_for("it is told", || {
+            count_rejected_documents(&handle, |event| event.subject == "spec") == n + 1
+        });
+        assert_eq!(overwrite_document(&manager, JobPart::Spec, &in_force), in_force, "it was put back");
     }
-    goes_on(&cluster, &handle, &before);
+    assert_finishes_without_restart(&cluster, &handle, &before);
 }
 
 #[test]
 fn a_leader_that_finds_a_corrupt_spec_keeps_the_tasks_running_until_it_is_repaired() {
     let cluster = TestCluster::start();
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
-    let (first, before) = run(&cluster);
+    let (first, before) = start_job(&cluster);
     // Without a leader, no process knows the original spec.
     let shell = first.zookeeper().clone();
     drop(first);
@@ -150,21 +153,21 @@ fn a_leader_that_finds_a_corrupt_spec_keeps_the_tasks_running_until_it_is_repair
     let handle = manager.handle();
     wait_for_problem(&handle, "`spec` in ZooKeeper is not valid");
     assert_eq!(job(&handle).unwrap().state, JobState::Running);
-    wait_until_it_reads_on(&cluster);
-    write(&manager, JobPart::Spec, &in_force);
-    goes_on(&cluster, &handle, &before);
+    wait_for_source_progress(&cluster);
+    overwrite_document(&manager, JobPart::Spec, &in_force);
+    assert_finishes_without_restart(&cluster, &handle, &before);
 }
 
 #[test]
 fn malformed_desired_document_is_reported() {
     let cluster = TestCluster::start();
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
-    let (manager, before) = run(&cluster);
+    let (manager, before) = start_job(&cluster);
     let handle = manager.handle();
-    let valid = write(&manager, JobPart::Desired, br#"{"v":1,"state":"cancelled"}"#);
+    let valid = overwrite_document(&manager, JobPart::Desired, br#"{"v":1,"state":"cancelled"}"#);
     wait_for_problem(&handle, "`desired` in ZooKeeper is not valid: unknown variant `cancelled`");
     wait_for_checkpoint(&handle);
-    assert_eq!(refused(&handle, |event| event.reason.contains("`cancelled`")), 1, "once");
-    write(&manager, JobPart::Desired, &valid);
-    goes_on(&cluster, &handle, &before);
+    assert_eq!(count_rejected_documents(&handle, |event| event.reason.contains("`cancelled`")), 1, "once");
+    overwrite_document(&manager, JobPart::Desired, &valid);
+    assert_finishes_without_restart(&cluster, &handle, &before);
 }

@@ -9,7 +9,7 @@ use streamkeeper_cluster::RestOptions;
 use streamkeeper_cluster::logs::LogFiles;
 
 use super::client::{get, json as get_json, read, send, try_read};
-use super::leader::{Served, submit};
+use super::leader::{ServedJobManager, submit};
 use crate::jobs::{TestCluster, wait_for};
 
 const UNKNOWN: &str = "0123456789abcdef0123456789abcdef";
@@ -24,17 +24,17 @@ fn unknown_resources_and_malformed_requests_are_rejected() {
     std::fs::write(logs.join("hidden.log"), "a secret\n").unwrap();
     let log_files = Some(LogFiles::new(&logs, "jobmanager-0"));
     let options = RestOptions { log_files, ..RestOptions::default() };
-    let served = Served::with(&cluster, "jm", options);
+    let served = ServedJobManager::with_rest_options(&cluster, "jm", options);
     let at = served.address();
-    served.wait_to_lead();
-    let standby = Served::start(&cluster, "standby");
+    served.wait_for_leadership();
+    let standby = ServedJobManager::start(&cluster, "standby");
     wait_for("a standby that knows who leads", || get(standby.address(), "/overview").status == 200);
     let refused = |method: &str, path: &str, body: &[u8]| {
         let told = [at, standby.address()].map(|at| {
-            let answer = send(at, method, path, body);
-            let head = answer.head.to_ascii_lowercase();
-            assert!(head.contains("content-type: application/json; charset=utf-8"), "{path}: {answer:?}");
-            (answer.status, answer.error())
+            let response = send(at, method, path, body);
+            let head = response.head.to_ascii_lowercase();
+            assert!(head.contains("content-type: application/json; charset=utf-8"), "{path}: {response:?}");
+            (response.status, response.error())
         });
         // Ignore digits: submission times differ, and so do the compressed sizes.
         let alike = |text: &str| text.chars().filter(|c| !c.is_ascii_digit()).collect::<String>();
@@ -121,15 +121,15 @@ fn unknown_resources_and_malformed_requests_are_rejected() {
 fn idle_connections_are_closed() {
     let cluster = TestCluster::start();
     let options = RestOptions { idleness_timeout: Duration::from_millis(50), ..RestOptions::default() };
-    let served = Served::with(&cluster, "jm", options);
-    served.wait_to_lead();
+    let served = ServedJobManager::with_rest_options(&cluster, "jm", options);
+    served.wait_for_leadership();
     // Exceed the connection limit.
     let silent: Vec<TcpStream> = (0..300).map(|_| TcpStream::connect(served.address()).unwrap()).collect();
     // Idle connections are evicted, even for a slow client.
     wait_for("an answer", || {
         let mut stream = TcpStream::connect(served.address()).unwrap();
         let sent = stream.write_all(b"GET /overview HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
-        sent.is_ok() && try_read(stream).is_some_and(|answer| answer.status == 200)
+        sent.is_ok() && try_read(stream).is_some_and(|response| response.status == 200)
     });
     let mut half = TcpStream::connect(served.address()).unwrap();
     half.write_all(b"POST /v1/streamkeeper/jobs HTTP/1.1\r\nHost: x\r\nContent-Length: 10\r\n\r\n{").unwrap();

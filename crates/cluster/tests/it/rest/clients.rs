@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::client::{Answer, json as get_json, read};
-use super::leader::Served;
+use super::client::{HttpResponse, json as get_json, read};
+use super::leader::ServedJobManager;
 use crate::jobs::{TestCluster, wait_for};
 
 /// Sends a request, and then shuts down the write side of the connection.
-fn ask(address: SocketAddr, method: &str, path: &str, headers: &str) -> Answer {
+fn send_and_half_close(address: SocketAddr, method: &str, path: &str, headers: &str) -> HttpResponse {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     stream.write_all(format!("{method} {path} HTTP/1.1\r\n{headers}\r\n\r\n").as_bytes()).unwrap();
@@ -20,10 +20,10 @@ fn ask(address: SocketAddr, method: &str, path: &str, headers: &str) -> Answer {
 }
 
 /// A leader and a standby.
-fn both(cluster: &TestCluster) -> [Served; 2] {
-    let leader = Served::start(cluster, "first");
-    leader.wait_to_lead();
-    let standby = Served::start(cluster, "second");
+fn leader_and_standby(cluster: &TestCluster) -> [ServedJobManager; 2] {
+    let leader = ServedJobManager::start(cluster, "first");
+    leader.wait_for_leadership();
+    let standby = ServedJobManager::start(cluster, "second");
     let known = || get_json(standby.address(), "/v1/streamkeeper/leader")["leader"]["epoch"] == json!(1);
     wait_for("the standby knows the leader", known);
     [leader, standby]
@@ -32,12 +32,12 @@ fn both(cluster: &TestCluster) -> [Served; 2] {
 #[test]
 fn half_closed_connection_gets_a_response() {
     let cluster = TestCluster::start();
-    let both = both(&cluster);
+    let both = leader_and_standby(&cluster);
     for served in &both {
         for path in ["/overview", "/healthz", "/metrics"] {
             for _ in 0..10 {
-                let answer = ask(served.address(), "GET", path, "Host: localhost");
-                assert_eq!(answer.status, 200, "{path}: {answer:?}");
+                let response = send_and_half_close(served.address(), "GET", path, "Host: localhost");
+                assert_eq!(response.status, 200, "{path}: {response:?}");
             }
         }
     }
@@ -46,7 +46,7 @@ fn half_closed_connection_gets_a_response() {
 #[test]
 fn cross_origin_requests_are_rejected_and_same_origin_ones_accepted() {
     let cluster = TestCluster::start();
-    let both = both(&cluster);
+    let both = leader_and_standby(&cluster);
     for served in &both {
         let at = served.address();
         for marks in [
@@ -54,7 +54,7 @@ fn cross_origin_requests_are_rejected_and_same_origin_ones_accepted() {
             format!("Host: {at}\r\nSec-Fetch-Site: cross-site"),
             format!("Host: evil.example:{0}\r\nOrigin: http://evil.example:{0}", at.port()),
         ] {
-            let refused = ask(at, "POST", "/v1/streamkeeper/jobs", &marks);
+            let refused = send_and_half_close(at, "POST", "/v1/streamkeeper/jobs", &marks);
             assert_eq!((refused.status, refused.error().is_empty()), (403, false), "{marks}: {refused:?}");
         }
         for marks in [
@@ -63,7 +63,7 @@ fn cross_origin_requests_are_rejected_and_same_origin_ones_accepted() {
             format!("Host: {at}"),
         ] {
             // Status 400 shows that the request reached the body parser.
-            let taken = ask(at, "POST", "/v1/streamkeeper/jobs", &marks);
+            let taken = send_and_half_close(at, "POST", "/v1/streamkeeper/jobs", &marks);
             assert_eq!(taken.status, 400, "{marks}: {taken:?}");
         }
     }

@@ -5,20 +5,20 @@ use std::net::SocketAddr;
 use serde_json::{Value, json};
 
 use super::client::{json as get_json, send};
-use super::leader::{Served, wait_for_tasks};
-use crate::jobs::numbers::{ALL, spec};
+use super::leader::{ServedJobManager, wait_for_tasks};
+use crate::jobs::numbers::{TOTAL_NUMBERS, spec};
 use crate::jobs::{TestCluster, wait_for};
 
 const ALERTS: &str = "/v1/streamkeeper/alerts";
 
 fn post(at: SocketAddr, path: &str, body: &Value) -> Value {
-    let answer = send(at, "POST", path, body.to_string().as_bytes());
-    assert!(answer.status < 300, "{answer:?}");
-    answer.json()
+    let response = send(at, "POST", path, body.to_string().as_bytes());
+    assert!(response.status < 300, "{response:?}");
+    response.json()
 }
 
 /// Makes alerts fire and resolve without delay.
-fn hurry(at: SocketAddr) {
+fn disable_alert_delays(at: SocketAddr) {
     let soon = json!({ "for": "0 s" });
     let rules = json!({
         "task-hangs": { "threshold": 1 }, "slots": soon, "back-pressure": soon, "taskmanager-lost": soon,
@@ -29,7 +29,7 @@ fn hurry(at: SocketAddr) {
     wait_for("the settings are in force", || get_json(at, ALERTS)["revision"] == 1);
 }
 
-fn run(at: SocketAddr, name: &str, parallelism: u32, details: Value) -> String {
+fn submit_job(at: SocketAddr, name: &str, parallelism: u32, details: Value) -> String {
     let mut spec = spec(name, parallelism);
     spec.details = details;
     let submitted = post(at, "/v1/streamkeeper/jobs", &json!({ "spec": spec }));
@@ -37,7 +37,7 @@ fn run(at: SocketAddr, name: &str, parallelism: u32, details: Value) -> String {
 }
 
 /// Waits until the only root cause has this rule, and returns it.
-fn cause(at: SocketAddr, rule: &str) -> Value {
+fn wait_for_root_cause(at: SocketAddr, rule: &str) -> Value {
     let mut causes = Value::Null;
     wait_for(rule, || {
         causes = get_json(at, ALERTS)["causes"].clone();
@@ -46,42 +46,46 @@ fn cause(at: SocketAddr, rule: &str) -> Value {
     causes[0].clone()
 }
 
-fn wait_for_peace(at: SocketAddr) {
+fn wait_for_no_alerts(at: SocketAddr) {
     wait_for("all is well", || get_json(at, ALERTS)["causes"] == json!([]));
 }
 
 #[test]
 fn hung_database_and_lost_task_manager_each_raise_one_root_cause() {
     let cluster = TestCluster::start();
-    let served = Served::watching(&cluster, "jm");
+    let served = ServedJobManager::with_alerting(&cluster, "jm");
     let at = served.address();
-    served.wait_to_lead();
+    served.wait_for_leadership();
     let mut workers = vec![cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
-    hurry(at);
+    disable_alert_delays(at);
 
-    let job = run(at, "numbers", 4, Value::Null);
+    let job = submit_job(at, "numbers", 4, Value::Null);
     wait_for_tasks(at, &job);
-    let target = cluster.numbers.target.clone();
-    let hangs = target.lock().unwrap();
-    cluster.numbers.allow(ALL / 3);
-    let told = cause(at, "task-hangs");
+    let sink_lock = cluster.numbers.sink_lock.clone();
+    let hangs = sink_lock.lock().unwrap();
+    cluster.numbers.allow(TOTAL_NUMBERS / 3);
+    let told = wait_for_root_cause(at, "task-hangs");
     assert!(told["text"].as_str().unwrap().contains("has been writing to sink for "), "{told}");
-    wait_for("what follows is told with it", || cause(at, "task-hangs")["brings"]["no-checkpoint"] == 1);
+    wait_for("what follows is told with it", || {
+        wait_for_root_cause(at, "task-hangs")["brings"]["no-checkpoint"] == 1
+    });
     let vertices = get_json(at, &format!("/v1/streamkeeper/jobs/{job}"))["vertices"].clone();
     let doing = |subtask: &Value| subtask["doing"]["what"] == "writing to sink";
     assert!(vertices[2]["subtasks"].as_array().unwrap().iter().any(doing), "{vertices}");
     let by = json!({ "rule": "task-hangs", "author": "ann", "comment": "the database restarts" });
     assert_eq!(post(at, &format!("{ALERTS}/acknowledge"), &by)["alerts"][0]["rule"], "task-hangs");
-    assert_eq!(cause(at, "task-hangs")["acknowledged"]["by"], "ann");
+    assert_eq!(wait_for_root_cause(at, "task-hangs")["acknowledged"]["by"], "ann");
     drop(hangs);
-    wait_for_peace(at);
+    wait_for_no_alerts(at);
 
     // A failed interactive query must not raise an alert.
-    let query = run(at, "fails", 1, json!({ "query": true }));
+    let query = submit_job(at, "fails", 1, json!({ "query": true }));
     drop(workers.remove(0));
-    wait_for("the job that has lost its slots", || cause(at, "taskmanager-lost")["brings"]["slots"] == 1);
-    assert_eq!(cause(at, "taskmanager-lost")["severity"], "error", "as bad as what follows");
+    wait_for("the job that has lost its slots", || {
+        wait_for_root_cause(at, "taskmanager-lost")["brings"]["slots"] == 1
+    });
+    assert_eq!(wait_for_root_cause(at, "taskmanager-lost")["severity"], "error", "as bad as what follows");
     assert!(get_json(at, ALERTS)["firing"].as_array().unwrap().iter().all(|alert| alert["subject"] != query));
     workers.push(cluster.task_manager("c", 4));
-    wait_for_peace(at);
+    wait_for_no_alerts(at);
 }

@@ -7,31 +7,31 @@ use serde_json::{Value, json};
 use streamkeeper_cluster::alerts::{AlertOptions, Alerts};
 use streamkeeper_cluster::{JobManager, JobManagerOptions, RestListener, RestOptions, RestServer};
 
-use super::client::{Answer, get, json as get_json, send, send_with};
-use crate::jobs::numbers::ALL;
+use super::client::{HttpResponse, get, json as get_json, send, send_with};
+use crate::jobs::numbers::TOTAL_NUMBERS;
 use crate::jobs::{TestCluster, leads, wait_for};
 
 /// A JobManager with its REST API.
-pub(super) struct Served {
+pub(super) struct ServedJobManager {
     pub(super) manager: JobManager,
     pub(super) rest: RestServer,
 }
 
-impl Served {
+impl ServedJobManager {
     pub(super) fn start(cluster: &TestCluster, name: &str) -> Self {
-        Self::with(cluster, name, RestOptions::default())
+        Self::with_rest_options(cluster, name, RestOptions::default())
     }
 
-    pub(super) fn with(cluster: &TestCluster, name: &str, rest: RestOptions) -> Self {
-        Self::of_both(cluster, cluster.job_manager_options(name), rest)
+    pub(super) fn with_rest_options(cluster: &TestCluster, name: &str, rest: RestOptions) -> Self {
+        Self::with_all_options(cluster, cluster.job_manager_options(name), rest)
     }
 
-    pub(super) fn of(cluster: &TestCluster, options: JobManagerOptions) -> Self {
-        Self::of_both(cluster, options, RestOptions::default())
+    pub(super) fn with_options(cluster: &TestCluster, options: JobManagerOptions) -> Self {
+        Self::with_all_options(cluster, options, RestOptions::default())
     }
 
     /// Starts a JobManager with alerting.
-    pub(super) fn watching(cluster: &TestCluster, name: &str) -> Self {
+    pub(super) fn with_alerting(cluster: &TestCluster, name: &str) -> Self {
         let mut served = Self::start(cluster, name);
         let alerts = Alerts::start(served.manager.handle(), AlertOptions::default()).unwrap();
         let options = RestOptions { alerts: Some(alerts), ..RestOptions::default() };
@@ -39,7 +39,7 @@ impl Served {
         served
     }
 
-    fn of_both(cluster: &TestCluster, mut options: JobManagerOptions, rest: RestOptions) -> Self {
+    fn with_all_options(cluster: &TestCluster, mut options: JobManagerOptions, rest: RestOptions) -> Self {
         let listener = RestListener::bind("127.0.0.1:0").unwrap();
         options.rest_address = listener.address().to_string();
         let manager = JobManager::start(options, Arc::new(cluster.numbers.clone())).unwrap();
@@ -51,12 +51,12 @@ impl Served {
         self.rest.address()
     }
 
-    pub(super) fn wait_to_lead(&self) {
+    pub(super) fn wait_for_leadership(&self) {
         wait_for("a leader", || leads(&self.manager.handle()));
     }
 }
 
-pub(super) fn submit(address: SocketAddr, id: Option<&str>, name: &str, parallelism: u32) -> Answer {
+pub(super) fn submit(address: SocketAddr, id: Option<&str>, name: &str, parallelism: u32) -> HttpResponse {
     let configuration = json!({ "execution.checkpointing.interval": "100ms" });
     let spec = json!({ "name": name, "kind": "program", "parallelism": parallelism, "configuration": configuration });
     let body = match id {
@@ -82,11 +82,11 @@ pub(super) fn wait_for_tasks(address: SocketAddr, job: &str) -> Value {
 #[test]
 fn a_job_is_submitted_seen_and_canceled() {
     let cluster = TestCluster::start();
-    let served = Served::start(&cluster, "jm");
+    let served = ServedJobManager::start(&cluster, "jm");
     let at = served.address();
-    served.wait_to_lead();
+    served.wait_for_leadership();
     let worker = cluster.task_manager("a", 2);
-    cluster.numbers.allow(ALL / 3);
+    cluster.numbers.allow(TOTAL_NUMBERS / 3);
     let submitted = submit(at, None, "numbers", 2);
     assert_eq!((submitted.status, &submitted.json()["already"]), (201, &json!(false)), "{submitted:?}");
     let job = submitted.json()["jobid"].as_str().unwrap().to_owned();
@@ -123,10 +123,10 @@ fn a_job_is_submitted_seen_and_canceled() {
 #[test]
 fn standby_forwards_to_the_leader_or_reports_that_there_is_none() {
     let cluster = TestCluster::start();
-    let first = Served::start(&cluster, "first");
-    first.wait_to_lead();
-    let second = Served::start(&cluster, "second");
-    let leader = |served: &Served| get_json(served.address(), "/v1/streamkeeper/leader");
+    let first = ServedJobManager::start(&cluster, "first");
+    first.wait_for_leadership();
+    let second = ServedJobManager::start(&cluster, "second");
+    let leader = |served: &ServedJobManager| get_json(served.address(), "/v1/streamkeeper/leader");
     wait_for("the standby knows the leader", || leader(&second)["leader"]["epoch"] == json!(1));
     let (own, other) = (leader(&first), leader(&second));
     assert_eq!((&own["leads"], &other["leads"]), (&json!(true), &json!(false)));
@@ -155,23 +155,23 @@ fn standby_forwards_to_the_leader_or_reports_that_there_is_none() {
     );
 
     // The leader's REST API stops before another leader is elected.
-    let Served { manager, rest } = first;
+    let ServedJobManager { manager, rest } = first;
     drop(rest);
     let nobody = get(second.address(), "/overview");
     assert_eq!((nobody.status, nobody.error().contains("leader")), (503, true), "{nobody:?}");
     manager.stop();
-    second.wait_to_lead();
+    second.wait_for_leadership();
     assert_eq!(get_json(second.address(), &path)["name"], "numbers");
 }
 
 #[test]
 fn failures_and_restored_checkpoints_are_reported() {
     let cluster = TestCluster::start();
-    let served = Served::start(&cluster, "jm");
+    let served = ServedJobManager::start(&cluster, "jm");
     let at = served.address();
-    served.wait_to_lead();
+    served.wait_for_leadership();
     let lost = cluster.task_manager("a", 2);
-    cluster.numbers.allow(ALL / 3);
+    cluster.numbers.allow(TOTAL_NUMBERS / 3);
     let job = submit(at, None, "numbers", 2).json()["jobid"].as_str().unwrap().to_owned();
     wait_for_tasks(at, &job);
     let checkpoints = || get_json(at, &format!("/jobs/{job}/checkpoints"));
@@ -203,10 +203,10 @@ fn failures_and_restored_checkpoints_are_reported() {
 #[test]
 fn ended_job_details_survive_a_leader_change() {
     let cluster = TestCluster::start();
-    let first = Served::start(&cluster, "first");
-    first.wait_to_lead();
+    let first = ServedJobManager::start(&cluster, "first");
+    first.wait_for_leadership();
     let _worker = cluster.task_manager("a", 2);
-    cluster.numbers.allow(100 * ALL);
+    cluster.numbers.allow(100 * TOTAL_NUMBERS);
     let job = submit(first.address(), None, "numbers", 2).json()["jobid"].as_str().unwrap().to_owned();
     let path = |page: &str| format!("/jobs/{job}{page}");
     let has_ended = |at| get_json(at, &path("/status"))["status"] == "FINISHED";
@@ -215,16 +215,16 @@ fn ended_job_details_survive_a_leader_change() {
         const PAGES: &str = " /status /plan /config /exceptions /accumulators /execution-result /metrics /checkpoints \
                              /checkpoints/config /jobmanager/config /jobmanager/environment /resource-requirements";
         for page in PAGES.split(' ') {
-            let answer = get(at, &path(page));
-            assert_eq!(answer.status, 200, "{page}: {answer:?}");
+            let response = get(at, &path(page));
+            assert_eq!(response.status, 200, "{page}: {response:?}");
         }
         get_json(at, &path("/checkpoints/config"))
     };
     let known = pages(first.address());
     assert_eq!(known["interval"], 100);
     drop(first);
-    let second = Served::start(&cluster, "second");
-    second.wait_to_lead();
+    let second = ServedJobManager::start(&cluster, "second");
+    second.wait_for_leadership();
     wait_for("it knows of the job", || get(second.address(), &path("")).status == 200);
     assert_eq!(pages(second.address()), known);
 }

@@ -9,25 +9,25 @@ use streamkeeper_cluster::RestOptions;
 use streamkeeper_cluster::access::audit::AuditOptions;
 use streamkeeper_cluster::access::{AccessSettings, Authenticator};
 
-use super::client::{Answer, send_with};
-use super::leader::Served;
+use super::client::{HttpResponse, send_with};
+use super::leader::ServedJobManager;
 use crate::jobs::{TestCluster, wait_for};
 
 /// The hash of the password `open sesame`, with a low iteration count.
-const KEPT: &str = "$pbkdf2-sha256$1000$c2FsdCtzYWx0$SoqmdMTLvsmM9wUU9DXdbzV85NZuqE3dykxvpqL6bpQ";
+const PASSWORD_HASH: &str = "$pbkdf2-sha256$1000$c2FsdCtzYWx0$SoqmdMTLvsmM9wUU9DXdbzV85NZuqE3dykxvpqL6bpQ";
 
 const ROLES: [&str; 3] = ["see", "operate", "administer"];
 
 fn options(directory: &Path, name: &str) -> RestOptions {
     let users = directory.join("users");
-    std::fs::write(&users, ROLES.map(|role| format!("{role}:{role}:{KEPT}\n")).concat()).unwrap();
+    std::fs::write(&users, ROLES.map(|role| format!("{role}:{role}:{PASSWORD_HASH}\n")).concat()).unwrap();
     let access = Authenticator::new(AccessSettings { users: Some(users), tokens: None }).unwrap().unwrap();
     let audit = AuditOptions { path: directory.join(name), max_bytes: 1 << 20, kept: 1 };
     RestOptions { access: Some(Arc::new(access)), audit: Some(audit), ..RestOptions::default() }
 }
 
 /// Sends a request with these credentials, if any.
-fn ask(at: SocketAddr, method: &str, path: &str, login: Option<&str>) -> Answer {
+fn send_as(at: SocketAddr, method: &str, path: &str, login: Option<&str>) -> HttpResponse {
     use base64::Engine;
     let basic = |login| base64::engine::general_purpose::STANDARD.encode(login);
     let header = login.map_or_else(String::new, |login| format!("Authorization: Basic {}\r\n", basic(login)));
@@ -38,15 +38,17 @@ fn ask(at: SocketAddr, method: &str, path: &str, login: Option<&str>) -> Answer 
 fn each_path_needs_its_role_at_the_leader_and_at_a_standby() {
     let cluster = TestCluster::start();
     let directory = tempfile::tempdir().unwrap();
-    let leader = Served::with(&cluster, "first", options(directory.path(), "first.audit"));
-    leader.wait_to_lead();
-    let standby = Served::with(&cluster, "second", options(directory.path(), "second.audit"));
+    let leader =
+        ServedJobManager::with_rest_options(&cluster, "first", options(directory.path(), "first.audit"));
+    leader.wait_for_leadership();
+    let standby =
+        ServedJobManager::with_rest_options(&cluster, "second", options(directory.path(), "second.audit"));
     let as_role = |role: &str| format!("{role}:open sesame");
     wait_for("the standby knows the leader", || {
-        ask(standby.address(), "GET", "/overview", Some(&as_role("see"))).status == 200
+        send_as(standby.address(), "GET", "/overview", Some(&as_role("see"))).status == 200
     });
     let document =
-        ask(leader.address(), "GET", "/v1/streamkeeper/openapi.json", Some(&as_role("see"))).json();
+        send_as(leader.address(), "GET", "/v1/streamkeeper/openapi.json", Some(&as_role("see"))).json();
     let mut paths: Vec<(String, String)> = Vec::new();
     for (path, methods) in document["paths"].as_object().unwrap() {
         let path = path.replace("{jobid}", &"0".repeat(32)).replace("{scope}", "shared/rules");
@@ -64,7 +66,7 @@ fn each_path_needs_its_role_at_the_leader_and_at_a_standby() {
     paths.extend(more.map(|(method, path)| (method.to_owned(), path.to_owned())));
     for at in [leader.address(), standby.address()] {
         for (method, path) in &paths {
-            let status = |login: Option<&str>| ask(at, method, path, login).status;
+            let status = |login: Option<&str>| send_as(at, method, path, login).status;
             if ["/healthz", "/readyz"].contains(&path.as_str()) {
                 assert_eq!(status(None), 200, "{path}");
                 continue;
@@ -81,11 +83,11 @@ fn each_path_needs_its_role_at_the_leader_and_at_a_standby() {
             assert_eq!(allowed, wanted, "{method} {path}");
         }
     }
-    let refused = ask(leader.address(), "GET", "/jobs", None);
+    let refused = send_as(leader.address(), "GET", "/jobs", None);
     assert!(refused.head.to_ascii_lowercase().contains("www-authenticate: basic"), "{refused:?}");
     assert!(refused.error().contains("Authentication required"), "{refused:?}");
     // A request for events returns those of all JobManagers.
-    let events = ask(standby.address(), "GET", "/v1/streamkeeper/events", Some(&as_role("see"))).json();
+    let events = send_as(standby.address(), "GET", "/v1/streamkeeper/events", Some(&as_role("see"))).json();
     assert_eq!((events["jobmanagers"].as_array().unwrap().len(), &events["missing"]), (2, &json!([])));
     let actors = events["events"].as_array().unwrap().iter().filter_map(|event| event["actor"].as_str());
     assert!(actors.into_iter().any(|actor| actor.starts_with("client operate at 127.0.0.1:")), "{events}");
@@ -109,12 +111,12 @@ fn each_path_needs_its_role_at_the_leader_and_at_a_standby() {
 fn users_file_is_reloaded_while_the_api_is_served() {
     let cluster = TestCluster::start();
     let directory = tempfile::tempdir().unwrap();
-    let served = Served::with(&cluster, "jm", options(directory.path(), "audit"));
-    served.wait_to_lead();
-    let status = |login: &str| ask(served.address(), "GET", "/jobs", Some(login)).status;
+    let served = ServedJobManager::with_rest_options(&cluster, "jm", options(directory.path(), "audit"));
+    served.wait_for_leadership();
+    let status = |login: &str| send_as(served.address(), "GET", "/jobs", Some(login)).status;
     assert_eq!((status("see:open sesame"), status("ann:open sesame")), (200, 401));
     let users = directory.path().join("users");
-    std::fs::write(&users, format!("ann:see:{KEPT}\n")).unwrap();
+    std::fs::write(&users, format!("ann:see:{PASSWORD_HASH}\n")).unwrap();
     wait_for("the new user", || status("ann:open sesame") == 200);
     assert_eq!(status("see:open sesame"), 401);
     std::fs::write(&users, "broken").unwrap();

@@ -8,8 +8,8 @@ use streamkeeper_cluster::journal::JournalOptions;
 use streamkeeper_cluster::logs::LogFiles;
 
 use super::client::{get, json as get_json, send, send_with};
-use super::leader::{Served, wait_for_tasks};
-use crate::jobs::numbers::ALL;
+use super::leader::{ServedJobManager, wait_for_tasks};
+use crate::jobs::numbers::TOTAL_NUMBERS;
 use crate::jobs::{TestCluster, wait_for};
 
 const EVENTS: &str = "/v1/streamkeeper/events";
@@ -21,11 +21,11 @@ fn kinds(events: &Value) -> Vec<&str> {
 #[test]
 fn any_job_manager_returns_the_events_of_all_in_order() {
     let cluster = TestCluster::start();
-    let first = Served::start(&cluster, "first");
-    first.wait_to_lead();
-    let second = Served::start(&cluster, "second");
+    let first = ServedJobManager::start(&cluster, "first");
+    first.wait_for_leadership();
+    let second = ServedJobManager::start(&cluster, "second");
     let lost = cluster.task_manager("a", 2);
-    cluster.numbers.allow(ALL / 3);
+    cluster.numbers.allow(TOTAL_NUMBERS / 3);
     let configuration = json!({ "execution.checkpointing.interval": "100ms" });
     let spec =
         json!({ "name": "numbers", "kind": "program", "parallelism": 2, "configuration": configuration });
@@ -73,7 +73,7 @@ fn any_job_manager_returns_the_events_of_all_in_order() {
     assert_eq!(kinds(&events("local=true")), ["jobmanager-started"], "the standby's own");
 
     // The leader's journal is lost with it. The next leader's journal has its own observations.
-    let Served { manager, rest } = first;
+    let ServedJobManager { manager, rest } = first;
     manager.stop();
     drop(rest);
     wait_for("the other one leads", || kinds(&events("")).contains(&"leadership-granted"));
@@ -91,10 +91,10 @@ fn a_journal_outlives_its_process() {
     let start = |name: &str| {
         let mut options = cluster.job_manager_options(name);
         options.journal = Some(JournalOptions { path: path.clone(), max_bytes: 1 << 20, kept: 1 });
-        Served::of(&cluster, options)
+        ServedJobManager::with_options(&cluster, options)
     };
     let first = start("first");
-    first.wait_to_lead();
+    first.wait_for_leadership();
     first.manager.stop();
     wait_for("it is written", || {
         fs::read_to_string(&path).is_ok_and(|text| text.contains("jobmanager-stopped"))
@@ -102,7 +102,7 @@ fn a_journal_outlives_its_process() {
     let torn = fs::read_to_string(&path).unwrap() + "{\"torn";
     fs::write(&path, torn).unwrap();
     let second = start("second");
-    second.wait_to_lead();
+    second.wait_for_leadership();
     let told = get_json(second.address(), EVENTS);
     // Whether the second JobManager detects the first one's closed port before it resigns is a race.
     let mut told_kinds = kinds(&told);
@@ -129,11 +129,11 @@ fn task_manager_logs_are_fetched_over_rpc() {
     fs::write(logs.join("taskmanager-0.log"), &long).unwrap();
     fs::write(logs.join("taskmanager-0.out"), "+I[1]\n").unwrap();
     fs::write(logs.join("taskmanager-00.log"), "another's\n").unwrap();
-    let served = Served::with(&cluster, "jm", RestOptions::default());
+    let served = ServedJobManager::with_rest_options(&cluster, "jm", RestOptions::default());
     let at = served.address();
-    served.wait_to_lead();
+    served.wait_for_leadership();
     let files = LogFiles::new(&logs, "taskmanager-0");
-    let worker = cluster.task_manager_that("a", |options| options.log_files = Some(files));
+    let worker = cluster.customized_task_manager("a", |options| options.log_files = Some(files));
     let silent = cluster.task_manager("b", 1);
     let path = |what: &str| format!("/taskmanagers/{}/{what}", worker.id());
     wait_for("it is registered", || get(at, &path("log")).status == 200);

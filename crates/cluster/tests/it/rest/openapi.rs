@@ -3,23 +3,28 @@
 use serde_json::{Value, json};
 
 use super::client::{get, json as get_json, send};
-use super::leader::{Served, submit, wait_for_tasks};
-use crate::jobs::numbers::ALL;
+use super::leader::{ServedJobManager, submit, wait_for_tasks};
+use crate::jobs::numbers::TOTAL_NUMBERS;
 use crate::jobs::{TestCluster, wait_for};
 
 /// Validates a value against the subset of JSON Schema that the document uses.
-fn check(document: &Value, schema: &Value, value: &Value, place: &str) -> Result<(), String> {
-    let refuse = |what: &str| Err(format!("{place}: {what}: {value}"));
+fn validate_schema(document: &Value, schema: &Value, value: &Value, json_path: &str) -> Result<(), String> {
+    let reject = |what: &str| Err(format!("{json_path}: {what}: {value}"));
     if let Some(reference) = schema["$ref"].as_str() {
-        let target = document.pointer(reference.trim_start_matches('#'));
-        return check(document, target.unwrap_or_else(|| panic!("no {reference}")), value, place);
+        let sink_lock = document.pointer(reference.trim_start_matches('#'));
+        return validate_schema(
+            document,
+            sink_lock.unwrap_or_else(|| panic!("no {reference}")),
+            value,
+            json_path,
+        );
     }
     if let Some(any) = schema["anyOf"].as_array() {
-        let fits = any.iter().any(|schema| check(document, schema, value, place).is_ok());
-        return if fits { Ok(()) } else { refuse("none of anyOf") };
+        let fits = any.iter().any(|schema| validate_schema(document, schema, value, json_path).is_ok());
+        return if fits { Ok(()) } else { reject("none of anyOf") };
     }
     if schema["enum"].as_array().is_some_and(|all| !all.contains(value)) {
-        return refuse("not in enum");
+        return reject("not in enum");
     }
     let types = match &schema["type"] {
         Value::Array(types) => types.clone(),
@@ -37,25 +42,27 @@ fn check(document: &Value, schema: &Value, value: &Value, place: &str) -> Result
         other => panic!("unknown type {other}"),
     };
     if !types.is_empty() && !types.iter().any(is) {
-        return refuse(&format!("no {types:?}"));
+        return reject(&format!("no {types:?}"));
     }
     // A null value has no required fields.
     for name in schema["required"].as_array().into_iter().flatten().filter(|_| !value.is_null()) {
         if value.get(name.as_str().unwrap()).is_none() {
-            return refuse(&format!("{name} is missing"));
+            return reject(&format!("{name} is missing"));
         }
     }
     for (name, field) in value.as_object().into_iter().flatten() {
-        let place = format!("{place}.{name}");
+        let json_path = format!("{json_path}.{name}");
         match (schema["properties"].get(name), &schema["additionalProperties"]) {
-            (Some(schema), _) => check(document, schema, field, &place)?,
-            (None, Value::Object(schema)) => check(document, &json!(schema), field, &place)?,
-            (None, _) if schema["properties"].is_object() => return Err(format!("{place} is not described")),
+            (Some(schema), _) => validate_schema(document, schema, field, &json_path)?,
+            (None, Value::Object(schema)) => validate_schema(document, &json!(schema), field, &json_path)?,
+            (None, _) if schema["properties"].is_object() => {
+                return Err(format!("{json_path} is not described"));
+            }
             (None, _) => {}
         }
     }
     for (index, item) in value.as_array().into_iter().flatten().enumerate() {
-        check(document, &schema["items"], item, &format!("{place}[{index}]"))?;
+        validate_schema(document, &schema["items"], item, &format!("{json_path}[{index}]"))?;
     }
     Ok(())
 }
@@ -69,18 +76,18 @@ fn assert_described(document: &Value, path: &str, method: &str, status: u16, bod
     }
     let schema = &response["content"]["application/json"]["schema"];
     assert!(schema.is_object(), "{method} {path}: {status} is not described");
-    check(document, schema, body, path).unwrap();
+    validate_schema(document, schema, body, path).unwrap();
 }
 
 #[test]
 fn responses_conform_to_the_openapi_document() {
     let cluster = TestCluster::start();
-    let served = Served::watching(&cluster, "jm");
+    let served = ServedJobManager::with_alerting(&cluster, "jm");
     let at = served.address();
     let leader = "/v1/streamkeeper/leader";
     let known = || get(at, leader);
     let document = {
-        served.wait_to_lead();
+        served.wait_for_leadership();
         get_json(at, "/v1/streamkeeper/openapi.json")
     };
     assert_described(&document, leader, "get", 200, &known().json());
@@ -91,14 +98,14 @@ fn responses_conform_to_the_openapi_document() {
     let jobs = "/v1/streamkeeper/jobs";
     let one = "/v1/streamkeeper/jobs/{jobid}";
     let _worker = cluster.task_manager("a", 2);
-    cluster.numbers.allow(ALL / 3);
+    cluster.numbers.allow(TOTAL_NUMBERS / 3);
     let submitted = submit(at, None, "numbers", 2);
     assert_described(&document, jobs, "post", submitted.status, &submitted.json());
     let id = submitted.json()["jobid"].as_str().unwrap().to_owned();
     let look = |id: &str| {
-        let answer = get(at, &one.replace("{jobid}", id));
-        assert_described(&document, one, "get", answer.status, &answer.json());
-        answer.status
+        let response = get(at, &one.replace("{jobid}", id));
+        assert_described(&document, one, "get", response.status, &response.json());
+        response.status
     };
     look(&id);
     wait_for_tasks(at, &id);
@@ -115,28 +122,28 @@ fn responses_conform_to_the_openapi_document() {
     }
     let others = "/v1/streamkeeper/jobmanagers";
     assert_described(&document, others, "get", 200, &get_json(at, others));
-    for (status, answer) in [
+    for (status, response) in [
         (409, submit(at, Some(&id), "numbers", 1)),
         (400, submit(at, None, "wrong", 1)),
         (413, send(at, "POST", jobs, &vec![b' '; 5 << 20])),
         (405, send(at, "PUT", jobs, b"")),
     ] {
-        assert_eq!(answer.status, status, "{answer:?}");
-        assert_described(&document, jobs, "post", status, &answer.json());
+        assert_eq!(response.status, status, "{response:?}");
+        assert_described(&document, jobs, "post", status, &response.json());
     }
     let events = "/v1/streamkeeper/events";
     assert_described(&document, events, "get", 200, &get_json(at, events));
     assert_described(&document, events, "get", 400, &get(at, &format!("{events}?limit=0")).json());
     let upgrade = "/v1/streamkeeper/jobs/{jobid}/upgrade";
     let ask = |id: &str, body: Value| {
-        let answer = send(at, "POST", &upgrade.replace("{jobid}", id), body.to_string().as_bytes());
-        assert_described(&document, upgrade, "post", answer.status, &answer.json());
-        answer
+        let response = send(at, "POST", &upgrade.replace("{jobid}", id), body.to_string().as_bytes());
+        assert_described(&document, upgrade, "post", response.status, &response.json());
+        response
     };
     let last = |id: &str| {
-        let answer = get(at, &upgrade.replace("{jobid}", id));
-        assert_described(&document, upgrade, "get", answer.status, &answer.json());
-        answer
+        let response = get(at, &upgrade.replace("{jobid}", id));
+        assert_described(&document, upgrade, "get", response.status, &response.json());
+        response
     };
     let _another = cluster.task_manager("b", 2);
     let body = json!({ "spec": crate::jobs::numbers::spec("numbers", 2) });
@@ -160,13 +167,13 @@ fn responses_conform_to_the_openapi_document() {
     let catalog = "/v1/streamkeeper/catalog";
     assert_described(&document, catalog, "get", 200, &get_json(at, catalog));
     for body in [json!({}), json!({ "changes": [{ "what": "object", "database": "a/b", "object": "c" }] })] {
-        let answer = send(at, "POST", catalog, body.to_string().as_bytes());
-        assert_eq!(answer.status, 400, "{answer:?}");
-        assert_described(&document, catalog, "post", 400, &answer.json());
+        let response = send(at, "POST", catalog, body.to_string().as_bytes());
+        assert_eq!(response.status, 400, "{response:?}");
+        assert_described(&document, catalog, "post", 400, &response.json());
     }
-    documents_are_described(at, &document);
-    alerts_are_described(at, &document);
-    what_the_page_asks_for_is_described(at, &document, &of_sql);
+    assert_config_routes_documented(at, &document);
+    assert_alert_routes_documented(at, &document);
+    assert_web_ui_routes_documented(at, &document, &of_sql);
     // Check every documented GET endpoint.
     let described = document["paths"].as_object().unwrap();
     assert_eq!(described.len(), 37);
@@ -177,14 +184,14 @@ fn responses_conform_to_the_openapi_document() {
     }
     let wrong = json!({ "jobid": id, "already": "no" });
     let schema = json!({ "$ref": "#/components/schemas/Submitted" });
-    assert!(check(&document, &schema, &wrong, "").is_err(), "the check would pass anything");
+    assert!(validate_schema(&document, &schema, &wrong, "").is_err(), "the check would pass anything");
 }
 
-fn what_the_page_asks_for_is_described(at: std::net::SocketAddr, document: &Value, job: &str) {
+fn assert_web_ui_routes_documented(at: std::net::SocketAddr, document: &Value, job: &str) {
     let look = |path: &str, query: &str| {
-        let answer = get(at, &format!("{}{query}", path.replace("{jobid}", job)));
-        assert_described(document, path, "get", answer.status, &answer.json());
-        (answer.status, answer.json())
+        let response = get(at, &format!("{}{query}", path.replace("{jobid}", job)));
+        assert_described(document, path, "get", response.status, &response.json());
+        (response.status, response.json())
     };
     let trends = "/v1/streamkeeper/trends";
     wait_for("samples", || look(trends, &format!("?job={job}")).1["series"]["rows_in_per_s"].is_array());
@@ -213,13 +220,13 @@ fn what_the_page_asks_for_is_described(at: std::net::SocketAddr, document: &Valu
     assert_described(document, "/v1/streamkeeper/sql", "post", planned.status, &planned.json());
 }
 
-fn documents_are_described(at: std::net::SocketAddr, document: &Value) {
+fn assert_config_routes_documented(at: std::net::SocketAddr, document: &Value) {
     let (one, history) = ("/v1/streamkeeper/config/{scope}", "/v1/streamkeeper/config-history/{scope}");
     let ask = |method: &str, path: &str, scope: &str, body: Value| {
-        let answer = send(at, method, &path.replace("{scope}", scope), body.to_string().as_bytes());
+        let response = send(at, method, &path.replace("{scope}", scope), body.to_string().as_bytes());
         let path = path.split('?').next().unwrap_or(path);
-        assert_described(document, path, &method.to_lowercase(), answer.status, &answer.json());
-        (answer.status, answer.json())
+        assert_described(document, path, &method.to_lowercase(), response.status, &response.json());
+        (response.status, response.json())
     };
     let put = |scope: &str, body: Value| ask("PUT", one, scope, body);
     let seen = |path: &str, scope: &str| ask("GET", path, scope, json!(null));
@@ -276,12 +283,12 @@ fn documents_are_described(at: std::net::SocketAddr, document: &Value) {
     assert_eq!(ensemble["servers"][0]["mode"], "standalone", "{ensemble}");
 }
 
-fn alerts_are_described(at: std::net::SocketAddr, document: &Value) {
+fn assert_alert_routes_documented(at: std::net::SocketAddr, document: &Value) {
     let (path, test) = ("/v1/streamkeeper/alerts", "/v1/streamkeeper/alerts/test");
     let post = |path: &str, body: Value| {
-        let answer = send(at, "POST", path, body.to_string().as_bytes());
-        assert_described(document, path, "post", answer.status, &answer.json());
-        (answer.status, answer.json())
+        let response = send(at, "POST", path, body.to_string().as_bytes());
+        assert_described(document, path, "post", response.status, &response.json());
+        (response.status, response.json())
     };
     let change = |change: Value| post(path, json!({ "change": change, "author": "ada" }));
     // A receiver that drops every connection.
@@ -311,11 +318,11 @@ fn alerts_are_described(at: std::net::SocketAddr, document: &Value) {
     let error = tried.1["receivers"][0]["error"].as_str().unwrap_or_default().to_owned();
     assert!(tried.0 == 200 && !error.is_empty() && !error.contains("hunter2"), "{error}");
     assert_eq!((post(test, json!({ "receiver": "x" })).0, post(test, json!({ "x": 1 })).0), (404, 400));
-    people_see_to_alerts(at, document);
+    assert_alert_actions_documented(at, document);
     // No other endpoint reveals the receiver's URL.
     for path in ["config/alerts", "config-history/alerts", "zookeeper?path=/config/alerts"] {
-        let answer = get(at, &format!("/v1/streamkeeper/{path}"));
-        assert!(answer.status == 200 && !answer.json().to_string().contains("hunter2"), "{path}");
+        let response = get(at, &format!("/v1/streamkeeper/{path}"));
+        assert!(response.status == 200 && !response.json().to_string().contains("hunter2"), "{path}");
     }
     let put = json!({ "data": { "rules": 1 } }).to_string();
     assert_eq!(send(at, "PUT", "/v1/streamkeeper/config/alerts", put.as_bytes()).status, 400);
@@ -324,12 +331,12 @@ fn alerts_are_described(at: std::net::SocketAddr, document: &Value) {
 
 /// Tests operator actions on a single JobManager without TaskManagers. No alert fires, but silences can still
 /// be created.
-fn people_see_to_alerts(at: std::net::SocketAddr, document: &Value) {
+fn assert_alert_actions_documented(at: std::net::SocketAddr, document: &Value) {
     let post = |what: &str, body: Value| {
         let path = format!("/v1/streamkeeper/alerts/{what}");
-        let answer = send(at, "POST", &path, body.to_string().as_bytes());
-        assert_described(document, &path, "post", answer.status, &answer.json());
-        (answer.status, answer.json())
+        let response = send(at, "POST", &path, body.to_string().as_bytes());
+        assert_described(document, &path, "post", response.status, &response.json());
+        (response.status, response.json())
     };
     for what in ["acknowledge", "resolve"] {
         let none = json!({ "rule": "certificate" });

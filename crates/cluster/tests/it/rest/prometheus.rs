@@ -1,8 +1,8 @@
 //! Prometheus metrics and health probes: the leader reports the whole cluster, and a standby only itself.
 
 use super::client::get;
-use super::leader::{Served, submit, wait_for_tasks};
-use crate::jobs::numbers::ALL;
+use super::leader::{ServedJobManager, submit, wait_for_tasks};
+use crate::jobs::numbers::TOTAL_NUMBERS;
 use crate::jobs::{TestCluster, wait_for};
 
 /// The value of the one sample whose line starts with `begin`.
@@ -16,11 +16,11 @@ fn sample(text: &str, begin: &str) -> Option<f64> {
 #[test]
 fn leader_reports_the_cluster_and_standby_only_itself() {
     let cluster = TestCluster::start();
-    let first = Served::start(&cluster, "first");
-    first.wait_to_lead();
-    let second = Served::start(&cluster, "second");
+    let first = ServedJobManager::start(&cluster, "first");
+    first.wait_for_leadership();
+    let second = ServedJobManager::start(&cluster, "second");
     let _worker = cluster.task_manager("a", 2);
-    cluster.numbers.allow(ALL / 3);
+    cluster.numbers.allow(TOTAL_NUMBERS / 3);
     let job = submit(first.address(), None, "my numbers", 2).json()["jobid"].as_str().unwrap().to_owned();
     wait_for_tasks(first.address(), &job);
     let scraped = || get(first.address(), "/metrics");
@@ -28,9 +28,9 @@ fn leader_reports_the_cluster_and_standby_only_itself() {
     wait_for("a checkpoint is counted", || {
         sample(&scraped().text, &of_job("numberOfCompletedCheckpoints")) > Some(0.0)
     });
-    let answer = scraped();
-    assert!(answer.head.contains("text/plain; version=0.0.4"), "{}", answer.head);
-    let text = answer.text;
+    let response = scraped();
+    assert!(response.head.contains("text/plain; version=0.0.4"), "{}", response.head);
+    let text = response.text;
     for (name, value) in [
         ("flink_jobmanager_numRegisteredTaskManagers{", 1.0),
         ("flink_jobmanager_taskSlotsTotal{", 2.0),
@@ -55,7 +55,7 @@ fn leader_reports_the_cluster_and_standby_only_itself() {
     first.manager.stop();
     assert_eq!(get(first.rest.address(), "/healthz").status, 503);
     assert_eq!(get(second.address(), "/healthz").status, 200);
-    second.wait_to_lead();
+    second.wait_for_leadership();
     let ready = get(second.address(), "/readyz");
     assert_eq!((ready.status, &ready.json()["leads"]), (200, &true.into()));
 }

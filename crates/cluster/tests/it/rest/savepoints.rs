@@ -6,21 +6,21 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 use streamkeeper_dataflow::checkpoint::savepoint::read_state;
 
-use super::client::{Answer, get, json as get_json, send};
-use super::leader::{Served, submit, wait_for_tasks};
-use crate::jobs::numbers::ALL;
+use super::client::{HttpResponse, get, json as get_json, send};
+use super::leader::{ServedJobManager, submit, wait_for_tasks};
+use crate::jobs::numbers::TOTAL_NUMBERS;
 use crate::jobs::{TestCluster, wait_for};
 
-fn post(at: SocketAddr, path: &str, body: &Value) -> Answer {
+fn post(at: SocketAddr, path: &str, body: &Value) -> HttpResponse {
     send(at, "POST", path, body.to_string().as_bytes())
 }
 
 /// Triggers an asynchronous operation, and waits for its result.
-fn operation(at: SocketAddr, path: &str, looked_at: &str, body: &Value) -> Value {
+fn run_operation(at: SocketAddr, path: &str, status_path: &str, body: &Value) -> Value {
     let begun = post(at, path, body);
-    assert!(begun.status == 202 || path == looked_at && begun.status == 200, "{begun:?}");
+    assert!(begun.status == 202 || path == status_path && begun.status == 200, "{begun:?}");
     let id = begun.json()["request-id"].as_str().unwrap().to_owned();
-    let path = format!("{looked_at}/{id}");
+    let path = format!("{status_path}/{id}");
     wait_for("its end", || get_json(at, &path)["status"]["id"] == "COMPLETED");
     get_json(at, &path)["operation"].clone()
 }
@@ -30,7 +30,13 @@ fn location(operation: &Value) -> PathBuf {
     PathBuf::from(location.strip_prefix("file:").unwrap())
 }
 
-fn go_on(at: SocketAddr, id: Option<&str>, savepoint: &Path, claim: &str, parallelism: u32) -> Answer {
+fn submit_from_savepoint(
+    at: SocketAddr,
+    id: Option<&str>,
+    savepoint: &Path,
+    claim: &str,
+    parallelism: u32,
+) -> HttpResponse {
     let configuration = json!({
         "execution.checkpointing.interval": "100ms",
         "execution.state-recovery.path": savepoint,
@@ -50,57 +56,66 @@ fn go_on(at: SocketAddr, id: Option<&str>, savepoint: &Path, claim: &str, parall
 #[test]
 fn job_stops_with_a_savepoint_and_is_restored_at_another_parallelism() {
     let cluster = TestCluster::start();
-    let served = Served::start(&cluster, "jm");
+    let served = ServedJobManager::start(&cluster, "jm");
     let at = served.address();
-    served.wait_to_lead();
+    served.wait_for_leadership();
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     let savepoints = cluster.directory.path().join("savepoints");
     // Release so little input that no subtask runs out of splits.
-    cluster.numbers.allow(ALL / 10);
+    cluster.numbers.allow(TOTAL_NUMBERS / 10);
     let mut job = submit(at, None, "numbers", 2).json()["jobid"].as_str().unwrap().to_owned();
     for (claim, parallelism) in [("NO_CLAIM", 3), ("CLAIM", 1), ("CLAIM", 4)] {
         wait_for_tasks(at, &job);
         let of_job = |what: &str| format!("/jobs/{job}/{what}");
         let body = json!({ "target-directory": format!("file://{}", savepoints.display()) });
-        let kept = location(&operation(at, &of_job("savepoints"), &of_job("savepoints"), &body));
+        let kept = location(&run_operation(at, &of_job("savepoints"), &of_job("savepoints"), &body));
         assert!(kept.join("_metadata").is_file() && kept.parent() == Some(&savepoints));
         let short = format!("savepoint-{}-", &job[..6]);
         assert!(kept.file_name().unwrap().to_string_lossy().starts_with(&short));
-        let checkpoint = operation(at, &of_job("checkpoints"), &of_job("checkpoints"), &json!({}));
+        let checkpoint = run_operation(at, &of_job("checkpoints"), &of_job("checkpoints"), &json!({}));
         assert!(checkpoint["checkpointId"].as_u64().unwrap() > 0);
         let shown = get_json(at, &of_job("checkpoints"));
         assert_eq!(shown["latest"]["savepoint"]["external_path"], json!(format!("file:{}", kept.display())));
         assert_eq!(
-            operation(at, "/savepoint-disposal", "/savepoint-disposal", &json!({ "savepoint-path": kept })),
+            run_operation(
+                at,
+                "/savepoint-disposal",
+                "/savepoint-disposal",
+                &json!({ "savepoint-path": kept })
+            ),
             json!({})
         );
         assert!(!kept.exists());
-        let again =
-            operation(at, "/savepoint-disposal", "/savepoint-disposal", &json!({ "savepoint-path": kept }));
+        let again = run_operation(
+            at,
+            "/savepoint-disposal",
+            "/savepoint-disposal",
+            &json!({ "savepoint-path": kept }),
+        );
         assert!(
             again["failure-cause"]["stack-trace"].as_str().unwrap().contains("not a savepoint"),
             "{again}"
         );
 
         let body = json!({ "targetDirectory": savepoints, "drain": false });
-        let last = location(&operation(at, &of_job("stop"), &of_job("savepoints"), &body));
+        let last = location(&run_operation(at, &of_job("stop"), &of_job("savepoints"), &body));
         wait_for("the end", || get_json(at, &format!("/jobs/{job}/status"))["status"] == "FINISHED");
         let moved = cluster.directory.path().join("moved");
         let _ = std::fs::remove_dir_all(&moved);
         std::fs::rename(&last, &moved).unwrap();
-        let submitted = go_on(at, None, &moved, claim, parallelism);
+        let submitted = submit_from_savepoint(at, None, &moved, claim, parallelism);
         assert_eq!(submitted.status, 201, "{submitted:?}");
         job = submitted.json()["jobid"].as_str().unwrap().to_owned();
         wait_for_tasks(at, &job);
-        cluster.numbers.allow(ALL / 20);
+        cluster.numbers.allow(TOTAL_NUMBERS / 20);
         let checkpoints =
             || get_json(at, &format!("/jobs/{job}/checkpoints"))["counts"]["completed"].as_u64();
         wait_for("checkpoints", || checkpoints().is_some_and(|count| count > 1));
         assert_eq!(moved.exists(), claim == "NO_CLAIM", "a savepoint that is not needed any more");
-        let again = go_on(at, Some(&job), &moved, claim, parallelism);
+        let again = submit_from_savepoint(at, Some(&job), &moved, claim, parallelism);
         assert_eq!((again.status, again.json()["already"].clone()), (201, json!(true)), "{again:?}");
     }
-    cluster.numbers.allow(100 * ALL);
+    cluster.numbers.allow(100 * TOTAL_NUMBERS);
     wait_for("the end", || get_json(at, &format!("/jobs/{job}/status"))["status"] == "FINISHED");
     cluster.numbers.check();
 }
@@ -108,9 +123,9 @@ fn job_stops_with_a_savepoint_and_is_restored_at_another_parallelism() {
 #[test]
 fn a_fork_of_a_running_jobs_checkpoint_leaves_that_jobs_checkpoints_alone() {
     let cluster = TestCluster::start();
-    let served = Served::start(&cluster, "jm");
+    let served = ServedJobManager::start(&cluster, "jm");
     let at = served.address();
-    served.wait_to_lead();
+    served.wait_for_leadership();
     let _worker = cluster.task_manager("a", 2);
     // Each checkpoint is retained for a second.
     let configuration = json!({
@@ -119,17 +134,24 @@ fn a_fork_of_a_running_jobs_checkpoint_leaves_that_jobs_checkpoints_alone() {
     });
     let spec =
         json!({ "name": "numbers", "kind": "program", "parallelism": 1, "configuration": configuration });
-    let id = |submitted: &Answer| submitted.json()["jobid"].as_str().unwrap().to_owned();
+    let id = |submitted: &HttpResponse| submitted.json()["jobid"].as_str().unwrap().to_owned();
     let original = id(&post(at, "/v1/streamkeeper/jobs", &json!({ "spec": spec })));
     wait_for_tasks(at, &original);
-    let of = |job: &str| cluster.directory.path().join("checkpoints").join(job);
+    let directory_of = |job: &str| cluster.directory.path().join("checkpoints").join(job);
     let latest = |job: &str| {
         let shown = get_json(at, &format!("/v1/streamkeeper/jobs/{job}"));
         shown["checkpoints"]["retained"].as_array().unwrap().last().and_then(Value::as_u64)
     };
     wait_for("a checkpoint", || latest(&original).is_some());
-    let begin =
-        |claim| go_on(at, None, &of(&original).join(format!("chk-{}", latest(&original).unwrap())), claim, 1);
+    let begin = |claim| {
+        submit_from_savepoint(
+            at,
+            None,
+            &directory_of(&original).join(format!("chk-{}", latest(&original).unwrap())),
+            claim,
+            1,
+        )
+    };
     let refused = begin("CLAIM");
     assert_eq!((refused.status, refused.error().contains("has not ended")), (400, true), "{refused:?}");
     let submitted = begin("NO_CLAIM");
@@ -140,7 +162,7 @@ fn a_fork_of_a_running_jobs_checkpoint_leaves_that_jobs_checkpoints_alone() {
         let begun = latest(job).unwrap_or(0);
         wait_for("more checkpoints", || latest(job) > Some(begun + 5));
         let counts = get_json(at, &format!("/jobs/{job}/checkpoints"))["counts"].clone();
-        assert_eq!((&counts["failed"], of(job).is_dir()), (&json!(0), true), "{counts}");
+        assert_eq!((&counts["failed"], directory_of(job).is_dir()), (&json!(0), true), "{counts}");
         assert_eq!(get_json(at, &format!("/jobs/{job}/status"))["status"], "RUNNING");
     }
 }
@@ -148,9 +170,9 @@ fn a_fork_of_a_running_jobs_checkpoint_leaves_that_jobs_checkpoints_alone() {
 #[test]
 fn checkpoints_are_deleted_with_their_job_unless_retained() {
     let cluster = TestCluster::start();
-    let served = Served::start(&cluster, "jm");
+    let served = ServedJobManager::start(&cluster, "jm");
     let at = served.address();
-    served.wait_to_lead();
+    served.wait_for_leadership();
     let _worker = cluster.task_manager("a", 1);
     for (retention, stop, stays) in [
         ("NO_EXTERNALIZED_CHECKPOINTS", false, false),
@@ -175,7 +197,7 @@ fn checkpoints_are_deleted_with_their_job_unless_retained() {
         let savepoint = match stop {
             true => {
                 let body = json!({ "targetDirectory": cluster.directory.path().join("savepoints") });
-                Some(location(&operation(at, &of_job("stop"), &of_job("savepoints"), &body)))
+                Some(location(&run_operation(at, &of_job("stop"), &of_job("savepoints"), &body)))
             }
             false => {
                 assert_eq!(send(at, "PATCH", &format!("/jobs/{job}?mode=cancel"), b"").status, 202);
@@ -199,17 +221,17 @@ fn checkpoints_are_deleted_with_their_job_unless_retained() {
 #[test]
 fn invalid_savepoint_requests_are_rejected() {
     let cluster = TestCluster::start();
-    let served = Served::start(&cluster, "jm");
+    let served = ServedJobManager::start(&cluster, "jm");
     let at = served.address();
-    served.wait_to_lead();
+    served.wait_for_leadership();
     let _worker = cluster.task_manager("a", 2);
     let job = submit(at, None, "numbers", 1).json()["jobid"].as_str().unwrap().to_owned();
     wait_for_tasks(at, &job);
     let unknown = "0123456789abcdef0123456789abcdef";
     let savepoints = format!("/jobs/{job}/savepoints");
     let refused = |path: &str, body: Value| {
-        let answer = post(at, path, &body);
-        (answer.status, answer.error())
+        let response = post(at, path, &body);
+        (response.status, response.error())
     };
     let (status, error) = refused(&savepoints, json!({}));
     assert_eq!((status, error.contains("savepoint-dir] is not set")), (400, true), "{error}");
@@ -228,8 +250,8 @@ fn invalid_savepoint_requests_are_rejected() {
     for path in
         ["/savepoint-disposal/x".into(), format!("{savepoints}/x"), format!("/jobs/{job}/checkpoints/x")]
     {
-        let answer = get(at, &path);
-        assert_eq!((answer.status, answer.error().contains("(triggerid)")), (400, true), "{answer:?}");
+        let response = get(at, &path);
+        assert_eq!((response.status, response.error().contains("(triggerid)")), (400, true), "{response:?}");
     }
     assert_eq!(refused(&savepoints, json!({ "target-directory": "/x", "formatType": "ODD" })).0, 400);
     assert_eq!(refused(&format!("/jobs/{job}/checkpoints"), json!({ "checkpointType": "ODD" })).0, 400);
@@ -237,12 +259,12 @@ fn invalid_savepoint_requests_are_rejected() {
     // A savepoint to an unwritable directory fails, and the job keeps running.
     let file = cluster.directory.path().join("file");
     std::fs::write(&file, "").unwrap();
-    let failed = operation(at, &savepoints, &savepoints, &json!({ "target-directory": file }));
+    let failed = run_operation(at, &savepoints, &savepoints, &json!({ "target-directory": file }));
     assert!(failed["failure-cause"]["stack-trace"].as_str().unwrap().contains("file"), "{failed}");
     assert_eq!(get_json(at, &format!("/jobs/{job}/status"))["status"], "RUNNING");
 
     // No job starts from a corrupt or incomplete savepoint.
-    let whole = location(&operation(
+    let whole = location(&run_operation(
         at,
         &savepoints,
         &savepoints,
@@ -260,8 +282,12 @@ fn invalid_savepoint_requests_are_rejected() {
             true => std::fs::remove_file(file).unwrap(),
             false => std::fs::write(file, &bad).unwrap(),
         }
-        let answer = go_on(at, None, &whole, "NO_CLAIM", 1);
-        assert_eq!((answer.status, answer.error().contains(reason)), (400, true), "{reason}: {answer:?}");
+        let response = submit_from_savepoint(at, None, &whole, "NO_CLAIM", 1);
+        assert_eq!(
+            (response.status, response.error().contains(reason)),
+            (400, true),
+            "{reason}: {response:?}"
+        );
         std::fs::write(file, good).unwrap();
     };
     let flip = |bytes: &mut Vec<u8>| {
@@ -277,7 +303,7 @@ fn invalid_savepoint_requests_are_rejected() {
     assert_eq!(get_json(at, "/jobs")["jobs"].as_array().unwrap().len(), 1, "nothing of it was taken");
     assert_eq!(get_json(at, &format!("/jobs/{job}/status"))["status"], "RUNNING");
 
-    let nowhere = go_on(at, None, Path::new("/nowhere/at/all"), "NO_CLAIM", 1);
+    let nowhere = submit_from_savepoint(at, None, Path::new("/nowhere/at/all"), "NO_CLAIM", 1);
     assert_eq!(
         (nowhere.status, nowhere.error().contains("the directory does not exist")),
         (400, true),

@@ -8,19 +8,19 @@ use streamkeeper_cluster::RestOptions;
 use streamkeeper_cluster::logs::LogFiles;
 
 use super::client::json as get_json;
-use super::leader::{Served, submit, wait_for_tasks};
-use crate::jobs::numbers::ALL;
+use super::leader::{ServedJobManager, submit, wait_for_tasks};
+use crate::jobs::numbers::TOTAL_NUMBERS;
 use crate::jobs::{TestCluster, wait_for};
 
 /// Objects with arbitrary keys, whose values all have the same shape.
 const MAPS: [&str; 4] = ["user-config", "failureLabels", "checkpoint tasks", "jobs"];
 
-fn replies() -> &'static Path {
+fn recordings_directory() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/flink-rest"))
 }
 
-fn text(file: &str) -> String {
-    std::fs::read_to_string(replies().join(file)).unwrap()
+fn read_recording(file: &str) -> String {
+    std::fs::read_to_string(recordings_directory().join(file)).unwrap()
 }
 
 fn kind(value: &Value) -> &'static str {
@@ -34,27 +34,29 @@ fn kind(value: &Value) -> &'static str {
     }
 }
 
-fn is_map(place: &str, value: &Value) -> bool {
-    let name = place.rsplit('.').next().unwrap_or_default();
+fn is_map(json_path: &str, value: &Value) -> bool {
+    let name = json_path.rsplit('.').next().unwrap_or_default();
     let ids = value.as_object().is_some_and(|fields| fields.keys().any(|key| key.len() == 32));
     MAPS.contains(&name) || (name == "tasks" && ids)
 }
 
 /// Collects the paths at which `ours` differs from `flink`, each with the difference.
-fn compare(place: &str, flink: &Value, ours: &Value, differences: &mut Vec<(String, String)>) {
-    let mut differ = |place: &str, what: String| differences.push((place.to_owned(), what));
+fn compare(json_path: &str, flink: &Value, ours: &Value, differences: &mut Vec<(String, String)>) {
+    let mut differ = |json_path: &str, what: String| differences.push((json_path.to_owned(), what));
     match (flink, ours) {
         // A null in Flink's response has no shape to compare.
         (Value::Null, _) => {}
-        (Value::Object(flink), Value::Object(ours)) if is_map(place, &json!(flink)) => {
+        (Value::Object(flink), Value::Object(ours)) if is_map(json_path, &json!(flink)) => {
             match (flink.values().next(), ours.values().next()) {
-                (Some(flink), Some(ours)) => compare(&format!("{place}.*"), flink, ours, differences),
-                (Some(_), None) => differ(&format!("{place}.*"), "nothing".into()),
+                (Some(flink), Some(ours)) => compare(&format!("{json_path}.*"), flink, ours, differences),
+                (Some(_), None) => differ(&format!("{json_path}.*"), "nothing".into()),
                 (None, _) => {}
             }
         }
         (Value::Object(flink), Value::Object(ours)) => {
-            let at = |name: &str| if place.is_empty() { name.to_owned() } else { format!("{place}.{name}") };
+            let at = |name: &str| {
+                if json_path.is_empty() { name.to_owned() } else { format!("{json_path}.{name}") }
+            };
             for name in ours.keys().filter(|name| !flink.contains_key(*name)) {
                 differ(&at(name), "only ours".into());
             }
@@ -66,28 +68,28 @@ fn compare(place: &str, flink: &Value, ours: &Value, differences: &mut Vec<(Stri
             }
         }
         (Value::Array(flink), Value::Array(ours)) => {
-            let place = format!("{place}[]");
+            let json_path = format!("{json_path}[]");
             let same = |flink: &&Value| ours.iter().find(|ours| ours["className"] == flink["className"]);
             match (flink.first(), ours.first()) {
                 (Some(first), Some(_)) if first.get("className").is_some() => {
                     for (flink, ours) in flink.iter().filter_map(|flink| Some((flink, same(&flink)?))) {
-                        compare(&place, flink, ours, differences);
+                        compare(&json_path, flink, ours, differences);
                     }
                 }
-                (Some(flink), Some(ours)) => compare(&place, flink, ours, differences),
-                (Some(_), None) => differ(&place, "empty".into()),
+                (Some(flink), Some(ours)) => compare(&json_path, flink, ours, differences),
+                (Some(_), None) => differ(&json_path, "empty".into()),
                 (None, _) => {}
             }
         }
         _ if kind(flink) == kind(ours) => {}
-        _ => differ(place, format!("{} instead of {}", kind(ours), kind(flink))),
+        _ => differ(json_path, format!("{} instead of {}", kind(ours), kind(flink))),
     }
 }
 
 /// Whether a path matches a pattern, in which `*` is a wildcard.
-fn meant(pattern: &str, place: &str) -> bool {
+fn matches_pattern(pattern: &str, json_path: &str) -> bool {
     let mut parts = pattern.split('*');
-    let Some(mut rest) = place.strip_prefix(parts.next().unwrap_or_default()) else { return false };
+    let Some(mut rest) = json_path.strip_prefix(parts.next().unwrap_or_default()) else { return false };
     let parts: Vec<&str> = parts.collect();
     for (index, part) in parts.iter().enumerate() {
         if index + 1 == parts.len() {
@@ -110,11 +112,11 @@ fn responses_have_the_same_shape_as_flinks() {
         log_files: Some(LogFiles::new(&logs, "jobmanager-0")),
         ..RestOptions::default()
     };
-    let served = Served::with(&cluster, "jm", options);
+    let served = ServedJobManager::with_rest_options(&cluster, "jm", options);
     let at = served.address();
-    served.wait_to_lead();
+    served.wait_for_leadership();
     let worker = cluster.task_manager("a", 2);
-    cluster.numbers.allow(ALL / 3);
+    cluster.numbers.allow(TOTAL_NUMBERS / 3);
     let job = submit(at, None, "numbers", 2).json()["jobid"].as_str().unwrap().to_owned();
     let details = wait_for_tasks(at, &job);
     let checkpoint =
@@ -134,30 +136,30 @@ fn responses_have_the_same_shape_as_flinks() {
     };
     let mut differences: BTreeSet<(String, String, String)> = BTreeSet::new();
     let mut look = |file: &str, ours: &Value| {
-        let flink: Value = serde_json::from_str(&text(file)).unwrap();
+        let flink: Value = serde_json::from_str(&read_recording(file)).unwrap();
         let mut found = Vec::new();
         compare("", &flink, ours, &mut found);
-        differences.extend(found.into_iter().map(|(place, what)| (file.to_owned(), place, what)));
+        differences.extend(found.into_iter().map(|(json_path, what)| (file.to_owned(), json_path, what)));
     };
-    for line in text("requests.txt").lines() {
+    for line in read_recording("requests.txt").lines() {
         let (file, request) = line.split_once(' ').unwrap();
         if !file.contains("__finished") {
             look(file, &get_json(at, &path(request)));
         }
     }
-    cluster.numbers.allow(100 * ALL);
+    cluster.numbers.allow(100 * TOTAL_NUMBERS);
     wait_for("the end", || get_json(at, &format!("/jobs/{job}/status"))["status"] == "FINISHED");
     look("get_jobs_JOBID__finished.json", &get_json(at, &format!("/jobs/{job}")));
 
-    let listed = text("differences.txt");
+    let listed = read_recording("differences.txt");
     let listed: Vec<(&str, &str)> = listed
         .lines()
         .map(|line| line.split_once(' ').unwrap())
         .map(|(file, rest)| (file, rest.split(' ').next().unwrap()))
         .collect();
     let mut used: BTreeSet<(&str, &str)> = BTreeSet::new();
-    differences.retain(|(of, place, _)| {
-        let known = listed.iter().find(|(file, pattern)| file == of && meant(pattern, place));
+    differences.retain(|(of, json_path, _)| {
+        let known = listed.iter().find(|(file, pattern)| file == of && matches_pattern(pattern, json_path));
         used.extend(known);
         known.is_none()
     });
@@ -176,12 +178,12 @@ fn shapes_are_compared_recursively() {
         &json!({ "a": [{ "b": "1", "f": 2 }], "d": 3, "user-config": {}, "e": [] }),
         &mut found,
     );
-    let places: Vec<&str> = found.iter().map(|(place, _)| place.as_str()).collect();
+    let places: Vec<&str> = found.iter().map(|(json_path, _)| json_path.as_str()).collect();
     assert_eq!(places, ["a[].f", "a[].b", "a[].c", "user-config.*", "e"]);
     assert!(
-        meant("s.*.p*", "s.a.b.p99")
-            && !meant("s.*.p*", "s.a.min")
-            && meant("a.b", "a.b")
-            && !meant("a", "a.b")
+        matches_pattern("s.*.p*", "s.a.b.p99")
+            && !matches_pattern("s.*.p*", "s.a.min")
+            && matches_pattern("a.b", "a.b")
+            && !matches_pattern("a", "a.b")
     );
 }
