@@ -9,9 +9,10 @@ use streamkeeper_net::failure::{FailureKind, ServiceId};
 /// How to recover from a server error, according to the server's documentation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorRecovery {
-    /// Nothing was done, and it may be done later.
+    /// The statement had no effect, and can be retried.
     TryAgain,
-    /// It may be done later, and nobody knows whether it was done already: where it must not be done twice, only the checkpoint helps.
+    /// The error is transient, but the statement's outcome is unknown. If it must not run twice, the job has
+    /// to restart from its checkpoint.
     StartAgain,
     /// The statement, its values or the settings are wrong.
     Wrong,
@@ -20,15 +21,15 @@ pub enum ErrorRecovery {
 /// A failure of a connection or a statement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DatabaseError {
-    /// The SQL standard's code of the error, or the database's own, if the server has answered.
+    /// The SQLSTATE or the database's own error code, if the server has responded.
     pub code: Option<String>,
     /// The server's message, or a description of the connection failure.
     pub message: String,
-    /// Where in the statement or its data the server was.
+    /// The location in the statement or its data that the server reports for the error.
     pub context: Option<String>,
-    /// A lost or busy server may be there again.
+    /// Whether a retry may succeed, for example once the server is reachable or less busy.
     pub is_transient: bool,
-    /// The server has said no: nothing of the statement was done.
+    /// Whether the statement is known to have had no effect.
     pub is_certain: bool,
 }
 
@@ -45,26 +46,26 @@ impl DatabaseError {
         Self { code: None, message, context: None, is_transient: true, is_certain: false }
     }
 
-    /// What trying again does not mend.
+    /// A permanent error, which a retry cannot cure.
     pub fn settings(message: impl Into<String>) -> Self {
         Self { code: None, message: message.into(), context: None, is_transient: false, is_certain: true }
     }
 
-    /// What the server has said.
-    pub(crate) fn answered(code: Option<String>, message: String, answer: ErrorRecovery) -> Self {
+    /// An error that the server has reported.
+    pub(crate) fn from_server(code: Option<String>, message: String, recovery: ErrorRecovery) -> Self {
         let (is_transient, is_certain) =
-            (answer != ErrorRecovery::Wrong, answer != ErrorRecovery::StartAgain);
+            (recovery != ErrorRecovery::Wrong, recovery != ErrorRecovery::StartAgain);
         Self { code, message, context: None, is_transient, is_certain }
     }
 
-    /// Whether the server has answered with this code.
+    /// Whether the server has reported this error code.
     pub fn is(&self, code: &str) -> bool {
         self.code.as_deref() == Some(code)
     }
 
-    /// What was being done, and where.
-    pub fn during(self, what: impl fmt::Display) -> OperatorError {
-        let message = format!("{what}: {}", self.message);
+    /// Converts to an operator error, prefixed with the operation that failed.
+    pub fn during(self, operation: impl fmt::Display) -> OperatorError {
+        let message = format!("{operation}: {}", self.message);
         OperatorError::service(message, self.is_transient)
     }
 }

@@ -42,13 +42,13 @@ impl TargetServerType {
         })
     }
 
-    /// For whoever writes: a standby takes no rows.
-    pub(crate) fn to_write(self) -> Self {
+    /// The role for a writer, which avoids read-only standbys.
+    pub(crate) fn for_writing(self) -> Self {
         if self == Self::Primary { self } else { Self::PreferPrimary }
     }
 
-    /// Whether a server fits.
-    fn fits(self, is_read_only: bool) -> bool {
+    /// Whether a server has this role.
+    fn accepts(self, is_read_only: bool) -> bool {
         match self {
             Self::Any => true,
             Self::Primary | Self::PreferPrimary => !is_read_only,
@@ -56,14 +56,16 @@ impl TargetServerType {
         }
     }
 
-    /// Whether another server is better than none.
-    fn is_wish(self) -> bool {
+    /// Whether a server with another role is acceptable as a fallback.
+    fn is_preference(self) -> bool {
         matches!(self, Self::PreferPrimary | Self::PreferSecondary)
     }
 }
 
-/// Opens a connection to the first of the hosts that answers and has the role. With a failure of `open` comes whether it is one of TLS: what cannot
-/// be secret is not, if nobody has asked for it, as with the Java drivers. Old servers have an older TLS.
+/// Connects to the first reachable host that has the role.
+///
+/// An error of `open` carries a flag for TLS failures. In the `Prefer` mode those fall back to plaintext, as
+/// in the JDBC drivers, because old servers support only older TLS versions.
 pub(crate) fn open_first<T>(
     hosts: &[(String, u16)],
     service: ServiceId,
@@ -71,7 +73,7 @@ pub(crate) fn open_first<T>(
     open: impl Fn(&str, u16, SslMode) -> Result<T, (DatabaseError, bool)>,
     is_read_only: impl Fn(&mut T) -> Result<bool, DatabaseError>,
 ) -> Result<T, DatabaseError> {
-    let (mut spare, mut failures) = (None, Vec::new());
+    let (mut fallback, mut failures) = (None, Vec::new());
     for (host, port) in hosts {
         let opened = match open(host, *port, mode) {
             Err((_, true)) if mode == SslMode::Prefer => open(host, *port, SslMode::Disable),
@@ -84,26 +86,28 @@ pub(crate) fn open_first<T>(
                 continue;
             }
         };
-        // There is nothing to choose from.
-        if role == TargetServerType::Any || (role.is_wish() && hosts.len() == 1) {
+
+        // Skip the role check when it cannot affect the choice.
+        if role == TargetServerType::Any || (role.is_preference() && hosts.len() == 1) {
             return Ok(connection);
         }
         match is_read_only(&mut connection) {
-            Ok(is_read_only) if role.fits(is_read_only) => return Ok(connection),
-            Ok(_) if role.is_wish() => spare = spare.or(Some(connection)),
+            Ok(is_read_only) if role.accepts(is_read_only) => return Ok(connection),
+            Ok(_) if role.is_preference() => fallback = fallback.or(Some(connection)),
             Ok(is_read_only) => {
-                let is = if is_read_only { "read-only" } else { "not a standby" };
-                let message = format!("{host}:{port} is {is}, so it does not have the required server role");
+                let actual_role = if is_read_only { "read-only" } else { "not a standby" };
+                let message =
+                    format!("{host}:{port} is {actual_role}, so it does not have the required server role");
                 failures.push(DatabaseError { is_transient: true, ..DatabaseError::settings(message) });
             }
             Err(failure) => failures.push(failure),
         }
     }
-    spare.ok_or_else(|| all_of(failures))
+    fallback.ok_or_else(|| combine_errors(failures))
 }
 
-/// One failure of several hosts: it passes if that of one of them does.
-fn all_of(failures: Vec<DatabaseError>) -> DatabaseError {
+/// Combines the errors of several hosts. The result is transient if any of them is.
+fn combine_errors(failures: Vec<DatabaseError>) -> DatabaseError {
     let is_transient = failures.iter().any(|failure| failure.is_transient);
     let messages: Vec<&str> = failures.iter().map(|failure| failure.message.as_str()).collect();
     let message = messages.join("; ");
@@ -117,8 +121,8 @@ fn all_of(failures: Vec<DatabaseError>) -> DatabaseError {
 mod tests {
     use super::*;
 
-    /// The port of the host that is taken: an even one is read-only, and 9 is away.
-    fn taken(role: TargetServerType, ports: &[u16]) -> Result<u16, DatabaseError> {
+    /// The port of the selected host. Even ports are read-only, and port 9 is unreachable.
+    fn selected_port(role: TargetServerType, ports: &[u16]) -> Result<u16, DatabaseError> {
         let hosts: Vec<(String, u16)> = ports.iter().map(|port| ("h".to_owned(), *port)).collect();
         let open = |_: &str, port: u16, _: SslMode| match port {
             9 => Err((DatabaseError::lost(&std::io::ErrorKind::TimedOut.into()), false)),
@@ -128,15 +132,15 @@ mod tests {
     }
 
     #[test]
-    fn the_first_host_of_the_wanted_kind_is_taken() {
-        assert_eq!(taken(TargetServerType::Any, &[9, 2, 1]), Ok(2));
-        assert_eq!(taken(TargetServerType::Primary, &[9, 2, 1]), Ok(1));
-        assert_eq!(taken(TargetServerType::Secondary, &[1, 4, 2]), Ok(4));
-        assert_eq!(taken(TargetServerType::Any.to_write(), &[2, 1]), Ok(1));
-        // The write will tell.
-        assert_eq!(taken(TargetServerType::PreferPrimary, &[2, 4]), Ok(2));
-        assert_eq!(taken(TargetServerType::PreferSecondary, &[1, 3]), Ok(1));
-        let failure = taken(TargetServerType::Primary, &[2, 9]).expect_err("there is no primary");
+    fn first_host_with_the_required_role_is_selected() {
+        assert_eq!(selected_port(TargetServerType::Any, &[9, 2, 1]), Ok(2));
+        assert_eq!(selected_port(TargetServerType::Primary, &[9, 2, 1]), Ok(1));
+        assert_eq!(selected_port(TargetServerType::Secondary, &[1, 4, 2]), Ok(4));
+        assert_eq!(selected_port(TargetServerType::Any.for_writing(), &[2, 1]), Ok(1));
+        // Without a primary, a standby is selected, and the write reports the error.
+        assert_eq!(selected_port(TargetServerType::PreferPrimary, &[2, 4]), Ok(2));
+        assert_eq!(selected_port(TargetServerType::PreferSecondary, &[1, 3]), Ok(1));
+        let failure = selected_port(TargetServerType::Primary, &[2, 9]).expect_err("there is no primary");
         assert!(failure.is_transient, "one will be promoted");
         assert!(
             failure.message.contains("h:2 is read-only") && failure.message.contains("timed out waiting")
@@ -149,7 +153,7 @@ mod tests {
             [("28P01", crate::ErrorRecovery::Wrong), ("XX000", crate::ErrorRecovery::StartAgain)]
         {
             let service = ServiceId::new(code);
-            let error = DatabaseError::answered(Some(code.into()), String::new(), recovery);
+            let error = DatabaseError::from_server(Some(code.into()), String::new(), recovery);
             let is_transient =
                 || classify_connect::<()>(service, Err(error.clone())).unwrap_err().is_transient;
             assert!(!is_transient());

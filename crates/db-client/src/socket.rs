@@ -11,12 +11,12 @@ use streamkeeper_net::stream::{self, Stream};
 use super::DatabaseError;
 use streamkeeper_tls::client_settings::TlsClientSettings;
 
-/// A connection that is given up if the server is silent for as long as `patience`.
-pub(crate) fn connect(host: &str, port: u16, patience: Duration) -> io::Result<TcpStream> {
-    let socket = stream::connect((host, port), patience)
+/// Connects with `timeout` as the connect, read and write timeout.
+pub(crate) fn connect(host: &str, port: u16, timeout: Duration) -> io::Result<TcpStream> {
+    let socket = stream::connect((host, port), timeout)
         .map_err(|e| io::Error::new(e.kind(), format!("cannot connect to {host}:{port}: {e}")))?;
-    socket.set_read_timeout(Some(patience))?;
-    socket.set_write_timeout(Some(patience))?;
+    socket.set_read_timeout(Some(timeout))?;
+    socket.set_write_timeout(Some(timeout))?;
     Ok(socket)
 }
 
@@ -47,7 +47,7 @@ impl RequestSize {
 }
 
 /// Begins TLS on a connection.
-pub(crate) fn secured(
+pub(crate) fn upgrade_to_tls(
     socket: TcpStream,
     host: &str,
     trust: &TlsClientSettings,

@@ -9,29 +9,29 @@ pub(crate) struct JdbcUrl {
     pub(crate) database: String,
     pub(crate) user: Option<String>,
     pub(crate) password: Option<String>,
-    /// The others.
+    /// All parameters except the user and the password.
     pub(crate) parameters: Vec<(String, String)>,
 }
 
 impl JdbcUrl {
-    /// Takes apart what follows the kind.
+    /// Parses the text after the subprotocol. `port` is the default port.
     ///
     /// # Errors
-    /// What is expected instead.
+    /// If the URL is invalid. The message describes the expected form.
     pub(crate) fn parse(text: &str, port: u16) -> Result<Self, String> {
-        let (place, parameters) = text.split_once('?').unwrap_or((text, ""));
-        let (hosts, database) = match place.strip_prefix("//") {
-            Some(place) => place.split_once('/').unwrap_or((place, "")),
-            None => ("localhost", place),
+        let (location, parameters) = text.split_once('?').unwrap_or((text, ""));
+        let (hosts, database) = match location.strip_prefix("//") {
+            Some(location) => location.split_once('/').unwrap_or((location, "")),
+            None => ("localhost", location),
         };
-        // Not the drivers', but common elsewhere.
-        let (login, hosts) =
-            hosts.rsplit_once('@').map_or((None, hosts), |(login, hosts)| (Some(login), hosts));
-        let hosts = hosts.split(',').map(|text| host(text, port)).collect::<Result<_, _>>()?;
+        // The JDBC drivers do not support `USER:PASSWORD@`, but it is common elsewhere.
+        let (credentials, hosts) =
+            hosts.rsplit_once('@').map_or((None, hosts), |(credentials, hosts)| (Some(credentials), hosts));
+        let hosts = hosts.split(',').map(|text| parse_host(text, port)).collect::<Result<_, _>>()?;
         let mut url = Self { hosts, database: decoded(database, "the database")?, ..Self::default() };
-        if let Some(login) = login {
+        if let Some(credentials) = credentials {
             let (name, password) =
-                login.split_once(':').map_or((login, None), |(name, word)| (name, Some(word)));
+                credentials.split_once(':').map_or((credentials, None), |(name, word)| (name, Some(word)));
             url.user = Some(decoded(name, "the user")?);
             url.password = password.map(|password| decoded(password, "the password")).transpose()?;
         }
@@ -48,17 +48,17 @@ impl JdbcUrl {
     }
 }
 
-fn host(text: &str, usual: u16) -> Result<(String, u16), String> {
+fn parse_host(text: &str, default_port: u16) -> Result<(String, u16), String> {
     let (name, port) = match text.rsplit_once(':') {
         // The colons of an IPv6 address are within brackets.
         Some((name, port)) if !port.contains(']') => {
-            // What stands there may be a password before a forgotten @.
+            // Do not echo the port: it may be a password whose `@` is missing.
             (
                 name,
                 port.parse().map_err(|_| format!("valid: expected a port from 1 to 65535 after '{name}'"))?,
             )
         }
-        _ => (text, usual),
+        _ => (text, default_port),
     };
     let name = name.trim_matches(['[', ']']);
     Ok((if name.is_empty() { "localhost" } else { name }.to_owned(), port))
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_are_taken_apart() {
+    fn urls_are_parsed_and_errors_hide_passwords() {
         let url = JdbcUrl::parse("//a,[::1]:7/shop?user=al&password=p%26%40&x=y", 5).expect("it is one");
         assert_eq!(url.hosts, [("a".to_owned(), 5), ("::1".to_owned(), 7)]);
         assert_eq!((url.database.as_str(), url.user.as_deref()), ("shop", Some("al")));

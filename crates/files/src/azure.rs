@@ -55,10 +55,14 @@ fn with_credentials(
 ) -> io::Result<MicrosoftAzureBuilder> {
     let auth_type = get("account.auth.type").map(|name| name.to_ascii_lowercase());
     let is_allowed = |name: &str| auth_type.as_deref().is_none_or(|selected| selected == name);
-    if let Some(key) = get("account.key").filter(|_| is_allowed("sharedkey")) {
+    if let Some(key) = get("account.key")
+        && is_allowed("sharedkey")
+    {
         return Ok(builder.with_credential_type("access_key").with_access_key(key));
     }
-    if let Some(token) = get("sas.fixed.token").filter(|_| is_allowed("sas")) {
+    if let Some(token) = get("sas.fixed.token")
+        && is_allowed("sas")
+    {
         return Ok(builder.with_credential_type("sas_token").with_config(AzureConfigKey::SasKey, token));
     }
     match get("account.oauth.provider.type").filter(|_| is_allowed("oauth")) {
@@ -85,6 +89,7 @@ fn with_oauth(
     let required = |name: &str| get(name).ok_or_else(|| missing(name));
     let or_variable =
         |name: &str, variable: &str| get(name).or_else(|| environment(variable)).ok_or_else(|| missing(name));
+
     match provider.rsplit('.').next() {
         Some("ClientCredsTokenProvider") => {
             let endpoint = required("client.endpoint")?;

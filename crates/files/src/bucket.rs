@@ -19,7 +19,7 @@ pub(crate) use streamkeeper_net::blocking::begin;
 
 use crate::azure;
 use crate::credentials::{self, Source, TemporaryCredentials};
-use crate::error_codes::{Rejection, said};
+use crate::error_codes::{Rejection, error_message};
 use crate::gcs::GcsBucket;
 use crate::logins::{self, AwsKeys, AwsRole, CredentialVendor};
 use crate::path::{Service, parse, service};
@@ -69,7 +69,7 @@ impl Bucket {
 static BUCKETS: Mutex<BTreeMap<(Service, String), Bucket>> = Mutex::new(BTreeMap::new());
 
 /// Drops the cached clients after a settings change. Clients in use keep their old settings.
-pub(crate) fn forget() {
+pub(crate) fn clear_client_cache() {
     BUCKETS.lock().unwrap_or_else(PoisonError::into_inner).clear();
 }
 
@@ -120,7 +120,7 @@ fn new_s3_bucket(authority: &str, settings: &Settings) -> io::Result<AmazonS3> {
     let (login, name) = logins::of(authority);
     let (own, vendor) = login.map(|login| (login.settings, login.vendor)).unwrap_or_default();
     let settings = settings.with(name, own);
-    for (setting, why) in settings.idle(name) {
+    for (setting, why) in settings.ineffective(name) {
         tracing::warn!("s3.{setting} has no effect for bucket `{name}`: {why}");
     }
     builder(name, &settings, vendor, &environment).and_then(build)
@@ -172,21 +172,23 @@ pub(crate) fn builder(
         .with_region(&region)
         .with_conditional_put(S3ConditionalPut::ETagMatch)
         .with_retry(RETRIES);
+
     let endpoint = get("endpoint")
         .or_else(|| environment("AWS_ENDPOINT_URL_S3"))
         .or_else(|| environment("AWS_ENDPOINT_URL"));
     // Servers other than AWS rarely support virtual-hosted-style access.
-    let in_host = !settings.is(name, "path.style.access").unwrap_or(endpoint.is_some());
-    builder = builder.with_virtual_hosted_style_request(in_host);
+    let is_virtual_hosted = !settings.is(name, "path.style.access").unwrap_or(endpoint.is_some());
+    builder = builder.with_virtual_hosted_style_request(is_virtual_hosted);
     if let Some(endpoint) = endpoint {
         let scheme =
             if settings.is(name, "connection.ssl.enabled") == Some(false) { "http" } else { "https" };
         let (scheme, host) = endpoint.split_once("://").unwrap_or((scheme, &endpoint));
         let host = host.trim_end_matches('/');
-        let host = if in_host { format!("{name}.{host}") } else { host.to_owned() };
+        let host = if is_virtual_hosted { format!("{name}.{host}") } else { host.to_owned() };
         builder = builder.with_endpoint(format!("{scheme}://{host}"));
     }
     builder = with_encryption(builder, get("encryption.algorithm"), get("encryption.key"))?;
+
     let source = match vendor {
         Some(vendor) => Source::Temporary(Arc::new(TemporaryCredentials::vended(vendor))),
         None => credentials::find(settings, name, &region, environment)?,
@@ -199,10 +201,10 @@ pub(crate) fn builder(
             connector.signer = Some(Signer { credentials: credentials.clone(), region });
             builder.with_credentials(credentials)
         }
-        Source::Known(known) => {
+        Source::Static(known) => {
             builder.with_credentials(Arc::new(object_store::StaticCredentialProvider::new(known)))
         }
-        Source::Machine => match environment("AWS_EC2_METADATA_SERVICE_ENDPOINT") {
+        Source::InstanceProfile => match environment("AWS_EC2_METADATA_SERVICE_ENDPOINT") {
             Some(address) => builder.with_config(AmazonS3ConfigKey::MetadataEndpoint, address),
             None => builder,
         },
@@ -248,12 +250,13 @@ impl object_store::CredentialProvider for AnonymousCredentials {
 pub(crate) fn wait<T: Send + 'static>(
     request: impl Future<Output = object_store::Result<T>> + Send + 'static,
 ) -> io::Result<T> {
-    received(&begin(request)?)
+    await_result(&begin(request)?)
 }
 
 /// Waits for the result of a started request.
-pub(crate) fn received<T>(begun: &mpsc::Receiver<object_store::Result<T>>) -> io::Result<T> {
-    let done = begun.recv().map_err(|_| io::Error::other("the request to the object store was cancelled"))?;
+pub(crate) fn await_result<T>(receiver: &mpsc::Receiver<object_store::Result<T>>) -> io::Result<T> {
+    let done =
+        receiver.recv().map_err(|_| io::Error::other("the request to the object store was cancelled"))?;
     done.map_err(|error| match io_cause(&error).and_then(Rejection::of) {
         Some(rejection) => io::Error::new(kind(&error), rejection.clone()),
         None => io::Error::new(kind(&error), explain(&error)),
@@ -273,16 +276,16 @@ pub(crate) fn ask(url: &str, bearer: Option<&str>) -> io::Result<String> {
     *request.uri_mut() = url.parse().map_err(io::Error::other)?;
     let failed = |error: HttpError| object_store::Error::Generic { store: "S3", source: error.into() };
     let (status, text) = wait(async move {
-        let answer = client.execute(request).await.map_err(failed)?;
-        let status = answer.status();
-        Ok((status, answer.into_body().bytes().await.map_err(failed)?))
+        let response = client.execute(request).await.map_err(failed)?;
+        let status = response.status();
+        Ok((status, response.into_body().bytes().await.map_err(failed)?))
     })?;
     let text = String::from_utf8_lossy(&text).into_owned();
     match status.is_success() {
         true => Ok(text),
-        false => {
-            Err(io::Error::other(said(&text).unwrap_or_else(|| format!("the server returned {status}"))))
-        }
+        false => Err(io::Error::other(
+            error_message(&text).unwrap_or_else(|| format!("the server returned {status}")),
+        )),
     }
 }
 
@@ -319,7 +322,7 @@ pub fn explain(error: &object_store::Error) -> String {
     }
     let text = error.to_string();
     // A response to HEAD has no body.
-    said(&text).or_else(|| Some(format!("the server returned {}", status(&text)?))).unwrap_or(text)
+    error_message(&text).or_else(|| Some(format!("the server returned {}", status(&text)?))).unwrap_or(text)
 }
 
 /// The status in the text of an error, such as `403 Forbidden`.
@@ -339,7 +342,7 @@ mod tests {
     use super::*;
     use crate::settings::tests::settings;
 
-    fn shown(set: &[(&str, &str)]) -> Result<String, String> {
+    fn describe(set: &[(&str, &str)]) -> Result<String, String> {
         let all = [&[("s3.access-key", "a"), ("s3.secret-key", "b")], set].concat();
         let bucket = builder("my-data", &settings(&all), None, &|_| None).and_then(build);
         let bucket = bucket.map_err(|error| error.to_string())?;
@@ -352,17 +355,17 @@ mod tests {
 
     #[test]
     fn bucket_url_follows_the_settings() {
-        assert_eq!(shown(&[]).unwrap(), "https://my-data.s3.us-east-1.amazonaws.com/k");
+        assert_eq!(describe(&[]).unwrap(), "https://my-data.s3.us-east-1.amazonaws.com/k");
         let in_path = [("s3.path.style.access", "true"), ("s3.region", "eu-west-1")];
-        assert_eq!(shown(&in_path).unwrap(), "https://s3.eu-west-1.amazonaws.com/my-data/k");
+        assert_eq!(describe(&in_path).unwrap(), "https://s3.eu-west-1.amazonaws.com/my-data/k");
         assert_eq!(
-            shown(&[("s3.endpoint", "http://127.0.0.1:9000/")]).unwrap(),
+            describe(&[("s3.endpoint", "http://127.0.0.1:9000/")]).unwrap(),
             "http://127.0.0.1:9000/my-data/k"
         );
         let named = [("s3.endpoint", "minio.local"), ("s3.path.style.access", "false")];
-        assert_eq!(shown(&named).unwrap(), "https://my-data.minio.local/k");
+        assert_eq!(describe(&named).unwrap(), "https://my-data.minio.local/k");
         let plain = [("s3.endpoint", "minio.local:9000"), ("s3.connection.ssl.enabled", "false")];
-        assert_eq!(shown(&plain).unwrap(), "http://minio.local:9000/my-data/k");
+        assert_eq!(describe(&plain).unwrap(), "http://minio.local:9000/my-data/k");
     }
 
     #[test]

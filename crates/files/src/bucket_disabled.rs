@@ -48,18 +48,18 @@ pub(crate) fn role_credentials(_role: &AwsRole) -> io::Result<AwsKeys> {
 }
 
 /// There are no cached clients to drop.
-pub(crate) fn forget() {}
+pub(crate) fn clear_client_cache() {}
 
 pub(crate) fn begin<T>(_request: impl Future<Output = T>) -> io::Result<mpsc::Receiver<T>> {
     Err(unsupported())
 }
 
-pub(crate) fn received<T>(_begun: &mpsc::Receiver<object_store::Result<T>>) -> io::Result<T> {
+pub(crate) fn await_result<T>(_receiver: &mpsc::Receiver<object_store::Result<T>>) -> io::Result<T> {
     Err(unsupported())
 }
 
 pub(crate) fn wait<T>(request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
-    received(&begin(request)?)
+    await_result(&begin(request)?)
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use futures_util::TryStreamExt;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutMode};
 
 use crate::bucket::{store, wait};
-use crate::path::{Service, beside, is_remote, service};
+use crate::path::{Service, is_remote, service, sibling_path};
 
 /// The metadata of a file, directory or object.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -289,7 +289,7 @@ pub fn all_below(prefix: &Path) -> io::Result<Vec<(PathBuf, PathMetadata)>> {
     };
     let objects = found.iter().enumerate().filter(|(at, _)| !is_directory(*at));
     Ok(objects
-        .map(|(_, object)| (beside(prefix, object.location.as_ref()), PathMetadata::remote(object)))
+        .map(|(_, object)| (sibling_path(prefix, object.location.as_ref()), PathMetadata::remote(object)))
         .collect())
 }
 

@@ -80,12 +80,12 @@ pub(crate) struct Rejection {
 
 impl Rejection {
     pub(crate) fn new(request: &HttpRequest, response: &mut BufferedResponse) -> Self {
-        let action = cure(request, response);
+        let action = retry_action(request, response);
         let status = response.status;
         let body = response.text();
         let code = text(&body, "Code").unwrap_or_default();
 
-        let mut message = said(&body).unwrap_or_else(|| format!("the server returned {status}"));
+        let mut message = error_message(&body).unwrap_or_else(|| format!("the server returned {status}"));
         let is_unsupported = status == StatusCode::NOT_IMPLEMENTED || code == "NotImplemented";
         if is_unsupported && request.method() == Method::PUT && is_conditional(request) {
             message += "; the store must support conditional writes (If-Match and If-None-Match)";
@@ -161,34 +161,37 @@ const MAX_SKEW_S: i64 = 15 * 60;
 
 /// The retry action for a response; `None` if there is none, or the response is not an error. A HEAD response
 /// has no body, so the probable error body is filled in.
-fn cure(request: &HttpRequest, answer: &mut BufferedResponse) -> Option<RetryAction> {
-    if answer.body.is_empty() && request.method() == Method::HEAD {
-        let text = match answer.status {
+fn retry_action(request: &HttpRequest, response: &mut BufferedResponse) -> Option<RetryAction> {
+    if response.body.is_empty() && request.method() == Method::HEAD {
+        let text = match response.status {
             StatusCode::BAD_REQUEST if request.headers().contains_key("x-amz-security-token") => {
                 "<Code>ExpiredToken</Code><Message>The token may have expired</Message>"
             }
-            StatusCode::FORBIDDEN if is_skewed(answer) => {
+            StatusCode::FORBIDDEN if is_skewed(response) => {
                 "<Code>RequestTimeTooSkewed</Code><Message>This machine's clock is wrong</Message>"
             }
             StatusCode::FORBIDDEN => return Some(RetryAction::Credentials),
             _ => return None,
         };
-        answer.body = text.into();
+        response.body = text.into();
     }
-    let code = text(&answer.text(), "Code").filter(|_| answer.status.is_client_error())?;
-    RETRY_ACTIONS.iter().find(|(known, _)| *known == code).map(|(_, cure)| *cure)
+    if !response.status.is_client_error() {
+        return None;
+    }
+    let code = text(&response.text(), "Code")?;
+    RETRY_ACTIONS.iter().find(|(known, _)| *known == code).map(|(_, action)| *action)
 }
 
-fn is_skewed(answer: &BufferedResponse) -> bool {
-    let date = answer.headers.get("date").and_then(|date| date.to_str().ok());
+fn is_skewed(response: &BufferedResponse) -> bool {
+    let date = response.headers.get("date").and_then(|date| date.to_str().ok());
     let date = date.and_then(|date| chrono::DateTime::parse_from_rfc2822(date).ok());
     date.is_some_and(|date| (chrono::Utc::now().timestamp() - date.timestamp()).abs() > MAX_SKEW_S)
 }
 
 /// The message in an error response.
-pub(crate) fn said(answer: &str) -> Option<String> {
-    let code = text(answer, "Code")?;
-    Some(text(answer, "Message").map_or_else(|| code.clone(), |message| format!("{message} ({code})")))
+pub(crate) fn error_message(response: &str) -> Option<String> {
+    let code = text(response, "Code")?;
+    Some(text(response, "Message").map_or_else(|| code.clone(), |message| format!("{message} ({code})")))
 }
 
 #[cfg(test)]
@@ -197,7 +200,7 @@ mod tests {
 
     use super::*;
 
-    fn cured(
+    fn action_for(
         method: Method,
         headers: &[(&'static str, &str)],
         status: u16,
@@ -211,7 +214,7 @@ mod tests {
         };
         let headers = headers.iter().map(header).collect();
         let status = StatusCode::from_u16(status).expect("a status");
-        cure(&request, &mut BufferedResponse { status, headers, body: body.to_owned().into() })
+        retry_action(&request, &mut BufferedResponse { status, headers, body: body.to_owned().into() })
     }
 
     #[test]
@@ -230,15 +233,15 @@ mod tests {
         ] {
             let body =
                 format!("<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>x</Message></Error>");
-            assert_eq!(cured(Method::PUT, &[], status, &body), expected, "{code}");
+            assert_eq!(action_for(Method::PUT, &[], status, &body), expected, "{code}");
         }
         let now = chrono::Utc::now();
         let date = |time: chrono::DateTime<chrono::Utc>| time.to_rfc2822();
-        let head = |status, time| cured(Method::HEAD, &[("date", &date(time))], status, "");
+        let head = |status, time| action_for(Method::HEAD, &[("date", &date(time))], status, "");
         assert_eq!(head(400, now), Some(RetryAction::Signature));
         assert_eq!(head(403, now), Some(RetryAction::Credentials));
         assert_eq!(head(403, now + chrono::TimeDelta::minutes(16)), Some(RetryAction::Signature));
         assert_eq!(head(404, now), None);
-        assert_eq!(cured(Method::GET, &[], 403, ""), None);
+        assert_eq!(action_for(Method::GET, &[], 403, ""), None);
     }
 }

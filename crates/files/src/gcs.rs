@@ -63,11 +63,11 @@ fn credentials_file(
     configured: Option<&str>,
     environment: &dyn Fn(&str) -> Option<String>,
 ) -> io::Result<String> {
-    let of_gcloud = || Some(format!("{}/{GCLOUD_CREDENTIALS}", environment("HOME")?));
+    let gcloud_file = || Some(format!("{}/{GCLOUD_CREDENTIALS}", environment("HOME")?));
     configured
         .map(str::to_owned)
         .or_else(|| environment("GOOGLE_APPLICATION_CREDENTIALS"))
-        .or_else(|| of_gcloud().filter(|file| Path::new(file).exists()))
+        .or_else(|| gcloud_file().filter(|file| Path::new(file).exists()))
         .ok_or_else(|| {
             io::Error::new(
                 ErrorKind::PermissionDenied,

@@ -94,7 +94,7 @@ pub fn vended_path(
     if logins.len() > MAX_LOGINS {
         logins.pop_back();
         drop(logins);
-        crate::bucket::forget();
+        crate::bucket::clear_client_cache();
     }
     path.into()
 }

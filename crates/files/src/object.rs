@@ -10,13 +10,13 @@ use bytes::Bytes;
 use object_store::path::Path as Key;
 use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt};
 
-use crate::bucket::{S3Bucket, begin, received, s3_bucket, store, wait};
+use crate::bucket::{S3Bucket, await_result, begin, s3_bucket, store, wait};
 use crate::disk::PathMetadata;
 use crate::path::is_remote;
 
 /// The size of the first range request. Later requests grow up to a maximum, because a sequential reader
 /// needs more than one that samples the start.
-const FIRST_BYTES: u64 = 256 << 10;
+const INITIAL_RANGE_BYTES: u64 = 256 << 10;
 const MAX_RANGE_BYTES: u64 = 8 << 20;
 
 /// A seekable reader.
@@ -73,7 +73,7 @@ impl RangeFile {
             Self::Local(file) => read_local(file, start, length),
             Self::Remote(..) if length == 0 => Ok(Vec::new()),
             Self::Remote(store, key, version) => {
-                let bytes = received(&ask(store, key, version, start..start + length as u64)?)?;
+                let bytes = await_result(&request_range(store, key, version, start..start + length as u64)?)?;
                 if bytes.len() == length { Ok(bytes.into()) } else { Err(ErrorKind::UnexpectedEof.into()) }
             }
         }
@@ -125,7 +125,7 @@ impl RangeReader {
 }
 
 /// Requests a range of an object, on the condition that it still has this version.
-fn ask(
+fn request_range(
     store: &Arc<dyn ObjectStore>,
     key: &Key,
     version: &Option<String>,
@@ -156,7 +156,7 @@ struct Object {
 
 struct Range {
     start: u64,
-    begun: mpsc::Receiver<object_store::Result<Bytes>>,
+    receiver: mpsc::Receiver<object_store::Result<Bytes>>,
 }
 
 impl Object {
@@ -174,20 +174,20 @@ impl Object {
             bytes: Bytes::new(),
             start: 0,
             next: None,
-            size: FIRST_BYTES,
+            size: INITIAL_RANGE_BYTES,
         };
         Ok((object, about))
     }
 
     /// Requests the range at `start`.
-    fn ask(&self, start: u64) -> io::Result<Range> {
+    fn request_range(&self, start: u64) -> io::Result<Range> {
         let end = self.length.min(start + self.size);
-        let begun = ask(&self.store, &self.key, &self.version, start..end)?;
-        Ok(Range { start, begun })
+        let receiver = request_range(&self.store, &self.key, &self.version, start..end)?;
+        Ok(Range { start, receiver })
     }
 
     /// The buffered bytes from the current position on.
-    fn rest(&self) -> &[u8] {
+    fn buffered(&self) -> &[u8] {
         let at = self.position.checked_sub(self.start).and_then(|at| usize::try_from(at).ok());
         at.and_then(|at| self.bytes.get(at..)).unwrap_or_default()
     }
@@ -195,9 +195,9 @@ impl Object {
     fn fill(&mut self) -> io::Result<()> {
         let range = match self.next.take().filter(|next| next.start == self.position) {
             Some(asked) => asked,
-            None => self.ask(self.position)?,
+            None => self.request_range(self.position)?,
         };
-        self.bytes = received(&range.begun).map_err(|error| match error.kind() {
+        self.bytes = await_result(&range.receiver).map_err(|error| match error.kind() {
             ErrorKind::AlreadyExists => io::Error::other("the object was replaced while it was read"),
             _ => error,
         })?;
@@ -205,11 +205,11 @@ impl Object {
             return Err(ErrorKind::UnexpectedEof.into());
         }
         self.start = self.position;
-        let behind = self.start + self.bytes.len() as u64;
+        let buffer_end = self.start + self.bytes.len() as u64;
         // A reader that finishes a range is probably sequential, so grow the next request.
         self.size = (self.size * 4).min(MAX_RANGE_BYTES);
-        if behind < self.length && self.size > FIRST_BYTES * 4 {
-            self.next = Some(self.ask(behind)?);
+        if buffer_end < self.length && self.size > INITIAL_RANGE_BYTES * 4 {
+            self.next = Some(self.request_range(buffer_end)?);
         }
         Ok(())
     }
@@ -220,10 +220,10 @@ impl Read for Object {
         if into.is_empty() || self.position >= self.length {
             return Ok(0);
         }
-        if self.rest().is_empty() {
+        if self.buffered().is_empty() {
             self.fill()?;
         }
-        let rest = self.rest();
+        let rest = self.buffered();
         let read = into.len().min(rest.len());
         into[..read].copy_from_slice(&rest[..read]);
         self.position += read as u64;

@@ -34,11 +34,11 @@ pub fn own_directory(path: &FilePath, cleans_up: bool) -> std::io::Result<Arc<dy
 
 impl OwnDirectory {
     /// Creates the parent directories, which the store itself would create world-readable.
-    fn make_room(&self, location: &Path) -> Result<()> {
+    fn create_parents(&self, location: &Path) -> Result<()> {
         let path = self.0.path_to_filesystem(location)?;
         let directory = path.parent().filter(|directory| !directory.is_dir());
-        let made = directory.map_or(Ok(()), private::create_dir_all);
-        made.map_err(|error| Error::Generic { store: "directory", source: Box::new(error) })
+        let created = directory.map_or(Ok(()), private::create_dir_all);
+        created.map_err(|error| Error::Generic { store: "directory", source: Box::new(error) })
     }
 }
 
@@ -51,7 +51,7 @@ impl fmt::Display for OwnDirectory {
 #[async_trait]
 impl ObjectStore for OwnDirectory {
     async fn put_opts(&self, to: &Path, content: PutPayload, options: PutOptions) -> Result<PutResult> {
-        self.make_room(to)?;
+        self.create_parents(to)?;
         self.0.put_opts(to, content, options).await
     }
 
@@ -60,17 +60,17 @@ impl ObjectStore for OwnDirectory {
         to: &Path,
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        self.make_room(to)?;
+        self.create_parents(to)?;
         self.0.put_multipart_opts(to, options).await
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        self.make_room(to)?;
+        self.create_parents(to)?;
         self.0.copy_opts(from, to, options).await
     }
 
     async fn rename_opts(&self, from: &Path, to: &Path, options: RenameOptions) -> Result<()> {
-        self.make_room(to)?;
+        self.create_parents(to)?;
         self.0.rename_opts(from, to, options).await
     }
 

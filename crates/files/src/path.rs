@@ -68,7 +68,7 @@ pub fn is_same_bucket(one: &Path, other: &Path) -> bool {
 }
 
 /// The path of another key in the bucket of `path`.
-pub(crate) fn beside(path: &Path, key: &str) -> PathBuf {
+pub(crate) fn sibling_path(path: &Path, key: &str) -> PathBuf {
     let (scheme, bucket, _) = split(path).unwrap_or_default();
     format!("{scheme}{bucket}/{key}").into()
 }
@@ -110,7 +110,7 @@ mod tests {
         assert!(!is_same_bucket(Path::new("gs://b/c"), Path::new("s3://b/c")));
         let joined = Path::new("s3://b/c").join("d");
         assert_eq!((joined.to_str(), joined.parent()), (Some("s3://b/c/d"), Some(Path::new("s3://b/c"))));
-        assert_eq!(beside(&joined, "e/f"), Path::new("s3://b/e/f"));
+        assert_eq!(sibling_path(&joined, "e/f"), Path::new("s3://b/e/f"));
         assert!(is_absolute(&joined) && absolute(&joined).unwrap() == joined);
         assert_eq!([uri("s3://b/c"), uri("/c")], ["s3://b/c", "file:/c"]);
     }

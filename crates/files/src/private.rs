@@ -12,7 +12,7 @@ use std::path::Path;
 /// # Errors
 /// When a file system operation fails.
 pub fn create_dir_all(path: &Path) -> io::Result<()> {
-    let made = match create_dir(path) {
+    let created = match create_dir(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => match path.parent() {
             Some(parent) if !parent.as_os_str().is_empty() => {
                 create_dir_all(parent)?;
@@ -20,11 +20,11 @@ pub fn create_dir_all(path: &Path) -> io::Result<()> {
             }
             _ => Err(error),
         },
-        made => made,
+        created => created,
     };
-    match made {
+    match created {
         Err(_) if path.is_dir() => Ok(()),
-        made => made,
+        created => created,
     }
 }
 
@@ -32,7 +32,7 @@ pub fn create_dir_all(path: &Path) -> io::Result<()> {
 fn create_dir(path: &Path) -> io::Result<()> {
     use std::os::unix::fs::{DirBuilderExt, MetadataExt};
     let around = directory(path);
-    let mode = mode_within(std::fs::metadata(around)?.mode());
+    let mode = mode_under_parent(std::fs::metadata(around)?.mode());
     std::fs::DirBuilder::new().mode(mode).create(path)?;
     // Sync the parent, or a crash could lose the new directory with its contents. That is impossible with
     // only execute permission, and some file systems do it themselves.
@@ -51,7 +51,7 @@ fn create_dir(path: &Path) -> io::Result<()> {
 /// The mode of a new directory, given its parent's mode. Under a sticky parent such as /tmp, it is
 /// owner-only.
 #[cfg(unix)]
-fn mode_within(around: u32) -> u32 {
+fn mode_under_parent(around: u32) -> u32 {
     let shared = |may_write: u32, all: u32| if around & may_write != 0 { all } else { 0 };
     match around & 0o1000 {
         0 => 0o700 | shared(0o020, 0o070) | shared(0o002, 0o007),
@@ -86,7 +86,7 @@ pub fn is_open_to_others(_: &Path) -> bool {
 pub fn write(path: &Path, content: &[u8]) -> io::Result<()> {
     // Replace a symlink's target, not the link.
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let file = written(&path, content, 0o600)?;
+    let file = write_temporary(&path, content, 0o600)?;
     if let Ok(old) = std::fs::metadata(&path) {
         file.as_file().set_permissions(old.permissions())?;
     }
@@ -98,7 +98,7 @@ pub fn write(path: &Path, content: &[u8]) -> io::Result<()> {
 /// # Errors
 /// When a file system operation fails.
 pub fn write_new(path: &Path, content: &[u8]) -> io::Result<bool> {
-    put_new(path, written(path, content, 0o600)?)
+    put_new(path, write_temporary(path, content, 0o600)?)
 }
 
 /// Like [`write_new`], but with the default permissions that the umask allows.
@@ -106,7 +106,7 @@ pub fn write_new(path: &Path, content: &[u8]) -> io::Result<bool> {
 /// # Errors
 /// When a file system operation fails.
 pub fn write_new_for_all(path: &Path, content: &[u8]) -> io::Result<bool> {
-    put_new(path, written(path, content, 0o666)?)
+    put_new(path, write_temporary(path, content, 0o666)?)
 }
 
 fn put_new(path: &Path, file: tempfile::NamedTempFile) -> io::Result<bool> {
@@ -134,7 +134,7 @@ pub fn turn(_: &Path) -> Option<std::fs::File> {
 }
 
 /// Writes and syncs a temporary file next to `path`, with `mode` as restricted by the umask.
-fn written(path: &Path, content: &[u8], mode: u32) -> io::Result<tempfile::NamedTempFile> {
+fn write_temporary(path: &Path, content: &[u8], mode: u32) -> io::Result<tempfile::NamedTempFile> {
     let mut builder = tempfile::Builder::new();
     #[cfg(unix)]
     let builder = builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(mode));
@@ -172,7 +172,10 @@ mod tests {
         create_dir_all(&own).expect("there");
         assert_eq!(mode(&own), 0o755, "what was there stays as it was");
         assert!(!is_open_to_others(&own), "nobody comes so far");
-        assert_eq!((mode_within(0o755), mode_within(0o1777), mode_within(0o775)), (0o700, 0o700, 0o770));
+        assert_eq!(
+            (mode_under_parent(0o755), mode_under_parent(0o1777), mode_under_parent(0o775)),
+            (0o700, 0o700, 0o770)
+        );
         assert!(is_open_to_others(Path::new("/")));
         std::fs::write(own.join("file"), "").expect("written");
         assert!(create_dir_all(&own.join("file")).is_err() && create_dir_all(&own.join("file/c")).is_err());

@@ -110,14 +110,15 @@ impl Requests {
         &self,
         mut request: HttpRequest,
     ) -> Result<Result<HttpResponse, Rejection>, HttpError> {
-        let signer = self.signer.as_ref().filter(|_| request.headers().contains_key("authorization"));
+        let signer =
+            if request.headers().contains_key("authorization") { self.signer.as_ref() } else { None };
         let Some(signer) = signer else { return self.send(request).await };
         let mut rejection = match self.send(request.clone()).await? {
             Err(rejection) if rejection.concerns_credentials() => rejection,
             outcome => return Ok(outcome),
         };
 
-        if signer.sign_anew(&mut request, rejection.action).await {
+        if signer.sign_again(&mut request, rejection.action).await {
             return self.send(request).await;
         }
         // Some stores report expired credentials as unknown. A later renewal cures that.
@@ -188,7 +189,7 @@ pub(crate) struct Signer {
 
 impl Signer {
     /// Signs a rejected request again. Returns false if that would change nothing.
-    async fn sign_anew(&self, request: &mut HttpRequest, action: Option<RetryAction>) -> bool {
+    async fn sign_again(&self, request: &mut HttpRequest, action: Option<RetryAction>) -> bool {
         let header = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok());
         let (signature, token) = (header("authorization").unwrap_or_default(), header(TOKEN));
         let is_used = |credential: &AwsCredential| {
@@ -244,9 +245,9 @@ mod tests {
                 (status, text)
             }) as Box<dyn FnOnce() -> (&'static str, String) + Send>
         };
-        let mut answers: Vec<_> = refusals.iter().map(refuse).collect();
-        answers.push(Box::new(|| ("200 OK", "all".to_owned())));
-        let (url, answering) = server(answers);
+        let mut responses: Vec<_> = refusals.iter().map(refuse).collect();
+        responses.push(Box::new(|| ("200 OK", "all".to_owned())));
+        let (url, answering) = server(responses);
         let variable = file.to_str().expect("text").to_owned();
         let environment = |name: &str| (name == "AWS_SHARED_CREDENTIALS_FILE").then(|| variable.clone());
         let set = settings(&[("s3.endpoint", &url)]);

@@ -34,7 +34,7 @@ pub struct S3Setting {
     pub help: &'static str,
 }
 
-const fn known(
+const fn setting(
     name: &'static str,
     accepted: &'static [&'static str],
     default: &'static str,
@@ -45,103 +45,103 @@ const fn known(
 
 /// All S3 settings.
 pub const S3_SETTINGS: &[S3Setting] = &[
-    known("access-key", &[], "none", "the access key id"),
-    known("secret-key", &[], "none", "the secret access key"),
-    known("session.token", &[], "none", "the session token of temporary credentials"),
-    known("endpoint", &[], "Amazon's", "the URL of an S3-compatible server, such as `http://minio:9000`"),
-    known("region", &[], "us-east-1", "the region of the buckets"),
-    known(
+    setting("access-key", &[], "none", "the access key id"),
+    setting("secret-key", &[], "none", "the secret access key"),
+    setting("session.token", &[], "none", "the session token of temporary credentials"),
+    setting("endpoint", &[], "Amazon's", "the URL of an S3-compatible server, such as `http://minio:9000`"),
+    setting("region", &[], "us-east-1", "the region of the buckets"),
+    setting(
         "path.style.access",
         BOOLEAN,
         "true with `s3.endpoint`",
         "puts the bucket in the URL's path instead of the host name",
     ),
-    known(
+    setting(
         "connection.ssl.enabled",
         BOOLEAN,
         "true",
         "`false`: uses plain HTTP for an endpoint without a scheme",
     ),
-    known("anonymous-credentials", BOOLEAN, "false", "sends unsigned requests, for public buckets"),
-    known(
+    setting("anonymous-credentials", BOOLEAN, "false", "sends unsigned requests, for public buckets"),
+    setting(
         "aws.credentials.provider",
         &[],
         "none",
         "Java class names, as in Flink: `AnonymousAWSCredentialsProvider` for public buckets, \
          `IAMInstanceCredentialsProvider` for instance profile credentials",
     ),
-    known("auth.profile.name", &[], "`default`", "the profile to read from the credentials file"),
-    known(
+    setting("auth.profile.name", &[], "`default`", "the profile to read from the credentials file"),
+    setting(
         "auth.profile.file",
         &[],
         "`~/.aws/credentials`",
         "the profile file, which may name a command that provides credentials (`credential_process`)",
     ),
-    known(
+    setting(
         "encryption.algorithm",
         &["AES256", "SSE-KMS", "DSSE-KMS", "SSE-C"],
         "the bucket's default",
         "server-side encryption: `AES256`, `SSE-KMS`, `DSSE-KMS` or `SSE-C`",
     ),
-    known("encryption.key", &[], "none", "the KMS key id, or for `SSE-C` the key in Base64"),
+    setting("encryption.key", &[], "none", "the KMS key id, or for `SSE-C` the key in Base64"),
 ];
 
 /// The settings for Google Cloud Storage and Azure, with their complete names.
 #[doc(hidden)]
 pub const GCS_AND_AZURE_SETTINGS: &[S3Setting] = &[
-    known(
+    setting(
         "gs.auth.type",
         &["APPLICATION_DEFAULT", "SERVICE_ACCOUNT_JSON_KEYFILE", "COMPUTE_ENGINE", "UNAUTHENTICATED"],
         "a credentials file",
         "`COMPUTE_ENGINE` uses the metadata server; `UNAUTHENTICATED` is for public buckets",
     ),
-    known(
+    setting(
         "gs.auth.service.account.json.keyfile",
         &[],
         "`GOOGLE_APPLICATION_CREDENTIALS`, else gcloud's file",
         "the credentials file of a service account or user",
     ),
-    known("gs.storage.root.url", &[], "Google's", "the URL of the Cloud Storage XML API"),
-    known(
+    setting("gs.storage.root.url", &[], "Google's", "the URL of the Cloud Storage XML API"),
+    setting(
         "fs.azure.account.auth.type",
         &["SharedKey", "SAS", "OAuth"],
         "the first that is configured",
         "`SharedKey`, `SAS` or `OAuth`",
     ),
-    known("fs.azure.account.key", &[], "none", "the storage account's shared key"),
-    known("fs.azure.sas.fixed.token", &[], "none", "a shared access signature"),
-    known(
+    setting("fs.azure.account.key", &[], "none", "the storage account's shared key"),
+    setting("fs.azure.sas.fixed.token", &[], "none", "a shared access signature"),
+    setting(
         "fs.azure.account.oauth.provider.type",
         &[],
         "none",
         "`ClientCredsTokenProvider`, `WorkloadIdentityTokenProvider` or `MsiTokenProvider`",
     ),
-    known(
+    setting(
         "fs.azure.account.oauth2.client.id",
         &[],
         "none",
         "the client id; for a workload identity also `AZURE_CLIENT_ID`",
     ),
-    known("fs.azure.account.oauth2.client.secret", &[], "none", "the client secret"),
-    known(
+    setting("fs.azure.account.oauth2.client.secret", &[], "none", "the client secret"),
+    setting(
         "fs.azure.account.oauth2.client.endpoint",
         &[],
         "none",
         "the token URL, which ends with `/TENANT/oauth2/token`",
     ),
-    known(
+    setting(
         "fs.azure.account.oauth2.msi.tenant",
         &[],
         "`AZURE_TENANT_ID`",
         "the tenant of a workload identity",
     ),
-    known(
+    setting(
         "fs.azure.account.oauth2.token.file",
         &[],
         "`AZURE_FEDERATED_TOKEN_FILE`",
         "the token file of a workload identity",
     ),
-    known(
+    setting(
         "fs.azure.blob.endpoint",
         &[],
         "the account's",
@@ -152,7 +152,7 @@ pub const GCS_AND_AZURE_SETTINGS: &[S3Setting] = &[
 const BOOLEAN: &[&str] = &["true", "false"];
 
 /// Splits a key into the bucket that it is limited to, if any, and the setting's name without the prefix.
-fn name_of(key: &str) -> Option<(Option<&str>, &str)> {
+fn split_key(key: &str) -> Option<(Option<&str>, &str)> {
     let rest = PREFIXES.iter().find_map(|prefix| key.strip_prefix(prefix))?;
     let (bucket, name) = match rest.strip_prefix("bucket.") {
         // A bucket's name may have dots as well.
@@ -192,7 +192,7 @@ pub fn is_setting(key: &str) -> bool {
 /// # Errors
 /// When the value is invalid. The message states what is accepted, and omits the value.
 pub fn check(key: &str, value: &str) -> Option<Result<(), String>> {
-    let of_s3 = name_of(key).and_then(|(_, name)| S3_SETTINGS.iter().find(|known| known.name == name));
+    let of_s3 = split_key(key).and_then(|(_, name)| S3_SETTINGS.iter().find(|known| known.name == name));
     let S3Setting { accepted, .. } = of_s3.or_else(|| Some(gcs_or_azure_setting(key)?.1))?;
     let fits = accepted.is_empty() || accepted.iter().any(|known| known.eq_ignore_ascii_case(value.trim()));
     Some(if fits { Ok(()) } else { Err(format!("supported are: {}", accepted.join(", "))) })
@@ -210,7 +210,7 @@ pub fn configure<'a>(entries: impl IntoIterator<Item = (&'a String, &'a String)>
     let mut current = CURRENT.write().unwrap_or_else(PoisonError::into_inner);
     if current.as_deref() != Some(&settings) {
         *current = Some(Arc::new(settings));
-        crate::bucket::forget();
+        crate::bucket::clear_client_cache();
     }
 }
 
@@ -223,7 +223,7 @@ impl Settings {
     fn of<'a>(entries: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
         let values = entries.filter_map(|(key, value)| {
             let other = gcs_or_azure_setting(key).map(|(account, setting)| (account, setting.name));
-            let (bucket, name) = other.or_else(|| name_of(key))?;
+            let (bucket, name) = other.or_else(|| split_key(key))?;
             Some(((bucket.map(str::to_owned), name.to_owned()), value.trim().to_owned()))
         });
         Self(values.filter(|(_, value)| !value.is_empty()).collect())
@@ -237,10 +237,10 @@ impl Settings {
     pub(crate) fn with(&self, bucket: &str, own: BTreeMap<String, String>) -> Self {
         let mut all = self.0.clone();
         if own.contains_key("access-key") {
-            let is_of_login = |name: &str| {
+            let is_credential_setting = |name: &str| {
                 name.contains("credentials") || name.contains("token") || name.starts_with("auth.")
             };
-            all.retain(|(_, name), _| !is_of_login(name) && name != "secret-key");
+            all.retain(|(_, name), _| !is_credential_setting(name) && name != "secret-key");
         }
         if own.contains_key("encryption.algorithm") {
             all.retain(|(_, name), _| name != "encryption.key");
@@ -260,7 +260,7 @@ impl Settings {
     }
 
     /// The configured settings that have no effect for a bucket, each with the reason.
-    pub(crate) fn idle(&self, bucket: &str) -> Vec<(&'static str, &'static str)> {
+    pub(crate) fn ineffective(&self, bucket: &str) -> Vec<(&'static str, &'static str)> {
         let is_set = |name| self.get(bucket, name).is_some();
         let has_key = is_set("access-key");
         let by_url = self.get(bucket, "endpoint").map_or(Some(true), |endpoint| {
@@ -312,19 +312,23 @@ pub(crate) mod tests {
 
     #[test]
     fn settings_without_effect_are_detected() {
-        let idle = |entries: &[(&str, &str)]| {
-            settings(entries).idle("b").into_iter().map(|(name, _)| name).collect::<Vec<_>>()
+        let ineffective = |entries: &[(&str, &str)]| {
+            settings(entries).ineffective("b").into_iter().map(|(name, _)| name).collect::<Vec<_>>()
         };
         let (key, token) = (("s3.access-key", "a"), ("s3.session.token", "t"));
         let (file, plain) = (("s3.auth.profile.file", "f"), ("s3.connection.ssl.enabled", "false"));
-        assert!(idle(&[key, token]).is_empty() && idle(&[file]).is_empty() && idle(&[]).is_empty());
-        assert_eq!(idle(&[token]), ["session.token"]);
-        assert_eq!(idle(&[key, file]), ["auth.profile.file"]);
+        assert!(
+            ineffective(&[key, token]).is_empty()
+                && ineffective(&[file]).is_empty()
+                && ineffective(&[]).is_empty()
+        );
+        assert_eq!(ineffective(&[token]), ["session.token"]);
+        assert_eq!(ineffective(&[key, file]), ["auth.profile.file"]);
         // Setting both is common.
-        assert!(idle(&[plain, ("s3.endpoint", "http://a:9000")]).is_empty());
-        assert!(idle(&[plain, ("s3.endpoint", "a:9000")]).is_empty());
-        assert_eq!(idle(&[plain, ("s3.endpoint", "https://a:9000")]), ["connection.ssl.enabled"]);
-        assert_eq!(idle(&[plain]), ["connection.ssl.enabled"]);
+        assert!(ineffective(&[plain, ("s3.endpoint", "http://a:9000")]).is_empty());
+        assert!(ineffective(&[plain, ("s3.endpoint", "a:9000")]).is_empty());
+        assert_eq!(ineffective(&[plain, ("s3.endpoint", "https://a:9000")]), ["connection.ssl.enabled"]);
+        assert_eq!(ineffective(&[plain]), ["connection.ssl.enabled"]);
     }
 
     #[test]
@@ -341,4 +345,4 @@ pub(crate) mod tests {
 pub use self::S3_SETTINGS as KNOWN;
 #[deprecated(note = "renamed to `S3Setting`")]
 #[doc(hidden)]
-pub use self::S3Setting as Known;
+pub use self::S3Setting as Static;

@@ -17,10 +17,10 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_net::blocking::begin;
 use streamkeeper_net::form::encode_component;
 
-use crate::bucket::{Bucket, ask, bucket, received, wait};
+use crate::bucket::{Bucket, ask, await_result, bucket, wait};
 use crate::error_codes::Rejection;
 use crate::gcs::GcsBucket;
-use crate::path::beside;
+use crate::path::sibling_path;
 use crate::xml::{elements, text};
 
 /// The exact size of each part but the last, since Cloudflare R2 rejects unequal parts.
@@ -61,8 +61,8 @@ impl Upload {
     /// When the request fails.
     pub fn begin(path: &Path) -> io::Result<Self> {
         let (store, key) = uploads(path)?;
-        let (asked, of) = (store.clone(), key.clone());
-        let upload = wait(async move { asked.create_multipart(&of).await })?;
+        let (owned_store, owned_key) = (store.clone(), key.clone());
+        let upload = wait(async move { owned_store.create_multipart(&owned_key).await })?;
         let pending = PendingUpload { path: path.to_owned(), bytes: 0, upload, parts: Vec::new() };
         Ok(Self { store, key, pending, buffer: Vec::new(), sent: None })
     }
@@ -87,16 +87,16 @@ impl Upload {
     }
 
     fn send(&mut self) -> io::Result<()> {
-        self.arrived()?;
+        self.await_part()?;
         let (store, key, upload) = (self.store.clone(), self.key.clone(), self.pending.upload.clone());
         let (part, number) = (std::mem::take(&mut self.buffer), self.pending.parts.len());
         self.sent = Some(begin(async move { store.put_part(&key, &upload, number, part.into()).await })?);
         Ok(())
     }
 
-    fn arrived(&mut self) -> io::Result<()> {
+    fn await_part(&mut self) -> io::Result<()> {
         if let Some(sent) = self.sent.take() {
-            self.pending.parts.push(received(&sent)?.content_id);
+            self.pending.parts.push(await_result(&sent)?.content_id);
         }
         Ok(())
     }
@@ -109,7 +109,7 @@ impl Upload {
         if !self.buffer.is_empty() {
             self.send()?;
         }
-        self.arrived()?;
+        self.await_part()?;
         let path = self.pending.path.clone();
         Ok(std::mem::replace(
             &mut self.pending,
@@ -130,7 +130,9 @@ pub fn complete(all: &[&PendingUpload]) -> Vec<io::Result<bool>> {
         let parts = parts.into_iter().map(|content_id| PartId { content_id }).collect();
         begin(async move { store.complete_multipart(&key, &upload, parts).await })
     };
-    let finish = |begun: io::Result<mpsc::Receiver<_>>| match begun.and_then(|begun| received(&begun)) {
+    let finish = |receiver: io::Result<mpsc::Receiver<_>>| match receiver
+        .and_then(|receiver| await_result(&receiver))
+    {
         Ok(_) => Ok(true),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error),
@@ -185,6 +187,7 @@ pub fn unfinished(directory: &Path) -> io::Result<Vec<UnfinishedUpload>> {
     let prefix = if key.is_root() { String::new() } else { format!("{key}/") };
     let mut found = Vec::new();
     let mut after: Option<(String, String)> = None;
+
     loop {
         let mut query = vec![("uploads".to_owned(), String::new()), ("prefix".to_owned(), prefix.clone())];
         if let Some((key, upload)) = after {
@@ -197,13 +200,15 @@ pub fn unfinished(directory: &Path) -> io::Result<Vec<UnfinishedUpload>> {
         };
         // Only a job that has run lists its uploads, so any failure is worth a restart.
         let page = page.map_err(io::Error::other)?;
+
         let uploads = elements(&page, "Upload").filter_map(|upload| {
             Some(UnfinishedUpload {
-                path: beside(directory, &text(upload, "Key")?),
+                path: sibling_path(directory, &text(upload, "Key")?),
                 upload: text(upload, "UploadId")?,
             })
         });
         found.extend(uploads);
+
         let is_last = text(&page, "IsTruncated").is_none_or(|more| more != "true");
         let key = text(&page, "NextKeyMarker").filter(|key| !is_last && !key.is_empty());
         after = key.zip(text(&page, "NextUploadIdMarker"));

@@ -72,7 +72,7 @@ fn cells(array: &dyn Array) -> OperatorResult<TypedArray<'_>> {
                 TimeUnit::Nanosecond => {
                     (array.as_primitive::<TimestampNanosecondType>().values(), 1_000_000_000)
                 }
-                TimeUnit::Second => return Err(no_form(array.data_type())),
+                TimeUnit::Second => return Err(unsupported_type(array.data_type())),
             };
             TypedArray::Timestamp(values, per_second, zone.is_some())
         }
@@ -90,10 +90,10 @@ fn cells(array: &dyn Array) -> OperatorResult<TypedArray<'_>> {
             TypedArray::Row(row, fields)
         }
         ArrowType::Null => TypedArray::Null,
-        other => return Err(no_form(other)),
+        other => return Err(unsupported_type(other)),
     })
 }
 
-fn no_form(data_type: &ArrowType) -> OperatorError {
+fn unsupported_type(data_type: &ArrowType) -> OperatorError {
     OperatorError::fatal(format!("a column of Arrow type {data_type} cannot be written as text"))
 }

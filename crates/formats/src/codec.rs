@@ -86,14 +86,14 @@ impl ParseWarnings {
     #[cold]
     pub(crate) fn add(
         &mut self,
-        doubt: ParseWarning,
+        warning: ParseWarning,
         offset: usize,
         end: usize,
         reason: impl FnOnce() -> String,
     ) {
-        if !self.known.contains(&doubt) {
-            self.known.push(doubt);
-            self.new.push((doubt, RecordError { offset, end, reason: reason() }));
+        if !self.known.contains(&warning) {
+            self.known.push(warning);
+            self.new.push((warning, RecordError { offset, end, reason: reason() }));
         }
     }
 }
@@ -104,14 +104,14 @@ pub struct ReportedWarnings(Arc<AtomicU16>);
 
 impl ReportedWarnings {
     /// Marks a kind as reported, and returns whether this is the first time.
-    pub fn is_new(&self, doubt: ParseWarning) -> bool {
-        let bit = 1 << doubt as u8;
+    pub fn is_new(&self, warning: ParseWarning) -> bool {
+        let bit = 1 << warning as u8;
         self.0.fetch_or(bit, Ordering::Relaxed) & bit == 0
     }
 
     /// Logs a record's warning with the file's path, once per kind.
-    pub fn tell(&self, doubt: ParseWarning, path: &Path, about: &RecordError) {
-        if self.is_new(doubt) {
+    pub fn tell(&self, warning: ParseWarning, path: &Path, about: &RecordError) {
+        if self.is_new(warning) {
             tracing::warn!("{}: {}", path.display(), about.reason);
         }
     }

@@ -358,17 +358,17 @@ impl Column {
 
     /// Finds the value at or after `first` that the last value duplicates.
     pub fn repeated_since(&self, first: usize) -> Option<usize> {
-        fn among<T: PartialEq>(values: &[T]) -> Option<usize> {
+        fn find_duplicate<T: PartialEq>(values: &[T]) -> Option<usize> {
             let (last, others) = values.split_last()?;
             others.iter().position(|other| other == last)
         }
         let behind = match self {
-            Self::Boolean(c) => among(&c.values[first..]),
-            Self::TinyInt(c) => among(&c.values[first..]),
-            Self::SmallInt(c) => among(&c.values[first..]),
-            Self::Int(c) | Self::Date(c) | Self::Time(c) => among(&c.values[first..]),
-            Self::BigInt(c) | Self::Timestamp { values: c, .. } => among(&c.values[first..]),
-            Self::Decimal { values: c, .. } => among(&c.values[first..]),
+            Self::Boolean(c) => find_duplicate(&c.values[first..]),
+            Self::TinyInt(c) => find_duplicate(&c.values[first..]),
+            Self::SmallInt(c) => find_duplicate(&c.values[first..]),
+            Self::Int(c) | Self::Date(c) | Self::Time(c) => find_duplicate(&c.values[first..]),
+            Self::BigInt(c) | Self::Timestamp { values: c, .. } => find_duplicate(&c.values[first..]),
+            Self::Decimal { values: c, .. } => find_duplicate(&c.values[first..]),
             Self::Text(c) | Self::Binary(c) => {
                 let last = c.rows() - 1;
                 (first..last).position(|row| c.value(row) == c.value(last))
@@ -464,7 +464,7 @@ impl Column {
 
     /// Parses and appends a date or timestamp in any notation; a date alone means midnight. Returns false if
     /// `text` is invalid, or would lose precision without `may_cut`.
-    pub(crate) fn push_written_time(&mut self, text: &[u8], order: DateOrder, may_cut: bool) -> bool {
+    pub(crate) fn push_localized_time(&mut self, text: &[u8], order: DateOrder, may_cut: bool) -> bool {
         let Some((days, nanos, is_zoned)) = notation::moment(text, order) else { return false };
         match self {
             Self::Date(c) if nanos.is_none() => {
@@ -531,18 +531,18 @@ impl Column {
             }
             Self::List { rows, item, arrow } => {
                 let (offsets, nulls) = rows.take();
-                let ArrowType::List(field) = arrow else { return Err(shape(arrow)) };
+                let ArrowType::List(field) = arrow else { return Err(type_mismatch(arrow)) };
                 Arc::new(ListArray::try_new(field.clone(), offsets, item.finish()?, nulls)?)
             }
             Self::Map { rows, key, value, arrow } => {
                 let (offsets, nulls) = rows.take();
-                let ArrowType::Map(entries, sorted) = arrow else { return Err(shape(arrow)) };
-                let ArrowType::Struct(fields) = entries.data_type() else { return Err(shape(arrow)) };
+                let ArrowType::Map(entries, sorted) = arrow else { return Err(type_mismatch(arrow)) };
+                let ArrowType::Struct(fields) = entries.data_type() else { return Err(type_mismatch(arrow)) };
                 let pairs = StructArray::try_new(fields.clone(), vec![key.finish()?, value.finish()?], None)?;
                 Arc::new(MapArray::try_new(entries.clone(), offsets, pairs, nulls, *sorted)?)
             }
             Self::Row { len, nulls, fields, arrow, .. } => {
-                let ArrowType::Struct(types) = arrow else { return Err(shape(arrow)) };
+                let ArrowType::Struct(types) = arrow else { return Err(type_mismatch(arrow)) };
                 let arrays = fields.iter_mut().map(Self::finish).collect::<Result<Vec<_>, _>>()?;
                 let nulls = nulls.finish(*len);
                 let rows = std::mem::take(len);
@@ -553,7 +553,7 @@ impl Column {
     }
 }
 
-fn shape(arrow: &ArrowType) -> ArrowError {
+fn type_mismatch(arrow: &ArrowType) -> ArrowError {
     ArrowError::SchemaError(format!("a nested column was declared as {arrow}"))
 }
 

@@ -31,7 +31,7 @@ impl Generator {
     }
 
     /// SplitMix64.
-    fn below(&mut self, bound: usize) -> usize {
+    fn random_below(&mut self, bound: usize) -> usize {
         self.state = self.state.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let z = (self.state ^ self.state >> 30).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         let z = (z ^ z >> 27).wrapping_mul(0x94D0_49BB_1331_11EB);
@@ -39,15 +39,15 @@ impl Generator {
     }
 
     fn is_unusual(&mut self) -> bool {
-        self.below(self.rarity) == 0
+        self.random_below(self.rarity) == 0
     }
 
     fn pick<T: Clone>(&mut self, all: &[T]) -> T {
-        all[self.below(all.len())].clone()
+        all[self.random_below(all.len())].clone()
     }
 
     fn digits(&mut self, max: usize) -> String {
-        (0..=self.below(max)).map(|_| char::from(b'0' + self.below(10) as u8)).collect()
+        (0..=self.random_below(max)).map(|_| char::from(b'0' + self.random_below(10) as u8)).collect()
     }
 
     fn integer(&mut self, max_digits: usize) -> String {
@@ -58,28 +58,33 @@ impl Generator {
     }
 
     fn date(&mut self) -> String {
-        let year =
-            if self.is_unusual() { self.pick(&[0, 1, 1677, 2262, 9999]) } else { 1890 + self.below(220) };
+        let year = if self.is_unusual() {
+            self.pick(&[0, 1, 1677, 2262, 9999])
+        } else {
+            1890 + self.random_below(220)
+        };
         let days = if self.is_unusual() { 32 } else { 28 };
-        format!("{year:04}-{:02}-{:02}", 1 + self.below(12), 1 + self.below(days))
+        format!("{year:04}-{:02}-{:02}", 1 + self.random_below(12), 1 + self.random_below(days))
     }
 
     fn timestamp(&mut self, separator: char, zone: &str) -> String {
         let separator = if self.is_unusual() { self.pick(&[' ', 'T']) } else { separator };
         let extra = usize::from(self.is_unusual());
-        let [hour, minute, second] = [24, 60, 60].map(|limit| (self.below(limit) + extra * 9).min(limit));
+        let [hour, minute, second] =
+            [24, 60, 60].map(|limit| (self.random_below(limit) + extra * 9).min(limit));
         let digits = self.pick(&[3, 3, 9 + extra]);
-        let fraction = if self.below(3) == 0 { String::new() } else { format!(".{}", self.digits(digits)) };
+        let fraction =
+            if self.random_below(3) == 0 { String::new() } else { format!(".{}", self.digits(digits)) };
         format!("{}{separator}{hour:02}:{minute:02}:{second:02}{fraction}{zone}", self.date())
     }
 
     fn text(&mut self, special: &[&str]) -> String {
         let (length, specials) = (self.pick(&[3, 12, 40]), self.pick(&[2, 100]));
-        let piece = |this: &mut Self| match this.below(specials) {
+        let piece = |this: &mut Self| match this.random_below(specials) {
             0 => this.pick(special).to_owned(),
             _ => this.pick(&["a", "bc", "é", " ", "7"]).to_owned(),
         };
-        (0..self.below(length)).map(|_| piece(self)).collect()
+        (0..self.random_below(length)).map(|_| piece(self)).collect()
     }
 
     /// A scalar other than a string, and whether JSON quotes it.
@@ -87,14 +92,14 @@ impl Generator {
         if self.is_unusual() {
             let odd =
                 ["-0", "-0.0", "1e3", "1.5E-2", "1.", ".5", "", "NaN", "truer", "nul", "NA", "-1", "true"];
-            return (self.pick(&odd).to_owned(), self.below(4) == 0);
+            return (self.pick(&odd).to_owned(), self.random_below(4) == 0);
         }
         match kind {
             TypeKind::Boolean => (self.pick(&["true", "false"]).to_owned(), false),
             TypeKind::TinyInt => (self.integer(2), false),
             TypeKind::SmallInt => (self.integer(4), false),
             TypeKind::Int => (self.integer(9), false),
-            TypeKind::Double | TypeKind::Float | TypeKind::Decimal { .. } if self.below(4) > 0 => {
+            TypeKind::Double | TypeKind::Float | TypeKind::Decimal { .. } if self.random_below(4) > 0 => {
                 let digits = self.pick(&[2, 2, 14]);
                 (format!("{}.{}", self.integer(6), self.digits(digits)), false)
             }
@@ -107,7 +112,7 @@ impl Generator {
 
     fn kind(&mut self, depth: usize) -> TypeKind {
         use TypeKind as T;
-        match self.below(if depth == 0 { 12 } else { 16 }) {
+        match self.random_below(if depth == 0 { 12 } else { 16 }) {
             0 => self.pick(&[T::Boolean, T::TinyInt, T::SmallInt, T::Float]),
             1 => T::Int,
             2 | 3 => T::BigInt,
@@ -131,27 +136,29 @@ impl Generator {
         let column = |this: &mut Self, i| {
             Field::new(format!("{}{i}", "n".repeat(this.pick(&[1, 1, 5, 28, 40]))), this.kind(depth).into())
         };
-        (0..=self.below(6)).map(|i| column(self, i)).collect()
+        (0..=self.random_below(6)).map(|i| column(self, i)).collect()
     }
 
-    fn space(&mut self, usual: &'static str) -> &'static str {
-        if self.is_unusual() { self.pick(&["", " ", "\t ", "\r", "\n"]) } else { usual }
+    fn space(&mut self, default: &'static str) -> &'static str {
+        if self.is_unusual() { self.pick(&["", " ", "\t ", "\r", "\n"]) } else { default }
     }
 
     fn json(&mut self, kind: &TypeKind, style: JsonStyle) -> String {
         match kind {
-            _ if self.below(12) == 0 => "null".to_owned(),
+            _ if self.random_below(12) == 0 => "null".to_owned(),
             _ if self.is_unusual() => {
                 let other = self.kind(1);
                 self.json(&other, style)
             }
             TypeKind::Row(fields) => self.object(fields, style),
             TypeKind::Array(item) => {
-                let items: Vec<String> = (0..self.below(4)).map(|_| self.json(&item.kind, style)).collect();
+                let items: Vec<String> =
+                    (0..self.random_below(4)).map(|_| self.json(&item.kind, style)).collect();
                 format!("[{}]", items.join(&format!(",{}", style.space)))
             }
             TypeKind::Map(_, value) => {
-                let entries = (0..self.below(4)).map(|i| Field::new(format!("k{i}"), (**value).clone()));
+                let entries =
+                    (0..self.random_below(4)).map(|i| Field::new(format!("k{i}"), (**value).clone()));
                 self.object(&entries.collect::<Vec<_>>(), style)
             }
             TypeKind::Varchar(_) => {
@@ -169,9 +176,9 @@ impl Generator {
 
     fn object(&mut self, fields: &[Field], style: JsonStyle) -> String {
         let mut fields = fields.to_vec();
-        while !fields.is_empty() && self.below(4) == 0 {
-            let (a, b) = (self.below(fields.len()), self.below(fields.len()));
-            match self.below(4) {
+        while !fields.is_empty() && self.random_below(4) == 0 {
+            let (a, b) = (self.random_below(fields.len()), self.random_below(fields.len()));
+            match self.random_below(4) {
                 0 => fields.swap(a, b),
                 1 => drop(fields.remove(a)),
                 2 => fields.insert(a, fields[b].clone()),
@@ -181,7 +188,7 @@ impl Generator {
         let mut members = Vec::new();
         for field in &fields {
             let first = if members.is_empty() { "" } else { style.space };
-            let [a, b, c, d] = [first, "", style.space, ""].map(|usual| self.space(usual));
+            let [a, b, c, d] = [first, "", style.space, ""].map(|default| self.space(default));
             members.push(format!(
                 "{a}\"{}\"{b}:{c}{}{d}",
                 field.name,
@@ -193,7 +200,7 @@ impl Generator {
 
     fn csv_field(&mut self, kind: &TypeKind) -> String {
         match kind {
-            TypeKind::Varchar(_) if self.below(2) == 0 => {
+            TypeKind::Varchar(_) if self.random_below(2) == 0 => {
                 format!("\"{}\"{}", self.text(&["\"\"", "\"\"", ",", ";", "\n"]), self.space(""))
             }
             TypeKind::Varchar(_) if self.is_unusual() => {
@@ -206,12 +213,12 @@ impl Generator {
 
     /// Replaces, deletes or cuts off some of the ASCII characters of a record.
     fn corrupt(&mut self, mut record: String) -> String {
-        while !record.is_empty() && self.below(self.rarity.div_ceil(3)) == 0 {
-            let at = self.below(record.len());
+        while !record.is_empty() && self.random_below(self.rarity.div_ceil(3)) == 0 {
+            let at = self.random_below(record.len());
             if record.as_bytes()[at].is_ascii() {
                 let with = self
                     .pick(&["", "\"", "\\", ",", ":", "{", "}", "[", "]", "0", ".", "-", "e", "\0", "\n"]);
-                let end = if self.below(5) == 0 { record.len() } else { at + 1 };
+                let end = if self.random_below(5) == 0 { record.len() } else { at + 1 };
                 record.replace_range(at..end, with);
             }
         }
@@ -221,17 +228,17 @@ impl Generator {
     /// A format with some of the `optional` settings, and a projection of `columns`.
     fn table(&mut self, name: &str, optional: &[(&str, &str)], columns: usize) -> (Format, Vec<usize>) {
         let mut given = BTreeMap::from([("format".to_owned(), name.to_owned())]);
-        let ignore = (self.below(2) == 0).then_some(("ignore-parse-errors", "true"));
-        for (key, value) in optional.iter().copied().filter(|_| self.below(6) == 0).chain(ignore) {
+        let ignore = (self.random_below(2) == 0).then_some(("ignore-parse-errors", "true"));
+        for (key, value) in optional.iter().copied().filter(|_| self.random_below(6) == 0).chain(ignore) {
             given.insert(format!("{name}.{key}"), value.to_owned());
         }
         if ignore.is_some() {
             given.remove("json.fail-on-missing-field");
         }
         let format = Format::from_options(&Options::new("t", "filesystem", &given)).unwrap();
-        let format = if self.below(4) == 0 { format.exact(self.below(2) == 0) } else { format };
-        let reads_all = self.below(2) == 0;
-        (format, (0..columns).filter(|_| reads_all || self.below(2) == 0).collect())
+        let format = if self.random_below(4) == 0 { format.exact(self.random_below(2) == 0) } else { format };
+        let reads_all = self.random_below(2) == 0;
+        (format, (0..columns).filter(|_| reads_all || self.random_below(2) == 0).collect())
     }
 }
 

@@ -16,9 +16,9 @@ pub struct DocumentDecoder {
     joins_lines: bool,
     is_text: bool,
     /// Whether each document is validated as UTF-8. Otherwise the batch is validated as a whole.
-    is_checked: bool,
+    validates_each_document: bool,
     scratch: Vec<u8>,
-    doubts: Vec<(ParseWarning, String)>,
+    parse_warnings: Vec<(ParseWarning, String)>,
 }
 
 enum Values {
@@ -46,15 +46,15 @@ impl DocumentDecoder {
             values,
             joins_lines: matches!(format, Format::Json(_) | Format::Changes(_)),
             is_text: matches!(format, Format::Csv(_) | Format::Json(_) | Format::Changes(_)),
-            is_checked: false,
+            validates_each_document: false,
             scratch: Vec::new(),
-            doubts: Vec::new(),
+            parse_warnings: Vec::new(),
         }
     }
 
     /// Enables validation per document, for callers that must know which document is malformed.
     pub fn checked(mut self) -> Self {
-        self.is_checked = self.is_text;
+        self.validates_each_document = self.is_text;
         self
     }
 
@@ -75,7 +75,7 @@ impl DocumentDecoder {
                 Ok(1)
             }
             Values::Records(decoder) => {
-                if self.is_checked
+                if self.validates_each_document
                     && let Err(error) = std::str::from_utf8(document)
                 {
                     let at = error.valid_up_to();
@@ -97,9 +97,10 @@ impl DocumentDecoder {
                     decoder.take_back(before);
                     DocumentError::Malformed(error.reason)
                 })?;
-                let doubts = decoder.take_doubts();
-                if !doubts.is_empty() {
-                    self.doubts.extend(doubts.into_iter().map(|(doubt, about)| (doubt, about.reason)));
+                let parse_warnings = decoder.take_doubts();
+                if !parse_warnings.is_empty() {
+                    self.parse_warnings
+                        .extend(parse_warnings.into_iter().map(|(warning, about)| (warning, about.reason)));
                 }
                 Ok(decoder.rows() - before)
             }
@@ -129,12 +130,12 @@ impl DocumentDecoder {
     /// Whether there are parse warnings since the last call of [`DocumentDecoder::take_doubts`].
     #[inline]
     pub fn has_doubts(&self) -> bool {
-        !self.doubts.is_empty()
+        !self.parse_warnings.is_empty()
     }
 
     /// Takes the pending parse warnings, at most one of each kind.
     pub fn take_doubts(&mut self) -> Vec<(ParseWarning, String)> {
-        std::mem::take(&mut self.doubts)
+        std::mem::take(&mut self.parse_warnings)
     }
 
     /// Bytes held by the rows collected.

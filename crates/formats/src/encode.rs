@@ -143,6 +143,7 @@ impl RowEncoder {
             }
             TextForm::Changelog => RowEncoderKind::Changes,
         };
+
         Ok(Self {
             names: columns.iter().map(|column| column.name.clone()).collect(),
             kinds: columns.iter().map(|column| column.data_type.kind.clone()).collect(),
@@ -191,7 +192,7 @@ impl RowEncoder {
             _ => spelled(batch.clone(), &self.kinds)?,
         };
         if self.is_for_excel {
-            batch = with_commas(&batch)?;
+            batch = with_decimal_commas(&batch)?;
         }
         match &mut self.rows {
             RowEncoderKind::Text(encoder) => encoder.encode(&batch, out),
@@ -254,7 +255,7 @@ impl<'a> JsonValues<'a> {
 }
 
 /// Converts fractional numbers to strings with a decimal comma.
-fn with_commas(batch: &RecordBatch) -> OperatorResult<RecordBatch> {
+fn with_decimal_commas(batch: &RecordBatch) -> OperatorResult<RecordBatch> {
     let (mut fields, mut arrays) = (batch.schema().fields().to_vec(), batch.columns().to_vec());
     for (field, array) in fields.iter_mut().zip(&mut arrays) {
         let texts: Vec<Option<String>> = match array.data_type() {

@@ -140,13 +140,15 @@ fn read(text: &[u8]) -> Option<ParsedTime> {
         b"-infinity" => return Some(ParsedTime::First),
         _ => {}
     }
+
     let (date, nanos) = match text.iter().position(|byte| *byte == b' ') {
         Some(at) => (&text[..at], parse_time(&text[at + 1..])?),
         None => (text, 0),
     };
+
     let number = |digits: &[u8]| {
-        let is_one = (1..=7).contains(&digits.len()) && digits.iter().all(u8::is_ascii_digit);
-        is_one.then(|| digits.iter().fold(0, |number, digit| number * 10 + i64::from(digit - b'0')))
+        let is_number = (1..=7).contains(&digits.len()) && digits.iter().all(u8::is_ascii_digit);
+        is_number.then(|| digits.iter().fold(0, |number, digit| number * 10 + i64::from(digit - b'0')))
     };
     let mut parts = date.split(|byte| *byte == b'-').map(number);
     let (year, month, day) = (parts.next()??, parts.next()??, parts.next()??);

@@ -7,18 +7,24 @@ use super::column::{Bytes, Column};
 use crate::codec::{ParseWarning, ParseWarnings, RecordError};
 
 /// Converts each non-UTF-8 value of a column to UTF-8. Used for inferred tables.
-pub(super) fn mend(column: &mut Column, known: &mut Option<Charset>, doubts: &mut ParseWarnings) {
+pub(super) fn transcode_to_utf8(
+    column: &mut Column,
+    known: &mut Option<Charset>,
+    parse_warnings: &mut ParseWarnings,
+) {
     let Column::Text(texts) = column else { return };
     if std::str::from_utf8(&texts.values).is_ok() {
         return;
     }
+
     let rows = texts.rows();
-    let is_foreign = |texts: &Bytes, row: usize| std::str::from_utf8(texts.value(row)).is_err();
+    let is_not_utf8 = |texts: &Bytes, row: usize| std::str::from_utf8(texts.value(row)).is_err();
     let charset = *known.get_or_insert_with(|| {
-        let foreign = (0..rows).filter(|row| is_foreign(texts, *row));
-        let lines: Vec<&[u8]> = foreign.map(|row| texts.value(row)).collect();
+        let invalid_rows = (0..rows).filter(|row| is_not_utf8(texts, *row));
+        let lines: Vec<&[u8]> = invalid_rows.map(|row| texts.value(row)).collect();
         Charset::guess(&lines.join(&b'\n'))
     });
+
     let mut text = Vec::new();
     texts.replace(|value, out| {
         if std::str::from_utf8(value).is_ok() {
@@ -29,14 +35,15 @@ pub(super) fn mend(column: &mut Column, known: &mut Option<Charset>, doubts: &mu
         let _ = std::io::Read::read_to_end(&mut CharsetReader::new(value, charset), &mut text);
         out.extend_from_slice(&text);
     });
-    if !doubts.known.contains(&ParseWarning::Charset) {
-        doubts.known.push(ParseWarning::Charset);
+
+    if !parse_warnings.known.contains(&ParseWarning::Charset) {
+        parse_warnings.known.push(ParseWarning::Charset);
         let reason = format!(
             "some strings are not Unicode and are read as {}; select another encoding with /*+ \
              OPTIONS('csv.charset' = '…') */, or 'raw.charset' for lines",
             charset.name()
         );
-        doubts.new.push((ParseWarning::Charset, RecordError { offset: 0, end: 0, reason }));
+        parse_warnings.new.push((ParseWarning::Charset, RecordError { offset: 0, end: 0, reason }));
     }
 }
 
@@ -55,11 +62,11 @@ mod tests {
             .iter()
             .for_each(|text| texts.push(text));
         column.push_null();
-        let (mut known, mut doubts) = (None, ParseWarnings::default());
-        mend(&mut column, &mut known, &mut doubts);
+        let (mut known, mut parse_warnings) = (None, ParseWarnings::default());
+        transcode_to_utf8(&mut column, &mut known, &mut parse_warnings);
         let array = column.finish().unwrap();
         let values: Vec<_> = array.as_string::<i32>().iter().collect();
         assert_eq!(values, [Some("Münchner Straße"), Some("Zürich"), Some("Ulm"), Some(""), None]);
-        assert!(doubts.new[0].1.reason.contains("windows-1252"));
+        assert!(parse_warnings.new[0].1.reason.contains("windows-1252"));
     }
 }

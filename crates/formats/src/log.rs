@@ -18,7 +18,7 @@ pub(crate) const OPTIONS: &[OptionSpec] =
     &[flag("ignore-parse-errors", "false", "skips lines that do not match the format")];
 
 /// The columns of a web server's access log.
-const ACCESS: &[(&str, Kind)] = &[
+const ACCESS_COLUMNS: &[(&str, Kind)] = &[
     ("address", Kind::Text),
     ("user", Kind::Text),
     ("time", Kind::Instant),
@@ -32,8 +32,8 @@ const ACCESS: &[(&str, Kind)] = &[
 ];
 
 /// The columns of a syslog message. Its time is the host's local time.
-const SYSLOG: &[(&str, Kind)] = &[
-    ("time", Kind::Clock),
+const SYSLOG_COLUMNS: &[(&str, Kind)] = &[
+    ("time", Kind::LocalTime),
     ("host", Kind::Text),
     ("program", Kind::Text),
     ("pid", Kind::Number),
@@ -45,7 +45,7 @@ enum Kind {
     Text,
     Number,
     Instant,
-    Clock,
+    LocalTime,
 }
 
 /// The name and options of a log format.
@@ -77,13 +77,13 @@ impl LogOptions {
 
 /// All columns of a log.
 pub(crate) fn columns(name: &str) -> Vec<Field> {
-    let known = if name == "syslog" { SYSLOG } else { ACCESS };
+    let known = if name == "syslog" { SYSLOG_COLUMNS } else { ACCESS_COLUMNS };
     let column = |(name, kind): &(&str, Kind)| {
         let data_type = match kind {
             Kind::Text => DataType::string(),
             Kind::Number => TypeKind::BigInt.into(),
             Kind::Instant => TypeKind::TimestampLtz(3).into(),
-            Kind::Clock => TypeKind::Timestamp(3).into(),
+            Kind::LocalTime => TypeKind::Timestamp(3).into(),
         };
         Field::new(*name, data_type)
     };
@@ -148,8 +148,8 @@ impl<'a> Line<'a> {
     }
 }
 
-/// The parts of a line of a web server's log, in the order of [`ACCESS`].
-fn access(line: &[u8]) -> Option<Vec<&[u8]>> {
+/// The parts of a line of a web server's log, in the order of [`ACCESS_COLUMNS`].
+fn parse_access_line(line: &[u8]) -> Option<Vec<&[u8]>> {
     let mut line = Line(line);
     let address = line.word();
     let before = line.until(b'[')?;
@@ -157,11 +157,13 @@ fn access(line: &[u8]) -> Option<Vec<&[u8]>> {
     let user = before.trim_ascii().splitn(2, |byte| *byte == b' ').nth(1)?;
     let time = line.until(b']')?;
     line.0 = line.0.strip_prefix(b" ")?;
+
     let request = line.quoted()?;
     let mut parts = request.splitn(3, |byte| *byte == b' ');
     let (method, path) = (parts.next().unwrap_or_default(), parts.next());
     // An invalid HTTP request line has no method.
     let method = if path.is_some() { method } else { b"-" };
+
     let (status, bytes) = (line.word(), line.word());
     let referer = line.quoted().unwrap_or(b"-");
     let agent = line.quoted().unwrap_or(b"-");
@@ -179,8 +181,8 @@ fn access(line: &[u8]) -> Option<Vec<&[u8]>> {
     ])
 }
 
-/// The parts of a line of syslog, in the order of [`SYSLOG`]: `Dec  2 10:00:00 host program[12]: message`, or with a time that has its year.
-fn syslog(line: &[u8]) -> Option<Vec<&[u8]>> {
+/// The parts of a line of syslog, in the order of [`SYSLOG_COLUMNS`]: `Dec  2 10:00:00 host program[12]: message`, or with a time that has its year.
+fn parse_syslog_line(line: &[u8]) -> Option<Vec<&[u8]>> {
     let mut rest = Line(line);
     if line.starts_with(b"<") {
         rest.until(b'>')?;
@@ -202,11 +204,13 @@ fn syslog(line: &[u8]) -> Option<Vec<&[u8]>> {
             message.strip_prefix(b"\xef\xbb\xbf").unwrap_or(message),
         ]);
     }
+
     // The legacy timestamp has three words, and pads a single-digit day with a space.
     let time = if rest.0.first()?.is_ascii_digit() { rest.word() } else { rest.0.get(..15)? };
     if !time[0].is_ascii_digit() {
         rest.0 = rest.0[15..].strip_prefix(b" ")?;
     }
+
     let host = rest.word();
     let tag = memchr::memmem::find(rest.0, b": ").filter(|end| !rest.0[..*end].contains(&b' '));
     let Some(end) = tag else { return Some(vec![time, host, b"-", b"-", rest.0]) };
@@ -219,7 +223,7 @@ fn syslog(line: &[u8]) -> Option<Vec<&[u8]>> {
 }
 
 /// Normalizes an access log timestamp such as `20/Dec/2025:00:00:01 +0100`.
-fn of_access(text: &[u8]) -> Option<Vec<u8>> {
+fn normalize_access_time(text: &[u8]) -> Option<Vec<u8>> {
     let mut text = text.to_vec();
     *text.get_mut(11).filter(|byte| **byte == b':')? = b' ';
     Some(text)
@@ -256,8 +260,11 @@ impl LogDecoder {
     /// Parses a line and appends its row.
     fn line(&mut self, line: &[u8]) -> Result<(), String> {
         let (parts, form) = match self.options.is_syslog() {
-            true => (syslog(line), "TIME HOST PROGRAM[PID]: MESSAGE"),
-            false => (access(line), "ADDRESS - USER [TIME] \"REQUEST\" STATUS BYTES \"REFERER\" \"AGENT\""),
+            true => (parse_syslog_line(line), "TIME HOST PROGRAM[PID]: MESSAGE"),
+            false => (
+                parse_access_line(line),
+                "ADDRESS - USER [TIME] \"REQUEST\" STATUS BYTES \"REFERER\" \"AGENT\"",
+            ),
         };
         let parts = parts.ok_or_else(|| format!("the line is not of the form {form}"))?;
         for (part, column) in &mut self.columns {
@@ -274,8 +281,8 @@ impl LogDecoder {
                 Column::Timestamp { values, per_second, .. } => {
                     let time = match self.options.is_syslog() {
                         true if text.first().is_some_and(u8::is_ascii_digit) => moment(text, DateOrder::Ymd),
-                        true => of_year(text, self.year),
-                        false => of_access(text).and_then(|text| moment(&text, DateOrder::Dmy)),
+                        true => parse_syslog_time(text, self.year),
+                        false => normalize_access_time(text).and_then(|text| moment(&text, DateOrder::Dmy)),
                     };
                     let value = time.and_then(|(days, nanos, _)| {
                         streamkeeper_types::text::time::to_epoch(days, nanos?, *per_second)
@@ -299,7 +306,7 @@ impl LogDecoder {
 }
 
 /// Parses `Dec  2 10:00:00` in `year`, or in the previous year if it would be far in the future.
-fn of_year(text: &[u8], year: i64) -> Option<(i64, Option<i64>, bool)> {
+fn parse_syslog_time(text: &[u8], year: i64) -> Option<(i64, Option<i64>, bool)> {
     let text = std::str::from_utf8(text).ok()?;
     let (date, time) = (text.get(..6)?.trim(), text.get(7..)?);
     let of = |year: i64| moment(format!("{date} {year} {time}").as_bytes(), DateOrder::Ymd);
@@ -380,12 +387,15 @@ mod tests {
     fn access_log_lines_are_parsed_into_columns() {
         let combined = br#"203.0.113.1 - Ann Lee [20/Dec/2025:00:00:01 +0100] "GET /a?b=\"c\" HTTP/1.1" 200 512 "-" "Mozilla/5.0 (X11; Linux)""#;
         assert_eq!(
-            texts(access(combined)),
+            texts(parse_access_line(combined)),
             r#"203.0.113.1|Ann Lee|20/Dec/2025:00:00:01 +0100|GET /a?b=\"c\" HTTP/1.1|GET|/a?b=\"c\"|200|512|-|Mozilla/5.0 (X11; Linux)"#
         );
         let common = br#"::1 - - [20/Dec/2025:00:00:01 +0100] "\x16\x03" 400 -"#;
-        assert_eq!(texts(access(common)), r"::1|-|20/Dec/2025:00:00:01 +0100|\x16\x03|-|-|400|-|-|-");
-        assert_eq!(access(b"started"), None);
+        assert_eq!(
+            texts(parse_access_line(common)),
+            r"::1|-|20/Dec/2025:00:00:01 +0100|\x16\x03|-|-|400|-|-|-"
+        );
+        assert_eq!(parse_access_line(b"started"), None);
         let columns = columns("nginx");
         let mut decoder =
             LogDecoder::new(LogOptions { name: "nginx", ignore_parse_errors: false }, &columns, &[2, 6]);
@@ -404,18 +414,18 @@ mod tests {
     #[test]
     fn syslog_lines_are_parsed_into_columns() {
         assert_eq!(
-            texts(syslog(b"Dec  2 10:00:00 web app[12]: it is: done")),
+            texts(parse_syslog_line(b"Dec  2 10:00:00 web app[12]: it is: done")),
             "Dec  2 10:00:00|web|app|12|it is: done"
         );
         assert_eq!(
-            texts(syslog(b"2025-12-02T10:00:00.5+01:00 web kernel: up")),
+            texts(parse_syslog_line(b"2025-12-02T10:00:00.5+01:00 web kernel: up")),
             "2025-12-02T10:00:00.5+01:00|web|kernel|-|up"
         );
         assert_eq!(
-            texts(syslog(b"<34>1 2025-10-11T22:14:15Z web su 7 ID47 [a b=\"c\"] failed")),
+            texts(parse_syslog_line(b"<34>1 2025-10-11T22:14:15Z web su 7 ID47 [a b=\"c\"] failed")),
             "2025-10-11T22:14:15Z|web|su|7|failed"
         );
-        let (days, nanos, _) = of_year(b"Dec  2 10:00:00", 2020).unwrap();
+        let (days, nanos, _) = parse_syslog_time(b"Dec  2 10:00:00", 2020).unwrap();
         assert_eq!(
             (streamkeeper_types::text::time::civil_from_days(days), nanos),
             ((2020, 12, 2), Some(36_000_000_000_000))

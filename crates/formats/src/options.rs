@@ -39,7 +39,7 @@ pub enum TableUsage {
 
 impl TableUsage {
     /// Whether an option applies to this usage, judging by its prefix.
-    fn concerns(self, name: &str) -> bool {
+    fn applies_to(self, name: &str) -> bool {
         match name.split('.').next() {
             Some("scan" | "source") => self == Self::Scan,
             Some("lookup") => self == Self::Lookup,
@@ -52,7 +52,7 @@ impl TableUsage {
 #[derive(Default)]
 struct KnownOptions {
     /// The option names that were read.
-    asked: BTreeSet<String>,
+    read_names: BTreeSet<String>,
     /// The declared options, with their prefixes.
     declared: Vec<(String, &'static [OptionSpec])>,
 }
@@ -67,9 +67,9 @@ impl KnownOptions {
 
     /// Whether an option is known. One that matches a wildcard must have been read, so that the typo in
     /// `fields.nmae.kind` is detected.
-    fn knows(&self, name: &str) -> bool {
+    fn is_known(&self, name: &str) -> bool {
         name == "connector"
-            || self.asked.contains(name)
+            || self.read_names.contains(name)
             || self.is_declared(name, |option, name| option.name == name)
     }
 }
@@ -135,7 +135,7 @@ impl<'a> Options<'a> {
             let is_told = |option: &OptionSpec| {
                 option.kind == Kind::Ignored && !option.default.eq_ignore_ascii_case(value)
             };
-            using.concerns(name) && declared.next().is_some_and(is_told)
+            using.applies_to(name) && declared.next().is_some_and(is_told)
         };
         for (name, _) in self.given.iter().filter(is_ignored) {
             self.warnings.add_ignored(self.table, name);
@@ -170,7 +170,7 @@ impl<'a> Options<'a> {
     pub fn rest(&self) -> BTreeMap<String, String> {
         let of_prefix = |(name, value): (&String, &String)| {
             let rest = name.strip_prefix(&self.prefix)?;
-            self.known.borrow_mut().asked.insert(name.clone());
+            self.known.borrow_mut().read_names.insert(name.clone());
             Some((rest.to_owned(), value.clone()))
         };
         self.given.iter().filter_map(of_prefix).collect()
@@ -185,7 +185,7 @@ impl<'a> Options<'a> {
     pub fn get(&self, name: &str) -> Option<&'a str> {
         let name = format!("{}{name}", self.prefix);
         let value = self.given.get(&name).map(String::as_str);
-        self.known.borrow_mut().asked.insert(name);
+        self.known.borrow_mut().read_names.insert(name);
         value
     }
 
@@ -296,13 +296,17 @@ impl<'a> Options<'a> {
         let known = self.known.borrow();
         debug_assert!(
             known.declared.is_empty()
-                || known.asked.iter().all(|name| known.is_declared(name, OptionSpec::is)),
+                || known.read_names.iter().all(|name| known.is_declared(name, OptionSpec::is)),
             "'{}' reads options that it does not declare: {:?}",
             self.connector,
-            known.asked.iter().filter(|name| !known.is_declared(name, OptionSpec::is)).collect::<Vec<_>>()
+            known
+                .read_names
+                .iter()
+                .filter(|name| !known.is_declared(name, OptionSpec::is))
+                .collect::<Vec<_>>()
         );
         let unknown: Vec<&str> =
-            self.given.keys().map(String::as_str).filter(|name| !known.knows(name)).collect();
+            self.given.keys().map(String::as_str).filter(|name| !known.is_known(name)).collect();
         if unknown.is_empty() {
             return Ok(());
         }
@@ -312,7 +316,7 @@ impl<'a> Options<'a> {
             .flat_map(|(begin, list)| list.iter().map(move |o| format!("{begin}{}", o.name)));
         let connector = (self.noun == "table").then(|| "connector".to_owned());
         let supported: BTreeSet<String> =
-            declared.chain(known.asked.iter().cloned()).chain(connector).collect();
+            declared.chain(known.read_names.iter().cloned()).chain(connector).collect();
         let supported: Vec<String> = supported.into_iter().collect();
         Err(ConnectorError::invalid(format!(
             "Unsupported options found for '{}' ({} `{}`).\n\nUnsupported options:\n\n{}\n\nSupported options:\n\n{}",

@@ -17,29 +17,29 @@ use crate::cells::{Column, TypedArray};
 
 /// Converts interval and bitmap columns, which Arrow holds as numbers and bytes, to strings.
 pub fn spelled(batch: RecordBatch, columns: &[TypeKind]) -> OperatorResult<RecordBatch> {
-    spell_columns(batch, columns, is_spelled)
+    stringify_columns(batch, columns, is_printed_as_text)
 }
 
 /// Like [`spelled`], but also converts the intervals and bitmaps inside arrays, maps and rows.
 #[doc(hidden)]
 pub fn spelled_recursively(batch: RecordBatch, columns: &[TypeKind]) -> OperatorResult<RecordBatch> {
-    spell_columns(batch, columns, contains_spelled)
+    stringify_columns(batch, columns, contains_text_printed)
 }
 
-fn is_spelled(kind: &TypeKind) -> bool {
+fn is_printed_as_text(kind: &TypeKind) -> bool {
     matches!(kind, TypeKind::IntervalDayTime | TypeKind::IntervalYearMonth | TypeKind::Bitmap)
 }
 
-fn contains_spelled(kind: &TypeKind) -> bool {
+fn contains_text_printed(kind: &TypeKind) -> bool {
     match kind {
-        TypeKind::Array(item) | TypeKind::Multiset(item) => contains_spelled(&item.kind),
-        TypeKind::Map(key, value) => contains_spelled(&key.kind) || contains_spelled(&value.kind),
-        TypeKind::Row(fields) => fields.iter().any(|field| contains_spelled(&field.data_type.kind)),
-        other => is_spelled(other),
+        TypeKind::Array(item) | TypeKind::Multiset(item) => contains_text_printed(&item.kind),
+        TypeKind::Map(key, value) => contains_text_printed(&key.kind) || contains_text_printed(&value.kind),
+        TypeKind::Row(fields) => fields.iter().any(|field| contains_text_printed(&field.data_type.kind)),
+        other => is_printed_as_text(other),
     }
 }
 
-fn spell_columns(
+fn stringify_columns(
     batch: RecordBatch,
     columns: &[TypeKind],
     is_converted: fn(&TypeKind) -> bool,
@@ -49,17 +49,17 @@ fn spell_columns(
     }
     let (mut fields, mut arrays) = (batch.schema().fields().to_vec(), batch.columns().to_vec());
     for (i, kind) in columns.iter().enumerate().filter(|(_, kind)| is_converted(kind)) {
-        arrays[i] = spell(&arrays[i], kind)?;
+        arrays[i] = stringify(&arrays[i], kind)?;
         fields[i] = field_for(&fields[i], &arrays[i]);
     }
     Ok(RecordBatch::try_new(Arc::new(Schema::new(fields)), arrays)?)
 }
 
-fn spell(array: &ArrayRef, kind: &TypeKind) -> OperatorResult<ArrayRef> {
+fn stringify(array: &ArrayRef, kind: &TypeKind) -> OperatorResult<ArrayRef> {
     let strings = |strings: StringArray| Arc::new(strings) as ArrayRef;
     let map = |kinds: [&TypeKind; 2]| -> OperatorResult<ArrayRef> {
         let MapEntries { offsets, keys, values, nulls } = MapEntries::decode(array.as_map())?;
-        let (keys, values) = (spell(&keys, kinds[0])?, spell(&values, kinds[1])?);
+        let (keys, values) = (stringify(&keys, kinds[0])?, stringify(&values, kinds[1])?);
         let (field, ..) = array.as_map().clone().into_parts();
         Ok(Arc::new(MapEntries { offsets, keys, values, nulls }.encode(&field)?))
     };
@@ -73,23 +73,23 @@ fn spell(array: &ArrayRef, kind: &TypeKind) -> OperatorResult<ArrayRef> {
         TypeKind::Bitmap => strings(array.as_binary::<i32>().iter().map(|v| v.map(bitmap_text)).collect()),
         TypeKind::Array(item) => {
             let (field, offsets, values, nulls) = array.as_list::<i32>().clone().into_parts();
-            let values = spell(&values, &item.kind)?;
+            let values = stringify(&values, &item.kind)?;
             Arc::new(ListArray::try_new(field_for(&field, &values), offsets, values, nulls)?)
         }
         TypeKind::Map(key, value) => map([&key.kind, &value.kind])?,
         TypeKind::Multiset(item) => map([&item.kind, &TypeKind::Int])?,
         TypeKind::Row(fields) => {
-            Arc::new(spell_fields(array.as_struct(), fields.iter().map(|field| &field.data_type.kind))?)
+            Arc::new(stringify_fields(array.as_struct(), fields.iter().map(|field| &field.data_type.kind))?)
         }
         _ => Arc::clone(array),
     })
 }
 
-fn spell_fields<'a>(
+fn stringify_fields<'a>(
     rows: &StructArray,
     kinds: impl IntoIterator<Item = &'a TypeKind>,
 ) -> OperatorResult<StructArray> {
-    let columns = rows.columns().iter().zip(kinds).map(|(column, kind)| spell(column, kind));
+    let columns = rows.columns().iter().zip(kinds).map(|(column, kind)| stringify(column, kind));
     let columns = columns.collect::<OperatorResult<Vec<_>>>()?;
     let fields = rows.fields().iter().zip(&columns).map(|(field, column)| field_for(field, column));
     Ok(StructArray::try_new(fields.collect(), columns, rows.nulls().cloned())?)

@@ -13,7 +13,7 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::column::Column;
-use super::late_charset::mend;
+use super::late_charset::transcode_to_utf8;
 use crate::codec::{Decoder, Encoder, ParseWarning, ParseWarnings, RecordError, projected_schema};
 use crate::declared::{OptionSpec, choice, text};
 use crate::options::Options;
@@ -129,7 +129,7 @@ pub(crate) struct RawDecoder {
     exact: bool,
     /// The charset of non-Unicode lines, once one has been seen.
     charset: Option<Charset>,
-    doubts: ParseWarnings,
+    parse_warnings: ParseWarnings,
     column: Option<Column>,
     copies: usize,
     schema: SchemaRef,
@@ -142,7 +142,7 @@ impl RawDecoder {
         Self {
             exact: options.exact,
             charset: None,
-            doubts: ParseWarnings::default(),
+            parse_warnings: ParseWarnings::default(),
             column,
             copies: projection.len(),
             schema: projected_schema(columns, projection),
@@ -190,8 +190,10 @@ impl Decoder for RawDecoder {
     }
 
     fn finish(&mut self) -> OperatorResult<RecordBatch> {
-        if let Some(column) = self.column.as_mut().filter(|_| self.exact) {
-            mend(column, &mut self.charset, &mut self.doubts);
+        if self.exact
+            && let Some(column) = &mut self.column
+        {
+            transcode_to_utf8(column, &mut self.charset, &mut self.parse_warnings);
         }
         let array = self.column.as_mut().map(Column::finish).transpose()?;
         let options = RecordBatchOptions::new().with_row_count(Some(std::mem::take(&mut self.rows)));
@@ -200,7 +202,7 @@ impl Decoder for RawDecoder {
     }
 
     fn take_doubts(&mut self) -> Vec<(ParseWarning, RecordError)> {
-        std::mem::take(&mut self.doubts.new)
+        std::mem::take(&mut self.parse_warnings.new)
     }
 
     fn take_skipped(&mut self) -> u64 {

@@ -66,7 +66,7 @@ struct Number {
 impl Number {
     /// The sign and the digits before the point, which have no leading zero.
     #[inline(always)]
-    fn whole(bytes: &[u8], at: usize) -> Option<Self> {
+    fn integer_part(bytes: &[u8], at: usize) -> Option<Self> {
         let is_negative = *bytes.get(at)? == b'-';
         let start = at + usize::from(is_negative);
         let (mantissa, end) = append_digits(bytes, start, 0)?;
@@ -83,7 +83,7 @@ impl Number {
     /// Parses the sign, the integer part and an optional fraction.
     #[inline(always)]
     fn parse(bytes: &[u8], at: usize) -> Option<Self> {
-        let whole = Self::whole(bytes, at)?;
+        let whole = Self::integer_part(bytes, at)?;
         if *bytes.get(whole.end)? != b'.' {
             return Some(whole);
         }
@@ -111,7 +111,7 @@ pub(crate) fn number_end(bytes: &[u8], at: usize) -> Option<usize> {
 /// An integer that fits `T`.
 #[inline(always)]
 pub(crate) fn integer<T: TryFrom<i64>>(bytes: &[u8], at: usize) -> Option<(T, usize)> {
-    let number = Number::whole(bytes, at)?;
+    let number = Number::integer_part(bytes, at)?;
     Some((T::try_from(number.unscaled()?).ok()?, number.end))
 }
 

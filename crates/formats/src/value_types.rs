@@ -60,13 +60,13 @@ pub(crate) enum JsonTimestampFormat {
 pub(crate) struct TypeCandidates {
     types: Types,
     /// The candidate types if times may have any notation.
-    any_form: Types,
+    any_notation_types: Types,
     any: bool,
     /// The unit of the numbers. Amounts in different currencies cannot be summed.
     unit: Option<Unit>,
     /// The maximum number of integer digits. The next fields are the maximum fractional digits of numbers and
     /// of times.
-    whole: usize,
+    integer_digits: usize,
     scale: usize,
     fraction: usize,
     /// A date is outside the range of nanosecond timestamps.
@@ -77,10 +77,10 @@ impl Default for TypeCandidates {
     fn default() -> Self {
         Self {
             types: Types::MAX,
-            any_form: Types::MAX,
+            any_notation_types: Types::MAX,
             any: false,
             unit: None,
-            whole: 0,
+            integer_digits: 0,
             scale: 0,
             fraction: 0,
             has_distant_date: false,
@@ -89,13 +89,13 @@ impl Default for TypeCandidates {
 }
 
 impl TypeCandidates {
-    pub(crate) fn add(&mut self, text: &[u8], place: ValueContext) {
+    pub(crate) fn add(&mut self, text: &[u8], context: ValueContext) {
         self.any = true;
-        if self.any_form != 0 {
+        if self.any_notation_types != 0 {
             let found =
-                if place == ValueContext::JsonString { written_time(text, DateOrder::Ymd) } else { None };
+                if context == ValueContext::JsonString { localized_time(text, DateOrder::Ymd) } else { None };
             let found = found.unwrap_or_default();
-            self.any_form &= found.types;
+            self.any_notation_types &= found.types;
             self.measure(&found);
         }
         if self.types == 0 {
@@ -103,7 +103,7 @@ impl TypeCandidates {
         }
         let found = types_of(text);
         self.types &= found.types
-            & match place {
+            & match context {
                 ValueContext::Csv => !(ISO_TIMESTAMP | ISO_TIMESTAMP_LTZ),
                 ValueContext::JsonString => !(BOOLEAN | BIGINT | DOUBLE | DECIMAL),
                 ValueContext::JsonNumber => BIGINT | DOUBLE | DECIMAL,
@@ -112,18 +112,18 @@ impl TypeCandidates {
     }
 
     fn measure(&mut self, found: &ValueTypes) {
-        self.whole = self.whole.max(found.whole);
+        self.integer_digits = self.integer_digits.max(found.integer_digits);
         self.scale = self.scale.max(found.scale);
         self.fraction = self.fraction.max(found.fraction);
         self.has_distant_date |= found.days.abs() > NANOSECOND_RANGE_DAYS;
     }
 
-    /// Adds a CSV field in the notation `written`. `plain` is a buffer.
-    pub(crate) fn add_written(&mut self, text: &[u8], written: Notation, plain: &mut Vec<u8>) {
-        if self.types == 0 || written.decimal.is_some() && notation::is_dash(text) {
+    /// Adds a CSV field in the notation `notation`. `normalized` is a buffer.
+    pub(crate) fn add_localized(&mut self, text: &[u8], notation: Notation, normalized: &mut Vec<u8>) {
+        if self.types == 0 || notation.decimal.is_some() && notation::is_dash(text) {
             return;
         }
-        let found = written_types(text, written, plain);
+        let found = localized_types(text, notation, normalized);
         let Some((found, unit)) = found else { return self.add(text, ValueContext::Csv) };
         self.any = true;
         self.types &= found.types;
@@ -138,16 +138,16 @@ impl TypeCandidates {
         const SQL: Types = TIMESTAMP | TIMESTAMP_LTZ;
         const ISO: Types = ISO_TIMESTAMP | ISO_TIMESTAMP_LTZ;
         let has = |types: Types| self.any && types != 0;
-        let any_form = has(self.any_form & (SQL | DATE)) && self.types & DATE == 0;
-        [has(self.types & SQL), has(self.types & ISO), any_form]
+        let any_notation_types = has(self.any_notation_types & (SQL | DATE)) && self.types & DATE == 0;
+        [has(self.types & SQL), has(self.types & ISO), any_notation_types]
     }
 
     /// The type of a JSON column, given the file's timestamp format.
     pub(crate) fn json_type(&self, times: JsonTimestampFormat) -> DataType {
         match times {
             JsonTimestampFormat::As(format) => self.data_type(format),
-            JsonTimestampFormat::Any if self.any && self.any_form != 0 => {
-                Self { types: self.any_form, ..self.clone() }.data_type(TimestampFormat::Sql)
+            JsonTimestampFormat::Any if self.any && self.any_notation_types != 0 => {
+                Self { types: self.any_notation_types, ..self.clone() }.data_type(TimestampFormat::Sql)
             }
             JsonTimestampFormat::Any => self.data_type(TimestampFormat::Sql),
         }
@@ -173,7 +173,7 @@ impl TypeCandidates {
             TypeKind::BigInt
         } else if has(DOUBLE) {
             TypeKind::Double
-        } else if has(DECIMAL) && self.scale > 0 && self.whole + self.scale <= MAX_PRECISION {
+        } else if has(DECIMAL) && self.scale > 0 && self.integer_digits + self.scale <= MAX_PRECISION {
             TypeKind::Decimal { precision: MAX_PRECISION as u8, scale: self.scale as u8 }
         } else if has(DATE) {
             TypeKind::Date
@@ -193,9 +193,9 @@ impl TypeCandidates {
     }
 
     /// Whether a text matches one of the candidate types.
-    pub(crate) fn takes(&self, text: &[u8], written: Notation) -> bool {
-        let found =
-            written_types(text, written, &mut Vec::new()).map_or_else(|| types_of(text), |(found, _)| found);
+    pub(crate) fn accepts(&self, text: &[u8], notation: Notation) -> bool {
+        let found = localized_types(text, notation, &mut Vec::new())
+            .map_or_else(|| types_of(text), |(found, _)| found);
         found.types & self.types != 0
     }
 
@@ -205,7 +205,7 @@ impl TypeCandidates {
     }
 
     /// Whether any value was added.
-    pub(crate) fn has_any(&self) -> bool {
+    pub(crate) fn has_values(&self) -> bool {
         self.any
     }
 }
@@ -213,7 +213,7 @@ impl TypeCandidates {
 #[derive(Default)]
 struct ValueTypes {
     types: Types,
-    whole: usize,
+    integer_digits: usize,
     scale: usize,
     fraction: usize,
     /// The days since 1970 and the nanoseconds of the day, of a date or timestamp.
@@ -221,13 +221,13 @@ struct ValueTypes {
     nanos: i64,
 }
 
-/// The types of a CSV field in the notation `written`. `None` if it is in standard notation, or neither a
+/// The types of a CSV field in the notation `notation`. `None` if it is in standard notation, or neither a
 /// number nor a date.
-fn written_types(text: &[u8], written: Notation, plain: &mut Vec<u8>) -> Option<(ValueTypes, Unit)> {
-    if let Some(decimal) = written.decimal {
-        plain.clear();
-        if let Some(unit) = notation::number(text, decimal, plain) {
-            return Some((types_of(plain), unit));
+fn localized_types(text: &[u8], notation: Notation, normalized: &mut Vec<u8>) -> Option<(ValueTypes, Unit)> {
+    if let Some(decimal) = notation.decimal {
+        normalized.clear();
+        if let Some(unit) = notation::number(text, decimal, normalized) {
+            return Some((types_of(normalized), unit));
         }
         // A number with the other decimal separator would be misread or rejected.
         let is_number = types_of(text).types & (BIGINT | DOUBLE | DECIMAL) != 0;
@@ -235,11 +235,11 @@ fn written_types(text: &[u8], written: Notation, plain: &mut Vec<u8>) -> Option<
             return Some((ValueTypes::default(), None));
         }
     }
-    Some((written_time(text, written.dates?)?, None))
+    Some((localized_time(text, notation.dates?)?, None))
 }
 
 /// The types of a localized date or timestamp. A date also counts as a timestamp at midnight.
-fn written_time(text: &[u8], order: DateOrder) -> Option<ValueTypes> {
+fn localized_time(text: &[u8], order: DateOrder) -> Option<ValueTypes> {
     let (days, nanos, is_zoned) = notation::moment(text, order)?;
     let mut fraction = nanos.unwrap_or(0) % 1_000_000_000;
     let mut digits = if fraction == 0 { 0 } else { 9 };
@@ -277,25 +277,27 @@ fn is_boolean(text: &[u8]) -> bool {
 
 fn number(text: &[u8]) -> Option<ValueTypes> {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
-    let whole = digits.iter().take_while(|byte| byte.is_ascii_digit()).count();
-    if whole > 1 && digits[0] == b'0' {
+    let integer_digits = digits.iter().take_while(|byte| byte.is_ascii_digit()).count();
+    if integer_digits > 1 && digits[0] == b'0' {
         return None;
     }
-    if whole == digits.len() && whole == 0 {
+    if integer_digits == digits.len() && integer_digits == 0 {
         return None;
     }
-    let found = |types, scale| Some(ValueTypes { types, whole, scale, ..ValueTypes::default() });
-    if whole == digits.len() && whole <= DOUBLE_DIGITS && text != b"-0" {
+
+    let found = |types, scale| Some(ValueTypes { types, integer_digits, scale, ..ValueTypes::default() });
+    if integer_digits == digits.len() && integer_digits <= DOUBLE_DIGITS && text != b"-0" {
         return found(BIGINT | DOUBLE | DECIMAL, 0);
     }
+
     let text = std::str::from_utf8(text).ok()?;
-    match &digits[whole..] {
+    match &digits[integer_digits..] {
         [] if text == "-0" => found(DOUBLE, 0),
         [] => found(text.parse::<i64>().map_or(0, |_| BIGINT) | DECIMAL, 0),
         [b'.', fraction @ ..] if !fraction.is_empty() && fraction.iter().all(u8::is_ascii_digit) => {
-            let significant = whole + fraction.len();
+            let significant = integer_digits + fraction.len();
             let double = if significant <= DOUBLE_DIGITS || is_same_as_double(text) { DOUBLE } else { 0 };
-            let decimal = if whole > 0 && significant <= MAX_PRECISION { DECIMAL } else { 0 };
+            let decimal = if integer_digits > 0 && significant <= MAX_PRECISION { DECIMAL } else { 0 };
             found(double | decimal, fraction.len())
         }
         // Scientific notation.
@@ -303,7 +305,8 @@ fn number(text: &[u8]) -> Option<ValueTypes> {
             let value: f64 = text.parse().ok()?;
             // Without a point, a long one is more likely a hexadecimal id.
             let mantissa = digits.iter().take_while(|byte| !byte.eq_ignore_ascii_case(&b'e')).count();
-            let is_printed_double = digits.get(whole) == Some(&b'.') && mantissa <= MAX_MANTISSA_DIGITS + 1;
+            let is_printed_double =
+                digits.get(integer_digits) == Some(&b'.') && mantissa <= MAX_MANTISSA_DIGITS + 1;
             let fits = digits.len() <= DOUBLE_DIGITS || is_printed_double;
             found(if value.is_finite() && fits { DOUBLE } else { 0 }, 0)
         }
@@ -333,7 +336,10 @@ fn time(text: &[u8]) -> Option<ValueTypes> {
         text.last() == Some(&b'Z'),
     );
     // 24:00 would be read as midnight of the next day.
-    let (_, nanos) = parse_timestamp(text, format, zoned).filter(|_| !text[11..].starts_with(b"24"))?;
+    let (_, nanos) = parse_timestamp(text, format, zoned)?;
+    if text[11..].starts_with(b"24") {
+        return None;
+    }
     let fraction = text.iter().position(|byte| *byte == b'.').map_or(0, |point| text.len() - point - 1);
     let types = match (format, zoned) {
         (TimestampFormat::Sql, false) => TIMESTAMP,
@@ -353,7 +359,7 @@ fn time(text: &[u8]) -> Option<ValueTypes> {
 /// Whether a column of an inferred type holds this text without loss. The formats themselves are more generous, as Flink's are: `yes` is
 /// false to them, and 007 is 7. With `may_truncate`, a timestamp may have more fractional digits than its
 /// column.
-pub(crate) fn keeps(column: &Column, text: &[u8], may_truncate: bool) -> bool {
+pub(crate) fn is_lossless(column: &Column, text: &[u8], may_truncate: bool) -> bool {
     let has = |types: Types| types_of(text).types & types != 0;
     match column {
         Column::Boolean(_) => is_boolean(trim(text)),
@@ -445,8 +451,8 @@ mod tests {
     fn types_of_localized_numbers_and_dates_are_inferred() {
         let german = Notation { decimal: Some(b','), dates: Some(DateOrder::Dmy) };
         let of = |texts: &[&str]| {
-            let (mut seen, mut plain) = (TypeCandidates::default(), Vec::new());
-            texts.iter().for_each(|text| seen.add_written(text.as_bytes(), german, &mut plain));
+            let (mut seen, mut normalized) = (TypeCandidates::default(), Vec::new());
+            texts.iter().for_each(|text| seen.add_localized(text.as_bytes(), german, &mut normalized));
             seen.data_type(TimestampFormat::Sql).to_string()
         };
         for (texts, expected) in [
@@ -468,9 +474,9 @@ mod tests {
 
     #[test]
     fn json_strings_are_not_inferred_as_numbers() {
-        let of = |text: &str, place| {
+        let of = |text: &str, context| {
             let mut seen = TypeCandidates::default();
-            seen.add(text.as_bytes(), place);
+            seen.add(text.as_bytes(), context);
             let [_, iso, any] = seen.times();
             let times = match (iso, any) {
                 (true, _) => JsonTimestampFormat::As(TimestampFormat::Iso8601),

@@ -17,17 +17,17 @@ struct WarningSet {
 impl Warnings {
     /// Adds a warning.
     pub fn add(&self, text: impl Into<String>) {
-        self.found().others.insert(text.into());
+        self.locked().others.insert(text.into());
     }
 
     /// Records an ignored option. All ignored options of a table are reported in one warning.
     pub fn add_ignored(&self, table: &str, option: impl Into<String>) {
-        self.found().ignored.entry(table.to_owned()).or_default().insert(option.into());
+        self.locked().ignored.entry(table.to_owned()).or_default().insert(option.into());
     }
 
     /// Takes the warnings collected since the last call.
     pub fn take(&self) -> Vec<String> {
-        let WarningSet { ignored, others } = std::mem::take(&mut *self.found());
+        let WarningSet { ignored, others } = std::mem::take(&mut *self.locked());
         let sentence = |(table, options): (String, BTreeSet<String>)| {
             let names: Vec<String> = options.iter().map(|name| format!("'{name}'")).collect();
             let change = if names.len() == 1 { "changes" } else { "change" };
@@ -37,7 +37,7 @@ impl Warnings {
     }
 
     /// Locks the set. Poisoning is ignored, because each update is a single insertion.
-    fn found(&self) -> MutexGuard<'_, WarningSet> {
+    fn locked(&self) -> MutexGuard<'_, WarningSet> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

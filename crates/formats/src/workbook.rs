@@ -20,7 +20,7 @@ const EPOCH_DAYS: i64 = 25_569;
 /// The first of March 1900: earlier dates have no number that all programs agree on.
 const FIRST_DAY: i64 = 61;
 /// Larger integers are not exact in a cell.
-const MAX_EXACT: u64 = 1 << 53;
+const MAX_EXACT_INTEGER: u64 = 1 << 53;
 
 pub(crate) struct WorkbookEncoder {
     book: Workbook,
@@ -30,7 +30,7 @@ pub(crate) struct WorkbookEncoder {
     row: u32,
 }
 
-fn failed(error: XlsxError) -> OperatorError {
+fn write_error(error: XlsxError) -> OperatorError {
     OperatorError::fatal(format!("cannot write rows as a workbook: {error}"))
 }
 
@@ -44,10 +44,10 @@ impl WorkbookEncoder {
         let bold = Format::new().set_bold();
         let sheet = book.add_worksheet();
         for (at, column) in columns.iter().enumerate() {
-            let at = u16::try_from(at).map_err(|_| failed(XlsxError::RowColumnLimitError))?;
-            sheet.write_string_with_format(0, at, column.name.as_str(), &bold).map_err(failed)?;
+            let at = u16::try_from(at).map_err(|_| write_error(XlsxError::RowColumnLimitError))?;
+            sheet.write_string_with_format(0, at, column.name.as_str(), &bold).map_err(write_error)?;
         }
-        sheet.set_freeze_panes(1, 0).map_err(failed)?;
+        sheet.set_freeze_panes(1, 0).map_err(write_error)?;
         let format = |column: &Field| {
             let form = match &column.data_type.kind {
                 TypeKind::Date => "yyyy-mm-dd".to_owned(),
@@ -77,7 +77,7 @@ impl WorkbookEncoder {
                 MAX_ROWS - 1
             )));
         }
-        let sheet = self.book.worksheet_from_index(0).map_err(failed)?;
+        let sheet = self.book.worksheet_from_index(0).map_err(write_error)?;
         for (at, array) in batch.columns().iter().take(self.columns.len()).enumerate() {
             let (cells, format) = (Column::new(array.as_ref())?, &self.formats[at]);
             // A value without a numeric representation is written as text.
@@ -98,7 +98,7 @@ impl WorkbookEncoder {
                     }
                     (None, _) => sheet.write_string(line, column, text),
                 };
-                written.map_err(failed)?;
+                written.map_err(write_error)?;
             }
         }
         self.row += batch.num_rows() as u32;
@@ -107,11 +107,11 @@ impl WorkbookEncoder {
 
     /// Appends the complete workbook.
     pub(crate) fn finish(&mut self, out: &mut Vec<u8>) -> OperatorResult<()> {
-        let sheet = self.book.worksheet_from_index(0).map_err(failed)?;
+        let sheet = self.book.worksheet_from_index(0).map_err(write_error)?;
         for (at, width) in self.widths.iter().enumerate() {
-            sheet.set_column_width(at as u16, (*width).min(MAX_WIDTH) as f64 + 2.0).map_err(failed)?;
+            sheet.set_column_width(at as u16, (*width).min(MAX_WIDTH) as f64 + 2.0).map_err(write_error)?;
         }
-        out.append(&mut self.book.save_to_buffer().map_err(failed)?);
+        out.append(&mut self.book.save_to_buffer().map_err(write_error)?);
         Ok(())
     }
 }
@@ -119,7 +119,7 @@ impl WorkbookEncoder {
 /// The numeric cell value; `None` if there is no exact one.
 fn number(cells: &TypedArray<'_>, row: usize) -> Option<f64> {
     let day = |days: i64| (days + EPOCH_DAYS >= FIRST_DAY).then_some((days + EPOCH_DAYS) as f64);
-    let integer = |value: i64| (value.unsigned_abs() <= MAX_EXACT).then_some(value as f64);
+    let integer = |value: i64| (value.unsigned_abs() <= MAX_EXACT_INTEGER).then_some(value as f64);
     match cells {
         TypedArray::TinyInt(c) => integer(i64::from(c.value(row))),
         TypedArray::SmallInt(c) => integer(i64::from(c.value(row))),

@@ -7,7 +7,7 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use crate::Properties;
 use crate::metadata::Metadata;
-use crate::schema::{Column, Schema, Type, int, items, numbered};
+use crate::schema::{Column, Schema, Type, assign_field_ids, int, items};
 use crate::update::Update;
 
 /// A validated change of a table's current schema.
@@ -152,7 +152,7 @@ fn evolve_struct(current: &[Column], fields: &[Field], last_column: &mut i32) ->
         match current.iter().find(|column| column.name == field.name) {
             Some(column) => evolved.push(evolve_column(column, &field.data_type, last_column)?),
             None if field.data_type.nullable => {
-                evolved.extend(numbered(std::slice::from_ref(field), last_column)?)
+                evolved.extend(assign_field_ids(std::slice::from_ref(field), last_column)?)
             }
             None => {
                 return Err(format!(

@@ -77,7 +77,7 @@ impl Literal<'_> {
             (Self::Long(value), _) => value.to_le_bytes().to_vec(),
             (Self::Double(bits), Type::Float) => (f64::from_bits(*bits) as f32).to_le_bytes().to_vec(),
             (Self::Double(bits), _) => bits.to_le_bytes().to_vec(),
-            (Self::Decimal(value), _) => shortest(&value.to_be_bytes()).to_vec(),
+            (Self::Decimal(value), _) => minimal_twos_complement(&value.to_be_bytes()).to_vec(),
             (Self::Bytes(bytes), _) => bytes.to_vec(),
         }
     }
@@ -128,7 +128,7 @@ pub fn of_bound<'a>(bytes: &'a [u8], data_type: &Type) -> Option<Literal<'a>> {
 }
 
 /// A number in two's complement, without the bytes that only repeat its sign.
-pub(crate) fn shortest(mut bytes: &[u8]) -> &[u8] {
+pub(crate) fn minimal_twos_complement(mut bytes: &[u8]) -> &[u8] {
     while let [0, 0..0x80, ..] | [0xff, 0x80..=0xff, ..] = bytes {
         bytes = &bytes[1..];
     }
@@ -137,7 +137,7 @@ pub(crate) fn shortest(mut bytes: &[u8]) -> &[u8] {
 
 /// Decodes a big-endian two's complement integer.
 pub(crate) fn unscaled(bytes: &[u8]) -> Option<i128> {
-    let bytes = shortest(bytes);
+    let bytes = minimal_twos_complement(bytes);
     let mut all = [if *bytes.first()? < 0x80 { 0 } else { 0xff }; 16];
     all[16usize.checked_sub(bytes.len())?..].copy_from_slice(bytes);
     Some(i128::from_be_bytes(all))

@@ -127,7 +127,7 @@ pub struct Manifest {
 }
 
 /// The field names and ids of [`Manifest::counts`], with their legacy names.
-const COUNTS: [(&str, i32, &str); 6] = [
+const COUNT_FIELDS: [(&str, i32, &str); 6] = [
     ("added_files_count", 504, "added_data_files_count"),
     ("existing_files_count", 505, "existing_data_files_count"),
     ("deleted_files_count", 506, "deleted_data_files_count"),
@@ -173,7 +173,7 @@ pub fn read_list(bytes: &[u8]) -> Result<Vec<Manifest>, String> {
             sequence: record.get("sequence_number").long().unwrap_or(0),
             min_sequence: record.get("min_sequence_number").long().unwrap_or(0),
             snapshot: long(record, "added_snapshot_id")?,
-            counts: COUNTS.map(|(name, _, old)| record.get(name).long().or(record.get(old).long())),
+            counts: COUNT_FIELDS.map(|(name, _, old)| record.get(name).long().or(record.get(old).long())),
             partitions: list(record.get("partitions"), summary),
             key_metadata: blob(record.get("key_metadata")),
         });
@@ -248,10 +248,12 @@ impl Manifest {
             ("format-version", "2".to_owned()),
             ("content", if has_deletes { "deletes" } else { "data" }.to_owned()),
         ];
+
         let records = entries.iter().map(|entry| {
             // Added files inherit their sequence numbers from the manifest list.
-            let kept = |number: Option<i64>| {
-                number.filter(|_| entry.status != Status::Added).map_or(Datum::Null, Datum::Long)
+            let unless_inherited = |number: Option<i64>| match number {
+                Some(number) if entry.status != Status::Added => Datum::Long(number),
+                _ => Datum::Null,
             };
             Datum::Record(vec![
                 ("status", Datum::Long(entry.status as i64)),
@@ -259,20 +261,22 @@ impl Manifest {
                 (
                     "sequence_number",
                     if entry.sequence == snapshot.sequence {
-                        kept(Some(entry.sequence))
+                        unless_inherited(Some(entry.sequence))
                     } else {
                         Datum::Long(entry.sequence)
                     },
                 ),
-                ("file_sequence_number", kept(entry.file_sequence)),
+                ("file_sequence_number", unless_inherited(entry.file_sequence)),
                 ("data_file", entry.file.to_datum(&names, &types)),
             ])
         });
         let bytes = container::write(&entry_schema(spec, &names, &types)?.to_string(), &metadata, records)?;
-        let of = |status| entries.iter().filter(move |entry| entry.status == status);
+
+        let with_status = |status| entries.iter().filter(move |entry| entry.status == status);
         let statuses = [Status::Added, Status::Existing, Status::Deleted];
-        let count =
-            |at: usize| of(statuses[at % 3]).map(|entry| if at < 3 { 1 } else { entry.file.records }).sum();
+        let count = |at: usize| {
+            with_status(statuses[at % 3]).map(|entry| if at < 3 { 1 } else { entry.file.records }).sum()
+        };
         let live = entries.iter().filter(|entry| entry.status != Status::Deleted);
         let manifest = Self {
             path,
@@ -283,7 +287,11 @@ impl Manifest {
             min_sequence: live.map(|entry| entry.sequence).min().unwrap_or(snapshot.sequence),
             snapshot: snapshot.id,
             counts: std::array::from_fn(|at| Some(count(at))),
-            partitions: types.iter().enumerate().map(|(at, of)| summary(entries, at, of)).collect(),
+            partitions: types
+                .iter()
+                .enumerate()
+                .map(|(at, data_type)| summary(entries, at, data_type))
+                .collect(),
             key_metadata: None,
         };
         Ok((manifest, bytes))
@@ -335,7 +343,7 @@ pub fn write_list(snapshot: &NewSnapshot, manifests: &[Manifest]) -> Result<Vec<
             ("partitions", Datum::Array(manifest.partitions.iter().map(summary).collect())),
             ("key_metadata", bytes(&manifest.key_metadata)),
         ];
-        let counts = COUNTS.iter().zip(manifest.counts);
+        let counts = COUNT_FIELDS.iter().zip(manifest.counts);
         fields.extend(counts.map(|((name, ..), count)| (*name, count.map_or(Datum::Null, Datum::Long))));
         Datum::Record(fields)
     };
@@ -547,7 +555,8 @@ fn list_schema() -> Value {
         required(503, "added_snapshot_id", "long"),
     ];
     fields.extend(
-        COUNTS.map(|(name, id, _)| required(id, name, if name.contains("rows") { "long" } else { "int" })),
+        COUNT_FIELDS
+            .map(|(name, id, _)| required(id, name, if name.contains("rows") { "long" } else { "int" })),
     );
     fields.push(optional(507, "partitions", array_of(508, record_of("r508", summary))));
     fields.push(optional(519, "key_metadata", "bytes"));

@@ -185,6 +185,7 @@ impl Metadata {
                 _ => drop(fields.insert(name, value.parse()?)),
             }
         }
+
         let document = Value::Object(fields);
         let version = int(&document, "format-version")?;
         if !(1..=3).contains(&version) {
@@ -193,6 +194,7 @@ impl Metadata {
                  version 3 can be read"
             ));
         }
+
         // Format version 1 has a single schema and partition spec; the lists are optional.
         let schemas = match items(&document["schemas"]) {
             [] => vec![Schema::parse(&document["schema"])?],
@@ -209,6 +211,7 @@ impl Metadata {
             (int(&document, "current-schema-id").ok(), int(&document, "default-spec-id").ok());
         let schema = schemas.iter().find(|known| schema.is_none_or(|id| known.id == id));
         let spec = specs.iter().find(|known| spec.is_none_or(|id| known.id == id));
+
         Ok(Self {
             version,
             uuid: document["table-uuid"].as_str().unwrap_or_default().to_owned(),

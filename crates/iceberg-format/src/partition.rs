@@ -3,7 +3,7 @@
 use chrono::{DateTime, Datelike};
 use serde_json::{Value, json};
 
-use super::literal::{Literal, shortest};
+use super::literal::{Literal, minimal_twos_complement};
 use super::schema::{Type, int, items};
 
 /// The id of a table's first partition field.
@@ -134,7 +134,9 @@ impl Transform {
             (Self::Identity, Literal::Bytes(bytes)) => Literal::Bytes(bytes.as_ref().into()),
             (Self::Identity, value) => value.owned(),
             (Self::Bucket(count), Literal::Long(value)) => bucket(&value.to_le_bytes(), *count),
-            (Self::Bucket(count), Literal::Decimal(value)) => bucket(shortest(&value.to_be_bytes()), *count),
+            (Self::Bucket(count), Literal::Decimal(value)) => {
+                bucket(minimal_twos_complement(&value.to_be_bytes()), *count)
+            }
             (Self::Bucket(count), Literal::Bytes(bytes)) => bucket(bytes, *count),
             (Self::Truncate(width), Literal::Long(value)) => {
                 // Wrap around on underflow, as in Java.
@@ -208,7 +210,7 @@ mod tests {
     #[test]
     fn transforms_match_the_examples_in_the_specification() {
         assert_eq!(murmur3(&34i64.to_le_bytes()), 2_017_239_379);
-        assert_eq!(murmur3(shortest(&1420i128.to_be_bytes())), -500_754_589);
+        assert_eq!(murmur3(minimal_twos_complement(&1420i128.to_be_bytes())), -500_754_589);
         assert_eq!(murmur3(b"iceberg"), 1_210_000_089);
         let made = |name: &str, value: Literal<'_>, source: Type| {
             let transform = Transform::parse(name);

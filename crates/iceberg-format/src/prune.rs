@@ -39,13 +39,13 @@ impl ColumnRange {
             Comparison::Greater => (moved(more + 1), None),
             Comparison::GreaterOrEqual => (moved(0), None),
         };
-        let is_of_use =
+        let is_usable =
             !matches!(value, Literal::Null | Literal::Double(_)) && column.data_type != Type::Uuid;
-        is_of_use.then(|| Self { column: column.id, data_type: column.data_type.clone(), low, high })
+        is_usable.then(|| Self { column: column.id, data_type: column.data_type.clone(), low, high })
     }
 
     /// Whether `transform` can map a matching value to a result between `min` and `max`.
-    fn meets(&self, transform: &Transform, min: Option<Literal<'_>>, max: Option<Literal<'_>>) -> bool {
+    fn may_overlap(&self, transform: &Transform, min: Option<Literal<'_>>, max: Option<Literal<'_>>) -> bool {
         let is_point = self.low == self.high;
         match transform {
             Transform::Void | Transform::Other(_) => return true,
@@ -54,9 +54,9 @@ impl ColumnRange {
         }
         let [low, high] = [&self.low, &self.high].map(|bound| {
             let bound = bound.as_ref()?;
-            let made = transform.apply(bound, &self.data_type)?.owned();
+            let transformed = transform.apply(bound, &self.data_type)?.owned();
             // Truncation wraps around near the minimum, which makes the bound unusable.
-            (!matches!(transform, Transform::Truncate(_)) || made <= *bound).then_some(made)
+            (!matches!(transform, Transform::Truncate(_)) || transformed <= *bound).then_some(transformed)
         });
         let is_above = |one: Option<Literal<'_>>, other: Option<Literal<'_>>| {
             one.zip(other).is_some_and(|(one, other)| one.owned() > other.owned())
@@ -69,9 +69,10 @@ impl ColumnRange {
         let mut fields =
             spec.fields.iter().zip(&manifest.partitions).filter(|(field, _)| field.source == self.column);
         fields.all(|(field, summary)| {
-            let made = field.transform.result(&self.data_type);
-            let [min, max] = [&summary.lower, &summary.upper].map(|bound| of_bound(bound.as_ref()?, &made));
-            self.meets(&field.transform, min, max)
+            let transformed = field.transform.result(&self.data_type);
+            let [min, max] =
+                [&summary.lower, &summary.upper].map(|bound| of_bound(bound.as_ref()?, &transformed));
+            self.may_overlap(&field.transform, min, max)
         })
     }
 
@@ -82,11 +83,11 @@ impl ColumnRange {
         let in_partition = fields.all(|(field, value)| match (&field.transform, value) {
             (Transform::Void | Transform::Other(_), _) => true,
             (_, Literal::Null) => false,
-            (transform, value) => self.meets(transform, Some(value.clone()), Some(value.clone())),
+            (transform, value) => self.may_overlap(transform, Some(value.clone()), Some(value.clone())),
         });
         let [min, max] = [&file.lower, &file.upper]
             .map(|bounds| of_bound(&bounds.iter().find(|(id, _)| *id == self.column)?.1, &self.data_type));
-        in_partition && self.meets(&Transform::Identity, min, max)
+        in_partition && self.may_overlap(&Transform::Identity, min, max)
     }
 }
 
@@ -103,8 +104,8 @@ mod tests {
     fn files_with_matching_rows_are_never_pruned() {
         const HOUR_MS: i64 = 3_600_000;
         let column = Column::new(1, "at", false, Type::Timestamp);
-        type Holds = fn(&i64, &i64) -> bool;
-        let comparisons: [(Comparison, Holds); 5] = [
+        type Predicate = fn(&i64, &i64) -> bool;
+        let comparisons: [(Comparison, Predicate); 5] = [
             (Comparison::Equal, i64::eq),
             (Comparison::Less, i64::lt),
             (Comparison::LessOrEqual, i64::le),

@@ -63,6 +63,7 @@ impl RetentionPolicy {
             if is_tag {
                 continue;
             }
+
             let min_snapshots = min_snapshots.unwrap_or(self.min_snapshots);
             let max_age_ms = max_snapshot_age_ms.unwrap_or(self.max_snapshot_age_ms);
             let recent = (0..).zip(table.ancestors(Some(snapshot)));
@@ -71,6 +72,7 @@ impl RetentionPolicy {
             retained.extend(recent.map(|(_, ancestor)| ancestor.id));
             referenced.extend(table.ancestors(Some(snapshot)).map(|ancestor| ancestor.id));
         }
+
         // A snapshot outside of all branches, such as a staged or rolled-back one, expires by age alone.
         let is_expired = |snapshot: &&Snapshot| {
             !retained.contains(&snapshot.id)

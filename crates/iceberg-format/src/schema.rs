@@ -74,7 +74,7 @@ pub struct Schema {
     pub identifiers: Vec<i32>,
 }
 
-const SIMPLE: [(&str, Type); 12] = [
+const PRIMITIVE_TYPES: [(&str, Type); 12] = [
     ("boolean", Type::Boolean),
     ("int", Type::Int),
     ("long", Type::Long),
@@ -117,7 +117,7 @@ impl Schema {
     pub fn of_sql(columns: &[(Field, Option<String>)], key: &[String]) -> Result<(Self, i32), String> {
         let mut last = 0;
         let fields: Vec<Field> = columns.iter().map(|(field, _)| field.clone()).collect();
-        let mut made = numbered(&fields, &mut last)?;
+        let mut made = assign_field_ids(&fields, &mut last)?;
         made.iter_mut().zip(columns).for_each(|(column, (_, doc))| column.doc.clone_from(doc));
         let keys = || made.iter().filter(|column| key.contains(&column.name));
         let is_unfit = |column: &&Column| {
@@ -141,10 +141,12 @@ impl Schema {
 
     /// Finds the column with this id, at any depth.
     pub fn find(&self, id: i32) -> Option<&Column> {
-        fn within(columns: &[Column], id: i32) -> Option<&Column> {
-            columns.iter().find_map(|c| if c.id == id { Some(c) } else { within(c.data_type.inner(), id) })
+        fn find_by_id(columns: &[Column], id: i32) -> Option<&Column> {
+            columns
+                .iter()
+                .find_map(|c| if c.id == id { Some(c) } else { find_by_id(c.data_type.inner(), id) })
         }
-        within(&self.columns, id)
+        find_by_id(&self.columns, id)
     }
 
     /// The top-level column with this name.
@@ -165,7 +167,7 @@ fn fields(object: &Value) -> Result<Vec<Column>, String> {
 }
 
 /// Assigns field ids, to siblings before their nested fields, as catalogs do.
-pub(crate) fn numbered(fields: &[Field], last: &mut i32) -> Result<Vec<Column>, String> {
+pub(crate) fn assign_field_ids(fields: &[Field], last: &mut i32) -> Result<Vec<Column>, String> {
     let first = *last + 1;
     *last += fields.len() as i32;
     let column = |(id, field): (i32, &Field)| {
@@ -279,13 +281,13 @@ impl Type {
             return ((1..=38).contains(&precision) && scale <= precision)
                 .then_some(Self::Decimal(precision, scale));
         }
-        SIMPLE.into_iter().find(|(known, _)| *known == name).map(|(_, simple)| simple)
+        PRIMITIVE_TYPES.into_iter().find(|(known, _)| *known == name).map(|(_, simple)| simple)
     }
 
     pub(crate) fn of_sql(kind: &TypeKind, last: &mut i32) -> Result<Self, String> {
         let mut map = |key: &DataType, value: DataType| {
             let entry = [Field::new("key", key.clone().not_null()), Field::new("value", value)];
-            let entry = numbered(&entry, last)?.try_into().map_err(|_| "a map has no key")?;
+            let entry = assign_field_ids(&entry, last)?.try_into().map_err(|_| "a map has no key")?;
             Ok::<_, String>(Self::Map(Box::new(entry)))
         };
         Ok(match kind {
@@ -304,10 +306,10 @@ impl Type {
             TypeKind::Varbinary(_) => Self::Binary,
             TypeKind::Map(key, value) => map(key, (**value).clone())?,
             TypeKind::Multiset(key) => map(key, DataType::from(TypeKind::Int).not_null())?,
-            TypeKind::Row(fields) if !fields.is_empty() => Self::Struct(numbered(fields, last)?),
-            TypeKind::Array(item) => {
-                Self::List(Box::new(numbered(&[Field::new("element", (**item).clone())], last)?.remove(0)))
-            }
+            TypeKind::Row(fields) if !fields.is_empty() => Self::Struct(assign_field_ids(fields, last)?),
+            TypeKind::Array(item) => Self::List(Box::new(
+                assign_field_ids(&[Field::new("element", (**item).clone())], last)?.remove(0),
+            )),
             other => return Err(format!("Iceberg has no type for {other}")),
         })
     }
@@ -348,9 +350,9 @@ impl fmt::Display for Type {
             Self::List(_) => f.write_str("list"),
             Self::Map(_) => f.write_str("map"),
             Self::Other(name) => f.write_str(name),
-            simple => {
-                f.write_str(SIMPLE.iter().find(|(_, known)| known == simple).map_or("", |(name, _)| name))
-            }
+            simple => f.write_str(
+                PRIMITIVE_TYPES.iter().find(|(_, known)| known == simple).map_or("", |(name, _)| name),
+            ),
         }
     }
 }

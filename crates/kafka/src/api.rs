@@ -97,7 +97,7 @@ impl Api {
 pub(crate) struct BrokerVersions(pub(crate) Vec<(i16, RangeInclusive<i16>)>);
 
 impl BrokerVersions {
-    /// What every broker supports: the request for its other versions.
+    /// The versions assumed before negotiation: only `ApiVersions`, which every broker supports.
     pub(crate) fn initial() -> Self {
         Self(vec![Api::ApiVersions.key_and_versions()])
     }

@@ -26,32 +26,32 @@ pub const LATEST: i64 = -1;
 /// The offset to look up: earliest, latest, or by timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OffsetQuery {
-    /// The first record that there is.
+    /// The offset of the oldest retained record.
     Earliest,
-    /// Behind the last one.
+    /// The offset after the last record.
     Latest,
-    /// The first record that is not older, in milliseconds since 1970; behind the last one if there is none.
+    /// The offset of the first record at or after this time, in epoch milliseconds, or else the end offset.
     Time(i64),
 }
 
 /// The current metadata of a partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Partition {
-    /// Which one.
+    /// The topic name and the partition number.
     pub place: TopicPartition,
-    /// Of the topic of this name that there is now; `None`: the brokers are older than 2.8.
+    /// The topic's current id. `None` if the brokers are older than 2.8.
     pub topic_id: Option<TopicId>,
-    /// The broker that has its records; `None`: none at the moment.
+    /// The leader's broker id. `None` while the partition has no leader.
     pub leader: Option<i32>,
 }
 
 impl Partition {
-    fn led(self) -> Result<(TopicPartition, i32), Error> {
+    fn require_leader(self) -> Result<(TopicPartition, i32), Error> {
         match self.leader {
             Some(leader) => Ok((self.place, leader)),
             None => {
                 let action = format!("find the leader of {}", self.place);
-                Err(Error::refused(action, Code::LEADER_NOT_AVAILABLE))
+                Err(Error::rejected(action, Code::LEADER_NOT_AVAILABLE))
             }
         }
     }
@@ -63,18 +63,19 @@ pub type OnWait = Box<dyn Fn(&str) + Send + Sync>;
 /// A client for one Kafka cluster.
 pub struct Client {
     pub(crate) settings: Settings,
-    /// Whether asking for a topic may create it: who reads a misspelt one is to be told.
+    /// Whether a metadata request may auto-create a topic. Off for readers, so that a misspelled topic name
+    /// is an error.
     pub(crate) creates_topics: bool,
     addresses: BTreeMap<i32, String>,
     controller: i32,
     connections: BTreeMap<i32, Connection>,
-    /// To one of the servers that the settings name.
-    first: Option<Connection>,
+    /// The connection for requests that any broker can serve, usually to a bootstrap server.
+    bootstrap_connection: Option<Connection>,
     on_wait: OnWait,
 }
 
 impl Client {
-    /// A client that has not connected.
+    /// Creates a client. It connects on first use.
     pub fn new(settings: Settings) -> Self {
         Self {
             settings,
@@ -82,41 +83,42 @@ impl Client {
             addresses: BTreeMap::new(),
             controller: -1,
             connections: BTreeMap::new(),
-            first: None,
-            on_wait: Box::new(|waits| tracing::warn!("{waits}")),
+            bootstrap_connection: None,
+            on_wait: Box::new(|reason| tracing::warn!("{reason}")),
         }
     }
 
-    /// Whoever waits for a call is told why, by this instead of the log.
+    /// Reports the reason for a long wait to this callback instead of the log.
     #[must_use]
-    pub fn on_wait(mut self, tell: impl Fn(&str) + Send + Sync + 'static) -> Self {
-        self.on_wait = Box::new(tell);
+    pub fn on_wait(mut self, callback: impl Fn(&str) + Send + Sync + 'static) -> Self {
+        self.on_wait = Box::new(callback);
         self
     }
 
-    /// Asks a server that the settings name, or any other that is known.
-    fn ask_any<T>(&mut self, ask: impl Fn(&mut Connection) -> Result<T, Error>) -> Result<T, Error> {
-        if let Some(mut connection) = self.first.take()
-            && let Ok(answer) = ask(&mut connection)
+    /// Sends a request to a bootstrap server, or failing that to any known broker.
+    fn call_any_broker<T>(&mut self, call: impl Fn(&mut Connection) -> Result<T, Error>) -> Result<T, Error> {
+        if let Some(mut connection) = self.bootstrap_connection.take()
+            && let Ok(response) = call(&mut connection)
         {
-            self.first = Some(connection);
-            return Ok(answer);
+            self.bootstrap_connection = Some(connection);
+            return Ok(response);
         }
-        let mut failed = None;
+
+        let mut first_error = None;
         for address in self.settings.bootstrap.iter().chain(self.addresses.values()) {
-            let asked = Connection::open(address, &self.settings)
-                .and_then(|mut connection| Ok((ask(&mut connection)?, connection)));
-            match asked {
-                Ok((answer, connection)) => {
-                    self.first = Some(connection);
-                    return Ok(answer);
+            let result = Connection::open(address, &self.settings)
+                .and_then(|mut connection| Ok((call(&mut connection)?, connection)));
+            match result {
+                Ok((response, connection)) => {
+                    self.bootstrap_connection = Some(connection);
+                    return Ok(response);
                 }
-                // What the settings have wrong, the next server will not take either.
+                // A configuration error would recur with every other server.
                 Err(error) if !error.is_transient() => return Err(error),
-                Err(error) => failed = failed.or(Some(error)),
+                Err(error) => first_error = first_error.or(Some(error)),
             }
         }
-        Err(failed.unwrap_or_else(|| Error::Settings("no Kafka bootstrap server is configured".into())))
+        Err(first_error.unwrap_or_else(|| Error::Settings("no Kafka bootstrap server is configured".into())))
     }
 
     /// The connection to a broker.
@@ -124,13 +126,13 @@ impl Client {
         if !self.connections.contains_key(&id) {
             let address = self.addresses.get(&id);
             let address = address
-                .ok_or_else(|| Error::refused(format!("find broker {id}"), Code::LEADER_NOT_AVAILABLE))?;
+                .ok_or_else(|| Error::rejected(format!("find broker {id}"), Code::LEADER_NOT_AVAILABLE))?;
             self.connections.insert(id, Connection::open(address, &self.settings)?);
         }
         self.connections.get_mut(&id).ok_or_else(|| Error::Settings(format!("there is no broker {id}")))
     }
 
-    /// Forgets a connection that has failed.
+    /// Drops a failed connection, so that the next request reconnects.
     pub(crate) fn drop_connection(&mut self, id: i32) {
         self.connections.remove(&id);
     }
@@ -140,20 +142,21 @@ impl Client {
     }
 
     pub(crate) fn call(&mut self, id: i32, request: Request<'_>) -> Result<Response, Error> {
-        let answer = self.broker(id)?.call(request);
-        if answer.is_err() {
+        let response = self.broker(id)?.call(request);
+        if response.is_err() {
             self.drop_connection(id);
         }
-        answer
+        response
     }
 
-    /// The topics of these names, or all, as they are at the moment.
+    /// Fetches the current metadata of the named topics, or of all topics.
     pub(crate) fn topics(&mut self, names: Option<&[String]>) -> Result<Vec<Topic>, Error> {
         let creates = self.creates_topics;
-        let metadata = self.ask_any(|connection| {
-            messages::metadata_answer(&connection.call(messages::metadata(names, creates))?)
+        let metadata = self.call_any_broker(|connection| {
+            messages::decode_metadata(&connection.call(messages::metadata(names, creates))?)
         })?;
-        // A broker that has moved is another one.
+
+        // Reconnect to brokers whose address has changed.
         let moved: Vec<i32> = metadata
             .brokers
             .iter()
@@ -161,64 +164,71 @@ impl Client {
             .map(|(id, _)| *id)
             .collect();
         moved.into_iter().for_each(|id| self.drop_connection(id));
+
         self.addresses = metadata.brokers.into_iter().collect();
         self.controller = metadata.controller;
         Ok(metadata.topics)
     }
 
-    /// The partitions of these topics, those too that have no leader. A topic that is made by being asked for is waited for.
+    /// Lists the partitions of these topics, including those without a leader. Waits for a topic that is
+    /// being auto-created.
     ///
     /// # Errors
-    /// When a topic is not there, or nobody answers in time.
+    /// If a topic does not exist, or the request times out.
     pub fn partitions(&mut self, topics: &[String]) -> Result<Vec<Partition>, Error> {
-        self.patiently(|client| {
-            let mut found = Vec::new();
+        self.with_retries(|client| {
+            let mut partitions = Vec::new();
             for topic in client.topics(Some(topics))? {
                 if topic.code != Code::NONE {
-                    return Err(Error::refused(format!("read topic '{}'", topic.name), topic.code));
+                    return Err(Error::rejected(format!("read topic '{}'", topic.name), topic.code));
                 }
-                found.extend(topic.partitions.iter().map(|(partition, leader)| Partition {
+                partitions.extend(topic.partitions.iter().map(|(partition, leader)| Partition {
                     place: TopicPartition::new(topic.name.clone(), *partition),
                     topic_id: topic.id,
                     leader: *leader,
                 }));
             }
-            Ok(found)
+            Ok(partitions)
         })
     }
 
     /// The partitions of these topics with their leaders.
     ///
     /// # Errors
-    /// When one is not there, or has no leader, or nobody answers in time.
+    /// If a topic does not exist, a partition has no leader, or the request times out.
     pub fn leaders(&mut self, topics: &[String]) -> Result<Vec<(TopicPartition, i32)>, Error> {
-        self.patiently(|client| client.partitions(topics)?.into_iter().map(Partition::led).collect())
+        self.with_retries(|client| {
+            client.partitions(topics)?.into_iter().map(Partition::require_leader).collect()
+        })
     }
 
-    /// The names of all topics that are not Kafka's own.
+    /// Lists the names of all topics except Kafka's internal ones.
     ///
     /// # Errors
-    /// When nobody answers in time.
+    /// If the request times out.
     pub fn topic_names(&mut self) -> Result<Vec<String>, Error> {
-        let topics = self.patiently(|client| client.topics(None))?;
+        let topics = self.with_retries(|client| client.topics(None))?;
         Ok(topics.into_iter().filter(|topic| !topic.is_internal).map(|topic| topic.name).collect())
     }
 
-    /// Tries again what may pass, for as long as the settings say. Whoever waits for it is told after some seconds.
-    pub(crate) fn patiently<T>(
+    /// Retries transient errors until the API timeout. After a few seconds, reports the reason for the wait.
+    pub(crate) fn with_retries<T>(
         &mut self,
         mut attempt: impl FnMut(&mut Self) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let (start, (mut tell_at, again)) = (Instant::now(), WAIT_REPORT_DELAYS);
+        let (start, (mut next_report_at, report_interval)) = (Instant::now(), WAIT_REPORT_DELAYS);
         loop {
             match attempt(self) {
-                Err(error) if error.is_transient() && start.elapsed() < self.limit(&error) => {
+                Err(error) if error.is_transient() && start.elapsed() < self.retry_timeout(&error) => {
                     if (self.settings.is_cancelled)() {
                         return Err(error);
                     }
-                    if start.elapsed() >= tell_at {
-                        tell_at += again;
-                        (self.on_wait)(&format!("{error}; retrying for up to {:?}", self.limit(&error)));
+                    if start.elapsed() >= next_report_at {
+                        next_report_at += report_interval;
+                        (self.on_wait)(&format!(
+                            "{error}; retrying for up to {:?}",
+                            self.retry_timeout(&error)
+                        ));
                     }
                     std::thread::sleep(BACKOFF);
                 }
@@ -227,21 +237,21 @@ impl Client {
         }
     }
 
-    /// A topic that is being made is there within seconds; one that is not, is a mistake that is told soon.
-    fn limit(&self, error: &Error) -> Duration {
+    /// How long to retry an error. A new topic appears within seconds, so an unknown topic fails early.
+    fn retry_timeout(&self, error: &Error) -> Duration {
         match error.code() {
             Some(Code::UNKNOWN_TOPIC_OR_PARTITION) => self.settings.patience.min(Duration::from_secs(5)),
             _ => self.settings.patience,
         }
     }
 
-    /// Creates a topic, and waits until it can be written to. It takes Kafka 2.4.
+    /// Creates a topic, and waits until it is writable. Requires Kafka 2.4.
     ///
     /// # Errors
-    /// When it is refused, or nobody answers in time.
+    /// If the broker rejects the request, or it times out.
     pub fn create_topic(&mut self, name: &str, partitions: i32) -> Result<(), Error> {
         let timeout = self.settings.request_timeout.as_millis() as i32;
-        self.ask_controller(
+        self.call_controller(
             messages::create_topic(name, partitions, timeout),
             format!("create topic '{name}'"),
         )?;
@@ -251,31 +261,31 @@ impl Client {
     /// Deletes a topic.
     ///
     /// # Errors
-    /// When it is refused, or nobody answers.
+    /// If the broker rejects the request, or does not respond.
     pub fn delete_topic(&mut self, name: &str) -> Result<(), Error> {
         let timeout = self.settings.request_timeout.as_millis() as i32;
-        self.ask_controller(messages::delete_topic(name, timeout), format!("delete topic '{name}'"))
+        self.call_controller(messages::delete_topic(name, timeout), format!("delete topic '{name}'"))
     }
 
-    fn ask_controller(&mut self, request: Request<'_>, action: String) -> Result<(), Error> {
+    fn call_controller(&mut self, request: Request<'_>, action: String) -> Result<(), Error> {
         self.topics(Some(&[]))?;
-        let answer = self.call(self.controller, request)?;
-        match messages::topic_answer(&answer)? {
+        let response = self.call(self.controller, request)?;
+        match messages::decode_topic_result(&response)? {
             Code::NONE => Ok(()),
-            code => Err(Error::refused(action, code)),
+            code => Err(Error::rejected(action, code)),
         }
     }
 
-    /// The offsets of these partitions at a point.
+    /// Looks up the earliest, latest or timestamp-based offsets of these partitions.
     ///
     /// # Errors
-    /// When one is not there, or nobody answers in time.
+    /// If a topic does not exist, or the request times out.
     pub fn offsets(
         &mut self,
         partitions: &[TopicPartition],
         at: OffsetQuery,
     ) -> Result<Vec<(TopicPartition, i64)>, Error> {
-        let found = self.offsets_at(
+        let offsets = self.offsets_at(
             partitions,
             match at {
                 OffsetQuery::Earliest => EARLIEST,
@@ -283,14 +293,15 @@ impl Client {
                 OffsetQuery::Time(time) => time.max(0),
             },
         )?;
-        // Nothing is so new.
-        let later: Vec<TopicPartition> =
-            found.iter().filter(|(_, offset)| *offset < 0).map(|(place, _)| place.clone()).collect();
-        if later.is_empty() {
-            return Ok(found);
+
+        // A partition without a record at or after the timestamp falls back to its end offset.
+        let unmatched: Vec<TopicPartition> =
+            offsets.iter().filter(|(_, offset)| *offset < 0).map(|(place, _)| place.clone()).collect();
+        if unmatched.is_empty() {
+            return Ok(offsets);
         }
-        let ends = self.offsets_at(&later, LATEST)?;
-        Ok(found.into_iter().filter(|(_, offset)| *offset >= 0).chain(ends).collect())
+        let ends = self.offsets_at(&unmatched, LATEST)?;
+        Ok(offsets.into_iter().filter(|(_, offset)| *offset >= 0).chain(ends).collect())
     }
 
     fn offsets_at(
@@ -301,41 +312,44 @@ impl Client {
         let mut topics: Vec<String> = partitions.iter().map(|place| place.topic.clone()).collect();
         topics.sort_unstable();
         topics.dedup();
-        let wanted: BTreeSet<&TopicPartition> = partitions.iter().collect();
-        self.patiently(|client| {
+        let requested: BTreeSet<&TopicPartition> = partitions.iter().collect();
+        self.with_retries(|client| {
             let mut by_leader: BTreeMap<i32, Vec<(TopicPartition, i64)>> = BTreeMap::new();
             for partition in client.partitions(&topics)? {
-                if wanted.contains(&partition.place) {
-                    let (place, leader) = partition.led()?;
+                if requested.contains(&partition.place) {
+                    let (place, leader) = partition.require_leader()?;
                     by_leader.entry(leader).or_default().push((place, time));
                 }
             }
+
             let mut offsets = Vec::new();
             for (leader, times) in by_leader {
-                offsets.extend(client.offsets_of(leader, &times)?);
+                offsets.extend(client.list_offsets(leader, &times)?);
             }
             Ok(offsets)
         })
     }
 
-    /// The offsets of partitions that this broker leads, each at a time; [`EARLIEST`] and [`LATEST`] are times, too.
-    pub(crate) fn offsets_of(
+    /// Looks up offsets by timestamp in one leader's partitions. [`EARLIEST`] and [`LATEST`] are valid
+    /// timestamps.
+    pub(crate) fn list_offsets(
         &mut self,
         leader: i32,
         times: &[(TopicPartition, i64)],
     ) -> Result<Vec<(TopicPartition, i64)>, Error> {
-        let answer = self.call(leader, messages::list_offsets(times, self.settings.read_committed))?;
-        let found = messages::list_offsets_answer(&answer)?.into_iter().map(|(place, (code, offset))| {
-            let refused = |place| Error::refused(format!("find an offset in {place}"), code);
-            if code == Code::NONE { Ok((place, offset)) } else { Err(refused(place)) }
+        let response = self.call(leader, messages::list_offsets(times, self.settings.read_committed))?;
+        let found = messages::decode_list_offsets(&response)?.into_iter().map(|(place, (code, offset))| {
+            let rejected = |place| Error::rejected(format!("find an offset in {place}"), code);
+            if code == Code::NONE { Ok((place, offset)) } else { Err(rejected(place)) }
         });
         found.collect()
     }
 
-    /// Asks whoever coordinates a group or a transactional id.
+    /// Finds the broker that coordinates a consumer group or a transactional id.
     fn coordinator(&mut self, key: &str, kind: CoordinatorType) -> Result<i32, Error> {
-        let answer = self.ask_any(|connection| connection.call(messages::find_coordinator(key, kind)))?;
-        let (id, address) = messages::find_coordinator_answer(&answer)?;
+        let response =
+            self.call_any_broker(|connection| connection.call(messages::find_coordinator(key, kind)))?;
+        let (id, address) = messages::decode_find_coordinator(&response)?;
         if self.addresses.insert(id, address.clone()).is_some_and(|known| known != address) {
             self.drop_connection(id);
         }
@@ -345,17 +359,17 @@ impl Client {
     /// The offsets that a group has committed; partitions without one are left out.
     ///
     /// # Errors
-    /// When nobody answers in time.
+    /// If the request times out.
     pub fn committed(
         &mut self,
         group: &str,
         partitions: &[TopicPartition],
     ) -> Result<Vec<(TopicPartition, CommittedOffset)>, Error> {
         let partitions: Vec<_> = partitions.iter().map(|place| (place.clone(), ())).collect();
-        self.patiently(|client| {
+        self.with_retries(|client| {
             let coordinator = client.coordinator(group, CoordinatorType::Group)?;
-            let answer = client.call(coordinator, messages::offset_fetch(group, &partitions))?;
-            let offsets = messages::offset_fetch_answer(&answer)?;
+            let response = client.call(coordinator, messages::offset_fetch(group, &partitions))?;
+            let offsets = messages::decode_offset_fetch(&response)?;
             Ok(offsets.into_iter().filter(|(_, committed)| committed.offset >= 0).collect())
         })
     }
@@ -363,84 +377,87 @@ impl Client {
     /// Commits offsets for a group: those of the next records to read.
     ///
     /// # Errors
-    /// When they are refused; it is not tried again.
+    /// If the commit fails. It is not retried.
     pub fn commit(
         &mut self,
         group: &str,
         offsets: &[(TopicPartition, CommittedOffset)],
     ) -> Result<(), Error> {
         let coordinator = self.coordinator(group, CoordinatorType::Group)?;
-        let answer = self.call(coordinator, messages::offset_commit(group, offsets))?;
-        match messages::offset_commit_answer(&answer)? {
+        let response = self.call(coordinator, messages::offset_commit(group, offsets))?;
+        match messages::decode_offset_commit(&response)? {
             Code::NONE => Ok(()),
-            code => Err(Error::refused(format!("commit the offsets of group '{group}'"), code)),
+            code => Err(Error::rejected(format!("commit the offsets of group '{group}'"), code)),
         }
     }
 
-    /// A number for a producer. Of a transactional id it is the next incarnation: the transaction that the last one had open is aborted.
+    /// Requests a producer id. With a transactional id, this bumps the epoch and aborts the previous
+    /// producer's open transaction.
     ///
     /// # Errors
-    /// When it is refused, or nobody answers in time.
+    /// If the broker rejects the request, or it times out.
     pub fn producer_id(&mut self, transactional_id: Option<&str>) -> Result<ProducerId, Error> {
         let timeout = i32::try_from(self.settings.transaction_timeout.as_millis()).unwrap_or(i32::MAX);
-        self.patiently(|client| {
+        self.with_retries(|client| {
             let request = || messages::init_producer_id(transactional_id, timeout);
-            let answer = match transactional_id {
-                None => client.ask_any(|connection| connection.call(request()))?,
+            let response = match transactional_id {
+                None => client.call_any_broker(|connection| connection.call(request()))?,
                 Some(id) => {
                     let coordinator = client.coordinator(id, CoordinatorType::Transaction)?;
                     client.call(coordinator, request())?
                 }
             };
-            match messages::init_producer_id_answer(&answer)? {
+            match messages::decode_init_producer_id(&response)? {
                 (Code::NONE, producer) => Ok(producer),
-                (code, _) => Err(Error::refused("initialize the producer id", code)),
+                (code, _) => Err(Error::rejected("initialize the producer id", code)),
             }
         })
     }
 
-    /// Tells the coordinator of a transaction that it goes on in these partitions.
+    /// Registers partitions with the transaction coordinator.
     pub(crate) fn add_partitions(
         &mut self,
         id: &str,
         producer: ProducerId,
         partitions: &[(TopicPartition, ())],
     ) -> Result<(), Error> {
-        self.patiently(|client| {
+        self.with_retries(|client| {
             let coordinator = client.coordinator(id, CoordinatorType::Transaction)?;
-            let answer = client.call(coordinator, messages::add_partitions(id, producer, partitions))?;
-            match messages::add_partitions_answer(&answer)? {
+            let response = client.call(coordinator, messages::add_partitions(id, producer, partitions))?;
+            match messages::decode_add_partitions(&response)? {
                 Code::NONE => Ok(()),
-                code => Err(Error::refused("add partitions to a transaction", code)),
+                code => Err(Error::rejected("add partitions to a transaction", code)),
             }
         })
     }
 
-    /// Ends a transaction, which another process may have written. To commit one again that was committed does no harm.
+    /// Commits or aborts a transaction, which another process may have written. Committing is idempotent.
     ///
     /// # Errors
-    /// When it is [fenced](Code::is_fenced), which means that the broker has aborted it; or nobody answers in time.
+    /// If the producer is [fenced](Code::is_fenced), which means that the broker has aborted the transaction,
+    /// or if the request times out.
     pub fn end_transaction(&mut self, id: &str, producer: ProducerId, commit: bool) -> Result<(), Error> {
-        self.patiently(|client| {
+        self.with_retries(|client| {
             let coordinator = client.coordinator(id, CoordinatorType::Transaction)?;
-            let answer = client.call(coordinator, messages::end_transaction(id, producer, commit))?;
-            match messages::end_transaction_answer(&answer)? {
+            let response = client.call(coordinator, messages::end_transaction(id, producer, commit))?;
+            match messages::decode_end_transaction(&response)? {
                 Code::NONE => Ok(()),
-                code => Err(Error::refused(format!("end transaction '{id}'"), code)),
+                code => Err(Error::rejected(format!("end transaction '{id}'"), code)),
             }
         })
     }
 
-    /// The transactional ids whose transactions have not ended, at all brokers, and whether they have records. Brokers before 3.0 cannot tell.
+    /// Lists the transactional ids of all brokers' open transactions, and whether each has records. Requires
+    /// Kafka 3.0.
     ///
     /// # Errors
-    /// When a broker does not answer.
+    /// If a broker does not respond.
     pub fn open_transactions(&mut self) -> Result<Vec<(String, bool)>, Error> {
         self.topics(Some(&[]))?;
         let mut ids = Vec::new();
         for broker in self.addresses.keys().copied().collect::<Vec<_>>() {
-            let answer = self.call(broker, messages::list_transactions())?;
-            let found = messages::list_transactions_answer(&answer)?.into_iter();
+            let response = self.call(broker, messages::list_transactions())?;
+            let found = messages::decode_list_transactions(&response)?.into_iter();
             ids.extend(found.map(|(id, state)| (id, state != "Empty")));
         }
         ids.sort_unstable();

@@ -11,7 +11,7 @@ pub(crate) type Row = (i16, &'static str, Remedy, &'static str);
 
 /// The codes that this crate's requests can return, sorted by number.
 pub(crate) const CODES: &[Row] = &[
-    // Kafka's own clients give up, though most of what a broker did not expect is over soon: a disk, a change of leaders.
+    // Kafka's own clients do not retry this, but most causes are transient: a disk error, a leader change.
     (-1, "UNKNOWN_SERVER_ERROR", Retry, "the broker had an unexpected error; see its log"),
     (1, "OFFSET_OUT_OF_RANGE", Correct, "the offset is out of range"),
     (2, "CORRUPT_MESSAGE", Retry, "a record is corrupt, or has no key although its topic is compacted"),
@@ -166,8 +166,8 @@ mod tests {
     use super::*;
     use crate::Code;
 
-    /// Where this client knows more than the guide, or goes another way.
-    const OTHERWISE: [i16; 3] = [-1, 8, 52];
+    /// The codes whose retriability deliberately differs from the protocol guide.
+    const DEVIATING_CODES: [i16; 3] = [-1, 8, 52];
 
     #[test]
     fn the_table_agrees_with_kafkas_protocol_guide() {
@@ -180,7 +180,7 @@ mod tests {
                 assert_eq!(*known, name);
                 assert!(code.to_string().ends_with(&format!("({name}, error {number})")), "{code}");
             }
-            if !OTHERWISE.contains(&code.0) {
+            if !DEVIATING_CODES.contains(&code.0) {
                 assert_eq!(code.is_transient(), is_retriable, "{line}");
             }
         }
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_transaction_has_lost_is_written_again_from_the_checkpoint() {
+    fn error_codes_map_to_restart_retry_or_correction() {
         for code in [45, 47, 48, 49, 59, 90, 120, 9999] {
             assert_eq!(Code(code).remedy(), Restart, "{code}");
         }

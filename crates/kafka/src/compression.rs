@@ -17,7 +17,7 @@ const SNAPPY_BLOCK: usize = 32 << 10;
 /// The value of `compression.type`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Compression {
-    /// None.
+    /// No compression.
     #[default]
     None,
     /// gzip.
@@ -31,7 +31,7 @@ pub enum Compression {
 }
 
 impl Compression {
-    /// The value of the setting.
+    /// Parses a value of `compression.type`.
     pub fn from_name(name: &str) -> Option<Self> {
         Some(match name {
             "none" => Self::None,
@@ -58,7 +58,7 @@ impl Compression {
                 let mut out = GzEncoder::new(Vec::new(), flate2::Compression::default());
                 out.write_all(bytes).and_then(|()| out.finish())
             }
-            Self::Snappy => snappy_blocks(bytes),
+            Self::Snappy => compress_snappy(bytes),
             Self::Lz4 => {
                 let mut out = lz4_flex::frame::FrameEncoder::new(Vec::new());
                 out.write_all(bytes).and_then(|()| out.finish().map_err(io::Error::other))
@@ -71,17 +71,17 @@ impl Compression {
     pub(crate) fn decompress(self, bytes: &[u8]) -> Result<Vec<u8>, Error> {
         let decompressed = match self {
             Self::None => Ok(bytes.to_vec()),
-            Self::Gzip => read(GzDecoder::new(bytes)),
-            Self::Snappy => snappy(bytes),
-            Self::Lz4 => read(lz4_flex::frame::FrameDecoder::new(bytes)),
-            Self::Zstd => zstd::Decoder::with_buffer(bytes).and_then(read),
+            Self::Gzip => read_limited(GzDecoder::new(bytes)),
+            Self::Snappy => decompress_snappy(bytes),
+            Self::Lz4 => read_limited(lz4_flex::frame::FrameDecoder::new(bytes)),
+            Self::Zstd => zstd::Decoder::with_buffer(bytes).and_then(read_limited),
         };
         decompressed
             .map_err(|e| Error::Malformed(format!("records compressed with {self:?} are corrupt: {e}")))
     }
 }
 
-fn read(from: impl Read) -> io::Result<Vec<u8>> {
+fn read_limited(from: impl Read) -> io::Result<Vec<u8>> {
     let mut out = Vec::new();
     from.take(MAX_BYTES + 1).read_to_end(&mut out)?;
     if out.len() as u64 > MAX_BYTES {
@@ -90,8 +90,9 @@ fn read(from: impl Read) -> io::Result<Vec<u8>> {
     Ok(out)
 }
 
-/// Blocks behind their lengths, as the Java client writes them: other clients read both these and a single block.
-fn snappy_blocks(bytes: &[u8]) -> io::Result<Vec<u8>> {
+/// Writes length-prefixed blocks, as the Java client does. Other clients read both this framing and a raw
+/// block.
+fn compress_snappy(bytes: &[u8]) -> io::Result<Vec<u8>> {
     let mut out = SNAPPY_MAGIC.to_vec();
     out.extend_from_slice(&[0, 0, 0, 1, 0, 0, 0, 1]);
     for block in bytes.chunks(SNAPPY_BLOCK) {
@@ -102,24 +103,24 @@ fn snappy_blocks(bytes: &[u8]) -> io::Result<Vec<u8>> {
     Ok(out)
 }
 
-fn snappy(bytes: &[u8]) -> io::Result<Vec<u8>> {
+fn decompress_snappy(bytes: &[u8]) -> io::Result<Vec<u8>> {
     if !bytes.starts_with(SNAPPY_MAGIC) {
-        return snappy_block(bytes, 0);
+        return decompress_snappy_block(bytes, 0);
     }
     let mut rest = bytes.get(SNAPPY_HEADER..).unwrap_or_default();
     let mut out = Vec::new();
-    while let Some((length, behind)) = rest.split_first_chunk::<4>() {
+    while let Some((length, tail)) = rest.split_first_chunk::<4>() {
         let length = u32::from_be_bytes(*length) as usize;
-        let block = behind.get(..length).ok_or(io::ErrorKind::UnexpectedEof)?;
-        out.extend(snappy_block(block, out.len())?);
-        rest = &behind[length..];
+        let block = tail.get(..length).ok_or(io::ErrorKind::UnexpectedEof)?;
+        out.extend(decompress_snappy_block(block, out.len())?);
+        rest = &tail[length..];
     }
     Ok(out)
 }
 
-fn snappy_block(block: &[u8], before: usize) -> io::Result<Vec<u8>> {
+fn decompress_snappy_block(block: &[u8], decompressed_bytes: usize) -> io::Result<Vec<u8>> {
     let length = snap::raw::decompress_len(block).map_err(io::Error::other)?;
-    if (length + before) as u64 > MAX_BYTES {
+    if (length + decompressed_bytes) as u64 > MAX_BYTES {
         return Err(io::Error::other(format!("a batch has more than {} MiB", MAX_BYTES >> 20)));
     }
     snap::raw::Decoder::new().decompress_vec(block).map_err(io::Error::other)

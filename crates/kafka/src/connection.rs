@@ -25,13 +25,13 @@ pub(crate) struct Connection {
     pub(crate) address: String,
     stream: Stream,
     client_id: String,
-    /// Of the last request.
-    number: i32,
+    /// The correlation id of the last request.
+    correlation_id: i32,
     /// The correlation ids and versions of the requests without a response.
     in_flight: VecDeque<(i32, i16)>,
     sasl: Option<Sasl>,
-    /// When to say again who one is, before the broker ends the connection.
-    login_due: Option<Instant>,
+    /// When to re-authenticate, before the broker closes the connection.
+    reauthenticate_at: Option<Instant>,
     versions: BrokerVersions,
     service: ServiceId,
 }
@@ -60,66 +60,68 @@ impl Connection {
     fn establish(address: &str, settings: &Settings) -> Result<Self, Error> {
         let failed = |e: io::Error| Error::connection(address, e);
         let stream = connect(address, CONNECT_TIMEOUT.min(settings.request_timeout)).map_err(failed)?;
-        // A broker may take this long to answer, and a fetch waits for records before that.
+        // A fetch first waits for records, so that wait is added to the request timeout.
         let timeout = Some(settings.request_timeout + settings.fetch_max_wait);
         stream.set_read_timeout(timeout).and_then(|()| stream.set_write_timeout(timeout)).map_err(failed)?;
         let stream = match &settings.tls {
             None => Stream::Plain(stream),
             Some(tls) => tls.connect(address, stream)?,
         };
+
         let mut connection = Self {
             address: address.to_owned(),
             stream,
             client_id: settings.client_id.clone(),
-            number: 0,
+            correlation_id: 0,
             in_flight: VecDeque::new(),
             sasl: settings.sasl.clone(),
-            login_due: None,
+            reauthenticate_at: None,
             versions: BrokerVersions::initial(),
             service: settings.service,
         };
-        connection.versions = messages::api_versions_answer(&connection.call(messages::api_versions())?)?;
-        connection.log_in()?;
+        connection.versions = messages::decode_api_versions(&connection.call(messages::api_versions())?)?;
+        connection.run_sasl()?;
         Ok(connection)
     }
 
-    fn log_in(&mut self) -> Result<(), Error> {
-        self.login_due = None;
+    fn run_sasl(&mut self) -> Result<(), Error> {
+        self.reauthenticate_at = None;
         let Some(sasl) = self.sasl.clone() else { return Ok(()) };
-        let answer = self.call(Api::SaslHandshake.request(Writer::default().text(&sasl.mechanism)))?;
-        let code = Code(Reader(&answer.body).i16()?);
+        let response = self.call(Api::SaslHandshake.request(Writer::default().text(&sasl.mechanism)))?;
+        let code = Code(Reader(&response.body).i16()?);
         if code != Code::NONE {
-            return Err(Error::refused(
+            return Err(Error::rejected(
                 format!("authenticate to {} with {}", self.address, sasl.mechanism),
                 code,
             ));
         }
+
         let mut lifetime = Duration::ZERO;
         sasl.run(&self.address.clone(), |message| {
-            let (answer, of_session) = self.authenticate(message)?;
-            lifetime = of_session;
-            Ok(answer)
+            let (response, session_lifetime) = self.authenticate(message)?;
+            lifetime = session_lifetime;
+            Ok(response)
         })?;
-        // Zero: for ever.
-        self.login_due = (!lifetime.is_zero()).then(|| Instant::now() + lifetime * 4 / 5);
+        // A lifetime of zero means that the session never expires.
+        self.reauthenticate_at = (!lifetime.is_zero()).then(|| Instant::now() + lifetime * 4 / 5);
         Ok(())
     }
 
-    /// The broker's answer, and how long it holds.
+    /// Sends a SASL message. Returns the broker's response and the session lifetime.
     fn authenticate(&mut self, message: &[u8]) -> Result<(Vec<u8>, Duration), Error> {
         let response = self.call(Api::SaslAuthenticate.request(Writer::default().bytes(message)))?;
-        let mut answer = Reader(&response.body);
-        let code = Code(answer.i16()?);
-        let said = answer.optional_text()?.map_or_else(String::new, |said| format!(" ({said})"));
-        if code != Code::NONE && said.contains(MSK_THROTTLING) {
-            let reason = io::Error::other(format!("the broker throttles new connections{said}"));
+        let mut reader = Reader(&response.body);
+        let code = Code(reader.i16()?);
+        let detail = reader.optional_text()?.map_or_else(String::new, |detail| format!(" ({detail})"));
+        if code != Code::NONE && detail.contains(MSK_THROTTLING) {
+            let reason = io::Error::other(format!("the broker throttles new connections{detail}"));
             return Err(Error::connection(&self.address, reason));
         }
         if code != Code::NONE {
-            return Err(Error::refused(format!("authenticate to {}{said}", self.address), code));
+            return Err(Error::rejected(format!("authenticate to {}{detail}", self.address), code));
         }
-        let message = answer.optional_bytes()?.unwrap_or_default().to_vec();
-        let lifetime_ms = if response.version >= 1 { answer.i64()? } else { 0 };
+        let message = reader.optional_bytes()?.unwrap_or_default().to_vec();
+        let lifetime_ms = if response.version >= 1 { reader.i64()? } else { 0 };
         Ok((message, Duration::from_millis(lifetime_ms.clamp(0, i64::from(i32::MAX)) as u64)))
     }
 
@@ -130,16 +132,16 @@ impl Connection {
 
     /// Sends a request whose response is [received](Self::receive) later.
     pub(crate) fn send(&mut self, request: Request<'_>) -> Result<(), Error> {
-        if self.in_flight.is_empty() && self.login_due.is_some_and(|due| due <= Instant::now()) {
-            self.log_in().map_err(|error| classify(self.service, &self.address, error))?;
+        if self.in_flight.is_empty() && self.reauthenticate_at.is_some_and(|due| due <= Instant::now()) {
+            self.run_sasl().map_err(|error| classify(self.service, &self.address, error))?;
         }
 
         let version = self.versions.negotiate(request.api, &self.address)?;
         let body = (request.encode)(version);
-        self.number = self.number.wrapping_add(1);
-        self.in_flight.push_back((self.number, version));
+        self.correlation_id = self.correlation_id.wrapping_add(1);
+        self.in_flight.push_back((self.correlation_id, version));
 
-        let head = Writer::default().i16(request.api.key()).i16(version).i32(self.number);
+        let head = Writer::default().i16(request.api.key()).i16(version).i32(self.correlation_id);
         let head = head.text(&self.client_id).tags(request.api.is_flexible(version));
         let length = head.0.len() + body.0.len();
         let length =
@@ -156,17 +158,17 @@ impl Connection {
         sent.and_then(|()| self.stream.flush()).map_err(|e| Error::connection(&self.address, e))
     }
 
-    /// The answer to the first request that has none.
+    /// Receives the response to the oldest request in flight.
     pub(crate) fn receive(&mut self) -> Result<Response, Error> {
         let mut head = [0; 8];
         self.read(&mut head)?;
         let mut head = Reader(&head);
         let length = usize::try_from(head.i32()?).ok().and_then(|length| length.checked_sub(4));
-        let number = head.i32()?;
+        let correlation_id = head.i32()?;
 
         match (length, self.in_flight.pop_front()) {
             (Some(length), Some((expected, version)))
-                if length <= MAX_RESPONSE_BYTES && number == expected =>
+                if length <= MAX_RESPONSE_BYTES && correlation_id == expected =>
             {
                 let mut body = vec![0; length];
                 self.read(&mut body)?;

@@ -8,39 +8,39 @@ use crate::codes::{CODES, Row};
 /// An error from a Kafka operation.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// No connection, or a broken one.
+    /// The connection could not be opened, or has failed.
     #[error("Kafka at {address}: {reason}")]
     Connection {
         /// `host:port`.
         address: String,
-        /// What the operating system said.
+        /// The underlying I/O error.
         reason: io::Error,
     },
-    /// A server that gives tokens for Kafka has none just now.
+    /// The OAuth token endpoint is temporarily unavailable.
     #[error("cannot get an OAuth token for Kafka from {server}: {reason}")]
     NoToken {
-        /// Its URL.
+        /// The endpoint's URL.
         server: String,
-        /// What it says.
+        /// Why the request failed.
         reason: String,
     },
-    /// The broker refused.
+    /// The broker rejected a request.
     #[error("cannot {action}: {code}")]
     Refused {
-        /// What was asked for.
+        /// The operation that was requested.
         action: String,
-        /// Its answer.
+        /// The broker's error code.
         code: Code,
     },
-    /// An answer, or a record, is not as it should be.
+    /// A response or a record is malformed.
     #[error("{0}")]
     Malformed(String),
-    /// The settings ask for something that cannot be done.
+    /// The settings are invalid or unsupported.
     #[error("{0}")]
     Settings(String),
 }
 
-/// Where TLS is spoken for others, such as a client of HTTP: what is wrong with the settings stays so.
+/// Lets other clients, such as the HTTP client, use the TLS settings. A permanent error stays permanent.
 impl From<Error> for io::Error {
     fn from(error: Error) -> Self {
         let kind = if error.is_transient() { ErrorKind::Other } else { ErrorKind::InvalidInput };
@@ -49,7 +49,7 @@ impl From<Error> for io::Error {
 }
 
 impl Error {
-    pub(crate) fn refused(action: impl Into<String>, code: Code) -> Self {
+    pub(crate) fn rejected(action: impl Into<String>, code: Code) -> Self {
         Self::Refused { action: action.into(), code }
     }
 
@@ -57,7 +57,7 @@ impl Error {
         Self::Connection { address: address.to_owned(), reason }
     }
 
-    /// What helps against it.
+    /// How to recover from this error.
     pub fn remedy(&self) -> Remedy {
         match self {
             Self::Connection { reason, .. } if reason.kind() != ErrorKind::InvalidInput => Remedy::Retry,
@@ -78,7 +78,7 @@ impl Error {
         self.remedy() == Remedy::Retry
     }
 
-    /// The broker's answer, if it was one.
+    /// The error code, if a broker rejected the request.
     pub fn code(&self) -> Option<Code> {
         match self {
             Self::Refused { code, .. } => Some(*code),
@@ -90,11 +90,12 @@ impl Error {
 /// How to recover from an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Remedy {
-    /// To ask again, maybe another broker.
+    /// Retry the request, possibly with another broker.
     Retry,
-    /// To begin again at the last checkpoint: what was written since is gone, or nobody knows what became of it.
+    /// Restart from the last checkpoint: the records written since then are lost, or their outcome is
+    /// unknown.
     Restart,
-    /// To correct the input, the settings or the brokers: the same would be refused again.
+    /// Correct the input, the settings or the brokers. A retry would fail again.
     Correct,
 }
 
@@ -116,7 +117,8 @@ impl Code {
     pub(crate) const OPERATION_NOT_ATTEMPTED: Self = Self(55);
     pub(crate) const INVALID_RECORD: Self = Self(87);
 
-    /// The producer is not the last one of its transactional id, or the broker has ended its transaction, or forgotten it.
+    /// Whether a newer producer has taken over the transactional id, or the broker has ended or expired the
+    /// transaction.
     pub fn is_fenced(self) -> bool {
         matches!(self.0, 47 | 48 | 49 | 59 | 90 | 105)
     }
@@ -125,7 +127,7 @@ impl Code {
         CODES.binary_search_by_key(&self.0, |row| row.0).ok().map(|at| &CODES[at])
     }
 
-    /// What helps against it.
+    /// How to recover from this error code.
     pub fn remedy(self) -> Remedy {
         // An unknown code has arrived on a working connection.
         self.row().map_or(Remedy::Restart, |(_, _, remedy, _)| *remedy)

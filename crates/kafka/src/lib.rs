@@ -49,7 +49,7 @@ pub struct TopicPartition {
 }
 
 impl TopicPartition {
-    /// The partition of that number.
+    /// Identifies a partition by its topic and number.
     pub fn new(topic: impl Into<String>, partition: i32) -> Self {
         Self { topic: topic.into(), partition }
     }

@@ -18,28 +18,28 @@ pub(crate) struct Mock {
 
 #[derive(Default)]
 pub(crate) struct State {
-    /// Who leads each partition: 1 and 2 are this broker, -1 nobody.
+    /// Each partition's leader: 1 and 2 are this broker, and -1 is none.
     pub(crate) leaders: Vec<i32>,
-    /// Codes of the next answers to records, by partition.
+    /// The error codes of the next produce responses, by partition.
     pub(crate) codes: BTreeMap<i32, VecDeque<i16>>,
-    /// The largest batch that it takes.
+    /// The maximum accepted batch size.
     pub(crate) max_bytes: usize,
-    /// Values that it took, by partition, with the numbers of their batches' first records.
-    pub(crate) taken: BTreeMap<i32, Vec<(i32, Vec<String>)>>,
+    /// The accepted batches by partition, each as its base sequence number and its values.
+    pub(crate) accepted: BTreeMap<i32, Vec<(i32, Vec<String>)>>,
 }
 
 impl Mock {
-    /// Its thread ends with the test.
+    /// Starts the broker on a thread that runs until the test process exits.
     pub(crate) fn start(leaders: &[i32]) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let state = State { leaders: leaders.to_vec(), max_bytes: usize::MAX, ..State::default() };
         let mock =
             Self { address: listener.local_addr().unwrap().to_string(), state: Arc::new(Mutex::new(state)) };
-        let of_thread = mock.clone();
+        let thread_state = mock.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming() {
-                let of_stream = of_thread.clone();
-                std::thread::spawn(move || of_stream.serve(stream.unwrap()));
+                let broker = thread_state.clone();
+                std::thread::spawn(move || broker.serve(stream.unwrap()));
             }
         });
         mock
@@ -61,15 +61,16 @@ impl Mock {
             let mut request = vec![0; u32::from_be_bytes(length) as usize];
             stream.read_exact(&mut request).unwrap();
             let mut request = Reader(&request);
-            let (key, _, number) = (request.i16().unwrap(), request.i16().unwrap(), request.i32().unwrap());
+            let (key, _, correlation_id) =
+                (request.i16().unwrap(), request.i16().unwrap(), request.i32().unwrap());
             request.text().unwrap();
-            let answer = self.answer(key, &mut request).0;
-            let whole = Writer::default().i32(answer.len() as i32 + 4).i32(number).0;
-            stream.write_all(&[whole, answer].concat()).unwrap();
+            let response = self.respond(key, &mut request).0;
+            let header = Writer::default().i32(response.len() as i32 + 4).i32(correlation_id).0;
+            stream.write_all(&[header, response].concat()).unwrap();
         }
     }
 
-    fn answer(&self, key: i16, request: &mut Reader<'_>) -> Writer {
+    fn respond(&self, key: i16, request: &mut Reader<'_>) -> Writer {
         let mut state = self.state.lock().unwrap();
         let out = Writer::default();
         match key {
@@ -81,7 +82,7 @@ impl Mock {
                     request.text()?;
                     request.list(|request| {
                         let (partition, batch) = (request.i32()?, request.optional_bytes()?.unwrap());
-                        Ok((partition, state.take(partition, batch)))
+                        Ok((partition, state.append(partition, batch)))
                     })
                 });
                 out.list(topics.unwrap().into_iter(), |out, partitions| {
@@ -112,7 +113,7 @@ impl Mock {
 }
 
 impl State {
-    fn take(&mut self, partition: i32, batch: &[u8]) -> i16 {
+    fn append(&mut self, partition: i32, batch: &[u8]) -> i16 {
         if let Some(code) = self.codes.get_mut(&partition).and_then(VecDeque::pop_front) {
             return code;
         }
@@ -124,7 +125,7 @@ impl State {
         let values = parsed.records(&payload);
         let values =
             values.map(|record| String::from_utf8_lossy(record.unwrap().value.unwrap()).into_owned());
-        self.taken.entry(partition).or_default().push((parsed.sequence(), values.collect()));
+        self.accepted.entry(partition).or_default().push((parsed.sequence(), values.collect()));
         0
     }
 }

@@ -12,7 +12,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use streamkeeper_net::form::encode_component;
 
 use crate::Error;
-use crate::sasl::option;
+use crate::sasl::jaas_option;
 use crate::settings::Properties;
 
 pub(crate) const MECHANISM: &str = "AWS_MSK_IAM";
@@ -61,14 +61,14 @@ impl Iam {
         }
         p.get("sasl.client.callback.handler.class");
         let jaas = p.get("sasl.jaas.config").unwrap_or_default();
-        let role = option(jaas, "awsRoleArn").map(|arn| RoleOptions {
+        let role = jaas_option(jaas, "awsRoleArn").map(|arn| RoleOptions {
             arn,
             // The name is part of the principal, which must not change when credentials are renewed.
-            session_name: option(jaas, "awsRoleSessionName").unwrap_or_else(|| "streamkeeper".into()),
-            external_id: option(jaas, "awsRoleExternalId"),
-            sts_region: option(jaas, "awsStsRegion"),
+            session_name: jaas_option(jaas, "awsRoleSessionName").unwrap_or_else(|| "streamkeeper".into()),
+            external_id: jaas_option(jaas, "awsRoleExternalId"),
+            sts_region: jaas_option(jaas, "awsStsRegion"),
         });
-        match UNSUPPORTED_OPTIONS.into_iter().find(|name| option(jaas, name).is_some()) {
+        match UNSUPPORTED_OPTIONS.into_iter().find(|name| jaas_option(jaas, name).is_some()) {
             None => Ok(Some(Self { presigner: None, role })),
             Some(name) => Err(Error::Settings(format!(
                 "'{name}' in Kafka's property 'sasl.jaas.config' is not supported: IAM authentication uses \

@@ -15,7 +15,7 @@ use streamkeeper_net::form::encoded;
 use streamkeeper_net::response::ResponseClass;
 
 use crate::Error;
-use crate::sasl::option;
+use crate::sasl::jaas_option;
 use crate::settings::{Properties, invalid};
 use crate::tls::Tls;
 
@@ -29,29 +29,29 @@ pub(crate) struct Tokens(Arc<Shared>);
 
 struct Shared {
     source: Source,
-    last: Mutex<Option<Token>>,
+    cached: Mutex<Option<Token>>,
 }
 
 enum Source {
-    Given(String),
-    /// Made here, for a user of this name: only a broker for trying things out takes it.
+    Static(String),
+    /// An unsigned token that is generated for this subject. Only development brokers accept it.
     Unsecured(String),
-    /// Read anew for each login.
+    /// A token file, which is reread for each authentication.
     File(String),
-    /// An endpoint, and what it is asked.
+    /// A token endpoint, and the request body.
     Endpoint(Box<Server>, String),
 }
 
 struct Token {
     text: String,
-    /// When to ask for another one, and until when this one holds.
-    renewed: Instant,
-    ends: Instant,
+    /// When to request a new token, ahead of this one's expiry.
+    refresh_at: Instant,
+    expires_at: Instant,
 }
 
 /// The Java client's properties that select a token provider, with the accepted class names. Packages are
 /// omitted, because they vary between versions.
-const CLASSES: [(&str, &[&str]); 2] = [
+const PROVIDER_CLASSES: [(&str, &[&str]); 2] = [
     (
         "sasl.login.callback.handler.class",
         &["OAuthBearerLoginCallbackHandler", "OAuthBearerUnsecuredLoginCallbackHandler"],
@@ -63,9 +63,9 @@ const CLASSES: [(&str, &[&str]); 2] = [
 ];
 
 impl Tokens {
-    /// `None`: neither the login module nor the properties say where tokens come from.
+    /// Returns `None` if neither the login module nor the properties configure a token source.
     pub(crate) fn from_properties(p: &mut Properties<'_>, jaas: &str) -> Result<Option<Self>, Error> {
-        for (name, known) in CLASSES {
+        for (name, known) in PROVIDER_CLASSES {
             let is_known = |class: &&str| known.contains(&class.rsplit('.').next().unwrap_or_default());
             if let Some(class) = p.get(name).filter(|class| !is_known(class)) {
                 return Err(invalid(
@@ -75,15 +75,18 @@ impl Tokens {
                 ));
             }
         }
-        let of = |name: &str, given: Option<&str>| option(jaas, name).or(given.map(str::to_owned));
-        let id = of("clientId", p.get("sasl.oauthbearer.client.credentials.client.id"));
-        let secret = of("clientSecret", p.get("sasl.oauthbearer.client.credentials.client.secret"));
-        let scope = of("scope", p.get("sasl.oauthbearer.scope"));
+
+        let option_or =
+            |name: &str, given: Option<&str>| jaas_option(jaas, name).or(given.map(str::to_owned));
+        let id = option_or("clientId", p.get("sasl.oauthbearer.client.credentials.client.id"));
+        let secret = option_or("clientSecret", p.get("sasl.oauthbearer.client.credentials.client.secret"));
+        let scope = option_or("scope", p.get("sasl.oauthbearer.scope"));
         let is_encoded = p.get("sasl.oauthbearer.header.urlencode") == Some("true");
+
         let name = "sasl.oauthbearer.token.endpoint.url";
         let source = match p.get(name) {
-            None => match (option(jaas, "token"), option(jaas, "unsecuredLoginStringClaim_sub")) {
-                (Some(token), _) => Source::Given(token),
+            None => match (jaas_option(jaas, "token"), jaas_option(jaas, "unsecuredLoginStringClaim_sub")) {
+                (Some(token), _) => Source::Static(token),
                 (None, Some(subject)) => Source::Unsecured(subject),
                 (None, None) => return Ok(None),
             },
@@ -106,14 +109,14 @@ impl Tokens {
                 Source::Endpoint(Box::new(server), format!("grant_type=client_credentials{scope}"))
             }
         };
-        Ok(Some(Self(Arc::new(Shared { source, last: Mutex::default() }))))
+        Ok(Some(Self(Arc::new(Shared { source, cached: Mutex::default() }))))
     }
 
-    /// A token that holds.
+    /// Returns a valid token, and refreshes the cached one when it is due.
     pub(crate) fn token(&self) -> Result<String, Error> {
         let (server, body) = match &self.0.source {
-            Source::Given(token) => return Ok(token.clone()),
-            Source::Unsecured(subject) => return Ok(unsecured(subject)),
+            Source::Static(token) => return Ok(token.clone()),
+            Source::Unsecured(subject) => return Ok(unsecured_token(subject)),
             Source::File(path) => {
                 let token = std::fs::read_to_string(path);
                 let token =
@@ -122,19 +125,24 @@ impl Tokens {
             }
             Source::Endpoint(server, body) => (server, body),
         };
-        // Who comes meanwhile waits for the same token.
-        let mut last = self.0.last.lock().unwrap_or_else(PoisonError::into_inner);
+
+        // Hold the lock during the request, so that concurrent callers share its token.
+        let mut cached = self.0.cached.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
-        if let Some(token) = last.as_ref().filter(|token| now < token.renewed) {
+        if let Some(token) = cached.as_ref().filter(|token| now < token.refresh_at) {
             return Ok(token.text.clone());
         }
-        match (ask(server, body), &*last) {
-            (Ok((text, life)), _) => {
-                let token = Token { text: text.clone(), renewed: now + life * 4 / 5, ends: now + life };
-                *last = Some(token);
+        match (request_token(server, body), &*cached) {
+            (Ok((text, lifetime)), _) => {
+                let token = Token {
+                    text: text.clone(),
+                    refresh_at: now + lifetime * 4 / 5,
+                    expires_at: now + lifetime,
+                };
+                *cached = Some(token);
                 Ok(text)
             }
-            (Err(error), Some(token)) if now < token.ends => {
+            (Err(error), Some(token)) if now < token.expires_at => {
                 tracing::warn!("{error}; using the previous token, which is still valid");
                 Ok(token.text.clone())
             }
@@ -143,46 +151,48 @@ impl Tokens {
     }
 }
 
-/// A new token, and for how long it holds.
-fn ask(server: &Server, body: &str) -> Result<(String, Duration), Error> {
-    let later = |reason: String| Error::NoToken { server: server.to_string(), reason };
-    let never = |reason: &dyn Display| {
+/// Requests a new token, and returns it with its lifetime.
+fn request_token(server: &Server, body: &str) -> Result<(String, Duration), Error> {
+    let transient = |reason: String| Error::NoToken { server: server.to_string(), reason };
+    let permanent = |reason: &dyn Display| {
         Error::Settings(format!("cannot get an OAuth token for Kafka from {server}: {reason}"))
     };
-    let asked = server.ask(Method::POST, "", "application/x-www-form-urlencoded", body.to_owned());
-    let answer = asked.map_err(|error| match error.is_transient() {
-        true => later(error.reason.to_string()),
-        false => never(&error.reason),
+
+    let result = server.ask(Method::POST, "", "application/x-www-form-urlencoded", body.to_owned());
+    let response = result.map_err(|error| match error.is_transient() {
+        true => transient(error.reason.to_string()),
+        false => permanent(&error.reason),
     })?;
-    match answer.meaning() {
+    match response.meaning() {
         ResponseClass::Done => {}
-        ResponseClass::Again(_) => return Err(later(format!("status {}", answer.said()))),
+        ResponseClass::Again(_) => return Err(transient(format!("status {}", response.said()))),
         ResponseClass::Refused | ResponseClass::Wrong => {
-            return Err(never(&format_args!("status {}", answer.said())));
+            return Err(permanent(&format_args!("status {}", response.said())));
         }
     }
-    let answer: Option<Value> = serde_json::from_slice(&answer.body).ok();
-    let token = answer.as_ref().and_then(|answer| answer.get("access_token")?.as_str());
+
+    let response: Option<Value> = serde_json::from_slice(&response.body).ok();
+    let token = response.as_ref().and_then(|response| response.get("access_token")?.as_str());
     let token = token
         .ok_or_else(|| Error::Malformed(format!("the response of {server} has no access_token for Kafka")))?;
-    let of_answer = || answer.as_ref()?.get("expires_in")?.as_f64();
-    let life = left(token).or_else(of_answer).unwrap_or_default();
-    Ok((token.to_owned(), Duration::from_secs_f64(life.clamp(0.0, 365.0 * 24.0 * 3600.0))))
+    let expires_in = || response.as_ref()?.get("expires_in")?.as_f64();
+    let lifetime = seconds_until_expiry(token).or_else(expires_in).unwrap_or_default();
+    Ok((token.to_owned(), Duration::from_secs_f64(lifetime.clamp(0.0, 365.0 * 24.0 * 3600.0))))
 }
 
-/// How many seconds a JSON Web Token holds from now on; `None`: it is no such token, or does not say.
-fn left(token: &str) -> Option<f64> {
+/// The seconds until a JSON Web Token expires. `None` if the token is not a JWT or has no `exp` claim.
+fn seconds_until_expiry(token: &str) -> Option<f64> {
     let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?.trim_end_matches('=')).ok()?;
     let claims: Value = serde_json::from_slice(&claims).ok()?;
-    Some(claims.get("exp")?.as_f64()? - since_1970().as_secs_f64())
+    Some(claims.get("exp")?.as_f64()? - unix_time().as_secs_f64())
 }
 
-fn since_1970() -> Duration {
+fn unix_time() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-fn unsecured(subject: &str) -> String {
-    let now = since_1970().as_secs();
+fn unsecured_token(subject: &str) -> String {
+    let now = unix_time().as_secs();
     let part = |text: String| URL_SAFE_NO_PAD.encode(text);
     let claims = serde_json::json!({"sub": subject, "iat": now, "exp": now + 3600});
     format!("{}.{}.", part(r#"{"alg":"none"}"#.into()), part(claims.to_string()))
@@ -193,8 +203,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_says_how_long_it_holds() {
-        assert!(left(&unsecured("a \"b\"")).is_some_and(|left| (3590.0..=3600.0).contains(&left)));
-        assert_eq!(left("opaque"), None);
+    fn token_lifetime_is_read_from_the_exp_claim() {
+        assert!(
+            seconds_until_expiry(&unsecured_token("a \"b\""))
+                .is_some_and(|left| (3590.0..=3600.0).contains(&left))
+        );
+        assert_eq!(seconds_until_expiry("opaque"), None);
     }
 }

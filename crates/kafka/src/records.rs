@@ -13,9 +13,9 @@ const LENGTH_END: usize = 12;
 /// The offset at which the checksummed part of a batch starts.
 const CHECKSUMMED_START: usize = 21;
 /// The position of the `lastOffsetDelta` field.
-const LAST_OFFSET: usize = 23;
+const LAST_OFFSET_DELTA_POSITION: usize = 23;
 /// Bytes before the first record.
-const HEADER: usize = 61;
+const HEADER_BYTES: usize = 61;
 
 const LOG_APPEND_TIME: i16 = 1 << 3;
 const TRANSACTIONAL: i16 = 1 << 4;
@@ -24,9 +24,9 @@ const CONTROL: i16 = 1 << 5;
 /// A producer's id and epoch, with which a broker detects duplicate records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProducerId {
-    /// Given by the broker.
+    /// The id that the broker has assigned.
     pub id: i64,
-    /// Which incarnation of it.
+    /// The epoch, which increases with each new producer of a transactional id.
     pub epoch: i16,
 }
 
@@ -35,16 +35,16 @@ impl ProducerId {
     pub(crate) const NONE: Self = Self { id: -1, epoch: -1 };
 }
 
-/// A record as it is in a batch.
+/// A decoded record that borrows from its batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Record<'a> {
-    /// Its place in the partition.
+    /// The record's offset in its partition.
     pub offset: i64,
     /// Milliseconds since 1970.
     pub timestamp: i64,
-    /// What it is about, if anything.
+    /// The record's key, if it has one.
     pub key: Option<&'a [u8]>,
-    /// `None`: a tombstone.
+    /// The record's value. `None` for a tombstone.
     pub value: Option<&'a [u8]>,
     headers: Reader<'a>,
 }
@@ -61,10 +61,10 @@ impl Eq for Reader<'_> {}
 pub type Header<'a> = (&'a str, Option<&'a [u8]>);
 
 impl<'a> Record<'a> {
-    /// Its headers, in their order.
+    /// Decodes the record's headers, in order.
     ///
     /// # Errors
-    /// When they are damaged.
+    /// If the headers are corrupt.
     pub fn headers(&self) -> Result<Vec<Header<'a>>, Error> {
         let mut rest = self.headers;
         let count = rest.varint()?;
@@ -82,27 +82,27 @@ impl<'a> Record<'a> {
 #[derive(Debug, Clone, Copy)]
 pub struct Batch<'a> {
     base_offset: i64,
-    /// The epoch of the leader that took it.
+    /// The epoch of the leader that appended the batch.
     pub leader_epoch: i32,
     attributes: i16,
     last_offset: i64,
     base_timestamp: i64,
     max_timestamp: i64,
     producer: ProducerId,
-    /// Of the first record, among those of the producer.
+    /// The producer's sequence number of the first record.
     sequence: i32,
     count: i32,
     num_bytes: usize,
     payload: &'a [u8],
 }
 
-/// The batches of a fetch; the last may be cut, and is left out then.
+/// Parses the batches of a fetch response. A truncated last batch is skipped.
 pub fn batches(bytes: &[u8]) -> impl Iterator<Item = Result<Batch<'_>, Error>> {
-    whole(bytes).map(Batch::parse)
+    complete_batches(bytes).map(Batch::parse)
 }
 
 /// The bytes of each whole batch.
-fn whole(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+fn complete_batches(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let length = bytes.get(8..LENGTH_END)?.try_into().map(i32::from_be_bytes).ok()?;
         let end = usize::try_from(length).ok()?.checked_add(LENGTH_END)?;
@@ -112,17 +112,17 @@ fn whole(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// The offset behind the last whole batch. That the bytes are damaged is noticed by whoever reads the [`batches`].
+/// The offset after the last complete batch. Corruption is detected later, by [`batches`].
 pub fn next_offset(bytes: &[u8]) -> Option<i64> {
-    let mut last = Reader(whole(bytes).last()?);
+    let mut last = Reader(complete_batches(bytes).last()?);
     let base_offset = last.i64().ok()?;
-    last.take(LAST_OFFSET - 8).ok()?;
+    last.take(LAST_OFFSET_DELTA_POSITION - 8).ok()?;
     Some(base_offset.wrapping_add(last.i32().ok()?.into()).wrapping_add(1))
 }
 
 /// The leader epoch of the last whole batch, if it has one.
 pub(crate) fn last_leader_epoch(bytes: &[u8]) -> Option<i32> {
-    Reader(&whole(bytes).last()?[LENGTH_END..]).i32().ok().filter(|epoch| *epoch >= 0)
+    Reader(&complete_batches(bytes).last()?[LENGTH_END..]).i32().ok().filter(|epoch| *epoch >= 0)
 }
 
 impl<'a> Batch<'a> {
@@ -137,12 +137,14 @@ impl<'a> Batch<'a> {
                 "the records from offset {base_offset} on are in a format from before Kafka 0.11 ({magic})"
             )));
         }
+
         let expected = reader.i32()? as u32;
         if crc32c::crc32c(&bytes[CHECKSUMMED_START..]) != expected {
             return Err(Error::Malformed(format!(
                 "the records from offset {base_offset} on have a wrong checksum"
             )));
         }
+
         let attributes = reader.i16()?;
         let last_offset = base_offset.wrapping_add(reader.i32()?.into());
         let (base_timestamp, max_timestamp) = (reader.i64()?, reader.i64()?);
@@ -163,12 +165,12 @@ impl<'a> Batch<'a> {
         })
     }
 
-    /// The offset behind it.
+    /// The offset after the batch's last record.
     pub fn next_offset(&self) -> i64 {
         self.last_offset.wrapping_add(1)
     }
 
-    /// How many records it had when it was written.
+    /// The number of records, according to the batch's header.
     pub fn count(&self) -> i32 {
         self.count
     }
@@ -178,8 +180,8 @@ impl<'a> Batch<'a> {
         self.sequence
     }
 
-    /// The same records in two batches, of a payload of several, for a broker that finds one too large.
-    pub(crate) fn halves(&self, payload: &[u8]) -> Result<[Vec<u8>; 2], Error> {
+    /// Splits a batch of several records in two, after a broker has rejected it as too large.
+    pub(crate) fn split_in_half(&self, payload: &[u8]) -> Result<[Vec<u8>; 2], Error> {
         let compression = Compression::from_attributes(self.attributes).unwrap_or_default();
         let is_transactional = self.attributes & TRANSACTIONAL != 0;
         let mut records = self.records(payload);
@@ -192,28 +194,28 @@ impl<'a> Batch<'a> {
             builder.finish(compression, self.producer, sequence, is_transactional)
         };
         let first = self.count / 2;
-        Ok([half(first, self.sequence)?, half(self.count - first, later(self.sequence, first))?])
+        Ok([half(first, self.sequence)?, half(self.count - first, advance_sequence(self.sequence, first))?])
     }
 
-    /// How many bytes it takes among others.
+    /// The encoded size of the batch, including its header.
     pub fn num_bytes(&self) -> usize {
         self.num_bytes
     }
 
-    /// Whether it is the mark of a transaction's end.
+    /// Whether this is a control batch, which marks the end of a transaction.
     pub fn is_control(&self) -> bool {
         self.attributes & CONTROL != 0
     }
 
-    /// Whether its timestamps are those at which the broker took it.
+    /// Whether the timestamps are the broker's log append time.
     pub fn is_log_append_time(&self) -> bool {
         self.attributes & LOG_APPEND_TIME != 0
     }
 
-    /// The bytes of its records, for [`Batch::records`].
+    /// The decompressed bytes of the records, for [`Batch::records`].
     ///
     /// # Errors
-    /// When they are compressed and damaged.
+    /// If decompression fails.
     pub fn payload(&self) -> Result<Cow<'a, [u8]>, Error> {
         match Compression::from_attributes(self.attributes) {
             Some(Compression::None) => Ok(Cow::Borrowed(self.payload)),
@@ -244,67 +246,68 @@ impl<'a> Batch<'a> {
 /// Filters out the records of aborted transactions, and transaction markers.
 #[derive(Debug, Default)]
 pub struct ReadCommittedFilter {
-    /// Producers with the offsets at which their aborted transactions begin, the first one last.
-    coming: Vec<(i64, i64)>,
-    aborting: Vec<i64>,
+    /// The producer id and first offset of each aborted transaction not yet reached, by descending offset.
+    upcoming_aborts: Vec<(i64, i64)>,
+    aborted_producers: Vec<i64>,
 }
 
 impl ReadCommittedFilter {
-    /// For the batches of one fetch, with what it says of aborted transactions.
+    /// Creates a filter for one fetch response, from its list of aborted transactions.
     pub fn new(mut aborted: Vec<(i64, i64)>) -> Self {
         aborted.sort_by_key(|(_, first)| std::cmp::Reverse(*first));
-        Self { coming: aborted, aborting: Vec::new() }
+        Self { upcoming_aborts: aborted, aborted_producers: Vec::new() }
     }
 
-    /// Whether the records of the next batch are to be seen.
+    /// Whether the records of the next batch are visible to the consumer.
     ///
     /// # Errors
-    /// When the mark of a transaction's end is damaged.
+    /// If a transaction marker is corrupt.
     pub fn shows(&mut self, batch: &Batch<'_>) -> Result<bool, Error> {
-        while let Some((producer, _)) = self.coming.pop_if(|(_, first)| *first <= batch.last_offset) {
-            self.aborting.push(producer);
+        while let Some((producer, _)) = self.upcoming_aborts.pop_if(|(_, first)| *first <= batch.last_offset)
+        {
+            self.aborted_producers.push(producer);
         }
         if batch.attributes & CONTROL != 0 {
             let payload = batch.payload()?;
-            let mark = batch.records(&payload).next().transpose()?.and_then(|record| record.key);
-            // A version, and 0 for an abort.
-            if mark.and_then(|key| key.get(2..4)) == Some(&[0, 0]) {
-                self.aborting.retain(|producer| *producer != batch.producer.id);
+            let marker = batch.records(&payload).next().transpose()?.and_then(|record| record.key);
+            // The marker's key holds a version and then a type, which is 0 for an abort.
+            if marker.and_then(|key| key.get(2..4)) == Some(&[0, 0]) {
+                self.aborted_producers.retain(|producer| *producer != batch.producer.id);
             }
             return Ok(false);
         }
-        Ok(batch.attributes & TRANSACTIONAL == 0 || !self.aborting.contains(&batch.producer.id))
+        Ok(batch.attributes & TRANSACTIONAL == 0 || !self.aborted_producers.contains(&batch.producer.id))
     }
 }
 
-/// The number that follows so many records of a producer; after the last number comes 0.
-pub(crate) fn later(sequence: i32, count: i32) -> i32 {
+/// The sequence number after `count` more records. It wraps from `i32::MAX` to 0.
+pub(crate) fn advance_sequence(sequence: i32, count: i32) -> i32 {
     sequence.wrapping_add(count) & i32::MAX
 }
 
-/// A record as messages name it: by its key, or by how its value begins.
-pub(crate) fn named(key: Option<&[u8]>, value: Option<&[u8]>) -> String {
-    let begin = |bytes: &[u8]| {
+/// Describes a record for an error message, by its key or by the start of its value.
+pub(crate) fn describe_record(key: Option<&[u8]>, value: Option<&[u8]>) -> String {
+    let preview = |bytes: &[u8]| {
         let text = String::from_utf8_lossy(&bytes[..bytes.len().min(400)]).into_owned();
         let shown: String = text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(100).collect();
         if shown.len() < bytes.len() { shown + "…" } else { shown }
     };
     match (key, value) {
-        (Some(key), _) => format!("the record with the key '{}'", begin(key)),
-        (None, Some(value)) => format!("the record without a key that begins with '{}'", begin(value)),
+        (Some(key), _) => format!("the record with the key '{}'", preview(key)),
+        (None, Some(value)) => format!("the record without a key that begins with '{}'", preview(value)),
         (None, None) => "a record without a key and a value".to_owned(),
     }
 }
 
-/// What messages say of a batch that was refused: its one record, or what may be wrong with several.
-pub(crate) fn described(batch: &[u8], code: Code) -> String {
+/// Describes a rejected batch for an error message: its only record, or the likely cause among several.
+pub(crate) fn describe_batch(batch: &[u8], code: Code) -> String {
     let describe = || {
         let batch = batches(batch).next()?.ok()?;
         let payload = batch.payload().ok()?;
         let all: Vec<Record<'_>> = batch.records(&payload).collect::<Result<_, _>>().ok()?;
         let size = payload.len();
         let mut text = match all[..] {
-            [Record { key, value, .. }] => format!("{} ({size} bytes)", named(key, value)),
+            [Record { key, value, .. }] => format!("{} ({size} bytes)", describe_record(key, value)),
             _ => format!("{} records ({size} bytes)", all.len()),
         };
         if code == Code::INVALID_TIMESTAMP {
@@ -312,8 +315,11 @@ pub(crate) fn described(batch: &[u8], code: Code) -> String {
             text += &format!(" with timestamps from {first} to {} ms since 1970", batch.max_timestamp);
         }
         let without_key = all.iter().find(|record| record.key.is_none());
-        if let Some(record) = without_key.filter(|_| code == Code::INVALID_RECORD && all.len() > 1) {
-            text += &format!(", such as {}", named(None, record.value));
+        if code == Code::INVALID_RECORD
+            && all.len() > 1
+            && let Some(record) = without_key
+        {
+            text += &format!(", such as {}", describe_record(None, record.value));
         }
         Some(text)
     };
@@ -336,6 +342,7 @@ impl Builder {
         if self.count == 0 {
             (self.base_timestamp, self.max_timestamp) = (timestamp, timestamp);
         }
+
         let record = &mut self.record;
         record.clear();
         record.push(0);
@@ -349,26 +356,27 @@ impl Builder {
             put_bytes(record, Some(name.as_bytes()));
             put_bytes(record, *value);
         }
+
         put_varint(&mut self.records, self.record.len() as i64);
         self.records.extend_from_slice(&self.record);
         self.max_timestamp = self.max_timestamp.max(timestamp);
         self.count += 1;
     }
 
-    /// How many records there are.
+    /// The number of buffered records.
     pub fn count(&self) -> i32 {
         self.count
     }
 
-    /// How many bytes they take.
+    /// The uncompressed size of the buffered records.
     pub fn num_bytes(&self) -> usize {
         self.records.len()
     }
 
-    /// The batch, with the number of its first record among those of the producer; empties the builder.
+    /// Encodes the batch with the base sequence number `sequence`, and empties the builder.
     ///
     /// # Errors
-    /// When it cannot be compressed.
+    /// If compression fails.
     pub fn finish(
         &mut self,
         compression: Compression,
@@ -377,7 +385,7 @@ impl Builder {
         transactional: bool,
     ) -> Result<Vec<u8>, Error> {
         let records = std::mem::take(&mut self.records);
-        // What does not become smaller stays as it is: a batch is never larger than its records.
+        // Store incompressible records uncompressed, so that compression never enlarges a batch.
         let (compression, payload) = match compression {
             Compression::None => (compression, records),
             _ => match compression.compress(&records)? {
@@ -385,12 +393,14 @@ impl Builder {
                 _ => (Compression::None, records),
             },
         };
+
         let sequence = if producer == ProducerId::NONE { -1 } else { sequence };
         let count = std::mem::take(&mut self.count);
         let attributes = compression.attributes() | if transactional { TRANSACTIONAL } else { 0 };
-        let mut batch = Vec::with_capacity(HEADER + payload.len());
+
+        let mut batch = Vec::with_capacity(HEADER_BYTES + payload.len());
         batch.extend_from_slice(&0i64.to_be_bytes());
-        batch.extend_from_slice(&((HEADER - LENGTH_END + payload.len()) as i32).to_be_bytes());
+        batch.extend_from_slice(&((HEADER_BYTES - LENGTH_END + payload.len()) as i32).to_be_bytes());
         batch.extend_from_slice(&(-1i32).to_be_bytes());
         batch.push(2);
         batch.extend_from_slice(&[0; 4]);
@@ -403,6 +413,7 @@ impl Builder {
         batch.extend_from_slice(&sequence.to_be_bytes());
         batch.extend_from_slice(&count.to_be_bytes());
         batch.extend_from_slice(&payload);
+
         let checksum = crc32c::crc32c(&batch[CHECKSUMMED_START..]);
         batch[CHECKSUMMED_START - 4..CHECKSUMMED_START].copy_from_slice(&checksum.to_be_bytes());
         Ok(batch)
@@ -430,7 +441,7 @@ mod tests {
     use super::*;
 
     const PRODUCER: ProducerId = ProducerId { id: 7, epoch: 1 };
-    const ALL: [Compression; 5] =
+    const ALL_CODECS: [Compression; 5] =
         [Compression::None, Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd];
 
     fn batch(values: &[&str], compression: Compression, transactional: bool) -> Vec<u8> {
@@ -454,9 +465,9 @@ mod tests {
     }
 
     #[test]
-    fn records_come_back_in_every_compression_and_a_cut_batch_is_left_out() {
+    fn records_round_trip_with_every_codec_and_a_truncated_batch_is_skipped() {
         let long = "row ".repeat(20_000);
-        for compression in ALL {
+        for compression in ALL_CODECS {
             let mut bytes = batch(&["a", &long], compression, false);
             let whole = bytes.len();
             bytes.extend(batch(&["b"], compression, false));
@@ -475,22 +486,26 @@ mod tests {
     }
 
     #[test]
-    fn halves_have_the_same_records_and_numbers() {
-        for compression in ALL {
+    fn splitting_a_batch_preserves_records_and_sequence_numbers() {
+        for compression in ALL_CODECS {
             let rows: Vec<String> = (0..5).map(|i| format!("{i}").repeat(100)).collect();
             let rows: Vec<&str> = rows.iter().map(String::as_str).collect();
             let mut builder = Builder::default();
             rows.iter().for_each(|row| builder.push(5, None, Some(row.as_bytes()), &[("h", Some(b"v"))]));
             let whole = builder.finish(compression, PRODUCER, i32::MAX, true).unwrap();
             let parsed = batches(&whole).next().unwrap().unwrap();
-            let halves = parsed.halves(&parsed.payload().unwrap()).unwrap();
-            let of = |half: &Vec<u8>| {
+            let halves = parsed.split_in_half(&parsed.payload().unwrap()).unwrap();
+            let header_fields = |half: &Vec<u8>| {
                 let half = batches(half).next().unwrap().unwrap();
                 (half.producer, half.sequence, half.count, half.attributes)
             };
             let attributes = TRANSACTIONAL | compression.attributes();
-            assert_eq!(of(&halves[0]), (PRODUCER, i32::MAX, 2, attributes));
-            assert_eq!(of(&halves[1]), (PRODUCER, 1, 3, attributes), "after the last number comes 0");
+            assert_eq!(header_fields(&halves[0]), (PRODUCER, i32::MAX, 2, attributes));
+            assert_eq!(
+                header_fields(&halves[1]),
+                (PRODUCER, 1, 3, attributes),
+                "after the last number comes 0"
+            );
             assert_eq!(values(&halves.concat()), rows);
         }
     }
@@ -508,11 +523,11 @@ mod tests {
             builder.push(0, None, Some(&noise), &[]);
             builder.finish(compression, PRODUCER, 0, false).unwrap().len()
         };
-        assert!(ALL.iter().all(|compression| size(*compression) <= size(Compression::None)));
+        assert!(ALL_CODECS.iter().all(|compression| size(*compression) <= size(Compression::None)));
     }
 
     #[test]
-    fn rows_of_aborted_transactions_are_not_shown() {
+    fn records_of_aborted_transactions_are_filtered_out() {
         let control = |kind: u8| {
             let mut builder = Builder::default();
             builder.push(0, Some(&[0, 0, 0, kind]), None, &[]);
@@ -534,10 +549,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_make_it_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..200), at in 0usize..200) {
+        fn arbitrary_bytes_do_not_panic_the_decoder(mut bytes in prop::collection::vec(any::<u8>(), 0..200), at in 0usize..200) {
             let _ = batches(&bytes).count();
             let mut whole = batch(&["some", "rows"], Compression::None, true);
-            for (place, byte) in whole.iter_mut().skip(CHECKSUMMED_START + at).zip(&bytes) { *place = *byte; }
+            for (slot, byte) in whole.iter_mut().skip(CHECKSUMMED_START + at).zip(&bytes) { *slot = *byte; }
             if whole.len() > CHECKSUMMED_START {
                 let checksum = crc32c::crc32c(&whole[CHECKSUMMED_START..]);
                 whole[CHECKSUMMED_START - 4..CHECKSUMMED_START].copy_from_slice(&checksum.to_be_bytes());

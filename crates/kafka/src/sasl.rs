@@ -13,9 +13,9 @@ pub(crate) struct Sasl {
     pub(crate) mechanism: String,
     user: String,
     password: String,
-    /// For OAUTHBEARER.
+    /// The token source for OAUTHBEARER.
     tokens: Option<Tokens>,
-    /// What the broker is told beside the token, as it is sent.
+    /// The encoded SASL extensions that are sent with the token.
     extensions: String,
     pub(crate) iam: Option<Iam>,
 }
@@ -32,12 +32,15 @@ impl Sasl {
             let (user, password, extensions) = Default::default();
             return Ok(Some(Self { mechanism, user, password, tokens: None, extensions, iam }));
         }
+
         let jaas = p.get("sasl.jaas.config");
         let tokens = Tokens::from_properties(p, jaas.unwrap_or_default())?;
         let Some(jaas) = jaas else { return Ok(None) };
-        let (user, password) = (option(jaas, "username"), option(jaas, "password"));
+        let (user, password) = (jaas_option(jaas, "username"), jaas_option(jaas, "password"));
         let is_oauth = mechanism == "OAUTHBEARER";
-        if if is_oauth { tokens.is_none() } else { user.is_none() || password.is_none() } {
+        let lacks_credentials =
+            if is_oauth { tokens.is_none() } else { user.is_none() || password.is_none() };
+        if lacks_credentials {
             return Err(Error::Settings(format!(
                 "Kafka's property 'sasl.jaas.config' lacks the settings that {mechanism} requires: {}",
                 if is_oauth {
@@ -48,39 +51,43 @@ impl Sasl {
                 }
             )));
         }
+
         let [user, password] = [user, password].map(Option::unwrap_or_default);
         let extensions = extensions(jaas)?;
         Ok(Some(Self {
             mechanism,
             user,
             password,
-            tokens: tokens.filter(|_| is_oauth),
+            tokens: if is_oauth { tokens } else { None },
             extensions,
             iam: None,
         }))
     }
 
-    /// Runs the exchange with the broker at `address`: `ask` sends a message and returns the response.
+    /// Runs the exchange with the broker at `address`: `exchange` sends a message and returns the response.
     pub(crate) fn run(
         &self,
         address: &str,
-        mut ask: impl FnMut(&[u8]) -> Result<Vec<u8>, Error>,
+        mut exchange: impl FnMut(&[u8]) -> Result<Vec<u8>, Error>,
     ) -> Result<(), Error> {
         let token = match &self.iam {
-            Some(iam) if self.mechanism == msk::MECHANISM => return ask(&iam.message(address)?).map(drop),
+            Some(iam) if self.mechanism == msk::MECHANISM => {
+                return exchange(&iam.message(address)?).map(drop);
+            }
             Some(iam) => Some(iam.token(address)?),
             None => self.tokens.as_ref().map(Tokens::token).transpose()?,
         };
         if let Some(token) = token {
             let message = format!("n,,\x01auth=Bearer {token}{}\x01\x01", self.extensions);
-            let answer = ask(message.as_bytes())?;
-            // What is wrong with the token; the broker refuses when that was heard.
-            return if answer.is_empty() { Ok(()) } else { ask(b"\x01").map(drop) };
+            let response = exchange(message.as_bytes())?;
+            // A non-empty response describes an invalid token. The broker rejects it once the client
+            // acknowledges that.
+            return if response.is_empty() { Ok(()) } else { exchange(b"\x01").map(drop) };
         }
         match self.mechanism.as_str() {
-            "PLAIN" => ask(format!("\0{}\0{}", self.user, self.password).as_bytes()).map(drop),
-            "SCRAM-SHA-512" => self.scram(Mechanism::Sha512, ask),
-            _ => self.scram(Mechanism::Sha256, ask),
+            "PLAIN" => exchange(format!("\0{}\0{}", self.user, self.password).as_bytes()).map(drop),
+            "SCRAM-SHA-512" => self.scram(Mechanism::Sha512, exchange),
+            _ => self.scram(Mechanism::Sha256, exchange),
         }
     }
 
@@ -88,7 +95,7 @@ impl Sasl {
     fn scram(
         &self,
         mechanism: Mechanism,
-        mut ask: impl FnMut(&[u8]) -> Result<Vec<u8>, Error>,
+        mut exchange: impl FnMut(&[u8]) -> Result<Vec<u8>, Error>,
     ) -> Result<(), Error> {
         let mut nonce = [0u8; 24];
         SystemRandom::new()
@@ -96,11 +103,11 @@ impl Sasl {
             .map_err(|_| Error::Malformed("the system's random number generator failed".into()))?;
         let nonce = hex::encode(nonce);
         let client = scram::Client::new(mechanism, &self.user, nonce);
-        let challenge = String::from_utf8(ask(client.first().as_bytes())?).ok();
+        let challenge = String::from_utf8(exchange(client.first().as_bytes())?).ok();
         let last = challenge
             .and_then(|challenge| client.respond(&challenge, &self.password))
             .ok_or_else(|| Error::Malformed("the broker's SCRAM response is malformed".into()))?;
-        if !last.verifies(&ask(last.message.as_bytes())?) {
+        if !last.verifies(&exchange(last.message.as_bytes())?) {
             return Err(Error::Malformed(
                 "SCRAM authentication failed: the broker's signature is invalid; check the broker's \
                  address"
@@ -111,15 +118,16 @@ impl Sasl {
     }
 }
 
-/// `name="value"` in the text of a login module.
-pub(crate) fn option(jaas: &str, name: &str) -> Option<String> {
+/// Reads the option `name="value"` from a JAAS login module.
+pub(crate) fn jaas_option(jaas: &str, name: &str) -> Option<String> {
     let mut rest = jaas;
     while let Some(at) = rest.find(name) {
-        let before = rest[..at].chars().next_back().is_none_or(char::is_whitespace);
+        let starts_word = rest[..at].chars().next_back().is_none_or(char::is_whitespace);
         rest = &rest[at + name.len()..];
-        let Some(value) = rest.trim_start().strip_prefix('=').filter(|_| before).map(str::trim_start) else {
+        if !starts_word {
             continue;
-        };
+        }
+        let Some(value) = rest.trim_start().strip_prefix('=').map(str::trim_start) else { continue };
         let Some(quote @ ('"' | '\'')) = value.chars().next() else {
             return Some(value.split([' ', ';']).next().unwrap_or_default().to_owned());
         };
@@ -133,25 +141,26 @@ pub(crate) fn option(jaas: &str, name: &str) -> Option<String> {
     None
 }
 
-/// `extension_NAME="value"` in the text of a login module, for OAUTHBEARER: some services find their customer by it.
+/// Encodes a login module's `extension_NAME="value"` options for OAUTHBEARER. Some services identify the
+/// tenant by them.
 fn extensions(jaas: &str) -> Result<String, Error> {
-    const BEGIN: &str = "extension_";
-    let mut found = String::new();
-    for (at, _) in jaas.match_indices(BEGIN).filter(|(at, _)| jaas[..*at].ends_with(char::is_whitespace)) {
-        let name = jaas[at + BEGIN.len()..].split(['=', ' ']).next().unwrap_or_default();
-        let value = option(jaas, &format!("{BEGIN}{name}")).unwrap_or_default();
+    const PREFIX: &str = "extension_";
+    let mut encoded = String::new();
+    for (at, _) in jaas.match_indices(PREFIX).filter(|(at, _)| jaas[..*at].ends_with(char::is_whitespace)) {
+        let name = jaas[at + PREFIX.len()..].split(['=', ' ']).next().unwrap_or_default();
+        let value = jaas_option(jaas, &format!("{PREFIX}{name}")).unwrap_or_default();
         let is_name =
             !name.is_empty() && name != "auth" && name.bytes().all(|byte| byte.is_ascii_alphabetic());
         if !is_name || value.contains(|c: char| c.is_control() && !c.is_ascii_whitespace()) {
             return Err(Error::Settings(format!(
-                "'{BEGIN}{name}' in Kafka's property 'sasl.jaas.config' is not a valid SASL \
+                "'{PREFIX}{name}' in Kafka's property 'sasl.jaas.config' is not a valid SASL \
                  extension: the name must consist of letters and not be 'auth', and the value must \
                  not contain control characters"
             )));
         }
-        found.push_str(&format!("\x01{name}={value}"));
+        encoded.push_str(&format!("\x01{name}={value}"));
     }
-    Ok(found)
+    Ok(encoded)
 }
 
 #[cfg(test)]
@@ -161,9 +170,9 @@ mod tests {
     #[test]
     fn a_login_module_is_read_as_java_reads_it() {
         let jaas = r#"org.apache.kafka.common.security.plain.PlainLoginModule required username="al\"ice" password='a b';"#;
-        assert_eq!(option(jaas, "username").as_deref(), Some("al\"ice"));
-        assert_eq!(option(jaas, "password").as_deref(), Some("a b"));
-        assert_eq!(option(jaas, "name"), None);
+        assert_eq!(jaas_option(jaas, "username").as_deref(), Some("al\"ice"));
+        assert_eq!(jaas_option(jaas, "password").as_deref(), Some("a b"));
+        assert_eq!(jaas_option(jaas, "name"), None);
     }
 
     #[test]

@@ -23,9 +23,9 @@ pub struct Settings {
     pub group: Option<String>,
     /// `commit.offsets.on.checkpoint`.
     pub commits_offsets: bool,
-    /// `request.timeout.ms`: for one answer.
+    /// `request.timeout.ms`: the timeout of a single request.
     pub request_timeout: Duration,
-    /// `default.api.timeout.ms`: how long to go on asking while nobody answers rightly.
+    /// `default.api.timeout.ms`: how long transient errors are retried.
     pub patience: Duration,
     /// `auto.offset.reset`.
     pub reset: Option<Reset>,
@@ -45,21 +45,22 @@ pub struct Settings {
     pub compression: Compression,
     /// `linger.ms`.
     pub linger: Duration,
-    /// `enable.idempotence`: a record that has to be sent again is there once.
+    /// `enable.idempotence`: whether the broker deduplicates retried records.
     pub idempotent: bool,
-    /// `batch.size`: what a batch may have, of several records; `None`: as much as the topic takes.
+    /// `batch.size`: the maximum size of a batch of several records. `None` allows as much as the topic
+    /// accepts.
     pub batch_size: Option<usize>,
-    /// `buffer.memory`: what may wait for partitions that cannot be written to.
+    /// `buffer.memory`: the maximum bytes to buffer for unavailable partitions.
     pub buffer_memory: usize,
     /// `metadata.max.age.ms`: when to look for new partitions.
     pub metadata_max_age: Duration,
-    /// `max.request.size`: a larger record is refused.
+    /// `max.request.size`: a larger record is rejected.
     pub max_request_size: usize,
     /// `delivery.timeout.ms`.
     pub delivery_timeout: Duration,
     /// `transaction.timeout.ms`.
     pub transaction_timeout: Duration,
-    /// The names of properties that were given and change nothing, known ones and others.
+    /// The names of the configured properties that are ignored, whether or not Kafka defines them.
     pub without_effect: Vec<String>,
     pub(crate) service: ServiceId,
     pub(crate) tls: Option<Tls>,
@@ -71,14 +72,14 @@ pub struct Settings {
 /// Where to continue when an offset is out of range (`auto.offset.reset`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reset {
-    /// At the first record that there is.
+    /// Continue at the oldest retained record.
     Earliest,
-    /// Behind the last one.
+    /// Continue after the last record.
     Latest,
 }
 
 /// Properties with only one supported value, which is accepted silently.
-const FIXED: [(&str, &str); 4] = [
+const FIXED_PROPERTIES: [(&str, &str); 4] = [
     ("allow.auto.create.topics", "false"),
     ("check.crcs", "true"),
     ("client.dns.lookup", "use_all_dns_ips"),
@@ -87,14 +88,14 @@ const FIXED: [(&str, &str); 4] = [
 
 /// Reads properties, and tracks which names are known.
 pub(crate) struct Properties<'a> {
-    given: &'a BTreeMap<String, String>,
+    configured: &'a BTreeMap<String, String>,
     known: Vec<&'static str>,
 }
 
 impl<'a> Properties<'a> {
     pub(crate) fn get(&mut self, name: &'static str) -> Option<&'a str> {
         self.known.push(name);
-        self.given.get(name).map(|value| value.trim())
+        self.configured.get(name).map(|value| value.trim())
     }
 
     fn number<T: std::str::FromStr>(&mut self, name: &'static str, default: T) -> Result<T, Error> {
@@ -123,12 +124,12 @@ pub(crate) fn invalid(name: &str, value: &str, expected: &str) -> Error {
 }
 
 impl Settings {
-    /// Those that the properties say, with Kafka's defaults.
+    /// Parses the properties, and applies Kafka's defaults.
     ///
     /// # Errors
-    /// When one is missing or malformed. Those that are not known are [without effect](Self::without_effect).
-    pub fn from_properties(given: &BTreeMap<String, String>) -> Result<Self, Error> {
-        let mut properties = Properties { given, known: Vec::new() };
+    /// If a property is missing or malformed. Unknown properties are [ignored](Self::without_effect).
+    pub fn from_properties(configured: &BTreeMap<String, String>) -> Result<Self, Error> {
+        let mut properties = Properties { configured, known: Vec::new() };
         let p = &mut properties;
         let bootstrap: Vec<String> = p
             .get("bootstrap.servers")
@@ -148,6 +149,7 @@ impl Settings {
         }) {
             return Err(invalid("bootstrap.servers", wrong, "HOST:PORT"));
         }
+
         let reset = match p.get("auto.offset.reset").map(str::to_ascii_lowercase).as_deref() {
             None | Some("none") => None,
             Some("earliest") => Some(Reset::Earliest),
@@ -161,6 +163,7 @@ impl Settings {
                 return Err(invalid("isolation.level", other, "one of read_committed, read_uncommitted"));
             }
         };
+
         let acks = match p.get("acks").unwrap_or("all") {
             "all" | "-1" => -1,
             "1" => 1,
@@ -176,6 +179,7 @@ impl Settings {
         let compression = Compression::from_name(compression).ok_or_else(|| {
             invalid("compression.type", compression, "one of none, gzip, snappy, lz4, zstd")
         })?;
+
         let protocol = p.get("security.protocol").unwrap_or("PLAINTEXT").to_ascii_uppercase();
         if !["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"].contains(&protocol.as_str()) {
             return Err(invalid(
@@ -196,6 +200,7 @@ impl Settings {
         } else {
             None
         };
+
         let mut settings = Self {
             bootstrap,
             client_id: p.get("client.id").unwrap_or("streamkeeper").to_owned(),
@@ -221,20 +226,21 @@ impl Settings {
             metadata_max_age: p.millis("metadata.max.age.ms", 5 * 60_000)?,
             max_request_size: p.number("max.request.size", 1 << 20)?,
             delivery_timeout: p.millis("delivery.timeout.ms", 120_000)?,
-            // The most that a broker allows unless it is told otherwise.
+            // The maximum that a broker allows by default.
             transaction_timeout: p.millis("transaction.timeout.ms", 15 * 60_000)?,
             without_effect: Vec::new(),
-            service: ServiceId::new(given),
+            service: ServiceId::new(configured),
             tls: if protocol.ends_with("SSL") { Some(tls) } else { None },
             sasl,
             is_cancelled: || false,
         };
+
         let known = properties.known;
-        let changes_nothing = |(name, value): &(&String, &String)| {
-            !known.contains(&name.as_str()) && !FIXED.contains(&(name.as_str(), value.trim()))
+        let is_ignored = |(name, value): &(&String, &String)| {
+            !known.contains(&name.as_str()) && !FIXED_PROPERTIES.contains(&(name.as_str(), value.trim()))
         };
         settings.without_effect =
-            given.iter().filter(changes_nothing).map(|(name, _)| name.clone()).collect();
+            configured.iter().filter(is_ignored).map(|(name, _)| name.clone()).collect();
         Ok(settings)
     }
 
@@ -263,7 +269,7 @@ impl Settings {
 }
 
 impl fmt::Debug for Settings {
-    /// Without passwords.
+    /// Omits the credentials.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Settings")
             .field("bootstrap", &self.bootstrap)
@@ -276,13 +282,14 @@ impl fmt::Debug for Settings {
 mod tests {
     use super::*;
 
-    fn settings(given: &[(&str, &str)]) -> Result<Settings, String> {
-        let given = given.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        Settings::from_properties(&given).map_err(|error| error.to_string())
+    fn settings(configured: &[(&str, &str)]) -> Result<Settings, String> {
+        let configured =
+            configured.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+        Settings::from_properties(&configured).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn properties_are_taken_or_refused_by_name() {
+    fn properties_are_parsed_and_errors_name_the_invalid_property() {
         let servers = ("bootstrap.servers", "PLAINTEXT://a:9092, b:9093");
         let found = settings(&[
             servers,

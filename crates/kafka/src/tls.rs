@@ -8,7 +8,7 @@ use streamkeeper_net::stream::Stream;
 use streamkeeper_tls::client_stores::ClientStores;
 
 use crate::Error;
-use crate::sasl::option;
+use crate::sasl::jaas_option;
 use crate::settings::{Properties, invalid};
 
 const HOSTNAME_VERIFICATION: &str = "ssl.endpoint.identification.algorithm";
@@ -35,11 +35,11 @@ impl Tls {
 
     /// The settings for an OAuth token endpoint, which are options of the login module.
     pub(crate) fn from_login_module(jaas: &str) -> Result<Self, Error> {
-        Self::new(|name| option(jaas, name))
+        Self::new(|name| jaas_option(jaas, name))
     }
 
     fn new(get: impl FnMut(&'static str) -> Option<String>) -> Result<Self, Error> {
-        Ok(Self { stores: ClientStores::from_properties(get).map_err(unusable)?, verifies_hostname: true })
+        Ok(Self { stores: ClientStores::from_properties(get).map_err(setup_error)?, verifies_hostname: true })
     }
 
     pub(crate) fn connect(&self, address: &str, stream: TcpStream) -> Result<Stream, Error> {
@@ -48,10 +48,10 @@ impl Tls {
     }
 
     pub(crate) fn config(&self) -> Result<Arc<ClientConfig>, Error> {
-        self.stores.config().map_err(unusable)
+        self.stores.config().map_err(setup_error)
     }
 }
 
-fn unusable(error: streamkeeper_tls::Error) -> Error {
+fn setup_error(error: streamkeeper_tls::Error) -> Error {
     Error::Settings(format!("cannot set up TLS for Kafka: {error}"))
 }

@@ -65,13 +65,13 @@ impl Writer {
     pub(crate) fn list<T>(
         self,
         items: impl ExactSizeIterator<Item = T>,
-        one: impl FnMut(Self, T) -> Self,
+        encode_item: impl FnMut(Self, T) -> Self,
     ) -> Self {
         let out = self.i32(items.len() as i32);
-        items.fold(out, one)
+        items.fold(out, encode_item)
     }
 
-    /// How many items follow, or, in flexible versions, bytes of a text.
+    /// Writes an array's length. Flexible versions encode string lengths the same way.
     pub(crate) fn count(self, count: usize, is_flexible: bool) -> Self {
         if !is_flexible {
             return self.i32(count as i32);
@@ -93,13 +93,13 @@ impl Writer {
         out
     }
 
-    /// There are none, but in flexible versions that has to be said.
+    /// Writes an empty set of tagged fields, which flexible versions require.
     pub(crate) fn tags(self, is_flexible: bool) -> Self {
         if is_flexible { self.i8(0) } else { self }
     }
 }
 
-/// Appends a number in as few bytes as it needs, small negative ones too.
+/// Appends a zigzag-encoded varint.
 pub(crate) fn put_varint(out: &mut Vec<u8>, value: i64) {
     let mut rest = ((value << 1) ^ (value >> 63)) as u64;
     while rest >= 0x80 {
@@ -115,7 +115,7 @@ pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Reader<'a> {
     pub(crate) fn take(&mut self, count: usize) -> Result<&'a [u8], Error> {
-        let (taken, rest) = self.0.split_at_checked(count).ok_or_else(short)?;
+        let (taken, rest) = self.0.split_at_checked(count).ok_or_else(truncated_error)?;
         self.0 = rest;
         Ok(taken)
     }
@@ -126,7 +126,7 @@ impl<'a> Reader<'a> {
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], Error> {
-        self.take(N)?.try_into().map_err(|_| short())
+        self.take(N)?.try_into().map_err(|_| truncated_error())
     }
 
     pub(crate) fn i8(&mut self) -> Result<i8, Error> {
@@ -161,38 +161,38 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The items of a list; none where it is null.
+    /// Reads an array. A null array is returned as empty.
     pub(crate) fn list<T>(
         &mut self,
-        mut one: impl FnMut(&mut Self) -> Result<T, Error>,
+        mut decode_item: impl FnMut(&mut Self) -> Result<T, Error>,
     ) -> Result<Vec<T>, Error> {
         let count = usize::try_from(self.i32()?).unwrap_or(0);
-        // Each item takes a byte at least, so that no length asks for more memory than the answer has.
+        // Each item takes at least one byte, so the response's size bounds the allocation.
         let mut items = Vec::with_capacity(count.min(self.0.len()));
         for _ in 0..count {
-            items.push(one(self)?);
+            items.push(decode_item(self)?);
         }
         Ok(items)
     }
 
-    /// How many items or bytes follow; `None`: not even an empty list.
+    /// Reads the length of an array or of a byte string. `None` means null.
     pub(crate) fn count(&mut self, is_flexible: bool) -> Result<Option<usize>, Error> {
         if !is_flexible {
             return Ok(usize::try_from(self.i32()?).ok());
         }
-        Ok(self.unsigned()?.checked_sub(1))
+        Ok(self.unsigned_varint()?.checked_sub(1))
     }
 
-    /// The items of a list of structures, behind each of which there may be tagged fields.
+    /// Reads an array of structures, and skips the tagged fields after each.
     pub(crate) fn items<T>(
         &mut self,
         is_flexible: bool,
-        mut one: impl FnMut(&mut Self) -> Result<T, Error>,
+        mut decode_item: impl FnMut(&mut Self) -> Result<T, Error>,
     ) -> Result<Vec<T>, Error> {
         let count = self.count(is_flexible)?.unwrap_or(0);
         let mut items = Vec::with_capacity(count.min(self.0.len()));
         for _ in 0..count {
-            items.push(one(self)?);
+            items.push(decode_item(self)?);
             self.skip_tags(is_flexible)?;
         }
         Ok(items)
@@ -211,16 +211,16 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn skip_tags(&mut self, is_flexible: bool) -> Result<(), Error> {
-        let count = if is_flexible { self.unsigned()? } else { 0 };
+        let count = if is_flexible { self.unsigned_varint()? } else { 0 };
         for _ in 0..count {
-            self.unsigned()?;
-            let length = self.unsigned()?;
+            self.unsigned_varint()?;
+            let length = self.unsigned_varint()?;
             self.take(length)?;
         }
         Ok(())
     }
 
-    fn unsigned(&mut self) -> Result<usize, Error> {
+    fn unsigned_varint(&mut self) -> Result<usize, Error> {
         let (mut value, mut shift) = (0usize, 0);
         loop {
             let byte = self.i8()? as u8;
@@ -235,7 +235,7 @@ impl<'a> Reader<'a> {
     pub(crate) fn varint(&mut self) -> Result<i64, Error> {
         let (mut value, mut shift) = (0u64, 0);
         loop {
-            let (byte, rest) = self.0.split_first().ok_or_else(short)?;
+            let (byte, rest) = self.0.split_first().ok_or_else(truncated_error)?;
             self.0 = rest;
             value |= u64::from(byte & 0x7f) << shift;
             if *byte < 0x80 {
@@ -248,7 +248,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Bytes behind their length; `None` where that is negative.
+    /// Reads bytes with a varint length prefix. A negative length means `None`.
     pub(crate) fn var_bytes(&mut self) -> Result<Option<&'a [u8]>, Error> {
         match usize::try_from(self.varint()?) {
             Ok(length) => self.take(length).map(Some),
@@ -261,6 +261,6 @@ fn not_utf8() -> Error {
     Error::Malformed("a Kafka response contains a string that is not valid UTF-8".into())
 }
 
-fn short() -> Error {
+fn truncated_error() -> Error {
     Error::Malformed("a Kafka response is truncated".into())
 }

@@ -21,37 +21,37 @@ use crate::failure::ServiceId;
 use crate::response::BufferedResponse;
 use crate::transfer::Reader;
 
-/// The threads that speak with servers.
+/// The shared background runtime for HTTP requests.
 fn runtime() -> io::Result<&'static Runtime> {
     static RUNTIME: OnceLock<Result<Runtime, String>> = OnceLock::new();
-    let made = RUNTIME.get_or_init(|| {
-        let made = tokio::runtime::Builder::new_multi_thread()
+    let built = RUNTIME.get_or_init(|| {
+        let built = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .thread_name("http-client")
             .enable_all()
             .build();
-        made.map_err(|error| format!("cannot start the HTTP client's threads: {error}"))
+        built.map_err(|error| format!("cannot start the HTTP client's threads: {error}"))
     });
-    made.as_ref().map_err(|error| io::Error::other(error.clone()))
+    built.as_ref().map_err(|error| io::Error::other(error.clone()))
 }
 
-/// Begins something on these threads; what comes of it can be received.
+/// Runs a future on the background runtime, and returns a receiver for its result.
 ///
 /// # Errors
-/// When there are no threads.
+/// If the runtime cannot be started.
 pub fn begin<T: Send + 'static>(
     request: impl Future<Output = T> + Send + 'static,
 ) -> io::Result<mpsc::Receiver<T>> {
     let (done, received) = mpsc::sync_channel(1);
-    // Nobody may want it any more.
+    // The caller may have dropped the receiver.
     drop(spawn(async move { drop(done.send(request.await)) })?);
     Ok(received)
 }
 
-/// Lets something go on there, whatever becomes of whoever began it.
+/// Spawns a future on the background runtime, where it can outlive its caller.
 ///
 /// # Errors
-/// When there are no threads.
+/// If the runtime cannot be started.
 pub fn spawn<T: Send + 'static>(
     request: impl Future<Output = T> + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {
@@ -62,35 +62,37 @@ pub fn spawn<T: Send + 'static>(
 #[derive(Debug, Clone)]
 pub struct Client {
     shared: Arc<client::Client<Body>>,
-    time: Duration,
+    timeout: Duration,
     max_bytes: usize,
 }
 
 impl Client {
-    /// One whose requests take no longer in all than a connection may be idle, and have answers of at most `max_bytes`.
+    /// Creates a client that accepts responses of up to `max_bytes`. The idle timeout also limits each
+    /// request's total duration.
     pub fn new(settings: ClientSettings, max_bytes: usize) -> Self {
-        let time = settings.idleness;
-        Self { shared: Arc::new(client::Client::new(settings)), time, max_bytes }
+        let timeout = settings.idleness;
+        Self { shared: Arc::new(client::Client::new(settings)), timeout, max_bytes }
     }
 
-    /// Sends a request whose URL is whole, and waits for the whole answer.
+    /// Sends a request with an absolute URL, and waits for the complete response.
     ///
     /// # Errors
-    /// When there is none.
+    /// If no complete response arrives.
     pub fn ask(&self, request: Request<Body>) -> Result<BufferedResponse, RequestError> {
         let (client, max_bytes) = (self.shared.clone(), self.max_bytes);
         self.wait(async move { client.ask(request, max_bytes).await })
     }
 
-    /// Sends a request whose URL is whole, and gives how its answer begins, and the rest, however long it is.
+    /// Sends a request with an absolute URL. Returns the response's head, and a reader for a body of any
+    /// size.
     ///
     /// # Errors
-    /// When there is none.
+    /// If no response arrives.
     pub fn open(&self, request: Request<Body>) -> Result<(Parts, Reader), RequestError> {
         let client = self.shared.clone();
         self.wait(async move {
             let (head, body) = client.send(request).await?.into_parts();
-            Ok((head, Reader::of(body)))
+            Ok((head, Reader::spawn(body)))
         })
     }
 
@@ -98,15 +100,16 @@ impl Client {
         &self,
         request: impl Future<Output = Result<T, RequestError>> + Send + 'static,
     ) -> Result<T, RequestError> {
-        let time = self.time;
-        let asked = begin(async move {
-            tokio::time::timeout(time, request).await.unwrap_or_else(|_| {
-                let reason = format!("no response within {} s", time.as_secs_f32());
-                Err(RequestError::silent(io::Error::new(ErrorKind::TimedOut, reason)))
+        let timeout = self.timeout;
+        let receiver = begin(async move {
+            tokio::time::timeout(timeout, request).await.unwrap_or_else(|_| {
+                let reason = format!("no response within {} s", timeout.as_secs_f32());
+                Err(RequestError::after_sending(io::Error::new(ErrorKind::TimedOut, reason)))
             })
         });
-        let answered = asked.map_err(RequestError::unsent)?.recv();
-        answered.unwrap_or_else(|_| Err(RequestError::silent(io::Error::other("the request was aborted"))))
+        let result = receiver.map_err(RequestError::unsent)?.recv();
+        result
+            .unwrap_or_else(|_| Err(RequestError::after_sending(io::Error::other("the request was aborted"))))
     }
 }
 
@@ -114,12 +117,12 @@ impl Client {
 #[derive(Clone)]
 pub struct Server {
     client: Client,
-    /// Without a password.
+    /// The base URL, without credentials.
     url: String,
     login: Option<HeaderValue>,
 }
 
-/// Where it is, and nothing of the login.
+/// Shows the URL without credentials.
 impl fmt::Display for Server {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.url)
@@ -133,12 +136,12 @@ impl fmt::Debug for Server {
 }
 
 impl Server {
-    /// The server of `http://HOST[:PORT][/PATH]`, or `https`, which may have `USER:PASSWORD@` before the host unless there is a `login` of
-    /// that form. `None`: it is no such URL.
+    /// Creates a client for `http[s]://[USER:PASSWORD@]HOST[:PORT][/PATH]`. A `login` of the form
+    /// `USER:PASSWORD` overrides the URL's credentials. Returns `None` for an invalid URL.
     pub fn new(url: &str, login: Option<&str>, client: Client) -> Option<Self> {
         let (scheme, rest) = url.trim().split_once("://")?;
         let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        let (of_url, host) = match authority.rsplit_once('@') {
+        let (url_credentials, host) = match authority.rsplit_once('@') {
             Some((login, host)) => (Some(login), host),
             None => (None, authority),
         };
@@ -147,13 +150,13 @@ impl Server {
         if !["http", "https"].contains(&parsed.scheme_str()?) || parsed.host()?.is_empty() {
             return None;
         }
-        let login = login.or(of_url).map(|login| format!("Basic {}", STANDARD.encode(login)));
+        let login = login.or(url_credentials).map(|login| format!("Basic {}", STANDARD.encode(login)));
         let mut login = login.map(HeaderValue::try_from).transpose().ok()?;
         login.iter_mut().for_each(|login| login.set_sensitive(true));
         Some(Self { client, url, login })
     }
 
-    /// Where it is, without the login.
+    /// The base URL, without credentials.
     pub fn url(&self) -> &str {
         &self.url
     }
@@ -164,24 +167,24 @@ impl Server {
         ServiceId::new((&self.url, &self.login))
     }
 
-    /// Sends a request, and waits for the whole answer. `path` begins with `/`, or is empty; `kind` is the type of the body.
+    /// Sends a request, and waits for the complete response. `path` is empty or starts with `/`.
     ///
     /// # Errors
-    /// When there is none.
+    /// If no complete response arrives.
     pub fn ask(
         &self,
         method: Method,
         path: &str,
-        kind: &str,
+        content_type: &str,
         body: String,
     ) -> Result<BufferedResponse, RequestError> {
-        // A `/` at the end may matter to a server, unless something comes behind it.
+        // A trailing `/` may matter to the server, so remove it only when a path is appended.
         let url = if path.is_empty() { &self.url } else { self.url.trim_end_matches('/') };
         let mut request = Request::builder()
             .method(method)
             .uri(format!("{url}{path}"))
             .header(ACCEPT, "application/json")
-            .header(CONTENT_TYPE, kind);
+            .header(CONTENT_TYPE, content_type);
         if let Some(login) = &self.login {
             request = request.header(AUTHORIZATION, login);
         }
@@ -202,11 +205,11 @@ mod tests {
         Client::new(ClientSettings::new(time, trusting(None)), 10)
     }
 
-    /// Answers one request a connection with each of these, and gives the requests.
-    fn server(answers: &'static [&'static str]) -> (String, std::thread::JoinHandle<Vec<String>>) {
+    /// Starts a server that sends one of these responses per connection. Its thread returns the requests.
+    fn server(responses: &'static [&'static str]) -> (String, std::thread::JoinHandle<Vec<String>>) {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let url = format!("http://{}", listener.local_addr().expect("bound"));
-        let answering = std::thread::spawn(move || {
+        let server_thread = std::thread::spawn(move || {
             let answer = |answer: &&str| {
                 let (mut stream, _) = listener.accept().expect("a connection");
                 let mut request = Vec::new();
@@ -216,18 +219,18 @@ mod tests {
                     request.extend(byte);
                 }
                 stream.write_all(answer.as_bytes()).expect("sent");
-                // Who sends nothing waits until the client gives up.
+                // An empty response stalls until the client times out.
                 let _ = answer.is_empty() && stream.read(&mut [0]).is_ok();
                 String::from_utf8_lossy(&request).into_owned()
             };
-            answers.iter().map(answer).collect()
+            responses.iter().map(answer).collect()
         });
-        (url, answering)
+        (url, server_thread)
     }
 
     #[test]
-    fn a_server_is_asked_by_its_url_and_login() {
-        let (url, answering) = server(&["HTTP/1.0 200 OK\r\n\r\n{}", "HTTP/1.1 204 No Content\r\n\r\n"]);
+    fn requests_use_the_base_url_and_basic_authentication() {
+        let (url, server_thread) = server(&["HTTP/1.0 200 OK\r\n\r\n{}", "HTTP/1.1 204 No Content\r\n\r\n"]);
         let with_login = url.replace("://", "://ada:a%b@") + "/base/";
         let server = Server::new(&with_login, None, client(Duration::from_secs(20))).expect("a URL");
         assert_eq!(server.to_string(), format!("{url}/base/"));
@@ -235,7 +238,7 @@ mod tests {
         assert_eq!((answer.status.as_u16(), answer.text().as_str()), (200, "{}"));
         let server = Server::new(&url, Some("bob:x"), client(Duration::from_secs(20))).expect("a URL");
         assert_eq!(server.ask(Method::GET, "", "text/plain", String::new()).expect("one").status, 204);
-        let requests = answering.join().expect("it has ended");
+        let requests = server_thread.join().expect("it has ended");
         let login = |login| format!("authorization: Basic {}\r\n", STANDARD.encode(login));
         assert!(requests[0].starts_with("GET /base/a?b=c HTTP/1.1\r\n"), "{}", requests[0]);
         assert!(requests[0].contains(&login("ada:a%b")), "{}", requests[0]);
@@ -247,8 +250,8 @@ mod tests {
     }
 
     #[test]
-    fn answers_that_are_too_long_or_too_late_are_errors() {
-        let (url, _answering) = server(&["HTTP/1.1 200 OK\r\nContent-Length: 11\r\n\r\n01234567890", ""]);
+    fn oversized_or_late_responses_are_errors() {
+        let (url, _server_thread) = server(&["HTTP/1.1 200 OK\r\nContent-Length: 11\r\n\r\n01234567890", ""]);
         let ask = |time| client(time).ask(Request::get(&url).body(Body::empty()).expect("a request"));
         let long = ask(Duration::from_secs(20)).expect_err("it is too long");
         assert!(!long.is_transient() && long.to_string().contains("larger than 10 bytes"), "{long}");

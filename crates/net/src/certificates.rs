@@ -35,35 +35,35 @@ pub use verifiers::{HostCheck, Trust, any_server, clients, servers};
 const SYSTEM_CA_BUNDLES: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
-/// The file, of PEM, with the certificates that this system trusts: `$SSL_CERT_FILE`, as most programs take it, or where systems keep it.
+/// The path of the system's CA bundle in PEM format: `$SSL_CERT_FILE`, or else a standard location.
 pub fn of_system() -> Option<PathBuf> {
     let named = std::env::var_os("SSL_CERT_FILE").filter(|path| !path.is_empty()).map(PathBuf::from);
     named.or_else(|| SYSTEM_CA_BUNDLES.iter().map(PathBuf::from).find(|path| path.exists()))
 }
 
-/// The authorities in a file of PEM; `None`: those that this system trusts.
+/// Loads the CA certificates of a PEM file, or by default of the system's CA bundle.
 ///
 /// # Errors
-/// When there is no such file, or it is malformed.
+/// If the file is missing or malformed.
 pub fn trusted(file: Option<&Path>) -> io::Result<RootCertStore> {
     let file = file.map(Path::to_owned).or_else(of_system).ok_or_else(|| {
         io::Error::new(io::ErrorKind::NotFound, "no trusted CA certificates were found on this system")
     })?;
-    let wrong = |error: &dyn std::fmt::Display| {
+    let invalid = |error: &dyn std::fmt::Display| {
         io::Error::new(io::ErrorKind::InvalidData, format!("certificates in {}: {error}", file.display()))
     };
     let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_file_iter(&file).map_err(|e| wrong(&e))? {
-        // A system's bundle may have some of a kind that is not known.
-        let _ = roots.add(certificate.map_err(|e| wrong(&e))?);
+    for certificate in CertificateDer::pem_file_iter(&file).map_err(|e| invalid(&e))? {
+        // A system bundle may contain certificates of unsupported kinds.
+        let _ = roots.add(certificate.map_err(|e| invalid(&e))?);
     }
     Ok(roots)
 }
 
-/// What a process shows of itself: its certificate, with those that signed it, and its key.
+/// Builds the TLS identity that this process presents, from a certificate chain and a private key.
 ///
 /// # Errors
-/// When the key cannot be read, or is not that of the first certificate.
+/// If the key is invalid, or does not match the first certificate.
 pub fn own(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
@@ -71,8 +71,8 @@ pub fn own(
 ) -> Result<Arc<SingleCertAndKey>, Error> {
     let key = provider.key_provider.load_private_key(key)?;
     let first = chain.first().ok_or(Error::NoCertificatesPresented)?;
-    match CertifiedKey::new(vec![first_version::readable(first)], key.clone()).keys_match() {
-        // Not every key tells its public half.
+    match CertifiedKey::new(vec![first_version::to_version_3(first)], key.clone()).keys_match() {
+        // Not every private key exposes its public key.
         Ok(()) | Err(Error::InconsistentKeys(InconsistentKeys::Unknown)) => {
             Ok(Arc::new(CertifiedKey::new(chain, key).into()))
         }

@@ -40,16 +40,16 @@ pub type Tls = Arc<dyn Fn() -> io::Result<Arc<ClientConfig>> + Send + Sync>;
 pub struct ClientSettings {
     /// How long to wait for a connection.
     pub patience: Duration,
-    /// How long nothing may happen on a connection.
+    /// The idle timeout of a connection.
     pub idleness: Duration,
-    /// For URLs with `https`.
+    /// The TLS configuration for `https` URLs.
     pub tls: Tls,
-    /// Through which servers are reached.
+    /// The proxy to connect through, if any.
     pub proxy: Option<Proxy>,
 }
 
 impl ClientSettings {
-    /// Servers that are reached directly, and may take so long for anything.
+    /// Settings without a proxy, in which `patience` is both the connect timeout and the idle timeout.
     pub fn new(patience: Duration, tls: Tls) -> Self {
         Self { patience, idleness: patience, tls, proxy: None }
     }
@@ -62,28 +62,28 @@ impl fmt::Debug for ClientSettings {
     }
 }
 
-/// Waits for the rest of an answer, which may have so many bytes.
+/// Reads a response's body into memory, up to `max_bytes`.
 ///
 /// # Errors
-/// When it has more, or does not come.
-pub async fn whole(answer: Response<Incoming>, max_bytes: usize) -> Result<BufferedResponse, RequestError> {
-    let (head, body) = answer.into_parts();
+/// If the body is too large or incomplete.
+pub async fn whole(response: Response<Incoming>, max_bytes: usize) -> Result<BufferedResponse, RequestError> {
+    let (head, body) = response.into_parts();
     let body = Limited::new(body, max_bytes).collect().await.map_err(|error| {
         let reason = match error.downcast::<hyper::Error>() {
-            Ok(error) => described(*error),
+            Ok(error) => to_io_error(*error),
             Err(error) if error.is::<LengthLimitError>() => {
                 let reason = format!("the response is larger than {max_bytes} bytes");
                 io::Error::new(ErrorKind::InvalidData, reason)
             }
             Err(error) => io::Error::other(error),
         };
-        RequestError::silent(reason)
+        RequestError::after_sending(reason)
     })?;
     Ok(BufferedResponse { status: head.status, headers: head.headers, body: body.to_bytes() })
 }
 
-/// TLS with servers whose certificates are signed by the authorities in this file of PEM, which is read when it is needed first; `None`: those
-/// that the system trusts.
+/// A TLS configuration that trusts the CAs in this PEM file, or by default the system's. The file is read on
+/// first use.
 pub fn trusting(authorities: Option<PathBuf>) -> Tls {
     let read = OnceLock::new();
     Arc::new(move || match read.get() {
@@ -102,18 +102,18 @@ fn config(authorities: Option<&Path>) -> io::Result<Arc<ClientConfig>> {
 /// An HTTP and HTTPS client with a connection pool. It must be used on a runtime that keeps running.
 pub struct Client<B> {
     settings: ClientSettings,
-    /// By scheme, host and port.
-    kept: Mutex<Vec<(String, SendRequest<B>)>>,
+    /// The pooled connections, by scheme, host and port.
+    pool: Mutex<Vec<(String, SendRequest<B>)>>,
 }
 
 /// The error of a request that got no response.
 #[derive(Debug)]
 pub struct RequestError {
-    /// Whether some of it may have reached the server.
+    /// Whether any part of the request may have reached the server.
     pub is_sent: bool,
-    /// The server that cannot be reached, as a URL; `None`: it is not the server.
+    /// The server's URL, if the error is a failure to connect.
     pub away: Option<String>,
-    /// Why.
+    /// The underlying error.
     pub reason: io::Error,
 }
 
@@ -133,12 +133,12 @@ impl RequestError {
         Self { is_sent: false, away: None, reason: reason.into() }
     }
 
-    /// A request that cannot be sent as it is.
+    /// The permanent error for an invalid request.
     pub fn wrong(reason: String) -> Self {
         Self::unsent(io::Error::new(ErrorKind::InvalidInput, reason))
     }
 
-    pub(crate) fn silent(reason: impl Into<io::Error>) -> Self {
+    pub(crate) fn after_sending(reason: impl Into<io::Error>) -> Self {
         Self { is_sent: true, away: None, reason: reason.into() }
     }
 
@@ -166,37 +166,39 @@ where
     B::Data: Send,
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
-    /// One that has no connection yet.
+    /// Creates a client with an empty connection pool.
     pub fn new(settings: ClientSettings) -> Self {
-        Self { settings, kept: Mutex::default() }
+        Self { settings, pool: Mutex::default() }
     }
 
-    /// Sends a request whose URL is whole, and waits for the whole answer, which may have so many bytes.
+    /// Sends a request with an absolute URL, and waits for the complete response of up to `max_bytes`.
     ///
     /// # Errors
-    /// When there is none.
+    /// If no complete response arrives.
     pub async fn ask(&self, request: Request<B>, max_bytes: usize) -> Result<BufferedResponse, RequestError> {
         whole(self.send(request).await?, max_bytes).await
     }
 
-    /// Sends a request whose URL is whole, and waits for the answer's head.
+    /// Sends a request with an absolute URL, and waits for the response's headers.
     ///
     /// # Errors
-    /// When there is none.
+    /// If no response arrives.
     pub async fn send(&self, mut request: Request<B>) -> Result<Response<Incoming>, RequestError> {
-        let target = Target::of(request.uri()).map_err(RequestError::unsent)?;
+        let target = Target::from_uri(request.uri()).map_err(RequestError::unsent)?;
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
         let path = Uri::try_from(path).map_err(|e| RequestError::unsent(io::Error::other(e)))?;
         *request.uri_mut() = path;
-        let host =
-            HeaderValue::from_str(&target.shown).map_err(|e| RequestError::unsent(io::Error::other(e)))?;
+
+        let host = HeaderValue::from_str(&target.host_header)
+            .map_err(|e| RequestError::unsent(io::Error::other(e)))?;
         request.headers_mut().entry(HOST).or_insert(host);
-        let program = HeaderValue::from_static(concat!("streamkeeper/", env!("CARGO_PKG_VERSION")));
-        request.headers_mut().entry(USER_AGENT).or_insert(program);
+        let user_agent = HeaderValue::from_static(concat!("streamkeeper/", env!("CARGO_PKG_VERSION")));
+        request.headers_mut().entry(USER_AGENT).or_insert(user_agent);
+
         loop {
-            let kept = self.take(&target.key);
-            let is_new = kept.is_none();
-            let mut connection = match kept {
+            let pooled = self.take_idle(&target.key);
+            let is_new = pooled.is_none();
+            let mut connection = match pooled {
                 Some(connection) => connection,
                 None => self.connect(&target).await.map_err(|reason| {
                     let away = Some(target.key.clone());
@@ -204,18 +206,18 @@ where
                 })?,
             };
             match connection.try_send_request(request).await {
-                Ok(answer) => {
-                    self.keep(target.key, connection);
-                    return Ok(answer);
+                Ok(response) => {
+                    self.return_to_pool(target.key, connection);
+                    return Ok(response);
                 }
-                Err(mut refused) => match refused.take_message() {
-                    // The server has closed it meanwhile.
+                Err(mut failure) => match failure.take_message() {
+                    // The server has closed the pooled connection, so retry on another one.
                     Some(unsent) if !is_new => request = unsent,
                     unsent => {
                         let is_sent = unsent.is_none();
                         return Err(RequestError {
                             is_sent,
-                            ..RequestError::unsent(described(refused.into_error()))
+                            ..RequestError::unsent(to_io_error(failure.into_error()))
                         });
                     }
                 },
@@ -223,43 +225,44 @@ where
         }
     }
 
-    /// A connection that is free. One whose answer is still being read is not.
-    fn take(&self, key: &str) -> Option<SendRequest<B>> {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.retain(|(_, connection)| !connection.is_closed());
-        let at = kept.iter().position(|(of, connection)| of == key && connection.is_ready())?;
-        Some(kept.swap_remove(at).1)
+    /// Takes an idle connection from the pool. One whose response is still being read is not idle.
+    fn take_idle(&self, key: &str) -> Option<SendRequest<B>> {
+        let mut pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
+        pool.retain(|(_, connection)| !connection.is_closed());
+        let at = pool.iter().position(|(pool_key, connection)| pool_key == key && connection.is_ready())?;
+        Some(pool.swap_remove(at).1)
     }
 
-    fn keep(&self, key: String, connection: SendRequest<B>) {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        if kept.len() < MAX_IDLE_CONNECTIONS {
-            kept.push((key, connection));
+    fn return_to_pool(&self, key: String, connection: SendRequest<B>) {
+        let mut pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
+        if pool.len() < MAX_IDLE_CONNECTIONS {
+            pool.push((key, connection));
         }
     }
 
     async fn connect(&self, target: &Target) -> io::Result<SendRequest<B>> {
         let connecting = async {
-            let stream = match self.settings.proxy.as_ref().filter(|proxy| proxy.is_for(&target.host)) {
+            let stream = match self.settings.proxy.as_ref().filter(|proxy| proxy.applies_to(&target.host)) {
                 Some(proxy) => proxy.connect(&target.address()).await?,
                 None => TcpStream::connect((target.host.as_str(), target.port)).await?,
             };
             stream.set_nodelay(true)?;
             crate::liveness::monitor(&stream)?;
             let stream = IdleTimeoutStream::new(stream, Some(self.settings.idleness));
+
             if !target.is_secure {
-                return shake_hands(stream).await;
+                return http_handshake(stream).await;
             }
             let name = ServerName::try_from(target.host.clone()).map_err(io::Error::other)?;
             let connector = TlsConnector::from((self.settings.tls)()?);
-            shake_hands(connector.connect(name, stream).await?).await
+            http_handshake(connector.connect(name, stream).await?).await
         };
         let connected = tokio::time::timeout(self.settings.patience, connecting).await;
         connected.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
     }
 }
 
-async fn shake_hands<B>(
+async fn http_handshake<B>(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
 ) -> io::Result<SendRequest<B>>
 where
@@ -267,16 +270,16 @@ where
     B::Data: Send,
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
-    let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(described)?;
-    // Whoever waits for an answer on it is told why there is none.
+    let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(to_io_error)?;
+    // Connection errors reach the caller through the pending request.
     tokio::spawn(async { drop(connection.await) });
     Ok(sender)
 }
 
-/// Hyper's error, with what lies behind it.
-fn described(error: hyper::Error) -> io::Error {
-    let behind = error.source().and_then(|source| source.downcast_ref::<io::Error>());
-    match behind {
+/// Converts a hyper error, preserving the underlying I/O error if there is one.
+fn to_io_error(error: hyper::Error) -> io::Error {
+    let io_source = error.source().and_then(|source| source.downcast_ref::<io::Error>());
+    match io_source {
         Some(cause) => io::Error::new(cause.kind(), cause.to_string()),
         None => io::Error::other(error),
     }
@@ -287,13 +290,13 @@ struct Target {
     is_secure: bool,
     host: String,
     port: u16,
-    /// As in the header `Host`, without a port that goes without saying.
-    shown: String,
+    /// The value of the `Host` header, which omits a default port.
+    host_header: String,
     key: String,
 }
 
 impl Target {
-    /// With the port, whatever it is.
+    /// `host:port`, even for a default port.
     fn address(&self) -> String {
         match self.host.contains(':') {
             true => format!("[{}]:{}", self.host, self.port),
@@ -301,7 +304,7 @@ impl Target {
         }
     }
 
-    fn of(uri: &Uri) -> io::Result<Self> {
+    fn from_uri(uri: &Uri) -> io::Result<Self> {
         let wrong =
             || io::Error::new(ErrorKind::InvalidInput, format!("`{uri}` is not a valid HTTP or HTTPS URL"));
         let is_secure = uri.scheme() == Some(&Scheme::HTTPS);
@@ -309,15 +312,15 @@ impl Target {
             return Err(wrong());
         }
         let host = uri.host().ok_or_else(wrong)?;
-        let usual = if is_secure { 443 } else { 80 };
-        let port = uri.port_u16().unwrap_or(usual);
-        let shown = if port == usual { host.to_owned() } else { format!("{host}:{port}") };
+        let default_port = if is_secure { 443 } else { 80 };
+        let port = uri.port_u16().unwrap_or(default_port);
+        let host_header = if port == default_port { host.to_owned() } else { format!("{host}:{port}") };
         Ok(Self {
             is_secure,
             host: host.trim_matches(['[', ']']).to_owned(),
             port,
-            key: format!("{}://{shown}", if is_secure { "https" } else { "http" }),
-            shown,
+            key: format!("{}://{host_header}", if is_secure { "https" } else { "http" }),
+            host_header,
         })
     }
 }
@@ -333,7 +336,7 @@ mod tests {
 
     use super::*;
 
-    const ANSWER: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
+    const RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 
     /// Reads a request's head.
     async fn head(stream: &mut TcpStream) -> Option<String> {
@@ -363,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_are_used_again_until_the_server_closes_them_or_is_silent() {
+    fn connections_are_reused_until_closed_or_timed_out() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         runtime.block_on(async {
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -371,14 +374,14 @@ mod tests {
             let host = url[7..].split('/').next().expect("a host").to_owned();
             let server = tokio::spawn(async move {
                 let mut heads = Vec::new();
-                // Two answers on the first connection, one on the second, and none on the third.
-                for answers in [2, 1, 0] {
+                // Two responses on the first connection, one on the second, and none on the third.
+                for response_count in [2, 1, 0] {
                     let (mut stream, _) = listener.accept().await.expect("a connection");
-                    for _ in 0..answers {
+                    for _ in 0..response_count {
                         heads.extend(head(&mut stream).await);
-                        stream.write_all(ANSWER).await.expect("sent");
+                        stream.write_all(RESPONSE).await.expect("sent");
                     }
-                    if answers == 0 {
+                    if response_count == 0 {
                         heads.extend(head(&mut stream).await);
                         assert!(head(&mut stream).await.is_none(), "the client gives up");
                     }
@@ -395,8 +398,8 @@ mod tests {
             assert_eq!(heads.len(), 4);
             assert!(heads[0].starts_with("GET /a?b=c HTTP/1.1\r\n"), "{}", heads[0]);
             assert!(heads[0].contains(&format!("host: {host}\r\n")), "{}", heads[0]);
-            let refused = ask(&client, &url).await.expect_err("nobody listens");
-            assert!(!refused.is_sent && refused.to_string().contains("cannot be reached"), "{refused}");
+            let failure = ask(&client, &url).await.expect_err("nobody listens");
+            assert!(!failure.is_sent && failure.to_string().contains("cannot be reached"), "{failure}");
         });
     }
 }

@@ -16,107 +16,119 @@ pub(crate) type ConnectionNumber = u64;
 #[derive(Debug)]
 struct ConnectionSlot {
     client: IpAddr,
-    /// Since when the client is waited for; `None`: it is being worked for.
-    waits_since: Option<Instant>,
-    /// When the first byte of a request came that has not come whole.
-    begun: Option<Instant>,
-    /// The head of a request has come, and its answer is not ready: what comes meanwhile begins no other one.
-    is_asked: bool,
+    /// When the server started to wait for the client. `None` while a request is being processed.
+    waiting_since: Option<Instant>,
+    /// When the first byte of an incomplete request head arrived.
+    head_started_at: Option<Instant>,
+    /// Whether a request's head has arrived and its response is pending. Bytes that arrive meanwhile do not
+    /// start another request.
+    has_active_request: bool,
 }
 
 /// The connection slots of a server.
 #[derive(Debug)]
 pub(crate) struct ConnectionSlots {
     limit: usize,
-    /// How long the head of a request may take from its first byte on.
-    patience: Duration,
+    /// The timeout for a request's head, from its first byte.
+    header_timeout: Duration,
     next: ConnectionNumber,
-    taken: BTreeMap<ConnectionNumber, ConnectionSlot>,
+    occupied: BTreeMap<ConnectionNumber, ConnectionSlot>,
 }
 
 /// The result of admitting a connection, including the connection to evict, if any.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Admission {
     pub(crate) number: ConnectionNumber,
-    /// Who has to leave for it.
-    pub(crate) gives_way: Option<ConnectionNumber>,
-    /// All others are being worked for: there is one connection too many.
-    pub(crate) is_crowded: bool,
+    /// The connection that is evicted to make room.
+    pub(crate) evicted: Option<ConnectionNumber>,
+    /// Whether this connection exceeds the limit, because all others are being processed.
+    pub(crate) is_over_limit: bool,
 }
 
 impl ConnectionSlots {
-    pub(crate) fn new(limit: usize, patience: Duration) -> Self {
-        Self { limit, patience, next: 0, taken: BTreeMap::new() }
+    pub(crate) fn new(limit: usize, header_timeout: Duration) -> Self {
+        Self { limit, header_timeout, next: 0, occupied: BTreeMap::new() }
     }
 
-    /// Somebody has connected. `None`: there are twice as many as there may be.
-    pub(crate) fn enter(&mut self, client: IpAddr, now: Instant) -> Option<Admission> {
-        let gives_way = if self.taken.len() < self.limit { None } else { self.first_to_go() };
-        if let Some(number) = gives_way {
-            self.taken.remove(&number);
+    /// Admits a new connection. Returns `None` at twice the limit.
+    pub(crate) fn admit(&mut self, client: IpAddr, now: Instant) -> Option<Admission> {
+        let evicted = if self.occupied.len() < self.limit { None } else { self.eviction_candidate() };
+        if let Some(number) = evicted {
+            self.occupied.remove(&number);
         }
-        if self.taken.len() >= 2 * self.limit {
+        if self.occupied.len() >= 2 * self.limit {
             return None;
         }
-        let is_crowded = self.taken.len() >= self.limit;
+
+        let is_over_limit = self.occupied.len() >= self.limit;
         let number = self.next;
         self.next += 1;
-        self.taken
-            .insert(number, ConnectionSlot { client, waits_since: Some(now), begun: None, is_asked: false });
-        Some(Admission { number, gives_way, is_crowded })
+        self.occupied.insert(
+            number,
+            ConnectionSlot {
+                client,
+                waiting_since: Some(now),
+                head_started_at: None,
+                has_active_request: false,
+            },
+        );
+        Some(Admission { number, evicted, is_over_limit })
     }
 
-    fn first_to_go(&self) -> Option<ConnectionNumber> {
+    fn eviction_candidate(&self) -> Option<ConnectionNumber> {
         let waiting = || {
-            self.taken.iter().filter_map(|(number, place)| Some((*number, place.client, place.waits_since?)))
+            self.occupied
+                .iter()
+                .filter_map(|(number, slot)| Some((*number, slot.client, slot.waiting_since?)))
         };
-        let mut of_client: HashMap<IpAddr, usize> = HashMap::new();
-        waiting().for_each(|(_, client, _)| *of_client.entry(client).or_default() += 1);
-        let most = of_client.values().max()?;
-        let of_those = waiting().filter(|(_, client, _)| of_client.get(client) == Some(most));
-        of_those.min_by_key(|(number, _, since)| (*since, *number)).map(|(number, ..)| number)
+        let mut counts: HashMap<IpAddr, usize> = HashMap::new();
+        waiting().for_each(|(_, client, _)| *counts.entry(client).or_default() += 1);
+        let max_count = counts.values().max()?;
+        let candidates = waiting().filter(|(_, client, _)| counts.get(client) == Some(max_count));
+        candidates.min_by_key(|(number, _, since)| (*since, *number)).map(|(number, ..)| number)
     }
 
-    /// Bytes have come. They begin a request, unless one is on its way.
-    pub(crate) fn hears(&mut self, number: ConnectionNumber, now: Instant) {
-        if let Some(place) = self.taken.get_mut(&number).filter(|place| !place.is_asked) {
-            place.begun.get_or_insert(now);
+    /// Records incoming bytes. They start a request unless one is in progress.
+    pub(crate) fn on_bytes(&mut self, number: ConnectionNumber, now: Instant) {
+        if let Some(slot) = self.occupied.get_mut(&number).filter(|slot| !slot.has_active_request) {
+            slot.head_started_at.get_or_insert(now);
         }
     }
 
-    /// The head of a request is there. If it `has_body`, the client is still waited for.
-    pub(crate) fn asked(&mut self, number: ConnectionNumber, has_body: bool, now: Instant) {
-        if let Some(place) = self.taken.get_mut(&number) {
-            (place.begun, place.is_asked) = (None, true);
-            place.waits_since = has_body.then_some(now);
+    /// Records a complete request head. With `has_body`, the server is still waiting for the client.
+    pub(crate) fn on_request_head(&mut self, number: ConnectionNumber, has_body: bool, now: Instant) {
+        if let Some(slot) = self.occupied.get_mut(&number) {
+            (slot.head_started_at, slot.has_active_request) = (None, true);
+            slot.waiting_since = has_body.then_some(now);
         }
     }
 
-    /// All of the request is there: it is worked for.
-    pub(crate) fn works(&mut self, number: ConnectionNumber) {
-        if let Some(place) = self.taken.get_mut(&number) {
-            place.waits_since = None;
+    /// Records that the request is complete and is being processed.
+    pub(crate) fn on_request_complete(&mut self, number: ConnectionNumber) {
+        if let Some(slot) = self.occupied.get_mut(&number) {
+            slot.waiting_since = None;
         }
     }
 
-    /// The answer is ready: the client has to take it, and may then ask again.
-    pub(crate) fn answered(&mut self, number: ConnectionNumber, now: Instant) {
-        if let Some(place) = self.taken.get_mut(&number) {
-            (place.waits_since, place.begun, place.is_asked) = (Some(now), None, false);
+    /// Records that the response is ready. The server now waits for the client to read it and send the next
+    /// request.
+    pub(crate) fn on_response_ready(&mut self, number: ConnectionNumber, now: Instant) {
+        if let Some(slot) = self.occupied.get_mut(&number) {
+            (slot.waiting_since, slot.head_started_at, slot.has_active_request) = (Some(now), None, false);
         }
     }
 
-    /// It is gone.
-    pub(crate) fn leave(&mut self, number: ConnectionNumber) {
-        self.taken.remove(&number);
+    /// Frees the slot of a closed connection.
+    pub(crate) fn release(&mut self, number: ConnectionNumber) {
+        self.occupied.remove(&number);
     }
 
-    /// Those who take too long to say what they want.
+    /// The connections whose request head has timed out.
     pub(crate) fn overdue(&self, now: Instant) -> Vec<ConnectionNumber> {
-        let is_late = |begun: Instant| now.duration_since(begun) > self.patience;
-        self.taken
+        let is_late = |head_started_at: Instant| now.duration_since(head_started_at) > self.header_timeout;
+        self.occupied
             .iter()
-            .filter(|(_, place)| place.begun.is_some_and(is_late))
+            .filter(|(_, slot)| slot.head_started_at.is_some_and(is_late))
             .map(|(number, _)| *number)
             .collect()
     }
@@ -130,66 +142,66 @@ mod tests {
     const B: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 2));
 
     #[test]
-    fn who_has_most_connections_that_do_nothing_gives_way() {
+    fn client_with_the_most_idle_connections_is_evicted_first() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let mut places = ConnectionSlots::new(4, Duration::from_secs(10));
-        let enter = |places: &mut ConnectionSlots, client, now| places.enter(client, now).expect("a place");
+        let mut slots = ConnectionSlots::new(4, Duration::from_secs(10));
+        let admit = |slots: &mut ConnectionSlots, client, now| slots.admit(client, now).expect("a place");
         // B has waited for the longest time, but with one connection.
-        let of_b = enter(&mut places, B, at(0)).number;
-        let of_a: Vec<ConnectionNumber> =
-            (1..4).map(|second| enter(&mut places, A, at(second)).number).collect();
-        // Who is worked for stays.
-        places.asked(of_a[0], false, at(4));
-        let new = enter(&mut places, B, at(5));
-        assert_eq!((new.gives_way, new.is_crowded), (Some(of_a[1]), false));
+        let b_connection = admit(&mut slots, B, at(0)).number;
+        let a_connections: Vec<ConnectionNumber> =
+            (1..4).map(|second| admit(&mut slots, A, at(second)).number).collect();
+        // A connection whose request is being processed is not evicted.
+        slots.on_request_head(a_connections[0], false, at(4));
+        let new = admit(&mut slots, B, at(5));
+        assert_eq!((new.evicted, new.is_over_limit), (Some(a_connections[1]), false));
         // Now B has two that wait, and A one.
-        assert_eq!(enter(&mut places, A, at(6)).gives_way, Some(of_b));
-        for number in places.taken.keys().copied().collect::<Vec<_>>() {
-            places.works(number);
+        assert_eq!(admit(&mut slots, A, at(6)).evicted, Some(b_connection));
+        for number in slots.occupied.keys().copied().collect::<Vec<_>>() {
+            slots.on_request_complete(number);
         }
-        let late = enter(&mut places, A, at(7));
-        assert_eq!((late.gives_way, late.is_crowded), (None, true));
-        places.works(late.number);
+        let late = admit(&mut slots, A, at(7));
+        assert_eq!((late.evicted, late.is_over_limit), (None, true));
+        slots.on_request_complete(late.number);
         for second in 8..11 {
-            let next = enter(&mut places, B, at(second));
-            assert!(next.is_crowded);
-            places.works(next.number);
+            let next = admit(&mut slots, B, at(second));
+            assert!(next.is_over_limit);
+            slots.on_request_complete(next.number);
         }
-        assert_eq!(places.enter(B, at(11)), None, "the room is as crowded as it may be");
-        (late.number..places.next).for_each(|number| places.leave(number));
-        places.leave(of_a[0]);
-        assert!(!enter(&mut places, A, at(12)).is_crowded, "there is room again");
+        assert_eq!(slots.admit(B, at(11)), None, "the room is as crowded as it may be");
+        (late.number..slots.next).for_each(|number| slots.release(number));
+        slots.release(a_connections[0]);
+        assert!(!admit(&mut slots, A, at(12)).is_over_limit, "there is room again");
     }
 
     #[test]
-    fn a_head_that_comes_byte_by_byte_is_not_waited_for_without_end() {
+    fn slowly_sent_request_head_times_out() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let mut places = ConnectionSlots::new(4, Duration::from_secs(10));
-        let enter = |places: &mut ConnectionSlots, client, now| places.enter(client, now).expect("a place");
+        let mut slots = ConnectionSlots::new(4, Duration::from_secs(10));
+        let admit = |slots: &mut ConnectionSlots, client, now| slots.admit(client, now).expect("a place");
         let (slow, silent, quick) = (
-            enter(&mut places, A, at(0)).number,
-            enter(&mut places, A, at(0)).number,
-            enter(&mut places, A, at(0)).number,
+            admit(&mut slots, A, at(0)).number,
+            admit(&mut slots, A, at(0)).number,
+            admit(&mut slots, A, at(0)).number,
         );
         for second in 1..12 {
-            places.hears(slow, at(second));
+            slots.on_bytes(slow, at(second));
         }
-        places.hears(quick, at(1));
-        places.asked(quick, true, at(2));
-        // Its body, or what it says while it is answered, is no head.
-        places.hears(quick, at(3));
-        places.works(quick);
-        places.hears(quick, at(4));
-        assert_eq!(places.overdue(at(11)), []);
-        assert_eq!(places.overdue(at(12)), [slow]);
-        assert_eq!(places.overdue(at(99)), [slow], "an answer may take its time");
-        places.answered(quick, at(13));
-        places.hears(quick, at(14));
-        places.leave(slow);
-        assert_eq!(places.overdue(at(24)), []);
-        assert_eq!(places.overdue(at(25)), [quick]);
-        assert!(places.taken.contains_key(&silent), "who says nothing may keep the connection");
+        slots.on_bytes(quick, at(1));
+        slots.on_request_head(quick, true, at(2));
+        // Neither body bytes nor bytes that arrive during processing start the header timeout.
+        slots.on_bytes(quick, at(3));
+        slots.on_request_complete(quick);
+        slots.on_bytes(quick, at(4));
+        assert_eq!(slots.overdue(at(11)), []);
+        assert_eq!(slots.overdue(at(12)), [slow]);
+        assert_eq!(slots.overdue(at(99)), [slow], "an answer may take its time");
+        slots.on_response_ready(quick, at(13));
+        slots.on_bytes(quick, at(14));
+        slots.release(slow);
+        assert_eq!(slots.overdue(at(24)), []);
+        assert_eq!(slots.overdue(at(25)), [quick]);
+        assert!(slots.occupied.contains_key(&silent), "who says nothing may keep the connection");
     }
 }

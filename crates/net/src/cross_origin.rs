@@ -16,7 +16,7 @@ use axum::http::{Extensions, HeaderMap, Method, header};
 const PRIVATE_DOMAINS: [&str; 5] = ["localhost", "local", "internal", "home.arpa", "test"];
 
 /// The file with this machine's static host names.
-const HOSTS: &str = "/etc/hosts";
+const HOSTS_FILE: &str = "/etc/hosts";
 
 /// Decides which browser origins and host names may send requests to a server.
 #[derive(Debug, Clone, Default)]
@@ -26,20 +26,23 @@ pub struct OriginPolicy {
 }
 
 impl OriginPolicy {
-    /// Those of the server that listens at `port`. `names`: under which it is known, also by a proxy before it.
+    /// Creates the policy for a server on `port`. `names` are its host names, including those of a reverse
+    /// proxy.
     pub fn new(names: impl IntoIterator<Item = String>, port: u16) -> Self {
         Self { names: names.into_iter().map(|name| name.to_ascii_lowercase()).collect(), port }
     }
 
-    /// Why a request is refused, in the words for who has sent it; `None`: it is not.
+    /// Returns the error message for a rejected request, or `None` if the request is allowed.
     pub fn refusal(&self, method: &Method, headers: &HeaderMap, extensions: &Extensions) -> Option<String> {
         let peer =
             extensions.get::<ConnectInfo<SocketAddr>>().map(|ConnectInfo(peer)| peer.ip().to_canonical());
-        let in_hosts = |name: &str| std::fs::read_to_string(HOSTS).is_ok_and(|hosts| names(&hosts, name));
-        self.judge(method, &|name| headers.get(name)?.to_str().ok(), peer, &in_hosts)
+        let in_hosts = |name: &str| {
+            std::fs::read_to_string(HOSTS_FILE).is_ok_and(|hosts| hosts_file_contains(&hosts, name))
+        };
+        self.rejection_reason(method, &|name| headers.get(name)?.to_str().ok(), peer, &in_hosts)
     }
 
-    fn judge<'a>(
+    fn rejection_reason<'a>(
         &self,
         method: &Method,
         header: &dyn Fn(&str) -> Option<&'a str>,
@@ -49,12 +52,13 @@ impl OriginPolicy {
         let host = header(header::HOST.as_str());
         let site = header("sec-fetch-site");
         if matches!(site, Some("same-origin" | "none")) {
-            // Browsers say so only to this machine and within TLS. A page that came by TLS from another name came through a proxy.
+            // Browsers send this header only to localhost or over TLS. A page that was loaded over TLS under
+            // another name came through a proxy.
             return None;
         }
         if let Some(host) = host
             && peer.is_some_and(|peer| peer.is_loopback())
-            && !self.is_known(split(host).0, in_hosts)
+            && !self.is_own_name(split(host).0, in_hosts)
         {
             return Some(format!(
                 "`{host}` is not a known name of this server, and could be a DNS rebinding attack. \
@@ -75,7 +79,7 @@ impl OriginPolicy {
             None => {
                 let origin = header(header::ORIGIN.as_str())?;
                 let own = [host, header("x-forwarded-host")].into_iter().flatten();
-                let is_own = own.into_iter().any(|host| self.is_same(origin, host));
+                let is_own = own.into_iter().any(|host| self.is_same_origin(origin, host));
                 (!is_own).then(|| {
                     format!(
                         "Cross-origin requests are not allowed (Origin: {origin}). If this is the \
@@ -86,8 +90,8 @@ impl OriginPolicy {
         }
     }
 
-    /// Whether a name means this server for sure.
-    fn is_known(&self, name: &str, in_hosts: &dyn Fn(&str) -> bool) -> bool {
+    /// Whether a host name certainly refers to this server.
+    fn is_own_name(&self, name: &str, in_hosts: &dyn Fn(&str) -> bool) -> bool {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         let is_private = |domain: &&str| name.strip_suffix(domain).is_some_and(|rest| rest.ends_with('.'));
         let is_address = name.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>().is_ok();
@@ -99,28 +103,28 @@ impl OriginPolicy {
     }
 
     /// Whether an `Origin` is that of the server with this `Host`.
-    fn is_same(&self, origin: &str, host: &str) -> bool {
+    fn is_same_origin(&self, origin: &str, host: &str) -> bool {
         let Some((scheme, origin)) = origin.split_once("://") else { return false };
-        let usual = if scheme == "https" { 443 } else { 80 };
+        let default_port = if scheme == "https" { 443 } else { 80 };
         let (origin, host) = (split(origin), split(host));
-        // A `Host` without the port that is listened at comes from a proxy that has left its own out.
+        // A `Host` header without the listening port comes from a proxy that omits its own port.
         let any_port = host.1.is_none() && ![80, 443].contains(&self.port);
         origin.0.eq_ignore_ascii_case(host.0)
-            && (any_port || origin.1.unwrap_or(usual) == host.1.unwrap_or(usual))
+            && (any_port || origin.1.unwrap_or(default_port) == host.1.unwrap_or(default_port))
     }
 }
 
-/// A host and its port.
+/// Splits an authority into host and port.
 fn split(authority: &str) -> (&str, Option<u16>) {
     match authority.rsplit_once(':') {
-        // Not within the brackets of an address.
+        // Ignore the colons inside a bracketed IPv6 address.
         Some((host, port)) if !port.contains(']') => (host, port.parse().ok()),
         _ => (authority, None),
     }
 }
 
-/// Whether a file such as /etc/hosts has a name.
-fn names(hosts: &str, name: &str) -> bool {
+/// Whether the text of a hosts file lists this name.
+fn hosts_file_contains(hosts: &str, name: &str) -> bool {
     let lines = hosts.lines().filter_map(|line| line.split('#').next());
     lines.flat_map(|line| line.split_whitespace().skip(1)).any(|known| known.eq_ignore_ascii_case(name))
 }
@@ -133,22 +137,24 @@ pub use self::OriginPolicy as Pages;
 mod tests {
     use super::*;
 
-    const HOSTS: &str =
+    const HOSTS_FILE: &str =
         "127.0.0.1 localhost\n127.0.1.1\tbox.example.com box # this machine\n# 1.2.3.4 evil.example\n";
 
-    /// Whether a request from this machine is answered; headers as `name: value`, one a line.
-    fn taken(method: Method, headers: &str) -> bool {
+    /// Whether a loopback request is allowed. `headers` has one `name: value` per line.
+    fn is_allowed(method: Method, headers: &str) -> bool {
         let header = |name: &str| {
             let mut lines = headers.lines().filter_map(|line| line.trim().split_once(": "));
             lines.find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value)
         };
-        let pages = OriginPolicy::new(["Flink.example.org".to_owned()], 8081);
+        let policy = OriginPolicy::new(["Flink.example.org".to_owned()], 8081);
         let loopback = Some(IpAddr::from([127, 0, 0, 1]));
-        pages.judge(&method, &header, loopback, &|name| names(HOSTS, name)).is_none()
+        policy
+            .rejection_reason(&method, &header, loopback, &|name| hosts_file_contains(HOSTS_FILE, name))
+            .is_none()
     }
 
     #[test]
-    fn programs_go_on_working() {
+    fn non_browser_clients_are_allowed() {
         for host in [
             "localhost:8081",
             "127.0.0.1:8081",
@@ -157,15 +163,15 @@ mod tests {
             "box.example.com:8081",
             "jm.svc.cluster.local",
         ] {
-            assert!(taken(Method::POST, &format!("Host: {host}")), "{host}");
+            assert!(is_allowed(Method::POST, &format!("Host: {host}")), "{host}");
         }
-        assert!(taken(Method::POST, ""), "HTTP/1.0 needs no Host");
-        assert!(taken(Method::GET, "Host: flink.example.org"), "it is configured");
+        assert!(is_allowed(Method::POST, ""), "HTTP/1.0 needs no Host");
+        assert!(is_allowed(Method::GET, "Host: flink.example.org"), "it is configured");
     }
 
     #[test]
-    fn pages_of_others_are_refused() {
-        for marks in [
+    fn cross_origin_requests_are_rejected() {
+        for headers in [
             "Host: localhost:8081\nOrigin: https://evil.example\nSec-Fetch-Site: cross-site",
             "Host: localhost:8081\nOrigin: https://evil.example",
             "Host: localhost:8081\nOrigin: null",
@@ -174,20 +180,20 @@ mod tests {
             "Host: localhost\nOrigin: http://evil.example",
             "Host: 127.0.0.1:8081\nSec-Fetch-Site: cross-site\nSec-Fetch-Mode: no-cors\nSec-Fetch-Dest: image",
             "Host: 127.0.0.1:8081\nSec-Fetch-Site: cross-site\nSec-Fetch-Mode: navigate\nSec-Fetch-Dest: iframe",
-            // Its name means this machine now, so that its origin is this server's.
+            // DNS rebinding: the page's host name now resolves to this machine, so the origins match.
             "Host: evil.example:8081\nOrigin: http://evil.example:8081",
             "Host: evil.example:8081\nX-Forwarded-Host: localhost:8081",
             "Host: evil.example:8081",
             "Host: localhost.evil.example:8081",
         ] {
-            assert!(!taken(Method::GET, marks), "{marks}");
-            assert!(!taken(Method::POST, marks), "{marks}");
+            assert!(!is_allowed(Method::GET, headers), "{headers}");
+            assert!(!is_allowed(Method::POST, headers), "{headers}");
         }
     }
 
     #[test]
-    fn the_own_page_is_answered_also_through_a_proxy() {
-        for marks in [
+    fn same_origin_requests_are_allowed_even_through_a_proxy() {
+        for headers in [
             "Host: localhost:8081\nOrigin: http://localhost:8081\nSec-Fetch-Site: same-origin",
             "Host: 10.0.0.5:8081\nOrigin: http://10.0.0.5:8081",
             // A forwarded port.
@@ -195,14 +201,14 @@ mod tests {
             // A proxy with TLS, which sends its own name, or this server's.
             "Host: dash.example.com\nOrigin: https://dash.example.com\nSec-Fetch-Site: same-origin",
             "Host: 127.0.0.1:8081\nOrigin: https://dash.example.com\nSec-Fetch-Site: same-origin",
-            // One without TLS.
+            // A proxy without TLS.
             "Host: 127.0.0.1:8081\nOrigin: http://dash.example.com\nX-Forwarded-Host: dash.example.com",
             "Host: flink.example.org\nOrigin: http://flink.example.org:9000",
         ] {
-            assert!(taken(Method::POST, marks), "{marks}");
+            assert!(is_allowed(Method::POST, headers), "{headers}");
         }
         let link = "Host: localhost:8081\nSec-Fetch-Site: cross-site\nSec-Fetch-Mode: navigate\nSec-Fetch-Dest: document";
-        assert!(taken(Method::GET, link));
-        assert!(!taken(Method::POST, link), "a form of another page");
+        assert!(is_allowed(Method::GET, link));
+        assert!(!is_allowed(Method::POST, link), "a form of another page");
     }
 }

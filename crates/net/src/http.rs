@@ -39,7 +39,7 @@ use tokio_rustls::TlsAcceptor;
 use crate::connection_limit::{ConnectionNumber, ConnectionSlots};
 
 /// The first byte of a TLS connection.
-const HANDSHAKE: u8 = 22;
+const TLS_HANDSHAKE_BYTE: u8 = 22;
 
 /// Timeout for a client's first bytes, and again for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,22 +53,22 @@ const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The connection limit and the timeouts of an HTTP server.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// Connections at once.
+    /// The maximum number of concurrent connections.
     pub connections: usize,
-    /// How long nothing may happen on one; `None`: for ever.
+    /// The idle timeout of a connection. `None` disables it.
     pub idleness: Option<Duration>,
-    /// How long the body of a request may take; `None`: for ever.
+    /// The timeout for reading a request body. `None` disables it.
     pub body: Option<Duration>,
-    /// Paths that are answered also while all connections are being worked for: health checks.
+    /// Paths that are served even when all connections are busy, such as health checks.
     pub always: &'static [&'static str],
 }
 
 /// The TLS configuration of a port.
 #[derive(Clone)]
 pub struct ListenerTls {
-    /// Gives what a new connection is to use: keys may have been renewed.
+    /// Returns the configuration for a new connection, so that renewed keys take effect.
     pub config: Arc<dyn Fn() -> Arc<ServerConfig> + Send + Sync>,
-    /// Whether those are answered as well who speak without TLS.
+    /// Whether the port also accepts plaintext connections.
     pub takes_plain: bool,
 }
 
@@ -83,125 +83,132 @@ impl std::fmt::Debug for ListenerTls {
 #[derive(Debug, Clone)]
 pub struct ClientCertificate(pub CertificateDer<'static>);
 
-/// Answers whoever connects, for ever. Requests know their client by `ConnectInfo<SocketAddr>`, and by [`ClientCertificate`].
+/// Accepts and serves connections forever. Each request carries a `ConnectInfo<SocketAddr>`, and a
+/// [`ClientCertificate`] if one was presented.
 pub async fn serve(
     mut listener: TcpListener,
     router: Router,
     limits: Limits,
-    secured: Option<ListenerTls>,
+    tls: Option<ListenerTls>,
 ) -> Infallible {
-    let room = Arc::new(ConnectionLimiter::new(limits.connections));
-    let mut looks = interval(TIMEOUT_CHECK_INTERVAL);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let limiter = Arc::new(ConnectionLimiter::new(limits.connections));
+    let mut timeout_checks = interval(TIMEOUT_CHECK_INTERVAL);
+    timeout_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let (stream, peer) = tokio::select! {
             accepted = Listener::accept(&mut listener) => accepted,
-            _ = looks.tick() => {
-                room.end_overdue();
+            _ = timeout_checks.tick() => {
+                limiter.close_overdue();
                 continue;
             }
         };
-        let Some((seat, gives_way)) = ConnectionLimiter::enter(&room, peer) else { continue };
-        // Answers are waited for.
+        let Some((permit, evicted)) = ConnectionLimiter::admit(&limiter, peer) else { continue };
+        // Disable Nagle's algorithm, because clients wait for each response.
         let _ = stream.set_nodelay(true);
-        let (router, secured) = (router.clone(), secured.clone());
+
+        let (router, tls) = (router.clone(), tls.clone());
         tokio::spawn(async move {
             tokio::select! {
-                () = converse(stream, peer, limits, router, secured, seat) => {}
-                // Its place was given to somebody else.
-                _ = gives_way => {}
+                () = handle_connection(stream, peer, limits, router, tls, permit) => {}
+                // The connection was evicted.
+                _ = evicted => {}
             }
         });
-        // Who has a place is heard before the next one comes, who may take it.
+        // Let the new connection read its request before the next one can evict it.
         yield_now().await;
     }
 }
 
-/// Answers one client until he or the server has had enough.
-async fn converse(
+/// Serves one connection until either side closes it.
+async fn handle_connection(
     stream: TcpStream,
     peer: SocketAddr,
     limits: Limits,
     router: Router,
-    secured: Option<ListenerTls>,
-    seat: Arc<ConnectionPermit>,
+    tls: Option<ListenerTls>,
+    permit: Arc<ConnectionPermit>,
 ) {
-    let (stream, router) = match &secured {
+    let (stream, router) = match &tls {
         None => (stream, router),
-        Some(secured) => match begin(&stream).await {
+        Some(tls) => match peek_first_byte(&stream).await {
             None => return,
-            Some(HANDSHAKE) => return answer_secured(stream, peer, limits, router, secured, seat).await,
-            Some(_) if secured.takes_plain => (stream, router),
-            Some(_) => (stream, Router::new().fallback(async || needs_tls())),
+            Some(TLS_HANDSHAKE_BYTE) => return serve_tls(stream, peer, limits, router, tls, permit).await,
+            Some(_) if tls.takes_plain => (stream, router),
+            Some(_) => (stream, Router::new().fallback(async || tls_required_response())),
         },
     };
     let stream =
-        IdleTimeoutStream { seat: Some(seat.clone()), ..IdleTimeoutStream::new(stream, limits.idleness) };
-    answer(stream, peer, None, router, limits, seat).await;
+        IdleTimeoutStream { permit: Some(permit.clone()), ..IdleTimeoutStream::new(stream, limits.idleness) };
+    serve_requests(stream, peer, None, router, limits, permit).await;
 }
 
 /// A server's connection slots, and the channels through which connections are evicted.
 struct ConnectionLimiter {
-    places: Mutex<(ConnectionSlots, HashMap<ConnectionNumber, oneshot::Sender<()>>)>,
+    slots: Mutex<(ConnectionSlots, HashMap<ConnectionNumber, oneshot::Sender<()>>)>,
 }
 
 impl ConnectionLimiter {
     fn new(connections: usize) -> Self {
-        Self { places: Mutex::new((ConnectionSlots::new(connections, HEADER_TIMEOUT), HashMap::new())) }
+        Self { slots: Mutex::new((ConnectionSlots::new(connections, HEADER_TIMEOUT), HashMap::new())) }
     }
 
-    fn places(&self) -> MutexGuard<'_, (ConnectionSlots, HashMap<ConnectionNumber, oneshot::Sender<()>>)> {
-        self.places.lock().unwrap_or_else(PoisonError::into_inner)
+    fn slots(&self) -> MutexGuard<'_, (ConnectionSlots, HashMap<ConnectionNumber, oneshot::Sender<()>>)> {
+        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gives a place, and what ends when it has to be left. `None`: there are far too many.
-    fn enter(room: &Arc<Self>, peer: SocketAddr) -> Option<(Arc<ConnectionPermit>, oneshot::Receiver<()>)> {
-        let mut places = room.places();
-        let (places, told) = &mut *places;
-        let entered = places.enter(peer.ip().to_canonical(), Instant::now().into_std())?;
-        // To be dropped is to be told.
-        entered.gives_way.and_then(|number| told.remove(&number));
-        let (tell, leaves) = oneshot::channel();
-        told.insert(entered.number, tell);
-        let (number, is_crowded) = (entered.number, entered.is_crowded);
-        Some((Arc::new(ConnectionPermit { room: room.clone(), number, is_crowded }), leaves))
+    /// Returns a permit, and a receiver that completes on eviction. Returns `None` at twice the connection
+    /// limit.
+    fn admit(
+        limiter: &Arc<Self>,
+        peer: SocketAddr,
+    ) -> Option<(Arc<ConnectionPermit>, oneshot::Receiver<()>)> {
+        let mut slots = limiter.slots();
+        let (slots, evictors) = &mut *slots;
+        let admission = slots.admit(peer.ip().to_canonical(), Instant::now().into_std())?;
+        // Dropping the sender notifies the evicted connection.
+        admission.evicted.and_then(|number| evictors.remove(&number));
+
+        let (evictor, eviction) = oneshot::channel();
+        evictors.insert(admission.number, evictor);
+        let (number, is_over_limit) = (admission.number, admission.is_over_limit);
+        Some((Arc::new(ConnectionPermit { limiter: limiter.clone(), number, is_over_limit }), eviction))
     }
 
-    fn end_overdue(&self) {
-        let mut places = self.places();
-        let (places, told) = &mut *places;
-        for number in places.overdue(Instant::now().into_std()) {
-            told.remove(&number);
+    fn close_overdue(&self) {
+        let mut slots = self.slots();
+        let (slots, evictors) = &mut *slots;
+        for number in slots.overdue(Instant::now().into_std()) {
+            evictors.remove(&number);
         }
     }
 }
 
 /// A connection's permit to use one of the server's slots.
 struct ConnectionPermit {
-    room: Arc<ConnectionLimiter>,
+    limiter: Arc<ConnectionLimiter>,
     number: ConnectionNumber,
-    /// It was one too many when it came.
-    is_crowded: bool,
+    /// Whether the connection exceeded the limit when it was admitted.
+    is_over_limit: bool,
 }
 
 impl ConnectionPermit {
-    fn note(&self, what: impl FnOnce(&mut ConnectionSlots, ConnectionNumber, std::time::Instant)) {
-        what(&mut self.room.places().0, self.number, Instant::now().into_std());
+    fn update_slot(&self, update: impl FnOnce(&mut ConnectionSlots, ConnectionNumber, std::time::Instant)) {
+        update(&mut self.limiter.slots().0, self.number, Instant::now().into_std());
     }
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut places = self.room.places();
-        places.0.leave(self.number);
-        places.1.remove(&self.number);
+        let mut slots = self.limiter.slots();
+        slots.0.release(self.number);
+        slots.1.remove(&self.number);
     }
 }
 
 /// A request body with a timeout.
 struct TimedBody {
     body: Incoming,
-    seat: Arc<ConnectionPermit>,
+    permit: Arc<ConnectionPermit>,
     limit: Option<Pin<Box<Sleep>>>,
 }
 
@@ -220,7 +227,7 @@ impl hyper::body::Body for TimedBody {
             return Poll::Ready(Some(Err("timed out reading the request body".into())));
         }
         if matches!(frame, Poll::Ready(None)) || self.body.is_end_stream() {
-            self.seat.note(|places, number, _| places.works(number));
+            self.permit.update_slot(|slots, number, _| slots.on_request_complete(number));
         }
         frame.map_err(Into::into)
     }
@@ -234,87 +241,90 @@ impl hyper::body::Body for TimedBody {
     }
 }
 
-/// The first byte that a client sends, which is left to be read; `None`: it sends nothing.
-async fn begin(stream: &TcpStream) -> Option<u8> {
+/// Peeks at the client's first byte. Returns `None` if it sends nothing in time.
+async fn peek_first_byte(stream: &TcpStream) -> Option<u8> {
     let mut first = [0];
     let sent = timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)).await.ok()?.ok()?;
     (sent > 0).then_some(first[0])
 }
 
-/// Says what is wrong to who speaks without TLS where it is needed.
-fn needs_tls() -> impl IntoResponse {
-    let kind = [(header::CONTENT_TYPE, "application/json; charset=UTF-8"), (header::CONNECTION, "close")];
+/// The response to a plaintext request on a TLS-only port.
+fn tls_required_response() -> impl IntoResponse {
+    let headers = [(header::CONTENT_TYPE, "application/json; charset=UTF-8"), (header::CONNECTION, "close")];
     (
         StatusCode::BAD_REQUEST,
-        kind,
+        headers,
         r#"{"errors":["This port speaks HTTPS, and the request came without TLS."]}"#,
     )
 }
 
-/// Says that there is no time for a request.
-fn is_busy() -> Response {
-    let kind = [
+/// The response to a request that arrives while all connections are busy.
+fn busy_response() -> Response {
+    let headers = [
         (header::CONTENT_TYPE, "application/json; charset=UTF-8"),
         (header::CONNECTION, "close"),
         (header::RETRY_AFTER, "1"),
     ];
     let text = r#"{"errors":["Too many requests are being worked on; try again."]}"#;
-    (StatusCode::SERVICE_UNAVAILABLE, kind, text).into_response()
+    (StatusCode::SERVICE_UNAVAILABLE, headers, text).into_response()
 }
 
-async fn answer_secured(
+async fn serve_tls(
     stream: TcpStream,
     peer: SocketAddr,
     limits: Limits,
     router: Router,
-    secured: &ListenerTls,
-    seat: Arc<ConnectionPermit>,
+    tls: &ListenerTls,
+    permit: Arc<ConnectionPermit>,
 ) {
-    let acceptor = TlsAcceptor::from((secured.config)());
+    let acceptor = TlsAcceptor::from((tls.config)());
     let stream =
-        IdleTimeoutStream { seat: Some(seat.clone()), ..IdleTimeoutStream::new(stream, limits.idleness) };
-    let agreed = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
-    match agreed.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
+        IdleTimeoutStream { permit: Some(permit.clone()), ..IdleTimeoutStream::new(stream, limits.idleness) };
+    let handshake = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
+    match handshake.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
         Ok(stream) => {
-            let shown = stream.get_ref().1.peer_certificates().and_then(|shown| shown.first());
-            let certificate = shown.map(|shown| ClientCertificate(shown.clone().into_owned()));
-            // The handshake's bytes begin no request.
-            seat.note(|places, number, now| places.answered(number, now));
-            answer(stream, peer, certificate, router, limits, seat).await;
+            let presented = stream.get_ref().1.peer_certificates().and_then(|presented| presented.first());
+            let certificate = presented.map(|presented| ClientCertificate(presented.clone().into_owned()));
+            // The handshake's bytes must not start the header timeout.
+            permit.update_slot(|slots, number, now| slots.on_response_ready(number, now));
+            serve_requests(stream, peer, certificate, router, limits, permit).await;
         }
         Err(error) => tracing::info!(%peer, %error, "TLS with an HTTP client failed"),
     }
 }
 
-async fn answer(
+async fn serve_requests(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     peer: SocketAddr,
     certificate: Option<ClientCertificate>,
     router: Router,
     limits: Limits,
-    seat: Arc<ConnectionPermit>,
+    permit: Arc<ConnectionPermit>,
 ) {
     let router = TowerToHyperService::new(router);
-    let answer = service_fn(move |request: Request<Incoming>| {
+    let service = service_fn(move |request: Request<Incoming>| {
         let has_body = !hyper::body::Body::is_end_stream(request.body());
-        seat.note(|places, number, now| places.asked(number, has_body, now));
-        let is_refused = seat.is_crowded && !limits.always.contains(&request.uri().path());
+        permit.update_slot(|slots, number, now| slots.on_request_head(number, has_body, now));
+        let is_rejected = permit.is_over_limit && !limits.always.contains(&request.uri().path());
+
         let mut request = request.map(|body| {
             let limit = limits.body.map(|limit| Box::pin(sleep(limit)));
-            Body::new(TimedBody { body, seat: seat.clone(), limit })
+            Body::new(TimedBody { body, permit: permit.clone(), limit })
         });
         request.extensions_mut().insert(ConnectInfo(peer));
         if let Some(certificate) = &certificate {
             request.extensions_mut().insert(certificate.clone());
         }
-        let (answered, seat) = (router.call(request), seat.clone());
+
+        let (pending, permit) = (router.call(request), permit.clone());
         async move {
-            let answer = if is_refused { Ok(is_busy()) } else { answered.await };
-            seat.note(|places, number, now| places.answered(number, now));
-            answer
+            let response = if is_rejected { Ok(busy_response()) } else { pending.await };
+            permit.update_slot(|slots, number, now| slots.on_response_ready(number, now));
+            response
         }
     });
-    let served = http1::Builder::new().half_close(true).serve_connection(TokioIo::new(stream), answer).await;
+
+    let served = http1::Builder::new().half_close(true).serve_connection(TokioIo::new(stream), service).await;
     if let Err(error) = served {
         tracing::debug!(%peer, %error, "an HTTP connection has failed");
     }
@@ -323,21 +333,26 @@ async fn answer(
 /// A connection that fails after an idle timeout.
 pub(crate) struct IdleTimeoutStream {
     stream: TcpStream,
-    /// How long that may be, and when it has been so long.
+    /// The idle timeout and its timer.
     idle: Option<(Duration, Pin<Box<Sleep>>)>,
-    /// Its place at a server, which is told of what comes.
-    seat: Option<Arc<ConnectionPermit>>,
+    /// A server connection's permit, which is notified of incoming bytes.
+    permit: Option<Arc<ConnectionPermit>>,
 }
 
 impl IdleTimeoutStream {
     pub(crate) fn new(stream: TcpStream, idleness: Option<Duration>) -> Self {
-        Self { stream, idle: idleness.map(|timeout| (timeout, Box::pin(sleep(timeout)))), seat: None }
+        Self { stream, idle: idleness.map(|timeout| (timeout, Box::pin(sleep(timeout)))), permit: None }
     }
 
-    /// What has come of an attempt, unless the time is over.
-    fn or_idle<T>(&mut self, context: &mut Context<'_>, tried: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        let Some((timeout, idle)) = &mut self.idle else { return tried };
-        match tried {
+    /// Passes on the result of an I/O poll. Progress resets the idle timer, and a pending poll fails once it
+    /// expires.
+    fn apply_idle_timeout<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        polled: Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        let Some((timeout, idle)) = &mut self.idle else { return polled };
+        match polled {
             Poll::Ready(Ok(done)) => {
                 idle.as_mut().reset(Instant::now() + *timeout);
                 Poll::Ready(Ok(done))
@@ -357,11 +372,13 @@ impl AsyncRead for IdleTimeoutStream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        let tried = Pin::new(&mut self.stream).poll_read(context, buffer);
-        if let Some(seat) = self.seat.as_ref().filter(|_| buffer.filled().len() > before) {
-            seat.note(|places, number, now| places.hears(number, now));
+        let polled = Pin::new(&mut self.stream).poll_read(context, buffer);
+        if buffer.filled().len() > before
+            && let Some(permit) = &self.permit
+        {
+            permit.update_slot(|slots, number, now| slots.on_bytes(number, now));
         }
-        self.or_idle(context, tried)
+        self.apply_idle_timeout(context, polled)
     }
 }
 
@@ -371,8 +388,8 @@ impl AsyncWrite for IdleTimeoutStream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let tried = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.or_idle(context, tried)
+        let polled = Pin::new(&mut self.stream).poll_write(context, bytes);
+        self.apply_idle_timeout(context, polled)
     }
 
     fn poll_write_vectored(
@@ -380,8 +397,8 @@ impl AsyncWrite for IdleTimeoutStream {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let tried = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
-        self.or_idle(context, tried)
+        let polled = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
+        self.apply_idle_timeout(context, polled)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -409,7 +426,7 @@ mod tests {
 
     use super::*;
 
-    const BODY: Duration = Duration::from_millis(50);
+    const BODY_TIMEOUT: Duration = Duration::from_millis(50);
 
     async fn connect(address: SocketAddr, sent: impl Into<String>) -> TcpStream {
         let mut stream = TcpStream::connect(address).await.expect("connected");
@@ -417,20 +434,21 @@ mod tests {
         stream
     }
 
-    /// The status of an answer; `None`: the connection was closed without one.
+    /// Reads a response's status. Returns `None` if the connection is closed first.
     async fn status(mut stream: TcpStream) -> Option<u16> {
-        let mut answer = [0; 12];
-        stream.read_exact(&mut answer).await.ok()?;
-        std::str::from_utf8(&answer[9..]).ok()?.parse().ok()
+        let mut response = [0; 12];
+        stream.read_exact(&mut response).await.ok()?;
+        std::str::from_utf8(&response[9..]).ok()?.parse().ok()
     }
 
-    /// Answers `/` at once, `/late` when it is told to after it has said that it is asked, and `/body` when it has that.
-    async fn served(connections: usize, asked: Arc<Notify>, told: Arc<Notify>) -> SocketAddr {
+    /// Starts a server. `/` responds at once, `/late` signals `started` and waits for `resume`, and `/body`
+    /// reads the body first.
+    async fn start_server(connections: usize, started: Arc<Notify>, resume: Arc<Notify>) -> SocketAddr {
         let late = move || {
-            let (asked, told) = (asked.clone(), told.clone());
+            let (started, resume) = (started.clone(), resume.clone());
             async move {
-                asked.notify_one();
-                told.notified().await;
+                started.notify_one();
+                resume.notified().await;
             }
         };
         let router = Router::new()
@@ -440,7 +458,7 @@ mod tests {
             .route("/body", post(async |_: Bytes| ()));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound");
-        let limits = Limits { connections, idleness: None, body: Some(BODY), always: &["/health"] };
+        let limits = Limits { connections, idleness: None, body: Some(BODY_TIMEOUT), always: &["/health"] };
         tokio::spawn(serve(listener, router, limits, None));
         address
     }
@@ -450,13 +468,13 @@ mod tests {
     }
 
     #[test]
-    fn who_keeps_the_server_waiting_gives_way() {
+    fn idle_connection_is_evicted_when_the_server_is_full() {
         run(async {
-            let address = served(2, Arc::default(), Arc::default()).await;
+            let address = start_server(2, Arc::default(), Arc::default()).await;
             let (silent, slow) = (connect(address, "").await, connect(address, "GET / HT").await);
             assert_eq!(status(connect(address, "GET / HTTP/1.1\r\nHost: a\r\n\r\n").await).await, Some(200));
             assert_eq!(status(silent).await, None);
-            // There is room for the other one again.
+            // The slow connection has kept its slot.
             let mut slow = slow;
             slow.write_all(b"TP/1.1\r\nHost: a\r\n\r\n").await.expect("sent");
             assert_eq!(status(slow).await, Some(200));
@@ -464,24 +482,24 @@ mod tests {
     }
 
     #[test]
-    fn health_checks_are_answered_while_all_are_worked_for() {
+    fn health_checks_are_served_while_all_connections_are_busy() {
         run(async {
-            let (asked, told) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-            let address = served(1, asked.clone(), told.clone()).await;
+            let (started, resume) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+            let address = start_server(1, started.clone(), resume.clone()).await;
             let ask = |path: &str| connect(address, format!("GET {path} HTTP/1.1\r\nHost: a\r\n\r\n"));
             let late = ask("/late").await;
-            asked.notified().await;
+            started.notified().await;
             assert_eq!(status(ask("/").await).await, Some(503));
             assert_eq!(status(ask("/health").await).await, Some(200));
-            told.notify_one();
+            resume.notify_one();
             assert_eq!(status(late).await, Some(200));
         });
     }
 
     #[test]
-    fn a_body_has_its_time() {
+    fn incomplete_request_body_times_out() {
         run(async {
-            let address = served(2, Arc::default(), Arc::default()).await;
+            let address = start_server(2, Arc::default(), Arc::default()).await;
             let head = "POST /body HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\n";
             assert_eq!(status(connect(address, format!("{head}abcd")).await).await, Some(200));
             assert_eq!(status(connect(address, format!("{head}ab")).await).await, Some(400));

@@ -12,31 +12,31 @@ const MAX_SHOWN_CHARS: usize = 300;
 /// How a client should handle a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResponseClass {
-    /// It has been done.
+    /// The request has succeeded.
     Done,
-    /// Ask the same again, after as long as the server wants to be left alone.
+    /// Retry the request after this delay, which the server has requested.
     Again(Duration),
-    /// Whoever asks may not: it takes another login, or a right.
+    /// The client is not authorized: it needs other credentials or a permission.
     Refused,
-    /// The request is wrong, and will never be taken as it is.
+    /// The request is invalid, so a retry would fail again.
     Wrong,
 }
 
-/// What an answer of this status means, by RFC 9110, 15, and RFC 6585, 4.
+/// Classifies a response by its status, following RFC 9110 section 15 and RFC 6585 section 4.
 pub fn meaning(status: StatusCode, headers: &HeaderMap) -> ResponseClass {
     match status.as_u16() {
         200..=299 => ResponseClass::Done,
         401 | 403 | 407 => ResponseClass::Refused,
-        // Not implemented, and a version of HTTP that is not spoken.
+        // Not Implemented and HTTP Version Not Supported.
         501 | 505 => ResponseClass::Wrong,
-        // Too slow, too early, too often, and whatever is wrong with the server or the way to it.
-        408 | 425 | 429 | 500.. => ResponseClass::Again(pause(headers).unwrap_or_default()),
+        // Request Timeout, Too Early, Too Many Requests, and all other server or gateway errors.
+        408 | 425 | 429 | 500.. => ResponseClass::Again(retry_after(headers).unwrap_or_default()),
         _ => ResponseClass::Wrong,
     }
 }
 
-/// How long the server wants to be left alone: seconds, or a date.
-fn pause(headers: &HeaderMap) -> Option<Duration> {
+/// The delay in a `Retry-After` header, which holds seconds or a date.
+fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     if let Ok(seconds) = text.parse() {
         return Some(Duration::from_secs(seconds));
@@ -54,17 +54,17 @@ pub struct BufferedResponse {
 }
 
 impl BufferedResponse {
-    /// What to do about it.
+    /// Classifies the response by its status.
     pub fn meaning(&self) -> ResponseClass {
         meaning(self.status, &self.headers)
     }
 
-    /// Its text, whatever is in it.
+    /// The body as text, with invalid UTF-8 replaced.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// How a person is told of a refusal: the status, and the beginning of the text, in one line.
+    /// A one-line summary for error messages: the status and the start of the body.
     pub fn said(&self) -> String {
         let text = self.text();
         let words = text.trim().chars().map(|c| if c.is_control() { ' ' } else { c });
@@ -84,7 +84,7 @@ pub use self::ResponseClass as Meaning;
 mod tests {
     use super::*;
 
-    fn of(status: u16, wait: Option<&str>) -> ResponseClass {
+    fn classify(status: u16, wait: Option<&str>) -> ResponseClass {
         let headers = wait.map(|wait| (RETRY_AFTER, wait.parse().expect("a header"))).into_iter().collect();
         meaning(StatusCode::from_u16(status).expect("a status"), &headers)
     }
@@ -99,18 +99,21 @@ mod tests {
             (ResponseClass::Wrong, &[301, 307, 400, 404, 405, 409, 410, 413, 422, 501, 505]),
         ] {
             for status in all {
-                assert_eq!(of(*status, None), meaning, "{status}");
+                assert_eq!(classify(*status, None), meaning, "{status}");
             }
         }
     }
 
     #[test]
-    fn a_server_says_how_long_it_wants_to_be_left_alone() {
-        assert_eq!(of(503, Some("7")), ResponseClass::Again(Duration::from_secs(7)));
-        assert_eq!(of(429, Some("soon")), ResponseClass::Again(Duration::ZERO));
+    fn retry_after_is_parsed_as_seconds_or_a_date() {
+        assert_eq!(classify(503, Some("7")), ResponseClass::Again(Duration::from_secs(7)));
+        assert_eq!(classify(429, Some("soon")), ResponseClass::Again(Duration::ZERO));
         let date = httpdate::fmt_http_date(SystemTime::now() + Duration::from_secs(90));
-        let ResponseClass::Again(pause) = of(503, Some(&date)) else { panic!("not again") };
-        assert!((80..=90).contains(&pause.as_secs()), "{pause:?}");
-        assert_eq!(of(503, Some("Wed, 21 Oct 2015 07:28:00 GMT")), ResponseClass::Again(Duration::ZERO));
+        let ResponseClass::Again(retry_after) = classify(503, Some(&date)) else { panic!("not again") };
+        assert!((80..=90).contains(&retry_after.as_secs()), "{retry_after:?}");
+        assert_eq!(
+            classify(503, Some("Wed, 21 Oct 2015 07:28:00 GMT")),
+            ResponseClass::Again(Duration::ZERO)
+        );
     }
 }

@@ -15,43 +15,45 @@ pub enum Stream {
     Tls(Box<StreamOwned<ClientConnection, TcpStream>>),
 }
 
-/// To the first of the place's addresses that answers, each for as long as `patience`. A server that is gone without a word is noticed.
+/// Connects to the first reachable address, with `timeout` for each attempt. Enables keepalive probes to
+/// detect a dead peer.
 ///
 /// # Errors
-/// When none does.
-pub fn connect(place: impl ToSocketAddrs, patience: Duration) -> io::Result<TcpStream> {
-    let mut last = io::Error::new(ErrorKind::NotFound, "the host name resolves to no address");
-    for address in place.to_socket_addrs()? {
-        match TcpStream::connect_timeout(&address, patience) {
+/// If no address is reachable.
+pub fn connect(target: impl ToSocketAddrs, timeout: Duration) -> io::Result<TcpStream> {
+    let mut last_error = io::Error::new(ErrorKind::NotFound, "the host name resolves to no address");
+    for address in target.to_socket_addrs()? {
+        match TcpStream::connect_timeout(&address, timeout) {
             Ok(stream) => {
                 stream.set_nodelay(true)?;
                 crate::liveness::monitor(&stream)?;
                 return Ok(stream);
             }
-            Err(error) => last = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 impl Stream {
-    /// Begins TLS with a server, by its name or address.
+    /// Performs the TLS handshake with a server, identified by its host name or IP address.
     ///
     /// # Errors
-    /// Of the kind [`ErrorKind::InvalidData`] or [`ErrorKind::InvalidInput`] when the two do not come to terms: it does not pass by itself.
+    /// A rejected handshake is permanent, and has the kind [`ErrorKind::InvalidData`] or
+    /// [`ErrorKind::InvalidInput`].
     pub fn secure(mut socket: TcpStream, host: &str, config: Arc<ClientConfig>) -> io::Result<Self> {
-        let wrong = |error: &dyn std::fmt::Display| {
+        let invalid = |error: &dyn std::fmt::Display| {
             io::Error::new(ErrorKind::InvalidInput, format!("{host}: {error}"))
         };
-        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(|e| wrong(&e))?;
-        let mut session = ClientConnection::new(config, name).map_err(|e| wrong(&e))?;
+        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(|e| invalid(&e))?;
+        let mut session = ClientConnection::new(config, name).map_err(|e| invalid(&e))?;
         while session.is_handshaking() {
             session.complete_io(&mut socket)?;
         }
         Ok(Self::Tls(Box::new(StreamOwned::new(session, socket))))
     }
 
-    /// What is below.
+    /// The underlying TCP socket.
     pub fn socket(&self) -> &TcpStream {
         match self {
             Self::Plain(stream) => stream,
@@ -59,7 +61,7 @@ impl Stream {
         }
     }
 
-    /// Whether nobody else can listen.
+    /// Whether the connection is encrypted.
     pub fn is_secret(&self) -> bool {
         matches!(self, Self::Tls(_))
     }

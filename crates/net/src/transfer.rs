@@ -22,35 +22,36 @@ const MAX_QUEUED_CHUNKS: usize = 4;
 /// How long to wait for `100 Continue` before the body is sent anyway.
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Gives a request a body: whatever another thread writes. The server can refuse the request before it gets any of that.
+/// Attaches a streaming body that another thread writes. `Expect: 100-continue` lets the server reject the
+/// request before the body is sent.
 pub fn written(mut request: Request<()>) -> (Request<Body>, Writer) {
-    let (want, wanted) = blocking::sync_channel(1);
-    let (pieces, sent) = mpsc::channel(MAX_QUEUED_CHUNKS);
+    let (continue_sender, continue_signal) = blocking::sync_channel(1);
+    let (chunks, sent) = mpsc::channel(MAX_QUEUED_CHUNKS);
     request.headers_mut().insert(EXPECT, HeaderValue::from_static("100-continue"));
     let mut request = request.map(|()| Body::new(ChannelBody(sent)));
-    on_informational(&mut request, move |answer| {
-        if answer.status() == StatusCode::CONTINUE {
-            // It is said once.
-            let _ = want.try_send(());
+    on_informational(&mut request, move |response| {
+        if response.status() == StatusCode::CONTINUE {
+            // One signal is enough.
+            let _ = continue_sender.try_send(());
         }
     });
-    (request, Writer { wanted: Some(wanted), pieces })
+    (request, Writer { continue_signal: Some(continue_signal), chunks })
 }
 
 /// Writes a request body. The body ends when this is dropped, and writes fail if the rest is no longer
 /// wanted.
 pub struct Writer {
-    wanted: Option<blocking::Receiver<()>>,
-    pieces: mpsc::Sender<Bytes>,
+    continue_signal: Option<blocking::Receiver<()>>,
+    chunks: mpsc::Sender<Bytes>,
 }
 
 impl Write for Writer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if let Some(wanted) = self.wanted.take() {
-            // Whoever has refused takes nothing below.
-            let _ = wanted.recv_timeout(CONTINUE_TIMEOUT);
+        if let Some(continue_signal) = self.continue_signal.take() {
+            // If the server has rejected the request, the send below fails.
+            let _ = continue_signal.recv_timeout(CONTINUE_TIMEOUT);
         }
-        let sent = self.pieces.blocking_send(Bytes::copy_from_slice(bytes));
+        let sent = self.chunks.blocking_send(Bytes::copy_from_slice(bytes));
         sent.map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
         Ok(bytes.len())
     }
@@ -70,44 +71,44 @@ impl hyper::body::Body for ChannelBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        self.0.poll_recv(context).map(|piece| piece.map(|piece| Ok(Frame::data(piece))))
+        self.0.poll_recv(context).map(|chunk| chunk.map(|chunk| Ok(Frame::data(chunk))))
     }
 }
 
 /// Reads a response body as it arrives.
 pub struct Reader {
-    pieces: mpsc::Receiver<io::Result<Bytes>>,
-    piece: Bytes,
+    chunks: mpsc::Receiver<io::Result<Bytes>>,
+    chunk: Bytes,
 }
 
 impl Reader {
-    /// Has to be called on a runtime that goes on.
-    pub(crate) fn of(mut body: Incoming) -> Self {
-        let (read, pieces) = mpsc::channel(MAX_QUEUED_CHUNKS);
+    /// Starts reading the body. Must be called on a runtime that keeps running.
+    pub(crate) fn spawn(mut body: Incoming) -> Self {
+        let (read, chunks) = mpsc::channel(MAX_QUEUED_CHUNKS);
         tokio::spawn(async move {
             while let Some(frame) = body.frame().await {
-                let piece =
+                let chunk =
                     frame.map_err(io::Error::other).map(|frame| frame.into_data().unwrap_or_default());
-                let is_last = piece.is_err();
-                if read.send(piece).await.is_err() || is_last {
+                let is_last = chunk.is_err();
+                if read.send(chunk).await.is_err() || is_last {
                     return;
                 }
             }
         });
-        Self { pieces, piece: Bytes::new() }
+        Self { chunks, chunk: Bytes::new() }
     }
 }
 
 impl Read for Reader {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        while self.piece.is_empty() {
-            match self.pieces.blocking_recv() {
-                Some(piece) => self.piece = piece?,
+        while self.chunk.is_empty() {
+            match self.chunks.blocking_recv() {
+                Some(chunk) => self.chunk = chunk?,
                 None => return Ok(0),
             }
         }
-        let length = into.len().min(self.piece.len());
-        into[..length].copy_from_slice(&self.piece.split_to(length));
+        let length = into.len().min(self.chunk.len());
+        into[..length].copy_from_slice(&self.chunk.split_to(length));
         Ok(length)
     }
 }
@@ -121,9 +122,9 @@ mod tests {
     use crate::blocking::Client;
     use crate::client::{ClientSettings, trusting};
 
-    const BYTES: usize = 300_000;
+    const BODY_BYTES: usize = 300_000;
 
-    /// Reads until there is this end.
+    /// Reads up to and including the terminator `end`.
     fn read(stream: &mut TcpStream, end: &[u8]) -> Vec<u8> {
         let mut read = Vec::new();
         while !read.ends_with(end) {
@@ -135,19 +136,20 @@ mod tests {
     }
 
     #[test]
-    fn a_body_is_sent_when_it_is_wanted_and_read_as_it_comes() {
+    fn body_is_streamed_after_100_continue_and_the_response_is_streamed_back() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let url = format!("http://{}/", listener.local_addr().expect("bound"));
         let server = thread::spawn(move || {
-            for is_wanted in [false, true] {
+            for is_accepted in [false, true] {
                 let (mut stream, _) = listener.accept().expect("a connection");
                 let head = String::from_utf8_lossy(&read(&mut stream, b"\r\n\r\n")).to_lowercase();
                 assert!(head.contains("\r\nexpect: 100-continue\r\n"), "{head}");
-                let (status, length) = if is_wanted { ("200 OK", BYTES) } else { ("403 Forbidden", 2) };
-                if is_wanted {
+                let (status, length) =
+                    if is_accepted { ("200 OK", BODY_BYTES) } else { ("403 Forbidden", 2) };
+                if is_accepted {
                     stream.write_all(b"HTTP/1.1 100 Continue\r\n\r\n").expect("sent");
                     let body = read(&mut stream, b"\r\n0\r\n\r\n");
-                    assert_eq!(body.iter().filter(|byte| **byte == b'x').count(), BYTES);
+                    assert_eq!(body.iter().filter(|byte| **byte == b'x').count(), BODY_BYTES);
                 }
                 let head =
                     format!("HTTP/1.1 {status}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n");
@@ -158,8 +160,8 @@ mod tests {
         let client = Client::new(ClientSettings::new(Duration::from_secs(60), trusting(None)), 1);
         let send = || {
             let (request, mut out) = written(Request::post(&url).body(()).expect("a request"));
-            // Nobody may want it.
-            let writing = thread::spawn(move || drop(out.write_all(&vec![b'x'; BYTES])));
+            // The write may fail if the server rejects the request.
+            let writing = thread::spawn(move || drop(out.write_all(&vec![b'x'; BODY_BYTES])));
             let (head, mut body) = client.open(request).expect("an answer");
             let mut text = Vec::new();
             body.read_to_end(&mut text).expect("all of it");
@@ -167,7 +169,7 @@ mod tests {
             writing.join().expect("it ends");
             (head.status.as_u16(), text.len())
         };
-        assert_eq!([send(), send()], [(403, 2), (200, BYTES)]);
+        assert_eq!([send(), send()], [(403, 2), (200, BODY_BYTES)]);
         server.join().expect("it has ended");
     }
 }

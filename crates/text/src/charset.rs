@@ -72,9 +72,9 @@ pub struct CharsetReader<R> {
     input: R,
     charset: Charset,
     state: State,
-    /// The input buffer. Its first `kept` bytes have not been converted yet.
+    /// The input buffer. Its first `pending` bytes have not been converted yet.
     raw: Vec<u8>,
-    kept: usize,
+    pending: usize,
     /// The converted text. The bytes from `at` on have not been returned yet.
     text: Vec<u8>,
     at: usize,
@@ -84,14 +84,15 @@ impl<R: Read> CharsetReader<R> {
     /// Creates a reader. `input` must be at the start of the text.
     pub fn new(input: R, charset: Charset) -> Self {
         let raw = vec![0; CHUNK_BYTES];
-        Self { input, charset, state: State::Unknown, raw, kept: 0, text: Vec::new(), at: 0 }
+        Self { input, charset, state: State::Unknown, raw, pending: 0, text: Vec::new(), at: 0 }
     }
 
     /// Converts the first `filled` raw bytes, except those that are still too few to determine the encoding.
     fn convert(&mut self, filled: usize, is_end: bool) {
         let bytes = &self.raw[..filled];
-        (self.at, self.kept) = (0, 0);
+        (self.at, self.pending) = (0, 0);
         self.text.clear();
+
         if let State::Unknown = self.state {
             let ascii = Encoding::ascii_valid_up_to(bytes);
             if ascii < filled {
@@ -99,7 +100,7 @@ impl<R: Read> CharsetReader<R> {
                 if !is_end && rest.len() < 4 {
                     self.text.extend_from_slice(&bytes[..ascii]);
                     self.raw.copy_within(ascii..filled, 0);
-                    self.kept = filled - ascii;
+                    self.pending = filled - ascii;
                     return;
                 }
                 let is_whole = std::str::from_utf8(rest).is_ok();
@@ -108,12 +109,13 @@ impl<R: Read> CharsetReader<R> {
                 self.state = if is_utf8 { State::Utf8 } else { State::Other(decoder()) };
             }
         }
+
         let State::Other(decoder) = &mut self.state else {
             self.text.extend_from_slice(bytes);
             return;
         };
-        let most = decoder.max_utf8_buffer_length(filled).unwrap_or(filled * 4 + 16);
-        self.text.resize(most, 0);
+        let max_length = decoder.max_utf8_buffer_length(filled).unwrap_or(filled * 4 + 16);
+        self.text.resize(max_length, 0);
         let (result, _, written, _) = decoder.decode_to_utf8(bytes, &mut self.text, is_end);
         debug_assert_eq!(result, CoderResult::InputEmpty);
         self.text.truncate(written);
@@ -123,11 +125,11 @@ impl<R: Read> CharsetReader<R> {
 impl<R: Read> Read for CharsetReader<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         while self.at == self.text.len() {
-            let read = self.input.read(&mut self.raw[self.kept..])?;
-            if read == 0 && self.kept == 0 {
+            let read = self.input.read(&mut self.raw[self.pending..])?;
+            if read == 0 && self.pending == 0 {
                 return Ok(0);
             }
-            self.convert(self.kept + read, read == 0);
+            self.convert(self.pending + read, read == 0);
         }
         let given = into.len().min(self.text.len() - self.at);
         into[..given].copy_from_slice(&self.text[self.at..self.at + given]);
@@ -143,8 +145,8 @@ mod tests {
     fn read(bytes: &[u8], charset: &str) -> String {
         let charset = Charset::named(charset).unwrap();
         // A byte at a time, as from a slow pipe.
-        struct Slow<'a>(&'a [u8]);
-        impl Read for Slow<'_> {
+        struct SlowReader<'a>(&'a [u8]);
+        impl Read for SlowReader<'_> {
             fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
                 let most = into.len().min(1);
                 self.0.read(&mut into[..most])
@@ -152,7 +154,7 @@ mod tests {
         }
         let (mut fast, mut slow) = (String::new(), String::new());
         CharsetReader::new(bytes, charset).read_to_string(&mut fast).unwrap();
-        CharsetReader::new(Slow(bytes), charset).read_to_string(&mut slow).unwrap();
+        CharsetReader::new(SlowReader(bytes), charset).read_to_string(&mut slow).unwrap();
         assert_eq!(fast, slow);
         fast
     }

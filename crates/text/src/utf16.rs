@@ -11,9 +11,9 @@ const CHUNK_BYTES: usize = 64 << 10;
 pub struct Utf16Reader<R> {
     input: R,
     is_big_endian: bool,
-    /// The input buffer. Its first `kept` bytes are an incomplete character.
+    /// The input buffer. Its first `pending` bytes are an incomplete character.
     raw: Vec<u8>,
-    kept: usize,
+    pending: usize,
     /// The converted text. The bytes from `at` on have not been returned yet.
     text: Vec<u8>,
     at: usize,
@@ -26,7 +26,7 @@ impl<R: Read> Utf16Reader<R> {
             input,
             is_big_endian: encoding == Encoding::Utf16Be,
             raw: vec![0; CHUNK_BYTES],
-            kept: 0,
+            pending: 0,
             text: Vec::new(),
             at: 0,
         }
@@ -59,18 +59,18 @@ impl<R: Read> Utf16Reader<R> {
         }
         (self.text, self.at) = (text, 0);
         self.raw.copy_within(whole..filled, 0);
-        self.kept = filled - whole;
+        self.pending = filled - whole;
     }
 }
 
 impl<R: Read> Read for Utf16Reader<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         while self.at == self.text.len() {
-            let read = self.input.read(&mut self.raw[self.kept..])?;
-            if read == 0 && self.kept == 0 {
+            let read = self.input.read(&mut self.raw[self.pending..])?;
+            if read == 0 && self.pending == 0 {
                 return Ok(0);
             }
-            self.convert(self.kept + read, read == 0);
+            self.convert(self.pending + read, read == 0);
         }
         let given = into.len().min(self.text.len() - self.at);
         into[..given].copy_from_slice(&self.text[self.at..self.at + given]);

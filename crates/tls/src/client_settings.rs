@@ -21,9 +21,9 @@ pub enum SslMode {
     Prefer,
     /// TLS, without verifying the certificate.
     Require,
-    /// A certificate that is trusted.
+    /// TLS with a trusted certificate.
     VerifyCa,
-    /// And that is of the server's name.
+    /// TLS with a trusted certificate that matches the server's host name.
     VerifyFull,
 }
 
@@ -37,13 +37,15 @@ pub struct TlsClientSettings {
     pub trust_password: Option<Secret>,
     /// The client's certificate and key in one file. It overrides `own`.
     pub key_store: Option<Store>,
-    /// One's own certificate and its key, as PEM or DER.
+    /// The client's certificate and key files, as PEM or DER.
     pub own: Option<(PathBuf, PathBuf)>,
 }
 
 impl TlsClientSettings {
+    /// Builds the rustls client configuration.
+    ///
     /// # Errors
-    /// What is wrong with which file.
+    /// If a certificate or key file is unreadable or invalid.
     pub fn config(&self) -> Result<ClientConfig, String> {
         let provider = Arc::new(ring::default_provider());
         let verifier = match self.mode {
@@ -54,25 +56,29 @@ impl TlsClientSettings {
                 let host = if self.mode == SslMode::VerifyCa { HostCheck::Never } else { HostCheck::Always };
                 let file = self.trusted.clone().or_else(certificates::of_system);
                 let mut trust = certificates::Trust { host, ..Arc::new(RootCertStore::empty()).into() };
-                for certificate in self.authorities(file.ok_or("no system CA certificates were found")?)? {
-                    // A system's bundle may have some of a kind that is not known.
+                for certificate in
+                    self.read_ca_certificates(file.ok_or("no system CA certificates were found")?)?
+                {
+                    // A system bundle may contain certificates of unsupported kinds.
                     let _ = trust.add(certificate);
                 }
                 let verifier = certificates::servers(trust, provider.clone());
                 verifier.map_err(|e| format!("no usable CA certificate: {e}"))?
             }
         };
+
         let config = ClientConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
             .map_err(|e| format!("cannot initialize TLS: {e}"))?
             .dangerous()
             .with_custom_certificate_verifier(verifier);
+
         let (certificate, KeyPair { chain, key }) = match (&self.key_store, &self.own) {
             (Some(file), _) => {
                 (&file.location, store::key_pair("the key store", file).map_err(|e| e.to_string())?)
             }
             (None, Some((certificate, key))) => {
-                (certificate, KeyPair { chain: certificates_of(certificate)?, key: key_of(key)? })
+                (certificate, KeyPair { chain: read_certificates(certificate)?, key: read_private_key(key)? })
             }
             (None, None) => return Ok(config.with_no_client_auth()),
         };
@@ -82,9 +88,9 @@ impl TlsClientSettings {
         Ok(config.with_client_cert_resolver(own))
     }
 
-    fn authorities(&self, location: PathBuf) -> Result<Vec<CertificateDer<'static>>, String> {
+    fn read_ca_certificates(&self, location: PathBuf) -> Result<Vec<CertificateDer<'static>>, String> {
         if !is_key_store(&read(&location)?) {
-            return certificates_of(&location);
+            return read_certificates(&location);
         }
         let file = Store { location, password: self.trust_password.clone(), ..Store::default() };
         store::certificates("the trust store", &file).map_err(|e| e.to_string())
@@ -104,7 +110,7 @@ fn read(path: &Path) -> Result<Vec<u8>, String> {
     std::fs::read(path).map_err(|e| format!("cannot read {}: {e}", path.display()))
 }
 
-fn certificates_of(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let bytes = read(path)?;
     if bytes.starts_with(&[0x30]) {
         return Ok(vec![CertificateDer::from(bytes)]);
@@ -117,7 +123,7 @@ fn certificates_of(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> 
     }
 }
 
-fn key_of(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
+fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
     let bytes = read(path)?;
     let key = match bytes.first() {
         Some(0x30) => PrivateKeyDer::try_from(bytes).map_err(ToString::to_string),

@@ -112,7 +112,7 @@ impl ClientStores {
                 let found = pem(KEY, text, password)?.keys.into_iter().next();
                 let missing = || Error::Settings(format!("{KEY}: it contains no private key"));
                 let (key, chain) = found.ok_or_else(missing)?;
-                KeyPair { key: crate::ec::completed(key, chain.first()), chain }
+                KeyPair { key: crate::ec::with_public_key(key, chain.first()), chain }
             }
         };
         let own = certificates::own(chain, key, &provider).map_err(|error| {

@@ -9,28 +9,29 @@ use super::store::Contents;
 
 const CORRUPT: &str = "the key store is truncated or corrupt";
 const WRONG_PASSWORD: &str = "the password is wrong, or the key store is corrupt";
-/// What Java mixes into the check sum.
+/// The constant that Java mixes into the checksum.
 const WHITENER: &[u8] = b"Mighty Aphrodite";
-const CHECK_BYTES: usize = 20;
+const DIGEST_BYTES: usize = 20;
 
-/// Reads a store. Its keys may have another password than itself.
+/// Reads a key store. Its keys may have a different password than the store.
 pub(super) fn read(bytes: &[u8], password: &str, key_password: &str) -> Result<Contents, String> {
     let [password, key_password] = [password, key_password]
         .map(|text| text.encode_utf16().flat_map(u16::to_be_bytes).collect::<Vec<u8>>());
-    let (body, check) = bytes.len().checked_sub(CHECK_BYTES).map(|at| bytes.split_at(at)).ok_or(CORRUPT)?;
-    // Java reads a trust store without a password as well, unchecked.
+    let (body, expected_digest) =
+        bytes.len().checked_sub(DIGEST_BYTES).map(|at| bytes.split_at(at)).ok_or(CORRUPT)?;
+    // Like Java, skip the integrity check when there is no password.
     if !password.is_empty() {
-        let sum = Sha1::new().chain_update(&password).chain_update(WHITENER).chain_update(body).finalize();
-        if sum[..] != *check {
+        let digest = Sha1::new().chain_update(&password).chain_update(WHITENER).chain_update(body).finalize();
+        if digest[..] != *expected_digest {
             return Err(WRONG_PASSWORD.to_owned());
         }
     }
-    Fields(body).store(&key_password).ok_or(CORRUPT)?
+    FieldReader(body).store(&key_password).ok_or(CORRUPT)?
 }
 
-struct Fields<'a>(&'a [u8]);
+struct FieldReader<'a>(&'a [u8]);
 
-impl<'a> Fields<'a> {
+impl<'a> FieldReader<'a> {
     fn take(&mut self, length: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(length)?;
         self.0 = rest;
@@ -58,7 +59,7 @@ impl<'a> Fields<'a> {
         Some(CertificateDer::from(self.block()?.to_vec()))
     }
 
-    /// None if the fields do not make a store.
+    /// Parses the store's entries. Returns `None` if they are malformed.
     fn store(mut self, key_password: &[u8]) -> Option<Result<Contents, String>> {
         let (_magic, version, entries) = (self.int()?, self.int()?, self.int()?);
         let mut contents = Contents::default();
@@ -84,7 +85,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Decrypts a key: the salt, the key under a stream of chained hashes, and a check sum.
+/// Decrypts a key. The data consists of a salt, the key XORed with a chain of SHA-1 hashes, and a checksum.
 fn unprotect(protected: &[u8], password: &[u8]) -> Result<Vec<u8>, String> {
     let mut info = Der(protected).sequence().ok_or(CORRUPT)?;
     let algorithm = info.sequence().and_then(|mut algorithm| algorithm.expect(tag::OID)).ok_or(CORRUPT)?;
@@ -96,17 +97,17 @@ fn unprotect(protected: &[u8], password: &[u8]) -> Result<Vec<u8>, String> {
         );
     }
     let data = info.expect(tag::OCTET_STRING).ok_or(CORRUPT)?.content;
-    let (salt, rest) = data.split_at_checked(CHECK_BYTES).ok_or(CORRUPT)?;
-    let (encrypted, check) =
-        rest.len().checked_sub(CHECK_BYTES).map(|at| rest.split_at(at)).ok_or(CORRUPT)?;
+    let (salt, rest) = data.split_at_checked(DIGEST_BYTES).ok_or(CORRUPT)?;
+    let (encrypted, expected_digest) =
+        rest.len().checked_sub(DIGEST_BYTES).map(|at| rest.split_at(at)).ok_or(CORRUPT)?;
     let mut block = salt.to_vec();
     let mut key = Vec::with_capacity(encrypted.len());
-    for chunk in encrypted.chunks(CHECK_BYTES) {
+    for chunk in encrypted.chunks(DIGEST_BYTES) {
         block = Sha1::new().chain_update(password).chain_update(&block).finalize().to_vec();
         key.extend(chunk.iter().zip(&block).map(|(byte, mask)| byte ^ mask));
     }
-    let sum = Sha1::new().chain_update(password).chain_update(&key).finalize();
-    match sum[..] == *check {
+    let digest = Sha1::new().chain_update(password).chain_update(&key).finalize();
+    match digest[..] == *expected_digest {
         true => Ok(key),
         false => {
             Err("the key's password differs from the store's; make them the same with: keytool -keypasswd"

@@ -47,24 +47,24 @@ pub enum Error {
     /// A file cannot be read.
     #[error("cannot read {what} {}: {source}", path.display())]
     Read {
-        /// What the file is.
+        /// The file's role, such as the setting that names it.
         what: &'static str,
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// A file lacks what it should hold, or holds what cannot be read.
+    /// A file is malformed, or lacks a required key or certificate.
     #[error("{what} {}: {problem}", path.display())]
     Content {
-        /// What the file is.
+        /// The file's role, such as the setting that names it.
         what: &'static str,
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// A description of the problem.
         problem: String,
     },
-    /// Settings that do not go together.
+    /// The settings are invalid or inconsistent.
     #[error("{0}")]
     Settings(String),
 }
@@ -72,11 +72,11 @@ pub enum Error {
 /// Whether clients must present a certificate (mutual TLS).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ClientAuth {
-    /// They are not asked.
+    /// No client certificate is requested.
     None,
-    /// They may.
+    /// A client certificate is optional.
     Want,
-    /// They must.
+    /// A client certificate is required.
     #[default]
     Need,
 }
@@ -84,28 +84,28 @@ pub enum ClientAuth {
 /// The keys, certificates and TLS options for one kind of connection.
 #[derive(Debug, Clone, Default)]
 pub struct Settings {
-    /// What a process shows of itself.
+    /// The private key and the certificate chain that this process presents.
     pub key_store: Option<Store>,
-    /// The certificates by which others' are judged.
+    /// The certificates against which peers are verified.
     pub trust_store: Option<Store>,
-    /// A file of lists of revoked certificates, in PEM or one in DER.
+    /// A file with certificate revocation lists: any number in PEM format, or one in DER.
     pub revoked: Option<PathBuf>,
-    /// The only certificate that is taken from others: the SHA-1 sum of it, in hexadecimal digits.
+    /// Pins the only accepted peer certificate by its SHA-1 fingerprint, in hexadecimal digits.
     pub fingerprint: Option<String>,
-    /// By the names that Java and IANA give them; empty: all that are safe.
+    /// The enabled cipher suites, by their Java and IANA names. An empty list enables all safe suites.
     pub cipher_suites: Vec<String>,
-    /// `TLSv1.2`, `TLSv1.3`; empty: both.
+    /// The enabled protocols: `TLSv1.2` or `TLSv1.3`. An empty list enables both.
     pub protocols: Vec<String>,
-    /// Of a server.
+    /// Whether a server requires client certificates.
     pub client_auth: ClientAuth,
-    /// Of a client.
+    /// How a client verifies the server's host name.
     pub host: HostCheck,
-    /// Files are read once, and count until the process ends.
+    /// Whether the files are read only once, instead of being reloaded when they change.
     pub fixed: bool,
 }
 
 impl Settings {
-    /// Those of files in PEM: certificates, the key of the first one, and the authorities by which others' are judged.
+    /// Creates settings from PEM files: a certificate chain, its private key, and the CAs that verify peers.
     pub fn of_pem(
         certificates: impl Into<PathBuf>,
         key: impl Into<PathBuf>,
@@ -116,7 +116,7 @@ impl Settings {
         Self { key_store: Some(own), trust_store: Some(trusted), ..Self::default() }
     }
 
-    /// All files that it is made of, and that are to be read again when they change.
+    /// The files whose changes trigger a reload.
     pub fn files(&self) -> Vec<PathBuf> {
         if self.fixed {
             return Vec::new();
@@ -136,17 +136,17 @@ pub struct SettingNames {
     pub protocols: &'static str,
     pub cipher_suites: &'static str,
     pub client_auth: &'static str,
-    /// What takes a server whose certificate is for another host, as `key=value`.
+    /// The `key=value` setting that disables host name verification.
     pub any_host: &'static str,
 }
 
-/// The server's side.
+/// Builds a server's TLS configuration.
 ///
 /// # Errors
-/// When a file or a setting does not do.
+/// If a file or a setting is invalid.
 pub fn server(names: SettingNames, settings: &Settings) -> Result<Arc<ServerConfig>, Error> {
     let provider = provider(names, settings)?;
-    let own = own(names, settings, &provider)?.ok_or_else(|| {
+    let identity = load_identity(names, settings, &provider)?.ok_or_else(|| {
         Error::Settings(format!(
             "{} is not set: TLS needs the server's key and certificates",
             names.key_store
@@ -154,15 +154,16 @@ pub fn server(names: SettingNames, settings: &Settings) -> Result<Arc<ServerConf
     })?;
     let builder = ServerConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&protocols(names, &settings.protocols)?)
-        .map_err(|error| unfit(names, &error))?;
+        .map_err(|error| settings_error(names, &error))?;
     let builder = match settings.client_auth {
         ClientAuth::None => builder.with_no_client_auth(),
         _ => builder.with_client_cert_verifier(trust::clients(names, settings, provider)?),
     };
-    Ok(Arc::new(builder.with_cert_resolver(own)))
+    Ok(Arc::new(builder.with_cert_resolver(identity)))
 }
 
-/// The client's side. Without a trust store those count whom the system trusts, and who has the same certificate.
+/// Builds a client's TLS configuration. Without a trust store, it trusts the system's CAs and its own key
+/// store's certificates.
 ///
 /// # Errors
 /// As [`server`].
@@ -170,11 +171,11 @@ pub fn client(names: SettingNames, settings: &Settings) -> Result<Arc<ClientConf
     let provider = provider(names, settings)?;
     let builder = ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&protocols(names, &settings.protocols)?)
-        .map_err(|error| unfit(names, &error))?
+        .map_err(|error| settings_error(names, &error))?
         .dangerous()
         .with_custom_certificate_verifier(trust::servers(names, settings, provider.clone())?);
-    Ok(Arc::new(match own(names, settings, &provider)? {
-        Some(own) => builder.with_client_cert_resolver(own),
+    Ok(Arc::new(match load_identity(names, settings, &provider)? {
+        Some(identity) => builder.with_client_cert_resolver(identity),
         None => builder.with_no_client_auth(),
     }))
 }
@@ -184,13 +185,13 @@ fn provider(names: SettingNames, settings: &Settings) -> Result<Arc<CryptoProvid
     Ok(Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() }))
 }
 
-/// Protocols and cipher suites that do not go together.
-fn unfit(names: SettingNames, error: &rustls::Error) -> Error {
+/// The error for incompatible protocols and cipher suites.
+fn settings_error(names: SettingNames, error: &rustls::Error) -> Error {
     Error::Settings(format!("{}, {}: {error}", names.protocols, names.cipher_suites))
 }
 
-/// What a process shows of itself, if it has something.
-fn own(
+/// Loads the certificate chain and key that this process presents, if a key store is configured.
+fn load_identity(
     names: SettingNames,
     settings: &Settings,
     provider: &CryptoProvider,
@@ -206,9 +207,9 @@ fn own(
 
 fn protocols(
     names: SettingNames,
-    wanted: &[String],
+    configured: &[String],
 ) -> Result<Vec<&'static SupportedProtocolVersion>, Error> {
-    if wanted.is_empty() {
+    if configured.is_empty() {
         return Ok(rustls::ALL_VERSIONS.to_vec());
     }
     let version = |name: &String| match name.as_str() {
@@ -219,20 +220,20 @@ fn protocols(
             names.protocols
         ))),
     };
-    wanted.iter().map(version).collect()
+    configured.iter().map(version).collect()
 }
 
-/// The suites with these names, as Java and IANA write them. Names of suites that are not safe or not known are passed over.
-fn cipher_suites(names: SettingNames, wanted: &[String]) -> Result<Vec<SupportedCipherSuite>, Error> {
+/// Looks up cipher suites by their Java and IANA names. Unsafe and unknown suites are skipped.
+fn cipher_suites(names: SettingNames, configured: &[String]) -> Result<Vec<SupportedCipherSuite>, Error> {
     let all = ring::DEFAULT_CIPHER_SUITES;
-    if wanted.is_empty() {
+    if configured.is_empty() {
         return Ok(all.to_vec());
     }
     let named = |name: &String| all.iter().find(|suite| java_name(suite.suite()) == *name).copied();
-    for name in wanted.iter().filter(|name| named(name).is_none()) {
+    for name in configured.iter().filter(|name| named(name).is_none()) {
         tracing::warn!(suite = name, "{} lists an unsupported cipher suite", names.cipher_suites);
     }
-    let suites: Vec<_> = wanted.iter().filter_map(named).collect();
+    let suites: Vec<_> = configured.iter().filter_map(named).collect();
     if suites.is_empty() {
         let all: Vec<String> = all.iter().map(|suite| java_name(suite.suite())).collect();
         return Err(Error::Settings(format!(
@@ -244,12 +245,12 @@ fn cipher_suites(names: SettingNames, wanted: &[String]) -> Result<Vec<Supported
     Ok(suites)
 }
 
-/// A suite's name as Java has it.
+/// A cipher suite's name in Java.
 pub fn java_name(suite: CipherSuite) -> String {
     suite.as_str().unwrap_or_default().replacen("TLS13_", "TLS_", 1)
 }
 
-/// The lists of revoked certificates.
+/// Reads the certificate revocation lists.
 fn revoked(
     names: SettingNames,
     settings: &Settings,
@@ -257,7 +258,7 @@ fn revoked(
     let Some(path) = &settings.revoked else { return Ok(Vec::new()) };
     let what = names.revoked;
     let bytes = std::fs::read(path).map_err(|source| Error::Read { what, path: path.clone(), source })?;
-    // DER begins so, and no text does.
+    // DER starts with a SEQUENCE tag, and PEM does not.
     if bytes.first() == Some(&der::tag::SEQUENCE) {
         return Ok(vec![bytes.into()]);
     }

@@ -113,8 +113,8 @@ fn pkcs12_rc2(parameters: Der, password: &str, key_bytes: usize, data: &[u8]) ->
     decryptor.decrypt_padded_vec_mut::<Pkcs7>(data).map_err(|_| WRONG_PASSWORD.to_owned())
 }
 
-/// Bytes from a password (RFC 7292, B.2) for `purpose` 1 (a key), 2 (an initial value) or 3 (a check sum's key). `block` is that of the
-/// hash.
+/// Derives bytes from a password (RFC 7292, B.2). `purpose` is 1 for a key, 2 for an IV and 3 for a MAC key.
+/// `block` is the hash's block size.
 fn derive<D: Digest>(
     purpose: u8,
     password: &str,
@@ -151,7 +151,7 @@ fn derive<D: Digest>(
     }
 }
 
-/// Checks the sum (`MacData`) over a PKCS #12 file's content.
+/// Verifies the MAC (`MacData`) of a PKCS #12 file's content.
 pub(super) fn verify(mut mac: Der, password: &str, content: &[u8]) -> Result<(), String> {
     let mut digest = mac.sequence().ok_or(CORRUPT)?;
     let hash = digest.sequence().and_then(|mut algorithm| oid(&mut algorithm)).ok_or(CORRUPT)?;

@@ -17,12 +17,12 @@ struct Bags {
     certificates: Vec<BagEntry>,
 }
 
-/// Reads a file.
+/// Reads the keys and certificates of a PKCS #12 file.
 pub(super) fn read(bytes: &[u8], password: &str) -> Result<Contents, String> {
     let mut file = Der(bytes).sequence().ok_or(CORRUPT)?;
     file.number().ok_or(CORRUPT)?;
-    let content = data(file.sequence().ok_or(CORRUPT)?).ok_or(CORRUPT)?;
-    // A file without a check sum is one without a password.
+    let content = plain_content(file.sequence().ok_or(CORRUPT)?).ok_or(CORRUPT)?;
+    // A file without a MAC has no password.
     if let Some(mac) = file.sequence() {
         pbe::verify(mac, password, content)?;
     }
@@ -30,23 +30,23 @@ pub(super) fn read(bytes: &[u8], password: &str) -> Result<Contents, String> {
     let mut safes = Der(content).sequence().ok_or(CORRUPT)?;
     while !safes.is_empty() {
         let safe = safes.sequence().ok_or(CORRUPT)?;
-        match data(safe) {
+        match plain_content(safe) {
             Some(plain) => bags.read(plain, password)?,
-            None => bags.read(&encrypted(safe, password)?, password)?,
+            None => bags.read(&decrypt_content(safe, password)?, password)?,
         }
     }
     Ok(bags.contents())
 }
 
-/// What is in a `ContentInfo` of the type data.
-fn data(mut info: Der<'_>) -> Option<&[u8]> {
+/// The content of a `ContentInfo` of type `data`.
+fn plain_content(mut info: Der<'_>) -> Option<&[u8]> {
     let kind = dotted(info.expect(tag::OID)?.content)?;
     let content = info.expect(tag::CONTEXT_0)?.inside().expect(tag::OCTET_STRING)?;
     (kind == "1.2.840.113549.1.7.1").then_some(content.content)
 }
 
-/// What is in a `ContentInfo` of the type encrypted data.
-fn encrypted(mut info: Der, password: &str) -> Result<Vec<u8>, String> {
+/// Decrypts the content of a `ContentInfo` of type `encryptedData`.
+fn decrypt_content(mut info: Der, password: &str) -> Result<Vec<u8>, String> {
     let kind = info.expect(tag::OID).and_then(|oid| dotted(oid.content)).ok_or(CORRUPT)?;
     if kind != "1.2.840.113549.1.7.6" {
         return Err(format!(
@@ -60,7 +60,7 @@ fn encrypted(mut info: Der, password: &str) -> Result<Vec<u8>, String> {
         parts.expect(tag::OID)?;
         let algorithm = parts.sequence()?;
         let data = parts.value()?;
-        // The octets, whole (0x80) or in pieces (0xa0).
+        // The octet string is primitive (0x80) or constructed from pieces (0xa0).
         match data.tag {
             0x80 => Some((algorithm, data.content.to_vec())),
             tag::CONTEXT_0 => {
@@ -100,13 +100,13 @@ impl Bags {
         Ok(())
     }
 
-    /// Gives each key its certificate and those that signed it; the rest is trusted.
+    /// Pairs each key with its certificate chain. The remaining certificates are trusted ones.
     fn contents(self) -> Contents {
         let Bags { keys, mut certificates } = self;
         let mut contents = Contents::default();
         for (id, key) in keys {
-            let own = certificates.iter().position(|(other, _)| id.is_some() && *other == id);
-            let mut next = own.or((!certificates.is_empty()).then_some(0));
+            let leaf = certificates.iter().position(|(other, _)| id.is_some() && *other == id);
+            let mut next = leaf.or((!certificates.is_empty()).then_some(0));
             let mut chain: Vec<CertificateDer<'static>> = Vec::new();
             while let Some(at) = next {
                 let (_, certificate) = certificates.remove(at);

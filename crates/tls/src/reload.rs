@@ -16,8 +16,8 @@ type FileStamp = Option<(SystemTime, u64)>;
 
 /// A value that is built from files, and rebuilt when they change.
 pub struct Reloadable<T> {
-    /// What it is, for the log.
-    what: String,
+    /// The value's name in log messages.
+    name: String,
     files: Vec<PathBuf>,
     read: Box<dyn Fn() -> Result<T, String> + Send + Sync>,
     state: Mutex<State<T>>,
@@ -25,76 +25,76 @@ pub struct Reloadable<T> {
 
 struct State<T> {
     value: T,
-    marks: Vec<FileStamp>,
-    looked: Instant,
-    told: Option<String>,
+    stamps: Vec<FileStamp>,
+    last_check: Instant,
+    last_logged_error: Option<String>,
 }
 
 impl<T> std::fmt::Debug for Reloadable<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Renewed")
-            .field("what", &self.what)
+            .field("what", &self.name)
             .field("files", &self.files)
             .finish_non_exhaustive()
     }
 }
 
 impl<T: Clone> Reloadable<T> {
-    /// Reads it for the first time. `read` is called again when one of the files has changed.
+    /// Builds the initial value with `read`, which is called again whenever a file has changed.
     ///
     /// # Errors
-    /// What `read` says.
+    /// If `read` fails.
     pub fn new<E: std::fmt::Display>(
-        what: impl Into<String>,
+        name: impl Into<String>,
         files: Vec<PathBuf>,
         read: impl Fn() -> Result<T, E> + Send + Sync + 'static,
     ) -> Result<Self, E> {
-        // Before they are read: what is changed meanwhile is read again.
-        let marks = marks(&files);
-        let state = State { value: read()?, marks, looked: Instant::now(), told: None };
+        // Stamp the files before reading them, so that a concurrent change causes a reload.
+        let stamps = file_stamps(&files);
+        let state = State { value: read()?, stamps, last_check: Instant::now(), last_logged_error: None };
         let read = move || read().map_err(|error| error.to_string());
-        Ok(Self { what: what.into(), files, read: Box::new(read), state: Mutex::new(state) })
+        Ok(Self { name: name.into(), files, read: Box::new(read), state: Mutex::new(state) })
     }
 
-    /// What counts now.
+    /// Returns the current value, after reloading it if the files have changed.
     pub fn current(&self) -> T {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        if state.looked.elapsed() >= MIN_CHECK_INTERVAL {
-            state.looked = Instant::now();
-            self.look(&mut state);
+        if state.last_check.elapsed() >= MIN_CHECK_INTERVAL {
+            state.last_check = Instant::now();
+            self.reload_if_changed(&mut state);
         }
         state.value.clone()
     }
 
-    fn look(&self, state: &mut State<T>) {
-        let marks = marks(&self.files);
-        if marks == state.marks {
+    fn reload_if_changed(&self, state: &mut State<T>) {
+        let stamps = file_stamps(&self.files);
+        if stamps == state.stamps {
             return;
         }
         match (self.read)() {
             Ok(value) => {
-                tracing::info!("{}: the files have changed, and were reloaded", self.what);
-                (state.value, state.marks, state.told) = (value, marks, None);
+                tracing::info!("{}: the files have changed, and were reloaded", self.name);
+                (state.value, state.stamps, state.last_logged_error) = (value, stamps, None);
             }
-            // A file may be half written: it is read again.
-            Err(reason) if state.told.as_ref() == Some(&reason) => {}
+            // The stamps stay unchanged, so that a partially written file is read again.
+            Err(reason) if state.last_logged_error.as_ref() == Some(&reason) => {}
             Err(reason) => {
                 tracing::warn!(
                     "{}: cannot reload the changed files, keeping the old ones: {reason}",
-                    self.what
+                    self.name
                 );
-                state.told = Some(reason);
+                state.last_logged_error = Some(reason);
             }
         }
     }
 }
 
-fn marks(files: &[PathBuf]) -> Vec<FileStamp> {
-    let mark = |path: &PathBuf| {
+fn file_stamps(files: &[PathBuf]) -> Vec<FileStamp> {
+    let stamp = |path: &PathBuf| {
         let data = std::fs::metadata(Path::new(path)).ok()?;
         Some((data.modified().ok()?, data.len()))
     };
-    files.iter().map(mark).collect()
+    files.iter().map(stamp).collect()
 }
 
 #[deprecated(note = "renamed to `Reloadable`")]
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_broken_file_changes_nothing_and_a_good_one_counts() {
+    fn valid_file_is_reloaded_and_an_invalid_one_is_ignored() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("number");
         std::fs::write(&path, "1").expect("written");
@@ -119,16 +119,16 @@ mod tests {
                     .map_err(|e| e.to_string())
             }
         };
-        let renewed = Reloadable::new("a number", vec![path.clone()], read).expect("read");
+        let reloadable = Reloadable::new("a number", vec![path.clone()], read).expect("read");
         let now = |text: &str| {
             std::fs::write(&path, text).expect("written");
-            renewed.state.lock().expect("whole").looked -= MIN_CHECK_INTERVAL;
-            renewed.current()
+            reloadable.state.lock().expect("whole").last_check -= MIN_CHECK_INTERVAL;
+            reloadable.current()
         };
         assert_eq!((now("x"), now("22"), now("yyy"), now("3")), (1, 22, 22, 3));
         std::fs::remove_file(&path).expect("removed");
-        renewed.state.lock().expect("whole").looked -= MIN_CHECK_INTERVAL;
-        assert_eq!(renewed.current(), 3);
+        reloadable.state.lock().expect("whole").last_check -= MIN_CHECK_INTERVAL;
+        assert_eq!(reloadable.current(), 3);
         assert!(Reloadable::new("gone", vec![], || Err::<(), _>("gone")).is_err());
     }
 }

@@ -23,22 +23,22 @@ impl fmt::Debug for Secret {
 /// A file of keys or certificates.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Store {
-    /// Where it is.
+    /// The path of the store's file.
     pub location: PathBuf,
-    /// A second file, for PEM: the key, where the first one has the certificates.
+    /// A separate PEM file with the private key, if `location` has only the certificates.
     pub key: Option<PathBuf>,
-    /// `None`: told from its bytes.
+    /// The file's format. `None` detects it from the content.
     pub kind: Option<StoreKind>,
-    /// What it is protected with.
+    /// The store's password.
     pub password: Option<Secret>,
-    /// A file with the password, which wins over the one above.
+    /// A file that contains the password. It overrides `password`.
     pub password_path: Option<PathBuf>,
-    /// What its keys are protected with, if that is another password.
+    /// The password of the keys, if it differs from the store's.
     pub key_password: Option<Secret>,
 }
 
 impl Store {
-    /// All files that belong to it.
+    /// The paths of the store, its key file and its password file.
     pub fn files(&self) -> Vec<PathBuf> {
         [Some(&self.location), self.key.as_ref(), self.password_path.as_ref()]
             .into_iter()
@@ -75,32 +75,32 @@ pub(super) struct Contents {
     pub(super) certificates: Vec<CertificateDer<'static>>,
 }
 
-/// The key of a store with its certificates; the first, if there are several. `what`: the setting that names the store.
+/// Loads a store's first key with its certificate chain. `what` is the setting that names the store.
 pub(super) fn key_pair(what: &'static str, store: &Store) -> Result<KeyPair, Error> {
-    let wrong = |problem: &str| content(what, store, problem);
+    let invalid = |problem: &str| content_error(what, store, problem);
     let first = read(what, store)?.keys.into_iter().next();
-    let of_key =
+    let key_file =
         || Store { location: store.key.as_ref().unwrap_or(&store.location).clone(), ..Store::default() };
-    let (key, chain) = first.ok_or_else(|| content(what, &of_key(), "it contains no private key"))?;
+    let (key, chain) = first.ok_or_else(|| content_error(what, &key_file(), "it contains no private key"))?;
     match chain.is_empty() {
-        true => Err(wrong("it contains no certificate for its private key")),
-        false => Ok(KeyPair { key: ec::completed(key, chain.first()), chain }),
+        true => Err(invalid("it contains no certificate for its private key")),
+        false => Ok(KeyPair { key: ec::with_public_key(key, chain.first()), chain }),
     }
 }
 
-/// The certificates of a store of whom to trust. `what`: the setting that names the store.
+/// Loads a trust store's certificates. `what` is the setting that names the store.
 pub(super) fn certificates(what: &'static str, store: &Store) -> Result<Vec<CertificateDer<'static>>, Error> {
     let contents = read(what, store)?;
     let mut certificates = contents.certificates;
     // Java trusts the certificates of keys as well.
     certificates.extend(contents.keys.into_iter().flat_map(|(_, chain)| chain));
     match certificates.is_empty() {
-        true => Err(content(what, store, "it contains no certificate")),
+        true => Err(content_error(what, store, "it contains no certificate")),
         false => Ok(certificates),
     }
 }
 
-fn content(what: &'static str, store: &Store, problem: &str) -> Error {
+fn content_error(what: &'static str, store: &Store, problem: &str) -> Error {
     Error::Content { what, path: store.location.clone(), problem: problem.to_owned() }
 }
 
@@ -116,7 +116,7 @@ fn read(what: &'static str, store: &Store) -> Result<Contents, Error> {
         }
     };
     let key_password = store.key_password.as_ref().map_or(&password, |password| &password.0);
-    let contents = match kind_of(&bytes, store.kind) {
+    let contents = match detect_kind(&bytes, store.kind) {
         StoreKind::Pem => {
             let mut text = to_utf8(bytes);
             if let Some(key) = &store.key {
@@ -128,15 +128,15 @@ fn read(what: &'static str, store: &Store) -> Result<Contents, Error> {
         StoreKind::Jks => jks::read(&bytes, &password, key_password),
         StoreKind::Pkcs12 => pkcs12::read(&bytes, &password),
     };
-    contents.map_err(|problem| content(what, store, &problem))
+    contents.map_err(|problem| content_error(what, store, &problem))
 }
 
 /// The format, by the first bytes: files named `.jks` that newer versions of Java wrote are PKCS #12.
-fn kind_of(bytes: &[u8], wanted: Option<StoreKind>) -> StoreKind {
+fn detect_kind(bytes: &[u8], configured: Option<StoreKind>) -> StoreKind {
     match bytes {
         [0xfe, 0xed, 0xfe, 0xed, ..] => StoreKind::Jks,
         [0x30, ..] => StoreKind::Pkcs12,
-        _ => wanted.unwrap_or(StoreKind::Pem),
+        _ => configured.unwrap_or(StoreKind::Pem),
     }
 }
 
@@ -159,7 +159,7 @@ pub(super) fn pem(bytes: &[u8], password: &str) -> Result<Contents, String> {
             _ => {}
         }
     }
-    // The parser above passes over sections of other kinds.
+    // The parser above skips encrypted keys.
     if keys.is_empty() {
         keys.extend(encrypted_key(bytes, password)?);
     }

@@ -60,9 +60,9 @@ fn stores_of_java_and_openssl_are_read() {
     }
 }
 
-/// The key and the certificate of each store go together, those of elliptic curves as well, which Java keeps without the public half.
+/// Each store's key matches its certificate, including EC keys, which Java stores without the public key.
 #[test]
-fn servers_are_set_up_with_them() {
+fn server_config_is_built_from_every_store_format() {
     for name in KEYS.into_iter().chain(["ec.p12"]) {
         let settings = Settings {
             key_store: Some(fixture(name, "secret")),
@@ -74,7 +74,7 @@ fn servers_are_set_up_with_them() {
 }
 
 #[test]
-fn passwords_come_from_files_too() {
+fn password_file_overrides_the_password() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("password");
     std::fs::write(&path, "secret\n").unwrap();
@@ -83,7 +83,7 @@ fn passwords_come_from_files_too() {
 }
 
 #[test]
-fn what_is_wrong_with_a_store_is_said() {
+fn invalid_store_error_explains_the_problem() {
     for name in KEYS.into_iter().filter(|name| *name != "key.pem") {
         let error = key_pair(&fixture(name, "wrong")).unwrap_err().to_string();
         assert!(error.contains(name) && error.contains("password is wrong"), "{error}");
@@ -107,19 +107,19 @@ fn what_is_wrong_with_a_store_is_said() {
     assert!(gone.starts_with("cannot read the key store"), "{gone}");
 }
 
-/// Truncated and altered stores are refused; none panics.
+/// Truncated and altered stores are rejected without a panic.
 #[test]
-fn damaged_stores_are_refused() {
+fn corrupt_stores_are_rejected() {
     let directory = tempfile::tempdir().unwrap();
     for name in ["key.jks", "trust.jks", "key-legacy.p12"] {
         let bytes = std::fs::read(fixture(name, "").location).unwrap();
         for at in (0..bytes.len()).step_by(101) {
             let mut altered = bytes.clone();
             altered[at] ^= 0x41;
-            for (damaged, password) in
+            for (corrupt, password) in
                 [(&bytes[..at], "secret"), (&bytes[..at], ""), (&altered[..], "secret")]
             {
-                let store = file(directory.path(), "damaged", damaged, password);
+                let store = file(directory.path(), "damaged", corrupt, password);
                 assert!(certificates(&store).is_err(), "{name} {at}");
             }
         }

@@ -67,7 +67,7 @@ fn keyword(oid: &[u8]) -> Option<&'static str> {
     })
 }
 
-/// Whether Java's `X500Principal` takes this for a name, so that it can stand in a list of permissions.
+/// Whether Java's `X500Principal` accepts this distinguished name, so that it can appear in an ACL.
 pub fn is_name(text: &str) -> bool {
     const KEYWORDS: &[&str] = &[
         "CN",
@@ -100,12 +100,12 @@ pub fn is_name(text: &str) -> bool {
         let Some((key, value)) = part.split_once('=') else { return false };
         let key = key.trim().to_ascii_uppercase();
         let known = KEYWORDS.contains(&&*key) || is_oid(key.strip_prefix("OID.").unwrap_or(&key));
-        known && is_value(value.trim_start())
+        known && is_valid_value(value.trim_start())
     };
-    text.is_empty() || parts(text).is_some_and(|parts| parts.into_iter().all(is_part))
+    text.is_empty() || split_components(text).is_some_and(|parts| parts.into_iter().all(is_part))
 }
 
-fn is_value(value: &str) -> bool {
+fn is_valid_value(value: &str) -> bool {
     if let Some(hex) = value.strip_prefix('#') {
         let digit = |at: usize| hex.get(at..at + 2).and_then(|digits| u8::from_str_radix(digits, 16).ok());
         let bytes: Option<Vec<u8>> = (0..hex.trim_end().len()).step_by(2).map(digit).collect();
@@ -135,8 +135,8 @@ fn is_value(value: &str) -> bool {
     !quoted
 }
 
-/// The parts of a name: what stands between `,`, `;` and `+` that are neither escaped nor quoted.
-fn parts(text: &str) -> Option<Vec<&str>> {
+/// Splits a name at each `,`, `;` and `+` that is neither escaped nor quoted.
+fn split_components(text: &str) -> Option<Vec<&str>> {
     let (mut parts, mut start, mut quoted, mut escaped) = (Vec::new(), 0, false, false);
     for (at, char) in text.char_indices() {
         match char {
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_taken_as_java_takes_them() {
+    fn name_validation_matches_java() {
         for (text, valid) in [
             ("", true),
             (" ", false),

@@ -12,7 +12,7 @@ use streamkeeper_net::certificates::{self, Trust};
 
 use super::{ClientAuth, SettingNames, Settings, store};
 
-/// Trusts these certificates beside the `authorities`, as far as the settings say.
+/// Builds a trust configuration from `certificates` and `authorities`, with the settings' restrictions.
 fn trust(
     names: SettingNames,
     settings: &Settings,
@@ -32,13 +32,13 @@ fn trust(
     Ok(Trust { revoked, fingerprint, host, any_host: names.any_host, ..trust })
 }
 
-fn unfit(names: SettingNames, error: &VerifierBuilderError) -> super::Error {
-    let of =
+fn settings_error(names: SettingNames, error: &VerifierBuilderError) -> super::Error {
+    let setting =
         if matches!(error, VerifierBuilderError::InvalidCrl(_)) { names.revoked } else { names.trust_store };
-    super::Error::Settings(format!("{of}: {error}"))
+    super::Error::Settings(format!("{setting}: {error}"))
 }
 
-/// Judges clients.
+/// Builds the verifier for client certificates.
 pub(super) fn clients(
     names: SettingNames,
     settings: &Settings,
@@ -53,10 +53,10 @@ pub(super) fn clients(
     let certificates = store::certificates(names.trust_store, store)?;
     let trust = trust(names, settings, certificates, RootCertStore::empty())?;
     certificates::clients(trust, provider, settings.client_auth != ClientAuth::Want)
-        .map_err(|error| unfit(names, &error))
+        .map_err(|error| settings_error(names, &error))
 }
 
-/// Judges servers.
+/// Builds the verifier for server certificates.
 pub(super) fn servers(
     names: SettingNames,
     settings: &Settings,
@@ -66,10 +66,10 @@ pub(super) fn servers(
         (Some(store), _) => (store::certificates(names.trust_store, store)?, RootCertStore::empty()),
         (None, own) => {
             let own = own.as_ref().map(|store| store::certificates(names.key_store, store)).transpose()?;
-            // A system may have none.
+            // The system may have no CA bundle.
             (own.unwrap_or_default(), certificates::trusted(None).unwrap_or_else(|_| RootCertStore::empty()))
         }
     };
     let trust = trust(names, settings, certificates, authorities)?;
-    certificates::servers(trust, provider).map_err(|error| unfit(names, &error))
+    certificates::servers(trust, provider).map_err(|error| settings_error(names, &error))
 }

@@ -22,8 +22,8 @@ fn authority() -> Authority {
     CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
 }
 
-/// Settings of a process with this number as its certificate's, and the certificate's SHA-1.
-fn process(directory: &Path, authority: &Authority, number: u64) -> (Settings, String) {
+/// Issues a certificate with this serial number. Returns its settings and its SHA-1 fingerprint.
+fn issue_certificate(directory: &Path, authority: &Authority, number: u64) -> (Settings, String) {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
     params.serial_number = Some(SerialNumber::from(number));
@@ -42,8 +42,8 @@ fn process(directory: &Path, authority: &Authority, number: u64) -> (Settings, S
     (settings, sum.join(":"))
 }
 
-/// Whether both take each other; who does not says why.
-fn agree(client_side: &Settings, server_side: &Settings) -> Result<(), String> {
+/// Runs a handshake in memory. An error names the side that rejected it, and the reason.
+fn handshake(client_side: &Settings, server_side: &Settings) -> Result<(), String> {
     let name = ServerName::try_from("localhost").unwrap();
     let mut client = ClientConnection::new(client(NAMES, client_side).unwrap(), name).unwrap();
     let mut server = ServerConnection::new(server(NAMES, server_side).unwrap()).unwrap();
@@ -67,10 +67,10 @@ fn agree(client_side: &Settings, server_side: &Settings) -> Result<(), String> {
 }
 
 #[test]
-fn who_is_revoked_is_refused_by_both_sides() {
+fn revoked_certificate_is_rejected_by_both_sides() {
     let directory = tempfile::tempdir().unwrap();
     let authority = authority();
-    let [(good, _), (bad, _)] = [7, 8].map(|number| process(directory.path(), &authority, number));
+    let [(good, _), (bad, _)] = [7, 8].map(|number| issue_certificate(directory.path(), &authority, number));
     let revoked = RevokedCertParams {
         serial_number: SerialNumber::from(8),
         revocation_time: date_time_ymd(2024, 1, 1),
@@ -79,7 +79,7 @@ fn who_is_revoked_is_refused_by_both_sides() {
     };
     let list = CertificateRevocationListParams {
         this_update: date_time_ymd(2024, 1, 1),
-        // It counts on when it should have been renewed.
+        // An expired list still applies.
         next_update: date_time_ymd(2024, 2, 1),
         crl_number: SerialNumber::from(1),
         issuing_distribution_point: None,
@@ -91,23 +91,25 @@ fn who_is_revoked_is_refused_by_both_sides() {
     let with_list = |settings: &Settings| Settings { revoked: Some(path.clone()), ..settings.clone() };
     for bytes in [list.pem().unwrap().into_bytes(), list.der().to_vec()] {
         std::fs::write(&path, bytes).unwrap();
-        assert_eq!(agree(&with_list(&good), &with_list(&good)), Ok(()));
-        assert_eq!(agree(&bad, &good), Ok(()), "nobody looks");
-        let told = [agree(&bad, &with_list(&good)), agree(&with_list(&good), &bad)].map(Result::unwrap_err);
-        assert!(told[0].starts_with("server") && told[1].starts_with("client"), "{told:?}");
-        assert!(told.iter().all(|told| told.contains("Revoked")), "{told:?}");
+        assert_eq!(handshake(&with_list(&good), &with_list(&good)), Ok(()));
+        assert_eq!(handshake(&bad, &good), Ok(()), "nobody looks");
+        let error =
+            [handshake(&bad, &with_list(&good)), handshake(&with_list(&good), &bad)].map(Result::unwrap_err);
+        assert!(error[0].starts_with("server") && error[1].starts_with("client"), "{error:?}");
+        assert!(error.iter().all(|error| error.contains("Revoked")), "{error:?}");
     }
     std::fs::write(&path, "nothing").unwrap();
-    let told = server(NAMES, &with_list(&good)).unwrap_err().to_string();
-    assert!(told.starts_with("the lists") && told.contains("X509 CRL"), "{told}");
+    let error = server(NAMES, &with_list(&good)).unwrap_err().to_string();
+    assert!(error.starts_with("the lists") && error.contains("X509 CRL"), "{error}");
 }
 
 #[test]
-fn only_the_certificate_with_the_fingerprint_counts() {
+fn only_the_pinned_certificate_is_accepted() {
     let directory = tempfile::tempdir().unwrap();
     let authority = authority();
-    let [(one, print), (other, _)] = [1, 2].map(|number| process(directory.path(), &authority, number));
-    let pinned = Settings { fingerprint: Some(print), ..other.clone() };
-    assert_eq!((agree(&one, &pinned), agree(&pinned, &one)), (Ok(()), Ok(())));
-    assert!(agree(&other, &pinned).is_err_and(|told| told.contains("fingerprint")));
+    let [(one, fingerprint), (other, _)] =
+        [1, 2].map(|number| issue_certificate(directory.path(), &authority, number));
+    let pinned = Settings { fingerprint: Some(fingerprint), ..other.clone() };
+    assert_eq!((handshake(&one, &pinned), handshake(&pinned, &one)), (Ok(()), Ok(())));
+    assert!(handshake(&other, &pinned).is_err_and(|error| error.contains("fingerprint")));
 }

@@ -188,6 +188,7 @@ impl Pattern {
     ) {
         let seconds = at.nanos / 1_000_000_000;
         let (hour, minute) = (seconds / 3600, seconds / 60 % 60);
+
         let number = |out: &mut String, value: i64, width: usize| {
             if value < 0 {
                 out.push('-');
@@ -213,6 +214,7 @@ impl Pattern {
             }
             if count == 2 { number(out, year.rem_euclid(100), 2) } else { number(out, year, count) }
         };
+
         match letter {
             'G' => out.push_str(match (simple, count, year > 0) {
                 (false, 4, true) => "Anno Domini",
@@ -296,14 +298,14 @@ impl Pattern {
     /// Like [`Self::read`], and also returns the nanoseconds below the millisecond.
     #[doc(hidden)]
     pub fn read_with_nanos(&self, text: &str) -> Option<(i64, i64)> {
-        let mut found = ParsedDateFields::default();
-        let rest = self.read_items(&self.items, text, &mut found)?;
+        let mut parsed = ParsedDateFields::default();
+        let rest = self.read_items(&self.items, text, &mut parsed)?;
         if !rest.is_empty() {
             return None;
         }
-        let (day, month) = (found.day.unwrap_or(1), found.month.unwrap_or(1));
-        let year = found.year.unwrap_or(1970);
-        let days = match found.day_of_year {
+        let (day, month) = (parsed.day.unwrap_or(1), parsed.month.unwrap_or(1));
+        let year = parsed.year.unwrap_or(1970);
+        let days = match parsed.day_of_year {
             Some(day) if (1..=366).contains(&day) => days_from_civil(year, 1, 1) + day - 1,
             Some(_) => return None,
             None => {
@@ -314,43 +316,49 @@ impl Pattern {
                 days_from_civil(year, month as u32, day as u32)
             }
         };
-        let hour = found.hour()?;
-        if !(0..24).contains(&hour) || !(0..60).contains(&found.minute) || !(0..60).contains(&found.second) {
+        let hour = parsed.hour()?;
+        if !(0..24).contains(&hour) || !(0..60).contains(&parsed.minute) || !(0..60).contains(&parsed.second)
+        {
             return None;
         }
-        Some((days.checked_mul(DAY_MS)?.checked_add(found.clock(hour))?, found.nanos % 1_000_000))
+        Some((days.checked_mul(DAY_MS)?.checked_add(parsed.clock(hour))?, parsed.nanos % 1_000_000))
     }
 
     /// Parses a prefix of a text as a lenient `SimpleDateFormat` does, and returns the instant in
     /// milliseconds. February 30 rolls over into March.
     pub fn read_instant(&self, text: &str, zone: Zone) -> Option<i64> {
-        let mut found = ParsedDateFields::default();
-        self.read_items(&self.items, text, &mut found)?;
-        let month = found.month.unwrap_or(1) - 1;
-        let year = found.year.unwrap_or(1970) + month.div_euclid(12);
+        let mut parsed = ParsedDateFields::default();
+        self.read_items(&self.items, text, &mut parsed)?;
+        let month = parsed.month.unwrap_or(1) - 1;
+        let year = parsed.year.unwrap_or(1970) + month.div_euclid(12);
         let first = days_from_civil(year, month.rem_euclid(12) as u32 + 1, 1);
-        let days = match found.day_of_year {
+        let days = match parsed.day_of_year {
             Some(day) => days_from_civil(year, 1, 1) + day - 1,
-            None => first + found.day.unwrap_or(1) - 1,
+            None => first + parsed.day.unwrap_or(1) - 1,
         };
-        let hour = found.hour()?;
-        let local = days.checked_mul(DAY_MS)?.checked_add(found.clock(hour))?;
-        Some(match found.offset_seconds {
+        let hour = parsed.hour()?;
+        let local = days.checked_mul(DAY_MS)?.checked_add(parsed.clock(hour))?;
+        Some(match parsed.offset_seconds {
             Some(offset) => local.saturating_sub(offset * 1000),
             None => zone.last_instant(local),
         })
     }
 
-    fn read_items<'t>(&self, items: &[Item], text: &'t str, found: &mut ParsedDateFields) -> Option<&'t str> {
+    fn read_items<'t>(
+        &self,
+        items: &[Item],
+        text: &'t str,
+        parsed: &mut ParsedDateFields,
+    ) -> Option<&'t str> {
         let mut rest = text;
         for (i, item) in items.iter().enumerate() {
             rest = match item {
                 Item::Text(text) => rest.strip_prefix(text.as_str())?,
                 Item::Optional(items) => {
-                    let mut inner = found.clone();
+                    let mut inner = parsed.clone();
                     match self.read_items(items, rest, &mut inner) {
                         Some(after) => {
-                            *found = inner;
+                            *parsed = inner;
                             after
                         }
                         None => rest,
@@ -368,7 +376,7 @@ impl Pattern {
                     let adjacent = i > 0
                         && matches!(&items[i - 1], Item::Field(l, c) if is_number(*l, *c))
                         && is_number(*letter, *count);
-                    self.read_field((*letter, *count), follows, adjacent, rest, found)?
+                    self.read_field((*letter, *count), follows, adjacent, rest, parsed)?
                 }
             };
         }
@@ -381,10 +389,10 @@ impl Pattern {
         follows: usize,
         adjacent: bool,
         text: &'t str,
-        found: &mut ParsedDateFields,
+        parsed: &mut ParsedDateFields,
     ) -> Option<&'t str> {
         if letter == 'a' {
-            found.pm = Some(text.get(..2)?.eq_ignore_ascii_case("PM"));
+            parsed.pm = Some(text.get(..2)?.eq_ignore_ascii_case("PM"));
             return text
                 .get(..2)
                 .filter(|t| t.eq_ignore_ascii_case("AM") || t.eq_ignore_ascii_case("PM"))
@@ -392,9 +400,10 @@ impl Pattern {
         }
         if matches!(letter, 'X' | 'Z' | 'x') {
             let (offset, rest) = read_offset(text)?;
-            found.offset_seconds = Some(offset);
+            parsed.offset_seconds = Some(offset);
             return Some(rest);
         }
+
         if !is_number(letter, count) {
             let names: &[&str] = if matches!(letter, 'M' | 'L') { &MONTHS } else { &DAYS };
             let simple = self.style == Style::Simple;
@@ -406,10 +415,11 @@ impl Pattern {
             });
             let (index, length) = found_name?;
             if matches!(letter, 'M' | 'L') {
-                found.month = Some(index as i64 + 1);
+                parsed.month = Some(index as i64 + 1);
             }
             return Some(&text[length..]);
         }
+
         let text = if self.style == Style::Simple { text.trim_start_matches(' ') } else { text };
         let (negative, digits) = match text.strip_prefix('-') {
             Some(digits) if !adjacent && (self.style == Style::Simple || matches!(letter, 'y' | 'u')) => {
@@ -428,26 +438,31 @@ impl Pattern {
         if width == 0 || short {
             return (letter == 'S' && self.style == Style::Formatter).then_some(text);
         }
+
         let mut value: i64 = digits[..width].parse().ok()?;
         if negative {
             value = -value;
         }
         match letter {
             'y' | 'u' if count == 2 && width == 2 => {
-                found.year = Some(if self.style == Style::Simple { near_year(value) } else { 2000 + value });
+                parsed.year = Some(if self.style == Style::Simple {
+                    resolve_two_digit_year(value)
+                } else {
+                    2000 + value
+                });
             }
-            'y' | 'u' => found.year = Some(value),
-            'M' | 'L' => found.month = Some(value),
-            'd' => found.day = Some(value),
-            'D' => found.day_of_year = Some(value),
-            'H' => found.hour = Some(value),
-            'k' => found.hour = Some(value % 24),
-            'h' | 'K' => found.half_day_hour = Some(value % 12),
-            'm' => found.minute = value,
-            's' => found.second = value,
-            'S' if self.style == Style::Simple => found.nanos = value * 1_000_000,
-            'S' => found.nanos = value * 10i64.pow(9 - width as u32),
-            'n' => found.nanos = value,
+            'y' | 'u' => parsed.year = Some(value),
+            'M' | 'L' => parsed.month = Some(value),
+            'd' => parsed.day = Some(value),
+            'D' => parsed.day_of_year = Some(value),
+            'H' => parsed.hour = Some(value),
+            'k' => parsed.hour = Some(value % 24),
+            'h' | 'K' => parsed.half_day_hour = Some(value % 12),
+            'm' => parsed.minute = value,
+            's' => parsed.second = value,
+            'S' if self.style == Style::Simple => parsed.nanos = value * 1_000_000,
+            'S' => parsed.nanos = value * 10i64.pow(9 - width as u32),
+            'n' => parsed.nanos = value,
             _ => {}
         }
         Some(&digits[width..])
@@ -455,7 +470,7 @@ impl Pattern {
 }
 
 /// Resolves a two-digit year within the century that starts 80 years ago, as `SimpleDateFormat` does.
-fn near_year(two_digits: i64) -> i64 {
+fn resolve_two_digit_year(two_digits: i64) -> i64 {
     let first = i64::from(chrono::Utc::now().year()) - 80;
     first + (two_digits - first).rem_euclid(100)
 }
@@ -526,7 +541,7 @@ fn week(days: i64) -> (i64, i64) {
 
 fn check(letter: char, count: usize, style: Style) -> Result<(), String> {
     let simple = style == Style::Simple;
-    let most = match letter {
+    let max_count = match letter {
         'G' | 'E' | 'M' | 'L' | 'Q' | 'q' if !simple => 5,
         'e' | 'c' if !simple => 5,
         'y' | 'u' | 'Y' if !simple => 19,
@@ -544,5 +559,5 @@ fn check(letter: char, count: usize, style: Style) -> Result<(), String> {
         }
         _ => return Err(format!("Unknown pattern letter: {letter}")),
     };
-    if count > most { Err(format!("Too many pattern letters: {letter}")) } else { Ok(()) }
+    if count > max_count { Err(format!("Too many pattern letters: {letter}")) } else { Ok(()) }
 }

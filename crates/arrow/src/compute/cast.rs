@@ -33,21 +33,21 @@ pub fn cast(array: &dyn Array, to: &DataType) -> Result {
         }
         _ => {}
     }
-    let mut wide = widen(&*as_type(array, stored(from))?)
+    let mut wide = widen(&*reinterpret(array, physical_type(from))?)
         .ok_or_else(|| ArrowError::CastError(format!("{from} cannot be cast to {to}")))?;
     if let (DataType::Timestamp(from, _), DataType::Timestamp(to, _), WidenedArray::Integer(values)) =
         (from, to, &wide)
     {
-        wide = WidenedArray::Integer(in_units(values, per_second(*from), per_second(*to)));
+        wide = WidenedArray::Integer(convert_unit(values, per_second(*from), per_second(*to)));
     }
     let narrow = wide
-        .narrow(&stored(to))?
+        .narrow(&physical_type(to))?
         .ok_or_else(|| ArrowError::CastError(format!("{from} cannot be cast to {to}")))?;
-    as_type(&*narrow, to.clone())
+    reinterpret(&*narrow, to.clone())
 }
 
 /// The physical type of a date, time or interval. Other types are returned unchanged.
-fn stored(data_type: &DataType) -> DataType {
+fn physical_type(data_type: &DataType) -> DataType {
     match data_type {
         DataType::Date32 | DataType::Time32(_) | DataType::Interval(IntervalUnit::YearMonth) => {
             DataType::Int32
@@ -60,7 +60,7 @@ fn stored(data_type: &DataType) -> DataType {
 }
 
 /// Reinterprets an array as another type with the same physical layout.
-fn as_type(array: &dyn Array, data_type: DataType) -> Result {
+fn reinterpret(array: &dyn Array, data_type: DataType) -> Result {
     let data = array.to_data();
     if *data.data_type() == data_type {
         return Ok(make_array(data));
@@ -77,7 +77,7 @@ fn per_second(unit: TimeUnit) -> i64 {
     }
 }
 
-fn in_units(values: &Int64Array, from: i64, to: i64) -> Int64Array {
+fn convert_unit(values: &Int64Array, from: i64, to: i64) -> Int64Array {
     if from >= to {
         values.unary(|v| v / (from / to))
     } else {
@@ -136,7 +136,7 @@ impl WidenedArray {
                     }
                     Self::Float(values) => {
                         let unit = 10f64.powi(i32::from(*scale));
-                        values.unary_opt(|v| whole(v * unit).filter(fits))
+                        values.unary_opt(|v| round_to_integer(v * unit).filter(fits))
                     }
                     Self::Decimal(..) => return Ok(None),
                 };
@@ -149,7 +149,9 @@ impl WidenedArray {
     fn integers(self) -> Result<Int64Array> {
         Ok(match self {
             Self::Integer(values) => values,
-            Self::Float(values) => values.unary_opt(|v| whole(v.trunc()).and_then(|v| v.try_into().ok())),
+            Self::Float(values) => {
+                values.unary_opt(|v| round_to_integer(v.trunc()).and_then(|v| v.try_into().ok()))
+            }
             Self::Decimal(values, scale) => {
                 let unit = power_of_ten(scale)?;
                 values.unary_opt(|v| (v / unit).try_into().ok())
@@ -170,7 +172,7 @@ impl WidenedArray {
 }
 
 /// Rounds to the nearest integer. Returns `None` for NaN and for values that are too large.
-fn whole(value: f64) -> Option<i128> {
+fn round_to_integer(value: f64) -> Option<i128> {
     // Every value below 2^126 fits an i128.
     (value.abs() < 2f64.powi(126)).then(|| value.round() as i128)
 }

@@ -42,13 +42,13 @@ impl<'a> Operands<'a> {
     }
 
     /// The validity mask of one operand.
-    fn valid(&self, (array, scalar): (&dyn Array, bool)) -> Option<NullBuffer> {
+    fn validity(&self, (array, scalar): (&dyn Array, bool)) -> Option<NullBuffer> {
         let nulls = array.logical_nulls().filter(|nulls| nulls.null_count() > 0)?;
         Some(if scalar { NullBuffer::new_null(self.rows) } else { nulls })
     }
 
     fn compare(&self, test: CompareOp) -> Result {
-        let nulls = NullBuffer::union(self.valid(self.left).as_ref(), self.valid(self.right).as_ref());
+        let nulls = NullBuffer::union(self.validity(self.left).as_ref(), self.validity(self.right).as_ref());
         Ok(BooleanArray::new(self.values(test)?, nulls))
     }
 
@@ -61,7 +61,7 @@ impl<'a> Operands<'a> {
         let (left, right) = (self.left.0, self.right.0);
         let kind = left.data_type();
         if std::mem::discriminant(kind) != std::mem::discriminant(right.data_type()) {
-            return Err(unlike(kind, right.data_type()));
+            return Err(type_mismatch(kind, right.data_type()));
         }
         Ok(match kind {
             Null => BooleanBuffer::new_unset(self.rows),
@@ -100,7 +100,7 @@ impl<'a> Operands<'a> {
         order: impl Fn(&T, &T) -> Ordering,
     ) -> BooleanBuffer {
         let (left, right) = (self.left.0.to_data(), self.right.0.to_data());
-        self.pack(stored(&left), stored(&right), test, order)
+        self.pack(physical_values(&left), physical_values(&right), test, order)
     }
 
     fn pack<T: Copy>(
@@ -116,19 +116,19 @@ impl<'a> Operands<'a> {
         }
     }
 
-    fn pack_by<T: Copy>(&self, left: &[T], right: &[T], holds: impl Fn(&T, &T) -> bool) -> BooleanBuffer {
+    fn pack_by<T: Copy>(&self, left: &[T], right: &[T], predicate: impl Fn(&T, &T) -> bool) -> BooleanBuffer {
         match (self.left.1, self.right.1, left.first(), right.first()) {
             (true, false, Some(left), _) => {
-                words(right, |chunk| chunk_bits(chunk.iter().map(|r| holds(left, r))))
+                pack_words(right, |chunk| chunk_bits(chunk.iter().map(|r| predicate(left, r))))
             }
             (_, true, _, Some(right)) => {
-                words(left, |chunk| chunk_bits(chunk.iter().map(|l| holds(l, right))))
+                pack_words(left, |chunk| chunk_bits(chunk.iter().map(|l| predicate(l, right))))
             }
             _ => {
                 let mut right = right.chunks(64);
-                words(left, |chunk| {
+                pack_words(left, |chunk| {
                     let right = right.next().unwrap_or_default();
-                    chunk_bits(chunk.iter().zip(right).map(|(l, r)| holds(l, r)))
+                    chunk_bits(chunk.iter().zip(right).map(|(l, r)| predicate(l, r)))
                 })
             }
         }
@@ -155,24 +155,24 @@ impl<'a> Operands<'a> {
     }
 }
 
-fn unlike(left: &DataType, right: &DataType) -> ArrowError {
+fn type_mismatch(left: &DataType, right: &DataType) -> ArrowError {
     ArrowError::InvalidArgumentError(format!("{left} and {right} cannot be compared"))
 }
 
 /// The values of an array as they are stored.
-fn stored<T: ArrowNativeType>(data: &ArrayData) -> &[T] {
+fn physical_values<T: ArrowNativeType>(data: &ArrayData) -> &[T] {
     &data.buffer::<T>(0)[..data.len()]
 }
 
 /// A bit for each value, in chunks of 64.
-fn words<T>(values: &[T], mut bits: impl FnMut(&[T]) -> u64) -> BooleanBuffer {
+fn pack_words<T>(values: &[T], mut bits: impl FnMut(&[T]) -> u64) -> BooleanBuffer {
     let words: Vec<u64> = values.chunks(64).map(&mut bits).collect();
     BooleanBuffer::new(Buffer::from_vec(words), 0, values.len())
 }
 
 #[inline]
-fn chunk_bits(holds: impl Iterator<Item = bool>) -> u64 {
-    holds.enumerate().fold(0, |bits, (i, holds)| bits | (u64::from(holds) << i))
+fn chunk_bits(predicate: impl Iterator<Item = bool>) -> u64 {
+    predicate.enumerate().fold(0, |bits, (i, predicate)| bits | (u64::from(predicate) << i))
 }
 
 /// `=`
@@ -231,7 +231,7 @@ pub fn gt_eq(left: &dyn Datum, right: &dyn Datum) -> Result {
 pub fn not_distinct(left: &dyn Datum, right: &dyn Datum) -> Result {
     let sides = Operands::new(left, right)?;
     let same = sides.values(CompareOp::Equal)?;
-    let same = match (sides.valid(sides.left), sides.valid(sides.right)) {
+    let same = match (sides.validity(sides.left), sides.validity(sides.right)) {
         (None, None) => same,
         (Some(nulls), None) | (None, Some(nulls)) => &same & nulls.inner(),
         (Some(left), Some(right)) => {

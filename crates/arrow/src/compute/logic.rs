@@ -4,7 +4,7 @@ use arrow_array::{Array, ArrowPrimitiveType, BooleanArray, PrimitiveArray};
 use arrow_buffer::{BooleanBuffer, NullBuffer};
 use arrow_schema::ArrowError;
 
-fn same_length(left: usize, right: usize) -> Result<(), ArrowError> {
+fn check_same_length(left: usize, right: usize) -> Result<(), ArrowError> {
     if left == right {
         return Ok(());
     }
@@ -39,14 +39,14 @@ pub fn is_not_null(array: &dyn Array) -> Result<BooleanArray, ArrowError> {
 }
 
 /// The masks of the rows that are true and of those that are false. NULL is in neither.
-fn known(array: &BooleanArray) -> (BooleanBuffer, BooleanBuffer) {
+fn truth_masks(array: &BooleanArray) -> (BooleanBuffer, BooleanBuffer) {
     match array.nulls() {
         Some(nulls) => (array.values() & nulls.inner(), &!array.values() & nulls.inner()),
         None => (array.values().clone(), !array.values()),
     }
 }
 
-fn of_known(yes: BooleanBuffer, no: &BooleanBuffer) -> BooleanArray {
+fn from_truth_masks(yes: BooleanBuffer, no: &BooleanBuffer) -> BooleanArray {
     let valid = &yes | no;
     BooleanArray::new(yes, Some(NullBuffer::new(valid)).filter(|nulls| nulls.null_count() > 0))
 }
@@ -56,12 +56,12 @@ fn of_known(yes: BooleanBuffer, no: &BooleanBuffer) -> BooleanArray {
 /// # Errors
 /// When the arrays differ in length.
 pub fn and_kleene(left: &BooleanArray, right: &BooleanArray) -> Result<BooleanArray, ArrowError> {
-    same_length(left.len(), right.len())?;
+    check_same_length(left.len(), right.len())?;
     if left.null_count() + right.null_count() == 0 {
         return Ok(BooleanArray::new(left.values() & right.values(), None));
     }
-    let ((left_yes, left_no), (right_yes, right_no)) = (known(left), known(right));
-    Ok(of_known(&left_yes & &right_yes, &(&left_no | &right_no)))
+    let ((left_yes, left_no), (right_yes, right_no)) = (truth_masks(left), truth_masks(right));
+    Ok(from_truth_masks(&left_yes & &right_yes, &(&left_no | &right_no)))
 }
 
 /// SQL `OR`: true if either side is true, even if the other is NULL.
@@ -69,12 +69,12 @@ pub fn and_kleene(left: &BooleanArray, right: &BooleanArray) -> Result<BooleanAr
 /// # Errors
 /// When the arrays differ in length.
 pub fn or_kleene(left: &BooleanArray, right: &BooleanArray) -> Result<BooleanArray, ArrowError> {
-    same_length(left.len(), right.len())?;
+    check_same_length(left.len(), right.len())?;
     if left.null_count() + right.null_count() == 0 {
         return Ok(BooleanArray::new(left.values() | right.values(), None));
     }
-    let ((left_yes, left_no), (right_yes, right_no)) = (known(left), known(right));
-    Ok(of_known(&left_yes | &right_yes, &(&left_no & &right_no)))
+    let ((left_yes, left_no), (right_yes, right_no)) = (truth_masks(left), truth_masks(right));
+    Ok(from_truth_masks(&left_yes | &right_yes, &(&left_no & &right_no)))
 }
 
 /// Applies `op` to the values of each row; NULL if one of them is.
@@ -92,7 +92,7 @@ where
     O: ArrowPrimitiveType,
     F: Fn(A::Native, B::Native) -> O::Native,
 {
-    same_length(left.len(), right.len())?;
+    check_same_length(left.len(), right.len())?;
     let nulls = NullBuffer::union(left.nulls(), right.nulls());
     let values = left.values().iter().zip(right.values()).map(|(l, r)| op(*l, *r));
     Ok(PrimitiveArray::new(values.collect::<Vec<_>>().into(), nulls))

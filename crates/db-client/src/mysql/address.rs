@@ -56,7 +56,7 @@ const INEFFECTIVE_PARAMETERS: &[&str] = &[
 /// The hosts, credentials and connection settings of a database.
 #[derive(Debug, Clone)]
 pub struct Address {
-    /// Tried in their order.
+    /// The hosts and ports, in the order in which they are tried.
     pub hosts: Vec<(String, u16)>,
     /// The user to authenticate as.
     pub user: String,
@@ -68,7 +68,7 @@ pub struct Address {
     pub trust: TlsClientSettings,
     /// The timeout for connecting to one host.
     pub connect_timeout: Duration,
-    /// How long a statement may be without an answer; `None`: as long as it takes.
+    /// The timeout for a statement's response. `None` waits indefinitely.
     pub answer_timeout: Option<Duration>,
     /// Whether a password may be encrypted with a key that the server has sent without TLS.
     pub takes_key: bool,
@@ -76,15 +76,15 @@ pub struct Address {
     pub zero_is_null: bool,
     /// Settings of the session, as in `SET`.
     pub settings: Vec<String>,
-    /// Parameters of the URL that change nothing.
+    /// The URL parameters that have no effect, for a warning.
     pub ignored: Vec<String>,
 }
 
 impl Address {
-    /// From what follows `jdbc:mysql:` or `jdbc:mariadb:`.
+    /// Parses the part of a URL after `jdbc:mysql:` or `jdbc:mariadb:`.
     ///
     /// # Errors
-    /// What is expected instead.
+    /// If the URL is invalid. The message describes the expected form.
     pub fn of_url(rest: &str) -> Result<Self, String> {
         let form = "jdbc:mysql://HOST:PORT/DATABASE";
         if !rest.starts_with("//") {
@@ -93,7 +93,7 @@ impl Address {
         let url = JdbcUrl::parse(rest, 3306)?;
         let mut address = Self {
             hosts: url.hosts,
-            // As the server's own client does.
+            // Default to the operating system's user, as the `mysql` client does.
             user: url.user.or_else(|| std::env::var("USER").ok()).unwrap_or_default(),
             password: url.password,
             database: url.database,
@@ -105,16 +105,17 @@ impl Address {
             settings: Vec::new(),
             ignored: Vec::new(),
         };
+
         let (mut mode, mut key_store) = (None, Store::default());
-        // The names from before there was `sslMode`.
-        let (mut uses, mut requires, mut verifies) = (true, false, false);
+        // The legacy parameters that `sslMode` has replaced.
+        let (mut use_ssl, mut require_ssl, mut verify_certificate) = (true, false, false);
         for (name, value) in url.parameters {
             let is_true = value.eq_ignore_ascii_case("true");
             match name.as_str() {
-                "sslMode" => mode = Some(mode_of(&value)?),
-                "useSSL" | "useSsl" => uses = is_true,
-                "requireSSL" => requires = is_true,
-                "verifyServerCertificate" => verifies = is_true,
+                "sslMode" => mode = Some(parse_ssl_mode(&value)?),
+                "useSSL" | "useSsl" => use_ssl = is_true,
+                "requireSSL" => require_ssl = is_true,
+                "verifyServerCertificate" => verify_certificate = is_true,
                 "serverSslCert" | "trustCertificateKeyStoreUrl" | "trustStore" => {
                     address.trust.trusted = Some(value.trim_start_matches("file:").into());
                 }
@@ -165,8 +166,9 @@ impl Address {
                 _ => return Err(format!("{form}: the parameter '{name}' is not supported")),
             }
         }
+
         address.trust.key_store = Some(key_store).filter(|store| !store.location.as_os_str().is_empty());
-        address.trust.mode = mode.unwrap_or(match (uses, verifies, requires) {
+        address.trust.mode = mode.unwrap_or(match (use_ssl, verify_certificate, require_ssl) {
             (false, ..) => SslMode::Disable,
             (true, true, _) => SslMode::VerifyCa,
             (true, false, true) => SslMode::Require,
@@ -176,8 +178,8 @@ impl Address {
     }
 }
 
-/// By the names of both drivers.
-fn mode_of(name: &str) -> Result<SslMode, String> {
+/// Parses `sslMode`, with the values of both the MySQL and the MariaDB driver.
+fn parse_ssl_mode(name: &str) -> Result<SslMode, String> {
     match name.to_ascii_uppercase().replace('-', "_").as_str() {
         "DISABLED" | "DISABLE" => Ok(SslMode::Disable),
         "PREFERRED" => Ok(SslMode::Prefer),
@@ -196,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modes_are_those_of_the_java_drivers() {
+    fn ssl_modes_match_the_jdbc_drivers() {
         let mode = |parameters: &str| {
             Address::of_url(&format!("//h/d?{parameters}")).map(|address| address.trust.mode)
         };
@@ -209,15 +211,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_url_is_said() {
-        for (url, said) in [
+    fn invalid_url_error_explains_the_problem() {
+        for (url, expected) in [
             ("loadbalance://a,b/d", "jdbc:mysql://HOST:PORT/DATABASE"),
             ("//h/d?sslMode=maybe", "VERIFY_IDENTITY"),
             ("//h/d?propertiesTransform=x", "'propertiesTransform' is not supported"),
             ("//h/d?zeroDateTimeBehavior=round", "CONVERT_TO_NULL"),
         ] {
             let error = Address::of_url(url).map(drop).expect_err(url);
-            assert!(error.contains(said), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

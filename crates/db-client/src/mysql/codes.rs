@@ -9,9 +9,10 @@ const GENERAL_ERROR: &[u8] = b"HY000";
 
 /// The transient error codes, and the permanent ones among the general errors.
 const RECOVERY_BY_CODE: &[(ErrorRecovery, &[u64])] = &[
-    // The server or its storage: disk full, out of memory, table full, an error of the storage engine or while writing a file.
+    // Resources: disk full, out of memory, table full, a storage engine error, a file write error.
     (ErrorRecovery::TryAgain, &[1021, 1026, 1030, 1037, 1038, 1041, 1114]),
-    // Connections: too many, no host name, a bad handshake, host blocked, too many of one user, a user's hourly limit, lost on the way.
+    // Connections: too many, an unresolvable host name, a bad handshake, a blocked host, per-user limits, a
+    // lost connection.
     (
         ErrorRecovery::TryAgain,
         &[1040, 1042, 1043, 1129, 1152, 1158, 1159, 1160, 1161, 1184, 1203, 1226, 2006, 2013],
@@ -28,13 +29,14 @@ const RECOVERY_BY_CODE: &[(ErrorRecovery, &[u64])] = &[
     (ErrorRecovery::TryAgain, &[1047, 1053, 1077, 1079, 1080, 1317, 1927, 4031]),
     // A failover: `--read-only`, a read-only transaction, `innodb_read_only`.
     (ErrorRecovery::TryAgain, &[1290, 1792, 1836, 1874]),
-    // Locks: no lock in time, the lock table is full, a deadlock, a lock with NOWAIT; a row has changed since it was read, a table was redefined.
+    // Concurrency: lock wait timeout, lock table full, deadlock, NOWAIT, a row changed since it was read, a
+    // table definition changed.
     (ErrorRecovery::TryAgain, &[1020, 1205, 1206, 1213, 1412, 1689, 3572]),
     // A statement that takes longer than the server allows.
     (ErrorRecovery::TryAgain, &[1969, 3024]),
     // Group replication: rolled back by a plugin or a hook; the cluster's or engine's temporary errors.
     (ErrorRecovery::TryAgain, &[1297, 3100, 3101]),
-    // ProxySQL: no server in time.
+    // ProxySQL timed out connecting to a backend.
     (ErrorRecovery::TryAgain, &[9001, 9002]),
     // An error during COMMIT.
     (ErrorRecovery::StartAgain, &[1180]),
@@ -51,7 +53,7 @@ const RECOVERY_BY_CODE: &[(ErrorRecovery, &[u64])] = &[
 ];
 
 /// The recovery on an established connection, where an unknown error restarts the job.
-pub(super) fn answer(number: u64, sql_state: Option<&[u8]>) -> ErrorRecovery {
+pub(super) fn recovery_for(number: u64, sql_state: Option<&[u8]>) -> ErrorRecovery {
     match RECOVERY_BY_CODE.iter().find(|(_, numbers)| numbers.contains(&number)) {
         Some((recovery, _)) => *recovery,
         None if sql_state == Some(GENERAL_ERROR) => ErrorRecovery::StartAgain,
@@ -66,14 +68,14 @@ mod tests {
     #[test]
     fn transient_errors_are_distinguished_from_permanent_ones() {
         for number in [1040, 1047, 1053, 1135, 1205, 1213, 1290, 1792, 1836, 1927, 2003, 3032] {
-            assert_eq!(answer(number, None), ErrorRecovery::TryAgain, "{number}");
+            assert_eq!(recovery_for(number, None), ErrorRecovery::TryAgain, "{number}");
         }
-        assert_eq!(answer(1180, None), ErrorRecovery::StartAgain);
-        assert_eq!(answer(1105, Some(GENERAL_ERROR)), ErrorRecovery::StartAgain);
-        assert_eq!(answer(1366, Some(GENERAL_ERROR)), ErrorRecovery::Wrong);
+        assert_eq!(recovery_for(1180, None), ErrorRecovery::StartAgain);
+        assert_eq!(recovery_for(1105, Some(GENERAL_ERROR)), ErrorRecovery::StartAgain);
+        assert_eq!(recovery_for(1366, Some(GENERAL_ERROR)), ErrorRecovery::Wrong);
         // Access denied, no such database, table or column, a duplicate, a value that does not fit.
         for number in [1045, 1049, 1146, 1054, 1062, 1264, 1406] {
-            assert_eq!(answer(number, None), ErrorRecovery::Wrong, "{number}");
+            assert_eq!(recovery_for(number, None), ErrorRecovery::Wrong, "{number}");
         }
     }
 }

@@ -9,23 +9,23 @@ use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::pki_types::pem::PemObject;
 use streamkeeper_net::certificates::x509::rsa_public_key;
 
-pub(super) const NATIVE: &str = "mysql_native_password";
-pub(super) const CACHED: &str = "caching_sha2_password";
+pub(super) const NATIVE_PASSWORD: &str = "mysql_native_password";
+pub(super) const CACHING_SHA2_PASSWORD: &str = "caching_sha2_password";
 /// The cleartext plugin, used only on secure connections.
-pub(super) const CLEAR: &str = "mysql_clear_password";
+pub(super) const CLEAR_PASSWORD: &str = "mysql_clear_password";
 
-/// The answer to the server's `nonce`; `None`: the plugin is not known.
-pub(super) fn proof(plugin: &str, password: &str, nonce: &[u8]) -> Option<Vec<u8>> {
+/// Computes a plugin's response to the server's `nonce`. Returns `None` for an unknown plugin.
+pub(super) fn auth_response(plugin: &str, password: &str, nonce: &[u8]) -> Option<Vec<u8>> {
     let hash = |algorithm, parts: &[&[u8]]| digest(algorithm, &parts.concat()).as_ref().to_vec();
     match plugin {
-        NATIVE if password.is_empty() => Some(Vec::new()),
-        NATIVE => {
+        NATIVE_PASSWORD if password.is_empty() => Some(Vec::new()),
+        NATIVE_PASSWORD => {
             let once = hash(&SHA1, &[password.as_bytes()]);
             let twice = hash(&SHA1, &[&once]);
             Some(xor(&once, &hash(&SHA1, &[nonce, &twice])))
         }
-        CACHED if password.is_empty() => Some(vec![0]),
-        CACHED => {
+        CACHING_SHA2_PASSWORD if password.is_empty() => Some(vec![0]),
+        CACHING_SHA2_PASSWORD => {
             let once = hash(&SHA256, &[password.as_bytes()]);
             let twice = hash(&SHA256, &[&once]);
             Some(xor(&once, &hash(&SHA256, &[&twice, nonce])))
@@ -34,8 +34,9 @@ pub(super) fn proof(plugin: &str, password: &str, nonce: &[u8]) -> Option<Vec<u8
     }
 }
 
-/// The password, so that only the holder of a key can read it: RSA with OAEP (RFC 8017). `None`: it is no key, or too short.
-pub(super) fn encrypted(password: &str, nonce: &[u8], key: &[u8], seed: [u8; 20]) -> Option<Vec<u8>> {
+/// Encrypts the password with the server's public key, using RSA-OAEP (RFC 8017). Returns `None` if the key
+/// is invalid or too short.
+pub(super) fn encrypt_password(password: &str, nonce: &[u8], key: &[u8], seed: [u8; 20]) -> Option<Vec<u8>> {
     let (modulus, exponent) = public_key(key)?;
     let size = modulus.bits().div_ceil(8) as usize;
     let message = xor(&[password.as_bytes(), &[0]].concat(), nonce);
@@ -57,14 +58,14 @@ fn public_key(pem: &[u8]) -> Option<(BigUint, BigUint)> {
     (modulus.bits() > 0).then_some((modulus, exponent))
 }
 
-/// MGF1.
+/// The mask generation function MGF1 of RFC 8017.
 fn mask(algorithm: &'static Algorithm, seed: &[u8], length: usize) -> Vec<u8> {
     let blocks = (0u32..)
         .flat_map(|count| digest(algorithm, &[seed, &count.to_be_bytes()].concat()).as_ref().to_vec());
     blocks.take(length).collect()
 }
 
-/// With the pattern over and over.
+/// XORs `text` with a repeating pattern.
 fn xor(text: &[u8], pattern: &[u8]) -> Vec<u8> {
     text.iter().zip(pattern.iter().cycle()).map(|(a, b)| a ^ b).collect()
 }
@@ -81,10 +82,10 @@ mod tests {
         c741f5b9fdaac4a652816529";
 
     #[test]
-    fn only_the_holder_of_the_key_reads_the_password() {
+    fn encrypted_password_decrypts_with_the_private_key() {
         let (modulus, _) = public_key(PUBLIC).expect("a key");
-        let text =
-            encrypted("p\u{e4}ss", b"12345678901234567890", PUBLIC, [9; 20]).expect("it is long enough");
+        let text = encrypt_password("p\u{e4}ss", b"12345678901234567890", PUBLIC, [9; 20])
+            .expect("it is long enough");
         let private = BigUint::parse_bytes(PRIVATE, 16).expect("a number");
         let block = BigUint::from_bytes_be(&text).modpow(&private, &modulus).to_bytes_be();
         let (seed, block) = block.split_at(20);
@@ -95,6 +96,6 @@ mod tests {
         let message = xor(&block[block.len() - 6..], b"12345678901234567890");
         assert_eq!(message, "p\u{e4}ss\0".as_bytes());
         assert_eq!(block[block.len() - 7], 1);
-        assert_eq!(encrypted(&"x".repeat(100), b"1", PUBLIC, [9; 20]), None);
+        assert_eq!(encrypt_password(&"x".repeat(100), b"1", PUBLIC, [9; 20]), None);
     }
 }

@@ -41,9 +41,9 @@ const INEFFECTIVE_PARAMETERS: &[&str] = &["autosave", "loadBalanceHosts", "maxRe
 /// The hosts, credentials and connection settings of a database.
 #[derive(Clone)]
 pub struct Address {
-    /// Tried in their order.
+    /// The hosts and ports, in the order in which they are tried.
     pub hosts: Vec<(String, u16)>,
-    /// Which of them is wanted.
+    /// The required server role.
     pub role: TargetServerType,
     /// The user to authenticate as.
     pub user: String,
@@ -55,11 +55,11 @@ pub struct Address {
     pub tls: Tls,
     /// The timeout for connecting to one host.
     pub connect_timeout: Duration,
-    /// How long a statement may be without an answer; `None`: as long as it takes.
+    /// The timeout for a statement's response. `None` waits indefinitely.
     pub answer_timeout: Option<Duration>,
     /// Settings of the session.
     pub settings: Vec<(&'static str, String)>,
-    /// Parameters of the URL that change nothing.
+    /// The URL parameters that have no effect, for a warning.
     pub ignored: Vec<String>,
 }
 
@@ -80,10 +80,10 @@ impl Address {
         }
     }
 
-    /// From `jdbc:postgresql://HOST:PORT,HOST:PORT/DATABASE?NAME=VALUE&…`.
+    /// Parses `jdbc:postgresql://HOST:PORT,HOST:PORT/DATABASE?NAME=VALUE&…`.
     ///
     /// # Errors
-    /// What is expected instead.
+    /// If the URL is invalid. The message describes the expected form.
     pub fn of_url(url: &str) -> Result<Self, String> {
         let form = "jdbc:postgresql://HOST:PORT/DATABASE";
         let rest = url.strip_prefix("jdbc:postgresql:");
@@ -116,7 +116,7 @@ impl Address {
             }
         }
         address.tls = Tls::new(tls.iter().map(|(name, value)| (name.as_str(), value.as_str())))?;
-        // As libpq does, and the Java driver: whoever runs this.
+        // Default to the operating system's user, as libpq and the JDBC driver do.
         address.user = url.user.or_else(|| std::env::var("USER").ok()).unwrap_or(address.user);
         if address.database.is_empty() {
             address.database.clone_from(&address.user);
@@ -124,7 +124,7 @@ impl Address {
         Ok(address)
     }
 
-    /// For a person.
+    /// The hosts and the database, formatted for messages.
     pub fn place(&self) -> String {
         let hosts: Vec<String> = self.hosts.iter().map(|(host, port)| format!("{host}:{port}")).collect();
         format!("{}/{}", hosts.join(","), self.database)
@@ -135,37 +135,40 @@ impl Address {
 mod tests {
     use super::*;
 
-    fn of(url: &str) -> Result<(String, String, Option<String>), String> {
+    fn parse(url: &str) -> Result<(String, String, Option<String>), String> {
         Address::of_url(url).map(|address| (address.place(), address.user, address.password))
     }
 
     #[test]
     fn urls_are_read_as_the_java_driver_reads_them() {
         let url = "jdbc:postgresql://a,[::1]:5433/shop?user=al&password=p%26%40&reWriteBatchedInserts=true";
-        assert_eq!(of(url), Ok(("a:5432,::1:5433/shop".into(), "al".into(), Some("p&@".into()))));
+        assert_eq!(parse(url), Ok(("a:5432,::1:5433/shop".into(), "al".into(), Some("p&@".into()))));
         assert_eq!(
-            of("jdbc:postgresql://al:secret@h:1/db"),
+            parse("jdbc:postgresql://al:secret@h:1/db"),
             Ok(("h:1/db".into(), "al".into(), Some("secret".into())))
         );
-        assert_eq!(of("jdbc:postgresql:shop?user=al").map(|found| found.0), Ok("localhost:5432/shop".into()));
+        assert_eq!(
+            parse("jdbc:postgresql:shop?user=al").map(|found| found.0),
+            Ok("localhost:5432/shop".into())
+        );
         let standby =
             Address::of_url("jdbc:postgresql://a,b/d?targetServerType=preferSecondary&autosave=never");
         let standby = standby.map(|address| (address.role, address.ignored));
         assert_eq!(standby, Ok((TargetServerType::PreferSecondary, vec!["autosave".to_owned()])));
-        assert_eq!(of("jdbc:postgresql://h/?user=al").map(|found| found.0), Ok("h:5432/al".into()));
+        assert_eq!(parse("jdbc:postgresql://h/?user=al").map(|found| found.0), Ok("h:5432/al".into()));
     }
 
     #[test]
-    fn what_is_wrong_with_a_url_is_said() {
-        for (url, said) in [
+    fn invalid_url_error_explains_the_problem() {
+        for (url, expected) in [
             ("jdbc:mysql://h/d", "jdbc:postgresql://"),
             ("jdbc:postgresql://h:x/d", "a port from 1 to 65535"),
             ("jdbc:postgresql://h/d?user=%zz", "% must be encoded as %25"),
             ("jdbc:postgresql://h/d?gssEncMode=require", "'gssEncMode' is not supported"),
             ("jdbc:postgresql://h/d?sslmode=maybe", "sslmode"),
         ] {
-            let error = of(url).expect_err(url);
-            assert!(error.contains(said), "{error}");
+            let error = parse(url).expect_err(url);
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

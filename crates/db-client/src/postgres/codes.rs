@@ -9,7 +9,7 @@ const RECOVERY_BY_CODE: &[(&str, ErrorRecovery)] = &[
     // transaction_resolution_unknown, statement_completion_unknown
     ("08007", ErrorRecovery::StartAgain),
     ("40003", ErrorRecovery::StartAgain),
-    // Connection exceptions. PgBouncer has 08P01 for all that it says itself.
+    // Connection exceptions. PgBouncer uses 08P01 for all of its own errors.
     ("08", ErrorRecovery::TryAgain),
     // read_only_sql_transaction: a standby, or a primary that is replaced
     ("25006", ErrorRecovery::TryAgain),
@@ -41,7 +41,7 @@ const PERMANENT_CLASSES: &[&str] = &[
 ];
 
 /// The recovery on an established connection, where an unknown error restarts the job.
-pub(super) fn answer(code: &str) -> ErrorRecovery {
+pub(super) fn recovery_for(code: &str) -> ErrorRecovery {
     match RECOVERY_BY_CODE.iter().find(|(prefix, _)| code.starts_with(prefix)) {
         Some((_, recovery)) => *recovery,
         None if PERMANENT_CLASSES.iter().any(|class| code.starts_with(class)) => ErrorRecovery::Wrong,
@@ -59,13 +59,13 @@ mod tests {
             "08006", "08P01", "25006", "40001", "40P01", "53100", "53300", "55P03", "57014", "57P01",
             "57P02", "57P03", "58030",
         ] {
-            assert_eq!(answer(code), ErrorRecovery::TryAgain, "{code}");
+            assert_eq!(recovery_for(code), ErrorRecovery::TryAgain, "{code}");
         }
         for code in ["08007", "40003", "XX000"] {
-            assert_eq!(answer(code), ErrorRecovery::StartAgain, "{code}");
+            assert_eq!(recovery_for(code), ErrorRecovery::StartAgain, "{code}");
         }
         for code in ["22001", "22021", "23505", "28P01", "3D000", "40002", "42501", "42P01"] {
-            assert_eq!(answer(code), ErrorRecovery::Wrong, "{code}");
+            assert_eq!(recovery_for(code), ErrorRecovery::Wrong, "{code}");
         }
     }
 }

@@ -16,23 +16,24 @@ use streamkeeper_net::failure::ServiceId;
 use streamkeeper_net::stream::Stream;
 
 use super::Address;
-use super::codes::answer;
+use super::codes::recovery_for;
 use crate::{DatabaseError, ErrorRecovery, TargetServerType, hosts, socket};
 use streamkeeper_tls::client_settings::SslMode;
 
 const CHUNK_BYTES: usize = 64 << 10;
 /// Maximum size of a message, which holds one row, or the old and new row of an update.
-const MAX_MESSAGE: usize = 256 << 20;
+const MAX_MESSAGE_BYTES: usize = 256 << 20;
 /// The tag of the `CopyBothResponse` message, which starts a bidirectional stream.
 const COPY_BOTH: u8 = b'W';
 
-fn unexpected(what: &str) -> DatabaseError {
+fn protocol_error(what: &str) -> DatabaseError {
     DatabaseError::settings(format!("protocol violation: the server {what}; is it a PostgreSQL server?"))
 }
 
-/// All that helps whoever has to find the cause; where the server was is kept apart, since it may have a whole row.
-fn said(fields: ErrorFields<'_>) -> DatabaseError {
-    let (mut code, mut message, mut more) = (None, String::new(), String::new());
+/// Converts an `ErrorResponse`, including its detail and hint. The context is stored separately, because it
+/// can contain a whole row.
+fn server_error(fields: ErrorFields<'_>) -> DatabaseError {
+    let (mut code, mut message, mut details) = (None, String::new(), String::new());
     let (mut context, mut column) = (None, None);
     let mut fields = fields;
     while let Ok(Some(field)) = fields.next() {
@@ -40,7 +41,7 @@ fn said(fields: ErrorFields<'_>) -> DatabaseError {
         match field.type_() {
             b'C' => code = Some(text.into_owned()),
             b'M' => message = text.into_owned(),
-            b'D' | b'H' => more.push_str(&format!(" ({text})")),
+            b'D' | b'H' => details.push_str(&format!(" ({text})")),
             b'W' => context = Some(text.into_owned()),
             b'c' => column = Some(text.into_owned()),
             _ => {}
@@ -49,31 +50,31 @@ fn said(fields: ErrorFields<'_>) -> DatabaseError {
     if let Some(column) = column.filter(|column| !message.contains(column.as_str())) {
         message.push_str(&format!(", column {column}"));
     }
-    let answer = code.as_deref().map_or(ErrorRecovery::Wrong, answer);
-    DatabaseError { context, ..DatabaseError::answered(code, message + &more, answer) }
+    let recovery = code.as_deref().map_or(ErrorRecovery::Wrong, recovery_for);
+    DatabaseError { context, ..DatabaseError::from_server(code, message + &details, recovery) }
 }
 
 /// An authenticated connection to a PostgreSQL server.
 pub struct Connection {
     stream: Stream,
-    /// What was read and not taken apart.
+    /// Bytes that were received but not yet parsed.
     received: BytesMut,
     chunk: Box<[u8]>,
     request_size: socket::RequestSize,
 }
 
 impl Connection {
-    /// To the first of the hosts that answers and has the role that the address asks for.
+    /// Connects to the first reachable host that has the address's role.
     pub fn open(address: &Address) -> Result<Self, DatabaseError> {
         Self::open_with(address, address.role, &[])
     }
 
-    /// To one that takes rows, if there is one.
+    /// Connects to a server that accepts writes, if there is one.
     pub fn open_to_write(address: &Address) -> Result<Self, DatabaseError> {
-        Self::open_with(address, address.role.to_write(), &[])
+        Self::open_with(address, address.role.for_writing(), &[])
     }
 
-    /// One that follows a slot's log, and takes statements as well.
+    /// Opens a logical replication connection, which also accepts SQL statements.
     pub fn open_replication(address: &Address) -> Result<Self, DatabaseError> {
         Self::open_with(address, address.role, &[("replication", "database")])
     }
@@ -81,52 +82,62 @@ impl Connection {
     fn open_with(
         address: &Address,
         role: TargetServerType,
-        more: &[(&str, &str)],
+        extra_parameters: &[(&str, &str)],
     ) -> Result<Self, DatabaseError> {
-        let open = |host: &str, port: u16, mode| Self::open_at(host, port, address, mode, more);
-        // So is a standby.
+        let open = |host: &str, port: u16, mode| Self::open_host(host, port, address, mode, extra_parameters);
+        // This setting is also on for a standby.
         let is_read_only = |connection: &mut Self| {
             let rows = connection.query("SHOW transaction_read_only")?;
             Ok(rows.into_iter().flatten().flatten().any(|value| value == "on"))
         };
         let credentials = (&address.user, &address.password, &address.database);
-        let service =
-            ServiceId::new((&address.hosts, credentials, &address.settings, address.tls.mode as u8, more));
+        let service = ServiceId::new((
+            &address.hosts,
+            credentials,
+            &address.settings,
+            address.tls.mode as u8,
+            extra_parameters,
+        ));
         hosts::open_first(&address.hosts, service, (role, address.tls.mode), open, is_read_only)
     }
 
-    /// With a failure comes whether it is one of TLS.
-    fn open_at(
+    /// Connects to one host. An error carries a flag that is true for a TLS failure.
+    fn open_host(
         host: &str,
         port: u16,
         address: &Address,
         mode: SslMode,
-        more: &[(&str, &str)],
+        extra_parameters: &[(&str, &str)],
     ) -> Result<Self, (DatabaseError, bool)> {
-        let plain = |e: io::Error| (DatabaseError::lost(&e), false);
-        let socket = socket::connect(host, port, address.connect_timeout).map_err(plain)?;
+        let io_error = |e: io::Error| (DatabaseError::lost(&e), false);
+        let socket = socket::connect(host, port, address.connect_timeout).map_err(io_error)?;
         let stream = if mode == SslMode::Disable {
             Stream::Plain(socket)
         } else {
-            secured(socket, host, address, mode).map_err(|failure| (failure, true))?
+            upgrade_to_tls(socket, host, address, mode).map_err(|failure| (failure, true))?
         };
+
         let mut connection = Self {
             stream,
             received: BytesMut::new(),
             chunk: vec![0; CHUNK_BYTES].into_boxed_slice(),
             request_size: socket::RequestSize::default(),
         };
-        connection.begin(address, more).map_err(|failure| (failure, false))?;
-        // A statement may take its time.
+        connection.start_session(address, extra_parameters).map_err(|failure| (failure, false))?;
+        // Replace the connect timeout, because statements can run for a long time.
         let socket = connection.stream.socket();
         socket
             .set_read_timeout(address.answer_timeout)
             .and_then(|()| socket.set_write_timeout(None))
-            .map_err(plain)?;
+            .map_err(io_error)?;
         Ok(connection)
     }
 
-    fn begin(&mut self, address: &Address, more: &[(&str, &str)]) -> Result<(), DatabaseError> {
+    fn start_session(
+        &mut self,
+        address: &Address,
+        extra_parameters: &[(&str, &str)],
+    ) -> Result<(), DatabaseError> {
         let fixed = [
             ("user", address.user.as_str()),
             ("database", address.database.as_str()),
@@ -135,8 +146,9 @@ impl Connection {
             ("TimeZone", "UTC"),
         ];
         let settings = address.settings.iter().map(|(name, value)| (*name, value.as_str()));
-        let parameters = fixed.into_iter().chain(settings).chain(more.iter().copied());
+        let parameters = fixed.into_iter().chain(settings).chain(extra_parameters.iter().copied());
         self.send(|out| frontend::startup_message(parameters, out))?;
+
         let password = || {
             let password = address.password.as_deref();
             password.ok_or_else(|| DatabaseError::settings("the server asks for a password: set 'password'"))
@@ -161,14 +173,14 @@ impl Connection {
                         ));
                     }
                     let unbound = sasl::ChannelBinding::unsupported();
-                    let begun = scram.insert(sasl::ScramSha256::new(password()?.as_bytes(), unbound));
-                    let first = begun.message().to_vec();
+                    let exchange = scram.insert(sasl::ScramSha256::new(password()?.as_bytes(), unbound));
+                    let first = exchange.message().to_vec();
                     self.send(|out| frontend::sasl_initial_response(sasl::SCRAM_SHA_256, &first, out))?;
                 }
                 Message::AuthenticationSaslContinue(body) => {
                     let scram = scram
                         .as_mut()
-                        .ok_or_else(|| unexpected("continued a SASL exchange that was not started"))?;
+                        .ok_or_else(|| protocol_error("continued a SASL exchange that was not started"))?;
                     scram.update(body.data())?;
                     let next = scram.message().to_vec();
                     self.send(|out| frontend::sasl_response(&next, out))?;
@@ -176,7 +188,7 @@ impl Connection {
                 Message::AuthenticationSaslFinal(body) => {
                     let scram = scram
                         .as_mut()
-                        .ok_or_else(|| unexpected("finished a SASL exchange that was not started"))?;
+                        .ok_or_else(|| protocol_error("finished a SASL exchange that was not started"))?;
                     scram.finish(body.data())?;
                 }
                 Message::BackendKeyData(_) => {}
@@ -190,7 +202,7 @@ impl Connection {
                      not supported",
                     ));
                 }
-                _ => return Err(unexpected("sent an unexpected message during authentication")),
+                _ => return Err(protocol_error("sent an unexpected message during authentication")),
             }
         }
     }
@@ -203,30 +215,30 @@ impl Connection {
         Ok(self.stream.flush()?)
     }
 
-    /// The next message that is no news.
+    /// Receives the next message, skipping asynchronous ones such as notices.
     fn receive(&mut self) -> Result<Message, DatabaseError> {
         loop {
             while !self.has_message()? {
-                self.fill()?;
+                self.fill_buffer()?;
             }
-            if let Some(message) = self.take()? {
+            if let Some(message) = self.parse_buffered()? {
                 return Ok(message);
             }
         }
     }
 
-    /// Whether a whole message is at hand.
+    /// Whether a complete message is buffered.
     pub fn has_message(&self) -> Result<bool, DatabaseError> {
         let Some(header) = Header::parse(&self.received)? else { return Ok(false) };
         let length = header.len() as usize + 1;
-        if length > MAX_MESSAGE {
-            let most = MAX_MESSAGE >> 20;
-            return Err(DatabaseError::settings(format!("a row is larger than {most} MiB")));
+        if length > MAX_MESSAGE_BYTES {
+            let max_mib = MAX_MESSAGE_BYTES >> 20;
+            return Err(DatabaseError::settings(format!("a row is larger than {max_mib} MiB")));
         }
         Ok(self.received.len() >= length)
     }
 
-    fn fill(&mut self) -> Result<(), DatabaseError> {
+    fn fill_buffer(&mut self) -> Result<(), DatabaseError> {
         match self.stream.read(&mut self.chunk) {
             Ok(0) => Err(DatabaseError::lost(&ErrorKind::UnexpectedEof.into())),
             Ok(read) => {
@@ -238,14 +250,14 @@ impl Connection {
         }
     }
 
-    /// The message at hand, unless it is news.
-    fn take(&mut self) -> Result<Option<Message>, DatabaseError> {
+    /// Parses the buffered message. Returns `None` for an asynchronous one, such as a notice.
+    fn parse_buffered(&mut self) -> Result<Option<Message>, DatabaseError> {
         let message = Message::parse(&mut self.received)?;
         if matches!(message, Some(Message::ReadyForQuery(_) | Message::CopyData(_))) {
             self.request_size.reset(self.stream.socket());
         }
         match message {
-            Some(Message::ErrorResponse(body)) => Err(said(body.fields())),
+            Some(Message::ErrorResponse(body)) => Err(server_error(body.fields())),
             Some(
                 Message::NoticeResponse(_) | Message::ParameterStatus(_) | Message::NotificationResponse(_),
             ) => Ok(None),
@@ -253,7 +265,7 @@ impl Connection {
         }
     }
 
-    /// Runs statements, and gives the rows of all of them.
+    /// Runs statements, and returns the rows of all of them.
     pub fn query(&mut self, statements: &str) -> Result<Vec<Vec<Option<String>>>, DatabaseError> {
         self.send(|out| frontend::query(statements, out))?;
         let mut rows = Vec::new();
@@ -267,23 +279,23 @@ impl Connection {
                 }
                 Message::ReadyForQuery(_) => return Ok(rows),
                 Message::CopyInResponse(_) | Message::CopyOutResponse(_) => {
-                    return Err(unexpected("started an unexpected COPY"));
+                    return Err(protocol_error("started an unexpected COPY"));
                 }
                 _ => {}
             }
         }
     }
 
-    /// Begins a `COPY … TO STDOUT`, whose rows [`Connection::copied`] gives.
+    /// Starts a `COPY … TO STDOUT`. [`Connection::copied`] returns its rows.
     pub fn copy_out(&mut self, statement: &str) -> Result<(), DatabaseError> {
         self.send(|out| frontend::query(statement, out))?;
         match self.receive()? {
             Message::CopyOutResponse(_) => Ok(()),
-            _ => Err(unexpected("did not start the COPY")),
+            _ => Err(protocol_error("did not start the COPY")),
         }
     }
 
-    /// The next row, with the end of its line; `None`: that was all.
+    /// Returns the next `COPY` row including its line terminator, or `None` at the end.
     pub fn copied(&mut self) -> Result<Option<Bytes>, DatabaseError> {
         loop {
             match self.receive()? {
@@ -294,8 +306,8 @@ impl Connection {
         }
     }
 
-    /// Runs statements with one value for each `$1`, `$2`, … as one transaction, and gives of each how many rows it has touched. Nothing stays in
-    /// the server, so that a pool of connections may be in between.
+    /// Runs statements in one transaction, with a value for each `$1`, `$2`, …, and returns their affected
+    /// row counts. It leaves no session state, so it works through a connection pooler.
     pub fn run_all(&mut self, statements: &[(String, Vec<Vec<u8>>)]) -> Result<Vec<u64>, DatabaseError> {
         for (statement, values) in statements {
             self.send(|out| {
@@ -314,21 +326,22 @@ impl Connection {
             frontend::sync(out);
             Ok(())
         })?;
-        let mut touched = Vec::new();
+
+        let mut row_counts = Vec::new();
         loop {
             match self.receive()? {
-                Message::CommandComplete(body) => touched.push(rows_of(body.tag()?)),
-                Message::ReadyForQuery(_) => return Ok(touched),
+                Message::CommandComplete(body) => row_counts.push(affected_rows(body.tag()?)),
+                Message::ReadyForQuery(_) => return Ok(row_counts),
                 _ => {}
             }
         }
     }
 
-    /// Waits for the end of a statement that has failed, so that the connection is of use again.
+    /// Discards messages up to the end of a failed statement, so that the connection can be reused.
     pub fn settle(&mut self) -> Result<(), DatabaseError> {
         loop {
             while !self.has_message()? {
-                self.fill()?;
+                self.fill_buffer()?;
             }
             if let Some(Message::ReadyForQuery(_)) = Message::parse(&mut self.received)? {
                 return Ok(());
@@ -336,7 +349,7 @@ impl Connection {
         }
     }
 
-    /// Runs a `COPY … FROM STDIN` with these bytes, and gives how many rows the server has taken.
+    /// Runs a `COPY … FROM STDIN` with these bytes, and returns the number of rows copied.
     pub fn copy_in<'a>(
         &mut self,
         statement: &str,
@@ -344,60 +357,62 @@ impl Connection {
     ) -> Result<u64, DatabaseError> {
         self.send(|out| frontend::query(statement, out))?;
         if !matches!(self.receive()?, Message::CopyInResponse(_)) {
-            return Err(unexpected("did not start the COPY"));
+            return Err(protocol_error("did not start the COPY"));
         }
-        let mut waiting = BytesMut::with_capacity(2 * CHUNK_BYTES);
-        let write = |waiting: &mut BytesMut, stream: &mut Stream| -> Result<(), DatabaseError> {
-            for piece in waiting.chunks(MAX_MESSAGE / 2) {
+
+        let mut buffer = BytesMut::with_capacity(2 * CHUNK_BYTES);
+        let write = |buffer: &mut BytesMut, stream: &mut Stream| -> Result<(), DatabaseError> {
+            for piece in buffer.chunks(MAX_MESSAGE_BYTES / 2) {
                 let mut out = BytesMut::with_capacity(piece.len() + 5);
                 frontend::CopyData::new(piece)?.write(&mut out);
                 stream.write_all(&out)?;
             }
-            waiting.clear();
+            buffer.clear();
             Ok(())
         };
         for piece in pieces {
             self.request_size.add(piece.len(), self.stream.socket());
-            waiting.extend_from_slice(piece);
-            if waiting.len() >= CHUNK_BYTES {
-                write(&mut waiting, &mut self.stream)?;
+            buffer.extend_from_slice(piece);
+            if buffer.len() >= CHUNK_BYTES {
+                write(&mut buffer, &mut self.stream)?;
             }
         }
-        write(&mut waiting, &mut self.stream)?;
+        write(&mut buffer, &mut self.stream)?;
         self.send(|out| {
             frontend::copy_done(out);
             Ok(())
         })?;
-        let mut taken = 0;
+
+        let mut row_count = 0;
         loop {
             match self.receive()? {
-                Message::CommandComplete(body) => taken = rows_of(body.tag()?),
-                Message::ReadyForQuery(_) => return Ok(taken),
+                Message::CommandComplete(body) => row_count = affected_rows(body.tag()?),
+                Message::ReadyForQuery(_) => return Ok(row_count),
                 _ => {}
             }
         }
     }
 
-    /// Begins to follow a slot. [`Connection::followed`] waits no longer than `patience` then.
-    pub fn follow(&mut self, command: &str, patience: Duration) -> Result<(), DatabaseError> {
+    /// Starts streaming from a replication slot. `timeout` limits each call of [`Connection::followed`].
+    pub fn follow(&mut self, command: &str, timeout: Duration) -> Result<(), DatabaseError> {
         self.send(|out| frontend::query(command, out))?;
         loop {
             while !self.has_message()? {
-                self.fill()?;
+                self.fill_buffer()?;
             }
             if self.received.first() == Some(&COPY_BOTH) {
                 let length = Header::parse(&self.received)?.map_or(0, |header| header.len() as usize + 1);
                 self.received.advance(length);
-                self.stream.socket().set_read_timeout(Some(patience))?;
+                self.stream.socket().set_read_timeout(Some(timeout))?;
                 return Ok(());
             }
-            if self.take()?.is_some() {
-                return Err(unexpected("did not start streaming from the replication slot"));
+            if self.parse_buffered()?.is_some() {
+                return Err(protocol_error("did not start streaming from the replication slot"));
             }
         }
     }
 
-    /// What comes next of a slot that is followed; `None`: nothing for now.
+    /// Returns the next replication message, or `None` if none has arrived yet.
     pub fn followed(&mut self) -> Result<Option<Bytes>, DatabaseError> {
         if !self.has_message()? {
             match self.stream.read(&mut self.chunk) {
@@ -414,7 +429,7 @@ impl Connection {
                 return Ok(None);
             }
         }
-        match self.take()? {
+        match self.parse_buffered()? {
             None => Ok(None),
             Some(Message::CopyData(data)) => Ok(Some(data.into_bytes())),
             Some(_) => {
@@ -423,7 +438,7 @@ impl Connection {
         }
     }
 
-    /// Tells the server of a slot that is followed.
+    /// Sends a message on the replication stream, such as a status update.
     pub fn tell(&mut self, data: &[u8]) -> Result<(), DatabaseError> {
         self.send(|out| {
             frontend::CopyData::new(data)?.write(out);
@@ -433,11 +448,11 @@ impl Connection {
 }
 
 /// The number at the end of `INSERT 0 5`, `DELETE 5` and `COPY 5`.
-fn rows_of(tag: &str) -> u64 {
+fn affected_rows(tag: &str) -> u64 {
     tag.rsplit(' ').next().and_then(|number| number.parse().ok()).unwrap_or_default()
 }
 
-fn secured(
+fn upgrade_to_tls(
     mut socket: TcpStream,
     host: &str,
     address: &Address,
@@ -446,9 +461,9 @@ fn secured(
     let mut request = BytesMut::new();
     frontend::ssl_request(&mut request);
     socket.write_all(&request)?;
-    let mut answer = [0];
-    socket.read_exact(&mut answer)?;
-    if answer != *b"S" {
+    let mut response = [0];
+    socket.read_exact(&mut response)?;
+    if response != *b"S" {
         return match mode {
             SslMode::Prefer => Ok(Stream::Plain(socket)),
             _ => Err(DatabaseError::settings(
@@ -457,5 +472,5 @@ fn secured(
             )),
         };
     }
-    socket::secured(socket, host, &address.tls.trust().map_err(DatabaseError::settings)?)
+    socket::upgrade_to_tls(socket, host, &address.tls.trust().map_err(DatabaseError::settings)?)
 }

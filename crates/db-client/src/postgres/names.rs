@@ -1,11 +1,11 @@
 //! Quotes identifiers and literals for PostgreSQL.
 
-/// A name in quotes, whatever is in it.
+/// Quotes an identifier, escaping any quotes in it.
 pub fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// A text as a value, whatever is in it, and however the server takes backslashes.
+/// Quotes a string literal, so that it is correct for any value of `standard_conforming_strings`.
 pub fn literal(text: &str) -> String {
     let escape = if text.contains('\\') { " E" } else { "" };
     format!("{escape}'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
@@ -16,7 +16,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_in_a_name_or_a_value_does_not_end_it() {
+    fn quotes_and_backslashes_are_escaped() {
         assert_eq!(quoted("a\"; DROP TABLE b; --"), "\"a\"\"; DROP TABLE b; --\"");
         assert_eq!(literal("it's"), "'it''s'");
         assert_eq!(literal("\\'"), " E'\\\\'''");

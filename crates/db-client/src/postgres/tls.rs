@@ -9,18 +9,18 @@ use streamkeeper_tls::client_settings::{SslMode, TlsClientSettings};
 #[derive(Debug, Clone, Default)]
 pub struct Tls {
     pub(super) mode: SslMode,
-    /// PEM.
+    /// The file of CA certificates, in PEM format.
     trusted: Option<PathBuf>,
-    /// PEM or DER.
+    /// The client certificate, in PEM or DER format.
     certificate: Option<PathBuf>,
     key: Option<PathBuf>,
 }
 
 impl Tls {
-    /// From parameters whose names begin with `ssl`.
+    /// Parses the URL parameters whose names start with `ssl`.
     ///
     /// # Errors
-    /// What is expected instead.
+    /// If a parameter or its value is unsupported.
     pub fn new<'a>(parameters: impl Iterator<Item = (&'a str, &'a str)>) -> Result<Self, String> {
         let mut tls = Self::default();
         let (mut mode, mut has_ssl, mut trusts_all) = (None, false, false);
@@ -45,25 +45,26 @@ impl Tls {
                 _ => return Err(format!("valid: the parameter '{name}' is not supported")),
             }
         }
-        // `ssl=true` alone asks for everything, unless its factory trusts everybody.
-        let of_ssl = match (has_ssl, trusts_all) {
+        // `ssl=true` alone means full verification, unless the non-validating factory is selected.
+        let implied_mode = match (has_ssl, trusts_all) {
             (true, false) => SslMode::VerifyFull,
             (true, true) => SslMode::Require,
             (false, _) => SslMode::default(),
         };
-        tls.mode = mode.unwrap_or(of_ssl);
+        tls.mode = mode.unwrap_or(implied_mode);
         Ok(tls)
     }
 
-    /// With what stands at the usual places, as the Java driver.
+    /// Builds the client settings. Files default to those in `~/.postgresql`, as in the JDBC driver.
     ///
     /// # Errors
-    /// What is missing.
+    /// If a client certificate lacks its key, or a key its certificate.
     pub(super) fn trust(&self) -> Result<TlsClientSettings, String> {
-        let usual = |given: &Option<PathBuf>, usual: &[&str]| given.clone().or_else(|| at_home(usual));
-        let trusted = usual(&self.trusted, &["root.crt"]);
-        let key = usual(&self.key, &["postgresql.key", "postgresql.pk8"]);
-        let own = match (usual(&self.certificate, &["postgresql.crt"]), key) {
+        let or_default =
+            |given: &Option<PathBuf>, names: &[&str]| given.clone().or_else(|| default_file(names));
+        let trusted = or_default(&self.trusted, &["root.crt"]);
+        let key = or_default(&self.key, &["postgresql.key", "postgresql.pk8"]);
+        let own = match (or_default(&self.certificate, &["postgresql.crt"]), key) {
             (Some(certificate), Some(key)) => Some((certificate, key)),
             (Some(_), None) if self.certificate.is_some() => {
                 return Err("sslcert needs sslkey as well".into());
@@ -76,7 +77,7 @@ impl Tls {
 }
 
 /// A file of `~/.postgresql`, if there is one.
-fn at_home(names: &[&str]) -> Option<PathBuf> {
+fn default_file(names: &[&str]) -> Option<PathBuf> {
     let directory = Path::new(&std::env::var_os("HOME")?).join(".postgresql");
     names.iter().map(|name| directory.join(name)).find(|path| path.exists())
 }
@@ -86,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modes_are_those_of_the_java_driver() {
+    fn ssl_modes_match_the_jdbc_driver() {
         let mode = |parameters: &[(&str, &str)]| Tls::new(parameters.iter().copied()).map(|tls| tls.mode);
         assert_eq!(mode(&[]), Ok(SslMode::Prefer));
         assert_eq!(mode(&[("ssl", "true")]), Ok(SslMode::VerifyFull));
@@ -98,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_missing_is_named() {
+    fn error_names_a_missing_certificate_file() {
         let tls = Tls::new([("sslmode", "verify-full"), ("sslrootcert", "/nowhere/ca.pem")].into_iter());
         let error = tls.and_then(|tls| tls.trust()?.config().map(drop)).expect_err("there is no such file");
         assert!(error.contains("cannot read /nowhere/ca.pem"), "{error}");

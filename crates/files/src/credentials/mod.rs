@@ -26,7 +26,7 @@ use crate::settings::Settings;
 
 /// Java credential providers by class name. The three lists are anonymous access, instance profiles, and the
 /// sources that are always searched.
-const ANONYMOUS: &[&str] = &["AnonymousAWSCredentialsProvider", "AnonymousCredentialsProvider"];
+const ANONYMOUS_PROVIDERS: &[&str] = &["AnonymousAWSCredentialsProvider", "AnonymousCredentialsProvider"];
 const INSTANCE_PROVIDERS: &[&str] = &["InstanceProfileCredentialsProvider", "IAMInstanceCredentialsProvider"];
 const DEFAULT_PROVIDERS: &[&str] = &[
     "SimpleAWSCredentialsProvider",
@@ -43,13 +43,13 @@ const DEFAULT_PROVIDERS: &[&str] = &[
 #[derive(Debug)]
 pub(crate) enum Source {
     /// Static credentials.
-    Known(AwsCredential),
+    Static(AwsCredential),
     /// Temporary credentials, which are renewed.
     Temporary(Arc<TemporaryCredentials>),
     /// Anonymous access, for public buckets.
     Anonymous,
     /// Instance profile credentials from the metadata service.
-    Machine,
+    InstanceProfile,
 }
 
 /// Resolves the credentials for a bucket in this region. `environment` looks up an environment variable.
@@ -69,13 +69,14 @@ pub(crate) fn find(
         .collect();
     if let Some(other) = providers
         .iter()
-        .find(|name| ![ANONYMOUS, INSTANCE_PROVIDERS, DEFAULT_PROVIDERS].concat().contains(name))
+        .find(|name| ![ANONYMOUS_PROVIDERS, INSTANCE_PROVIDERS, DEFAULT_PROVIDERS].concat().contains(name))
     {
-        return Err(refused(&format!(
+        return Err(credentials_error(&format!(
             "s3.aws.credentials.provider names {other}, which is not supported; supported are: {}",
-            [ANONYMOUS, INSTANCE_PROVIDERS, DEFAULT_PROVIDERS].concat().join(", ")
+            [ANONYMOUS_PROVIDERS, INSTANCE_PROVIDERS, DEFAULT_PROVIDERS].concat().join(", ")
         )));
     }
+
     let temporary = |origin| {
         Source::Temporary(Arc::new(TemporaryCredentials::new(
             origin,
@@ -83,49 +84,54 @@ pub(crate) fn find(
         )))
     };
     // Java's instance profile providers try the container credentials first.
-    let of_machine = || {
-        let container = Origin::of_container(environment, ECS_ENDPOINT)?;
-        Ok(container.map_or(Source::Machine, temporary))
+    let instance_source = || {
+        let container = Origin::from_container_variables(environment, ECS_ENDPOINT)?;
+        Ok(container.map_or(Source::InstanceProfile, temporary))
     };
     match providers.first() {
-        Some(first) if ANONYMOUS.contains(first) => return Ok(Source::Anonymous),
-        Some(first) if INSTANCE_PROVIDERS.contains(first) => return of_machine(),
+        Some(first) if ANONYMOUS_PROVIDERS.contains(first) => return Ok(Source::Anonymous),
+        Some(first) if INSTANCE_PROVIDERS.contains(first) => return instance_source(),
         _ if settings.is(bucket, "anonymous-credentials") == Some(true) => return Ok(Source::Anonymous),
         _ => {}
     }
-    let known = |key, secret, token| match (key, secret) {
+
+    let static_source = |key, secret, token| match (key, secret) {
         (Some(key_id), Some(secret_key)) => {
-            Ok(Some(Source::Known(AwsCredential { key_id, secret_key, token })))
+            Ok(Some(Source::Static(AwsCredential { key_id, secret_key, token })))
         }
         (None, None) => Ok(None),
-        _ => Err(refused("an access key and a secret key must be set together, but only one of them is set")),
+        _ => Err(credentials_error(
+            "an access key and a secret key must be set together, but only one of them is set",
+        )),
     };
-    if let Some(set) = known(get("access-key"), get("secret-key"), get("session.token"))? {
-        return Ok(set);
+    if let Some(source) = static_source(get("access-key"), get("secret-key"), get("session.token"))? {
+        return Ok(source);
     }
     let [key, secret, token] =
         ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"].map(environment);
-    if let Some(set) = known(key, secret, token)? {
-        return Ok(set);
+    if let Some(source) = static_source(key, secret, token)? {
+        return Ok(source);
     }
+
     let profile = Profile::of(&get, environment);
     let is_named = get("auth.profile.file").or_else(|| get("auth.profile.name")).is_some();
     if is_named && profile.has_credentials()? {
         return Ok(temporary(Origin::Profile(profile)));
     }
-    if let Some(origin) = Origin::of_web_identity(environment, region) {
+    if let Some(origin) = Origin::from_web_identity_variables(environment, region) {
         return Ok(temporary(origin));
     }
     if profile.has_credentials()? {
         return Ok(temporary(Origin::Profile(profile)));
     }
-    if let Some(origin) = Origin::of_container(environment, ECS_ENDPOINT)? {
+    if let Some(origin) = Origin::from_container_variables(environment, ECS_ENDPOINT)? {
         return Ok(temporary(origin));
     }
     if providers.iter().any(|name| INSTANCE_PROVIDERS.contains(name)) {
-        return Ok(Source::Machine);
+        return Ok(Source::InstanceProfile);
     }
-    Err(refused(&format!(
+
+    Err(credentials_error(&format!(
         "no credentials were found: set s3.access-key and s3.secret-key in this process's \
          configuration, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in its environment, or add \
          profile '{}' to {}",
@@ -134,7 +140,7 @@ pub(crate) fn find(
     )))
 }
 
-fn refused(reason: &str) -> io::Error {
+fn credentials_error(reason: &str) -> io::Error {
     io::Error::new(ErrorKind::PermissionDenied, reason)
 }
 
@@ -143,12 +149,12 @@ mod tests {
     use super::*;
     use crate::settings::tests::settings;
 
-    fn found(set: &[(&str, &str)], variables: &[(&str, &str)]) -> Result<String, String> {
+    fn resolve(set: &[(&str, &str)], variables: &[(&str, &str)]) -> Result<String, String> {
         let environment = |name: &str| {
             variables.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned())
         };
         match find(&settings(set), "b", "eu-west-1", &environment).map_err(|error| error.to_string())? {
-            Source::Known(known) => Ok(format!("{}:{}:{:?}", known.key_id, known.secret_key, known.token)),
+            Source::Static(known) => Ok(format!("{}:{}:{:?}", known.key_id, known.secret_key, known.token)),
             Source::Temporary(credentials) => {
                 let Origin::Profile(profile) = &*credentials.origin else {
                     return Ok(format!("{credentials:?}"));
@@ -171,27 +177,30 @@ mod tests {
         let file = ("AWS_SHARED_CREDENTIALS_FILE", file.to_str().unwrap());
         let variables = [("AWS_ACCESS_KEY_ID", "v"), ("AWS_SECRET_ACCESS_KEY", "w"), file];
         let set = [("s3.access-key", "a"), ("s3.secret-key", "b")];
-        assert_eq!(found(&set, &variables).unwrap(), "a:b:None");
-        assert_eq!(found(&[], &variables).unwrap(), "v:w:None");
-        assert_eq!(found(&[], &[file]).unwrap(), "default:d");
-        assert_eq!(found(&[], &[file, ("AWS_PROFILE", "other")]).unwrap(), "other:o");
-        assert_eq!(found(&[("fs.s3a.auth.profile.name", "other")], &[file]).unwrap(), "other:o");
-        assert!(found(&set[..1], &variables).unwrap_err().contains("must be set together"));
+        assert_eq!(resolve(&set, &variables).unwrap(), "a:b:None");
+        assert_eq!(resolve(&[], &variables).unwrap(), "v:w:None");
+        assert_eq!(resolve(&[], &[file]).unwrap(), "default:d");
+        assert_eq!(resolve(&[], &[file, ("AWS_PROFILE", "other")]).unwrap(), "other:o");
+        assert_eq!(resolve(&[("fs.s3a.auth.profile.name", "other")], &[file]).unwrap(), "other:o");
+        assert!(resolve(&set[..1], &variables).unwrap_err().contains("must be set together"));
         let none = [("HOME", home.path().to_str().unwrap())];
-        let told = found(&[], &none).unwrap_err();
-        assert!(told.contains("AWS_ACCESS_KEY_ID") && told.contains(".aws/credentials"), "{told}");
+        let error_text = resolve(&[], &none).unwrap_err();
+        assert!(
+            error_text.contains("AWS_ACCESS_KEY_ID") && error_text.contains(".aws/credentials"),
+            "{error_text}"
+        );
     }
 
     #[test]
     fn instance_credentials_are_used_only_if_their_provider_is_named() {
         let of = |provider| [("s3.aws.credentials.provider", provider)];
         let machine = "com.amazonaws.auth.InstanceProfileCredentialsProvider";
-        assert_eq!(found(&of(machine), &[]).unwrap(), "Machine");
+        assert_eq!(resolve(&of(machine), &[]).unwrap(), "Machine");
         let chain = format!("org.apache.hadoop.fs.s3a.SimpleAWSCredentialsProvider, {machine}");
-        assert_eq!(found(&of(&chain), &[]).unwrap(), "Machine");
-        let other = found(&of("com.amazonaws.auth.DefaultAWSCredentialsProviderChain"), &[]).unwrap_err();
+        assert_eq!(resolve(&of(&chain), &[]).unwrap(), "Machine");
+        let other = resolve(&of("com.amazonaws.auth.DefaultAWSCredentialsProviderChain"), &[]).unwrap_err();
         assert!(other.contains("not supported"), "{other}");
         let nobody = "org.apache.hadoop.fs.s3a.AnonymousAWSCredentialsProvider";
-        assert_eq!(found(&of(nobody), &[]).unwrap(), "Anonymous");
+        assert_eq!(resolve(&of(nobody), &[]).unwrap(), "Anonymous");
     }
 }

@@ -11,15 +11,15 @@ use chrono::{DateTime, Utc};
 use object_store::aws::AwsCredential;
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use super::refused;
-use super::temporary::{ExpiringCredential, of_json};
+use super::credentials_error;
+use super::temporary::{ExpiringCredential, parse_json_credentials};
 use crate::settings::Settings;
 
 /// Maximum size of a profile file.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// The profile entry that names a credentials command. The next constant is that command's timeout.
-const PROGRAM: &str = "credential_process";
+const CREDENTIAL_PROCESS: &str = "credential_process";
 const PROCESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A profile in the AWS credentials and config files.
@@ -61,7 +61,7 @@ impl Profile {
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 Err(error) => Err(error),
             };
-            let text = text.map_err(|e| refused(&format!("{}: {e}", path.display())))?;
+            let text = text.map_err(|e| credentials_error(&format!("{}: {e}", path.display())))?;
             entries.extend(section(&text, &self.name));
         }
         Ok(entries)
@@ -71,7 +71,7 @@ impl Profile {
     pub(super) fn has_credentials(&self) -> io::Result<bool> {
         let entries = self.entries()?;
         let has = |name| entries.contains_key(name);
-        Ok(has("aws_access_key_id") && has("aws_secret_access_key") || has(PROGRAM))
+        Ok(has("aws_access_key_id") && has("aws_secret_access_key") || has(CREDENTIAL_PROCESS))
     }
 
     /// Reads the files, or runs the program that they name.
@@ -81,18 +81,19 @@ impl Profile {
         if let Some((key_id, secret_key)) = take("aws_access_key_id").zip(take("aws_secret_access_key")) {
             return Ok((AwsCredential { key_id, secret_key, token: take("aws_session_token") }, None));
         }
-        let missing = || refused(&format!("profile '{}' no longer has credentials", self.name));
-        let program = take(PROGRAM).ok_or_else(missing)?;
+        let missing = || credentials_error(&format!("profile '{}' no longer has credentials", self.name));
+        let program = take(CREDENTIAL_PROCESS).ok_or_else(missing)?;
         let failed = |reason: &dyn std::fmt::Display| {
-            io::Error::other(format!("{PROGRAM} of profile '{}': {reason}", self.name))
+            io::Error::other(format!("{CREDENTIAL_PROCESS} of profile '{}': {reason}", self.name))
         };
         let output = run(&program, PROCESS_TIMEOUT).await.map_err(|error| failed(&error))?;
         if !output.status.success() {
-            let said = String::from_utf8_lossy(&output.stderr);
-            return Err(failed(&format_args!("{}: {}", output.status, said.trim())));
+            let stderr_text = String::from_utf8_lossy(&output.stderr);
+            return Err(failed(&format_args!("{}: {}", output.status, stderr_text.trim())));
         }
-        let told = serde_json::from_slice(&output.stdout).map_err(|error| failed(&error))?;
-        let (credential, ends) = of_json(&told).ok_or_else(|| failed(&"it returned no credentials"))?;
+        let json = serde_json::from_slice(&output.stdout).map_err(|error| failed(&error))?;
+        let (credential, ends) =
+            parse_json_credentials(&json).ok_or_else(|| failed(&"it returned no credentials"))?;
         // Cache credentials without an expiry, so that the command does not run repeatedly.
         Ok((credential, ends.or(Some(DateTime::<Utc>::MAX_UTC))))
     }
@@ -126,13 +127,13 @@ pub(crate) fn region(
 
 /// The entries of `[profile]`, or `[profile NAME]`, of a file in which lines are `name = value`.
 fn section(text: &str, profile: &str) -> BTreeMap<String, String> {
-    let mut is_it = false;
+    let mut is_in_profile = false;
     let mut entries = BTreeMap::new();
     for line in text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';'])) {
         if let Some(name) = line.strip_prefix('[').and_then(|line| line.split(']').next()) {
-            is_it = name.trim() == profile
+            is_in_profile = name.trim() == profile
                 || name.trim().strip_prefix("profile ").map(str::trim) == Some(profile);
-        } else if let Some((name, value)) = line.split_once('=').filter(|_| is_it) {
+        } else if is_in_profile && let Some((name, value)) = line.split_once('=') {
             entries.insert(name.trim().to_ascii_lowercase(), value.trim().to_owned());
         }
     }

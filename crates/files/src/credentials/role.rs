@@ -10,7 +10,7 @@ use object_store::client::HttpRequestBody;
 use streamkeeper_net::blocking::{Body, Request};
 use streamkeeper_net::form::encoded;
 
-use super::refused;
+use super::credentials_error;
 use super::temporary::{Origin, TemporaryCredentials, sts_endpoint};
 use crate::logins::{AwsKeys, AwsRole, process_credentials};
 
@@ -25,7 +25,10 @@ pub(crate) fn provider(
 
     // The region comes from a table definition, and becomes part of the host that receives the signature.
     if !role.sts_region.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') {
-        return Err(refused(&format!("'{}' is not an AWS region, such as eu-west-1", role.sts_region)));
+        return Err(credentials_error(&format!(
+            "'{}' is not an AWS region, such as eu-west-1",
+            role.sts_region
+        )));
     }
 
     let mut providers = PROVIDERS.lock().unwrap_or_else(PoisonError::into_inner);
@@ -53,13 +56,13 @@ pub(super) async fn request(endpoint: &str, role: &AwsRole) -> io::Result<Reques
     let mut request = Request::post(endpoint)
         .header("content-type", "application/x-www-form-urlencoded")
         .body(HttpRequestBody::from(form.clone()))
-        .map_err(|error| refused(&format!("the STS endpoint {endpoint} is invalid: {error}")))?;
+        .map_err(|error| credentials_error(&format!("the STS endpoint {endpoint} is invalid: {error}")))?;
 
     let AwsKeys { key_id, secret_key, token, .. } =
         tokio::task::spawn_blocking(process_credentials).await.map_err(io::Error::other)??;
     let credential = AwsCredential { key_id, secret_key, token };
     AwsAuthorizer::new(&credential, "sts", &role.sts_region)
         .try_authorize(&mut request, None)
-        .map_err(|error| refused(&format!("cannot sign the request to {endpoint}: {error}")))?;
+        .map_err(|error| credentials_error(&format!("cannot sign the request to {endpoint}: {error}")))?;
     Ok(request.map(|_| Body::from(form)))
 }

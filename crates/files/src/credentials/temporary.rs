@@ -21,8 +21,8 @@ use streamkeeper_net::form::encoded;
 use streamkeeper_net::response::{BufferedResponse, ResponseClass};
 use tokio::sync::Mutex;
 
+use super::credentials_error;
 use super::profile::Profile;
-use super::refused;
 use crate::error_codes;
 use crate::logins::{AwsKeys, AwsRole, CredentialVendor};
 
@@ -80,16 +80,16 @@ pub(super) type ExpiringCredential = (AwsCredential, Option<DateTime<Utc>>);
 
 impl Origin {
     /// Reads the container credentials variables. `base` is the base URL for a relative URI.
-    pub(super) fn of_container(
+    pub(super) fn from_container_variables(
         environment: &dyn Fn(&str) -> Option<String>,
         base: &str,
     ) -> io::Result<Option<Self>> {
         let url = match environment("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI") {
             Some(path) => format!("{base}{path}"),
             None => match environment("AWS_CONTAINER_CREDENTIALS_FULL_URI") {
-                Some(url) if may_be_asked(&url) => url,
+                Some(url) if is_secure_url(&url) => url,
                 Some(url) => {
-                    return Err(refused(&format!(
+                    return Err(credentials_error(&format!(
                         "AWS_CONTAINER_CREDENTIALS_FULL_URI is {url}: it must begin with https://, \
                          or refer to this machine"
                     )));
@@ -103,7 +103,7 @@ impl Origin {
     }
 
     /// Reads a pod's web identity variables.
-    pub(super) fn of_web_identity(
+    pub(super) fn from_web_identity_variables(
         environment: &dyn Fn(&str) -> Option<String>,
         region: &str,
     ) -> Option<Self> {
@@ -149,22 +149,27 @@ impl Origin {
                 (endpoint, Request::post(endpoint).header("content-type", kind).body(Body::from(form)))
             }
         };
+
         let failed = |reason: &dyn std::fmt::Display| format!("no credentials from {url}: {reason}");
-        let request = request.map_err(|error| refused(&failed(&error)))?;
-        let answer = client.ask(request, MAX_RESPONSE_BYTES).await;
-        let answer = answer.map_err(|error| io::Error::new(error.reason.kind(), failed(&error.reason)))?;
-        match answer.meaning() {
+        let request = request.map_err(|error| credentials_error(&failed(&error)))?;
+        let response = client.ask(request, MAX_RESPONSE_BYTES).await;
+        let response =
+            response.map_err(|error| io::Error::new(error.reason.kind(), failed(&error.reason)))?;
+        match response.meaning() {
             ResponseClass::Done => {}
-            ResponseClass::Again(_) => return Err(io::Error::other(failed(&said(&answer)))),
+            ResponseClass::Again(_) => return Err(io::Error::other(failed(&error_message(&response)))),
             // STS throttles with status 400.
-            _ if crate::xml::text(&answer.text(), "Code").is_some_and(|code| code == "Throttling") => {
-                return Err(io::Error::other(failed(&said(&answer))));
+            _ if crate::xml::text(&response.text(), "Code").is_some_and(|code| code == "Throttling") => {
+                return Err(io::Error::other(failed(&error_message(&response))));
             }
-            ResponseClass::Refused | ResponseClass::Wrong => return Err(refused(&failed(&said(&answer)))),
+            ResponseClass::Refused | ResponseClass::Wrong => {
+                return Err(credentials_error(&failed(&error_message(&response))));
+            }
         }
+
         let found = match self {
-            Self::WebIdentity { .. } | Self::AssumedRole { .. } => of_xml(&answer.text()),
-            _ => serde_json::from_slice(&answer.body).ok().as_ref().and_then(of_json),
+            Self::WebIdentity { .. } | Self::AssumedRole { .. } => parse_xml_credentials(&response.text()),
+            _ => serde_json::from_slice(&response.body).ok().as_ref().and_then(parse_json_credentials),
         };
         found.ok_or_else(|| io::Error::other(failed(&"the response contains none")))
     }
@@ -185,12 +190,12 @@ fn read(path: &PathBuf) -> io::Result<String> {
 }
 
 /// The error message in a credentials endpoint's response.
-fn said(answer: &BufferedResponse) -> String {
-    error_codes::said(&answer.text()).unwrap_or_else(|| answer.said())
+fn error_message(response: &BufferedResponse) -> String {
+    error_codes::error_message(&response.text()).unwrap_or_else(|| response.said())
 }
 
 /// Whether credentials can be fetched from this URL without exposing them to eavesdroppers.
-fn may_be_asked(url: &str) -> bool {
+fn is_secure_url(url: &str) -> bool {
     let Ok(uri) = url.parse::<Uri>() else { return false };
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
     let is_near = host == "localhost"
@@ -200,8 +205,8 @@ fn may_be_asked(url: &str) -> bool {
 }
 
 /// Parses the JSON credentials of a container endpoint or a `credential_process` command.
-pub(super) fn of_json(answer: &Value) -> Option<ExpiringCredential> {
-    let text = |name: &str| answer[name].as_str().map(str::to_owned);
+pub(super) fn parse_json_credentials(response: &Value) -> Option<ExpiringCredential> {
+    let text = |name: &str| response[name].as_str().map(str::to_owned);
     let credential = AwsCredential {
         key_id: text("AccessKeyId")?,
         secret_key: text("SecretAccessKey")?,
@@ -210,8 +215,8 @@ pub(super) fn of_json(answer: &Value) -> Option<ExpiringCredential> {
     Some((credential, text("Expiration").and_then(|time| time.parse().ok())))
 }
 
-fn of_xml(answer: &str) -> Option<ExpiringCredential> {
-    let text = |name: &str| crate::xml::text(answer, name);
+fn parse_xml_credentials(response: &str) -> Option<ExpiringCredential> {
+    let text = |name: &str| crate::xml::text(response, name);
     let credential = AwsCredential {
         key_id: text("AccessKeyId")?,
         secret_key: text("SecretAccessKey")?,
@@ -226,7 +231,7 @@ pub(crate) struct TemporaryCredentials {
     client: Arc<Client<Body>>,
     last: std::sync::Mutex<Option<CachedCredential>>,
     /// Held by the task that renews the credentials.
-    renews: Mutex<()>,
+    renewal_lock: Mutex<()>,
 }
 
 /// Omits secrets.
@@ -246,14 +251,19 @@ impl std::fmt::Debug for TemporaryCredentials {
 #[derive(Clone)]
 struct CachedCredential {
     credential: Arc<AwsCredential>,
-    ends: Option<DateTime<Utc>>,
-    asked: Instant,
+    expires_at: Option<DateTime<Utc>>,
+    fetched_at: Instant,
 }
 
 impl TemporaryCredentials {
     pub(super) fn new(origin: Origin, authorities: Option<PathBuf>) -> Self {
         let client = Arc::new(Client::new(ClientSettings::new(REQUEST_TIMEOUT, trusting(authorities))));
-        Self { origin: Arc::new(origin), client, last: std::sync::Mutex::default(), renews: Mutex::default() }
+        Self {
+            origin: Arc::new(origin),
+            client,
+            last: std::sync::Mutex::default(),
+            renewal_lock: Mutex::default(),
+        }
     }
 
     pub(crate) fn vended(vendor: Arc<dyn CredentialVendor>) -> Self {
@@ -263,7 +273,7 @@ impl TemporaryCredentials {
     /// Whether the cached credentials have expired, which means that their renewal has failed so far.
     pub(crate) fn have_expired(&self) -> bool {
         let last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        last.as_ref().and_then(|last| last.ends).is_some_and(|ends| ends <= Utc::now())
+        last.as_ref().and_then(|last| last.expires_at).is_some_and(|expires_at| expires_at <= Utc::now())
     }
 
     /// Fetches credentials on the request runtime, because the caller's runtime may lack an I/O driver, as
@@ -273,40 +283,40 @@ impl TemporaryCredentials {
         spawn(async move { origin.find(&client).await })?.await.map_err(io::Error::other)?
     }
 
-    /// Returns the credentials to sign with. `refused` tests whether a server has rejected given credentials.
+    /// Returns the credentials to sign with. `is_rejected` tests whether a server has rejected given credentials.
     pub(crate) async fn current(
         &self,
-        refused: &(dyn Fn(&AwsCredential) -> bool + Sync),
+        is_rejected: &(dyn Fn(&AwsCredential) -> bool + Sync),
     ) -> io::Result<Arc<AwsCredential>> {
         let last = || self.last.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let known = |early: TimeDelta| {
-            let last = last().filter(|last| !refused(&last.credential))?;
-            let lasts = last.ends.is_some_and(|ends| ends - early > Utc::now());
-            (lasts || last.asked.elapsed() < MIN_REFRESH_INTERVAL).then_some(last.credential)
+            let last = last().filter(|last| !is_rejected(&last.credential))?;
+            let lasts = last.expires_at.is_some_and(|expires_at| expires_at - early > Utc::now());
+            (lasts || last.fetched_at.elapsed() < MIN_REFRESH_INTERVAL).then_some(last.credential)
         };
         if let Some(credential) = known(REFRESH_MARGIN) {
             return Ok(credential);
         }
-        let _renews = match self.renews.try_lock() {
-            Ok(renews) => renews,
+        let _renews = match self.renewal_lock.try_lock() {
+            Ok(renewal_lock) => renewal_lock,
             // Another task is renewing the credentials. Use the cached ones if they remain valid long enough.
             Err(_) => match known(TimeDelta::seconds(30)) {
                 Some(credential) => return Ok(credential),
-                None => self.renews.lock().await,
+                None => self.renewal_lock.lock().await,
             },
         };
         if let Some(credential) = known(REFRESH_MARGIN) {
             return Ok(credential);
         }
         let next = match (self.find().await, last()) {
-            (Ok((credential, ends)), _) => {
-                CachedCredential { credential: Arc::new(credential), ends, asked: Instant::now() }
+            (Ok((credential, expires_at)), _) => {
+                CachedCredential { credential: Arc::new(credential), expires_at, fetched_at: Instant::now() }
             }
             // The file may be mid-write or the server down, so use the cached credentials while they are
             // accepted.
             (Err(error), Some(last)) => {
                 tracing::warn!("the credentials for S3 cannot be renewed: {error}");
-                CachedCredential { asked: Instant::now(), ..last }
+                CachedCredential { fetched_at: Instant::now(), ..last }
             }
             (Err(error), None) => return Err(error),
         };
@@ -337,18 +347,18 @@ mod tests {
         move |name| set.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone())
     }
 
-    fn current(credentials: &TemporaryCredentials, refused: bool) -> io::Result<String> {
+    fn current(credentials: &TemporaryCredentials, is_rejected: bool) -> io::Result<String> {
         // A runtime without an I/O driver.
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         runtime
-            .block_on(credentials.current(&|_| refused))
+            .block_on(credentials.current(&|_| is_rejected))
             .map(|found| format!("{found:?} {}", found.secret_key))
     }
 
     #[test]
     fn container_credentials_are_fetched_only_from_the_configured_endpoint() {
         let of = |set: &[(&str, &str)]| {
-            let found = Origin::of_container(&variables(set), "http://127.0.0.1:1");
+            let found = Origin::from_container_variables(&variables(set), "http://127.0.0.1:1");
             found.map(|found| match found {
                 Some(Origin::Container { url, .. }) => url,
                 _ => String::new(),
@@ -371,17 +381,17 @@ mod tests {
         let home = tempfile::tempdir().expect("a directory");
         let token = home.path().join("token");
         std::fs::write(&token, "first\n").expect("written");
-        let answer = |secret: &str, ends: TimeDelta| {
+        let response = |secret: &str, expires_at: TimeDelta| {
             let text = serde_json::json!({"AccessKeyId": "a", "SecretAccessKey": secret, "Token": "t",
-                "Expiration": (Utc::now() + ends).to_rfc3339()});
+                "Expiration": (Utc::now() + expires_at).to_rfc3339()});
             move || ("200 OK", text.to_string())
         };
         let hour = TimeDelta::hours(1);
-        let (url, answering) = server(vec![answer("one", hour), answer("two", hour)]);
+        let (url, answering) = server(vec![response("one", hour), response("two", hour)]);
         let file = token.to_str().expect("text");
         let set =
             [("AWS_CONTAINER_CREDENTIALS_FULL_URI", &*url), ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", file)];
-        let origin = Origin::of_container(&variables(&set), "").expect("valid").expect("set");
+        let origin = Origin::from_container_variables(&variables(&set), "").expect("valid").expect("set");
         let credentials = TemporaryCredentials::new(origin, None);
         for _ in 0..3 {
             assert!(current(&credentials, false).expect("credentials").ends_with(" one"));
@@ -403,15 +413,15 @@ mod tests {
         let xml = "<R><Credentials><AccessKeyId>k</AccessKeyId><SecretAccessKey>s</SecretAccessKey>\
                    <SessionToken>t</SessionToken><Expiration>2999-01-01T00:00:00Z</Expiration></Credentials></R>";
         let refusal = "<ErrorResponse><Error><Code>AccessDenied</Code><Message>not you</Message></Error></ErrorResponse>";
-        let answers = [("200 OK", xml), ("403 Forbidden", refusal)];
-        let answers = answers.map(|(status, text)| move || (status, text.to_owned()));
-        let (url, answering) = server(answers.into());
+        let responses = [("200 OK", xml), ("403 Forbidden", refusal)];
+        let responses = responses.map(|(status, text)| move || (status, text.to_owned()));
+        let (url, answering) = server(responses.into());
         let (file, role) = (token.to_str().expect("text"), "arn:aws:iam::1:role/r");
         let set =
             [("AWS_WEB_IDENTITY_TOKEN_FILE", file), ("AWS_ROLE_ARN", role), ("AWS_ENDPOINT_URL_STS", &url)];
         let credentials = || {
             TemporaryCredentials::new(
-                Origin::of_web_identity(&variables(&set), "eu-west-1").expect("set"),
+                Origin::from_web_identity_variables(&variables(&set), "eu-west-1").expect("set"),
                 None,
             )
         };
@@ -425,10 +435,10 @@ mod tests {
         );
         assert!(request.contains("&RoleArn=arn%3Aaws%3Aiam%3A%3A1%3Arole%2Fr&"), "{request}");
         assert!(request.ends_with("&WebIdentityToken=a.b%2Bc"), "{request}");
-        let of_amazon = Origin::of_web_identity(&variables(&set[..2]), "eu-west-1");
+        let aws_origin = Origin::from_web_identity_variables(&variables(&set[..2]), "eu-west-1");
         assert!(
-            matches!(of_amazon, Some(Origin::WebIdentity { endpoint, .. }) if endpoint == "https://sts.eu-west-1.amazonaws.com")
+            matches!(aws_origin, Some(Origin::WebIdentity { endpoint, .. }) if endpoint == "https://sts.eu-west-1.amazonaws.com")
         );
-        assert!(Origin::of_web_identity(&variables(&set[..1]), "eu-west-1").is_none());
+        assert!(Origin::from_web_identity_variables(&variables(&set[..1]), "eu-west-1").is_none());
     }
 }

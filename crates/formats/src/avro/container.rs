@@ -86,7 +86,7 @@ impl<'a> Input<'a> {
     }
 
     /// Calls `item` for each item of an array or a map. Avro stores the items in blocks.
-    fn each(&mut self, mut item: impl FnMut(&mut Self) -> Result<(), String>) -> Result<(), String> {
+    fn for_each_item(&mut self, mut item: impl FnMut(&mut Self) -> Result<(), String>) -> Result<(), String> {
         loop {
             let count = self.long()?;
             match count {
@@ -98,15 +98,20 @@ impl<'a> Input<'a> {
         }
     }
 
-    /// Decodes one value. `left` is the number of further values that the record may contain.
+    /// Decodes one value. `remaining_values` is the number of further values that the record may contain.
     fn datum<'s>(
         &mut self,
         (written, schema): (&'s WriterSchema, &'s Schema),
         depth: usize,
-        left: &mut usize,
+        remaining_values: &mut usize,
     ) -> Result<Datum<'s>, String> {
-        *left = left.checked_sub(1).filter(|_| depth < MAX_DEPTH).ok_or("a record is too large")?;
-        let mut inner = |input: &mut Self, schema| input.datum((written, schema), depth + 1, left);
+        if *remaining_values == 0 || depth >= MAX_DEPTH {
+            return Err("a record is too large".into());
+        }
+        *remaining_values -= 1;
+
+        let mut inner =
+            |input: &mut Self, schema| input.datum((written, schema), depth + 1, remaining_values);
         Ok(match written.resolve(schema) {
             Schema::Null | Schema::Named(_) => Datum::Null,
             Schema::Boolean => Datum::Boolean(self.array()? != [0]),
@@ -121,12 +126,12 @@ impl<'a> Input<'a> {
             }
             Schema::Array(item) => {
                 let mut items = Vec::new();
-                self.each(|input| inner(input, item).map(|item| items.push(item)))?;
+                self.for_each_item(|input| inner(input, item).map(|item| items.push(item)))?;
                 Datum::Array(items)
             }
             Schema::Map(value) => {
                 let mut entries = Vec::new();
-                self.each(|input| {
+                self.for_each_item(|input| {
                     let key = Datum::Bytes(input.bytes()?.to_vec());
                     entries.push(Datum::Record(vec![("key", key), ("value", inner(input, value)?)]));
                     Ok(())
@@ -145,7 +150,7 @@ impl<'a> Input<'a> {
 pub fn read(file: &[u8], mut take: impl FnMut(&Datum<'_>) -> Result<(), String>) -> Result<(), String> {
     let mut input = Input(file.strip_prefix(MAGIC).ok_or("it is not an Avro file")?);
     let (mut schema, mut codec) = (&b""[..], &b"null"[..]);
-    input.each(|input| {
+    input.for_each_item(|input| {
         match (input.bytes()?, input.bytes()?) {
             (b"avro.schema", value) => schema = value,
             (b"avro.codec", value) => codec = value,
@@ -157,7 +162,7 @@ pub fn read(file: &[u8], mut take: impl FnMut(&Datum<'_>) -> Result<(), String>)
     let sync = input.take(SYNC_BYTES)?;
     while !input.0.is_empty() {
         let count = input.length()?;
-        let block = decompressed(codec, input.bytes()?)?;
+        let block = decompress_block(codec, input.bytes()?)?;
         if input.take(SYNC_BYTES)? != sync || count > block.len() {
             return Err("a block is corrupt".to_owned());
         }
@@ -169,23 +174,23 @@ pub fn read(file: &[u8], mut take: impl FnMut(&Datum<'_>) -> Result<(), String>)
     Ok(())
 }
 
-pub(super) fn decompressed(codec: &[u8], block: &[u8]) -> Result<Vec<u8>, String> {
-    let damaged = |error: &dyn std::fmt::Display| format!("a block is corrupt: {error}");
+pub(super) fn decompress_block(codec: &[u8], block: &[u8]) -> Result<Vec<u8>, String> {
+    let corrupt = |error: &dyn std::fmt::Display| format!("a block is corrupt: {error}");
     let too_long = || format!("a block has more than {MAX_BLOCK_BYTES} bytes");
     let reader: Box<dyn Read> = match codec {
         b"bzip2" => Box::new(bzip2::bufread::BzDecoder::new(block)),
         b"null" => Box::new(block),
         b"xz" => Box::new(lzma_rust2::XzReader::new_mem_limit(block, false, (MAX_BLOCK_BYTES >> 10) as u32)),
         b"deflate" => Box::new(flate2::read::DeflateDecoder::new(block)),
-        b"zstandard" => Box::new(zstd::Decoder::with_buffer(block).map_err(|e| damaged(&e))?),
+        b"zstandard" => Box::new(zstd::Decoder::with_buffer(block).map_err(|e| corrupt(&e))?),
         b"snappy" => {
-            let (block, sum) = block.split_last_chunk().ok_or("it is truncated")?;
-            if snap::raw::decompress_len(block).map_err(|e| damaged(&e))? > MAX_BLOCK_BYTES {
+            let (block, checksum) = block.split_last_chunk().ok_or("it is truncated")?;
+            if snap::raw::decompress_len(block).map_err(|e| corrupt(&e))? > MAX_BLOCK_BYTES {
                 return Err(too_long());
             }
-            let plain = snap::raw::Decoder::new().decompress_vec(block).map_err(|e| damaged(&e))?;
-            let is_sound = crc32fast::hash(&plain).to_be_bytes() == *sum;
-            return if is_sound { Ok(plain) } else { Err(damaged(&"its checksum is wrong")) };
+            let decompressed = snap::raw::Decoder::new().decompress_vec(block).map_err(|e| corrupt(&e))?;
+            let checksum_matches = crc32fast::hash(&decompressed).to_be_bytes() == *checksum;
+            return if checksum_matches { Ok(decompressed) } else { Err(corrupt(&"its checksum is wrong")) };
         }
         other => {
             let other = String::from_utf8_lossy(other);
@@ -194,9 +199,10 @@ pub(super) fn decompressed(codec: &[u8], block: &[u8]) -> Result<Vec<u8>, String
             ));
         }
     };
-    let mut plain = Vec::new();
-    reader.take(MAX_BLOCK_BYTES as u64 + 1).read_to_end(&mut plain).map_err(|e| damaged(&e))?;
-    if plain.len() > MAX_BLOCK_BYTES { Err(too_long()) } else { Ok(plain) }
+
+    let mut decompressed = Vec::new();
+    reader.take(MAX_BLOCK_BYTES as u64 + 1).read_to_end(&mut decompressed).map_err(|e| corrupt(&e))?;
+    if decompressed.len() > MAX_BLOCK_BYTES { Err(too_long()) } else { Ok(decompressed) }
 }
 
 /// Encodes records as a container file. Missing fields are NULL.
@@ -210,7 +216,7 @@ pub fn write<'s>(
     let sync = put_header(schema, "deflate", metadata, &mut file);
     let (mut records, mut block, mut count) = (records.peekable(), Vec::new(), 0);
     while let Some(record) = records.next() {
-        put(&record, (&written, &written.root), &mut block)?;
+        put_datum(&record, (&written, &written.root), &mut block)?;
         count += 1;
         if block.len() >= BLOCK_BYTES || records.peek().is_none() {
             let mut encoder = flate2::write::DeflateEncoder::new(Vec::new(), flate2::Compression::fast());
@@ -260,7 +266,7 @@ pub(super) fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(bytes);
 }
 
-fn put(
+fn put_datum(
     datum: &Datum<'_>,
     (written, schema): (&WriterSchema, &Schema),
     out: &mut Vec<u8>,
@@ -277,18 +283,18 @@ fn put(
             let at = branches.iter().position(|branch| (*branch == Schema::Null) == (*datum == Datum::Null));
             let at = at.ok_or("a union has no branch for a value")?;
             put_long(at as i64, out);
-            put(datum, (written, &branches[at]), out)?;
+            put_datum(datum, (written, &branches[at]), out)?;
         }
         (Schema::Array(item), Datum::Array(items)) => {
             if !items.is_empty() {
                 put_long(items.len() as i64, out);
             }
-            items.iter().try_for_each(|datum| put(datum, (written, item), out))?;
+            items.iter().try_for_each(|datum| put_datum(datum, (written, item), out))?;
             out.push(0);
         }
         (Schema::Record(fields), Datum::Record(_)) => {
             for (name, schema) in fields {
-                put(datum.get(name), (written, schema), out).map_err(|why| format!("{name}: {why}"))?;
+                put_datum(datum.get(name), (written, schema), out).map_err(|why| format!("{name}: {why}"))?;
             }
         }
         _ => return Err("the value is missing, or has the wrong type".to_owned()),
@@ -320,9 +326,9 @@ mod tests {
         assert!(read(&file[..file.len() - 1], |_| Ok(())).is_err());
         let small = write(schema, &[], (1..2).map(record)).expect("written");
         let refused = (0..small.len()).filter(|at| {
-            let mut damaged = small.clone();
-            damaged[*at] ^= 0xff;
-            read(&damaged, |_| Ok(())).is_err()
+            let mut corrupt = small.clone();
+            corrupt[*at] ^= 0xff;
+            read(&corrupt, |_| Ok(())).is_err()
         });
         assert!(refused.count() > small.len() / 2);
     }

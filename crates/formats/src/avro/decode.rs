@@ -31,13 +31,13 @@ pub(crate) struct AvroDecoder {
     projection: Vec<usize>,
     schema: SchemaRef,
     /// Cached writer schemas by id. Id 0 is the schema derived from the table's columns.
-    known: HashMap<u32, ResolvedSchema>,
+    schemas_by_id: HashMap<u32, ResolvedSchema>,
     rows: usize,
 }
 
 /// A writer schema whose fields are matched to the table's columns, so that no record compares names.
 struct ResolvedSchema {
-    written: WriterSchema,
+    writer_schema: WriterSchema,
     /// The column of each field, if the table has one.
     targets: Vec<Option<usize>>,
     /// The columns that have no field.
@@ -45,20 +45,21 @@ struct ResolvedSchema {
 }
 
 impl ResolvedSchema {
-    fn new(written: WriterSchema, columns: &[Field]) -> Self {
+    fn new(writer_schema: WriterSchema, columns: &[Field]) -> Self {
         let target = |(name, _): &(String, Schema)| columns.iter().position(|column| column.name == *name);
-        let targets = match written.resolve(&written.root) {
+        let targets = match writer_schema.resolve(&writer_schema.root) {
             Schema::Record(fields) => fields.iter().map(target).collect(),
             _ => Vec::new(),
         };
         let missing = (0..columns.len()).filter(|at| !targets.contains(&Some(*at))).collect();
-        Self { written, targets, missing }
+        Self { writer_schema, targets, missing }
     }
 }
 
 impl AvroDecoder {
     pub(crate) fn new(options: AvroOptions, columns: &[Field], projection: &[usize]) -> Self {
-        let known = Schema::of_columns(columns).ok().filter(|_| options.registry.is_none());
+        let schemas_by_id =
+            if options.registry.is_none() { Schema::from_columns(columns).ok() } else { None };
         let column =
             |(i, column): (usize, &Field)| projection.contains(&i).then(|| Column::new(&column.data_type));
         Self {
@@ -67,7 +68,7 @@ impl AvroDecoder {
             columns: columns.iter().enumerate().map(column).collect(),
             projection: projection.to_vec(),
             schema: projected_schema(columns, projection),
-            known: known
+            schemas_by_id: schemas_by_id
                 .map(|root| (0, ResolvedSchema::new(WriterSchema { root, named: Vec::new() }, columns)))
                 .into_iter()
                 .collect(),
@@ -91,13 +92,13 @@ impl AvroDecoder {
 
     fn record(&mut self, bytes: &[u8]) -> Result<(), String> {
         let (id, bytes) = self.schema(bytes)?;
-        let Some(ResolvedSchema { written, targets, missing }) = self.known.get(&id) else {
+        let Some(ResolvedSchema { writer_schema, targets, missing }) = self.schemas_by_id.get(&id) else {
             return Err("its schema is not known".into());
         };
-        let Schema::Record(fields) = written.resolve(&written.root) else {
+        let Schema::Record(fields) = writer_schema.resolve(&writer_schema.root) else {
             return Err("its schema is not a record".into());
         };
-        let input = &mut Input { bytes, written, depth: 0 };
+        let input = &mut Input { bytes, writer_schema, depth: 0 };
         for ((name, schema), at) in fields.iter().zip(targets) {
             input
                 .read(schema, at.and_then(|at| self.columns[at].as_mut()))
@@ -119,18 +120,18 @@ impl AvroDecoder {
 /// Decodes the value at the start of `bytes` into a column, or skips it. Returns the remaining bytes.
 pub(super) fn read_value<'a>(
     bytes: &'a [u8],
-    written: &'a WriterSchema,
+    writer_schema: &'a WriterSchema,
     schema: &Schema,
     column: Option<&mut Column>,
 ) -> Result<&'a [u8], String> {
-    let mut input = Input { bytes, written, depth: 0 };
+    let mut input = Input { bytes, writer_schema, depth: 0 };
     input.read(schema, column)?;
     Ok(input.bytes)
 }
 
 struct Input<'a> {
     bytes: &'a [u8],
-    written: &'a WriterSchema,
+    writer_schema: &'a WriterSchema,
     /// The nesting depth of the current value.
     depth: usize,
 }
@@ -164,7 +165,7 @@ impl<'a> Input<'a> {
     }
 
     /// Calls `item` for each item of an array or a map.
-    fn blocks(&mut self, mut item: impl FnMut(&mut Self) -> Result<(), String>) -> Result<(), String> {
+    fn for_each_item(&mut self, mut item: impl FnMut(&mut Self) -> Result<(), String>) -> Result<(), String> {
         loop {
             let count = self.long()?;
             if count < 0 {
@@ -196,7 +197,7 @@ impl<'a> Input<'a> {
                     return Err(format!("its values are nested more than {MAX_DEPTH} deep"));
                 }
                 self.depth += 1;
-                let outcome = self.read_nested(self.written.resolve(schema), column);
+                let outcome = self.read_nested(self.writer_schema.resolve(schema), column);
                 self.depth -= 1;
                 outcome
             }
@@ -260,30 +261,30 @@ impl<'a> Input<'a> {
     fn read_nested(&mut self, schema: &Schema, column: Option<&mut Column>) -> Result<(), String> {
         match schema {
             Schema::Array(items) => match column {
-                None => self.blocks(|input| input.read(items, None))?,
+                None => self.for_each_item(|input| input.read(items, None))?,
                 Some(column) => {
                     let Column::List { item, .. } = column else { return Err(mismatch("an array")) };
-                    self.blocks(|input| input.read(items, Some(item)))?;
+                    self.for_each_item(|input| input.read(items, Some(item)))?;
                     column.close_row();
                 }
             },
             Schema::Map(values) => match column {
-                None => self.blocks(|input| {
+                None => self.for_each_item(|input| {
                     input.bytes()?;
                     input.read(values, None)
                 })?,
                 Some(column) => {
                     let Column::Map { key, value, .. } = column else { return Err(mismatch("a map")) };
-                    self.blocks(|input| {
+                    self.for_each_item(|input| {
                         push_bytes(Some(key), input.bytes()?, None)?;
                         input.read(values, Some(value))
                     })?;
                     column.close_row();
                 }
             },
-            Schema::Record(written) => match column {
+            Schema::Record(writer_schema) => match column {
                 None => {
-                    for (_, schema) in written {
+                    for (_, schema) in writer_schema {
                         self.read(schema, None)?;
                     }
                 }
@@ -291,12 +292,12 @@ impl<'a> Input<'a> {
                     let Column::Row { len, names, fields, .. } = column else {
                         return Err(mismatch("a record"));
                     };
-                    for (index, (name, schema)) in written.iter().enumerate() {
+                    for (index, (name, schema)) in writer_schema.iter().enumerate() {
                         // Both schemas usually have their fields in the same order.
                         let at = if names.get(index) == Some(name) {
                             Some(index)
                         } else {
-                            names.iter().position(|known| known == name)
+                            names.iter().position(|schemas_by_id| schemas_by_id == name)
                         };
                         self.read(schema, at.map(|at| &mut fields[at]))?;
                     }
@@ -334,7 +335,7 @@ impl Decoder for AvroDecoder {
         let (Some(registry), Ok((id, _))) = (&self.options.registry, self.schema(document)) else {
             return Ok(());
         };
-        if let Entry::Vacant(unknown) = self.known.entry(id) {
+        if let Entry::Vacant(unknown) = self.schemas_by_id.entry(id) {
             unknown.insert(ResolvedSchema::new(registry.schema(id)?, &self.fields));
         }
         Ok(())
@@ -395,8 +396,8 @@ mod tests {
     /// A decoder for messages of the writer schema `text`.
     fn decoder(text: &str, columns: &[Field], projection: &[usize]) -> AvroDecoder {
         let mut decoder = AvroDecoder::new(AvroOptions::default(), columns, projection);
-        let written = WriterSchema::parse(text, Names::default()).unwrap();
-        decoder.known.insert(0, ResolvedSchema::new(written, columns));
+        let writer_schema = WriterSchema::parse(text, Names::default()).unwrap();
+        decoder.schemas_by_id.insert(0, ResolvedSchema::new(writer_schema, columns));
         decoder
     }
 
@@ -447,8 +448,8 @@ mod tests {
             let mut items = Vec::new();
             let item =
                 |input: &mut Input<'_>| input.long().map(|item| items.push(item)).map_err(String::from);
-            let written = WriterSchema { root: Schema::Null, named: Vec::new() };
-            Input { bytes, written: &written, depth: 0 }.blocks(item).map(|()| items)
+            let writer_schema = WriterSchema { root: Schema::Null, named: Vec::new() };
+            Input { bytes, writer_schema: &writer_schema, depth: 0 }.for_each_item(item).map(|()| items)
         };
         assert_eq!(read(&[4, 2, 6, 0]), Ok(vec![1, 3]));
         // The second block also declares its size in bytes.

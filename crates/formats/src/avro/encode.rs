@@ -6,7 +6,7 @@ use streamkeeper_types::map_entries::{EntryRange, null_key_message};
 use streamkeeper_types::schema::Field;
 
 use super::AvroOptions;
-use super::schema::{Schema, text_of};
+use super::schema::{Schema, schema_json};
 use crate::cells::{Column, TypedArray};
 use crate::codec::Encoder;
 
@@ -15,26 +15,26 @@ pub(crate) struct AvroEncoder {
     columns: Vec<Field>,
     schemas: Vec<Schema>,
     /// The header of each message, once the schema is registered.
-    head: Option<Vec<u8>>,
+    header: Option<Vec<u8>>,
 }
 
 impl AvroEncoder {
     pub(crate) fn new(options: AvroOptions, columns: &[Field]) -> Self {
         // Unsupported types were rejected during planning.
-        let schemas = match Schema::of_columns(columns) {
+        let schemas = match Schema::from_columns(columns) {
             Ok(Schema::Record(fields)) => fields.into_iter().map(|(_, schema)| schema).collect(),
             _ => Vec::new(),
         };
-        let head = options.registry.is_none().then(Vec::new);
-        Self { options, columns: columns.to_vec(), schemas, head }
+        let header = options.registry.is_none().then(Vec::new);
+        Self { options, columns: columns.to_vec(), schemas, header }
     }
 
-    fn head(&mut self) -> OperatorResult<Vec<u8>> {
-        if let (None, Some(registry)) = (&self.head, &self.options.registry) {
-            let id = registry.register(&text_of(&self.columns))?;
-            self.head = Some([&[0], id.to_be_bytes().as_slice()].concat());
+    fn header(&mut self) -> OperatorResult<Vec<u8>> {
+        if let (None, Some(registry)) = (&self.header, &self.options.registry) {
+            let id = registry.register(&schema_json(&self.columns))?;
+            self.header = Some([&[0], id.to_be_bytes().as_slice()].concat());
         }
-        Ok(self.head.clone().unwrap_or_default())
+        Ok(self.header.clone().unwrap_or_default())
     }
 }
 
@@ -45,12 +45,12 @@ impl Encoder for AvroEncoder {
         out: &mut Vec<u8>,
         ends: &mut Vec<usize>,
     ) -> OperatorResult<()> {
-        let head = self.head()?;
+        let header = self.header()?;
         let columns = batch.columns().iter().zip(&self.schemas);
         let columns = columns.map(|(array, schema)| Ok((Column::new(array.as_ref())?, schema)));
         let columns = columns.collect::<OperatorResult<Vec<_>>>()?;
         for row in 0..batch.num_rows() {
-            out.extend_from_slice(&head);
+            out.extend_from_slice(&header);
             for (column, schema) in &columns {
                 write(schema, column.array, &column.cells, row, out)?;
             }
@@ -61,7 +61,7 @@ impl Encoder for AvroEncoder {
     }
 }
 
-fn long(value: i64, out: &mut Vec<u8>) {
+fn write_long(value: i64, out: &mut Vec<u8>) {
     let mut rest = ((value << 1) ^ (value >> 63)) as u64;
     while rest >= 0x80 {
         out.push(rest as u8 | 0x80);
@@ -70,20 +70,20 @@ fn long(value: i64, out: &mut Vec<u8>) {
     out.push(rest as u8);
 }
 
-fn bytes(value: &[u8], out: &mut Vec<u8>) {
-    long(value.len() as i64, out);
+fn write_bytes(value: &[u8], out: &mut Vec<u8>) {
+    write_long(value.len() as i64, out);
     out.extend_from_slice(value);
 }
 
 /// Appends a decimal as its shortest big-endian two's complement.
-fn decimal(value: i128, out: &mut Vec<u8>) {
+fn write_decimal(value: i128, out: &mut Vec<u8>) {
     let all = value.to_be_bytes();
     let is_spare = |at: &usize| {
         let sign = if value < 0 { 0xff } else { 0 };
         all[*at] == sign && (all[at + 1] ^ sign) < 0x80
     };
     let spare = (0..15).take_while(is_spare).count();
-    bytes(&all[spare..], out);
+    write_bytes(&all[spare..], out);
 }
 
 fn write(
@@ -95,53 +95,53 @@ fn write(
 ) -> OperatorResult<()> {
     let is_null = matches!(cells, TypedArray::Null) || array.is_null(row);
     match (schema, cells) {
-        (Schema::Union(_), _) if is_null => long(0, out),
+        (Schema::Union(_), _) if is_null => write_long(0, out),
         (Schema::Union(branches), _) => {
-            long(1, out);
+            write_long(1, out);
             if let Some(schema) = branches.get(1) {
                 return write(schema, array, cells, row, out);
             }
         }
         _ if is_null => return Err(OperatorError::fatal("avro: a NULL is in a column that is NOT NULL")),
         (_, TypedArray::Boolean(c)) => out.push(c.value(row).into()),
-        (_, TypedArray::TinyInt(c)) => long(c.value(row).into(), out),
-        (_, TypedArray::SmallInt(c)) => long(c.value(row).into(), out),
-        (_, TypedArray::Int(c)) => long(c.value(row).into(), out),
-        (_, TypedArray::BigInt(c)) => long(c.value(row), out),
+        (_, TypedArray::TinyInt(c)) => write_long(c.value(row).into(), out),
+        (_, TypedArray::SmallInt(c)) => write_long(c.value(row).into(), out),
+        (_, TypedArray::Int(c)) => write_long(c.value(row).into(), out),
+        (_, TypedArray::BigInt(c)) => write_long(c.value(row), out),
         (_, TypedArray::Float(c)) => out.extend_from_slice(&c.value(row).to_le_bytes()),
         (_, TypedArray::Double(c)) => out.extend_from_slice(&c.value(row).to_le_bytes()),
-        (_, TypedArray::Decimal(c, _)) => decimal(c.value(row), out),
-        (_, TypedArray::Text(c)) => bytes(c.value(row).as_bytes(), out),
-        (_, TypedArray::Binary(c)) => bytes(c.value(row), out),
-        (_, TypedArray::Date(c)) => long(c.value(row).into(), out),
-        (_, TypedArray::Time(c)) => long(c.value(row).into(), out),
-        (_, TypedArray::Timestamp(values, ..)) => long(values[row], out),
+        (_, TypedArray::Decimal(c, _)) => write_decimal(c.value(row), out),
+        (_, TypedArray::Text(c)) => write_bytes(c.value(row).as_bytes(), out),
+        (_, TypedArray::Binary(c)) => write_bytes(c.value(row), out),
+        (_, TypedArray::Date(c)) => write_long(c.value(row).into(), out),
+        (_, TypedArray::Time(c)) => write_long(c.value(row).into(), out),
+        (_, TypedArray::Timestamp(values, ..)) => write_long(values[row], out),
         (Schema::Array(schema), TypedArray::List(list, items)) => {
             let offsets = list.value_offsets();
             let range = offsets[row] as usize..offsets[row + 1] as usize;
             if !range.is_empty() {
-                long(range.len() as i64, out);
+                write_long(range.len() as i64, out);
             }
             for at in range {
                 write(schema, list.values().as_ref(), items, at, out)?;
             }
-            long(0, out);
+            write_long(0, out);
         }
         (Schema::Map(schema), TypedArray::Map(map, keys, values)) => {
             let EntryRange { all: range, null_key: None } = EntryRange::of(map, row) else {
                 return Err(OperatorError::fatal(null_key_message("Avro")));
             };
             if !range.is_empty() {
-                long(range.len() as i64, out);
+                write_long(range.len() as i64, out);
             }
             for at in range {
                 let TypedArray::Text(texts) = keys.as_ref() else {
                     return Err(OperatorError::fatal("avro: the keys of a map must be strings"));
                 };
-                bytes(texts.value(at).as_bytes(), out);
+                write_bytes(texts.value(at).as_bytes(), out);
                 write(schema, map.values().as_ref(), values, at, out)?;
             }
-            long(0, out);
+            write_long(0, out);
         }
         (Schema::Record(fields), TypedArray::Row(_, columns)) => {
             for ((_, schema), column) in fields.iter().zip(columns) {
@@ -161,7 +161,7 @@ mod tests {
     fn decimals_are_encoded_in_the_fewest_bytes() {
         let written = |value| {
             let mut out = Vec::new();
-            decimal(value, &mut out);
+            write_decimal(value, &mut out);
             out
         };
         assert_eq!(written(0), [2, 0]);

@@ -11,7 +11,7 @@ use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
-use super::container::{MAGIC, MAX_BLOCK_BYTES, SYNC_BYTES, decompressed};
+use super::container::{MAGIC, MAX_BLOCK_BYTES, SYNC_BYTES, decompress_block};
 use super::decode::read_value;
 use super::schema::{Names, Schema, WriterSchema};
 use super::sql_types;
@@ -26,7 +26,7 @@ fn corrupt(reason: impl Into<String>) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, reason.into())
 }
 
-fn failed(path: &Path, error: &io::Error) -> OperatorError {
+fn read_error(path: &Path, error: &io::Error) -> OperatorError {
     let reason = match error.kind() {
         ErrorKind::UnexpectedEof => "it is truncated".to_owned(),
         ErrorKind::InvalidData => error.to_string(),
@@ -126,15 +126,17 @@ impl Container {
         }
         let (count, block) = (self.long()?, self.bytes()?);
         let has_marker = self.array::<SYNC_BYTES>()? == self.sync;
-        let count = u64::try_from(count).ok().filter(|_| has_marker);
-        Ok(Some((count.ok_or_else(|| corrupt("a block is corrupt"))?, block)))
+        match u64::try_from(count) {
+            Ok(count) if has_marker => Ok(Some((count, block))),
+            _ => Err(corrupt("a block is corrupt")),
+        }
     }
 
     fn writer_schema(&self) -> io::Result<WriterSchema> {
-        let written = WriterSchema::parse(&self.schema, Names::default())
+        let writer_schema = WriterSchema::parse(&self.schema, Names::default())
             .map_err(|reason| corrupt(format!("its schema is invalid: {reason}")))?;
-        match written.root {
-            Schema::Record(_) => Ok(written),
+        match writer_schema.root {
+            Schema::Record(_) => Ok(writer_schema),
             _ => Err(corrupt("its values are not records")),
         }
     }
@@ -151,14 +153,14 @@ impl Container {
 /// When the file cannot be read, or its header is corrupt.
 pub(crate) fn columns_of(path: &Path) -> OperatorResult<(Vec<Field>, Vec<String>)> {
     let columns = Container::open(path).and_then(|file| file.writer_schema().map(|_| file.columns()));
-    columns.map_err(|error| failed(path, &error))
+    columns.map_err(|error| read_error(path, &error))
 }
 
 /// Reads the rows of a file from a given position.
 pub struct AvroRows {
     path: PathBuf,
     file: Container,
-    written: WriterSchema,
+    writer_schema: WriterSchema,
     schema: SchemaRef,
     /// One per field of the writer schema; `None` is skipped.
     builders: Vec<Option<Column>>,
@@ -177,9 +179,9 @@ impl AvroRows {
     /// # Errors
     /// When it cannot be read, or has fewer rows.
     pub fn open(path: &Path, columns: &[Field], position: u64) -> OperatorResult<Self> {
-        let file = Container::open(path).map_err(|e| failed(path, &e))?;
-        let written = file.writer_schema().map_err(|e| failed(path, &e))?;
-        let fields = record_fields(&written);
+        let file = Container::open(path).map_err(|e| read_error(path, &e))?;
+        let writer_schema = file.writer_schema().map_err(|e| read_error(path, &e))?;
+        let fields = record_fields(&writer_schema);
         let builder = |(name, _): &(String, Schema)| {
             columns.iter().find(|column| column.name == *name).map(|column| Column::new(&column.data_type))
         };
@@ -190,7 +192,7 @@ impl AvroRows {
             builders: fields.iter().map(builder).collect(),
             sources: columns.iter().map(source).collect(),
             file,
-            written,
+            writer_schema,
             block: Vec::new(),
             offset: 0,
             unread: 0,
@@ -252,19 +254,19 @@ impl AvroRows {
 
     /// Loads the next block if necessary. Blocks that end at or before row `skip_to` are not decompressed.
     fn has_record(&mut self, skip_to: u64) -> OperatorResult<bool> {
-        let failed = |error: io::Error| failed(&self.path, &error);
+        let read_error = |error: io::Error| read_error(&self.path, &error);
         while self.unread == 0 {
             if self.offset < self.block.len() {
-                return Err(failed(corrupt("a block has more bytes than records")));
+                return Err(read_error(corrupt("a block has more bytes than records")));
             }
-            let Some((count, stored)) = self.file.next_block().map_err(failed)? else { return Ok(false) };
+            let Some((count, stored)) = self.file.next_block().map_err(read_error)? else { return Ok(false) };
             if count > 0 && count <= skip_to.saturating_sub(self.position) {
                 self.position += count;
                 continue;
             }
-            self.block = decompressed(&self.file.codec, &stored).map_err(corrupt).map_err(failed)?;
+            self.block = decompress_block(&self.file.codec, &stored).map_err(corrupt).map_err(read_error)?;
             if count > self.block.len() as u64 {
-                return Err(failed(corrupt("a block has more records than bytes")));
+                return Err(read_error(corrupt("a block has more records than bytes")));
             }
             (self.offset, self.unread) = (0, count);
         }
@@ -274,9 +276,9 @@ impl AvroRows {
     /// Decodes or skips the next record of the block, and returns its size.
     fn read_record(&mut self, is_wanted: bool) -> OperatorResult<usize> {
         let mut rest = &self.block[self.offset..];
-        for ((name, schema), builder) in record_fields(&self.written).iter().zip(&mut self.builders) {
-            let builder = builder.as_mut().filter(|_| is_wanted);
-            rest = read_value(rest, &self.written, schema, builder).map_err(|reason| {
+        for ((name, schema), builder) in record_fields(&self.writer_schema).iter().zip(&mut self.builders) {
+            let builder = if is_wanted { builder.as_mut() } else { None };
+            rest = read_value(rest, &self.writer_schema, schema, builder).map_err(|reason| {
                 let (path, row) = (self.path.display(), self.position + 1);
                 OperatorError::fatal(format!("{path}, row {row}, column `{name}`: {reason}"))
             })?;
@@ -289,8 +291,8 @@ impl AvroRows {
     }
 }
 
-fn record_fields(written: &WriterSchema) -> &[(String, Schema)] {
-    if let Schema::Record(fields) = &written.root { fields } else { &[] }
+fn record_fields(writer_schema: &WriterSchema) -> &[(String, Schema)] {
+    if let Schema::Record(fields) = &writer_schema.root { fields } else { &[] }
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::container::{BLOCK_BYTES, SYNC_BYTES, put_bytes, put_header, put_long};
-use super::schema::text_of;
+use super::schema::schema_json;
 use super::{AvroEncoder, AvroOptions};
 use crate::codec::Encoder;
 use crate::options::Options;
@@ -45,7 +45,7 @@ impl AvroCodec {
     pub fn file_encoder(self, columns: &[Field]) -> Box<dyn Encoder> {
         Box::new(AvroFileEncoder {
             records: AvroEncoder::new(AvroOptions::default(), columns),
-            schema: text_of(columns),
+            schema: schema_json(columns),
             codec: self,
             sync: None,
             block: Vec::new(),

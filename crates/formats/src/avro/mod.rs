@@ -78,5 +78,5 @@ impl AvroOptions {
 
 /// Rejects columns whose types Avro cannot represent.
 pub(crate) fn check(columns: &[Field]) -> Result<(), ConnectorError> {
-    Schema::of_columns(columns).map(drop)
+    Schema::from_columns(columns).map(drop)
 }

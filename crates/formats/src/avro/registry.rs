@@ -69,17 +69,17 @@ impl fmt::Display for RegistryError {
 }
 
 impl RegistryError {
-    fn new(server: &str, status: u16, answer: &str) -> Self {
-        let answer: Value = serde_json::from_str(answer).unwrap_or_else(|_| answer.trim().into());
-        let text = |key| answer.get(key).and_then(Value::as_str);
-        let reason = text("message").or(answer.as_str()).unwrap_or("no details");
+    fn new(server: &str, status: u16, response: &str) -> Self {
+        let response: Value = serde_json::from_str(response).unwrap_or_else(|_| response.trim().into());
+        let text = |key| response.get(key).and_then(Value::as_str);
+        let reason = text("message").or(response.as_str()).unwrap_or("no details");
         // The message for an incompatible schema also contains the entire previous schema.
         let reason = match reason.split_once("description:'") {
             Some((_, rest)) => rest.split("', ").next().unwrap_or(rest),
             None => reason,
         };
         let reason = reason.split_whitespace().collect::<Vec<_>>().join(" ");
-        let code = answer.get("error_code").and_then(Value::as_u64);
+        let code = response.get("error_code").and_then(Value::as_u64);
         Self { server: server.to_owned(), status, code, reason: shorten(reason.as_bytes()) }
     }
 
@@ -110,16 +110,22 @@ impl Registry {
         // For Kafka, the default subject is the topic's key or value subject.
         let part = if options.prefix() == "key." { "key" } else { "value" };
         let is_kafka = options.is_of("kafka") || options.is_of("upsert-kafka");
-        let of_topic = options.whole("topic").filter(|_| is_kafka).map(|topic| format!("{topic}-{part}"));
+        let default_subject = match options.whole("topic") {
+            Some(topic) if is_kafka => Some(format!("{topic}-{part}")),
+            _ => None,
+        };
+
         let options = options.within("avro-confluent.");
         let urls = options.get("url").or(options.get("schema-registry.url"));
         let Some(urls) = urls else {
             return options.required("url").map(|_| Self { servers: Vec::new(), subject: None });
         };
+
         let login = options.get("basic-auth.user-info");
         if options.get("basic-auth.credentials-source") == Some("SASL_INHERIT") {
             options.warn_ignored("basic-auth.credentials-source");
         }
+
         let client = Client::new(ClientSettings::new(TIMEOUT, tls(&options)?), MAX_REGISTRY_RESPONSE_BYTES);
         let server = |url: &str| {
             let http = blocking::Server::new(url, login, client.clone());
@@ -129,39 +135,39 @@ impl Registry {
             Ok(Server { http, name })
         };
         let servers = urls.split(',').map(server).collect::<Result<_, _>>()?;
-        Ok(Self { servers, subject: options.get("subject").map(str::to_owned).or(of_topic) })
+        Ok(Self { servers, subject: options.get("subject").map(str::to_owned).or(default_subject) })
     }
 
     /// Returns the response of the first available server, or an error if none is available.
-    fn ask_once(&self, path: &str, body: Option<&str>) -> OperatorResult<Result<Value, RegistryError>> {
+    fn request_once(&self, path: &str, body: Option<&str>) -> OperatorResult<Result<Value, RegistryError>> {
         let (mut failed, mut is_transient) = ("there is no schema registry".to_owned(), false);
         let method = if body.is_some() { Method::POST } else { Method::GET };
         for Server { http, name } in &self.servers {
-            let answer = match http.ask(
+            let response = match http.ask(
                 method.clone(),
                 path,
                 REGISTRY_CONTENT_TYPE,
                 body.unwrap_or_default().to_owned(),
             ) {
-                Ok(answer) => answer,
+                Ok(response) => response,
                 Err(error) => {
                     failed = format!("no response from the schema registry at {name}: {}", error.reason);
                     is_transient |= http.service().is_transient(FailureKind::of_request(&error));
                     continue;
                 }
             };
-            if answer.meaning() == ResponseClass::Done
-                && let Ok(document) = serde_json::from_slice(&answer.body)
+            if response.meaning() == ResponseClass::Done
+                && let Ok(document) = serde_json::from_slice(&response.body)
             {
                 http.service().record_success();
                 return Ok(Ok(document));
             }
 
-            let error = RegistryError::new(name, answer.status.as_u16(), &answer.text());
+            let error = RegistryError::new(name, response.status.as_u16(), &response.text());
             let kind = match error.code {
                 // The registry itself reports a missing subject, version or schema.
                 Some(40401..=40499) => FailureKind::Permanent,
-                _ => FailureKind::of_status(answer.status),
+                _ => FailureKind::of_status(response.status),
             };
             if !http.service().is_transient(kind) {
                 return Ok(Err(error));
@@ -175,24 +181,24 @@ impl Registry {
     /// Sends a request, and retries while the registry is unavailable. Gives up sooner on a registry that
     /// accepts connections but does not respond.
     fn ask(&self, path: &str, body: Option<&str>) -> OperatorResult<Result<Value, RegistryError>> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         for pause in RETRY_DELAYS_MS {
-            match self.ask_once(path, body) {
-                Err(error) if error.is_recoverable() && begun.elapsed() < TIMEOUT => {
+            match self.request_once(path, body) {
+                Err(error) if error.is_recoverable() && started_at.elapsed() < TIMEOUT => {
                     tracing::warn!("{error}; retrying");
                 }
                 result => return result,
             }
             interrupt::sleep(Duration::from_millis(pause))?;
         }
-        self.ask_once(path, body)
+        self.request_once(path, body)
     }
 
     /// Fetches the schema with this id, and the schemas that it references.
     pub(super) fn schema(&self, id: u32) -> Result<WriterSchema, DocumentError> {
-        let answer =
+        let response =
             match self.ask(&format!("/schemas/ids/{id}"), None).map_err(DocumentError::Unavailable)? {
-                Ok(answer) => answer,
+                Ok(response) => response,
                 // A record can contain any id. Other 404 responses mean that the URL is not a registry.
                 Err(RegistryError { server, code: Some(UNKNOWN_SCHEMA), .. }) => {
                     return Err(DocumentError::Malformed(format!(
@@ -205,34 +211,35 @@ impl Registry {
             DocumentError::Malformed(format!("schema {id} of the schema registry: {reason}"))
         };
         let mut names = Names::default();
-        self.add_references(&answer, &mut names, &mut Vec::new())?;
-        WriterSchema::parse(text(&answer).map_err(wrong)?, names).map_err(wrong)
+        self.add_references(&response, &mut names, &mut Vec::new())?;
+        WriterSchema::parse(text(&response).map_err(wrong)?, names).map_err(wrong)
     }
 
     /// Adds the types of the referenced schemas. `known` tracks their subjects and versions.
     fn add_references(
         &self,
-        answer: &Value,
+        response: &Value,
         names: &mut Names,
         known: &mut Vec<(String, u64)>,
     ) -> Result<(), DocumentError> {
-        for reference in answer.get("references").and_then(Value::as_array).into_iter().flatten() {
+        for reference in response.get("references").and_then(Value::as_array).into_iter().flatten() {
             let subject = reference.get("subject").and_then(Value::as_str).unwrap_or_default();
             let version = reference.get("version").and_then(Value::as_u64).unwrap_or_default();
-            let place = (subject.to_owned(), version);
-            if known.contains(&place) {
+            let key = (subject.to_owned(), version);
+            if known.contains(&key) {
                 continue;
             }
             if known.len() == MAX_REFERENCES {
                 let reason = format!("a schema refers to more than {MAX_REFERENCES} others");
                 return Err(DocumentError::Malformed(reason));
             }
-            known.push(place);
+            known.push(key);
+
             let path = format!("/subjects/{}/versions/{version}", encode_component(subject));
-            let answer = self.ask(&path, None).map_err(DocumentError::Unavailable)?;
-            let answer = answer.map_err(|refusal| DocumentError::Unavailable(refusal.failure()))?;
-            self.add_references(&answer, names, known)?;
-            let parsed = text(&answer).and_then(|text| Schema::parse(text, names));
+            let response = self.ask(&path, None).map_err(DocumentError::Unavailable)?;
+            let response = response.map_err(|rejection| DocumentError::Unavailable(rejection.failure()))?;
+            self.add_references(&response, names, known)?;
+            let parsed = text(&response).and_then(|text| Schema::parse(text, names));
             parsed.map_err(|reason| {
                 DocumentError::Malformed(format!("schema `{subject}`, version {version}: {reason}"))
             })?;
@@ -247,12 +254,12 @@ impl Registry {
             .as_ref()
             .ok_or_else(|| OperatorError::fatal("'avro-confluent.subject' is missing, which a sink needs"))?;
         let path = format!("/subjects/{}/versions", encode_component(subject));
-        let answer = self.ask(&path, Some(&json!({"schema": schema}).to_string()))?;
-        let answer = answer.map_err(|refusal| {
+        let response = self.ask(&path, Some(&json!({"schema": schema}).to_string()))?;
+        let response = response.map_err(|refusal| {
             let reason = refusal.failure();
             OperatorError::fatal(format!("cannot register the table's schema for `{subject}`: {reason}"))
         })?;
-        let id = answer.get("id").and_then(Value::as_u64).and_then(|id| u32::try_from(id).ok());
+        let id = response.get("id").and_then(Value::as_u64).and_then(|id| u32::try_from(id).ok());
         id.ok_or_else(|| OperatorError::fatal("the schema registry returned no id for the table's schema"))
     }
 }
@@ -270,10 +277,10 @@ fn tls(options: &Options<'_>) -> Result<Tls, ConnectorError> {
 }
 
 /// Extracts the schema text from a response.
-fn text(answer: &Value) -> Result<&str, String> {
-    match answer.get("schemaType").and_then(Value::as_str) {
+fn text(response: &Value) -> Result<&str, String> {
+    match response.get("schemaType").and_then(Value::as_str) {
         None | Some("AVRO") => {
-            answer.get("schema").and_then(Value::as_str).ok_or("the response contains no schema".into())
+            response.get("schema").and_then(Value::as_str).ok_or("the response contains no schema".into())
         }
         Some(other) => Err(format!("its type is {other}, not Avro")),
     }
@@ -289,9 +296,9 @@ mod tests {
     use super::*;
 
     /// Serves exactly these requests, in order. Each entry is a request line prefix, a status and a body.
-    fn serve(listener: TcpListener, answers: Vec<(&'static str, u16, String)>) -> JoinHandle<()> {
+    fn serve(listener: TcpListener, responses: Vec<(&'static str, u16, String)>) -> JoinHandle<()> {
         spawn(move || {
-            for (wanted, status, body) in answers {
+            for (wanted, status, body) in responses {
                 let (mut stream, _) = listener.accept().expect("a connection");
                 let mut reader = BufReader::new(stream.try_clone().expect("a socket"));
                 let (mut first, mut length) = (String::new(), 0);
@@ -325,10 +332,10 @@ mod tests {
     }
 
     /// Starts a mock registry with these responses, and returns its client and address.
-    fn answering(answers: Vec<(&'static str, u16, String)>) -> (Registry, String, JoinHandle<()>) {
+    fn mock_registry(responses: Vec<(&'static str, u16, String)>) -> (Registry, String, JoinHandle<()>) {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
-        (registry(&format!("http://al:secret@{address}")), address, serve(listener, answers))
+        (registry(&format!("http://al:secret@{address}")), address, serve(listener, responses))
     }
 
     fn malformed(result: Result<WriterSchema, DocumentError>) -> String {
@@ -341,12 +348,12 @@ mod tests {
     #[test]
     fn unavailable_registry_is_retried() {
         let schema = json!({"schema": "\"string\""}).to_string();
-        let answers = vec![
+        let responses = vec![
             ("GET /schemas/ids/7 ", 503, "Service Unavailable".into()),
             ("GET /schemas/ids/7 ", 500, json!({"error_code": 50003, "message": "no leader"}).to_string()),
             ("GET /schemas/ids/7 ", 200, schema.clone()),
         ];
-        let (asked, _, server) = answering(answers);
+        let (asked, _, server) = mock_registry(responses);
         assert_eq!(asked.schema(7).expect("a schema").root, Schema::Text);
         server.join().expect("all was asked");
         // A second server responds immediately.
@@ -357,7 +364,8 @@ mod tests {
         let both = registry(&format!("http://{closed},http://{address}"));
         assert_eq!(both.schema(8).expect("a schema").root, Schema::Text);
         server.join().expect("all was asked");
-        let away = registry(&format!("http://{closed}")).ask_once("/", None).map(|_| ()).expect_err("closed");
+        let away =
+            registry(&format!("http://{closed}")).request_once("/", None).map(|_| ()).expect_err("closed");
         let away = away.to_string();
         assert!(away.starts_with(&format!("no response from the schema registry at {closed}: ")), "{away}");
     }
@@ -371,7 +379,7 @@ mod tests {
              additionalInfo:'extra'}}, {{oldSchema: '{}'}}]",
             "x".repeat(2000)
         );
-        let answers = vec![
+        let responses = vec![
             ("GET /schemas/ids/7 ", 404, no(40403, "Schema 7 not found")),
             ("GET /schemas/ids/7 ", 404, no(404, "Could not find\n resource")),
             ("GET /schemas/ids/7 ", 401, no(401, "Unauthorized")),
@@ -379,7 +387,7 @@ mod tests {
             ("POST /subjects/orders-value/versions ", 422, no(42201, "Invalid schema")),
             ("GET /schemas/ids/9 ", 200, json!({"schemaType": "PROTOBUF", "schema": ""}).to_string()),
         ];
-        let (registry, address, server) = answering(answers);
+        let (registry, address, server) = mock_registry(responses);
         let begin = format!("the schema registry at {address}");
         let unknown = malformed(registry.schema(7));
         assert_eq!(unknown, format!("{begin} has no schema 7, which the record refers to"));
@@ -418,7 +426,7 @@ mod tests {
         let order = r#"{"type": "record", "name": "Order", "namespace": "shop", "fields": [{"name": "by", "type": "Customer"}]}"#;
         let customer = r#"{"type": "record", "name": "shop.Customer", "fields": [{"name": "at", "type": "shop.Place"}]}"#;
         let place = r#"{"type": "enum", "name": "Place", "namespace": "shop", "symbols": ["HERE"]}"#;
-        let answers = vec![
+        let responses = vec![
             (
                 "GET /schemas/ids/1 ",
                 200,
@@ -431,7 +439,7 @@ mod tests {
             ),
             ("GET /subjects/a%20place/versions/1 ", 200, json!({"id": 3, "schema": place}).to_string()),
         ];
-        let (registry, _, server) = answering(answers);
+        let (registry, _, server) = mock_registry(responses);
         let written = registry.schema(1).expect("a schema");
         server.join().expect("all was asked");
         let Schema::Record(order) = &written.root else { panic!("{written:?}") };

@@ -43,20 +43,20 @@ pub(super) enum Schema {
 /// The named types of one schema, or of several that reference each other.
 #[derive(Debug, Default)]
 pub(super) struct Names {
-    numbers: HashMap<String, usize>,
+    indices: HashMap<String, usize>,
     types: Vec<Schema>,
 }
 
 impl Names {
     /// Looks up `name` within a namespace, or as a full name.
-    fn find(&self, name: &str, space: &str) -> Option<Schema> {
-        let within = self.numbers.get(&whole(name, space));
-        within.or_else(|| self.numbers.get(name)).map(|number| Schema::Named(*number))
+    fn find(&self, name: &str, namespace: &str) -> Option<Schema> {
+        let within = self.indices.get(&full_name(name, namespace));
+        within.or_else(|| self.indices.get(name)).map(|number| Schema::Named(*number))
     }
 }
 
-fn whole(name: &str, space: &str) -> String {
-    if name.contains('.') || space.is_empty() { name.to_owned() } else { format!("{space}.{name}") }
+fn full_name(name: &str, namespace: &str) -> String {
+    if name.contains('.') || namespace.is_empty() { name.to_owned() } else { format!("{namespace}.{name}") }
 }
 
 impl WriterSchema {
@@ -83,27 +83,28 @@ impl Schema {
             let is_word = text.chars().all(|c| c.is_ascii_alphabetic());
             if is_word { Ok(Value::String(text.to_owned())) } else { Err(error.to_string()) }
         })?;
-        Self::of_value(&value, names, "", 0)
+        Self::from_json(&value, names, "", 0)
     }
 
-    fn of_value(value: &Value, named: &mut Names, space: &str, depth: usize) -> Result<Self, String> {
+    fn from_json(value: &Value, named: &mut Names, namespace: &str, depth: usize) -> Result<Self, String> {
         if depth > MAX_DEPTH {
             return Err(format!("a schema's types are nested more than {MAX_DEPTH} deep"));
         }
         match value {
-            Value::String(name) => Self::simple(name)
-                .or_else(|| named.find(name, space))
+            Value::String(name) => Self::primitive(name)
+                .or_else(|| named.find(name, namespace))
                 .ok_or_else(|| format!("the schema uses the type '{name}' before defining it")),
             Value::Array(branches) => {
-                let branches = branches.iter().map(|branch| Self::of_value(branch, named, space, depth + 1));
+                let branches =
+                    branches.iter().map(|branch| Self::from_json(branch, named, namespace, depth + 1));
                 branches.collect::<Result<_, _>>().map(Self::Union)
             }
-            Value::Object(object) => Self::of_object(object, named, space, depth),
+            Value::Object(object) => Self::from_json_object(object, named, namespace, depth),
             other => Err(format!("{other} is not an Avro type")),
         }
     }
 
-    fn simple(name: &str) -> Option<Self> {
+    fn primitive(name: &str) -> Option<Self> {
         Some(match name {
             "null" => Self::Null,
             "boolean" => Self::Boolean,
@@ -117,24 +118,27 @@ impl Schema {
         })
     }
 
-    fn of_object(
+    fn from_json_object(
         object: &Map<String, Value>,
         named: &mut Names,
-        space: &str,
+        namespace: &str,
         depth: usize,
     ) -> Result<Self, String> {
         let text = |key: &str| object.get(key).and_then(Value::as_str);
-        let part = |key: &str| object.get(key).ok_or_else(|| format!("an Avro type lacks '{key}'"));
+        let required = |key: &str| object.get(key).ok_or_else(|| format!("an Avro type lacks '{key}'"));
+
         let name = text("name").unwrap_or_default();
         // A name may be qualified by its namespace.
-        let space = name.rsplit_once('.').map_or(text("namespace").unwrap_or(space), |(space, _)| space);
+        let namespace =
+            name.rsplit_once('.').map_or(text("namespace").unwrap_or(namespace), |(namespace, _)| namespace);
         let is_named = matches!(text("type"), Some("record" | "error" | "enum" | "fixed"));
-        let number = is_named.then(|| {
+        let type_index = is_named.then(|| {
             // Register the name first, because the type may be recursive.
             named.types.push(Self::Null);
-            named.numbers.insert(whole(name, space), named.types.len() - 1);
+            named.indices.insert(full_name(name, namespace), named.types.len() - 1);
             named.types.len() - 1
         });
+
         let logical = text("logicalType").unwrap_or_default();
         let scale =
             (logical == "decimal").then(|| object.get("scale").and_then(Value::as_u64).unwrap_or(0) as u8);
@@ -144,41 +148,47 @@ impl Schema {
             Some("nanos") => Some(1_000_000_000),
             _ => None,
         };
+
         let schema = match text("type") {
             Some("int") => Self::Int(ticks),
             Some("long") => Self::Long(ticks),
             Some("bytes") => Self::Bytes(scale),
             Some("fixed") => {
-                let size = part("size")?.as_u64().filter(|size| *size < 1 << 20);
+                let size = required("size")?.as_u64().filter(|size| *size < 1 << 20);
                 Self::Fixed(size.ok_or("a fixed type lacks its size")? as usize, scale)
             }
             Some("enum") => {
-                let symbols = part("symbols")?.as_array().into_iter().flatten();
+                let symbols = required("symbols")?.as_array().into_iter().flatten();
                 Self::Enum(symbols.filter_map(|symbol| symbol.as_str().map(str::to_owned)).collect())
             }
-            Some("array") => Self::Array(Box::new(Self::of_value(part("items")?, named, space, depth + 1)?)),
-            Some("map") => Self::Map(Box::new(Self::of_value(part("values")?, named, space, depth + 1)?)),
+            Some("array") => {
+                Self::Array(Box::new(Self::from_json(required("items")?, named, namespace, depth + 1)?))
+            }
+            Some("map") => {
+                Self::Map(Box::new(Self::from_json(required("values")?, named, namespace, depth + 1)?))
+            }
             Some("record" | "error") => {
                 let field = |field: &Value| {
                     let name = field.get("name").and_then(Value::as_str).ok_or("a field lacks its name")?;
                     let data_type = field.get("type").ok_or("a field lacks its type")?;
-                    Ok((name.to_owned(), Self::of_value(data_type, named, space, depth + 1)?))
+                    Ok((name.to_owned(), Self::from_json(data_type, named, namespace, depth + 1)?))
                 };
-                let fields = part("fields")?.as_array().into_iter().flatten();
+                let fields = required("fields")?.as_array().into_iter().flatten();
                 Self::Record(fields.map(field).collect::<Result<_, String>>()?)
             }
-            _ => return Self::of_value(part("type")?, named, space, depth + 1),
+            _ => return Self::from_json(required("type")?, named, namespace, depth + 1),
         };
-        if let Some(number) = number {
-            named.types[number] = schema.clone();
+
+        if let Some(type_index) = type_index {
+            named.types[type_index] = schema.clone();
         }
         Ok(schema)
     }
 
     /// Derives the schema from a table's columns, as Flink does.
-    pub(super) fn of_columns(columns: &[Field]) -> Result<Self, ConnectorError> {
+    pub(super) fn from_columns(columns: &[Field]) -> Result<Self, ConnectorError> {
         let field = |column: &Field| {
-            let schema = Self::of_type(&column.data_type).ok_or_else(|| {
+            let schema = Self::from_type(&column.data_type).ok_or_else(|| {
                 ConnectorError::invalid(format!(
                     "column `{}`: Avro does not support type {}",
                     column.name, column.data_type
@@ -189,7 +199,7 @@ impl Schema {
         columns.iter().map(field).collect::<Result<_, _>>().map(Self::Record)
     }
 
-    fn of_type(data_type: &DataType) -> Option<Self> {
+    fn from_type(data_type: &DataType) -> Option<Self> {
         let schema = match &data_type.kind {
             TypeKind::Boolean => Self::Boolean,
             TypeKind::TinyInt | TypeKind::SmallInt | TypeKind::Int | TypeKind::Date => Self::Int(None),
@@ -202,12 +212,12 @@ impl Schema {
             TypeKind::Time(0..=3) => Self::Int(Some(1_000)),
             TypeKind::Timestamp(0..=3) | TypeKind::TimestampLtz(0..=3) => Self::Long(Some(1_000)),
             TypeKind::Timestamp(4..=6) | TypeKind::TimestampLtz(4..=6) => Self::Long(Some(1_000_000)),
-            TypeKind::Array(item) => Self::Array(Box::new(Self::of_type(item)?)),
+            TypeKind::Array(item) => Self::Array(Box::new(Self::from_type(item)?)),
             TypeKind::Map(key, value) if matches!(key.kind, TypeKind::Char(_) | TypeKind::Varchar(_)) => {
-                Self::Map(Box::new(Self::of_type(value)?))
+                Self::Map(Box::new(Self::from_type(value)?))
             }
             TypeKind::Row(fields) => {
-                let field = |field: &Field| Some((field.name.clone(), Self::of_type(&field.data_type)?));
+                let field = |field: &Field| Some((field.name.clone(), Self::from_type(&field.data_type)?));
                 Self::Record(fields.iter().map(field).collect::<Option<_>>()?)
             }
             _ => return None,
@@ -217,23 +227,23 @@ impl Schema {
 }
 
 /// The JSON schema that Flink derives from a table's columns.
-pub(super) fn text_of(columns: &[Field]) -> String {
+pub(super) fn schema_json(columns: &[Field]) -> String {
     record(columns, "org.apache.flink.avro.generated.record").to_string()
 }
 
 fn record(fields: &[Field], name: &str) -> Value {
     let field = |field: &Field| {
-        let data_type = type_of(&field.data_type, &format!("{name}_{}", field.name));
+        let data_type = type_json(&field.data_type, &format!("{name}_{}", field.name));
         match field.data_type.nullable {
             true => json!({"name": field.name, "type": data_type, "default": null}),
             false => json!({"name": field.name, "type": data_type}),
         }
     };
-    let (space, short) = name.rsplit_once('.').unwrap_or(("", name));
-    json!({"type": "record", "name": short, "namespace": space, "fields": fields.iter().map(field).collect::<Vec<_>>()})
+    let (namespace, short) = name.rsplit_once('.').unwrap_or(("", name));
+    json!({"type": "record", "name": short, "namespace": namespace, "fields": fields.iter().map(field).collect::<Vec<_>>()})
 }
 
-fn type_of(data_type: &DataType, name: &str) -> Value {
+fn type_json(data_type: &DataType, name: &str) -> Value {
     let logical = |base: &str, logical: &str| json!({"type": base, "logicalType": logical});
     let value = match &data_type.kind {
         TypeKind::Boolean => json!("boolean"),
@@ -249,8 +259,8 @@ fn type_of(data_type: &DataType, name: &str) -> Value {
         TypeKind::Decimal { precision, scale } => {
             json!({"type": "bytes", "logicalType": "decimal", "precision": precision, "scale": scale})
         }
-        TypeKind::Array(item) => json!({"type": "array", "items": type_of(item, name)}),
-        TypeKind::Map(_, value) => json!({"type": "map", "values": type_of(value, name)}),
+        TypeKind::Array(item) => json!({"type": "array", "items": type_json(item, name)}),
+        TypeKind::Map(_, value) => json!({"type": "map", "values": type_json(value, name)}),
         TypeKind::Row(fields) => record(fields, name),
         _ => json!("string"),
     };
@@ -271,8 +281,8 @@ mod tests {
         ];
         let parsed = |text: &str| WriterSchema::parse(text, Names::default());
         assert_eq!(
-            parsed(&text_of(&columns)).map(|written| written.root),
-            Schema::of_columns(&columns).map_err(|e| e.to_string())
+            parsed(&schema_json(&columns)).map(|written| written.root),
+            Schema::from_columns(&columns).map_err(|e| e.to_string())
         );
         assert_eq!(parsed("\"string\"").map(|written| written.root), Ok(Schema::Text));
         assert_eq!(parsed("\"a.B\"").unwrap_err(), "the schema uses the type 'a.B' before defining it");

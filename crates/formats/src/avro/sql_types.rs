@@ -67,7 +67,10 @@ impl<'a> TypeMapper<'a> {
     }
 
     fn data_type(&mut self, schema: &'a Value, space: &'a str, depth: usize) -> Option<DataType> {
-        self.remaining = self.remaining.checked_sub(1).filter(|_| depth < MAX_DEPTH)?;
+        if depth >= MAX_DEPTH {
+            return None;
+        }
+        self.remaining = self.remaining.checked_sub(1)?;
         let depth = depth + 1;
         let kind = match schema {
             Value::String(name) => match name.as_str() {

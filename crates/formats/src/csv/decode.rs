@@ -10,14 +10,14 @@ use streamkeeper_text::Charset;
 use streamkeeper_types::schema::{DataType, Field};
 
 use super::fast::CsvFastPath;
-use super::hints::{self, advice, is_header, null_advice};
+use super::hints::{self, advice, is_header, null_hint};
 use super::notes::{Coverage, TAIL_BYTES, footer, is_blank};
 use super::scan::{Scan, scan_field};
-use super::values::{is_null, misread, push_written, type_name};
+use super::values::{invalid_value_warning, is_null, push_localized, type_name};
 use super::{CsvOptions, header, is_missing_marker};
 use crate::codec::{Decoder, ParseWarning, ParseWarnings, RecordError, projected_schema, shorten};
 use crate::column::Column;
-use crate::late_charset::mend;
+use crate::late_charset::transcode_to_utf8;
 use crate::value_types::{drops_nanoseconds, nanoseconds_warning};
 
 /// Decodes records of a fixed list of columns.
@@ -34,21 +34,21 @@ pub struct CsvDecoder {
     scratch: Vec<u8>,
     fast: CsvFastPath,
     /// A buffer for a localized number in its normalized form.
-    plain: Vec<u8>,
+    normalized: Vec<u8>,
     /// The last record decoded ended with `\n`.
     at_line_start: bool,
     file: CsvFilePosition,
     /// The number of fields per record. Later columns are absent from this file.
     width: usize,
     /// The file continues after the input of this decoder.
-    is_within: bool,
+    is_mid_file: bool,
     /// The size of the file's footer in bytes, once it has been searched for.
     notes: Option<usize>,
     /// Whether the file's first row is among those in which the footer is searched.
     coverage: Coverage,
     /// The charset of non-Unicode values, once one has been seen.
     charset: Option<Charset>,
-    doubts: ParseWarnings,
+    parse_warnings: ParseWarnings,
 }
 
 /// The position of the next record in its file.
@@ -94,15 +94,15 @@ impl CsvDecoder {
             rows: 0,
             skipped: 0,
             scratch: Vec::new(),
-            plain: Vec::new(),
+            normalized: Vec::new(),
             at_line_start: true,
             file: CsvFilePosition::Within,
             width: columns.len(),
-            is_within: false,
+            is_mid_file: false,
             notes: None,
             coverage: Coverage::LastRows,
             charset: None,
-            doubts: ParseWarnings::default(),
+            parse_warnings: ParseWarnings::default(),
         }
     }
 
@@ -114,7 +114,7 @@ impl CsvDecoder {
     }
 
     /// Reorders the columns to match the file. Columns that the file lacks come last.
-    fn arrange(&mut self, mut names: Vec<String>) {
+    fn reorder_columns(&mut self, mut names: Vec<String>) {
         let position = |name: &String| self.fields.iter().position(|field| field.name == *name);
         // An unnamed column is named after its position.
         loop {
@@ -129,8 +129,8 @@ impl CsvDecoder {
         order.extend(
             (0..self.fields.len()).filter(|at| !order.contains(&Some(*at))).map(Some).collect::<Vec<_>>(),
         );
-        let place = |column: &usize| order.iter().position(|at| *at == Some(*column)).unwrap_or(0);
-        self.projection = self.projection.iter().map(place).collect();
+        let file_index = |column: &usize| order.iter().position(|at| *at == Some(*column)).unwrap_or(0);
+        self.projection = self.projection.iter().map(file_index).collect();
         self.columns = order.iter().map(|at| at.and_then(|at| self.columns[at].take())).collect();
         let unknown = |at: usize| Field::new(names[at].clone(), DataType::string());
         let fields = order
@@ -141,8 +141,8 @@ impl CsvDecoder {
     }
 
     /// Whether the remaining input is the footer; `None` if that is not known yet.
-    fn is_at_notes(&mut self, left: &[u8], eof: bool) -> Option<bool> {
-        if self.is_within || left.len() > TAIL_BYTES {
+    fn is_at_footer(&mut self, left: &[u8], eof: bool) -> Option<bool> {
+        if self.is_mid_file || left.len() > TAIL_BYTES {
             self.coverage = Coverage::LastRows;
             return Some(false);
         }
@@ -156,18 +156,18 @@ impl CsvDecoder {
 
     /// Skips an empty line or the footer at `start`. Returns `None` if neither is there.
     #[inline(never)]
-    fn no_row(&mut self, bytes: &[u8], start: usize, eof: bool) -> Option<Record> {
+    fn skip_blank_or_footer(&mut self, bytes: &[u8], start: usize, eof: bool) -> Option<Record> {
         let delimiter = self.options.delimiter;
         if let Some(length) = is_blank(&bytes[start..], delimiter) {
             let end = start + length;
             let next = if end == bytes.len() && !eof { None } else { self.line_end(bytes, end, eof) };
             return Some(next.map_or(Record::Incomplete, Record::Comment));
         }
-        match self.options.by_name.then(|| self.is_at_notes(&bytes[start..], eof)) {
+        match self.options.by_name.then(|| self.is_at_footer(&bytes[start..], eof)) {
             None | Some(Some(false)) => None,
             Some(Some(true)) => {
                 if self.options.exact {
-                    self.doubts
+                    self.parse_warnings
                         .add(ParseWarning::Footer, start, bytes.len(), || hints::footer(&bytes[start..]));
                 }
                 Some(Record::Comment(bytes.len()))
@@ -181,17 +181,18 @@ impl CsvDecoder {
         let begins_empty =
             || matches!(bytes[start], b'\n' | b'\r' | b' ' | b'\t') || bytes[start] == self.options.delimiter;
         if (self.options.by_name || self.options.exact && begins_empty())
-            && let Some(other) = self.no_row(bytes, start, eof)
+            && let Some(other) = self.skip_blank_or_footer(bytes, start, eof)
         {
             return Ok(other);
         }
         if self.options.allow_comments {
-            match self.lead(bytes, start, eof) {
+            match self.scan_line_start(bytes, start, eof) {
                 LineStart::Record(first) => at = first,
                 LineStart::Skipped(next) => return Ok(Record::Comment(next)),
                 LineStart::Incomplete => return Ok(Record::Incomplete),
             }
         }
+
         let delimiter = self.options.delimiter;
         let count = self.width;
         let mut index = 0;
@@ -207,6 +208,7 @@ impl CsvDecoder {
                     Scan::Incomplete => return Ok(Record::Incomplete),
                 },
             };
+
             let last = index + 1 == count;
             if end < bytes.len() && bytes[end] == delimiter {
                 if last {
@@ -219,6 +221,7 @@ impl CsvDecoder {
                 (index, at) = (index + 1, end + 1);
                 continue;
             }
+
             let Some(next) = self.line_end(bytes, end, eof) else { return Ok(Record::Incomplete) };
             if !last {
                 self.missing_fields(bytes, start, end, index + 1)?;
@@ -232,7 +235,7 @@ impl CsvDecoder {
 
     /// Skips leading spaces, and checks for a comment or a line end. A comment extends to the end of its
     /// line.
-    fn lead(&mut self, bytes: &[u8], start: usize, eof: bool) -> LineStart {
+    fn scan_line_start(&mut self, bytes: &[u8], start: usize, eof: bool) -> LineStart {
         let first = bytes[start..].iter().position(|byte| *byte != b' ').map(|at| start + at);
         let end = match first.map(|at| (at, bytes[at])) {
             Some((at, b'#')) => memchr::memchr2(b'\n', b'\r', &bytes[at..]).map(|end| at + end),
@@ -251,22 +254,22 @@ impl CsvDecoder {
     /// if the line is incomplete.
     fn first_line(&mut self, bytes: &[u8], eof: bool) -> Result<Option<usize>, RecordError> {
         if self.options.by_name {
-            return self.named_columns(bytes, eof);
+            return self.find_header(bytes, eof);
         }
         Ok(self.plain_first_line(bytes, eof))
     }
 
     /// Finds the header, and returns where the rows begin.
-    fn named_columns(&mut self, bytes: &[u8], eof: bool) -> Result<Option<usize>, RecordError> {
+    fn find_header(&mut self, bytes: &[u8], eof: bool) -> Result<Option<usize>, RecordError> {
         match header::find(&self.options, &self.fields, bytes, eof) {
             header::HeaderSearch::Header(names, next) => {
                 if self.options.exact
                     && self.columns.iter().all(Option::is_some)
                     && let Some(warning) = hints::unknown_column(&names, &self.fields)
                 {
-                    self.doubts.add(ParseWarning::UnknownColumn, 0, 0, || warning);
+                    self.parse_warnings.add(ParseWarning::UnknownColumn, 0, 0, || warning);
                 }
-                self.arrange(names);
+                self.reorder_columns(names);
                 self.coverage = Coverage::AllRows;
                 self.file = CsvFilePosition::Within;
                 Ok(Some(next))
@@ -285,7 +288,7 @@ impl CsvDecoder {
     fn plain_first_line(&mut self, bytes: &[u8], eof: bool) -> Option<usize> {
         let mut start = 0;
         while self.options.allow_comments && start < bytes.len() {
-            match self.lead(bytes, start, eof) {
+            match self.scan_line_start(bytes, start, eof) {
                 LineStart::Record(_) => break,
                 LineStart::Skipped(next) => start = next,
                 LineStart::Incomplete => return None,
@@ -304,8 +307,8 @@ impl CsvDecoder {
         };
         self.file = CsvFilePosition::First;
         if is_header(&self.options, &self.fields, line) {
-            self.doubts.add(ParseWarning::Header, start, start + line.len(), || {
-                format!("the line looks like a header, and is read as a row; {}", hints::SKIP_HEADER)
+            self.parse_warnings.add(ParseWarning::Header, start, start + line.len(), || {
+                format!("the line looks like a header, and is read as a row; {}", hints::SKIP_HEADER_HINT)
             });
         }
         Some(0)
@@ -377,9 +380,9 @@ impl CsvDecoder {
             return Err(RecordError { offset: start, end, reason: reason() });
         }
         self.skipped += 1;
-        if !self.doubts.known.contains(&ParseWarning::Ignored) {
+        if !self.parse_warnings.known.contains(&ParseWarning::Ignored) {
             let advice = self.advice(bytes, start);
-            self.doubts.add(ParseWarning::Ignored, start, end, || {
+            self.parse_warnings.add(ParseWarning::Ignored, start, end, || {
                 format!("{}{advice}; the others are NULL", reason())
             });
         }
@@ -423,9 +426,10 @@ impl CsvDecoder {
         index: usize,
         eof: bool,
     ) -> Result<Scan, RecordError> {
-        let Self { options, columns, scratch, plain, fields, doubts, .. } = self;
+        let Self { options, columns, scratch, normalized, fields, parse_warnings, .. } = self;
         let name = &fields[index].name;
         let error = |end, reason| RecordError { offset: start, end, reason };
+
         let (scan, unescaped) = scan_field(options, bytes, at, eof, scratch)
             .map_err(|(end, reason)| error(end, format!("column `{name}`: {reason}")))?;
         let Scan::Field(end) = scan else { return Ok(Scan::Incomplete) };
@@ -434,14 +438,15 @@ impl CsvDecoder {
         if options.trims {
             value = value.trim_ascii();
         }
+
         if is_null(column, value, options) {
             column.push_null();
-        } else if push_written(column, name, value, options, plain)
+        } else if push_localized(column, name, value, options, normalized)
             || options.infinity.is_some_and(|infinity| infinity.push(column, name, value))
         {
-            if let Some((doubt, becomes)) = misread(column, value) {
+            if let Some((warning, becomes)) = invalid_value_warning(column, value) {
                 let data_type = &fields[index].data_type;
-                doubts.add(doubt, start, end, || {
+                parse_warnings.add(warning, start, end, || {
                     format!(
                         "column `{name}`: '{}' is not a valid {data_type} and becomes {becomes}, as \
                          in Flink",
@@ -450,10 +455,10 @@ impl CsvDecoder {
                 });
             }
             if options.exact && !options.cuts_times && drops_nanoseconds(column, value) {
-                doubts.add(ParseWarning::Precision, start, end, || nanoseconds_warning(name, value));
+                parse_warnings.add(ParseWarning::Precision, start, end, || nanoseconds_warning(name, value));
             }
         } else if options.exact && is_missing_marker(value) {
-            doubts.add(ParseWarning::MissingValue, start, end, || {
+            parse_warnings.add(ParseWarning::MissingValue, start, end, || {
                 format!(
                     "column `{name}`: '{}' and other markers of missing values become NULL",
                     shorten(value)
@@ -464,11 +469,12 @@ impl CsvDecoder {
             let reason = || format!("column `{name}`: '{}' is not {}", shorten(value), type_name(column));
             if !options.ignore_parse_errors {
                 // A hint about NULL would not help with an empty line, which lacks the other fields too.
-                let is_alone = at == start && bytes.get(end) != Some(&options.delimiter);
-                let advice = if is_alone { String::new() } else { null_advice(options, value) };
+                let is_only_field = at == start && bytes.get(end) != Some(&options.delimiter);
+                let advice = if is_only_field { String::new() } else { null_hint(options, value) };
                 return Err(error(end, reason() + &advice));
             }
-            doubts.add(ParseWarning::Ignored, start, end, || format!("{}; it becomes NULL", reason()));
+            parse_warnings
+                .add(ParseWarning::Ignored, start, end, || format!("{}; it becomes NULL", reason()));
             self.skipped += 1;
             column.truncate(self.rows);
             column.push_null();
@@ -510,14 +516,14 @@ impl Decoder for CsvDecoder {
                 Err(mut error) => {
                     self.undo_record();
                     if !self.options.ignore_parse_errors {
-                        self.doubts.new.clear();
+                        self.parse_warnings.new.clear();
                         error.reason += &self.advice(bytes, error.offset);
                         return Err(error);
                     }
-                    if !self.doubts.known.contains(&ParseWarning::Ignored) {
+                    if !self.parse_warnings.known.contains(&ParseWarning::Ignored) {
                         let advice = self.advice(bytes, error.offset);
                         let reason = || format!("{}{advice}; the record is skipped", error.reason);
-                        self.doubts.add(ParseWarning::Ignored, error.offset, error.end, reason);
+                        self.parse_warnings.add(ParseWarning::Ignored, error.offset, error.end, reason);
                     }
                     let rest = &bytes[error.end.min(bytes.len())..];
                     match memchr::memchr2(b'\n', b'\r', rest) {
@@ -555,8 +561,11 @@ impl Decoder for CsvDecoder {
         self.file = CsvFilePosition::Within;
         let mut arrays: Vec<Option<ArrayRef>> = Vec::with_capacity(self.columns.len());
         if self.options.exact {
-            let Self { columns, charset, doubts, .. } = self;
-            columns.iter_mut().flatten().for_each(|column| mend(column, charset, doubts));
+            let Self { columns, charset, parse_warnings, .. } = self;
+            columns
+                .iter_mut()
+                .flatten()
+                .for_each(|column| transcode_to_utf8(column, charset, parse_warnings));
         }
         for (column, field) in self.columns.iter_mut().zip(&self.fields) {
             let array = column.as_mut().map(Column::finish).transpose();
@@ -580,7 +589,7 @@ impl Decoder for CsvDecoder {
     }
 
     fn stay_within(&mut self) {
-        self.is_within = true;
+        self.is_mid_file = true;
     }
 
     fn needs_header(&self) -> bool {
@@ -588,7 +597,7 @@ impl Decoder for CsvDecoder {
     }
 
     fn read_header(&mut self, start: &[u8]) -> Result<(), RecordError> {
-        let rows = &start[self.named_columns(start, true)?.unwrap_or(0)..];
+        let rows = &start[self.find_header(start, true)?.unwrap_or(0)..];
         self.coverage = Coverage::LastRows;
         // A reader that resumes within a small file must find the same footer as one that starts at its top.
         if rows.len() <= TAIL_BYTES {
@@ -596,11 +605,11 @@ impl Decoder for CsvDecoder {
             self.notes = Some(footer.start.map_or(0, |start| rows.len() - start));
         }
         // The reader of the file's start has reported them.
-        self.doubts.new.clear();
+        self.parse_warnings.new.clear();
         Ok(())
     }
 
     fn take_doubts(&mut self) -> Vec<(ParseWarning, RecordError)> {
-        std::mem::take(&mut self.doubts.new)
+        std::mem::take(&mut self.parse_warnings.new)
     }
 }

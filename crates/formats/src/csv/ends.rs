@@ -8,7 +8,7 @@ use crate::simd;
 
 /// Finds field ends in a buffer that is scanned from front to back.
 pub(super) struct FieldEndFinder {
-    specials: [u8; 3],
+    terminators: [u8; 3],
     /// The offset of the 64 bytes that `bits` describes. The lowest bit is the first byte.
     base: usize,
     bits: u64,
@@ -16,16 +16,16 @@ pub(super) struct FieldEndFinder {
 
 const BLOCK: usize = 64;
 /// A sentinel offset so large that no byte is within a block of it.
-const NOWHERE: usize = usize::MAX / 2;
+const NO_OFFSET: usize = usize::MAX / 2;
 
 impl FieldEndFinder {
     pub(super) fn new(delimiter: u8) -> Self {
-        Self { specials: [delimiter, b'\n', b'\r'], base: NOWHERE, bits: 0 }
+        Self { terminators: [delimiter, b'\n', b'\r'], base: NO_OFFSET, bits: 0 }
     }
 
     /// Invalidates the cached mask. Call it before scanning another buffer.
     pub(super) fn restart(&mut self) {
-        self.base = NOWHERE;
+        self.base = NO_OFFSET;
     }
 
     /// The first field end at or after `at`.
@@ -43,23 +43,23 @@ impl FieldEndFinder {
 
     fn seek(&mut self, bytes: &[u8], mut at: usize) -> Option<usize> {
         while let Some(block) = bytes.get(at..).and_then(|rest| rest.first_chunk::<BLOCK>()) {
-            (self.base, self.bits) = (at, bits(block, self.specials));
+            (self.base, self.bits) = (at, bits(block, self.terminators));
             if self.bits != 0 {
                 return Some(at + self.bits.trailing_zeros() as usize);
             }
             at += BLOCK;
         }
-        self.base = NOWHERE;
-        let [delimiter, feed, carriage_return] = self.specials;
+        self.base = NO_OFFSET;
+        let [delimiter, feed, carriage_return] = self.terminators;
         memchr3(delimiter, feed, carriage_return, bytes.get(at..)?).map(|found| at + found)
     }
 }
 
-/// Returns a mask in which bit `i` is set if byte `i` is in `specials`.
+/// Returns a mask in which bit `i` is set if byte `i` is in `terminators`.
 #[inline(always)]
-fn bits(block: &[u8; BLOCK], specials: [u8; 3]) -> u64 {
+fn bits(block: &[u8; BLOCK], terminators: [u8; 3]) -> u64 {
     let (halves, _) = block.as_chunks();
-    u64::from(simd::any_of(&halves[0], specials)) | u64::from(simd::any_of(&halves[1], specials)) << 32
+    u64::from(simd::any_of(&halves[0], terminators)) | u64::from(simd::any_of(&halves[1], terminators)) << 32
 }
 
 #[cfg(test)]

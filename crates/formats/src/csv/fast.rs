@@ -17,20 +17,20 @@ pub(super) struct CsvFastPath {
     /// The quote character.
     quote: Option<u8>,
     /// Numbers and times are unambiguous: they cannot match the null literal or contain a special character.
-    numbers: bool,
+    parses_numbers: bool,
     /// Fractions are unambiguous too, and the point is every column's decimal separator.
-    fractions: bool,
+    parses_fractions: bool,
     /// `true` and `false` are unambiguous.
-    booleans: bool,
+    parses_booleans: bool,
     /// No escape character can alter a string.
-    texts: bool,
+    parses_strings: bool,
     may_round: bool,
     timestamps: TimestampSyntax,
     latest_minute: LatestMinute,
     ends: FieldEndFinder,
 }
 
-fn is_of_numbers(byte: u8) -> bool {
+fn is_numeric_byte(byte: u8) -> bool {
     byte.is_ascii_digit() || matches!(byte, b'-' | b'+' | b'.' | b':' | b' ' | b'Z')
 }
 
@@ -42,18 +42,20 @@ impl CsvFastPath {
         let is_enabled = true;
         #[cfg(test)]
         let is_enabled = is_enabled && !crate::differential::is_fast_path_disabled();
-        let numbers = is_enabled
+        let parses_numbers = is_enabled
             && !markers().any(|marker| marker.ends_with(|c: char| c.is_ascii_digit() || c == 'Z'))
-            && !special.clone().any(is_of_numbers);
+            && !special.clone().any(is_numeric_byte);
         Self {
             delimiter: options.delimiter,
             quote: options.quote,
-            numbers,
-            fractions: numbers && options.written.decimal.is_none() && options.other_decimal.is_empty(),
-            booleans: is_enabled
+            parses_numbers,
+            parses_fractions: parses_numbers
+                && options.written.decimal.is_none()
+                && options.other_decimal.is_empty(),
+            parses_booleans: is_enabled
                 && !markers().any(|marker| marker == "true" || marker == "false")
                 && !special.clone().any(|byte| b"truefals".contains(&byte)),
-            texts: is_enabled && options.escape.is_none() && !options.trims,
+            parses_strings: is_enabled && options.escape.is_none() && !options.trims,
             may_round: !options.exact,
             timestamps: TimestampSyntax {
                 separators: *b"  ",
@@ -102,8 +104,8 @@ impl CsvFastPath {
         null_literal: Option<&[u8]>,
     ) -> Option<usize> {
         match column {
-            None | Some(Column::Text(_)) if !self.texts => None,
-            None if self.quote == Some(*bytes.get(at)?) => self.quoted(bytes, at, |_| {}),
+            None | Some(Column::Text(_)) if !self.parses_strings => None,
+            None if self.quote == Some(*bytes.get(at)?) => self.scan_quoted(bytes, at, |_| {}),
             None => self.ends.next(bytes, at),
             Some(Column::Text(c)) if self.quote == Some(*bytes.get(at)?) => {
                 self.quoted_text(c, bytes, at, null_literal)
@@ -116,19 +118,27 @@ impl CsvFastPath {
                 c.push_range(bytes, at, end);
                 Some(end)
             }
-            Some(Column::BigInt(c)) if self.numbers => self.push(c, bytes, scalars::integer(bytes, at)?),
-            Some(Column::Int(c)) if self.numbers => self.push(c, bytes, scalars::integer(bytes, at)?),
-            Some(Column::SmallInt(c)) if self.numbers => self.push(c, bytes, scalars::integer(bytes, at)?),
-            Some(Column::TinyInt(c)) if self.numbers => self.push(c, bytes, scalars::integer(bytes, at)?),
-            Some(Column::Double(c)) if self.fractions => {
+            Some(Column::BigInt(c)) if self.parses_numbers => {
+                self.push(c, bytes, scalars::integer(bytes, at)?)
+            }
+            Some(Column::Int(c)) if self.parses_numbers => self.push(c, bytes, scalars::integer(bytes, at)?),
+            Some(Column::SmallInt(c)) if self.parses_numbers => {
+                self.push(c, bytes, scalars::integer(bytes, at)?)
+            }
+            Some(Column::TinyInt(c)) if self.parses_numbers => {
+                self.push(c, bytes, scalars::integer(bytes, at)?)
+            }
+            Some(Column::Double(c)) if self.parses_fractions => {
                 self.push(c, bytes, scalars::double(bytes, at, self.may_round)?)
             }
-            Some(Column::Decimal { values, precision, scale }) if self.fractions => {
+            Some(Column::Decimal { values, precision, scale }) if self.parses_fractions => {
                 self.push(values, bytes, scalars::decimal(bytes, at, *precision, *scale)?)
             }
-            Some(Column::Boolean(c)) if self.booleans => self.push(c, bytes, scalars::boolean(bytes, at)?),
-            Some(Column::Date(c)) if self.numbers => self.push(c, bytes, scalars::date(bytes, at)?),
-            Some(Column::Timestamp { values, per_second, zoned }) if self.numbers => {
+            Some(Column::Boolean(c)) if self.parses_booleans => {
+                self.push(c, bytes, scalars::boolean(bytes, at)?)
+            }
+            Some(Column::Date(c)) if self.parses_numbers => self.push(c, bytes, scalars::date(bytes, at)?),
+            Some(Column::Timestamp { values, per_second, zoned }) if self.parses_numbers => {
                 let parsed =
                     self.timestamps.parse_next(&mut self.latest_minute, (bytes, at), *per_second, *zoned);
                 self.push(values, bytes, parsed?)
@@ -155,7 +165,7 @@ impl CsvFastPath {
     #[inline(never)]
     fn quoted_text(&self, column: &mut Bytes, bytes: &[u8], at: usize, null: Option<&[u8]>) -> Option<usize> {
         let start = column.values.len();
-        let end = self.quoted(bytes, at, |part| column.append_range(bytes, part.start, part.end));
+        let end = self.scan_quoted(bytes, at, |part| column.append_range(bytes, part.start, part.end));
         if end.is_none() || null == Some(&column.values[start..]) {
             column.values.truncate(start);
             return None;
@@ -167,7 +177,7 @@ impl CsvFastPath {
     /// Finds the end of the field whose opening quote is at `at`. Each `part` of its value ends with the first
     /// of a doubled quote, or before the closing quote.
     #[inline(always)]
-    fn quoted(&self, bytes: &[u8], at: usize, mut part: impl FnMut(Range<usize>)) -> Option<usize> {
+    fn scan_quoted(&self, bytes: &[u8], at: usize, mut part: impl FnMut(Range<usize>)) -> Option<usize> {
         let quote = bytes[at];
         let (mut start, mut base) = (at + 1, at + 1);
         loop {

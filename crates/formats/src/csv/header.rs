@@ -41,7 +41,7 @@ pub(crate) fn column_names<'a>(header: impl Iterator<Item = &'a [u8]>) -> Vec<St
 
 /// Whether a record is the header of these columns: most of its names must match, and at least two if there
 /// are that many.
-pub(crate) fn names_columns(names: &[String], record: &[Vec<u8>], columns: &[Field]) -> bool {
+pub(crate) fn matches_column_names(names: &[String], record: &[Vec<u8>], columns: &[Field]) -> bool {
     let filled = record.iter().filter(|text| !trim(text).is_empty()).count();
     let known = names
         .iter()
@@ -130,8 +130,9 @@ fn read(
 /// Looks for the header of these columns.
 pub(super) fn find(options: &CsvOptions, columns: &[Field], bytes: &[u8], eof: bool) -> HeaderSearch {
     let (mut at, mut scratch) = (0, Vec::new());
-    let by_place = column_names(columns.iter().map(|_| &b""[..]));
-    let needs_none = columns.iter().map(|column| &column.name).eq(&by_place);
+    let positional_names = column_names(columns.iter().map(|_| &b""[..]));
+    let is_headerless = columns.iter().map(|column| &column.name).eq(&positional_names);
+
     // The records above the header, with their offsets.
     let mut above: Vec<(Vec<Vec<u8>>, usize)> = Vec::new();
     for _ in 0..MAX_HEADER_SEARCH_RECORDS {
@@ -140,22 +141,27 @@ pub(super) fn find(options: &CsvOptions, columns: &[Field], bytes: &[u8], eof: b
             HeaderRecordRead::Incomplete => return HeaderSearch::Incomplete,
             HeaderRecordRead::Malformed => return HeaderSearch::None,
         };
+
         let names = column_names(record.iter().map(Vec::as_slice));
-        if names_columns(&names, &record, columns) {
+        if matches_column_names(&names, &record, columns) {
             return match read(options, bytes, next, eof, &mut scratch) {
-                HeaderRecordRead::Record(units, behind) if is_units(&names, &units, columns) => {
-                    HeaderSearch::Header(names, behind)
+                HeaderRecordRead::Record(units, after_units) if is_units(&names, &units, columns) => {
+                    HeaderSearch::Header(names, after_units)
                 }
                 HeaderRecordRead::Incomplete => HeaderSearch::Incomplete,
                 _ => HeaderSearch::Header(names, next),
             };
         }
-        if needs_none {
+
+        if is_headerless {
             above.push((record, at));
             let records = above.iter().map(|(record, _)| record.iter().map(Vec::as_slice));
             let (titles, has_row) = count_titles(records, columns.len());
             if has_row || above.len() == MAX_HEADER_SEARCH_RECORDS || eof && next >= bytes.len() {
-                return HeaderSearch::Header(by_place, above.get(titles).map_or(next, |(_, begin)| *begin));
+                return HeaderSearch::Header(
+                    positional_names,
+                    above.get(titles).map_or(next, |(_, begin)| *begin),
+                );
             }
         }
         at = next;

@@ -11,7 +11,7 @@ use crate::codec::{SCAN_ADVICE, shorten};
 use crate::column::Column;
 
 /// The hint on how to skip a header.
-pub(super) const SKIP_HEADER: &str = "'csv.ignore-first-line' = 'true' skips it";
+pub(super) const SKIP_HEADER_HINT: &str = "'csv.ignore-first-line' = 'true' skips it";
 
 /// Candidate delimiters, each with its spelling as an option value.
 const DELIMITERS: [(u8, &str); 4] = [(b',', ","), (b';', ";"), (b'\t', "\\t"), (b'|', "|")];
@@ -30,15 +30,15 @@ fn values(options: &CsvOptions, record: &[u8]) -> Vec<Vec<u8>> {
 }
 
 /// Reduces a name to lowercase letters and digits, so that `Order ID` matches `order_id`.
-fn plain(name: &str) -> String {
+fn normalize_name(name: &str) -> String {
     name.chars().filter(|c| c.is_alphanumeric()).flat_map(char::to_lowercase).collect()
 }
 
 /// Whether most values of a record are the names of columns.
-fn names_columns(columns: &[Field], values: &[Vec<u8>]) -> bool {
+fn matches_column_names(columns: &[Field], values: &[Vec<u8>]) -> bool {
     let is_name = |value: &&Vec<u8>| {
-        let name = plain(&String::from_utf8_lossy(value));
-        columns.iter().any(|column| plain(&column.name) == name)
+        let name = normalize_name(&String::from_utf8_lossy(value));
+        columns.iter().any(|column| normalize_name(&column.name) == name)
     };
     values.iter().filter(is_name).count() * 2 > values.len()
 }
@@ -65,7 +65,7 @@ pub(super) fn is_header(options: &CsvOptions, columns: &[Field], record: &[u8]) 
     };
     let mut others =
         values.iter().zip(columns).filter(|(_, column)| !is_text(&column.data_type.kind)).peekable();
-    names_columns(columns, &values)
+    matches_column_names(columns, &values)
         || values.len() == columns.len()
             && others.peek().is_some()
             && others.all(|(value, column)| is_word(value, column))
@@ -74,12 +74,12 @@ pub(super) fn is_header(options: &CsvOptions, columns: &[Field], record: &[u8]) 
 
 /// Whether a value is a common marker for NULL.
 fn is_null(value: &[u8]) -> bool {
-    let usual: [&[u8]; 8] = [b"", b"null", b"none", b"na", b"n/a", b"nan", b"\\N", b"-"];
-    usual.iter().any(|null| value.eq_ignore_ascii_case(null))
+    let null_markers: [&[u8]; 8] = [b"", b"null", b"none", b"na", b"n/a", b"nan", b"\\N", b"-"];
+    null_markers.iter().any(|null| value.eq_ignore_ascii_case(null))
 }
 
 /// A hint for a value that does not match its column's type.
-pub(super) fn null_advice(options: &CsvOptions, value: &[u8]) -> String {
+pub(super) fn null_hint(options: &CsvOptions, value: &[u8]) -> String {
     if options.null_literal.is_some() || !is_null(value) {
         return String::new();
     }
@@ -106,7 +106,7 @@ pub(super) fn unknown_column(header: &[String], columns: &[Field]) -> Option<Str
 }
 
 /// Counts the values that match their column's type.
-fn fitting(options: &CsvOptions, columns: &[Field], values: &[Vec<u8>]) -> usize {
+fn count_matching_types(options: &CsvOptions, columns: &[Field], values: &[Vec<u8>]) -> usize {
     let fits = |(value, column): &(&Vec<u8>, &Field)| {
         push_value(&mut Column::new(&column.data_type), value, options)
     };
@@ -126,7 +126,7 @@ pub(super) fn advice(options: &CsvOptions, columns: &[Field], record: &[u8], is_
     let is_better = |values: Vec<Vec<u8>>| match (values.len(), own.len()) {
         (1, _) => false,
         (count, found) if count == columns.len() && found == count => {
-            fitting(options, columns, &values) > fitting(options, columns, &own)
+            count_matching_types(options, columns, &values) > count_matching_types(options, columns, &own)
         }
         (count, found) => count == columns.len() || found == 1,
     };
@@ -136,9 +136,9 @@ pub(super) fn advice(options: &CsvOptions, columns: &[Field], record: &[u8], is_
             format!(": its fields seem to be separated by '{shown}' (set 'csv.field-delimiter' = '{shown}')")
         }
         None if is_first && is_header(options, columns, record) => {
-            format!(": it looks like a header ({SKIP_HEADER})")
+            format!(": it looks like a header ({SKIP_HEADER_HINT})")
         }
-        None if !is_first && names_columns(columns, &own) => {
+        None if !is_first && matches_column_names(columns, &own) => {
             ": it looks like a header, and is not the first line of its file: remove it and the \
              lines before it"
                 .into()

@@ -29,7 +29,7 @@ use crate::options::Options;
 pub use decode::CsvDecoder;
 pub use encode::CsvEncoder;
 pub(crate) use encode::FormulaPolicy;
-pub(crate) use header::{column_names, count_titles, names_columns};
+pub(crate) use header::{column_names, count_titles, matches_column_names};
 pub(crate) use missing::is_missing_marker;
 pub(crate) use notes::{Coverage, Footer, TAIL_BYTES, footer};
 pub(crate) use records::Records;
@@ -103,9 +103,9 @@ pub(crate) const OPTIONS: &[OptionSpec] = &[
 ];
 
 /// The option that names columns with the other decimal separator.
-pub(crate) const OTHER_DECIMAL: &str = "csv.decimal-separator.except";
+pub(crate) const OTHER_DECIMAL_OPTION: &str = "csv.decimal-separator.except";
 /// The option that lists the markers of missing values.
-pub(crate) const MISSING_VALUES: &str = "csv.missing-values";
+pub(crate) const MISSING_VALUES_OPTION: &str = "csv.missing-values";
 
 /// Flink's `csv.*` options.
 #[derive(Debug, Clone)]
@@ -184,7 +184,7 @@ impl CsvOptions {
     }
 
     /// How the numbers and dates of a column are written.
-    pub(crate) fn written_in(&self, column: &str) -> Notation {
+    pub(crate) fn notation_of(&self, column: &str) -> Notation {
         if self.other_decimal.iter().any(|name| name == column) {
             self.written.with_other_decimal()
         } else {
@@ -220,7 +220,7 @@ impl CsvOptions {
         };
         Ok(Self {
             delimiter: options.character("csv.field-delimiter", Some(b','))?.unwrap_or(b','),
-            quote: quote.filter(|_| !disabled),
+            quote: if disabled { None } else { quote },
             escape: options.character("csv.escape-character", None)?,
             allow_comments: options.bool("csv.allow-comments", false)?,
             ignore_first_line: is_files && options.bool("csv.ignore-first-line", false)?,
@@ -232,12 +232,12 @@ impl CsvOptions {
             by_name: is_files && options.bool("csv.columns-by-name", false)?,
             skips_footer: options.bool("csv.skip-footer", true)?,
             missing_values: options
-                .get(MISSING_VALUES)
+                .get(MISSING_VALUES_OPTION)
                 .map(|markers| markers.split(';').map(|marker| marker.trim().to_owned()).collect()),
             trims: options.bool("csv.trim-blanks", false)?,
             written: written(options)?,
             other_decimal: options
-                .get(OTHER_DECIMAL)
+                .get(OTHER_DECIMAL_OPTION)
                 .into_iter()
                 .flat_map(|names| names.split(';'))
                 .map(str::to_owned)

@@ -12,7 +12,7 @@ const MAX_FOOTER_RECORDS: usize = 100;
 pub(crate) const TAIL_BYTES: usize = 64 << 10;
 
 /// Labels of a totals row, in lower case.
-const TOTALS: [&str; 22] = [
+const TOTAL_LABELS: [&str; 22] = [
     "total",
     "totals",
     "grand total",
@@ -42,7 +42,7 @@ fn is_total(text: &[u8]) -> bool {
     let text = String::from_utf8_lossy(text).to_lowercase();
     let text = text.trim_matches(|c: char| c.is_whitespace() || matches!(c, ':' | '=' | '*' | '-' | '.'));
     let text = text.trim_end_matches(|c: char| c.is_ascii_digit()).trim_end();
-    TOTALS.contains(&text)
+    TOTAL_LABELS.contains(&text)
 }
 
 /// The length of a leading line that has only whitespace and delimiters, excluding its line end.
@@ -62,7 +62,7 @@ fn is_sentence(text: &[u8]) -> bool {
 }
 
 /// Whether a field is clearly marked as a note, regardless of the other fields.
-fn is_marked(text: &[u8]) -> bool {
+fn is_marked_as_note(text: &[u8]) -> bool {
     let has_colon = memchr::memmem::find(text, b": ").is_some_and(|at| at < 20);
     is_sentence(text) && (has_colon || matches!(text.first(), Some(b'*' | b'(')))
 }
@@ -99,11 +99,14 @@ pub(crate) fn footer(options: &CsvOptions, tail: &[u8], width: usize, coverage: 
     if !options.skips_footer || records.malformed.is_some() {
         return footer;
     }
+
     for at in (0..records.len()).rev().filter(|at| !records.is_blank(*at)).take(MAX_FOOTER_RECORDS) {
         let label = first_value(&records, at);
         let is_alone = records.get(at).filter(|field| !trim(field).is_empty()).count() == 1;
         let follows_gap = at > 0 && records.is_blank(at - 1);
-        let stands_apart = records.get(at).len() == 1 || (width > 2 && (follows_gap || is_marked(label)));
+        let stands_apart =
+            records.get(at).len() == 1 || (width > 2 && (follows_gap || is_marked_as_note(label)));
+
         let is_footer = if is_alone && width > 1 && (is_total(label) || is_sentence(label) && stands_apart) {
             true
         } else if is_total(label) && width > 1 {

@@ -16,17 +16,17 @@ pub(crate) struct Records {
 }
 
 impl Records {
-    /// Reads at most `most` records. An unterminated last record is included only at the `end` of the file.
-    pub(crate) fn read(options: &CsvOptions, bytes: &[u8], end: bool, most: usize) -> Self {
+    /// Reads at most `max_records` records. An unterminated last record is included only at the `end` of the file.
+    pub(crate) fn read(options: &CsvOptions, bytes: &[u8], end: bool, max_records: usize) -> Self {
         let mut records = Self::default();
-        records.append(options, bytes, end, most);
+        records.append(options, bytes, end, max_records);
         records
     }
 
     /// Adds the records of further input, as [`Records::read`] finds them.
-    pub(crate) fn append(&mut self, options: &CsvOptions, bytes: &[u8], end: bool, most: usize) {
+    pub(crate) fn append(&mut self, options: &CsvOptions, bytes: &[u8], end: bool, max_records: usize) {
         let (mut at, mut scratch) = (0, Vec::new());
-        while at < bytes.len() && self.len() < most {
+        while at < bytes.len() && self.len() < max_records {
             match self.record(options, bytes, at, end, &mut scratch) {
                 Ok(Some(next)) => {
                     at = next;

@@ -124,6 +124,7 @@ fn quoted_field(
     let escape = options.escape.unwrap_or(quote);
     scratch.clear();
     let mut i = at + 1;
+
     loop {
         let Some(found) = memchr::memchr2(quote, escape, &bytes[i..]) else {
             return if eof {
@@ -151,6 +152,7 @@ fn quoted_field(
             i += 2;
         }
     }
+
     // Spaces are allowed between the closing quote and the delimiter.
     let mut end = i + 1;
     while end < bytes.len() && bytes[end] == b' ' && options.delimiter != b' ' {

@@ -174,17 +174,17 @@ fn each_kind_of_parse_warning_is_recorded_once() {
     use crate::codec::ParseWarning;
 
     let types = columns(&[TypeKind::Boolean, TypeKind::Decimal { precision: 3, scale: 1 }]);
-    let doubts = |options: CsvOptions, projection: &[usize], text: &str| {
+    let parse_warnings = |options: CsvOptions, projection: &[usize], text: &str| {
         let mut decoder = CsvDecoder::new(options, &types, projection);
         decoder.start_file();
         decoder.decode(text.as_bytes(), true, usize::MAX, 99).unwrap();
         let found = decoder.take_doubts().into_iter();
-        found.map(|(doubt, about)| (doubt, about.offset, about.reason)).collect::<Vec<_>>()
+        found.map(|(warning, about)| (warning, about.offset, about.reason)).collect::<Vec<_>>()
     };
     let plain = CsvOptions::default;
-    assert_eq!(doubts(plain(), &[0, 1], "true,1\nFALSE,2\n"), []);
+    assert_eq!(parse_warnings(plain(), &[0, 1], "true,1\nFALSE,2\n"), []);
     assert_eq!(
-        doubts(plain(), &[0, 1], "true,1\nyes,123\nno,456\n"),
+        parse_warnings(plain(), &[0, 1], "true,1\nyes,123\nno,456\n"),
         [
             (
                 ParseWarning::Boolean,
@@ -202,13 +202,13 @@ fn each_kind_of_parse_warning_is_recorded_once() {
     let mut decoder = CsvDecoder::new(plain(), &dates, &[0]);
     decoder.decode(b"2024-02-29\n2024-01-31\n2023-02-29\n", true, usize::MAX, 99).unwrap();
     assert!(matches!(&decoder.take_doubts()[..], [(ParseWarning::Day, about)] if about.offset == 22));
-    let header = doubts(plain(), &[], "is it,how much\ntrue,1\n");
+    let header = parse_warnings(plain(), &[], "is it,how much\ntrue,1\n");
     assert!(
         matches!(&header[..], [(ParseWarning::Header, 0, reason)] if reason.contains("'csv.ignore-first-line'")),
         "{header:?}"
     );
     let ignore = CsvOptions { ignore_parse_errors: true, ..plain() };
-    let ignored = doubts(ignore, &[1], "true;1\ntrue,x\n");
+    let ignored = parse_warnings(ignore, &[1], "true;1\ntrue,x\n");
     assert!(
         matches!(&ignored[..], [(ParseWarning::Ignored, 0, reason)] if reason.contains("separated by ';'")),
         "{ignored:?}"

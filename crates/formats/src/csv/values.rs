@@ -8,11 +8,11 @@ use streamkeeper_types::text::time::{TimestampFormat, civil_from_days, parse_len
 use super::CsvOptions;
 use crate::codec::ParseWarning;
 use crate::column::Column;
-use crate::value_types::{drops_nanoseconds, keeps};
+use crate::value_types::{drops_nanoseconds, is_lossless};
 
 /// Parses a field in the configured notation and appends it. Returns false if it does not match the column's
 /// type.
-pub(super) fn push_written(
+pub(super) fn push_localized(
     column: &mut Column,
     name: &str,
     value: &[u8],
@@ -20,11 +20,11 @@ pub(super) fn push_written(
     plain: &mut Vec<u8>,
 ) -> bool {
     let may_truncate = !options.exact || options.cuts_times || drops_nanoseconds(column, value);
-    let value = match (&*column, options.written_in(name)) {
+    let value = match (&*column, options.notation_of(name)) {
         (Column::Date(_) | Column::Timestamp { .. }, Notation { dates: Some(order), .. }) => {
-            return column.push_written_time(value, order, may_truncate);
+            return column.push_localized_time(value, order, may_truncate);
         }
-        (_, Notation { decimal: Some(decimal), .. }) if column.is_number() && !is_word(value) => {
+        (_, Notation { decimal: Some(decimal), .. }) if column.is_number() && !is_non_finite(value) => {
             if is_dash(value) {
                 column.push_null();
                 return true;
@@ -37,7 +37,7 @@ pub(super) fn push_written(
         }
         _ => value,
     };
-    (!options.exact || keeps(column, value, may_truncate)) && push_value(column, value, options)
+    (!options.exact || is_lossless(column, value, may_truncate)) && push_value(column, value, options)
 }
 
 /// Whether a field is NULL because of `csv.null-literal` or `csv.missing-values`.
@@ -51,12 +51,12 @@ pub(super) fn is_null(column: &Column, value: &[u8], options: &CsvOptions) -> bo
 }
 
 /// Whether a value is `NaN` or an infinity, which also count as numbers.
-fn is_word(value: &[u8]) -> bool {
+fn is_non_finite(value: &[u8]) -> bool {
     matches!(trim(value), b"NaN" | b"Infinity" | b"-Infinity")
 }
 
 /// The warning for a value that Flink accepts although it is invalid for the column's type.
-pub(super) fn misread(column: &Column, value: &[u8]) -> Option<(ParseWarning, &'static str)> {
+pub(super) fn invalid_value_warning(column: &Column, value: &[u8]) -> Option<(ParseWarning, &'static str)> {
     match column {
         Column::Decimal { values, .. } if values.ends_with_null() => Some((ParseWarning::Overflow, "NULL")),
         Column::Boolean(_) => {

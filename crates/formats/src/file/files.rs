@@ -51,15 +51,15 @@ pub fn list(path: &Path) -> Result<Vec<InputFile>, ConnectorError> {
             }
         }
         Err(_) if zip::is_within(path) => files.push(InputFile { path: path.to_owned(), length: 1 }),
-        Err(e) => return Err(failed("cannot read", path, e)),
+        Err(e) => return Err(io_error("cannot read", path, e)),
     }
-    files = with_archives(files);
+    files = expand_archives(files);
     files.sort_by(|a, b| a.path.cmp(&b.path));
     Ok(files)
 }
 
 /// Replaces each archive that contains several files with those files.
-fn with_archives(files: Vec<InputFile>) -> Vec<InputFile> {
+fn expand_archives(files: Vec<InputFile>) -> Vec<InputFile> {
     let mut all = Vec::with_capacity(files.len());
     for file in files {
         let is_archive = file.path.extension().is_some_and(|end| end.eq_ignore_ascii_case("zip"));
@@ -81,7 +81,7 @@ pub fn check(path: &Path) -> Result<(), ConnectorError> {
         true if is_glob(path) => disk::check_remote(path),
         true => disk::about(path).map(drop),
     };
-    checked.map_err(|e| failed("cannot read", path, e))
+    checked.map_err(|e| io_error("cannot read", path, e))
 }
 
 /// Like [`list`], for an object store, where a directory is a key prefix.
@@ -91,25 +91,27 @@ fn list_remote(path: &Path) -> Result<Vec<InputFile>, ConnectorError> {
             return Ok(vec![InputFile { path: path.to_owned(), length: about.length }]);
         }
         Err(e) if e.kind() == io::ErrorKind::NotFound && is_glob(path) => true,
-        found => found.map(|_| false).map_err(|e| failed("cannot read", path, e))?,
+        found => found.map(|_| false).map_err(|e| io_error("cannot read", path, e))?,
     };
-    let fixed = path.ancestors().find(|ancestor| !is_pattern || !is_glob(ancestor)).unwrap_or(path);
-    let wanted: Vec<_> = path.iter().map(|name| name.to_string_lossy()).collect();
-    let is_wanted = |found: &Path| {
+
+    let literal_prefix = path.ancestors().find(|ancestor| !is_pattern || !is_glob(ancestor)).unwrap_or(path);
+    let components: Vec<_> = path.iter().map(|name| name.to_string_lossy()).collect();
+    let is_match = |found: &Path| {
         let names: Vec<_> = found.iter().map(|name| name.to_string_lossy()).collect();
-        let fits = |(at, name): (usize, &std::borrow::Cow<'_, str>)| match wanted.get(at) {
+        let component_matches = |(at, name): (usize, &std::borrow::Cow<'_, str>)| match components.get(at) {
             Some(pattern) if is_pattern && pattern.contains(['*', '?']) => {
                 !is_hidden(name) && matches(pattern.as_bytes(), name.as_bytes())
             }
             Some(pattern) => pattern == name,
             None => !is_hidden(name),
         };
-        names.len() >= wanted.len() && names.iter().enumerate().all(fits)
+        names.len() >= components.len() && names.iter().enumerate().all(component_matches)
     };
-    let found = disk::all_below(fixed).map_err(|e| failed("cannot list", fixed, e))?;
+
+    let found = disk::all_below(literal_prefix).map_err(|e| io_error("cannot list", literal_prefix, e))?;
     let files: Vec<InputFile> = found
         .into_iter()
-        .filter(|(path, _)| is_wanted(path))
+        .filter(|(path, _)| is_match(path))
         .map(|(path, about)| InputFile { path, length: about.length })
         .collect();
     if is_pattern && files.is_empty() {
@@ -132,7 +134,7 @@ pub fn would_read(path: &Path, directory: &Path) -> bool {
     found.len() >= wanted.len() && found.iter().enumerate().all(fits)
 }
 
-fn failed(action: &'static str, path: &Path, reason: io::Error) -> ConnectorError {
+fn io_error(action: &'static str, path: &Path, reason: io::Error) -> ConnectorError {
     ConnectorError::Io { action, path: path.display().to_string(), reason }
 }
 
@@ -157,14 +159,15 @@ pub fn visible(directory: &Path) -> Option<(usize, String)> {
 }
 
 fn walk(directory: &Path, files: &mut Vec<InputFile>) -> Result<(), ConnectorError> {
-    let entries = std::fs::read_dir(directory).map_err(|e| failed("cannot list directory", directory, e))?;
+    let entries =
+        std::fs::read_dir(directory).map_err(|e| io_error("cannot list directory", directory, e))?;
     for entry in entries {
-        let entry = entry.map_err(|e| failed("cannot list directory", directory, e))?;
+        let entry = entry.map_err(|e| io_error("cannot list directory", directory, e))?;
         if is_hidden(&entry.file_name().to_string_lossy()) {
             continue;
         }
         let path = entry.path();
-        let meta = std::fs::metadata(&path).map_err(|e| failed("cannot read", &path, e))?;
+        let meta = std::fs::metadata(&path).map_err(|e| io_error("cannot read", &path, e))?;
         if meta.is_dir() {
             walk(&path, files)?;
         } else {
@@ -193,6 +196,7 @@ fn glob(pattern: &Path, files: &mut Vec<InputFile>) -> Result<(), ConnectorError
             found.retain(|path| path.exists());
             continue;
         }
+
         let mut next = Vec::new();
         for directory in &found {
             // A relative pattern starts with an empty path, which means the current directory.
@@ -201,9 +205,9 @@ fn glob(pattern: &Path, files: &mut Vec<InputFile>) -> Result<(), ConnectorError
                 continue;
             }
             let entries =
-                std::fs::read_dir(listed).map_err(|e| failed("cannot list directory", listed, e))?;
+                std::fs::read_dir(listed).map_err(|e| io_error("cannot list directory", listed, e))?;
             for entry in entries {
-                let entry = entry.map_err(|e| failed("cannot list directory", directory, e))?;
+                let entry = entry.map_err(|e| io_error("cannot list directory", directory, e))?;
                 let file_name = entry.file_name();
                 let file_name = file_name.to_string_lossy();
                 if !is_hidden(&file_name) && matches(name.as_bytes(), file_name.as_bytes()) {
@@ -213,8 +217,9 @@ fn glob(pattern: &Path, files: &mut Vec<InputFile>) -> Result<(), ConnectorError
         }
         found = next;
     }
+
     for path in found {
-        let meta = std::fs::metadata(&path).map_err(|e| failed("cannot read", &path, e))?;
+        let meta = std::fs::metadata(&path).map_err(|e| io_error("cannot read", &path, e))?;
         if meta.is_dir() {
             walk(&path, files)?;
         } else {

@@ -21,9 +21,9 @@ use super::{pipe, workbook, zip};
 use crate::file::content::Content;
 
 /// The number of bytes sampled from a pipe.
-pub(crate) const PIPE_BYTES: usize = 2 << 20;
+pub(crate) const PIPE_SAMPLE_BYTES: usize = 2 << 20;
 /// Maximum decompressed size of a pipe's sample.
-const MAX_PIPE_TEXT_BYTES: usize = 16 * PIPE_BYTES;
+const MAX_PIPE_TEXT_BYTES: usize = 16 * PIPE_SAMPLE_BYTES;
 /// The length of the longest magic number of a compressed stream, which is bzip2's.
 const MAGIC_BYTES: usize = 10;
 
@@ -68,7 +68,7 @@ impl Compression {
     }
 
     /// Detects the compression of a stream that has no file name, from its magic number.
-    fn of_stream(start: &[u8]) -> Self {
+    fn detect(start: &[u8]) -> Self {
         match start {
             [0x1f, 0x8b, ..] => Self::Gzip,
             [0x28, 0xb5, 0x2f, 0xfd, ..] => Self::Zstd,
@@ -121,11 +121,11 @@ pub fn open(path: &Path, position: u64, content: Content) -> OperatorResult<Inpu
 ///
 /// # Errors
 /// As [`open`].
-pub fn first_bytes(path: &Path, most: usize, content: Content) -> OperatorResult<(Vec<u8>, bool)> {
+pub fn first_bytes(path: &Path, max_bytes: usize, content: Content) -> OperatorResult<(Vec<u8>, bool)> {
     let failed = |e: io::Error| OperatorError::io(format!("cannot read {}", path.display()), &e);
     if disk::about(zip::stored_at(path)).map_err(failed)?.kind != Kind::File {
-        let (first, is_all) = pipe::begin(path, most).map_err(failed)?;
-        let is_compressed = Compression::of_stream(&first) != Compression::None;
+        let (first, is_all) = pipe::begin(path, max_bytes).map_err(failed)?;
+        let is_compressed = Compression::detect(&first) != Compression::None;
         let text = text_of(Box::new(Cursor::new(first)), content).map_err(failed)?;
         let mut bytes = Vec::new();
         let read = text.take(MAX_PIPE_TEXT_BYTES as u64).read_to_end(&mut bytes);
@@ -137,8 +137,8 @@ pub fn first_bytes(path: &Path, most: usize, content: Content) -> OperatorResult
         };
     }
     let mut bytes = Vec::new();
-    open(path, 0, content)?.text.take(most as u64).read_to_end(&mut bytes).map_err(failed)?;
-    let whole = bytes.len() < most;
+    open(path, 0, content)?.text.take(max_bytes as u64).read_to_end(&mut bytes).map_err(failed)?;
+    let whole = bytes.len() < max_bytes;
     Ok((bytes, whole))
 }
 
@@ -146,20 +146,20 @@ pub fn first_bytes(path: &Path, most: usize, content: Content) -> OperatorResult
 /// unreadable.
 pub(crate) fn magic(path: &Path) -> Option<[u8; 4]> {
     let begins = match disk::about(path).ok()? {
-        about if about.kind != Kind::File => pipe::begin(path, PIPE_BYTES).ok()?.0,
+        about if about.kind != Kind::File => pipe::begin(path, PIPE_SAMPLE_BYTES).ok()?.0,
         about if about.length >= 4 => RandomAccessFile::open(path).ok()?.read(0, 4).ok()?,
         _ => return None,
     };
     begins.first_chunk().copied()
 }
 
-/// The complete lines in the last `most` bytes of a file. Empty if that requires reading the whole file.
-pub(crate) fn last_bytes(file: &InputFile, most: usize, charset: Charset) -> Vec<u8> {
+/// The complete lines in the last `max_bytes` bytes of a file. Empty if that requires reading the whole file.
+pub(crate) fn last_bytes(file: &InputFile, max_bytes: usize, charset: Charset) -> Vec<u8> {
     // A pipe has no known length, and can be read only once.
     let is_plain = file.length > 0
         && matches!(Compression::of(&file.path), Ok(Compression::None))
         && !is_workbook(&file.path);
-    let length = most.min(usize::try_from(file.length).unwrap_or(usize::MAX));
+    let length = max_bytes.min(usize::try_from(file.length).unwrap_or(usize::MAX));
     let read = || RandomAccessFile::open(&file.path).ok()?.read(file.length - length as u64, length).ok();
     let mut bytes = is_plain.then(read).flatten().unwrap_or_default();
     bytes.drain(..memchr::memchr(b'\n', &bytes).map_or(bytes.len(), |end| end + 1));
@@ -208,6 +208,7 @@ fn open_at(path: &Path, position: u64, content: Content) -> io::Result<Input> {
         Compression::Zip => DecompressedInput::Compressed(zip::open(file, path)?),
         compression => DecompressedInput::Compressed(compression.decompress(file)?),
     };
+
     let mut start = Vec::with_capacity(START_BYTES);
     (&mut stored).take(START_BYTES as u64).read_to_end(&mut start)?;
     if content != Content::Bytes && is_workbook(path) && is_stored_as_workbook(&start) {
@@ -218,7 +219,8 @@ fn open_at(path: &Path, position: u64, content: Content) -> io::Result<Input> {
         }
         return Ok(Input { text, position, at_start: position == 0, is_plain: false, tag: about.tag });
     }
-    let (encoding, mark, charset) = stored_as(&start, content)?;
+
+    let (encoding, mark, charset) = detect_encoding(&start, content)?;
     let is_utf8 = encoding == Encoding::Utf8;
     let first = if is_utf8 { mark as u64 } else { 0 };
     let position = position.max(first);
@@ -234,6 +236,7 @@ fn open_at(path: &Path, position: u64, content: Content) -> io::Result<Input> {
         file.seek(SeekFrom::Start(position))?;
         return Ok(Input { text: Box::new(stored), position, at_start, is_plain: true, tag: about.tag });
     }
+
     let mut text = decoded(Cursor::new(start.split_off(mark)).chain(stored), encoding, charset);
     let skipped = io::copy(&mut (&mut text).take(position - first), &mut io::sink())?;
     if skipped < position - first {
@@ -249,7 +252,7 @@ fn is_stored_as_workbook(start: &[u8]) -> bool {
 
 /// Detects a file's encoding from its first bytes. Also returns the length of its byte order mark, and the
 /// fallback charset if it may not be Unicode.
-fn stored_as(start: &[u8], content: Content) -> io::Result<(Encoding, usize, Option<Charset>)> {
+fn detect_encoding(start: &[u8], content: Content) -> io::Result<(Encoding, usize, Option<Charset>)> {
     let Some(charset) = content.charset() else { return Ok((Encoding::Utf8, 0, None)) };
     check_text(start)?;
     let (encoding, mark) = encoding(start);
@@ -276,13 +279,13 @@ pub(super) fn text_of(mut bytes: Box<dyn Read + Send>, content: Content) -> io::
     if content != Content::Bytes && start.starts_with(b"BZh") {
         (&mut bytes).take((MAGIC_BYTES - START_BYTES) as u64).read_to_end(&mut start)?;
     }
-    let compression = Compression::of_stream(&start);
+    let compression = Compression::detect(&start);
     if content != Content::Bytes && compression != Compression::None {
         bytes = compression.decompress(Cursor::new(start).chain(bytes))?;
         start = Vec::with_capacity(START_BYTES);
         (&mut bytes).take(START_BYTES as u64).read_to_end(&mut start)?;
     }
-    let (encoding, mark, charset) = stored_as(&start, content)?;
+    let (encoding, mark, charset) = detect_encoding(&start, content)?;
     let text = decoded(Cursor::new(start.split_off(mark)).chain(bytes), encoding, charset);
     Ok(if matches!(content, Content::Lines(_)) { Box::new(LineFeeds { text, is_cr: None }) } else { text })
 }

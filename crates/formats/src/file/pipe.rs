@@ -33,7 +33,7 @@ struct PipePrefix {
 enum PipeRemainder {
     /// The pipe has no more data.
     Ended,
-    Follows(Receiver<io::Result<Vec<u8>>>),
+    Streaming(Receiver<io::Result<Vec<u8>>>),
     /// A reader has taken the pipe.
     Taken,
 }
@@ -43,14 +43,15 @@ enum PipeRemainder {
 ///
 /// # Errors
 /// When it cannot be read, or was read before.
-pub(crate) fn begin(path: &Path, most: usize) -> io::Result<(Vec<u8>, bool)> {
-    let mut begun = PIPE_PREFIXES.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(PipePrefix { first, rest }) = begun.get(path) {
+pub(crate) fn begin(path: &Path, max_bytes: usize) -> io::Result<(Vec<u8>, bool)> {
+    let mut prefixes = PIPE_PREFIXES.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(PipePrefix { first, rest }) = prefixes.get(path) {
         return match rest {
-            PipeRemainder::Taken => Err(read_before()),
+            PipeRemainder::Taken => Err(already_read_error()),
             rest => Ok((first.clone(), matches!(rest, PipeRemainder::Ended))),
         };
     }
+
     let (send, chunks) = sync_channel(4);
     let mut file = File::open(path)?;
     let read = move || {
@@ -71,12 +72,13 @@ pub(crate) fn begin(path: &Path, most: usize) -> io::Result<(Vec<u8>, bool)> {
         }
     };
     std::thread::Builder::new().name("pipe".into()).spawn(read)?;
+
     let (mut first, mut rest) = (Vec::new(), PipeRemainder::Ended);
     loop {
         // Wait for the first chunk without a timeout, because inference needs some input.
         let next = match first.len() {
             0 => chunks.recv().map_err(|_| RecvTimeoutError::Disconnected),
-            read if read < most => chunks.recv_timeout(SAMPLE_IDLE_TIMEOUT),
+            read if read < max_bytes => chunks.recv_timeout(SAMPLE_IDLE_TIMEOUT),
             _ => Err(RecvTimeoutError::Timeout),
         };
         match next {
@@ -86,24 +88,25 @@ pub(crate) fn begin(path: &Path, most: usize) -> io::Result<(Vec<u8>, bool)> {
             },
             Err(RecvTimeoutError::Disconnected) => break,
             Err(RecvTimeoutError::Timeout) => {
-                rest = PipeRemainder::Follows(chunks);
+                rest = PipeRemainder::Streaming(chunks);
                 break;
             }
         }
     }
-    let is_all = matches!(rest, PipeRemainder::Ended);
-    begun.insert(path.to_owned(), PipePrefix { first: first.clone(), rest });
-    Ok((first, is_all))
+
+    let is_complete = matches!(rest, PipeRemainder::Ended);
+    prefixes.insert(path.to_owned(), PipePrefix { first: first.clone(), rest });
+    Ok((first, is_complete))
 }
 
-fn read_before() -> io::Error {
+fn already_read_error() -> io::Error {
     io::Error::other("it is a pipe that has already been read: write its content to a file to read it twice")
 }
 
 /// Opens a pipe from its start, including the prefix that was already sampled.
 fn open(path: &Path) -> io::Result<Box<dyn Read + Send>> {
-    let mut begun = PIPE_PREFIXES.lock().unwrap_or_else(PoisonError::into_inner);
-    let Some(PipePrefix { first, rest }) = begun.get_mut(path) else {
+    let mut prefixes = PIPE_PREFIXES.lock().unwrap_or_else(PoisonError::into_inner);
+    let Some(PipePrefix { first, rest }) = prefixes.get_mut(path) else {
         return Ok(Box::new(File::open(path)?));
     };
     match std::mem::replace(rest, PipeRemainder::Taken) {
@@ -111,10 +114,10 @@ fn open(path: &Path) -> io::Result<Box<dyn Read + Send>> {
             *rest = PipeRemainder::Ended;
             Ok(Box::new(Cursor::new(first.clone())))
         }
-        PipeRemainder::Follows(chunks) => Ok(Box::new(
+        PipeRemainder::Streaming(chunks) => Ok(Box::new(
             Cursor::new(std::mem::take(first)).chain(PipeChunkReader { chunks, chunk: Cursor::default() }),
         )),
-        PipeRemainder::Taken => Err(read_before()),
+        PipeRemainder::Taken => Err(already_read_error()),
     }
 }
 
@@ -129,9 +132,12 @@ pub(super) fn spooled(path: &Path) -> io::Result<File> {
     if let Some(file) = spooled.get(path) {
         return file.try_clone();
     }
-    let place = std::env::temp_dir();
+    let temp_directory = std::env::temp_dir();
     let failed = |e: io::Error| {
-        io::Error::new(e.kind(), format!("it is a pipe, and cannot be spooled to {}: {e}", place.display()))
+        io::Error::new(
+            e.kind(),
+            format!("it is a pipe, and cannot be spooled to {}: {e}", temp_directory.display()),
+        )
     };
     let mut file = tempfile::tempfile().map_err(failed)?;
     io::copy(&mut open(path)?, &mut file).map_err(failed)?;
@@ -185,6 +191,7 @@ impl Pipe {
                     return waker.notify();
                 }
             };
+
             loop {
                 let mut chunk = vec![0; CHUNK_BYTES];
                 let read = match text.read(&mut chunk) {
@@ -202,6 +209,7 @@ impl Pipe {
                 }
             }
         };
+
         std::thread::Builder::new().name("pipe".into()).spawn(read)?;
         Ok(Self { chunks, chunk: Vec::new(), at: 0 })
     }

@@ -40,7 +40,7 @@ fn io_error(error: ZipError) -> io::Error {
 }
 
 /// Splits a path such as `data.zip/2025/a.csv` into the archive and the member name.
-fn within(path: &Path) -> Option<(&Path, &Path)> {
+fn split_archive_path(path: &Path) -> Option<(&Path, &Path)> {
     let is_archive =
         |path: &&Path| path.extension().is_some_and(|end| end.eq_ignore_ascii_case("zip")) && path.is_file();
     let archive = path.ancestors().skip(1).find(is_archive)?;
@@ -49,12 +49,12 @@ fn within(path: &Path) -> Option<(&Path, &Path)> {
 
 /// The file that stores `path`: its archive, or the path itself.
 pub fn stored_at(path: &Path) -> &Path {
-    within(path).map_or(path, |(archive, _)| archive)
+    split_archive_path(path).map_or(path, |(archive, _)| archive)
 }
 
 /// Whether a path leads to a file in an archive.
 pub(super) fn is_within(path: &Path) -> bool {
-    within(path).is_some()
+    split_archive_path(path).is_some()
 }
 
 /// Lists the paths and stored sizes of an archive's files. Empty if there is only one, which needs no path of
@@ -86,7 +86,7 @@ pub(super) fn list(archive: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
 pub(super) fn open(mut file: Box<dyn SeekableRead>, path: &Path) -> io::Result<Box<dyn Read + Send>> {
     let mut archive = parse(&mut *file)?;
     let mut members = members(&archive)?;
-    match within(path) {
+    match split_archive_path(path) {
         Some((_, name)) => members.retain(|member| Path::new(&member.name) == name),
         None => check_unique_names(&archive)?,
     }
@@ -119,7 +119,7 @@ pub(super) fn open(mut file: Box<dyn SeekableRead>, path: &Path) -> io::Result<B
             )));
         }
     };
-    Ok(Box::new(CrcReader { bytes, sum: crc32fast::Hasher::new(), expected: member.crc }))
+    Ok(Box::new(CrcReader { bytes, hasher: crc32fast::Hasher::new(), expected: member.crc }))
 }
 
 fn parse(file: &mut dyn SeekableRead) -> io::Result<ZipArchive<MetadataReader<'_>>> {
@@ -189,15 +189,15 @@ impl Seek for MetadataReader<'_> {
 /// A reader that verifies the checksum at the end of the file.
 struct CrcReader {
     bytes: Box<dyn Read + Send>,
-    sum: crc32fast::Hasher,
+    hasher: crc32fast::Hasher,
     expected: u32,
 }
 
 impl Read for CrcReader {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let read = self.bytes.read(into)?;
-        self.sum.update(&into[..read]);
-        if read == 0 && !into.is_empty() && self.sum.clone().finalize() != self.expected {
+        self.hasher.update(&into[..read]);
+        if read == 0 && !into.is_empty() && self.hasher.clone().finalize() != self.expected {
             return Err(invalid("the file in the ZIP archive is corrupt: checksum mismatch"));
         }
         Ok(read)

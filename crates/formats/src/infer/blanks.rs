@@ -7,10 +7,10 @@
 use super::Sample;
 
 /// The number of characters quoted on each side.
-const QUOTED: usize = 20;
+const CONTEXT_CHARS: usize = 20;
 
 /// A hint about a string value with surrounding whitespace.
-pub(super) fn around(column: &str, value: &[u8]) -> Option<String> {
+pub(super) fn padding_hint(column: &str, value: &[u8]) -> Option<String> {
     let has_some = !value.trim_ascii().is_empty() && value.trim_ascii().len() < value.len();
     has_some.then(|| {
         let value = crate::codec::shorten(value);
@@ -27,16 +27,16 @@ pub(super) fn remark(samples: &[Sample]) -> Option<String> {
         let mut encoded = [0; 4];
         let encoded = blank.encode_utf8(&mut encoded).as_bytes();
         memchr::memmem::find_iter(bytes, encoded).find_map(|at| {
-            let before = String::from_utf8_lossy(&bytes[at.saturating_sub(QUOTED)..at]);
-            let behind = &bytes[at + encoded.len()..];
-            let behind = String::from_utf8_lossy(&behind[..behind.len().min(QUOTED)]);
+            let before = String::from_utf8_lossy(&bytes[at.saturating_sub(CONTEXT_CHARS)..at]);
+            let after = &bytes[at + encoded.len()..];
+            let after = String::from_utf8_lossy(&after[..after.len().min(CONTEXT_CHARS)]);
             let is_end = |c: char| !c.is_alphanumeric() && c != '.';
-            let (before, behind) = (before.rsplit(is_end).next()?, behind.split(is_end).next()?);
+            let (before, after) = (before.rsplit(is_end).next()?, after.split(is_end).next()?);
             let code = u32::from(blank);
-            (before.starts_with(char::is_alphabetic) && !behind.starts_with(|c: char| c.is_ascii_digit()))
+            (before.starts_with(char::is_alphabetic) && !after.starts_with(|c: char| c.is_ascii_digit()))
                 .then(|| {
                     format!(
-                        "'{before} {behind}' has a non-breaking space (U+{code:04X}), and does not equal \
+                        "'{before} {after}' has a non-breaking space (U+{code:04X}), and does not equal \
                      the same text with a normal space: REPLACE(…, U&'\\{code:04X}', ' ') fixes that"
                     )
                 })

@@ -19,15 +19,18 @@ pub(super) fn infer(samples: &[Sample], mut scan_budget: u64) -> Result<Inferred
             return Err(if is_several { all.err().unwrap_or(reason) } else { reason });
         }
     }
+
     for source in samples.iter().filter_map(|sample| sample.source.as_ref()) {
         source.read(0, &mut scan_budget, |text, is_last| records.add_text(text, is_last).ok());
     }
+
     let times = records.times();
     let mut columns = records.columns(times).ok_or("its records have more than 1,000 different names")?;
     columns.retain(|column| !column.name.is_empty());
     if columns.is_empty() {
         return Err("the sample contains no record with a field".into());
     }
+
     let mut options = vec![("format", "json".to_owned())];
     let times = match times {
         JsonTimestampFormat::As(TimestampFormat::Sql) => None,
@@ -38,6 +41,7 @@ pub(super) fn infer(samples: &[Sample], mut scan_budget: u64) -> Result<Inferred
     if multi_line {
         options.push(("json.multi-line", "true".to_owned()));
     }
+
     let format = if multi_line { "json over several lines" } else { "json" };
     let mixed = records.mixed_field().map(|field| {
         format!(

@@ -7,10 +7,10 @@ use regex::bytes::Regex;
 use super::Sample;
 
 /// The number of lines sampled to classify a file.
-const LINES: usize = 50;
+const SAMPLE_LINES: usize = 50;
 
 /// Matches the start of web server, syslog and typical application log lines: a timestamp followed by text.
-static LINE: LazyLock<Option<Regex>> = LazyLock::new(|| {
+static LOG_LINE_PATTERN: LazyLock<Option<Regex>> = LazyLock::new(|| {
     let forms = [
         r"[^\[]* \[\d{1,2}/[A-Z][a-z]{2}/\d{4}:",
         r"<\d{1,3}>",
@@ -22,9 +22,12 @@ static LINE: LazyLock<Option<Regex>> = LazyLock::new(|| {
 
 /// Whether most of the first lines are those of a log.
 pub(super) fn is_log(sample: &Sample) -> bool {
-    let Some(form) = &*LINE else { return false };
-    let lines =
-        sample.bytes.split(|byte| *byte == b'\n').filter(|line| !line.trim_ascii().is_empty()).take(LINES);
+    let Some(form) = &*LOG_LINE_PATTERN else { return false };
+    let lines = sample
+        .bytes
+        .split(|byte| *byte == b'\n')
+        .filter(|line| !line.trim_ascii().is_empty())
+        .take(SAMPLE_LINES);
     let (all, found) =
         lines.fold((0, 0), |(all, found), line| (all + 1, found + usize::from(form.is_match(line))));
     found * 2 > all

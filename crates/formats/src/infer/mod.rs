@@ -27,14 +27,14 @@ pub use self::scan::scan_size;
 use crate::csv::{CsvOptions, TAIL_BYTES};
 use crate::file::content::Content;
 use crate::file::files::{self, InputFile};
-use crate::file::input::{PIPE_BYTES, first_bytes, last_bytes};
+use crate::file::input::{PIPE_SAMPLE_BYTES, first_bytes, last_bytes};
 use crate::file::workbook;
 use crate::options::Options;
 use crate::warnings::Warnings;
 
 /// The sample size of the first file. The next constant is that of each further file.
-const FIRST_BYTES: usize = PIPE_BYTES;
-const FURTHER_BYTES: usize = 64 << 10;
+const FIRST_SAMPLE_BYTES: usize = PIPE_SAMPLE_BYTES;
+const FURTHER_SAMPLE_BYTES: usize = 64 << 10;
 /// The number of files sampled. The readers report any other file that does not match.
 const MAX_SAMPLED_FILES: usize = 64;
 /// The number of files sampled if the input is scanned. All samples are in memory at once.
@@ -113,7 +113,7 @@ struct InferredFormat {
     warnings: Vec<String>,
 }
 
-/// Infers the table for `path`: a file, directory or glob, relative to `base_dir`. The `given` options are
+/// Infers the table for `path`: a file, directory or glob, relative to `base_dir`. The `user_options` options are
 /// not inferred. The summary ends with any warnings.
 ///
 /// # Errors
@@ -121,10 +121,10 @@ struct InferredFormat {
 pub fn infer_table(
     path: &str,
     base_dir: &Path,
-    given: &BTreeMap<String, String>,
+    user_options: &BTreeMap<String, String>,
 ) -> Result<InferredTable, ConnectorError> {
     let warnings = Warnings::default();
-    let mut table = infer_table_with_warnings(path, base_dir, given, &warnings)?;
+    let mut table = infer_table_with_warnings(path, base_dir, user_options, &warnings)?;
     for warning in warnings.take() {
         table.summary = format!("{}. {warning}", table.summary);
     }
@@ -139,20 +139,21 @@ pub fn infer_table(
 pub fn infer_table_with_warnings(
     path: &str,
     base_dir: &Path,
-    given: &BTreeMap<String, String>,
+    user_options: &BTreeMap<String, String>,
     warnings: &Warnings,
 ) -> Result<InferredTable, ConnectorError> {
     // By convention, `-` means standard input.
     let path = if path == "-" { "/dev/stdin" } else { path };
-    let given = UserOptions::new(given)?;
-    let place = files::local_path(path, base_dir)?;
-    let files = files::list(&place)?;
+    let user_options = UserOptions::new(user_options)?;
+    let location = files::local_path(path, base_dir)?;
+    let files = files::list(&location)?;
+
     let inferred = match self_described::Kind::of(&files) {
-        Some(kind) => self_described::infer(kind, &files, given.scan_size),
+        Some(kind) => self_described::infer(kind, &files, user_options.scan_size),
         None => {
-            let scan_budget = scan::budget(&files, given.scan_size);
-            let (samples, charset) = samples(&files, base_dir, &given, scan_budget > 0)?;
-            infer(&samples, &given, scan_budget).map(|inferred| inferred.in_charset(charset))
+            let scan_budget = scan::budget(&files, user_options.scan_size);
+            let (samples, charset) = samples(&files, base_dir, &user_options, scan_budget > 0)?;
+            infer(&samples, &user_options, scan_budget).map(|inferred| inferred.record_charset(charset))
         }
     };
     let mut inferred = inferred.map_err(|reason| {
@@ -160,26 +161,29 @@ pub fn infer_table_with_warnings(
             "The columns of '{path}' cannot be inferred: {reason}. Declare them with CREATE TABLE"
         ))
     })?;
+
     for warning in &inferred.warnings {
         warnings.add(format!("'{path}': {warning}"));
     }
-    let partitions = inferred.add_partitions(&files, &place);
+    let partitions = inferred.add_partitions(&files, &location);
     if let Some(first) = files.first().filter(|file| workbook::is_workbook(&file.path)) {
-        inferred.name_sheet(&first.path, &given);
+        inferred.describe_sheet(&first.path, &user_options);
     }
+
     let mut options =
         vec![("connector".to_owned(), "filesystem".to_owned()), ("path".to_owned(), path.to_owned())];
     options.extend(inferred.options.into_iter().map(|(key, value)| (key.to_owned(), value)));
-    let mut told: Vec<String> = inferred
+
+    let mut descriptions: Vec<String> = inferred
         .columns
         .iter()
         .take(MAX_SUMMARY_COLUMNS)
         .map(|c| format!("{} {}", c.name, c.data_type))
         .collect();
     if inferred.columns.len() > MAX_SUMMARY_COLUMNS {
-        told.push(format!("and {} more", inferred.columns.len() - MAX_SUMMARY_COLUMNS));
+        descriptions.push(format!("and {} more", inferred.columns.len() - MAX_SUMMARY_COLUMNS));
     }
-    let mut summary = format!("'{path}' is {}: {}", inferred.format, told.join(", "));
+    let mut summary = format!("'{path}' is {}: {}", inferred.format, descriptions.join(", "));
     for remark in &inferred.remarks {
         summary = format!("{summary}. {remark}");
     }
@@ -201,9 +205,11 @@ impl InferredFormat {
     }
 
     /// Adds the name of the workbook's sheet to the summary, with a hint about its other sheets.
-    fn name_sheet(&mut self, path: &Path, given: &UserOptions) {
+    fn describe_sheet(&mut self, path: &Path, user_options: &UserOptions) {
         // Read errors were already reported, and a text file with a workbook extension has no sheets.
-        let Ok(sheet) = workbook::sheet(path, given.csv.as_ref().and_then(|csv| csv.sheet)) else { return };
+        let Ok(sheet) = workbook::sheet(path, user_options.csv.as_ref().and_then(|csv| csv.sheet)) else {
+            return;
+        };
         let rest = self.format.strip_prefix("csv").unwrap_or_default();
         self.format = format!("the sheet '{}'{rest}", sheet.name);
         if !sheet.others.is_empty() {
@@ -213,7 +219,7 @@ impl InferredFormat {
     }
 
     /// Records the charset, if the text is not Unicode.
-    fn in_charset(mut self, charset: Charset) -> Self {
+    fn record_charset(mut self, charset: Charset) -> Self {
         let format =
             self.options.iter().find(|(name, _)| *name == "format").map(|(_, format)| format.as_str());
         let option = match format {
@@ -233,27 +239,30 @@ impl InferredFormat {
 fn samples(
     files: &[InputFile],
     base_dir: &Path,
-    given: &UserOptions,
+    user_options: &UserOptions,
     is_scanned: bool,
 ) -> Result<(Vec<Sample>, Charset), ConnectorError> {
     let mut samples = Vec::new();
-    let sheet = given.csv.as_ref().and_then(|csv| csv.sheet);
+    let sheet = user_options.csv.as_ref().and_then(|csv| csv.sheet);
     let content = |charset| sheet.map_or(Content::Text(charset), Content::Sheet);
-    let mut charset = given.charset().unwrap_or(Charset::UTF_8);
+    let mut charset = user_options.charset().unwrap_or(Charset::UTF_8);
+
     for file in files {
         let name = file.path.strip_prefix(base_dir).unwrap_or(&file.path).display().to_string();
-        let most = if samples.is_empty() { FIRST_BYTES } else { FURTHER_BYTES };
+        let max_bytes = if samples.is_empty() { FIRST_SAMPLE_BYTES } else { FURTHER_SAMPLE_BYTES };
         let failed = |error: streamkeeper_dataflow::OperatorError| ConnectorError::invalid(error.to_string());
-        let (mut bytes, mut whole) = first_bytes(&file.path, most, content(charset)).map_err(failed)?;
+        let (mut bytes, mut whole) = first_bytes(&file.path, max_bytes, content(charset)).map_err(failed)?;
         let mut tail = if whole { Vec::new() } else { last_bytes(file, TAIL_BYTES, charset) };
+
         let texts =
             [&bytes, &tail].into_iter().filter(|text| charset == Charset::UTF_8 && !text.contains(&0));
-        let found = texts.map(|text| Charset::guess(text)).find(|charset| *charset != Charset::UTF_8);
-        if let Some(found) = found {
-            charset = found;
-            (bytes, whole) = first_bytes(&file.path, most, content(charset)).map_err(failed)?;
+        let detected = texts.map(|text| Charset::guess(text)).find(|charset| *charset != Charset::UTF_8);
+        if let Some(detected) = detected {
+            charset = detected;
+            (bytes, whole) = first_bytes(&file.path, max_bytes, content(charset)).map_err(failed)?;
             tail = if whole { Vec::new() } else { last_bytes(file, TAIL_BYTES, charset) };
         }
+
         if !bytes.is_empty() {
             // A pipe has no length.
             let can_scan = is_scanned && !whole && file.length > 0;
@@ -276,9 +285,9 @@ enum Layout {
     Lines,
 }
 
-fn infer(samples: &[Sample], given: &UserOptions, scan_budget: u64) -> Result<InferredFormat, String> {
+fn infer(samples: &[Sample], user_options: &UserOptions, scan_budget: u64) -> Result<InferredFormat, String> {
     let Some(first) = samples.first() else { return Err("it is empty".into()) };
-    let layout = match given.value("format") {
+    let layout = match user_options.value("format") {
         Some("csv") => Layout::Csv(None),
         Some("json") => Layout::Json,
         Some("raw") => Layout::Lines,
@@ -292,14 +301,14 @@ fn infer(samples: &[Sample], given: &UserOptions, scan_budget: u64) -> Result<In
             });
         }
         Some(other) => return Err(format!("columns cannot be inferred for format '{other}'")),
-        None if given.csv.is_some() => match layout(first) {
+        None if user_options.csv.is_some() => match layout(first) {
             Ok(csv @ Layout::Csv(_)) => csv,
             _ => Layout::Csv(None),
         },
         None => layout(first)?,
     };
     for other in &samples[1..] {
-        if given.has("format") {
+        if user_options.has("format") {
             break;
         }
         let found = self::layout(other)?;
@@ -316,7 +325,7 @@ fn infer(samples: &[Sample], given: &UserOptions, scan_budget: u64) -> Result<In
         inferred
     };
     match layout {
-        Layout::Csv(delimiter) => csv::infer(samples, delimiter, given, scan_budget).map(with_blanks),
+        Layout::Csv(delimiter) => csv::infer(samples, delimiter, user_options, scan_budget).map(with_blanks),
         Layout::Json => json::infer(samples, scan_budget).map(with_blanks),
         Layout::Lines => Ok(InferredFormat {
             format: "text, a row for each line".to_owned(),

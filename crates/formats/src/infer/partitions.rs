@@ -17,6 +17,7 @@ const HIVE_DEFAULT: &str = "__HIVE_DEFAULT_PARTITION__";
 pub(super) fn find(files: &[InputFile], path: &Path) -> (Vec<Field>, Option<&'static str>) {
     let root: PathBuf = path.iter().take_while(|part| !is_glob(Path::new(part))).collect();
     let root = if path.is_file() { path.parent().unwrap_or(path) } else { root.as_path() };
+
     let mut columns: Vec<(String, TypeCandidates)> = Vec::new();
     let mut null = None;
     for (at, file) in files.iter().enumerate() {
@@ -42,6 +43,7 @@ pub(super) fn find(files: &[InputFile], path: &Path) -> (Vec<Field>, Option<&'st
             break;
         }
     }
+
     let field =
         |(name, seen): (String, TypeCandidates)| Field::new(name, seen.data_type(TimestampFormat::Sql));
     (columns.into_iter().map(field).collect(), null)

@@ -5,7 +5,7 @@ fn sample(name: &str, text: &str) -> Sample {
 }
 
 /// Describes the inferred table: its options, then its columns.
-fn told(files: &[(&str, &str)]) -> String {
+fn describe(files: &[(&str, &str)]) -> String {
     let samples: Vec<Sample> = files.iter().map(|(name, text)| sample(name, text)).collect();
     match infer(&samples, &UserOptions::default(), 0) {
         Ok(inferred) => {
@@ -73,7 +73,7 @@ fn csv_dialect_header_and_types_are_inferred() {
         ("app.log", "started, at last\nwhat now\n", "format=raw | line STRING"),
         ("empty.csv", "", "error: its first record is longer than the sample"),
     ] {
-        assert_eq!(told(&[(name, text)]), expected, "{name}");
+        assert_eq!(describe(&[(name, text)]), expected, "{name}");
     }
 }
 
@@ -94,10 +94,10 @@ fn json_schema_includes_the_fields_of_all_records() {
         ("array.json", "[{\"a\": 1}, {\"b\": \"2024-01-01\"}]\n", "format=json | a BIGINT, b DATE"),
         ("lines.json", "[\n{\"a\": 1},\n{\"a\": 2}\n]\n", "format=json | a BIGINT"),
     ] {
-        assert_eq!(told(&[(name, text)]), expected, "{name}");
+        assert_eq!(describe(&[(name, text)]), expected, "{name}");
     }
-    assert_eq!(told(&[("a.json", "{\n  \"a\": 1\n}\n")]), "format=json multi-line=true | a BIGINT");
-    let wrong = told(&[("a.json", "{\"a\": 1}\n{\"a\": }\n")]);
+    assert_eq!(describe(&[("a.json", "{\n  \"a\": 1\n}\n")]), "format=json multi-line=true | a BIGINT");
+    let wrong = describe(&[("a.json", "{\"a\": 1}\n{\"a\": }\n")]);
     assert!(wrong.starts_with("error: a.json, line 2: "), "{wrong}");
 }
 
@@ -170,18 +170,19 @@ fn csv_exports_of_office_programs_are_inferred() {
         ),
     ] {
         let expected = expected.replace("{BY_NAME}", BY_NAME);
-        assert_eq!(told(&[("a.csv", text)]), expected, "{name}");
+        assert_eq!(describe(&[("a.csv", text)]), expected, "{name}");
     }
     let log =
         "1.2.3.4 - - [20/Dec/2025:00:00:01 +0100] \"GET / HTTP/1.1\" 200 5 \"-\" \"A (X; Y; Z)\"\n".repeat(3);
-    assert_eq!(told(&[("access", log.as_str())]), "format=raw | line STRING");
+    assert_eq!(describe(&[("access", log.as_str())]), "format=raw | line STRING");
 }
 
 /// Reads a file with its inferred table, and returns the rows and the remarks.
 fn read(text: &str) -> (String, String) {
     let inferred = infer(&[sample("a.csv", text)], &UserOptions::default(), 0).unwrap();
-    let given = inferred.options.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
-    let format = crate::format::Format::Csv(UserOptions::new(&given).unwrap().csv.unwrap()).exact(false);
+    let user_options = inferred.options.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
+    let format =
+        crate::format::Format::Csv(UserOptions::new(&user_options).unwrap().csv.unwrap()).exact(false);
     let all: Vec<usize> = (0..inferred.columns.len()).collect();
     let mut decoder = format.decoder(&inferred.columns, &all);
     decoder.start_file();
@@ -280,14 +281,15 @@ fn unambiguous_input_is_read_without_a_warning() {
 fn files_with_different_columns_are_merged_into_one_table() {
     let files =
         [("1.csv", "a,b\n1,x\n"), ("2.csv", "c,b,a\n2.5,y,2\n"), ("3.csv", "Title,,\na,b,c\n3,z,1\n")];
-    assert_eq!(told(&files), "format=csv columns-by-name=true | a BIGINT, b STRING, c DOUBLE");
+    assert_eq!(describe(&files), "format=csv columns-by-name=true | a BIGINT, b STRING, c DOUBLE");
 }
 
 #[test]
 fn user_options_override_inference() {
-    let of = |text: &str, given: &[(&str, &str)]| {
-        let given = given.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        let inferred = infer(&[sample("a.csv", text)], &UserOptions::new(&given).unwrap(), 0).unwrap();
+    let of = |text: &str, user_options: &[(&str, &str)]| {
+        let user_options =
+            user_options.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+        let inferred = infer(&[sample("a.csv", text)], &UserOptions::new(&user_options).unwrap(), 0).unwrap();
         let columns: Vec<String> =
             inferred.columns.iter().map(|c| format!("{} {}", c.name, c.data_type)).collect();
         (columns.join(", "), inferred.warnings.len())
@@ -307,14 +309,14 @@ fn user_options_override_inference() {
 fn files_of_one_table_must_have_the_same_format() {
     let header = ("1.csv", "a,b\n1,2\n");
     assert_eq!(
-        told(&[header, ("2.csv", "a,b\nx,2.5\n")]),
+        describe(&[header, ("2.csv", "a,b\nx,2.5\n")]),
         "format=csv ignore-first-line=true | a STRING, b DOUBLE"
     );
-    let other = told(&[header, ("2.csv", "1,2\n")]);
+    let other = describe(&[header, ("2.csv", "1,2\n")]);
     assert!(other.contains("2.csv does not begin with the same"), "{other}");
-    let mixed = told(&[header, ("2.json", "{\"a\": 1}\n")]);
+    let mixed = describe(&[header, ("2.json", "{\"a\": 1}\n")]);
     assert!(mixed.contains("1.csv and 2.json are of different formats"), "{mixed}");
-    assert!(told(&[("a.bin", "a\0")]).contains("a.bin is not a text file"));
+    assert!(describe(&[("a.bin", "a\0")]).contains("a.bin is not a text file"));
 }
 
 #[test]

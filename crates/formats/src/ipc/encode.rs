@@ -46,7 +46,7 @@ pub struct IpcEncoder {
 impl IpcEncoder {
     pub(crate) fn new(form: IpcForm, columns: &[Field]) -> Self {
         let mut fields: Vec<ArrowField> =
-            columns.iter().map(|column| ArrowField::new(&column.name, written(column), true)).collect();
+            columns.iter().map(|column| ArrowField::new(&column.name, file_type(column), true)).collect();
         let mut about = std::collections::HashMap::new();
         if form == IpcForm::Changes {
             fields.insert(0, ArrowField::new(CHANGES_COLUMN, ArrowType::Utf8, false));
@@ -73,7 +73,7 @@ impl IpcEncoder {
                 }
             });
         }
-        self.give(out);
+        self.drain_into(out);
         Ok(())
     }
 
@@ -83,13 +83,13 @@ impl IpcEncoder {
     /// When a value cannot be written.
     pub fn encode(&mut self, batch: &RecordBatch, out: &mut Vec<u8>) -> OperatorResult<()> {
         self.begin(out)?;
-        let batch = self.fitted(batch)?;
+        let batch = self.coerce(batch)?;
         match &mut self.writer {
             Some(Writer::File(writer)) => writer.write(&batch)?,
             Some(Writer::Stream(writer)) => writer.write(&batch)?,
             None => {}
         }
-        self.give(out);
+        self.drain_into(out);
         Ok(())
     }
 
@@ -104,12 +104,12 @@ impl IpcEncoder {
             Some(Writer::Stream(writer)) => writer.finish()?,
             None => {}
         }
-        self.give(out);
+        self.drain_into(out);
         self.writer = None;
         Ok(())
     }
 
-    fn give(&mut self, out: &mut Vec<u8>) {
+    fn drain_into(&mut self, out: &mut Vec<u8>) {
         match &mut self.writer {
             Some(Writer::File(writer)) => out.append(writer.get_mut()),
             Some(Writer::Stream(writer)) => out.append(writer.get_mut()),
@@ -117,7 +117,7 @@ impl IpcEncoder {
         }
     }
 
-    fn fitted(&self, batch: &RecordBatch) -> OperatorResult<RecordBatch> {
+    fn coerce(&self, batch: &RecordBatch) -> OperatorResult<RecordBatch> {
         let rows = batch.num_rows();
         // Arrow has a type for day-time intervals, so they are not converted to strings.
         let spelled_kinds = self.kinds.iter().map(|kind| match kind {
@@ -133,6 +133,7 @@ impl IpcEncoder {
                 *array = cast(array, &ArrowType::Duration(TimeUnit::Millisecond))?;
             }
         }
+
         if self.form == IpcForm::Changes {
             let kinds = kinds.as_ref().and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
             let kind = |row| kinds.map_or(0, |kinds| kinds.value(row)) as usize;
@@ -145,7 +146,7 @@ impl IpcEncoder {
 }
 
 /// The type of a column in a file.
-fn written(column: &Field) -> ArrowType {
+fn file_type(column: &Field) -> ArrowType {
     match column.data_type.kind {
         TypeKind::IntervalDayTime => ArrowType::Duration(TimeUnit::Millisecond),
         TypeKind::IntervalYearMonth | TypeKind::Bitmap => ArrowType::Utf8,

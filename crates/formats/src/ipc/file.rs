@@ -17,7 +17,7 @@ use arrow::ipc::{CompressionType, Message, RecordBatch as Header, root_as_messag
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
-use super::plain::{no_values, plain};
+use super::plain::{empty_array, plain};
 use crate::codec::BATCH_ROWS;
 use crate::file::ranges::RandomAccessFile;
 use crate::parquet::{held, sql_type};
@@ -45,7 +45,7 @@ const MAX_ROWS: i64 = 1 << 31;
 /// An error while reading the next record batch.
 enum IpcReadError {
     Read(std::io::Error),
-    Damaged(String),
+    Corrupt(String),
 }
 
 impl From<std::io::Error> for IpcReadError {
@@ -56,12 +56,12 @@ impl From<std::io::Error> for IpcReadError {
 
 impl From<ArrowError> for IpcReadError {
     fn from(error: ArrowError) -> Self {
-        Self::Damaged(error.to_string())
+        Self::Corrupt(error.to_string())
     }
 }
 
-fn damaged<T>(reason: &str) -> Result<T, IpcReadError> {
-    Err(IpcReadError::Damaged(reason.to_owned()))
+fn corrupt<T>(reason: &str) -> Result<T, IpcReadError> {
+    Err(IpcReadError::Corrupt(reason.to_owned()))
 }
 
 /// The messages of a file.
@@ -82,7 +82,7 @@ impl Messages {
         if end >= HEAD_BYTES + TAIL_BYTES && ranges.read(0, MAGIC.len())? == MAGIC {
             let tail = ranges.read(end - TAIL_BYTES, TAIL_BYTES as usize)?;
             let Some((length, _)) = tail.split_first_chunk::<4>().filter(|(_, magic)| magic == MAGIC) else {
-                return damaged("the Arrow footer is missing: the file is truncated, or still being written");
+                return corrupt("the Arrow footer is missing: the file is truncated, or still being written");
             };
             let footer = u64::from(u32::from_le_bytes(*length));
             end = end.saturating_sub(TAIL_BYTES + footer);
@@ -98,45 +98,49 @@ impl Messages {
     }
 
     fn schema(&self) -> Result<SchemaRef, IpcReadError> {
-        self.schema.clone().map_or_else(|| damaged("it has no schema"), Ok)
+        self.schema.clone().map_or_else(|| corrupt("it has no schema"), Ok)
     }
 
     /// Reads the next message. Returns `None` at the end, or if it is not a record batch.
     fn next(&mut self) -> Result<Option<RecordBatch>, IpcReadError> {
-        let left = self.end.saturating_sub(self.at);
-        if left < PREFIX_BYTES {
+        let remaining = self.end.saturating_sub(self.at);
+        if remaining < PREFIX_BYTES {
             self.at = self.end;
-            return if left == 0 { Ok(None) } else { damaged("it ends within a message") };
+            return if remaining == 0 { Ok(None) } else { corrupt("it ends within a message") };
         }
+
         let prefix = self.ranges.read(self.at, PREFIX_BYTES as usize)?;
         let (marker, length) = prefix.split_at(4);
         let length = u64::from(length.iter().rev().fold(0, |length, byte| length << 8 | u32::from(*byte)));
         if marker != CONTINUATION {
-            return damaged("a message lacks the continuation marker");
+            return corrupt("a message lacks the continuation marker");
         }
         if length == 0 {
             self.at = self.end;
             return Ok(None);
         }
-        if length > left - PREFIX_BYTES {
-            return damaged("it ends within a message");
+        if length > remaining - PREFIX_BYTES {
+            return corrupt("it ends within a message");
         }
+
         let metadata = self.ranges.read(self.at + PREFIX_BYTES, length as usize)?;
         let Ok(message) = root_as_message(&metadata) else {
-            return damaged("a message has invalid metadata");
+            return corrupt("a message has invalid metadata");
         };
+
         let body = u64::try_from(message.bodyLength()).unwrap_or(u64::MAX);
-        if body > left - PREFIX_BYTES - length {
-            return damaged("it ends within a message");
+        if body > remaining - PREFIX_BYTES - length {
+            return corrupt("it ends within a message");
         }
         if body > MAX_MESSAGE_BYTES {
-            return damaged("it has a record batch of more than 2 GiB: write it in smaller ones");
+            return corrupt("it has a record batch of more than 2 GiB: write it in smaller ones");
         }
+
         let bytes = self.ranges.read(self.at + PREFIX_BYTES + length, body as usize)?;
         self.at += PREFIX_BYTES + length + body;
         // Arrow's reader can panic on a corrupt column. Nothing is read after an error.
         catch_unwind(AssertUnwindSafe(|| self.take(message, &Buffer::from_vec(bytes))))
-            .unwrap_or_else(|_| damaged("a column is inconsistent with its metadata"))
+            .unwrap_or_else(|_| corrupt("a column is inconsistent with its metadata"))
     }
 
     fn take(&mut self, message: Message<'_>, body: &Buffer) -> Result<Option<RecordBatch>, IpcReadError> {
@@ -147,13 +151,13 @@ impl Messages {
         }
         let schema = self.schema()?;
         if let Some(dictionary) = message.header_as_dictionary_batch() {
-            let Some(values) = dictionary.data() else { return damaged("a dictionary has no values") };
+            let Some(values) = dictionary.data() else { return corrupt("a dictionary has no values") };
             check(values, body)?;
             read_dictionary(body, dictionary, &schema, &mut self.dictionaries, &version)?;
             return Ok(None);
         }
         let Some(batch) = message.header_as_record_batch() else {
-            return damaged("it has a message of an unknown kind");
+            return corrupt("it has a message of an unknown kind");
         };
         check(batch, body)?;
         let decoder = RecordBatchDecoder::try_new(body, batch, schema, &self.dictionaries, &version)?;
@@ -169,36 +173,39 @@ fn check(header: Header<'_>, body: &[u8]) -> Result<(), IpcReadError> {
     let mut uncompressed_bytes = 0u64;
     let rows = |rows: i64| (0..=MAX_ROWS).contains(&rows);
     if !rows(header.length()) || header.nodes().into_iter().flatten().any(|node| !rows(node.length())) {
-        return damaged("it has an invalid row count");
+        return corrupt("it has an invalid row count");
     }
+
     for buffer in header.buffers().into_iter().flatten() {
         let (offset, length) = (usize::try_from(buffer.offset()), usize::try_from(buffer.length()));
         let (Ok(offset), Ok(length)) = (offset, length) else {
-            return damaged("a column has a negative offset or length");
+            return corrupt("a column has a negative offset or length");
         };
         let Some(bytes) = offset.checked_add(length).and_then(|end| body.get(offset..end)) else {
-            return damaged("a column is longer than the file");
+            return corrupt("a column is longer than the file");
         };
         if header.compression().is_some() && !bytes.is_empty() {
-            let whole = bytes.first_chunk::<8>().map(|length| i64::from_le_bytes(*length));
-            let Some(whole) = whole.filter(|whole| *whole <= buffer.length().saturating_mul(max_ratio))
+            let claimed_size = bytes.first_chunk::<8>().map(|length| i64::from_le_bytes(*length));
+            let Some(claimed_size) = claimed_size
+                .filter(|claimed_size| *claimed_size <= buffer.length().saturating_mul(max_ratio))
             else {
-                return damaged("a column has an impossible uncompressed size");
+                return corrupt("a column has an impossible uncompressed size");
             };
-            uncompressed_bytes = uncompressed_bytes.saturating_add(whole.max(0).unsigned_abs());
+            uncompressed_bytes = uncompressed_bytes.saturating_add(claimed_size.max(0).unsigned_abs());
         }
     }
+
     // Zstandard's ratio alone would let a small file claim all memory.
     if is_zstd && uncompressed_bytes > MAX_MESSAGE_BYTES {
-        return damaged("it has a record batch of more than 2 GiB: write it in smaller ones");
+        return corrupt("it has a record batch of more than 2 GiB: write it in smaller ones");
     }
     Ok(())
 }
 
-fn failed(path: &Path, trouble: &IpcReadError) -> OperatorError {
-    match trouble {
+fn read_error(path: &Path, failure: &IpcReadError) -> OperatorError {
+    match failure {
         IpcReadError::Read(error) => OperatorError::io(format!("cannot read {}", path.display()), error),
-        IpcReadError::Damaged(reason) => {
+        IpcReadError::Corrupt(reason) => {
             OperatorError::fatal(format!("{}: not a readable Arrow file: {reason}", path.display()))
         }
     }
@@ -209,7 +216,8 @@ fn failed(path: &Path, trouble: &IpcReadError) -> OperatorError {
 /// # Errors
 /// When it cannot be read.
 pub(crate) fn columns_of(path: &Path) -> OperatorResult<(Vec<Field>, Vec<String>)> {
-    let schema = Messages::open(path).and_then(|messages| messages.schema()).map_err(|e| failed(path, &e))?;
+    let schema =
+        Messages::open(path).and_then(|messages| messages.schema()).map_err(|e| read_error(path, &e))?;
     Ok(sql_columns(&schema))
 }
 
@@ -218,7 +226,7 @@ fn sql_columns(schema: &SchemaRef) -> (Vec<Field>, Vec<String>) {
     for field in schema.fields() {
         let kind = match field.data_type() {
             ArrowType::Duration(_) => Some(TypeKind::IntervalDayTime),
-            other => no_values(other).ok().and_then(|values| sql_type(values.data_type())),
+            other => empty_array(other).ok().and_then(|values| sql_type(values.data_type())),
         };
         match kind {
             Some(kind) => columns.push(Field::new(field.name(), kind.into())),
@@ -234,7 +242,7 @@ pub struct IpcRows {
     columns: Vec<Field>,
     schema: SchemaRef,
     /// The index of each requested column in the file, if present.
-    places: Vec<Option<usize>>,
+    column_indices: Vec<Option<usize>>,
     /// Rows that were read but not yet returned.
     rest: Option<RecordBatch>,
     position: u64,
@@ -247,10 +255,11 @@ impl IpcRows {
     /// When it cannot be read, or has fewer rows.
     pub fn open(path: &Path, columns: &[Field], position: u64) -> OperatorResult<Self> {
         let opened = Messages::open(path).and_then(|messages| Ok((messages.schema()?, messages)));
-        let (stored, messages) = opened.map_err(|error| failed(path, &error))?;
-        let place = |column: &Field| stored.fields().iter().position(|field| *field.name() == column.name);
+        let (stored, messages) = opened.map_err(|error| read_error(path, &error))?;
+        let column_index =
+            |column: &Field| stored.fields().iter().position(|field| *field.name() == column.name);
         let mut rows = Self {
-            places: columns.iter().map(place).collect(),
+            column_indices: columns.iter().map(column_index).collect(),
             schema: to_arrow_schema(columns),
             columns: columns.to_vec(),
             messages,
@@ -286,11 +295,12 @@ impl IpcRows {
     /// When the file is corrupt, or a value does not fit its column.
     pub fn next(&mut self, max_rows: usize) -> OperatorResult<Option<RecordBatch>> {
         let Some(batch) = self.take(max_rows.min(BATCH_ROWS))? else { return Ok(None) };
-        let values = |(column, place): (&Field, &Option<usize>)| {
-            let Some(place) = place else {
+        let values = |(column, column_index): (&Field, &Option<usize>)| {
+            let Some(column_index) = column_index else {
                 return Ok(new_null_array(&column.data_type.to_arrow(), batch.num_rows()));
             };
-            let values = plain(batch.column(*place)).and_then(|values| held(&values, &column.data_type));
+            let values =
+                plain(batch.column(*column_index)).and_then(|values| held(&values, &column.data_type));
             values.map_err(|error| {
                 let reason = match error {
                     ArrowError::CastError(reason) => reason,
@@ -300,7 +310,8 @@ impl IpcRows {
                 OperatorError::fatal(format!("{path}, column `{}`: {reason}", column.name))
             })
         };
-        let values = self.columns.iter().zip(&self.places).map(values).collect::<OperatorResult<Vec<_>>>()?;
+        let values =
+            self.columns.iter().zip(&self.column_indices).map(values).collect::<OperatorResult<Vec<_>>>()?;
         let options = RecordBatchOptions::new().with_row_count(Some(batch.num_rows()));
         Ok(Some(RecordBatch::try_new_with_options(Arc::clone(&self.schema), values, &options)?))
     }
@@ -320,7 +331,7 @@ impl IpcRows {
                 return Ok(None);
             }
             let path = &self.messages.ranges.path.clone();
-            self.rest = self.messages.next().map_err(|error| failed(path, &error))?;
+            self.rest = self.messages.next().map_err(|error| read_error(path, &error))?;
         }
     }
 }

@@ -24,11 +24,11 @@ pub(super) fn plain(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
             take(&plain(dictionary.values())?, dictionary.keys(), None)?
         }
         ArrowType::LargeUtf8 => {
-            let (offsets, values, nulls) = narrowed(array.as_string::<i64>())?;
+            let (offsets, values, nulls) = narrow_offsets(array.as_string::<i64>())?;
             Arc::new(StringArray::try_new(offsets, values, nulls)?)
         }
         ArrowType::LargeBinary => {
-            let (offsets, values, nulls) = narrowed(array.as_binary::<i64>())?;
+            let (offsets, values, nulls) = narrow_offsets(array.as_binary::<i64>())?;
             Arc::new(BinaryArray::try_new(offsets, values, nulls)?)
         }
         ArrowType::Utf8View => Arc::new(array.as_string_view().iter().collect::<StringArray>()),
@@ -38,24 +38,40 @@ pub(super) fn plain(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
             let offsets = offsets(list.value_offsets())?;
             let (start, end) = (list.value_offsets()[0] as usize, list.value_offsets()[list.len()] as usize);
             let items = plain(&list.values().slice(start, end - start))?;
-            Arc::new(ListArray::try_new(renewed(field, &items), offsets, items, list.nulls().cloned())?)
+            Arc::new(ListArray::try_new(
+                with_value_type(field, &items),
+                offsets,
+                items,
+                list.nulls().cloned(),
+            )?)
         }
         ArrowType::FixedSizeList(field, size) => {
             let list = array.as_fixed_size_list();
             let items = plain(list.values())?;
             let offsets = OffsetBuffer::from_repeated_length(usize::try_from(*size).unwrap_or(0), list.len());
-            Arc::new(ListArray::try_new(renewed(field, &items), offsets, items, list.nulls().cloned())?)
+            Arc::new(ListArray::try_new(
+                with_value_type(field, &items),
+                offsets,
+                items,
+                list.nulls().cloned(),
+            )?)
         }
         ArrowType::List(field) => {
             let list = array.as_list::<i32>();
             let items = plain(list.values())?;
             let offsets = list.offsets().clone();
-            Arc::new(ListArray::try_new(renewed(field, &items), offsets, items, list.nulls().cloned())?)
+            Arc::new(ListArray::try_new(
+                with_value_type(field, &items),
+                offsets,
+                items,
+                list.nulls().cloned(),
+            )?)
         }
         ArrowType::Struct(fields) => {
             let rows = array.as_struct();
             let values = rows.columns().iter().map(plain).collect::<Result<Vec<_>, _>>()?;
-            let fields = fields.iter().zip(&values).map(|(field, values)| renewed(field, values)).collect();
+            let fields =
+                fields.iter().zip(&values).map(|(field, values)| with_value_type(field, values)).collect();
             Arc::new(StructArray::try_new_with_length(fields, values, rows.nulls().cloned(), rows.len())?)
         }
         ArrowType::Date64 => {
@@ -83,14 +99,14 @@ pub(super) fn plain(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
 }
 
 /// The field with the type of the converted `values`.
-fn renewed(field: &Field, values: &ArrayRef) -> FieldRef {
+fn with_value_type(field: &Field, values: &ArrayRef) -> FieldRef {
     Arc::new(field.clone().with_data_type(values.data_type().clone()))
 }
 
 type Parts = (OffsetBuffer<i32>, Buffer, Option<NullBuffer>);
 
 /// The parts of an array, with its 64-bit offsets narrowed to 32 bits.
-fn narrowed<T: ByteArrayType<Offset = i64>>(array: &GenericByteArray<T>) -> Result<Parts, ArrowError> {
+fn narrow_offsets<T: ByteArrayType<Offset = i64>>(array: &GenericByteArray<T>) -> Result<Parts, ArrowError> {
     let all = array.value_offsets();
     let (start, end) = (all[0] as usize, all[array.len()] as usize);
     Ok((offsets(all)?, array.values().slice_with_length(start, end - start), array.nulls().cloned()))
@@ -106,6 +122,6 @@ fn offsets(from: &[i64]) -> Result<OffsetBuffer<i32>, ArrowError> {
 }
 
 /// An empty array of a type.
-pub(super) fn no_values(of: &ArrowType) -> Result<ArrayRef, ArrowError> {
+pub(super) fn empty_array(of: &ArrowType) -> Result<ArrayRef, ArrowError> {
     plain(&new_empty_array(of))
 }

@@ -25,7 +25,7 @@ fn rows(from: i64, count: i64) -> RecordBatch {
     .unwrap()
 }
 
-fn written(form: IpcForm) -> Vec<u8> {
+fn encode_rows(form: IpcForm) -> Vec<u8> {
     let (mut encoder, mut out) = (IpcEncoder::new(form, &columns()), Vec::new());
     encoder.begin(&mut out).unwrap();
     for from in [0, 100, 200] {
@@ -40,7 +40,7 @@ fn files_and_streams_resume_at_any_row() {
     let directory = tempfile::tempdir().unwrap();
     for form in [IpcForm::File, IpcForm::Stream] {
         let path = directory.path().join(format!("{form:?}"));
-        std::fs::write(&path, written(form)).unwrap();
+        std::fs::write(&path, encode_rows(form)).unwrap();
         assert_eq!(columns_of(&path).unwrap(), (columns(), Vec::new()));
         for position in [0, 7, 150, 300] {
             let mut reader = IpcRows::open(&path, &columns(), position).unwrap();
@@ -61,7 +61,7 @@ fn files_and_streams_resume_at_any_row() {
 fn corrupt_or_truncated_file_fails_without_panicking() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("damaged");
-    let whole = written(IpcForm::File);
+    let whole = encode_rows(IpcForm::File);
     let read = |bytes: &[u8]| {
         std::fs::write(&path, bytes).unwrap();
         let mut reader = IpcRows::open(&path, &columns(), 0)?;
@@ -73,13 +73,13 @@ fn corrupt_or_truncated_file_fails_without_panicking() {
     };
     assert_eq!(read(&whole).unwrap(), 300);
     assert!(read(&whole[..whole.len() / 2]).unwrap_err().to_string().contains("is truncated"));
-    let stream = written(IpcForm::Stream);
+    let stream = encode_rows(IpcForm::Stream);
     assert!(read(&stream[..stream.len() / 2]).unwrap_err().to_string().contains("it ends within a message"));
     for at in (0..stream.len()).step_by(7) {
-        let mut damaged = stream.clone();
-        damaged[at] ^= 0x55;
+        let mut corrupt = stream.clone();
+        corrupt[at] ^= 0x55;
         // With any result, the read must terminate, and its memory must be bounded by the file size.
-        let _ = read(&damaged);
+        let _ = read(&corrupt);
     }
 }
 

@@ -25,7 +25,7 @@ pub(super) fn form(column: &Column, options: &JsonOptions) -> String {
 
 /// The message for a type mismatch, with the expected form and the common causes.
 #[cold]
-pub(super) fn not_of_type(column: &Column, value: &[u8], options: &JsonOptions) -> String {
+pub(super) fn type_mismatch_message(column: &Column, value: &[u8], options: &JsonOptions) -> String {
     let text = value.strip_prefix(b"\"").and_then(|text| text.strip_suffix(b"\""));
     let iso = options.timestamps == TimestampFormat::Iso8601;
     let form = form(column, options);
@@ -65,18 +65,18 @@ pub(super) fn not_of_type(column: &Column, value: &[u8], options: &JsonOptions) 
     format!("{} is not {form}{hint}", shorten(value))
 }
 
-/// The hint for a line with a partial record. `cut` is true if the line ended too early.
+/// The hint for a line with a partial record. `is_truncated` is true if the line ended too early.
 #[cold]
-pub(super) fn lines(line: &[u8], cut: bool) -> &'static str {
+pub(super) fn lines(line: &[u8], is_truncated: bool) -> &'static str {
     let line = line.trim_ascii();
     let goes_on = matches!(line.last(), Some(b'{' | b'[' | b','));
     match line.first() {
-        Some(b'{' | b'[') if cut && !goes_on => "; the record is cut off",
-        Some(b'"' | b'}') => SEVERAL_LINES,
-        _ if cut => SEVERAL_LINES,
+        Some(b'{' | b'[') if is_truncated && !goes_on => "; the record is cut off",
+        Some(b'"' | b'}') => MULTI_LINE_HINT,
+        _ if is_truncated => MULTI_LINE_HINT,
         _ => "",
     }
 }
 
-const SEVERAL_LINES: &str = "; a record must be on one line: set 'json.multi-line' = 'true' for records that span lines, or \
+const MULTI_LINE_HINT: &str = "; a record must be on one line: set 'json.multi-line' = 'true' for records that span lines, or \
  convert the file with `jq -c . FILE`";

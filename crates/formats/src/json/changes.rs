@@ -80,8 +80,8 @@ impl ChangeOptions {
             _ => Dialect::Debezium { with_schema: options.bool("debezium-json.schema-include", false)? },
         };
         let json = JsonOptions::from_options(options, name)?;
-        let either_time = matches!(dialect, Dialect::Debezium { .. });
-        Ok(Self { dialect, json: JsonOptions { either_time, ..json }, origins: Vec::new() })
+        let accepts_iso_times = matches!(dialect, Dialect::Debezium { .. });
+        Ok(Self { dialect, json: JsonOptions { accepts_iso_times, ..json }, origins: Vec::new() })
     }
 
     /// Adds a metadata column, and returns its index among the metadata columns. The error lists the
@@ -126,7 +126,7 @@ enum Change {
 }
 
 impl Change {
-    fn named(dialect: &Dialect, name: &str) -> Option<Self> {
+    fn from_name(dialect: &Dialect, name: &str) -> Option<Self> {
         Some(match (dialect, name) {
             (Dialect::Debezium { .. }, "c" | "r")
             | (Dialect::Canal { .. }, "INSERT")
@@ -168,8 +168,8 @@ pub(crate) struct ChangeDecoder {
     columns: Vec<Column>,
     /// The metadata columns that are read. The next field has their offsets in the current record.
     origins: Vec<ChangelogMetadataColumn>,
-    places: Vec<Option<usize>>,
-    forms: ConnectColumnTypes,
+    metadata_offsets: Vec<Option<usize>>,
+    connect_types: ConnectColumnTypes,
     /// For each output column, its index in `columns`.
     projection: Vec<usize>,
     schema: SchemaRef,
@@ -181,36 +181,38 @@ pub(crate) struct ChangeDecoder {
     scratch: Vec<u8>,
     padded: Vec<u8>,
     layout: Layout,
-    doubts: ParseWarnings,
+    parse_warnings: ParseWarnings,
 }
 
 impl ChangeDecoder {
     /// A decoder of the columns in `projection`, in its order, and the row kind.
     pub(crate) fn new(options: ChangeOptions, columns: &[Field], projection: &[usize]) -> Self {
-        let mut kept = projection.to_vec();
-        kept.sort_unstable();
-        kept.dedup();
+        let mut read_columns = projection.to_vec();
+        read_columns.sort_unstable();
+        read_columns.dedup();
         let origins = &options.origins;
         let all: Vec<Field> =
             columns.iter().chain(origins.iter().map(|origin| &origin.field)).cloned().collect();
         let mut fields = projected_schema(&all, projection).fields().to_vec();
         fields.push(Arc::new(ArrowField::new(ROW_KIND_COLUMN, ArrowType::Int8, false)));
+
         let origins: Vec<ChangelogMetadataColumn> =
-            kept.iter().filter_map(|i| origins.get(i.checked_sub(columns.len())?).cloned()).collect();
-        let values: Vec<Column> = kept.iter().map(|i| Column::new(&all[*i].data_type)).collect();
-        let rows = kept.len() - origins.len();
-        let forms = match options.dialect {
-            Dialect::Debezium { .. } => values[..rows].iter().map(ConnectType::of_column).collect(),
+            read_columns.iter().filter_map(|i| origins.get(i.checked_sub(columns.len())?).cloned()).collect();
+        let values: Vec<Column> = read_columns.iter().map(|i| Column::new(&all[*i].data_type)).collect();
+        let rows = read_columns.len() - origins.len();
+        let connect_types = match options.dialect {
+            Dialect::Debezium { .. } => values[..rows].iter().map(ConnectType::default_for).collect(),
             _ => vec![None; rows],
         };
+
         Self {
-            names: kept[..rows].iter().map(|i| columns[*i].name.clone()).collect(),
+            names: read_columns[..rows].iter().map(|i| columns[*i].name.clone()).collect(),
             columns: values,
-            places: vec![None; origins.len()],
+            metadata_offsets: vec![None; origins.len()],
             origins,
-            forms: ConnectColumnTypes::new(forms),
+            connect_types: ConnectColumnTypes::new(connect_types),
             options,
-            projection: projection.iter().filter_map(|i| kept.binary_search(i).ok()).collect(),
+            projection: projection.iter().filter_map(|i| read_columns.binary_search(i).ok()).collect(),
             schema: Arc::new(Schema::new(fields)),
             kinds: Vec::new(),
             rows: Vec::new(),
@@ -218,7 +220,7 @@ impl ChangeDecoder {
             scratch: Vec::new(),
             padded: Vec::new(),
             layout: Layout::default(),
-            doubts: ParseWarnings::default(),
+            parse_warnings: ParseWarnings::default(),
         }
     }
 
@@ -233,20 +235,22 @@ impl ChangeDecoder {
             scratch: &mut self.scratch,
             skipped: &mut self.skipped,
             is_line_complete: true,
-            cut: false,
-            doubts: &mut self.doubts,
+            is_truncated: false,
+            parse_warnings: &mut self.parse_warnings,
             line: from,
         };
+
         let in_envelope = matches!(self.options.dialect, Dialect::Debezium { with_schema: true });
-        self.places.fill(None);
-        let mut note = |name: &[u8], at: Option<usize>, in_envelope: bool| {
-            for (origin, place) in self.origins.iter().zip(&mut self.places) {
+        self.metadata_offsets.fill(None);
+        let mut on_field = |name: &[u8], at: Option<usize>, in_envelope: bool| {
+            for (origin, offset) in self.origins.iter().zip(&mut self.metadata_offsets) {
                 if origin.is_in(name, in_envelope) {
-                    *place = at;
+                    *offset = at;
                 }
             }
         };
-        let mut record = parser.record(&self.options, &mut |name, at| note(name, at, in_envelope))?;
+
+        let mut record = parser.record(&self.options, &mut |name, at| on_field(name, at, in_envelope))?;
         let (rows, metadata) = self.columns.split_at_mut(self.names.len());
         if in_envelope {
             let name = &self.options.json.name;
@@ -254,10 +258,11 @@ impl ChangeDecoder {
                 .payload
                 .ok_or_else(|| format!("the record has no `payload`: is '{name}.schema-include' right?"))?;
             if let Some((start, end)) = record.schema {
-                self.forms.read(&line[start..end], &self.names, rows)?;
+                self.connect_types.read(&line[start..end], &self.names, rows)?;
             }
-            record = parser.record(&self.options, &mut |name, at| note(name, at, false))?;
+            record = parser.record(&self.options, &mut |name, at| on_field(name, at, false))?;
         }
+
         let [before_name, after_name, change_name] = self.options.fields();
         let change = match record.change {
             _ if record.is_other_table => return Ok(()),
@@ -269,6 +274,7 @@ impl ChangeDecoder {
             }
             None => return Err(format!("the record has no `{change_name}`")),
         };
+
         let missing = |name: &str| match name {
             "before" => "`before` is null: in PostgreSQL, the table needs REPLICA IDENTITY FULL".to_owned(),
             name => format!("`{name}` is null"),
@@ -293,18 +299,21 @@ impl ChangeDecoder {
                 _ => self.rows.extend([(1, None, before()?), (2, None, after()?)]),
             }
         }
+
         for (kind, changed, at) in &self.rows {
             let row = self.kinds.len();
             parser.row(
                 rows,
                 &self.names,
-                &self.forms.columns,
+                &self.connect_types.columns,
                 &mut self.layout,
                 row,
                 [*changed, Some(*at)],
             )?;
-            for ((origin, place), column) in self.origins.iter().zip(&self.places).zip(&mut *metadata) {
-                parser.origin(origin, *place, column, row)?;
+            for ((origin, offset), column) in
+                self.origins.iter().zip(&self.metadata_offsets).zip(&mut *metadata)
+            {
+                parser.origin(origin, *offset, column, row)?;
             }
             self.kinds.push(*kind);
         }
@@ -313,12 +322,12 @@ impl ChangeDecoder {
 }
 
 impl Parser<'_> {
-    /// Scans a record for the offsets of its parts. `note` receives the offset of each field's value, or
+    /// Scans a record for the offsets of its parts. `on_field` receives the offset of each field's value, or
     /// `None` if it is null.
     fn record(
         &mut self,
         options: &ChangeOptions,
-        note: &mut dyn FnMut(&[u8], Option<usize>),
+        on_field: &mut dyn FnMut(&[u8], Option<usize>),
     ) -> Result<Record, String> {
         let [before, after, change] = options.fields();
         let mut record = Record::default();
@@ -331,19 +340,20 @@ impl Parser<'_> {
             let name = self.text(&name);
             let found = known.iter().position(|known| known.as_bytes() == name);
             if !options.origins.is_empty() {
-                note(name, at);
+                on_field(name, at);
             }
+
             match (found, first) {
                 (Some(2), Some(b'"')) => {
                     let text = self.string()?;
                     let text = String::from_utf8_lossy(self.text(&text));
-                    let known = Change::named(&options.dialect, &text);
+                    let known = Change::from_name(&options.dialect, &text);
                     record.change = Some(known.ok_or_else(|| format!("unknown `{change}` value '{text}'"))?);
                 }
-                (Some(place @ (4 | 5)), Some(b'"')) => {
+                (Some(index @ (4 | 5)), Some(b'"')) => {
                     let text = self.string()?;
                     if let Dialect::Canal { database, table } = &options.dialect
-                        && let Some(pattern) = if place == 4 { database } else { table }
+                        && let Some(pattern) = if index == 4 { database } else { table }
                     {
                         record.is_other_table |=
                             !pattern.is_match(&String::from_utf8_lossy(self.text(&text)));
@@ -362,7 +372,7 @@ impl Parser<'_> {
                     }
                 }
             }
-            more = self.more(b'}')?;
+            more = self.has_next(b'}')?;
         }
         Ok(record)
     }
@@ -379,7 +389,7 @@ impl Parser<'_> {
             self.peek();
             elements.push(self.at);
             self.skip(3)?;
-            more = self.more(b']')?;
+            more = self.has_next(b']')?;
         }
         Ok(elements)
     }
@@ -389,7 +399,7 @@ impl Parser<'_> {
         &mut self,
         columns: &mut [Column],
         names: &[String],
-        forms: &[Option<ConnectType>],
+        connect_types: &[Option<ConnectType>],
         layout: &mut Layout,
         row: usize,
         objects: [Option<usize>; 2],
@@ -400,14 +410,14 @@ impl Parser<'_> {
             // Columns are not counted, since every field is read.
             let mut cursor = ObjectCursor { previous: SlotId::START, missing: usize::MAX };
             while more {
-                let is_plain = |index: usize| forms[index].is_none();
+                let is_plain = |index: usize| connect_types[index].is_none();
                 let stop;
                 (stop, self.at) = self.fast.fields(self.at, layout, &mut cursor, columns, is_plain, row);
                 let found = match stop {
                     Stop::End => break,
                     Stop::Complete => continue,
                     Stop::Separator => {
-                        more = self.more(b'}')?;
+                        more = self.has_next(b'}')?;
                         continue;
                     }
                     Stop::Value(column) => column,
@@ -416,14 +426,14 @@ impl Parser<'_> {
                 match found.filter(|index| columns[*index].len() == row) {
                     Some(index) => {
                         let (column, name) = (&mut columns[index], &names[index]);
-                        match forms[index] {
+                        match connect_types[index] {
                             None => self.field_with(column, name, Some(layout.nested(index)), row, 4)?,
-                            Some(form) => self.formed_field(column, name, row, form)?,
+                            Some(form) => self.logical_field(column, name, row, form)?,
                         }
                     }
                     None => self.skip(4)?,
                 }
-                more = self.more(b'}')?;
+                more = self.has_next(b'}')?;
             }
         }
         for column in columns.iter_mut().filter(|column| column.len() == row) {
@@ -456,7 +466,8 @@ impl Decoder for ChangeDecoder {
                 if !self.options.json.ignore_parse_errors {
                     return Err(RecordError { offset: at, end, reason });
                 }
-                self.doubts.add(ParseWarning::Ignored, at, end, || reason + "; the record is skipped");
+                self.parse_warnings
+                    .add(ParseWarning::Ignored, at, end, || reason + "; the record is skipped");
                 self.skipped += 1;
             }
             at = (end + 1).min(bytes.len());
@@ -491,7 +502,7 @@ impl Decoder for ChangeDecoder {
     }
 
     fn take_doubts(&mut self) -> Vec<(ParseWarning, RecordError)> {
-        std::mem::take(&mut self.doubts.new)
+        std::mem::take(&mut self.parse_warnings.new)
     }
 
     fn take_skipped(&mut self) -> u64 {
@@ -523,8 +534,8 @@ impl Encoder for ChangeEncoder {
         let columns =
             columns.map(|array| cells::Column::new(array.as_ref())).collect::<OperatorResult<Vec<_>>>()?;
         for row in 0..batch.num_rows() {
-            let is_there = kinds.is_none_or(|kinds| matches!(kinds.value(row), 0 | 2));
-            let (before, after): (&str, &str) = match (&self.options.dialect, is_there) {
+            let is_addition = kinds.is_none_or(|kinds| matches!(kinds.value(row), 0 | 2));
+            let (before, after): (&str, &str) = match (&self.options.dialect, is_addition) {
                 (Dialect::Debezium { .. }, true) => (r#"{"before":null,"after":"#, r#","op":"c"}"#),
                 (Dialect::Debezium { .. }, false) => (r#"{"before":"#, r#","after":null,"op":"d"}"#),
                 (Dialect::Ogg, true) => (r#"{"before":null,"after":"#, r#","op_type":"I"}"#),

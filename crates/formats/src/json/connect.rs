@@ -15,7 +15,7 @@ pub(super) enum ConnectType {
     /// Bytes in base64, with this scale.
     Decimal(i64),
     /// A decimal with a scale per value: `{"scale": 2, "value": "AfA="}`.
-    OwnScale,
+    VariableScaleDecimal,
     Days,
     /// A time, with the number of ticks per second.
     Ticks(i64),
@@ -23,13 +23,13 @@ pub(super) enum ConnectType {
 
 impl ConnectType {
     /// Looks up the logical type that a schema field names.
-    fn named(field: &Value) -> Option<Self> {
+    fn from_schema_field(field: &Value) -> Option<Self> {
         Some(match field.get("name")?.as_str()? {
             "org.apache.kafka.connect.data.Decimal" => {
                 let scale = field.pointer("/parameters/scale")?;
                 Self::Decimal(scale.as_i64().or_else(|| scale.as_str()?.parse().ok())?)
             }
-            "io.debezium.data.VariableScaleDecimal" => Self::OwnScale,
+            "io.debezium.data.VariableScaleDecimal" => Self::VariableScaleDecimal,
             "io.debezium.time.Date" | "org.apache.kafka.connect.data.Date" => Self::Days,
             "io.debezium.time.Time"
             | "io.debezium.time.Timestamp"
@@ -42,7 +42,7 @@ impl ConnectType {
     }
 
     /// The type to assume without a schema. Only a number of days is unambiguous.
-    pub(super) fn of_column(column: &Column) -> Option<Self> {
+    pub(super) fn default_for(column: &Column) -> Option<Self> {
         matches!(column, Column::Date(_)).then_some(Self::Days)
     }
 }
@@ -76,7 +76,7 @@ impl ConnectColumnTypes {
         let row = row.as_ref().map(fields).unwrap_or_default();
         let form = |(name, column): (&String, &Column)| {
             let field = row.iter().find(|field| is_named(field, name));
-            field.and_then(ConnectType::named).or_else(|| ConnectType::of_column(column))
+            field.and_then(ConnectType::from_schema_field).or_else(|| ConnectType::default_for(column))
         };
         self.columns = names.iter().zip(columns).map(form).collect();
         schema.clone_into(&mut self.schema);
@@ -92,7 +92,7 @@ impl Parser<'_> {
     }
 
     /// Like [`Parser::field`], for a value that may have this logical type.
-    pub(super) fn formed_field(
+    pub(super) fn logical_field(
         &mut self,
         column: &mut Column,
         name: &str,
@@ -100,7 +100,7 @@ impl Parser<'_> {
         form: ConnectType,
     ) -> Result<(), String> {
         let start = self.at;
-        let error = match self.formed(column, form) {
+        let error = match self.logical_value(column, form) {
             Ok(true) => return Ok(()),
             Ok(false) => return self.field(column, name, row, 4),
             Err(error) => error,
@@ -110,7 +110,7 @@ impl Parser<'_> {
         }
         self.at = start;
         self.skip(4)?;
-        self.doubt(ParseWarning::Ignored, || format!("column `{name}`: {error}; it becomes NULL"));
+        self.warn(ParseWarning::Ignored, || format!("column `{name}`: {error}; it becomes NULL"));
         *self.skipped += 1;
         column.truncate(row);
         column.push_null();
@@ -119,12 +119,12 @@ impl Parser<'_> {
 
     /// Appends a value of this logical type. Returns false, without consuming it, if the value or the column
     /// does not match.
-    fn formed(&mut self, column: &mut Column, form: ConnectType) -> Result<bool, String> {
+    fn logical_value(&mut self, column: &mut Column, form: ConnectType) -> Result<bool, String> {
         let is_number = matches!(column, Column::Decimal { .. } | Column::Float(_) | Column::Double(_));
         let is_time = matches!(column, Column::Time(_) | Column::Timestamp { .. });
         match (form, self.peek()) {
             (ConnectType::Decimal(scale), Some(b'"')) if is_number => self.decimal(column, scale)?,
-            (ConnectType::OwnScale, Some(b'{')) if is_number => {
+            (ConnectType::VariableScaleDecimal, Some(b'{')) if is_number => {
                 let (mut scale, mut value) = (None, None);
                 let mut more = self.open(b'{', 4)?;
                 while more {
@@ -138,7 +138,7 @@ impl Parser<'_> {
                             self.skip(5)?;
                         }
                     }
-                    more = self.more(b'}')?;
+                    more = self.has_next(b'}')?;
                 }
                 let (Some(scale), Some(value)) = (scale, value) else {
                     return Err("a decimal lacks its `scale` or its `value`".into());

@@ -56,29 +56,29 @@ pub(crate) struct JsonDecoder {
     skipped: u64,
     scratch: Vec<u8>,
     padded: Vec<u8>,
-    place: JsonLinePosition,
-    doubts: ParseWarnings,
+    line_position: JsonLinePosition,
+    parse_warnings: ParseWarnings,
     layout: Layout,
 }
 
 impl JsonDecoder {
     /// A decoder of the columns in `projection`, in its order.
     pub(crate) fn new(options: JsonOptions, columns: &[Field], projection: &[usize]) -> Self {
-        let mut kept = projection.to_vec();
-        kept.sort_unstable();
-        kept.dedup();
+        let mut read_columns = projection.to_vec();
+        read_columns.sort_unstable();
+        read_columns.dedup();
         Self {
-            options: JsonOptions { reads_all_columns: kept.len() == columns.len(), ..options },
-            names: kept.iter().map(|i| columns[*i].name.clone()).collect(),
-            columns: kept.iter().map(|i| Column::new(&columns[*i].data_type)).collect(),
-            projection: projection.iter().filter_map(|i| kept.binary_search(i).ok()).collect(),
+            options: JsonOptions { reads_all_columns: read_columns.len() == columns.len(), ..options },
+            names: read_columns.iter().map(|i| columns[*i].name.clone()).collect(),
+            columns: read_columns.iter().map(|i| Column::new(&columns[*i].data_type)).collect(),
+            projection: projection.iter().filter_map(|i| read_columns.binary_search(i).ok()).collect(),
             schema: projected_schema(columns, projection),
             rows: 0,
             skipped: 0,
             scratch: Vec::new(),
             padded: Vec::new(),
-            place: JsonLinePosition::Start,
-            doubts: ParseWarnings::default(),
+            line_position: JsonLinePosition::Start,
+            parse_warnings: ParseWarnings::default(),
             layout: Layout::default(),
         }
     }
@@ -105,32 +105,38 @@ impl JsonDecoder {
                 scratch: &mut self.scratch,
                 skipped: &mut self.skipped,
                 is_line_complete: end != BufferEnd::Open,
-                cut: false,
-                doubts: &mut self.doubts,
+                is_truncated: false,
+                parse_warnings: &mut self.parse_warnings,
                 line: from,
             };
-            let mut place = self.place;
-            let found = match parser.find_record(&mut place, end, self.rows < max_rows) {
+
+            let mut line_position = self.line_position;
+            let found = match parser.find_record(&mut line_position, end, self.rows < max_rows) {
                 Ok(JsonLineItem::Row) => {
                     let layout = Some(&mut self.layout);
                     let record = parser.object(&mut self.columns, &self.names, layout, self.rows, 1);
                     // The error may lie in fields that `skip_flat` ignores once the line is complete. The
                     // outcome must not depend on where a read ends, so wait until the rest rules that out.
                     if record.is_err() && end == BufferEnd::Open {
-                        parser.cut |= !line[parser.at.min(line.len())..].contains(&b'{');
+                        parser.is_truncated |= !line[parser.at.min(line.len())..].contains(&b'{');
                     }
                     record.map(|()| JsonLineItem::Row)
                 }
                 other => other,
             };
-            let (behind, cut) = (parser.at, parser.cut);
+
+            let (next_offset, is_truncated) = (parser.at, parser.is_truncated);
             match found {
                 Ok(JsonLineItem::Row) => {
                     self.rows += 1;
-                    self.place =
-                        if place == JsonLinePosition::Start { JsonLinePosition::Within } else { place };
-                    at = behind;
-                    if at == line.len() && end == BufferEnd::Line && place != JsonLinePosition::Array {
+                    self.line_position = if line_position == JsonLinePosition::Start {
+                        JsonLinePosition::Within
+                    } else {
+                        line_position
+                    };
+                    at = next_offset;
+                    if at == line.len() && end == BufferEnd::Line && line_position != JsonLinePosition::Array
+                    {
                         return Ok((at, true));
                     }
                     continue;
@@ -139,20 +145,23 @@ impl JsonDecoder {
                 Ok(JsonLineItem::End) => return Ok((line.len(), true)),
                 Ok(JsonLineItem::Incomplete) | Err(_) => {}
             }
+
             for column in &mut self.columns {
                 column.truncate(self.rows);
             }
             match found {
                 // Skipping a malformed record skips its whole line, so the line must be complete.
-                Err(reason) if end != BufferEnd::Open || !(cut || self.options.ignore_parse_errors) => {
+                Err(reason)
+                    if end != BufferEnd::Open || !(is_truncated || self.options.ignore_parse_errors) =>
+                {
                     let (offset, length) = (from + start, from + line.len());
-                    let several = if self.options.multi_line { "" } else { advice::lines(line, cut) };
-                    let reason = || reason + several;
+                    let hint = if self.options.multi_line { "" } else { advice::lines(line, is_truncated) };
+                    let reason = || reason + hint;
                     if !self.options.ignore_parse_errors {
-                        self.doubts.new.clear();
+                        self.parse_warnings.new.clear();
                         return Err(RecordError { offset, end: length, reason: reason() });
                     }
-                    self.doubts.add(ParseWarning::Ignored, offset, length, || {
+                    self.parse_warnings.add(ParseWarning::Ignored, offset, length, || {
                         reason() + "; the rest of the line is skipped"
                     });
                     self.skipped += 1;
@@ -172,7 +181,7 @@ impl Parser<'_> {
     /// array may span several lines.
     pub(super) fn find_record(
         &mut self,
-        place: &mut JsonLinePosition,
+        line_position: &mut JsonLinePosition,
         end: BufferEnd,
         may_read: bool,
     ) -> Result<JsonLineItem, String> {
@@ -184,37 +193,37 @@ impl Parser<'_> {
                 Some(b'{') if may_read => return Ok(JsonLineItem::Row),
                 Some(b'{') => return Ok(JsonLineItem::More),
                 None if end == BufferEnd::Open => return Ok(JsonLineItem::Incomplete),
-                None if *place == JsonLinePosition::Array
+                None if *line_position == JsonLinePosition::Array
                     && (end == BufferEnd::File || !(comma || opened)) =>
                 {
-                    return Err(self.ends("an array of records"));
+                    return Err(self.truncated_error("an array of records"));
                 }
                 None => return Ok(JsonLineItem::End),
                 Some(b',') => comma = true,
-                Some(b']') => *place = JsonLinePosition::Within,
-                Some(b'[') if *place != JsonLinePosition::Array => {
-                    *place = JsonLinePosition::Array;
+                Some(b']') => *line_position = JsonLinePosition::Within,
+                Some(b'[') if *line_position != JsonLinePosition::Array => {
+                    *line_position = JsonLinePosition::Array;
                     opened = true;
                 }
-                Some(b'n') if *place == JsonLinePosition::Array => {
+                Some(b'n') if *line_position == JsonLinePosition::Array => {
                     self.literal(b"null")?;
                     continue;
                 }
-                Some(_) if *place == JsonLinePosition::Array && self.options.ignore_parse_errors => {
+                Some(_) if *line_position == JsonLinePosition::Array && self.options.ignore_parse_errors => {
                     self.skip(1)?;
-                    self.doubt(ParseWarning::Ignored, || {
+                    self.warn(ParseWarning::Ignored, || {
                         "an array element is not a record, and is skipped".into()
                     });
                     *self.skipped += 1;
                     continue;
                 }
                 // As in Flink, trailing text after a record is skipped. It is still counted.
-                Some(_) if *place == JsonLinePosition::Within && !rest.contains(&b'{') => {
+                Some(_) if *line_position == JsonLinePosition::Within && !rest.contains(&b'{') => {
                     if end == BufferEnd::Open {
                         return Ok(JsonLineItem::Incomplete);
                     }
                     let rest = shorten(rest);
-                    self.doubt(ParseWarning::Rest, || {
+                    self.warn(ParseWarning::Rest, || {
                         format!("`{rest}` after a record is ignored, as in Flink")
                     });
                     *self.skipped += 1;
@@ -238,9 +247,9 @@ impl Decoder for JsonDecoder {
         let mut at = 0;
         while self.rows < max_rows {
             // A line is read to its end, and an array that the file's end cuts off is an error.
-            let at_start = self.place == JsonLinePosition::Start;
+            let at_start = self.line_position == JsonLinePosition::Start;
             if at_start && at >= stop_at
-                || at == bytes.len() && !(eof && self.place == JsonLinePosition::Array)
+                || at == bytes.len() && !(eof && self.line_position == JsonLinePosition::Array)
             {
                 break;
             }
@@ -254,19 +263,19 @@ impl Decoder for JsonDecoder {
             };
             let (used, ended) = self
                 .line(bytes, (at, to), end, max_rows)
-                .inspect_err(|_| self.place = JsonLinePosition::Start)?;
+                .inspect_err(|_| self.line_position = JsonLinePosition::Start)?;
             at += used;
             if !ended {
                 break;
             }
             at += usize::from(end == BufferEnd::Line);
-            self.place = JsonLinePosition::Start;
+            self.line_position = JsonLinePosition::Start;
         }
         Ok(at)
     }
 
     fn at_line_start(&self) -> bool {
-        self.place == JsonLinePosition::Start
+        self.line_position == JsonLinePosition::Start
     }
 
     fn rows(&self) -> usize {
@@ -294,7 +303,7 @@ impl Decoder for JsonDecoder {
     }
 
     fn take_doubts(&mut self) -> Vec<(ParseWarning, RecordError)> {
-        std::mem::take(&mut self.doubts.new)
+        std::mem::take(&mut self.parse_warnings.new)
     }
 
     fn take_skipped(&mut self) -> u64 {

@@ -77,8 +77,8 @@ impl<'a> FastPath<'a> {
             bytes = padded;
         }
         let separators = match options.timestamps {
-            _ if options.any_time => *b" T",
-            TimestampFormat::Sql if options.either_time => *b" T",
+            _ if options.accepts_any_time_notation => *b" T",
+            TimestampFormat::Sql if options.accepts_iso_times => *b" T",
             TimestampFormat::Sql => *b"  ",
             TimestampFormat::Iso8601 => *b"TT",
         };
@@ -132,7 +132,10 @@ impl<'a> FastPath<'a> {
     #[inline(always)]
     pub(super) fn value(&self, column: &mut Column, at: usize, row: usize) -> Option<usize> {
         self.non_null(column, at, row).or_else(|| {
-            let end = self.null(at).filter(|_| column.len() == row)?;
+            let end = self.null(at)?;
+            if column.len() != row {
+                return None;
+            }
             column.push_null();
             Some(end)
         })
@@ -142,8 +145,8 @@ impl<'a> FastPath<'a> {
     fn non_null(&self, column: &mut Column, at: usize, row: usize) -> Option<usize> {
         let bytes = self.bytes;
         match column {
-            Column::Text(c) if c.rows() == row && self.is(at, b'"') => {
-                let end = self.quote_or_backslash(at + 1).filter(|end| self.is(*end, b'"'))?;
+            Column::Text(c) if c.rows() == row && self.has_byte_at(at, b'"') => {
+                let end = self.quote_or_backslash(at + 1).filter(|end| self.has_byte_at(*end, b'"'))?;
                 c.push_range(bytes, at + 1, end);
                 Some(end + 1)
             }
@@ -156,8 +159,10 @@ impl<'a> FastPath<'a> {
                 push(values, row, self.number(scalars::decimal(bytes, at, *precision, *scale)?)?)
             }
             Column::Boolean(c) => push(c, row, scalars::boolean(bytes, at)?),
-            Column::Date(c) if self.is(at, b'"') => push(c, row, self.quoted(scalars::date(bytes, at + 1)?)?),
-            Column::Timestamp { values, per_second, zoned } if self.is(at, b'"') => {
+            Column::Date(c) if self.has_byte_at(at, b'"') => {
+                push(c, row, self.quoted(scalars::date(bytes, at + 1)?)?)
+            }
+            Column::Timestamp { values, per_second, zoned } if self.has_byte_at(at, b'"') => {
                 push(values, row, self.quoted(self.timestamps.parse(bytes, at + 1, *per_second, *zoned)?)?)
             }
             _ => None,
@@ -165,7 +170,7 @@ impl<'a> FastPath<'a> {
     }
 
     #[inline(always)]
-    fn is(&self, at: usize, byte: u8) -> bool {
+    fn has_byte_at(&self, at: usize, byte: u8) -> bool {
         self.bytes.get(at) == Some(&byte)
     }
 
@@ -178,7 +183,7 @@ impl<'a> FastPath<'a> {
     /// Consumes the closing quote after a value.
     #[inline(always)]
     fn quoted<T>(&self, (value, end): (T, usize)) -> Option<(T, usize)> {
-        self.is(end, b'"').then_some((value, end + 1))
+        self.has_byte_at(end, b'"').then_some((value, end + 1))
     }
 
     #[inline(always)]
@@ -204,7 +209,7 @@ impl<'a> FastPath<'a> {
     fn skip_string(&self, mut at: usize) -> Option<usize> {
         loop {
             at = self.quote_or_backslash(at + 1)?;
-            if self.is(at, b'"') {
+            if self.has_byte_at(at, b'"') {
                 return Some(at + 1);
             }
             at += 1;
@@ -228,7 +233,7 @@ impl<'a> FastPath<'a> {
 
     #[inline(always)]
     fn skip_spaces(&self, mut at: usize) -> usize {
-        while self.is(at, b' ') {
+        while self.has_byte_at(at, b' ') {
             at += 1;
         }
         at
@@ -237,9 +242,9 @@ impl<'a> FastPath<'a> {
     /// The position after a name and its colon.
     #[inline(always)]
     fn skip_name(&self, at: usize) -> Option<usize> {
-        let at = Some(self.skip_spaces(at)).filter(|at| self.is(*at, b'"'))?;
+        let at = Some(self.skip_spaces(at)).filter(|at| self.has_byte_at(*at, b'"'))?;
         let at = self.skip_string(at)?;
-        self.is(at, b':').then_some(at + 1)
+        self.has_byte_at(at, b':').then_some(at + 1)
     }
 
     /// The position after the valid value at `at`.
@@ -250,8 +255,8 @@ impl<'a> FastPath<'a> {
             at = self.skip_spaces(at);
             match *self.bytes.get(at)? {
                 b'{' | b'[' if depth == MAX_SKIPPED_DEPTH => return None,
-                b'{' if self.is(at + 1, b'}') => at += 2,
-                b'[' if self.is(at + 1, b']') => at += 2,
+                b'{' if self.has_byte_at(at + 1, b'}') => at += 2,
+                b'[' if self.has_byte_at(at + 1, b']') => at += 2,
                 open @ (b'{' | b'[') => {
                     (objects, depth) = (objects << 1 | u64::from(open == b'{'), depth + 1);
                     at = if open == b'{' { self.skip_name(at + 1)? } else { at + 1 };

@@ -60,7 +60,7 @@ pub struct JsonOptions {
     pub ignore_parse_errors: bool,
     pub timestamps: TimestampFormat,
     /// Times are accepted in any notation.
-    pub(crate) any_time: bool,
+    pub(crate) accepts_any_time_notation: bool,
     /// Line ends are ordinary whitespace, so a record may span lines.
     pub multi_line: bool,
     pub(crate) map_null_key: MapNullKey,
@@ -75,7 +75,7 @@ pub struct JsonOptions {
     /// A time may have more digits than its inferred column.
     pub cuts_times: bool,
     /// Accepts ISO 8601 times regardless of `timestamps`, because Debezium writes zoned times that way.
-    pub(crate) either_time: bool,
+    pub(crate) accepts_iso_times: bool,
     /// The prefix of the option names, for hints in error messages.
     pub name: String,
 }
@@ -86,7 +86,7 @@ impl Default for JsonOptions {
             fail_on_missing_field: false,
             ignore_parse_errors: false,
             timestamps: TimestampFormat::Sql,
-            any_time: false,
+            accepts_any_time_notation: false,
             multi_line: false,
             map_null_key: MapNullKey::Fail,
             plain_decimals: false,
@@ -95,7 +95,7 @@ impl Default for JsonOptions {
             exact: false,
             reads_all_columns: false,
             cuts_times: false,
-            either_time: false,
+            accepts_iso_times: false,
             name: "json".into(),
         }
     }
@@ -113,18 +113,19 @@ impl JsonOptions {
                  false",
             ));
         }
-        let (timestamps, any_time) = match options.get(&name("timestamp-format.standard")).unwrap_or("SQL") {
-            "SQL" => (TimestampFormat::Sql, false),
-            "ISO-8601" => (TimestampFormat::Iso8601, false),
-            "ANY" => (TimestampFormat::Iso8601, true),
-            other => {
-                return Err(options.invalid(
-                    &name("timestamp-format.standard"),
-                    other,
-                    "one of SQL, ISO-8601, ANY",
-                ));
-            }
-        };
+        let (timestamps, accepts_any_time_notation) =
+            match options.get(&name("timestamp-format.standard")).unwrap_or("SQL") {
+                "SQL" => (TimestampFormat::Sql, false),
+                "ISO-8601" => (TimestampFormat::Iso8601, false),
+                "ANY" => (TimestampFormat::Iso8601, true),
+                other => {
+                    return Err(options.invalid(
+                        &name("timestamp-format.standard"),
+                        other,
+                        "one of SQL, ISO-8601, ANY",
+                    ));
+                }
+            };
         let literal = options.get(&name("map-null-key.literal")).unwrap_or("null");
         let map_null_key = match options.get(&name("map-null-key.mode")).unwrap_or("FAIL") {
             mode if mode.eq_ignore_ascii_case("fail") => MapNullKey::Fail,
@@ -138,7 +139,7 @@ impl JsonOptions {
             fail_on_missing_field,
             ignore_parse_errors,
             timestamps,
-            any_time,
+            accepts_any_time_notation,
             multi_line: options.is_of("filesystem") && options.bool(&name("multi-line"), false)?,
             map_null_key,
             plain_decimals: options.bool(&name("encode.decimal-as-plain-number"), false)?,
@@ -147,7 +148,7 @@ impl JsonOptions {
             exact: false,
             reads_all_columns: false,
             cuts_times: false,
-            either_time: false,
+            accepts_iso_times: false,
             name: format!("{}{format}", options.prefix()),
         })
     }

@@ -22,7 +22,7 @@ enum MetadataLocation {
 /// A metadata column of a changelog format.
 #[derive(Debug, Clone)]
 pub(super) struct ChangelogMetadataColumn {
-    place: MetadataLocation,
+    location: MetadataLocation,
     /// For a numeric time, the number of ticks per second.
     ticks: Option<i64>,
     pub(super) field: Field,
@@ -62,7 +62,7 @@ pub(super) fn keys(dialect: &Dialect) -> &'static str {
 impl ChangelogMetadataColumn {
     /// The metadata `key`, as the column `name`; `None`: the format does not have it.
     pub(super) fn new(dialect: &Dialect, key: &str, name: &str) -> Option<Self> {
-        let (place, ticks) = match (dialect, key) {
+        let (location, ticks) = match (dialect, key) {
             (Dialect::Debezium { .. }, "schema") => (MetadataLocation::Envelope("schema"), None),
             (Dialect::Debezium { .. }, "ingestion-timestamp") => {
                 (MetadataLocation::Field("ts_ms"), Some(1_000))
@@ -95,17 +95,17 @@ impl ChangelogMetadataColumn {
             (Dialect::Ogg, "event-timestamp") => (MetadataLocation::Field("op_ts"), None),
             _ => return None,
         };
-        Some(Self { place, ticks, field: Field::new(name, metadata_type(key)?) })
+        Some(Self { location, ticks, field: Field::new(name, metadata_type(key)?) })
     }
 
     /// Whether the metadata is in the named field of the envelope or the payload.
     pub(super) fn is_in(&self, name: &[u8], in_envelope: bool) -> bool {
-        let (field, of_envelope) = match self.place {
+        let (field, is_envelope_field) = match self.location {
             MetadataLocation::Field(field) => (field, false),
             MetadataLocation::Source(_) => ("source", false),
             MetadataLocation::Envelope(field) => (field, true),
         };
-        of_envelope == in_envelope && field.as_bytes() == name
+        is_envelope_field == in_envelope && field.as_bytes() == name
     }
 }
 
@@ -123,7 +123,7 @@ impl Parser<'_> {
             return Ok(());
         };
         self.at = at;
-        if let MetadataLocation::Source(wanted) = origin.place {
+        if let MetadataLocation::Source(wanted) = origin.location {
             let mut more = self.open(b'{', 2)?;
             let mut found = None;
             while more {
@@ -133,7 +133,7 @@ impl Parser<'_> {
                     found = Some(self.at);
                 }
                 self.skip(3)?;
-                more = self.more(b'}')?;
+                more = self.has_next(b'}')?;
             }
             let Some(found) = found else {
                 column.push_null();

@@ -23,8 +23,8 @@ pub(super) struct Parser<'a> {
     /// False if the line continues after `bytes`.
     pub(super) is_line_complete: bool,
     /// The error was caused by the end of the input, so more input may resolve it.
-    pub(super) cut: bool,
-    pub(super) doubts: &'a mut ParseWarnings,
+    pub(super) is_truncated: bool,
+    pub(super) parse_warnings: &'a mut ParseWarnings,
     /// The line's offset in the decoded bytes, for the locations of warnings.
     pub(super) line: usize,
 }
@@ -37,22 +37,22 @@ pub(super) enum Text {
 
 impl Parser<'_> {
     #[cold]
-    pub(super) fn doubt(&mut self, doubt: ParseWarning, reason: impl FnOnce() -> String) {
+    pub(super) fn warn(&mut self, warning: ParseWarning, reason: impl FnOnce() -> String) {
         let at = self.line + self.at.min(self.bytes.len());
-        self.doubts.add(doubt, at, at, reason);
+        self.parse_warnings.add(warning, at, at, reason);
     }
 
     /// Warns once if a field is not among the inferred `names`.
     #[cold]
     pub(super) fn report_unknown_field(&mut self, key: &Text, names: &[String]) {
         let name = self.text(key);
-        if self.doubts.known.contains(&ParseWarning::UnknownColumn)
+        if self.parse_warnings.known.contains(&ParseWarning::UnknownColumn)
             || names.iter().any(|known| known.as_bytes() == name)
         {
             return;
         }
         let name = shorten(name);
-        self.doubt(ParseWarning::UnknownColumn, || {
+        self.warn(ParseWarning::UnknownColumn, || {
             format!("field `{name}` is not in the inferred schema and is not read; {SCAN_ADVICE}")
         });
     }
@@ -84,7 +84,7 @@ impl Parser<'_> {
     #[cold]
     pub(super) fn unexpected(&mut self, found: Option<u8>, expected: &str) -> String {
         let Some(byte) = found else {
-            return self.ends("the record");
+            return self.truncated_error("the record");
         };
         let rest = &self.bytes[self.at..];
         let behind_comma =
@@ -110,14 +110,14 @@ impl Parser<'_> {
 
     /// The error for a line that ends within a value.
     #[cold]
-    pub(super) fn ends(&mut self, within: &str) -> String {
-        self.cut = true;
+    pub(super) fn truncated_error(&mut self, within: &str) -> String {
+        self.is_truncated = true;
         format!("the line ends within {within}")
     }
 
     /// After a value: true when another follows, false at the closing `end`.
     #[inline]
-    pub(super) fn more(&mut self, end: u8) -> Result<bool, String> {
+    pub(super) fn has_next(&mut self, end: u8) -> Result<bool, String> {
         match self.peek() {
             Some(b',') => {
                 self.at += 1;
@@ -158,7 +158,7 @@ impl Parser<'_> {
             return Ok(Text::Plain(start, self.at));
         }
         if word.starts_with(rest) {
-            return Err(self.ends("a value"));
+            return Err(self.truncated_error("a value"));
         }
         Err(self.unexpected(rest.first().copied(), "a value"))
     }
@@ -202,7 +202,7 @@ impl Parser<'_> {
     pub(super) fn string(&mut self) -> Result<Text, String> {
         self.expect(b'"')?;
         let start = self.at;
-        let search = || Some(start + special(&self.bytes[start..])?);
+        let search = || Some(start + find_quote_or_backslash(&self.bytes[start..])?);
         match self.fast.quote_or_backslash(start).or_else(search) {
             Some(end) if self.bytes[end] == b'"' => {
                 self.at = end + 1;
@@ -217,7 +217,7 @@ impl Parser<'_> {
         loop {
             let rest = &self.bytes[self.at..];
             let Some(special) = memchr::memchr2(b'"', b'\\', rest) else {
-                return Err(self.ends("a text"));
+                return Err(self.truncated_error("a text"));
             };
             self.scratch.extend_from_slice(&rest[..special]);
             self.at += special + 1;
@@ -230,7 +230,7 @@ impl Parser<'_> {
 
     fn escape(&mut self) -> Result<(), String> {
         let Some(byte) = self.bytes.get(self.at).copied() else {
-            return Err(self.ends("a text"));
+            return Err(self.truncated_error("a text"));
         };
         let plain = match byte {
             b'"' | b'\\' | b'/' => byte,
@@ -274,7 +274,7 @@ impl Parser<'_> {
 
     fn hex4(&mut self) -> Result<u32, String> {
         let Some(digits) = self.bytes.get(self.at..self.at + 4) else {
-            return Err(self.ends("a text"));
+            return Err(self.truncated_error("a text"));
         };
         let digit = |code: u32, byte: &u8| Some(code * 16 + char::from(*byte).to_digit(16)?);
         let code = digits.iter().try_fold(0, digit);
@@ -296,7 +296,7 @@ impl Parser<'_> {
             return Err(format!("objects and arrays are nested deeper than {MAX_DEPTH}"));
         }
         self.expect(open)?;
-        let is_empty = self.peek() == Some(close(open));
+        let is_empty = self.peek() == Some(closing_bracket(open));
         self.at += usize::from(is_empty);
         Ok(!is_empty)
     }
@@ -327,7 +327,7 @@ impl Parser<'_> {
                         self.name()?;
                     }
                     self.skip_any(depth + 1)?;
-                    more = self.more(close(open))?;
+                    more = self.has_next(closing_bracket(open))?;
                 }
                 Ok(())
             }
@@ -367,12 +367,12 @@ impl Parser<'_> {
                         out.push(b':');
                     }
                     self.compact(out, depth + 1)?;
-                    more = self.more(close(open))?;
+                    more = self.has_next(closing_bracket(open))?;
                     if more {
                         out.push(b',');
                     }
                 }
-                out.push(close(open));
+                out.push(closing_bracket(open));
             }
             Some(b'"') => {
                 let text = self.string()?;
@@ -381,9 +381,9 @@ impl Parser<'_> {
             Some(b'-' | b'0'..=b'9') => {
                 let number = self.number()?;
                 let number = self.text(&number);
-                match parse_f64(number).filter(|_| number.iter().any(|b| b"eE.".contains(b))) {
-                    Some(value) => write_f64(value, out),
-                    None => out.extend_from_slice(number),
+                match parse_f64(number) {
+                    Some(value) if number.iter().any(|b| b"eE.".contains(b)) => write_f64(value, out),
+                    _ => out.extend_from_slice(number),
                 }
             }
             _ => {
@@ -401,7 +401,7 @@ const NAME: &str = "a name in double quotes";
 /// Finds the first quote or backslash. Most strings are so short that the setup of a vectorized search would
 /// cost more than the search.
 #[inline]
-fn special(bytes: &[u8]) -> Option<usize> {
+fn find_quote_or_backslash(bytes: &[u8]) -> Option<usize> {
     const ONES: u64 = u64::MAX / 255;
     // The first byte that is 0 has its highest bit set in the result, and none before it has.
     let zeros = |word: u64| word.wrapping_sub(ONES) & !word & (ONES << 7);
@@ -417,6 +417,6 @@ fn special(bytes: &[u8]) -> Option<usize> {
     memchr::memchr2(b'"', b'\\', &bytes[searched..]).map(|at| searched + at)
 }
 
-fn close(open: u8) -> u8 {
+fn closing_bracket(open: u8) -> u8 {
     if open == b'{' { b'}' } else { b']' }
 }

@@ -13,7 +13,7 @@ use crate::value_types::{JsonTimestampFormat, TypeCandidates, ValueContext};
 /// An object with more field names than this uses data as names, and is kept as text.
 const MAX_FIELDS: usize = 1_000;
 /// Values nested deeper than this are inferred as strings.
-const MAX_ROWS: usize = 16;
+const MAX_ROW_DEPTH: usize = 16;
 
 /// The types seen at one path of the records.
 #[derive(Debug, Default)]
@@ -48,7 +48,7 @@ impl Shape {
     fn add(&mut self, line: &[u8], end: BufferEnd) -> Result<usize, String> {
         let (options, mut scratch, mut skipped) = (JsonOptions::default(), Vec::new(), 0);
         // Discard warnings: the decoder reports them when it reads the records.
-        let mut doubts = ParseWarnings::default();
+        let mut parse_warnings = ParseWarnings::default();
         let mut parser = Parser {
             bytes: line,
             fast: FastPath::DISABLED,
@@ -57,25 +57,27 @@ impl Shape {
             scratch: &mut scratch,
             skipped: &mut skipped,
             is_line_complete: true,
-            cut: false,
-            doubts: &mut doubts,
+            is_truncated: false,
+            parse_warnings: &mut parse_warnings,
             line: 0,
         };
-        let mut place = At::Start;
+        let mut line_position = At::Start;
         loop {
             let consumed = parser.at;
-            let read = match parser.find_record(&mut place, end, true) {
+            let read = match parser.find_record(&mut line_position, end, true) {
                 Ok(JsonLineItem::Row) => self.value(&mut parser, 1),
                 Ok(_) => return Ok(consumed),
                 Err(reason) => Err(reason),
             };
             match read {
-                Err(_) if end == BufferEnd::Open && parser.cut => return Ok(consumed),
-                Err(reason) if end == BufferEnd::Line => return Err(reason + advice::lines(line, parser.cut)),
+                Err(_) if end == BufferEnd::Open && parser.is_truncated => return Ok(consumed),
+                Err(reason) if end == BufferEnd::Line => {
+                    return Err(reason + advice::lines(line, parser.is_truncated));
+                }
                 read => read?,
             }
-            if place == At::Start {
-                place = At::Within;
+            if line_position == At::Start {
+                line_position = At::Within;
             }
         }
     }
@@ -116,7 +118,7 @@ impl Shape {
                     } else {
                         self.item.get_or_insert_default().value(parser, depth + 1)?;
                     }
-                    more = parser.more(if open == b'{' { b'}' } else { b']' })?;
+                    more = parser.has_next(if open == b'{' { b'}' } else { b']' })?;
                 }
                 Ok(())
             }
@@ -194,11 +196,11 @@ impl Shape {
             (true, false, false, false) if self.text != self.number => self.scalars.json_type(times),
             (false, true, false, false) => TypeKind::Boolean.into(),
             (false, false, true, false)
-                if !self.fields.is_empty() && self.fields.len() <= MAX_FIELDS && depth < MAX_ROWS =>
+                if !self.fields.is_empty() && self.fields.len() <= MAX_FIELDS && depth < MAX_ROW_DEPTH =>
             {
                 TypeKind::Row(self.row(times, depth + 1)).into()
             }
-            (false, false, false, true) if depth < MAX_ROWS => {
+            (false, false, false, true) if depth < MAX_ROW_DEPTH => {
                 let item =
                     self.item.as_ref().map_or_else(DataType::string, |i| i.data_type(times, depth + 1));
                 TypeKind::Array(Box::new(item)).into()

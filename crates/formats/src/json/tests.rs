@@ -329,12 +329,12 @@ fn malformed_lines_are_errors_or_skipped() {
     let array = "[{\"a\":1},5,{\"a\":[]},{\"a\":3},{\"a\":x},{\"a\":4}]\n{\"a\":5}";
     assert_eq!(read_with(&int, ignore.clone(), array), "+I[1] +I[null] +I[3] +I[5]");
     // Values that Flink misreads cause a warning.
-    let misread = [field("a", T::Boolean), field("b", T::Decimal { precision: 3, scale: 1 })];
-    let mut decoder = JsonDecoder::new(JsonOptions::default(), &misread, &[0, 1]);
+    let invalid_value_warning = [field("a", T::Boolean), field("b", T::Decimal { precision: 3, scale: 1 })];
+    let mut decoder = JsonDecoder::new(JsonOptions::default(), &invalid_value_warning, &[0, 1]);
     decoder.decode(b"{\"a\":\"yes\"}\n{\"b\":123} x\n{\"a\":1}", true, usize::MAX, 9).unwrap();
-    let doubts: Vec<_> = decoder.take_doubts().into_iter().map(|(_, about)| about.reason).collect();
+    let parse_warnings: Vec<_> = decoder.take_doubts().into_iter().map(|(_, about)| about.reason).collect();
     assert_eq!(
-        doubts,
+        parse_warnings,
         [
             "column `a`: \"yes\" is not a BOOLEAN and becomes FALSE, as in Flink",
             "column `b`: 123 is not a DECIMAL(3, 1) and becomes NULL, as in Flink",

@@ -14,7 +14,7 @@ use super::layout::{Layout, SlotId};
 use super::parser::{Parser, Text};
 use crate::codec::{ParseWarning, shorten};
 use crate::column::Column;
-use crate::value_types::{drops_nanoseconds, keeps, nanoseconds_warning};
+use crate::value_types::{drops_nanoseconds, is_lossless, nanoseconds_warning};
 
 impl Parser<'_> {
     /// Parses an object into row `row` of `columns`, matching its fields by `names`.
@@ -35,20 +35,27 @@ impl Parser<'_> {
         while more {
             // As in Flink, further fields are ignored once all columns have a value. The record must still be
             // complete.
-            let wanted = if cursor.missing == 0 { 0 } else { columns.len() };
-            if wanted == 0 && std::mem::take(&mut may_skip_rest) && self.skip_flat() {
+            let active_columns = if cursor.missing == 0 { 0 } else { columns.len() };
+            if active_columns == 0 && std::mem::take(&mut may_skip_rest) && self.skip_flat() {
                 return Ok(());
             }
+
             let mut stop = Stop::Name;
             if let Some(layout) = &layout {
-                (stop, self.at) =
-                    self.fast.fields(self.at, layout, &mut cursor, &mut columns[..wanted], |_| true, row);
+                (stop, self.at) = self.fast.fields(
+                    self.at,
+                    layout,
+                    &mut cursor,
+                    &mut columns[..active_columns],
+                    |_| true,
+                    row,
+                );
             }
             let found = match stop {
                 Stop::End => break,
                 Stop::Complete => continue,
                 Stop::Separator => {
-                    more = self.more(b'}')?;
+                    more = self.has_next(b'}')?;
                     continue;
                 }
                 Stop::Value(column) => column,
@@ -57,9 +64,10 @@ impl Parser<'_> {
                     if reports_unknown && column.is_none() {
                         self.report_unknown_field(&key, names);
                     }
-                    column.filter(|index| *index < wanted)
+                    column.filter(|index| *index < active_columns)
                 }
             };
+
             match found {
                 None => self.skip(depth + 1)?,
                 Some(index) => {
@@ -74,8 +82,9 @@ impl Parser<'_> {
                     self.field_with(column, &names[index], nested, row, depth + 1)?;
                 }
             }
-            more = self.more(b'}')?;
+            more = self.has_next(b'}')?;
         }
+
         if cursor.missing == 0 {
             return Ok(());
         }
@@ -146,7 +155,7 @@ impl Parser<'_> {
         }
         self.at = start;
         self.skip(depth)?;
-        self.doubt(ParseWarning::Ignored, || format!("column `{name}`: {error}; it becomes NULL"));
+        self.warn(ParseWarning::Ignored, || format!("column `{name}`: {error}; it becomes NULL"));
         *self.skipped += 1;
         column.truncate(row);
         column.push_null();
@@ -171,7 +180,7 @@ impl Parser<'_> {
                 while more {
                     let row = item.len();
                     self.field_with(item, "element", layout.as_deref_mut(), row, depth + 1)?;
-                    more = self.more(b']')?;
+                    more = self.has_next(b']')?;
                 }
                 column.close_row();
             }
@@ -202,7 +211,7 @@ impl Parser<'_> {
     ) -> Result<(), String> {
         let (start, first_row) = (self.at, key.len());
         self.entries(key, value, layout.as_deref_mut(), depth, &[])?;
-        let replaced = replaced(key, first_row);
+        let replaced = overridden_entries(key, first_row);
         if !replaced.is_empty() {
             let skipped = *self.skipped;
             self.at = start;
@@ -236,7 +245,7 @@ impl Parser<'_> {
                 self.field_with(value, "value", layout.as_deref_mut(), row, depth + 1)?;
             }
             entry += 1;
-            more = self.more(b'}')?;
+            more = self.has_next(b'}')?;
         }
         Ok(())
     }
@@ -256,7 +265,7 @@ impl Parser<'_> {
             Some(b'-' | b'0'..=b'9') => (self.number()?, true),
             Some(b'{' | b'[') => {
                 self.skip(depth)?;
-                return Err(advice::not_of_type(column, &self.bytes[start..self.at], self.options));
+                return Err(advice::type_mismatch_message(column, &self.bytes[start..self.at], self.options));
             }
             found => return Err(self.unexpected(found, "a value")),
         };
@@ -264,14 +273,15 @@ impl Parser<'_> {
             Text::Plain(from, to) => &self.bytes[*from..*to],
             Text::Unescaped => self.scratch,
         };
+
         let quoted = first == Some(b'"');
-        let mut doubt = None;
+        let mut warning = None;
         let is_time = matches!(column, Column::Date(_) | Column::Timestamp { .. });
         let truncates = self.options.exact && !self.options.cuts_times && drops_nanoseconds(column, text);
         let may_truncate = truncates || self.options.cuts_times || !self.options.exact;
-        let is_checked = self.options.exact && !(is_time && self.options.any_time);
+        let is_checked = self.options.exact && !(is_time && self.options.accepts_any_time_notation);
         let ok = match column {
-            _ if is_checked && !keeps(column, text, may_truncate) => false,
+            _ if is_checked && !is_lossless(column, text, may_truncate) => false,
             Column::Text(c) => {
                 c.push(text);
                 true
@@ -279,7 +289,7 @@ impl Parser<'_> {
             Column::Boolean(c) => {
                 let text = trim(text);
                 let value = text.eq_ignore_ascii_case(b"true");
-                doubt = (!value && !text.eq_ignore_ascii_case(b"false"))
+                warning = (!value && !text.eq_ignore_ascii_case(b"false"))
                     .then_some((ParseWarning::Boolean, "FALSE"));
                 c.values.push(value);
                 true
@@ -293,10 +303,10 @@ impl Parser<'_> {
             }
             // Unlike in CSV, a time must include seconds.
             Column::Time(_) if text.len() < 8 => false,
-            Column::Date(_) | Column::Timestamp { .. } if self.options.any_time => {
-                column.push_written_time(text, DateOrder::Ymd, may_truncate)
+            Column::Date(_) | Column::Timestamp { .. } if self.options.accepts_any_time_notation => {
+                column.push_localized_time(text, DateOrder::Ymd, may_truncate)
             }
-            Column::Timestamp { .. } if self.options.either_time && text.get(10) == Some(&b'T') => {
+            Column::Timestamp { .. } if self.options.accepts_iso_times && text.get(10) == Some(&b'T') => {
                 column.push_time(text, TimestampFormat::Iso8601)
             }
             Column::Date(_) | Column::Time(_) | Column::Timestamp { .. } => {
@@ -314,22 +324,23 @@ impl Parser<'_> {
                     && ok
                     && values.ends_with_null()
                 {
-                    doubt = Some((ParseWarning::Overflow, "NULL"));
+                    warning = Some((ParseWarning::Overflow, "NULL"));
                 }
                 ok
             }
             _ => column.push_number(trim(text)),
         };
+
         let value = &self.bytes[start..self.at];
         if !ok {
-            return Err(advice::not_of_type(column, value, self.options));
+            return Err(advice::type_mismatch_message(column, value, self.options));
         }
         if truncates {
-            self.doubt(ParseWarning::Precision, || nanoseconds_warning(name, value));
+            self.warn(ParseWarning::Precision, || nanoseconds_warning(name, value));
         }
-        if let Some((doubt, becomes)) = doubt {
+        if let Some((warning, becomes)) = warning {
             let options = self.options;
-            self.doubt(doubt, || {
+            self.warn(warning, || {
                 let (value, form) = (shorten(value), advice::form(column, options));
                 format!("column `{name}`: {value} is not {form} and becomes {becomes}, as in Flink")
             });
@@ -339,7 +350,7 @@ impl Parser<'_> {
 }
 
 /// For each entry from `first_row` on, whether a later entry has the same key. Empty if all keys differ.
-fn replaced(key: &Column, first_row: usize) -> Vec<bool> {
+fn overridden_entries(key: &Column, first_row: usize) -> Vec<bool> {
     let Column::Text(keys) = key else { return Vec::new() };
     let rows = first_row..key.len();
     let differ = if rows.len() <= 8 {

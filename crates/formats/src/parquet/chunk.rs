@@ -10,7 +10,7 @@ use parquet::file::reader::{ChunkReader, Length};
 use crate::file::ranges::RandomAccessFile;
 
 /// Maximum size of one read.
-const PIECE_BYTES: u64 = 1 << 20;
+const MAX_READ_BYTES: u64 = 1 << 20;
 
 /// The byte range of a column chunk.
 #[derive(Clone)]
@@ -18,28 +18,28 @@ pub(super) struct Chunk {
     file: Arc<RandomAccessFile>,
     end: u64,
     /// The offset and the bytes of the last read.
-    piece: Arc<Mutex<(u64, Bytes)>>,
+    last_read: Arc<Mutex<(u64, Bytes)>>,
 }
 
 impl Chunk {
     pub(super) fn new(file: Arc<RandomAccessFile>, end: u64) -> Self {
         let end = end.min(file.length);
-        Self { file, end, piece: Arc::default() }
+        Self { file, end, last_read: Arc::default() }
     }
 
     /// Reads at least `length` bytes at `start`, if that many remain.
     fn from(&self, start: u64, length: usize) -> io::Result<Bytes> {
-        let mut piece = self.piece.lock().unwrap_or_else(PoisonError::into_inner);
-        let (begin, bytes) = &*piece;
+        let mut last_read = self.last_read.lock().unwrap_or_else(PoisonError::into_inner);
+        let (begin, bytes) = &*last_read;
         let skipped = start.checked_sub(*begin).and_then(|skipped| usize::try_from(skipped).ok());
         if let Some(known) = skipped.filter(|skipped| *skipped < bytes.len())
             && (bytes.len() - known >= length || begin + bytes.len() as u64 == self.end)
         {
             return Ok(bytes.slice(known..));
         }
-        let wanted = (length as u64).max(PIECE_BYTES).min(self.end.saturating_sub(start));
+        let wanted = (length as u64).max(MAX_READ_BYTES).min(self.end.saturating_sub(start));
         let bytes = Bytes::from(self.file.read(start, wanted as usize)?);
-        *piece = (start, bytes.clone());
+        *last_read = (start, bytes.clone());
         Ok(bytes)
     }
 }

@@ -25,7 +25,7 @@ use crate::widening::DOUBLE_DIGITS;
 /// # Errors
 /// When the types are incompatible, or a value does not fit.
 pub fn held(array: &ArrayRef, to: &DataType) -> Result<ArrayRef, ArrowError> {
-    fitted(array, to, &mut None)
+    coerce(array, to, &mut None)
 }
 
 /// Converts an array to a column's type. With `clock`, its timestamps are instants that represent this
@@ -33,19 +33,20 @@ pub fn held(array: &ArrayRef, to: &DataType) -> Result<ArrayRef, ArrowError> {
 ///
 /// # Errors
 /// When the types are incompatible, or a value does not fit.
-pub(super) fn fitted(
+pub(super) fn coerce(
     array: &ArrayRef,
     to: &DataType,
     clock: &mut Option<LocalClock>,
 ) -> Result<ArrayRef, ArrowError> {
-    let wanted = to.to_arrow();
+    let target = to.to_arrow();
     let from = array.data_type();
-    if *from == wanted && clock.is_none() {
+    if *from == target && clock.is_none() {
         return Ok(array.clone());
     }
+
     macro_rules! integer {
         ($from:ty) => {
-            match &wanted {
+            match &target {
                 ArrowType::Int8 => converted::<$from, Int8Type>(array, to, |value| value.try_into().ok()),
                 ArrowType::Int16 => converted::<$from, Int16Type>(array, to, |value| value.try_into().ok()),
                 ArrowType::Int32 => converted::<$from, Int32Type>(array, to, |value| value.try_into().ok()),
@@ -55,17 +56,18 @@ pub(super) fn fitted(
                     Some(value as f64).filter(|double| *double as i128 == value)
                 }),
                 ArrowType::Decimal128(precision, scale @ 0..) => {
-                    let (most, factor) = (10i128.pow(u32::from(*precision)), 10i128.pow(*scale as u32));
-                    let within =
-                        |value| i128::from(value).checked_mul(factor).filter(|value| value.abs() < most);
-                    retyped(&converted::<$from, Decimal128Type>(array, to, within)?, &wanted)
+                    let (limit, factor) = (10i128.pow(u32::from(*precision)), 10i128.pow(*scale as u32));
+                    let rescale =
+                        |value| i128::from(value).checked_mul(factor).filter(|value| value.abs() < limit);
+                    reinterpret(&converted::<$from, Decimal128Type>(array, to, rescale)?, &target)
                 }
-                _ => Err(misfit(from, to)),
+                _ => Err(conversion_error(from, to)),
             }
         };
     }
-    match (from, &wanted) {
-        (ArrowType::Null, _) => Ok(new_null_array(&wanted, array.len())),
+
+    match (from, &target) {
+        (ArrowType::Null, _) => Ok(new_null_array(&target, array.len())),
         (ArrowType::Int8, _) => integer!(Int8Type),
         (ArrowType::Int16, _) => integer!(Int16Type),
         (ArrowType::Int32, _) => integer!(Int32Type),
@@ -89,26 +91,26 @@ pub(super) fn fitted(
         }
         (ArrowType::Decimal128(_, scale), ArrowType::Decimal128(precision, wider)) if wider >= scale => {
             let factor = 10i128.pow((wider - scale) as u32);
-            let most = 10i128.pow(u32::from(*precision));
-            let within = |value: i128| value.checked_mul(factor).filter(|value| value.abs() < most);
-            retyped(&converted::<Decimal128Type, Decimal128Type>(array, to, within)?, &wanted)
+            let limit = 10i128.pow(u32::from(*precision));
+            let rescale = |value: i128| value.checked_mul(factor).filter(|value| value.abs() < limit);
+            reinterpret(&converted::<Decimal128Type, Decimal128Type>(array, to, rescale)?, &target)
         }
         (ArrowType::Time32(TimeUnit::Second), ArrowType::Time32(_)) => {
             converted::<Time32SecondType, Time32MillisecondType>(array, to, |value| value.checked_mul(1_000))
         }
-        (ArrowType::Time64(TimeUnit::Microsecond), ArrowType::Int64) => retyped(array, &wanted),
+        (ArrowType::Time64(TimeUnit::Microsecond), ArrowType::Int64) => reinterpret(array, &target),
         (ArrowType::Time64(unit), ArrowType::Time32(_)) => {
-            let (ticks, per_milli) = (retyped(array, &ArrowType::Int64)?, per_second(*unit) / 1_000);
+            let (ticks, per_milli) = (reinterpret(array, &ArrowType::Int64)?, per_second(*unit) / 1_000);
             if ticks.as_primitive::<Int64Type>().iter().flatten().any(|value| value % per_milli != 0) {
                 notice::warn("TIME values are truncated to milliseconds, the highest precision of that type");
             }
             let millis = |value: i64| i32::try_from(value / per_milli).ok();
             converted::<Int64Type, Time32MillisecondType>(&ticks, to, millis)
         }
-        (ArrowType::Timestamp(unit, _), ArrowType::Timestamp(wanted_unit, _)) => {
-            let (from, per_second) = (per_second(*unit), per_second(*wanted_unit));
+        (ArrowType::Timestamp(unit, _), ArrowType::Timestamp(target_unit, _)) => {
+            let (from, per_second) = (per_second(*unit), per_second(*target_unit));
             if from == per_second && clock.is_none() {
-                return retyped(array, &wanted);
+                return reinterpret(array, &target);
             }
             let mut clock = clock.as_mut();
             let scaled = |value: i64| {
@@ -122,8 +124,8 @@ pub(super) fn fitted(
                     Some(clock) => value.checked_add(clock.offset(value, per_second)),
                 }
             };
-            let numbers = retyped(array, &ArrowType::Int64)?;
-            retyped(&converted::<Int64Type, Int64Type>(&numbers, to, scaled)?, &wanted)
+            let numbers = reinterpret(array, &ArrowType::Int64)?;
+            reinterpret(&converted::<Int64Type, Int64Type>(&numbers, to, scaled)?, &target)
         }
         (ArrowType::Binary, ArrowType::Utf8) => {
             let (offsets, values, nulls) = array.as_binary::<i32>().clone().into_parts();
@@ -136,21 +138,21 @@ pub(super) fn fitted(
         (ArrowType::FixedSizeBinary(_), ArrowType::Binary) => {
             Ok(Arc::new(array.as_fixed_size_binary().iter().collect::<BinaryArray>()))
         }
-        _ => nested(array, to, &wanted, clock),
+        _ => nested(array, to, &target, clock),
     }
 }
 
 fn nested(
     array: &ArrayRef,
     to: &DataType,
-    wanted: &ArrowType,
+    target: &ArrowType,
     clock: &mut Option<LocalClock>,
 ) -> Result<ArrayRef, ArrowError> {
-    match (array.data_type(), &to.kind, wanted) {
-        (from, _, _) if from == wanted && !from.is_nested() => Ok(array.clone()),
+    match (array.data_type(), &to.kind, target) {
+        (from, _, _) if from == target && !from.is_nested() => Ok(array.clone()),
         (ArrowType::List(_), TypeKind::Array(item), ArrowType::List(field)) => {
             let list = array.as_list::<i32>();
-            let items = fitted(list.values(), item, clock)?;
+            let items = coerce(list.values(), item, clock)?;
             let list =
                 ListArray::try_new(field.clone(), list.offsets().clone(), items, list.nulls().cloned())?;
             Ok(Arc::new(list))
@@ -160,13 +162,13 @@ fn nested(
             let (key, value) = match &to.kind {
                 TypeKind::Map(key, value) => (key.as_ref(), value.as_ref()),
                 TypeKind::Multiset(item) => (item.as_ref(), &int),
-                _ => return Err(misfit(array.data_type(), to)),
+                _ => return Err(conversion_error(array.data_type(), to)),
             };
             let ArrowType::Struct(fields) = entries.data_type() else {
-                return Err(misfit(array.data_type(), to));
+                return Err(conversion_error(array.data_type(), to));
             };
             let map = array.as_map();
-            let pairs = vec![fitted(map.keys(), key, clock)?, fitted(map.values(), value, clock)?];
+            let pairs = vec![coerce(map.keys(), key, clock)?, coerce(map.values(), value, clock)?];
             let pairs = StructArray::try_new(fields.clone(), pairs, None)?;
             let (offsets, nulls) = (map.offsets().clone(), map.nulls().cloned());
             Ok(Arc::new(MapArray::try_new(entries.clone(), offsets, pairs, nulls, *sorted)?))
@@ -174,14 +176,14 @@ fn nested(
         (ArrowType::Struct(_), TypeKind::Row(fields), ArrowType::Struct(types)) => {
             let rows = array.as_struct();
             let field = |field: &Field| match rows.column_by_name(&field.name) {
-                Some(values) => fitted(values, &field.data_type, clock),
+                Some(values) => coerce(values, &field.data_type, clock),
                 None => Ok(new_null_array(&field.data_type.to_arrow(), rows.len())),
             };
             let values = fields.iter().map(field).collect::<Result<Vec<_>, _>>()?;
             let nulls = rows.nulls().cloned();
             Ok(Arc::new(StructArray::try_new_with_length(types.clone(), values, nulls, rows.len())?))
         }
-        (from, _, _) => Err(misfit(from, to)),
+        (from, _, _) => Err(conversion_error(from, to)),
     }
 }
 
@@ -195,7 +197,7 @@ pub(super) fn per_second(unit: TimeUnit) -> i64 {
 }
 
 #[cold]
-fn misfit(from: &ArrowType, to: &DataType) -> ArrowError {
+fn conversion_error(from: &ArrowType, to: &DataType) -> ArrowError {
     let from = sql_type(from).map_or_else(|| from.to_string(), |kind| kind.to_string());
     ArrowError::CastError(format!(
         "the file has values of type {from}, which cannot be converted to the table's type {to}"
@@ -203,7 +205,7 @@ fn misfit(from: &ArrowType, to: &DataType) -> ArrowError {
 }
 
 /// Reinterprets an array as another type with the same physical layout.
-pub(super) fn retyped(array: &ArrayRef, to: &ArrowType) -> Result<ArrayRef, ArrowError> {
+pub(super) fn reinterpret(array: &ArrayRef, to: &ArrowType) -> Result<ArrayRef, ArrowError> {
     Ok(make_array(array.to_data().into_builder().data_type(to.clone()).build()?))
 }
 

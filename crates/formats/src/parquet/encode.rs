@@ -64,7 +64,7 @@ impl Write for SharedOutputBuffer {
     }
 }
 
-fn failed(error: &ParquetError) -> OperatorError {
+fn operator_error(error: &ParquetError) -> OperatorError {
     OperatorError::fatal(format!("cannot write rows as Parquet: {error}"))
 }
 
@@ -80,9 +80,9 @@ impl ParquetEncoder {
     pub fn encode(&mut self, batch: &RecordBatch, out: &mut Vec<u8>) -> OperatorResult<()> {
         let mut file = match self.file.take() {
             Some(file) => file,
-            None => OpenFile::new(&self.options, &self.columns).map_err(|e| failed(&e))?,
+            None => OpenFile::new(&self.options, &self.columns).map_err(|e| operator_error(&e))?,
         };
-        file.add(batch, &self.options).map_err(|e| failed(&e))?;
+        file.add(batch, &self.options).map_err(|e| operator_error(&e))?;
         file.written.take_into(out);
         self.file = Some(file);
         Ok(())
@@ -98,7 +98,7 @@ impl ParquetEncoder {
     /// # Errors
     /// When a file cannot have these columns.
     pub(crate) fn begin_file(&mut self) -> OperatorResult<()> {
-        self.file = Some(OpenFile::new(&self.options, &self.columns).map_err(|e| failed(&e))?);
+        self.file = Some(OpenFile::new(&self.options, &self.columns).map_err(|e| operator_error(&e))?);
         Ok(())
     }
 
@@ -108,7 +108,7 @@ impl ParquetEncoder {
     /// When a value could not be written.
     pub fn end_file(&mut self, out: &mut Vec<u8>) -> OperatorResult<()> {
         let Some(mut file) = self.file.take() else { return Ok(()) };
-        file.end_row_group().and_then(|()| file.writer.finish().map(drop)).map_err(|e| failed(&e))?;
+        file.end_row_group().and_then(|()| file.writer.finish().map(drop)).map_err(|e| operator_error(&e))?;
         file.written.take_into(out);
         Ok(())
     }
@@ -116,7 +116,8 @@ impl ParquetEncoder {
 
 impl OpenFile {
     fn new(options: &ParquetOptions, columns: &[Field]) -> Result<Self> {
-        let int64 = options.int64.map(|unit| Timestamps::Int64(Some(unit).filter(|_| !options.keeps_nanos)));
+        let int64 =
+            options.int64.map(|unit| Timestamps::Int64(if options.keeps_nanos { None } else { Some(unit) }));
         let (timestamps, given) = (int64.unwrap_or(Timestamps::Int96), int64.unwrap_or(Timestamps::Bytes));
         let fields = to_arrow_schema(columns).fields.clone();
         let stored = |field: &Arc<ArrowField>| {
@@ -136,7 +137,7 @@ impl OpenFile {
     }
 
     fn add(&mut self, batch: &RecordBatch, options: &ParquetOptions) -> Result<()> {
-        let mut clock = (!options.utc).then(LocalClock::meant);
+        let mut clock = (!options.utc).then(LocalClock::to_instants);
         let mut writers = self.columns.iter_mut();
         for (field, column) in self.schema.fields().iter().zip(batch.columns()) {
             reject_null_keys(column, "Parquet").map_err(ParquetError::General)?;
@@ -164,7 +165,7 @@ impl OpenFile {
             let descriptor = self.file_type.column(leaf);
             if chunk.close().metadata.column_descr() != descriptor.as_ref() {
                 let close = chunk.close_mut();
-                close.metadata = named(&close.metadata, descriptor)?;
+                close.metadata = with_descriptor(&close.metadata, descriptor)?;
             }
             chunk.append_to_row_group(&mut row_group)?;
         }
@@ -174,7 +175,10 @@ impl OpenFile {
 }
 
 /// Copies a column chunk's metadata with another column descriptor.
-fn named(of: &ColumnChunkMetaData, descriptor: Arc<ColumnDescriptor>) -> Result<ColumnChunkMetaData> {
+fn with_descriptor(
+    of: &ColumnChunkMetaData,
+    descriptor: Arc<ColumnDescriptor>,
+) -> Result<ColumnChunkMetaData> {
     let mut builder = ColumnChunkMetaData::builder(descriptor)
         .set_compression_codec(of.compression_codec())
         .set_encodings_mask(*of.encodings_mask())

@@ -24,7 +24,7 @@ use streamkeeper_types::schema::{Field, to_arrow_schema};
 use super::ParquetOptions;
 use super::brotli::BrotliPageReader;
 use super::chunk::Chunk;
-use super::coerce::fitted;
+use super::coerce::coerce;
 use super::int96::{self, Int96Range, UnitHints};
 use super::local::LocalClock;
 use super::skip::may_match;
@@ -36,7 +36,7 @@ use crate::widening::limit_precision;
 /// The size of a file's trailer: the footer length and `PAR1`.
 const TAIL_BYTES: usize = 8;
 /// The size of the first read from the end of a file, which covers most footers.
-const END_BYTES: u64 = 64 << 10;
+const FOOTER_PREFETCH_BYTES: u64 = 64 << 10;
 
 /// A file whose footer has been read.
 pub struct ParquetFile {
@@ -56,13 +56,13 @@ pub struct ParquetScanConfig {
 /// Reads the rows of a file from a given position.
 pub struct ParquetRows {
     file: ParquetFile,
-    wanted: Arc<ParquetScanConfig>,
+    scan: Arc<ParquetScanConfig>,
     schema: SchemaRef,
     levels: FieldLevels,
     /// The INT96 leaf columns that are read, with their units.
     int96_units: Vec<(usize, TimeUnit)>,
     /// The location of each requested column, if the file has it.
-    places: Vec<Option<ParquetColumnLocation>>,
+    locations: Vec<Option<ParquetColumnLocation>>,
     /// The row group to open next, and the one at which to stop.
     next: usize,
     end: usize,
@@ -83,12 +83,12 @@ struct ParquetColumnLocation {
 }
 
 /// Runs `read` and converts a panic to an error, because the Parquet reader can panic on a corrupt file.
-fn guarded<T>(read: impl FnOnce() -> FileResult<T>) -> FileResult<T> {
+fn catch_panic<T>(read: impl FnOnce() -> FileResult<T>) -> FileResult<T> {
     catch_unwind(AssertUnwindSafe(read))
         .unwrap_or_else(|_| Err(ParquetError::General("it is corrupt".to_owned())))
 }
 
-fn failed(path: &Path, error: &ParquetError) -> OperatorError {
+fn operator_error(path: &Path, error: &ParquetError) -> OperatorError {
     if let ParquetError::External(cause) = error
         && let Some(cause) = cause.downcast_ref::<io::Error>()
         && cause.kind() != io::ErrorKind::UnexpectedEof
@@ -106,7 +106,7 @@ impl ParquetFile {
     pub fn open(path: &Path) -> OperatorResult<Self> {
         let ranges = RandomAccessFile::open(path)
             .map_err(|e| OperatorError::io(format!("cannot read {}", path.display()), &e))?;
-        let metadata = guarded(|| footer(&ranges)).map_err(|e| failed(path, &e))?;
+        let metadata = catch_panic(|| footer(&ranges)).map_err(|e| operator_error(path, &e))?;
         Ok(Self { ranges: Arc::new(ranges), metadata: Arc::new(metadata) })
     }
 
@@ -146,7 +146,7 @@ impl ParquetFile {
     }
 
     fn int96_range(&self, group: usize, leaf: usize) -> FileResult<Int96Range> {
-        guarded(|| match (Group { file: self, index: group }).column_chunks(leaf)?.next() {
+        catch_panic(|| match (Group { file: self, index: group }).column_chunks(leaf)?.next() {
             Some(pages) => Int96Range::of(self.schema().column(leaf), pages?),
             None => Ok(Int96Range::default()),
         })
@@ -154,30 +154,32 @@ impl ParquetFile {
 }
 
 fn footer(ranges: &RandomAccessFile) -> FileResult<ParquetMetaData> {
-    let wrong = |reason: &str| ParquetError::General(reason.to_owned());
-    let end = ranges.length.min(END_BYTES) as usize;
+    let invalid = |reason: &str| ParquetError::General(reason.to_owned());
+    let end = ranges.length.min(FOOTER_PREFETCH_BYTES) as usize;
     let mut bytes = ranges.read(ranges.length - end as u64, end)?;
     let Some((_, tail)) = bytes.split_last_chunk::<TAIL_BYTES>() else {
-        return Err(wrong("it is too short for a Parquet file"));
+        return Err(invalid("it is too short for a Parquet file"));
     };
     if !tail.ends_with(b"PAR1") && !tail.ends_with(b"PARE") {
-        return Err(wrong("the Parquet footer is missing"));
+        return Err(invalid("the Parquet footer is missing"));
     }
+
     let tail = FooterTail::try_from(*tail)?;
     let length = tail.metadata_length();
     if tail.is_encrypted_footer() {
-        return Err(wrong("it is encrypted"));
+        return Err(invalid("it is encrypted"));
     }
     if (length + TAIL_BYTES) as u64 > ranges.length {
-        return Err(wrong("its footer would be longer than the file"));
+        return Err(invalid("its footer would be longer than the file"));
     }
+
     if length + TAIL_BYTES > bytes.len() {
         bytes = ranges.read(ranges.length - (length + TAIL_BYTES) as u64, length + TAIL_BYTES)?;
     }
     let footer = &bytes[bytes.len() - length - TAIL_BYTES..bytes.len() - TAIL_BYTES];
     let metadata = ParquetMetaDataReader::decode_metadata(footer)?;
     if metadata.row_groups().iter().any(|group| group.num_rows() < 0) {
-        return Err(wrong("a row group has a negative row count"));
+        return Err(invalid("a row group has a negative row count"));
     }
     Ok(metadata)
 }
@@ -190,17 +192,17 @@ impl ParquetRows {
     /// When the file is not a Parquet file, or a column's type is incompatible with the table's.
     pub fn open(
         path: &Path,
-        wanted: Arc<ParquetScanConfig>,
+        scan: Arc<ParquetScanConfig>,
         groups: (usize, Option<usize>),
         position: Option<u64>,
     ) -> OperatorResult<Self> {
-        Self::of(ParquetFile::open(path)?, wanted, groups, position)
+        Self::of(ParquetFile::open(path)?, scan, groups, position)
     }
 
     /// Like [`Self::open`], for a file that is already open.
     pub fn of(
         file: ParquetFile,
-        wanted: Arc<ParquetScanConfig>,
+        scan: Arc<ParquetScanConfig>,
         (first, end): (usize, Option<usize>),
         position: Option<u64>,
     ) -> OperatorResult<Self> {
@@ -219,19 +221,19 @@ impl ParquetRows {
                 file.ranges.path.display()
             )));
         }
-        let ReadPlan { places, levels, int96_units } = plan(&file, &wanted)?;
+        let ReadPlan { locations, levels, int96_units } = plan(&file, &scan)?;
         Ok(Self {
-            schema: to_arrow_schema(&wanted.columns),
+            schema: to_arrow_schema(&scan.columns),
             levels,
             int96_units,
-            places,
+            locations,
             next,
             end: end.map_or(count, |end| end.min(count)),
             reader: None,
             rest: None,
             position,
             file,
-            wanted,
+            scan,
         })
     }
 
@@ -269,10 +271,10 @@ impl ParquetRows {
                 return Ok(Some(batch.slice(0, rows)));
             }
             if let Some(reader) = &mut self.reader {
-                match guarded(|| Ok(reader.next().transpose()?)) {
-                    Ok(Some(batch)) => self.rest = Some(self.fit(&batch)?),
+                match catch_panic(|| Ok(reader.next().transpose()?)) {
+                    Ok(Some(batch)) => self.rest = Some(self.coerce_batch(&batch)?),
                     Ok(None) => self.reader = None,
-                    Err(error) => return Err(self.damaged(self.next - 1, &error)),
+                    Err(error) => return Err(self.corrupt_column_error(self.next - 1, &error)),
                 }
                 continue;
             }
@@ -285,15 +287,16 @@ impl ParquetRows {
 
     fn open_next(&mut self) -> OperatorResult<()> {
         let (group, rows) = (self.next, self.file.rows(self.next));
-        let before: u64 = (0..group).map(|group| self.file.rows(group)).sum();
+        let first_row: u64 = (0..group).map(|group| self.file.rows(group)).sum();
         self.next += 1;
-        let read = self.places.iter().flatten().map(|place| place.root);
-        if !may_match(&self.file.metadata, group, &self.wanted, |column| {
-            Some(self.places.get(column)?.as_ref()?.root)
+        let read = self.locations.iter().flatten().map(|location| location.root);
+        if !may_match(&self.file.metadata, group, &self.scan, |column| {
+            Some(self.locations.get(column)?.as_ref()?.root)
         }) {
-            self.position = before + rows;
+            self.position = first_row + rows;
             return Ok(());
         }
+
         let read: Vec<usize> = read.collect();
         self.check_int96(group)?;
         let metadata = self.file.metadata.row_group(group);
@@ -304,28 +307,30 @@ impl ParquetRows {
             // A dictionary stores a repeated value once, but a batch has it in every row.
             .map(|chunk| chunk.uncompressed_size().max(chunk.unencoded_byte_array_data_bytes().unwrap_or(0)))
             .fold(0, i64::saturating_add);
-        let each = usize::try_from(bytes / metadata.num_rows().max(1)).unwrap_or(0).max(1);
-        let batch = (MAX_BATCH_BYTES / each).clamp(1, BATCH_ROWS);
-        let skipped = self.position.saturating_sub(before) as usize;
+        let row_bytes = usize::try_from(bytes / metadata.num_rows().max(1)).unwrap_or(0).max(1);
+        let batch_rows = (MAX_BATCH_BYTES / row_bytes).clamp(1, BATCH_ROWS);
+
+        let skipped = self.position.saturating_sub(first_row) as usize;
         let selection = (skipped > 0).then(|| {
             RowSelection::from(vec![RowSelector::skip(skipped), RowSelector::select(rows as usize - skipped)])
         });
         let chunks = Group { file: &self.file, index: group };
-        let reader = guarded(|| {
-            ParquetRecordBatchReader::try_new_with_row_groups(&self.levels, &chunks, batch, selection)
+        let reader = catch_panic(|| {
+            ParquetRecordBatchReader::try_new_with_row_groups(&self.levels, &chunks, batch_rows, selection)
         });
-        self.reader = Some(reader.map_err(|e| self.damaged(group, &e))?);
+        self.reader = Some(reader.map_err(|e| self.corrupt_column_error(group, &e))?);
         Ok(())
     }
 
     /// Rejects INT96 values that would wrap around in their unit, and reports those that it truncates.
     fn check_int96(&self, group: usize) -> OperatorResult<()> {
-        let is_inferred = self.wanted.options.reports_truncation;
+        let is_inferred = self.scan.options.reports_truncation;
         for &(leaf, unit) in &self.int96_units {
             if unit != TimeUnit::Nanosecond && !is_inferred {
                 continue;
             }
-            let range = self.file.int96_range(group, leaf).map_err(|e| self.damaged(group, &e))?;
+            let range =
+                self.file.int96_range(group, leaf).map_err(|e| self.corrupt_column_error(group, &e))?;
             let name = self.file.schema().get_column_root(leaf).name();
             if unit == TimeUnit::Nanosecond && range.has_distant_date {
                 let remedy = if is_inferred { SCAN_ADVICE } else { "declare it as TIMESTAMP(6)" };
@@ -346,31 +351,34 @@ impl ParquetRows {
     }
 
     /// Converts a decoded batch to the requested columns.
-    fn fit(&self, batch: &RecordBatch) -> OperatorResult<RecordBatch> {
-        let column = |(column, place): (&Field, &Option<ParquetColumnLocation>)| match place {
+    fn coerce_batch(&self, batch: &RecordBatch) -> OperatorResult<RecordBatch> {
+        let column = |(column, location): (&Field, &Option<ParquetColumnLocation>)| match location {
             None => Ok(new_null_array(&column.data_type.to_arrow(), batch.num_rows())),
-            Some(place) => fitted_column(&self.file, column, *place, batch.column(place.read), &self.wanted),
+            Some(location) => {
+                coerce_column(&self.file, column, *location, batch.column(location.read), &self.scan)
+            }
         };
-        let columns = self.wanted.columns.iter().zip(&self.places).map(column);
+        let columns = self.scan.columns.iter().zip(&self.locations).map(column);
         let columns = columns.collect::<OperatorResult<Vec<_>>>()?;
         let options = RecordBatchOptions::new().with_row_count(Some(batch.num_rows()));
         Ok(RecordBatch::try_new_with_options(self.schema.clone(), columns, &options)?)
     }
 
     /// Identifies the corrupt column by reading each one separately.
-    fn damaged(&self, group: usize, error: &ParquetError) -> OperatorError {
+    fn corrupt_column_error(&self, group: usize, error: &ParquetError) -> OperatorError {
         let path = &self.file.ranges.path;
         if let ParquetError::External(_) = error
-            && let passing @ OperatorError { .. } = failed(path, error)
-            && passing.is_recoverable()
+            && let transient @ OperatorError { .. } = operator_error(path, error)
+            && transient.is_recoverable()
         {
-            return passing;
+            return transient;
         }
+
         let chunks = Group { file: &self.file, index: group };
-        let is_damaged = |place: &ParquetColumnLocation| {
-            let read = guarded(|| {
+        let is_corrupt = |location: &ParquetColumnLocation| {
+            let read = catch_panic(|| {
                 let schema = self.file.schema();
-                let mask = ProjectionMask::roots(schema, [place.root]);
+                let mask = ProjectionMask::roots(schema, [location.root]);
                 let levels = parquet_to_arrow_field_levels(schema, mask, None)?;
                 ParquetRecordBatchReader::try_new_with_row_groups(&levels, &chunks, BATCH_ROWS, None)?
                     .try_for_each(|batch| batch.map(drop))?;
@@ -378,23 +386,24 @@ impl ParquetRows {
             });
             read.is_err()
         };
-        let columns = self.wanted.columns.iter().zip(&self.places);
-        let mut damaged = columns.filter(|(_, place)| place.as_ref().is_some_and(is_damaged));
-        let column = damaged.next().map(|(column, _)| format!(", column `{}`", column.name));
+
+        let columns = self.scan.columns.iter().zip(&self.locations);
+        let mut corrupt_columns = columns.filter(|(_, location)| location.as_ref().is_some_and(is_corrupt));
+        let column = corrupt_columns.next().map(|(column, _)| format!(", column `{}`", column.name));
         let column = column.unwrap_or_default();
         OperatorError::fatal(format!("{}{column}: row group {group} cannot be read: {error}", path.display()))
     }
 }
 
-fn fitted_column(
+fn coerce_column(
     file: &ParquetFile,
     column: &Field,
-    place: ParquetColumnLocation,
+    location: ParquetColumnLocation,
     values: &ArrayRef,
-    wanted: &ParquetScanConfig,
+    scan: &ParquetScanConfig,
 ) -> OperatorResult<ArrayRef> {
-    let mut clock = (place.is_int96 && !wanted.options.utc).then(LocalClock::shown);
-    fitted(values, &column.data_type, &mut clock).map_err(|error| {
+    let mut clock = (location.is_int96 && !scan.options.utc).then(LocalClock::to_local);
+    coerce(values, &column.data_type, &mut clock).map_err(|error| {
         let reason = match error {
             ArrowError::CastError(reason) => reason,
             other => other.to_string(),
@@ -405,21 +414,22 @@ fn fitted_column(
 
 /// The locations of the wanted columns, and how to decode them.
 struct ReadPlan {
-    places: Vec<Option<ParquetColumnLocation>>,
+    locations: Vec<Option<ParquetColumnLocation>>,
     levels: FieldLevels,
     int96_units: Vec<(usize, TimeUnit)>,
 }
 
-fn plan(file: &ParquetFile, wanted: &ParquetScanConfig) -> OperatorResult<ReadPlan> {
+fn plan(file: &ParquetFile, scan: &ParquetScanConfig) -> OperatorResult<ReadPlan> {
     let path = &file.ranges.path;
     let schema = file.schema();
     let roots = schema.root_schema().get_fields();
     let root_of = |column: &Field| roots.iter().position(|field| field.name() == column.name);
-    let mut read: Vec<usize> = wanted.columns.iter().filter_map(root_of).collect();
+    let mut read: Vec<usize> = scan.columns.iter().filter_map(root_of).collect();
     read.sort_unstable();
     read.dedup();
+
     let int96 = |root: usize| int96::leaves(schema).any(|leaf| schema.get_column_root_idx(leaf) == root);
-    let places: Vec<Option<ParquetColumnLocation>> = wanted
+    let locations: Vec<Option<ParquetColumnLocation>> = scan
         .columns
         .iter()
         .map(|column| {
@@ -428,33 +438,35 @@ fn plan(file: &ParquetFile, wanted: &ParquetScanConfig) -> OperatorResult<ReadPl
         })
         .collect();
     check_compression(file, &read)?;
+
     let mut units = UnitHints::new(schema);
-    let levels = guarded(|| {
+    let levels = catch_panic(|| {
         let fields = parquet_to_arrow_schema(schema, None)?.fields;
-        let hints = units.fields(&fields, Some(to_arrow_schema(&wanted.columns).fields()));
+        let hints = units.fields(&fields, Some(to_arrow_schema(&scan.columns).fields()));
         parquet_to_arrow_field_levels(
             schema,
             ProjectionMask::roots(schema, read.iter().copied()),
             Some(&hints),
         )
     });
-    let levels = levels.map_err(|e| failed(path, &e))?;
+    let levels = levels.map_err(|e| operator_error(path, &e))?;
+
     // Report a type mismatch before the first row, even for an empty file.
-    let no_rows = guarded(|| {
+    let no_rows = catch_panic(|| {
         let schema = parquet_to_arrow_schema(schema, None)?;
-        Ok(places
+        Ok(locations
             .iter()
             .map(|p| p.map(|p| new_empty_array(schema.field(p.root).data_type())))
             .collect::<Vec<_>>())
     });
-    for ((column, place), values) in
-        wanted.columns.iter().zip(&places).zip(no_rows.map_err(|e| failed(path, &e))?)
+    for ((column, location), values) in
+        scan.columns.iter().zip(&locations).zip(no_rows.map_err(|e| operator_error(path, &e))?)
     {
-        if let (Some(place), Some(values)) = (place, values) {
-            fitted_column(file, column, *place, &values, wanted)?;
+        if let (Some(location), Some(values)) = (location, values) {
+            coerce_column(file, column, *location, &values, scan)?;
         }
     }
-    Ok(ReadPlan { places, levels, int96_units: units.units })
+    Ok(ReadPlan { locations, levels, int96_units: units.units })
 }
 
 fn check_compression(file: &ParquetFile, read: &[usize]) -> OperatorResult<()> {

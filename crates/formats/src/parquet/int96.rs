@@ -81,37 +81,37 @@ impl<'a> UnitHints<'a> {
         Self { schema, next_leaf: 0, units: Vec::new() }
     }
 
-    /// The file's fields, with the units that the fields of the same names in `wanted` have.
-    pub(super) fn fields(&mut self, stored: &Fields, wanted: Option<&Fields>) -> Fields {
-        let wanted = |name: &str| wanted?.find(name).map(|(_, field)| field.data_type());
-        stored.iter().map(|field| self.field(field, wanted(field.name()))).collect()
+    /// The file's fields, with the units that the fields of the same names in `requested` have.
+    pub(super) fn fields(&mut self, stored: &Fields, requested: Option<&Fields>) -> Fields {
+        let requested = |name: &str| requested?.find(name).map(|(_, field)| field.data_type());
+        stored.iter().map(|field| self.field(field, requested(field.name()))).collect()
     }
 
-    fn field(&mut self, stored: &FieldRef, wanted: Option<&DataType>) -> FieldRef {
+    fn field(&mut self, stored: &FieldRef, requested: Option<&DataType>) -> FieldRef {
         let data_type = match stored.data_type() {
-            DataType::Struct(fields) => DataType::Struct(self.fields(fields, struct_fields(wanted))),
-            DataType::List(item) => DataType::List(self.field(item, item_type(wanted))),
+            DataType::Struct(fields) => DataType::Struct(self.fields(fields, struct_fields(requested))),
+            DataType::List(item) => DataType::List(self.field(item, item_type(requested))),
             DataType::Map(entries, sorted) => {
-                DataType::Map(self.entries(entries, item_type(wanted)), *sorted)
+                DataType::Map(self.entries(entries, item_type(requested)), *sorted)
             }
-            leaf => self.leaf(leaf, wanted),
+            leaf => self.leaf(leaf, requested),
         };
         Arc::new(stored.as_ref().clone().with_data_type(data_type))
     }
 
     /// A map's key and value are matched by position, because writers name them differently.
-    fn entries(&mut self, stored: &FieldRef, wanted: Option<&DataType>) -> FieldRef {
-        let wanted = |at: usize| struct_fields(wanted)?.get(at).map(|field| field.data_type());
+    fn entries(&mut self, stored: &FieldRef, requested: Option<&DataType>) -> FieldRef {
+        let requested = |at: usize| struct_fields(requested)?.get(at).map(|field| field.data_type());
         let pair = struct_fields(Some(stored.data_type())).into_iter().flatten().enumerate();
-        let pair: Fields = pair.map(|(at, field)| self.field(field, wanted(at))).collect();
+        let pair: Fields = pair.map(|(at, field)| self.field(field, requested(at))).collect();
         Arc::new(stored.as_ref().clone().with_data_type(DataType::Struct(pair)))
     }
 
-    fn leaf(&mut self, stored: &DataType, wanted: Option<&DataType>) -> DataType {
+    fn leaf(&mut self, stored: &DataType, requested: Option<&DataType>) -> DataType {
         let leaf = self.next_leaf;
         self.next_leaf += 1;
         let is_int96 = self.schema.columns().get(leaf).is_some_and(|c| c.physical_type() == Physical::INT96);
-        match wanted {
+        match requested {
             Some(DataType::Timestamp(unit, _)) if is_int96 => {
                 self.units.push((leaf, *unit));
                 DataType::Timestamp(*unit, None)

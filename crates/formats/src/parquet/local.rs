@@ -4,28 +4,28 @@
 use chrono::{Local, NaiveDateTime, Offset, TimeZone};
 
 /// Offsets change at multiples of this many seconds.
-const STEP: i64 = 900;
+const TRANSITION_STEP_SECONDS: i64 = 900;
 
 /// Looks up the local time zone's offset, and caches the last one, because consecutive timestamps usually
 /// share it.
 pub(super) struct LocalClock {
     /// The interval for which an offset is cached, and that offset in seconds.
-    known: Option<(i64, i64)>,
+    cached: Option<(i64, i64)>,
     offset: fn(NaiveDateTime) -> i64,
 }
 
 impl LocalClock {
     /// Converts instants to local times.
-    pub(super) fn shown() -> Self {
+    pub(super) fn to_local() -> Self {
         Self {
-            known: None,
+            cached: None,
             offset: |utc| Local.offset_from_utc_datetime(&utc).fix().local_minus_utc().into(),
         }
     }
 
     /// Converts local times to instants. An ambiguous time resolves to the earlier instant, and a skipped
     /// time as if there were no transition.
-    pub(super) fn meant() -> Self {
+    pub(super) fn to_instants() -> Self {
         let offset = |shown: NaiveDateTime| match Local.offset_from_local_datetime(&shown).earliest() {
             Some(offset) => -i64::from(offset.fix().local_minus_utc()),
             None => {
@@ -34,18 +34,19 @@ impl LocalClock {
                 -offset.map_or(0, |offset| i64::from(offset.fix().local_minus_utc()))
             }
         };
-        Self { known: None, offset }
+        Self { cached: None, offset }
     }
 
     /// The offset to add to `time`. Both are in units of `1 / per_second` seconds.
     pub(super) fn offset(&mut self, time: i64, per_second: i64) -> i64 {
-        let at = time.div_euclid(per_second).div_euclid(STEP);
-        let seconds = match self.known {
-            Some((known, offset)) if known == at => offset,
+        let at = time.div_euclid(per_second).div_euclid(TRANSITION_STEP_SECONDS);
+        let seconds = match self.cached {
+            Some((cached, offset)) if cached == at => offset,
             _ => {
-                let time = chrono::DateTime::from_timestamp(at * STEP, 0).map(|time| time.naive_utc());
+                let time = chrono::DateTime::from_timestamp(at * TRANSITION_STEP_SECONDS, 0)
+                    .map(|time| time.naive_utc());
                 let offset = time.map_or(0, self.offset);
-                self.known = Some((at, offset));
+                self.cached = Some((at, offset));
                 offset
             }
         };

@@ -8,7 +8,7 @@ use parquet::errors::Result;
 use parquet::file::metadata::ParquetMetaData;
 use streamkeeper_types::filter::Filter;
 
-use super::coerce::fitted;
+use super::coerce::coerce;
 use super::file::ParquetScanConfig;
 
 /// Whether the row group may contain a matching row. `root_of` maps a requested column to its index in the
@@ -30,7 +30,7 @@ pub(super) fn may_match(
 fn bounds(
     metadata: &ParquetMetaData,
     group: usize,
-    wanted: &ParquetScanConfig,
+    scan: &ParquetScanConfig,
     filter: &Filter,
     root: usize,
 ) -> Result<Option<bool>> {
@@ -38,24 +38,26 @@ fn bounds(
     let Some(leaf) = (0..schema.num_columns()).find(|leaf| schema.get_column_root_idx(*leaf) == root) else {
         return Ok(None);
     };
+
     let row_group = metadata.row_group(group);
     let Some(statistics) = row_group.column(leaf).statistics() else { return Ok(None) };
-    let is_sound = match schema.column(leaf).physical_type() {
+    let is_reliable = match schema.column(leaf).physical_type() {
         Physical::INT96 => false,
         // Early writers compared texts by signed bytes.
         Physical::BYTE_ARRAY | Physical::FIXED_LEN_BYTE_ARRAY => !statistics.is_min_max_deprecated(),
         _ => true,
     };
-    if !is_sound || !schema.root_schema().get_fields()[root].is_primitive() {
+    if !is_reliable || !schema.root_schema().get_fields()[root].is_primitive() {
         return Ok(None);
     }
     if statistics.null_count_opt() == Some(row_group.num_rows().unsigned_abs()) {
         return Ok(Some(false));
     }
+
     let arrow = parquet_to_arrow_schema(schema, None)?;
     let values = StatisticsConverter::from_column_index(leaf, arrow.field(root), schema)?;
-    let data_type = &wanted.columns[filter.column].data_type;
-    let min = fitted(&values.row_group_mins([row_group])?, data_type, &mut None)?;
-    let max = fitted(&values.row_group_maxes([row_group])?, data_type, &mut None)?;
+    let data_type = &scan.columns[filter.column].data_type;
+    let min = coerce(&values.row_group_mins([row_group])?, data_type, &mut None)?;
+    let max = coerce(&values.row_group_maxes([row_group])?, data_type, &mut None)?;
     Ok(Some(filter.may_hold(&min, &max)))
 }

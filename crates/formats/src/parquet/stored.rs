@@ -10,7 +10,7 @@ use arrow::buffer::Buffer;
 use arrow::datatypes::{DataType, Field, FieldRef, Int64Type, TimeUnit};
 use arrow::error::ArrowError;
 
-use super::coerce::{per_second, retyped};
+use super::coerce::{per_second, reinterpret};
 use super::local::LocalClock;
 use super::types::{INT96_BYTES, Timestamps};
 
@@ -55,7 +55,7 @@ pub(super) fn stored(
     match (array.data_type(), &to) {
         (DataType::Timestamp(unit, _), DataType::Timestamp(wanted, _)) => {
             let (from, into) = (per_second(*unit), per_second(*wanted));
-            let numbers = retyped(array, &DataType::Int64)?;
+            let numbers = reinterpret(array, &DataType::Int64)?;
             let scaled = |value: i64| {
                 if into < from {
                     return Ok(value.div_euclid(from / into));
@@ -65,7 +65,7 @@ pub(super) fn stored(
                 })
             };
             let scaled: Int64Array = numbers.as_primitive::<Int64Type>().try_unary(scaled)?;
-            retyped(&(Arc::new(scaled) as ArrayRef), &to)
+            reinterpret(&(Arc::new(scaled) as ArrayRef), &to)
         }
         (DataType::Timestamp(unit, _), _) => int96(array, per_second(*unit), clock),
         (DataType::List(_), DataType::List(field)) => {
@@ -101,7 +101,7 @@ fn name(unit: TimeUnit) -> &'static str {
 
 /// Encodes timestamps as INT96: the nanoseconds of the day, then the Julian day.
 fn int96(array: &ArrayRef, per_second: i64, clock: &mut Option<LocalClock>) -> Result<ArrayRef, ArrowError> {
-    let times = retyped(array, &DataType::Int64)?;
+    let times = reinterpret(array, &DataType::Int64)?;
     let mut bytes = Vec::with_capacity(times.len() * INT96_BYTES as usize);
     let (day, nanos) = (DAY_SECONDS * per_second, 1_000_000_000 / per_second);
     for time in times.as_primitive::<Int64Type>().values() {

@@ -61,12 +61,12 @@ fn write(path: &Path, options: &ParquetOptions, columns: &[Field], batches: &[Re
     std::fs::write(path, out).unwrap();
 }
 
-fn wanted(columns: &[Field], filters: Vec<Filter>) -> Arc<ParquetScanConfig> {
+fn scan_config(columns: &[Field], filters: Vec<Filter>) -> Arc<ParquetScanConfig> {
     Arc::new(ParquetScanConfig { columns: columns.to_vec(), options: ParquetOptions::default(), filters })
 }
 
-fn read(path: &Path, wanted: &Arc<ParquetScanConfig>) -> OperatorResult<Vec<RecordBatch>> {
-    let mut rows = ParquetRows::open(path, wanted.clone(), (0, None), None)?;
+fn read(path: &Path, scan: &Arc<ParquetScanConfig>) -> OperatorResult<Vec<RecordBatch>> {
+    let mut rows = ParquetRows::open(path, scan.clone(), (0, None), None)?;
     std::iter::from_fn(|| rows.next(BATCH_ROWS).transpose()).collect()
 }
 
@@ -108,8 +108,8 @@ fn rows_round_trip_through_a_file() {
         ParquetOptions { compression: Compression::LZ4_RAW, ..ParquetOptions::default() },
     ] {
         write(&path, &options, &columns, &[batch.clone(), batch.clone()]);
-        let wanted = ParquetScanConfig { columns: columns.clone(), options, filters: Vec::new() };
-        let read = read(&path, &Arc::new(wanted)).unwrap();
+        let scan = ParquetScanConfig { columns: columns.clone(), options, filters: Vec::new() };
+        let read = read(&path, &Arc::new(scan)).unwrap();
         assert_eq!(read.len(), 1, "one row group, and one batch");
         assert_eq!((read[0].slice(0, 3), read[0].slice(3, 3)), (batch.clone(), batch.clone()));
     }
@@ -130,12 +130,12 @@ fn columns_are_matched_by_name_and_widened() {
         Field::new("c", TypeKind::Decimal { precision: 10, scale: 3 }.into()),
         Field::new("a", TypeKind::BigInt.into()),
     ];
-    let found = read(&path, &wanted(&columns, Vec::new())).unwrap();
+    let found = read(&path, &scan_config(&columns, Vec::new())).unwrap();
     assert_eq!(found, [rows(&columns, "{\"c\":1.500,\"a\":1}\n")]);
     let wrong = [Field::new("b", TypeKind::Int.into())];
-    let error = read(&path, &wanted(&wrong, Vec::new())).unwrap_err().to_string();
+    let error = read(&path, &scan_config(&wrong, Vec::new())).unwrap_err().to_string();
     assert!(error.contains("a.parquet, column `b`: the file has values of type STRING"), "{error}");
-    let none = read(&path, &wanted(&[], Vec::new())).unwrap();
+    let none = read(&path, &scan_config(&[], Vec::new())).unwrap();
     assert_eq!((none.len(), none[0].num_rows(), none[0].num_columns()), (1, 1, 0));
 }
 
@@ -143,9 +143,9 @@ fn columns_are_matched_by_name_and_widened() {
 fn reading_resumes_at_any_row_with_any_batch_size() {
     let (_directory, path) = file();
     let columns = numbers(&path, 4);
-    let wanted = wanted(&columns, Vec::new());
+    let scan = scan_config(&columns, Vec::new());
     let from = |part, position, portion: usize| {
-        let mut rows = ParquetRows::open(&path, wanted.clone(), part, position).unwrap();
+        let mut rows = ParquetRows::open(&path, scan.clone(), part, position).unwrap();
         let mut found = Vec::new();
         while let Some(batch) = rows.next(portion).unwrap() {
             assert!(batch.num_rows() <= portion);
@@ -159,7 +159,7 @@ fn reading_resumes_at_any_row_with_any_batch_size() {
     assert_eq!(from((1, Some(3)), Some(1_700), 8_192), (1_700..3_000).collect::<Vec<_>>());
     assert_eq!(from((1, Some(3)), Some(2_000), 8_192), (2_000..3_000).collect::<Vec<_>>());
     assert_eq!(from((1, Some(3)), Some(3_000), 8_192), Vec::<i64>::new());
-    assert!(ParquetRows::open(&path, wanted.clone(), (0, None), Some(4_001)).is_err());
+    assert!(ParquetRows::open(&path, scan.clone(), (0, None), Some(4_001)).is_err());
 }
 
 #[test]
@@ -168,7 +168,7 @@ fn row_groups_that_cannot_match_are_pruned() {
     let columns = numbers(&path, 4);
     let found = |column, comparison, value: ArrayRef| {
         let filters = vec![Filter { column, comparison, value }];
-        first_column(&read(&path, &wanted(&columns, filters)).unwrap())
+        first_column(&read(&path, &scan_config(&columns, filters)).unwrap())
     };
     let number = |value: i64| Arc::new(Int64Array::from(vec![value])) as ArrayRef;
     assert_eq!(found(0, Comparison::Equal, number(1_500)), (1_000..2_000).collect::<Vec<_>>());
@@ -185,22 +185,22 @@ fn corruption_error_names_the_file_and_column() {
     let bytes = std::fs::read(&path).unwrap();
     let error = |bytes: &[u8]| {
         std::fs::write(&path, bytes).unwrap();
-        read(&path, &wanted(&columns, Vec::new())).unwrap_err().to_string()
+        read(&path, &scan_config(&columns, Vec::new())).unwrap_err().to_string()
     };
     for cut in [0, 3, 8, 100, bytes.len() - 1] {
         let error = error(&bytes[..cut]);
         assert!(error.contains("a.parquet: the file is corrupt or truncated: "), "{cut}: {error}");
     }
-    let mut damaged = bytes.clone();
+    let mut corrupt = bytes.clone();
     // The middle of the file is in the second column, between the first column and the footer.
-    damaged[bytes.len() / 2..bytes.len() / 2 + 64].fill(0xff);
-    let error = error(&damaged);
+    corrupt[bytes.len() / 2..bytes.len() / 2 + 64].fill(0xff);
+    let error = error(&corrupt);
     assert!(error.contains("a.parquet, column `"), "{error}");
     // Corruption at any offset must not cause a panic.
     for at in (4..bytes.len()).step_by(97) {
-        let mut damaged = bytes.clone();
-        damaged[at] ^= 0x55;
-        std::fs::write(&path, damaged).unwrap();
-        let _ = read(&path, &wanted(&columns, Vec::new()));
+        let mut corrupt = bytes.clone();
+        corrupt[at] ^= 0x55;
+        std::fs::write(&path, corrupt).unwrap();
+        let _ = read(&path, &scan_config(&columns, Vec::new()));
     }
 }

@@ -58,6 +58,7 @@ fn file_type(
         let pairs = pairs.with_fields(vec![key, child("value", value)?]).build()?;
         group(Some(LogicalType::Map), vec![Arc::new(pairs)])
     };
+
     let primitive = match &data_type.kind {
         TypeKind::Char(_) | TypeKind::Varchar(_) => {
             primitive(Physical::BYTE_ARRAY, Some(LogicalType::String))

@@ -12,7 +12,7 @@ use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::ProtobufOptions;
 use super::plan::{Item, Plan, Scalar, ScalarEncoding, Shape, Slot};
-use super::wire::{Input, RawField, SIZED};
+use super::wire::{Input, LENGTH_DELIMITED, RawField};
 use crate::codec::{Decoder, ParseWarning, ParseWarnings, RecordError};
 use crate::column::Column;
 
@@ -23,9 +23,9 @@ pub(crate) struct ProtobufDecoder {
     columns: Vec<Column>,
     schema: SchemaRef,
     rows: usize,
-    found: Vec<FieldOccurrence>,
+    occurrences: Vec<FieldOccurrence>,
     skipped: u64,
-    doubts: ParseWarnings,
+    parse_warnings: ParseWarnings,
 }
 
 /// An occurrence of a field in a message.
@@ -48,22 +48,23 @@ impl ProtobufDecoder {
             columns: fields.iter().map(|field| Column::new(&field.data_type)).collect(),
             schema: to_arrow_schema(&fields),
             rows: 0,
-            found: Vec::new(),
+            occurrences: Vec::new(),
             skipped: 0,
-            doubts: ParseWarnings::default(),
+            parse_warnings: ParseWarnings::default(),
         }
     }
 }
 
 impl Decoder for ProtobufDecoder {
     fn decode(&mut self, bytes: &[u8], _: bool, _: usize, _: usize) -> Result<usize, RecordError> {
-        self.found.clear();
-        self.found.push(FieldOccurrence {
+        self.occurrences.clear();
+        self.occurrences.push(FieldOccurrence {
             member: 0,
             order: 0,
-            raw: RawField { wire_type: SIZED, number: 0, bytes: 0..bytes.len() },
+            raw: RawField { wire_type: LENGTH_DELIMITED, number: 0, bytes: 0..bytes.len() },
         });
-        let mut reader = Reader { bytes, found: &mut self.found, reads_defaults: self.reads_defaults };
+        let mut reader =
+            Reader { bytes, occurrences: &mut self.occurrences, reads_defaults: self.reads_defaults };
         match reader.message(&self.plan, 0..1, &mut self.columns) {
             Ok(()) => self.rows += 1,
             Err(reason) => {
@@ -72,7 +73,7 @@ impl Decoder for ProtobufDecoder {
                     return Err(RecordError { offset: 0, end: bytes.len(), reason });
                 }
                 self.skipped += 1;
-                self.doubts.add(ParseWarning::Ignored, 0, bytes.len(), || {
+                self.parse_warnings.add(ParseWarning::Ignored, 0, bytes.len(), || {
                     format!("{reason}; such messages are skipped")
                 });
             }
@@ -104,7 +105,7 @@ impl Decoder for ProtobufDecoder {
     }
 
     fn take_doubts(&mut self) -> Vec<(ParseWarning, RecordError)> {
-        std::mem::take(&mut self.doubts.new)
+        std::mem::take(&mut self.parse_warnings.new)
     }
 }
 
@@ -112,7 +113,7 @@ struct Reader<'a> {
     bytes: &'a [u8],
     /// The fields of the messages being decoded, the innermost last. The ranges that the methods take are
     /// indices into it.
-    found: &'a mut Vec<FieldOccurrence>,
+    occurrences: &'a mut Vec<FieldOccurrence>,
     reads_defaults: bool,
 }
 
@@ -123,56 +124,64 @@ impl Reader<'_> {
         parts: Range<usize>,
         member: impl Fn(u32) -> Option<usize>,
     ) -> Result<Range<usize>, String> {
-        let begin = self.found.len();
+        let begin = self.occurrences.len();
         for part in parts {
-            let mut input = Input::new(self.bytes, &self.found[part].raw.bytes);
+            let mut input = Input::new(self.bytes, &self.occurrences[part].raw.bytes);
             while let Some((number, raw)) = input.field()? {
-                let order = self.found.len();
-                self.found.extend(member(number).map(|member| FieldOccurrence { member, order, raw }));
+                let order = self.occurrences.len();
+                self.occurrences.extend(member(number).map(|member| FieldOccurrence { member, order, raw }));
             }
         }
-        self.found[begin..].sort_unstable_by_key(|found| (found.member, found.order));
-        Ok(begin..self.found.len())
+        self.occurrences[begin..].sort_unstable_by_key(|occurrences| (occurrences.member, occurrences.order));
+        Ok(begin..self.occurrences.len())
     }
 
     /// The occurrences of one member within `fields`.
-    fn of(&self, fields: &Range<usize>, member: usize) -> Range<usize> {
-        let before =
-            |member| fields.start + self.found[fields.clone()].partition_point(|found| found.member < member);
+    fn member_range(&self, fields: &Range<usize>, member: usize) -> Range<usize> {
+        let before = |member| {
+            fields.start
+                + self.occurrences[fields.clone()].partition_point(|occurrences| occurrences.member < member)
+        };
         before(member)..before(member + 1)
     }
 
     /// Decodes a message from its parts. An absent message has none.
     fn message(&mut self, plan: &Plan, parts: Range<usize>, columns: &mut [Column]) -> Result<(), String> {
-        let is_there = !parts.is_empty();
+        let is_present = !parts.is_empty();
         let fields = self
             .find(parts, |number| plan.members.binary_search_by_key(&number, |member| member.number).ok())?;
         let mut members = plan.members.iter().enumerate();
-        if let Some((_, member)) =
-            members.find(|(at, member)| is_there && member.is_required && self.of(&fields, *at).is_empty())
-        {
+        if let Some((_, member)) = members.find(|(at, member)| {
+            is_present && member.is_required && self.member_range(&fields, *at).is_empty()
+        }) {
             return Err(format!("the required field `{}` is missing", member.name));
         }
         for (slot, column) in plan.columns.iter().zip(columns) {
-            let (member, mut own) = (&plan.members[slot.member], self.of(&fields, slot.member));
-            if member.choice.is_some() {
+            let (member, mut own) = (&plan.members[slot.member], self.member_range(&fields, slot.member));
+            if member.oneof_index.is_some() {
                 // A later field of the same `oneof` replaces this one.
-                let is_rival = |found: &&FieldOccurrence| {
-                    found.member != slot.member && plan.members[found.member].choice == member.choice
+                let is_rival = |occurrences: &&FieldOccurrence| {
+                    occurrences.member != slot.member
+                        && plan.members[occurrences.member].oneof_index == member.oneof_index
                 };
-                let last = self.found[fields.clone()].iter().filter(is_rival).map(|found| found.order).max();
-                own.start += self.found[own.clone()].partition_point(|found| Some(found.order) < last);
+                let last = self.occurrences[fields.clone()]
+                    .iter()
+                    .filter(is_rival)
+                    .map(|occurrences| occurrences.order)
+                    .max();
+                own.start += self.occurrences[own.clone()]
+                    .partition_point(|occurrences| Some(occurrences.order) < last);
             }
             self.column(slot, own, column).map_err(|why| format!("field `{}`: {why}", member.name))?;
         }
-        self.found.truncate(fields.start);
+        self.occurrences.truncate(fields.start);
         Ok(())
     }
 
     fn column(&mut self, slot: &Slot, own: Range<usize>, column: &mut Column) -> Result<(), String> {
         let reads_default = self.reads_defaults || slot.is_never_null;
         let has_items = match (&slot.shape, &mut *column) {
-            (Shape::One(item), column) => return self.one(item, own, reads_default, column),
+            (Shape::One(item), column) => return self.read_item(item, own, reads_default, column),
             (Shape::List { item, .. }, Column::List { item: items, .. }) => {
                 let first = items.len();
                 own.into_iter().try_for_each(|at| self.items(item, at, items))?;
@@ -198,7 +207,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn one(
+    fn read_item(
         &mut self,
         item: &Item,
         own: Range<usize>,
@@ -206,7 +215,10 @@ impl Reader<'_> {
         column: &mut Column,
     ) -> Result<(), String> {
         match (item, &mut *column) {
-            (Item::Scalar(scalar), _) => match self.found[own].iter().rfind(|found| scalar.has(&found.raw)) {
+            (Item::Scalar(scalar), _) => match self.occurrences[own]
+                .iter()
+                .rfind(|occurrences| scalar.is_valid_value(&occurrences.raw))
+            {
                 Some(FieldOccurrence { raw, .. }) => {
                     scalar.push(raw.number, &self.bytes[raw.bytes.clone()], column)?
                 }
@@ -224,21 +236,23 @@ impl Reader<'_> {
 
     /// Appends one occurrence of a repeated field: a single item or packed numbers.
     fn items(&mut self, item: &Item, at: usize, items: &mut Column) -> Result<(), String> {
-        let raw = self.found[at].raw.clone();
+        let raw = self.occurrences[at].raw.clone();
         match item {
-            Item::Scalar(scalar) if raw.wire_type == SIZED && scalar.wire_type != SIZED => {
+            Item::Scalar(scalar)
+                if raw.wire_type == LENGTH_DELIMITED && scalar.wire_type != LENGTH_DELIMITED =>
+            {
                 let mut input = Input::new(self.bytes, &raw.bytes);
                 while !input.is_empty() {
                     let raw = input.value(scalar.wire_type)?;
-                    if scalar.has(&raw) {
+                    if scalar.is_valid_value(&raw) {
                         scalar.push(raw.number, &[], items)?;
                     }
                 }
                 Ok(())
             }
-            Item::Scalar(scalar) if !scalar.has(&raw) => Ok(()),
-            Item::Message(_) if raw.wire_type != SIZED => Ok(()),
-            item => self.one(item, at..at + 1, true, items),
+            Item::Scalar(scalar) if !scalar.is_valid_value(&raw) => Ok(()),
+            Item::Message(_) if raw.wire_type != LENGTH_DELIMITED => Ok(()),
+            item => self.read_item(item, at..at + 1, true, items),
         }
     }
 
@@ -253,14 +267,14 @@ impl Reader<'_> {
         let (first, mut are_new) = (keys.len(), true);
         for at in entries {
             let fields = self.find(at..at + 1, |number| Some(number as usize))?;
-            self.one(key, self.of(&fields, 1), true, keys)?;
+            self.read_item(key, self.member_range(&fields, 1), true, keys)?;
             if keys.repeats_since(first) {
                 keys.truncate(keys.len() - 1);
                 are_new = false;
             } else {
-                self.one(value, self.of(&fields, 2), true, values)?;
+                self.read_item(value, self.member_range(&fields, 2), true, values)?;
             }
-            self.found.truncate(fields.start);
+            self.occurrences.truncate(fields.start);
         }
         Ok(are_new)
     }
@@ -268,8 +282,8 @@ impl Reader<'_> {
 
 impl Scalar {
     /// Whether `raw` is a valid value of this field. Other values are skipped like unknown fields.
-    fn has(&self, raw: &RawField) -> bool {
-        let is_known = match &self.form {
+    fn is_valid_value(&self, raw: &RawField) -> bool {
+        let is_known = match &self.encoding {
             ScalarEncoding::Enum { names, is_closed: true } => {
                 names.iter().any(|(number, _)| *number == raw.number as i32)
             }
@@ -279,11 +293,11 @@ impl Scalar {
     }
 
     fn push(&self, number: u64, bytes: &[u8], column: &mut Column) -> Result<(), String> {
-        let whole = match (&self.form, &mut *column) {
-            (ScalarEncoding::Text { is_checked }, Column::Text(texts)) => {
+        let whole = match (&self.encoding, &mut *column) {
+            (ScalarEncoding::Text { requires_utf8 }, Column::Text(texts)) => {
                 match std::str::from_utf8(bytes) {
                     Ok(_) => texts.push(bytes),
-                    Err(_) if *is_checked => return Err("it is not UTF-8".into()),
+                    Err(_) if *requires_utf8 => return Err("it is not UTF-8".into()),
                     Err(_) => texts.push(String::from_utf8_lossy(bytes).as_bytes()),
                 }
                 return Ok(());

@@ -8,7 +8,7 @@ use streamkeeper_types::schema::Field;
 
 use super::ProtobufOptions;
 use super::plan::{Item, Plan, Scalar, ScalarEncoding, Shape, Slot};
-use super::wire::{write_sized, write_tag, write_value, zigzag};
+use super::wire::{write_length_delimited, write_tag, write_value, zigzag};
 use crate::cells::{Column, TypedArray};
 use crate::codec::Encoder;
 
@@ -63,11 +63,11 @@ impl ProtobufEncoder {
         {
             return Err(format!("the required field `{}` has no value", member.name));
         }
-        for at in plan.in_order.iter().copied().filter(|at| !columns[*at].is_null(row)) {
+        for at in plan.column_order.iter().copied().filter(|at| !columns[*at].is_null(row)) {
             let (slot, member) = (&plan.columns[at], &plan.members[plan.columns[at].member]);
             // Within a `oneof`, the last non-NULL column wins.
-            if member.choice.is_none()
-                || !given(at + 1).any(|later| plan.members[later].choice == member.choice)
+            if member.oneof_index.is_none()
+                || !given(at + 1).any(|later| plan.members[later].oneof_index == member.oneof_index)
             {
                 self.field(slot, member.number, &columns[at].cells, row, out)
                     .map_err(|why| format!("field `{}`: {why}", member.name))?;
@@ -84,8 +84,8 @@ impl ProtobufEncoder {
         row: usize,
         out: &mut Vec<u8>,
     ) -> Result<(), String> {
-        let of_row = |offsets: &[i32]| offsets[row] as usize..offsets[row + 1] as usize;
-        let place = |array: &dyn Array, at: usize| (!array.is_null(at)).then_some(at);
+        let row_range = |offsets: &[i32]| offsets[row] as usize..offsets[row + 1] as usize;
+        let non_null_index = |array: &dyn Array, at: usize| (!array.is_null(at)).then_some(at);
         match (&slot.shape, cells) {
             (Shape::One(Item::Scalar(scalar)), _) if !slot.has_presence => {
                 let value = self.value(scalar, cells, Some(row))?;
@@ -97,29 +97,30 @@ impl ProtobufEncoder {
             }
             (Shape::One(item), _) => self.item(item, number, cells, Some(row), out),
             (Shape::List { item, is_packed }, TypedArray::List(list, items)) => {
-                let mut places = of_row(list.value_offsets()).map(|at| place(list.values(), at));
+                let mut item_indices =
+                    row_range(list.value_offsets()).map(|at| non_null_index(list.values(), at));
                 match item {
-                    Item::Scalar(scalar) if *is_packed && places.len() > 0 => {
-                        write_sized(number, out, |out| {
-                            places.try_for_each(|at| {
+                    Item::Scalar(scalar) if *is_packed && item_indices.len() > 0 => {
+                        write_length_delimited(number, out, |out| {
+                            item_indices.try_for_each(|at| {
                                 self.value(scalar, items, at)
                                     .map(|value| write_value(scalar.wire_type, value, out))
                             })
                         })
                     }
-                    item => places.try_for_each(|at| self.item(item, number, items, at, out)),
+                    item => item_indices.try_for_each(|at| self.item(item, number, items, at, out)),
                 }
             }
             (Shape::Map(key, value), TypedArray::Map(map, keys, values)) => {
                 // The placeholder of a NULL key is the default of its type.
                 EntryRange::of(map, row).all.try_for_each(|at| {
-                    write_sized(number, out, |out| {
-                        self.item(key, 1, keys, place(map.keys(), at), out)?;
-                        self.item(value, 2, values, place(map.values(), at), out)
+                    write_length_delimited(number, out, |out| {
+                        self.item(key, 1, keys, non_null_index(map.keys(), at), out)?;
+                        self.item(value, 2, values, non_null_index(map.values(), at), out)
                     })
                 })
             }
-            _ => Err(no_form()),
+            _ => Err(unsupported_type()),
         }
     }
 
@@ -137,10 +138,10 @@ impl ProtobufEncoder {
                 write_tag(number, scalar.wire_type, out);
                 self.value(scalar, cells, at).map(|value| write_value(scalar.wire_type, value, out))
             }
-            (Item::Message(plan), TypedArray::Row(_, fields)) => {
-                write_sized(number, out, |out| at.map_or(Ok(()), |at| self.message(plan, fields, at, out)))
-            }
-            _ => Err(no_form()),
+            (Item::Message(plan), TypedArray::Row(_, fields)) => write_length_delimited(number, out, |out| {
+                at.map_or(Ok(()), |at| self.message(plan, fields, at, out))
+            }),
+            _ => Err(unsupported_type()),
         }
     }
 
@@ -152,12 +153,12 @@ impl ProtobufEncoder {
         at: Option<usize>,
     ) -> Result<(u64, &'a [u8]), String> {
         let Some(at) = at else {
-            let is_text = matches!(scalar.form, ScalarEncoding::Text { .. });
+            let is_text = matches!(scalar.encoding, ScalarEncoding::Text { .. });
             return Ok((scalar.default.0, if is_text { self.null_text.as_bytes() } else { &[] }));
         };
-        let whole: i64 = match (cells, &scalar.form) {
+        let whole: i64 = match (cells, &scalar.encoding) {
             (TypedArray::Text(c), ScalarEncoding::Enum { names, .. }) => {
-                return Ok((of_enum(names, names.iter().find(|(_, name)| name == c.value(at))), &[]));
+                return Ok((enum_number(names, names.iter().find(|(_, name)| name == c.value(at))), &[]));
             }
             (TypedArray::Text(c), _) => return Ok((0, c.value(at).as_bytes())),
             (TypedArray::Binary(c), _) => return Ok((0, c.value(at))),
@@ -169,11 +170,11 @@ impl ProtobufEncoder {
             (TypedArray::Int(c), ScalarEncoding::Unsigned) => (c.value(at) as u32).into(),
             (TypedArray::Int(c), _) => c.value(at).into(),
             (TypedArray::BigInt(c), _) => c.value(at),
-            _ => return Err(no_form()),
+            _ => return Err(unsupported_type()),
         };
-        let number = match &scalar.form {
+        let number = match &scalar.encoding {
             ScalarEncoding::Enum { names, .. } => {
-                of_enum(names, names.iter().find(|(number, _)| i64::from(*number) == whole))
+                enum_number(names, names.iter().find(|(number, _)| i64::from(*number) == whole))
             }
             ScalarEncoding::ZigZag => zigzag(whole),
             ScalarEncoding::Int if i32::try_from(whole).is_err() => {
@@ -188,7 +189,7 @@ impl ProtobufEncoder {
     }
 }
 
-fn of_enum(names: &[(i32, String)], found: Option<&(i32, String)>) -> u64 {
+fn enum_number(names: &[(i32, String)], found: Option<&(i32, String)>) -> u64 {
     let first = || {
         names.first().inspect(|(_, name)| {
             notice::warn(format_args!(
@@ -199,6 +200,6 @@ fn of_enum(names: &[(i32, String)], found: Option<&(i32, String)>) -> u64 {
     found.or_else(first).map_or(0, |(number, _)| i64::from(*number) as u64)
 }
 
-fn no_form() -> String {
+fn unsupported_type() -> String {
     "its column has an incompatible type".to_owned()
 }

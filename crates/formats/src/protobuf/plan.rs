@@ -6,7 +6,7 @@ use protox::prost_reflect::{
 };
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
-use super::wire::{self, FIXED32, FIXED64, SIZED, VARINT};
+use super::wire::{self, FIXED32, FIXED64, LENGTH_DELIMITED, VARINT};
 
 #[derive(Debug, Default)]
 pub(super) struct Plan {
@@ -14,7 +14,7 @@ pub(super) struct Plan {
     pub(super) members: Vec<Member>,
     pub(super) columns: Vec<Slot>,
     /// The column indices, in field number order.
-    pub(super) in_order: Vec<usize>,
+    pub(super) column_order: Vec<usize>,
 }
 
 #[derive(Debug)]
@@ -23,7 +23,7 @@ pub(super) struct Member {
     pub(super) name: String,
     pub(super) is_required: bool,
     /// The index of the field's `oneof`, if any.
-    pub(super) choice: Option<i32>,
+    pub(super) oneof_index: Option<i32>,
 }
 
 #[derive(Debug)]
@@ -52,7 +52,7 @@ pub(super) enum Item {
 
 #[derive(Debug)]
 pub(super) struct Scalar {
-    pub(super) form: ScalarEncoding,
+    pub(super) encoding: ScalarEncoding,
     pub(super) wire_type: u8,
     /// The default's wire representation: a number or bytes.
     pub(super) default: (u64, Vec<u8>),
@@ -70,7 +70,7 @@ pub(super) enum ScalarEncoding {
     Double,
     /// A string. In proto2 it need not be UTF-8.
     Text {
-        is_checked: bool,
+        requires_utf8: bool,
     },
     Bytes,
     /// An enum. In proto2, an unknown number is treated as an absent field.
@@ -84,7 +84,7 @@ impl Plan {
     /// # Errors
     /// When a column does not match the message. The error names the column.
     pub(super) fn new(message: &MessageDescriptor, columns: &[Field]) -> Result<Self, String> {
-        let mut plan = Self::of_message(message, columns)?;
+        let mut plan = Self::from_message(message, columns)?;
         if message.parent_file().syntax() == Syntax::Proto3 {
             plan.default_absent_scalars();
         }
@@ -104,7 +104,7 @@ impl Plan {
         }
     }
 
-    fn of_message(message: &MessageDescriptor, columns: &[Field]) -> Result<Self, String> {
+    fn from_message(message: &MessageDescriptor, columns: &[Field]) -> Result<Self, String> {
         let mut fields: Vec<FieldDescriptor> = message.fields().collect();
         fields.sort_by_key(FieldDescriptor::number);
         let slot = |column: &Field| {
@@ -124,15 +124,16 @@ impl Plan {
             Ok(Slot { member, shape, has_presence: field.supports_presence(), is_never_null })
         };
         let columns: Vec<Slot> = columns.iter().map(slot).collect::<Result<_, _>>()?;
-        let mut in_order: Vec<usize> = (0..columns.len()).collect();
-        in_order.sort_by_key(|at| columns[*at].member);
+
+        let mut column_order: Vec<usize> = (0..columns.len()).collect();
+        column_order.sort_by_key(|at| columns[*at].member);
         let member = |field: &FieldDescriptor| Member {
             number: field.number(),
             name: field.name().to_owned(),
             is_required: field.cardinality() == Cardinality::Required,
-            choice: field.field_descriptor_proto().oneof_index,
+            oneof_index: field.field_descriptor_proto().oneof_index,
         };
-        Ok(Self { members: fields.iter().map(member).collect(), columns, in_order })
+        Ok(Self { members: fields.iter().map(member).collect(), columns, column_order })
     }
 }
 
@@ -163,14 +164,16 @@ fn is_packed(field: &FieldDescriptor) -> bool {
 fn item(field: &FieldDescriptor, data_type: &DataType) -> Result<Item, String> {
     let kind = &data_type.kind;
     let is_text = matches!(kind, TypeKind::Varchar(_) | TypeKind::Char(_));
-    let is_whole = matches!(kind, TypeKind::TinyInt | TypeKind::SmallInt | TypeKind::Int | TypeKind::BigInt);
+    let is_integer =
+        matches!(kind, TypeKind::TinyInt | TypeKind::SmallInt | TypeKind::Int | TypeKind::BigInt);
     let int = (matches!(kind, TypeKind::Int | TypeKind::BigInt), "INT");
     let long = (*kind == TypeKind::BigInt, "BIGINT");
-    let is_checked = field.parent_file().syntax() == Syntax::Proto3;
-    let (form, wire_type, (fits, expected)) = match field.kind() {
+    let requires_utf8 = field.parent_file().syntax() == Syntax::Proto3;
+
+    let (encoding, wire_type, (fits, expected)) = match field.kind() {
         Kind::Message(message) => match kind {
-            TypeKind::Row(fields) => return Plan::of_message(&message, fields).map(Item::Message),
-            _ => (ScalarEncoding::Bytes, SIZED, (false, "ROW")),
+            TypeKind::Row(fields) => return Plan::from_message(&message, fields).map(Item::Message),
+            _ => (ScalarEncoding::Bytes, LENGTH_DELIMITED, (false, "ROW")),
         },
         Kind::Bool => (ScalarEncoding::Bool, VARINT, (*kind == TypeKind::Boolean, "BOOLEAN")),
         Kind::Int32 => (ScalarEncoding::Int, VARINT, int),
@@ -183,24 +186,25 @@ fn item(field: &FieldDescriptor, data_type: &DataType) -> Result<Item, String> {
         Kind::Fixed64 | Kind::Sfixed64 => (ScalarEncoding::Long, FIXED64, long),
         Kind::Float => (ScalarEncoding::Float, FIXED32, (*kind == TypeKind::Float, "FLOAT")),
         Kind::Double => (ScalarEncoding::Double, FIXED64, (*kind == TypeKind::Double, "DOUBLE")),
-        Kind::String => (ScalarEncoding::Text { is_checked }, SIZED, (is_text, "STRING")),
+        Kind::String => (ScalarEncoding::Text { requires_utf8 }, LENGTH_DELIMITED, (is_text, "STRING")),
         Kind::Bytes => (
             ScalarEncoding::Bytes,
-            SIZED,
+            LENGTH_DELIMITED,
             (matches!(kind, TypeKind::Varbinary(_) | TypeKind::Binary(_)), "BYTES"),
         ),
-        Kind::Enum(of) => (enumeration(&of), VARINT, (is_text || is_whole, "STRING or INT")),
+        Kind::Enum(of) => (enumeration(&of), VARINT, (is_text || is_integer, "STRING or INT")),
     };
     if !fits {
         return Err(format!("field {} is read as {expected}, and not as {data_type}", field.full_name()));
     }
+
     let default = if field.is_list() {
         Value::default_value(&field.kind())
     } else {
         Value::default_value_for_field(field)
     };
     let signed = |number: i64| {
-        if matches!(form, ScalarEncoding::ZigZag) { wire::zigzag(number) } else { number as u64 }
+        if matches!(encoding, ScalarEncoding::ZigZag) { wire::zigzag(number) } else { number as u64 }
     };
     let default = match default {
         Value::Bool(value) => (value.into(), Vec::new()),
@@ -214,7 +218,7 @@ fn item(field: &FieldDescriptor, data_type: &DataType) -> Result<Item, String> {
         Value::Bytes(bytes) => (0, bytes.to_vec()),
         Value::Message(_) | Value::List(_) | Value::Map(_) => (0, Vec::new()),
     };
-    Ok(Item::Scalar(Scalar { form, wire_type, default }))
+    Ok(Item::Scalar(Scalar { encoding, wire_type, default }))
 }
 
 fn enumeration(of: &EnumDescriptor) -> ScalarEncoding {

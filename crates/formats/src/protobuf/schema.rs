@@ -21,13 +21,13 @@ const INLINE_FILE_NAME: &str = "schema.proto";
 pub(super) fn message(options: &Options<'_>) -> Result<MessageDescriptor, ConnectorError> {
     let (prefix, name) = (options.prefix(), options.get("message-class-name"));
     let (pool, root) = match (options.path("schema-file"), options.get("schema")) {
-        (Some(path), None) => of_file(&path).map_err(|why| {
-            ConnectorError::invalid(format!("'{prefix}schema-file' {}: {why}", path.display()))
+        (Some(path), None) => load_file(&path).map_err(|reason| {
+            ConnectorError::invalid(format!("'{prefix}schema-file' {}: {reason}", path.display()))
         })?,
         (None, Some(text)) => {
             let pool = compile(INLINE_FILE_NAME, text.to_owned(), Vec::new());
             (
-                pool.map_err(|why| ConnectorError::invalid(format!("'{prefix}schema': {why}")))?,
+                pool.map_err(|reason| ConnectorError::invalid(format!("'{prefix}schema': {reason}")))?,
                 Some(INLINE_FILE_NAME.to_owned()),
             )
         }
@@ -46,18 +46,21 @@ pub(super) fn message(options: &Options<'_>) -> Result<MessageDescriptor, Connec
             )));
         }
     };
+
     let is_own = |message: &MessageDescriptor| match &root {
         Some(root) => message.parent_file().name() == root,
         None => message.package_name() != "google.protobuf",
     };
-    let own = || pool.all_messages().filter(|message| is_own(message) && !message.is_map_entry());
+    let own_messages = || pool.all_messages().filter(|message| is_own(message) && !message.is_map_entry());
     let found: Vec<MessageDescriptor> = match name.map(|name| (name, pool.get_message_by_name(name))) {
         Some((_, Some(message))) => vec![message],
         Some((name, None)) => pool.all_messages().filter(|message| is_class(message, name)).collect(),
-        None => own().filter(|message| message.parent_message().is_none()).collect(),
+        None => own_messages().filter(|message| message.parent_message().is_none()).collect(),
     };
+
     <[_; 1]>::try_from(found).map(|[message]| message).map_err(|_| {
-        let names: Vec<String> = own().take(50).map(|message| message.full_name().to_owned()).collect();
+        let names: Vec<String> =
+            own_messages().take(50).map(|message| message.full_name().to_owned()).collect();
         let given = name.map(|name| format!(", and not {name}")).unwrap_or_default();
         ConnectorError::invalid(format!(
             "'{prefix}message-class-name' must be one of the definition's messages{given}: {}",
@@ -102,7 +105,7 @@ fn read_text(path: &Path) -> io::Result<String> {
 }
 
 /// Loads a definition file. Also returns its name in the pool, unless it is a descriptor set.
-fn of_file(path: &Path) -> Result<(DescriptorPool, Option<String>), String> {
+fn load_file(path: &Path) -> Result<(DescriptorPool, Option<String>), String> {
     if path.extension().is_none_or(|extension| extension != "proto") {
         let pool = DescriptorPool::decode(&read(path).map_err(|e| e.to_string())?[..]);
         let why = |e| {
@@ -165,7 +168,7 @@ impl FileResolver for Files {
 
 /// The maximum nesting depth of braces and brackets, outside comments and strings.
 fn depth(text: &str) -> usize {
-    let (mut rest, mut depth, mut most) = (text.as_bytes(), 0usize, 0);
+    let (mut rest, mut depth, mut max_depth) = (text.as_bytes(), 0usize, 0);
     while let Some((first, behind)) = rest.split_first() {
         let after = |end: &[u8]| {
             memchr::memmem::find(&behind[1..], end).map_or(&[][..], |at| &behind[1 + at + end.len()..])
@@ -188,7 +191,7 @@ fn depth(text: &str) -> usize {
                 behind
             }
         };
-        most = most.max(depth);
+        max_depth = max_depth.max(depth);
     }
-    most
+    max_depth
 }

@@ -4,12 +4,12 @@ use std::ops::Range;
 
 pub(super) const VARINT: u8 = 0;
 pub(super) const FIXED64: u8 = 1;
-pub(super) const SIZED: u8 = 2;
+pub(super) const LENGTH_DELIMITED: u8 = 2;
 const BEGIN_GROUP: u8 = 3;
 const END_GROUP: u8 = 4;
 pub(super) const FIXED32: u8 = 5;
 
-const CUT_OFF: &str = "it ends too early";
+const TRUNCATED: &str = "it ends too early";
 
 pub(super) fn zigzag(number: i64) -> u64 {
     (number << 1 ^ number >> 63) as u64
@@ -42,7 +42,7 @@ impl<'a> Input<'a> {
     fn varint(&mut self) -> Result<u64, &'static str> {
         let mut number = 0;
         for shift in (0..64).step_by(7) {
-            let byte = *self.bytes.get(self.at).ok_or(CUT_OFF)?;
+            let byte = *self.bytes.get(self.at).ok_or(TRUNCATED)?;
             self.at += 1;
             number |= u64::from(byte & 0x7f) << shift;
             if byte < 0x80 {
@@ -54,7 +54,7 @@ impl<'a> Input<'a> {
 
     fn take(&mut self, count: u64) -> Result<Range<usize>, &'static str> {
         if count > (self.bytes.len() - self.at) as u64 {
-            return Err(CUT_OFF);
+            return Err(TRUNCATED);
         }
         self.at += count as usize;
         Ok(self.at - count as usize..self.at)
@@ -67,7 +67,7 @@ impl<'a> Input<'a> {
                 let bytes = &self.bytes[self.take(if wire_type == FIXED32 { 4 } else { 8 })?];
                 (bytes.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte)), 0..0)
             }
-            SIZED => (0, self.varint().and_then(|length| self.take(length))?),
+            LENGTH_DELIMITED => (0, self.varint().and_then(|length| self.take(length))?),
             _ => return Err("a field has an unknown wire type"),
         };
         Ok(RawField { wire_type, number, bytes })
@@ -92,7 +92,7 @@ impl<'a> Input<'a> {
                 (_, wire_type) => _ = self.value(wire_type)?,
             }
         }
-        if groups == 0 { Ok(None) } else { Err(CUT_OFF) }
+        if groups == 0 { Ok(None) } else { Err(TRUNCATED) }
     }
 }
 
@@ -122,12 +122,12 @@ pub(super) fn write_value(wire_type: u8, (number, bytes): (u64, &[u8]), out: &mu
 }
 
 /// Writes a length-delimited field whose content `write` appends.
-pub(super) fn write_sized<E>(
+pub(super) fn write_length_delimited<E>(
     field: u32,
     out: &mut Vec<u8>,
     write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>,
 ) -> Result<(), E> {
-    write_tag(field, SIZED, out);
+    write_tag(field, LENGTH_DELIMITED, out);
     let begin = out.len();
     write(out)?;
     let end = out.len();

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::fetch::fetch_all;
+use super::fetch::run_fetcher;
 use super::truncation::validate_positions;
 use super::{Discover, Event, MissingResource, Position, Shared, State};
 use crate::client::{BACKOFF, Client, CommittedOffset, EARLIEST, LATEST};
@@ -23,55 +23,61 @@ const DISCOVERY_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 pub(super) type UnresolvedPartitions = Vec<(TopicPartition, Position)>;
 
-/// Runs until the consumer is gone, or something has failed that does not pass.
-pub(super) fn steer(shared: &Arc<Shared>, discover: Option<&(Duration, Discover)>) {
+/// Runs the control loop until the consumer is dropped or a permanent error occurs.
+pub(super) fn run_control_loop(shared: &Arc<Shared>, discover: Option<&(Duration, Discover)>) {
     let mut client = Client::new(Settings { patience: Duration::ZERO, ..shared.settings.clone() });
     let now = Instant::now();
-    let (mut tell_at, mut discover_at) = (now, discover.map(|_| now));
+    let (mut next_report_at, mut discover_at) = (now, discover.map(|_| now));
     let mut commits_fail_since: Option<Instant> = None;
-    while let Some((sought, commit)) = next_work(shared, discover_at) {
-        // Whoever is told may need the state.
-        let verdict = judge(&mut shared.state(), shared.settings.patience);
-        match verdict {
-            ConsumerHealth::Reads => {}
+    while let Some((unresolved, commit)) = next_work(shared, discover_at) {
+        // Release the state lock before sending events, because the receiver may need it.
+        let health = check_health(&mut shared.state(), shared.settings.patience);
+        match health {
+            ConsumerHealth::Healthy => {}
             ConsumerHealth::Waits(text) => {
-                if tell_at <= Instant::now() {
-                    tell_at = Instant::now() + WAIT_REPORT_INTERVAL;
-                    shared.waits(text);
+                if next_report_at <= Instant::now() {
+                    next_report_at = Instant::now() + WAIT_REPORT_INTERVAL;
+                    shared.report_wait(text);
                 }
             }
-            ConsumerHealth::Fails(error) => {
-                shared.tell(Event::Failed(error));
+            ConsumerHealth::Failed(error) => {
+                shared.send_event(Event::Failed(error));
                 return;
             }
-            ConsumerHealth::Gone(places) => {
-                for place in places {
-                    shared.tell(Event::Gone(place));
+            ConsumerHealth::Gone(partitions) => {
+                for topic_partition in partitions {
+                    shared.send_event(Event::Gone(topic_partition));
                 }
             }
         }
-        if let Some(group) = shared.settings.group.as_deref().filter(|_| !commit.is_empty()) {
+
+        if !commit.is_empty()
+            && let Some(group) = shared.settings.group.as_deref()
+        {
             match client.commit(group, &commit) {
                 Ok(()) => commits_fail_since = None,
-                // The next checkpoint commits later ones.
+                // The next checkpoint commits newer offsets.
                 Err(error)
                     if commits_fail_since.get_or_insert_with(Instant::now).elapsed() < WAIT_REPORT_DELAY =>
                 {
                     tracing::debug!("{error}");
                 }
-                Err(error) => shared.waits(format!(
+                Err(error) => shared.report_wait(format!(
                     "{error}: the group's committed offsets are stale. The job itself relies on its \
                      checkpoints"
                 )),
             }
         }
-        let mut result = if sought.is_empty() { Ok(()) } else { seek(shared, &mut client, sought) };
-        if std::mem::take(&mut shared.state().wants_ends) {
+
+        let mut result =
+            if unresolved.is_empty() { Ok(()) } else { resolve_leaders(shared, &mut client, unresolved) };
+        if std::mem::take(&mut shared.state().needs_end_offsets) {
             list_ends(shared, &mut client);
         }
-        if std::mem::take(&mut shared.state().is_anew) {
+        if std::mem::take(&mut shared.state().topic_was_recreated) {
             discover_at = discover.map(|_| Instant::now());
         }
+
         if let Some((interval, discover)) = discover
             && discover_at.is_some_and(|at| at <= Instant::now())
         {
@@ -80,26 +86,28 @@ pub(super) fn steer(shared: &Arc<Shared>, discover: Option<&(Duration, Discover)
             discover_at = Some(Instant::now() + wait);
             match found {
                 Ok(partitions) => {
-                    shared.tell(Event::Partitions(partitions));
+                    shared.send_event(Event::Partitions(partitions));
                 }
                 Err(error) if error.is_transient() => {
-                    shared.waits(format!("cannot discover new partitions: {error}"))
+                    shared.report_wait(format!("cannot discover new partitions: {error}"))
                 }
                 Err(error) => result = result.and(Err(error)),
             }
         }
+
         match result {
             Err(error) if !error.is_transient() => {
-                shared.tell(Event::Failed(error));
+                shared.send_event(Event::Failed(error));
                 return;
             }
-            Err(error) => shared.state().trouble = Some(error),
+            Err(error) => shared.state().last_error = Some(error),
             Ok(()) => {}
         }
     }
 }
 
-/// Waits until there are partitions to be found, offsets to commit, or it is time to look for new partitions. `None`: the consumer is gone.
+/// Waits until there are leaders to resolve, offsets to commit or list, or partition discovery is due.
+/// Returns `None` once the consumer is dropped.
 fn next_work(
     shared: &Shared,
     discover_at: Option<Instant>,
@@ -111,17 +119,18 @@ fn next_work(
         }
         let now = Instant::now();
         let without_leader = state.partitions.values().filter(|position| position.leader.is_none());
-        let until = without_leader.map(|position| position.seek_at).chain(discover_at).min();
+        let until = without_leader.map(|position| position.next_lookup_at).chain(discover_at).min();
         let wait = until.map_or(Duration::from_secs(3600), |until| until.saturating_duration_since(now));
-        if wait.is_zero() || !state.commit.is_empty() || state.wants_ends {
-            let mut sought = UnresolvedPartitions::new();
-            for (place, position) in &mut state.partitions {
-                if position.leader.is_none() && position.seek_at <= now {
-                    position.seek_at = now + (position.has_waited() / 8).clamp(BACKOFF, MAX_RETRY_DELAY);
-                    sought.push((place.clone(), position.clone()));
+        if wait.is_zero() || !state.commit.is_empty() || state.needs_end_offsets {
+            let mut unresolved = UnresolvedPartitions::new();
+            for (topic_partition, position) in &mut state.partitions {
+                if position.leader.is_none() && position.next_lookup_at <= now {
+                    position.next_lookup_at =
+                        now + (position.unavailable_time() / 8).clamp(BACKOFF, MAX_RETRY_DELAY);
+                    unresolved.push((topic_partition.clone(), position.clone()));
                 }
             }
-            return Some((sought, std::mem::take(&mut state.commit)));
+            return Some((unresolved, std::mem::take(&mut state.commit)));
         }
         state = shared.changed.wait_timeout(state, wait).unwrap_or_else(PoisonError::into_inner).0;
     }
@@ -136,7 +145,7 @@ fn list_ends(shared: &Shared, client: &mut Client) {
         }
     }
     for (leader, times) in by_leader {
-        match client.offsets_of(leader, &times) {
+        match client.list_offsets(leader, &times) {
             Ok(ends) => {
                 let mut state = shared.state();
                 for (partition, end) in ends {
@@ -152,99 +161,115 @@ fn list_ends(shared: &Shared, client: &mut Client) {
 }
 
 enum ConsumerHealth {
-    /// There is nothing to say.
-    Reads,
-    /// Some partitions have had no leader for long.
+    /// There is nothing to report.
+    Healthy,
+    /// Some partitions have been without a leader for a long time.
     Waits(String),
-    /// Nothing was read for so long that it is better to begin anew.
-    Fails(Error),
-    /// These partitions are gone, and were removed.
+    /// No partition has been readable for the whole timeout, so the job should restart.
+    Failed(Error),
+    /// These partitions no longer exist, and were unassigned.
     Gone(Vec<TopicPartition>),
 }
 
-/// What follows from what could not be read. It is asked before leaders are looked for: one that does not answer would seem to be there.
-fn judge(state: &mut State, patience: Duration) -> ConsumerHealth {
-    let has_waited =
-        |position: &Position, at_most: Duration| position.leader.is_none() && position.has_waited() > at_most;
-    let is_blind = state.partitions.values().all(|position| has_waited(position, patience));
-    // A topic that is deleted ends a job that reads nothing else.
+/// Decides how to react to unavailable partitions. Call it before resolving leaders: afterwards an
+/// unreachable leader would look available.
+fn check_health(state: &mut State, timeout: Duration) -> ConsumerHealth {
+    let unavailable_for = |position: &Position, limit: Duration| {
+        position.leader.is_none() && position.unavailable_time() > limit
+    };
+    let all_unavailable = state.partitions.values().all(|position| unavailable_for(position, timeout));
+
+    // A deleted topic fails the job if no other partition is readable.
     let is_gone = |position: &Position| {
-        has_waited(position, patience)
-            && position.missing.is_some_and(|what| what == MissingResource::Partition || !is_blind)
+        unavailable_for(position, timeout)
+            && position.missing.is_some_and(|what| what == MissingResource::Partition || !all_unavailable)
     };
     let gone = state.partitions.iter().filter(|(_, position)| is_gone(position));
-    let gone: Vec<TopicPartition> = gone.map(|(place, _)| place.clone()).collect();
+    let gone: Vec<TopicPartition> = gone.map(|(topic_partition, _)| topic_partition.clone()).collect();
     if !gone.is_empty() {
         state.partitions.retain(|_, position| !is_gone(position));
         return ConsumerHealth::Gone(gone);
     }
-    if is_blind && !state.partitions.is_empty() {
-        // The brokers will choose a leader when one that has the records is back: to begin anew does not help.
-        let trouble = state.trouble.take_if(|error| error.code() != Some(Code::LEADER_NOT_AVAILABLE));
-        if let Some(error) = trouble {
-            return ConsumerHealth::Fails(error);
+
+    if all_unavailable && !state.partitions.is_empty() {
+        // A restart does not cure a missing leader: the brokers elect one when a replica with the records
+        // returns.
+        let last_error = state.last_error.take_if(|error| error.code() != Some(Code::LEADER_NOT_AVAILABLE));
+        if let Some(error) = last_error {
+            return ConsumerHealth::Failed(error);
         }
     }
+
     let waiting =
-        state.partitions.values().filter(|position| has_waited(position, WAIT_REPORT_DELAY)).count();
+        state.partitions.values().filter(|position| unavailable_for(position, WAIT_REPORT_DELAY)).count();
     if waiting == 0 {
-        return ConsumerHealth::Reads;
+        return ConsumerHealth::Healthy;
     }
-    let reason = state.trouble.as_ref().map_or_else(String::new, |error| format!("{error}; "));
+    let reason = state.last_error.as_ref().map_or_else(String::new, |error| format!("{error}; "));
     let all = state.partitions.len();
     ConsumerHealth::Waits(format!("{reason}{waiting} of {all} partitions of this reader are unavailable"))
 }
 
-/// Finds the leaders of partitions, and where to begin in those where it is not known.
-fn seek(shared: &Arc<Shared>, client: &mut Client, sought: UnresolvedPartitions) -> Result<(), Error> {
-    let mut names: Vec<String> = sought.iter().map(|(place, _)| place.topic.clone()).collect();
+/// Resolves the partitions' leaders, and their start offsets where those are unknown.
+fn resolve_leaders(
+    shared: &Arc<Shared>,
+    client: &mut Client,
+    unresolved: UnresolvedPartitions,
+) -> Result<(), Error> {
+    let mut names: Vec<String> =
+        unresolved.iter().map(|(topic_partition, _)| topic_partition.topic.clone()).collect();
     names.dedup();
     let topics = client.topics(Some(&names))?;
+
     let mut by_leader = BTreeMap::<i32, UnresolvedPartitions>::new();
-    for (place, mut position) in sought {
-        let topic = topics.iter().find(|topic| topic.name == place.topic);
-        let leader = match leader(topic, &place) {
+    for (topic_partition, mut position) in unresolved {
+        let topic = topics.iter().find(|topic| topic.name == topic_partition.topic);
+        let leader = match leader(topic, &topic_partition) {
             Ok(leader) => leader,
             Err(error) if error.is_transient() => {
                 let mut state = shared.state();
-                if let Some(position) = state.partitions.get_mut(&place) {
-                    let is_there = topic.is_some_and(|topic| topic.code == Code::NONE);
-                    let missing = if is_there { MissingResource::Partition } else { MissingResource::Topic };
+                if let Some(position) = state.partitions.get_mut(&topic_partition) {
+                    let topic_exists = topic.is_some_and(|topic| topic.code == Code::NONE);
+                    let missing =
+                        if topic_exists { MissingResource::Partition } else { MissingResource::Topic };
                     let is_missing = error.code() == Some(Code::UNKNOWN_TOPIC_OR_PARTITION);
                     position.missing = is_missing.then_some(missing);
                 }
-                state.trouble = Some(error);
+                state.last_error = Some(error);
                 continue;
             }
             Err(error) => return Err(error),
         };
+
         match (position.topic_id, topic.and_then(|topic| topic.id)) {
             (Some(known), Some(topic_id)) if known != topic_id => {
                 let end = position.end;
                 position = Position::new(EARLIEST, Some(topic_id), shared.settings.partition_max_bytes);
-                shared.note(&place, &position);
-                shared.state().is_anew = true;
-                // What was fetched of the old topic was told before.
-                shared.tell(Event::Anew { partition: place.clone(), topic_id, end });
+                shared.update_position(&topic_partition, &position);
+                shared.state().topic_was_recreated = true;
+                // All batches fetched from the old topic precede this event.
+                shared.send_event(Event::Anew { partition: topic_partition.clone(), topic_id, end });
             }
             (None, Some(topic_id)) => {
                 position.topic_id = Some(topic_id);
-                shared.note(&place, &position);
-                shared.tell(Event::Identified(place.clone(), topic_id));
+                shared.update_position(&topic_partition, &position);
+                shared.send_event(Event::Identified(topic_partition.clone(), topic_id));
             }
             _ => {}
         }
+
         position.leader = Some(leader);
-        position.current_epoch = topic.and_then(|topic| topic.leader_epochs.get(&place.partition).copied());
-        by_leader.entry(leader).or_default().push((place, position));
+        position.current_epoch =
+            topic.and_then(|topic| topic.leader_epochs.get(&topic_partition.partition).copied());
+        by_leader.entry(leader).or_default().push((topic_partition, position));
     }
 
     let mut result = Ok(());
-    for (leader, led) in by_leader {
-        let started = validate_positions(shared, client, leader, led).and_then(|valid| {
+    for (leader, partitions) in by_leader {
+        let started = validate_positions(shared, client, leader, partitions).and_then(|valid| {
             let (unresolved, ready) =
-                valid.into_iter().partition(|(_, position)| position.is_skipped || position.next < 0);
-            lead(shared, client, ready);
+                valid.into_iter().partition(|(_, position)| position.is_out_of_range || position.next < 0);
+            start_fetching(shared, client, ready);
             resolve_offsets(shared, client, leader, unresolved)
         });
         match started {
@@ -266,46 +291,49 @@ fn resolve_offsets(
     if unresolved.is_empty() {
         return Ok(());
     }
-    let time = |position: &Position| match (position.is_skipped, shared.settings.reset) {
+    let time = |position: &Position| match (position.is_out_of_range, shared.settings.reset) {
         (true, Some(Reset::Latest)) => LATEST,
         (true, _) => EARLIEST,
         (false, _) => position.next,
     };
-    let times: Vec<_> = unresolved.iter().map(|(place, position)| (place.clone(), time(position))).collect();
-    let offsets = client.offsets_of(leader, &times)?;
+    let times: Vec<_> = unresolved
+        .iter()
+        .map(|(topic_partition, position)| (topic_partition.clone(), time(position)))
+        .collect();
+    let offsets = client.list_offsets(leader, &times)?;
 
     let mut resolved = Vec::new();
-    for (place, mut position) in unresolved {
-        let Some((_, offset)) = offsets.iter().find(|(known, _)| *known == place) else { continue };
-        if position.is_skipped {
-            skip(shared, &place, position.next, *offset)?;
+    for (topic_partition, mut position) in unresolved {
+        let Some((_, offset)) = offsets.iter().find(|(known, _)| *known == topic_partition) else { continue };
+        if position.is_out_of_range {
+            skip_out_of_range(shared, &topic_partition, position.next, *offset)?;
         } else if position.next == LATEST {
-            shared.tell(Event::Begun(place.clone(), *offset));
+            shared.send_event(Event::Begun(topic_partition.clone(), *offset));
         }
         position.reset_to(*offset);
-        resolved.push((place, position));
+        resolved.push((topic_partition, position));
     }
-    lead(shared, client, resolved);
+    start_fetching(shared, client, resolved);
     Ok(())
 }
 
-fn leader(topic: Option<&Topic>, place: &TopicPartition) -> Result<i32, Error> {
+fn leader(topic: Option<&Topic>, topic_partition: &TopicPartition) -> Result<i32, Error> {
     let code = topic.map_or(Code::UNKNOWN_TOPIC_OR_PARTITION, |topic| topic.code);
     if code != Code::NONE {
-        return Err(Error::refused(format!("read topic '{}'", place.topic), code));
+        return Err(Error::rejected(format!("read topic '{}'", topic_partition.topic), code));
     }
     let mut partitions = topic.iter().flat_map(|topic| &topic.partitions);
-    match partitions.find(|(partition, _)| *partition == place.partition) {
+    match partitions.find(|(partition, _)| *partition == topic_partition.partition) {
         Some((_, Some(leader))) => Ok(*leader),
         Some((_, None)) => {
-            Err(Error::refused(format!("find the leader of {place}"), Code::LEADER_NOT_AVAILABLE))
+            Err(Error::rejected(format!("find the leader of {topic_partition}"), Code::LEADER_NOT_AVAILABLE))
         }
-        None => Err(Error::refused(format!("find {place}"), Code::UNKNOWN_TOPIC_OR_PARTITION)),
+        None => Err(Error::rejected(format!("find {topic_partition}"), Code::UNKNOWN_TOPIC_OR_PARTITION)),
     }
 }
 
-/// An offset is gone: whether to go on at another one is the user's choice.
-fn skip(shared: &Shared, partition: &TopicPartition, from: i64, to: i64) -> Result<(), Error> {
+/// Handles an out-of-range offset: skips to `to` only if the user has set a reset policy.
+fn skip_out_of_range(shared: &Shared, partition: &TopicPartition, from: i64, to: i64) -> Result<(), Error> {
     if shared.settings.reset.is_none() {
         return Err(Error::Settings(format!(
             "{partition}: offset {from} is out of range; the earliest offset is {to}. Records were \
@@ -313,28 +341,28 @@ fn skip(shared: &Shared, partition: &TopicPartition, from: i64, to: i64) -> Resu
              'properties.auto.offset.reset' = 'earliest' to continue with the available records"
         )));
     }
-    shared.tell(Event::Skipped { partition: partition.clone(), from, to });
+    shared.send_event(Event::Skipped { partition: partition.clone(), from, to });
     Ok(())
 }
 
-/// Takes note of leaders, and starts threads for those that have none.
-fn lead(shared: &Arc<Shared>, client: &Client, found: UnresolvedPartitions) {
+/// Stores the resolved leaders, and starts a fetcher thread for each leader that lacks one.
+fn start_fetching(shared: &Arc<Shared>, client: &Client, positions: UnresolvedPartitions) {
     let mut state = shared.state();
-    let State { partitions, addresses, fetching, .. } = &mut *state;
-    for (place, sought) in found {
-        // It may have been removed meanwhile.
-        let Some(position) = partitions.get_mut(&place) else { continue };
-        *position = Position { missing: None, ..sought };
+    let State { partitions, addresses, active_fetchers, .. } = &mut *state;
+    for (topic_partition, resolved) in positions {
+        // The partition may have been unassigned in the meantime.
+        let Some(position) = partitions.get_mut(&topic_partition) else { continue };
+        *position = Position { missing: None, ..resolved };
         let Some(leader) = position.leader else { continue };
         if let Some(address) = client.address(leader) {
             addresses.insert(leader, address.to_owned());
         }
-        if fetching.insert(leader) {
-            let of_thread = shared.clone();
+        if active_fetchers.insert(leader) {
+            let thread_state = shared.clone();
             let thread = std::thread::Builder::new().name(format!("kafka-{leader}"));
-            if let Err(error) = thread.spawn(move || fetch_all(&of_thread, leader)) {
-                fetching.remove(&leader);
-                position.release();
+            if let Err(error) = thread.spawn(move || run_fetcher(&thread_state, leader)) {
+                active_fetchers.remove(&leader);
+                position.invalidate_leader();
                 tracing::warn!("cannot start a thread to read Kafka: {error}");
             }
         }
@@ -342,15 +370,15 @@ fn lead(shared: &Arc<Shared>, client: &Client, found: UnresolvedPartitions) {
 }
 
 impl Shared {
-    /// Takes note of what was found out about a partition, unless it was removed meanwhile.
-    fn note(&self, place: &TopicPartition, found: &Position) {
-        if let Some(position) = self.state().partitions.get_mut(place) {
-            *position = found.clone();
+    /// Stores a partition's position, unless the partition was unassigned in the meantime.
+    fn update_position(&self, topic_partition: &TopicPartition, updated: &Position) {
+        if let Some(position) = self.state().partitions.get_mut(topic_partition) {
+            *position = updated.clone();
         }
     }
 
-    /// Tells what is waited for, unless the reader has more to do than it can.
-    fn waits(&self, text: String) {
+    /// Reports the reason for a wait, unless the event queue is full.
+    fn report_wait(&self, text: String) {
         if self.events.try_send(Event::Waits(text)).is_ok() {
             (self.wake)();
         }

@@ -13,47 +13,47 @@ use crate::messages::{self, FetchLimits, FetchPartition, FetchedPartition};
 use crate::records::{last_leader_epoch, next_offset};
 use crate::{Code, Error};
 
-pub(super) fn fetch_all(shared: &Shared, broker: i32) {
+pub(super) fn run_fetcher(shared: &Shared, broker: i32) {
     let address = shared.state().addresses.get(&broker).cloned().unwrap_or_default();
     match fetch_from(shared, broker, &address) {
         Ok(()) => {}
         Err(error) if error.is_transient() => {
             tracing::debug!("{error}; refreshing the partition leaders");
-            shared.release(broker, error);
+            shared.invalidate_leader(broker, error);
         }
         Err(error) => {
-            shared.tell(Event::Failed(error));
+            shared.send_event(Event::Failed(error));
         }
     }
 }
 
 impl Shared {
-    /// The partitions of a broker have to be found again.
-    fn release(&self, broker: i32, error: Error) {
+    /// Marks a broker's partitions for a new leader lookup.
+    fn invalidate_leader(&self, broker: i32, error: Error) {
         let mut state = self.state();
-        state.fetching.remove(&broker);
-        state.trouble = Some(error);
-        let of_broker = state.partitions.values_mut().filter(|position| position.leader == Some(broker));
-        of_broker.for_each(Position::release);
+        state.active_fetchers.remove(&broker);
+        state.last_error = Some(error);
+        let positions = state.partitions.values_mut().filter(|position| position.leader == Some(broker));
+        positions.for_each(Position::invalidate_leader);
         drop(state);
         self.changed.notify_all();
     }
 }
 
 impl State {
-    /// What to ask a broker for: first of those partitions that have had no records for the longest.
-    fn wanted(&self, broker: i32) -> Vec<FetchPartition> {
+    /// The partitions to fetch from a broker, least recently served first.
+    fn partitions_to_fetch(&self, broker: i32) -> Vec<FetchPartition> {
         let led = self.partitions.iter().filter(|(_, position)| position.leader == Some(broker));
         let mut led: Vec<_> = led.collect();
-        led.sort_by_key(|(_, position)| position.fetch);
-        let wanted = led.into_iter().map(|(place, position)| FetchPartition {
-            place: place.clone(),
+        led.sort_by_key(|(_, position)| position.last_fetch);
+        let requested = led.into_iter().map(|(topic_partition, position)| FetchPartition {
+            topic_partition: topic_partition.clone(),
             topic_id: position.topic_id,
             current_epoch: position.current_epoch,
             offset: position.next,
             max_bytes: position.max_bytes,
         });
-        wanted.collect()
+        requested.collect()
     }
 }
 
@@ -66,81 +66,88 @@ fn fetch_from(shared: &Shared, broker: i32, address: &str) -> Result<(), Error> 
         read_committed: settings.read_committed,
     };
     let mut connection = Connection::open(address, settings)?;
-    let takes_ids = connection.supports(Api::FetchById);
+    let supports_topic_ids = connection.supports(Api::FetchById);
     loop {
-        let wanted = {
+        let requested = {
             let mut state = shared.state();
-            let wanted = state.wanted(broker);
-            if state.closed || wanted.is_empty() {
-                state.fetching.remove(&broker);
+            let requested = state.partitions_to_fetch(broker);
+            if state.closed || requested.is_empty() {
+                state.active_fetchers.remove(&broker);
                 return Ok(());
             }
-            wanted
+            requested
         };
-        let by_id = takes_ids && wanted.iter().all(|wanted| wanted.topic_id.is_some());
-        let answer = connection.call(messages::fetch(&wanted, &limits, by_id))?;
-        shared.state().ends_at = Some(Instant::now());
-        let mut is_released = false;
-        for (at, fetched) in messages::fetch_answer(answer, &wanted, &limits)? {
-            let FetchPartition { place, offset, .. } = &wanted[at];
+
+        let by_id = supports_topic_ids && requested.iter().all(|requested| requested.topic_id.is_some());
+        let response = connection.call(messages::fetch(&requested, &limits, by_id))?;
+        shared.state().end_offsets_updated_at = Some(Instant::now());
+
+        let mut has_lost_leader = false;
+        for (at, fetched) in messages::decode_fetch(response, &requested, &limits)? {
+            let FetchPartition { topic_partition, offset, .. } = &requested[at];
             if fetched.code != Code::NONE {
-                let error = Error::refused(format!("read {place}"), fetched.code);
-                let is_skipped = fetched.code == Code::OFFSET_OUT_OF_RANGE;
-                if !is_skipped && !error.is_transient() {
+                let error = Error::rejected(format!("read {topic_partition}"), fetched.code);
+                let is_out_of_range = fetched.code == Code::OFFSET_OUT_OF_RANGE;
+                if !is_out_of_range && !error.is_transient() {
                     return Err(error);
                 }
                 let mut state = shared.state();
-                state.trouble = Some(error);
-                if let Some(position) = state.partitions.get_mut(place) {
-                    position.is_skipped = is_skipped;
-                    position.release();
+                state.last_error = Some(error);
+                if let Some(position) = state.partitions.get_mut(topic_partition) {
+                    position.is_out_of_range = is_out_of_range;
+                    position.invalidate_leader();
                 }
-                is_released = true;
+                has_lost_leader = true;
                 continue;
             }
+
             let next = match fetched.records.is_empty() {
                 true => None,
                 false => Some(next_offset(&fetched.records).ok_or_else(|| {
                     Error::Malformed(format!(
-                        "{place}, offset {offset}: a batch does not fit into a fetch response"
+                        "{topic_partition}, offset {offset}: a batch does not fit into a fetch response"
                     ))
                 })?),
             };
-            if !shared.state().take_answer(&wanted[at], next, &fetched) {
+            if !shared.state().apply_response(&requested[at], next, &fetched) {
                 continue;
             }
+
             let FetchedPartition { records, aborted, .. } = fetched;
-            let event = FetchedBatches { partition: place.clone(), offset: *offset, records, aborted };
-            if !shared.tell(Event::Fetched(event)) {
+            let event =
+                FetchedBatches { partition: topic_partition.clone(), offset: *offset, records, aborted };
+            if !shared.send_event(Event::Fetched(event)) {
                 return Ok(());
             }
         }
-        if is_released {
+        if has_lost_leader {
             shared.changed.notify_all();
         }
     }
 }
 
 impl State {
-    /// Takes note of an answer, which has records up to `next` if it has any. Whether somebody has to be told.
-    fn take_answer(
+    /// Updates a position from a fetch response whose records, if any, end at `next`. Returns whether there
+    /// are records to deliver.
+    fn apply_response(
         &mut self,
-        wanted: &FetchPartition,
+        requested: &FetchPartition,
         next: Option<i64>,
         fetched: &FetchedPartition,
     ) -> bool {
-        self.fetches += 1;
-        let Some(position) = self.partitions.get_mut(&wanted.place) else { return false };
-        position.waits_since = None;
+        self.fetch_count += 1;
+        let Some(position) = self.partitions.get_mut(&requested.topic_partition) else { return false };
+        position.unavailable_since = None;
         position.end = Some(fetched.end);
-        position.epoch = last_leader_epoch(&fetched.records).or(position.epoch).or(wanted.current_epoch);
+        position.epoch = last_leader_epoch(&fetched.records).or(position.epoch).or(requested.current_epoch);
         let Some(next) = next else { return false };
-        position.next = next.max(wanted.offset);
-        position.told = position.next;
-        position.fetch = self.fetches;
-        // A larger batch comes alone: if as much is asked for, others come beside it.
-        let had = i32::try_from(fetched.records.len()).unwrap_or(i32::MAX);
-        position.max_bytes = position.max_bytes.max(had);
+        position.next = next.max(requested.offset);
+        position.delivered_offset = position.next;
+        position.last_fetch = self.fetch_count;
+        // A batch above the limit is returned only when it comes first. Raise the limit, so that such batches
+        // can share a response.
+        let fetched_bytes = i32::try_from(fetched.records.len()).unwrap_or(i32::MAX);
+        position.max_bytes = position.max_bytes.max(fetched_bytes);
         true
     }
 }
@@ -149,7 +156,7 @@ impl State {
 mod tests {
     use super::*;
     use crate::TopicPartition;
-    use crate::messages::fetch_answer;
+    use crate::messages::decode_fetch;
     use crate::wire::Writer;
 
     const LIMITS: FetchLimits =
@@ -163,42 +170,44 @@ mod tests {
         State { partitions: (0..count).map(led).collect(), ..State::default() }
     }
 
-    /// The answer of a broker in which all partitions have records up to 1000: `batch` bytes each in as many as fit, and more if they come
-    /// first.
-    fn answer(wanted: &[FetchPartition], batch: impl Fn(&FetchPartition) -> i32) -> Vec<u8> {
+    /// A fetch response in which every partition ends at offset 1000. A partition returns `batch` bytes if
+    /// they fit the limits or it comes first.
+    fn fetch_response(requested: &[FetchPartition], batch: impl Fn(&FetchPartition) -> i32) -> Vec<u8> {
         let mut room = LIMITS.max_bytes;
         let mut is_first = true;
         let out = Writer::default().i32(0).i16(0).i32(0);
-        let runs: Vec<&[FetchPartition]> = wanted.chunk_by(|a, b| a.place.topic == b.place.topic).collect();
+        let runs: Vec<&[FetchPartition]> =
+            requested.chunk_by(|a, b| a.topic_partition.topic == b.topic_partition.topic).collect();
         out.list(runs.into_iter(), |out, run| {
-            out.text(&run[0].place.topic).list(run.iter(), |out, wanted| {
-                let size = batch(wanted);
-                let is_given = is_first || size <= room.min(wanted.max_bytes);
+            out.text(&run[0].topic_partition.topic).list(run.iter(), |out, requested| {
+                let size = batch(requested);
+                let is_included = is_first || size <= room.min(requested.max_bytes);
                 is_first = false;
-                room -= if is_given { size } else { 0 };
-                let out = out.i32(wanted.place.partition).i16(0).i64(1000).i64(1000).i64(0).i32(-1);
-                out.bytes(&vec![0; if is_given { size as usize } else { 0 }])
+                room -= if is_included { size } else { 0 };
+                let out =
+                    out.i32(requested.topic_partition.partition).i16(0).i64(1000).i64(1000).i64(0).i32(-1);
+                out.bytes(&vec![0; if is_included { size as usize } else { 0 }])
             })
         })
         .0
     }
 
-    /// Fetches once; the partitions that had records.
+    /// Fetches once, and returns the partitions that had records.
     fn fetch(state: &mut State, batch: impl Fn(&FetchPartition) -> i32) -> Vec<i32> {
-        let wanted = state.wanted(1);
-        let mut had = Vec::new();
-        let response = crate::api::Response { version: 10, body: answer(&wanted, batch) };
-        for (at, fetched) in fetch_answer(response, &wanted, &LIMITS).unwrap() {
-            let next = (!fetched.records.is_empty()).then_some(wanted[at].offset + 1);
-            if state.take_answer(&wanted[at], next, &fetched) {
-                had.push(wanted[at].place.partition);
+        let requested = state.partitions_to_fetch(1);
+        let mut served = Vec::new();
+        let response = crate::api::Response { version: 10, body: fetch_response(&requested, batch) };
+        for (at, fetched) in decode_fetch(response, &requested, &LIMITS).unwrap() {
+            let next = (!fetched.records.is_empty()).then_some(requested[at].offset + 1);
+            if state.apply_response(&requested[at], next, &fetched) {
+                served.push(requested[at].topic_partition.partition);
             }
         }
-        had
+        served
     }
 
     #[test]
-    fn partitions_with_a_backlog_are_read_alike() {
+    fn partitions_with_a_backlog_are_read_fairly() {
         let mut state = partitions(25);
         for _ in 0..10 {
             assert_eq!(fetch(&mut state, |_| 10).len(), 10, "as many as an answer takes");
@@ -207,9 +216,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_larger_than_the_limit_arrives_and_from_then_on_beside_others() {
+    fn oversized_batch_is_fetched_and_raises_the_partition_limit() {
         let mut state = partitions(4);
-        let size = |wanted: &FetchPartition| if wanted.place.partition == 0 { 5 } else { 30 };
+        let size = |requested: &FetchPartition| if requested.topic_partition.partition == 0 { 5 } else { 30 };
         // Larger batches come one at a time, until it is known how large they are.
         assert_eq!(fetch(&mut state, size), [0]);
         assert_eq!(fetch(&mut state, size), [1, 0]);

@@ -35,51 +35,51 @@ const END_OFFSETS_INTERVAL: Duration = Duration::from_secs(1);
 /// An event from the consumer's background threads.
 #[derive(Debug)]
 pub enum Event {
-    /// There are records.
+    /// Records were fetched.
     Fetched(FetchedBatches),
-    /// The partitions that there are now, each with an offset to begin at.
+    /// The result of partition discovery: all current partitions, each with its start offset.
     Partitions(Vec<(TopicPartition, i64)>),
-    /// The topic of a partition whose topic was not known.
+    /// The topic id was resolved for a partition that was added without one.
     Identified(TopicPartition, TopicId),
-    /// A partition that was to be read behind its last record had no leader before. That is where it ends now.
+    /// The start position [`LATEST`] was resolved to this offset, once the partition had a leader.
     Begun(TopicPartition, i64),
-    /// The topic was deleted, and there is another one of its name, which is read from its first record on.
+    /// The topic was deleted and recreated. The new topic is read from its first record.
     Anew {
-        /// Which one.
+        /// The affected partition.
         partition: TopicPartition,
-        /// Of the new topic.
+        /// The id of the new topic.
         topic_id: TopicId,
-        /// Where the old one's records ended, as far as is known.
+        /// The last known end offset in the old topic.
         end: Option<i64>,
     },
-    /// The partition is not there any more; what else there is is read on.
+    /// The partition no longer exists. Reading continues with the other partitions.
     Gone(TopicPartition),
     /// The position was reset, as `auto.offset.reset` allows: records were deleted before they were read, or
     /// the log was truncated.
     Skipped {
-        /// Which one.
+        /// The affected partition.
         partition: TopicPartition,
-        /// Of the next record that was to be read.
+        /// The position before the reset.
         from: i64,
-        /// Of the next one now.
+        /// The position after the reset.
         to: i64,
     },
-    /// Something is waited for, since so long that somebody should know.
+    /// The reason for a wait that has lasted long enough to report to the user.
     Waits(String),
-    /// It does not go on.
+    /// The consumer has failed and cannot continue.
     Failed(Error),
 }
 
 /// Record batches of one partition.
 #[derive(Debug)]
 pub struct FetchedBatches {
-    /// Which one.
+    /// The partition that the batches belong to.
     pub partition: TopicPartition,
-    /// Of the first record that was asked for: those before it were read, or are deleted.
+    /// The requested offset. Earlier records were already read or are deleted.
     pub offset: i64,
-    /// For [`batches`](crate::records::batches). The first may begin before that.
+    /// The encoded [`batches`](crate::records::batches). The first one may start before `offset`.
     pub records: ResponseSlice,
-    /// For [`CommittedOffset`](crate::records::ReadCommittedFilter).
+    /// The aborted transactions, for [`ReadCommittedFilter`](crate::records::ReadCommittedFilter).
     pub aborted: Vec<(i64, i64)>,
 }
 
@@ -95,7 +95,7 @@ pub struct Consumer {
 struct Shared {
     settings: Settings,
     state: Mutex<State>,
-    /// There is something for the thread that finds leaders.
+    /// Wakes the control thread.
     changed: Condvar,
     events: SyncSender<Event>,
     wake: Box<dyn Fn() + Send + Sync>,
@@ -105,19 +105,19 @@ struct Shared {
 struct State {
     partitions: BTreeMap<TopicPartition, Position>,
     addresses: BTreeMap<i32, String>,
-    /// Brokers that have a thread.
-    fetching: BTreeSet<i32>,
+    /// The brokers that have a fetcher thread.
+    active_fetchers: BTreeSet<i32>,
     commit: Vec<(TopicPartition, CommittedOffset)>,
-    /// How often records have come.
-    fetches: u64,
-    /// What was last in the way of reading something.
-    trouble: Option<Error>,
-    /// A topic was made anew, maybe with more partitions.
-    is_anew: bool,
+    /// Counts the partition results of fetches, to order partitions by when they were last served.
+    fetch_count: u64,
+    /// The latest error that made a partition unavailable.
+    last_error: Option<Error>,
+    /// Whether a topic was recreated, possibly with more partitions.
+    topic_was_recreated: bool,
     /// When end offsets were last fetched or requested.
-    ends_at: Option<Instant>,
-    /// The control thread is to list the end offsets.
-    wants_ends: bool,
+    end_offsets_updated_at: Option<Instant>,
+    /// Whether the control thread should list the end offsets.
+    needs_end_offsets: bool,
     closed: bool,
 }
 
@@ -132,7 +132,7 @@ enum MissingResource {
 /// The fetch position and state of a partition.
 #[derive(Debug, Clone)]
 struct Position {
-    /// Or [`EARLIEST`] or [`LATEST`], until it has a leader.
+    /// The next offset to fetch. It can be [`EARLIEST`] or [`LATEST`] until the leader is resolved.
     next: i64,
     topic_id: Option<TopicId>,
     leader: Option<i32>,
@@ -140,22 +140,22 @@ struct Position {
     current_epoch: Option<i32>,
     /// A leader epoch whose log reached `next`: usually that of the last fetched batch.
     epoch: Option<i32>,
-    /// The leader does not have the next record any more, or not yet.
-    is_skipped: bool,
+    /// Whether the leader has reported `next` as out of range.
+    is_out_of_range: bool,
     missing: Option<MissingResource>,
-    /// Since when no broker answers for it.
-    waits_since: Option<Instant>,
-    /// When to look for its leader, if it has none.
-    seek_at: Instant,
-    /// Where its records end, as the last answer said, maybe before it was added.
+    /// When the partition became unavailable. A successful fetch clears it.
+    unavailable_since: Option<Instant>,
+    /// When to look up the leader, if it is unknown.
+    next_lookup_at: Instant,
+    /// The end offset from the last fetch, or the one that the partition was added with.
     end: Option<i64>,
     /// The end offset that was last listed. It only serves to measure the backlog.
     listed_end: i64,
-    /// Behind the last record that was handed over.
-    told: i64,
-    /// At which of all fetches it had records last.
-    fetch: u64,
-    /// How much to ask for.
+    /// The offset after the last record that was queued for the caller.
+    delivered_offset: i64,
+    /// The fetch count at which this partition last returned records.
+    last_fetch: u64,
+    /// The partition's size limit in a fetch request.
     max_bytes: i32,
 }
 
@@ -168,14 +168,14 @@ impl Position {
             leader: None,
             current_epoch: None,
             epoch: None,
-            is_skipped: false,
+            is_out_of_range: false,
             missing: None,
-            waits_since: Some(now),
-            seek_at: now,
+            unavailable_since: Some(now),
+            next_lookup_at: now,
             end: None,
             listed_end: 0,
-            told: i64::MIN,
-            fetch: 0,
+            delivered_offset: i64::MIN,
+            last_fetch: 0,
             max_bytes,
         }
     }
@@ -184,20 +184,20 @@ impl Position {
     fn reset_to(&mut self, offset: i64) {
         self.next = offset;
         self.epoch = self.current_epoch;
-        self.is_skipped = false;
+        self.is_out_of_range = false;
         // After a truncation, the records up to the previous position no longer exist.
-        self.told = self.told.min(offset);
+        self.delivered_offset = self.delivered_offset.min(offset);
         self.listed_end = 0;
     }
 
-    /// Its leader has to be found again.
-    fn release(&mut self) {
+    /// Marks the partition for a new leader lookup.
+    fn invalidate_leader(&mut self) {
         self.leader = None;
-        self.waits_since.get_or_insert_with(Instant::now);
+        self.unavailable_since.get_or_insert_with(Instant::now);
     }
 
-    fn has_waited(&self) -> Duration {
-        self.waits_since.map_or(Duration::ZERO, |since| since.elapsed())
+    fn unavailable_time(&self) -> Duration {
+        self.unavailable_since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 }
 
@@ -209,10 +209,11 @@ impl Drop for Consumer {
 }
 
 impl Consumer {
-    /// Begins with no partitions. `wake` is called whenever there is an event. `discover` is asked for partitions now and then.
+    /// Starts a consumer without partitions. It calls `wake` for each event, and `discover` at the given
+    /// interval.
     ///
     /// # Errors
-    /// When there can be no thread.
+    /// If the control thread cannot be spawned.
     pub fn start(
         settings: Settings,
         discover: Option<(Duration, Discover)>,
@@ -226,19 +227,19 @@ impl Consumer {
             events,
             wake: Box::new(wake),
         });
-        let of_thread = shared.clone();
+        let thread_state = shared.clone();
         std::thread::Builder::new()
             .name("kafka".into())
-            .spawn(move || control::steer(&of_thread, discover.as_ref()))?;
+            .spawn(move || control::run_control_loop(&thread_state, discover.as_ref()))?;
         Ok(Self { shared, events: received })
     }
 
-    /// Reads a partition from an offset on, [`EARLIEST`] and [`LATEST`] included.
+    /// Starts reading a partition at an offset, which may be [`EARLIEST`] or [`LATEST`].
     pub fn add(&self, partition: TopicPartition, offset: i64) {
         self.go_on(partition, offset, None, None);
     }
 
-    /// Reads a partition of this very topic on, whose records ended there when they were last read.
+    /// Resumes reading a partition, given the topic id and the end offset from when it was last read.
     pub fn go_on(&self, partition: TopicPartition, offset: i64, topic_id: Option<TopicId>, end: Option<i64>) {
         self.resume(partition, offset, topic_id, end, None);
     }
@@ -258,23 +259,23 @@ impl Consumer {
         self.shared.changed.notify_all();
     }
 
-    /// Reads it no more.
+    /// Stops reading a partition.
     pub fn remove(&self, partition: &TopicPartition) {
         self.shared.state().partitions.remove(partition);
     }
 
-    /// Whether there are records of a partition behind those before the offset `read`. While no broker says that there are none, there may be
-    /// some.
+    /// Whether a partition may have records at or after the offset `read`. This is true until a broker
+    /// confirms that it has none.
     pub fn has_unread(&self, partition: &TopicPartition, read: i64) -> bool {
         let state = self.shared.state();
         let has_unread = |position: &Position| {
             let is_read = position.end.is_some_and(|end| position.next >= end);
-            read < position.told || position.waits_since.is_some() || !is_read
+            read < position.delivered_offset || position.unavailable_since.is_some() || !is_read
         };
         state.partitions.get(partition).is_some_and(has_unread)
     }
 
-    /// Where the records of a partition end, as the last answer said.
+    /// The partition's end offset, according to the last fetch.
     pub fn end(&self, partition: &TopicPartition) -> Option<i64> {
         self.shared.state().partitions.get(partition).and_then(|position| position.end)
     }
@@ -294,7 +295,7 @@ impl Consumer {
             let Some(position) = state.partitions.get(partition) else { continue };
             // Until its first record, the caller may know only `EARLIEST` or `LATEST`.
             let read = if read < 0 { position.next } else { read };
-            let is_prefetched = read < position.told;
+            let is_prefetched = read < position.delivered_offset;
             has_prefetched |= is_prefetched;
             // An idle reader's offset stays before trailing transaction markers, which are no backlog.
             let read = if is_prefetched { read } else { read.max(position.next) };
@@ -302,21 +303,26 @@ impl Consumer {
                 lag += (position.end.unwrap_or(0).max(position.listed_end) - read).max(0).unsigned_abs();
             }
         }
-        if has_prefetched && state.ends_at.is_some_and(|at| at.elapsed() >= END_OFFSETS_INTERVAL) {
-            (state.ends_at, state.wants_ends) = (Some(Instant::now()), true);
+        if has_prefetched
+            && state.end_offsets_updated_at.is_some_and(|at| at.elapsed() >= END_OFFSETS_INTERVAL)
+        {
+            (state.end_offsets_updated_at, state.needs_end_offsets) = (Some(Instant::now()), true);
             self.shared.changed.notify_all();
         }
         lag
     }
 
-    /// Commits offsets for the group of the settings, soon, if they allow it; but for those of topics that are gone. A failure is logged:
-    /// nothing depends on them.
+    /// Commits offsets for the configured group asynchronously, if commits are enabled. Skips deleted topics.
+    /// A failure is only reported, because the job does not depend on committed offsets.
     pub fn commit(&self, mut offsets: Vec<(TopicPartition, CommittedOffset)>) {
         let settings = &self.shared.settings;
         if settings.group.is_some() && settings.commits_offsets {
             let mut state = self.shared.state();
-            offsets.retain(|(place, committed)| {
-                state.partitions.get(place).is_some_and(|position| position.topic_id == committed.topic_id)
+            offsets.retain(|(topic_partition, committed)| {
+                state
+                    .partitions
+                    .get(topic_partition)
+                    .is_some_and(|position| position.topic_id == committed.topic_id)
             });
             state.commit = offsets;
             drop(state);
@@ -341,13 +347,13 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// False when nobody listens any more.
-    fn tell(&self, event: Event) -> bool {
-        // While it waits for room, the reader must know that there is something.
+    /// Queues an event. Returns false if the consumer was dropped.
+    fn send_event(&self, event: Event) -> bool {
+        // Wake the reader first, because `send` blocks until the reader drains a full queue.
         (self.wake)();
-        let told = self.events.send(event).is_ok();
+        let is_sent = self.events.send(event).is_ok();
         (self.wake)();
-        told
+        is_sent
     }
 }
 

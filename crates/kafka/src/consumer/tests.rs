@@ -14,10 +14,10 @@ use crate::wire::{Reader, Writer};
 
 /// A partition of the one topic `t`.
 #[derive(Debug, Clone, Default)]
-struct Fake {
-    /// 1 is the broker, 2 is one that nobody reaches, -1 none.
+struct MockPartition {
+    /// The leader: 1 is the mock broker, 2 is an unreachable broker, and -1 is none.
     leader: i32,
-    /// What it answers to a fetch.
+    /// The error code of its fetch responses.
     code: i16,
     /// The offset of the first record.
     first: i64,
@@ -27,36 +27,37 @@ struct Fake {
 }
 
 #[derive(Debug, Default)]
-struct World {
+struct TopicState {
     id: u128,
-    partitions: Vec<Fake>,
+    partitions: Vec<MockPartition>,
 }
 
 struct Broker {
     address: String,
-    world: Arc<Mutex<World>>,
+    topic_state: Arc<Mutex<TopicState>>,
 }
 
 impl Broker {
-    fn start(id: u128, partitions: Vec<Fake>) -> Self {
+    fn start(id: u128, partitions: Vec<MockPartition>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let world = Arc::new(Mutex::new(World { id, partitions }));
-        // Nobody listens there any more.
-        let away = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-        let (of_thread, ports) = (world.clone(), [listener.local_addr().unwrap().port(), away]);
+        let topic_state = Arc::new(Mutex::new(TopicState { id, partitions }));
+        // The listener is dropped at once, so connections to this port are refused.
+        let unreachable = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        let (thread_state, ports) =
+            (topic_state.clone(), [listener.local_addr().unwrap().port(), unreachable]);
         std::thread::spawn(move || {
             for stream in listener.incoming() {
-                let (stream, world) = (stream.unwrap(), of_thread.clone());
-                // Whoever was connected is gone in the end.
-                std::thread::spawn(move || serve(stream, &world, ports).is_none());
+                let (stream, topic_state) = (stream.unwrap(), thread_state.clone());
+                // Serve the connection until the client disconnects.
+                std::thread::spawn(move || serve(stream, &topic_state, ports).is_none());
             }
         });
-        Self { address, world }
+        Self { address, topic_state }
     }
 
-    fn world(&self) -> MutexGuard<'_, World> {
-        self.world.lock().unwrap_or_else(PoisonError::into_inner)
+    fn topic_state(&self) -> MutexGuard<'_, TopicState> {
+        self.topic_state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn consumer(&self, more: &[(&str, &str)]) -> Consumer {
@@ -67,35 +68,35 @@ impl Broker {
     }
 }
 
-fn serve(mut stream: TcpStream, world: &Mutex<World>, ports: [u16; 2]) -> Option<()> {
+fn serve(mut stream: TcpStream, topic_state: &Mutex<TopicState>, ports: [u16; 2]) -> Option<()> {
     loop {
         let mut length = [0; 4];
         stream.read_exact(&mut length).ok()?;
         let mut request = vec![0; u32::from_be_bytes(length) as usize];
         stream.read_exact(&mut request).ok()?;
         let mut request = Reader(&request);
-        let (key, _, number) = (request.i16().ok()?, request.i16().ok()?, request.i32().ok()?);
+        let (key, _, correlation_id) = (request.i16().ok()?, request.i16().ok()?, request.i32().ok()?);
         request.text().ok()?;
         let apis =
             [(Api::Fetch, 13), (Api::ListOffsets, 5), (Api::Metadata, 10), (Api::OffsetForLeaderEpoch, 3)];
-        let out = Writer::default().i32(number);
-        let answer = match key {
+        let out = Writer::default().i32(correlation_id);
+        let response = match key {
             18 => out.i16(0).list(apis.iter(), |out, (api, newest)| out.i16(api.key()).i16(0).i16(*newest)),
             _ => {
-                let world = world.lock().unwrap_or_else(PoisonError::into_inner);
+                let topic_state = topic_state.lock().unwrap_or_else(PoisonError::into_inner);
                 match key {
-                    3 => metadata(out, &world, ports),
-                    2 => offsets(out, &world, request)?,
-                    23 => epoch_ends(out, &world, request)?,
-                    _ => fetch(out, &world, request)?,
+                    3 => metadata(out, &topic_state, ports),
+                    2 => offsets(out, &topic_state, request)?,
+                    23 => epoch_ends(out, &topic_state, request)?,
+                    _ => fetch(out, &topic_state, request)?,
                 }
             }
         };
         if key == 1 {
             std::thread::sleep(Duration::from_millis(1));
         }
-        let mut bytes = (answer.0.len() as u32).to_be_bytes().to_vec();
-        bytes.extend(answer.0);
+        let mut bytes = (response.0.len() as u32).to_be_bytes().to_vec();
+        bytes.extend(response.0);
         stream.write_all(&bytes).ok()?;
     }
 }
@@ -105,70 +106,74 @@ fn id(mut out: Writer, id: u128) -> Writer {
     out
 }
 
-fn metadata(out: Writer, world: &World, ports: [u16; 2]) -> Writer {
+fn metadata(out: Writer, topic_state: &TopicState, ports: [u16; 2]) -> Writer {
     let out = out.tags(true).i32(0).count(2, true);
     let out = (1..).zip(ports).fold(out, |out, (broker, port)| {
         out.i32(broker).name("127.0.0.1", true).i32(port.into()).i8(0).tags(true)
     });
-    let out = id(out.i8(0).i32(1).count(1, true).i16(0).name("t", true), world.id).bool(false);
-    let out = (0..).zip(&world.partitions).fold(
-        out.count(world.partitions.len(), true),
-        |out, (partition, Fake { leader, epoch_ends, .. })| {
+    let out = id(out.i8(0).i32(1).count(1, true).i16(0).name("t", true), topic_state.id).bool(false);
+    let out = (0..).zip(&topic_state.partitions).fold(
+        out.count(topic_state.partitions.len(), true),
+        |out, (partition, MockPartition { leader, epoch_ends, .. })| {
             out.i16(0).i32(partition).i32(*leader).i32(epoch_ends.len() as i32).i8(1).i8(1).i8(1).tags(true)
         },
     );
     out.i32(0).tags(true).i32(0).tags(true)
 }
 
-fn offsets(out: Writer, world: &World, mut request: Reader<'_>) -> Option<Writer> {
+fn offsets(out: Writer, topic_state: &TopicState, mut request: Reader<'_>) -> Option<Writer> {
     request.i32().ok()?;
     request.i8().ok()?;
-    let asked = request.list(|topic| {
+    let queries = request.list(|topic| {
         topic.text()?;
-        topic.list(|place| Ok((place.i32()?, place.i32()?, place.i64()?)))
+        topic.list(|topic_partition| {
+            Ok((topic_partition.i32()?, topic_partition.i32()?, topic_partition.i64()?))
+        })
     });
-    let asked = asked.ok()?.concat();
-    Some(out.i32(0).i32(1).text("t").list(asked.iter(), |out, (partition, _, time)| {
-        let Fake { first, records, .. } = &world.partitions[*partition as usize];
+    let queries = queries.ok()?.concat();
+    Some(out.i32(0).i32(1).text("t").list(queries.iter(), |out, (partition, _, time)| {
+        let MockPartition { first, records, .. } = &topic_state.partitions[*partition as usize];
         let offset = if *time == EARLIEST { *first } else { first + records.len() as i64 };
         out.i32(*partition).i16(0).i64(0).i64(offset).i32(0)
     }))
 }
 
-fn epoch_ends(out: Writer, world: &World, mut request: Reader<'_>) -> Option<Writer> {
+fn epoch_ends(out: Writer, topic_state: &TopicState, mut request: Reader<'_>) -> Option<Writer> {
     request.i32().ok()?;
     let queries = request.list(|topic| {
         topic.text()?;
         topic.list(|query| Ok((query.i32()?, query.i32()?, query.i32()?)))
     });
     Some(out.i32(0).i32(1).text("t").list(queries.ok()?.concat().iter(), |out, (partition, _, epoch)| {
-        let Fake { first, records, epoch_ends, .. } = &world.partitions[*partition as usize];
+        let MockPartition { first, records, epoch_ends, .. } = &topic_state.partitions[*partition as usize];
         let end = epoch_ends.get(*epoch as usize).copied().unwrap_or(first + records.len() as i64);
         out.i16(0).i32(*partition).i32(*epoch).i64(end)
     }))
 }
 
-fn fetch(out: Writer, world: &World, mut request: Reader<'_>) -> Option<Writer> {
+fn fetch(out: Writer, topic_state: &TopicState, mut request: Reader<'_>) -> Option<Writer> {
     request.skip_tags(true).ok()?;
     request.take(25).ok()?;
     let topics = request.items(true, |topic| {
         let id = topic.topic_id()?;
-        let places = topic.items(true, |place| {
-            let (partition, epoch, offset) = (place.i32()?, place.i32()?, place.i64()?);
-            place.take(16)?;
+        let partitions = topic.items(true, |topic_partition| {
+            let (partition, epoch, offset) =
+                (topic_partition.i32()?, topic_partition.i32()?, topic_partition.i64()?);
+            topic_partition.take(16)?;
             Ok((partition, epoch, offset))
         })?;
-        Ok((id, places))
+        Ok((id, partitions))
     });
-    let (of, places) = topics.ok()?.into_iter().next()?;
-    let out = id(out.tags(true).i32(0).i16(0).i32(0).count(1, true), of.0).count(places.len(), true);
-    let out = places.into_iter().fold(out, |out, (partition, epoch, offset)| {
-        let fake = world.partitions.get(partition as usize).cloned().unwrap_or_default();
-        let Fake { code, first, records, .. } = &fake;
+    let (topic_id, partitions) = topics.ok()?.into_iter().next()?;
+    let out =
+        id(out.tags(true).i32(0).i16(0).i32(0).count(1, true), topic_id.0).count(partitions.len(), true);
+    let out = partitions.into_iter().fold(out, |out, (partition, epoch, offset)| {
+        let fake = topic_state.partitions.get(partition as usize).cloned().unwrap_or_default();
+        let MockPartition { code, first, records, .. } = &fake;
         let end = first + records.len() as i64;
         let code = match *code {
             // UNKNOWN_TOPIC_ID
-            0 if of.0 != world.id => 100,
+            0 if topic_id.0 != topic_state.id => 100,
             // FENCED_LEADER_EPOCH
             0 if (0..fake.epoch_ends.len() as i32).contains(&epoch) => 74,
             0 if offset < *first || offset > end => Code::OFFSET_OUT_OF_RANGE.0,
@@ -194,11 +199,11 @@ fn fetch(out: Writer, world: &World, mut request: Reader<'_>) -> Option<Writer> 
     Some(out.tags(true).tags(true))
 }
 
-fn place(partition: i32) -> TopicPartition {
+fn topic_partition(partition: i32) -> TopicPartition {
     TopicPartition::new("t", partition)
 }
 
-/// What comes next, as text.
+/// Waits for the next event, and formats it.
 fn next(consumer: &Consumer) -> String {
     let end = Instant::now() + Duration::from_secs(20);
     while Instant::now() < end {
@@ -219,126 +224,142 @@ fn next(consumer: &Consumer) -> String {
 }
 
 #[test]
-fn a_partition_that_cannot_be_read_holds_up_no_other() {
-    let records = || Fake { leader: 1, records: vec!["a", "b"], ..Fake::default() };
+fn unavailable_partition_does_not_block_the_others() {
+    let records = || MockPartition { leader: 1, records: vec!["a", "b"], ..MockPartition::default() };
     let partitions = vec![
         records(),
-        Fake { leader: -1, ..records() },
-        Fake { leader: 2, ..records() },
+        MockPartition { leader: -1, ..records() },
+        MockPartition { leader: 2, ..records() },
         // The leader's disk fails.
-        Fake { code: 56, ..records() },
+        MockPartition { code: 56, ..records() },
     ];
     let broker = Broker::start(7, partitions);
     let consumer = broker.consumer(&[("default.api.timeout.ms", "200")]);
     for partition in 0..4 {
-        consumer.go_on(place(partition), EARLIEST, Some(TopicId(7)), None);
+        consumer.go_on(topic_partition(partition), EARLIEST, Some(TopicId(7)), None);
     }
     assert_eq!([next(&consumer), next(&consumer)], ["0:0 a", "0:1 b"]);
-    // Longer than anybody would wait for all of them.
+    // Wait longer than the API timeout.
     std::thread::sleep(Duration::from_millis(500));
-    broker.world().partitions[0].records.push("c");
+    broker.topic_state().partitions[0].records.push("c");
     assert_eq!(next(&consumer), "0:2 c");
-    assert!(consumer.has_unread(&place(1), EARLIEST), "nobody knows what it has");
-    broker.world().partitions[1..].iter_mut().for_each(|partition| *partition = records());
+    assert!(consumer.has_unread(&topic_partition(1), EARLIEST), "nobody knows what it has");
+    broker.topic_state().partitions[1..].iter_mut().for_each(|partition| *partition = records());
     let mut others: Vec<String> = (0..6).map(|_| next(&consumer)).collect();
     others.sort_unstable();
     assert_eq!(others, ["1:0 a", "1:1 b", "2:0 a", "2:1 b", "3:0 a", "3:1 b"]);
 }
 
 #[test]
-fn records_of_a_topic_that_was_made_anew_come_behind_the_word_that_it_was() {
-    let broker = Broker::start(7, vec![Fake { leader: 1, records: vec!["a", "b"], ..Fake::default() }]);
+fn records_of_a_recreated_topic_follow_the_recreation_event() {
+    let broker = Broker::start(
+        7,
+        vec![MockPartition { leader: 1, records: vec!["a", "b"], ..MockPartition::default() }],
+    );
     let consumer = broker.consumer(&[]);
-    consumer.add(place(0), 1);
-    assert_eq!(next(&consumer), format!("{:?}", Event::Identified(place(0), TopicId(7))));
+    consumer.add(topic_partition(0), 1);
+    assert_eq!(next(&consumer), format!("{:?}", Event::Identified(topic_partition(0), TopicId(7))));
     assert_eq!(next(&consumer), "0:1 b");
-    // The old offset is one of the new topic, too.
-    *broker.world() = World {
+    // The old offset is also valid in the new topic.
+    *broker.topic_state() = TopicState {
         id: 8,
-        partitions: vec![Fake { leader: 1, records: vec!["c", "d", "e"], ..Fake::default() }],
+        partitions: vec![MockPartition {
+            leader: 1,
+            records: vec!["c", "d", "e"],
+            ..MockPartition::default()
+        }],
     };
-    let anew = Event::Anew { partition: place(0), topic_id: TopicId(8), end: Some(2) };
-    assert_eq!(next(&consumer), format!("{anew:?}"));
+    let recreated = Event::Anew { partition: topic_partition(0), topic_id: TopicId(8), end: Some(2) };
+    assert_eq!(next(&consumer), format!("{recreated:?}"));
     assert_eq!([next(&consumer), next(&consumer), next(&consumer)], ["0:0 c", "0:1 d", "0:2 e"]);
 }
 
 #[test]
-fn whoever_can_read_nothing_at_all_says_why_and_begins_anew() {
-    let away = Fake { leader: 2, ..Fake::default() };
-    let broker = Broker::start(7, vec![away, Fake { leader: -1, ..Fake::default() }]);
+fn consumer_fails_if_all_leaders_are_unreachable_but_waits_for_an_election() {
+    let unreachable = MockPartition { leader: 2, ..MockPartition::default() };
+    let broker =
+        Broker::start(7, vec![unreachable, MockPartition { leader: -1, ..MockPartition::default() }]);
     let consumer = broker.consumer(&[("default.api.timeout.ms", "300")]);
-    consumer.go_on(place(0), 0, Some(TopicId(7)), None);
+    consumer.go_on(topic_partition(0), 0, Some(TopicId(7)), None);
     let failed = next(&consumer);
     assert!(failed.starts_with("Failed(Connection") && failed.contains("refused"), "{failed}");
-    // That it has no leader would be the same after a restart.
+    // A restart would not cure a missing leader.
     let consumer = broker.consumer(&[("default.api.timeout.ms", "100")]);
-    consumer.go_on(place(1), 0, Some(TopicId(7)), None);
+    consumer.go_on(topic_partition(1), 0, Some(TopicId(7)), None);
     std::thread::sleep(Duration::from_millis(500));
     assert!(consumer.event().is_none());
-    broker.world().partitions[1] = Fake { leader: 1, records: vec!["a"], ..Fake::default() };
+    broker.topic_state().partitions[1] =
+        MockPartition { leader: 1, records: vec!["a"], ..MockPartition::default() };
     assert_eq!(next(&consumer), "1:0 a");
 }
 
 #[test]
-fn a_partition_that_is_not_there_any_more_is_given_up() {
-    let of = |records| Fake { leader: 1, records, ..Fake::default() };
-    let broker = Broker::start(7, vec![of(vec!["a"]), of(vec!["b"])]);
+fn deleted_partition_is_reported_as_gone() {
+    let with_records = |records| MockPartition { leader: 1, records, ..MockPartition::default() };
+    let broker = Broker::start(7, vec![with_records(vec!["a"]), with_records(vec!["b"])]);
     let consumer = broker.consumer(&[("default.api.timeout.ms", "100")]);
-    consumer.go_on(place(1), 0, Some(TopicId(7)), None);
+    consumer.go_on(topic_partition(1), 0, Some(TopicId(7)), None);
     assert_eq!(next(&consumer), "1:0 b");
-    *broker.world() = World { id: 8, partitions: vec![of(vec!["c"])] };
-    assert_eq!(next(&consumer), format!("{:?}", Event::Gone(place(1))));
+    *broker.topic_state() = TopicState { id: 8, partitions: vec![with_records(vec!["c"])] };
+    assert_eq!(next(&consumer), format!("{:?}", Event::Gone(topic_partition(1))));
 }
 
 #[test]
-fn records_that_are_gone_are_skipped_only_if_that_was_asked_for() {
-    let gone = || Fake { leader: 1, first: 5, records: vec!["f", "g"], ..Fake::default() };
+fn deleted_records_are_skipped_only_with_a_reset_policy() {
+    let gone = || MockPartition { leader: 1, first: 5, records: vec!["f", "g"], ..MockPartition::default() };
     let broker = Broker::start(7, vec![gone()]);
     let consumer = broker.consumer(&[]);
-    consumer.go_on(place(0), 2, Some(TopicId(7)), None);
+    consumer.go_on(topic_partition(0), 2, Some(TopicId(7)), None);
     let failed = next(&consumer);
     assert!(
         failed.contains("offset 2 is out of range") && failed.contains("the earliest offset is 5"),
         "{failed}"
     );
     let consumer = broker.consumer(&[("auto.offset.reset", "earliest")]);
-    consumer.go_on(place(0), 2, Some(TopicId(7)), None);
-    let skipped = Event::Skipped { partition: place(0), from: 2, to: 5 };
+    consumer.go_on(topic_partition(0), 2, Some(TopicId(7)), None);
+    let skipped = Event::Skipped { partition: topic_partition(0), from: 2, to: 5 };
     assert_eq!([next(&consumer), next(&consumer)], [format!("{skipped:?}"), "0:5 f".into()]);
 }
 
 #[test]
 fn truncated_log_is_read_from_the_divergent_offset_only_with_a_reset_policy() {
-    let log = |records, epoch_ends| Fake { leader: 1, records, epoch_ends, ..Fake::default() };
+    let log =
+        |records, epoch_ends| MockPartition { leader: 1, records, epoch_ends, ..MockPartition::default() };
     let broker = Broker::start(7, vec![log(vec!["a", "b"], vec![])]);
     let consumer = broker.consumer(&[("auto.offset.reset", "latest")]);
-    consumer.go_on(place(0), 0, Some(TopicId(7)), None);
+    consumer.go_on(topic_partition(0), 0, Some(TopicId(7)), None);
     assert_eq!([next(&consumer), next(&consumer)], ["0:0 a", "0:1 b"]);
 
     // A clean election.
-    broker.world().partitions[0] = log(vec!["a", "b", "c", "d"], vec![2]);
+    broker.topic_state().partitions[0] = log(vec!["a", "b", "c", "d"], vec![2]);
     assert_eq!([next(&consumer), next(&consumer)], ["0:2 c", "0:3 d"]);
-    let epoch = consumer.epoch_at(&place(0), 4);
+    let epoch = consumer.epoch_at(&topic_partition(0), 4);
 
-    broker.world().partitions[0] = log(vec!["a", "b", "c", "x", "y"], vec![2, 3]);
-    assert_eq!(next(&consumer), format!("{:?}", Event::Skipped { partition: place(0), from: 4, to: 3 }));
+    broker.topic_state().partitions[0] = log(vec!["a", "b", "c", "x", "y"], vec![2, 3]);
+    assert_eq!(
+        next(&consumer),
+        format!("{:?}", Event::Skipped { partition: topic_partition(0), from: 4, to: 3 })
+    );
     assert_eq!([next(&consumer), next(&consumer)], ["0:3 x", "0:4 y"]);
 
     let restored = broker.consumer(&[]);
-    restored.resume(place(0), 4, Some(TopicId(7)), None, epoch);
+    restored.resume(topic_partition(0), 4, Some(TopicId(7)), None, epoch);
     let failed = next(&restored);
     assert!(failed.contains("log truncation detected at offset 3"), "{failed}");
 }
 
 #[test]
-fn a_partition_is_read_to_its_end_only_if_a_broker_says_so() {
-    let broker = Broker::start(7, vec![Fake { leader: 1, records: vec!["a", "b"], ..Fake::default() }]);
+fn partition_has_unread_records_until_a_broker_confirms_its_end() {
+    let broker = Broker::start(
+        7,
+        vec![MockPartition { leader: 1, records: vec!["a", "b"], ..MockPartition::default() }],
+    );
     let consumer = broker.consumer(&[]);
-    consumer.go_on(place(0), 0, Some(TopicId(7)), Some(0));
-    assert!(consumer.has_unread(&place(0), 0), "it may have grown since");
+    consumer.go_on(topic_partition(0), 0, Some(TopicId(7)), Some(0));
+    assert!(consumer.has_unread(&topic_partition(0), 0), "it may have grown since");
     assert_eq!(next(&consumer), "0:0 a");
-    assert!(consumer.has_unread(&place(0), 1));
+    assert!(consumer.has_unread(&topic_partition(0), 1));
     assert_eq!(next(&consumer), "0:1 b");
-    assert!(consumer.has_unread(&place(0), 1), "its last record was not handed on");
-    assert!(!consumer.has_unread(&place(0), 2));
+    assert!(consumer.has_unread(&topic_partition(0), 1), "its last record was not handed on");
+    assert!(!consumer.has_unread(&topic_partition(0), 2));
 }

@@ -29,7 +29,7 @@ pub(super) fn validate_positions(
     if queries.is_empty() || !client.broker(leader)?.supports(Api::OffsetForLeaderEpoch) {
         return Ok(partitions);
     }
-    let ends = messages::epoch_ends_answer(&client.call(leader, messages::epoch_ends(&queries))?)?;
+    let ends = messages::decode_epoch_ends(&client.call(leader, messages::epoch_ends(&queries))?)?;
 
     let mut valid = Vec::new();
     for (partition, mut position) in partitions {
@@ -40,11 +40,11 @@ pub(super) fn validate_positions(
             // Brokers before 2.3 allow the request only with cluster permissions.
             None | Some((Code::NONE | Code::CLUSTER_AUTHORIZATION_FAILED, _)) => {}
             Some((code, _)) => {
-                let error = Error::refused(format!("validate the offset in {partition}"), code);
+                let error = Error::rejected(format!("validate the offset in {partition}"), code);
                 if !error.is_transient() {
                     return Err(error);
                 }
-                shared.state().trouble = Some(error);
+                shared.state().last_error = Some(error);
                 continue;
             }
         }
@@ -68,7 +68,7 @@ fn rewind(
              'properties.auto.offset.reset' = 'earliest' to continue at offset {to}"
         )));
     }
-    shared.tell(Event::Skipped { partition: partition.clone(), from, to });
+    shared.send_event(Event::Skipped { partition: partition.clone(), from, to });
     position.reset_to(to);
     Ok(())
 }

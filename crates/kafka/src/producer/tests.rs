@@ -6,17 +6,17 @@ fn push(producer: &mut Producer, partition: usize, value: &str) {
 }
 
 fn values(mock: &Mock, partition: i32) -> Vec<String> {
-    let taken = mock.with(|state| state.taken.get(&partition).cloned().unwrap_or_default());
+    let accepted = mock.with(|state| state.accepted.get(&partition).cloned().unwrap_or_default());
     let mut next = 0;
-    for (sequence, values) in &taken {
+    for (sequence, values) in &accepted {
         assert_eq!(*sequence, next, "each batch follows the one before it");
         next += values.len() as i32;
     }
-    taken.into_iter().flat_map(|(_, values)| values).collect()
+    accepted.into_iter().flat_map(|(_, values)| values).collect()
 }
 
 #[test]
-fn a_partition_without_a_leader_holds_up_no_other() {
+fn partition_without_a_leader_does_not_block_the_others() {
     let mock = Mock::start(&[1, -1, 1]);
     let mut producer = Producer::open(mock.settings(&[]), "t").unwrap();
     assert_eq!((producer.available(0), producer.available(1)), (0, 2));
@@ -24,7 +24,7 @@ fn a_partition_without_a_leader_holds_up_no_other() {
         (0..3).for_each(|partition| push(&mut producer, partition, row));
         producer.send().unwrap();
     }
-    // This waits for the answer to the first row.
+    // The second send has awaited the response to the first row.
     assert_eq!((values(&mock, 0)[0].as_str(), values(&mock, 1).len()), ("a", 0));
     mock.with(|state| state.leaders = vec![1, 1, 1, 1]);
     producer.flush().unwrap();
@@ -33,7 +33,7 @@ fn a_partition_without_a_leader_holds_up_no_other() {
 }
 
 #[test]
-fn a_new_leader_gets_the_next_batch_behind_the_answer_of_the_old_one() {
+fn batches_stay_in_order_across_leader_changes() {
     let mock = Mock::start(&[2, 2]);
     let mut producer = Producer::open(mock.settings(&[]), "t").unwrap();
     for (round, leader) in [2, 1, 2, 2, 1].into_iter().enumerate() {
@@ -47,7 +47,7 @@ fn a_new_leader_gets_the_next_batch_behind_the_answer_of_the_old_one() {
 }
 
 #[test]
-fn batches_are_split_until_the_broker_takes_them_and_the_next_ones_are_smaller() {
+fn oversized_batches_are_split_until_the_broker_accepts_them() {
     for compression in ["none", "gzip"] {
         let mock = Mock::start(&[1]);
         mock.with(|state| state.max_bytes = 300);
@@ -78,30 +78,30 @@ fn batches_are_split_until_the_broker_takes_them_and_the_next_ones_are_smaller()
 }
 
 #[test]
-fn whoever_waits_for_the_brokers_is_told_why() {
+fn long_wait_for_brokers_is_reported_with_its_reason() {
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let servers = free.local_addr().unwrap().to_string();
     drop(free);
     let given = [("bootstrap.servers", servers.as_str()), ("default.api.timeout.ms", "4500")];
     let given = given.map(|(name, value)| (name.to_owned(), value.to_owned())).into_iter().collect();
-    let (tell, told) = std::sync::mpsc::channel();
+    let (sender, reasons) = std::sync::mpsc::channel();
     let client = Client::new(Settings::from_properties(&given).unwrap())
-        .on_wait(move |reason| tell.send(reason.to_owned()).unwrap());
+        .on_wait(move |reason| sender.send(reason.to_owned()).unwrap());
     assert!(Producer::of(client, "t").is_err());
-    let told: Vec<String> = told.iter().collect();
-    assert!(told.len() == 1 && told[0].contains(&servers), "{told:?}");
+    let reasons: Vec<String> = reasons.iter().collect();
+    assert!(reasons.len() == 1 && reasons[0].contains(&servers), "{reasons:?}");
 }
 
 #[test]
-fn what_does_not_pass_is_told_with_what_was_refused() {
+fn write_errors_name_the_rejected_record_or_the_cause() {
     let mock = Mock::start(&[1]);
     let mut producer = Producer::open(mock.settings(&[("delivery.timeout.ms", "200")]), "t").unwrap();
-    let mut refused = |code: i16, times| {
+    let mut rejected = |code: i16, times| {
         mock.with(|state| state.codes.entry(0).or_default().extend(vec![code; times]));
         push(&mut producer, 0, "{\"id\": 1}");
         producer.flush().unwrap_err()
     };
-    let error = refused(87, 1);
+    let error = rejected(87, 1);
     assert!(!error.is_transient() && error.to_string().contains("begins with '{\"id\": 1}'"), "{error}");
     let mut producer = Producer::open(mock.settings(&[("delivery.timeout.ms", "200")]), "t").unwrap();
     mock.with(|state| state.codes.entry(0).or_default().extend([19; 100]));

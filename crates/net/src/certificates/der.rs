@@ -5,7 +5,7 @@
 
 use super::x509::Certificate;
 
-/// Tags.
+/// ASN.1 tags.
 #[allow(missing_docs)]
 pub mod tag {
     pub const INTEGER: u8 = 0x02;
@@ -22,25 +22,25 @@ pub mod tag {
 pub struct Value<'a> {
     /// The tag.
     pub tag: u8,
-    /// What is in it.
+    /// The content, without the tag and the length.
     pub content: &'a [u8],
-    /// All of it, with tag and length.
+    /// The complete encoding, including the tag and the length.
     pub whole: &'a [u8],
 }
 
 impl<'a> Value<'a> {
-    /// The values in it.
+    /// A reader for the nested values.
     pub fn inside(self) -> Der<'a> {
         Der(self.content)
     }
 }
 
-/// Values one after the other.
+/// A reader for consecutive DER values.
 #[derive(Debug, Clone, Copy)]
 pub struct Der<'a>(pub &'a [u8]);
 
 impl<'a> Der<'a> {
-    /// Whether there are no more.
+    /// Whether all values have been read.
     pub fn is_empty(self) -> bool {
         self.0.is_empty()
     }
@@ -56,7 +56,7 @@ impl<'a> Der<'a> {
                 let length = octets.iter().fold(0usize, |length, octet| length << 8 | usize::from(*octet));
                 (length, 2 + octets.len())
             }
-            // Lengths without a number (BER), and those beyond four octets.
+            // Indefinite lengths (BER) and lengths of more than four octets are unsupported.
             0x80 | 0x85.. => return None,
         };
         let end = header.checked_add(length)?;
@@ -78,19 +78,19 @@ impl<'a> Der<'a> {
         }
     }
 
-    /// What is in the next value, a sequence.
+    /// Reads a SEQUENCE, and returns a reader for its elements.
     pub fn sequence(&mut self) -> Option<Der<'a>> {
         self.expect(tag::SEQUENCE).map(Value::inside)
     }
 
-    /// A small number that is not negative.
+    /// Reads an INTEGER that fits into a `u32`.
     pub fn number(&mut self) -> Option<u32> {
         let content = self.expect(tag::INTEGER)?.content;
         let positive = content.first().is_some_and(|first| *first < 0x80) && content.len() <= 5;
-        positive
-            .then(|| content.iter().fold(0u64, |number, octet| number << 8 | u64::from(*octet)))?
-            .try_into()
-            .ok()
+        if !positive {
+            return None;
+        }
+        content.iter().fold(0u64, |number, octet| number << 8 | u64::from(*octet)).try_into().ok()
     }
 }
 
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_and_lengths() {
+    fn nested_values_are_read_and_invalid_lengths_are_rejected() {
         let bytes = [0x30, 0x06, 0x02, 0x01, 0x05, 0x04, 0x01, 0x61, 0x05, 0x00];
         let mut der = Der(&bytes);
         let mut inside = der.sequence().unwrap();
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_can_be_read() {
+    fn values_of_any_length_round_trip() {
         for length in [0, 1, 0x7f, 0x80, 0xff, 0x100, 70_000] {
             let (content, mut bytes) = (vec![7; length], Vec::new());
             write(&mut bytes, tag::SEQUENCE, &[&content[..length / 2], &content[length / 2..]]);
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn identifiers_are_dotted() {
+    fn object_identifiers_are_formatted_in_dotted_notation() {
         assert_eq!(dotted(&[0x55, 4, 3]).as_deref(), Some("2.5.4.3"));
         assert_eq!(
             dotted(&[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 9, 1]).as_deref(),

@@ -24,21 +24,21 @@ pub(crate) struct ReencodedCertificate<'a> {
     pub(crate) certificate: CertificateDer<'static>,
     /// The part of it that a signature covers.
     covered: Vec<u8>,
-    /// What the issuer has signed in its place.
+    /// The original bytes that the issuer has signed.
     signed: &'a [u8],
 }
 
-/// What to give to readers of version 3 in place of a certificate.
-pub(crate) fn readable<'a>(certificate: &CertificateDer<'a>) -> CertificateDer<'a> {
-    restate(certificate, false).map_or_else(|| certificate.clone(), |restated| restated.certificate)
+/// Converts a version 1 certificate to version 3, and returns any other certificate unchanged.
+pub(crate) fn to_version_3<'a>(certificate: &CertificateDer<'a>) -> CertificateDer<'a> {
+    reencode(certificate, false).map_or_else(|| certificate.clone(), |reencoded| reencoded.certificate)
 }
 
-/// Re-encodes a version 1 certificate as version 3. Returns `None` for any other input. With `named`, the
+/// Re-encodes a version 1 certificate as version 3. Returns `None` for any other input. With `add_alternative_name`, the
 /// common name becomes a subject alternative name, because Java uses it as the host name.
-pub(crate) fn restate(certificate: &[u8], named: bool) -> Option<ReencodedCertificate<'_>> {
+pub(crate) fn reencode(certificate: &[u8], add_alternative_name: bool) -> Option<ReencodedCertificate<'_>> {
     let original = Certificate::parse(certificate).filter(|certificate| certificate.is_version_1)?;
     let is_host = |name: &String| ServerName::try_from(name.strip_prefix("*.").unwrap_or(name)).is_ok();
-    let host = if named { original.subject.common_name().filter(is_host) } else { None };
+    let host = if add_alternative_name { original.subject.common_name().filter(is_host) } else { None };
     let extensions = host.map_or(Ok(Vec::new()), |host| alternative_name(&host)).ok()?;
     let version = encode(VERSION, &[&Version::V3.to_der().ok()?]).ok()?;
     let fields = content(original.signed, Tag::Sequence)?;
@@ -69,7 +69,7 @@ fn encode(tag: Tag, elements: &[&[u8]]) -> der::Result<Vec<u8>> {
 #[derive(Debug)]
 pub(crate) struct OriginalBytesVerifier<'a> {
     pub(crate) algorithm: &'static dyn SignatureVerificationAlgorithm,
-    pub(crate) restated: &'a ReencodedCertificate<'a>,
+    pub(crate) reencoded: &'a ReencodedCertificate<'a>,
 }
 
 impl SignatureVerificationAlgorithm for OriginalBytesVerifier<'_> {
@@ -79,7 +79,7 @@ impl SignatureVerificationAlgorithm for OriginalBytesVerifier<'_> {
         message: &[u8],
         signature: &[u8],
     ) -> Result<(), InvalidSignature> {
-        let message = if message == self.restated.covered { self.restated.signed } else { message };
+        let message = if message == self.reencoded.covered { self.reencoded.signed } else { message };
         self.algorithm.verify_signature(public_key, message, signature)
     }
 

@@ -5,7 +5,7 @@ use std::net::{IpAddr, ToSocketAddrs};
 
 use super::x509::Certificate;
 
-/// Names and addresses, as text. A name may begin with `*.`.
+/// The host names and IP addresses that a certificate is valid for. A name may start with `*.`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hosts(Vec<String>);
 
@@ -22,12 +22,12 @@ impl Hosts {
         Hosts(hosts.unwrap_or_default())
     }
 
-    /// Whether this host is one of them.
+    /// Whether the certificate is valid for this host.
     pub fn include(&self, host: &str) -> bool {
         let address = host.parse::<IpAddr>().ok();
         self.0.iter().any(|name| match (address, name.strip_prefix("*.")) {
             (Some(address), _) => name.parse() == Ok(address),
-            // A star stands for one label.
+            // A wildcard matches exactly one label.
             (None, Some(domain)) => {
                 host.split_once('.').is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(domain))
             }
@@ -35,7 +35,7 @@ impl Hosts {
         })
     }
 
-    /// Whether one of them has this address.
+    /// Whether one of the hosts is this address or resolves to it.
     pub fn resolve_to(&self, address: IpAddr) -> bool {
         self.include(&address.to_string())
             || self.0.iter().filter(|name| !name.starts_with('*')).any(|name| {

@@ -9,20 +9,20 @@ use rustls::{CertificateError, RootCertStore};
 
 use super::*;
 
-const AUTHORITY: &[u8] = include_bytes!("../../tests/data/authority.pem");
+const CA: &[u8] = include_bytes!("../../tests/data/authority.pem");
 const SERVER: &[u8] = include_bytes!("../../tests/data/server.pem");
 const CLIENT: &[u8] = include_bytes!("../../tests/data/client.pem");
 /// Signed by the client's certificate.
-const BELOW: &[u8] = include_bytes!("../../tests/data/below.pem");
-const OLD_AUTHORITY: &[u8] = include_bytes!("../../tests/data/old-authority.pem");
-const OF_OLD: &[u8] = include_bytes!("../../tests/data/of-old.pem");
+const SIGNED_BY_CLIENT: &[u8] = include_bytes!("../../tests/data/below.pem");
+const OLD_CA: &[u8] = include_bytes!("../../tests/data/old-authority.pem");
+const SIGNED_BY_OLD_CA: &[u8] = include_bytes!("../../tests/data/of-old.pem");
 
 fn certificate(pem: &[u8]) -> CertificateDer<'static> {
     CertificateDer::from_pem_slice(pem).expect("a certificate")
 }
 
-/// So many seconds since 1970.
-fn at(seconds: u64) -> UnixTime {
+/// Converts epoch seconds to a `UnixTime`.
+fn unix_time(seconds: u64) -> UnixTime {
     UnixTime::since_unix_epoch(Duration::from_secs(seconds))
 }
 
@@ -34,15 +34,15 @@ fn roots(authority: &[u8]) -> Arc<RootCertStore> {
     Arc::new(roots)
 }
 
-fn judge_clients(authority: &[u8]) -> Arc<dyn ClientCertVerifier> {
+fn client_verifier(authority: &[u8]) -> Arc<dyn ClientCertVerifier> {
     clients(roots(authority).into(), Arc::new(ring::default_provider()), true).expect("a verifier")
 }
 
-fn judge_servers(authority: &[u8]) -> Arc<dyn ServerCertVerifier> {
+fn server_verifier(authority: &[u8]) -> Arc<dyn ServerCertVerifier> {
     servers(roots(authority).into(), Arc::new(ring::default_provider())).expect("a verifier")
 }
 
-fn refused(result: Result<impl Sized, Error>) -> CertificateError {
+fn expect_rejected(result: Result<impl Sized, Error>) -> CertificateError {
     match result.err() {
         Some(Error::InvalidCertificate(error)) => error,
         other => panic!("{other:?}"),
@@ -50,69 +50,72 @@ fn refused(result: Result<impl Sized, Error>) -> CertificateError {
 }
 
 #[test]
-fn clients_with_certificates_of_version_1_are_judged_as_others_are() {
-    let judge = judge_clients(AUTHORITY);
+fn version_1_client_certificates_are_verified_like_version_3() {
+    let verifier = client_verifier(CA);
     let verify = |pem, intermediates: &[CertificateDer], seconds| {
-        judge.verify_client_cert(&certificate(pem), intermediates, at(seconds))
+        verifier.verify_client_cert(&certificate(pem), intermediates, unix_time(seconds))
     };
     verify(CLIENT, &[], YEAR_2024).expect("its authority is trusted");
-    assert!(matches!(refused(verify(CLIENT, &[], 0)), CertificateError::NotValidYetContext { .. }));
-    assert!(matches!(refused(verify(CLIENT, &[], 1 << 36)), CertificateError::ExpiredContext { .. }));
-    assert_eq!(refused(verify(OF_OLD, &[], YEAR_2024)), CertificateError::UnknownIssuer);
+    assert!(matches!(expect_rejected(verify(CLIENT, &[], 0)), CertificateError::NotValidYetContext { .. }));
+    assert!(matches!(expect_rejected(verify(CLIENT, &[], 1 << 36)), CertificateError::ExpiredContext { .. }));
+    assert_eq!(expect_rejected(verify(SIGNED_BY_OLD_CA, &[], YEAR_2024)), CertificateError::UnknownIssuer);
     // One byte of the name differs from what was signed.
     let mut forged = certificate(CLIENT).to_vec();
     let name = forged.windows(6).rposition(|bytes| bytes == b"client").expect("its name");
     forged[name] = b'C';
-    let forged = judge.verify_client_cert(&forged.into(), &[], at(YEAR_2024));
-    assert_eq!(refused(forged), CertificateError::BadSignature);
+    let forged = verifier.verify_client_cert(&forged.into(), &[], unix_time(YEAR_2024));
+    assert_eq!(expect_rejected(forged), CertificateError::BadSignature);
 }
 
 #[test]
-fn a_certificate_of_version_1_vouches_for_others_only_if_it_is_an_authority() {
-    let below = certificate(BELOW);
-    for other in [CLIENT, AUTHORITY] {
+fn version_1_certificate_signs_others_only_as_a_configured_ca() {
+    let leaf = certificate(SIGNED_BY_CLIENT);
+    for other in [CLIENT, CA] {
         let result =
-            judge_clients(AUTHORITY).verify_client_cert(&below, &[certificate(other)], at(YEAR_2024));
-        refused(result);
+            client_verifier(CA).verify_client_cert(&leaf, &[certificate(other)], unix_time(YEAR_2024));
+        expect_rejected(result);
     }
-    judge_clients(CLIENT).verify_client_cert(&below, &[], at(YEAR_2024)).expect("configured as an authority");
-    let old = judge_clients(OLD_AUTHORITY);
-    old.verify_client_cert(&certificate(OF_OLD), &[], at(YEAR_2024)).expect("its authority is trusted");
+    client_verifier(CLIENT)
+        .verify_client_cert(&leaf, &[], unix_time(YEAR_2024))
+        .expect("configured as an authority");
+    let old = client_verifier(OLD_CA);
+    old.verify_client_cert(&certificate(SIGNED_BY_OLD_CA), &[], unix_time(YEAR_2024))
+        .expect("its authority is trusted");
     assert_eq!(
-        refused(old.verify_client_cert(&certificate(CLIENT), &[], at(YEAR_2024))),
+        expect_rejected(old.verify_client_cert(&certificate(CLIENT), &[], unix_time(YEAR_2024))),
         CertificateError::UnknownIssuer
     );
 }
 
 #[test]
-fn a_server_with_a_certificate_of_version_1_has_its_common_name() {
-    let judge = judge_servers(AUTHORITY);
+fn version_1_server_certificate_is_valid_for_its_common_name() {
+    let verifier = server_verifier(CA);
     let verify = |pem, name: &'static str| {
         let name = ServerName::try_from(name).expect("a name");
-        judge.verify_server_cert(&certificate(pem), &[], &name, &[], at(YEAR_2024))
+        verifier.verify_server_cert(&certificate(pem), &[], &name, &[], unix_time(YEAR_2024))
     };
     verify(SERVER, "localhost").expect("its own name");
     for other in ["127.0.0.1", "elsewhere.example", "client"] {
         let error = verify(SERVER, other).expect_err("another host").to_string();
         assert!(error.ends_with(&format!("is for localhost, not for {other}")), "{error}");
     }
-    assert_eq!(refused(verify(OF_OLD, "localhost")), CertificateError::UnknownIssuer);
+    assert_eq!(expect_rejected(verify(SIGNED_BY_OLD_CA, "localhost")), CertificateError::UnknownIssuer);
 }
 
 #[test]
-fn a_server_that_has_signed_itself_counts_where_it_is_trusted_itself() {
+fn self_signed_server_certificate_is_accepted_if_it_is_in_the_trust_store() {
     let mut params = rcgen::CertificateParams::new(vec!["localhost".to_owned()]).expect("a name");
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     params.not_after = rcgen::date_time_ymd(2030, 1, 1);
     let key = rcgen::KeyPair::generate().expect("a key");
     let own = params.self_signed(&key).expect("a certificate").der().clone();
     let verify = |trust: &Trust, name: &'static str, seconds| {
-        let judge = servers(trust.clone(), Arc::new(ring::default_provider())).expect("a verifier");
+        let verifier = servers(trust.clone(), Arc::new(ring::default_provider())).expect("a verifier");
         let name = ServerName::try_from(name).expect("a name");
-        judge.verify_server_cert(&own, &[], &name, &[], at(seconds)).map(drop)
+        verifier.verify_server_cert(&own, &[], &name, &[], unix_time(seconds)).map(drop)
     };
-    let mut trust = Trust::from(roots(AUTHORITY));
-    refused(verify(&trust, "localhost", YEAR_2024));
+    let mut trust = Trust::from(roots(CA));
+    expect_rejected(verify(&trust, "localhost", YEAR_2024));
     trust.add(own.clone()).expect("it can be read");
     for (host, elsewhere) in
         [(HostCheck::Always, false), (HostCheck::UnlessKnown, true), (HostCheck::Never, true)]
@@ -120,13 +123,13 @@ fn a_server_that_has_signed_itself_counts_where_it_is_trusted_itself() {
         trust.host = host;
         verify(&trust, "localhost", YEAR_2024).expect("it is trusted");
         assert_eq!(verify(&trust, "elsewhere.example", YEAR_2024).is_ok(), elsewhere, "{host:?}");
-        let over = refused(verify(&trust, "localhost", 1 << 36));
-        assert!(matches!(over, CertificateError::ExpiredContext { .. }), "{over:?}");
+        let expired = expect_rejected(verify(&trust, "localhost", 1 << 36));
+        assert!(matches!(expired, CertificateError::ExpiredContext { .. }), "{expired:?}");
     }
 }
 
 #[test]
-fn a_key_goes_with_its_own_certificate() {
+fn private_key_must_match_its_certificate() {
     let provider = ring::default_provider();
     let key = |pem: &[u8]| PrivateKeyDer::from_pem_slice(pem).expect("a key");
     let server_key = include_bytes!("../../tests/data/server.key");
@@ -137,12 +140,12 @@ fn a_key_goes_with_its_own_certificate() {
 }
 
 #[test]
-fn what_is_no_certificate_of_version_1_stays_as_it_is() {
-    let authority = certificate(AUTHORITY);
-    assert!(first_version::restate(&authority, true).is_none());
+fn only_complete_version_1_certificates_are_reencoded() {
+    let authority = certificate(CA);
+    assert!(first_version::reencode(&authority, true).is_none());
     let client = certificate(CLIENT);
     for cut in 0..client.len() {
-        assert!(first_version::restate(&client[..cut], true).is_none(), "{cut}");
+        assert!(first_version::reencode(&client[..cut], true).is_none(), "{cut}");
     }
 }
 

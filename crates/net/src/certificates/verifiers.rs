@@ -22,41 +22,44 @@ use webpki::{
     UnknownStatusPolicy,
 };
 
-use super::first_version::{OriginalBytesVerifier, ReencodedCertificate, readable, restate};
+use super::first_version::{OriginalBytesVerifier, ReencodedCertificate, reencode, to_version_3};
 use super::hosts::Hosts;
 
 /// Whether a server's certificate must match the host name that was connected to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum HostCheck {
-    /// It must.
+    /// The host name must always match.
     #[default]
     Always,
-    /// It must, unless it is trusted itself: then whoever has its key is meant, on any host.
+    /// The host name must match unless the certificate itself is trusted, which identifies its key's owner on
+    /// any host.
     UnlessKnown,
-    /// It need not.
+    /// The host name is not verified.
     Never,
 }
 
 /// The trust configuration: CAs, pinned certificates, revocation lists and host name verification.
 #[derive(Debug, Clone)]
 pub struct Trust {
-    /// Who may vouch for others.
+    /// The trusted CAs.
     pub authorities: Arc<RootCertStore>,
-    /// Certificates that are trusted themselves until their time is over, whoever has signed them: as Java has it, and as is usual where
-    /// certificates sign themselves.
+    /// Certificates that are trusted directly until they expire, regardless of their issuer. Java does the
+    /// same, and self-signed certificates rely on it.
     pub known: HashSet<CertificateDer<'static>>,
-    /// The authorities' lists of certificates that do not count any more. Who has no list has revoked none; one that is over counts on.
+    /// The CAs' certificate revocation lists. A CA without a list has revoked nothing, and an expired list
+    /// still applies.
     pub revoked: Vec<CertificateRevocationListDer<'static>>,
-    /// The SHA-1 sum of the only certificate that counts, if there is but one, in small hexadecimal digits.
+    /// Pins a single certificate by its SHA-1 fingerprint, in lowercase hexadecimal digits.
     pub fingerprint: Option<String>,
-    /// Of servers.
+    /// How the host name in a server's certificate is verified.
     pub host: HostCheck,
-    /// The setting that takes a server whose certificate is for another host, as `key=value`; empty: there is none to be told.
+    /// The `key=value` setting that disables host name verification, for error messages. Empty if there is
+    /// none.
     pub any_host: &'static str,
 }
 
 impl From<Arc<RootCertStore>> for Trust {
-    /// Trusts those for whom these authorities vouch.
+    /// Trusts the certificates that these CAs have signed.
     fn from(authorities: Arc<RootCertStore>) -> Self {
         Self {
             authorities,
@@ -70,10 +73,10 @@ impl From<Arc<RootCertStore>> for Trust {
 }
 
 impl Trust {
-    /// Trusts a certificate, and those for whom it vouches.
+    /// Trusts a certificate, both directly and as a CA.
     ///
     /// # Errors
-    /// When it cannot vouch for anybody, since it cannot be read.
+    /// If the certificate cannot be parsed.
     pub fn add(&mut self, certificate: CertificateDer<'static>) -> Result<(), Error> {
         Arc::make_mut(&mut self.authorities).add(certificate.clone())?;
         self.known.insert(certificate);
@@ -81,26 +84,30 @@ impl Trust {
     }
 }
 
-/// Judges clients. `mandatory`: one must have a certificate.
+/// Builds a verifier for client certificates. With `mandatory`, each client must present one.
 ///
 /// # Errors
-/// When there is no authority, or a list of revoked certificates is malformed.
+/// If there is no CA, or a revocation list is malformed.
 pub fn clients(
     trust: Trust,
     provider: Arc<CryptoProvider>,
     mandatory: bool,
 ) -> Result<Arc<dyn ClientCertVerifier>, VerifierBuilderError> {
-    let mut usual = WebPkiClientVerifier::builder_with_provider(trust.authorities.clone(), provider.clone());
+    let mut standard =
+        WebPkiClientVerifier::builder_with_provider(trust.authorities.clone(), provider.clone());
     if !trust.revoked.is_empty() {
-        usual = usual.with_crls(trust.revoked.clone()).allow_unknown_revocation_status();
+        standard = standard.with_crls(trust.revoked.clone()).allow_unknown_revocation_status();
     }
     if !mandatory {
-        usual = usual.allow_unauthenticated();
+        standard = standard.allow_unauthenticated();
     }
-    Ok(Arc::new(ClientVerifier { usual: usual.build()?, judge: TrustVerifier::new(trust, provider)? }))
+    Ok(Arc::new(ClientVerifier {
+        standard: standard.build()?,
+        trust_verifier: TrustVerifier::new(trust, provider)?,
+    }))
 }
 
-/// Judges servers.
+/// Builds a verifier for server certificates.
 ///
 /// # Errors
 /// As [`clients`].
@@ -108,14 +115,19 @@ pub fn servers(
     trust: Trust,
     provider: Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ServerCertVerifier>, VerifierBuilderError> {
-    let mut usual = WebPkiServerVerifier::builder_with_provider(trust.authorities.clone(), provider.clone());
+    let mut standard =
+        WebPkiServerVerifier::builder_with_provider(trust.authorities.clone(), provider.clone());
     if !trust.revoked.is_empty() {
-        usual = usual.with_crls(trust.revoked.clone()).allow_unknown_revocation_status();
+        standard = standard.with_crls(trust.revoked.clone()).allow_unknown_revocation_status();
     }
-    Ok(Arc::new(ServerVerifier { usual: usual.build()?, judge: TrustVerifier::new(trust, provider)? }))
+    Ok(Arc::new(ServerVerifier {
+        standard: standard.build()?,
+        trust_verifier: TrustVerifier::new(trust, provider)?,
+    }))
 }
 
-/// Takes any server: the connection is secret, but not who is at its other end.
+/// Builds a verifier that accepts any server. The connection is encrypted, but the server is not
+/// authenticated.
 pub fn any_server(provider: Arc<CryptoProvider>) -> Arc<dyn ServerCertVerifier> {
     Arc::new(AcceptAnyServerVerifier(provider))
 }
@@ -139,10 +151,11 @@ impl TrustVerifier {
         Ok(Self { trust, revoked, provider })
     }
 
-    /// Whether one of the authorities vouches for a certificate of version 1, now and for this use; and for this name, if one is asked for.
-    fn vouched(
+    /// Verifies the chain, validity period and key usage of a version 1 certificate, and its host name if
+    /// `name` is set.
+    fn verify_version_1(
         &self,
-        restated: &ReencodedCertificate,
+        reencoded: &ReencodedCertificate,
         intermediates: &[CertificateDer],
         now: UnixTime,
         usage: KeyUsage,
@@ -150,41 +163,54 @@ impl TrustVerifier {
     ) -> Result<(), Error> {
         let all = self.provider.signature_verification_algorithms.all;
         let algorithms: Vec<_> =
-            all.iter().map(|of| OriginalBytesVerifier { algorithm: *of, restated }).collect();
+            all.iter().map(|algorithm| OriginalBytesVerifier { algorithm: *algorithm, reencoded }).collect();
         let algorithms: Vec<&dyn SignatureVerificationAlgorithm> =
             algorithms.iter().map(|algorithm| algorithm as _).collect();
-        let certificate = EndEntityCert::try_from(&restated.certificate).map_err(told)?;
+
+        let certificate = EndEntityCert::try_from(&reencoded.certificate).map_err(to_rustls_error)?;
         let revoked: Vec<&CertRevocationList> = self.revoked.iter().collect();
         let revocation = RevocationOptionsBuilder::new(&revoked).ok();
-        let revocation = revocation.map(|by| by.with_status_policy(UnknownStatusPolicy::Allow).build());
+        let revocation =
+            revocation.map(|options| options.with_status_policy(UnknownStatusPolicy::Allow).build());
+
         let authorities = &self.trust.authorities.roots;
         certificate
             .verify_for_usage(&algorithms, authorities, intermediates, now, usage, revocation, None)
-            .map_err(told)?;
-        name.map_or(Ok(()), |name| certificate.verify_is_valid_for_subject_name(name).map_err(told))
+            .map_err(to_rustls_error)?;
+        name.map_or(Ok(()), |name| {
+            certificate.verify_is_valid_for_subject_name(name).map_err(to_rustls_error)
+        })
     }
 
-    /// Whether a certificate counts, by what the chain above it has come to.
-    fn admit(&self, own: &CertificateDer, above: Result<(), Error>) -> Result<(), Error> {
-        if let Some(wanted) = &self.trust.fingerprint {
-            let sum = hex::encode(Sha1::digest(own));
-            if sum != *wanted {
-                return Err(Error::General(format!("the certificate's fingerprint is {sum}, not {wanted}")));
+    /// Applies the pinned fingerprint and the directly trusted certificates to the result of chain
+    /// verification.
+    fn apply_pinning(
+        &self,
+        certificate: &CertificateDer,
+        chain_result: Result<(), Error>,
+    ) -> Result<(), Error> {
+        if let Some(expected) = &self.trust.fingerprint {
+            let fingerprint = hex::encode(Sha1::digest(certificate));
+            if fingerprint != *expected {
+                return Err(Error::General(format!(
+                    "the certificate's fingerprint is {fingerprint}, not {expected}"
+                )));
             }
         }
-        match above {
-            Err(error) if is_of_structure(&error) && self.trust.known.contains(own) => Ok(()),
-            above => above,
+
+        match chain_result {
+            Err(error) if is_issuer_error(&error) && self.trust.known.contains(certificate) => Ok(()),
+            chain_result => chain_result,
         }
     }
 
-    /// Whether a server's certificate that counts does so at this host, for which rustls does not find it to be.
-    fn admit_at(&self, own: &CertificateDer, host: &ServerName) -> Result<(), Error> {
+    /// Checks the host name of an otherwise accepted server certificate, when rustls has not confirmed it.
+    fn verify_host(&self, certificate: &CertificateDer, host: &ServerName) -> Result<(), Error> {
         let Trust { known, host: check, any_host, .. } = &self.trust;
-        if *check == HostCheck::Never || *check == HostCheck::UnlessKnown && known.contains(own) {
+        if *check == HostCheck::Never || *check == HostCheck::UnlessKnown && known.contains(certificate) {
             return Ok(());
         }
-        let (hosts, host) = (Hosts::of(own), host.to_str());
+        let (hosts, host) = (Hosts::of(certificate), host.to_str());
         if hosts.include(&host) {
             return Ok(());
         }
@@ -193,13 +219,14 @@ impl TrustVerifier {
     }
 }
 
-/// Whether this is what is said about a trusted certificate that nobody else has signed. Its dates have been checked then.
-fn is_of_structure(error: &Error) -> bool {
+/// Whether this is an error that a directly trusted, self-signed certificate causes. Its validity period has
+/// been checked by then.
+fn is_issuer_error(error: &Error) -> bool {
     matches!(error, Error::InvalidCertificate(CertificateError::Other(_) | CertificateError::UnknownIssuer))
 }
 
-/// Whether only the name is wrong, which is judged after all else.
-fn is_of_name(error: &Error) -> bool {
+/// Whether only the host name is wrong. It is checked after everything else.
+fn is_name_mismatch(error: &Error) -> bool {
     matches!(
         error,
         Error::InvalidCertificate(
@@ -208,8 +235,8 @@ fn is_of_name(error: &Error) -> bool {
     )
 }
 
-/// An error as rustls has it, from which follows what the other side is told.
-fn told(error: webpki::Error) -> Error {
+/// Converts a webpki error to a rustls error, which determines the TLS alert that the peer receives.
+fn to_rustls_error(error: webpki::Error) -> Error {
     Error::InvalidCertificate(match error {
         webpki::Error::CertNotValidYet { time, not_before } => {
             CertificateError::NotValidYetContext { time, not_before }
@@ -229,17 +256,17 @@ fn told(error: webpki::Error) -> Error {
 
 #[derive(Debug)]
 struct ClientVerifier {
-    judge: TrustVerifier,
-    usual: Arc<dyn ClientCertVerifier>,
+    trust_verifier: TrustVerifier,
+    standard: Arc<dyn ClientCertVerifier>,
 }
 
 impl ClientCertVerifier for ClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
-        self.usual.client_auth_mandatory()
+        self.standard.client_auth_mandatory()
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.usual.root_hint_subjects()
+        self.standard.root_hint_subjects()
     }
 
     fn verify_client_cert(
@@ -248,13 +275,17 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let above = match restate(end_entity, false) {
-            None => self.usual.verify_client_cert(end_entity, intermediates, now).map(drop),
-            Some(restated) => {
-                self.judge.vouched(&restated, intermediates, now, KeyUsage::client_auth(), None)
-            }
+        let chain_result = match reencode(end_entity, false) {
+            None => self.standard.verify_client_cert(end_entity, intermediates, now).map(drop),
+            Some(reencoded) => self.trust_verifier.verify_version_1(
+                &reencoded,
+                intermediates,
+                now,
+                KeyUsage::client_auth(),
+                None,
+            ),
         };
-        self.judge.admit(end_entity, above).map(|()| ClientCertVerified::assertion())
+        self.trust_verifier.apply_pinning(end_entity, chain_result).map(|()| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -263,7 +294,7 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.usual.verify_tls12_signature(message, &readable(certificate), signature)
+        self.standard.verify_tls12_signature(message, &to_version_3(certificate), signature)
     }
 
     fn verify_tls13_signature(
@@ -272,18 +303,18 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.usual.verify_tls13_signature(message, &readable(certificate), signature)
+        self.standard.verify_tls13_signature(message, &to_version_3(certificate), signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.usual.supported_verify_schemes()
+        self.standard.supported_verify_schemes()
     }
 }
 
 #[derive(Debug)]
 struct ServerVerifier {
-    judge: TrustVerifier,
-    usual: Arc<dyn ServerCertVerifier>,
+    trust_verifier: TrustVerifier,
+    standard: Arc<dyn ServerCertVerifier>,
 }
 
 impl ServerCertVerifier for ServerVerifier {
@@ -295,16 +326,24 @@ impl ServerCertVerifier for ServerVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let above = match restate(end_entity, true) {
-            None => self.usual.verify_server_cert(end_entity, intermediates, name, ocsp, now).map(drop),
-            Some(restated) => {
-                self.judge.vouched(&restated, intermediates, now, KeyUsage::server_auth(), Some(name))
-            }
+        let chain_result = match reencode(end_entity, true) {
+            None => self.standard.verify_server_cert(end_entity, intermediates, name, ocsp, now).map(drop),
+            Some(reencoded) => self.trust_verifier.verify_version_1(
+                &reencoded,
+                intermediates,
+                now,
+                KeyUsage::server_auth(),
+                Some(name),
+            ),
         };
-        let is_for_host = above.is_ok();
-        self.judge.admit(end_entity, above.or_else(|e| if is_of_name(&e) { Ok(()) } else { Err(e) }))?;
+
+        let is_for_host = chain_result.is_ok();
+        self.trust_verifier.apply_pinning(
+            end_entity,
+            chain_result.or_else(|e| if is_name_mismatch(&e) { Ok(()) } else { Err(e) }),
+        )?;
         if !is_for_host {
-            self.judge.admit_at(end_entity, name)?;
+            self.trust_verifier.verify_host(end_entity, name)?;
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -315,7 +354,7 @@ impl ServerCertVerifier for ServerVerifier {
         certificate: &CertificateDer,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.usual.verify_tls12_signature(message, &readable(certificate), signature)
+        self.standard.verify_tls12_signature(message, &to_version_3(certificate), signature)
     }
 
     fn verify_tls13_signature(
@@ -324,11 +363,11 @@ impl ServerCertVerifier for ServerVerifier {
         certificate: &CertificateDer,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.usual.verify_tls13_signature(message, &readable(certificate), signature)
+        self.standard.verify_tls13_signature(message, &to_version_3(certificate), signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.usual.supported_verify_schemes()
+        self.standard.supported_verify_schemes()
     }
 }
 
@@ -354,7 +393,7 @@ impl ServerCertVerifier for AcceptAnyServerVerifier {
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let algorithms = &self.0.signature_verification_algorithms;
-        verify_tls12_signature(message, &readable(certificate), signature, algorithms)
+        verify_tls12_signature(message, &to_version_3(certificate), signature, algorithms)
     }
 
     fn verify_tls13_signature(
@@ -364,7 +403,7 @@ impl ServerCertVerifier for AcceptAnyServerVerifier {
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let algorithms = &self.0.signature_verification_algorithms;
-        verify_tls13_signature(message, &readable(certificate), signature, algorithms)
+        verify_tls13_signature(message, &to_version_3(certificate), signature, algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -132,7 +132,7 @@ impl<R> Elements<R> {
 }
 
 /// The range of elements that belong to a column, which may be a slice.
-fn own_range(offsets: &OffsetBuffer<i32>) -> (usize, usize, Vec<i32>) {
+fn element_range(offsets: &OffsetBuffer<i32>) -> (usize, usize, Vec<i32>) {
     let (first, last) = (offsets[0], offsets[offsets.len() - 1]);
     (first as usize, (last - first) as usize, offsets.iter().map(|offset| offset - first).collect())
 }
@@ -171,7 +171,7 @@ impl<T: FieldValue> FieldValue for Vec<T> {
 
     fn reader(column: &ArrayRef, parent: Option<&NullBuffer>) -> Result<Self::Reader> {
         let list: ListArray = typed(column, parent, &Self::data_type())?;
-        let (first, length, offsets) = own_range(list.offsets());
+        let (first, length, offsets) = element_range(list.offsets());
         let items = list.values().slice(first, length);
         let hidden = hidden_elements(&offsets, NullBuffer::union(list.nulls(), parent).as_ref());
         let reader = T::reader(&items, hidden.as_ref()).map_err(|e| e.within("[]"))?;
@@ -223,7 +223,7 @@ fn map_reader<K: FieldValue, V: FieldValue>(
 ) -> Result<MapReader<K, V>> {
     let map: MapArray = typed(column, parent, &map_type::<K, V>())?;
     let map = MapEntries::decode(&map).map_err(arrow)?;
-    let (first, length, offsets) = own_range(&map.offsets);
+    let (first, length, offsets) = element_range(&map.offsets);
     let hidden = hidden_elements(&offsets, NullBuffer::union(map.nulls.as_ref(), parent).as_ref());
     let keys = K::reader(&map.keys.slice(first, length), hidden.as_ref()).map_err(|e| e.within("[key]"))?;
     let values =

@@ -14,7 +14,9 @@ use arrow::datatypes::{
 use chrono::{DateTime, Datelike, NaiveDate, NaiveDateTime, NaiveTime, Timelike, Utc};
 
 use super::scalar::write_numbers;
-use super::{DataType, FieldValue, NotNull, Result, Timestamp, TypeKind, mismatch, not_null, seen, typed};
+use super::{
+    DataType, FieldValue, NotNull, Result, Timestamp, TypeKind, is_visible, mismatch, not_null, typed,
+};
 use crate::ConnectorError;
 use crate::schema::time_unit;
 
@@ -84,7 +86,7 @@ impl FieldValue for NaiveDate {
 
     fn reader(column: &ArrayRef, parent: Option<&NullBuffer>) -> Result<Self::Reader> {
         let array: Date32Array = typed(column, parent, &Self::data_type())?;
-        match (0..array.len()).find(|row| seen(parent, *row) && to_date(array.value(*row)).is_none()) {
+        match (0..array.len()).find(|row| is_visible(parent, *row) && to_date(array.value(*row)).is_none()) {
             None => Ok(array),
             Some(row) => Err(out_of_range(format!("day {}", array.value(row)), &Self::data_type())),
         }
@@ -123,7 +125,7 @@ impl FieldValue for NaiveTime {
 
     fn reader(column: &ArrayRef, parent: Option<&NullBuffer>) -> Result<Self::Reader> {
         let array: Time32MillisecondArray = typed(column, parent, &Self::data_type())?;
-        match (0..array.len()).find(|row| seen(parent, *row) && to_time(array.value(*row)).is_none()) {
+        match (0..array.len()).find(|row| is_visible(parent, *row) && to_time(array.value(*row)).is_none()) {
             None => Ok(array),
             Some(row) => Err(out_of_range(format!("{} ms", array.value(row)), &Self::data_type())),
         }
@@ -153,7 +155,7 @@ impl Timestamps {
         not_null(column, parent, expected)?;
         let all = Self { values, unit };
         // Do not check rows that are NULL here or in a parent.
-        let is_wrong = |row: &usize| seen(parent, *row) && all.get(*row).is_none();
+        let is_wrong = |row: &usize| is_visible(parent, *row) && all.get(*row).is_none();
         match (0..column.len()).find(is_wrong) {
             None => Ok(all),
             Some(row) => Err(out_of_range(format!("{} {unit:?}s", all.values[row]), expected)),

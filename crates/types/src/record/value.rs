@@ -129,7 +129,7 @@ fn values(column: &ArrayRef) -> Result<Vec<Value>> {
 fn read_column(column: &ArrayRef, push: impl FnMut(usize, Value)) -> Result<()> {
     use Value as V;
     match column.data_type() {
-        ArrowType::Null => each(column, push, |_| Ok(V::Null)),
+        ArrowType::Null => read_each(column, push, |_| Ok(V::Null)),
         ArrowType::Boolean => typed(column, V::Boolean, push),
         ArrowType::Int8 => numbers::<Int8Type>(column, V::TinyInt, push),
         ArrowType::Int16 => numbers::<Int16Type>(column, V::SmallInt, push),
@@ -149,11 +149,11 @@ fn read_column(column: &ArrayRef, push: impl FnMut(usize, Value)) -> Result<()> 
         ArrowType::Timestamp(_, Some(_)) => typed(column, V::TimestampLtz, push),
         ArrowType::List(_) => {
             let list = column.as_list::<i32>();
-            each(column, push, |row| Ok(V::Array(values(&list.value(row))?)))
+            read_each(column, push, |row| Ok(V::Array(values(&list.value(row))?)))
         }
         ArrowType::Map(..) => {
             let map = column.as_map();
-            each(column, push, |row| {
+            read_each(column, push, |row| {
                 let EntryRange { all, null_key } = EntryRange::of(map, row);
                 let entries = map.entries().slice(all.start, all.len());
                 let (mut keys, items) = (values(entries.column(0))?, values(entries.column(1))?);
@@ -166,7 +166,7 @@ fn read_column(column: &ArrayRef, push: impl FnMut(usize, Value)) -> Result<()> 
         ArrowType::Struct(fields) => {
             let names: Arc<[String]> = fields.iter().map(|f| f.name().clone()).collect();
             let mut rows = read_rows(column.as_struct().columns(), &names, column.len())?;
-            each(column, push, |row| Ok(V::Row(Row::of(names.clone(), std::mem::take(&mut rows[row])))))
+            read_each(column, push, |row| Ok(V::Row(Row::of(names.clone(), std::mem::take(&mut rows[row])))))
         }
         other => Err(ConnectorError::invalid(format!("the Arrow type {other} has no Flink type"))),
     }
@@ -180,7 +180,7 @@ fn typed<T: FieldValue>(
 ) -> Result<()> {
     // Rows that are NULL are never read.
     let reader = T::reader(column, column.nulls())?;
-    each(column, push, |row| Ok(make(T::read(&reader, row))))
+    read_each(column, push, |row| Ok(make(T::read(&reader, row))))
 }
 
 fn numbers<A: ArrowPrimitiveType>(
@@ -189,10 +189,10 @@ fn numbers<A: ArrowPrimitiveType>(
     push: impl FnMut(usize, Value),
 ) -> Result<()> {
     let array = column.as_primitive::<A>();
-    each(column, push, |row| Ok(make(array.value(row))))
+    read_each(column, push, |row| Ok(make(array.value(row))))
 }
 
-fn each(
+fn read_each(
     column: &ArrayRef,
     mut push: impl FnMut(usize, Value),
     mut value: impl FnMut(usize) -> Result<Value>,
@@ -206,11 +206,11 @@ fn each(
 /// Appends `[1, a, null]`.
 pub(super) fn write_text_row(values: &[Value], out: &mut Vec<u8>) {
     out.push(b'[');
-    separated(values, out, write_text);
+    write_separated(values, out, write_text);
     out.push(b']');
 }
 
-fn separated<T>(items: &[T], out: &mut Vec<u8>, write: impl Fn(&T, &mut Vec<u8>)) {
+fn write_separated<T>(items: &[T], out: &mut Vec<u8>, write: impl Fn(&T, &mut Vec<u8>)) {
     for (i, item) in items.iter().enumerate() {
         if i > 0 {
             out.extend_from_slice(b", ");
@@ -234,7 +234,7 @@ fn write_text(value: &Value, out: &mut Vec<u8>) {
         Value::String(v) => out.extend_from_slice(v.as_bytes()),
         Value::Bytes(v) => {
             out.push(b'[');
-            separated(v, out, |byte, out| write_i64(i64::from(*byte as i8), out));
+            write_separated(v, out, |byte, out| write_i64(i64::from(*byte as i8), out));
             out.push(b']');
         }
         Value::Date(v) => write_days(*v, out),
@@ -246,12 +246,12 @@ fn write_text(value: &Value, out: &mut Vec<u8>) {
         }
         Value::Array(items) => {
             out.push(b'[');
-            separated(items, out, write_text);
+            write_separated(items, out, write_text);
             out.push(b']');
         }
         Value::Map(entries) => {
             out.push(b'{');
-            separated(entries, out, |(key, value), out| {
+            write_separated(entries, out, |(key, value), out| {
                 write_text(key, out);
                 out.push(b'=');
                 write_text(value, out);

@@ -98,12 +98,12 @@ pub fn number(text: &[u8], decimal: u8, out: &mut Vec<u8>) -> Option<Unit> {
         if rest.starts_with(|c: char| c.is_ascii_digit()) {
             break;
         }
-        if let Some(behind) = rest.strip_prefix(['-', '\u{2212}']).filter(|_| !is_negative) {
-            (is_negative, rest) = (true, behind.trim_start());
-        } else if let Some((behind, code)) =
+        if !is_negative && let Some(after) = rest.strip_prefix(['-', '\u{2212}']) {
+            (is_negative, rest) = (true, after.trim_start());
+        } else if let Some((after, code)) =
             CURRENCIES.iter().find_map(|(sign, code)| Some((rest.strip_prefix(sign)?, *code)))
         {
-            (unit, rest) = (Some(code), behind.trim_start());
+            (unit, rest) = (Some(code), after.trim_start());
         }
     }
     for _ in 0..2 {
@@ -111,12 +111,16 @@ pub fn number(text: &[u8], decimal: u8, out: &mut Vec<u8>) -> Option<Unit> {
             break;
         }
         let round = [",-", ",--", ",\u{2013}"].iter().find_map(|end| rest.strip_suffix(end));
-        if let Some(before) = round.filter(|_| decimal == b',') {
+        if decimal == b','
+            && let Some(before) = round
+        {
             // A price without cents.
             rest = before;
-        } else if let Some(before) = rest.strip_suffix(['-', '\u{2212}']).filter(|_| !is_negative) {
+        } else if !is_negative && let Some(before) = rest.strip_suffix(['-', '\u{2212}']) {
             (is_negative, rest) = (true, before.trim_end());
-        } else if let Some(before) = rest.strip_suffix('%').filter(|_| unit.is_none()) {
+        } else if unit.is_none()
+            && let Some(before) = rest.strip_suffix('%')
+        {
             (unit, rest) = (Some("%"), before.trim_end());
         } else if unit.is_none()
             && let Some((before, code)) =
@@ -160,6 +164,7 @@ fn digits(text: &str, decimal: char, out: &mut Vec<u8>) -> Option<()> {
         Some((whole, fraction)) => (whole, Some(fraction)),
         None => (mantissa, None),
     };
+
     let all_digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     match whole.chars().find(|c| !c.is_ascii_digit()) {
         None => out.extend_from_slice(whole.as_bytes()),
@@ -184,15 +189,20 @@ fn digits(text: &str, decimal: char, out: &mut Vec<u8>) -> Option<()> {
             }
         }
     }
+
     if let Some(fraction) = fraction {
-        all_digits(fraction).then_some(())?;
+        if !all_digits(fraction) {
+            return None;
+        }
         out.push(b'.');
         out.extend_from_slice(fraction.as_bytes());
     } else if whole.is_empty() {
         return None;
     }
     if let Some(exponent) = exponent {
-        all_digits(exponent.strip_prefix(['+', '-']).unwrap_or(exponent)).then_some(())?;
+        if !all_digits(exponent.strip_prefix(['+', '-']).unwrap_or(exponent)) {
+            return None;
+        }
         out.push(b'E');
         out.extend_from_slice(exponent.as_bytes());
     }
@@ -234,7 +244,7 @@ impl<'a> Cursor<'a> {
         digits.contains(&taken.len()).then(|| Some((taken.parse().ok()?, taken.len())))?
     }
 
-    fn passes(&mut self, text: &str) -> bool {
+    fn consume(&mut self, text: &str) -> bool {
         let rest = self.0.strip_prefix(text);
         self.0 = rest.unwrap_or(self.0);
         rest.is_some()
@@ -242,7 +252,7 @@ impl<'a> Cursor<'a> {
 
     fn month(&mut self) -> Option<u32> {
         let name = self.take(char::is_alphabetic).to_lowercase();
-        self.passes(".");
+        self.consume(".");
         let begins = |starts: &[&str]| starts.iter().any(|start| name.starts_with(start));
         // Test the longer prefix first, because some month names start alike.
         let found =
@@ -258,43 +268,48 @@ impl<'a> Cursor<'a> {
             if WEEKDAYS.contains(&word.as_str())
                 || WEEKDAYS.iter().any(|day| word.len() > 4 && word.starts_with(day))
             {
-                self.passes(".");
-                self.passes(",");
+                self.consume(".");
+                self.consume(",");
                 self.0 = self.0.trim_start();
             } else {
                 self.0 = before;
             }
         }
+
         if self.0.starts_with(char::is_alphabetic) {
             // Dec 31, 2025
             let month = self.month()?;
             self.0 = self.0.trim_start_matches([' ', '-']);
             let (day, _) = self.number(1..=2)?;
-            self.passes(",");
+            self.consume(",");
             self.0 = self.0.trim_start_matches([' ', '-']);
-            return self.year_of(day, month, true);
+            return self.trailing_year(day, month, true);
         }
+
         let (first, length) = self.number(1..=8)?;
         if length == 8 && self.0.starts_with('T') {
             return days(first / 10_000, first / 100 % 100, first % 100);
         }
-        let mark = self.0.chars().next().filter(|mark| matches!(mark, '-' | '/' | '.' | ' '))?;
+        let separator =
+            self.0.chars().next().filter(|separator| matches!(separator, '-' | '/' | '.' | ' '))?;
         self.0 = &self.0[1..];
-        if mark == '.' {
-            self.passes(" ");
+        if separator == '.' {
+            self.consume(" ");
         }
+
         let is_named = self.0.starts_with(char::is_alphabetic);
         let (second, digits) = if is_named { (self.month()?, 0) } else { self.number(1..=2)? };
         // 31. December 2025, 31-Dec 2025
-        let is_apart = is_named && self.passes(" ");
+        let is_apart = is_named && self.consume(" ");
         if !is_apart {
-            self.0 = self.0.strip_prefix(mark)?;
-            if mark == '.' {
-                self.passes(" ");
+            self.0 = self.0.strip_prefix(separator)?;
+            if separator == '.' {
+                self.consume(" ");
             }
         }
+
         // 1.10.15 is a version number, and 10-12-25 an identifier.
-        let is_whole = match mark {
+        let allows_short_year = match separator {
             '.' if !is_named => length == 2 && digits == 2,
             '-' => is_named,
             _ => true,
@@ -304,17 +319,23 @@ impl<'a> Cursor<'a> {
                 let (day, _) = self.number(1..=2)?;
                 days(first, second, day)
             }
-            (1 | 2, _) if is_named || mark == '.' => self.year_of(first, second, is_whole),
-            (1 | 2, DateOrder::Dmy) if mark != ' ' => self.year_of(first, second, is_whole),
-            (1 | 2, DateOrder::Mdy) if mark != ' ' => self.year_of(second, first, is_whole),
+            (1 | 2, _) if is_named || separator == '.' => {
+                self.trailing_year(first, second, allows_short_year)
+            }
+            (1 | 2, DateOrder::Dmy) if separator != ' ' => {
+                self.trailing_year(first, second, allows_short_year)
+            }
+            (1 | 2, DateOrder::Mdy) if separator != ' ' => {
+                self.trailing_year(second, first, allows_short_year)
+            }
             _ => None,
         }
     }
 
     /// Parses the year after a day and a month. With `may_be_short`, a two-digit year gets the century that
     /// spreadsheets assume.
-    fn year_of(&mut self, day: u32, month: u32, may_be_short: bool) -> Option<i64> {
-        self.passes("'");
+    fn trailing_year(&mut self, day: u32, month: u32, may_be_short: bool) -> Option<i64> {
+        self.consume("'");
         let year = match self.number(2..=4)? {
             (year, 2) if may_be_short => year + if year < 30 { 2000 } else { 1900 },
             (year, 4) => year,
@@ -329,18 +350,21 @@ impl<'a> Cursor<'a> {
         let (minute, mut second, mut nanos) = match length {
             6 => (hour / 100 % 100, hour % 100, 0),
             4 => (hour % 100, 0, 0),
-            1 | 2 if self.passes(":") => (self.number(2..=2)?.0, 0, 0),
+            1 | 2 if self.consume(":") => (self.number(2..=2)?.0, 0, 0),
             _ => return None,
         };
         match length {
             6 => hour /= 10_000,
             4 => hour /= 100,
-            _ if self.passes(":") => second = self.number(2..=2)?.0,
+            _ if self.consume(":") => second = self.number(2..=2)?.0,
             _ => {}
         }
-        if self.passes(".") || self.passes(",") {
+        if self.consume(".") || self.consume(",") {
             let digits = self.take(|c| c.is_ascii_digit());
-            let fraction: i64 = digits.parse().ok().filter(|_| digits.len() <= 9)?;
+            if digits.len() > 9 {
+                return None;
+            }
+            let fraction: i64 = digits.parse().ok()?;
             nanos = fraction * 10i64.pow(9 - digits.len() as u32);
         }
         let before = self.0;
@@ -365,7 +389,7 @@ impl<'a> Cursor<'a> {
         if self.0.is_empty() {
             return Some(None);
         }
-        let is_utc = ["Z", "z", "UTC", "GMT"].iter().any(|name| self.passes(name));
+        let is_utc = ["Z", "z", "UTC", "GMT"].iter().any(|name| self.consume(name));
         let sign = match self.0.chars().next() {
             None if is_utc => return Some(Some(0)),
             Some('+') => 1,
@@ -374,7 +398,7 @@ impl<'a> Cursor<'a> {
         };
         self.0 = &self.0[self.0.chars().next()?.len_utf8()..];
         let (hours, minutes) = match self.number(1..=4)? {
-            (hours, 1 | 2) if self.passes(":") => (hours, self.number(2..=2)?.0),
+            (hours, 1 | 2) if self.consume(":") => (hours, self.number(2..=2)?.0),
             (hours, 1 | 2) => (hours, 0),
             (both, 4) => (both / 100, both % 100),
             _ => return None,
@@ -407,7 +431,7 @@ pub fn moment(text: &[u8], order: DateOrder) -> Option<(i64, Option<i64>, bool)>
     if cursor.0.is_empty() {
         return Some((days, None, false));
     }
-    let passed = cursor.passes("T") || cursor.passes("t") || cursor.passes(", ") || cursor.passes(" ");
+    let passed = cursor.consume("T") || cursor.consume("t") || cursor.consume(", ") || cursor.consume(" ");
     passed.then_some(())?;
     cursor.0 = cursor.0.trim_start();
     let nanos = cursor.time()?;

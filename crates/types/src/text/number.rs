@@ -100,27 +100,29 @@ pub fn parse_decimal(text: &[u8], precision: u8, scale: u8) -> Option<Decimal> {
     if !mantissa[..point].iter().chain(fraction).all(u8::is_ascii_digit) {
         return None;
     }
+
     // Use the digits down to the scale. The next one decides the rounding.
-    let kept = point as i64 + exponent + i64::from(scale);
+    let significant = point as i64 + exponent + i64::from(scale);
     let digits = mantissa[..point].iter().chain(fraction).map(|b| i128::from(b - b'0'));
     let count = (point + fraction.len()) as i64;
     let limit = 10i128.pow(u32::from(precision));
     let mut value: i128 = 0;
     for (i, digit) in (0i64..).zip(digits) {
-        if i < kept {
+        if i < significant {
             value = value.saturating_mul(10).saturating_add(digit);
             if value >= limit {
                 return Some(Decimal::Overflow);
             }
         } else {
-            if i == kept && digit >= 5 {
+            if i == significant && digit >= 5 {
                 value += 1;
             }
             break;
         }
     }
+
     if value != 0 {
-        for _ in count..kept {
+        for _ in count..significant {
             value = value.saturating_mul(10);
             if value >= limit {
                 return Some(Decimal::Overflow);
@@ -191,7 +193,7 @@ pub fn write_f64(value: f64, out: &mut Vec<u8>) {
         }
         break_tie_to_even(value, &mut out[start..]);
     } else {
-        out.extend_from_slice(special(value));
+        out.extend_from_slice(non_finite_text(value));
     }
 }
 
@@ -222,7 +224,7 @@ pub fn write_f32(value: f32, out: &mut Vec<u8>) {
         }
         break_tie_to_even(value.into(), &mut out[start..]);
     } else {
-        out.extend_from_slice(special(f64::from(value)));
+        out.extend_from_slice(non_finite_text(f64::from(value)));
     }
 }
 
@@ -280,7 +282,7 @@ fn one_fraction_digit(out: &mut Vec<u8>, start: usize) {
     }
 }
 
-fn special(value: f64) -> &'static [u8] {
+fn non_finite_text(value: f64) -> &'static [u8] {
     if value.is_nan() {
         b"NaN"
     } else if value == 0.0 {

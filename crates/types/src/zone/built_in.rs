@@ -9,7 +9,7 @@ use chrono_tz::Tz;
 use super::rules::Rules;
 use crate::text::time::{DAY_MS, days_from_civil};
 
-static KNOWN: LazyLock<Mutex<HashMap<Tz, &'static Rules>>> = LazyLock::new(Mutex::default);
+static CACHE: LazyLock<Mutex<HashMap<Tz, &'static Rules>>> = LazyLock::new(Mutex::default);
 
 /// The rules of the named zone; `None` if it is unknown.
 pub(super) fn rules(name: &str) -> Option<&'static Rules> {
@@ -17,7 +17,7 @@ pub(super) fn rules(name: &str) -> Option<&'static Rules> {
 }
 
 pub(super) fn rules_of(zone: Tz) -> &'static Rules {
-    let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut known = CACHE.lock().unwrap_or_else(PoisonError::into_inner);
     known.entry(zone).or_insert_with(|| Box::leak(Box::new(table(zone))))
 }
 

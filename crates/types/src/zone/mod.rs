@@ -76,40 +76,40 @@ impl Zone {
 
     /// The instants of a local time under the offsets before and after a nearby transition. They are equal if
     /// there is none. The first is earlier in an overlap, and later in a gap.
-    fn readings(self, local: i64) -> (i64, i64) {
+    fn candidate_instants(self, local: i64) -> (i64, i64) {
         if let Kind::Fixed(offset) = self.0 {
             let instant = local.saturating_sub(offset);
             return (instant, instant);
         }
         let before = local.saturating_sub(self.offset_ms(local.saturating_sub(DAY_MS)));
         let after = local.saturating_sub(self.offset_ms(local.saturating_add(DAY_MS)));
-        match (self.shows(before, local), self.shows(after, local)) {
+        match (self.has_local_time(before, local), self.has_local_time(after, local)) {
             (true, false) => (before, before),
             (false, true) => (after, after),
             _ => (before, after),
         }
     }
 
-    fn shows(self, instant: i64, local: i64) -> bool {
+    fn has_local_time(self, instant: i64, local: i64) -> bool {
         instant.saturating_add(self.offset_ms(instant)) == local
     }
 
     /// Resolves a local time as `java.time` does: to the earlier instant in an overlap, and shifted forward
     /// by the gap's length in a gap.
     pub fn first_instant(self, local: i64) -> i64 {
-        self.readings(local).0
+        self.candidate_instants(local).0
     }
 
     /// Resolves a local time as `java.text` and `java.util` do: to the later instant in an overlap. A gap is
     /// resolved as by [`Self::first_instant`].
     pub fn last_instant(self, local: i64) -> i64 {
-        let (before, after) = self.readings(local);
+        let (before, after) = self.candidate_instants(local);
         before.max(after)
     }
 
     /// The instant of the transition that skips a local time; `None` if that time is not in a gap.
     pub fn gap(self, local: i64) -> Option<i64> {
-        let (late, early) = self.readings(local);
+        let (late, early) = self.candidate_instants(local);
         if early >= late {
             return None;
         }
@@ -129,7 +129,7 @@ impl Zone {
         if let Some(offset) = offset(name, 24 * HOUR_MS - 1) {
             return Self(Kind::Fixed(offset));
         }
-        let known = SHORT.iter().find(|(short, _)| *short == name).map_or(name, |(_, name)| name);
+        let known = SHORT_IDS.iter().find(|(short, _)| *short == name).map_or(name, |(_, name)| name);
         known.parse().unwrap_or(Self::UTC)
     }
 }
@@ -189,8 +189,8 @@ impl fmt::Debug for Zone {
     }
 }
 
-/// Parses an offset such as `Z`, `+08:00`, `GMT+8` or `UTC-0330` into milliseconds, up to `most`.
-fn offset(name: &str, most: i64) -> Option<i64> {
+/// Parses an offset such as `Z`, `+08:00`, `GMT+8` or `UTC-0330` into milliseconds, up to `max_offset`.
+fn offset(name: &str, max_offset: i64) -> Option<i64> {
     let prefixes = ["UTC", "GMT", "UT"];
     let text = prefixes.iter().find_map(|prefix| name.strip_prefix(prefix)).unwrap_or(name);
     if text.is_empty() || name == "Z" {
@@ -216,11 +216,11 @@ fn offset(name: &str, most: i64) -> Option<i64> {
         _ => return None,
     };
     let offset = ((hours * 60 + minutes) * 60 + seconds) * 1000;
-    (offset <= most).then_some(sign * offset)
+    (offset <= max_offset).then_some(sign * offset)
 }
 
 /// Java's legacy short zone ids.
-const SHORT: &[(&str, &str)] = &[
+const SHORT_IDS: &[(&str, &str)] = &[
     ("ACT", "Australia/Darwin"),
     ("AET", "Australia/Sydney"),
     ("AGT", "America/Argentina/Buenos_Aires"),

@@ -8,17 +8,17 @@ const HOUR: i64 = 3600;
 /// A POSIX time zone rule, with offsets in seconds.
 pub(super) struct Rule {
     standard: i64,
-    summer: Option<DaylightSavingRule>,
+    daylight_saving: Option<DaylightSavingRule>,
 }
 
 struct DaylightSavingRule {
     offset: i64,
-    start: Change,
-    end: Change,
+    start: Transition,
+    end: Transition,
 }
 
 /// A transition: a day, and seconds since its start in the local time before the transition.
-struct Change {
+struct Transition {
     day: Day,
     time: i64,
 }
@@ -38,22 +38,23 @@ impl Rule {
         name(&mut rest)?;
         let standard = -time(&mut rest)?;
         if rest.is_empty() {
-            return Some(Self { standard, summer: None });
+            return Some(Self { standard, daylight_saving: None });
         }
         name(&mut rest)?;
         let offset = if rest.starts_with(',') { standard + HOUR } else { -time(&mut rest)? };
-        let (start, end) = (change(&mut rest)?, change(&mut rest)?);
-        rest.is_empty().then_some(Self { standard, summer: Some(DaylightSavingRule { offset, start, end }) })
+        let (start, end) = (parse_transition(&mut rest)?, parse_transition(&mut rest)?);
+        rest.is_empty()
+            .then_some(Self { standard, daylight_saving: Some(DaylightSavingRule { offset, start, end }) })
     }
 
     /// A year's transitions in ascending order, as instants and new offsets in milliseconds.
-    pub(super) fn changes(&self, year: i64) -> Vec<(i64, i64)> {
-        let Some(summer) = &self.summer else { return Vec::new() };
+    pub(super) fn transitions(&self, year: i64) -> Vec<(i64, i64)> {
+        let Some(daylight_saving) = &self.daylight_saving else { return Vec::new() };
         let at =
-            |change: &Change, offset: i64| (change.day.days(year) * 86_400 + change.time - offset) * 1000;
+            |change: &Transition, offset: i64| (change.day.days(year) * 86_400 + change.time - offset) * 1000;
         let mut changes = vec![
-            (at(&summer.start, self.standard), summer.offset * 1000),
-            (at(&summer.end, summer.offset), self.standard * 1000),
+            (at(&daylight_saving.start, self.standard), daylight_saving.offset * 1000),
+            (at(&daylight_saving.end, daylight_saving.offset), self.standard * 1000),
         ];
         changes.sort_unstable();
         changes
@@ -109,7 +110,7 @@ fn time(rest: &mut &str) -> Option<i64> {
 }
 
 /// Parses a transition, `,day[/time]`. The time defaults to 02:00.
-fn change(rest: &mut &str) -> Option<Change> {
+fn parse_transition(rest: &mut &str) -> Option<Transition> {
     *rest = rest.strip_prefix(',')?;
     let mut part = |prefix: char, range| {
         *rest = rest.strip_prefix(prefix)?;
@@ -122,7 +123,7 @@ fn change(rest: &mut &str) -> Option<Change> {
     } else {
         Day::OfYear(number(rest, 0..=365)?)
     };
-    let Some(clock) = rest.strip_prefix('/') else { return Some(Change { day, time: 2 * HOUR }) };
+    let Some(clock) = rest.strip_prefix('/') else { return Some(Transition { day, time: 2 * HOUR }) };
     *rest = clock;
-    Some(Change { day, time: time(rest)? })
+    Some(Transition { day, time: time(rest)? })
 }

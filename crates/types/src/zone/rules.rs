@@ -57,6 +57,7 @@ impl Rules {
         if version < b'2' || header.leaps != 0 || header.types == 0 {
             return None;
         }
+
         let body = &bytes[Header::LENGTH..];
         let (times, body) = body.split_at_checked(header.times * 8)?;
         let (indices, body) = body.split_at_checked(header.times)?;
@@ -66,6 +67,7 @@ impl Rules {
             let seconds = i32::from_be_bytes(entry.try_into().ok()?);
             (seconds.unsigned_abs() < 26 * 3600).then_some(i64::from(seconds) * 1000)
         };
+
         let (mut starts, mut offsets) = (vec![i64::MIN], vec![offset_of(0)?]);
         for (time, index) in times.chunks_exact(8).zip(indices) {
             let start = i64::from_be_bytes(time.try_into().ok()?).checked_mul(1000)?;
@@ -75,21 +77,22 @@ impl Rules {
             starts.push(start);
             offsets.push(offset_of(usize::from(*index))?);
         }
+
         let footer = bytes.get(Header::LENGTH + header.length(8)?..)?;
         let footer = footer.strip_prefix(b"\n")?.strip_suffix(b"\n")?;
         let mut rules = Self { name: name.to_owned(), starts, offsets, repeats_from: i64::MAX };
         if !footer.is_empty() {
-            rules.go_on(&Rule::parse(std::str::from_utf8(footer).ok()?)?);
+            rules.extend_with_rule(&Rule::parse(std::str::from_utf8(footer).ok()?)?);
         }
         Some(rules)
     }
 
     /// Adds the transitions of the 400 years after the last one.
-    fn go_on(&mut self, rule: &Rule) {
+    fn extend_with_rule(&mut self, rule: &Rule) {
         let last = self.starts[self.starts.len() - 1].max(0);
         let first_year = civil_from_days(last / DAY_MS).0;
         for year in first_year..=first_year + 401 {
-            for (start, offset) in rule.changes(year) {
+            for (start, offset) in rule.transitions(year) {
                 if start > last {
                     self.starts.push(start);
                     self.offsets.push(offset);
@@ -109,7 +112,7 @@ struct Header {
     leaps: usize,
     times: usize,
     types: usize,
-    letters: usize,
+    abbreviation_bytes: usize,
 }
 
 impl Header {
@@ -128,7 +131,7 @@ impl Header {
             leaps: count(2)?,
             times: count(3)?,
             types: count(4)?,
-            letters: count(5)?,
+            abbreviation_bytes: count(5)?,
         };
         Some((header[0], counts))
     }
@@ -137,7 +140,7 @@ impl Header {
     fn length(&self, time: usize) -> Option<usize> {
         let length = self.times * (time + 1)
             + self.types * 6
-            + self.letters
+            + self.abbreviation_bytes
             + self.leaps * (time + 4)
             + self.standard_flags
             + self.ut_flags;

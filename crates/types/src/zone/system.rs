@@ -10,13 +10,13 @@ use super::rules::{MAX_BYTES, Rules};
 /// Maximum number of cached names, including those without rules. About 600 zones exist.
 const MAX_NAMES: usize = 2000;
 
-static KNOWN: LazyLock<Mutex<HashMap<String, Option<&'static Rules>>>> = LazyLock::new(Mutex::default);
+static CACHE: LazyLock<Mutex<HashMap<String, Option<&'static Rules>>>> = LazyLock::new(Mutex::default);
 static DIRECTORY: LazyLock<Option<PathBuf>> = LazyLock::new(directory);
 
 /// The rules of a zone; `None` if the system has none.
 pub(super) fn rules(name: &str) -> Option<&'static Rules> {
     let directory = DIRECTORY.as_deref()?;
-    let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut known = CACHE.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(rules) = known.get(name) {
         return *rules;
     }
@@ -57,8 +57,8 @@ fn directory() -> Option<PathBuf> {
     if let Some(directory) = std::env::var_os("TZDIR").filter(|directory| !directory.is_empty()) {
         return Some(directory.into());
     }
-    let places = ["/usr/share/zoneinfo", "/usr/lib/zoneinfo", "/usr/share/lib/zoneinfo", "/etc/zoneinfo"];
-    let directory = places.iter().map(PathBuf::from).find(|directory| directory.is_dir())?;
+    let candidates = ["/usr/share/zoneinfo", "/usr/lib/zoneinfo", "/usr/share/lib/zoneinfo", "/etc/zoneinfo"];
+    let directory = candidates.iter().map(PathBuf::from).find(|directory| directory.is_dir())?;
     let is_older = release(&directory).is_some_and(|release| *release < *chrono_tz::IANA_TZDB_VERSION);
     (!is_older).then_some(directory)
 }

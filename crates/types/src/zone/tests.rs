@@ -86,9 +86,9 @@ fn corrupt_tzif_file_does_not_panic() {
     for length in 0..whole.len() {
         assert!(Rules::read("Test/Zone", &whole[..length]).is_none(), "{length}");
         for value in [0, 1, 0x7f, 0xff, b'9'] {
-            let mut damaged = whole.clone();
-            damaged[length] = value;
-            if let Some(rules) = Rules::read("Test/Zone", &damaged) {
+            let mut corrupt = whole.clone();
+            corrupt[length] = value;
+            if let Some(rules) = Rules::read("Test/Zone", &corrupt) {
                 for instant in [i64::MIN, 0, ms("2026-07-01 00:00"), i64::MAX] {
                     rules.span(instant);
                 }
@@ -170,12 +170,12 @@ fn system_zone_files_are_loaded_only_for_valid_zone_names() {
     std::fs::write(directory.path().join("localtime"), &berlin).unwrap();
     std::fs::write(directory.path().join("Damaged"), &berlin[..60]).unwrap();
     std::fs::write(directory.path().join("tzdata.zi"), "# version 2026c\n# redo posix_only\n").unwrap();
-    let is_there = |name| system::read(directory.path(), name).is_some();
-    assert!(is_there("Europe/Berlin"));
+    let has_rules = |name| system::read(directory.path(), name).is_some();
+    assert!(has_rules("Europe/Berlin"));
     for name in
         ["Europe", "Europe/", "Europe//Berlin", "Europe/../localtime", "localtime", "/etc/passwd", "Damaged"]
     {
-        assert!(!is_there(name), "{name}");
+        assert!(!has_rules(name), "{name}");
     }
     assert_eq!(system::release(directory.path()).as_deref(), Some("2026c"));
 }

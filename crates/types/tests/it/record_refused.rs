@@ -17,7 +17,7 @@ fn batch(columns: Vec<(&str, ArrayRef)>) -> RecordBatch {
     RecordBatch::try_from_iter_with_nullable(columns.into_iter().map(|(name, c)| (name, c, true))).unwrap()
 }
 
-fn refused<T: Record>(column: ArrayRef) -> String {
+fn read_error<T: Record>(column: ArrayRef) -> String {
     T::from_batch(&batch(vec![("v", column)])).map(|_| ()).unwrap_err().to_string()
 }
 
@@ -44,19 +44,22 @@ struct Outer {
 #[test]
 fn type_mismatch_error_names_the_column_and_both_types() {
     let texts: ArrayRef = Arc::new(StringArray::from(vec!["a"]));
-    assert_eq!(refused::<Number>(texts.clone()), "column `v`: BIGINT NOT NULL is wanted, but it is STRING");
-    assert_eq!(refused::<MaybeNumber>(texts.clone()), "column `v`: BIGINT is wanted, but it is STRING");
     assert_eq!(
-        refused::<Outer>(texts.clone()),
+        read_error::<Number>(texts.clone()),
+        "column `v`: BIGINT NOT NULL is wanted, but it is STRING"
+    );
+    assert_eq!(read_error::<MaybeNumber>(texts.clone()), "column `v`: BIGINT is wanted, but it is STRING");
+    assert_eq!(
+        read_error::<Outer>(texts.clone()),
         "column `v`: ROW<`v` BIGINT NOT NULL> is wanted, but it is STRING"
     );
     let ints: ArrayRef = Arc::new(Int32Array::from(vec![1]));
     let field = Arc::new(Field::new("item", DataType::Int32, true));
     let list: ArrayRef = Arc::new(ListArray::new(field, OffsetBuffer::from_lengths([1]), ints, None));
-    assert_eq!(refused::<Numbers>(list), "column `v[]`: BIGINT NOT NULL is wanted, but it is INT");
+    assert_eq!(read_error::<Numbers>(list), "column `v[]`: BIGINT NOT NULL is wanted, but it is INT");
     let row: ArrayRef =
         Arc::new(StructArray::from(vec![(Arc::new(Field::new("v", DataType::Utf8, true)), texts)]));
-    assert_eq!(refused::<Outer>(row), "column `v.v`: BIGINT NOT NULL is wanted, but it is STRING");
+    assert_eq!(read_error::<Outer>(row), "column `v.v`: BIGINT NOT NULL is wanted, but it is STRING");
 }
 
 #[test]
@@ -71,7 +74,7 @@ fn missing_column_error_lists_the_available_columns() {
 fn null_in_a_non_optional_field_is_rejected() {
     let numbers: ArrayRef = Arc::new(Int64Array::from(vec![Some(1), None]));
     assert_eq!(
-        refused::<Number>(numbers.clone()),
+        read_error::<Number>(numbers.clone()),
         "column `v` is NULL in row 1 of a batch, but its type is BIGINT NOT NULL; make the field an Option"
     );
     let numbers = batch(vec![("v", numbers)]);
@@ -92,7 +95,7 @@ fn nested_null_is_rejected_only_if_its_parent_row_is_not_null() {
     };
     let ok = Outer::from_batch(&batch(vec![("v", outer(vec![true, false]))])).unwrap();
     assert_eq!(ok, [Outer { v: Some(Number { v: 1 }) }, Outer { v: None }]);
-    assert!(refused::<Outer>(outer(vec![true, true])).starts_with("column `v.v` is NULL in row 1"));
+    assert!(read_error::<Outer>(outer(vec![true, true])).starts_with("column `v.v` is NULL in row 1"));
 }
 
 #[test]
@@ -114,7 +117,7 @@ fn elements_of_a_null_list_are_not_validated() {
     };
     let read = Lists::from_batch(&batch(vec![("v", list(vec![true, false, true]))])).unwrap();
     assert_eq!(read, [Lists { v: Some(vec![1]) }, Lists { v: None }, Lists { v: Some(vec![3]) }]);
-    assert!(refused::<Lists>(list(vec![true, true, true])).starts_with("column `v[]` is NULL in row 1"));
+    assert!(read_error::<Lists>(list(vec![true, true, true])).starts_with("column `v[]` is NULL in row 1"));
 }
 
 #[test]
@@ -124,7 +127,7 @@ fn out_of_range_values_are_rejected_on_read_and_write() {
         v: NaiveDate,
     }
     let days: ArrayRef = Arc::new(Date32Array::from(vec![0, i32::MAX]));
-    assert_eq!(refused::<Day>(days), "column `v`: day 2147483647 is out of range for DATE NOT NULL");
+    assert_eq!(read_error::<Day>(days), "column `v`: day 2147483647 is out of range for DATE NOT NULL");
 
     #[derive(Debug, Record)]
     struct Price {
@@ -134,15 +137,15 @@ fn out_of_range_values_are_rejected_on_read_and_write() {
         Arc::new(Decimal128Array::from(vec![value]).with_precision_and_scale(precision, scale).unwrap())
     };
     assert_eq!(
-        refused::<Price>(prices(4, 1, 1)),
+        read_error::<Price>(prices(4, 1, 1)),
         "column `v`: DECIMAL(4, 2) NOT NULL is wanted, but it is DECIMAL(4, 1)"
     );
     assert_eq!(
-        refused::<Price>(prices(5, 2, 1)),
+        read_error::<Price>(prices(5, 2, 1)),
         "column `v`: DECIMAL(4, 2) NOT NULL is wanted, but it is DECIMAL(5, 2)"
     );
     assert_eq!(
-        refused::<Price>(prices(4, 2, 10_000)),
+        read_error::<Price>(prices(4, 2, 10_000)),
         "column `v`: 100.00 is out of range for DECIMAL(4, 2) NOT NULL"
     );
     assert_eq!(Price::from_batch(&batch(vec![("v", prices(3, 2, 100))])).unwrap()[0].v.to_string(), "1.00");

@@ -8,46 +8,53 @@ use streamkeeper_types::text::number::write_plain_f64;
 
 use super::{Sheet, SheetName};
 
-fn refused(reason: impl Into<String>) -> io::Error {
+fn invalid_workbook(reason: impl Into<String>) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, reason.into())
 }
 
 pub(super) fn read(bytes: Vec<u8>, name: Option<SheetName>) -> io::Result<Sheet> {
-    let damaged = |e: &dyn std::fmt::Display| {
-        refused(format!("it is not a readable workbook ({e}); is it protected by a password?"))
+    let unreadable = |e: &dyn std::fmt::Display| {
+        invalid_workbook(format!("it is not a readable workbook ({e}); is it protected by a password?"))
     };
-    let mut book = open_workbook_auto_from_rs(Cursor::new(bytes)).map_err(|e| damaged(&e))?;
-    let is_shown = |sheet: &&calamine::Sheet| {
+    let mut book = open_workbook_auto_from_rs(Cursor::new(bytes)).map_err(|e| unreadable(&e))?;
+    let is_visible = |sheet: &&calamine::Sheet| {
         sheet.typ == SheetType::WorkSheet && sheet.visible == SheetVisible::Visible
     };
     let names: Vec<String> =
-        book.sheets_metadata().iter().filter(is_shown).map(|sheet| sheet.name.clone()).collect();
-    if let Some(wanted) = &name {
+        book.sheets_metadata().iter().filter(is_visible).map(|sheet| sheet.name.clone()).collect();
+
+    if let Some(requested) = &name {
         let all = book.sheet_names();
-        let found = all.iter().find(|known| known.to_lowercase() == wanted.as_str().to_lowercase());
+        let found = all.iter().find(|known| known.to_lowercase() == requested.as_str().to_lowercase());
         let found = found.ok_or_else(|| {
-            refused(format!("there is no sheet '{}'; the sheets are {}", wanted.as_str(), all.join(", ")))
+            invalid_workbook(format!(
+                "there is no sheet '{}'; the sheets are {}",
+                requested.as_str(),
+                all.join(", ")
+            ))
         })?;
-        let range = book.worksheet_range(found).map_err(|e| damaged(&e))?;
+        let range = book.worksheet_range(found).map_err(|e| unreadable(&e))?;
         return Ok(Sheet { name: found.clone(), others: Vec::new(), text: Arc::new(text(&range)) });
     }
+
     let mut chosen: Option<(String, Range<Data>)> = None;
-    let mut filled = Vec::new();
+    let mut non_empty = Vec::new();
     for name in names {
-        let range = book.worksheet_range(&name).map_err(|e| damaged(&e))?;
+        let range = book.worksheet_range(&name).map_err(|e| unreadable(&e))?;
         if range.is_empty() {
             continue;
         }
-        filled.push(name.clone());
+        non_empty.push(name.clone());
         // Notes before the data have one column.
         let is_table = |range: &Range<Data>| range.width() > 1 && range.height() > 1;
         if chosen.as_ref().is_none_or(|(_, first)| !is_table(first) && is_table(&range)) {
             chosen = Some((name, range));
         }
     }
-    let (name, range) = chosen.ok_or_else(|| refused("all of its sheets are empty"))?;
-    filled.retain(|other| *other != name);
-    Ok(Sheet { name, others: filled, text: Arc::new(text(&range)) })
+
+    let (name, range) = chosen.ok_or_else(|| invalid_workbook("all of its sheets are empty"))?;
+    non_empty.retain(|other| *other != name);
+    Ok(Sheet { name, others: non_empty, text: Arc::new(text(&range)) })
 }
 
 fn text(range: &Range<Data>) -> Vec<u8> {

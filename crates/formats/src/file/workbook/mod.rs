@@ -74,8 +74,8 @@ pub fn is_workbook(path: &Path) -> bool {
 pub(crate) fn sheet(path: &Path, name: Option<SheetName>) -> io::Result<Sheet> {
     let (mut file, about) = streamkeeper_files::object::open(path)?;
     let key = (path.to_owned(), name, about.length, about.modified);
-    let kept = || SHEET_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some((_, sheet)) = kept().iter().find(|(known, _)| *known == key) {
+    let cache = || SHEET_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some((_, sheet)) = cache().iter().find(|(known, _)| *known == key) {
         return Ok(sheet.clone());
     }
     if about.length > MAX_BYTES {
@@ -86,11 +86,11 @@ pub(crate) fn sheet(path: &Path, name: Option<SheetName>) -> io::Result<Sheet> {
     file.read_to_end(&mut bytes)?;
     let sheet = read(bytes, name)?;
     if sheet.text.len() <= MAX_CACHED_SHEET_BYTES {
-        let mut kept = kept();
-        if kept.len() == MAX_CACHED_SHEETS {
-            kept.pop_front();
+        let mut cache = cache();
+        if cache.len() == MAX_CACHED_SHEETS {
+            cache.pop_front();
         }
-        kept.push_back((key, sheet.clone()));
+        cache.push_back((key, sheet.clone()));
     }
     Ok(sheet)
 }

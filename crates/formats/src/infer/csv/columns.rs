@@ -6,7 +6,7 @@ use streamkeeper_types::text::number::trim;
 use streamkeeper_types::text::time::TimestampFormat;
 
 use crate::codec::shorten;
-use crate::csv::{CsvOptions, MISSING_VALUES, is_missing_marker};
+use crate::csv::{CsvOptions, MISSING_VALUES_OPTION, is_missing_marker};
 use crate::value_types::TypeCandidates;
 
 /// Maximum number of distinct markers per column. The decoder reports any further one itself.
@@ -58,7 +58,7 @@ impl ColumnSummary {
             return is_new;
         }
         let before = self.types.clone();
-        self.types.add_written(field, notation, plain);
+        self.types.add_localized(field, notation, plain);
         self.types != before
     }
 
@@ -92,7 +92,7 @@ pub(super) fn missing_values(
     }
     let warning = (!markers.is_empty() && options.missing_values.is_none()).then(|| {
         format!(
-            "'{}' in `{}` {} read as NULL; /*+ OPTIONS('{MISSING_VALUES}' = '') */ reads such columns as strings",
+            "'{}' in `{}` {} read as NULL; /*+ OPTIONS('{MISSING_VALUES_OPTION}' = '') */ reads such columns as strings",
             markers.join("', '"),
             affected.join("`, `"),
             if markers.len() == 1 { "is" } else { "are" }
@@ -114,7 +114,7 @@ impl StrayWords {
     /// Adds a value, and returns whether further values can still matter. `plain` is a buffer.
     pub(super) fn add(&mut self, value: &[u8], notation: Notation, plain: &mut Vec<u8>) -> bool {
         let mut types = TypeCandidates::default();
-        types.add_written(value, notation, plain);
+        types.add_localized(value, notation, plain);
         if types.is_typed() {
             self.typed += 1;
             return true;
@@ -130,10 +130,13 @@ impl StrayWords {
 
     pub(super) fn warning(&self, column: &str) -> Option<String> {
         let words: Vec<String> = self.words.iter().map(|word| shorten(trim(word))).collect();
-        let first = words.first().filter(|_| !self.is_text && self.typed > self.untyped)?;
+        if self.is_text || self.typed <= self.untyped {
+            return None;
+        }
+        let first = words.first()?;
         Some(format!(
             "`{column}` is a STRING and compares as text, because of '{first}'; /*+ \
-             OPTIONS('{MISSING_VALUES}' = '{}') */ reads that as NULL",
+             OPTIONS('{MISSING_VALUES_OPTION}' = '{}') */ reads that as NULL",
             words.join(";")
         ))
     }

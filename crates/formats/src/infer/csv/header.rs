@@ -5,7 +5,7 @@ use std::ops::Range;
 use streamkeeper_types::text::notation::{DateOrder, Notation};
 use streamkeeper_types::text::number::trim;
 
-use super::layout::filled;
+use super::layout::filled_width;
 use crate::csv::{Records, count_titles, is_missing_marker, is_row_of_units};
 use crate::value_types::TypeCandidates;
 
@@ -14,7 +14,7 @@ const HEADER_RECORDS: usize = 20;
 /// The number of records below a header candidate that are sampled for column types.
 const TYPE_SAMPLE_RECORDS: usize = 1_000;
 /// Maximum plausible length of a column name.
-const NAME_CHARS: usize = 64;
+const MAX_NAME_CHARS: usize = 64;
 /// The numbers that may be years in a header.
 const YEARS: Range<u32> = 1700..2200;
 /// Maximum distance between the years of neighboring columns.
@@ -40,7 +40,7 @@ impl ColumnTypesBelow {
                     rows.clone().take(TYPE_SAMPLE_RECORDS).filter_map(|at| records.field(at, column));
                 fields
                     .filter(|field| !is_missing_marker(field))
-                    .for_each(|field| seen.add_written(field, written, &mut plain));
+                    .for_each(|field| seen.add_localized(field, written, &mut plain));
                 (seen, written)
             };
             let mut found = NOTATIONS.iter().map(|written| seen(*written));
@@ -51,20 +51,20 @@ impl ColumnTypesBelow {
 
     /// Counts a record's fields in number and date columns, and those among them that match the column's
     /// type.
-    fn fitting(&self, record: &[&[u8]]) -> (usize, usize) {
+    fn count_matching_types(&self, record: &[&[u8]]) -> (usize, usize) {
         let typed = record
             .iter()
             .zip(&self.0)
             .filter(|(text, (seen, _))| seen.is_typed() && !is_missing_marker(text));
         typed.fold((0, 0), |(all, fit), (text, (seen, written))| {
-            (all + 1, fit + usize::from(seen.takes(text, *written)))
+            (all + 1, fit + usize::from(seen.accepts(text, *written)))
         })
     }
 }
 
 /// Finds the header: a record with strings above number or date columns. If all columns are strings, a record
 /// that looks like names is accepted. The records above it must look like a title.
-pub(super) fn find(records: &Records, rows: &Range<usize>, usual: usize) -> Option<usize> {
+pub(super) fn find(records: &Records, rows: &Range<usize>, common_width: usize) -> Option<usize> {
     let (mut above, mut first) = (Vec::new(), None);
     for at in rows.clone().take(HEADER_RECORDS) {
         let record: Vec<&[u8]> = records.get(at).collect();
@@ -72,16 +72,18 @@ pub(super) fn find(records: &Records, rows: &Range<usize>, usual: usize) -> Opti
         if count == 0 {
             continue;
         }
-        let is_full = filled(records, at) >= usual;
+
+        let is_full = filled_width(records, at) >= common_width;
         if is_full || above.is_empty() {
             let below = ColumnTypesBelow::of(records, at + 1..rows.end, record.len());
-            let (typed, fitting) = below.fitting(&record);
-            let is_title =
-                |(title, size): &(Vec<&[u8]>, usize)| size * 2 <= count && below.fitting(title).1 == 0;
+            let (typed, fitting) = below.count_matching_types(&record);
+            let is_title = |(title, size): &(Vec<&[u8]>, usize)| {
+                size * 2 <= count && below.count_matching_types(title).1 == 0
+            };
             let is_header = if typed == 0 {
                 looks_like_names(&record, records, at, rows.end)
             } else {
-                fitting * 2 < typed || names_years(&record, records, at + 1..rows.end, &below)
+                fitting * 2 < typed || is_year_header(&record, records, at + 1..rows.end, &below)
             };
             match is_header && above.iter().all(is_title) {
                 true if is_full => return Some(at),
@@ -93,7 +95,8 @@ pub(super) fn find(records: &Records, rows: &Range<usize>, usual: usize) -> Opti
         }
         above.push((record, count));
     }
-    let (titles, _) = count_titles(rows.clone().map(|at| records.get(at)), usual);
+
+    let (titles, _) = count_titles(rows.clone().map(|at| records.get(at)), common_width);
     first.filter(|at| *at >= rows.start + titles)
 }
 
@@ -104,9 +107,9 @@ fn year(field: &[u8]) -> Option<u32> {
 
 /// Whether a record names its number columns by years, as in `country,2022,2023`: they are in order, and the
 /// values below are not years. A single year is too weak a sign, unless the values below have fractions.
-fn names_years(record: &[&[u8]], records: &Records, rows: Range<usize>, below: &ColumnTypesBelow) -> bool {
+fn is_year_header(record: &[&[u8]], records: &Records, rows: Range<usize>, below: &ColumnTypesBelow) -> bool {
     let is_number =
-        |field: &[u8]| below.0.iter().any(|(seen, written)| seen.is_typed() && seen.takes(field, *written));
+        |field: &[u8]| below.0.iter().any(|(seen, written)| seen.is_typed() && seen.accepts(field, *written));
     let mut years = Vec::new();
     for (column, field) in record.iter().enumerate() {
         match year(field) {
@@ -150,7 +153,7 @@ fn looks_like_names(record: &[&[u8]], records: &Records, at: usize, end: usize) 
     let looks_like_one = |text: &&[u8]| {
         let text = String::from_utf8_lossy(trim(text)).into_owned();
         text.chars().next().is_some_and(|first| first.is_alphabetic() || first == '_')
-            && text.chars().count() <= NAME_CHARS
+            && text.chars().count() <= MAX_NAME_CHARS
             && !text.contains(['\n', '@', '/'])
     };
     let is_again = |(field, name): (&[u8], &&[u8])| !name.is_empty() && field == *name;

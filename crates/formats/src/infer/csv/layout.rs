@@ -11,7 +11,7 @@ const DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
 const DELIMITER_RECORDS: usize = 1_000;
 
 /// Parses a first line such as `sep=;`, as spreadsheets do. Returns the delimiter and the line's length.
-pub(super) fn told(bytes: &[u8]) -> Option<(u8, usize)> {
+pub(super) fn parse_sep_line(bytes: &[u8]) -> Option<(u8, usize)> {
     let line = &bytes[..memchr::memchr(b'\n', bytes)?];
     let line = line.strip_suffix(b"\r").unwrap_or(line);
     let line = line.strip_prefix(b"\"").and_then(|line| line.strip_suffix(b"\"")).unwrap_or(line);
@@ -25,13 +25,13 @@ pub(super) fn told(bytes: &[u8]) -> Option<(u8, usize)> {
 }
 
 /// The number of fields in a record, excluding trailing empty ones.
-pub(super) fn filled(records: &Records, at: usize) -> usize {
+pub(super) fn filled_width(records: &Records, at: usize) -> usize {
     let last = records.get(at).enumerate().filter(|(_, field)| !trim(field).is_empty()).last();
     last.map_or(0, |(at, _)| at + 1)
 }
 
 /// The most frequent non-zero count. The largest wins a tie.
-pub(super) fn usual(counts: impl Iterator<Item = usize>) -> usize {
+pub(super) fn most_frequent(counts: impl Iterator<Item = usize>) -> usize {
     let mut counts: Vec<usize> = counts.filter(|count| *count > 0).collect();
     counts.sort_unstable();
     let groups = counts.chunk_by(|a, b| a == b);
@@ -39,38 +39,40 @@ pub(super) fn usual(counts: impl Iterator<Item = usize>) -> usize {
 }
 
 /// Scores a delimiter. Returns how many records per thousand have the most frequent width, and that width.
-fn width(sample: &Sample, delimiter: u8) -> (usize, usize) {
+fn score_delimiter(sample: &Sample, delimiter: u8) -> (usize, usize) {
     let options = CsvOptions { delimiter, ..CsvOptions::default() };
     let records = Records::read(&options, &sample.bytes, sample.whole, DELIMITER_RECORDS);
-    let widths: Vec<usize> =
-        (0..records.len()).filter(|at| filled(&records, *at) > 0).map(|at| records.get(at).len()).collect();
-    let usual = usual(widths.iter().copied());
-    let alike = widths.iter().filter(|width| **width == usual).count();
+    let widths: Vec<usize> = (0..records.len())
+        .filter(|at| filled_width(&records, *at) > 0)
+        .map(|at| records.get(at).len())
+        .collect();
+    let common_width = most_frequent(widths.iter().copied());
+    let alike = widths.iter().filter(|width| **width == common_width).count();
     let all = widths.len() + usize::from(records.malformed.is_some());
-    (alike * 1_000 / all.max(1), usual)
+    (alike * 1_000 / all.max(1), common_width)
 }
 
 /// The delimiter that yields the most consistent width and the most columns; `None` if none splits the
 /// records.
 pub(super) fn delimiter(sample: &Sample) -> Option<u8> {
-    if let Some((delimiter, _)) = told(&sample.bytes) {
+    if let Some((delimiter, _)) = parse_sep_line(&sample.bytes) {
         return Some(delimiter);
     }
-    let found = DELIMITERS.iter().rev().map(|delimiter| (width(sample, *delimiter), *delimiter));
+    let found = DELIMITERS.iter().rev().map(|delimiter| (score_delimiter(sample, *delimiter), *delimiter));
     found.filter(|((_, width), _)| *width > 1).max_by_key(|(seen, _)| *seen).map(|(_, delimiter)| delimiter)
 }
 
 /// Whether a delimiter splits all lines consistently. This identifies CSV when the file name does not.
 pub(in crate::infer) fn is_csv(sample: &Sample) -> bool {
-    told(&sample.bytes).is_some()
-        || delimiter(sample).is_some_and(|delimiter| width(sample, delimiter).0 == 1_000)
+    parse_sep_line(&sample.bytes).is_some()
+        || delimiter(sample).is_some_and(|delimiter| score_delimiter(sample, delimiter).0 == 1_000)
 }
 
 /// Whether a space follows each delimiter.
-pub(super) fn has_blanks(records: &Records) -> bool {
-    let behind = (0..records.len().min(DELIMITER_RECORDS)).flat_map(|at| records.get(at).skip(1));
+pub(super) fn has_space_after_delimiter(records: &Records) -> bool {
+    let later_fields = (0..records.len().min(DELIMITER_RECORDS)).flat_map(|at| records.get(at).skip(1));
     let (mut all, mut with_blank) = (0, 0);
-    for field in behind.filter(|field| !trim(field).is_empty()) {
+    for field in later_fields.filter(|field| !trim(field).is_empty()) {
         all += 1;
         with_blank += usize::from(field.starts_with(b" "));
     }

@@ -19,7 +19,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use columns::{ColumnSummary, StrayWords};
-use layout::{filled, usual};
+use layout::{filled_width, most_frequent};
 use remainder::{Remainder, Scanner};
 use spelling::InferredNotation;
 use streamkeeper_types::schema::{DataType, Field};
@@ -28,8 +28,8 @@ use streamkeeper_types::text::number::trim;
 
 use super::{InferredFormat, Sample, UserOptions, blanks};
 use crate::csv::{
-    Coverage, CsvOptions, Footer, OTHER_DECIMAL, Records, TAIL_BYTES, column_names, count_titles, footer,
-    names_columns,
+    Coverage, CsvOptions, Footer, OTHER_DECIMAL_OPTION, Records, TAIL_BYTES, column_names, count_titles,
+    footer, matches_column_names,
 };
 use crate::file::workbook::is_workbook;
 
@@ -63,7 +63,7 @@ struct File<'a> {
 
 impl<'a> File<'a> {
     fn read(sample: &'a Sample, remainder: &Remainder, options: &CsvOptions) -> Self {
-        let hint = layout::told(&sample.bytes).map_or(0, |(_, length)| length);
+        let hint = layout::parse_sep_line(&sample.bytes).map_or(0, |(_, length)| length);
         let mut records = Records::read(options, &sample.bytes[hint..], sample.whole, usize::MAX);
         let sampled_bytes = hint + records.offset(records.len());
         records.append(options, &remainder.records, true, usize::MAX);
@@ -84,7 +84,7 @@ impl<'a> File<'a> {
     }
 
     fn widths(&self) -> impl Iterator<Item = usize> {
-        self.rows.clone().take(1_000).map(|at| filled(&self.records, at))
+        self.rows.clone().take(1_000).map(|at| filled_width(&self.records, at))
     }
 
     /// Removes the footer from the rows. Totals can only be verified once the first row is known.
@@ -115,13 +115,13 @@ impl<'a> File<'a> {
         let Some(width) = self.names.as_ref().map(Vec::len) else { return false };
         let is_uneven = |at: usize| {
             let fields = self.records.get(at).len();
-            fields < width || fields > width + 1 || (fields > 1 && filled(&self.records, at) == 0)
+            fields < width || fields > width + 1 || (fields > 1 && filled_width(&self.records, at) == 0)
         };
         self.records.get(self.rows.start - 1).len() < width || self.rows.clone().any(is_uneven)
     }
 
     /// Skips the title lines of a headerless file.
-    fn leave_out_titles(&mut self, width: usize) {
+    fn skip_titles(&mut self, width: usize) {
         let (titles, _) = count_titles(self.rows.clone().map(|at| self.records.get(at)), width);
         self.above += titles;
         self.rows.start += titles;
@@ -131,8 +131,8 @@ impl<'a> File<'a> {
     /// lines just have a trailing delimiter.
     fn set_header(&mut self, at: usize) {
         let named = self.records.get(at).len();
-        let widest = self.rows.clone().map(|at| filled(&self.records, at)).max().unwrap_or(1);
-        let width = widest.min(named).max(usual(self.widths()));
+        let widest = self.rows.clone().map(|at| filled_width(&self.records, at)).max().unwrap_or(1);
+        let width = widest.min(named).max(most_frequent(self.widths()));
         let mut header: Vec<&[u8]> = self.records.get(at).collect();
         while header.len() > width && trim(header[header.len() - 1]).is_empty() {
             header.pop();
@@ -162,39 +162,45 @@ impl<'a> SampledTable<'a> {
         samples: &'a [Sample],
         remainders: &[Remainder],
         mut options: CsvOptions,
-        given: &UserOptions,
+        user_options: &UserOptions,
     ) -> Result<Self, String> {
         let read = |options: &CsvOptions| -> Vec<File<'a>> {
             samples.iter().zip(remainders).map(|(sample, rest)| File::read(sample, rest, options)).collect()
         };
         let mut files = read(&options);
-        if !options.trims && files.first().is_some_and(|file| layout::has_blanks(&file.records)) {
+        if !options.trims
+            && files.first().is_some_and(|file| layout::has_space_after_delimiter(&file.records))
+        {
             options.trims = true;
             files = read(&options);
         }
+
         let quoting = ["csv.quote-character", "csv.disable-quote-character", "csv.escape-character"];
-        if !quoting.iter().any(|option| given.has(option))
+        if !quoting.iter().any(|option| user_options.has(option))
             && let Some(other) = quoting::detect(&options, &files, read)
         {
             options = other;
             files = read(&options);
         }
+
         if files.iter().all(|file| file.records.len() == 0) {
             let reason = files.iter().find_map(|file| file.records.malformed.clone());
             return Err(reason.unwrap_or_else(|| "its first record is longer than the sample".into()));
         }
         files.retain(|file| file.widths().any(|width| width > 0));
         let Some(first) = files.first() else { return Err("there are only empty lines in it".into()) };
-        let width = usual(first.widths()).max(1);
+
+        let width = most_frequent(first.widths()).max(1);
         files.iter_mut().for_each(|file| file.skip_footer(&options, width, false));
-        let header = names(&mut files, given)?;
+        let header = names(&mut files, user_options)?;
         for file in &mut files {
             if header.is_none() {
-                file.leave_out_titles(width);
+                file.skip_titles(width);
             }
             file.skip_footer(&options, file.names.as_ref().map_or(width, Vec::len), true);
             file.is_uneven = file.has_uneven_lines();
         }
+
         let has_header = header.is_some();
         let names = header.unwrap_or_else(|| numbered_columns(&files));
         let position = |name: &String| names.iter().position(|known| known == name);
@@ -209,7 +215,7 @@ impl<'a> SampledTable<'a> {
     }
 
     /// Passes the values of a column to `take`, until it returns false. Missing values are skipped.
-    fn each_value(&self, column: usize, take: &mut dyn FnMut(&[u8]) -> bool) {
+    fn for_each_value(&self, column: usize, take: &mut dyn FnMut(&[u8]) -> bool) {
         for (file, positions) in self.files.iter().zip(&self.positions) {
             let Some(own) = positions.iter().position(|position| *position == Some(column)) else { continue };
             let fields = file.rows.clone().filter_map(|at| file.records.field(at, own));
@@ -233,22 +239,22 @@ impl<'a> SampledTable<'a> {
     }
 
     /// Infers the notation of numbers and dates, stores it in the options, and summarizes the columns in it.
-    fn with_types(mut self, given: &UserOptions) -> TypedTable<'a> {
+    fn with_types(mut self, user_options: &UserOptions) -> TypedTable<'a> {
         let plain = self.summaries(&vec![Notation::default(); self.names.len()]);
         let types: Vec<_> = plain.iter().map(|column| column.types.clone()).collect();
         // A sheet's delimiter was not chosen by its author, and says nothing about its locale.
         let is_sheet = self.files.iter().any(|file| is_workbook(Path::new(&file.sample.name)));
-        let delimiter = Some(self.options.delimiter).filter(|_| !is_sheet);
+        let delimiter = if is_sheet { None } else { Some(self.options.delimiter) };
         let mut spelling =
-            spelling::find(&self.names, &types, delimiter, |at, take| self.each_value(at, take));
-        spelling.prefer(self.options.written);
+            spelling::find(&self.names, &types, delimiter, |at, take| self.for_each_value(at, take));
+        spelling.apply_user_options(self.options.written);
         self.options.written = spelling.written;
-        if given.has(OTHER_DECIMAL) {
-            spelling.remarks.retain(|remark| !remark.contains(OTHER_DECIMAL));
+        if user_options.has(OTHER_DECIMAL_OPTION) {
+            spelling.remarks.retain(|remark| !remark.contains(OTHER_DECIMAL_OPTION));
         } else {
-            self.options.other_decimal = spelling.others();
+            self.options.other_decimal = spelling.other_decimal_columns();
         }
-        let notations: Vec<Notation> = self.names.iter().map(|name| self.options.written_in(name)).collect();
+        let notations: Vec<Notation> = self.names.iter().map(|name| self.options.notation_of(name)).collect();
         let is_plain = notations.iter().all(|notation| *notation == Notation::default());
         let columns = if is_plain { plain } else { self.summaries(&notations) };
         TypedTable { sampled: self, spelling, notations, columns }
@@ -295,10 +301,13 @@ impl TypedTable<'_> {
 
     /// A hint about the first string with surrounding whitespace.
     fn padding_remark(&self) -> Option<String> {
-        self.string_columns().filter(|_| !self.sampled.options.trims).find_map(|at| {
+        if self.sampled.options.trims {
+            return None;
+        }
+        self.string_columns().find_map(|at| {
             let mut remark = None;
-            self.sampled.each_value(at, &mut |value| {
-                remark = blanks::around(&self.sampled.names[at], value);
+            self.sampled.for_each_value(at, &mut |value| {
+                remark = blanks::padding_hint(&self.sampled.names[at], value);
                 remark.is_none()
             });
             remark
@@ -309,7 +318,7 @@ impl TypedTable<'_> {
     fn stray_word_warnings(&self) -> impl Iterator<Item = String> {
         self.string_columns().filter(|_| self.sampled.options.missing_values.is_none()).filter_map(|at| {
             let (mut words, mut plain) = (StrayWords::default(), Vec::new());
-            self.sampled.each_value(at, &mut |value| words.add(value, self.notations[at], &mut plain));
+            self.sampled.for_each_value(at, &mut |value| words.add(value, self.notations[at], &mut plain));
             words.warning(&self.sampled.names[at])
         })
     }
@@ -320,19 +329,20 @@ impl TypedTable<'_> {
 pub(super) fn infer(
     samples: &[Sample],
     delimiter: Option<u8>,
-    given: &UserOptions,
+    user_options: &UserOptions,
     scan_budget: u64,
 ) -> Result<InferredFormat, String> {
-    let delimiter = given
+    let delimiter = user_options
         .csv
         .as_ref()
-        .filter(|_| given.has("csv.field-delimiter"))
+        .filter(|_| user_options.has("csv.field-delimiter"))
         .map(|csv| csv.delimiter)
         .or(delimiter);
     let delimiter = delimiter.or_else(|| samples.iter().find_map(layout::delimiter)).unwrap_or(b',');
-    let options = CsvOptions { delimiter, exact: true, ..given.csv.clone().unwrap_or_default() };
+    let options = CsvOptions { delimiter, exact: true, ..user_options.csv.clone().unwrap_or_default() };
     let analyze = |remainders: &[Remainder]| {
-        SampledTable::read(samples, remainders, options.clone(), given).map(|table| table.with_types(given))
+        SampledTable::read(samples, remainders, options.clone(), user_options)
+            .map(|table| table.with_types(user_options))
     };
     let mut remainders = vec![Remainder::default(); samples.len()];
     let mut table = analyze(&remainders)?;
@@ -345,7 +355,7 @@ pub(super) fn infer(
             break;
         }
     }
-    Ok(report::inferred_format(&table, given))
+    Ok(report::inferred_format(&table, user_options))
 }
 
 /// The column names of files without a header: `column0`, `column1`, ….
@@ -356,31 +366,32 @@ fn numbered_columns(files: &[File<'_>]) -> Vec<String> {
 }
 
 /// The names of all columns; `None`: the files have no header.
-fn names(files: &mut [File<'_>], given: &UserOptions) -> Result<Option<Vec<String>>, String> {
+fn names(files: &mut [File<'_>], user_options: &UserOptions) -> Result<Option<Vec<String>>, String> {
     let first = &files[0];
-    let header = match given.value("csv.ignore-first-line") {
+    let header = match user_options.value("csv.ignore-first-line") {
         Some(text) => text.eq_ignore_ascii_case("true").then_some(first.rows.start),
-        None => header::find(&first.records, &first.rows, usual(first.widths())),
+        None => header::find(&first.records, &first.rows, most_frequent(first.widths())),
     };
     let Some(header) = header else { return Ok(None) };
     files[0].set_header(header);
+
     let mut names = files[0].names.clone().unwrap_or_default();
     for at in 1..files.len() {
         let columns: Vec<Field> =
             names.iter().map(|name| Field::new(name.clone(), DataType::string())).collect();
         let file = &files[at];
-        let own = file.rows.clone().take(HEADER_RECORDS).find(|at| {
+        let header_row = file.rows.clone().take(HEADER_RECORDS).find(|at| {
             let record: Vec<Vec<u8>> = file.records.get(*at).map(<[u8]>::to_vec).collect();
-            names_columns(&column_names(record.iter().map(Vec::as_slice)), &record, &columns)
+            matches_column_names(&column_names(record.iter().map(Vec::as_slice)), &record, &columns)
         });
-        let Some(own) = own else {
+        let Some(header_row) = header_row else {
             return Err(format!(
                 "{} begins with column names, and {} does not begin with the same: read them \
                  separately, or select matching files with a pattern",
                 files[0].sample.name, file.sample.name
             ));
         };
-        files[at].set_header(own);
+        files[at].set_header(header_row);
         for name in files[at].names.iter().flatten() {
             if !names.contains(name) {
                 names.push(name.clone());

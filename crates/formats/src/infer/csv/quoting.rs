@@ -19,6 +19,7 @@ pub(super) fn detect<'a>(
     if error.is_none() && !(is_tsv && standard.iter().any(joins_lines)) {
         return None;
     }
+
     if error.is_some() {
         let escaped = CsvOptions { escape: Some(b'\\'), ..options.clone() };
         let files = read(&escaped);
@@ -31,6 +32,7 @@ pub(super) fn detect<'a>(
             return Some(escaped);
         }
     }
+
     let unquoted = CsvOptions { quote: None, ..options.clone() };
     let files = read(&unquoted);
     // With other delimiters, quoting is the rule: the file is more likely truncated or corrupt.

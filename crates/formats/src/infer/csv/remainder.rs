@@ -34,8 +34,8 @@ pub(super) struct Scanner<'a> {
 impl Scanner<'_> {
     /// Scans one file. `positions` maps its fields to the table's columns.
     pub(super) fn scan(&mut self, file: &File<'_>, positions: &[Option<usize>]) -> Remainder {
-        let mut found = Remainder::default();
-        let Some(source) = &file.sample.source else { return found };
+        let mut remainder = Remainder::default();
+        let Some(source) = &file.sample.source else { return remainder };
         let (mut budget, mut plain) = (self.budget, Vec::new());
         let mut checks_line_ends = self.options.delimiter == b'\t';
         source.read(file.sampled_bytes, &mut budget, |text, is_last| {
@@ -46,11 +46,12 @@ impl Scanner<'_> {
             if is_last && records.malformed.is_none() {
                 let first =
                     (0..rows).find(|at| text.len() - records.offset(*at) <= TAIL_BYTES).unwrap_or(rows);
-                found.tail = text[records.offset(first)..].to_vec();
-                let footer = footer(self.options, &found.tail, positions.len(), Coverage::LastRows);
+                remainder.tail = text[records.offset(first)..].to_vec();
+                let footer = footer(self.options, &remainder.tail, positions.len(), Coverage::LastRows);
                 self.has_layout_change |= footer != file.footer && file.sample.tail.is_empty();
                 rows -= footer.records;
             }
+
             for at in 0..rows {
                 let spans_lines = checks_line_ends && records.spans_lines(at);
                 checks_line_ends &= !spans_lines;
@@ -58,19 +59,20 @@ impl Scanner<'_> {
                 // A short record fails the job. In the sample it would make the reader pad it with NULL.
                 let is_row = file.is_uneven || records.get(at).len() >= positions.len();
                 if is_row && self.add(&records, at, positions, &mut plain) || spans_lines {
-                    found.collect(&text[records.offset(at)..records.offset(at + 1)]);
+                    remainder.collect(&text[records.offset(at)..records.offset(at + 1)]);
                 }
             }
+
             let used = records.offset(records.len());
             if records.malformed.is_some() {
-                found.collect(text[used..].split_inclusive(|byte| *byte == b'\n').next()?);
+                remainder.collect(text[used..].split_inclusive(|byte| *byte == b'\n').next()?);
                 self.has_layout_change = true;
                 return None;
             }
             Some(used)
         });
         self.budget = budget;
-        found
+        remainder
     }
 
     /// Adds a record to the columns' summaries, and returns whether one of them has changed.

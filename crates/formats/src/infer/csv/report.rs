@@ -4,10 +4,10 @@ use streamkeeper_types::schema::Field;
 
 use super::{File, SampledTable, TypedTable, columns, header};
 use crate::codec::shorten;
-use crate::csv::{CsvOptions, MISSING_VALUES, OTHER_DECIMAL};
+use crate::csv::{CsvOptions, MISSING_VALUES_OPTION, OTHER_DECIMAL_OPTION};
 use crate::infer::{InferredFormat, MAX_SAMPLED_FILES, UserOptions};
 
-pub(super) fn inferred_format(table: &TypedTable<'_>, given: &UserOptions) -> InferredFormat {
+pub(super) fn inferred_format(table: &TypedTable<'_>, user_options: &UserOptions) -> InferredFormat {
     let SampledTable { options: csv, files, has_header, names, .. } = &table.sampled;
     let mut options = vec![("format", "csv".to_owned()), ("csv.null-literal", String::new())];
     if csv.delimiter != b',' {
@@ -28,14 +28,14 @@ pub(super) fn inferred_format(table: &TypedTable<'_>, given: &UserOptions) -> In
     let mut details = add_dialect(csv, &mut options);
     details.extend(skipped_lines(files, *has_header));
     let (missing_values, missing_warning) = columns::missing_values(names, &table.columns, csv);
-    options.extend(missing_values.map(|markers| (MISSING_VALUES, markers)));
+    options.extend(missing_values.map(|markers| (MISSING_VALUES_OPTION, markers)));
 
     let mut format =
         if *has_header { "csv with a header line" } else { "csv without a header line" }.to_owned();
     if !details.is_empty() {
         format = format!("{format} ({})", details.join(", "));
     }
-    let mut warnings = layout_warnings(&table.sampled, given);
+    let mut warnings = layout_warnings(&table.sampled, user_options);
     warnings.extend(table.spelling.remarks.iter().cloned().chain(missing_warning));
     warnings.extend(table.stray_word_warnings());
     let columns = names.iter().zip(&table.columns).map(|(name, column)| Field::new(name, column.data_type()));
@@ -59,7 +59,7 @@ fn add_dialect(csv: &CsvOptions, options: &mut Vec<(&'static str, String)>) -> V
         details.push(format!("numbers as {}", if decimal == b',' { "1.234,50" } else { "1,234.50" }));
     }
     if !csv.other_decimal.is_empty() {
-        options.push((OTHER_DECIMAL, csv.other_decimal.join(";")));
+        options.push((OTHER_DECIMAL_OPTION, csv.other_decimal.join(";")));
         details.push(format!("with the other decimal separator in {}", csv.other_decimal.join(" and ")));
     }
     if let Some(order) = csv.written.dates {
@@ -85,22 +85,25 @@ fn skipped_lines(files: &[File<'_>], has_header: bool) -> Vec<String> {
 }
 
 /// Warnings about lines that could be rows or not. The decoder reports a footer itself, with its line number.
-fn layout_warnings(table: &SampledTable<'_>, given: &UserOptions) -> Vec<String> {
+fn layout_warnings(table: &SampledTable<'_>, user_options: &UserOptions) -> Vec<String> {
     let line = |file: &File<'_>, at: usize| {
         let fields: Vec<&[u8]> = file.records.get(at).collect();
         shorten(&fields.join(&table.options.delimiter))
     };
+
     let title = table.files.iter().find_map(|file| {
         let end = file.rows.start - usize::from(file.names.is_some()) - usize::from(file.has_units);
         let title = line(file, (0..end).find(|at| !file.records.is_blank(*at))?);
         Some(format!("lines above the table are skipped, such as '{title}'"))
     });
+
     let units = table.files.iter().find(|file| file.has_units).map(|file| {
         format!(
             "the line below the header is skipped as a line of units: '{}'",
             line(file, file.rows.start - 1)
         )
     });
+
     let total = table.files.iter().find_map(|file| {
         let (label, name) = (file.footer.unverified_total.as_ref()?, &file.sample.name);
         Some(format!(
@@ -108,12 +111,14 @@ fn layout_warnings(table: &SampledTable<'_>, given: &UserOptions) -> Vec<String>
              row; exclude it with WHERE if it is a total"
         ))
     });
-    let years = (header::has_year(&table.names) && !given.has("csv.ignore-first-line")).then(|| {
+
+    let years = (header::has_year(&table.names) && !user_options.has("csv.ignore-first-line")).then(|| {
         "the first line is read as a header with years as column names; /*+ \
          OPTIONS('csv.ignore-first-line' = 'false') */ reads it as a row"
             .to_owned()
     });
-    let escapes = (table.options.escape.is_some() && !given.has("csv.escape-character")).then(|| {
+
+    let escapes = (table.options.escape.is_some() && !user_options.has("csv.escape-character")).then(|| {
         r#"quotes are escaped as \", so \\, \n, \r, \t and \0 are read as escape sequences too"#.to_owned()
     });
     [title, units, total, years, escapes].into_iter().flatten().collect()

@@ -8,7 +8,7 @@ use std::cmp::Ordering;
 use streamkeeper_types::text::notation::{self, DateOrder, Notation};
 use streamkeeper_types::text::number::trim;
 
-use crate::csv::OTHER_DECIMAL;
+use crate::csv::OTHER_DECIMAL_OPTION;
 use crate::value_types::TypeCandidates;
 
 const COMMA: u8 = 1;
@@ -20,25 +20,25 @@ const NUMBERS: u8 = COMMA | POINT;
 const DATES: u8 = YMD | DMY | MDY;
 
 /// The bit set of notations in which a text parses as a number or a date.
-fn ways(text: &[u8], possible: u8, plain: &mut Vec<u8>) -> u8 {
-    let mut ways = 0;
+fn matching_notations(text: &[u8], possible: u8, plain: &mut Vec<u8>) -> u8 {
+    let mut candidates = 0;
     for (way, decimal) in [(COMMA, b','), (POINT, b'.')] {
         plain.clear();
         if possible & way != 0 && notation::number(text, decimal, plain).is_some() {
-            ways |= way;
+            candidates |= way;
         }
     }
     for (way, order) in [(YMD, DateOrder::Ymd), (DMY, DateOrder::Dmy), (MDY, DateOrder::Mdy)] {
         if possible & way != 0 && notation::moment(text, order).is_some() {
-            ways |= way;
+            candidates |= way;
         }
     }
-    ways
+    candidates
 }
 
 /// The notations that are consistent with all values of a column.
 struct Column {
-    ways: u8,
+    candidates: u8,
     /// A value that is valid in several notations.
     example: Vec<u8>,
     /// The year comes first in its dates.
@@ -62,26 +62,27 @@ pub(super) struct InferredNotation {
     /// Human-readable remarks about ambiguous values.
     pub(super) remarks: Vec<String>,
     /// The columns with an unambiguous decimal separator, and that separator.
-    clear: Vec<(String, u8)>,
+    unambiguous: Vec<(String, u8)>,
 }
 
 impl InferredNotation {
     /// The columns whose decimal separator is not the table's.
-    pub(super) fn others(&self) -> Vec<String> {
+    pub(super) fn other_decimal_columns(&self) -> Vec<String> {
         let others = self
-            .clear
+            .unambiguous
             .iter()
             .filter(|(_, own)| self.written.decimal.is_some_and(|of_table| of_table != *own));
         others.map(|(name, _)| name.clone()).collect()
     }
 
     /// Overrides the inferred notation with the user's options.
-    pub(super) fn prefer(&mut self, given: Notation) {
+    pub(super) fn apply_user_options(&mut self, user_options: Notation) {
         let Notation { decimal, dates } = self.written;
-        self.written = Notation { decimal: given.decimal.or(decimal), dates: given.dates.or(dates) };
+        self.written =
+            Notation { decimal: user_options.decimal.or(decimal), dates: user_options.dates.or(dates) };
         let is_open = |remark: &String| {
-            !(given.dates.is_some() && remark.contains("csv.date-order")
-                || given.decimal.is_some() && remark.contains("'csv.decimal-separator'"))
+            !(user_options.dates.is_some() && remark.contains("csv.date-order")
+                || user_options.decimal.is_some() && remark.contains("'csv.decimal-separator'"))
         };
         self.remarks.retain(is_open);
     }
@@ -96,59 +97,67 @@ pub(super) fn find(
     values: impl Fn(usize, &mut dyn FnMut(&[u8]) -> bool),
 ) -> InferredNotation {
     let mut columns = Vec::new();
-    for (at, seen) in seen.iter().enumerate().filter(|(_, seen)| seen.has_any()) {
+    for (at, seen) in seen.iter().enumerate().filter(|(_, seen)| seen.has_values()) {
         // A column of plain numbers that contain a point is evidence for a decimal point.
         let possible = if seen.is_typed() { NUMBERS } else { NUMBERS | DATES };
         let (mut column, mut plain) = (
             Column {
-                ways: possible,
+                candidates: possible,
                 example: Vec::new(),
                 begins_with_year: true,
                 fractions: (usize::MAX, 0, false),
             },
             Vec::new(),
         );
+
         let mut has_mark = false;
         values(at, &mut |text| {
             let text = trim(text);
             let is_plain = text.iter().all(u8::is_ascii_digit);
             if notation::is_dash(text) {
                 has_mark = true;
-                column.ways &= NUMBERS;
+                column.candidates &= NUMBERS;
             } else if !is_plain {
                 has_mark |= text.strip_prefix(b"-").unwrap_or(text).iter().any(|byte| !byte.is_ascii_digit());
-                column.ways &= ways(text, column.ways, &mut plain);
-                if column.example.is_empty() || column.ways & DATES != 0 && column.example.len() > text.len()
+                column.candidates &= matching_notations(text, column.candidates, &mut plain);
+                if column.example.is_empty()
+                    || column.candidates & DATES != 0 && column.example.len() > text.len()
                 {
                     column.example = text.to_vec();
                 }
                 if let Some(point) = text.iter().rposition(|byte| *byte == b'.') {
-                    let (digits, (fewest, most, ends_with_zero)) = (text.len() - point - 1, column.fractions);
-                    column.fractions =
-                        (fewest.min(digits), most.max(digits), ends_with_zero || text.ends_with(b"0"));
+                    let (digits, (min_digits, max_digits, ends_with_zero)) =
+                        (text.len() - point - 1, column.fractions);
+                    column.fractions = (
+                        min_digits.min(digits),
+                        max_digits.max(digits),
+                        ends_with_zero || text.ends_with(b"0"),
+                    );
                 }
                 column.begins_with_year &= text.iter().take(4).all(u8::is_ascii_digit);
             } else {
-                column.ways &= NUMBERS;
+                column.candidates &= NUMBERS;
             }
-            column.ways != 0
+            column.candidates != 0
         });
-        if column.ways & DATES != 0 || (column.ways & NUMBERS != 0 && has_mark) {
+        if column.candidates & DATES != 0 || (column.candidates & NUMBERS != 0 && has_mark) {
             columns.push((at, column));
         }
     }
+
     let mut spelling = InferredNotation::default();
-    dates(names, &columns, &mut spelling);
-    numbers(names, seen, &columns, delimiter, &mut spelling);
+    infer_date_order(names, &columns, &mut spelling);
+    infer_decimal_separator(names, seen, &columns, delimiter, &mut spelling);
     spelling
 }
 
-fn dates(names: &[String], columns: &[(usize, Column)], spelling: &mut InferredNotation) {
-    let dates = || columns.iter().filter(|(_, column)| column.ways & DATES != 0);
-    let clear =
-        |way: u8| dates().any(|(_, column)| column.ways & way != 0 && column.ways & (DMY | MDY) == way);
-    let is_unclear = |column: &Column| column.ways & DATES == DMY | MDY;
-    spelling.written.dates = match (clear(DMY), clear(MDY)) {
+fn infer_date_order(names: &[String], columns: &[(usize, Column)], spelling: &mut InferredNotation) {
+    let dates = || columns.iter().filter(|(_, column)| column.candidates & DATES != 0);
+    let count_unambiguous = |way: u8| {
+        dates().any(|(_, column)| column.candidates & way != 0 && column.candidates & (DMY | MDY) == way)
+    };
+    let is_unclear = |column: &Column| column.candidates & DATES == DMY | MDY;
+    spelling.written.dates = match (count_unambiguous(DMY), count_unambiguous(MDY)) {
         _ if dates().next().is_none() => None,
         (true, false) => Some(DateOrder::Dmy),
         (false, true) => Some(DateOrder::Mdy),
@@ -156,7 +165,7 @@ fn dates(names: &[String], columns: &[(usize, Column)], spelling: &mut InferredN
         _ if dates().all(|(_, column)| column.begins_with_year || is_unclear(column)) => Some(DateOrder::Ymd),
         _ => Some(DateOrder::Dmy),
     };
-    if clear(DMY) != clear(MDY) {
+    if count_unambiguous(DMY) != count_unambiguous(MDY) {
         return;
     }
     let unclear = dates().find(|(_, column)| is_unclear(column));
@@ -172,18 +181,22 @@ fn dates(names: &[String], columns: &[(usize, Column)], spelling: &mut InferredN
     }
 }
 
-fn numbers(
+fn infer_decimal_separator(
     names: &[String],
     seen: &[TypeCandidates],
     columns: &[(usize, Column)],
     delimiter: Option<u8>,
     spelling: &mut InferredNotation,
 ) {
-    let numbers =
-        || columns.iter().filter(|(_, column)| column.ways & NUMBERS != 0 && column.ways & DATES == 0);
-    let clear = |way: u8| numbers().filter(|(_, column)| column.ways & NUMBERS == way).count();
+    let numbers = || {
+        columns
+            .iter()
+            .filter(|(_, column)| column.candidates & NUMBERS != 0 && column.candidates & DATES == 0)
+    };
+    let count_unambiguous =
+        |notation: u8| numbers().filter(|(_, column)| column.candidates & NUMBERS == notation).count();
     let is_needed = numbers().any(|(at, _)| !seen[*at].is_typed());
-    let (comma, point) = (clear(COMMA), clear(POINT));
+    let (comma, point) = (count_unambiguous(COMMA), count_unambiguous(POINT));
     let has_days_first = spelling.written.dates == Some(DateOrder::Dmy);
     // A decimal comma requires a delimiter other than a comma.
     let suits_comma = delimiter.is_some_and(|delimiter| delimiter != b',');
@@ -193,41 +206,44 @@ fn numbers(
         Ordering::Equal if comma > 0 => suits_comma,
         Ordering::Equal => has_days_first && delimiter != Some(b',') || is_needed && suits_comma,
     };
-    let (own, other) = if is_comma { ("comma", POINT) } else { ("point", COMMA) };
-    let is_unclear = |column: &Column| {
-        column.ways & NUMBERS == NUMBERS && column.example.iter().any(|byte| b",.".contains(byte))
+
+    let (separator, other) = if is_comma { ("comma", POINT) } else { ("point", COMMA) };
+    let is_ambiguous = |column: &Column| {
+        column.candidates & NUMBERS == NUMBERS && column.example.iter().any(|byte| b",.".contains(byte))
     };
-    let unclear = numbers().find(|(_, column)| is_unclear(column));
-    if let (0, 0, Some((at, column))) = (comma, point, unclear)
+    let ambiguous = numbers().find(|(_, column)| is_ambiguous(column));
+    if let (0, 0, Some((at, column))) = (comma, point, ambiguous)
         && delimiter != Some(b',')
     {
         let example = String::from_utf8_lossy(&column.example).into_owned();
         spelling.remarks.push(format!(
-            "{example} in `{}` is read with a decimal {own}: /*+ OPTIONS('csv.decimal-separator' = \
+            "{example} in `{}` is read with a decimal {separator}: /*+ OPTIONS('csv.decimal-separator' = \
              '{}') */ selects the other separator",
             names[*at],
             if is_comma { '.' } else { ',' }
         ));
     }
-    let has_comma = |column: &Column| is_unclear(column) && column.example.contains(&b',');
+
+    let has_comma = |column: &Column| is_ambiguous(column) && column.example.contains(&b',');
     if let Some((at, column)) = numbers().find(|(_, column)| is_comma && comma > 0 && has_comma(column)) {
         let (name, example) = (&names[*at], String::from_utf8_lossy(&column.example));
         spelling.remarks.push(format!(
             "{example} in `{name}` is read with a decimal comma, as in other columns: /*+ \
-             OPTIONS('{OTHER_DECIMAL}' = '{name}') */ selects the other separator"
+             OPTIONS('{OTHER_DECIMAL_OPTION}' = '{name}') */ selects the other separator"
         ));
     }
+
     if !is_needed && (!is_comma || numbers().next().is_none()) {
         return;
     }
     spelling.written.decimal = Some(if is_comma { b',' } else { b'.' });
-    for (at, column) in numbers().filter(|(_, column)| column.ways & NUMBERS != NUMBERS) {
-        let (name, way) = (&names[*at], column.ways & NUMBERS);
-        if !(name.contains(';') || way == POINT && column.may_be_outline()) {
-            spelling.clear.push((name.clone(), if way == COMMA { b',' } else { b'.' }));
-        } else if way == other {
+    for (at, column) in numbers().filter(|(_, column)| column.candidates & NUMBERS != NUMBERS) {
+        let (name, notation) = (&names[*at], column.candidates & NUMBERS);
+        if !(name.contains(';') || notation == POINT && column.may_be_outline()) {
+            spelling.unambiguous.push((name.clone(), if notation == COMMA { b',' } else { b'.' }));
+        } else if notation == other {
             spelling.remarks.push(format!(
-                "`{name}` stays text, since the numbers of other columns have a decimal {own}: /*+ OPTIONS('{OTHER_DECIMAL}' = '{name}') */ reads it as numbers"
+                "`{name}` stays text, since the numbers of other columns have a decimal {separator}: /*+ OPTIONS('{OTHER_DECIMAL_OPTION}' = '{name}') */ reads it as numbers"
             ));
         }
     }
