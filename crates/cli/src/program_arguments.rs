@@ -44,7 +44,8 @@ pub(crate) fn normalize(arguments: Vec<OsString>) -> Vec<OsString> {
         return arguments;
     }
 
-    let (mut normalized, mut has_program) = (arguments[..2].to_vec(), false);
+    let mut normalized = arguments[..2].to_vec();
+    let mut has_program = false;
     let mut rest = arguments[2..].iter().cloned();
     while let Some(argument) = rest.next() {
         let text = argument.to_str().unwrap_or_default();

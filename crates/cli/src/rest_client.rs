@@ -84,7 +84,8 @@ impl RestClient {
         path: &str,
         body: Option<&Value>,
     ) -> Result<BufferedResponse, RequestError> {
-        let (mut url, mut headers) = (self.url(address, path), self.headers.clone());
+        let mut url = self.url(address, path);
+        let mut headers = self.headers.clone();
         if body.is_some() {
             headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         }

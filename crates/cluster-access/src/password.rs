@@ -159,7 +159,8 @@ mod tests {
 
     #[test]
     fn new_hashes_use_saslprep_and_earlier_hashes_still_verify() {
-        let (typed, prepared) = ("cafe\u{301}\u{a0}1", "caf\u{e9} 1");
+        let typed = "cafe\u{301}\u{a0}1";
+        let prepared = "caf\u{e9} 1";
         let new = PasswordHash::new(typed).expect("random bytes");
         assert_eq!(new.digest, new.derive_scram_keys(prepared));
         let quick = PasswordHash { rounds: NonZeroU32::MIN, ..new };

@@ -58,7 +58,9 @@ impl TokenValidator {
         let (header, claims) = signed.split_once('.').ok_or_else(malformed)?;
         let bytes = |text: &str| URL_SAFE_NO_PAD.decode(text).map_err(|_| malformed());
         let json = |text: &str| serde_json::from_slice::<Value>(&bytes(text)?).map_err(|_| malformed());
-        let (header, claims, signature) = (json(header)?, json(claims)?, bytes(signature)?);
+        let header = json(header)?;
+        let claims = json(claims)?;
+        let signature = bytes(signature)?;
         let algorithm = header["alg"].as_str().unwrap_or_default();
         if !["RS256", "ES256"].contains(&algorithm) {
             return Err("The token must be signed with RS256 or ES256.".to_owned());
@@ -169,7 +171,8 @@ mod tests {
             let document = EcdsaKeyPair::generate_pkcs8(algorithm, &random).expect("a key");
             EcdsaKeyPair::from_pkcs8(algorithm, document.as_ref(), &random).expect("a key")
         };
-        let (own, strange) = (pair(), pair());
+        let own = pair();
+        let strange = pair();
         let text = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
         let point = own.public_key().as_ref();
         let key = json!({ "kty": "EC", "crv": "P-256", "kid": "a", "x": text(&point[1..33]), "y": text(&point[33..]) });

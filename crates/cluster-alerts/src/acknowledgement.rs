@@ -179,7 +179,8 @@ mod tests {
 
     #[test]
     fn acknowledged_alert_is_notified_again_only_when_it_resolves() {
-        let (mut world, slots) = (Fixture::new(), [condition(&SLOTS, None)]);
+        let mut world = Fixture::new();
+        let slots = [condition(&SLOTS, None)];
         assert_eq!(world.advance(2, &slots), notifications(AlertPhase::Firing, &SLOTS));
         assert_eq!(
             (
@@ -195,7 +196,8 @@ mod tests {
 
     #[test]
     fn silenced_alert_is_notified_after_the_silence_if_it_still_fires() {
-        let (mut world, slots) = (Fixture::new(), [condition(&SLOTS, None)]);
+        let mut world = Fixture::new();
+        let slots = [condition(&SLOTS, None)];
         world.apply_action(AlertAction::Silence(START + 30 * MINUTE), "slots");
         assert!(world.advance(20, &slots).is_empty() && world.advance(5, &[]).is_empty());
         assert_eq!(
@@ -211,7 +213,8 @@ mod tests {
 
     #[test]
     fn manually_resolved_alert_fires_again_if_its_condition_holds() {
-        let (mut world, slots) = (Fixture::new(), [condition(&SLOTS, None)]);
+        let mut world = Fixture::new();
+        let slots = [condition(&SLOTS, None)];
         world.advance(2, &slots);
         assert_eq!(world.apply_action(AlertAction::Resolve, "slots"), 1);
         assert_eq!(world.advance(8, &slots), notifications(AlertPhase::Resolved, &SLOTS));

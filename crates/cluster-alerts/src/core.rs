@@ -292,7 +292,8 @@ impl AlertEvaluator {
     ) -> Vec<AlertChange> {
         let active_keys: BTreeSet<(&str, &str)> =
             conditions.iter().map(|condition| (condition.rule.name, condition.subject.as_str())).collect();
-        let (mut still_firing, mut resolved) = (Vec::new(), Vec::new());
+        let mut still_firing = Vec::new();
+        let mut resolved = Vec::new();
         for alert in std::mem::take(&mut self.state.firing) {
             let key = key_of(&alert);
             if active_keys.contains(&(&*alert.rule, &*alert.subject)) {
@@ -336,7 +337,8 @@ impl AlertEvaluator {
             if silences.iter().any(|silence| silence.chosen.has(alert)) {
                 continue;
             }
-            let (severity, own) = (alert.severity(), alert.own_severity());
+            let severity = alert.severity();
+            let own = alert.own_severity();
             let is_wanted = settings.receivers.values().any(|receiver| receiver.wants(severity));
             let has_new_receiver =
                 settings.receivers.values().any(|receiver| receiver.wants(severity) && !receiver.wants(own));

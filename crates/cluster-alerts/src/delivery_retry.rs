@@ -111,7 +111,8 @@ mod tests {
 
     #[test]
     fn retry_sends_only_the_undelivered_parts() {
-        let (mut way, mut now) = (DeliveryRetry::default(), 1_000_000);
+        let mut way = DeliveryRetry::default();
+        let mut now = 1_000_000;
         let away = |delivered_parts: &[usize]| DeliveryError {
             delivered_parts: delivered_parts.iter().copied().collect(),
             ..DeliveryError::from("away".to_owned())

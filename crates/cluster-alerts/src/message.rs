@@ -134,7 +134,8 @@ pub(super) fn as_text(
     for AlertChange { phase, alert, at_ms, brings: dependents } in
         message.changes.iter().take(MAX_LISTED_ALERTS)
     {
-        let (rule, description) = (escape(&alert.rule), escape(&alert.text));
+        let rule = escape(&alert.rule);
+        let description = escape(&alert.text);
         text.push_str(&format!(
             "[{}] {rule}: {description}{}\n",
             phase_name(*phase),

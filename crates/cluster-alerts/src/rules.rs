@@ -593,8 +593,10 @@ mod tests {
         for rule in ALL_RULES {
             let count = rule.threshold.map(|of| format!(": {} {}", of.default, of.unit)).unwrap_or_default();
             let is_bad = if rule.severity == Severity::Error { " (error)" } else { "" };
-            let (when, time, means, change) =
-                (rule.when, describe_timing(rule.time), rule.means, rule.change);
+            let when = rule.when;
+            let time = describe_timing(rule.time);
+            let means = rule.means;
+            let change = rule.change;
             let _ = writeln!(
                 table,
                 "| `{}`{is_bad} | {when}{count}{time} | {means}. To do: {change} |",

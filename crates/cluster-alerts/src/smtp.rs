@@ -190,7 +190,9 @@ async fn submit_mail<S: AsyncRead + AsyncWrite + Unpin>(
 
     connection.send_expecting(&format!("MAIL FROM:<{}>", email.from), "the sender", 2).await?;
     // A rejected recipient does not prevent delivery to the others.
-    let (mut delivered_parts, mut deferred, mut rejected) = (delivered_parts.clone(), Vec::new(), Vec::new());
+    let mut delivered_parts = delivered_parts.clone();
+    let mut deferred = Vec::new();
+    let mut rejected = Vec::new();
     let delivered_before = delivered_parts.len();
     for (index, to) in
         email.to.iter().enumerate().filter(|(index, _)| !delivered_parts.contains(index)).collect::<Vec<_>>()
@@ -320,8 +322,10 @@ mod tests {
         let address = listener.local_addr().expect("bound").to_string();
         let answering = std::thread::spawn(move || {
             let (stream, _) = listener.accept().expect("a client");
-            let (mut lines, mut said) = (std::io::BufReader::new(&stream).lines(), "220 a\r\n");
-            let (mut received, mut is_text) = (String::new(), false);
+            let mut lines = std::io::BufReader::new(&stream).lines();
+            let mut said = "220 a\r\n";
+            let mut received = String::new();
+            let mut is_text = false;
             loop {
                 (&stream).write_all(said.as_bytes()).expect("sent");
                 let Some(Ok(line)) = lines.next() else { return received };

@@ -36,7 +36,9 @@ fn main() -> BenchResult<()> {
         return run_consumer(&args[1], parse_number(&args[2])?, parse_number(&args[3])?);
     }
     let number_at = |at: usize, default: usize| args.get(at).map_or(Ok(default), |arg| parse_number(arg));
-    let (gib, channels, capacity) = (number_at(0, 8)?, number_at(1, 2)?, number_at(2, 1024)? << 10);
+    let gib = number_at(0, 8)?;
+    let channels = number_at(1, 2)?;
+    let capacity = number_at(2, 1024)? << 10;
     let batches: Vec<RecordBatch> = (0..16).map(bids).collect::<BenchResult<_>>()?;
     let batch_bytes = batches[0].num_bytes();
     let count = (gib << 30) / batch_bytes / channels;
@@ -50,7 +52,8 @@ fn main() -> BenchResult<()> {
         .spawn()?;
     let mut says = BufReader::new(other.stdout.take().ok_or("no output")?).lines();
     let mut next = || -> BenchResult<String> { Ok(says.next().ok_or("the other process has ended")??) };
-    let (bare, address) = (next()?, next()?);
+    let bare = next()?;
+    let address = next()?;
 
     println!(
         "{ROWS_PER_BATCH} rows of {} bytes a batch, {channels} channels of {} KiB",
@@ -59,7 +62,8 @@ fn main() -> BenchResult<()> {
     );
     let total = count * channels * batch_bytes;
 
-    let (start, cpu) = (Instant::now(), cpu_seconds());
+    let start = Instant::now();
+    let cpu = cpu_seconds();
     let mut stream = TcpStream::connect(bare)?;
     let chunk = vec![7; CHUNK_BYTES];
     for _ in 0..total / CHUNK_BYTES {
@@ -71,7 +75,8 @@ fn main() -> BenchResult<()> {
 
     let places = vec![Some(address.as_str()); channels];
     let (producers, _) = edge(&vec![None; channels], &places, capacity).connect(&exchange)?;
-    let (start, cpu) = (Instant::now(), cpu_seconds());
+    let start = Instant::now();
+    let cpu = cpu_seconds();
     std::thread::scope(|scope| -> BenchResult<()> {
         let tasks: Vec<_> = producers
             .into_iter()
@@ -86,7 +91,8 @@ fn main() -> BenchResult<()> {
             .collect();
         tasks.into_iter().try_for_each(|task| task.join().map_err(|_| "a producer panicked")?)
     })?;
-    let (there, rows): (f64, i64) = (next()?.parse()?, next()?.parse()?);
+    let there: f64 = next()?.parse()?;
+    let rows: i64 = next()?.parse()?;
     report("exchange", total, start.elapsed(), cpu_seconds() - cpu, there);
     if rows != (count * channels) as i64 * ROWS_PER_BATCH {
         return Err(format!("{rows} rows arrived").into());
@@ -161,7 +167,8 @@ fn bids(batch: i64) -> BenchResult<RecordBatch> {
 
 fn report(what: &str, bytes: usize, wall: Duration, here: f64, there: f64) {
     let gb = bytes as f64 / 1e9;
-    let (wall, cpu) = (wall.as_secs_f64(), here + there);
+    let wall = wall.as_secs_f64();
+    let cpu = here + there;
     println!(
         "{what}: {gb:.2} GB in {wall:.2} s = {:.2} GB/s; CPU {here:.2} s + {there:.2} s, {:.2} GB/s per core",
         gb / wall,

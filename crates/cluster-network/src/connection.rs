@@ -75,7 +75,8 @@ pub(super) async fn read(
     };
     loop {
         let header = Header::decode(input.read_header().await?)?;
-        let (handle, length) = (header.handle, header.length as usize);
+        let handle = header.handle;
+        let length = header.length as usize;
         counters.bytes_in.fetch_add((HEADER_BYTES + length) as u64, Ordering::Relaxed);
         let kind = match header.kind {
             Kind::Data => FrameKind::Data,
@@ -287,7 +288,9 @@ pub(super) fn run(
         }
     };
     let reader = {
-        let (link, counters, on_exit) = (link.clone(), counters.clone(), on_exit.clone());
+        let link = link.clone();
+        let counters = counters.clone();
+        let on_exit = on_exit.clone();
         tokio::spawn(async move {
             // They share a task, so the monitor cannot tick while the reader is starved.
             let result = tokio::select! {
@@ -299,7 +302,8 @@ pub(super) fn run(
     };
 
     let writer = {
-        let (link, counters) = (link.clone(), counters.clone());
+        let link = link.clone();
+        let counters = counters.clone();
         tokio::spawn(async move { on_exit(&link, write(&link, output, &counters).await) })
     };
     link.register_task(reader.abort_handle());

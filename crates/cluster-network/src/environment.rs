@@ -244,7 +244,8 @@ impl ExchangeState {
         let link = Link::new(peer.into());
         links.by_peer.insert(link.peer.clone(), link.clone());
         drop(links);
-        let (shared, new) = (self.clone(), link.clone());
+        let shared = self.clone();
+        let new = link.clone();
         let connecting = self.runtime.spawn(async move {
             if let Err(reason) = shared.connect(&new).await
                 && !new.is_connected()

@@ -98,7 +98,8 @@ pub fn connect(a: &Endpoint, b: &Endpoint, socket_bytes: usize) -> Vec<IoLoop> {
     let (socket_a, socket_b) = tokio::io::duplex(socket_bytes);
     let ends = [(a.link(&b.address), socket_a), (b.link(&a.address), socket_b)];
     let loops = ends.into_iter().flat_map(|(link, socket)| {
-        let ((input, output), writer) = (tokio::io::split(socket), link.clone());
+        let (input, output) = tokio::io::split(socket);
+        let writer = link.clone();
         [
             IoLoop::new(async move { connection::read(&link, input, &Counters::default()).await }),
             IoLoop::new(async move { connection::write(&writer, output, &Counters::default()).await }),

@@ -40,7 +40,8 @@ impl InternalTls {
     /// # Errors
     /// When a file is unreadable or invalid.
     pub fn new(settings: &TlsSettings) -> Result<Self, Error> {
-        let (files, settings) = (settings.files(), settings.clone());
+        let files = settings.files();
+        let settings = settings.clone();
         let is_pem = settings.key_store.as_ref().is_some_and(|store| store.key.is_some());
         let names = if is_pem { PEM_KEYS } else { KEY_STORE_KEYS };
         let read = move || {

@@ -127,7 +127,8 @@ mod tests {
 
     #[test]
     fn repeated_mismatch_warning_is_suppressed() {
-        let (mut recent, now) = (VecDeque::new(), Instant::now());
+        let mut recent = VecDeque::new();
+        let now = Instant::now();
         assert!(
             should_log(&mut recent, "a", now)
                 && !should_log(&mut recent, "a", now)

@@ -55,7 +55,8 @@ pub fn place(current: &[Option<WorkerId>], candidates: &[PlacementCandidate]) ->
 
     for slot in placed.iter_mut().filter(|slot| slot.is_none()) {
         let best = (0..hosts.len()).filter(|host| hosts[*host].has_room()).min_by(|a, b| {
-            let (a, b) = (&hosts[*a], &hosts[*b]);
+            let a = &hosts[*a];
+            let b = &hosts[*b];
             a.job_slots.cmp(&b.job_slots).then_with(|| a.load().cmp(&b.load()))
         })?;
         hosts[best].job_slots += 1;

@@ -88,7 +88,8 @@ impl ClusterKey {
     }
 
     async fn load(&self, create_if_missing: bool) -> Result<Option<hmac::Key>, String> {
-        let (zookeeper, path) = (self.cluster.zookeeper(), self.cluster.layout().rest_key());
+        let zookeeper = self.cluster.zookeeper();
+        let path = self.cluster.layout().rest_key();
         let mut found = zookeeper.get(&path).await;
         if matches!(found, Err(ZkError::NoNode { .. })) {
             if !create_if_missing {

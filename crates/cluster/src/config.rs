@@ -268,7 +268,8 @@ impl ClusterConfig {
 
     /// The REST address for clients, if one is configured.
     pub fn rest_address(&self) -> Option<String> {
-        let (host, port) = (self.0.get("rest.address"), self.port("rest.port"));
+        let host = self.0.get("rest.address");
+        let port = self.port("rest.port");
         // Port 0 makes a server choose any free port, so clients cannot use it.
         let is_configured = host.is_some() || self.0.get("rest.port").is_some() && port != 0;
         is_configured.then(|| format!("{}:{port}", host.unwrap_or("localhost")))

@@ -60,7 +60,8 @@ impl IsolatedPlanner {
             return Err(retryable(busy));
         }
 
-        let (planner, abandoned_threads) = (self.planner.clone(), self.abandoned_threads.clone());
+        let planner = self.planner.clone();
+        let abandoned_threads = self.abandoned_threads.clone();
         // With a rendezvous channel, the thread knows whether the caller has received its result.
         let (result_sender, result_receiver) = sync_channel(0);
         let run = move || {

@@ -92,7 +92,8 @@ impl LineageOwner {
 
     /// Writes the owner file unless there is one. Returns whether it did.
     fn create(&self, location: &JobCheckpointLocation) -> io::Result<bool> {
-        let (path, text) = (owner_file(location), serde_json::to_vec(self)?);
+        let path = owner_file(location);
+        let text = serde_json::to_vec(self)?;
         if is_remote(&path) {
             return disk::write_object(&path, text, false);
         }

@@ -110,8 +110,9 @@ pub fn open_catalog(catalog: &Catalog) -> Catalog {
         .map(|(database, name, object)| {
             let mut content = object.value.clone();
             content.statement = map_secrets(&content.statement, &|value| decrypt(key(), value));
-            let (database, object_name, version) =
-                (database.to_owned(), name.to_owned(), Some(object.version));
+            let database = database.to_owned();
+            let object_name = name.to_owned();
+            let version = Some(object.version);
             Change::Object { database, object: object_name, content: Some(content), version }
         })
         .collect();
@@ -218,7 +219,8 @@ fn map_secrets(statement: &str, change: &dyn Fn(&str) -> Option<String>) -> Stri
     let mut rest = statement;
     // `last_literal` is the last string literal, if at most `=` has followed it. `has_equals` is whether `=`
     // has.
-    let (mut last_literal, mut has_equals) = (None::<String>, false);
+    let mut last_literal = None::<String>;
+    let mut has_equals = false;
     while let Some(first) = rest.chars().next() {
         let length = token_length(rest);
         let (text, after) = rest.split_at(length);

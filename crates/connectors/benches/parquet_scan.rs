@@ -25,11 +25,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     };
     let inferred = infer_table(&file, Path::new(""), &Default::default())?;
     println!("{}", inferred.summary);
-    let (columns, options) = (inferred.columns, inferred.options.into_iter().collect());
+    let columns = inferred.columns;
+    let options = inferred.options.into_iter().collect();
     let count = columns.len();
     let table = TableDescriptor { name: "file".into(), columns, options, ..TableDescriptor::default() };
     for projection in (0..count).map(|column| vec![column]).chain([(0..count).collect()]) {
-        let (mut best, mut rows) = (f64::INFINITY, 0);
+        let mut best = f64::INFINITY;
+        let mut rows = 0;
         for _ in 0..3 {
             let request = ScanRequest { projection: projection.clone(), ..ScanRequest::default() };
             let source = create_source(&table, &request)?.source;

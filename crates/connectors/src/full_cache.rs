@@ -136,11 +136,10 @@ impl Reloader {
     fn run(self, memory: Arc<StateMemory>) {
         let Self { source, name, interval, is_changelog, changes, waker, should_stop } = &self;
         // The table's reader has this thread to itself.
-        let (context, mut cache) = (
-            OperatorContext::detached("lookup", 0, 1),
-            CachedRows::new(name.clone(), MemoryShare::new(memory)),
-        );
-        let (mut is_complete, mut is_up_to_date) = (false, true);
+        let context = OperatorContext::detached("lookup", 0, 1);
+        let mut cache = CachedRows::new(name.clone(), MemoryShare::new(memory));
+        let mut is_complete = false;
+        let mut is_up_to_date = true;
         while !should_stop.load(Ordering::Relaxed) {
             let has_emitted = Cell::new(false);
             let emit = |event: ReloadEvent| {
@@ -213,7 +212,8 @@ impl CachedRows {
         context: &OperatorContext,
         emit: &dyn Fn(ReloadEvent) -> bool,
     ) -> OperatorResult<()> {
-        let (mut enumerator, mut reader) = (source.enumerator(1, None)?, source.reader(context)?);
+        let mut enumerator = source.enumerator(1, None)?;
+        let mut reader = source.reader(context)?;
         self.rows.values_mut().for_each(|counts| counts.read = 0);
         loop {
             while let Some(split) = reader.found() {
@@ -221,7 +221,8 @@ impl CachedRows {
             }
             match reader.poll(SystemClock.now_ms())? {
                 Poll::Batch { batch, .. } => {
-                    let (rows, bytes) = (batch.num_rows(), batch.num_bytes());
+                    let rows = batch.num_rows();
+                    let bytes = batch.num_bytes();
                     let step = (rows * BATCH_BYTES / bytes.max(1)).max(1);
                     for start in (0..rows).step_by(step) {
                         let part = batch.slice(start, step.min(rows - start));
@@ -263,7 +264,8 @@ impl CachedRows {
             let mut changed =
                 self.rows.iter().flat_map(|(row, counts)| copies(counts).map(move |_| row)).peekable();
             while changed.peek().is_some() {
-                let (mut rows, mut bytes) = (Vec::new(), 0);
+                let mut rows = Vec::new();
+                let mut bytes = 0;
                 while let Some(row) = changed.next_if(|_| bytes < BATCH_BYTES) {
                     bytes += row.len() + ROW_OVERHEAD_BYTES;
                     rows.push(parser.parse(row));

@@ -65,7 +65,8 @@ mod tests {
 
     #[test]
     fn setting_the_clock_back_does_not_stall_the_limiter() {
-        let (mut monotonic, mut limiter) = (MonotonicTime::default(), RateLimiter::new(100.0));
+        let mut monotonic = MonotonicTime::default();
+        let mut limiter = RateLimiter::new(100.0);
         let mut rows = 0;
         // Ten seconds pass, and after each of them the clock is set back by an hour.
         for second in 0..10 {
@@ -89,7 +90,9 @@ mod tests {
     fn configured_rate_is_met_with_many_batches_per_second() {
         for rate in [3.0, 100.0, 12_345.0, 1_000_000.0] {
             let mut limiter = RateLimiter::new(rate);
-            let (mut now, mut rows, mut batches) = (5_000, 0, 0);
+            let mut now = 5_000;
+            let mut rows = 0;
+            let mut batches = 0;
             while now < 15_000 {
                 match limiter.rows(now) {
                     Ok(n) => {

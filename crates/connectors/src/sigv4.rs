@@ -39,7 +39,8 @@ impl Signer<'_> {
         let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
         let query = pairs.map(|(name, value)| (form::decoded(name), form::decoded(value)));
         let signature = self.signature(&canonical_request(method, url.path(), query, headers, body));
-        let (credential, names) = (self.credential(), header_names(headers));
+        let credential = self.credential();
+        let names = header_names(headers);
         let value =
             format!("{ALGORITHM} Credential={credential}, SignedHeaders={names}, Signature={signature}");
         headers.insert("authorization".to_owned(), value);

@@ -297,11 +297,9 @@ mod tests {
             ..TaskManagerDocument::default()
         };
         let text = |document| encode("p", &document).expect("short");
-        let (own, before, other) = (
-            task_manager("own", "now"),
-            text(task_manager("own", "before")),
-            text(task_manager("other", "now")),
-        );
+        let own = task_manager("own", "now");
+        let before = text(task_manager("own", "before"));
+        let other = text(task_manager("other", "now"));
         let same = text(own.clone());
         let own = (&own, 7);
         assert_eq!(next_step(None, own), Step::Create);

@@ -181,7 +181,8 @@ mod tests {
 
     #[test]
     fn batches_round_trip_with_the_schema_sent_once() {
-        let (mut encoder, mut decoder) = (ArrowCodec::default(), ArrowCodec::default());
+        let mut encoder = ArrowCodec::default();
+        let mut decoder = ArrowCodec::default();
         let all = batch(1000);
         let other = RecordBatch::try_from_iter([("n", all.column(2).clone())]).expect("a batch");
         let empty = RecordBatch::try_new_with_options(

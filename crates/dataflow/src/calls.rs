@@ -200,7 +200,8 @@ mod tests {
         let calls = CallTracker::of(2);
         let spent = || calls.spent_ms().collect::<Vec<_>>();
         let work = |least: i64, operator: usize| {
-            let (before, begun) = (spent()[operator], Instant::now());
+            let before = spent()[operator];
+            let begun = Instant::now();
             while spent()[operator] < before + least {
                 assert!(
                     begun.elapsed() < Duration::from_secs(60),
@@ -229,7 +230,8 @@ mod tests {
 
     #[test]
     fn a_call_lasts_until_there_is_another_or_the_task_waits() {
-        let (calls, begin) = (CallTracker::default(), Instant::now());
+        let calls = CallTracker::default();
+        let begin = Instant::now();
         let look = |is_busy, second| calls.lasting(is_busy, begin + Duration::from_secs(second));
         let lasting = |operator, purpose, ms| Some(LongRunningCall { operator, purpose, ms });
         let outer = calls.enter(1, CallPurpose::Rows);

@@ -182,7 +182,8 @@ mod tests {
 
     #[test]
     fn a_full_channel_has_no_room_until_the_consumer_takes_something() {
-        let (producer, consumer) = (Arc::new(Signal::default()), Arc::new(Signal::default()));
+        let producer = Arc::new(Signal::default());
+        let consumer = Arc::new(Signal::default());
         let (mut sender, mut receiver) = in_memory::<Records<u64>>(100, producer.clone(), consumer);
         assert!(sender.has_room());
         sender.send(Element::Batch(Records::new(vec![7; 100], vec![0; 100]))).expect("sent");

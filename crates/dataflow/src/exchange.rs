@@ -503,7 +503,8 @@ mod tests {
                 state.rotate_left(32)
             };
             let consumers = [2, 8, 32][seed as usize % 3];
-            let (mut shuffle, mut now) = (Shuffle::new(consumers), Instant::now());
+            let mut shuffle = Shuffle::new(consumers);
+            let mut now = Instant::now();
             let mut expected = vec![Received::default(); consumers];
             for step in 1..=120 {
                 shuffle.advance_to(now);
@@ -538,7 +539,8 @@ mod tests {
 
     #[test]
     fn a_wide_edge_sends_one_watermark_per_channel_and_timeout() {
-        let (mut shuffle, start) = (Shuffle::new(64), Instant::now());
+        let mut shuffle = Shuffle::new(64);
+        let start = Instant::now();
         for ms in 0..1000 {
             shuffle.advance_to(start + Duration::from_millis(ms));
             shuffle.output.broadcast(&Control::Watermark(ms as Timestamp)).unwrap();

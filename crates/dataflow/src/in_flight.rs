@@ -126,7 +126,8 @@ mod tests {
 
     #[test]
     fn in_flight_limit_follows_the_consumer_rate() {
-        let (mut channel, mut now) = (InFlight::new(1 << 20), Instant::now());
+        let mut channel = InFlight::new(1 << 20);
+        let mut now = Instant::now();
         let fast = settled(&mut channel, 1 << 10, Duration::from_micros(10), &mut now);
         assert!(fast >= (1 << 20) - (1 << 10), "{fast}");
         let slow = settled(&mut channel, 1 << 10, Duration::from_millis(10), &mut now);
@@ -154,7 +155,8 @@ mod tests {
 
     #[test]
     fn consumed_bytes_need_not_match_element_boundaries() {
-        let (mut channel, now) = (InFlight::new(100), Instant::now());
+        let mut channel = InFlight::new(100);
+        let now = Instant::now();
         channel.sent(50, now);
         channel.taken(50, now);
         for _ in 0..4 {

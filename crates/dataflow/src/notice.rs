@@ -321,7 +321,8 @@ mod tests {
 
     #[test]
     fn texts_are_bounded_in_length_and_number_and_nothing_is_uncounted() {
-        let (mut known, now) = (NoticeCounts::new(1), Instant::now());
+        let mut known = NoticeCounts::new(1);
+        let now = Instant::now();
         let first = known.add(Kind::Warning, 0, &"ä".repeat(MAX_TEXT_BYTES), now).expect("told");
         assert_eq!(first.text.len(), MAX_TEXT_BYTES);
         for n in 0..10 * MAX_TEXTS {

@@ -503,7 +503,8 @@ impl StreamExecutionEnvironment {
             config.set(key, &from.display().to_string()).map_err(Error::Configuration)?;
         }
 
-        let (settings, feeds) = (config.job_of(&graph).0, self.feeds.take());
+        let settings = config.job_of(&graph).0;
+        let feeds = self.feeds.take();
         if settings.restart != RestartStrategy::None && settings.checkpoint_interval.is_some() {
             feeds.iter().for_each(|feed| feed.set_retention(Retention::AwaitCheckpoint));
         }

@@ -141,7 +141,8 @@ impl Source<Records<u64>> for NumberSequenceSource {
         parallelism: usize,
         restored: Option<&[u8]>,
     ) -> OperatorResult<Box<dyn SplitEnumerator>> {
-        let (count, parts) = (u128::from(self.to.saturating_sub(self.from)), parallelism as u128);
+        let count = u128::from(self.to.saturating_sub(self.from));
+        let parts = parallelism as u128;
         let bound = |part: u128| self.from + (count * part / parts) as u64;
         let splits: Vec<Split> = (0..parts)
             .rev()

@@ -84,7 +84,8 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
 
     /// Appends an operator.
     pub(crate) fn then<S: Stage<T>>(self, kind: &'static str, stage: S) -> DataStream<S::Out, Then<P, S>> {
-        let (meta, unclaimed) = (OperatorMeta::new(kind), self.topology.unclaimed.borrow().clone());
+        let meta = OperatorMeta::new(kind);
+        let unclaimed = self.topology.unclaimed.borrow().clone();
         DataStream::new(self.topology, Then { pipeline: self.pipeline, stage, meta, unclaimed })
     }
 

@@ -101,7 +101,8 @@ where
     let (uid, parts) = uids.split_first()?;
     let names: Vec<&str> = operators.iter().map(|o| o.name.as_str()).collect();
     let name = names.join(" -> ");
-    let (uid, parts) = (uid.clone(), parts.to_vec());
+    let uid = uid.clone();
+    let parts = parts.to_vec();
     let factory: OperatorFactory<B, Records<P::Out>> =
         Arc::new(move || Box::new(Fused::new(pipeline.start(Emit::default()))));
     Some(OperatorNode { parts, ..OperatorNode::new(uid, name, factory) })

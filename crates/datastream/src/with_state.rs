@@ -117,7 +117,8 @@ where
         I: IntoIterator<Item: Data>,
         F: FnMut(T, &mut Option<V>) -> I + Clone + Send + Sync + 'static,
     {
-        let (function, selector) = (WithState(function, PhantomData), self.selector.clone());
+        let function = WithState(function, PhantomData);
+        let selector = self.selector.clone();
         self.then(kind, KeyedProcess { function, selector })
     }
 }

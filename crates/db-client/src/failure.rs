@@ -53,8 +53,8 @@ impl DatabaseError {
 
     /// An error that the server has reported.
     pub(crate) fn from_server(code: Option<String>, message: String, recovery: ErrorRecovery) -> Self {
-        let (is_transient, is_certain) =
-            (recovery != ErrorRecovery::Wrong, recovery != ErrorRecovery::StartAgain);
+        let is_transient = recovery != ErrorRecovery::Wrong;
+        let is_certain = recovery != ErrorRecovery::StartAgain;
         Self { code, message, context: None, is_transient, is_certain }
     }
 

@@ -73,7 +73,8 @@ pub(crate) fn open_first<T>(
     open: impl Fn(&str, u16, SslMode) -> Result<T, (DatabaseError, bool)>,
     is_read_only: impl Fn(&mut T) -> Result<bool, DatabaseError>,
 ) -> Result<T, DatabaseError> {
-    let (mut fallback, mut failures) = (None, Vec::new());
+    let mut fallback = None;
+    let mut failures = Vec::new();
     for (host, port) in hosts {
         let opened = match open(host, *port, mode) {
             Err((_, true)) if mode == SslMode::Prefer => open(host, *port, SslMode::Disable),

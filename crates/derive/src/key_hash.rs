@@ -16,7 +16,8 @@ pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
         Data::Struct(data) => vec![arm(quote!(Self), &data.fields, quote!(0), &datastream)],
         Data::Enum(data) => {
             let arms = data.variants.iter().map(|variant| {
-                let (ident, name) = (&variant.ident, variant.ident.unraw().to_string());
+                let ident = &variant.ident;
+                let name = variant.ident.unraw().to_string();
                 let seed = quote!(#datastream::KeyHash::key_hash(#name));
                 arm(quote!(Self::#ident), &variant.fields, seed, &datastream)
             });
@@ -29,7 +30,8 @@ pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
 
     let mut generics = input.generics.clone();
     generics.type_params_mut().for_each(|param| param.bounds.push(parse_quote!(#datastream::KeyHash)));
-    let (name, (impl_generics, type_generics, where_clause)) = (&input.ident, generics.split_for_impl());
+    let name = &input.ident;
+    let (impl_generics, type_generics, where_clause) = generics.split_for_impl();
     Ok(quote! {
         #[automatically_derived]
         impl #impl_generics #datastream::KeyHash for #name #type_generics #where_clause {

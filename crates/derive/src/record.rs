@@ -23,7 +23,8 @@ pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
     let keys = columns.iter().enumerate().filter(|(_, c)| c.attributes.key).map(|(i, _)| i);
     let fields = columns.iter().map(|c| field(c, &record));
     let writes = columns.iter().enumerate().map(|(i, c)| {
-        let (ident, ty) = (c.ident, c.ty);
+        let ident = c.ident;
+        let ty = c.ty;
         quote! {
             #record::derive::write::<#ty>(records.clone().map(|r| r.map(|r| &r.#ident)), &fields[#i])?
         }
@@ -35,7 +36,8 @@ pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
         quote!(<#ty as #record::FieldValue>::Reader)
     });
     let opens = columns.iter().map(|c| {
-        let (ty, name) = (c.ty, &c.name);
+        let ty = c.ty;
+        let name = &c.name;
         quote!(#record::derive::reader::<#ty>(cells, #name)?)
     });
 
@@ -46,7 +48,8 @@ pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
     let rowtime_const = rowtime
         .map(|i| quote!(const ROWTIME: ::core::option::Option<usize> = ::core::option::Option::Some(#i);));
     let event_time = rowtime.map(|i| {
-        let (ident, ty) = (columns[i].ident, columns[i].ty);
+        let ident = columns[i].ident;
+        let ty = columns[i].ty;
         let call = quote_spanned!(ty.span()=> #record::derive::event_time::<#ty>(&self.#ident));
         quote! {
             fn event_time(&self) -> ::core::option::Option<i64> {
@@ -97,7 +100,8 @@ pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
 }
 
 fn field(column: &Column<'_>, record: &syn::Path) -> TokenStream {
-    let (ty, name) = (column.ty, &column.name);
+    let ty = column.ty;
+    let name = &column.name;
     let data_type = match (column.attributes.rowtime, column.attributes.precision) {
         (true, precision) => {
             let precision = precision.unwrap_or(3);

@@ -45,7 +45,8 @@ impl PathMetadata {
     }
 
     pub(crate) fn remote(about: &ObjectMeta) -> Self {
-        let (modified, tag) = (Some(about.last_modified.into()), about.e_tag.clone());
+        let modified = Some(about.last_modified.into());
+        let tag = about.e_tag.clone();
         Self { length: about.size, modified, kind: Kind::File, tag }
     }
 
@@ -62,7 +63,8 @@ pub fn about(path: &Path) -> io::Result<PathMetadata> {
     }
     let (store, key) = store(path)?;
     if !key.is_root() {
-        let (store, key) = (store.clone(), key.clone());
+        let store = store.clone();
+        let key = key.clone();
         match wait(async move { store.head(&key).await }) {
             Ok(found) => return Ok(PathMetadata::remote(&found)),
             Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -70,7 +72,8 @@ pub fn about(path: &Path) -> io::Result<PathMetadata> {
         }
     }
     // Listing also reveals whether the bucket exists.
-    let (prefix, is_root) = (Some(key.clone()).filter(|key| !key.is_root()), key.is_root());
+    let prefix = Some(key.clone()).filter(|key| !key.is_root());
+    let is_root = key.is_root();
     let first = wait(async move { store.list(prefix.as_ref()).try_next().await })?;
     if first.is_some() || is_root { Ok(PathMetadata::DIRECTORY) } else { Err(ErrorKind::NotFound.into()) }
 }

@@ -133,7 +133,8 @@ fn request_range(
 ) -> io::Result<mpsc::Receiver<object_store::Result<Bytes>>> {
     let range = Some(GetRange::Bounded(range));
     let options = GetOptions { range, if_match: version.clone(), ..GetOptions::default() };
-    let (store, key) = (store.clone(), key.clone());
+    let store = store.clone();
+    let key = key.clone();
     begin(async move { store.get_opts(&key, options).await?.bytes().await })
 }
 
@@ -162,7 +163,8 @@ struct Range {
 impl Object {
     fn open(path: &Path) -> io::Result<(Self, PathMetadata)> {
         let (store, key) = store(path)?;
-        let (asked, of) = (store.clone(), key.clone());
+        let asked = store.clone();
+        let of = key.clone();
         let found = wait(async move { asked.head(&of).await })?;
         let about = PathMetadata::remote(&found);
         let object = Self {

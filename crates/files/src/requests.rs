@@ -191,7 +191,8 @@ impl Signer {
     /// Signs a rejected request again. Returns false if that would change nothing.
     async fn sign_again(&self, request: &mut HttpRequest, action: Option<RetryAction>) -> bool {
         let header = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok());
-        let (signature, token) = (header("authorization").unwrap_or_default(), header(TOKEN));
+        let signature = header("authorization").unwrap_or_default();
+        let token = header(TOKEN);
         let is_used = |credential: &AwsCredential| {
             signature.contains(&format!("Credential={}/", credential.key_id))
                 && token == credential.token.as_deref()
@@ -239,7 +240,9 @@ mod tests {
         let file = home.path().join("credentials");
         write(&file, "old");
         let refuse = |(status, code): &(&'static str, &'static str)| {
-            let (status, text, file) = (*status, format!("<Error><Code>{code}</Code></Error>"), file.clone());
+            let status = *status;
+            let text = format!("<Error><Code>{code}</Code></Error>");
+            let file = file.clone();
             Box::new(move || {
                 write(&file, "new");
                 (status, text)

@@ -315,8 +315,10 @@ pub(crate) mod tests {
         let ineffective = |entries: &[(&str, &str)]| {
             settings(entries).ineffective("b").into_iter().map(|(name, _)| name).collect::<Vec<_>>()
         };
-        let (key, token) = (("s3.access-key", "a"), ("s3.session.token", "t"));
-        let (file, plain) = (("s3.auth.profile.file", "f"), ("s3.connection.ssl.enabled", "false"));
+        let key = ("s3.access-key", "a");
+        let token = ("s3.session.token", "t");
+        let file = ("s3.auth.profile.file", "f");
+        let plain = ("s3.connection.ssl.enabled", "false");
         assert!(
             ineffective(&[key, token]).is_empty()
                 && ineffective(&[file]).is_empty()

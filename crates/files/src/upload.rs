@@ -61,7 +61,8 @@ impl Upload {
     /// When the request fails.
     pub fn begin(path: &Path) -> io::Result<Self> {
         let (store, key) = uploads(path)?;
-        let (owned_store, owned_key) = (store.clone(), key.clone());
+        let owned_store = store.clone();
+        let owned_key = key.clone();
         let upload = wait(async move { owned_store.create_multipart(&owned_key).await })?;
         let pending = PendingUpload { path: path.to_owned(), bytes: 0, upload, parts: Vec::new() };
         Ok(Self { store, key, pending, buffer: Vec::new(), sent: None })
@@ -88,8 +89,11 @@ impl Upload {
 
     fn send(&mut self) -> io::Result<()> {
         self.await_part()?;
-        let (store, key, upload) = (self.store.clone(), self.key.clone(), self.pending.upload.clone());
-        let (part, number) = (std::mem::take(&mut self.buffer), self.pending.parts.len());
+        let store = self.store.clone();
+        let key = self.key.clone();
+        let upload = self.pending.upload.clone();
+        let part = std::mem::take(&mut self.buffer);
+        let number = self.pending.parts.len();
         self.sent = Some(begin(async move { store.put_part(&key, &upload, number, part.into()).await })?);
         Ok(())
     }
@@ -126,7 +130,8 @@ const COMPLETE_CONCURRENCY: usize = 16;
 pub fn complete(all: &[&PendingUpload]) -> Vec<io::Result<bool>> {
     let begin = |pending: &&PendingUpload| {
         let (store, key) = uploads(&pending.path)?;
-        let (upload, parts) = (pending.upload.clone(), pending.parts.clone());
+        let upload = pending.upload.clone();
+        let parts = pending.parts.clone();
         let parts = parts.into_iter().map(|content_id| PartId { content_id }).collect();
         begin(async move { store.complete_multipart(&key, &upload, parts).await })
     };
@@ -146,8 +151,9 @@ pub fn complete(all: &[&PendingUpload]) -> Vec<io::Result<bool>> {
 /// Aborts an unfinished upload.
 impl Drop for Upload {
     fn drop(&mut self) {
-        let (store, key, upload) =
-            (self.store.clone(), self.key.clone(), std::mem::take(&mut self.pending.upload));
+        let store = self.store.clone();
+        let key = self.key.clone();
+        let upload = std::mem::take(&mut self.pending.upload);
         if !upload.is_empty() {
             // Do not wait for the abort. If it fails, the next writer finds the leftover upload.
             drop(begin(async move { store.abort_multipart(&key, &upload).await }));
@@ -221,7 +227,8 @@ pub fn unfinished(directory: &Path) -> io::Result<Vec<UnfinishedUpload>> {
 /// Returns one page of a `ListMultipartUploads` response.
 fn list_in_s3(store: &Arc<AmazonS3>, prefix: &str, query: &[(String, String)]) -> io::Result<String> {
     let ask_for_page = || {
-        let (store, options) = (store.clone(), SignedUrlOptions::new().with_query(query.to_vec()));
+        let store = store.clone();
+        let options = SignedUrlOptions::new().with_query(query.to_vec());
         let url = wait(async move {
             store.signed_url_opts(Method::GET, &Key::ROOT, Duration::from_secs(300), &options).await
         })?;
@@ -230,7 +237,8 @@ fn list_in_s3(store: &Arc<AmazonS3>, prefix: &str, query: &[(String, String)]) -
     match ask_for_page() {
         Err(error) if Rejection::of(&error).is_some_and(Rejection::concerns_credentials) => {
             // Only the client's own requests renew credentials. If this one fails, the next reports the cause.
-            let (store, nothing) = (store.clone(), Key::from(format!("{prefix}.uploads")));
+            let store = store.clone();
+            let nothing = Key::from(format!("{prefix}.uploads"));
             drop(wait(async move { store.list_with_delimiter(Some(&nothing)).await }));
             ask_for_page()
         }

@@ -69,7 +69,8 @@ fn accept_connections(listener: &TcpListener, token: &Arc<str>, calls: &Sender<C
             if Arc::strong_count(token) > MAX_CONNECTIONS {
                 return Err(io::Error::other("too many connections"));
             }
-            let (token, calls) = (Arc::clone(token), calls.clone());
+            let token = Arc::clone(token);
+            let calls = calls.clone();
             let serve = move || {
                 if let Err(error) = serve(&stream, &token, &calls) {
                     tracing::debug!("a connection of the program has ended: {error}");
@@ -85,7 +86,8 @@ fn accept_connections(listener: &TcpListener, token: &Arc<str>, calls: &Sender<C
 }
 
 fn serve(stream: &TcpStream, token: &str, calls: &Sender<Call>) -> io::Result<()> {
-    let (mut input, mut output) = (BufReader::new(stream), BufWriter::new(stream));
+    let mut input = BufReader::new(stream);
+    let mut output = BufWriter::new(stream);
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(TOKEN_TIMEOUT))?;
     if !is_token(&read_frame(&mut input, token.len())?, token) {

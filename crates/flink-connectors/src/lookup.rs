@@ -48,7 +48,8 @@ impl KeyLookupTable for OpenLookup {
             empty => empty.insert(spec.open(spec.connectors.start(None)?, tag::OPEN_LOOKUP, |p| p)?),
         };
         worker.send(tag::ROWS, &Payload::default().batch(keys))?;
-        let (mut matches, mut bytes) = (Vec::new(), 0);
+        let mut matches = Vec::new();
+        let mut bytes = 0;
         loop {
             let frame = worker.receive()?;
             match frame.tag {

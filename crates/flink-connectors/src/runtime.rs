@@ -129,7 +129,8 @@ impl JarConnectors {
         payload: &Payload,
     ) -> OperatorResult<Frame> {
         self.is_used.store(true, Ordering::Relaxed);
-        let (mut planner, key) = (locked(&self.planner), (tag, payload.0.clone()));
+        let mut planner = locked(&self.planner);
+        let key = (tag, payload.0.clone());
         if let Some(response) = planner.responses.get(&key) {
             return Ok(response.clone());
         }
@@ -196,7 +197,8 @@ impl JarConnectors {
         }
         let flink = Flink::find(self.settings.flink_jars.as_deref())?;
         if !flink.is_at_least(1, 20) {
-            let (version, lib) = (flink.version(), flink.lib().display());
+            let version = flink.version();
+            let lib = flink.lib().display();
             return Err(format!("connector JARs need Flink 1.20 or later, but {lib} has {version}"));
         }
         let entries = [bundled_jar("connector-host")?].into_iter().chain(flink.class_path());

@@ -68,7 +68,8 @@ impl Source<RecordBatch> for JarSource {
     }
 
     fn reader(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<RecordBatch>>> {
-        let (source, parallelism) = (self.clone(), self.readers);
+        let source = self.clone();
+        let parallelism = self.readers;
         let start = move |state: &[u8], waker| {
             let worker = source.spec.connectors.start(Some(waker))?;
             source.spec.open(worker, tag::OPEN_SOURCE, |payload| payload.count(parallelism).bytes(state))
@@ -213,7 +214,8 @@ impl JarReader {
 
     fn batch(&self, frame: &Frame) -> OperatorResult<Poll<RecordBatch>> {
         let mut fields = frame.fields();
-        let (split, mut batch) = (fields.text()?, fields.batch(&self.schema)?);
+        let split = fields.text()?;
+        let mut batch = fields.batch(&self.schema)?;
         if let Some(schema) = &self.tagged {
             let hash =
                 split.bytes().fold(0_i32, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));

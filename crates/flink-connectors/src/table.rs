@@ -143,7 +143,8 @@ impl JarTable {
         let describe = || {
             let response = spec.plan(tag::DESCRIBE)?;
             let mut fields = response.fields();
-            let (mut readable_metadata, mut produces) = (None, Changes::default());
+            let mut readable_metadata = None;
+            let mut produces = Changes::default();
             if fields.flag()? {
                 produces = Changes::read(&mut fields)?;
                 readable_metadata = Some(fields.list(|fields| Ok((fields.text()?, fields.text()?)))?);

@@ -48,7 +48,8 @@ pub(crate) struct Worker {
 impl Worker {
     /// Starts the process. `waker` is notified of each frame, and of the process's end.
     pub(crate) fn start(mut command: Command, waker: Option<Arc<Signal>>) -> io::Result<Self> {
-        let ((socket, remote), (log, output)) = (UnixStream::pair()?, io::pipe()?);
+        let (socket, remote) = UnixStream::pair()?;
+        let (log, output) = io::pipe()?;
         socket.set_write_timeout(Some(CANCEL_POLL_INTERVAL))?;
         let input = socket.try_clone()?;
         command.stdin(Stdio::from(OwnedFd::from(remote))).stdout(output.try_clone()?).stderr(output);
@@ -56,8 +57,11 @@ impl Worker {
         // Closes this process's copies of the JVM's descriptors, which would hide its end.
         drop(command);
         let (sender, frames) = sync_channel(MAX_BUFFERED_FRAMES);
-        let (has_failed, secrets) = (Arc::<AtomicBool>::default(), Arc::<Secrets>::default());
-        let (flag, known, span) = (has_failed.clone(), secrets.clone(), tracing::Span::current());
+        let has_failed = Arc::<AtomicBool>::default();
+        let secrets = Arc::<Secrets>::default();
+        let flag = has_failed.clone();
+        let known = secrets.clone();
+        let span = tracing::Span::current();
         let worker = Self { process, socket, frames, has_failed, secrets, timeout: None };
         let thread = |name: &str| std::thread::Builder::new().name(name.to_owned());
         thread("jvm-frames").spawn(move || read_frames(input, sender, &flag, waker.as_deref()))?;
@@ -188,7 +192,8 @@ fn read_frames(socket: UnixStream, sender: SyncSender<Frame>, failed: &AtomicBoo
 }
 
 fn forward_log(log: PipeReader, secrets: &Secrets) {
-    let (mut log, mut line) = (BufReader::new(log), Vec::new());
+    let mut log = BufReader::new(log);
+    let mut line = Vec::new();
     while log.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line).is_ok_and(|read| read > 0) {
         tracing::warn!("connector JVM: {}", secrets.redact(String::from_utf8_lossy(&line).trim_end()));
         line.clear();

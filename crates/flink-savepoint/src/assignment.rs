@@ -79,7 +79,8 @@ impl FlinkSavepoint {
                 topics.entry(topic).or_default().push(candidate);
             }
         }
-        let (mut offsets, mut non_restored) = (vec![Vec::new(); sources.len()], self.non_restored.clone());
+        let mut offsets = vec![Vec::new(); sources.len()];
+        let mut non_restored = self.non_restored.clone();
         for (topic, mut candidates) in topics {
             let readers: Vec<&JobSource<'_>> =
                 sources.iter().filter(|source| (source.reads)(topic)).collect();

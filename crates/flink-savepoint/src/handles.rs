@@ -60,8 +60,11 @@ pub(crate) fn stream<'a>(input: &mut Input<'a>) -> Result<Stream<'a>> {
         6 => Stream::File(StateFile { path: input.text()?, length: input.size()?, start: 0 }),
         // A segment of a merged file.
         15 => {
-            let (start, length, _scope) = (input.size()?, input.size()?, input.int()?);
-            let (path, _id) = (input.text()?, input.text()?);
+            let start = input.size()?;
+            let length = input.size()?;
+            let _scope = input.int()?;
+            let path = input.text()?;
+            let _id = input.text()?;
             Stream::File(StateFile { path, start, length })
         }
         code => return Err(unknown("a stream", code)),
@@ -84,11 +87,14 @@ pub(crate) fn operator_state<'a>(input: &mut Input<'a>) -> Result<Option<Operato
         code => return Err(unknown("an operator state", code)),
     }
     let lists = input.list(|input| {
-        let (name, _distribution) = (input.text()?, input.byte()?);
+        let name = input.text()?;
+        let _distribution = input.byte()?;
         Ok((name, input.list(Input::size)?))
     })?;
     if code == 17 {
-        let (_task_directory, _shared_directory, _is_empty) = (input.text()?, input.text()?, input.byte()?);
+        let _task_directory = input.text()?;
+        let _shared_directory = input.text()?;
+        let _is_empty = input.byte()?;
     }
     Ok(Some(OperatorState { lists, stream: stream(input)? }))
 }
@@ -126,7 +132,8 @@ pub(crate) fn keyed_state(input: &mut Input<'_>, depth: usize) -> Result<bool> {
 
 /// Skips the files of RocksDB or ForSt.
 fn incremental_state(input: &mut Input<'_>, is_v2: bool) -> Result<()> {
-    let (_checkpoint, _backend) = (input.long()?, input.text()?);
+    let _checkpoint = input.long()?;
+    let _backend = input.text()?;
     input.skip(if is_v2 { 16 } else { 8 })?;
     stream(input)?;
     for _ in ["shared", "private"] {

@@ -78,7 +78,8 @@ impl<'a> Input<'a> {
     /// A string of `writeUTF`.
     pub(crate) fn text(&mut self) -> Result<String> {
         let length = self.array().map(u16::from_be_bytes)?;
-        let (mut encoded, mut units) = (Self(self.take(length.into())?), Vec::new());
+        let mut encoded = Self(self.take(length.into())?);
+        let mut units = Vec::new();
         while !encoded.0.is_empty() {
             units.push(encoded.code_unit()?);
         }

@@ -18,11 +18,15 @@ const KRYO_NEW_OBJECT: u32 = 1;
 /// Parses an element of [`OFFSETS_STATE`].
 pub(crate) fn partition_offset(input: &mut Input<'_>) -> Result<PartitionOffset> {
     if varint(input)? == KRYO_CLASS_NAME {
-        let (_name_id, _name) = (varint(input)?, string(input)?);
+        let _name_id = varint(input)?;
+        let _name = string(input)?;
     }
     // Kryo writes the fields in the order of their names.
-    let (object_marker, hash, partition) = (varint(input)?, zigzag(input)?, zigzag(input)?);
-    let (topic_marker, topic) = (varint(input)?, string(input)?);
+    let object_marker = varint(input)?;
+    let hash = zigzag(input)?;
+    let partition = zigzag(input)?;
+    let topic_marker = varint(input)?;
+    let topic = string(input)?;
     let combine = |hash: i32, next: i32| hash.wrapping_mul(31).wrapping_add(next);
     let expected_hash = topic.bytes().map(i32::from).chain([partition]).fold(0, combine);
     if (object_marker, topic_marker, hash) != (KRYO_NEW_OBJECT, KRYO_NEW_OBJECT, expected_hash) {

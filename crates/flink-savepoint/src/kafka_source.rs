@@ -82,7 +82,8 @@ fn split(version: i32, bytes: &[u8]) -> Result<PartitionOffset> {
         return Err(format!("a Kafka split has the unknown version {version}"));
     }
     Input::parse(bytes, |input| {
-        let (topic, partition) = (input.text()?, input.int()?);
+        let topic = input.text()?;
+        let partition = input.int()?;
         let start = match input.long()? {
             offset @ 0.. => StartOffset::At(offset),
             -1 => StartOffset::Latest,
@@ -114,7 +115,8 @@ fn enumerator(input: &mut Input<'_>, version: i32) -> Result<Vec<PartitionOffset
         ASSIGNED => PartitionOffset { start: StartOffset::Finished, ..partition },
         _ => partition,
     };
-    let (count, mut partitions) = (input.count()?, Vec::new());
+    let count = input.count()?;
+    let mut partitions = Vec::new();
     let split_version = if matches!(version, 0 | 3) { input.int()? } else { 0 };
     let split = |input: &mut Input<'_>| split(split_version, input.bytes()?);
     for _ in 0..count {
@@ -144,7 +146,8 @@ pub(crate) fn merge(
 ) -> Result<Vec<PartitionOffset>> {
     let mut partitions = BTreeMap::new();
     for split in readers {
-        let (topic, partition) = (split.topic.clone(), split.partition);
+        let topic = split.topic.clone();
+        let partition = split.partition;
         if *partitions.entry((topic, partition)).or_insert_with(|| split.clone()) != split {
             return Err(format!(
                 "partition {partition} of topic '{}' has two different offsets",

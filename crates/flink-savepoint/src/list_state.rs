@@ -52,7 +52,8 @@ impl<'a> ListStateReader<'a> {
             if starts.is_empty() {
                 continue;
             }
-            let (stream, boundaries) = (self.load(&subtask.stream)?, boundaries(subtask));
+            let stream = self.load(&subtask.stream)?;
+            let boundaries = boundaries(subtask);
             let mut header = Input(&stream);
             let is_compressed = header.int()? >= COMPRESSION_VERSION && header.byte()? != 0;
             for start in starts {

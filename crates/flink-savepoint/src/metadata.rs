@@ -123,7 +123,8 @@ impl<'a> Metadata<'a> {
             let mut state = Input(state);
             state.int().and_then(|_| state.text())
         })?;
-        let (count, mut subtasks) = (input.count()?, 0);
+        let count = input.count()?;
+        let mut subtasks = 0;
         if count > MAX_OPERATORS {
             return Err(format!("it has more than {MAX_OPERATORS} operators"));
         }
@@ -162,9 +163,11 @@ impl<'a> Operator<'a> {
             5.. => input.text().map(|text| Some(text).filter(|text| !text.is_empty())),
             _ => Ok(None),
         };
-        let (name, uid) = (optional_text()?, optional_text()?);
+        let name = optional_text()?;
+        let uid = optional_text()?;
         let id = format!("{:032x}", u128::from_be_bytes(input.array()?));
-        let (_parallelism, _max_parallelism) = (input.int()?, input.int()?);
+        let _parallelism = input.int()?;
+        let _max_parallelism = input.int()?;
         let Stream::Inline(coordinator) = handles::stream(input)? else {
             return Err("the state of a coordinator is in a file".into());
         };

@@ -26,7 +26,8 @@ pub(crate) struct PendingCommit {
 /// Parses an element of [`COMMITTER_STATE`].
 pub(crate) fn pending_commits(input: &mut Input<'_>) -> Result<Vec<PendingCommit>> {
     let (version, state) = Input::parse(input.bytes()?, Input::versioned)?;
-    let (mut input, mut pending) = (Input(state), Vec::new());
+    let mut input = Input(state);
+    let mut pending = Vec::new();
     if input.array()? != COMMITTER_MAGIC || !(1..=2).contains(&version) {
         return Err("the committer's state has an unknown format".into());
     }
@@ -63,7 +64,8 @@ fn checkpoint(version: i32, input: &mut Input<'_>, pending: &mut Vec<PendingComm
             _ => return Err(format!("the committer's state has the unknown version {version}")),
         }
         for_each_item(subtask, |_, request| {
-            let ((version, bytes), _retries) = (request.versioned()?, request.int()?);
+            let (version, bytes) = request.versioned()?;
+            let _retries = request.int()?;
             if request.int()? != COMMITTED {
                 pending.push(committable(version, bytes));
             }

@@ -79,7 +79,8 @@ impl Generator {
     }
 
     fn text(&mut self, special: &[&str]) -> String {
-        let (length, specials) = (self.pick(&[3, 12, 40]), self.pick(&[2, 100]));
+        let length = self.pick(&[3, 12, 40]);
+        let specials = self.pick(&[2, 100]);
         let piece = |this: &mut Self| match this.random_below(specials) {
             0 => this.pick(special).to_owned(),
             _ => this.pick(&["a", "bc", "é", " ", "7"]).to_owned(),
@@ -177,7 +178,8 @@ impl Generator {
     fn object(&mut self, fields: &[Field], style: JsonStyle) -> String {
         let mut fields = fields.to_vec();
         while !fields.is_empty() && self.random_below(4) == 0 {
-            let (a, b) = (self.random_below(fields.len()), self.random_below(fields.len()));
+            let a = self.random_below(fields.len());
+            let b = self.random_below(fields.len());
             match self.random_below(4) {
                 0 => fields.swap(a, b),
                 1 => drop(fields.remove(a)),
@@ -257,7 +259,9 @@ fn transcript(
     step: usize,
 ) -> Vec<String> {
     let mut decoder = format.decoder(columns, projection);
-    let (mut events, mut at, mut end) = (Vec::new(), 0, step.min(text.len()));
+    let mut events = Vec::new();
+    let mut at = 0;
+    let mut end = step.min(text.len());
     while at < text.len() {
         let decoded = decoder.decode(&text[at..end], end == text.len(), usize::MAX, usize::MAX);
         events.push(format!("{decoded:?} {:?} {}", decoder.take_doubts(), decoder.take_skipped()));
@@ -320,7 +324,8 @@ fn json_is_decoded_as_by_the_general_parser() {
 #[test]
 fn changelogs_are_decoded_as_by_the_general_parser() {
     compare(|g| {
-        let (columns, source) = (g.columns(1), g.columns(2));
+        let columns = g.columns(1);
+        let source = g.columns(2);
         let style = JsonStyle { space: g.pick(&["", " "]), separator: g.pick(&[' ', 'T']) };
         let (name, [before, after, op], ops) = g.pick(&[
             ("debezium-json", ["before", "after", "op"], ["c", "u"]),

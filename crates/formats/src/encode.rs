@@ -256,7 +256,8 @@ impl<'a> JsonValues<'a> {
 
 /// Converts fractional numbers to strings with a decimal comma.
 fn with_decimal_commas(batch: &RecordBatch) -> OperatorResult<RecordBatch> {
-    let (mut fields, mut arrays) = (batch.schema().fields().to_vec(), batch.columns().to_vec());
+    let mut fields = batch.schema().fields().to_vec();
+    let mut arrays = batch.columns().to_vec();
     for (field, array) in fields.iter_mut().zip(&mut arrays) {
         let texts: Vec<Option<String>> = match array.data_type() {
             ArrowType::Float64 => {
@@ -301,7 +302,8 @@ mod tests {
         let numbers = Int64Array::from(vec![Some(1), None, Some(3)]);
         let rows = RecordBatch::try_new(Arc::new(schema), vec![Arc::new(numbers), Arc::new(texts)]).unwrap();
         let text = |form| {
-            let (mut encoder, mut out) = (RowEncoder::new(form, &columns).unwrap(), Vec::new());
+            let mut encoder = RowEncoder::new(form, &columns).unwrap();
+            let mut out = Vec::new();
             encoder.begin(&mut out).unwrap();
             encoder.encode(&rows, &mut out).unwrap();
             String::from_utf8(out).unwrap()

@@ -151,7 +151,9 @@ fn read(text: &[u8]) -> Option<ParsedTime> {
         is_number.then(|| digits.iter().fold(0, |number, digit| number * 10 + i64::from(digit - b'0')))
     };
     let mut parts = date.split(|byte| *byte == b'-').map(number);
-    let (year, month, day) = (parts.next()??, parts.next()??, parts.next()??);
+    let year = parts.next()??;
+    let month = parts.next()??;
+    let day = parts.next()??;
     if parts.next().is_some() || year == 0 || !(1..=12).contains(&month) || !(1..=31).contains(&day) {
         return None;
     }

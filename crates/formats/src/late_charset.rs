@@ -62,7 +62,8 @@ mod tests {
             .iter()
             .for_each(|text| texts.push(text));
         column.push_null();
-        let (mut known, mut parse_warnings) = (None, ParseWarnings::default());
+        let mut known = None;
+        let mut parse_warnings = ParseWarnings::default();
         transcode_to_utf8(&mut column, &mut known, &mut parse_warnings);
         let array = column.finish().unwrap();
         let values: Vec<_> = array.as_string::<i32>().iter().collect();

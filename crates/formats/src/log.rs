@@ -160,11 +160,13 @@ fn parse_access_line(line: &[u8]) -> Option<Vec<&[u8]>> {
 
     let request = line.quoted()?;
     let mut parts = request.splitn(3, |byte| *byte == b' ');
-    let (method, path) = (parts.next().unwrap_or_default(), parts.next());
+    let method = parts.next().unwrap_or_default();
+    let path = parts.next();
     // An invalid HTTP request line has no method.
     let method = if path.is_some() { method } else { b"-" };
 
-    let (status, bytes) = (line.word(), line.word());
+    let status = line.word();
+    let bytes = line.word();
     let referer = line.quoted().unwrap_or(b"-");
     let agent = line.quoted().unwrap_or(b"-");
     Some(vec![
@@ -189,7 +191,10 @@ fn parse_syslog_line(line: &[u8]) -> Option<Vec<&[u8]>> {
     }
     if let Some(modern) = rest.0.strip_prefix(b"1 ") {
         let mut rest = Line(modern);
-        let (time, host, program, pid) = (rest.word(), rest.word(), rest.word(), rest.word());
+        let time = rest.word();
+        let host = rest.word();
+        let program = rest.word();
+        let pid = rest.word();
         rest.word();
         let data = rest.0;
         let message = match data.strip_prefix(b"- ") {
@@ -214,7 +219,8 @@ fn parse_syslog_line(line: &[u8]) -> Option<Vec<&[u8]>> {
     let host = rest.word();
     let tag = memchr::memmem::find(rest.0, b": ").filter(|end| !rest.0[..*end].contains(&b' '));
     let Some(end) = tag else { return Some(vec![time, host, b"-", b"-", rest.0]) };
-    let (tag, message) = (&rest.0[..end], &rest.0[end + 2..]);
+    let tag = &rest.0[..end];
+    let message = &rest.0[end + 2..];
     let (program, pid) = match memchr::memchr(b'[', tag) {
         Some(at) => (&tag[..at], tag[at + 1..].strip_suffix(b"]").unwrap_or(b"-")),
         None => (tag, &b"-"[..]),
@@ -308,7 +314,8 @@ impl LogDecoder {
 /// Parses `Dec  2 10:00:00` in `year`, or in the previous year if it would be far in the future.
 fn parse_syslog_time(text: &[u8], year: i64) -> Option<(i64, Option<i64>, bool)> {
     let text = std::str::from_utf8(text).ok()?;
-    let (date, time) = (text.get(..6)?.trim(), text.get(7..)?);
+    let date = text.get(..6)?.trim();
+    let time = text.get(7..)?;
     let of = |year: i64| moment(format!("{date} {year} {time}").as_bytes(), DateOrder::Ymd);
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).ok()?;
     let tomorrow = now.as_secs() as i64 / 86_400 + 1;

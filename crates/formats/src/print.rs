@@ -47,7 +47,8 @@ fn stringify_columns(
     if !columns.iter().any(is_converted) {
         return Ok(batch);
     }
-    let (mut fields, mut arrays) = (batch.schema().fields().to_vec(), batch.columns().to_vec());
+    let mut fields = batch.schema().fields().to_vec();
+    let mut arrays = batch.columns().to_vec();
     for (i, kind) in columns.iter().enumerate().filter(|(_, kind)| is_converted(kind)) {
         arrays[i] = stringify(&arrays[i], kind)?;
         fields[i] = field_for(&fields[i], &arrays[i]);
@@ -59,7 +60,8 @@ fn stringify(array: &ArrayRef, kind: &TypeKind) -> OperatorResult<ArrayRef> {
     let strings = |strings: StringArray| Arc::new(strings) as ArrayRef;
     let map = |kinds: [&TypeKind; 2]| -> OperatorResult<ArrayRef> {
         let MapEntries { offsets, keys, values, nulls } = MapEntries::decode(array.as_map())?;
-        let (keys, values) = (stringify(&keys, kinds[0])?, stringify(&values, kinds[1])?);
+        let keys = stringify(&keys, kinds[0])?;
+        let values = stringify(&values, kinds[1])?;
         let (field, ..) = array.as_map().clone().into_parts();
         Ok(Arc::new(MapEntries { offsets, keys, values, nulls }.encode(&field)?))
     };

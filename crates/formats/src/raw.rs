@@ -280,7 +280,8 @@ mod tests {
             assert!(push(&mut column, b"258", &options).unwrap_err().contains("3 bytes"));
             let batch = RecordBatch::try_from_iter([("n", column.finish().unwrap())]).unwrap();
             assert_eq!(batch.column(0).as_primitive::<Int32Type>().values(), &[258]);
-            let (mut out, mut ends) = (Vec::new(), Vec::new());
+            let mut out = Vec::new();
+            let mut ends = Vec::new();
             RawEncoder::new(options.clone()).encode_rows(&batch, &mut out, &mut ends).unwrap();
             assert_eq!(out[..ends[0]], bytes);
             let columns = [Field::new("n", data_type)];

@@ -15,7 +15,8 @@ const MAX_INTEGER_DIGITS: usize = 18;
 const MAX_DOUBLE_DIGITS: usize = 15;
 
 static POWERS_OF_TEN: [u64; 20] = {
-    let (mut powers, mut i) = ([1; 20], 1);
+    let mut powers = [1; 20];
+    let mut i = 1;
     while i < powers.len() {
         powers[i] = powers[i - 1] * 10;
         i += 1;

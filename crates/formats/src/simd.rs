@@ -53,7 +53,8 @@ mod sse2 {
         let [low, high] = halves(block);
         // SAFETY: this module is compiled only with SSE2, and none of these intrinsics accesses memory.
         unsafe {
-            let (mut in_low, mut in_high) = (_mm_setzero_si128(), _mm_setzero_si128());
+            let mut in_low = _mm_setzero_si128();
+            let mut in_high = _mm_setzero_si128();
             for needle in needles {
                 let needle = _mm_set1_epi8(needle as i8);
                 in_low = _mm_or_si128(in_low, _mm_cmpeq_epi8(low, needle));
@@ -66,10 +67,12 @@ mod sse2 {
     /// The positions at which two blocks have the same byte.
     #[inline(always)]
     pub(crate) fn equal(a: &Block, b: &Block) -> u32 {
-        let (a, b) = (halves(a), halves(b));
+        let a = halves(a);
+        let b = halves(b);
         // SAFETY: as in `any_of`.
         unsafe {
-            let (low, high) = (_mm_cmpeq_epi8(a[0], b[0]), _mm_cmpeq_epi8(a[1], b[1]));
+            let low = _mm_cmpeq_epi8(a[0], b[0]);
+            let high = _mm_cmpeq_epi8(a[1], b[1]);
             high_bits(low) | high_bits(high) << 16
         }
     }

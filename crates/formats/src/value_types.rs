@@ -331,10 +331,8 @@ fn time(text: &[u8]) -> Option<ValueTypes> {
     if text.len() == 10 {
         return Some(ValueTypes { types: DATE, days, ..ValueTypes::default() });
     }
-    let (format, zoned) = (
-        if text[10] == b'T' { TimestampFormat::Iso8601 } else { TimestampFormat::Sql },
-        text.last() == Some(&b'Z'),
-    );
+    let format = if text[10] == b'T' { TimestampFormat::Iso8601 } else { TimestampFormat::Sql };
+    let zoned = text.last() == Some(&b'Z');
     // 24:00 would be read as midnight of the next day.
     let (_, nanos) = parse_timestamp(text, format, zoned)?;
     if text[11..].starts_with(b"24") {
@@ -451,7 +449,8 @@ mod tests {
     fn types_of_localized_numbers_and_dates_are_inferred() {
         let german = Notation { decimal: Some(b','), dates: Some(DateOrder::Dmy) };
         let of = |texts: &[&str]| {
-            let (mut seen, mut normalized) = (TypeCandidates::default(), Vec::new());
+            let mut seen = TypeCandidates::default();
+            let mut normalized = Vec::new();
             texts.iter().for_each(|text| seen.add_localized(text.as_bytes(), german, &mut normalized));
             seen.data_type(TimestampFormat::Sql).to_string()
         };

@@ -31,7 +31,8 @@ fn common_number(first: &TypeKind, second: &TypeKind) -> Option<TypeKind> {
     };
     match (exact_digits(first), exact_digits(second)) {
         (Some(a), Some(b)) if is_decimal(first) || is_decimal(second) => {
-            let (whole, scale) = (a.0.max(b.0), a.1.max(b.1));
+            let whole = a.0.max(b.0);
+            let scale = a.1.max(b.1);
             Some(TypeKind::Decimal { precision: whole.saturating_add(scale).min(MAX_DECIMAL_DIGITS), scale })
         }
         (Some(a), Some(b)) => Some(if a >= b { first.clone() } else { second.clone() }),
@@ -163,7 +164,8 @@ mod tests {
             (T::Date, T::Int, None),
             (T::Boolean, T::Double, None),
         ] {
-            let (first, second) = (DataType::from(first), DataType::from(second));
+            let first = DataType::from(first);
+            let second = DataType::from(second);
             let expected = expected.map(DataType::from);
             assert_eq!(common_type(&first, &second), expected, "{first}, {second}");
             assert_eq!(common_type(&second, &first), expected, "{second}, {first}");

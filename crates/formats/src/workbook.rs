@@ -79,11 +79,13 @@ impl WorkbookEncoder {
         }
         let sheet = self.book.worksheet_from_index(0).map_err(write_error)?;
         for (at, array) in batch.columns().iter().take(self.columns.len()).enumerate() {
-            let (cells, format) = (Column::new(array.as_ref())?, &self.formats[at]);
+            let cells = Column::new(array.as_ref())?;
+            let format = &self.formats[at];
             // A value without a numeric representation is written as text.
             let texts = cell_texts(array)?;
             for (row, text) in (0..array.len()).zip(texts) {
-                let (line, column) = (self.row + row as u32, at as u16);
+                let line = self.row + row as u32;
+                let column = at as u16;
                 let Some(text) = text else { continue };
                 self.widths[at] = self.widths[at].max(text.chars().count());
                 let written = match (number(&cells.cells, row), &cells.cells) {
@@ -167,7 +169,8 @@ mod tests {
             ("text", Arc::new(StringArray::from(vec!["=1+1", "007"])) as _, true),
         ])
         .unwrap();
-        let (mut encoder, mut out) = (WorkbookEncoder::new(&columns).unwrap(), Vec::new());
+        let mut encoder = WorkbookEncoder::new(&columns).unwrap();
+        let mut out = Vec::new();
         encoder.add(&rows).unwrap();
         encoder.finish(&mut out).unwrap();
         let mut book = open_workbook_auto_from_rs(std::io::Cursor::new(out)).unwrap();

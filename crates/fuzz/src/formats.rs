@@ -41,7 +41,8 @@ impl Table {
     fn read_file(&self, projection: &[usize], file: &[u8], chunk_size: usize) -> Option<RecordBatch> {
         let mut decoder = self.format.decoder(&self.columns, projection);
         decoder.start_file();
-        let (mut start, mut end) = (0, 0);
+        let mut start = 0;
+        let mut end = 0;
         while end < file.len() {
             end = file.len().min(end + chunk_size);
             start += decoder.decode(&file[start..end], end == file.len(), end - start, usize::MAX).ok()?;

@@ -237,7 +237,8 @@ impl Manifest {
         entries: &[Entry],
     ) -> Result<(Self, Vec<u8>), String> {
         let first = &entries.first().ok_or("a manifest has no entries")?.file;
-        let (spec, has_deletes) = (table.spec_of(first.spec)?, first.content != Content::Data);
+        let spec = table.spec_of(first.spec)?;
+        let has_deletes = first.content != Content::Data;
         let types = table.partition_types(spec);
         let names = avro_names(spec);
         let metadata = [

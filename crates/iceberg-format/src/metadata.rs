@@ -172,7 +172,9 @@ impl Metadata {
 
     /// Parses a table metadata document.
     pub fn parse(json: &RawJson) -> Result<Self, String> {
-        let (mut fields, mut snapshots, mut log) = (Map::new(), Vec::new(), Vec::new());
+        let mut fields = Map::new();
+        let mut snapshots = Vec::new();
+        let mut log = Vec::new();
         let entry = |(fields, json): (LogEntryFields, RawJson)| LogEntry {
             time_ms: fields.timestamp_ms,
             snapshot: fields.snapshot_id,
@@ -207,8 +209,8 @@ impl Metadata {
                 .map(|spec| PartitionSpec::parse(int(spec, "spec-id")?, &spec["fields"]))
                 .collect::<Result<_, _>>()?,
         };
-        let (schema, spec) =
-            (int(&document, "current-schema-id").ok(), int(&document, "default-spec-id").ok());
+        let schema = int(&document, "current-schema-id").ok();
+        let spec = int(&document, "default-spec-id").ok();
         let schema = schemas.iter().find(|known| schema.is_none_or(|id| known.id == id));
         let spec = specs.iter().find(|known| spec.is_none_or(|id| known.id == id));
 

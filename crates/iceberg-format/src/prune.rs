@@ -116,7 +116,8 @@ mod tests {
         for transform in [Transform::Identity, Transform::Hour, Transform::Day, Transform::Bucket(4)] {
             let field =
                 PartitionField { id: 1000, name: "p".into(), source: 1, transform: transform.clone() };
-            let (spec, mut left_out) = (PartitionSpec { id: 0, fields: vec![field] }, 0);
+            let spec = PartitionSpec { id: 0, fields: vec![field] };
+            let mut left_out = 0;
             for (comparison, holds) in comparisons {
                 for (asked_ms, stored_ms) in
                     times.iter().flat_map(|asked| times.map(|stored| (*asked, stored)))

@@ -57,7 +57,8 @@ impl RawJson {
         [open, close]: [u8; 2],
         item: impl Fn(&mut Self) -> Result<T, String>,
     ) -> Result<Vec<T>, String> {
-        let (mut rest, mut items) = (self.clone(), Vec::new());
+        let mut rest = self.clone();
+        let mut items = Vec::new();
         rest.expect(open)?;
         while !rest.skip(close) {
             if !items.is_empty() {

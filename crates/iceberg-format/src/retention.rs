@@ -50,7 +50,9 @@ impl RetentionPolicy {
     /// The expired references, and the oldest `limit` expired snapshots.
     pub fn expiry(&self, table: &Metadata, now_ms: i64, limit: usize) -> Expiry {
         let age = |snapshot: &Snapshot| now_ms.saturating_sub(snapshot.time_ms);
-        let (mut references, mut referenced, mut retained) = (Vec::new(), HashSet::new(), HashSet::new());
+        let mut references = Vec::new();
+        let mut referenced = HashSet::new();
+        let mut retained = HashSet::new();
         for Reference { name, snapshot, is_tag, min_snapshots, max_snapshot_age_ms, max_age_ms } in
             table.references()
         {

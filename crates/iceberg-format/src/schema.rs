@@ -258,7 +258,8 @@ impl Type {
     fn parse(value: &Value) -> Result<Self, String> {
         let part = |name: &str| {
             let required = name == "key" || value[format!("{name}-required")] == true;
-            let (id, data_type) = (int(value, &format!("{name}-id"))?, Self::parse(&value[name])?);
+            let id = int(value, &format!("{name}-id"))?;
+            let data_type = Self::parse(&value[name])?;
             Ok::<_, String>(Column::new(id, name, required, data_type))
         };
         match (value.as_str(), value["type"].as_str()) {
@@ -277,7 +278,8 @@ impl Type {
         }
         if let Some(digits) = name.strip_prefix("decimal(") {
             let (precision, scale) = digits.strip_suffix(')')?.split_once(',')?;
-            let (precision, scale) = (precision.trim().parse().ok()?, scale.trim().parse().ok()?);
+            let precision = precision.trim().parse().ok()?;
+            let scale = scale.trim().parse().ok()?;
             return ((1..=38).contains(&precision) && scale <= precision)
                 .then_some(Self::Decimal(precision, scale));
         }

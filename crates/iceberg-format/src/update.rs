@@ -112,7 +112,9 @@ impl Update<'_> {
     pub fn apply(self, base: &Metadata, file: &str, now_ms: i64) -> (Vec<u8>, Vec<String>) {
         let mut next = base.document.clone();
         let mut time_ms = now_ms.max(base.updated_ms());
-        let (mut added_snapshot, mut added_entry, mut expiry) = (None, None, &Expiry::default());
+        let mut added_snapshot = None;
+        let mut added_entry = None;
+        let mut expiry = &Expiry::default();
         let mut refs = base.document["refs"].as_object().cloned().unwrap_or_default();
         match self {
             Self::Snapshot(branch, snapshot) => {

@@ -57,10 +57,8 @@ mod tests {
     fn jars_are_found_in_packages_checkouts_and_the_named_directory() {
         let root = tempfile::tempdir().unwrap();
         let at = |path: &str| root.path().join(path);
-        let (installed, built) = (
-            at("usr/lib/streamkeeper/streamkeeper-planner.jar"),
-            at("checkout/java/planner/target/streamkeeper-planner.jar"),
-        );
+        let installed = at("usr/lib/streamkeeper/streamkeeper-planner.jar");
+        let built = at("checkout/java/planner/target/streamkeeper-planner.jar");
         let debug = at("checkout/target/debug/streamkeeper");
         assert!(find("planner", None, &debug).unwrap_err().contains("mvn -f java package"));
         for file in [&installed, &built, &at("checkout/Cargo.toml")] {

@@ -58,7 +58,8 @@ pub fn write(array: &dyn Array, out: &mut Vec<u8>) {
         }
         ArrowType::Struct(_) => array.as_struct().columns().iter().for_each(|field| write(field, out)),
         fixed => {
-            let (data, width) = (array.to_data(), fixed.primitive_width().unwrap_or(0));
+            let data = array.to_data();
+            let width = fixed.primitive_width().unwrap_or(0);
             out.extend(&data.buffers()[0][data.offset() * width..][..rows * width]);
         }
     }
@@ -149,7 +150,8 @@ mod tests {
     #[test]
     fn any_array_slice_round_trips() {
         for (from, count) in [(0, 20), (3, 9), (8, 12), (7, 0)] {
-            let (part, mut bytes) = (rows().slice(from, count), Vec::new());
+            let part = rows().slice(from, count);
+            let mut bytes = Vec::new();
             write(&part, &mut bytes);
             let mut rest = bytes.as_slice();
             assert_eq!(read(&mut rest, part.data_type(), count).unwrap().as_struct(), &part);
@@ -159,7 +161,8 @@ mod tests {
 
     #[test]
     fn truncated_or_corrupt_column_does_not_panic() {
-        let (rows, mut bytes) = (rows(), Vec::new());
+        let rows = rows();
+        let mut bytes = Vec::new();
         write(&rows, &mut bytes);
         for at in 0..bytes.len() {
             assert!(read(&mut &bytes[..at], rows.data_type(), 20).is_err());

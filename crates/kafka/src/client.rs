@@ -216,7 +216,8 @@ impl Client {
         &mut self,
         mut attempt: impl FnMut(&mut Self) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let (start, (mut next_report_at, report_interval)) = (Instant::now(), WAIT_REPORT_DELAYS);
+        let start = Instant::now();
+        let (mut next_report_at, report_interval) = WAIT_REPORT_DELAYS;
         loop {
             match attempt(self) {
                 Err(error) if error.is_transient() && start.elapsed() < self.retry_timeout(&error) => {

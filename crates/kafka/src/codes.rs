@@ -175,7 +175,8 @@ mod tests {
         for line in include_str!("codes.txt").lines() {
             let parts: Vec<&str> = line.split(' ').collect();
             let [number, name, is_retriable] = parts[..] else { panic!("{line}") };
-            let (code, is_retriable) = (Code(number.parse().unwrap()), is_retriable == "true");
+            let code = Code(number.parse().unwrap());
+            let is_retriable = is_retriable == "true";
             if let Some((_, known, ..)) = known.next_if(|row| row.0 == code.0) {
                 assert_eq!(*known, name);
                 assert!(code.to_string().ends_with(&format!("({name}, error {number})")), "{code}");

@@ -112,7 +112,9 @@ pub(crate) fn decode_metadata(response: &Response) -> Result<Metadata, Error> {
     reader.skip_if(version >= 3, 4)?; // Throttle time.
 
     let brokers = reader.items(is_flexible, |reader| {
-        let (id, host, port) = (reader.i32()?, reader.name(is_flexible)?.unwrap_or_default(), reader.i32()?);
+        let id = reader.i32()?;
+        let host = reader.name(is_flexible)?.unwrap_or_default();
+        let port = reader.i32()?;
         reader.name(is_flexible)?; // Rack.
         Ok((id, if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }))
     })?;
@@ -327,8 +329,10 @@ pub(crate) fn decode_fetch(
             false => (reader.name(is_flexible)?.unwrap_or_default(), None),
         };
         reader.items(is_flexible, |reader| {
-            let (partition, code) = (reader.i32()?, Code(reader.i16()?));
-            let (end, stable) = (reader.i64()?, reader.i64()?);
+            let partition = reader.i32()?;
+            let code = Code(reader.i16()?);
+            let end = reader.i64()?;
+            let stable = reader.i64()?;
             reader.skip_if(version >= 5, 8)?; // Log start offset.
             let aborted = reader.items(is_flexible, |reader| Ok((reader.i64()?, reader.i64()?)))?;
             reader.skip_if(version >= 11, 4)?; // Preferred read replica.
@@ -446,7 +450,9 @@ pub(crate) fn decode_find_coordinator(response: &Response) -> Result<(i32, Strin
     if response.version >= 1 {
         reader.optional_text()?; // Error message.
     }
-    let (id, host, port) = (reader.i32()?, reader.text()?, reader.i32()?);
+    let id = reader.i32()?;
+    let host = reader.text()?;
+    let port = reader.i32()?;
     Ok((id, if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }))
 }
 

@@ -81,7 +81,8 @@ impl Mock {
                 let topics = request.list(|request| {
                     request.text()?;
                     request.list(|request| {
-                        let (partition, batch) = (request.i32()?, request.optional_bytes()?.unwrap());
+                        let partition = request.i32()?;
+                        let batch = request.optional_bytes()?.unwrap();
                         Ok((partition, state.append(partition, batch)))
                     })
                 });

@@ -214,7 +214,8 @@ impl Producer {
 
     /// The transaction to commit after a [flush](Self::flush). `None` if nothing was written in it.
     pub fn transaction(&self) -> Option<Transaction> {
-        let (id, producer) = (self.transactional_id.clone()?, self.producer?);
+        let id = self.transactional_id.clone()?;
+        let producer = self.producer?;
         (!self.in_transaction.is_empty()).then_some(Transaction { id, producer })
     }
 
@@ -286,7 +287,8 @@ impl Producer {
             return Ok(());
         }
 
-        let (producer, is_transactional) = (self.identify()?, self.transactional_id.is_some());
+        let producer = self.identify()?;
+        let is_transactional = self.transactional_id.is_some();
         let partition = &mut self.partitions[number];
         let compression = self.client.settings.compression;
         self.sealed_bytes += partition.records.num_bytes();
@@ -398,7 +400,8 @@ impl Producer {
 
     /// Sends a leader the next batch of each partition that is ready.
     fn send_request(&mut self, leader: i32, now: Instant) -> Result<(), Error> {
-        let (mut numbers, mut size) = (Vec::new(), 0);
+        let mut numbers = Vec::new();
+        let mut size = 0;
         for (number, partition) in self.partitions.iter().enumerate() {
             let Some(batch) = partition.batches.front() else { continue };
             let is_sendable =

@@ -147,9 +147,11 @@ impl<'a> Batch<'a> {
 
         let attributes = reader.i16()?;
         let last_offset = base_offset.wrapping_add(reader.i32()?.into());
-        let (base_timestamp, max_timestamp) = (reader.i64()?, reader.i64()?);
+        let base_timestamp = reader.i64()?;
+        let max_timestamp = reader.i64()?;
         let producer = ProducerId { id: reader.i64()?, epoch: reader.i16()? };
-        let (sequence, count) = (reader.i32()?, reader.i32()?);
+        let sequence = reader.i32()?;
+        let count = reader.i32()?;
         Ok(Self {
             base_offset,
             leader_epoch,
@@ -237,7 +239,8 @@ impl<'a> Batch<'a> {
             record.i8()?;
             let timestamp = base_timestamp.wrapping_add(record.varint()?);
             let offset = base_offset.wrapping_add(record.varint()?);
-            let (key, value) = (record.var_bytes()?, record.var_bytes()?);
+            let key = record.var_bytes()?;
+            let value = record.var_bytes()?;
             Ok(Record { offset, timestamp: appended.unwrap_or(timestamp), key, value, headers: record })
         })
     }

@@ -36,7 +36,8 @@ impl Sasl {
         let jaas = p.get("sasl.jaas.config");
         let tokens = Tokens::from_properties(p, jaas.unwrap_or_default())?;
         let Some(jaas) = jaas else { return Ok(None) };
-        let (user, password) = (jaas_option(jaas, "username"), jaas_option(jaas, "password"));
+        let user = jaas_option(jaas, "username");
+        let password = jaas_option(jaas, "password");
         let is_oauth = mechanism == "OAUTHBEARER";
         let lacks_credentials =
             if is_oauth { tokens.is_none() } else { user.is_none() || password.is_none() };

@@ -188,7 +188,8 @@ impl Settings {
                 "one of PLAINTEXT, SSL, SASL_PLAINTEXT, SASL_SSL",
             ));
         }
-        let (tls, sasl) = (Tls::from_properties(p)?, Sasl::from_properties(p)?);
+        let tls = Tls::from_properties(p)?;
+        let sasl = Sasl::from_properties(p)?;
         let sasl = if protocol.starts_with("SASL") {
             Some(sasl.ok_or_else(|| {
                 Error::Settings(

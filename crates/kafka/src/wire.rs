@@ -76,7 +76,8 @@ impl Writer {
         if !is_flexible {
             return self.i32(count as i32);
         }
-        let (mut out, mut rest) = (self, count + 1);
+        let mut out = self;
+        let mut rest = count + 1;
         while rest >= 0x80 {
             out = out.i8((rest as u8 | 0x80) as i8);
             rest >>= 7;
@@ -221,7 +222,8 @@ impl<'a> Reader<'a> {
     }
 
     fn unsigned_varint(&mut self) -> Result<usize, Error> {
-        let (mut value, mut shift) = (0usize, 0);
+        let mut value = 0usize;
+        let mut shift = 0;
         loop {
             let byte = self.i8()? as u8;
             value |= usize::from(byte & 0x7f) << shift;
@@ -233,7 +235,8 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn varint(&mut self) -> Result<i64, Error> {
-        let (mut value, mut shift) = (0u64, 0);
+        let mut value = 0u64;
+        let mut shift = 0;
         loop {
             let (byte, rest) = self.0.split_first().ok_or_else(truncated_error)?;
             self.0 = rest;

@@ -12,7 +12,8 @@ pub fn date(ms: i64) -> String {
     const MONTHS: [&str; 12] =
         ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
     let seconds = ms.div_euclid(1000);
-    let (days, second) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
+    let days = seconds.div_euclid(86_400);
+    let second = seconds.rem_euclid(86_400);
     let weekday = DAYS[days.rem_euclid(7) as usize];
     let (year, month, day_of_month) = civil(days);
     format!(
@@ -35,7 +36,8 @@ pub fn minute(seconds: i64) -> String {
 pub fn second(seconds: i64) -> String {
     let (year, month, day) = civil(seconds.div_euclid(86_400));
     let second = seconds.rem_euclid(86_400);
-    let (hour, minute) = (second / 3600, second / 60 % 60);
+    let hour = second / 3600;
+    let minute = second / 60 % 60;
     format!("{year}-{:02}-{day:02}T{hour:02}:{minute:02}:{:02}Z", month + 1, second % 60)
 }
 

@@ -186,7 +186,8 @@ impl Address {
             text.split(':').map(segment).collect()
         };
         let mut parts = text.split("::");
-        let (head, tail) = (segments(parts.next()?)?, parts.next());
+        let head = segments(parts.next()?)?;
+        let tail = parts.next();
         let all = match tail {
             None if head.len() == 8 => head,
             None => return None,

@@ -186,7 +186,8 @@ mod tests {
             ensemble_names: Some(vec!["here".to_owned()]),
             ..Authentication::default()
         };
-        let (ip, cert) = (Id::new("ip", "1.2.3.4"), Id::new("x509", "CN=a"));
+        let ip = Id::new("ip", "1.2.3.4");
+        let cert = Id::new("x509", "CN=a");
         let ids = [ip.clone(), cert.clone()];
         for (scheme, auth, proved) in [
             ("digest", &b"super:superpw"[..], Ok(vec![Id::new("super", ""), Id::new("digest", digest)])),

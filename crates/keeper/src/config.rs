@@ -291,7 +291,9 @@ impl Config {
         let millis = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
         let millis_i32 = |time| i32::try_from(millis(time)).unwrap_or(i32::MAX);
         let bytes = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
-        let (security, limits, throttle) = (&self.security, &self.limits, &self.limits.connections);
+        let security = &self.security;
+        let limits = &self.limits;
+        let throttle = &self.limits.connections;
         let disabled = [("digest", security.digest), ("x509", security.x509), ("sasl", security.sasl_acls)];
         let disabled_schemes: Vec<String> =
             disabled.iter().filter(|(_, on)| !on).map(|(scheme, _)| (*scheme).to_owned()).collect();

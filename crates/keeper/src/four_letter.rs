@@ -502,7 +502,8 @@ pub(crate) mod tests {
 
     #[test]
     fn member_responses_match_apaches() {
-        let (recorded, info) = (recorded(), ServerInfo::default());
+        let recorded = recorded();
+        let info = ServerInfo::default();
         let names = |text: &str| -> Vec<String> {
             text.lines().filter_map(|line| Some(line.split_once([':', '='])?.0.to_owned())).collect()
         };

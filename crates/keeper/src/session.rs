@@ -41,7 +41,9 @@ impl Sessions {
     /// servers and restarts.
     pub fn new(tick_ms: i64, server_id: i64, now_wall_ms: i64) -> Self {
         let next_id = (((now_wall_ms as u64) << 24) >> 8) as i64 | (server_id << 56);
-        let (sessions, buckets, touched) = (HashMap::new(), BTreeMap::new(), Vec::new());
+        let sessions = HashMap::new();
+        let buckets = BTreeMap::new();
+        let touched = Vec::new();
         Sessions { sessions, buckets, touched, tick_ms: tick_ms.max(1), next_id }
     }
 
@@ -268,7 +270,8 @@ mod tests {
     #[test]
     fn idle_session_expires_at_the_next_tick() {
         let mut sessions = Sessions::new(1000, 0, 5);
-        let (a, b) = (sessions.next_id(), sessions.next_id());
+        let a = sessions.next_id();
+        let b = sessions.next_id();
         sessions.track(a, 4000, 0);
         sessions.track(b, 4000, 0);
         assert!(sessions.touch(b, 1500));

@@ -72,7 +72,8 @@ impl ServerTls {
     }
 
     fn new(what: &str, names: SettingNames, settings: &Settings) -> Result<ServerTls, Error> {
-        let (files, settings) = (settings.files(), settings.clone());
+        let files = settings.files();
+        let settings = settings.clone();
         let read = move || streamkeeper_tls::server(names, &settings);
         Reloadable::new(what, files, read).map(|reloadable| ServerTls(Arc::new(reloadable)))
     }

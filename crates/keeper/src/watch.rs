@@ -158,7 +158,8 @@ impl Watches {
     /// The totals of the data watches.
     pub fn summary(&self) -> WatchesSummary {
         let mut connections = HashSet::new();
-        let (mut paths, mut watches) = (0, 0);
+        let mut paths = 0;
+        let mut watches = 0;
         for (_, watchers) in self.data_watchers() {
             paths += 1;
             watches += watchers.len();

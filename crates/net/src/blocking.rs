@@ -79,7 +79,8 @@ impl Client {
     /// # Errors
     /// If no complete response arrives.
     pub fn ask(&self, request: Request<Body>) -> Result<BufferedResponse, RequestError> {
-        let (client, max_bytes) = (self.shared.clone(), self.max_bytes);
+        let client = self.shared.clone();
+        let max_bytes = self.max_bytes;
         self.wait(async move { client.ask(request, max_bytes).await })
     }
 

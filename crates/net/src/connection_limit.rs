@@ -180,11 +180,9 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut slots = ConnectionSlots::new(4, Duration::from_secs(10));
         let admit = |slots: &mut ConnectionSlots, client, now| slots.admit(client, now).expect("a place");
-        let (slow, silent, quick) = (
-            admit(&mut slots, A, at(0)).number,
-            admit(&mut slots, A, at(0)).number,
-            admit(&mut slots, A, at(0)).number,
-        );
+        let slow = admit(&mut slots, A, at(0)).number;
+        let silent = admit(&mut slots, A, at(0)).number;
+        let quick = admit(&mut slots, A, at(0)).number;
         for second in 1..12 {
             slots.on_bytes(slow, at(second));
         }

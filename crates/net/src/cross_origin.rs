@@ -106,7 +106,8 @@ impl OriginPolicy {
     fn is_same_origin(&self, origin: &str, host: &str) -> bool {
         let Some((scheme, origin)) = origin.split_once("://") else { return false };
         let default_port = if scheme == "https" { 443 } else { 80 };
-        let (origin, host) = (split(origin), split(host));
+        let origin = split(origin);
+        let host = split(host);
         // A `Host` header without the listening port comes from a proxy that omits its own port.
         let any_port = host.1.is_none() && ![80, 443].contains(&self.port);
         origin.0.eq_ignore_ascii_case(host.0)

@@ -106,7 +106,8 @@ pub async fn serve(
         // Disable Nagle's algorithm, because clients wait for each response.
         let _ = stream.set_nodelay(true);
 
-        let (router, tls) = (router.clone(), tls.clone());
+        let router = router.clone();
+        let tls = tls.clone();
         tokio::spawn(async move {
             tokio::select! {
                 () = handle_connection(stream, peer, limits, router, tls, permit) => {}
@@ -170,7 +171,8 @@ impl ConnectionLimiter {
 
         let (evictor, eviction) = oneshot::channel();
         evictors.insert(admission.number, evictor);
-        let (number, is_over_limit) = (admission.number, admission.is_over_limit);
+        let number = admission.number;
+        let is_over_limit = admission.is_over_limit;
         Some((Arc::new(ConnectionPermit { limiter: limiter.clone(), number, is_over_limit }), eviction))
     }
 
@@ -316,7 +318,8 @@ async fn serve_requests(
             request.extensions_mut().insert(certificate.clone());
         }
 
-        let (pending, permit) = (router.call(request), permit.clone());
+        let pending = router.call(request);
+        let permit = permit.clone();
         async move {
             let response = if is_rejected { Ok(busy_response()) } else { pending.await };
             permit.update_slot(|slots, number, now| slots.on_response_ready(number, now));
@@ -445,7 +448,8 @@ mod tests {
     /// reads the body first.
     async fn start_server(connections: usize, started: Arc<Notify>, resume: Arc<Notify>) -> SocketAddr {
         let late = move || {
-            let (started, resume) = (started.clone(), resume.clone());
+            let started = started.clone();
+            let resume = resume.clone();
             async move {
                 started.notify_one();
                 resume.notified().await;
@@ -471,7 +475,8 @@ mod tests {
     fn idle_connection_is_evicted_when_the_server_is_full() {
         run(async {
             let address = start_server(2, Arc::default(), Arc::default()).await;
-            let (silent, slow) = (connect(address, "").await, connect(address, "GET / HT").await);
+            let silent = connect(address, "").await;
+            let slow = connect(address, "GET / HT").await;
             assert_eq!(status(connect(address, "GET / HTTP/1.1\r\nHost: a\r\n\r\n").await).await, Some(200));
             assert_eq!(status(silent).await, None);
             // The slow connection has kept its slot.
@@ -484,7 +489,8 @@ mod tests {
     #[test]
     fn health_checks_are_served_while_all_connections_are_busy() {
         run(async {
-            let (started, resume) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+            let started = Arc::new(Notify::new());
+            let resume = Arc::new(Notify::new());
             let address = start_server(1, started.clone(), resume.clone()).await;
             let ask = |path: &str| connect(address, format!("GET {path} HTTP/1.1\r\nHost: a\r\n\r\n"));
             let late = ask("/late").await;

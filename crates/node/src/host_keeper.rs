@@ -50,8 +50,8 @@ pub(crate) struct EnsembleCredentials {
 impl EnsembleCredentials {
     /// Makes the ensemble authenticate peers by the secret, over TLS if certificates are configured.
     fn apply_to(self, ensemble: &mut Ensemble) {
-        let (user, password) =
-            ("streamkeeper".to_owned(), Secret(self.secret.derived("keepers").expose().to_owned()));
+        let user = "streamkeeper".to_owned();
+        let password = Secret(self.secret.derived("keepers").expose().to_owned());
         let users = [(user.clone(), password.clone())].into();
         ensemble.sasl = Some(QuorumSasl { users, required: true, login: Some((user, password)) });
 
@@ -106,7 +106,8 @@ pub(crate) fn start(
     let liveness_token = Arc::new(());
     if let Some(address) = keeper.client_address() {
         let server_spec = format!("{};0.0.0.0:{}", servers[id - 1].1, address.port());
-        let (alive, name) = (Arc::downgrade(&liveness_token), servers[id - 1].0.clone());
+        let alive = Arc::downgrade(&liveness_token);
+        let name = servers[id - 1].0.clone();
         let address = hosts.keeper_address(address.port());
         let credentials = credentials.clone();
         std::thread::Builder::new()

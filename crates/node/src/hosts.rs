@@ -106,7 +106,8 @@ impl Hosts {
     /// # Errors
     /// When a value is invalid for its key.
     pub fn configure(&self, config: &mut Config) -> Result<(), Error> {
-        let (own, bind) = (self.own().to_owned(), self.bind());
+        let own = self.own().to_owned();
+        let bind = self.bind();
         for (key, value) in [
             ("jobmanager.rpc.address", &own),
             ("jobmanager.bind-host", &bind),

@@ -129,8 +129,8 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LineFormatter {
             }
         }
 
-        let (time, meta) =
-            (chrono::Utc::now().format("%Y-%m-%dT%H:%M:%S%.6fZ").to_string(), event.metadata());
+        let time = chrono::Utc::now().format("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
+        let meta = event.metadata();
         let line = match USE_JSON.load(Ordering::Relaxed) {
             true => format_json(&time, meta.level().as_str(), meta.target(), fields),
             false => format_text(&time, meta.level().as_str(), meta.target(), &fields),

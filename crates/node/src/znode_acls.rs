@@ -172,7 +172,8 @@ impl ZnodeOwner {
         let mut client = Client::connect(&self.server, Duration::from_secs(10))?;
         client.auth("digest", self.superuser_credentials.as_bytes())?;
 
-        let (mut pending, mut changed) = (vec![self.base.clone()], 0);
+        let mut pending = vec![self.base.clone()];
+        let mut changed = 0;
         while !pending.is_empty() {
             let paths = pending.split_off(pending.len().saturating_sub(PIPELINE_DEPTH));
             let current_acls =

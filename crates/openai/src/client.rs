@@ -100,13 +100,15 @@ impl ModelClient {
         text: &str,
         done: impl FnOnce(Reply) + Send + 'static,
     ) -> io::Result<PendingPrediction> {
-        let (client, text) = (self.clone(), text.to_owned());
+        let client = self.clone();
+        let text = text.to_owned();
         spawn(async move { done(client.send_with_retries(&text).await) }).map(PendingPrediction)
     }
 
     async fn send_with_retries(&self, text: &str) -> Reply {
         let deadline = Instant::now() + self.timeout;
-        let (mut tokens, mut retries) = (0, 0);
+        let mut tokens = 0;
+        let mut retries = 0;
         let mut body = self.model.body(text);
         loop {
             let reply = timeout_at(deadline, self.send_once(&body)).await.unwrap_or_else(|_| {

@@ -191,7 +191,8 @@ impl Model {
     /// Converts replies to output rows. Returns the index of each row's reply, and the output columns.
     pub fn rows(&self, replies: &[Reply]) -> (Vec<u32>, Vec<ArrayRef>) {
         let emits_errors = self.output.len() > 1;
-        let (mut reply_indices, mut rows) = (Vec::new(), Vec::new());
+        let mut reply_indices = Vec::new();
+        let mut rows = Vec::new();
         for (index, reply) in (0..).zip(replies) {
             match &reply.predictions {
                 Ok(predictions) => rows.extend(predictions.iter().map(Ok)),
@@ -200,8 +201,8 @@ impl Model {
             reply_indices.resize(rows.len(), index);
         }
 
-        let (predictions, failures) =
-            (|| rows.iter().map(|row| row.ok()), || rows.iter().map(|row| row.err()));
+        let predictions = || rows.iter().map(|row| row.ok());
+        let failures = || rows.iter().map(|row| row.err());
         let column = |content: &ModelOutputColumn| -> ArrayRef {
             match content {
                 ModelOutputColumn::Prediction if self.system_prompt.is_some() => {
@@ -240,8 +241,8 @@ fn one_of(
 /// Builds the request parameters that all inputs share, under their API names.
 fn request(options: &Options, is_chat: bool) -> Result<Value, ConnectorError> {
     let model = options.required("model")?;
-    let (mut chat, mut embedding) =
-        (json!({"model": model}), json!({"model": model, "encoding_format": "float"}));
+    let mut chat = json!({"model": model});
+    let mut embedding = json!({"model": model, "encoding_format": "float"});
     for name in ["temperature", "top-p", "presence-penalty"] {
         if let Some(value) = options.number::<f64>(name)? {
             chat[name.replace('-', "_")] = value.into();

@@ -207,8 +207,10 @@ impl Catalog {
                 .zip(columns)
                 .map(|(number, Column { name: column, data_type, modifier, not_null, .. })| {
                     let not_null = *not_null && class.table.is_none();
-                    let (kind, schema, table, name) =
-                        (kind.clone(), schema.clone(), table.clone(), name.clone());
+                    let kind = kind.clone();
+                    let schema = schema.clone();
+                    let table = table.clone();
+                    let name = name.clone();
                     row![
                         kind,
                         oid,
@@ -226,7 +228,8 @@ impl Catalog {
             (Store::Keys, Some(table_oid)) => {
                 let numbers = || relation.primary_key.iter().map(|position| Value::Int(*position as i64 + 1));
                 let zeros = Value::Array(0, numbers().map(|_| Value::Int(0)).collect());
-                let (vector, array) = (Value::Array(0, numbers().collect()), Value::array(numbers()));
+                let vector = Value::Array(0, numbers().collect());
+                let array = Value::array(numbers());
                 vec![row![oid, name, namespace, schema, table_oid, table, count, vector, array, zeros]]
             }
             (Store::Comments, None) => (0_i64..)

@@ -37,17 +37,20 @@ fn clock_text(micros: i64) -> String {
 pub(crate) fn instant_text(micros: i64) -> String {
     // Years are counted from March 2000 in cycles of 400, so that leap days come last.
     let days = micros.div_euclid(DAY) - 60;
-    let (cycle, day) = (days.div_euclid(146_097), days.rem_euclid(146_097));
+    let cycle = days.div_euclid(146_097);
+    let day = days.rem_euclid(146_097);
     let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
     let day = day - (365 * year + year / 4 - year / 100);
     let month = (5 * day + 2) / 153;
     let day = day - (153 * month + 2) / 5 + 1;
-    let (year, month) = (2_000 + 400 * cycle + year + i64::from(month >= 10), (month + 2) % 12 + 1);
+    let year = 2_000 + 400 * cycle + year + i64::from(month >= 10);
+    let month = (month + 2) % 12 + 1;
     format!("{year:04}-{month:02}-{day:02} {}+00", clock_text(micros.rem_euclid(DAY)))
 }
 
 pub(crate) fn interval_text(micros: i64) -> String {
-    let (days, rest) = (micros / DAY, micros % DAY);
+    let days = micros / DAY;
+    let rest = micros % DAY;
     let clock = format!("{}{}", if rest < 0 { "-" } else { "" }, clock_text(rest.abs()));
     let unit = if days == 1 { "day" } else { "days" };
     match (days, rest) {

@@ -298,8 +298,10 @@ pub fn parse_array(text: &str) -> Result<Vec<Option<String>>, Error> {
         while chars.next_if(char::is_ascii_whitespace).is_some() {}
         let is_quoted = chars.next_if_eq(&'"').is_some();
         // `trimmed_length` is the length of the element without trailing whitespace.
-        let (mut item, mut trimmed_length, mut in_quotes, mut is_escaped) =
-            (String::new(), 0, is_quoted, false);
+        let mut item = String::new();
+        let mut trimmed_length = 0;
+        let mut in_quotes = is_quoted;
+        let mut is_escaped = false;
         loop {
             match chars.next() {
                 Some('"') if in_quotes => in_quotes = false,

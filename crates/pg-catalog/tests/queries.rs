@@ -50,7 +50,8 @@ fn table(schema: &str, name: &str) -> Relation {
         column("t", Type::TIMESTAMP, 3, false),
         column("tags", Type(1009), -1, false),
     ];
-    let (schema, name) = (schema.to_owned(), name.to_owned());
+    let schema = schema.to_owned();
+    let name = name.to_owned();
     Relation { schema, name, columns, primary_key: vec![0], comment: Some("Sales".to_owned()), view: None }
 }
 

@@ -205,7 +205,8 @@ fn parse_set(tokens: &mut Cursor<'_, '_>) -> Result<Option<Command>> {
 }
 
 fn parse_declare(text: &str, tokens: &mut Cursor<'_, '_>) -> Result<Command> {
-    let (cursor, is_binary) = (name(tokens)?, tokens.take(&["binary"]));
+    let cursor = name(tokens)?;
+    let is_binary = tokens.take(&["binary"]);
     tokens.any(&["asensitive", "insensitive"]);
     if !tokens.take(&["no", "scroll"]) && tokens.take(&["scroll"]) {
         return Err(unsupported("DECLARE SCROLL CURSOR"));

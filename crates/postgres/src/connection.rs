@@ -183,8 +183,9 @@ impl Connection {
 
     fn bind(&mut self, bind: Bind) -> Result<(), Failure> {
         let statement = self.session.statement(&bind.statement_name.unwrap_or_default())?;
-        let (supplied, required, formats) =
-            (bind.parameters.len(), statement.parameters.len(), Formats(bind.parameter_format_codes));
+        let supplied = bind.parameters.len();
+        let required = statement.parameters.len();
+        let formats = Formats(bind.parameter_format_codes);
         if supplied != required {
             return Err(error(
                 "08P01",

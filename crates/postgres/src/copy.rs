@@ -76,7 +76,8 @@ pub(crate) fn parse(text: &str, cursor: &mut Cursor<'_, '_>) -> Result<CopyComma
     }
 
     cursor.take(&["with"]);
-    let (mut options, is_list) = (Options::default(), cursor.take(&["("]));
+    let mut options = Options::default();
+    let is_list = cursor.take(&["("]);
     while !cursor.0.is_empty() || is_list {
         options.parse_one(cursor)?;
         if is_list && !cursor.take(&[","]) {
@@ -186,8 +187,8 @@ impl CopyCommand {
             return Err(error("0A000", "COPY QUOTE, ESCAPE and FORCE_QUOTE are available only in CSV mode"));
         }
 
-        let (delimiter, quote) =
-            (delimiter.unwrap_or(if is_csv { b',' } else { b'\t' }), quote.unwrap_or(b'"'));
+        let delimiter = delimiter.unwrap_or(if is_csv { b',' } else { b'\t' });
+        let quote = quote.unwrap_or(b'"');
         let null = null.unwrap_or_else(|| if is_csv { "" } else { "\\N" }.to_owned());
         let starts_escape = matches!(delimiter, b'\\' | b'.' | b'a'..=b'z' | b'0'..=b'9');
         let is_ambiguous = if is_csv { delimiter == quote } else { starts_escape };
@@ -205,7 +206,8 @@ impl CopyCommand {
         let is_forced = |column: &Column| {
             force_quote.as_ref().is_some_and(|names| names.is_empty() || names.contains(&column.name))
         };
-        let (is_always_quoted, escape) = (columns.iter().map(is_forced).collect(), escape.unwrap_or(quote));
+        let is_always_quoted = columns.iter().map(is_forced).collect();
+        let escape = escape.unwrap_or(quote);
         Ok(CopyEncoder { format, has_header, delimiter, null, quote, escape, is_always_quoted })
     }
 }

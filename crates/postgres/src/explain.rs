@@ -73,13 +73,11 @@ impl ExplainOptions {
             .skip_while(|line| *line != PLAN_SECTION_HEADING)
             .skip(1)
             .take_while(|line| !line.is_empty());
-        let (mut out, nodes) = (
-            String::new(),
-            match self.format {
-                Format::Text => return lines.map(str::to_owned).collect(),
-                _ => lines.filter_map(PlanNode::parse).collect::<Vec<_>>(),
-            },
-        );
+        let mut out = String::new();
+        let nodes = match self.format {
+            Format::Text => return lines.map(str::to_owned).collect(),
+            _ => lines.filter_map(PlanNode::parse).collect::<Vec<_>>(),
+        };
         // Nodes come in preorder. Each stays open until one at its depth or above follows.
         for (at, node) in nodes.iter().enumerate() {
             let next_depth = nodes.get(at + 1).map(|next| next.depth);
@@ -87,7 +85,8 @@ impl ExplainOptions {
             // Writing to a string cannot fail.
             let _ = match self.format {
                 Format::Xml => {
-                    let (kind, details) = (xml_text(node.kind), xml_text(node.details));
+                    let kind = xml_text(node.kind);
+                    let details = xml_text(node.details);
                     let ends = "</Plans></Plan>".repeat(closed);
                     write!(
                         out,
@@ -95,8 +94,9 @@ impl ExplainOptions {
                     )
                 }
                 _ => {
-                    let (kind, details, ends) =
-                        (json_text(node.kind), json_text(node.details), "]}".repeat(closed));
+                    let kind = json_text(node.kind);
+                    let details = json_text(node.details);
+                    let ends = "]}".repeat(closed);
                     let comma = if closed > 0 && next_depth.is_some() { ", " } else { "" };
                     write!(out, r#"{{"Node Type": "{kind}", "Details": "{details}", "Plans": [{ends}{comma}"#)
                 }

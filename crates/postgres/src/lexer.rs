@@ -70,7 +70,8 @@ fn quoted_length(rest: &[u8], escapes: bool) -> Option<usize> {
 
 /// The length of the block comment at the start of `rest`. Comments can be nested.
 fn comment_length(rest: &[u8]) -> Option<usize> {
-    let (mut at, mut depth) = (2, 1);
+    let mut at = 2;
+    let mut depth = 1;
     while depth > 0 {
         (at, depth) = match rest.get(at..at + 2)? {
             b"/*" => (at + 2, depth + 1),
@@ -127,8 +128,10 @@ pub(crate) fn tokens(text: &str) -> impl Iterator<Item = Token<'_>> {
 
 /// Splits a text into its non-empty statements. Flink's `EXECUTE STATEMENT SET BEGIN …; END` counts as one.
 pub(crate) fn statements(text: &str) -> Vec<&str> {
-    let (mut all, mut span, mut in_statement_set, mut before) =
-        (Vec::new(), None, false, [None::<Token<'_>>; 2]);
+    let mut all = Vec::new();
+    let mut span = None;
+    let mut in_statement_set = false;
+    let mut before = [None::<Token<'_>>; 2];
     for token in tokens(text) {
         let follows = |words: [&str; 2]| {
             before
@@ -201,7 +204,8 @@ impl<'a> Cursor<'_, 'a> {
             depth == 0
         })?;
         let inner = &self.0[1..close];
-        let (first, last) = (inner.first()?, inner.last()?);
+        let first = inner.first()?;
+        let last = inner.last()?;
         self.0 = &self.0[close + 1..];
         Some(&text[first.at..last.at + last.text.len()])
     }

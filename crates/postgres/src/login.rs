@@ -57,7 +57,8 @@ pub(crate) fn random<const N: usize>() -> io::Result<[u8; N]> {
 }
 
 pub(crate) fn read_startup(socket: Socket, cluster: &dyn Cluster) -> io::Result<StartupRequest> {
-    let (mut stream, tls) = (Stream::Plain(socket), cluster.tls());
+    let mut stream = Stream::Plain(socket);
+    let tls = cluster.tls();
     let (code, mut frame) = loop {
         let mut head = [0; 8];
         stream.read_exact(&mut head)?;
@@ -107,7 +108,8 @@ pub(crate) fn read_startup(socket: Socket, cluster: &dyn Cluster) -> io::Result<
         }
     };
 
-    let (mut wire, parameters) = (MessageStream::new(stream), parameters.unwrap_or_default());
+    let mut wire = MessageStream::new(stream);
+    let parameters = parameters.unwrap_or_default();
     let unknown: Vec<String> = parameters.keys().filter(|name| name.starts_with("_pq_.")).cloned().collect();
     if login.is_ok() && (code & 0xffff != 0 || !unknown.is_empty()) {
         wire.put(&NegotiateProtocolVersion::new(3 << 16, unknown))?;

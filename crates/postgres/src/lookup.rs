@@ -158,16 +158,16 @@ fn parse_key(
     declared_types: &[Type],
     position: &dyn Fn(Name<'_>) -> Option<usize>,
 ) -> Option<(Key, Vec<Type>)> {
-    let (mut values, mut parameters): (Vec<Option<_>>, _) =
-        (shape.key.iter().map(|_| None).collect(), declared_types.to_vec());
+    let mut values: Vec<Option<_>> = shape.key.iter().map(|_| None).collect();
+    let mut parameters = declared_types.to_vec();
     for at in 0..shape.key.len() {
         let keyword = if at == 0 { "where" } else { "and" };
         if !tokens.take(&[keyword]) {
             return None;
         }
         let column = position(name(tokens)?)?;
-        let (kind, key_position) =
-            (&shape.columns[column].data_type.kind, shape.key.iter().position(|key| *key == column)?);
+        let kind = &shape.columns[column].data_type.kind;
+        let key_position = shape.key.iter().position(|key| *key == column)?;
         let compatible_types: &[Type] = match kind {
             TypeKind::TinyInt | TypeKind::SmallInt | TypeKind::Int | TypeKind::BigInt => {
                 &[Type::INT2, Type::INT4, Type::INT8]

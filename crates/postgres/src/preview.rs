@@ -40,7 +40,8 @@ pub(crate) struct Preview {
 
 impl Preview {
     pub(crate) fn new(query: RunningQuery, timeout: Duration, sample: Option<ChangelogSample>) -> Self {
-        let (waited, remaining) = (Duration::ZERO, Vec::new());
+        let waited = Duration::ZERO;
+        let remaining = Vec::new();
         Self { query: Some(query), timeout, waited, idle: None, sample, remaining, notice: None }
     }
 

@@ -83,8 +83,9 @@ impl QueryLimiter {
 
     /// Waits for a permit, until the statement is interrupted or the queue's timeout has passed.
     pub(crate) fn take(self: &Arc<Self>, interrupt: &Interrupt) -> Result<QueryPermit> {
-        let (turn, began, has_reserve) =
-            (Arc::new(Condvar::new()), Instant::now(), interrupt.may_use_reserve());
+        let turn = Arc::new(Condvar::new());
+        let began = Instant::now();
+        let has_reserve = interrupt.may_use_reserve();
         let mut queue = lock(&self.queue);
         queue.waiting.push_back(turn.clone());
         let taken = loop {

@@ -278,12 +278,13 @@ impl Batches {
     }
 
     fn send(&mut self, max_rows: u64, planned_as: Role, writer: &mut RowWriter<'_>) -> Result<(), Failure> {
-        let (is_live, mut is_overdue) = (self.is_live(), false);
+        let is_live = self.is_live();
+        let mut is_overdue = false;
         let wait = if is_live { writer.context.wait } else { Wait::Forever };
         while writer.sent < max_rows {
             if let Some(batch) = self.ready.pop() {
-                let (rows, remaining) =
-                    (batch.num_rows(), usize::try_from(max_rows - writer.sent).unwrap_or(usize::MAX));
+                let rows = batch.num_rows();
+                let remaining = usize::try_from(max_rows - writer.sent).unwrap_or(usize::MAX);
                 self.ready.extend((remaining < rows).then(|| batch.slice(remaining, rows - remaining)));
                 writer.batch(&self.fields, &batch.slice(0, remaining.min(rows)))?;
                 if is_live {

@@ -63,7 +63,8 @@ impl Server {
     /// When the listener thread cannot be started.
     pub fn start(listener: TcpListener, cluster: Arc<dyn Cluster>, limits: Limits) -> io::Result<Self> {
         let address = listener.local_addr()?;
-        let (admission, clients) = (Admission::new(limits.queries), Clients::new(limits.connections));
+        let admission = Admission::new(limits.queries);
+        let clients = Clients::new(limits.connections);
         let shared = Arc::new(ServerState {
             cluster,
             limits,
@@ -147,7 +148,8 @@ impl ServerState {
             }
         };
 
-        let (id, mut key) = ((number % i32::MAX as u64) as i32, random::<8>()?);
+        let id = (number % i32::MAX as u64) as i32;
+        let mut key = random::<8>()?;
         key[..4].copy_from_slice(&id.to_be_bytes());
         let user = client.authenticate(&*self.cluster, from)?;
         lock(&self.unauthenticated).remove(&number);

@@ -182,7 +182,8 @@ impl Preparer<'_> {
             Some(_) if explain::has_options(rest.clone()) => {
                 let (options, query) = explain::parse(text, rest)?;
                 let query = self.job_query("EXPLAIN", query, declared_types)?;
-                let (parameters, columns) = (query.parameters.clone(), vec![options.column()]);
+                let parameters = query.parameters.clone();
+                let columns = vec![options.column()];
                 return Ok((Action::Explain(options, query), parameters, Some(columns)));
             }
             _ => {}
@@ -289,13 +290,14 @@ impl Preparer<'_> {
     }
 
     fn query(&mut self, text: &str, tokens: &[Token<'_>], declared_types: &[Type]) -> Result<PreparedAction> {
-        let (tables, columns) =
-            (self.tables.clone(), |fields: &[Field]| Some(fields.iter().map(Column::of).collect::<Vec<_>>()));
+        let tables = self.tables.clone();
+        let columns = |fields: &[Field]| Some(fields.iter().map(Column::of).collect::<Vec<_>>());
         if let Some(lookup) = Lookup::parse(Cursor(tokens), declared_types, &tables, |database, name| {
             self.table(&tables, database, name)
         }) && !self.needs_job
         {
-            let (parameters, columns) = (lookup.parameters.clone(), columns(&lookup.columns));
+            let parameters = lookup.parameters.clone();
+            let columns = columns(&lookup.columns);
             return Ok((Action::Lookup(lookup), parameters, columns));
         }
         let _planner = (self.admit)()?;
@@ -336,7 +338,8 @@ impl Preparer<'_> {
     ) -> Result<Option<Template>> {
         let has = |word: &str| tokens.iter().take(5).any(|token| token.is(word));
         let mut cursor = Cursor(tokens);
-        let (is_insert, is_explain) = (cursor.take(&["insert"]), cursor.take(&["explain"]));
+        let is_insert = cursor.take(&["insert"]);
+        let is_explain = cursor.take(&["explain"]);
         let is_view = !is_insert && has("view");
         let is_postgres = match is_insert {
             true => !has_flink_syntax(tokens) && has_postgres_syntax(tokens),

@@ -117,7 +117,8 @@ impl Subscription {
     fn stamped(&mut self, is_progress: bool, diffs: Int64Array, own: Vec<ArrayRef>) -> Result<RecordBatch> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as i128;
         self.timestamp = self.timestamp.max(now);
-        let (rows, failed) = (diffs.len(), |cause| error("XX000", format!("cannot encode changes: {cause}")));
+        let rows = diffs.len();
+        let failed = |cause| error("XX000", format!("cannot encode changes: {cause}"));
         let timestamps = Decimal128Array::from_value(self.timestamp, rows);
         let mut columns: Vec<ArrayRef> =
             vec![Arc::new(timestamps.with_precision_and_scale(TIMESTAMP_DIGITS, 0).map_err(failed)?)];

@@ -53,7 +53,8 @@ impl Tables {
             .map(|name| (schema(name), name.to_owned()))
             .collect();
 
-        let (mut relations, mut tables) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+        let mut relations = Vec::new();
+        let mut tables = BTreeMap::<_, Vec<_>>::new();
         let mut materialized = BTreeMap::new();
         for (database, name) in session.definitions().into_keys() {
             let path = DatabasePath::of_default(&database).object(name.clone());

@@ -84,7 +84,8 @@ impl Template {
     /// The canonical text with these values. A parameter of unknown type stays a placeholder; one without a
     /// value is NULL.
     pub(crate) fn filled(&self, values: &[Option<String>]) -> Result<String> {
-        let (mut text, mut end) = (String::with_capacity(self.text.len()), 0);
+        let mut text = String::with_capacity(self.text.len());
+        let mut end = 0;
         for token in lexer::tokens(&self.text).filter(|token| token.kind == TokenKind::Parameter) {
             let at = index(&token)?;
             let Some(&declared) = self.parameters.get(at).filter(|declared| **declared != Type::UNKNOWN)
@@ -115,7 +116,8 @@ impl SessionValues<'_> {
     /// Rewrites each session function in `text` to take its value as an argument, which preserves the name of
     /// its result column.
     pub(crate) fn fill(&self, text: &str, tokens: &[Token<'_>]) -> String {
-        let (mut filled, mut end) = (String::with_capacity(text.len()), 0);
+        let mut filled = String::with_capacity(text.len());
+        let mut end = 0;
         for (at, token) in tokens.iter().enumerate().filter(|(_, token)| token.kind == TokenKind::Word) {
             let is_call = Cursor(&tokens[at + 1..]).take(&["(", ")"]);
             let is_name = tokens[..at].last().is_some_and(|before| before.is(".") || before.is("as"));

@@ -91,7 +91,8 @@ pub fn widest_row(columns: &[ArrayRef]) -> usize {
 
 fn widest_value(array: &dyn Array, rows: Range<usize>) -> usize {
     if let Some((offsets, elements)) = offsets(array) {
-        let (starts, ends) = (&offsets[rows.clone()], &offsets[rows.start + 1..rows.end + 1]);
+        let starts = &offsets[rows.clone()];
+        let ends = &offsets[rows.start + 1..rows.end + 1];
         let longest = starts.iter().zip(ends).map(|(start, end)| end - start).fold(0, i32::max) as usize;
         let within = offsets[rows.start] as usize..offsets[rows.end] as usize;
         let element = elements.map_or(1, |elements| widest_value(elements, within));

@@ -75,7 +75,8 @@ impl Models {
     /// Executes CREATE MODEL.
     #[doc(hidden)]
     pub fn create(&mut self, create: &CreateModel) -> Result<(), SqlError> {
-        let (name, span) = (unqualified_name(&create.name), create.name.span());
+        let name = unqualified_name(&create.name);
+        let span = create.name.span();
         if self.named.contains_key(&name) {
             let duplicate =
                 SqlError::catalog(SqlState::DuplicateTable.tag(format!("model `{name}` already exists")))
@@ -99,11 +100,13 @@ impl Models {
         let columns = |columns: &[ColumnDef]| columns.iter().map(column).collect::<Result<Vec<_>, _>>();
         let fields =
             |columns: Vec<(Field, bool)>| columns.into_iter().map(|(field, _)| field).collect::<Vec<_>>();
-        let (input, output) = (fields(columns(&create.input)?), columns(&create.output)?);
+        let input = fields(columns(&create.input)?);
+        let output = columns(&create.output)?;
         let provided = openai::Model::new(&name, &create.options.iter().cloned().collect(), &input, &output);
         let provided =
             provided.map_err(|e| SqlError::new(ErrorKind::Configuration, e.to_string()).at(span))?;
-        let (definition, output) = (create.clone(), fields(output));
+        let definition = create.clone();
+        let output = fields(output);
         let model = Model { name: name.clone(), definition, input, output, provided: Arc::new(provided) };
         Arc::make_mut(&mut self.named).insert(name, Arc::new(model));
         Ok(())

@@ -155,7 +155,8 @@ impl SqlError {
         };
         let (line, columns) = redact_line(line, begin, &secrets);
         let column = |of: usize| columns.get(of).or(columns.last()).copied().unwrap_or_default();
-        let (start, end) = (column(start), column(end));
+        let start = column(start);
+        let end = column(end);
         // Generated SQL can have very long lines, so show only the part around the error.
         let hidden = if line.chars().count() > MAX_SHOWN_CHARS {
             start.saturating_sub(MAX_SHOWN_CHARS / 3)
@@ -163,7 +164,8 @@ impl SqlError {
             0
         };
         let line: String = line.chars().skip(hidden).take(MAX_SHOWN_CHARS).collect();
-        let (start, end) = (start - hidden, end.saturating_sub(hidden).min(MAX_SHOWN_CHARS));
+        let start = start - hidden;
+        let end = end.saturating_sub(hidden).min(MAX_SHOWN_CHARS);
         let number = location.line.to_string();
         let gutter = " ".repeat(number.len());
         let before: String = line.chars().take(start).collect();
@@ -179,7 +181,9 @@ impl SqlError {
 /// Redacts the secrets in a line that starts at the byte offset `begin`. Also returns the new column of each
 /// original character.
 fn redact_line(line: &str, begin: usize, secrets: &[Range<usize>]) -> (String, Vec<usize>) {
-    let (mut out, mut count, mut columns) = (String::new(), 0, Vec::new());
+    let mut out = String::new();
+    let mut count = 0;
+    let mut columns = Vec::new();
     let mut secrets = secrets.iter().skip_while(|secret| secret.end <= begin).peekable();
     let mut is_within = false;
     for (at, character) in line.char_indices() {
@@ -209,8 +213,8 @@ fn redact_message<'a>(message: &str, secrets: impl Iterator<Item = &'a str>) -> 
     let mut message = hidden(message).into_owned();
     for secret in secrets {
         let is_word = |at: usize, message: &str| {
-            let (before, after) =
-                (message[..at].chars().next_back(), message[at + secret.len()..].chars().next());
+            let before = message[..at].chars().next_back();
+            let after = message[at + secret.len()..].chars().next();
             let ends = |c: Option<char>| match secret.len() {
                 ..4 => c.is_some_and(|c| "'\"`".contains(c)),
                 _ => c.is_none_or(|c| !c.is_alphanumeric() && c != '_'),
@@ -340,7 +344,8 @@ mod tests {
     #[test]
     fn secrets_are_redacted_in_rendered_errors() {
         let text = "SELECT 1;\nCREATE TABLE t WITH ('password' = 'hünter2', 'pin' nope, 'token' 'hunter3')";
-        let (nope, token) = (At::new(2, 52), At::new(2, 66));
+        let nope = At::new(2, 52);
+        let token = At::new(2, 66);
         let error = SqlError::parse("expected =, found nope", Span::new(nope, At::new(2, 56)));
         let rendered = error.render(text, None);
         let lines: Vec<&str> = rendered.lines().collect();

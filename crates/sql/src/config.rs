@@ -489,7 +489,9 @@ pub(crate) fn predict_options(config: &Config) -> PredictOptions {
 /// Splits a list at each `separator` outside quotes, and removes the quotes.
 #[doc(hidden)]
 pub fn separated(list: &str, separator: char) -> Vec<String> {
-    let (mut parts, mut part, mut quote) = (Vec::new(), String::new(), None);
+    let mut parts = Vec::new();
+    let mut part = String::new();
+    let mut quote = None;
     for c in list.chars() {
         match quote {
             None if c == separator => parts.push(std::mem::take(&mut part)),

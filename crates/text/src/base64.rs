@@ -45,7 +45,9 @@ mod tests {
     fn bytes_round_trip_and_invalid_base64_is_rejected() {
         for (bytes, text) in [("", ""), ("f", "Zg=="), ("fo", "Zm8="), ("foo", "Zm9v"), ("foob", "Zm9vYg==")]
         {
-            let (mut encoded, mut decoded, mut appended) = (b">".to_vec(), b">".to_vec(), ">".to_owned());
+            let mut encoded = b">".to_vec();
+            let mut decoded = b">".to_vec();
+            let mut appended = ">".to_owned();
             encode(bytes.as_bytes(), &mut encoded);
             append(bytes.as_bytes(), &mut appended);
             assert_eq!((&encoded[1..], &appended[1..]), (text.as_bytes(), text));

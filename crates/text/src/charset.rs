@@ -152,7 +152,8 @@ mod tests {
                 self.0.read(&mut into[..most])
             }
         }
-        let (mut fast, mut slow) = (String::new(), String::new());
+        let mut fast = String::new();
+        let mut slow = String::new();
         CharsetReader::new(bytes, charset).read_to_string(&mut fast).unwrap();
         CharsetReader::new(SlowReader(bytes), charset).read_to_string(&mut slow).unwrap();
         assert_eq!(fast, slow);

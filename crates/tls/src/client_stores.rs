@@ -49,7 +49,8 @@ impl ClientStores {
         let mut get = |name| get(name).filter(|value| !value.is_empty());
         let key_password = get("ssl.key.password").map(Secret);
         let mut file = |[location, kind, password]: [&'static str; 3], key_password: Option<Secret>| {
-            let (kind, password) = (store_kind(kind, get(kind))?, get(password).map(Secret));
+            let kind = store_kind(kind, get(kind))?;
+            let password = get(password).map(Secret);
             let location = get(location).map(PathBuf::from);
             Ok::<_, Error>(location.map(|location| {
                 Source::File(Store { location, kind, password, key_password, ..Store::default() })

@@ -61,11 +61,14 @@ impl<'a> FieldReader<'a> {
 
     /// Parses the store's entries. Returns `None` if they are malformed.
     fn store(mut self, key_password: &[u8]) -> Option<Result<Contents, String>> {
-        let (_magic, version, entries) = (self.int()?, self.int()?, self.int()?);
+        let _magic = self.int()?;
+        let version = self.int()?;
+        let entries = self.int()?;
         let mut contents = Contents::default();
         for _ in 0..entries {
             let kind = self.int()?;
-            let (_alias, _date) = (self.text()?, self.take(8)?);
+            let _alias = self.text()?;
+            let _date = self.take(8)?;
             match kind {
                 1 => {
                     let key = unprotect(self.block()?, key_password);

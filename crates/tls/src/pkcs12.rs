@@ -64,7 +64,8 @@ fn decrypt_content(mut info: Der, password: &str) -> Result<Vec<u8>, String> {
         match data.tag {
             0x80 => Some((algorithm, data.content.to_vec())),
             tag::CONTEXT_0 => {
-                let (mut pieces, mut whole) = (data.inside(), Vec::new());
+                let mut pieces = data.inside();
+                let mut whole = Vec::new();
                 while !pieces.is_empty() {
                     whole.extend_from_slice(pieces.expect(tag::OCTET_STRING)?.content);
                 }

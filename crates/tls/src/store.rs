@@ -148,7 +148,8 @@ pub(super) fn pem(bytes: &[u8], password: &str) -> Result<Contents, String> {
                     openssl pkcs8 -topk8 -in <old> -out <new>"
             .to_owned());
     }
-    let (mut keys, mut certificates) = (Vec::new(), Vec::new());
+    let mut keys = Vec::new();
+    let mut certificates = Vec::new();
     for section in <(SectionKind, Vec<u8>)>::pem_slice_iter(bytes) {
         let (kind, der) = section.map_err(|error| format!("malformed PEM: {error}"))?;
         match kind {

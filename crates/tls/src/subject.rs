@@ -137,7 +137,10 @@ fn is_valid_value(value: &str) -> bool {
 
 /// Splits a name at each `,`, `;` and `+` that is neither escaped nor quoted.
 fn split_components(text: &str) -> Option<Vec<&str>> {
-    let (mut parts, mut start, mut quoted, mut escaped) = (Vec::new(), 0, false, false);
+    let mut parts = Vec::new();
+    let mut start = 0;
+    let mut quoted = false;
+    let mut escaped = false;
     for (at, char) in text.char_indices() {
         match char {
             _ if escaped => escaped = false,

@@ -28,7 +28,8 @@ fn trust(
         })?;
     }
     let fingerprint = settings.fingerprint.as_ref().map(|text| text.replace(':', "").to_ascii_lowercase());
-    let (revoked, host) = (super::revoked(names, settings)?, settings.host);
+    let revoked = super::revoked(names, settings)?;
+    let host = settings.host;
     Ok(Trust { revoked, fingerprint, host, any_host: names.any_host, ..trust })
 }
 

@@ -187,7 +187,8 @@ impl Pattern {
         out: &mut String,
     ) {
         let seconds = at.nanos / 1_000_000_000;
-        let (hour, minute) = (seconds / 3600, seconds / 60 % 60);
+        let hour = seconds / 3600;
+        let minute = seconds / 60 % 60;
 
         let number = |out: &mut String, value: i64, width: usize| {
             if value < 0 {
@@ -275,9 +276,10 @@ impl Pattern {
             'A' => number(out, at.nanos / 1_000_000, count),
             'X' if at.offset_seconds == 0 => out.push('Z'),
             _ => {
-                let (sign, offset) =
-                    (if at.offset_seconds < 0 { '-' } else { '+' }, at.offset_seconds.unsigned_abs());
-                let (h, m) = (offset / 3600, offset / 60 % 60);
+                let sign = if at.offset_seconds < 0 { '-' } else { '+' };
+                let offset = at.offset_seconds.unsigned_abs();
+                let h = offset / 3600;
+                let m = offset / 60 % 60;
                 out.push_str(&match (letter, count) {
                     ('X', 1) => format!("{sign}{h:02}"),
                     ('X', 3) => format!("{sign}{h:02}:{m:02}"),
@@ -303,7 +305,8 @@ impl Pattern {
         if !rest.is_empty() {
             return None;
         }
-        let (day, month) = (parsed.day.unwrap_or(1), parsed.month.unwrap_or(1));
+        let day = parsed.day.unwrap_or(1);
+        let month = parsed.month.unwrap_or(1);
         let year = parsed.year.unwrap_or(1970);
         let days = match parsed.day_of_year {
             Some(day) if (1..=366).contains(&day) => days_from_civil(year, 1, 1) + day - 1,

@@ -63,7 +63,8 @@ impl MapEntries {
     /// # Errors
     /// When Arrow cannot copy the entries.
     pub fn decode(maps: &MapArray) -> Result<Self, ArrowError> {
-        let (keys, values) = (Arc::clone(maps.keys()), Arc::clone(maps.values()));
+        let keys = Arc::clone(maps.keys());
+        let values = Arc::clone(maps.values());
         let nulls = maps.nulls().cloned();
         if !has_null_key(maps) {
             return Ok(Self { offsets: maps.offsets().clone(), keys, values, nulls });

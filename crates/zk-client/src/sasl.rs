@@ -249,7 +249,8 @@ impl DigestInputs<'_> {
         if let Some(authzid) = self.authzid {
             a1.extend([&b":"[..], authzid]);
         }
-        let (a1, a2) = (hex::encode(md5(&a1)), hex::encode(md5(&[method.as_bytes(), b":", self.uri])));
+        let a1 = hex::encode(md5(&a1));
+        let a2 = hex::encode(md5(&[method.as_bytes(), b":", self.uri]));
         let parts = [a1.as_bytes(), b":", self.nonce, b":00000001:", self.cnonce, b":auth:", a2.as_bytes()];
         hex::encode(md5(&parts))
     }

@@ -22,7 +22,8 @@ impl ZooKeeper {
     ) -> Result<(String, Stat), Error> {
         let data = data.into();
         self.check_size("create", path, data.len())?;
-        let (owned_path, acls) = (path.to_owned(), self.access.acls());
+        let owned_path = path.to_owned();
+        let acls = self.access.acls();
         self.perform("create", path, move |client| async move {
             let created = client.create(&owned_path, &data, &mode.with_acls(acls)).await;
             let (stat, sequence) = created.map_err(|error| Error::of("create", &owned_path, error))?;
@@ -37,7 +38,8 @@ impl ZooKeeper {
     /// Creates an empty persistent znode and its missing ancestors, including the chroot. Succeeds if it
     /// already exists. For `/`, creates only the chroot.
     pub async fn create_all(&self, path: &str) -> Result<(), Error> {
-        let (owned_path, acls) = (path.to_owned(), self.access.acls());
+        let owned_path = path.to_owned();
+        let acls = self.access.acls();
         let chroot = self.options().chroot().to_owned();
         self.perform("create", path, move |client| async move {
             let options = CreateMode::Persistent.with_acls(acls);

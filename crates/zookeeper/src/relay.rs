@@ -114,7 +114,8 @@ impl Relay {
 /// The timeout for one server. It is slightly shorter than the client crate's, so that a server's failure is
 /// recorded before the next server is tried.
 fn server_timeout(options: &Options) -> Duration {
-    let (session, connection) = (options.session_timeout, options.connection_timeout);
+    let session = options.session_timeout;
+    let connection = options.connection_timeout;
     let client_timeout = if connection > session * 3 / 5 { session * 2 / 5 } else { connection };
     client_timeout * 9 / 10
 }
@@ -177,7 +178,8 @@ impl Upstream {
     fn verify_token(&self, frame: &[u8]) -> streamkeeper_zk_client::jute::Result<Option<i32>> {
         let mut reader = Reader::new(frame);
         let (xid, op, _) = (reader.int()?, reader.int()?, reader.int()?);
-        let (scheme, presented) = (reader.string()?, reader.buffer()?.unwrap_or_default());
+        let scheme = reader.string()?;
+        let presented = reader.buffer()?.unwrap_or_default();
         // Compare in constant time.
         let token = self.token.as_bytes();
         let same = token.len() == presented.len()

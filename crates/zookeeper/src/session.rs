@@ -172,7 +172,8 @@ impl ZooKeeper {
     {
         let inner = self.inner.clone();
         let name = format!("{operation} {path}");
-        let (counters, began) = (inner.counters.clone(), Instant::now());
+        let counters = inner.counters.clone();
+        let began = Instant::now();
         counters.record_request_start();
         let outcome = on_runtime(operation, async move {
             let max_wait = inner.options.operation_timeout;
@@ -226,7 +227,8 @@ impl Inner {
             },
             Ok(Err(_)) => Err(Error::Closed),
             Err(_) => {
-                let (operation, quorum) = (operation.to_owned(), self.options.quorum.clone());
+                let operation = operation.to_owned();
+                let quorum = self.options.quorum.clone();
                 if let Some(behind) = self.zxid_tracker.behind() {
                     return Err(Error::Behind { operation, behind });
                 }
@@ -372,7 +374,8 @@ impl SessionTask {
     /// Checks whether a server has lost its data, and logs an error when that is first detected.
     async fn detect_stale_server(&self) {
         let Some(inner) = self.inner.upgrade() else { return };
-        let (zxid_tracker, options) = (inner.zxid_tracker.clone(), inner.options.clone());
+        let zxid_tracker = inner.zxid_tracker.clone();
+        let options = inner.options.clone();
         drop(inner);
         let detection = tokio::task::spawn_blocking(move || {
             let behind = zxid_tracker.detect_stale_server(&options.quorum, options.security.tls.as_ref());

@@ -28,7 +28,8 @@ enum CompareOp {
 
 impl<'a> Operands<'a> {
     fn new(left: &'a dyn Datum, right: &'a dyn Datum) -> std::result::Result<Self, ArrowError> {
-        let (left, right) = (left.get(), right.get());
+        let left = left.get();
+        let right = right.get();
         let rows = if left.1 { right.0.len() } else { left.0.len() };
         let fits = |(array, scalar): (&dyn Array, bool)| array.len() == if scalar { 1 } else { rows };
         if !fits(left) || !fits(right) {
@@ -58,7 +59,8 @@ impl<'a> Operands<'a> {
             Binary, Boolean, Date32, Date64, Decimal128, Duration, Float32, Float64, Int8, Int16, Int32,
             Int64, Interval, Null, Time32, Time64, Timestamp, UInt8, UInt16, UInt32, UInt64, Utf8,
         };
-        let (left, right) = (self.left.0, self.right.0);
+        let left = self.left.0;
+        let right = self.right.0;
         let kind = left.data_type();
         if std::mem::discriminant(kind) != std::mem::discriminant(right.data_type()) {
             return Err(type_mismatch(kind, right.data_type()));
@@ -83,11 +85,13 @@ impl<'a> Operands<'a> {
             Float32 => self.native(test, f32::total_cmp),
             Float64 => self.native(test, f64::total_cmp),
             Utf8 => {
-                let (left, right) = (left.as_string::<i32>(), right.as_string::<i32>());
+                let left = left.as_string::<i32>();
+                let right = right.as_string::<i32>();
                 self.bytes(test, |row| left.value(row).as_bytes(), |row| right.value(row).as_bytes())
             }
             Binary => {
-                let (left, right) = (left.as_binary::<i32>(), right.as_binary::<i32>());
+                let left = left.as_binary::<i32>();
+                let right = right.as_binary::<i32>();
                 self.bytes(test, |row| left.value(row), |row| right.value(row))
             }
             other => return Err(ArrowError::NotYetImplemented(format!("{other} cannot be compared"))),
@@ -99,7 +103,8 @@ impl<'a> Operands<'a> {
         test: CompareOp,
         order: impl Fn(&T, &T) -> Ordering,
     ) -> BooleanBuffer {
-        let (left, right) = (self.left.0.to_data(), self.right.0.to_data());
+        let left = self.left.0.to_data();
+        let right = self.right.0.to_data();
         self.pack(physical_values(&left), physical_values(&right), test, order)
     }
 
@@ -258,7 +263,8 @@ mod tests {
 
     #[test]
     fn arrays_and_scalars_of_each_type_are_compared() {
-        let (t, f) = (Some(true), Some(false));
+        let t = Some(true);
+        let f = Some(false);
         let left = Int64Array::from(vec![Some(1), Some(2), None, Some(4), None]);
         let right = Int64Array::from(vec![Some(1), Some(3), Some(3), None, None]);
         let is = |values: [Option<bool>; 5]| values.into_iter().collect::<BooleanArray>();
@@ -275,7 +281,8 @@ mod tests {
         let null = Scalar::new(Int64Array::from(vec![None]));
         assert_eq!(eq(&null, &left).unwrap(), is([None; 5]));
         assert_eq!(distinct(&left, &null).unwrap(), BooleanArray::from(vec![true, true, false, true, false]));
-        let (a, b) = (StringArray::from(vec!["a", "b", ""]), StringArray::from(vec!["b", "b", "a"]));
+        let a = StringArray::from(vec!["a", "b", ""]);
+        let b = StringArray::from(vec!["b", "b", "a"]);
         assert_eq!(lt(&a, &b).unwrap(), BooleanArray::from(vec![true, false, true]));
         assert!(eq(&a, &two).is_err());
         let nan = Float64Array::from(vec![f64::NAN, 0.0]);

@@ -60,7 +60,8 @@ pub fn and_kleene(left: &BooleanArray, right: &BooleanArray) -> Result<BooleanAr
     if left.null_count() + right.null_count() == 0 {
         return Ok(BooleanArray::new(left.values() & right.values(), None));
     }
-    let ((left_yes, left_no), (right_yes, right_no)) = (truth_masks(left), truth_masks(right));
+    let (left_yes, left_no) = truth_masks(left);
+    let (right_yes, right_no) = truth_masks(right);
     Ok(from_truth_masks(&left_yes & &right_yes, &(&left_no | &right_no)))
 }
 
@@ -73,7 +74,8 @@ pub fn or_kleene(left: &BooleanArray, right: &BooleanArray) -> Result<BooleanArr
     if left.null_count() + right.null_count() == 0 {
         return Ok(BooleanArray::new(left.values() | right.values(), None));
     }
-    let ((left_yes, left_no), (right_yes, right_no)) = (truth_masks(left), truth_masks(right));
+    let (left_yes, left_no) = truth_masks(left);
+    let (right_yes, right_no) = truth_masks(right);
     Ok(from_truth_masks(&left_yes | &right_yes, &(&left_no & &right_no)))
 }
 
@@ -108,13 +110,15 @@ mod tests {
         let pairs: Vec<_> = all.iter().flat_map(|l| all.iter().map(|r| (*l, *r))).collect();
         let left: BooleanArray = pairs.iter().map(|(l, _)| *l).collect();
         let right: BooleanArray = pairs.iter().map(|(_, r)| *r).collect();
-        let (t, f) = (Some(true), Some(false));
+        let t = Some(true);
+        let f = Some(false);
         let and: BooleanArray = [t, f, None, f, f, f, None, f, None].into_iter().collect();
         let or: BooleanArray = [t, t, t, t, f, None, t, None, None].into_iter().collect();
         assert_eq!(and_kleene(&left, &right).unwrap(), and);
         assert_eq!(or_kleene(&left, &right).unwrap(), or);
         // A slice that is not byte-aligned.
-        let (l, r) = (left.slice(2, 5), right.slice(2, 5));
+        let l = left.slice(2, 5);
+        let r = right.slice(2, 5);
         assert_eq!(and_kleene(&l, &r).unwrap(), [None, f, f, f, None].into_iter().collect::<BooleanArray>());
         assert_eq!(is_null(&l).unwrap(), BooleanArray::from(vec![false, false, false, false, true]));
     }

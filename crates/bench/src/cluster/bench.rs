@@ -194,7 +194,8 @@ impl Bench {
     /// Warms up, then waits for one measurement window. Returns the window and its CPU time.
     fn measure_window(&mut self) -> Result<(MeasurementWindow, Option<f64>), Failure> {
         self.progress.sleep(self.parameters.warm_up)?;
-        let (from_ms, cpu) = (now_us() / 1000, self.cpu_s());
+        let from_ms = now_us() / 1000;
+        let cpu = self.cpu_s();
         self.progress.sleep(self.parameters.measured)?;
         let cpu = self.cpu_s().zip(cpu).map(|(now, before)| now - before);
         self.check()?;
@@ -293,7 +294,8 @@ impl Bench {
     pub(super) fn measure_zookeeper(&mut self, servers: &str) -> Result<WorkloadResult, Failure> {
         self.progress.set_stage("ZooKeeper requests: maximum throughput");
         let target = BenchZnode::new(servers).map_err(Failure::job)?;
-        let (warm_up, measured) = (self.parameters.warm_up / 2, self.parameters.measured / 2);
+        let warm_up = self.parameters.warm_up / 2;
+        let measured = self.parameters.measured / 2;
         let cpu = self.cpu_s();
         let maximum = target.measure_max_throughput(warm_up, measured).map_err(Failure::job)?;
         let total_requests = maximum.per_s.value * (warm_up + measured).as_secs_f64();

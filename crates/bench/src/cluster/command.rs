@@ -190,8 +190,10 @@ fn run_benchmark(
         environment::probe(work_dir).map_err(|e| Failure::job(format!("{}: {e}", work_dir.display())))?;
     let ticks = CpuTicks::now();
 
-    let (arrival_log, shares) = (ArrivalLog::default(), parameters.shares.clone());
-    let (warm_up_s, measured_s) = (parameters.warm_up.as_secs(), parameters.measured.as_secs());
+    let arrival_log = ArrivalLog::default();
+    let shares = parameters.shares.clone();
+    let warm_up_s = parameters.warm_up.as_secs();
+    let measured_s = parameters.measured.as_secs();
     let mut bench = Bench {
         progress,
         parameters,
@@ -305,7 +307,9 @@ fn start_cluster(args: &ClusterBenchArgs, bench: &mut Bench) -> Result<String, F
     processes.start_all().map_err(Failure::job)?;
     bench.processes = Some(processes);
 
-    let (progress, rest, expected) = (&bench.progress, &bench.rest, usize::from(args.task_managers));
+    let progress = &bench.progress;
+    let rest = &bench.rest;
+    let expected = usize::from(args.task_managers);
     let cluster = &mut bench.processes;
     let up = progress.poll_until(STARTUP_TIMEOUT, || {
         if let Some(message) = cluster.as_mut().and_then(Processes::unexpected_exit) {
@@ -371,7 +375,8 @@ fn write_report(args: &ClusterBenchArgs, report: &Report, output: &Path) -> Resu
     }
     let page = html::page(&format!("Streamkeeper cluster, {}", report.began), &sections);
     for (name, content) in [("report.json", &json), ("report.txt", &text), ("report.html", &page)] {
-        let (temporary, path) = (path(&format!(".{name}")), path(name));
+        let temporary = path(&format!(".{name}"));
+        let path = path(name);
         let write = std::fs::write(&temporary, content).and_then(|()| std::fs::rename(&temporary, &path));
         write.map_err(|e| Failure::job(format!("{}: {e}", path.display())))?;
     }

@@ -97,7 +97,8 @@ fn changed_settings(before: &Report, now: &Report) -> Vec<String> {
 /// Lists differences between the runs' environments that may explain different results.
 fn environment_remarks(before: &Report, now: &Report) -> Vec<String> {
     let mut remarks = vec![format!("The last run began at {}.", before.began)];
-    let (previous, current) = (&before.environment, &now.environment);
+    let previous = &before.environment;
+    let current = &now.environment;
     let mut differs = |what: &str, previous: &str, current: &str| {
         if previous != current {
             remarks.push(format!(
@@ -133,7 +134,8 @@ fn compare_results(before: &Report, now: &Report) -> Vec<Difference> {
     }
 
     if let (Some(previous), Some(current)) = (&before.faults, &now.faults) {
-        let (a, b) = (previous.availability.percent, current.availability.percent);
+        let a = previous.availability.percent;
+        let b = current.availability.percent;
         push_difference(
             &mut differences,
             "availability under faults".into(),
@@ -280,7 +282,8 @@ mod tests {
 
     #[test]
     fn difference_is_significant_only_above_the_noise() {
-        let (now, mut last) = (report(), report());
+        let now = report();
+        let mut last = report();
         let maximum = |run: &mut Report, value, noise| {
             if let Some(workload) = &mut run.stream {
                 workload.maximum.per_s = Measurement { value, noise: Some(noise) };
@@ -306,7 +309,8 @@ mod tests {
 
     #[test]
     fn a_busy_machine_makes_differences_doubtful() {
-        let (now, mut last) = (report(), report());
+        let now = report();
+        let mut last = report();
         last.environment.others_percent = Some(60.0);
         if let Some(workload) = &mut last.stream {
             workload.maximum.per_s.value *= 3.0;
@@ -324,7 +328,8 @@ mod tests {
 
     #[test]
     fn different_build_is_noted() {
-        let (now, mut last) = (report(), report());
+        let now = report();
+        let mut last = report();
         last.environment.build = "debug".into();
         let Comparison::Lines(remarks, _) = compare_reports(&now, &last) else {
             panic!("it was not compared")

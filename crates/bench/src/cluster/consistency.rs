@@ -26,7 +26,9 @@ pub(super) fn compare<'a>(
     actual: impl Iterator<Item = &'a str>,
 ) -> RowConsistency {
     let mut counts: HashMap<&str, i64> = HashMap::new();
-    let (mut expected_count, mut equal, mut extra) = (0u64, 0u64, 0u64);
+    let mut expected_count = 0u64;
+    let mut equal = 0u64;
+    let mut extra = 0u64;
     for row in expected {
         *counts.entry(row).or_default() += 1;
         expected_count += 1;

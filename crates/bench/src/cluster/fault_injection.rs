@@ -108,7 +108,8 @@ impl Bench {
         let after = |seconds: f64| started_at + Duration::from_secs_f64(seconds);
         let mut due: Vec<(Instant, FaultAction)> =
             plan.iter().map(|planned| (after(planned.at_s), FaultAction::Kill(*planned))).collect();
-        let (mut events, mut failover): (Vec<FaultRecord>, Option<PendingFailover>) = (Vec::new(), None);
+        let mut events: Vec<FaultRecord> = Vec::new();
+        let mut failover: Option<PendingFailover> = None;
         // The attempt numbers of the load job's tasks, before each fault and at the end.
         let mut attempts = Vec::new();
 
@@ -240,7 +241,8 @@ impl Bench {
 
 /// The number of tasks whose attempt number has changed.
 fn restarted_task_count(before: &Option<Vec<u64>>, after: &Option<Vec<u64>>) -> Option<u64> {
-    let (before, after) = (before.as_ref()?, after.as_ref()?);
+    let before = before.as_ref()?;
+    let after = after.as_ref()?;
     (before.len() == after.len()).then(|| before.iter().zip(after).filter(|(a, b)| a != b).count() as u64)
 }
 
@@ -271,7 +273,8 @@ fn choose_victim(
 /// The rows of all tables below a directory, each with its table's name.
 fn read_committed_rows(directory: &Path) -> Result<Vec<String>, String> {
     let fail = |e: std::io::Error| format!("{}: {e}", directory.display());
-    let (mut rows, mut bytes) = (Vec::new(), 0);
+    let mut rows = Vec::new();
+    let mut bytes = 0;
     for table in std::fs::read_dir(directory).map_err(fail)? {
         let table = table.map_err(fail)?;
         let name = table.file_name().to_string_lossy().into_owned();

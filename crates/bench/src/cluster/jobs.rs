@@ -127,7 +127,8 @@ pub(super) fn parse_printed_row(line: &str) -> Option<(&str, u64, i64)> {
     let (prefix, row) = line.split_once("> ")?;
     let row = row.strip_prefix("+I[").or_else(|| row.strip_prefix("+U["))?.strip_suffix(']')?;
     let mut cells = row.split(", ");
-    let (n, due) = (cells.next()?.parse().ok()?, cells.next()?);
+    let n = cells.next()?.parse().ok()?;
+    let due = cells.next()?;
     let name = prefix.split_once(':').map_or(prefix, |(name, _)| name);
     Some((name, n, epoch_ms(due)?))
 }

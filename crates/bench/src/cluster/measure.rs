@@ -97,7 +97,8 @@ pub(super) fn row_latencies(
     window: MeasurementWindow,
     deadline_ms: i64,
 ) -> RowLatencies {
-    let (mut overall, mut slices) = (Histogram::default(), vec![Histogram::default(); SLICES]);
+    let mut overall = Histogram::default();
+    let mut slices = vec![Histogram::default(); SLICES];
     let mut missing = 0;
     for (n, due_ms) in schedule.due(window.from_ms, window.to_ms) {
         let latency_us = match arrivals.get(n) {
@@ -191,14 +192,16 @@ pub(super) fn timeline(
     let mut seconds = Vec::with_capacity(arrived.len());
     for (second, arrived) in arrived.into_iter().enumerate() {
         let from_ms = window.from_ms + second as i64 * 1000;
-        let (mut histogram, mut missing) = (Histogram::default(), 0);
+        let mut histogram = Histogram::default();
+        let mut missing = 0;
         for (n, due_ms) in schedule.due(from_ms, from_ms + 1000) {
             let waited = || u64::try_from((deadline_ms - due_ms) * 1000).unwrap_or(0);
             missing += u64::from(arrivals.get(n).is_none());
             histogram.record(arrivals.get(n).map_or_else(waited, super::schedule::Arrival::latency_us));
         }
         let ms = |us: u64| us as f64 / 1000.0;
-        let (p50_ms, max_ms) = (histogram.quantile(0.5).map(ms), histogram.max().map(ms));
+        let p50_ms = histogram.quantile(0.5).map(ms);
+        let max_ms = histogram.max().map(ms);
         seconds.push(TimelineSecond { arrived, p50_ms, max_ms, missing });
     }
     seconds

@@ -97,7 +97,8 @@ impl Processes {
         };
 
         for i in 0..plan.job_managers {
-            let (rest, rpc) = (port()?, port()?);
+            let rest = port()?;
+            let rpc = port()?;
             let role_settings = [format!("rest.port={rest}"), format!("jobmanager.rpc.port={rpc}")];
             let arguments = arguments("jobmanager", &role_settings);
             members.push(ManagedProcess::new(&format!("jm{i}"), Role::JobManager, arguments, (rest, rpc)));

@@ -92,7 +92,8 @@ impl BenchZnode {
                 passwd: &[0; 16],
                 read_only: Some(false),
             };
-            let (mut packet, mut frame) = (Vec::new(), Vec::new());
+            let mut packet = Vec::new();
+            let mut frame = Vec::new();
             request.write(&mut packet);
             frame.buffer(Some(&packet));
             stream.write_all(&frame)?;
@@ -138,9 +139,12 @@ impl BenchZnode {
         let mut sent_at: Vec<Instant> = vec![started_at; MAX_IN_FLIGHT];
         stream.write_all(&out).map_err(connection_error)?;
 
-        let (from, to) = (started_at + warm_up, started_at + warm_up + measured);
-        let (mut responses, mut window) = (ResponseReader::default(), WindowHistograms::new(from, measured));
-        let (mut completed, mut number) = (0u64, MAX_IN_FLIGHT as u64);
+        let from = started_at + warm_up;
+        let to = started_at + warm_up + measured;
+        let mut responses = ResponseReader::default();
+        let mut window = WindowHistograms::new(from, measured);
+        let mut completed = 0u64;
+        let mut number = MAX_IN_FLIGHT as u64;
         while Instant::now() < to {
             let count = responses.read(&mut stream).map_err(connection_error)?;
             let now = Instant::now();
@@ -176,9 +180,10 @@ impl BenchZnode {
         let from = started_at + warm_up;
         std::thread::scope(|scope| {
             let reader = scope.spawn(move || {
-                let (mut responses, mut window) =
-                    (ResponseReader::default(), WindowHistograms::new(from, measured));
-                let (mut arrived, mut completed) = (WindowHistograms::new(from, measured), 0);
+                let mut responses = ResponseReader::default();
+                let mut window = WindowHistograms::new(from, measured);
+                let mut arrived = WindowHistograms::new(from, measured);
+                let mut completed = 0;
                 while completed < total {
                     match responses.read(&mut receiving) {
                         Ok(count) => {
@@ -199,7 +204,8 @@ impl BenchZnode {
                     }
                 }
 
-                let (now, mut missing) = (Instant::now(), 0);
+                let now = Instant::now();
+                let mut missing = 0;
                 for number in completed..total {
                     missing +=
                         u64::from(window.record(due(number), now.saturating_duration_since(due(number))));
@@ -207,7 +213,8 @@ impl BenchZnode {
                 Ok((responses, window, arrived, missing))
             });
 
-            let (mut sent, mut out) = (0, Vec::new());
+            let mut sent = 0;
+            let mut out = Vec::new();
             while sent < total {
                 out.clear();
                 while sent < total && due(sent) <= Instant::now() && out.len() < 1 << 16 {
@@ -254,7 +261,8 @@ impl ResponseReader {
     }
 
     fn consume_responses(&mut self) -> u64 {
-        let (mut offset, mut count) = (0, 0);
+        let mut offset = 0;
+        let mut count = 0;
         while let Some(length) = self.bytes[offset..].first_chunk::<4>() {
             let end = offset + 4 + u32::from_be_bytes(*length) as usize;
             if end > self.bytes.len() {
@@ -331,7 +339,8 @@ mod tests {
     #[test]
     fn responses_are_counted_across_read_boundaries() {
         let response = |err: i32| {
-            let (mut packet, mut frame) = (Vec::new(), Vec::new());
+            let mut packet = Vec::new();
+            let mut frame = Vec::new();
             packet.int(1);
             packet.long(7);
             packet.int(err);
@@ -354,7 +363,8 @@ mod tests {
         let keeper = Keeper::start(ServerOptions::default()).expect("a keeper");
         let server = keeper.client_address().expect("an address").to_string();
         let target = BenchZnode::new(&server).expect("a znode");
-        let (warm_up, measured) = (Duration::from_millis(10), Duration::from_millis(200));
+        let warm_up = Duration::from_millis(10);
+        let measured = Duration::from_millis(200);
         assert!(target.measure_max_throughput(warm_up, measured).expect("measured").samples > 0);
         let open = target.measure_open_loop(500.0, warm_up, measured).expect("measured");
         assert_eq!((open.samples, open.missing), (100, 0));

@@ -65,8 +65,10 @@ impl ArrivalLog {
     /// Reads files as they appear in a directory, until the handle is dropped.
     pub(super) fn follow_files(&self, name: &str, directory: &Path) -> DirectoryPoller {
         let stop = Arc::new(AtomicBool::new(false));
-        let (log, name, directory, stopped) =
-            (self.clone(), name.to_owned(), directory.to_owned(), stop.clone());
+        let log = self.clone();
+        let name = name.to_owned();
+        let directory = directory.to_owned();
+        let stopped = stop.clone();
         std::thread::spawn(move || {
             let mut read_files: BTreeSet<PathBuf> = BTreeSet::new();
             while !stopped.load(Ordering::Relaxed) {

@@ -53,7 +53,8 @@ fn push_table(section: &Section, out: &mut String) {
     for row in std::iter::once(&header).chain(&section.rows) {
         let cells: Vec<String> = (0..columns)
             .map(|column| {
-                let (text, width) = (cell(row, column), widths[column]);
+                let text = cell(row, column);
+                let width = widths[column];
                 if is_right_aligned[column] { format!("{text:>width$}") } else { format!("{text:<width$}") }
             })
             .collect();

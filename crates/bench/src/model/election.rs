@@ -27,7 +27,9 @@ impl FromStr for Vote {
     fn from_str(text: &str) -> Result<Self, String> {
         let parse = || {
             let mut parts = text.split(':');
-            let (epoch, zxid, id) = (parts.next()?, parts.next()?, parts.next()?);
+            let epoch = parts.next()?;
+            let zxid = parts.next()?;
+            let id = parts.next()?;
             let zxid = match zxid.strip_prefix("0x") {
                 Some(digits) => u64::from_str_radix(digits, 16).ok()?,
                 None => zxid.parse().ok()?,

@@ -17,9 +17,11 @@ const WATCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Measures write and read latencies.
 pub(super) fn zab(server: &str) -> Result<Vec<FormulaLine>, Error> {
     let mut client = connect(server, SESSION_TIMEOUT)?;
-    let (reads, writes) = (read_latencies(&mut client, "/")?, write_latencies(&mut client, "/")?);
+    let reads = read_latencies(&mut client, "/")?;
+    let writes = write_latencies(&mut client, "/")?;
     client.close()?;
-    let (read, write) = (median(&reads), median(&writes));
+    let read = median(&reads);
+    let write = median(&writes);
     let line = |what: String, value: f64, note| FormulaLine::number(what, Some(value), "ms", note);
     Ok(vec![
         line(
@@ -36,10 +38,13 @@ pub(super) fn zab(server: &str) -> Result<Vec<FormulaLine>, Error> {
 
 /// Measures how soon a leader latch's second candidate learns that the first is gone.
 pub(super) fn election(server: &str) -> Result<Vec<FormulaLine>, Error> {
-    let (mut first, mut second) = (connect(server, SESSION_TIMEOUT)?, connect(server, SESSION_TIMEOUT)?);
-    let (granted, mut latencies) = (second.session_timeout(), Vec::new());
+    let mut first = connect(server, SESSION_TIMEOUT)?;
+    let mut second = connect(server, SESSION_TIMEOUT)?;
+    let granted = second.session_timeout();
+    let mut latencies = Vec::new();
     for _ in 0..5 {
-        let (leader, standby) = (scratch(&mut first, "/")?, scratch(&mut second, "/")?);
+        let leader = scratch(&mut first, "/")?;
+        let standby = scratch(&mut second, "/")?;
         second.exists(&leader, true)?;
         let started_at = Instant::now();
         first.delete(&leader, -1)?;

@@ -176,7 +176,8 @@ fn zab_sheet(args: &EnsembleArgs) -> Result<ModelSheet, Failure> {
 }
 
 fn election_sheet(args: &ElectionArgs) -> Result<ModelSheet, Failure> {
-    let (ensemble, servers) = (args.ensemble.ensemble()?, args.ensemble.servers);
+    let ensemble = args.ensemble.ensemble()?;
+    let servers = args.ensemble.servers;
     let votes = match args.votes.is_empty() {
         // MAX_SERVERS fits in a u8.
         true => (1..=servers as u8).map(|id| Vote { epoch: 1, zxid: 1 << 32, id }).collect(),

@@ -94,7 +94,9 @@ pub(super) fn quoted_formula_lines(ensemble: &Ensemble, rtt: f64) -> Vec<Formula
 }
 
 pub(super) fn corrected_lines(ensemble: &Ensemble) -> Vec<FormulaLine> {
-    let (servers, quorum, commit) = (ensemble.servers(), ensemble.quorum(), ensemble.commit_time());
+    let servers = ensemble.servers();
+    let quorum = ensemble.quorum();
+    let commit = ensemble.commit_time();
     let count = |number: usize| Some(number as f64);
     let needed = quorum - 1;
     vec![

@@ -161,7 +161,10 @@ fn write_person(
     row: &mut Vec<u8>,
 ) -> std::io::Result<()> {
     let mut pick = |names: &[&'static str]| names[random.below(names.len() as u64) as usize];
-    let (first, last, city, state) = (pick(&FIRST_NAMES), pick(&LAST_NAMES), pick(&CITIES), pick(&STATES));
+    let first = pick(&FIRST_NAMES);
+    let last = pick(&LAST_NAMES);
+    let city = pick(&CITIES);
+    let state = pick(&STATES);
     write!(row, "{},{first} {last},", FIRST_ID + event / EVENTS_PER_EPOCH)?;
     random.push_letters(7, row);
     row.push(b'@');
@@ -274,10 +277,13 @@ mod tests {
         let column = |text: &str, index: usize| -> Vec<String> {
             text.lines().map(|line| line.split(',').nth(index).expect("a column").to_owned()).collect()
         };
-        let (persons, auctions, bids) = (text(Kind::Person), text(Kind::Auction), text(Kind::Bid));
+        let persons = text(Kind::Person);
+        let auctions = text(Kind::Auction);
+        let bids = text(Kind::Bid);
         assert_eq!(persons.lines().count() as u64, Kind::Person.rows(5000));
         assert_eq!(auctions.lines().count() as u64, Kind::Auction.rows(5000));
-        let (person, auction) = (column(&persons, 0), column(&auctions, 0));
+        let person = column(&persons, 0);
+        let auction = column(&auctions, 0);
         assert!(column(&auctions, 7).iter().all(|seller| person.contains(seller)));
         assert!(column(&bids, 0).iter().all(|bid| auction.contains(bid)));
     }

@@ -60,8 +60,8 @@ impl<'a> CopyPipeline<'a> {
 
     /// Measures each row's latency, in microseconds, at `per_s` rows per second.
     pub(super) fn measure_latency(&mut self, per_s: f64) -> Result<Histogram, Failure> {
-        let (mut latencies, total) =
-            (Histogram::default(), ((WARM_UP + MEASUREMENT_TIME).as_secs_f64() * per_s) as u64);
+        let mut latencies = Histogram::default();
+        let total = ((WARM_UP + MEASUREMENT_TIME).as_secs_f64() * per_s) as u64;
         self.load(per_s, total, |due, arrived_at| {
             if due >= WARM_UP {
                 latencies.record(arrived_at.saturating_sub(due).as_micros() as u64);
@@ -78,7 +78,8 @@ impl<'a> CopyPipeline<'a> {
         on_row: impl FnMut(Duration, Duration),
     ) -> Result<(), Failure> {
         let Self { job, producer, consumer, rows } = self;
-        let (started_at, stop) = (Instant::now(), AtomicBool::new(false));
+        let started_at = Instant::now();
+        let stop = AtomicBool::new(false);
         thread::scope(|scope| {
             let load = scope.spawn(|| produce(producer, rows, per_s, total, started_at, &stop));
             let arrived = await_rows(consumer, job, total, started_at, on_row);
@@ -91,7 +92,8 @@ impl<'a> CopyPipeline<'a> {
 
 /// Reads the rows of the first non-empty fetch from a topic.
 pub(super) fn sample_rows(topic: &Topic) -> Result<Vec<Vec<u8>>, Failure> {
-    let (consumer, started_at) = (open_consumer(topic)?, Instant::now());
+    let consumer = open_consumer(topic)?;
+    let started_at = Instant::now();
     let mut rows = Vec::new();
     while rows.is_empty() {
         if started_at.elapsed() > ARRIVAL_TIMEOUT {
@@ -111,7 +113,9 @@ fn produce(
     started_at: Instant,
     stop: &AtomicBool,
 ) -> Result<(), Error> {
-    let (mut written, mut row, mut partition) = (0, Vec::new(), 0);
+    let mut written = 0;
+    let mut row = Vec::new();
+    let mut partition = 0;
     while written < total && !stop.load(Ordering::Relaxed) {
         let iteration_start = Instant::now();
         let end = total
@@ -169,7 +173,8 @@ fn await_rows(
     started_at: Instant,
     mut on_row: impl FnMut(Duration, Duration),
 ) -> Result<(), Failure> {
-    let (mut arrived, mut is_changed) = (0, false);
+    let mut arrived = 0;
+    let mut is_changed = false;
     while arrived < total {
         check_interrupted()?;
         job.check()?;

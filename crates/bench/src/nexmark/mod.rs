@@ -224,7 +224,9 @@ impl Bench<'_> {
         for (name, engine) in
             [(COPY_QUERY, &self.engine)].into_iter().chain(self.flink.iter().map(|flink| ("Flink", flink)))
         {
-            let (from, to, checkpoints) = (kafka.topic("due")?, kafka.topic("late")?, temporary_directory()?);
+            let from = kafka.topic("due")?;
+            let to = kafka.topic("late")?;
+            let checkpoints = temporary_directory()?;
             let job = engine.start(&script(checkpoints.path(), from.source_options(), &to))?;
             let mut pipeline = CopyPipeline::open(job, (&from, &to), &sample_rows)?;
             let per_s = match self.args.rate {
@@ -261,7 +263,8 @@ impl QueryUsage {
             let value = report.get(key).and_then(Value::as_f64);
             value.ok_or_else(|| Failure::job(format!("the report has no `{key}`: {report}")))
         };
-        let (wall_s, cpu_s) = (number("wall_s")?, number("cpu_s")?);
+        let wall_s = number("wall_s")?;
+        let cpu_s = number("cpu_s")?;
         let rate = rows as f64 / cpu_s.max(0.01) / 1e6;
         Ok(Self { wall_s, cpu_s, peak_mib: number("peak_bytes")? / 1048576.0, rate })
     }
@@ -277,7 +280,8 @@ impl QueryUsage {
 /// Generates a table's rows unless they are cached. A marker file, written last, identifies the data.
 fn generate_table(args: &BenchArgs, table: Kind) -> Result<PathBuf, Failure> {
     let name = format!("{}-{}", table.name(), args.bids);
-    let (directory, marker) = (args.data.join(&name), args.data.join(format!("{name}.done")));
+    let directory = args.data.join(&name);
+    let marker = args.data.join(format!("{name}.done"));
     let fail =
         |e: std::io::Error| Failure::job(format!("cannot generate events in {}: {e}", directory.display()));
     if !marker.exists() {

@@ -54,7 +54,8 @@ pub(super) struct Topic {
 impl Topic {
     /// The options of a table that writes to it.
     pub(super) fn sink_options(&self) -> String {
-        let (name, address) = (&self.name, self.settings.bootstrap.join(","));
+        let name = &self.name;
+        let address = self.settings.bootstrap.join(",");
         format!(
             "'connector' = 'kafka', 'properties.bootstrap.servers' = '{address}', 'topic' = '{name}', 'format' = 'json'"
         )

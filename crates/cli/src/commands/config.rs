@@ -155,7 +155,8 @@ impl RevisionArgs {
 
     /// A patch that changes no key yet.
     fn patch(&self, expected_revision: Option<u64>) -> DocumentPatch {
-        let (author, comment) = (Some(self.author()), Some(self.comment.clone()));
+        let author = Some(self.author());
+        let comment = Some(self.comment.clone());
         DocumentPatch { author, comment, expected_revision, ..DocumentPatch::default() }
     }
 }

@@ -145,7 +145,8 @@ pub(crate) fn run(word: &str, json: bool) -> Result<(), Failure> {
             text += &format!("{}# {file}: {}\n", if text.is_empty() { "" } else { "\n" }, list.name);
         }
         for SettingRow { name, default, help } in matching {
-            let (default, help) = (strip_links(&default), strip_links(&help));
+            let default = strip_links(&default);
+            let help = strip_links(&help);
             text += &match json {
                 true => json!({"file": file, "key": name, "default": default, "help": help}).to_string(),
                 false if help.is_empty() => format!("{name} ({default})"),

@@ -64,7 +64,8 @@ pub(crate) fn run_locally(
     let graph = job.graph.clone();
     let is_unbounded = graph.vertices.iter().any(|vertex| vertex.unbounded);
     let (_, job) = start_job(job, &config, None, true)?;
-    let (started_at, mut states) = (Instant::now(), StateSizes::default());
+    let started_at = Instant::now();
+    let mut states = StateSizes::default();
     let should_stop = || is_interrupted() || (is_unbounded && started_at.elapsed() >= UNBOUNDED_RUN_TIME);
     let indicator = WaitIndicator::start("Running", quiet);
 
@@ -79,7 +80,8 @@ pub(crate) fn run_locally(
         states.poll_savepoint(&graph, Duration::ZERO);
     }
 
-    let (elapsed, mut tasks) = (started_at.elapsed(), task_profiles(&graph, &job));
+    let elapsed = started_at.elapsed();
+    let mut tasks = task_profiles(&graph, &job);
     states.trigger_savepoint(&job);
     states.poll_savepoint(&graph, STATE_SIZE_TIMEOUT);
     drop(indicator);

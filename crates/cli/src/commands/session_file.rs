@@ -108,7 +108,8 @@ impl SessionFile {
     pub(crate) fn add_created_table(&self, statement: &Statement, session: &Session) -> Result<(), Failure> {
         let Statement::CreateTable(create) = statement else { return Ok(()) };
         let name = &create.name.0;
-        let (catalog, path) = (session.catalog(), session.catalog().path(name).map_err(Failure::job)?);
+        let catalog = session.catalog();
+        let path = session.catalog().path(name).map_err(Failure::job)?;
         // An external catalog stores its tables itself.
         let Some(CatalogObject::Table(table)) = catalog.object(&path) else { return Ok(()) };
         if create.or_replace {

@@ -521,7 +521,8 @@ pub(crate) fn remove_checkpoints(run: &Path) {
 
 /// Warns about late and malformed records, which the result alone does not reveal.
 fn warn_about_dropped_rows(job: &JobHandle) {
-    let (mut late, mut malformed) = (0, 0);
+    let mut late = 0;
+    let mut malformed = 0;
     for metrics in job.vertices().iter().flat_map(|vertex| &vertex.subtasks) {
         late += metrics.num_late_records_dropped.get();
         malformed += metrics.num_records_in_errors.get();

@@ -54,7 +54,8 @@ impl Finding {
         impact: &str,
         remedy: impl Into<String>,
     ) -> Self {
-        let (observation, remedy) = (observation.into(), remedy.into());
+        let observation = observation.into();
+        let remedy = remedy.into();
         Self { severity: Severity::Warn, check, observation, impact: impact.to_owned(), remedy }
     }
 

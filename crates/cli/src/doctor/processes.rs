@@ -91,7 +91,8 @@ fn check_standby(managers: &[JobManagerFacts]) -> Finding {
 fn check_reported_problems(managers: &[JobManagerFacts]) -> Vec<Finding> {
     let problems = managers.iter().filter_map(|manager| Some((&manager.id, manager.problem.as_ref()?)));
     let to_finding = |(id, problem): (&String, &String)| {
-        let (impact, remedy) = (ZOOKEEPER_REFUSES.means, ZOOKEEPER_REFUSES.change);
+        let impact = ZOOKEEPER_REFUSES.means;
+        let remedy = ZOOKEEPER_REFUSES.change;
         Finding::error("jobmanager", format!("{id} {problem}"), impact, remedy)
     };
     problems.map(to_finding).collect()
@@ -136,7 +137,8 @@ fn check_versions(facts: &Facts) -> Vec<Finding> {
 
     for worker in &facts.task_managers {
         let Some(rejection) = &worker.rejection else { continue };
-        let (impact, remedy) = (INCOMPATIBLE_RELEASE.means, INCOMPATIBLE_RELEASE.change);
+        let impact = INCOMPATIBLE_RELEASE.means;
+        let remedy = INCOMPATIBLE_RELEASE.change;
         findings.push(Finding::error("version", format!("{}: {rejection}", worker.id), impact, remedy));
     }
 
@@ -164,10 +166,8 @@ fn check_versions(facts: &Facts) -> Vec<Finding> {
 }
 
 fn check_clocks(facts: &Facts) -> Vec<Finding> {
-    let (impact, remedy) = (
-        "processing time and the timestamps of logs and events differ between hosts",
-        "synchronize all clocks with NTP",
-    );
+    let impact = "processing time and the timestamps of logs and events differ between hosts";
+    let remedy = "synchronize all clocks with NTP";
     // The reported time is truncated to seconds, so add half a second to center the error.
     let managers =
         facts.job_managers.iter().filter_map(|manager| Some((&manager.id, manager.clock_ms? + 500)));
@@ -240,11 +240,9 @@ fn check_checkpoint_directory(facts: &Facts, cluster: &ClusterFacts) -> Option<F
             hosts.iter().copied().collect::<Vec<_>>().join(", ")
         )
     };
-    let (impact, remedy) = (
-        "a TaskManager on another host cannot find the state to restore, so jobs fail at their first \
-         restart",
-        "use a directory that all hosts share (NFS, …), mounted at the same path everywhere",
-    );
+    let impact = "a TaskManager on another host cannot find the state to restore, so jobs fail at their first \
+         restart";
+    let remedy = "use a directory that all hosts share (NFS, …), mounted at the same path everywhere";
 
     if let Some(problem) = &cluster.checkpoint_problem {
         return Some(Finding::warn(

@@ -67,8 +67,8 @@ pub(super) fn run_checks(facts: &Facts) -> Vec<Finding> {
 }
 
 fn check_reachability(facts: &Facts) -> Vec<Finding> {
-    let (total, unreachable) =
-        (facts.servers.len(), facts.servers.iter().filter(|s| s.unreachable.is_some()).count());
+    let total = facts.servers.len();
+    let unreachable = facts.servers.iter().filter(|s| s.unreachable.is_some()).count();
     let mut findings = Vec::new();
     for server in &facts.servers {
         match &server.unreachable {
@@ -148,12 +148,14 @@ fn check_four_letter_words(server: &ServerFacts) -> Option<Finding> {
 }
 
 fn check_fsync(server: &ServerFacts) -> Option<Finding> {
-    let (mean, worst) = (server.number("avg_fsynctime")?, server.number("max_fsynctime").unwrap_or(0.0));
+    let mean = server.number("avg_fsynctime")?;
+    let worst = server.number("max_fsynctime").unwrap_or(0.0);
     let observation = format!(
         "{}: an fsync of the transaction log takes {mean:.1} ms on average, {worst:.0} ms at worst",
         server.address
     );
-    let (impact, remedy) = (ZOOKEEPER_DISK.means, ZOOKEEPER_DISK.change);
+    let impact = ZOOKEEPER_DISK.means;
+    let remedy = ZOOKEEPER_DISK.change;
     Some(if mean > SLOW_FSYNC_MS {
         Finding::warn("fsync", observation, impact, remedy)
     } else {
@@ -301,7 +303,8 @@ fn check_session(facts: &Facts, session: &SessionFacts) -> Vec<Finding> {
 
 fn check_session_timeout(facts: &Facts, session: &SessionFacts) -> Finding {
     let ms = |duration: Duration| duration.as_millis();
-    let (requested, granted) = (ms(session.requested), ms(session.granted));
+    let requested = ms(session.requested);
+    let granted = ms(session.granted);
     let tick = facts.servers.iter().find_map(|server| server.number("tickTime"));
     let observation = match tick {
         Some(tick) => format!("{granted} ms granted of {requested} ms requested; tickTime {tick} ms"),

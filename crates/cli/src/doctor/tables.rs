@@ -15,10 +15,8 @@ pub(super) fn run_checks(facts: &Facts) -> Vec<Finding> {
     let tables = facts.cluster.as_ref().map_or(&[][..], |cluster| &cluster.tables);
     let mut findings: Vec<Finding> = tables.iter().filter_map(check_table).collect();
     if findings.is_empty() && !tables.is_empty() {
-        let (rows, bytes) = (
-            tables.iter().filter_map(|report| report.status.rows).sum(),
-            tables.iter().filter_map(|report| report.status.bytes).sum(),
-        );
+        let rows = tables.iter().filter_map(|report| report.status.rows).sum();
+        let bytes = tables.iter().filter_map(|report| report.status.bytes).sum();
         let observation = format!(
             "materialized tables can be read: {}, with {} in {}",
             tables.len(),
@@ -32,8 +30,8 @@ pub(super) fn run_checks(facts: &Facts) -> Vec<Finding> {
 
 fn check_table(TableReport { status, stale, .. }: &TableReport) -> Option<Finding> {
     let TableStatus { table, jobid, state, age_ms, problem, .. } = status;
-    let (remedy, stale_impact) =
-        (format!("`streamkeeper info {jobid}` shows what delays its job"), "queries return stale rows");
+    let remedy = format!("`streamkeeper info {jobid}` shows what delays its job");
+    let stale_impact = "queries return stale rows";
     Some(match (problem, age_ms) {
         (Some(problem), _) => Finding::error(
             CHECK_NAME,

@@ -71,7 +71,8 @@ mod tests {
     fn warnings(zones: &str, configured: &[(&str, &str)]) -> Vec<String> {
         let mut facts = Facts::new("1");
         for (n, zone) in zones.chars().enumerate() {
-            let (rpc_address, zone) = (format!("h{n}:6123"), (zone != '-').then(|| zone.to_string()));
+            let rpc_address = format!("h{n}:6123");
+            let zone = (zone != '-').then(|| zone.to_string());
             facts.job_managers.push(JobManagerFacts { rpc_address, zone, ..JobManagerFacts::default() });
             facts.servers.push(ServerFacts { address: format!("h{n}:2181"), ..ServerFacts::default() });
         }

@@ -39,7 +39,8 @@ const FOUR_LETTER_WORDS: [&str; 3] = ["srvr", "mntr", "conf"];
 
 /// Collects all facts from ZooKeeper.
 pub(super) fn collect(facts: &mut Facts, options: &Options, layout: &Layout) {
-    let (quorum, requested) = (options.quorum.as_str(), options.session_timeout);
+    let quorum = options.quorum.as_str();
+    let requested = options.session_timeout;
     let (servers, chroot) = quorum.split_at(quorum.find('/').unwrap_or(quorum.len()));
     let addresses = servers.split(',').map(str::trim).filter(|server| !server.is_empty());
     facts.servers = addresses.take(MAX_SERVERS).map(|address| probe_server(address, options)).collect();
@@ -154,7 +155,8 @@ fn probe_session(
 
 /// Measures the server's clock minus the local clock from a znode's timestamp. Also returns the error bound.
 fn measure_clock_skew(client: &mut Client, parent: &str) -> Option<(i64, i64)> {
-    let (before, started_at) = (chrono::Utc::now().timestamp_millis(), Instant::now());
+    let before = chrono::Utc::now().timestamp_millis();
+    let started_at = Instant::now();
     let path = scratch(client, parent).ok()?;
     let elapsed = i64::try_from(started_at.elapsed().as_millis()).ok()?;
     let stat = client.exists(&path, false).ok()??;
@@ -304,7 +306,8 @@ mod tests {
         use streamkeeper_keeper::server::{Keeper, ServerOptions};
         let keeper = Keeper::start(ServerOptions::default()).expect("a keeper");
         let address = keeper.client_address().expect("an address").to_string();
-        let (mut facts, layout) = (Facts::new("0"), Layout::default());
+        let mut facts = Facts::new("0");
+        let layout = Layout::default();
         let requested = Duration::from_secs(10);
         let options =
             Options { session_timeout: requested, ..Options::new(format!("{address},127.0.0.1:1")) };

@@ -92,7 +92,9 @@ pub(crate) fn compare(args: &CompareArgs) -> Result<(), Failure> {
     let mut session = script.session(config);
     let remote = FlinkSession::open(http, &properties, interrupted.clone())?;
 
-    let (mut total, mut equal, mut failed) = (0, 0, 0);
+    let mut total = 0;
+    let mut equal = 0;
+    let mut failed = 0;
     for ((statement, translated), action) in script.statements.iter().zip(&translated).zip(actions) {
         let mut engines = EnginePair { remote: &remote, session: &mut session, interrupted: &interrupted };
         let explain = |error| FlinkSession::locate_error(&script, statement, translated, error);
@@ -221,7 +223,8 @@ impl EnginePair<'_> {
         config: &Config,
     ) -> Result<(Vec<Row>, bool), Error> {
         let max_rows = usize::try_from(config.integer(MAX_RESULT_ROWS)).unwrap_or(usize::MAX);
-        let (rows, mut flink_columns) = (RowCollector::default(), None);
+        let rows = RowCollector::default();
+        let mut flink_columns = None;
         self.remote.gateway.execute(text, settings)?.for_each_page(|page| {
             if flink_columns.is_none() {
                 if page.columns.len() != columns.len() {

@@ -113,7 +113,8 @@ fn remove_exact_matches(local: Vec<Row>, flink: Vec<Row>) -> (Vec<Row>, Vec<Row>
         rows.iter().for_each(|row| *counts.entry(row.clone()).or_default() += 1);
         counts
     };
-    let (mut local_counts, mut flink_counts) = (count(&local), count(&flink));
+    let mut local_counts = count(&local);
+    let mut flink_counts = count(&flink);
     let unmatched = |rows: Vec<Row>, other: &mut HashMap<Row, usize>| {
         let is_unmatched = |row: &Row| match other.get_mut(row) {
             Some(left) if *left > 0 => {
@@ -173,7 +174,8 @@ fn remove_approximate_matches(
         a.iter().zip(b).map(|(a, b)| a.total_cmp(b)).find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
     };
 
-    let (mut local_matched, mut flink_matched) = (vec![false; local.len()], vec![false; flink.len()]);
+    let mut local_matched = vec![false; local.len()];
+    let mut flink_matched = vec![false; flink.len()];
     for [local_group, flink_group] in groups.into_values() {
         let sorted = |rows: &[Row], indexes: Vec<usize>| {
             let mut sorted: Vec<(Vec<f64>, usize)> =
@@ -181,8 +183,10 @@ fn remove_approximate_matches(
             sorted.sort_by(|a, b| by_numbers(&a.0, &b.0));
             sorted
         };
-        let (local_group, flink_group) = (sorted(&local, local_group), sorted(&flink, flink_group));
-        let (mut i, mut j) = (0, 0);
+        let local_group = sorted(&local, local_group);
+        let flink_group = sorted(&flink, flink_group);
+        let mut i = 0;
+        let mut j = 0;
         while let (Some((a, index)), Some((b, other))) = (local_group.get(i), flink_group.get(j)) {
             if tolerances
                 .iter()
@@ -207,7 +211,8 @@ fn remove_approximate_matches(
 
 /// The text of a value with the entries of each `{…}` sorted.
 fn sort_map_entries(text: &str) -> String {
-    let (mut open, mut levels): (Vec<char>, Vec<Vec<String>>) = (Vec::new(), vec![vec![String::new()]]);
+    let mut open: Vec<char> = Vec::new();
+    let mut levels: Vec<Vec<String>> = vec![vec![String::new()]];
     for character in text.chars() {
         match character {
             '{' | '[' | '(' => {
@@ -215,7 +220,8 @@ fn sort_map_entries(text: &str) -> String {
                 levels.push(vec![String::new()]);
             }
             '}' | ']' | ')' if levels.len() > 1 => {
-                let (begin, mut parts) = (open.pop().unwrap_or('('), levels.pop().unwrap_or_default());
+                let begin = open.pop().unwrap_or('(');
+                let mut parts = levels.pop().unwrap_or_default();
                 if begin == '{' {
                     parts.iter_mut().for_each(|part| *part = part.trim().to_owned());
                     parts.sort_unstable();

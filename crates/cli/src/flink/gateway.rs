@@ -195,7 +195,9 @@ impl Operation<'_> {
         self,
         mut on_page: impl FnMut(ResultPage) -> Result<bool, Failure>,
     ) -> Result<(), Error> {
-        let (mut next, mut is_typed, mut backoff) = (Some(0), true, POLL_BACKOFF);
+        let mut next = Some(0);
+        let mut is_typed = true;
+        let mut backoff = POLL_BACKOFF;
         while let Some(token) = next {
             let format = if is_typed { "JSON" } else { "PLAIN_TEXT" };
             let path = format!("{}/result/{token}?rowFormat={format}", self.path);

@@ -58,7 +58,8 @@ fn split_top_level(text: &str, open: char) -> impl Iterator<Item = &str> {
 
 /// The offset of the first comma outside strings and brackets.
 fn end_of_element(text: &str) -> usize {
-    let (mut depth, mut offset) = (0usize, 0);
+    let mut depth = 0usize;
+    let mut offset = 0;
     while let Some(byte) = text.as_bytes().get(offset) {
         match byte {
             b'"' => {

@@ -43,7 +43,9 @@ pub(super) fn query_offsets(source: &str) -> Vec<usize> {
 /// closing `;` is excluded.
 fn non_query_ranges(source: &str) -> Vec<Range<usize>> {
     let tokens: Vec<InputToken<'_>> = pieces(source).filter(|token| token.kind != Kind::Comment).collect();
-    let (mut ranges, mut from, mut index) = (Vec::new(), 0, 0);
+    let mut ranges = Vec::new();
+    let mut from = 0;
+    let mut index = 0;
     while let Some(insert) = (index..tokens.len()).find(|index| tokens[*index].is("INSERT")) {
         let query = start_of_query(&tokens, insert);
         let start = tokens.get(query).map_or(source.len(), |token| token.start);

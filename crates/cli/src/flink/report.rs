@@ -13,7 +13,8 @@ const MAX_SHOWN_ROWS: usize = 5;
 /// Reports columns whose types differ in Flink. If the types format differently, all rows will differ.
 pub(super) fn report_type_mismatches(local: &[Field], flink: &[Field]) {
     for (local, flink) in local.iter().zip(flink) {
-        let (local_type, flink_type) = (&local.data_type.kind, &flink.data_type.kind);
+        let local_type = &local.data_type.kind;
+        let flink_type = &flink.data_type.kind;
         let is_text = |kind: &TypeKind| matches!(kind, TypeKind::Char(_) | TypeKind::Varchar(_));
         // Types that JSON cannot represent arrive as text.
         if local_type.to_string() != flink_type.to_string() && !is_text(flink_type) {
@@ -41,7 +42,8 @@ pub(super) fn report(title: &str, columns: &[Field], difference: &Difference) ->
         );
     }
 
-    let (local, flink) = (&difference.only_local, &difference.only_in_flink);
+    let local = &difference.only_local;
+    let flink = &difference.only_in_flink;
     let mut text = format!(
         "{title}: DIFFERENT: {} only here, {} only in Flink, {} equal\n",
         rows(local.len()),

@@ -84,7 +84,8 @@ fn decode_rows(data: RawJson<'_>, columns: &[Field]) -> Result<RecordBatch, Resp
         .map(|(number, column): (usize, &Field)| Field::new(number.to_string(), column.data_type.clone()))
         .collect();
 
-    let (mut lines, mut kinds) = (String::new(), Vec::new());
+    let mut lines = String::new();
+    let mut kinds = Vec::new();
     for row in data.elements() {
         let kind: String = row.get("kind").and_then(RawJson::read).ok_or(ResponseError::Malformed)?;
         kinds.push(ROW_KINDS.iter().position(|known| *known == kind).ok_or(ResponseError::Malformed)? as i8);

@@ -42,7 +42,8 @@ impl RowCollector {
     pub(super) fn finish(&self, columns: &[Field], config: &Config) -> Result<(Vec<Row>, bool), Failure> {
         let collected = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(collected) = collected else { return Ok((Vec::new(), true)) };
-        let (zone, mut rows) = (time_zone(config), Vec::with_capacity(collected.rows.len()));
+        let zone = time_zone(config);
+        let mut rows = Vec::with_capacity(collected.rows.len());
         for indexes in collected.rows.in_order().chunks(CHUNK_ROWS) {
             let batch = collected.rows.gather(indexes).map_err(Failure::job)?;
             for row in 0..batch.num_rows() {

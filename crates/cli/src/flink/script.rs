@@ -113,7 +113,8 @@ impl StatementEdits<'_> {
     fn finish(mut self, prerequisites: Vec<String>) -> TranslatedStatement {
         self.changes.sort_by_key(|(range, _)| range.start);
         let is_unchanged = self.changes.is_empty();
-        let (mut text, mut index) = (String::with_capacity(self.source.len()), 0);
+        let mut text = String::with_capacity(self.source.len());
+        let mut index = 0;
         for (range, new) in &self.changes {
             text.push_str(self.source.get(index..range.start).unwrap_or_default());
             text.push_str(new);
@@ -224,7 +225,8 @@ impl StatementEdits<'_> {
 
         let connector =
             pairs.iter().find(|(name, ..)| name == "connector").map(|(_, value, ..)| value.clone());
-        let (mut translated, mut is_changed) = (Vec::new(), false);
+        let mut translated = Vec::new();
+        let mut is_changed = false;
         for (name, value, key, last) in &pairs {
             let translation = options::translate_option(connector.as_deref(), name, value, directory);
             is_changed |= translation != OptionTranslation::Unchanged;
@@ -246,7 +248,8 @@ impl StatementEdits<'_> {
         }
         if translated.is_empty() {
             // Flink rejects an empty list. Remove it, along with the enclosing syntax if that becomes empty.
-            let (before, after) = (list.checked_sub(1).map(|index| &tokens[index]), tokens.get(end + 1));
+            let before = list.checked_sub(1).map(|index| &tokens[index]);
+            let after = tokens.get(end + 1);
             self.changes.pop();
             let range = match (before, after) {
                 _ if offset == 0 => 0..self.source.len(),

@@ -63,8 +63,9 @@ impl Script {
     /// Reparses the script from an edited text that preserves source positions.
     pub(super) fn with_text(&self, text: String) -> Result<Self, Failure> {
         let statements = parse_script(&text).map_err(|error| self.reject(&error))?;
-        let (original_text, name, directory) =
-            (self.original_text.clone(), self.name.clone(), self.directory.clone());
+        let original_text = self.original_text.clone();
+        let name = self.name.clone();
+        let directory = self.directory.clone();
         Ok(Self { text, original_text, name, statements, directory })
     }
 

@@ -121,7 +121,8 @@ impl FlinkRun<'_> {
             return Ok(None);
         }
 
-        let (mut job, mut pages) = (None, Vec::new());
+        let mut job = None;
+        let mut pages = Vec::new();
         self.remote.run_with_batch_fallback(self.session, |settings| {
             self.remote.gateway.execute(text, settings)?.for_each_page(|page| {
                 job = job.take().or_else(|| page.job.clone());
@@ -166,7 +167,8 @@ impl FlinkRun<'_> {
         let bounded = is_batch || local_plan.is_some_and(|local_plan| local_plan.bounded);
         let limit = local_plan.and_then(|local_plan| local_plan.limit);
 
-        let (results, mut started) = (Results::default(), false);
+        let results = Results::default();
+        let mut started = false;
         let operation = self.remote.gateway.execute(text, overrides)?;
         let outcome = operation.for_each_page(|page| {
             if !started {

@@ -87,7 +87,8 @@ fn erase_sequence(lines: usize) -> String {
 /// Returns the lines that fit, and their number. Long lines are truncated so that the terminal does not wrap
 /// them.
 fn fit_to_terminal(text: &str, (columns, rows): (usize, usize)) -> (String, usize) {
-    let (mut out, mut count) = (String::new(), 0);
+    let mut out = String::new();
+    let mut count = 0;
     for line in visible(text).lines().take(rows.saturating_sub(1)) {
         let mut remaining_width = columns;
         for character in line.chars() {

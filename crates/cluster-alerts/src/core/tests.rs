@@ -177,7 +177,8 @@ fn firing_alert_is_renotified_at_the_repeat_interval() {
 #[test]
 fn full_queue_reports_the_number_of_dropped_changes() {
     let settings = settings("warning");
-    let (mut evaluator, mut now) = (AlertEvaluator::default(), START);
+    let mut evaluator = AlertEvaluator::default();
+    let mut now = START;
     for round in 0..50 {
         let causes: Vec<AlertCondition> =
             (0..MAX_FIRING + 9).map(|job| condition(&JOB_FAILED, &format!("{round} {job}"))).collect();
@@ -220,7 +221,8 @@ fn errors_only_receiver_gets_no_warnings() {
 fn reduced_count_is_reported_until_it_becomes_the_baseline() {
     let mut evaluator = AlertEvaluator::default();
     let settings = settings("warning");
-    let (hour, mut now) = (3_600_000, START);
+    let hour = 3_600_000;
+    let mut now = START;
     assert_eq!(evaluator.fewer(&TASKMANAGER_LOST, 3, hour, now), None);
     assert_eq!(evaluator.fewer(&TASKMANAGER_LOST, 2, hour, now), Some(3));
     for _ in 0..2 {

@@ -181,7 +181,9 @@ impl ClusterEvent {
     /// Writes the event to the process's log.
     pub(super) fn log(&self) {
         let Self { epoch, kind, subject, reason, .. } = self;
-        let (actor, job, event) = (non_empty(&self.actor), non_empty(&self.job), kind.name());
+        let actor = non_empty(&self.actor);
+        let job = non_empty(&self.job);
+        let event = kind.name();
         let details =
             [subject.as_str(), reason].iter().filter(|text| !text.is_empty()).copied().collect::<Vec<_>>();
         let details = details.join(": ");

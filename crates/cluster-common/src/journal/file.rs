@@ -25,10 +25,13 @@ pub(super) struct JournalContents {
 
 /// Reads the journal files, oldest first.
 pub(super) fn read(path: &Path, retained_files: usize) -> io::Result<JournalContents> {
-    let (mut events, mut corrupt_lines, mut last_error) = (VecDeque::new(), 0usize, String::new());
+    let mut events = VecDeque::new();
+    let mut corrupt_lines = 0usize;
+    let mut last_error = String::new();
     for path in crate::logs::generations(path, retained_files) {
         let mut reader = BufReader::new(File::open(&path)?);
-        let (mut line, mut number) = (Vec::new(), 0);
+        let mut line = Vec::new();
+        let mut number = 0;
         loop {
             line.clear();
             number += 1;

@@ -128,7 +128,8 @@ impl Journal {
     }
 
     fn new(jobmanager: &str, ring: EventRing, file: Option<SyncSender<String>>) -> Self {
-        let (jobmanager, ring) = (jobmanager.to_owned(), Mutex::new(ring));
+        let jobmanager = jobmanager.to_owned();
+        let ring = Mutex::new(ring);
         Self(Arc::new(JournalState {
             jobmanager,
             epoch: AtomicU64::new(0),

@@ -83,7 +83,9 @@ mod tests {
     fn name_is_exclusive_and_reused_after_release() {
         let directory = tempfile::tempdir().expect("a directory");
         let take = |kind: &str| LogNameLease::take(&directory.path().join("log"), kind).expect("a name");
-        let (first, second, other) = (take("jobmanager"), take("jobmanager"), take("taskmanager"));
+        let first = take("jobmanager");
+        let second = take("jobmanager");
+        let other = take("taskmanager");
         assert_eq!(
             [first.name(), second.name(), other.name()],
             ["jobmanager-0", "jobmanager-1", "taskmanager-0"]

@@ -74,7 +74,8 @@ impl RotatingFile {
         }
 
         for number in (1..retained_files).rev() {
-            let (from, to) = (rotated_path(&self.path, number), rotated_path(&self.path, number + 1));
+            let from = rotated_path(&self.path, number);
+            let to = rotated_path(&self.path, number + 1);
             match std::fs::rename(from, to) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}

@@ -81,7 +81,8 @@ fn consume<B: KeyedBatch>(
     channel: usize,
     config: &ConfigSnapshot,
 ) -> [Vec<i64>; 2] {
-    let (mut keys, mut part) = ([Vec::new(), Vec::new()], 0);
+    let mut keys = [Vec::new(), Vec::new()];
+    let mut part = 0;
     loop {
         match consumer.receive(channel, TIMEOUT).expect("not lost") {
             Element::Batch(batch) => keys[part].extend(batch.keys()),
@@ -150,14 +151,16 @@ fn arrow_rows_reach_the_owners_of_their_keys_in_order() {
 
 #[test]
 fn oversized_batch_is_split_into_several_frames() {
-    let (a, b) = (exchange(), exchange());
+    let a = exchange();
+    let b = exchange();
     let ends = |of, producers, consumers| {
         let id = EdgeId { job: [1; 16], generation: 1, index: 0 };
         let exchange = Exchange::Forward;
         let edge = Edge::<Records<[u64; 32]>> { id, exchange, producers, consumers, capacity_bytes: 1 << 20 };
         edge.connect(of).expect("connected")
     };
-    let (at_a, at_b) = ([Some(a.address())], [Some(b.address())]);
+    let at_a = [Some(a.address())];
+    let at_b = [Some(b.address())];
     let (mut producers, _) = ends(&a, &[None], &at_b);
     let (_, mut consumers) = ends(&b, &at_a, &[None]);
     let rows = 300_000;
@@ -165,7 +168,8 @@ fn oversized_batch_is_split_into_several_frames() {
     let mut producer = producers[0].take().expect("here");
     let mut consumer = consumers[0].take().expect("here");
     producer.emit(batch).expect("emitted");
-    let (mut pieces, mut next) = (0, 0);
+    let mut pieces = 0;
+    let mut next = 0;
     while next < rows {
         let Ok(Element::Batch(piece)) = consumer.receive(0, TIMEOUT) else { panic!("a piece is missing") };
         assert!(piece.values.iter().zip(next..).all(|(value, n)| *value == [n; 32]));

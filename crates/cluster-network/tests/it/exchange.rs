@@ -8,7 +8,8 @@ const CAPACITY: usize = 64 << 10;
 
 #[test]
 fn frames_arrive_in_order_in_both_directions_over_one_connection() {
-    let (a, b) = (exchange(), exchange());
+    let a = exchange();
+    let b = exchange();
     let mut there: Vec<_> = (0..3).map(|n| pair(&a, &b, channel(1, n), CAPACITY)).collect();
     there.extend((3..6).map(|n| pair(&b, &a, channel(1, n), CAPACITY)));
     // Frames that are empty, that fit in one read, and that exceed the channel's capacity.
@@ -38,7 +39,8 @@ fn fill(sender: &mut Sender, sent: &mut usize) {
 
 #[test]
 fn a_channel_that_is_not_read_holds_a_bounded_amount_and_does_not_block_its_neighbour() {
-    let (a, b) = (exchange(), exchange());
+    let a = exchange();
+    let b = exchange();
     let (mut blocked, mut unread) = pair(&a, &b, channel(1, 0), CAPACITY);
     let (mut neighbour, mut read) = pair(&a, &b, channel(1, 1), CAPACITY);
     // The first task of b has its barrier and waits for the other channel's.
@@ -61,7 +63,8 @@ fn a_channel_that_is_not_read_holds_a_bounded_amount_and_does_not_block_its_neig
 
 #[test]
 fn a_control_passes_a_channel_whose_credit_is_used_up() {
-    let (a, b) = (exchange(), exchange());
+    let a = exchange();
+    let b = exchange();
     let (mut sender, mut receiver) = pair(&a, &b, channel(1, 0), CAPACITY);
     let size = CAPACITY;
     sender.send_data(&vec![1; size]);
@@ -74,7 +77,8 @@ fn a_control_passes_a_channel_whose_credit_is_used_up() {
 
 #[test]
 fn a_batch_larger_than_the_whole_credit_passes() {
-    let (a, b) = (exchange(), exchange());
+    let a = exchange();
+    let b = exchange();
     let (mut sender, mut receiver) = pair(&a, &b, channel(1, 0), CAPACITY);
     let large: Vec<u8> = (0..9_000_000u32).map(|n| (n >> 8) as u8).collect();
     for _ in 0..3 {
@@ -88,7 +92,8 @@ fn a_batch_larger_than_the_whole_credit_passes() {
 
 #[test]
 fn sender_buffers_up_to_its_capacity_until_the_receiver_opens() {
-    let (a, b) = (exchange(), exchange());
+    let a = exchange();
+    let b = exchange();
     let mut early = sender(&a, b.address(), channel(1, 0), CAPACITY);
     let (mut other, mut other_receiver) = pair(&a, &b, channel(1, 1), CAPACITY);
     let mut sent = 0;
@@ -110,7 +115,8 @@ fn sender_buffers_up_to_its_capacity_until_the_receiver_opens() {
 
 #[test]
 fn channels_of_different_generations_are_independent() {
-    let (a, b) = (exchange(), exchange());
+    let a = exchange();
+    let b = exchange();
     let mut zombie = sender(&a, b.address(), channel(1, 0), CAPACITY);
     zombie.send_data(b"of generation 1");
     let (mut sender, mut receiver) = pair(&a, &b, channel(2, 0), CAPACITY);
@@ -123,7 +129,8 @@ fn channels_of_different_generations_are_independent() {
 
 #[test]
 fn dropped_receiver_stops_only_its_own_sender() {
-    let (a, b) = (exchange(), exchange());
+    let a = exchange();
+    let b = exchange();
     let (mut left, receiver) = pair(&a, &b, channel(1, 0), CAPACITY);
     let (mut other, mut other_receiver) = pair(&a, &b, channel(1, 1), CAPACITY);
     left.send_data(b"x");
@@ -138,7 +145,8 @@ fn dropped_receiver_stops_only_its_own_sender() {
 
 #[test]
 fn frames_of_a_finished_sender_survive_the_exit_of_its_process() {
-    let (a, b) = (exchange(), exchange());
+    let a = exchange();
+    let b = exchange();
     let (mut first, mut receiver) = pair(&a, &b, channel(1, 0), CAPACITY);
     let (mut other, mut other_receiver) = pair(&a, &b, channel(1, 1), CAPACITY);
     first.send_data(&[1; 30_000]);
@@ -156,7 +164,9 @@ fn frames_of_a_finished_sender_survive_the_exit_of_its_process() {
 
 #[test]
 fn a_lost_connection_fails_its_channels_and_no_others_and_the_next_generation_makes_a_new_one() {
-    let (a, b, c) = (exchange(), exchange(), exchange());
+    let a = exchange();
+    let b = exchange();
+    let c = exchange();
     let (mut to_b, mut at_b) = pair(&a, &b, channel(1, 0), CAPACITY);
     let (_from_b, mut at_a) = pair(&b, &a, channel(1, 1), CAPACITY);
     let (mut to_c, mut at_c) = pair(&a, &c, channel(1, 2), CAPACITY);

@@ -168,7 +168,8 @@ fn arbitrary_frames() -> impl Strategy<Value = Vec<u8>> {
 
 #[test]
 fn garbage_input_does_not_affect_other_connections() {
-    let (a, b) = (exchange(), exchange());
+    let a = exchange();
+    let b = exchange();
     let (mut to_b, mut at_b) = pair(&a, &b, channel(1, 0), CAPACITY);
     let (mut to_a, mut at_a) = pair(&b, &a, channel(1, 1), CAPACITY);
     to_b.send_data(b"connected");

@@ -86,7 +86,8 @@ fn x509_version_1_certificates_are_accepted() {
 #[test]
 fn peer_without_a_trusted_certificate_is_rejected_in_both_directions() {
     let directory = tempfile::tempdir().expect("a directory");
-    let (ours, theirs) = (new_ca(), new_ca());
+    let ours = new_ca();
+    let theirs = new_ca();
     for (own, other) in [("127.0.0.1", "localhost"), ("localhost", "127.0.0.1")] {
         let tls = |name, issuer, trusted, host| {
             Some(write_tls_files(directory.path(), name, issuer, trusted, host))

@@ -140,7 +140,8 @@ impl<'a> Round<'a> {
                 movable[*host].push((index, slot));
             }
         }
-        let (is_swapping, is_moving) = (vec![false; hosts.len()], vec![false; jobs.len()]);
+        let is_swapping = vec![false; hosts.len()];
+        let is_moving = vec![false; jobs.len()];
         Self { hosts, jobs, allows_placement, movable, is_swapping, is_moving }
     }
 
@@ -179,7 +180,8 @@ impl<'a> Round<'a> {
 
     /// The transfer with its gain and cost, unless the gain is too small to measure.
     fn evaluate(&self, from: usize, to: usize, slot: SlotIndex, swap: Option<SlotIndex>) -> Option<Transfer> {
-        let (source, target) = (&self.hosts[from], &self.hosts[to]);
+        let source = &self.hosts[from];
+        let target = &self.hosts[to];
         let cores = self.load(slot).cores - swap.map_or(0.0, |swap| self.load(swap).cores);
         let peak =
             ((source.used_cores - cores) / source.cores).max((target.used_cores + cores) / target.cores);

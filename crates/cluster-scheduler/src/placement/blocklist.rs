@@ -191,7 +191,8 @@ mod tests {
     fn consequences_rare_failures_and_lost_peers_block_nothing() {
         let mut list = Blocklist::new(3, 1_000);
         for attempt in 0..10 {
-            let (incident, now) = (Incident::Attempt(attempt), u64::from(attempt));
+            let incident = Incident::Attempt(attempt);
+            let now = u64::from(attempt);
             list.record_failure(job(1), &"cause".into(), incident, now);
             assert!(!list.record_failure(job(1), &"peer".into(), incident, now));
             assert!(!list.record_failure(job(2), &"rare".into(), incident, now * 600));

@@ -148,7 +148,8 @@ impl Autoscaler {
         operators: Vec<OperatorSample>,
         limits: Bounds,
     ) -> Option<Decision> {
-        let (now_ms, window_ms) = (sample.at_ms, self.settings.window_ms);
+        let now_ms = sample.at_ms;
+        let window_ms = self.settings.window_ms;
         self.next_sample_ms = now_ms + (window_ms / SAMPLES_PER_WINDOW).max(MIN_SAMPLE_INTERVAL_MS);
         if self.generation.replace(sample.generation) != Some(sample.generation) {
             self.restart_window(now_ms);

@@ -240,7 +240,8 @@ impl Model {
 
     /// Asserts that the job has caught up, and that it stays at a parallelism that suits the input.
     fn assert_settled(&mut self, multiple: f64) {
-        let (rescales, before) = (self.history.len(), self.parallelism);
+        let rescales = self.history.len();
+        let before = self.parallelism;
         self.run(1_500, |_| multiple);
         // Noise around the minimum utilization can delay the last scale-down for any time.
         let has_settled = self.history.len() <= rescales + 1 && self.parallelism <= before;

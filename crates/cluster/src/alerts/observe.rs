@@ -301,8 +301,8 @@ impl JobObservation {
 
     fn evaluate_dropped_rows(&mut self, job: &JobView, settings: &Settings, now: i64) -> RuleMatches {
         let rows_read = sum_metric(job, true, "numRecordsIn");
-        let (late, malformed) =
-            (sum_metric(job, false, "numLateRecordsDropped"), sum_metric(job, false, "numRecordsInErrors"));
+        let late = sum_metric(job, false, "numLateRecordsDropped");
+        let malformed = sum_metric(job, false, "numRecordsInErrors");
         let longest = settings.time_ms(&LATE_ROWS).max(settings.time_ms(&MALFORMED_ROWS));
         self.rows_read.add(rows_read, longest, now);
 
@@ -443,8 +443,8 @@ mod tests {
             );
             matches.push(found.contains(&"job-restarts"));
         }
-        let (begin, end) =
-            (matches.iter().position(|fires| *fires), matches.iter().rposition(|fires| *fires));
+        let begin = matches.iter().position(|fires| *fires);
+        let end = matches.iter().rposition(|fires| *fires);
         assert_eq!(
             (begin, matches[begin.unwrap()..=end.unwrap()].iter().all(|fires| *fires)),
             (Some(3), true)

@@ -27,7 +27,8 @@ pub(super) fn evaluate(
     let window_ms = settings.time_ms(&SPILL_DISK);
     let is_recent = |notice: &&NoticeView| now - notice.last_ms < window_ms && is_spill_failure(&notice.text);
     let is_adopted = |job: &JobView| i64::try_from(job.submitted_ms).is_ok_and(|at| at < leads_since);
-    let (mut failures, mut is_unknown) = (Vec::new(), false);
+    let mut failures = Vec::new();
+    let mut is_unknown = false;
     for job in jobs {
         match job.notices.iter().filter(is_recent).max_by_key(|notice| notice.last_ms) {
             Some(notice) if !is_adopted(job) || notice.last_ms - leads_since >= REPLAY_MS => {

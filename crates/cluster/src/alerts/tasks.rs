@@ -96,7 +96,8 @@ fn find_skewed_subtask(vertex: &VertexView, settings: &Settings) -> Option<Skewe
         true => subtask.metric("numRecordsIn").unwrap_or_default() as f64,
         false => input_rate(subtask),
     };
-    let (load, load_of_others) = (busy_percent(busiest), mean_of_others(&busy_percent));
+    let load = busy_percent(busiest);
+    let load_of_others = mean_of_others(&busy_percent);
     let is_skewed = others > 0.0
         && load >= settings.threshold(&SKEW).max(1.0)
         && load_of_others <= load / 2.0

@@ -355,7 +355,8 @@ impl AlertingThread {
             return;
         }
 
-        let (cluster, id) = (self.handle.cluster(), self.handle.id());
+        let cluster = self.handle.cluster();
+        let id = self.handle.id();
         let acquired = block_on(async {
             tokio::time::timeout(ZOOKEEPER_TIMEOUT, AlertDocument::take::<AlertState>(cluster, id, epoch))
                 .await
@@ -367,8 +368,8 @@ impl AlertingThread {
                     Some(leading) => (leading.document, leading.persisted) = (Some(document), persisted),
                     None => {
                         let evaluator = AlertEvaluator::new(persisted.clone());
-                        let (job_observations, task_manager_tracker) =
-                            (JobObservations::default(), TaskManagerTracker::default());
+                        let job_observations = JobObservations::default();
+                        let task_manager_tracker = TaskManagerTracker::default();
                         let document = Some(document);
                         self.leading = Some(LeaderAlerting {
                             epoch,
@@ -596,7 +597,8 @@ impl AlertingThread {
 
     /// Starts the delivery of persisted messages.
     fn start_deliveries(&mut self) {
-        let (settings, now) = (self.settings(), now_ms());
+        let settings = self.settings();
+        let now = now_ms();
         let leading = self.leading.as_ref().filter(|leading| *leading.evaluator.state() == leading.persisted);
         let leading = leading.map(|leading| (MessageOrigin::Leader(leading.epoch), &leading.evaluator));
         for (origin, evaluator) in leading.into_iter().chain([(MessageOrigin::Local, &self.local_evaluator)])
@@ -617,9 +619,11 @@ impl AlertingThread {
                     && retry.is_free(now)
                 {
                     let delivered_parts = retry.begin(message.id, now);
-                    let (receiver, message) = (receiver.clone(), message.into_owned());
-                    let (events, name, sender) =
-                        (self.events.clone(), name.to_owned(), self.alerts.sender.clone());
+                    let receiver = receiver.clone();
+                    let message = message.into_owned();
+                    let events = self.events.clone();
+                    let name = name.to_owned();
+                    let sender = self.alerts.sender.clone();
                     let sending = std::thread::Builder::new().name("alert".into()).spawn(move || {
                         let outcome = deliver(&receiver, &message, &sender, &delivered_parts);
                         // If the alerting thread has stopped, the next leader resends the message.

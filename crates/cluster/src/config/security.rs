@@ -481,8 +481,8 @@ mod tests {
             let outcome = config.tls().map(drop).and_then(|()| config.rest_server_tls().map(drop));
             outcome.expect_err("refused").to_string()
         };
-        let (internal, rest) =
-            (("security.ssl.internal.enabled", "true"), ("security.ssl.rest.enabled", "true"));
+        let internal = ("security.ssl.internal.enabled", "true");
+        let rest = ("security.ssl.rest.enabled", "true");
         assert!(told(&[internal]).ends_with("set security.ssl.internal.keystore as well"));
         assert!(
             told(&[internal, ("security.ssl.internal.cert", "/c")])

@@ -227,7 +227,8 @@ mod tests {
             regions: vec![RegionAssignment::default()],
             details: serde_json::to_value(details).expect("plain data"),
         };
-        let (retained, kept) = (completed.to_vec(), Vec::new());
+        let retained = completed.to_vec();
+        let kept = Vec::new();
         let pointer = CheckpointPointer { lineage: JOB.into(), directory: "/c".into(), retained, kept };
         let job = match ended {
             true => Job {
@@ -263,7 +264,8 @@ mod tests {
             regions: vec![RegionAssignment::default()],
             details: serde_json::to_value(details).expect("plain data"),
         };
-        let (retained, kept) = (vec![6], vec![2]);
+        let retained = vec![6];
+        let kept = vec![2];
         let pointer = CheckpointPointer { lineage: JOB.into(), directory: "/old".into(), retained, kept };
         let job = Job { assignment: versioned(assignment), checkpoint: versioned(pointer), ..Job::default() };
         let mut claims = BTreeMap::new();

@@ -66,7 +66,8 @@ mod tests {
     #[test]
     fn only_complete_restore_points_are_listed_newest_first() {
         let directory = tempfile::tempdir().expect("a directory");
-        let (checkpoints, savepoints) = (directory.path().join("c"), directory.path().join("s"));
+        let checkpoints = directory.path().join("c");
+        let savepoints = directory.path().join("s");
         let lineage = checkpoints.join("0123456789abcdef0123456789abcdef");
         let all = [
             lineage.join("chk-1"),

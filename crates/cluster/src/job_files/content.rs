@@ -105,7 +105,8 @@ mod tests {
     use super::*;
 
     fn extracted(packed: &PackedFile, damage: &[u8]) -> io::Result<(tempfile::TempDir, PathBuf)> {
-        let (store, directory) = (tempfile::tempdir()?, tempfile::tempdir()?);
+        let store = tempfile::tempdir()?;
+        let directory = tempfile::tempdir()?;
         for (name, chunk) in packed.chunks() {
             std::fs::write(store.path().join(name), [chunk, damage].concat())?;
         }

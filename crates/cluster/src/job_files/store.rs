@@ -163,7 +163,8 @@ impl ChunkStore {
             return Ok(None);
         }
 
-        let (directory, mut bytes) = (self.directory()?, 0);
+        let directory = self.directory()?;
+        let mut bytes = 0;
         for file in files {
             for name in &file.chunks {
                 bytes += match disk::about(&directory.join(name)) {

@@ -20,7 +20,8 @@ impl RestTls {
     /// # Errors
     /// When a file is unreadable or invalid.
     pub fn new(settings: &Settings) -> Result<Self> {
-        let (files, settings) = (settings.files(), settings.clone());
+        let files = settings.files();
+        let settings = settings.clone();
         let names = names(&settings);
         let read = move || {
             Ok((streamkeeper_tls::client(names, &settings)?, streamkeeper_tls::server(names, &settings)?))

@@ -87,7 +87,8 @@ impl ApiState {
         let worker_permits = Arc::new(Semaphore::new(MAX_WORKER_THREADS));
         let origin_policy = origin_check::allowed_origins(&options, address.port());
         let signer = Arc::new(ForwardSigner::new(handle.cluster().clone()));
-        let (process, trends) = (Mutex::default(), Trends::default());
+        let process = Mutex::default();
+        let trends = Trends::default();
         Ok(Arc::new(Self {
             sessions: Sessions::new(handle.id(), options.gateway),
             query_owners: QueryOwners::default(),

@@ -56,7 +56,8 @@ fn document_json(scope: &Scope, document: &Document, with_content: bool) -> Valu
 /// `GET /v1/streamkeeper/config`: lists the documents with their current revisions.
 pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let store = synced_store(api)?;
-    let (mut scopes, mut in_force) = (Vec::new(), Vec::new());
+    let mut scopes = Vec::new();
+    let mut in_force = Vec::new();
     for scope in &block_on(store.list()).map_err(crate::Error::from)? {
         let followed = block_on(store.find(scope)).map_err(crate::Error::from)?.followed();
         if followed.in_force().is_some_and(Document::is_deleted) {
@@ -74,7 +75,8 @@ pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> 
 
 /// `GET /v1/streamkeeper/config/:scope`: the current revision, or the one that `revision` selects.
 pub(super) fn get(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    let (store, scope) = (synced_store(api)?, scope(call)?);
+    let store = synced_store(api)?;
+    let scope = scope(call)?;
     if let Some(text) = call.query("revision") {
         let revision = text.parse().map_err(|_| invalid_parameter("query", "revision", text))?;
         let document = block_on(store.revision(&scope, revision)).map_err(crate::Error::from)?;
@@ -119,7 +121,8 @@ pub(super) fn put(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError
 
 /// `PATCH /v1/streamkeeper/config/:scope`: sets and removes single keys.
 pub(super) fn patch(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    let (scope, patch) = (scope(call)?, patch_body(call)?);
+    let scope = scope(call)?;
+    let patch = patch_body(call)?;
     if patch.set.is_empty() && patch.unset.is_empty() {
         return Err(RestError::bad_request("the request must have `set` or `unset`"));
     }
@@ -132,7 +135,8 @@ pub(super) fn patch(api: &ApiState, call: &RestRequest) -> Result<Reply, RestErr
 
 /// `DELETE /v1/streamkeeper/config/:scope`: deletes the document, and retains its history.
 pub(super) fn delete(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    let (scope, note) = (scope(call)?, patch_body(call)?);
+    let scope = scope(call)?;
+    let note = patch_body(call)?;
     if !note.set.is_empty() || !note.unset.is_empty() {
         return Err(RestError::bad_request("DELETE removes the whole document; use PATCH for single keys"));
     }

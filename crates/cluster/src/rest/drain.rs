@@ -35,7 +35,8 @@ pub(super) fn drain(api: &ApiState, call: &RestRequest) -> Result<Reply, RestErr
         if call.body.is_empty() { Ok(DrainBody::default()) } else { serde_json::from_slice(&call.body) };
     let DrainBody { force } =
         body.map_err(|error| RestError::bad_request(format!("invalid request body for a drain: {error}")))?;
-    let (view, name) = (placement_view(api)?, call.param("taskmanagerid"));
+    let view = placement_view(api)?;
+    let name = call.param("taskmanagerid");
     let matching = matching_task_managers(&view, name);
     let key = match matching.as_slice() {
         [] => return Err(not_found(&view, name)),
@@ -63,7 +64,8 @@ pub(super) fn drain(api: &ApiState, call: &RestRequest) -> Result<Reply, RestErr
 
 /// `POST /v1/streamkeeper/taskmanagers/:taskmanagerid/undrain`.
 pub(super) fn undrain(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    let (view, name) = (placement_view(api)?, call.param("taskmanagerid"));
+    let view = placement_view(api)?;
+    let name = call.param("taskmanagerid");
     let matching = matching_task_managers(&view, name);
     let covers = |key: &str| key == name || matching.iter().any(|task_manager| is_named(task_manager, key));
     let has_changed = update_drains(api, |drains| drains.taskmanagers.retain(|key, _| !covers(key)))?;

@@ -113,7 +113,9 @@ fn query_peers(
 ) -> Vec<(String, Result<Vec<ClusterEvent>, String>)> {
     let (sender, responses) = mpsc::channel();
     for other in others {
-        let (sender, client, path) = (sender.clone(), client.clone(), path.to_owned());
+        let sender = sender.clone();
+        let client = client.clone();
+        let path = path.to_owned();
         let CandidateInfo { id, rest_address, .. } = other.clone();
         tokio::spawn(async move {
             let response = if rest_address.is_empty() {

@@ -265,7 +265,8 @@ pub(super) fn openapi(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError>
 
 /// `GET /v1/streamkeeper/jobmanagers`: the live JobManagers, with their web UI addresses.
 pub(super) fn job_managers(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
-    let (own, scheme) = (api.handle.id(), api.options.scheme());
+    let own = api.handle.id();
+    let scheme = api.options.scheme();
     let found =
         events::other_job_managers(api).map_err(|e| RestError::new(StatusCode::SERVICE_UNAVAILABLE, e))?;
     let others = found.iter().filter(|other| !other.rest_address.is_empty());

@@ -138,7 +138,8 @@ pub(super) fn result(api: &ApiState, call: &RestRequest) -> Result<Reply, RestEr
 
 /// `GET /applications/overview`: each job is an application of its own.
 pub(super) fn applications(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
-    let (view, now) = (api.handle.view()?, now_ms());
+    let view = api.handle.view()?;
+    let now = now_ms();
     let entry = |job: &JobView| {
         json!({
             "id": job.id,

@@ -97,7 +97,8 @@ fn parse_choice<T: Copy>(call: &RestRequest, name: &str, all: &[(&str, T)]) -> R
 
 /// `GET /v1/streamkeeper/overview`.
 pub(super) fn list(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    let (show, sort) = (parse_choice(call, "show", &FILTERS)?, parse_choice(call, "sort", &SORTS)?);
+    let show = parse_choice(call, "show", &FILTERS)?;
+    let sort = parse_choice(call, "sort", &SORTS)?;
     let is_reversed = parse_choice(call, "reverse", &[("false", false), ("true", true)])?;
     let limit = call.query("limit").map(|text| {
         let limit = text.parse::<usize>().ok().filter(|limit| (1..=MAX_LIMIT).contains(limit));

@@ -50,7 +50,8 @@ pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> 
 
 /// `GET /jobs/overview`.
 pub(super) fn overview(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
-    let (view, now) = (api.handle.view()?, now_ms());
+    let view = api.handle.view()?;
+    let now = now_ms();
     let entry = |job: &JobView| {
         let subtasks = || job.vertices.iter().flat_map(|vertex| &vertex.subtasks);
         let mut tasks = Map::new();
@@ -115,7 +116,8 @@ pub(super) fn cancel(api: &ApiState, call: &RestRequest) -> Result<Reply, RestEr
 
 /// `GET /jobs/:jobid`.
 pub(super) fn details(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    let (job, now) = (api.job(call)?, now_ms());
+    let job = api.job(call)?;
+    let now = now_ms();
     let all = job.vertices.iter().flat_map(|vertex| &vertex.subtasks);
     let scalable = scaling_of(api, call)?.and_then(|scaling| scaling.scalable).unwrap_or_default();
     let vertices = job.vertices.iter().enumerate();
@@ -163,7 +165,8 @@ fn timestamps(job: &JobView) -> Value {
 /// A vertex among a job's details.
 fn vertex_json(vertex: &VertexView, job: &JobView, is_fixed: bool, now: i64) -> Value {
     let shape = &vertex.shape;
-    let (start, end) = (vertex.start_ms(), vertex.end_ms());
+    let start = vertex.start_ms();
+    let end = vertex.end_ms();
     json!({
         "id": shape.id,
         "slotSharingGroupId": shape.slot_sharing_group,

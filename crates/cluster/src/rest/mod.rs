@@ -157,7 +157,8 @@ impl RestListener {
         };
         let scheme = options.scheme();
         let listener_tls = options.tls.as_ref().map(RestTls::listener_tls);
-        let (access, tls) = (options.access.clone(), options.tls.clone());
+        let access = options.access.clone();
+        let tls = options.tls.clone();
         let api = ApiState::new(handle, options, self.address)?;
         let security = SecurityContext { access, tls, audit: api.audit.clone() };
         let router = routes::router(api.clone());
@@ -192,7 +193,8 @@ async fn sample_trends(api: Arc<ApiState>) {
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticker.tick().await;
-        let (api, meter) = (api.clone(), meter.clone());
+        let api = api.clone();
+        let meter = meter.clone();
         let take_sample = move || {
             let view = api.handle.view()?;
             let latencies = api.handle.cluster().zookeeper().metrics().latency_ms;

@@ -135,7 +135,8 @@ impl Exposition {
         for job in live() {
             for vertex in &job.vertices {
                 for (index, subtask) in vertex.subtasks.iter().enumerate() {
-                    let (index, attempt) = (index.to_string(), subtask.attempt.to_string());
+                    let index = index.to_string();
+                    let attempt = subtask.attempt.to_string();
                     let labels = [
                         ("job_id", job.id.as_str()),
                         ("task_id", vertex.shape.id.as_str()),
@@ -150,7 +151,8 @@ impl Exposition {
                     self.add_flink_metrics("taskmanager_job_task", &labels, metrics::task_metrics(subtask));
                     let mut backlog = metrics::backlog(subtask);
                     for (shape, operator) in vertex.shape.chain.iter().zip(&subtask.operators) {
-                        let (id, name) = (("operator_id", &*shape.id), ("operator_name", &*shape.name));
+                        let id = ("operator_id", &*shape.id);
+                        let name = ("operator_name", &*shape.name);
                         let labels = [&labels[..], &[id, name]].concat();
                         self.add_flink_metrics(
                             "taskmanager_job_task_operator",

@@ -133,7 +133,8 @@ fn check_autoscaler_bounds(job: &JobView, parallelism: u32) -> Result<(), String
     let Some(autoscaler) = autoscaler.filter(|autoscaler| autoscaler.applies_decisions) else {
         return Ok(());
     };
-    let (min, max) = (autoscaler.min_parallelism, autoscaler.max_parallelism);
+    let min = autoscaler.min_parallelism;
+    let max = autoscaler.max_parallelism;
     if (min..=max).contains(&parallelism) {
         return Ok(());
     }

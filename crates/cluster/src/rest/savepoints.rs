@@ -229,7 +229,8 @@ fn new_savepoint_path(
     property: &str,
 ) -> Result<PathBuf, RestError> {
     let directory = directory(api, job, given, property)?;
-    let (short, random) = (job.id.get(..6).unwrap_or(&job.id), random_id());
+    let short = job.id.get(..6).unwrap_or(&job.id);
+    let random = random_id();
     Ok(directory.join(format!("savepoint-{short}-{}", random.get(..12).unwrap_or(&random))))
 }
 

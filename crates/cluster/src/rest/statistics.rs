@@ -5,14 +5,16 @@ use serde_json::{Map, Value, json};
 /// The percentile `p` of sorted values, by the method that Flink uses: position `p·(n+1)`, with linear
 /// interpolation between ranks (Apache Commons Math's "legacy" estimate). `None`: there are no values.
 pub(super) fn percentile(sorted: &[i64], p: f64) -> Option<f64> {
-    let (first, last) = (*sorted.first()?, *sorted.last()?);
+    let first = *sorted.first()?;
+    let last = *sorted.last()?;
     let position = p * (sorted.len() as f64 + 1.0);
     let rank = position.floor() as usize;
     Some(match rank {
         0 => first as f64,
         rank if rank >= sorted.len() => last as f64,
         rank => {
-            let (low, high) = (sorted[rank - 1] as f64, sorted[rank] as f64);
+            let low = sorted[rank - 1] as f64;
+            let high = sorted[rank] as f64;
             low + (position - position.floor()) * (high - low)
         }
     })

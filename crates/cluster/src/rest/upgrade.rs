@@ -38,7 +38,8 @@ pub(super) fn upgrade(api: &ApiState, call: &RestRequest) -> Result<Reply, RestE
     let UpgradeJobRequest { id, spec, parallelism, savepoint_directory, dry_run } =
         serde_json::from_slice(&call.body)
             .map_err(|e| RestError::bad_request(format!("invalid request body for a job upgrade: {e}")))?;
-    let (id, spec) = (request_id("id", id)?, ownership::assign(spec, call));
+    let id = request_id("id", id)?;
+    let spec = ownership::assign(spec, call);
     if parallelism == Some(0) {
         return Err(RestError::bad_request("parallelism: it must be 1 or more"));
     }

@@ -123,7 +123,8 @@ pub(super) fn task_managers(api: &ApiState, call: &RestRequest) -> Result<Reply,
 
     let entries = workers.into_iter().map(|(worker, subtasks)| {
         let here = VertexView { shape: vertex.shape.clone(), subtasks };
-        let (start, end) = (here.start_ms(), here.end_ms());
+        let start = here.start_ms();
+        let end = here.end_ms();
         json!({
             "endpoint": endpoints.address_of(worker),
             "status": here.state(),
@@ -262,7 +263,8 @@ pub(super) fn watermarks(api: &ApiState, call: &RestRequest) -> Result<Reply, Re
 }
 
 fn subtask_json(index: usize, subtask: &SubtaskView, endpoints: &TaskManagerEndpoints, now: i64) -> Value {
-    let (start, end) = (subtask.start_ms(), subtask.end_ms());
+    let start = subtask.start_ms();
+    let end = subtask.end_ms();
     let durations =
         TIMED_STATES.iter().map(|state| ((*state).to_owned(), time_in_state(subtask, state, now).into()));
     json!({

@@ -227,7 +227,8 @@ mod tests {
     #[test]
     fn a_peer_receives_only_the_messages_of_its_protocol_version() {
         let (a, b) = pair();
-        let ((a, _), (_b, inbox)) = (open(a, Heartbeat::default()), open(b, Heartbeat::default()));
+        let (a, _) = open(a, Heartbeat::default());
+        let (_b, inbox) = open(b, Heartbeat::default());
         a.send(&10_000u64);
         a.clone().with_protocol(PROTOCOL + 1).send(&10_001u64);
         assert!(matches!(inbox.recv(), Ok(Event::Message(10_001))));
@@ -249,7 +250,8 @@ mod tests {
     #[test]
     fn messages_arrive_in_order_before_the_closed_event() {
         let (a, b) = pair();
-        let ((a, _), (_b, inbox)) = (open(a, Heartbeat::default()), open(b, Heartbeat::default()));
+        let (a, _) = open(a, Heartbeat::default());
+        let (_b, inbox) = open(b, Heartbeat::default());
         (1..=1000u64).for_each(|n| a.send(&n));
         for n in 1..=1000 {
             assert!(matches!(inbox.recv(), Ok(Event::Message(m)) if m == n));
@@ -263,12 +265,14 @@ mod tests {
     fn heartbeats_keep_a_connection_and_silence_ends_it() {
         let timing = Heartbeat { interval: Duration::from_millis(20), timeout: Duration::from_millis(200) };
         let (a, b) = pair();
-        let (_silent, (_b, inbox)) = (a.try_clone(), open(b, timing));
+        let _silent = a.try_clone();
+        let (_b, inbox) = open(b, timing);
         let closed = inbox.recv().expect("an end");
         assert!(matches!(&closed, Event::Closed(reason) if reason.contains("200 ms")), "{closed:?}");
 
         let (a, b) = pair();
-        let ((_a, _), (_b, inbox)) = (open(a, timing), open(b, timing));
+        let (_a, _) = open(a, timing);
+        let (_b, inbox) = open(b, timing);
         for _ in 0..20 {
             assert!(matches!(inbox.recv(), Ok(Event::Message(0))));
         }

@@ -174,7 +174,8 @@ impl<'de> MapAccess<'de> for Elements<'_> {
 
 /// A line with the bytes and the value of each sample of `T` that the previous release must understand.
 pub(crate) fn samples<T: Serialize + DeserializeOwned + Debug>(is_released: impl Fn(&T) -> bool) -> String {
-    let (mut sampler, mut lines) = (Sampler::default(), String::new());
+    let mut sampler = Sampler::default();
+    let mut lines = String::new();
     loop {
         // A released message that cannot be sampled is missing from the snapshot, which fails the test.
         if let Some(value) = T::deserialize(&mut sampler).ok().filter(&is_released) {

@@ -74,7 +74,8 @@ mod tests {
     fn messages_round_trip_in_order() {
         let mut bytes = encode(&("a", 1u64)).expect("short");
         bytes.extend(encode(&("b", 2u64)).expect("short"));
-        let (mut from, mut buffer) = (bytes.as_slice(), Vec::new());
+        let mut from = bytes.as_slice();
+        let mut buffer = Vec::new();
         assert_eq!(read::<(String, u64)>(&mut from, &mut buffer).expect("first"), ("a".into(), 1));
         assert_eq!(read::<(String, u64)>(&mut from, &mut buffer).expect("second"), ("b".into(), 2));
         let end = read::<(String, u64)>(&mut from, &mut buffer).expect_err("no third");

@@ -85,7 +85,8 @@ impl Server {
         let listener = TcpListener::bind(bind)?;
         let address = listener.local_addr()?;
         let stopped = Arc::new(AtomicBool::new(false));
-        let (stop, cluster) = (stopped.clone(), cluster.to_owned());
+        let stop = stopped.clone();
+        let cluster = cluster.to_owned();
         let rejected = Arc::<RejectedPeers>::default();
         let rejections = rejected.clone();
         let accept = move || {
@@ -102,7 +103,9 @@ impl Server {
                     continue;
                 };
 
-                let (cluster, tls, on_hello) = (cluster.clone(), tls.clone(), on_hello.clone());
+                let cluster = cluster.clone();
+                let tls = tls.clone();
+                let on_hello = on_hello.clone();
                 let rejected = rejections.clone();
                 let run_handshake = move || {
                     if let Err(error) =
@@ -411,7 +414,8 @@ mod tests {
             trust_store: store("ca", certificate.cert.pem()),
             ..Default::default()
         };
-        let (with, without) = (RpcTls::new(Some(&settings)).expect("valid"), RpcTls::default());
+        let with = RpcTls::new(Some(&settings)).expect("valid");
+        let without = RpcTls::default();
         let accept =
             |_: Hello, mut stream: Stream| drop(send_welcome(&mut stream, &Welcome::Accepted { epoch: 3 }));
         for (server, client, wanted) in

@@ -109,7 +109,8 @@ impl TableDirectory {
         let mut peers = lock(&self.peers);
         peers.retain(|_, peer| peer.strong_count() > 0);
         let shard = |(subtask, worker): (usize, &Worker)| -> Arc<dyn Shard> {
-            let (lineage, address) = (assignment.lineage.clone(), &worker.exchange_address);
+            let lineage = assignment.lineage.clone();
+            let address = &worker.exchange_address;
             if lock(&LOCAL_TASK_MANAGERS).contains(&worker.id) {
                 return Arc::new(LocalShard { lineage, subtask });
             }

@@ -33,7 +33,8 @@ pub(crate) fn reader_handler(key: Arc<ClusterKey>) -> impl Fn(TableSocket) -> io
         let mut connection = TableConnection::new(socket);
         let full =
             |_| io::Error::other(format!("{MAX_READERS} table readers are connected, which is the limit"));
-        let (permit, key) = (permits.clone().try_acquire_owned().map_err(full)?, key.clone());
+        let permit = permits.clone().try_acquire_owned().map_err(full)?;
+        let key = key.clone();
         let serve = move || {
             if let Err(error) =
                 authenticate(&mut connection, &key).and_then(|()| serve_requests(&mut connection))

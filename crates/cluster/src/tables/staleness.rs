@@ -20,7 +20,8 @@ pub fn stale_tables<'a>(
         Some((TableName { database: database.to_owned(), name: name.to_owned() }, details))
     };
     let tables: BTreeMap<TableName, TableDetails> = objects.filter_map(table_entry).collect();
-    let (mut stale, mut frozen) = (BTreeMap::new(), BTreeSet::new());
+    let mut stale = BTreeMap::new();
+    let mut frozen = BTreeSet::new();
     for (name, own) in tables.iter().filter_map(|(name, details)| Some((name, details.stale.as_ref()?))) {
         stale.insert(name.clone(), own.reason.clone());
         frozen.extend(own.frozen_ms.map(|_| name));

@@ -98,7 +98,8 @@ impl Trends {
         process: &ProcessStatus,
         latencies: Option<[f64; 2]>,
     ) {
-        let (now_ms, steady_ms) = (now.unix_ms, monotonic_ms(now));
+        let now_ms = now.unix_ms;
+        let steady_ms = monotonic_ms(now);
         let mut state = self.state();
         if !view.is_leader {
             // Only the leader sees tasks, so a former leader's history is stale.

@@ -124,7 +124,8 @@ impl Ring {
             let Some(value) = value.map(|value| value as f32).filter(|value| value.is_finite()) else {
                 continue;
             };
-            let (slot, count) = (&mut self.values[begin + measure], &mut self.counts[measure]);
+            let slot = &mut self.values[begin + measure];
+            let count = &mut self.counts[measure];
             *count += 1;
             *slot = match measures[measure].1 {
                 _ if *count == 1 => value,

@@ -24,7 +24,9 @@ fn read_modules(directory: &Path, parent: &str, code: &mut BTreeMap<String, Stri
 
 /// All paths in a file: `a::{b, c::d}` is `a::b` and `a::c::d`.
 fn paths(code: &str) -> BTreeSet<String> {
-    let (mut paths, mut prefixes, mut word) = (BTreeSet::new(), vec![String::new()], String::new());
+    let mut paths = BTreeSet::new();
+    let mut prefixes = vec![String::new()];
+    let mut word = String::new();
     for c in code.chars() {
         if c.is_alphanumeric() || c == '_' || c == ':' {
             word.push(c);
@@ -45,7 +47,8 @@ fn paths(code: &str) -> BTreeSet<String> {
 
 /// Resolves a path, as written in the module `from`, to a module.
 fn resolve_module(path: &str, from: &str, code: &BTreeMap<String, String>) -> Option<String> {
-    let (mut from, mut path) = (from, path.trim_start_matches("self::"));
+    let mut from = from;
+    let mut path = path.trim_start_matches("self::");
     while let Some(rest) = path.strip_prefix("super::") {
         (from, path) = (from.rsplit_once("::").map_or("", |(parent, _)| parent), rest);
     }
@@ -68,7 +71,8 @@ fn transitive_imports(name: &str) -> BTreeMap<String, BTreeSet<String>> {
         })
         .collect();
     let reached = |module: &String| {
-        let (mut reached, mut next) = (BTreeSet::new(), vec![module.clone()]);
+        let mut reached = BTreeSet::new();
+        let mut next = vec![module.clone()];
         while let Some(module) = next.pop() {
             next.extend(imports[&module].iter().filter(|to| reached.insert((*to).clone())).cloned());
         }

@@ -192,7 +192,8 @@ fn random(column: &Field, options: &Options<'_>) -> Result<Kind, ConnectorError>
                     Ok((unscaled as i128).clamp(-greatest, greatest))
                 }
             };
-            let (min, max) = (unscaled("min", 0)?, unscaled("max", greatest)?);
+            let min = unscaled("min", 0)?;
+            let max = unscaled("max", greatest)?;
             check_order(min <= max, options.get(&option("max")).unwrap_or_default().to_owned())?;
             Ok(Kind::Decimal { min, max })
         }

@@ -126,7 +126,8 @@ impl Writer {
         let RetryPolicy { retries, delay, is_exponential } = sink.backoff;
         let backoff = Backoff::new(delay, MAX_RETRY_DELAY);
         // Try every server before backing off.
-        let (mut attempts, mut requests) = (0, 0);
+        let mut attempts = 0;
+        let mut requests = 0;
         while !actions.is_empty() {
             let server = &sink.servers[self.next_server % sink.servers.len()];
             self.next_server = self.next_server.wrapping_add(1);
@@ -220,7 +221,9 @@ impl Writer {
         actions: &[Action],
         outcomes: Vec<ActionOutcome>,
     ) -> Result<BulkRemainder, String> {
-        let (mut remaining, mut first_reason, mut needs_create) = (Vec::new(), None, false);
+        let mut remaining = Vec::new();
+        let mut first_reason = None;
+        let mut needs_create = false;
         for (outcome, action) in outcomes.into_iter().zip(actions) {
             let ActionOutcome::Failed(class, reason) = outcome else { continue };
             match class {
@@ -273,7 +276,8 @@ impl SinkWriter<RecordBatch> for Writer {
     fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
         let sink = self.sink.clone();
         let kinds = sink.has_kinds.then(|| batch.column(sink.columns.len()).as_primitive::<Int8Type>());
-        let (mut documents, mut ends) = (Vec::new(), Vec::with_capacity(batch.num_rows()));
+        let mut documents = Vec::new();
+        let mut ends = Vec::with_capacity(batch.num_rows());
         self.encoder.encode_rows(&batch, &mut documents, &mut ends)?;
         let mut targets = sink.target.of(&batch, self.clock.now_ms())?;
         let mut begin = 0;

@@ -43,7 +43,8 @@ fn names() -> impl Iterator<Item = &'static str> {
 
 /// Splits at the first `end` outside quotes and braces.
 fn split_unquoted(text: &str, end: char) -> Option<(&str, &str)> {
-    let (mut is_quoted, mut depth) = (false, 0);
+    let mut is_quoted = false;
+    let mut depth = 0;
     let at = text.find(|c| {
         let is_end = c == end && !is_quoted && depth == 0;
         match c {
@@ -128,7 +129,8 @@ impl Parser {
                     .map(|times| TextTemplate::Repeated(Box::new(character), times))
             }
             ("lorem.sentence", [] | [_]) => {
-                let (first, others) = (self.text("#{Lorem.word}")?, self.text(" #{Lorem.word}")?);
+                let first = self.text("#{Lorem.word}")?;
+                let others = self.text(" #{Lorem.word}")?;
                 repetition_range(arguments, (3, 3)).map(|(min, _)| {
                     let others = TextTemplate::Repeated(Box::new(others), ((min - 1).max(0), min + 5));
                     TextTemplate::All(vec![
@@ -327,8 +329,8 @@ mod tests {
 
     /// Samples an expression's values, with the clock at one minute after the epoch.
     fn values(expression: &str) -> BTreeSet<String> {
-        let (text, mut random) =
-            (parse(expression).unwrap_or_else(|e| panic!("{expression}: {e}")), Random::new(7));
+        let text = parse(expression).unwrap_or_else(|e| panic!("{expression}: {e}"));
+        let mut random = Random::new(7);
         let one = |_| {
             let mut out = Vec::new();
             text.write(&mut random, 60_000, &mut out);
@@ -359,7 +361,8 @@ mod tests {
             ("#{Lorem.sentence}", "^[A-Z][a-z]*( [a-z]+){2,8}[.]$"),
             ("#{number.numberBetween '-9223372036854775808','9223372036854775807'}", "^-?[0-9]{10,19}$"),
         ] {
-            let (form, values) = (regex::Regex::new(form).expect("a pattern"), values(expression));
+            let form = regex::Regex::new(form).expect("a pattern");
+            let values = values(expression);
             assert!(
                 values.len() > 100 && values.iter().all(|value| form.is_match(value)),
                 "{expression}: {values:?}"

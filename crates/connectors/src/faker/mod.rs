@@ -148,8 +148,8 @@ impl Faker {
             return Err(invalid(format!("a value can take more than {MAX_BYTES} bytes")));
         }
         // Generate one value now, so that an expression of the wrong type fails before the job runs.
-        let (mut trial, mut column) =
-            (Self { null_rate: 0.0, ..faker.clone() }, Column::new(&field.data_type));
+        let mut trial = Self { null_rate: 0.0, ..faker.clone() };
+        let mut column = Column::new(&field.data_type);
         trial.generate(&mut column, &mut Random::new(0), 0).map_err(invalid)?;
         Ok(faker)
     }
@@ -276,7 +276,8 @@ impl LookupSource for FakerLookupSource {
 
 impl KeyLookupTable for FakerLookupTable {
     fn rows(&mut self, keys: &RecordBatch) -> OperatorResult<Vec<RecordBatch>> {
-        let (mut arrays, now_ms) = (Vec::new(), SystemClock.now_ms());
+        let mut arrays = Vec::new();
+        let now_ms = SystemClock.now_ms();
         for (at, faker) in self.fakers.iter_mut().enumerate() {
             if let Some(key) = self.keys.iter().position(|key| *key == at) {
                 arrays.push(keys.column(key).clone());

@@ -155,7 +155,8 @@ impl PendingFile {
 
 /// Makes the committables' files visible. Returns the partitions that they complete.
 fn commit_files(committables: &[Committable]) -> OperatorResult<Vec<CompletePartition>> {
-    let (mut files, mut partitions) = (Vec::new(), Vec::new());
+    let mut files = Vec::new();
+    let mut partitions = Vec::new();
     for bytes in committables {
         match decode(bytes)? {
             FileCommittable::File(file) => files.push(file),
@@ -335,8 +336,8 @@ fn decode(bytes: &[u8]) -> OperatorResult<FileCommittable> {
 /// partition. That writer then writes the file instead.
 fn write_success_file(CompletePartition { complete, writer }: &CompletePartition) -> OperatorResult<()> {
     let directory = complete.parent().unwrap_or(complete);
-    let (own, sink_prefix) =
-        (format!(".part-{writer}-"), writer.rsplit_once('-').map_or("", |(sink, _)| sink));
+    let own = format!(".part-{writer}-");
+    let sink_prefix = writer.rsplit_once('-').map_or("", |(sink, _)| sink);
     if is_remote(complete) {
         return uploads::write_success_file(complete, writer);
     }

@@ -140,7 +140,8 @@ impl FileColumns {
             _ => column.push_number(bytes),
         };
         if !fits {
-            let (path, data_type) = (path.display(), &field.data_type);
+            let path = path.display();
+            let data_type = &field.data_type;
             return Err(OperatorError::fatal(format!(
                 "{path}: the value of partition `{name}` is not a valid {data_type}: {text}"
             )));
@@ -162,7 +163,8 @@ impl FileColumns {
         let rows = batch.num_rows();
         let first = UInt32Array::from(vec![0; rows]);
         let read = self.output.iter().filter(|from| matches!(from, FileColumnSource::Rows(_))).count();
-        let (mut fields, mut arrays) = (Vec::new(), Vec::new());
+        let mut fields = Vec::new();
+        let mut arrays = Vec::new();
         for (from, column) in self.output.iter().zip(columns) {
             match from {
                 FileColumnSource::Rows(at) => {

@@ -87,8 +87,9 @@ impl ParallelDecoder {
                 decoder.read_header(&start).ok()?;
             }
             decoder.stay_within();
-            let (chunks, reported_warnings, path) =
-                (chunks.clone(), reported_warnings.clone(), range.path.clone());
+            let chunks = chunks.clone();
+            let reported_warnings = reported_warnings.clone();
+            let path = range.path.clone();
             let decode = move || {
                 loop {
                     let next = chunks.lock().unwrap_or_else(PoisonError::into_inner).recv();
@@ -177,7 +178,8 @@ fn decode_chunk(
     path: &Path,
     reported_warnings: &ReportedWarnings,
 ) -> DecodedChunk {
-    let (mut at, mut batches) = (0, Vec::new());
+    let mut at = 0;
+    let mut batches = Vec::new();
     while at < text.len() {
         let used = decoder.decode(&text[at..], false, usize::MAX, BATCH_ROWS).ok()?;
         if used == 0 || !decoder.take_doubts().is_empty() {

@@ -114,8 +114,9 @@ impl PartitionCommitTracker {
     /// Removes the partitions that are now complete, and returns their committables. `table` is the table's
     /// directory.
     pub(super) fn take_complete(&mut self, table: &Path, writer: &str) -> OperatorResult<Vec<Committable>> {
-        let (commit_policy, has_finished, watermark) =
-            (&self.commit_policy, self.has_finished, self.watermark);
+        let commit_policy = &self.commit_policy;
+        let has_finished = self.has_finished;
+        let watermark = self.watermark;
         let now = self.clock.now_ms();
         let is_complete = |due: Option<i64>| {
             has_finished

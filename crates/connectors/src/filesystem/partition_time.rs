@@ -58,7 +58,8 @@ fn default_time(text: &str) -> Option<NaiveDateTime> {
         parts.collect::<Option<Vec<i64>>>()?.try_into().ok()
     };
     let [year, month, day] = numbers(date, '-')?;
-    let (mut seconds, mut nanos) = ((day - 1) * 86_400, 0);
+    let mut seconds = (day - 1) * 86_400;
+    let mut nanos = 0;
     if let Some(time) = time {
         let (time, fraction) = time.split_once('.').unwrap_or((time, "0"));
         let [hour, minute, second] = numbers(time, ':')?;
@@ -101,7 +102,8 @@ impl Formatter {
     /// # Errors
     /// When the pattern is malformed, or has a field that is not numeric.
     pub(crate) fn new(pattern: &str) -> Result<Self, String> {
-        let (mut parts, mut chars) = (Vec::new(), pattern.chars().peekable());
+        let mut parts = Vec::new();
+        let mut chars = pattern.chars().peekable();
         while let Some(c) = chars.next() {
             match c {
                 '\'' if chars.next_if_eq(&'\'').is_some() => parts.push(Part::Text('\'')),
@@ -134,7 +136,11 @@ impl Formatter {
 
     fn parse(&self, text: &str) -> Option<NaiveDateTime> {
         let mut rest = text;
-        let (mut year, mut month, mut day, mut seconds, mut nanos) = (1970, 1, 1, 0, 0);
+        let mut year = 1970;
+        let mut month = 1;
+        let mut day = 1;
+        let mut seconds = 0;
+        let mut nanos = 0;
         for (index, part) in self.0.iter().enumerate() {
             let (field, count) = match part {
                 Part::Text(c) => {

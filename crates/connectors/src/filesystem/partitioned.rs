@@ -325,10 +325,12 @@ mod tests {
     #[test]
     fn rows_are_committed_once_while_partitions_come_and_go_within_the_budget() {
         for format in [csv(), FileFormat::Parquet(ParquetOptions::default()), FileFormat::Arrow] {
-            let (table, clock) = (tempfile::tempdir().unwrap(), Arc::new(ManualClock::new(0)));
+            let table = tempfile::tempdir().unwrap();
+            let clock = Arc::new(ManualClock::new(0));
             let committer = FileCommitter { directory: table.path().to_owned(), uid_hash: "uid".into() };
             let mut sink = writer(table.path(), format.clone(), 0, &clock);
-            let (mut expected, mut held) = (Vec::new(), Vec::new());
+            let mut expected = Vec::new();
+            let mut held = Vec::new();
             for checkpoint in 1..=6u32 {
                 // Partitions overlap with those of the previous checkpoint, whose files may be uncommitted.
                 let first = i64::from(checkpoint);
@@ -362,7 +364,8 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn open_partitions_hold_no_file_descriptors() {
-        let (table, clock) = (tempfile::tempdir().unwrap(), Arc::new(ManualClock::new(0)));
+        let table = tempfile::tempdir().unwrap();
+        let clock = Arc::new(ManualClock::new(0));
         let mut sink = writer(table.path(), csv(), 0, &clock);
         sink.write(batch(&(0..6_000).map(|n| (n, n % 300)).collect::<Vec<_>>())).unwrap();
         assert!(sink.writers.values().filter(|writer| writer.rolls_at().is_some()).count() > 100);
@@ -373,7 +376,8 @@ mod tests {
 
     #[test]
     fn files_roll_by_age_and_a_truncated_one_is_not_committed() {
-        let (table, clock) = (tempfile::tempdir().unwrap(), Arc::new(ManualClock::new(0)));
+        let table = tempfile::tempdir().unwrap();
+        let clock = Arc::new(ManualClock::new(0));
         let mut sink = writer(table.path(), csv(), 0, &clock);
         for (partition, now) in [(0, 0), (1, 500)] {
             clock.set(now);

@@ -64,7 +64,8 @@ impl PendingFiles {
     /// Syncs the local files, their directory entries and the commit markers. All must be as durable as the
     /// checkpoint that refers to them.
     fn sync(&self) -> OperatorResult<()> {
-        let (mut paths, mut directories) = (Vec::new(), Vec::new());
+        let mut paths = Vec::new();
+        let mut directories = Vec::new();
         for (directory, files) in self.by_directory.iter().filter(|(directory, _)| !is_remote(directory)) {
             create_marker(directory, &self.writer)?;
             directories.push(directory.as_path());
@@ -80,7 +81,9 @@ impl PendingFiles {
     /// Makes all files durable, and hands them over to a checkpoint.
     pub(super) fn take_committables(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {
         self.sync()?;
-        let (writer, last, replaces) = (&self.writer, self.has_finished, self.overwrites);
+        let writer = &self.writer;
+        let last = self.has_finished;
+        let replaces = self.overwrites;
         let mut committables = Vec::with_capacity(std::mem::take(&mut self.count));
         for (directory, files) in std::mem::take(&mut self.by_directory) {
             for (index, file) in files.into_iter().enumerate() {

@@ -117,7 +117,8 @@ impl SplitRowReader {
             Self::Parquet(range, _) | Self::Arrow(range, _) | Self::Avro(range, _) => (range, None),
             Self::Parallel(_) | Self::Pruned(_) => return None,
         };
-        let (version, took_rest) = (range.version.clone(), range.end.is_some());
+        let version = range.version.clone();
+        let took_rest = range.end.is_some();
         Some(FinishedFile {
             path: range.path.clone(),
             tail: Tail { position, length: None, version, took_rest },

@@ -260,7 +260,8 @@ impl OpenSplit {
         letters: &mut DeadLetters,
     ) -> OperatorResult<bool> {
         if self.reported_warnings.is_new(ParseWarning::DeadLetter) {
-            let (what, directory) = (self.malformed(error, buffer), letters.directory().display());
+            let what = self.malformed(error, buffer);
+            let directory = letters.directory().display();
             tracing::warn!("{what}; such records go to {directory}");
         }
         self.advance(error.offset.min(self.filled - self.start), buffer);
@@ -326,7 +327,8 @@ impl OpenSplit {
 fn line_number(path: &Path, position: u64, content: Content) -> Option<u64> {
     let mut input = input::open(path, 0, content).ok()?;
     let mut buffer = vec![0; 64 << 10];
-    let (mut seen, mut line) = (input.position, 1u64);
+    let mut seen = input.position;
+    let mut line = 1u64;
     while seen < position {
         let read = input.text.read(&mut buffer).ok().filter(|n| *n > 0)?;
         let counted = read.min(usize::try_from(position - seen).unwrap_or(usize::MAX));

@@ -85,7 +85,8 @@ impl FileFingerprints {
     /// Points a split to its file's location in the relocated table `now`. A file that is not found there is
     /// resumed at its old location. Returns `None` if the file was empty and no longer exists.
     pub(super) fn relocate_split(&self, now: &Self, split: Split) -> OperatorResult<Option<Split>> {
-        let (range, root) = (decode_split(&split)?, &now.root);
+        let range = decode_split(&split)?;
+        let root = &now.root;
         let Ok(name) = range.path.strip_prefix(&self.root) else { return Ok(Some(split)) };
         if self.matches_fingerprint(root, name) {
             let moved = encode_split(&FileRange { path: root.join(name), ..range })?;
@@ -127,7 +128,8 @@ mod tests {
 
     #[test]
     fn moved_file_is_recognized_by_name_and_leading_bytes() {
-        let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let old = tempfile::tempdir().unwrap();
+        let new = tempfile::tempdir().unwrap();
         let write = |at: &Path, files: &[(&str, &str)]| {
             files.iter().for_each(|(name, text)| std::fs::write(at.join(name), text).unwrap());
         };

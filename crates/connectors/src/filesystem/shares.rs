@@ -74,9 +74,12 @@ pub(super) fn name_hash(root: &Path, path: &Path) -> FileNameHash {
 impl FileShare {
     /// Creates the initial shares of a monitored table. `known` lists the files that were already read.
     pub(super) fn all(path: &Path, readers: usize, known: &[PathBuf]) -> OperatorResult<Vec<Split>> {
-        let (root, of) = (root(path), u32::try_from(readers.max(1)).unwrap_or(u32::MAX));
+        let root = root(path);
+        let of = u32::try_from(readers.max(1)).unwrap_or(u32::MAX);
         let share = |number| {
-            let (known_names, open, tails) = (Vec::new(), Vec::new(), Vec::new());
+            let known_names = Vec::new();
+            let open = Vec::new();
+            let tails = Vec::new();
             let mut share = Self { number, of, root: root.clone(), known: known_names, open, tails };
             share.known =
                 known.iter().map(|path| name_hash(&root, path)).filter(|name| share.has(name)).collect();

@@ -235,7 +235,10 @@ impl FileSource {
 
     /// Combines consecutive row groups into ranges of about the split size.
     fn row_groups(&self, path: &Path) -> OperatorResult<Vec<(u64, u64)>> {
-        let (mut ranges, mut start, mut stored, mut count) = (Vec::new(), 0, 0, 0);
+        let mut ranges = Vec::new();
+        let mut start = 0;
+        let mut stored = 0;
+        let mut count = 0;
         for bytes in ParquetFile::open(path)?.row_group_bytes() {
             (count, stored) = (count + 1, stored + bytes);
             if stored >= self.split_bytes {

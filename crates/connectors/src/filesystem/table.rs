@@ -217,7 +217,8 @@ fn commit_policy(options: &Options<'_>) -> Result<Option<PartitionCommitPolicy>,
     for policy in
         options.get("sink.partition-commit.policy.kind").into_iter().flat_map(|kinds| kinds.split(','))
     {
-        let (name, policy) = ("sink.partition-commit.policy.kind", policy.trim());
+        let name = "sink.partition-commit.policy.kind";
+        let policy = policy.trim();
         match policy.to_ascii_lowercase().as_str() {
             "success-file" if options.whole("path").is_some_and(is_azure) => {
                 options.refuse(
@@ -304,7 +305,8 @@ fn file_source(
     format.check(&columns)?;
     let mut file_columns =
         FileColumns { default_partition: default_partition(options), ..FileColumns::default() };
-    let (mut projection, mut output) = (Vec::new(), Vec::new());
+    let mut projection = Vec::new();
+    let mut output = Vec::new();
     for index in &request.projection {
         let (constant, field) = match index.checked_sub(table.columns.len()) {
             Some(metadata) => {

@@ -114,7 +114,8 @@ mod tests {
         assert_eq!((rest.position, rest.end), (Some(4), Some(5)));
         let length = write("a\nb\ncd\ne\n");
         assert_eq!(grown(check(length, 0)), (4, Some(4)));
-        let (shorter, other) = ("x\n", "x\nb\ncd\ne\nf\n");
+        let shorter = "x\n";
+        let other = "x\nb\ncd\ne\nf\n";
         for text in [shorter, other] {
             let length = write(text);
             assert!(matches!(check(length, 0), Change::Replaced(FileRange { start: 0, position: None, .. })));

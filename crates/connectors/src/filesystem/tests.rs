@@ -37,7 +37,8 @@ fn read(
     splits: &mut dyn SplitEnumerator,
     max_splits: usize,
 ) -> Vec<String> {
-    let (mut rows, mut taken) = (Vec::new(), 0);
+    let mut rows = Vec::new();
+    let mut taken = 0;
     loop {
         match reader.poll(0).unwrap() {
             Poll::Batch { batch, .. } => {
@@ -121,7 +122,8 @@ fn utf_16_file_resumes_at_its_decoded_offset() {
 #[test]
 fn malformed_records_go_to_dead_letters_unchanged() {
     let directory = tempfile::tempdir().unwrap();
-    let (path, letters) = (directory.path().join("in.csv"), directory.path().join("letters"));
+    let path = directory.path().join("in.csv");
+    let letters = directory.path().join("letters");
     let text =
         b"gr\xf6\xdfe,b\nx,1\nx,2,3,4\ny,2\r\nM\xfcnchen,3\r\n\"a\nb\",4\n\"a\nb\",5,5\nz,6".as_slice();
     std::fs::write(&path, text).unwrap();

@@ -66,7 +66,8 @@ pub(super) struct TableCommitter {
 }
 
 fn partition_by_storage(committables: &[Committable]) -> (Vec<PendingObject>, Vec<Committable>) {
-    let (mut objects, mut files) = (Vec::new(), Vec::new());
+    let mut objects = Vec::new();
+    let mut files = Vec::new();
     for committable in committables {
         match serde_json::from_slice(committable) {
             Ok(object) => objects.push(object),
@@ -216,7 +217,9 @@ fn check_was_committed(
     match disk::about(path) {
         Ok(about) if about.length == object.object.bytes => return Ok(about.modified),
         Ok(about) => {
-            let (path, found, bytes) = (path.display(), about.length, object.object.bytes);
+            let path = path.display();
+            let found = about.length;
+            let bytes = object.object.bytes;
             return Err(OperatorError::fatal(format!(
                 "cannot commit {path}: a different object exists there, with {found} bytes instead \
                  of {bytes}; move it away"

@@ -234,7 +234,8 @@ impl SourceReader<RecordBatch> for WatchingReader {
         // The rate is for all shares together.
         let context = OperatorContext { parallelism: share.of as usize, ..self.context.clone() };
         let mut files = FileReader::new(&self.source, &context).tailing();
-        let (root, mut open) = (root(&self.source.path), HashMap::new());
+        let root = root(&self.source.path);
+        let mut open = HashMap::new();
         for payload in std::mem::take(&mut share.open) {
             let of_range = Split { id: split.id.clone(), payload, watermark: split.watermark };
             let mut range = decode_split(&of_range)?;

@@ -166,7 +166,8 @@ impl ExternalCatalog for IcebergCatalog {
             return Ok(Some(ExternalTable { columns, options, ..ExternalTable::default() }));
         }
 
-        let (metadata, schema) = (&table.metadata, &table.metadata.schema);
+        let metadata = &table.metadata;
+        let schema = &table.metadata.schema;
         let columns = schema.columns.iter().map(|column| Ok((column.to_sql()?, column.doc.clone())));
         let columns = columns
             .collect::<Result<_, String>>()

@@ -92,7 +92,8 @@ impl Table {
         // it.
         let end =
             files.iter().position(|(time_ms, _)| *time_ms > oldest.time_ms).map_or(files.len(), |at| at + 1);
-        let (mut child, mut parent) = (oldest.id, oldest.parent);
+        let mut child = oldest.id;
+        let mut parent = oldest.parent;
         for (_, file) in files[..end].iter().rev() {
             let Some(earlier) = self.earlier_metadata(file)? else { continue };
             parent = parent.or_else(|| earlier.find(child)?.parent);

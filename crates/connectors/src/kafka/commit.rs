@@ -227,7 +227,8 @@ pub(super) fn abort_orphaned_transactions(settings: &Settings, prefix: &str, id_
     if id_pool.has_checked_lingering.swap(true, Ordering::Relaxed) {
         return;
     }
-    let (mut client, prefix) = (Client::new(settings.clone()), prefix.to_owned());
+    let mut client = Client::new(settings.clone());
+    let prefix = prefix.to_owned();
     let abort = move || {
         let aborted = client.open_transactions().and_then(|open| {
             let left = orphaned_transactions(&prefix, &open);

@@ -88,7 +88,8 @@ impl DeadLetters {
             }
         };
 
-        let (partition, offset) = (origin.partition.to_string(), record.offset.to_string());
+        let partition = origin.partition.to_string();
+        let offset = record.offset.to_string();
         let mut headers = record.headers().map_err(failed)?;
         headers.extend([
             ("__connect.errors.topic", Some(origin.topic.as_bytes())),
@@ -100,7 +101,8 @@ impl DeadLetters {
 
         // Map each source partition to one target partition, which preserves the order.
         let partition = usize::try_from(origin.partition).unwrap_or(0) % producer.partitions().max(1);
-        let (key, value) = (record.key, record.value);
+        let key = record.key;
+        let value = record.value;
         producer.push(partition, record.timestamp, (key, value), &headers).map_err(failed)?;
         *count += 1;
         Ok(())

@@ -130,8 +130,10 @@ impl RecordMetadataBuilder {
     /// Takes the buffered metadata as the requested columns, in order.
     pub(super) fn finish(&mut self) -> OperatorResult<Vec<ArrayRef>> {
         let rows = self.offsets.len();
-        let (offsets, timestamps) = (std::mem::take(&mut self.offsets), std::mem::take(&mut self.timestamps));
-        let (epochs, appended) = (std::mem::take(&mut self.epochs), std::mem::take(&mut self.appended));
+        let offsets = std::mem::take(&mut self.offsets);
+        let timestamps = std::mem::take(&mut self.timestamps);
+        let epochs = std::mem::take(&mut self.epochs);
+        let appended = std::mem::take(&mut self.appended);
         let headers = self.headers.as_mut().map(|headers| headers.finish());
 
         let build_column = |metadata: &Metadata| -> OperatorResult<ArrayRef> {

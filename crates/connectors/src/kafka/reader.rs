@@ -405,7 +405,8 @@ impl SourceReader<RecordBatch> for Reader {
                 self.share = Some((split.id, partitions.into()));
             }
             Payload::Position(position) => {
-                let (place, topic_id) = (position.topic_partition(), position.topic_id.map(TopicId));
+                let place = position.topic_partition();
+                let topic_id = position.topic_id.map(TopicId);
                 let Position { next, end, stop, epoch, .. } = position;
                 if stop.is_some_and(|stop| next >= stop) {
                     self.finished_splits.push_back(split.id);

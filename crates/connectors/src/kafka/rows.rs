@@ -52,8 +52,11 @@ impl KafkaProjection {
         is_upsert: bool,
         dead_letters: Option<DeadLetterTopic>,
     ) -> Result<Self, ConnectorError> {
-        let (mut key, mut value, mut metadata) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut column_sources, mut output) = (Vec::new(), Vec::new());
+        let mut key = Vec::new();
+        let mut value = Vec::new();
+        let mut metadata = Vec::new();
+        let mut column_sources = Vec::new();
+        let mut output = Vec::new();
         let at = |part: &RecordPart, column: usize| part.columns.iter().position(|known| *known == column);
         for index in &request.projection {
             if let Some(number) = index.checked_sub(table.columns.len()) {
@@ -204,7 +207,8 @@ impl KafkaBatchBuilder {
             Stage::Value => record.value,
         };
         let describe = |reason: &str| {
-            let (offset, name) = (record.offset, stage.name());
+            let offset = record.offset;
+            let name = stage.name();
             format!(
                 "{partition}, offset {offset}: {reason} in the {name}: {}",
                 shorten(bytes.unwrap_or_default())

@@ -193,7 +193,8 @@ impl Writer {
         else {
             return Ok(());
         };
-        let (age, limit) = (self.clock.now_ms() - oldest, self.sink.settings.transaction_timeout.as_millis());
+        let age = self.clock.now_ms() - oldest;
+        let limit = self.sink.settings.transaction_timeout.as_millis();
         if i128::from(age) < limit as i128 {
             return Ok(());
         }
@@ -256,7 +257,8 @@ impl SinkWriter<RecordBatch> for Writer {
             key.encode(&batch, None)?;
         }
 
-        let (now, count) = (self.clock.now_ms(), self.producer.partitions());
+        let now = self.clock.now_ms();
+        let count = self.producer.partitions();
         self.next_partition = self.producer.available((self.next_partition + 1) % count);
         if batch.num_rows() > 0 {
             self.first_row_at.get_or_insert(now);
@@ -289,8 +291,8 @@ impl SinkWriter<RecordBatch> for Writer {
             let time = times.filter(|times| times.is_valid(row)).map_or(now, |times| times.value(row));
             record_headers.clear();
             if let Some(headers) = headers.filter(|headers| headers.is_valid(row)) {
-                let (names, values) =
-                    (headers.keys().as_string::<i32>(), headers.values().as_binary::<i32>());
+                let names = headers.keys().as_string::<i32>();
+                let values = headers.values().as_binary::<i32>();
                 let entries =
                     headers.value_offsets()[row] as usize..headers.value_offsets()[row + 1] as usize;
                 record_headers.extend(

@@ -194,7 +194,8 @@ impl OffsetSpec {
             Self::Latest => offsets(client, &all, OffsetQuery::Latest),
             Self::Time(time) => offsets(client, &all, OffsetQuery::Time(*time)),
             Self::Offsets(given) => {
-                let (mut found, mut others) = (Vec::new(), Vec::new());
+                let mut found = Vec::new();
+                let mut others = Vec::new();
                 for partition in partitions {
                     match given.iter().find(|(number, _)| *number == partition.place.partition) {
                         Some((_, offset)) => found.push((partition.place.clone(), *offset)),
@@ -221,7 +222,9 @@ fn group_offsets(
         Some(group) => client.committed(group, &places)?,
         None => Vec::new(),
     };
-    let (mut found, mut missing, mut recreated) = (Vec::new(), Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut missing = Vec::new();
+    let mut recreated = Vec::new();
     for partition in partitions {
         match committed.iter().find(|(place, _)| *place == partition.place) {
             None => missing.push(partition),

@@ -36,7 +36,8 @@ fn options(servers: String, topic: String) -> Options {
 }
 
 fn table<T: Record>(options: &Options) -> TableDescriptor {
-    let (name, columns) = (options.get("topic").cloned().unwrap_or_default(), T::fields());
+    let name = options.get("topic").cloned().unwrap_or_default();
+    let columns = T::fields();
     TableDescriptor { name, columns, options: options.clone(), ..TableDescriptor::default() }
 }
 

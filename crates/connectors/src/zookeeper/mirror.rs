@@ -128,7 +128,9 @@ mod tests {
     use super::*;
 
     fn znode(path: &str, data: &str, czxid: i64, mzxid: i64) -> ZNode {
-        let (ctime_ms, mtime_ms, version) = (czxid, mzxid, (mzxid - czxid) as i32);
+        let ctime_ms = czxid;
+        let mtime_ms = mzxid;
+        let version = (mzxid - czxid) as i32;
         let data = Some(data.as_bytes().to_vec());
         ZNode { path: path.into(), data, version, czxid, mzxid, ctime_ms, mtime_ms, ephemeral_owner: 0 }
     }

@@ -202,7 +202,8 @@ impl ZNodeBatchBuilder<RecordBatch> for TableRows {
                 Some(znode) => push(&mut self.values, znode),
                 None => Ok(false),
             };
-            let (before, after) = (push(&change.before)?, push(&change.after)?);
+            let before = push(&change.before)?;
+            let after = push(&change.after)?;
             kinds.extend(match (before, after) {
                 (false, false) => [].as_slice(),
                 (false, true) => &[0i8],

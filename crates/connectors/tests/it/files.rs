@@ -30,7 +30,8 @@ fn restored_reader_resumes_at_its_checkpointed_position() {
         let mut enumerator = source.enumerator(1, None).unwrap();
         let mut reader = source.reader(&context(0, 1)).unwrap();
         let mut all = read(reader.as_mut(), enumerator.as_mut(), stop).unwrap();
-        let (splits, rest) = (reader.snapshot().unwrap(), enumerator.snapshot().unwrap());
+        let splits = reader.snapshot().unwrap();
+        let rest = enumerator.snapshot().unwrap();
         let mut enumerator = source.enumerator(2, Some(&rest)).unwrap();
         enumerator.add_splits_back(splits);
         let mut reader = source.reader(&context(0, 1)).unwrap();
@@ -81,7 +82,9 @@ fn rate_limited_source_emits_small_batches_and_waits_between_them() {
     let source = source(&table(dir.path(), &[("source.max-rows-per-second", "2000")]));
     let mut enumerator = source.enumerator(2, None).unwrap();
     let mut reader = source.reader(&context(0, 2)).unwrap();
-    let (mut now, mut rows, mut batches) = (0, 0, 0);
+    let mut now = 0;
+    let mut rows = 0;
+    let mut batches = 0;
     loop {
         match reader.poll(now).unwrap() {
             Poll::Batch { batch, .. } => {

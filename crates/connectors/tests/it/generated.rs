@@ -43,7 +43,8 @@ fn sequence_is_split_bounded_and_resumed_after_a_restore() {
     let mut reader = scan.source.reader(&context(0, 1)).unwrap();
     let mut parts = read(reader.as_mut(), enumerator.as_mut(), 9000).unwrap();
     assert!(parts.len() < whole.len());
-    let (splits, rest) = (reader.snapshot().unwrap(), enumerator.snapshot().unwrap());
+    let splits = reader.snapshot().unwrap();
+    let rest = enumerator.snapshot().unwrap();
     let mut enumerator = scan.source.enumerator(1, Some(&rest)).unwrap();
     enumerator.add_splits_back(splits);
     let mut reader = scan.source.reader(&context(0, 1)).unwrap();
@@ -159,7 +160,8 @@ fn rows_of_an_open_loop_keep_their_times_over_a_restore() {
     let mut enumerator = scan.source.enumerator(2, None).unwrap();
     let mut reader = scan.source.reader(&context(0, 1)).unwrap();
     read(reader.as_mut(), enumerator.as_mut(), 30);
-    let (splits, rest) = (reader.snapshot().unwrap(), enumerator.snapshot().unwrap());
+    let splits = reader.snapshot().unwrap();
+    let rest = enumerator.snapshot().unwrap();
     let mut enumerator = scan.source.enumerator(1, Some(&rest)).unwrap();
     enumerator.add_splits_back(splits);
     let mut reader = scan.source.reader(&context(0, 1)).unwrap();

@@ -80,7 +80,8 @@ fn recovery_distinguishes_a_consumed_file_from_a_lost_one() {
         let (visible, hidden) = listing(dir.path());
         visible.iter().chain(&hidden).for_each(|name| std::fs::remove_file(dir.path().join(name)).unwrap());
     };
-    let (first, second) = (checkpoint(1), checkpoint(2));
+    let first = checkpoint(1);
+    let second = checkpoint(2);
     committer.commit(&first).unwrap();
     // A consumer removes the first file. The second is deleted before it is committed.
     remove_files();
@@ -170,7 +171,8 @@ fn ending_job_removes_hidden_files_except_those_of_a_savepoint() {
         writer.write(batch(0..10)).unwrap();
         writer.prepare_commit(number).unwrap()
     };
-    let (last, savepoint) = (checkpoint(1), checkpoint(2));
+    let last = checkpoint(1);
+    let savepoint = checkpoint(2);
     checkpoint(3);
     committer.conclude(LINEAGE, 2, &last, &savepoint).unwrap();
     assert_eq!((visible_rows(dir.path()), listing(dir.path()).1.len()), (10, 1));

@@ -17,7 +17,8 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
 
 /// Builds a ZIP archive as a streaming writer does, with each entry's sizes after its data.
 fn zip(files: &[(&str, &[u8])]) -> Vec<u8> {
-    let (mut out, mut directory) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut directory = Vec::new();
     for (name, bytes) in files {
         let mut deflated = flate2::write::DeflateEncoder::new(Vec::new(), flate2::Compression::fast());
         deflated.write_all(bytes).unwrap();
@@ -38,7 +39,8 @@ fn zip(files: &[(&str, &[u8])]) -> Vec<u8> {
         );
         directory.extend(name.as_bytes());
     }
-    let (start, length) = ((out.len() as u32).to_le_bytes(), (directory.len() as u32).to_le_bytes());
+    let start = (out.len() as u32).to_le_bytes();
+    let length = (directory.len() as u32).to_le_bytes();
     let count = (files.len() as u16).to_le_bytes();
     out.extend(
         [directory.as_slice(), b"PK\x05\x06\0\0\0\0", &count, &count, &length, &start, &[0; 2]].concat(),

@@ -289,8 +289,11 @@ mod tests {
     fn simulate(neighbour_rows: u64, updated_rows: u64, deleted_rows: u64) -> (f64, usize) {
         const ROW_BYTES: u64 = 1 << 10;
         let mut manifest = crate::checkpoint::manifest::tests::manifest();
-        let (mut rows, mut stored, mut is_full) = (100_000u64, 0, true);
-        let (mut worst, mut full_checkpoints) = (0.0f64, 0);
+        let mut rows = 100_000u64;
+        let mut stored = 0;
+        let mut is_full = true;
+        let mut worst = 0.0f64;
+        let mut full_checkpoints = 0;
         for checkpoint in 1..=60 {
             let part = |uid: &str, name: &str, layer, rows: u64, row_bytes: u64| StateEntry {
                 uid: uid.into(),

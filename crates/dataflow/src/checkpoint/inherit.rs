@@ -35,8 +35,8 @@ pub struct StateSemantics {
 /// Maps uids in the manifest to the uids in the graph that inherit their state. Unchanged uids are omitted.
 pub(crate) fn heirs(graph: &JobGraph, manifest: &Manifest) -> BTreeMap<String, String> {
     let operators = || graph.vertices.iter().flat_map(|vertex| &vertex.operators);
-    let (graph_uids, manifest_uids): (BTreeSet<&String>, BTreeSet<&String>) =
-        (operators().collect(), manifest.operators.iter().collect());
+    let graph_uids: BTreeSet<&String> = operators().collect();
+    let manifest_uids: BTreeSet<&String> = manifest.operators.iter().collect();
     let is_unmatched = |uid: &&String, others: &BTreeSet<&String>| !others.contains(*uid);
     let mut old: Vec<(&String, &StateSemantics)> = manifest
         .operators

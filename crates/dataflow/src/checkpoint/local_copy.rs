@@ -215,7 +215,8 @@ mod tests {
         write(&storage, 1);
         write(&storage, 2);
         let copy = |checkpoint: u8| root.path().join(format!("local/chk-{checkpoint}_state-w"));
-        let (stale, intact) = (fs::read(copy(1)).expect("copied"), fs::read(copy(2)).expect("copied"));
+        let stale = fs::read(copy(1)).expect("copied");
+        let intact = fs::read(copy(2)).expect("copied");
         let flipped =
             |at: usize| intact.iter().enumerate().map(|(i, byte)| byte ^ u8::from(i == at)).collect();
         let torn = |length: usize| intact[..length].to_vec();

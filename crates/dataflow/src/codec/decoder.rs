@@ -59,7 +59,8 @@ impl<'de> Decoder<'de> {
         }
         while self.peek()? != Tag::End {
             if tag == Tag::Map && self.peek()? == Tag::Str {
-                let (name, index) = (self.name()?, fields.len());
+                let name = self.name()?;
+                let index = fields.len();
                 fields.push(StoredField { name, from_value: self.rest.len(), after_value: 0 });
                 self.list_fields(fields)?;
                 fields[index].after_value = self.rest.len();

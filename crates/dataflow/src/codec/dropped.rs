@@ -52,7 +52,8 @@ impl DroppedFields {
         fields.iter().for_each(|field| *surplus.entry(field.name).or_default() += 1);
         fields_of(current)?.iter().for_each(|field| *surplus.entry(field.name).or_default() -= 1);
         let is_unread = |field: &StoredField<'_>| {
-            let (mut garbled, end) = (stored.to_vec(), stored.len() - field.from_value);
+            let mut garbled = stored.to_vec();
+            let end = stored.len() - field.from_value;
             garbled[end - field.name.len()..end].fill(b'?');
             rewrite(&garbled).is_some_and(|bytes| has_same_bytes(&bytes, current))
         };

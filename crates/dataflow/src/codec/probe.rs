@@ -238,7 +238,8 @@ fn named<'de, V: Visitor<'de>>(
         trace: &mut *trace,
     };
     let result = visitor.visit_map(&mut access);
-    let (name, count) = (access.name, access.count);
+    let name = access.name;
+    let count = access.count;
     match result {
         Err(ProbeAbort::Twice(own)) if count > 0 => {
             let names = trace.names.entry(identity).or_default();

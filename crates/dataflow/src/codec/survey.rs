@@ -32,10 +32,13 @@ pub fn shape_of<T: DeserializeOwned>() -> (Shape, bool) {
 pub(super) fn survey<T: Serialize + DeserializeOwned>() -> TypeSurvey {
     let mut trace = ProbeTrace::by_name();
     let (mut shape, is_whole) = explore(&mut trace, &mut |probe| T::deserialize(probe).map(drop));
-    let (mut is_symmetric, mut variants, mut arities) = (true, Vec::new(), Arities::default());
+    let mut is_symmetric = true;
+    let mut variants = Vec::new();
+    let mut arities = Arities::default();
     let is_sampled = is_whole
         && sample(&mut shape, &mut trace, &mut |probe| {
-            let (value, mut bytes) = (T::deserialize(probe)?, Vec::new());
+            let value = T::deserialize(probe)?;
+            let mut bytes = Vec::new();
             is_symmetric &= value.serialize(&mut Encoder::<false>::new(&mut bytes, &arities)).is_ok()
                 && matches!(round_trips::<T>(&bytes, false), Ok(true));
             let mut encoder = Encoder::<true>::new(&mut bytes, &arities);
@@ -44,7 +47,8 @@ pub(super) fn survey<T: Serialize + DeserializeOwned>() -> TypeSurvey {
             variants.extend(encoder.variants.into_iter().flatten());
             Ok(())
         });
-    let (mut needs_tags, mut has_names) = (false, true);
+    let mut needs_tags = false;
+    let mut has_names = true;
     shape.visit(&mut |shape| match shape {
         Shape::Unsupported => needs_tags = true,
         Shape::Tuple(name, fields) if !name.is_empty() => arities.tuples.push((*name, fields.len())),

@@ -134,7 +134,8 @@ where
         let bytes = [encode(value).expect("it is supported"), vec![1, 1, 7]].concat();
         assert_eq!(decode::<T>(&bytes).expect("it is readable"), (value.clone(), &[1, 1, 7][..]));
     }
-    let (batch, mut bytes) = (Records::new(values.to_vec(), vec![5; values.len()]), Vec::new());
+    let batch = Records::new(values.to_vec(), vec![5; values.len()]);
+    let mut bytes = Vec::new();
     batch.encode(&mut bytes).expect("it is supported");
     assert_eq!(Records::decode(&bytes), Ok(batch));
 }
@@ -299,7 +300,8 @@ fn dropped_fields_are_found_inside_buffered_values_and_aliases_are_not() {
     }
     let before =
         Before::Paid { id: 1, owner: "ann".into(), extra: json!({ "key": 1 }), inner: sparse(Some(1), &[]) };
-    let (bytes, mut dropped) = (encode(&before).expect("it is supported"), DroppedFields::default());
+    let bytes = encode(&before).expect("it is supported");
+    let mut dropped = DroppedFields::default();
     dropped.compare(&bytes, &before).expect("it is supported");
     assert_eq!(dropped.names, [""; 0]);
     for _ in 0..2 {

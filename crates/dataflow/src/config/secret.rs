@@ -74,7 +74,9 @@ fn parameter_separators(key: &str) -> Option<(char, char)> {
 /// separators, around a value or around a whole entry.
 fn secret_parameters(key: &str, list: &str) -> Vec<Range<usize>> {
     let Some((between, assigns)) = parameter_separators(key) else { return Vec::new() };
-    let (mut found, mut entry, mut quote) = (Vec::new(), 0, None);
+    let mut found = Vec::new();
+    let mut entry = 0;
+    let mut quote = None;
     // The start of the current entry's value, and whether a quote was open there.
     let mut value: Option<(usize, bool)> = None;
     for (at, c) in list.char_indices().chain([(list.len(), between)]) {
@@ -118,7 +120,8 @@ pub fn with_passwords(value: &str, change: &dyn Fn(&str) -> Option<String>) -> S
 }
 
 fn replaced(value: &str, secrets: Vec<Range<usize>>, change: &dyn Fn(&str) -> Option<String>) -> String {
-    let (mut out, mut done) = (String::with_capacity(value.len()), 0);
+    let mut out = String::with_capacity(value.len());
+    let mut done = 0;
     for Range { start, end } in secrets {
         // Skip a match that overlaps the previous one.
         let new = if start < done { None } else { change(&value[start..end]) };
@@ -137,7 +140,8 @@ pub fn hidden(text: &str) -> Cow<'_, str> {
     if secrets.is_empty() {
         return Cow::Borrowed(text);
     }
-    let (mut out, mut done) = (String::with_capacity(text.len()), 0);
+    let mut out = String::with_capacity(text.len());
+    let mut done = 0;
     for Range { start, end } in secrets {
         out.push_str(&text[done..start]);
         out.push_str(HIDDEN);
@@ -374,7 +378,8 @@ mod tests {
         names["declared_options"] = serde_json::json!([]);
         assert_eq!(cases["names"], names, "the web UI's tests need the current names");
         for case in cases["redacted"].as_array().unwrap() {
-            let (text, expected) = (case[0].as_str().unwrap(), case[1].as_str().unwrap());
+            let text = case[0].as_str().unwrap();
+            let expected = case[1].as_str().unwrap();
             assert_eq!(hidden(text), expected, "{text}");
             assert_eq!(hidden(expected), expected, "redaction is idempotent");
         }

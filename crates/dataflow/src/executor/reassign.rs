@@ -78,7 +78,8 @@ mod tests {
 
     #[test]
     fn task_is_reused_only_for_the_same_operators() {
-        let (one, other) = (["a".to_owned()], ["a".to_owned(), "b".to_owned()]);
+        let one = ["a".to_owned()];
+        let other = ["a".to_owned(), "b".to_owned()];
         let chosen = choose(
             &[MatchCandidate { operators: &one, key_groups: 0..128 }],
             &[MatchCandidate { operators: &other, key_groups: 0..128 }],

@@ -114,7 +114,8 @@ fn aborted_checkpoint_blocks_no_channel() {
 
 #[test]
 fn the_watermark_is_the_minimum_of_the_channels_that_are_not_idle() {
-    let (idle, active) = (|| Element::Control(Control::Idle), || Element::Control(Control::Active));
+    let idle = || Element::Control(Control::Idle);
+    let active = || Element::Control(Control::Active);
     let seen = run(vec![
         vec![watermark(5), watermark(7), watermark(8), watermark(9)],
         vec![watermark(3), idle(), active(), watermark(4), idle()],
@@ -124,7 +125,8 @@ fn the_watermark_is_the_minimum_of_the_channels_that_are_not_idle() {
 
 #[test]
 fn a_finished_channel_does_not_end_event_time_while_another_is_idle() {
-    let (idle, active) = (Element::Control(Control::Idle), Element::Control(Control::Active));
+    let idle = Element::Control(Control::Idle);
+    let active = Element::Control(Control::Active);
     let finishes = vec![watermark(5), watermark(6), watermark(MAX_WATERMARK)];
     let seen = run(vec![finishes, vec![watermark(3), idle, active, watermark(9)]]);
     assert_eq!(seen, ["Watermark(3)", "Watermark(6)", "Idle(true)", "Idle(false)", "Watermark(9)"]);
@@ -212,9 +214,11 @@ fn coalescing_moves_no_row_past_a_watermark_or_barrier_of_its_channel() {
         };
         let channels = WIDE_GATE_CHANNELS + random(12);
         let input_of = |channel: usize| usize::from(seed % 2 == 0 && channel >= channels / 2);
-        let (mut sent_rows, mut sent_batches) = (vec![0; channels], 0);
+        let mut sent_rows = vec![0; channels];
+        let mut sent_batches = 0;
         let mut script = |channel: usize| {
-            let (mut elements, mut time) = (VecDeque::new(), 0);
+            let mut elements = VecDeque::new();
+            let mut time = 0;
             for barriers in 0..3 {
                 for _ in 0..random(12) {
                     if random(4) == 0 {
@@ -233,7 +237,10 @@ fn coalescing_moves_no_row_past_a_watermark_or_barrier_of_its_channel() {
             (input_of(channel), Box::new(Script(elements)) as Box<dyn Receiver<Mergeable>>)
         };
         let mut gate = Gate::new((0..channels).map(&mut script).collect::<Vec<_>>(), false);
-        let (mut rows, mut batches, mut time, mut barriers) = (vec![0; channels], 0, 0, 0);
+        let mut rows = vec![0; channels];
+        let mut batches = 0;
+        let mut time = 0;
+        let mut barriers = 0;
         loop {
             match gate.next().unwrap() {
                 GateEvent::Empty => break,

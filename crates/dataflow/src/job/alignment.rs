@@ -93,7 +93,9 @@ mod tests {
 
     #[test]
     fn the_slowest_member_that_is_not_idle_limits_the_others() {
-        let (a, b, c) = ((0, 0), (0, 1), (5, 0));
+        let a = (0, 0);
+        let b = (0, 1);
+        let c = (5, 0);
         let mut groups = AlignmentGroups::default();
         groups.join(a, &alignment("g", 10));
         groups.join(b, &alignment("g", 10));
@@ -108,7 +110,8 @@ mod tests {
 
     #[test]
     fn a_member_that_starts_again_is_the_slowest_and_each_has_its_own_drift() {
-        let (a, b) = ((0, 0), (1, 0));
+        let a = (0, 0);
+        let b = (1, 0);
         let mut groups = AlignmentGroups::default();
         groups.join(a, &alignment("g", 10));
         groups.join(b, &alignment("g", 1_000));

@@ -121,7 +121,8 @@ mod tests {
             barrier(4, &none),
             Control::End,
         ];
-        let (mut encoder, mut decoder) = (ControlCodec::default(), ControlCodec::default());
+        let mut encoder = ControlCodec::default();
+        let mut decoder = ControlCodec::default();
         let frames: Vec<Vec<u8>> = controls.iter().map(|c| encoder.encode(c).expect("encoded")).collect();
         assert!(frames[2].len() > 1000);
         assert!(frames.iter().enumerate().all(|(i, frame)| i == 2 || frame.len() < 16), "{frames:?}");

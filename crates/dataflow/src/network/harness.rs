@@ -55,7 +55,8 @@ impl<B: Batch> Edge<'_, B> {
             };
             places.iter().map(peer).collect()
         };
-        let (producers, consumers) = (peers(self.producers), peers(self.consumers));
+        let producers = peers(self.producers);
+        let consumers = peers(self.consumers);
         let (outputs, inputs) = connect(
             &self.exchange,
             &EdgeSetup {

@@ -16,7 +16,8 @@ pub(super) struct BackgroundWork<T> {
 pub(super) fn spawn<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<BackgroundWork<T>> {
-    let ((sender, result), token) = (sync_channel(1), Arc::new(()));
+    let (sender, result) = sync_channel(1);
+    let token = Arc::new(());
     let running = Arc::downgrade(&token);
     std::thread::Builder::new().name("merge".into()).spawn(move || {
         let _running = token;

@@ -93,7 +93,8 @@ fn limit_v2(read: impl Fn(&str) -> String) -> Option<MemoryLimit> {
 
 /// `hierarchical_memory_limit` includes ancestors that are not visible.
 fn limit_v1(read: impl Fn(&str) -> String) -> Option<MemoryLimit> {
-    let (own, stat) = (bytes(&read("memory.limit_in_bytes"))?, read("memory.stat"));
+    let own = bytes(&read("memory.limit_in_bytes"))?;
+    let stat = read("memory.stat");
     let all = match number(&stat, "hierarchical_memory_limit ") {
         0 => own,
         inherited => own.min(inherited),

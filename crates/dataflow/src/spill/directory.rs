@@ -280,7 +280,8 @@ mod tests {
     #[test]
     fn a_deleted_directory_is_recreated_and_its_runs_survive() {
         let home = tempfile::tempdir().expect("a directory");
-        let (parent, directory) = (home.path().join("data"), home.path().join("data/spill"));
+        let parent = home.path().join("data");
+        let directory = home.path().join("data/spill");
         prepare(&directory).expect("it is created");
         let before = written(&directory, b"abc");
         std::fs::remove_dir_all(&parent).expect("removed");

@@ -192,7 +192,8 @@ fn a_merge_counts_while_it_lasts_and_a_snapshot_keeps_no_filter_of_what_was_merg
         both.add((run * 5_000..(run + 1) * 5_000).map(|key| key as i64), "a")
     };
     (1..MERGE_FAN_IN).for_each(|run| add(&mut both, run));
-    let (before, snapshot) = (both.spilled.bytes(), both.spilled.snapshot(None));
+    let before = both.spilled.bytes();
+    let snapshot = both.spilled.snapshot(None);
     add(&mut both, MERGE_FAN_IN);
     let during = both.spilled.bytes();
     assert!(during > 2 * before, "{during} bytes, and {before} before");
@@ -224,7 +225,8 @@ fn a_merge_counts_before_it_begins() {
 
 #[test]
 fn many_rows_that_are_taken_out_during_a_merge_stay_out() {
-    let (mut both, each) = (RowsWithModel::new(1 << 30), MAX_MARKED_ROWS as i64 / 4);
+    let mut both = RowsWithModel::new(1 << 30);
+    let each = MAX_MARKED_ROWS as i64 / 4;
     (0..MERGE_FAN_IN as i64).for_each(|run| both.add(run * each..(run + 1) * each, "a"));
     both.take(0..5 * each);
     both.add(0..each, "b");
@@ -269,7 +271,9 @@ fn corrupt_block_is_detected_on_read() {
 fn rows_are_read_in_position_order_despite_merges() {
     let mut spilled = SpilledRows::new(&std::env::temp_dir(), false);
     let mut random = 3u64;
-    let (mut waits, mut taken, mut next) = (BTreeMap::<u64, Vec<u64>>::new(), Vec::new(), 0u64);
+    let mut waits = BTreeMap::<u64, Vec<u64>>::new();
+    let mut taken = Vec::new();
+    let mut next = 0u64;
     for round in 0..60 {
         let now = round * 500;
         let mut rows = Vec::new();
@@ -304,7 +308,8 @@ fn hundreds_of_panes_with_their_snapshots_and_merges_hold_few_file_descriptors()
     let directory = tempfile::tempdir().expect("a directory");
     let pane =
         |_| RowsWithModel { spilled: SpilledRows::new(directory.path(), false), ..RowsWithModel::new(0) };
-    let (mut panes, mut snapshots): (Vec<RowsWithModel>, _) = ((0..300).map(pane).collect(), Vec::new());
+    let mut panes: Vec<RowsWithModel> = (0..300).map(pane).collect();
+    let mut snapshots = Vec::new();
     for run in 0..=MERGE_FAN_IN as i64 {
         for (number, pane) in panes.iter_mut().enumerate() {
             pane.add(run * 5..(run + 1) * 5, &number.to_string());

@@ -396,7 +396,9 @@ mod tests {
         for part in [2, 0, 1] {
             put(&mut wide, 4, part * 30_000..(part + 1) * 30_000, i64::cast_unsigned);
         }
-        let (mut rest, mut next, mut pages) = (wide.detach(4).expect("it is wide"), 0, 0);
+        let mut rest = wide.detach(4).expect("it is wide");
+        let mut next = 0;
+        let mut pages = 0;
         while let Some(page) = wide.next_page(&mut rest).expect("readable") {
             let values = next..next + page.len() as i64;
             assert!(page.iter().map(value).eq(values.clone()));

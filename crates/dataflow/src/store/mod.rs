@@ -412,7 +412,8 @@ mod tests {
         let write = KeyedShare::snapshot(&mut store).expect("plain values").expect("there is state");
         write(&mut writer).expect("plain values");
         let segments = writer.into_segments();
-        let (mut seen, of) = (0, 3);
+        let mut seen = 0;
+        let of = 3;
         for subtask in 0..of {
             let mut part = Lists::default();
             KeyedShare::open(&mut part, &context(&segments, subtask, of)).expect("good");

@@ -88,7 +88,8 @@ impl Operator<Pairs, Pairs> for SlowOperator {
 
 #[test]
 fn rows_ahead_of_a_barrier_are_limited_by_consumer_speed_not_channel_capacity() {
-    let (produced, (in_flight, waits)) = (Arc::new(AtomicU64::new(0)), mpsc::channel());
+    let produced = Arc::new(AtomicU64::new(0));
+    let (in_flight, waits) = mpsc::channel();
     let mut graph = JobGraph::new(128);
     let source =
         graph.add_source("source", "source", 1, Arc::new(UnboundedSource(produced.clone())), None, vec![]);
@@ -96,7 +97,8 @@ fn rows_ahead_of_a_barrier_are_limited_by_consumer_speed_not_channel_capacity() 
         "slow",
         "slow",
         Arc::new(move || {
-            let (produced, in_flight) = (produced.clone(), in_flight.clone());
+            let produced = produced.clone();
+            let in_flight = in_flight.clone();
             Box::new(SlowOperator { produced, consumed: 0, in_flight }) as Box<dyn Operator<_, _>>
         }),
     );

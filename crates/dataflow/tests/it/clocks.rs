@@ -42,7 +42,8 @@ impl Workers for RecordingWorkers {
 
 #[test]
 fn checkpoints_are_taken_though_the_clock_is_set_back() {
-    let (committed, triggered) = (Committed::default(), Arc::default());
+    let committed = Committed::default();
+    let triggered = Arc::default();
     let setup = Setup {
         parallelism: (1, 1, 1),
         fuse: u64::MAX,

@@ -85,7 +85,8 @@ struct TransactionalSink {
 
 impl Sink<Pairs> for TransactionalSink {
     fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<Pairs>>> {
-        let (service, fails) = (self.service.clone(), self.fails);
+        let service = self.service.clone();
+        let fails = self.fails;
         Ok(Box::new(Writer { service, attempt: context.attempt, open_transactions: Vec::new(), fails }))
     }
 

@@ -268,7 +268,8 @@ impl World {
                 )?;
                 self.change_not_before = self.now + RECONFIGURE_DEBOUNCE_MS;
                 self.last_id = barrier.checkpoint;
-                let (started, acknowledged) = (self.now, BTreeSet::new());
+                let started = self.now;
+                let acknowledged = BTreeSet::new();
                 self.open = Some(PendingCheckpoint {
                     barrier,
                     started,

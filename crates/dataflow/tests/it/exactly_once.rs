@@ -192,7 +192,8 @@ impl Operator<Pairs, Pairs> for CountPerKey {
 
     fn snapshot(&mut self, _checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
         self.ticks.1 = self.ticks.0;
-        let (counts, max) = (self.counts.clone(), self.max_parallelism);
+        let counts = self.counts.clone();
+        let max = self.max_parallelism;
         Ok(Some(Box::new(move |writer| {
             for (key, count) in counts {
                 let bytes = serde_json::to_vec(&(key, count)).map_err(OperatorError::fatal)?;
@@ -285,7 +286,8 @@ pub(crate) struct Setup {
 
 pub(crate) fn graph(setup: &Setup, committed: &Committed) -> JobGraph {
     let (sources, counters, sinks) = setup.parallelism;
-    let (fuse, panics) = (Arc::new(AtomicU64::new(setup.fuse.saturating_mul(BATCH))), setup.panics);
+    let fuse = Arc::new(AtomicU64::new(setup.fuse.saturating_mul(BATCH)));
+    let panics = setup.panics;
     let work = committed.1.clone();
     let mut graph = JobGraph::new(128);
     let source = Arc::new(Numbers { pause: setup.pause, work: work.clone() });
@@ -295,7 +297,8 @@ pub(crate) fn graph(setup: &Setup, committed: &Committed) -> JobGraph {
         "count",
         Arc::new(move || {
             let counts = HashMap::new();
-            let (fuse, work) = (fuse.clone(), work.clone());
+            let fuse = fuse.clone();
+            let work = work.clone();
             Box::new(CountPerKey {
                 counts,
                 max_parallelism: 0,

@@ -70,7 +70,8 @@ impl SourceReader<Pairs> for HangingSource {
 
 #[test]
 fn a_job_ends_without_a_task_that_hangs() {
-    let ((hangs, hung), is_released) = (mpsc::channel(), Arc::new(AtomicBool::new(false)));
+    let (hangs, hung) = mpsc::channel();
+    let is_released = Arc::new(AtomicBool::new(false));
     let source = Arc::new(HangingSource { hangs, is_released: is_released.clone() });
     let mut graph = JobGraph::new(128);
     let stuck = graph.add_source("stuck", "stuck", 1, source, None, vec![]);

@@ -138,7 +138,8 @@ fn run_with_config_changes(
     job: JobHandle,
     from: u64,
 ) -> (Result<JobStatus, streamkeeper_dataflow::Error>, u64) {
-    let (job_config, stop) = (job.reconfigurer(), Arc::new(AtomicBool::new(false)));
+    let job_config = job.reconfigurer();
+    let stop = Arc::new(AtomicBool::new(false));
     let stopped = stop.clone();
     let changes = std::thread::spawn(move || {
         for n in from.. {

@@ -54,7 +54,8 @@ fn cancel(job: JobHandle) {
 #[test]
 fn a_step_that_emits_without_end_blocks_and_is_cancelled() {
     const ROWS: usize = 40_000;
-    let (in_flight, (report, reports)) = (Arc::new(AtomicUsize::new(0)), mpsc::channel());
+    let in_flight = Arc::new(AtomicUsize::new(0));
+    let (report, reports) = mpsc::channel();
     let sent = in_flight.clone();
     let producer = move |_: Pairs, out: &mut dyn Output<Pairs>| {
         let batch = Records::new(vec![(0, 0); ROWS], vec![0; ROWS]);

@@ -97,8 +97,8 @@ fn only_the_newest_checkpoint_of_an_ended_run_is_resumed_in_its_lineage() {
         (false, "", false),
     ];
     for (is_alive, name, forks) in cases {
-        let (first, second) =
-            (tempfile::tempdir().expect("temp dir"), tempfile::tempdir().expect("temp dir"));
+        let first = tempfile::tempdir().expect("temp dir");
+        let second = tempfile::tempdir().expect("temp dir");
         let committed = Committed::default();
         let job = run(counting(&committed, SLOW), &settings(first.path(), 2), None).expect("valid");
         assert_eq!([checkpoint(&job), checkpoint(&job)], [Ok(1), Ok(2)]);
@@ -106,7 +106,8 @@ fn only_the_newest_checkpoint_of_an_ended_run_is_resumed_in_its_lineage() {
         let mut job = Some(job);
         job.take_if(|_| !is_alive).into_iter().for_each(cancel);
 
-        let (before, from) = (files(&lineage), lineage.join(name));
+        let before = files(&lineage);
+        let from = lineage.join(name);
         let settings = settings(second.path(), 1);
         let claiming = JobSettings { claim: true, ..settings.clone() };
         if is_alive && !name.is_empty() {
@@ -132,7 +133,8 @@ fn only_the_newest_checkpoint_of_an_ended_run_is_resumed_in_its_lineage() {
 #[test]
 fn an_owner_that_was_replaced_fails_and_leaves_the_checkpoints_alone() {
     let directory = tempfile::tempdir().expect("temp dir");
-    let (committed, settings) = (Committed::default(), settings(directory.path(), 1));
+    let committed = Committed::default();
+    let settings = settings(directory.path(), 1);
     let tolerant = JobSettings { tolerable_failures: 1_000, ..settings.clone() };
     let old = run(counting(&committed, SLOW), &tolerant, None).expect("valid");
     assert_eq!(checkpoint(&old), Ok(1));
@@ -174,7 +176,8 @@ impl Operator<Pairs, Pairs> for Ballast {
     }
 
     fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        let (mut bytes, mut history) = (self.bytes, None);
+        let mut bytes = self.bytes;
+        let mut history = None;
         if let Some(base) = self.base.take() {
             let base = self.increments.begin(checkpoint, base).since.map(|_| base);
             bytes = if base.is_some() { 1 } else { bytes };

@@ -35,7 +35,8 @@ fn setup(counters: usize) -> Setup {
 
 impl Run {
     fn start(seed: u64) -> Self {
-        let (committed, setup) = (Committed::default(), setup(3));
+        let committed = Committed::default();
+        let setup = setup(3);
         let (reports, inbox) = mpsc::channel();
         let cluster = Cluster::start(graph(&setup, &committed), reports);
         let job = Some(cluster.lead(StartMode::Fresh, &committed, &setup));
@@ -134,7 +135,8 @@ impl Run {
 
 #[test]
 fn nothing_is_computed_twice_when_key_groups_change_their_owner() {
-    let (mut reassigned, mut restored) = (0, 0);
+    let mut reassigned = 0;
+    let mut restored = 0;
     for seed in 0..12 {
         let mut run = Run::start(seed);
         run.moves_only = seed % 3 == 0;
@@ -227,7 +229,8 @@ fn rescaling_is_exactly_once_when_workers_and_masters_die() {
 
 /// Starts one worker with all tasks, and returns it with its report channel.
 fn one_worker() -> (TaskExecutor, mpsc::Receiver<Report>) {
-    let (committed, setup) = (Committed::default(), setup(2));
+    let committed = Committed::default();
+    let setup = setup(2);
     let graph = Arc::new(graph(&setup, &committed));
     let (executor, inbox, worker) = start_single_worker(&graph);
     executor.order(Order::Deploy(Deployment {

@@ -25,7 +25,8 @@ fn temp_dir() -> tempfile::TempDir {
 }
 
 fn setup(parallelism: (usize, usize, usize)) -> Setup {
-    let (pause, restart) = (Duration::from_millis(3), RestartStrategy::None);
+    let pause = Duration::from_millis(3);
+    let restart = RestartStrategy::None;
     Setup { parallelism, fuse: u64::MAX, panics: false, pause, restart }
 }
 

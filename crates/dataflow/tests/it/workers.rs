@@ -189,7 +189,8 @@ impl RunningWorker {
 
     /// Returns the worker's inventory, and directs later reports to the master of term `to`.
     pub(crate) fn hand_over(&self, to: u64) -> Inventory {
-        let (term, (reply, answer)) = (self.term.clone(), mpsc::channel());
+        let term = self.term.clone();
+        let (reply, answer) = mpsc::channel();
         self.executor.with_inventory(move |inventory| {
             term.store(to, Ordering::SeqCst);
             reply.send(inventory).expect("it is waited for");

@@ -197,7 +197,9 @@ impl<I: Data, F: AsyncFunction<I>> AsyncLogic<I, F> {
             return Ok(());
         };
         record.attempt += 1;
-        let (function, inbox, value) = (self.function.clone(), self.inbox.clone(), value.clone());
+        let function = self.function.clone();
+        let inbox = self.inbox.clone();
+        let value = value.clone();
         let call = async move { function.async_invoke(value).await };
         record.call = Some(Call::start(call, move |outcome| inbox.put(sequence_number, outcome))?);
         Ok(())

@@ -145,7 +145,8 @@ where
     fn snapshot(&self, state: Self::State) -> SnapshotFn {
         let name = self.name.clone();
         Box::new(move |writer| {
-            let (layout, codec) = (layout::<UK, UV>(), Codec::of::<(UK, UV)>());
+            let layout = layout::<UK, UV>();
+            let codec = Codec::of::<(UK, UV)>();
             layout.write_types(writer)?;
             for entry in &state.0 {
                 writer.union(&name, layout.text(), encode_item(&name, codec, &entry)?);

@@ -35,7 +35,8 @@ where
             return if batch.values.is_empty() { Ok(()) } else { out.emit(batch) };
         }
 
-        let (mut values, mut timestamps) = (batch.values.into_iter(), batch.timestamps.into_iter());
+        let mut values = batch.values.into_iter();
+        let mut timestamps = batch.timestamps.into_iter();
         let mut take_rows = |rows: usize| Records {
             values: values.by_ref().take(rows).collect(),
             timestamps: timestamps.by_ref().take(rows).collect(),

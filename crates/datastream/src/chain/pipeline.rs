@@ -118,8 +118,10 @@ impl<P: Pipeline, S: Stage<P::Out>> Pipeline for Then<P, S> {
     }
 
     fn start<N: Push<S::Out>>(&self, next: N) -> Self::Running<N> {
-        let (meta, stage) = (self.meta.clone(), self.stage.clone());
-        let (logic, unclaimed) = (stage.logic(), UnclaimedStates::new(self.unclaimed.clone()));
+        let meta = self.meta.clone();
+        let stage = self.stage.clone();
+        let logic = stage.logic();
+        let unclaimed = UnclaimedStates::new(self.unclaimed.clone());
         self.pipeline.start(Linked { meta, stage, logic, unclaimed, next, input: PhantomData })
     }
 

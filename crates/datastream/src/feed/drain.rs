@@ -117,8 +117,10 @@ fn set_stop<T>(shared: &Shared<T>, stop: Stop) {
 /// Returns a position after all records that were sent before the call.
 fn await_empty_channel<T>(shared: &Shared<T>, job: &JobHandle) -> Result<u64, String> {
     let feeder = &shared.feeder;
-    let (start, first_step) = (Instant::now(), feeder.steps());
-    let (mut step, mut step_changed_at) = (first_step, start);
+    let start = Instant::now();
+    let first_step = feeder.steps();
+    let mut step = first_step;
+    let mut step_changed_at = start;
     loop {
         if feeder.steps() != step {
             (step, step_changed_at) = (feeder.steps(), Instant::now());
@@ -130,7 +132,8 @@ fn await_empty_channel<T>(shared: &Shared<T>, job: &JobHandle) -> Result<u64, St
             step % 2 == 1 && feeder.is_sleeping().unwrap_or(seems_blocked) && feeder.steps() == step;
         let is_empty =
             is_blocked && (is_quiet || has_active_sender || (step - first_step) / 2 > MAX_READ_AHEAD);
-        let (is_running, is_done) = (job.status() == JobStatus::Running, job.is_done());
+        let is_running = job.status() == JobStatus::Running;
+        let is_done = job.is_done();
         let buffer = shared.lock();
         if is_empty || buffer.ended.is_some() || is_done || (is_running && !buffer.is_deployed) {
             return Ok(buffer.end());
@@ -148,7 +151,8 @@ fn await_empty_channel<T>(shared: &Shared<T>, job: &JobHandle) -> Result<u64, St
 
 fn await_emitted<T>(shared: &Shared<T>, job: &JobHandle, end: u64, timeout: Duration) -> Result<(), String> {
     set_stop(shared, Stop::Emitting);
-    let (mut position, mut position_changed_at) = (0, Instant::now());
+    let mut position = 0;
+    let mut position_changed_at = Instant::now();
     // If the job has ended, triggering the savepoint reports the error.
     while !job.is_done() {
         let mut buffer = shared.lock();
@@ -161,7 +165,8 @@ fn await_emitted<T>(shared: &Shared<T>, job: &JobHandle, end: u64, timeout: Dura
         }
         drop(buffer);
         if position_changed_at.elapsed() >= timeout {
-            let (remaining, ms) = (end - position, timeout.as_millis());
+            let remaining = end - position;
+            let ms = timeout.as_millis();
             return Err(format!(
                 "the job consumed none of the remaining {remaining} records for {ms} ms (execution.checkpointing.timeout)"
             ));

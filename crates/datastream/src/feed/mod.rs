@@ -59,7 +59,8 @@ impl<T: Send + 'static> Shared<T> {
     fn start_feeder(self: &Arc<Self>) -> OperatorResult<()> {
         let next = self.next.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(mut next) = next else { return Ok(()) };
-        let (guard, feeder) = (FeederGuard(Arc::downgrade(self)), self.feeder.clone());
+        let guard = FeederGuard(Arc::downgrade(self));
+        let feeder = self.feeder.clone();
         let feed = move || {
             feeder.register_thread();
             while let Some(record) = feeder.pull(&mut next) {

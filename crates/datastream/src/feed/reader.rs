@@ -60,7 +60,8 @@ impl<T> FeedReader<T> {
     /// Whether the reader has to wait for a checkpoint. Requests one in time, if it can.
     fn needs_checkpoint(&mut self, now_ms: Timestamp) -> bool {
         let buffer = self.shared.lock();
-        let (retention, retained) = (buffer.retention, buffer.retained());
+        let retention = buffer.retention;
+        let retained = buffer.retained();
         drop(buffer);
         let is_full = retention != Retention::Evict && retained >= MAX_RETAINED;
         match retention {

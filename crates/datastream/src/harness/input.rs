@@ -155,7 +155,8 @@ impl<A: Data + Sync, B: Data + Sync, O: Data> OperatorHarness<Either<Records<A>,
         let topology = Rc::new(Topology::new(DEFAULT_MAX_PARALLELISM, 1));
         let stream = job(input(&topology, "first"), input(&topology, "second"));
         let begin = stream.pipeline.begin();
-        let (first, second) = (route(&begin.first), route(&begin.second));
+        let first = route(&begin.first);
+        let second = route(&begin.second);
         let route: Route<_> = Arc::new(move |batch: &Either<_, _>| match batch {
             Either::First(batch) => first(batch),
             Either::Second(batch) => second(batch),

@@ -175,7 +175,8 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
         let key_groups = key_group_range(subtask, parallelism)?;
         let start = key_groups.start.max(before.start);
         let kept = start..key_groups.end.min(before.end).max(start);
-        let (clock, memory) = (self.clock.clone(), self.context.memory.clone());
+        let clock = self.clock.clone();
+        let memory = self.context.memory.clone();
         let context = context(&self.uid, snapshot, (subtask, parallelism), kept, clock, memory)?;
         self.operator.reassign(&context)?;
         self.operator.on_config(&context.config)?;
@@ -388,7 +389,8 @@ fn context(
 
 impl<B: Rows, O> std::fmt::Debug for OperatorHarness<B, O> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (subtask, parallelism) = (self.context.subtask, self.context.parallelism);
+        let subtask = self.context.subtask;
+        let parallelism = self.context.parallelism;
         write!(f, "OperatorHarness({} of {parallelism}, watermark {})", subtask, self.watermark)
     }
 }

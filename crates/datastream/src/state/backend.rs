@@ -57,7 +57,8 @@ impl<K: Key + Sync> StateBackend<K> {
     /// Creates a backend for the key groups of `context`. States are restored from `context` when they are
     /// registered.
     pub fn new(context: &OperatorContext) -> Self {
-        let (keys, timers) = (Keys::new(context), Timers::new(context.max_parallelism));
+        let keys = Keys::new(context);
+        let timers = Timers::new(context.max_parallelism);
         Self {
             resident: ResidentState { keys, states: Vec::new(), timers },
             spiller: Spiller::new(context),
@@ -76,7 +77,8 @@ impl<K: Key + Sync> StateBackend<K> {
         }
         self.resident.keys.key_groups = context.key_groups.clone();
         self.resident.states.iter_mut().for_each(|state| state.is_declared = false);
-        let (restored, clock) = (context.restored.clone(), context.clock.clone());
+        let restored = context.restored.clone();
+        let clock = context.clock.clone();
         Self { restored, clock, cleanup: None, current: None, ..self }
     }
 
@@ -412,13 +414,16 @@ impl<K: Key + Sync> StateBackend<K> {
             })
         };
 
-        let (on_disk, chunk_size) = (self.spiller.disk.rows(), self.spiller.max_load_keys());
+        let on_disk = self.spiller.disk.rows();
+        let chunk_size = self.spiller.max_load_keys();
         let in_memory: Vec<K> = self.resident.keys.iter().map(|(key, _)| key.clone()).collect();
         in_memory.chunks(chunk_size).try_for_each(|keys| visit(self, keys))?;
         drop(in_memory);
 
         // `keys[address_start..]` share the spill address of the last row.
-        let (mut keys, mut address_start, mut last_address) = (Vec::new(), 0, None);
+        let mut keys = Vec::new();
+        let mut address_start = 0;
+        let mut last_address = None;
         on_disk.read(|address, row| {
             if last_address.replace(address) != Some(address) {
                 if keys.len() >= chunk_size {
@@ -448,8 +453,8 @@ impl<K: Key + Sync> StateBackend<K> {
     /// Captures all states and timers for a checkpoint.
     pub fn snapshot(&self) -> SnapshotFn {
         self.refresh_ttl_clock();
-        let (in_memory, on_disk) =
-            (self.resident.snapshot(), self.spiller.disk.capture(self.resident.checkpoint_writers()));
+        let in_memory = self.resident.snapshot();
+        let on_disk = self.spiller.disk.capture(self.resident.checkpoint_writers());
         Box::new(move |writer| {
             in_memory(writer)?;
             on_disk(writer)

@@ -33,7 +33,8 @@ pub(crate) struct Frames {
 impl Frames {
     /// Creates a builder for the state `name`, whose frames are lists of entries.
     pub(crate) fn lists(name: &str, fingerprint: &str) -> Self {
-        let (name, fingerprint) = (name.to_owned(), fingerprint.to_owned());
+        let name = name.to_owned();
+        let fingerprint = fingerprint.to_owned();
         Self {
             name,
             fingerprint,

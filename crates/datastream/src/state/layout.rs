@@ -121,7 +121,8 @@ impl Layout {
 
     /// Extracts the type schemas from a stored layout text with the same structure as this one.
     fn schemas(&self, stored_layout: &str, stored_types: &[(String, Schema)]) -> Option<Vec<Schema>> {
-        let (mut rest, mut schemas) = (stored_layout, Vec::new());
+        let mut rest = stored_layout;
+        let mut schemas = Vec::new();
         for token in &self.tokens {
             match token {
                 LayoutToken::Literal(literal) => rest = rest.strip_prefix(literal.as_str())?,
@@ -193,7 +194,8 @@ impl StateDecoder {
 
     fn read_entry<'a, T: Data>(&self, name: &str, bytes: &'a [u8]) -> OperatorResult<(T, &'a [u8])> {
         let mut dropped = self.dropped.borrow_mut();
-        let (reported, is_tagged) = (dropped.names.len(), codec::is_tagged(bytes));
+        let reported = dropped.names.len();
+        let is_tagged = codec::is_tagged(bytes);
         let entry = match &self.schema {
             Some(schema) if !is_tagged => read(schema, bytes, &mut dropped.names),
             _ => codec::decode(bytes).map_err(|e| e.to_string()),

@@ -230,7 +230,8 @@ impl<K: Key> Keys<K> {
     pub(super) fn retain(&mut self, keep: &dyn Fn(u64) -> bool) -> Renumbering {
         let mut is_retained = vec![false; self.slot_count_after(0)];
         self.index.iter().for_each(|(key, slot)| is_retained[*slot as usize] = keep(key.key_hash()));
-        let (slots, hasher) = (Renumbering::new(is_retained), &self.hasher);
+        let slots = Renumbering::new(is_retained);
+        let hasher = &self.hasher;
         for (key, slot) in std::mem::replace(&mut self.index, HashTable::with_capacity(slots.len())) {
             if let Some(slot) = slots.get(slot) {
                 self.index.insert_unique(hasher.hash_one(&key), (key, slot), |(key, _)| hasher.hash_one(key));

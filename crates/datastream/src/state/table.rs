@@ -380,9 +380,11 @@ impl<K: Key, V: Data, L: ExpiryGranularity<V>> AnyTable<K> for Table<V, L> {
     }
 
     fn expiry_filter(&self) -> Option<ExpiryFilter> {
-        let (expiry, codec) = (Expiry::new(self.ttl.as_ref()?, self.slots.now()), AnyTable::<K>::codec(self));
+        let expiry = Expiry::new(self.ttl.as_ref()?, self.slots.now());
+        let codec = AnyTable::<K>::codec(self);
         Some(Box::new(move |entry| {
-            let (mut entry, mut bytes) = (decode::<(K, V, L::Stamps)>(entry)?, Vec::new());
+            let mut entry = decode::<(K, V, L::Stamps)>(entry)?;
+            let mut bytes = Vec::new();
             if L::expire(&mut entry.1, &mut entry.2, expiry) {
                 return Ok(None);
             }

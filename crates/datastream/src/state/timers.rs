@@ -115,7 +115,8 @@ impl<K: Key> Timers<K> {
         Box::new(move |writer| {
             for (domain, mut timers) in TimeDomain::BOTH.into_iter().zip(all) {
                 timers.sort_by_key(|(_, key_group, _)| *key_group);
-                let (mut frames, codec) = (domain.frames(), Codec::of::<(Timestamp, K)>());
+                let mut frames = domain.frames();
+                let codec = Codec::of::<(Timestamp, K)>();
                 timers.iter().try_for_each(|(time, key_group, key)| {
                     frames.push(writer, *key_group, codec, &(time, key))
                 })?;

@@ -70,7 +70,8 @@ impl UnclaimedStates {
     pub(crate) fn collect(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         let mut states: Vec<_> =
             self.states.iter().filter_map(|state| state.restrict_to_key_groups(&context.kept)).collect();
-        let (restored, mut spool) = (&context.restored, Spool::new(context.memory.directory()));
+        let restored = &context.restored;
+        let mut spool = Spool::new(context.memory.directory());
         for (name, kind, fingerprint) in restored.unclaimed() {
             if !self.report(name, &context.name) || (kind == StateKind::Union && context.subtask != 0) {
                 continue;
@@ -90,7 +91,8 @@ impl UnclaimedStates {
                 StateKind::Union => restored.union(name, fingerprint)?.map(|item| store(0, item)).collect(),
             };
             let layout = Layout::stored(restored, fingerprint)?;
-            let (name, is_replaced) = (name.to_owned(), Arc::default());
+            let name = name.to_owned();
+            let is_replaced = Arc::default();
             states.push(CarriedState { name, kind, layout, frames: frames?, is_replaced });
         }
         self.states = Arc::new(states);
@@ -145,7 +147,8 @@ impl CarriedState {
     }
 
     fn write(&self, writer: &mut StateWriter<'_>) -> OperatorResult<()> {
-        let (name, fingerprint) = (self.name.as_str(), self.layout.text());
+        let name = self.name.as_str();
+        let fingerprint = self.layout.text();
         // Keyed state is claimed by its declaration, so only a list can be written without having been read.
         let is_replaced = self.kind != StateKind::Keyed && writer.is_declared(name, self.kind);
         if is_replaced && !self.is_replaced.swap(true, Ordering::Relaxed) {

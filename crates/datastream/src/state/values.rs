@@ -107,7 +107,8 @@ impl<K: Key, V: Data> Values<K, V> {
     pub(crate) fn snapshot(&mut self) -> OperatorResult<SnapshotFn> {
         // Spill if necessary: other operators may need the memory while this one receives no records.
         self.spiller.reserve(&mut self.resident, 0)?;
-        let (layout, max_parallelism) = (Self::layout(), self.max_parallelism);
+        let layout = Self::layout();
+        let max_parallelism = self.max_parallelism;
         let entries: Vec<(K, V)> = self.resident.entries.iter().cloned().collect();
         let on_disk = self.spiller.disk.capture(vec![Frames::lists(STATE_NAME, layout.text()).into()]);
         Ok(Box::new(move |writer| {
@@ -115,7 +116,8 @@ impl<K: Key, V: Data> Values<K, V> {
                 return Ok(());
             }
             layout.write_types(writer)?;
-            let (mut frames, codec) = (Frames::lists(STATE_NAME, layout.text()), Codec::of::<(K, V)>());
+            let mut frames = Frames::lists(STATE_NAME, layout.text());
+            let codec = Codec::of::<(K, V)>();
             for (key_group, entries) in (0..).zip(by_key_group(entries, max_parallelism)) {
                 entries.iter().try_for_each(|entry| frames.push(writer, key_group, codec, entry))?;
             }

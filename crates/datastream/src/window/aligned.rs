@@ -203,7 +203,8 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
 
         let last = self.last_start;
         let watermark = services.runtime.watermark;
-        let (mut first, mut count) = (last, 0);
+        let mut first = last;
+        let mut count = 0;
         while first > timestamp.saturating_sub(size) && !self.is_late(first, watermark) {
             count += 1;
             first = first.saturating_sub(slide);
@@ -217,7 +218,8 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
 
         let first = first + slide;
         let pane_index = self.panes.locate(first, count, slide);
-        let (hasher, positions) = (&self.hasher, &mut self.positions);
+        let hasher = &self.hasher;
+        let positions = &mut self.positions;
         positions.clear();
         selector.with(&value, |key| {
             let hash = hasher.hash_one(key);
@@ -234,7 +236,8 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
             let value = if n + 1 == count { value.take() } else { value.clone() };
             let Some(value) = value else { break };
             let pane = &mut self.panes.panes[pane_index + n];
-            let (start, position) = (pane.start, self.positions[n] as usize);
+            let start = pane.start;
+            let position = self.positions[n] as usize;
             fold.add(&mut pane.entries[position].1, value, timestamp);
             if self.max_timestamp(start) <= watermark {
                 let window = self.time_window(start);
@@ -306,7 +309,8 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
             |key: &K| share.has_watermarks_ahead() && share.restored_watermark(key.key_hash()) >= Some(end);
 
         // Keys that are spilled from now on have already fired, so they go to a separate spill store.
-        let (mut unfired, mut fired) = (self.panes.panes[pane_index].disk.take(), 0);
+        let mut unfired = self.panes.panes[pane_index].disk.take();
+        let mut fired = 0;
         loop {
             for (key, contents) in &mut self.panes.panes[pane_index].entries[fired..] {
                 if contents.is_none() || has_fired_before_restore(key) {

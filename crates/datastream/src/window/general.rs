@@ -136,7 +136,8 @@ where
 
         let slot = selector.with(&value, |key| self.store.slot::<S::Borrowed>(key));
         let mut value = Some(value);
-        let (count, mut skipped) = (windows.len(), true);
+        let count = windows.len();
+        let mut skipped = true;
         for (n, window) in windows.drain(..).enumerate() {
             let index = if merging {
                 let index = self.merge(slot, window, fold, services)?;
@@ -251,7 +252,8 @@ where
             let contents = absorbed.iter_mut().filter_map(|other| other.contents.take());
             open.contents = contents.reduce(|a, b| fold.merge(a, b));
             let states = absorbed.iter_mut().filter_map(|other| other.trigger.take()).collect();
-            let (timers, count) = (&mut self.store.timers, &mut key_windows.timers);
+            let timers = &mut self.store.timers;
+            let count = &mut key_windows.timers;
             let mut context = context!(services, timers, count, slot, open);
             self.trigger.on_merge(&open.window, states, &mut context).map_err(operator_error)?;
         }
@@ -307,7 +309,8 @@ where
     ) -> OperatorResult<()> {
         let cleanup = self.cleanup_time(&removed.window);
         let Some(key_windows) = &mut self.store.slots[slot as usize] else { return Ok(()) };
-        let (timers, count) = (&mut self.store.timers, &mut key_windows.timers);
+        let timers = &mut self.store.timers;
+        let count = &mut key_windows.timers;
         let mut context = context!(services, timers, count, slot, removed);
         self.trigger.clear(&removed.window, &mut context).map_err(operator_error)?;
         if let Some(time) = cleanup {

@@ -62,7 +62,8 @@ impl<K: Key + Sync, W: Window, T: Data, O: Data> WindowRuntime<K, W, T, O> {
         }
         let timestamp = window.max_timestamp();
         self.out.set_timestamp(timestamp);
-        let (process, out) = (self.runtime.context(timestamp), &mut self.out);
+        let process = self.runtime.context(timestamp);
+        let out = &mut self.out;
         let call = |states: Option<&DeclaredStates<W>>| {
             let mut context = WindowContext { window, process, states };
             fold.fire(key, &mut context, contents, keep, out).map_err(operator_error)
@@ -381,7 +382,8 @@ where
         next: &mut N,
     ) -> OperatorResult<()> {
         let Some(Running { fold, services, windows, share }) = &mut self.running else { return Ok(()) };
-        let (selector, values) = (&self.stage.selector, values.collect::<Vec<T>>());
+        let selector = &self.stage.selector;
+        let values = values.collect::<Vec<T>>();
 
         // A record must not reopen a window that the previous owner of its key has closed.
         let watermark = services.runtime.watermark;

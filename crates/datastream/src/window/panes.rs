@@ -151,7 +151,8 @@ impl<K, C> Panes<K, C> {
     fn create_missing(&mut self, first: Timestamp, count: usize, slide: i64) -> usize {
         self.hint = self.panes.partition_point(|pane| pane.start < first);
         for n in 0..count {
-            let (at, start) = (self.hint + n, first + n as i64 * slide);
+            let at = self.hint + n;
+            let start = first + n as i64 * slide;
             if self.panes.get(at).is_none_or(|pane| pane.start != start) {
                 let entries = Vec::with_capacity(self.capacity_hint);
                 self.panes.insert(

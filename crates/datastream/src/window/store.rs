@@ -158,7 +158,8 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
         K: Borrow<Q>,
         Q: ?Sized + Eq + Hash + ToOwned<Owned = K>,
     {
-        let (slots, hasher) = (&self.slots, &self.hasher);
+        let slots = &self.slots;
+        let hasher = &self.hasher;
         let windows_at = |slot: &u32| slots[*slot as usize].as_ref();
         let hash = hasher.hash_one(key);
         let found = self.index.entry(
@@ -239,7 +240,8 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
     pub(crate) fn capture(&self, disk: &SpillStore) -> CapturedState {
         let on_disk = disk.capture(vec![Frames::lists(CONTENTS_STATE, Self::layout().text()).into()]);
         let slots = self.slots.clone();
-        let (event, processing) = (self.timers.event.clone(), self.timers.processing.clone());
+        let event = self.timers.event.clone();
+        let processing = self.timers.processing.clone();
         Box::new(move |writer, max_parallelism| {
             let snapshots = Self::key_snapshots(slots, event, processing);
             let mut groups: Vec<Vec<KeySnapshot<K, W, C, S>>> = Vec::new();
@@ -249,7 +251,8 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
                     streamkeeper_dataflow::key_group::key_group(key_windows.0.key_hash(), max_parallelism);
                 groups[usize::from(group)].push(key_windows);
             }
-            let (layout, codec) = (Self::layout(), Codec::of::<KeySnapshot<K, W, C, S>>());
+            let layout = Self::layout();
+            let codec = Codec::of::<KeySnapshot<K, W, C, S>>();
             layout.write_types(writer)?;
             for (group, keys) in (0..).zip(groups) {
                 for keys in keys.chunks(FRAME_KEYS) {
@@ -310,7 +313,8 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Spillable for Store<K, W, C, S>
         });
 
         let codec = Codec::of::<KeySnapshot<K, W, C, S>>();
-        let (mut windows, mut key_timers) = (Vec::new(), [Vec::new(), Vec::new()]);
+        let mut windows = Vec::new();
+        let mut key_timers = [Vec::new(), Vec::new()];
         for (slot, (key_windows, address)) in (0..).zip(self.slots.iter().zip(addresses.iter().copied())) {
             let (Some(key_windows), Some(address)) = (key_windows, address) else { continue };
             for ((domain, timers), key_timers) in

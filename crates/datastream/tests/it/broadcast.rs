@@ -215,7 +215,8 @@ fn keyed_state_and_timers_work_with_broadcast_state() {
 #[test]
 fn duplicate_names_and_changed_types_of_broadcast_state_are_rejected() {
     let with = |first: &str, second: &str| {
-        let (first, second) = (first.to_owned(), second.to_owned());
+        let first = first.to_owned();
+        let second = second.to_owned();
         OperatorHarness::two_inputs(move |words: DataStream<String>, rules: DataStream<Rule>| {
             let rules = rules.broadcast_state(descriptors(&first, &second));
             words.key_by(String::clone).connect(rules).process(Limits).uid("limits")

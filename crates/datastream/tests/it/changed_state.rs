@@ -308,7 +308,8 @@ fn a_migration_that_does_not_match_says_why() {
     }
     let why = "the migration of state `state` is skipped: the checkpoint has `value by u64: Balance{cents: i64}`, but it \
                expects `value by u64: OldBalance{cents: i64}`";
-    let (notices, snapshot) = (notices(), snapshot_of(Balance { cents: 7 }));
+    let notices = notices();
+    let snapshot = snapshot_of(Balance { cents: 7 });
     let text = StateDescriptor::new("state").migrate(|old: OldBalance| old.cents.to_string());
     let error = restore(text, &snapshot, String::new()).expect_err("it does not fit");
     assert!(error.contains(why), "{error}");

@@ -205,7 +205,8 @@ fn connected_streams_can_be_keyed_together() {
 #[test]
 fn an_operator_with_two_inputs_can_have_a_parallelism_of_its_own() {
     let env = StreamExecutionEnvironment::new();
-    let (ones, twos) = (env.from_collection([1; 100]), env.from_collection([2; 100]).rebalance());
+    let ones = env.from_collection([1; 100]);
+    let twos = env.from_collection([2; 100]).rebalance();
     let all = ones.connect(twos).map(|n| n, |n| n).set_parallelism(3).collect();
     let job = env.execute_async("three").expect("starts");
     let subtasks: Vec<(String, usize)> =

@@ -10,7 +10,8 @@ use streamkeeper_datastream::StreamExecutionEnvironment;
 #[test]
 fn a_stop_processes_all_records_that_were_sent() {
     let directory = tempfile::tempdir().expect("a directory");
-    let (mut savepoint, mut first) = (None, 0);
+    let mut savepoint = None;
+    let mut first = 0;
     // The second backlog is larger than the feeder reads ahead.
     for count in [1_000, 30_000, 0] {
         let (numbers, received) = mpsc::channel::<u64>();

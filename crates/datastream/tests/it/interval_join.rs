@@ -91,7 +91,8 @@ fn records_are_retained_until_no_match_can_arrive() {
 
 #[test]
 fn late_records_go_to_side_outputs() {
-    let (left, right) = (OutputTag::new("left"), OutputTag::new("right"));
+    let left = OutputTag::new("left");
+    let right = OutputTag::new("right");
     let mut harness: Harness<(i64, i64)> = OperatorHarness::two_inputs(|lefts, rights| {
         by_key(lefts, rights)
             .between(-10, 10)
@@ -189,7 +190,8 @@ fn buffered_records_move_with_their_key_on_rescale() {
 }
 
 fn owns_key(harness: &Harness<(u64, i64, i64)>, key: u64) -> bool {
-    let (first, second) = (harness.takes_first(&(key, 0)), harness.takes_second(&(key, 0)));
+    let first = harness.takes_first(&(key, 0));
+    let second = harness.takes_second(&(key, 0));
     let takes = first.expect("has a key");
     assert_eq!(takes, second.expect("has a key"), "equal keys meet");
     takes

@@ -347,7 +347,8 @@ impl ConfigSource for ManualConfigSource {
         _: &Settings,
     ) -> Result<(Arc<ConfigSnapshot>, Follow)> {
         assert_eq!((job, documents), ("changes", &BTreeSet::from(["rules".to_owned()])));
-        let (job, ended) = (self.0.clone(), self.1.clone());
+        let job = self.0.clone();
+        let ended = self.1.clone();
         let follow = move |reconfigurer| -> Result<Box<dyn Send + Sync>> {
             job.send(reconfigurer)?;
             Ok(Box::new(Subscription(ended)))
@@ -358,8 +359,9 @@ impl ConfigSource for ManualConfigSource {
 
 #[test]
 fn changes_reach_the_functions_of_a_running_job() {
-    let ((sender, revisions), (job, jobs), (end, ended)) =
-        (mpsc::channel(), mpsc::channel(), mpsc::channel());
+    let (sender, revisions) = mpsc::channel();
+    let (job, jobs) = mpsc::channel();
+    let (end, ended) = mpsc::channel();
     let env = StreamExecutionEnvironment::new();
     env.config_documents(["rules"]).set_config_source(ManualConfigSource(job, end));
     let _rows =

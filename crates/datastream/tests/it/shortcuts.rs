@@ -44,8 +44,8 @@ fn iterator_resumes_in_a_new_run_after_stop_by_handle() {
     let run = |from: Option<std::path::PathBuf>| {
         let env = StreamExecutionEnvironment::new();
         from.into_iter().for_each(|path| env.restore_from(path));
-        let (seen, slow) =
-            (seen.clone(), (0..u64::MAX).inspect(|_| std::thread::sleep(Duration::from_micros(50))));
+        let seen = seen.clone();
+        let slow = (0..u64::MAX).inspect(|_| std::thread::sleep(Duration::from_micros(50)));
         env.from_iterator(slow)
             .uid("numbers")
             .for_each(move |n| seen.send(n).map_err(Into::into))
@@ -126,10 +126,14 @@ fn field_aggregations_compute_sum_min_and_max() {
         )
     };
     let by_shop = || sales().key_by_ref(|(shop, ..)| shop.as_str());
-    let (sum, min, max) =
-        (by_shop().sum(|s| &mut s.1), by_shop().min(|s| &mut s.1), by_shop().max(|s| &mut s.1));
-    let (sum, min, max) = (sum.collect(), min.collect(), max.collect());
-    let (min_by, max_by) = (by_shop().min_by(|s| s.1).collect(), by_shop().max_by(|s| s.1).collect());
+    let sum = by_shop().sum(|s| &mut s.1);
+    let min = by_shop().min(|s| &mut s.1);
+    let max = by_shop().max(|s| &mut s.1);
+    let sum = sum.collect();
+    let min = min.collect();
+    let max = max.collect();
+    let min_by = by_shop().min_by(|s| s.1).collect();
+    let max_by = by_shop().max_by(|s| s.1).collect();
     let pairs = by_shop().count_window(3).sum(|s| &mut s.1).name("pairs").collect();
     env.execute("sales").expect("it runs");
     let last = |all: Vec<(String, i32, char)>| all.last().map(|(_, n, c)| (*n, *c));

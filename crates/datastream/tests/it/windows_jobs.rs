@@ -150,7 +150,8 @@ fn windows_can_follow_windows() {
 fn window_join_inputs_are_tagged() {
     let late = OutputTag::new("late");
     let env = StreamExecutionEnvironment::new();
-    let (first, second) = (events(&env, &[(1, 5, 1)]), events(&env, &[(1, 6, 2)]));
+    let first = events(&env, &[(1, 5, 1)]);
+    let second = events(&env, &[(1, 6, 2)]);
     let gap = |event: &Tagged<Event, Event>| match event {
         Tagged::First(_) => ms(1),
         Tagged::Second(_) => ms(10),

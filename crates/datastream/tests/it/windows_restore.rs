@@ -36,7 +36,8 @@ enum Step {
 /// Rows up to `late` ms behind the watermark and up to 60 ms ahead of it, and both clocks advancing.
 fn script(seed: u64, late: i64) -> Vec<Step> {
     let mut random = Random(seed * 2 + 1);
-    let (mut watermark, mut now_ms) = (0, 0);
+    let mut watermark = 0;
+    let mut now_ms = 0;
     let mut steps = Vec::new();
     for _ in 0..2000 {
         steps.push(match random.below(20) {
@@ -63,7 +64,9 @@ fn script(seed: u64, late: i64) -> Vec<Step> {
 /// Returns each step's output, sorted by key and window, and its late records.
 fn run(first: &Sums, late: &OutputTag<Row>, steps: &[Step], restores: bool) -> Vec<(Vec<Sum>, Vec<Row>)> {
     let mut subtasks = vec![first.restore(&HarnessSnapshot::default(), 0, 1).expect("opens")];
-    let (mut out, mut watermark, mut now_ms) = (Vec::new(), i64::MIN, 0);
+    let mut out = Vec::new();
+    let mut watermark = i64::MIN;
+    let mut now_ms = 0;
     for step in steps {
         match *step {
             Step::Push(row, timestamp) => {
@@ -98,7 +101,8 @@ fn run(first: &Sums, late: &OutputTag<Row>, steps: &[Step], restores: bool) -> V
             }
             Step::Restore(_) => {}
         }
-        let (mut sums, mut rows) = (Vec::new(), Vec::new());
+        let mut sums = Vec::new();
+        let mut rows = Vec::new();
         for subtask in &mut subtasks {
             for (sum, timestamp) in subtask.take_records() {
                 assert_eq!(timestamp, sum.3 - 1);
@@ -155,7 +159,8 @@ fn restore_causes_no_lost_duplicated_or_late_records() {
     for (n, harness) in harnesses.iter().enumerate() {
         for seed in 1..=3 {
             let steps = script(seed, 30);
-            let (plain, restored) = (run(harness, late, &steps, false), run(harness, late, &steps, true));
+            let plain = run(harness, late, &steps, false);
+            let restored = run(harness, late, &steps, true);
             assert!(plain.iter().map(|(sums, _)| sums.len()).sum::<usize>() > 50, "harness {n}");
             for (at, (plain, restored)) in plain.iter().zip(&restored).enumerate() {
                 assert_eq!(plain, restored, "harness {n}, seed {seed}, step {at}: {:?}", steps[at]);
@@ -207,7 +212,8 @@ fn aligned_and_general_operators_emit_the_same_results() {
             sums!(late, assigner(), .trigger(OpaqueEventTimeTrigger), .allowed_lateness(ms(lateness)));
         for seed in 1..=3 {
             let steps = script(seed, 30);
-            let (aligned, general) = (run(&aligned, late, &steps, true), run(&general, late, &steps, true));
+            let aligned = run(&aligned, late, &steps, true);
+            let general = run(&general, late, &steps, true);
             for (at, (aligned, general)) in aligned.iter().zip(&general).enumerate() {
                 assert_eq!(aligned, general, "seed {seed}, step {at}: {:?}", steps[at]);
             }
@@ -257,7 +263,8 @@ fn window_results_match_the_model() {
         check(SlidingEventTimeWindows::of(ms(size), ms(slide)), |rows| {
             let mut sums: BTreeMap<i64, i64> = BTreeMap::new();
             for (timestamp, n) in rows {
-                let (size, slide) = (size as i64, slide as i64);
+                let size = size as i64;
+                let slide = slide as i64;
                 for start in (timestamp - size + 1..=*timestamp).filter(|start| start.rem_euclid(slide) == 0)
                 {
                     *sums.entry(start).or_default() += n;

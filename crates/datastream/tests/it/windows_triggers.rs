@@ -286,7 +286,8 @@ impl<T: std::fmt::Debug + 'static> ProcessWindowFunction<u32, TimeWindow, T> for
         out: &mut Collector<String>,
     ) -> Result {
         let TimeWindow { start, end } = *context.window();
-        let (watermark, now) = (context.current_watermark(), context.current_processing_time());
+        let watermark = context.current_watermark();
+        let now = context.current_processing_time();
         out.collect(format!("{key}: {elements:?} in {start}..{end} at {watermark}, {now}"));
         if key % 2 == 1 {
             context.output(&self.0, *key);

@@ -106,9 +106,12 @@ impl Address {
             ignored: Vec::new(),
         };
 
-        let (mut mode, mut key_store) = (None, Store::default());
+        let mut mode = None;
+        let mut key_store = Store::default();
         // The legacy parameters that `sslMode` has replaced.
-        let (mut use_ssl, mut require_ssl, mut verify_certificate) = (true, false, false);
+        let mut use_ssl = true;
+        let mut require_ssl = false;
+        let mut verify_certificate = false;
         for (name, value) in url.parameters {
             let is_true = value.eq_ignore_ascii_case("true");
             match name.as_str() {

@@ -288,7 +288,9 @@ impl Connection {
 
     /// Requests all transactions that are not in this GTID set. MySQL only.
     pub fn ask_for_log_without(&mut self, replica: u32, gtids: &[u8]) -> Result<(), DatabaseError> {
-        let (flags, no_file, length) = (4u16.to_le_bytes(), [0; 4], (gtids.len() as u32).to_le_bytes());
+        let flags = 4u16.to_le_bytes();
+        let no_file = [0; 4];
+        let length = (gtids.len() as u32).to_le_bytes();
         let request = [&flags[..], &replica.to_le_bytes(), &no_file, &4u64.to_le_bytes(), &length, gtids];
         self.0.command(COM_BINLOG_DUMP_GTID, &request.concat())
     }

@@ -64,7 +64,8 @@ impl PacketStream {
                 return Err(protocol_error());
             }
             self.sequence_id = sequence_id.wrapping_add(1);
-            let (start, length) = (self.message.len(), u32::from_le_bytes([a, b, c, 0]) as usize);
+            let start = self.message.len();
+            let length = u32::from_le_bytes([a, b, c, 0]) as usize;
             if start + length > max_bytes {
                 return Err(DatabaseError::settings(format!("a row is larger than {} MiB", max_bytes >> 20)));
             }

@@ -33,8 +33,11 @@ fn protocol_error(what: &str) -> DatabaseError {
 /// Converts an `ErrorResponse`, including its detail and hint. The context is stored separately, because it
 /// can contain a whole row.
 fn server_error(fields: ErrorFields<'_>) -> DatabaseError {
-    let (mut code, mut message, mut details) = (None, String::new(), String::new());
-    let (mut context, mut column) = (None, None);
+    let mut code = None;
+    let mut message = String::new();
+    let mut details = String::new();
+    let mut context = None;
+    let mut column = None;
     let mut fields = fields;
     while let Ok(Some(field)) = fields.next() {
         let text = String::from_utf8_lossy(field.value_bytes());

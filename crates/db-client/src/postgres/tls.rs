@@ -23,7 +23,9 @@ impl Tls {
     /// If a parameter or its value is unsupported.
     pub fn new<'a>(parameters: impl Iterator<Item = (&'a str, &'a str)>) -> Result<Self, String> {
         let mut tls = Self::default();
-        let (mut mode, mut has_ssl, mut trusts_all) = (None, false, false);
+        let mut mode = None;
+        let mut has_ssl = false;
+        let mut trusts_all = false;
         for (name, value) in parameters {
             match (name, value) {
                 ("sslmode", "disable") => mode = Some(SslMode::Disable),

@@ -279,7 +279,8 @@ impl TemporaryCredentials {
     /// Fetches credentials on the request runtime, because the caller's runtime may lack an I/O driver, as
     /// that of checkpoints does.
     async fn find(&self) -> io::Result<ExpiringCredential> {
-        let (origin, client) = (self.origin.clone(), self.client.clone());
+        let origin = self.origin.clone();
+        let client = self.client.clone();
         spawn(async move { origin.find(&client).await })?.await.map_err(io::Error::other)?
     }
 
@@ -416,7 +417,8 @@ mod tests {
         let responses = [("200 OK", xml), ("403 Forbidden", refusal)];
         let responses = responses.map(|(status, text)| move || (status, text.to_owned()));
         let (url, answering) = server(responses.into());
-        let (file, role) = (token.to_str().expect("text"), "arn:aws:iam::1:role/r");
+        let file = token.to_str().expect("text");
+        let role = "arn:aws:iam::1:role/r";
         let set =
             [("AWS_WEB_IDENTITY_TOKEN_FILE", file), ("AWS_ROLE_ARN", role), ("AWS_ENDPOINT_URL_STS", &url)];
         let credentials = || {

@@ -149,7 +149,8 @@ impl<'a> Input<'a> {
 /// Passes each record of a file to `take`.
 pub fn read(file: &[u8], mut take: impl FnMut(&Datum<'_>) -> Result<(), String>) -> Result<(), String> {
     let mut input = Input(file.strip_prefix(MAGIC).ok_or("it is not an Avro file")?);
-    let (mut schema, mut codec) = (&b""[..], &b"null"[..]);
+    let mut schema = &b""[..];
+    let mut codec = &b"null"[..];
     input.for_each_item(|input| {
         match (input.bytes()?, input.bytes()?) {
             (b"avro.schema", value) => schema = value,
@@ -214,7 +215,9 @@ pub fn write<'s>(
     let written = WriterSchema::parse(schema, Names::default())?;
     let mut file = Vec::new();
     let sync = put_header(schema, "deflate", metadata, &mut file);
-    let (mut records, mut block, mut count) = (records.peekable(), Vec::new(), 0);
+    let mut records = records.peekable();
+    let mut block = Vec::new();
+    let mut count = 0;
     while let Some(record) = records.next() {
         put_datum(&record, (&written, &written.root), &mut block)?;
         count += 1;

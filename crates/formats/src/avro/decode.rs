@@ -174,7 +174,8 @@ impl<'a> Input<'a> {
             }
             // Bound the work by the input size. Only arrays of NULLs can have more items than bytes.
             if count.unsigned_abs() > self.bytes.len() as u64 {
-                let (items, bytes) = (count.unsigned_abs(), self.bytes.len());
+                let items = count.unsigned_abs();
+                let bytes = self.bytes.len();
                 return Err(format!("an array has {items} items in {bytes} bytes"));
             }
             if count == 0 {

@@ -78,7 +78,8 @@ impl Container {
                 file.long()?;
             }
             for _ in 0..count.unsigned_abs() {
-                let (key, value) = (file.bytes()?, file.bytes()?);
+                let key = file.bytes()?;
+                let value = file.bytes()?;
                 match key.as_slice() {
                     b"avro.schema" => file.schema = String::from_utf8_lossy(&value).into_owned(),
                     b"avro.codec" => file.codec = value,
@@ -124,7 +125,8 @@ impl Container {
         if self.input.fill_buf()?.is_empty() {
             return Ok(None);
         }
-        let (count, block) = (self.long()?, self.bytes()?);
+        let count = self.long()?;
+        let block = self.bytes()?;
         let has_marker = self.array::<SYNC_BYTES>()? == self.sync;
         match u64::try_from(count) {
             Ok(count) if has_marker => Ok(Some((count, block))),
@@ -217,7 +219,8 @@ impl AvroRows {
     /// # Errors
     /// When the file is corrupt, or a value does not fit its column.
     pub fn next(&mut self, max_rows: usize) -> OperatorResult<Option<RecordBatch>> {
-        let (mut rows, mut bytes) = (0, 0);
+        let mut rows = 0;
+        let mut bytes = 0;
         while rows < max_rows.min(BATCH_ROWS) && bytes < MAX_BATCH_BYTES && self.has_record(0)? {
             bytes += self.read_record(true)?;
             rows += 1;
@@ -279,7 +282,8 @@ impl AvroRows {
         for ((name, schema), builder) in record_fields(&self.writer_schema).iter().zip(&mut self.builders) {
             let builder = if is_wanted { builder.as_mut() } else { None };
             rest = read_value(rest, &self.writer_schema, schema, builder).map_err(|reason| {
-                let (path, row) = (self.path.display(), self.position + 1);
+                let path = self.path.display();
+                let row = self.position + 1;
                 OperatorError::fatal(format!("{path}, row {row}, column `{name}`: {reason}"))
             })?;
         }
@@ -314,7 +318,8 @@ mod tests {
 
     fn numbers(path: &Path, position: u64) -> OperatorResult<Vec<i64>> {
         let columns = [Field::new("n", streamkeeper_types::schema::TypeKind::BigInt.into())];
-        let (mut rows, mut numbers) = (AvroRows::open(path, &columns, position)?, Vec::new());
+        let mut rows = AvroRows::open(path, &columns, position)?;
+        let mut numbers = Vec::new();
         while let Some(batch) = rows.next(3)? {
             numbers.extend(batch.column(0).as_primitive::<Int64Type>().values());
             assert_eq!(rows.position(), position + numbers.len() as u64);
@@ -337,7 +342,9 @@ mod tests {
     #[test]
     fn a_truncated_file_is_an_error() {
         let directory = tempfile::tempdir().unwrap();
-        let (path, whole, header) = (directory.path().join("a.avro"), file(3, 5), file(0, 0).len());
+        let path = directory.path().join("a.avro");
+        let whole = file(3, 5);
+        let header = file(0, 0).len();
         for length in (0..whole.len()).filter(|length| *length != header) {
             std::fs::write(&path, &whole[..length]).unwrap();
             let error = numbers(&path, 0).unwrap_err().to_string();

@@ -140,7 +140,8 @@ impl Registry {
 
     /// Returns the response of the first available server, or an error if none is available.
     fn request_once(&self, path: &str, body: Option<&str>) -> OperatorResult<Result<Value, RegistryError>> {
-        let (mut failed, mut is_transient) = ("there is no schema registry".to_owned(), false);
+        let mut failed = "there is no schema registry".to_owned();
+        let mut is_transient = false;
         let method = if body.is_some() { Method::POST } else { Method::GET };
         for Server { http, name } in &self.servers {
             let response = match http.ask(
@@ -301,7 +302,8 @@ mod tests {
             for (wanted, status, body) in responses {
                 let (mut stream, _) = listener.accept().expect("a connection");
                 let mut reader = BufReader::new(stream.try_clone().expect("a socket"));
-                let (mut first, mut length) = (String::new(), 0);
+                let mut first = String::new();
+                let mut length = 0;
                 reader.read_line(&mut first).expect("a request");
                 assert!(first.starts_with(wanted), "{first}");
                 loop {

@@ -16,7 +16,8 @@ const MAX_DEPTH: usize = 64;
 pub(super) fn columns(schema: &Value) -> (Vec<Field>, Vec<String>) {
     let mut mapper = TypeMapper { definitions: HashMap::new(), remaining: MAX_TYPES };
     mapper.define(schema, "");
-    let (mut columns, mut unsupported) = (Vec::new(), Vec::new());
+    let mut columns = Vec::new();
+    let mut unsupported = Vec::new();
     for field in fields(schema) {
         let name = field["name"].as_str().unwrap_or_default();
         match mapper.data_type(&field["type"], namespace(schema, ""), 0) {

@@ -149,7 +149,9 @@ impl CsvDecoder {
         if !eof {
             return None;
         }
-        let (options, width, coverage) = (&self.options, self.width, self.coverage);
+        let options = &self.options;
+        let width = self.width;
+        let coverage = self.coverage;
         let found = || footer(options, left, width, coverage).start.map_or(0, |start| left.len() - start);
         Some(left.len() <= *self.notes.get_or_insert_with(found))
     }
@@ -197,8 +199,8 @@ impl CsvDecoder {
         let count = self.width;
         let mut index = 0;
         while index < count {
-            let (columns, null_literal) =
-                (&mut self.columns[index..count], self.options.null_literal.as_deref());
+            let columns = &mut self.columns[index..count];
+            let null_literal = self.options.null_literal.as_deref();
             let (before, begin, fast) = self.fast.fields(columns, bytes, at, null_literal);
             (index, at) = (index + before, begin);
             let end = match fast {

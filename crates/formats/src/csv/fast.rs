@@ -179,7 +179,8 @@ impl CsvFastPath {
     #[inline(always)]
     fn scan_quoted(&self, bytes: &[u8], at: usize, mut part: impl FnMut(Range<usize>)) -> Option<usize> {
         let quote = bytes[at];
-        let (mut start, mut base) = (at + 1, at + 1);
+        let mut start = at + 1;
+        let mut base = at + 1;
         loop {
             let mut quotes = simd::any_of(simd::block(bytes, base)?, [quote]);
             while quotes != 0 {

@@ -129,7 +129,8 @@ fn read(
 
 /// Looks for the header of these columns.
 pub(super) fn find(options: &CsvOptions, columns: &[Field], bytes: &[u8], eof: bool) -> HeaderSearch {
-    let (mut at, mut scratch) = (0, Vec::new());
+    let mut at = 0;
+    let mut scratch = Vec::new();
     let positional_names = column_names(columns.iter().map(|_| &b""[..]));
     let is_headerless = columns.iter().map(|column| &column.name).eq(&positional_names);
 

@@ -18,7 +18,9 @@ const DELIMITERS: [(u8, &str); 4] = [(b',', ","), (b';', ";"), (b'\t', "\\t"), (
 
 /// The values of a record, as far as they can be parsed.
 fn values(options: &CsvOptions, record: &[u8]) -> Vec<Vec<u8>> {
-    let (mut values, mut at, mut scratch) = (Vec::new(), 0, Vec::new());
+    let mut values = Vec::new();
+    let mut at = 0;
+    let mut scratch = Vec::new();
     while let Ok((Scan::Field(end), is_unescaped)) = scan_field(options, record, at, true, &mut scratch) {
         values.push(if is_unescaped { scratch.clone() } else { record[at..end].to_vec() });
         if record.get(end) != Some(&options.delimiter) {

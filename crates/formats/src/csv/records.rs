@@ -25,7 +25,8 @@ impl Records {
 
     /// Adds the records of further input, as [`Records::read`] finds them.
     pub(crate) fn append(&mut self, options: &CsvOptions, bytes: &[u8], end: bool, max_records: usize) {
-        let (mut at, mut scratch) = (0, Vec::new());
+        let mut at = 0;
+        let mut scratch = Vec::new();
         while at < bytes.len() && self.len() < max_records {
             match self.record(options, bytes, at, end, &mut scratch) {
                 Ok(Some(next)) => {

@@ -81,7 +81,9 @@ pub fn end_of_records(options: &CsvOptions, bytes: &[u8]) -> usize {
         return last_line();
     }
     // A quoted value may contain line ends.
-    let (mut at, mut end, mut scratch) = (0, 0, Vec::new());
+    let mut at = 0;
+    let mut end = 0;
+    let mut scratch = Vec::new();
     while let Ok((Scan::Field(to), _)) = scan_field(options, bytes, at, false, &mut scratch) {
         match bytes.get(to..) {
             Some([b'\n', ..]) => end = to + 1,
@@ -164,7 +166,8 @@ fn quoted_field(
         Some(b'\n' | b'\r') => Ok(Scan::Field(end)),
         Some(byte) if *byte == options.delimiter => Ok(Scan::Field(end)),
         Some(byte) => {
-            let (expected, found) = (char::from(options.delimiter), char::from(*byte));
+            let expected = char::from(options.delimiter);
+            let found = char::from(*byte);
             let reason =
                 format!("expected the delimiter '{expected}' after the closing quote, not '{found}'");
             Err((end, format!("{reason} ({QUOTE_ADVICE})")))

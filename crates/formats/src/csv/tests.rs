@@ -232,7 +232,8 @@ fn rows_do_not_depend_on_input_chunking() {
         assert_eq!(whole.num_rows(), 4);
         for portion in 1..input.len() {
             let mut decoder = CsvDecoder::new(CsvOptions::default(), &types, &projection);
-            let (mut at, mut filled) = (0, 0);
+            let mut at = 0;
+            let mut filled = 0;
             while at < input.len() {
                 filled = (filled + portion).min(input.len());
                 let bytes = &input.as_bytes()[at..filled];

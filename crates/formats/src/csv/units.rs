@@ -36,7 +36,9 @@ fn is_unit(text: &str) -> bool {
 /// numbers or times; such a field must be a unit, a dash or empty. String columns are considered only if
 /// there is no unit at all.
 pub(crate) fn is_row_of_units<'a>(fields: impl Iterator<Item = (&'a [u8], bool)>) -> bool {
-    let (mut units, mut dashes, mut texts) = (0, 0, 0);
+    let mut units = 0;
+    let mut dashes = 0;
+    let mut texts = 0;
     for (text, is_typed) in fields {
         match trim(text) {
             b"" => {}

@@ -126,7 +126,8 @@ pub fn would_read(path: &Path, directory: &Path) -> bool {
         let whole = absolute(path).unwrap_or_else(|_| path.to_owned());
         whole.iter().map(|name| name.to_string_lossy().into_owned()).collect()
     };
-    let (wanted, found) = (names(path), names(directory));
+    let wanted = names(path);
+    let found = names(directory);
     let fits = |(at, name): (usize, &String)| match wanted.get(at) {
         Some(pattern) => matches(pattern.as_bytes(), name.as_bytes()),
         None => !is_hidden(name),
@@ -231,7 +232,8 @@ fn glob(pattern: &Path, files: &mut Vec<InputFile>) -> Result<(), ConnectorError
 
 /// Whether `name` is of the form `pattern`, in time linear in both per `*`.
 fn matches(pattern: &[u8], name: &[u8]) -> bool {
-    let (mut p, mut n) = (0, 0);
+    let mut p = 0;
+    let mut n = 0;
     let mut star: Option<(usize, usize)> = None;
     while n < name.len() {
         match pattern.get(p) {

@@ -47,7 +47,8 @@ mod tests {
     #[test]
     fn cr_ends_lines_only_in_text_without_lf_at_any_start_offset() {
         let directory = tempfile::tempdir().unwrap();
-        let (path, lines) = (directory.path().join("log"), Content::Lines(Charset::UTF_8));
+        let path = directory.path().join("log");
+        let lines = Content::Lines(Charset::UTF_8);
         for (text, expected) in [
             ("first\rsecond\rthird\r", "first\nsecond\nthird\n"),
             ("first\r\nsecond\r\n", "first\r\nsecond\r\n"),

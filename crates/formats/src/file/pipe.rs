@@ -73,7 +73,8 @@ pub(crate) fn begin(path: &Path, max_bytes: usize) -> io::Result<(Vec<u8>, bool)
     };
     std::thread::Builder::new().name("pipe".into()).spawn(read)?;
 
-    let (mut first, mut rest) = (Vec::new(), PipeRemainder::Ended);
+    let mut first = Vec::new();
+    let mut rest = PipeRemainder::Ended;
     loop {
         // Wait for the first chunk without a timeout, because inference needs some input.
         let next = match first.len() {

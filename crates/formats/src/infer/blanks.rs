@@ -31,7 +31,8 @@ pub(super) fn remark(samples: &[Sample]) -> Option<String> {
             let after = &bytes[at + encoded.len()..];
             let after = String::from_utf8_lossy(&after[..after.len().min(CONTEXT_CHARS)]);
             let is_end = |c: char| !c.is_alphanumeric() && c != '.';
-            let (before, after) = (before.rsplit(is_end).next()?, after.split(is_end).next()?);
+            let before = before.rsplit(is_end).next()?;
+            let after = after.split(is_end).next()?;
             let code = u32::from(blank);
             (before.starts_with(char::is_alphabetic) && !after.starts_with(|c: char| c.is_ascii_digit()))
                 .then(|| {

@@ -8,7 +8,8 @@ use crate::value_types::JsonTimestampFormat;
 
 /// Infers the schema from the samples, and from up to `scan_budget` bytes of their files.
 pub(super) fn infer(samples: &[Sample], mut scan_budget: u64) -> Result<InferredFormat, String> {
-    let (mut records, mut multi_line) = (Shape::default(), false);
+    let mut records = Shape::default();
+    let mut multi_line = false;
     if let Err(reason) = lines(samples, &mut records) {
         (records, multi_line) = (Shape::default(), true);
         let add = |sample: &Sample| records.add_text(&sample.bytes, sample.whole).map(drop);

@@ -106,7 +106,8 @@ pub(super) fn infer(
         None if files.iter().any(|file| is_remote(&file.path)) => MAX_SAMPLED_FILES,
         _ => MAX_SCANNED_FILES,
     };
-    let (mut schema, mut int96_budget) = (MergedSchema::default(), scan_size.unwrap_or(DEFAULT_SCAN_BYTES));
+    let mut schema = MergedSchema::default();
+    let mut int96_budget = scan_size.unwrap_or(DEFAULT_SCAN_BYTES);
     // A pipe has no length.
     for file in files.iter().filter(|file| file.length > 0 || files.len() == 1).take(max_files) {
         schema.add(kind, file, &mut int96_budget)?;

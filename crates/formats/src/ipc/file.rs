@@ -78,7 +78,8 @@ struct Messages {
 impl Messages {
     fn open(path: &Path) -> Result<Self, IpcReadError> {
         let ranges = RandomAccessFile::open(path)?;
-        let (mut at, mut end) = (0, ranges.length);
+        let mut at = 0;
+        let mut end = ranges.length;
         if end >= HEAD_BYTES + TAIL_BYTES && ranges.read(0, MAGIC.len())? == MAGIC {
             let tail = ranges.read(end - TAIL_BYTES, TAIL_BYTES as usize)?;
             let Some((length, _)) = tail.split_first_chunk::<4>().filter(|(_, magic)| magic == MAGIC) else {
@@ -177,7 +178,8 @@ fn check(header: Header<'_>, body: &[u8]) -> Result<(), IpcReadError> {
     }
 
     for buffer in header.buffers().into_iter().flatten() {
-        let (offset, length) = (usize::try_from(buffer.offset()), usize::try_from(buffer.length()));
+        let offset = usize::try_from(buffer.offset());
+        let length = usize::try_from(buffer.length());
         let (Ok(offset), Ok(length)) = (offset, length) else {
             return corrupt("a column has a negative offset or length");
         };
@@ -222,7 +224,8 @@ pub(crate) fn columns_of(path: &Path) -> OperatorResult<(Vec<Field>, Vec<String>
 }
 
 fn sql_columns(schema: &SchemaRef) -> (Vec<Field>, Vec<String>) {
-    let (mut columns, mut unknown) = (Vec::new(), Vec::new());
+    let mut columns = Vec::new();
+    let mut unknown = Vec::new();
     for field in schema.fields() {
         let kind = match field.data_type() {
             ArrowType::Duration(_) => Some(TypeKind::IntervalDayTime),

@@ -36,7 +36,8 @@ pub(super) fn plain(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
         ArrowType::LargeList(field) => {
             let list = array.as_list::<i64>();
             let offsets = offsets(list.value_offsets())?;
-            let (start, end) = (list.value_offsets()[0] as usize, list.value_offsets()[list.len()] as usize);
+            let start = list.value_offsets()[0] as usize;
+            let end = list.value_offsets()[list.len()] as usize;
             let items = plain(&list.values().slice(start, end - start))?;
             Arc::new(ListArray::try_new(
                 with_value_type(field, &items),
@@ -108,7 +109,8 @@ type Parts = (OffsetBuffer<i32>, Buffer, Option<NullBuffer>);
 /// The parts of an array, with its 64-bit offsets narrowed to 32 bits.
 fn narrow_offsets<T: ByteArrayType<Offset = i64>>(array: &GenericByteArray<T>) -> Result<Parts, ArrowError> {
     let all = array.value_offsets();
-    let (start, end) = (all[0] as usize, all[array.len()] as usize);
+    let start = all[0] as usize;
+    let end = all[array.len()] as usize;
     Ok((offsets(all)?, array.values().slice_with_length(start, end - start), array.nulls().cloned()))
 }
 

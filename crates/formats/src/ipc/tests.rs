@@ -26,7 +26,8 @@ fn rows(from: i64, count: i64) -> RecordBatch {
 }
 
 fn encode_rows(form: IpcForm) -> Vec<u8> {
-    let (mut encoder, mut out) = (IpcEncoder::new(form, &columns()), Vec::new());
+    let mut encoder = IpcEncoder::new(form, &columns());
+    let mut out = Vec::new();
     encoder.begin(&mut out).unwrap();
     for from in [0, 100, 200] {
         encoder.encode(&rows(from, 100), &mut out).unwrap();

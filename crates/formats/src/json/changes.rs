@@ -425,7 +425,8 @@ impl Parser<'_> {
                 };
                 match found.filter(|index| columns[*index].len() == row) {
                     Some(index) => {
-                        let (column, name) = (&mut columns[index], &names[index]);
+                        let column = &mut columns[index];
+                        let name = &names[index];
                         match connect_types[index] {
                             None => self.field_with(column, name, Some(layout.nested(index)), row, 4)?,
                             Some(form) => self.logical_field(column, name, row, form)?,
@@ -458,7 +459,8 @@ impl Decoder for ChangeDecoder {
                 None if eof => bytes.len(),
                 None => break,
             };
-            let (rows, line) = (self.kinds.len(), &bytes[at..end]);
+            let rows = self.kinds.len();
+            let line = &bytes[at..end];
             if !line.trim_ascii().is_empty()
                 && let Err(reason) = self.record(bytes, at, end)
             {

@@ -125,7 +125,8 @@ impl Parser<'_> {
         match (form, self.peek()) {
             (ConnectType::Decimal(scale), Some(b'"')) if is_number => self.decimal(column, scale)?,
             (ConnectType::VariableScaleDecimal, Some(b'{')) if is_number => {
-                let (mut scale, mut value) = (None, None);
+                let mut scale = None;
+                let mut value = None;
                 let mut more = self.open(b'{', 4)?;
                 while more {
                     let name = self.name()?;

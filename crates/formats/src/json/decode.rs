@@ -96,7 +96,8 @@ impl JsonDecoder {
         let fast = FastPath::new(&self.options, &bytes[from..], line.len(), &mut self.padded);
         let mut at = 0;
         loop {
-            let (start, skipped) = (at, self.skipped);
+            let start = at;
+            let skipped = self.skipped;
             let mut parser = Parser {
                 bytes: line,
                 fast,
@@ -125,7 +126,8 @@ impl JsonDecoder {
                 other => other,
             };
 
-            let (next_offset, is_truncated) = (parser.at, parser.is_truncated);
+            let next_offset = parser.at;
+            let is_truncated = parser.is_truncated;
             match found {
                 Ok(JsonLineItem::Row) => {
                     self.rows += 1;
@@ -154,7 +156,8 @@ impl JsonDecoder {
                 Err(reason)
                     if end != BufferEnd::Open || !(is_truncated || self.options.ignore_parse_errors) =>
                 {
-                    let (offset, length) = (from + start, from + line.len());
+                    let offset = from + start;
+                    let length = from + line.len();
                     let hint = if self.options.multi_line { "" } else { advice::lines(line, is_truncated) };
                     let reason = || reason + hint;
                     if !self.options.ignore_parse_errors {
@@ -185,7 +188,8 @@ impl Parser<'_> {
         end: BufferEnd,
         may_read: bool,
     ) -> Result<JsonLineItem, String> {
-        let (mut comma, mut opened) = (false, false);
+        let mut comma = false;
+        let mut opened = false;
         loop {
             let found = self.peek();
             let rest = &self.bytes[self.at..];

@@ -99,7 +99,9 @@ impl<'a> FastPath<'a> {
         is_plain: impl Fn(usize) -> bool,
         row: usize,
     ) -> (Stop, usize) {
-        let (this, mut previous, mut missing) = (*self, cursor.previous, cursor.missing);
+        let this = *self;
+        let mut previous = cursor.previous;
+        let mut missing = cursor.missing;
         let stop = loop {
             let Some((id, slot)) = layout.predict(previous, this.bytes, at) else { break Stop::Name };
             (previous, at) = (id, at + slot.len());
@@ -250,7 +252,8 @@ impl<'a> FastPath<'a> {
     /// The position after the valid value at `at`.
     pub(super) fn skip(&self, mut at: usize) -> Option<usize> {
         // One bit for each open value, innermost lowest: whether it is an object.
-        let (mut objects, mut depth) = (0u64, 0);
+        let mut objects = 0u64;
+        let mut depth = 0;
         loop {
             at = self.skip_spaces(at);
             match *self.bytes.get(at)? {

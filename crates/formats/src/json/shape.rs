@@ -46,7 +46,9 @@ impl Shape {
     }
 
     fn add(&mut self, line: &[u8], end: BufferEnd) -> Result<usize, String> {
-        let (options, mut scratch, mut skipped) = (JsonOptions::default(), Vec::new(), 0);
+        let options = JsonOptions::default();
+        let mut scratch = Vec::new();
+        let mut skipped = 0;
         // Discard warnings: the decoder reports them when it reads the records.
         let mut parse_warnings = ParseWarnings::default();
         let mut parser = Parser {

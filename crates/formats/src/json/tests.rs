@@ -112,7 +112,8 @@ fn escapes_round_trip_at_every_position() {
         for (escaped, written) in
             [("\"", "\\\""), ("\\", "\\\\"), ("\n", "\\n"), ("\u{1}", "\\u0001"), ("é", "é")]
         {
-            let (before, behind) = ("x".repeat(length), "y".repeat(40 - length));
+            let before = "x".repeat(length);
+            let behind = "y".repeat(40 - length);
             let mut out = Vec::new();
             super::encode::write_string(format!("{before}{escaped}{behind}{escaped}").as_bytes(), &mut out);
             let text = String::from_utf8(out).unwrap();
@@ -169,7 +170,9 @@ fn line_may_hold_one_record_several_or_an_array() {
         assert_eq!(read(&int, text), expected.join(" "), "{text}");
         // Decode in small chunks and batches, and restart at each batch boundary.
         let mut decoder = JsonDecoder::new(JsonOptions::default(), &int, &[0]);
-        let (mut at, mut end, mut found) = (0, 0, 0);
+        let mut at = 0;
+        let mut end = 0;
+        let mut found = 0;
         while at < text.len() {
             end = (end + 1).min(text.len());
             at += decoder.decode(&text.as_bytes()[at..end], end == text.len(), usize::MAX, 1).unwrap();
@@ -200,7 +203,8 @@ fn truncated_record_produces_no_row() {
     for (whole, length) in
         [nested, flat].into_iter().flat_map(|whole| (1..whole.len()).map(move |n| (whole, n)))
     {
-        let (cut, behind) = (&whole[..length], format!("{whole}{}", &whole[..length]));
+        let cut = &whole[..length];
+        let behind = format!("{whole}{}", &whole[..length]);
         for text in [cut.to_owned(), format!("{cut}\n"), behind.clone(), format!("[{whole},{cut}")] {
             let answer = read(&int, &text);
             assert!(answer.starts_with("ERROR") && answer.contains("the line ends"), "{text}: {answer}");

@@ -209,7 +209,8 @@ impl Parser<'_> {
         mut layout: Option<&mut Layout>,
         depth: usize,
     ) -> Result<(), String> {
-        let (start, first_row) = (self.at, key.len());
+        let start = self.at;
+        let first_row = key.len();
         self.entries(key, value, layout.as_deref_mut(), depth, &[])?;
         let replaced = overridden_entries(key, first_row);
         if !replaced.is_empty() {
@@ -341,7 +342,8 @@ impl Parser<'_> {
         if let Some((warning, becomes)) = warning {
             let options = self.options;
             self.warn(warning, || {
-                let (value, form) = (shorten(value), advice::form(column, options));
+                let value = shorten(value);
+                let form = advice::form(column, options);
                 format!("column `{name}`: {value} is not {form} and becomes {becomes}, as in Flink")
             });
         }

@@ -100,7 +100,8 @@ pub(super) fn coerce(
         }
         (ArrowType::Time64(TimeUnit::Microsecond), ArrowType::Int64) => reinterpret(array, &target),
         (ArrowType::Time64(unit), ArrowType::Time32(_)) => {
-            let (ticks, per_milli) = (reinterpret(array, &ArrowType::Int64)?, per_second(*unit) / 1_000);
+            let ticks = reinterpret(array, &ArrowType::Int64)?;
+            let per_milli = per_second(*unit) / 1_000;
             if ticks.as_primitive::<Int64Type>().iter().flatten().any(|value| value % per_milli != 0) {
                 notice::warn("TIME values are truncated to milliseconds, the highest precision of that type");
             }
@@ -108,7 +109,8 @@ pub(super) fn coerce(
             converted::<Int64Type, Time32MillisecondType>(&ticks, to, millis)
         }
         (ArrowType::Timestamp(unit, _), ArrowType::Timestamp(target_unit, _)) => {
-            let (from, per_second) = (per_second(*unit), per_second(*target_unit));
+            let from = per_second(*unit);
+            let per_second = per_second(*target_unit);
             if from == per_second && clock.is_none() {
                 return reinterpret(array, &target);
             }
@@ -170,7 +172,8 @@ fn nested(
             let map = array.as_map();
             let pairs = vec![coerce(map.keys(), key, clock)?, coerce(map.values(), value, clock)?];
             let pairs = StructArray::try_new(fields.clone(), pairs, None)?;
-            let (offsets, nulls) = (map.offsets().clone(), map.nulls().cloned());
+            let offsets = map.offsets().clone();
+            let nulls = map.nulls().cloned();
             Ok(Arc::new(MapArray::try_new(entries.clone(), offsets, pairs, nulls, *sorted)?))
         }
         (ArrowType::Struct(_), TypeKind::Row(fields), ArrowType::Struct(types)) => {

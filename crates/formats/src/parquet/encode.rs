@@ -118,7 +118,8 @@ impl OpenFile {
     fn new(options: &ParquetOptions, columns: &[Field]) -> Result<Self> {
         let int64 =
             options.int64.map(|unit| Timestamps::Int64(if options.keeps_nanos { None } else { Some(unit) }));
-        let (timestamps, given) = (int64.unwrap_or(Timestamps::Int96), int64.unwrap_or(Timestamps::Bytes));
+        let timestamps = int64.unwrap_or(Timestamps::Int96);
+        let given = int64.unwrap_or(Timestamps::Bytes);
         let fields = to_arrow_schema(columns).fields.clone();
         let stored = |field: &Arc<ArrowField>| {
             ArrowField::new(field.name(), stored_type(field.data_type(), timestamps), true)

@@ -286,7 +286,8 @@ impl ParquetRows {
     }
 
     fn open_next(&mut self) -> OperatorResult<()> {
-        let (group, rows) = (self.next, self.file.rows(self.next));
+        let group = self.next;
+        let rows = self.file.rows(self.next);
         let first_row: u64 = (0..group).map(|group| self.file.rows(group)).sum();
         self.next += 1;
         let read = self.locations.iter().flatten().map(|location| location.root);

@@ -27,7 +27,9 @@ pub(super) struct Int96Range {
 impl Int96Range {
     pub(super) fn of(column: ColumnDescPtr, pages: Box<dyn PageReader>) -> Result<Self> {
         let mut reader = ColumnReaderImpl::<Int96Type>::new(column, pages);
-        let (mut definitions, mut repetitions, mut values) = (Vec::new(), Vec::new(), Vec::new());
+        let mut definitions = Vec::new();
+        let mut repetitions = Vec::new();
+        let mut values = Vec::new();
         let mut range = Self::default();
         loop {
             let (records, _, levels) = reader.read_records(
@@ -46,7 +48,8 @@ impl Int96Range {
     }
 
     fn add(&mut self, value: &Int96) {
-        let (micros, nanos) = (value.to_micros(), value.to_nanos());
+        let micros = value.to_micros();
+        let nanos = value.to_nanos();
         // Both are derived from the same value, so they only differ by more if the nanoseconds wrapped.
         self.has_distant_date |= (i128::from(micros) * 1_000 - i128::from(nanos)).abs() >= 1_000;
         self.has_nanos |= nanos != micros.wrapping_mul(1_000);

@@ -54,7 +54,8 @@ pub(super) fn stored(
     }
     match (array.data_type(), &to) {
         (DataType::Timestamp(unit, _), DataType::Timestamp(wanted, _)) => {
-            let (from, into) = (per_second(*unit), per_second(*wanted));
+            let from = per_second(*unit);
+            let into = per_second(*wanted);
             let numbers = reinterpret(array, &DataType::Int64)?;
             let scaled = |value: i64| {
                 if into < from {
@@ -71,13 +72,15 @@ pub(super) fn stored(
         (DataType::List(_), DataType::List(field)) => {
             let list = array.as_list::<i32>();
             let items = stored(list.values(), timestamps, clock)?;
-            let (offsets, nulls) = (list.offsets().clone(), list.nulls().cloned());
+            let offsets = list.offsets().clone();
+            let nulls = list.nulls().cloned();
             Ok(Arc::new(ListArray::try_new(field.clone(), offsets, items, nulls)?))
         }
         (DataType::Map(..), DataType::Map(field, sorted)) => {
             let map = array.as_map();
             let pairs = stored(&(Arc::new(map.entries().clone()) as ArrayRef), timestamps, clock)?;
-            let (offsets, nulls) = (map.offsets().clone(), map.nulls().cloned());
+            let offsets = map.offsets().clone();
+            let nulls = map.nulls().cloned();
             let pairs = pairs.as_struct().clone();
             Ok(Arc::new(MapArray::try_new(field.clone(), offsets, pairs, nulls, *sorted)?))
         }
@@ -103,7 +106,8 @@ fn name(unit: TimeUnit) -> &'static str {
 fn int96(array: &ArrayRef, per_second: i64, clock: &mut Option<LocalClock>) -> Result<ArrayRef, ArrowError> {
     let times = reinterpret(array, &DataType::Int64)?;
     let mut bytes = Vec::with_capacity(times.len() * INT96_BYTES as usize);
-    let (day, nanos) = (DAY_SECONDS * per_second, 1_000_000_000 / per_second);
+    let day = DAY_SECONDS * per_second;
+    let nanos = 1_000_000_000 / per_second;
     for time in times.as_primitive::<Int64Type>().values() {
         let time = match clock {
             None => *time,

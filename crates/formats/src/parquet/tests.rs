@@ -55,7 +55,8 @@ fn rows(columns: &[Field], text: &str) -> RecordBatch {
 }
 
 fn write(path: &Path, options: &ParquetOptions, columns: &[Field], batches: &[RecordBatch]) {
-    let (mut encoder, mut out) = (ParquetEncoder::new(options.clone(), columns), Vec::new());
+    let mut encoder = ParquetEncoder::new(options.clone(), columns);
+    let mut out = Vec::new();
     batches.iter().for_each(|batch| encoder.encode(batch, &mut out).unwrap());
     encoder.end_file(&mut out).unwrap();
     std::fs::write(path, out).unwrap();
@@ -97,7 +98,8 @@ fn first_column(batches: &[RecordBatch]) -> Vec<i64> {
 
 #[test]
 fn rows_round_trip_through_a_file() {
-    let (columns, (_directory, path)) = (every_type(), file());
+    let columns = every_type();
+    let (_directory, path) = file();
     let batch = rows(&columns, ROWS);
     let int64 = |unit| ParquetOptions { int64: Some(unit), ..ParquetOptions::default() };
     for options in [

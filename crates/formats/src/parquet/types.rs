@@ -74,7 +74,8 @@ fn file_type(
         TypeKind::Date => primitive(Physical::INT32, Some(LogicalType::Date)),
         TypeKind::Time(_) => primitive(Physical::INT32, Some(LogicalType::time(true, FileUnit::MILLIS))),
         TypeKind::Decimal { precision, scale } => {
-            let (p, s) = (i32::from(*precision), i32::from(*scale));
+            let p = i32::from(*precision);
+            let s = i32::from(*scale);
             primitive(Physical::FIXED_LEN_BYTE_ARRAY, Some(LogicalType::decimal(s, p)))
                 .with_length(decimal_bytes(*precision))
                 .with_precision(p)
@@ -115,7 +116,8 @@ fn file_type(
 
 /// The columns of a file's schema, and the names of the fields that have no SQL type.
 pub(crate) fn columns_of(schema: &SchemaDescriptor) -> Result<(Vec<Field>, Vec<String>), ParquetError> {
-    let (mut columns, mut unknown) = (Vec::new(), Vec::new());
+    let mut columns = Vec::new();
+    let mut unknown = Vec::new();
     for field in parquet_to_arrow_schema(schema, None)?.fields() {
         match sql_type(field.data_type()) {
             Some(kind) => columns.push(Field::new(field.name(), kind.into())),

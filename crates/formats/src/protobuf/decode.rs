@@ -157,7 +157,8 @@ impl Reader<'_> {
             return Err(format!("the required field `{}` is missing", member.name));
         }
         for (slot, column) in plan.columns.iter().zip(columns) {
-            let (member, mut own) = (&plan.members[slot.member], self.member_range(&fields, slot.member));
+            let member = &plan.members[slot.member];
+            let mut own = self.member_range(&fields, slot.member);
             if member.oneof_index.is_some() {
                 // A later field of the same `oneof` replaces this one.
                 let is_rival = |occurrences: &&FieldOccurrence| {
@@ -264,7 +265,8 @@ impl Reader<'_> {
         keys: &mut Column,
         values: &mut Column,
     ) -> Result<bool, String> {
-        let (first, mut are_new) = (keys.len(), true);
+        let first = keys.len();
+        let mut are_new = true;
         for at in entries {
             let fields = self.find(at..at + 1, |number| Some(number as usize))?;
             self.read_item(key, self.member_range(&fields, 1), true, keys)?;

@@ -64,7 +64,8 @@ impl ProtobufEncoder {
             return Err(format!("the required field `{}` has no value", member.name));
         }
         for at in plan.column_order.iter().copied().filter(|at| !columns[*at].is_null(row)) {
-            let (slot, member) = (&plan.columns[at], &plan.members[plan.columns[at].member]);
+            let slot = &plan.columns[at];
+            let member = &plan.members[plan.columns[at].member];
             // Within a `oneof`, the last non-NULL column wins.
             if member.oneof_index.is_none()
                 || !given(at + 1).any(|later| plan.members[later].oneof_index == member.oneof_index)

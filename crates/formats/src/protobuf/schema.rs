@@ -19,7 +19,8 @@ const MAX_DEPTH: usize = 32;
 const INLINE_FILE_NAME: &str = "schema.proto";
 
 pub(super) fn message(options: &Options<'_>) -> Result<MessageDescriptor, ConnectorError> {
-    let (prefix, name) = (options.prefix(), options.get("message-class-name"));
+    let prefix = options.prefix();
+    let name = options.get("message-class-name");
     let (pool, root) = match (options.path("schema-file"), options.get("schema")) {
         (Some(path), None) => load_file(&path).map_err(|reason| {
             ConnectorError::invalid(format!("'{prefix}schema-file' {}: {reason}", path.display()))
@@ -168,7 +169,9 @@ impl FileResolver for Files {
 
 /// The maximum nesting depth of braces and brackets, outside comments and strings.
 fn depth(text: &str) -> usize {
-    let (mut rest, mut depth, mut max_depth) = (text.as_bytes(), 0usize, 0);
+    let mut rest = text.as_bytes();
+    let mut depth = 0usize;
+    let mut max_depth = 0;
     while let Some((first, behind)) = rest.split_first() {
         let after = |end: &[u8]| {
             memchr::memmem::find(&behind[1..], end).map_or(&[][..], |at| &behind[1 + at + end.len()..])

@@ -53,7 +53,8 @@ fn repeated_occurrences_of_a_field_are_merged() {
         b"\x3b\x08\x09\x3c\x40\x01",
         b"\x08\x02\x12\x02\x02\x03\x1a\x02\x10\x08\x30\x01\x22\x05\x0a\x01k\x10\x02\x0a\x00",
     ];
-    let (mut decoder, mut text) = (decoder(), Vec::new());
+    let mut decoder = decoder();
+    let mut text = Vec::new();
     for message in [&message.concat()[..], b""] {
         decoder.decode(message, true, message.len(), usize::MAX).expect("a message");
     }
@@ -72,7 +73,8 @@ fn a_proto3_message_gives_defaults_to_nested_proto2_messages() {
     let options = options(&[("schema", schema), ("message-class-name", "Outer")]).expect("a definition");
     let range = TypeKind::Row(vec![Field::new("start", TypeKind::Int.into())]);
     let columns = [Field::new("range", range.into())];
-    let (mut decoder, mut text) = (ProtobufDecoder::new(&options, &columns, &[0]), Vec::new());
+    let mut decoder = ProtobufDecoder::new(&options, &columns, &[0]);
+    let mut text = Vec::new();
     decoder.decode(b"\x0a\x00", true, 2, usize::MAX).expect("a message");
     let mut encoder = JsonEncoder::new(JsonOptions::default(), &columns);
     encoder.encode(&decoder.finish().expect("rows"), &mut text).expect("JSON");

@@ -27,7 +27,8 @@ pub(super) type UnresolvedPartitions = Vec<(TopicPartition, Position)>;
 pub(super) fn run_control_loop(shared: &Arc<Shared>, discover: Option<&(Duration, Discover)>) {
     let mut client = Client::new(Settings { patience: Duration::ZERO, ..shared.settings.clone() });
     let now = Instant::now();
-    let (mut next_report_at, mut discover_at) = (now, discover.map(|_| now));
+    let mut next_report_at = now;
+    let mut discover_at = discover.map(|_| now);
     let mut commits_fail_since: Option<Instant> = None;
     while let Some((unresolved, commit)) = next_work(shared, discover_at) {
         // Release the state lock before sending events, because the receiver may need it.

@@ -290,7 +290,8 @@ impl Consumer {
     #[doc(hidden)]
     pub fn lag<'a>(&self, offsets: impl Iterator<Item = (&'a TopicPartition, i64)>) -> u64 {
         let mut state = self.shared.state();
-        let (mut lag, mut has_prefetched) = (0, false);
+        let mut lag = 0;
+        let mut has_prefetched = false;
         for (partition, read) in offsets {
             let Some(position) = state.partitions.get(partition) else { continue };
             // Until its first record, the caller may know only `EARLIEST` or `LATEST`.

@@ -44,11 +44,12 @@ impl Broker {
         let topic_state = Arc::new(Mutex::new(TopicState { id, partitions }));
         // The listener is dropped at once, so connections to this port are refused.
         let unreachable = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-        let (thread_state, ports) =
-            (topic_state.clone(), [listener.local_addr().unwrap().port(), unreachable]);
+        let thread_state = topic_state.clone();
+        let ports = [listener.local_addr().unwrap().port(), unreachable];
         std::thread::spawn(move || {
             for stream in listener.incoming() {
-                let (stream, topic_state) = (stream.unwrap(), thread_state.clone());
+                let stream = stream.unwrap();
+                let topic_state = thread_state.clone();
                 // Serve the connection until the client disconnects.
                 std::thread::spawn(move || serve(stream, &topic_state, ports).is_none());
             }
@@ -157,8 +158,9 @@ fn fetch(out: Writer, topic_state: &TopicState, mut request: Reader<'_>) -> Opti
     let topics = request.items(true, |topic| {
         let id = topic.topic_id()?;
         let partitions = topic.items(true, |topic_partition| {
-            let (partition, epoch, offset) =
-                (topic_partition.i32()?, topic_partition.i32()?, topic_partition.i64()?);
+            let partition = topic_partition.i32()?;
+            let epoch = topic_partition.i32()?;
+            let offset = topic_partition.i64()?;
             topic_partition.take(16)?;
             Ok((partition, epoch, offset))
         })?;

@@ -111,7 +111,8 @@ pub fn of_directory(
 
     let options = RecoverOptions::default();
     let state = read_with_retries(|| load(disk.clone(), &source, &options, i64::MAX))?.recovered;
-    let (zxid, digest) = (state.tree.last_zxid(), state.tree.digest());
+    let zxid = state.tree.last_zxid();
+    let digest = state.tree.digest();
 
     create_backup(to, |dirs| {
         // Try the oldest snapshot first, to include as much of the log as possible.

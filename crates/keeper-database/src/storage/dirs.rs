@@ -158,7 +158,8 @@ mod tests {
     #[test]
     fn locked_directory_cannot_be_opened_twice() {
         let dir = tempfile::tempdir().unwrap();
-        let (data, logs) = (dir.path().join("data"), dir.path().join("logs"));
+        let data = dir.path().join("data");
+        let logs = dir.path().join("logs");
         assert!(matches!(DataDirs::open(&data, None, false), Err(StorageError::MissingDirectory(_))));
         let open = DataDirs::open(&data, Some(&logs), true).unwrap();
         assert_eq!(open.logs, logs.join("version-2"));
@@ -171,7 +172,8 @@ mod tests {
     #[test]
     fn swapped_directories_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        let (data, logs) = (dir.path().join("data"), dir.path().join("logs"));
+        let data = dir.path().join("data");
+        let logs = dir.path().join("logs");
         let open = DataDirs::open(&data, Some(&logs), true).unwrap();
         open.check_and_clean_up(&RealDisk).unwrap();
         fs::write(open.logs.join("snapshot.5"), "").unwrap();

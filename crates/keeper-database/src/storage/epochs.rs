@@ -36,8 +36,8 @@ pub struct Epochs {
 pub fn read(disk: &dyn Disk, dirs: &DataDirs, last_zxid: i64) -> Result<Epochs> {
     let dir = &dirs.snapshots;
     let log_epoch = zxid::epoch(last_zxid);
-    let (accepted, current) =
-        (read_file(disk, &dir.join(ACCEPTED_EPOCH_FILE))?, read_file(disk, &dir.join(CURRENT_EPOCH_FILE))?);
+    let accepted = read_file(disk, &dir.join(ACCEPTED_EPOCH_FILE))?;
+    let current = read_file(disk, &dir.join(CURRENT_EPOCH_FILE))?;
     let stored = Epochs {
         accepted: accepted.unwrap_or(log_epoch.max(current.unwrap_or_default())),
         current: current.unwrap_or(log_epoch),
@@ -84,7 +84,8 @@ pub fn write(disk: &dyn Disk, dirs: &DataDirs, epochs: Epochs) -> Result<()> {
 }
 
 fn write_file(disk: &dyn Disk, dir: &Path, name: &str, epoch: i64) -> Result<()> {
-    let (path, temporary) = (dir.join(name), dir.join(format!("{name}{TEMPORARY_SUFFIX}")));
+    let path = dir.join(name);
+    let temporary = dir.join(format!("{name}{TEMPORARY_SUFFIX}"));
     let written = disk.create(&temporary).and_then(|mut file| {
         file.write_at(0, epoch.to_string().as_bytes())?;
         file.sync_data()

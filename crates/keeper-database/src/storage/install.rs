@@ -114,7 +114,8 @@ mod tests {
                 server.create(&old[5..]);
                 server.snapshot();
                 disk.stop_at(disk.operations() + stop_at);
-                let (shared, dirs) = (server.disk.clone(), &server.dirs);
+                let shared = server.disk.clone();
+                let dirs = &server.dirs;
                 let installed = install(shared, dirs, &options(), &new.tree.freeze(), &[(5, 4000)]);
                 let done = installed.is_ok();
                 disk.stop_at(u64::MAX);

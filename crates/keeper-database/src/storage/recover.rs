@@ -235,7 +235,8 @@ fn replay(
     let mut check = DigestCheck::new(options.check_digest, digest, path.is_none());
     check.snapshot(&tree);
 
-    let (mut since, mut ranges) = (tree.last_zxid(), Vec::new());
+    let mut since = tree.last_zxid();
+    let mut ranges = Vec::new();
     let mut reader = LogReader::open_range(disk.clone(), &dirs.logs, since, up_to)?;
     let mut replayed = 0;
     let mut complete = true;

@@ -177,7 +177,8 @@ fn read_contents(
     }
 
     let mut undefined = 0;
-    let (mut path, mut data) = (Vec::new(), Vec::new());
+    let mut path = Vec::new();
+    let mut data = Vec::new();
     loop {
         input.buffer(&mut path)?;
         if path == b"/" {
@@ -219,7 +220,8 @@ fn read_trailer(input: &mut ChecksumReader<impl Read>) -> ParseResult<(Option<Sn
     let mut input = ChecksumReader { stream: &*rest, sum: input.sum, at: input.at };
     let mut digest = None;
     if !rest.is_empty() && rest.len() != ZXID_TRAILER_BYTES {
-        let (zxid, version) = (input.long()?, input.int()?);
+        let zxid = input.long()?;
+        let version = input.int()?;
         let value = match version {
             // ZooKeeper 3.6 alphas: in hexadecimal.
             ..2 => {

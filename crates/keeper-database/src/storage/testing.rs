@@ -48,7 +48,8 @@ impl Server {
     pub(super) fn of(disk: &SimDisk, recovered: RecoveredState) -> Self {
         assert_eq!(recovered.digest_mismatches, 0);
         let RecoveredState { tree, sessions, log, since, ranges, .. } = recovered;
-        let (sim, disk) = (disk.clone(), Arc::new(disk.clone()));
+        let sim = disk.clone();
+        let disk = Arc::new(disk.clone());
         Server { tree, sessions, since, ranges, log, sim, disk, dirs: dirs() }
     }
 

@@ -187,7 +187,8 @@ impl Nodes {
 
         let hash = self.hasher.hash_one(&*path);
         *self.slab.get_mut(id) = Node { path, data, stat, acl, content_crc, parent, next, ..Node::default() };
-        let (slab, hasher) = (&self.slab, &self.hasher);
+        let slab = &self.slab;
+        let hasher = &self.hasher;
         self.index.insert_unique(hash, id, |id| hasher.hash_one(&*slab[*id].path));
         id
     }

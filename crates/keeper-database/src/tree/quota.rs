@@ -35,7 +35,8 @@ impl StatsTrack {
         let text = String::from_utf8_lossy(&text[..text.len().min(MAX_TRACK_BYTES)]);
         let pairs = text.split([',', ';']).filter_map(|pair| {
             let mut parts = pair.split('=');
-            let (key, value) = (parts.next()?, parts.next()?);
+            let key = parts.next()?;
+            let value = parts.next()?;
             let value = if value.is_empty() { -1 } else { value.trim().parse().ok()? };
             (!key.is_empty()).then(|| (key.to_owned(), value))
         });
@@ -129,7 +130,8 @@ impl Tree {
 
     /// Recomputes a subtree's usage.
     fn recount(&mut self, limited: &str) {
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         if let Some(root) = self.nodes.find(limited) {
             for id in self.nodes.subtree(root) {
                 count += 1;

@@ -85,7 +85,8 @@ fn applying_transactions_is_idempotent() {
         Txn::Delete { path: "/c".into(), container: true },
         Txn::CloseSession { paths: Some(vec!["/a/e".into()]) },
     ];
-    let (mut once, mut twice) = (Tree::new(true), Tree::new(true));
+    let mut once = Tree::new(true);
+    let mut twice = Tree::new(true);
     for (at, txn) in log.iter().enumerate() {
         apply(&mut once, at as i64 + 1, txn.clone());
         apply(&mut twice, at as i64 + 1, txn.clone());
@@ -133,7 +134,8 @@ fn frozen_tree_ignores_later_changes_and_can_be_loaded() {
         apply(&mut tree, at + 1, create(&format!("/n{at:03}"), b"data", at as i32 + 1));
     }
     apply(&mut tree, 201, Txn::SetAcl { path: "/n005".into(), acl: private.clone(), version: 1 });
-    let (frozen, digest) = (tree.freeze(), tree.digest());
+    let frozen = tree.freeze();
+    let digest = tree.digest();
     for at in 0..200 {
         apply(&mut tree, at + 300, Txn::Delete { path: format!("/n{at:03}").into(), container: false });
     }

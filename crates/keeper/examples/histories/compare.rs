@@ -17,12 +17,14 @@ fn znodes(member: &str) -> Result<Znodes, Stop> {
     let options = Options { timeout: Duration::from_secs(20), ..Options::default() };
     let mut client = Client::connect_with(member, options)?;
     client.sync("/")?;
-    let (mut found, mut paths) = (Znodes::new(), vec!["/".to_owned()]);
+    let mut found = Znodes::new();
+    let mut paths = vec!["/".to_owned()];
     while let Some(path) = paths.pop() {
         let list = Request::GetChildren { path: path.as_str().into(), watch: false, with_stat: false };
         client.send(&Request::GetData { path: path.as_str().into(), watch: false })?;
         client.send(&list)?;
-        let (data, children) = (client.receive()?.answer, client.receive()?.answer);
+        let data = client.receive()?.answer;
+        let children = client.receive()?.answer;
         let (ResponseBody::Data(data, stat), ResponseBody::Children(children)) = (data, children) else {
             return violation(format!("{path} goes away at {member}, and nobody is at work"));
         };

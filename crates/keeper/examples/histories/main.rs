@@ -95,7 +95,8 @@ fn run() -> Result<bool> {
         println!("at work");
         thread::scope(|scope| {
             for number in 1..=clients {
-                let (world, records) = (&world, &records);
+                let world = &world;
+                let records = &records;
                 scope.spawn(move || {
                     if let Err(stop) = work(world, number, records) {
                         world.fail(stop);

@@ -39,7 +39,8 @@ fn put(visitor: &mut Visitor) -> Result<(), Stop> {
     let items = &visitor.world.items;
     let item = visitor.unique();
     lock(items).insert(item, Item::default());
-    let (prefix, data) = (format!("{BASE}/i-"), item.to_string());
+    let prefix = format!("{BASE}/i-");
+    let data = item.to_string();
     let acl = OPEN_ACL_UNSAFE.clone();
     let request = create_request(&prefix, Some(data.as_bytes()), acl, Create::PersistentSequential, false);
     let reply = visitor.write(&request)?;

@@ -142,7 +142,8 @@ impl Records {
                 ));
             }
         }
-        let (mut operations, mut unanswered) = (0, 0);
+        let mut operations = 0;
+        let mut unanswered = 0;
         for (number, history) in &mut self.histories {
             history.sort_by_key(|operation| operation.called);
             operations += history.len();

@@ -57,7 +57,8 @@ impl<'a> Visitor<'a> {
     pub(crate) fn recover(&mut self) -> Result<(), Stop> {
         self.world.counts.losses.fetch_add(1, Relaxed);
         loop {
-            let (session, zxid) = (self.client.session().clone(), self.client.last_zxid());
+            let session = self.client.session().clone();
+            let zxid = self.client.last_zxid();
             let (client, expired) =
                 connect(self.world, &mut self.random, Some(session), zxid, self.last_ack)?;
             self.client = client;
@@ -84,7 +85,8 @@ impl<'a> Visitor<'a> {
     /// Moves the session to a random member.
     pub(crate) fn switch_member(&mut self) -> Result<(), Stop> {
         self.world.counts.moves.fetch_add(1, Relaxed);
-        let (session, zxid) = (self.client.session().clone(), self.client.last_zxid());
+        let session = self.client.session().clone();
+        let zxid = self.client.last_zxid();
         self.client = connect(self.world, &mut self.random, Some(session), zxid, self.last_ack)?.0;
         Ok(())
     }
@@ -180,7 +182,8 @@ impl<'a> Visitor<'a> {
     pub(crate) fn leave(mut self) -> Result<(), Stop> {
         while let Err(stop) = self.write(&Request::CloseSession) {
             let Stop::Lost = stop else { return Err(stop) };
-            let (session, zxid) = (self.client.session().clone(), self.client.last_zxid());
+            let session = self.client.session().clone();
+            let zxid = self.client.last_zxid();
             let (client, expired) =
                 connect(self.world, &mut self.random, Some(session), zxid, self.last_ack)?;
             self.client = client;
@@ -223,7 +226,8 @@ fn connect(
                 return Ok((client, expired));
             }
             Err(Error::SessionExpired) => {
-                let (silent, id) = (last_ack.elapsed(), session.map_or(0, |session| session.id));
+                let silent = last_ack.elapsed();
+                let id = session.map_or(0, |session| session.id);
                 if silent < SESSION_TIMEOUT / 2 {
                     return violation(format!(
                         "{member} does not know session 0x{id:x}, which was silent for {silent:?} of {SESSION_TIMEOUT:?}"

@@ -165,7 +165,8 @@ mod tests {
 
     #[test]
     fn ensemble_commands_match_apaches_responses() {
-        let (recorded, info) = (recorded(), ServerInfo::default());
+        let recorded = recorded();
+        let info = ServerInfo::default();
         // The recording stores ports as strings.
         let text = |value: Value| value.to_string().replace('"', "");
         for role in ["leader", "follower", "observer"] {

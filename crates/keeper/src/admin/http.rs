@@ -193,7 +193,8 @@ pub fn serve_admin(
     core: CoreHandle,
     info: ServerInfo,
 ) -> Result<HttpServer, ServerError> {
-    let (addresses, secured) = (options.addresses.clone(), options.secured.clone());
+    let addresses = options.addresses.clone();
+    let secured = options.secured.clone();
     let root = format!("/{}", options.command_url.trim_matches('/'));
     let command_route = format!("{root}/{{command}}");
     let state = Arc::new(Admin { options, core, info, limits: Mutex::default() });
@@ -254,7 +255,8 @@ async fn run_get(
             commands::failure(command, "restore requires a POST request with a snapshot"),
         )),
         command => {
-            let (core, info) = (admin.core.clone(), admin.info.clone());
+            let core = admin.core.clone();
+            let info = admin.info.clone();
             let answered =
                 run_blocking(move || core.ask(move |core| commands::run(core, &info, command, &arguments)))
                     .await;
@@ -304,7 +306,8 @@ impl Admin {
         else {
             return reject(StatusCode::UNAUTHORIZED, "Auth info is missing for the command");
         };
-        let (core, authorization) = (self.core.clone(), authorization.to_owned());
+        let core = self.core.clone();
+        let authorization = authorization.to_owned();
         match run_blocking(move || core.ask(move |core| login::authorize(core, &client, &authorization)))
             .await
         {
@@ -335,7 +338,9 @@ impl Admin {
             ));
         }
 
-        let (core, info, compression) = (self.core.clone(), self.info.clone(), self.options.compression);
+        let core = self.core.clone();
+        let info = self.info.clone();
+        let compression = self.options.compression;
         let taken = run_blocking(move || Some(take_snapshot(&core, &info, compression))).await;
         let (zxid, path) = match taken {
             Some(Ok(taken)) => taken,

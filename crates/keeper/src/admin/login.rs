@@ -75,7 +75,8 @@ pub(super) enum AuthFailure {
 pub(super) fn authorize(core: &Core, client: &Client, authorization: &str) -> Result<(), AuthFailure> {
     let Access { skip_acl, .. } = core.options().access;
     let mut words = authorization.split(' ');
-    let (scheme, credentials) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+    let scheme = words.next().unwrap_or_default();
+    let credentials = words.next().unwrap_or_default();
     let ids = authenticate(&core.options().authentication, scheme, credentials, &client.ids)?;
 
     let root = core.tree().get("/").ok_or(AuthFailure::Unauthenticated)?;

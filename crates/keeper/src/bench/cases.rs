@@ -294,7 +294,8 @@ pub(super) fn fill(server: &str, count: usize) -> Result<Duration> {
     let mut next = 0;
     while next < count || client.unanswered() > 0 {
         if next < count && client.unanswered() < 1000 {
-            let (parent, child) = (next / 1000, next % 1000);
+            let parent = next / 1000;
+            let child = next % 1000;
             let acl = || OPEN_ACL_UNSAFE.clone();
             if child == 0 {
                 let parent = format!("/bench/fill/dir-{parent:06}");

@@ -35,7 +35,8 @@ impl Slot {
     fn step(&mut self, readable: bool) -> Result<bool> {
         let mut open = true;
         if readable {
-            let (frames, outbox) = (&mut self.frames, &mut self.outbox);
+            let frames = &mut self.frames;
+            let outbox = &mut self.outbox;
             open = self.inbox.read(&self.stream, |_| {
                 *frames += 1;
                 if *frames == 1 {

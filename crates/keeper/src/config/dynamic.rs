@@ -85,7 +85,9 @@ impl DynamicFiles {
                 || names_client_port && matches!(key, "clientPort" | "clientPortAddress")
         };
 
-        let (mut text, mut is_continuation, mut is_dropped) = (String::new(), false, false);
+        let mut text = String::new();
+        let mut is_continuation = false;
+        let mut is_dropped = false;
         for line in original.lines() {
             is_dropped = if is_continuation { is_dropped } else { is_outdated(line) };
             let slashes = line.len() - line.trim_end_matches('\\').len();

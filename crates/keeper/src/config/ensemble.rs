@@ -104,8 +104,8 @@ impl Ensemble {
             ConfigError::Refused(format!("{}: {error}", line.unwrap_or(first).origin))
         })?;
 
-        let (multi_address, listen_on_all) =
-            (s.flag("multiAddress.enabled")?, s.flag("quorumListenOnAllIPs")?);
+        let multi_address = s.flag("multiAddress.enabled")?;
+        let listen_on_all = s.flag("quorumListenOnAllIPs")?;
         let mut seen: Vec<(&str, u16, ServerId)> = Vec::new();
         for (id, member) in members.iter() {
             if member.addresses.len() > 1 && !multi_address {
@@ -199,7 +199,8 @@ impl Ensemble {
             );
         }
 
-        let (init_limit, sync_limit) = (s.u32("initLimit")?, s.u32("syncLimit")?);
+        let init_limit = s.u32("initLimit")?;
+        let sync_limit = s.u32("syncLimit")?;
         let connect_limit = s.limit("connectToLearnerMasterLimit")?.and_then(|limit| limit.try_into().ok());
         let connect_time = s.int("cnxTimeout")? as u64;
         let greeting_time = s.limit("quorumCnxnTimeoutMs")?.unwrap_or(connect_time);

@@ -38,7 +38,8 @@ pub struct QuorumSasl {
 impl QuorumTls {
     /// Consumes the quorum TLS settings. Returns `None` if TLS is neither used nor accepted.
     pub(super) fn take(s: &mut Settings) -> Result<Option<QuorumTls>> {
-        let (dials, port_unification) = (s.flag("sslQuorum")?, s.flag("portUnification")?);
+        let dials = s.flag("sslQuorum")?;
+        let port_unification = s.flag("portUnification")?;
         if !dials && !port_unification {
             // The stores may be configured before TLS is enabled, so consume their keys without a warning.
             s.take_all("ssl.quorum.");
@@ -69,8 +70,9 @@ const LEARNER_REQUIRE_SASL_KEY: &str = "quorum.auth.learnerRequireSasl";
 impl QuorumSasl {
     /// Consumes the quorum SASL settings. Returns `None` if SASL is disabled.
     pub(super) fn take(s: &mut Settings, login: Option<&JaasConfig>) -> Result<Option<QuorumSasl>> {
-        let (enabled, required, authenticates) =
-            (s.flag(ENABLE_SASL_KEY)?, s.flag(SERVER_REQUIRE_SASL_KEY)?, s.flag(LEARNER_REQUIRE_SASL_KEY)?);
+        let enabled = s.flag(ENABLE_SASL_KEY)?;
+        let required = s.flag(SERVER_REQUIRE_SASL_KEY)?;
+        let authenticates = s.flag(LEARNER_REQUIRE_SASL_KEY)?;
         let section = |setting: Option<String>, default: &str| setting.unwrap_or_else(|| default.to_owned());
         let server = section(s.text("quorum.auth.server.saslLoginContext"), "QuorumServer");
         let learner = section(s.text("quorum.auth.learner.saslLoginContext"), "QuorumLearner");

@@ -252,7 +252,8 @@ fn timeouts(s: &mut Settings) -> Result<(Duration, Duration, Duration)> {
         let value = s.int(key)?;
         Ok(if value == -1 { tick * ticks } else { value })
     };
-    let (min, max) = (timeout("minSessionTimeout", 2)?, timeout("maxSessionTimeout", 20)?);
+    let min = timeout("minSessionTimeout", 2)?;
+    let max = timeout("maxSessionTimeout", 20)?;
     if min > max {
         return Err(ConfigError::Refused(format!(
             "minSessionTimeout ({min} ms) must not be longer than maxSessionTimeout ({max} ms)"
@@ -437,7 +438,8 @@ fn admin(s: &mut Settings) -> Result<Option<Admin>> {
 
 /// Reads the AdminServer's HTTPS settings, or returns `None` for plain HTTP.
 fn https(s: &mut Settings, is_admin_enabled: bool) -> Result<Option<Https>> {
-    let (forced, unified) = (s.flag("admin.forceHttps")?, s.flag("admin.portUnification")?);
+    let forced = s.flag("admin.forceHttps")?;
+    let unified = s.flag("admin.portUnification")?;
     let needs_certificate = s.take("admin.needClientAuth");
     let needs_certificate = needs_certificate.map(|setting| Ok((setting.flag()?, setting))).transpose()?;
     let needs_certificate =
@@ -486,7 +488,8 @@ fn metrics(s: &mut Settings) -> Result<Option<Metrics>> {
     }
 
     let host = Some(s.text("metricsProvider.httpHost").unwrap_or_else(|| "0.0.0.0".to_owned()));
-    let (plain, secure) = (s.port("metricsProvider.httpPort")?, s.port("metricsProvider.httpsPort")?);
+    let plain = s.port("metricsProvider.httpPort")?;
+    let secure = s.port("metricsProvider.httpsPort")?;
 
     let mut tls = security::tls(s, "metricsProvider.ssl.", "metricsProvider.ssl.certReload")?;
     let needs = s.flag("metricsProvider.ssl.need.client.auth")?;

@@ -51,7 +51,9 @@ impl Security {
         login: Option<&JaasConfig>,
         quorum_sasl: bool,
     ) -> Result<Security> {
-        let (mut x509, mut sasl_acls, mut ensemble) = (secure, false, false);
+        let mut x509 = secure;
+        let mut sasl_acls = false;
+        let mut ensemble = false;
         for (name, setting) in s.take_all("authProvider.") {
             match setting.value.rsplit('.').next().unwrap_or_default() {
                 "SASLAuthenticationProvider" => sasl_acls = true,

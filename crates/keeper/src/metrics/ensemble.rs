@@ -258,7 +258,8 @@ mod tests {
 
     #[test]
     fn an_election_is_measured_from_the_loss_of_the_last_role() {
-        let (mut roles, mut figures) = (RoleTracker::default(), EnsembleMetrics::default());
+        let mut roles = RoleTracker::default();
+        let mut figures = EnsembleMetrics::default();
         for (now_ms, state, serves) in [
             (100, State::Looking, false),
             (130, State::Following, false),

@@ -140,7 +140,8 @@ impl CoreMetrics {
 
     /// Resets all metrics, but retains the namespace names.
     pub fn reset(&mut self) {
-        let (mut reads, mut writes) = (std::mem::take(&mut self.reads), std::mem::take(&mut self.writes));
+        let mut reads = std::mem::take(&mut self.reads);
+        let mut writes = std::mem::take(&mut self.writes);
         reads.reset();
         writes.reset();
         *self.storage() = StorageMetrics::default();

@@ -209,7 +209,8 @@ fn summaries(core: &Core) -> Vec<Metric> {
     drop(storage);
 
     metrics.extend(ensemble::summaries(core));
-    let (basic, detailed) = (Summary::default(), Summary::detailed());
+    let basic = Summary::default();
+    let detailed = Summary::detailed();
     metrics.extend(absent::SUMMARIES.iter().map(|name| summary(name, &basic)));
     metrics.extend(absent::DETAILED_SUMMARIES.iter().map(|name| summary(name, &detailed)));
 

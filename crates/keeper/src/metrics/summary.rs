@@ -86,7 +86,8 @@ impl SummarySnapshot {
 
     /// The quantile at `fraction`, interpolated linearly between samples, or `None` without measurements.
     pub fn quantile(&self, fraction: f64) -> Option<f64> {
-        let (first, last) = (*self.samples.first()?, *self.samples.last()?);
+        let first = *self.samples.first()?;
+        let last = *self.samples.last()?;
         let position = fraction * (self.samples.len() + 1) as f64;
         let below = position.floor() as usize;
         if below < 1 {
@@ -94,7 +95,8 @@ impl SummarySnapshot {
         }
         match (self.samples.get(below - 1), self.samples.get(below)) {
             (Some(lower), Some(upper)) => {
-                let (lower, upper) = (f64::from(*lower), f64::from(*upper));
+                let lower = f64::from(*lower);
+                let upper = f64::from(*upper);
                 Some(lower + position.fract() * (upper - lower))
             }
             _ => Some(last.into()),

@@ -147,7 +147,8 @@ impl DurableLog {
         let metrics = Arc::new(Mutex::new(startup_metrics(&recovered, started.elapsed())));
         let (requests, requests_in) = mpsc::channel();
         let (outcomes_out, outcomes) = mpsc::channel();
-        let (slow_sync, log_metrics) = (options.slow_sync, metrics.clone());
+        let slow_sync = options.slow_sync;
+        let log_metrics = metrics.clone();
         let thread = std::thread::Builder::new()
             .name("keeper-log".into())
             .spawn(move || write_log(log, &requests_in, &outcomes_out, &waker, slow_sync, &log_metrics))
@@ -244,7 +245,9 @@ impl DurableLog {
 
     /// Purges old files in the background, retaining the newest `keep` snapshots.
     fn start_purge(&self, keep: usize) {
-        let (disk, dirs, kept_since) = (self.disk.clone(), self.dirs.clone(), self.kept_since.clone());
+        let disk = self.disk.clone();
+        let dirs = self.dirs.clone();
+        let kept_since = self.kept_since.clone();
         let spawned = std::thread::Builder::new().name("keeper-purge".into()).spawn(move || {
             let purged = purge(&*disk, &dirs, keep)
                 .and_then(|removed| Ok((removed.len(), purge::kept_since(&*disk, &dirs)?)));
@@ -279,11 +282,13 @@ impl DurableLog {
         self.snapshots.log_bytes = 0;
 
         let (frozen, sessions) = core.freeze();
-        let (disk, dirs, compression) =
-            (self.disk.clone(), self.dirs.clone(), self.snapshots.options.compression);
+        let disk = self.disk.clone();
+        let dirs = self.dirs.clone();
+        let compression = self.snapshots.options.compression;
         let metrics = self.metrics.clone();
         let spawned = std::thread::Builder::new().name("keeper-snapshot".into()).spawn(move || {
-            let (zxid, begin) = (frozen.zxid(), Instant::now());
+            let zxid = frozen.zxid();
+            let begin = Instant::now();
             let written = snapshot::write(&*disk, &dirs.snapshots, &frozen, &sessions, compression);
             measurements::lock(&metrics).snapshot.add(begin.elapsed().as_millis() as u64);
             match written {

@@ -140,7 +140,9 @@ impl EventLoop {
             core.counters_mut().figures.storage = durability.metrics();
         }
 
-        let (mut peer, mut network, mut oracle) = (None, None, None);
+        let mut peer = None;
+        let mut network = None;
+        let mut oracle = None;
         if let (Some(ensemble), Some(ports)) = (&options.ensemble, ports) {
             let EnsembleOptions { network: others, settings, oracle: file, .. } = ensemble.clone();
             oracle = file;

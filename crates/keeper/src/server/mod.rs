@@ -269,7 +269,8 @@ impl Keeper {
     pub fn start(options: ServerOptions) -> Result<Keeper, ServerError> {
         let (commands, commands_in) = mpsc::channel();
         let admin = options.admin.clone();
-        let (metrics, secure_metrics) = (options.metrics.clone(), options.secure_metrics.clone());
+        let metrics = options.metrics.clone();
+        let secure_metrics = options.secure_metrics.clone();
         let audit = options.core.audit;
         let event_loop = EventLoop::new(options, commands_in).inspect_err(|_| {
             if audit {
@@ -288,7 +289,8 @@ impl Keeper {
         };
         let admin = admin.and_then(|admin| log_failure(serve_admin(admin, core.clone(), info)));
         let serve = |metrics: Option<MetricsOptions>| log_failure(serve_metrics(&metrics?, core.clone()));
-        let (metrics, secure_metrics) = (serve(metrics), serve(secure_metrics));
+        let metrics = serve(metrics);
+        let secure_metrics = serve(secure_metrics);
 
         let thread = std::thread::Builder::new()
             .name("keeper".into())

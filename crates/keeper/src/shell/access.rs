@@ -99,8 +99,10 @@ fn client_addresses(config: &str) -> String {
 
 pub(super) fn reconfig(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let usage = |text: &str| Err(CommandError::Usage(text.to_owned()));
-    let (file, members) = (arguments.value("file"), arguments.value("members"));
-    let (add, remove) = (arguments.value("add"), arguments.value("remove"));
+    let file = arguments.value("file");
+    let members = arguments.value("members");
+    let add = arguments.value("add");
+    let remove = arguments.value("remove");
     let replaces_membership = file.is_some() || members.is_some();
     match (replaces_membership, add.is_some() || remove.is_some()) {
         (false, false) => return usage("one of -file, -members, -add or -remove is required"),
@@ -124,7 +126,9 @@ pub(super) fn reconfig(context: &mut Context, arguments: &Arguments) -> Result<(
         None => members.map(str::to_owned),
     };
     let lower = |text: Option<&str>| text.map(str::to_lowercase);
-    let (add, remove, members) = (lower(add), lower(remove), lower(members.as_deref()));
+    let add = lower(add);
+    let remove = lower(remove);
+    let members = lower(members.as_deref());
 
     let (data, stat) =
         context.link.client()?.reconfig(add.as_deref(), remove.as_deref(), members.as_deref(), version)?;

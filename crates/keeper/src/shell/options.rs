@@ -89,7 +89,8 @@ impl Options {
         let pairs = |list: &[(String, String)]| {
             list.iter().map(|(key, value)| (key.clone(), value.clone())).collect::<Vec<_>>()
         };
-        let (before, after) = ([pairs(&self.defaults), flags].concat(), pairs(&self.settings));
+        let before = [pairs(&self.defaults), flags].concat();
+        let after = pairs(&self.settings);
         let settings = ClientSettings::read(
             before.iter().map(|(key, value)| (key.as_str(), value.as_str())),
             self.client_configuration.as_deref(),

@@ -74,8 +74,8 @@ pub(super) fn set(context: &mut Context, arguments: &Arguments) -> Result<(), Co
     reject_nested(client, path)?;
 
     client.create_all(&format!("{QUOTA_ROOT}{path}"))?;
-    let (limits_path, stats_path) =
-        (format!("{QUOTA_ROOT}{path}/{LIMITS}"), format!("{QUOTA_ROOT}{path}/{STATS}"));
+    let limits_path = format!("{QUOTA_ROOT}{path}/{LIMITS}");
+    let stats_path = format!("{QUOTA_ROOT}{path}/{STATS}");
     let mut limits = StatsTrack::default();
     for (_, key) in KEYS {
         limits.set(key, -1);

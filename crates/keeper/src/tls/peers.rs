@@ -41,7 +41,8 @@ pub(crate) struct PeerTls {
 impl PeerTls {
     /// Reads keys and certificates. `members`: the hosts of the ensemble.
     pub(crate) fn new(settings: &QuorumTls, members: Vec<String>) -> Result<PeerTls, Error> {
-        let (files, quorum) = (settings.settings.files(), settings.clone());
+        let files = settings.settings.files();
+        let quorum = settings.clone();
         let configs = Reloadable::new("TLS between servers", files, move || load_configs(&quorum))?;
         Ok(PeerTls { settings: settings.clone(), members, configs })
     }
@@ -80,7 +81,8 @@ impl PeerTls {
         }
         let Some(certificate) = certificate else { return Ok(()) };
 
-        let (hosts, from) = (Hosts::of(certificate), from.to_canonical());
+        let hosts = Hosts::of(certificate);
+        let from = from.to_canonical();
         match self.members.iter().any(|member| hosts.include(member)) || hosts.resolve_to(from) {
             true => Ok(()),
             false => Err(format!(

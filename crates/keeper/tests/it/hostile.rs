@@ -183,7 +183,8 @@ fn mutated_packet_sequences_do_not_panic() {
 
 fn transactions() -> Vec<Vec<u8>> {
     let create = |kind| {
-        let (path, data) = ("/a".into(), Some(Box::from(&b"x"[..])));
+        let path = "/a".into();
+        let data = Some(Box::from(&b"x"[..]));
         Txn::Create(CreateTxn {
             kind,
             path,

@@ -101,7 +101,8 @@ fn very_deep_and_long_paths_are_supported() {
     );
     assert_eq!(client.exists(&deep, true).unwrap(), None);
     // Create a deep path one level at a time.
-    let (mut sent, mut answered) = (0, 0);
+    let mut sent = 0;
+    let mut answered = 0;
     while answered < 3000 {
         if sent < 3000 && client.unanswered() < 100 {
             sent += 1;

@@ -33,7 +33,8 @@ fn ask(url: &str, trusted: &std::path::Path) -> Option<u16> {
 fn admin_server_and_metrics_are_served_over_https() {
     let directory = tempfile::tempdir().unwrap();
     let own = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-    let (key, trusted) = (directory.path().join("key.pem"), directory.path().join("own.pem"));
+    let key = directory.path().join("key.pem");
+    let trusted = directory.path().join("own.pem");
     std::fs::write(&key, own.signing_key.serialize_pem() + &own.cert.pem()).unwrap();
     std::fs::write(&trusted, own.cert.pem()).unwrap();
     let key = key.display().to_string();

@@ -126,7 +126,8 @@ fn response_over_the_size_limit_is_rejected() {
 #[test]
 fn a_client_that_reads_no_notifications_is_closed() {
     let mut server = Server::with_limits(Limits { unread_notification_bytes: 2000, ..Limits::default() });
-    let (slow, other) = (server.connect(), server.connect());
+    let slow = server.connect();
+    let other = server.connect();
     assert_eq!(server.round_trip(slow, 1, &Request::AddWatch { path: "/".into(), mode: 1 }), [(1, 0)]);
     // A client that reads can receive any number of notifications.
     for at in 0..100 {
@@ -253,7 +254,8 @@ fn watches_have_a_limit() {
 #[test]
 fn closing_a_session_with_long_ephemeral_paths_logs_a_small_transaction() {
     let mut server = Server::new(CoreOptions::default());
-    let (id, other) = (server.connect(), server.connect());
+    let id = server.connect();
+    let other = server.connect();
     for at in 0..3 {
         let path = format!("/{at}{}", "x".repeat(500_000));
         assert_eq!(server.round_trip(id, at, &create(&path, b"", 1)), [(at, 0)]);
@@ -273,7 +275,8 @@ fn large_requests_in_progress_are_limited() {
     let limits =
         Limits { large_request_threshold: Some(1000), large_request_bytes: 5000, ..Limits::default() };
     let mut server = Server::with_limits(limits);
-    let (id, other) = (server.connect(), server.connect());
+    let id = server.connect();
+    let other = server.connect();
     for xid in 0..4 {
         server.send(id, xid, &create(&format!("/{xid}"), &[0; 1100], 0));
     }
@@ -295,7 +298,9 @@ fn clients_with_pending_requests_are_throttled_under_load() {
         (CoreOptions { max_outstanding: 2, ..CoreOptions::default() }, b""),
     ] {
         let mut server = Server::new(options);
-        let (first, second, idle) = (server.connect(), server.connect(), server.connect());
+        let first = server.connect();
+        let second = server.connect();
+        let idle = server.connect();
         server.send(first, 1, &create("/a", data, 0));
         assert!(!server.0.throttled(first) && !server.0.throttled(second));
         server.send(second, 2, &create("/b", data, 0));
@@ -315,7 +320,8 @@ fn new_sessions_are_limited_by_the_token_bucket() {
     assert_eq!(ids.iter().filter(|id| server.is_open(**id)).count(), 3);
     assert_eq!(server.0.counters().connections_throttled, 2);
     server.0.set_now(Now { monotonic_ms: 1500, wall_ms: 1500 });
-    let (one, none) = (server.connect(), server.connect());
+    let one = server.connect();
+    let none = server.connect();
     assert!(server.is_open(one) && !server.is_open(none));
 }
 

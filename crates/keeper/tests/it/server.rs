@@ -42,7 +42,8 @@ fn each_port_has_its_own_count_of_connections() {
         ..ServerOptions::default()
     })
     .unwrap();
-    let (client, secure) = (keeper.client_address(), keeper.secure_client_address());
+    let client = keeper.client_address();
+    let secure = keeper.secure_client_address();
     let first = connect(client);
     let first_secure = connect(secure);
     assert_eq!((first.1, first_secure.1), (true, true));

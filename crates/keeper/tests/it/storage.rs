@@ -313,7 +313,8 @@ fn a_flipped_byte_in_a_snapshot_is_noticed() {
             store.append_next();
         }
         let path = store.snapshot(compression).unwrap();
-        let (whole, expected) = (disk.bytes(&path).unwrap(), contents(&store.tree));
+        let whole = disk.bytes(&path).unwrap();
+        let expected = contents(&store.tree);
         for at in (0..whole.len()).step_by(if cfg!(debug_assertions) { 5 } else { 1 }) {
             let mut bytes = whole.clone();
             bytes[at] ^= 1 << (at % 8);
@@ -487,7 +488,8 @@ fn a_last_log_without_a_header_is_removed() {
 #[test]
 fn decreasing_zxids_are_rejected() {
     let disk = three_logs();
-    let (first, second) = (disk.bytes(&at("log.1")).unwrap(), disk.bytes(&at("log.b")).unwrap());
+    let first = disk.bytes(&at("log.1")).unwrap();
+    let second = disk.bytes(&at("log.b")).unwrap();
     disk.put(&at("log.15"), &[&second, &first[16..]].concat());
     let read = Store::open(&disk);
     assert!(matches!(read, Err(StorageError::DamagedLog { offset, .. }) if offset == second.len() as u64));

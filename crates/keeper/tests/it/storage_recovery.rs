@@ -114,7 +114,8 @@ fn recovery_makes_unsynced_entries_durable() {
             let what = format!("change {stop}, seed {seed}");
             let disk = SimDisk::new();
             disk.stop_at(stop);
-            let (mut acknowledged, mut appended) = (0, 0);
+            let mut acknowledged = 0;
+            let mut appended = 0;
             if let Ok(mut server) = start(&disk) {
                 let _ = server.run_workload(&mut acknowledged);
                 appended = server.tree.last_zxid();

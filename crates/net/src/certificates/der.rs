@@ -48,7 +48,8 @@ impl<'a> Der<'a> {
     /// The next value.
     pub fn value(&mut self) -> Option<Value<'a>> {
         let bytes = self.0;
-        let (tag, first) = (*bytes.first()?, *bytes.get(1)?);
+        let tag = *bytes.first()?;
+        let first = *bytes.get(1)?;
         let (length, header) = match first {
             0..=0x7f => (usize::from(first), 2),
             0x81..=0x84 => {
@@ -174,7 +175,8 @@ mod tests {
     #[test]
     fn values_of_any_length_round_trip() {
         for length in [0, 1, 0x7f, 0x80, 0xff, 0x100, 70_000] {
-            let (content, mut bytes) = (vec![7; length], Vec::new());
+            let content = vec![7; length];
+            let mut bytes = Vec::new();
             write(&mut bytes, tag::SEQUENCE, &[&content[..length / 2], &content[length / 2..]]);
             let mut der = Der(&bytes);
             assert_eq!((der.sequence().map(|inside| inside.0), der.is_empty()), (Some(&content[..]), true));

@@ -210,7 +210,8 @@ impl TrustVerifier {
         if *check == HostCheck::Never || *check == HostCheck::UnlessKnown && known.contains(certificate) {
             return Ok(());
         }
-        let (hosts, host) = (Hosts::of(certificate), host.to_str());
+        let hosts = Hosts::of(certificate);
+        let host = host.to_str();
         if hosts.include(&host) {
             return Ok(());
         }

@@ -311,11 +311,13 @@ mod tests {
             let mut config = Config::with_keys(streamkeeper_cluster::config::KEYS);
             config.set("rest.port", port).unwrap();
             config.set("parallelism.default", parallelism).unwrap();
-            let (graph, documents) = (JobGraph::new(128), BTreeSet::new());
+            let graph = JobGraph::new(128);
+            let documents = BTreeSet::new();
             StreamGraph { name: "j".into(), graph, config, documents }
         };
         let arguments = ["a".to_owned()];
-        let (one, two) = (build_spec(&job("1", "2"), &arguments), build_spec(&job("7", "2"), &arguments));
+        let one = build_spec(&job("1", "2"), &arguments);
+        let two = build_spec(&job("7", "2"), &arguments);
         assert_eq!(one, two);
         assert_ne!(one, build_spec(&job("1", "3"), &arguments));
         let id = |spec: &JobSpec| job_id(spec, &Config::default());

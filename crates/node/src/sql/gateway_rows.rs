@@ -57,7 +57,8 @@ impl GatewayRows {
             arrays.iter().map(|array| to_wall_clock(array.to_data(), self.session_zone).map(make_array));
         let local: Vec<ArrayRef> =
             if format == RowFormat::Json { local.collect::<Result<_, _>>()? } else { Vec::new() };
-        let (values, mut texts) = (JsonValues::new(&local)?, Vec::new());
+        let values = JsonValues::new(&local)?;
+        let mut texts = Vec::new();
 
         for row in 0..batch.num_rows() {
             let prefix = ROW_PREFIXES.get(kinds.map_or(0, |kinds| kinds.value(row)) as usize);

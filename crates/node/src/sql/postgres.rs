@@ -252,8 +252,10 @@ impl PostgresClient {
     /// Drops the models, functions, catalogs, temporary objects and settings of a demoted user. The time zone
     /// and the current database stay, since every role may set them.
     fn reset_session(&mut self) -> Result<(), Error> {
-        let (old, mut new) = (self.session.session(), self.shared.new_session()?);
-        let (zone, current) = (time_zone(old.config()).to_string(), old.catalog().current().clone());
+        let old = self.session.session();
+        let mut new = self.shared.new_session()?;
+        let zone = time_zone(old.config()).to_string();
+        let current = old.catalog().current().clone();
         new.session().set("table.local-time-zone", &zone).map_err(|error| of_sql(&error))?;
 
         let text = format!("USE `{}`", current.database.replace('`', "``"));
@@ -332,9 +334,8 @@ impl PostgresClient {
         changes: &[Change],
         check_cancelled: &dyn Fn() -> Result<(), Error>,
     ) -> Result<StatementOutput, Error> {
-        let (mut output, unsupported) = (StatementOutput::default(), |message: &str| {
-            Err(Error { code: "0A000", message: message.to_owned() })
-        });
+        let mut output = StatementOutput::default();
+        let unsupported = |message: &str| Err(Error { code: "0A000", message: message.to_owned() });
         match outcome {
             StatementOutcome::Done => output.notes = self.change_catalog(changes)?,
             StatementOutcome::Table(names, rows) => output.table = Some((names, rows)),
@@ -432,8 +433,9 @@ impl Engine for PostgresClient {
         text: &str,
         check_cancelled: &dyn Fn() -> Result<(), Error>,
     ) -> Result<StatementOutput, Error> {
-        let (role, catalog, session) =
-            (self.role()?, self.shared.handle.catalog().map_err(system_error)?, &mut self.session);
+        let role = self.role()?;
+        let catalog = self.shared.handle.catalog().map_err(system_error)?;
+        let session = &mut self.session;
         let plan = || {
             let statement = parse_statement(text)?.node;
             let is_change = !is_read_only(&statement);

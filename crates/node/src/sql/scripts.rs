@@ -63,7 +63,8 @@ impl SqlConsole for ScriptPlanner {
         session.set_external_changes(ExternalChanges::Refused);
         let loaded = catalog::load_from(catalog, &mut session);
 
-        let (mut planned, mut inserts) = (PlannedScript::default(), Vec::new());
+        let mut planned = PlannedScript::default();
+        let mut inserts = Vec::new();
         let statements = parse_script_in(script, streamkeeper_sql::config::dialect(session.config()), None)
             .map_err(located_error)?;
         if statements.is_empty() {

@@ -139,10 +139,8 @@ impl ClientSession {
             return Err(SqlError::new(ErrorKind::Unsupported, message));
         }
 
-        let (name, removes) = (
-            self.session_object_name(statement),
-            matches!(statement, Statement::Drop(_) | Statement::Reset(_) | Statement::RemoveJar(_)),
-        );
+        let name = self.session_object_name(statement);
+        let removes = matches!(statement, Statement::Drop(_) | Statement::Reset(_) | Statement::RemoveJar(_));
         let adds = name.is_some() && !removes
             || !self.inserts.is_empty() && matches!(statement, Statement::Insert(_));
         let retained_bytes =
@@ -182,7 +180,8 @@ impl ClientSession {
         source: &str,
         settings: &Settings,
     ) -> Result<StatementOutcome, SqlError> {
-        let (before, zone) = (self.session.config().entries().clone(), time_zone(self.session.config()));
+        let before = self.session.config().entries().clone();
+        let zone = time_zone(self.session.config());
         let set = settings.iter().try_for_each(|(key, value)| self.session.set(key, value).map(drop));
         let outcome = set.and_then(|()| self.plan(statement, source, zone));
         for key in settings.keys() {
@@ -297,7 +296,8 @@ impl console::Session for ClientSession {
             )
             .into());
         };
-        let (source, statement) = (text.get(statement.span.clone()).unwrap_or_default(), &statement.node);
+        let source = text.get(statement.span.clone()).unwrap_or_default();
+        let statement = &statement.node;
         self.run(statement, &portable_text(statement, source), settings, catalog).map_err(to_statement_error)
     }
 

@@ -15,7 +15,8 @@ const MAX_TOKENS: usize = 16;
 
 /// The leading keywords of a statement and the name of its object, such as `DROP VIEW payroll`.
 pub(super) fn summary(text: &str) -> String {
-    let (mut summary, mut expects_string) = (String::new(), false);
+    let mut summary = String::new();
+    let mut expects_string = false;
     for token in pieces(text).filter(|token| token.kind != Kind::Comment).take(MAX_TOKENS) {
         let is_included = match token.kind {
             Kind::Word => !END_KEYWORDS.iter().any(|keyword| token.is(keyword)),

@@ -86,9 +86,10 @@ impl Binder {
                 Ok(Expr { data_type: value_type, ..self.call(&name, args)? })
             }
             ("nullif", [value, other]) => {
-                let (copied, value) = (self.copy(value)?, value.clone());
-                let (test, value) =
-                    (self.operator(copied, "=", other.clone())?, self.resolve_unknown(value)?);
+                let copied = self.copy(value)?;
+                let value = value.clone();
+                let test = self.operator(copied, "=", other.clone())?;
+                let value = self.resolve_unknown(value)?;
                 let value_type = value.data_type;
                 Ok(Expr::new(
                     ExprKind::Case,

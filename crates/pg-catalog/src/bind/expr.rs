@@ -45,7 +45,8 @@ impl Binder {
                 ))
             }
             Ast::BinaryOp { left, op, right } => {
-                let (left, right) = (binder.expr(left)?, binder.expr(right)?);
+                let left = binder.expr(left)?;
+                let right = binder.expr(right)?;
                 binder.operator(left, &op.to_string(), right)
             }
             _ => binder.non_binary_expr(expr),
@@ -106,18 +107,22 @@ impl Binder {
                 Ok(holds.negated_if(matches!(whole, Ast::IsNotTrue(_) | Ast::IsNotFalse(_))))
             }
             Ast::IsDistinctFrom(left, right) | Ast::IsNotDistinctFrom(left, right) => {
-                let (left, right) = (self.expr(left)?, self.expr(right)?);
+                let left = self.expr(left)?;
+                let right = self.expr(right)?;
                 let both = self.comparable(left, "=", right)?;
                 Ok(self.call("_is_same", both.into())?.negated_if(matches!(whole, Ast::IsDistinctFrom(..))))
             }
             Ast::Between { expr, negated, low, high } => {
-                let (value, low, high) = (self.expr(expr)?, self.expr(low)?, self.expr(high)?);
+                let value = self.expr(expr)?;
+                let low = self.expr(low)?;
+                let high = self.expr(high)?;
                 let copied = self.copy(&value)?;
                 let both = [self.operator(value, ">=", low)?, self.operator(copied, "<=", high)?];
                 Ok(boolean(ExprKind::And, both).negated_if(*negated))
             }
             Ast::InList { expr, list, negated } => {
-                let (value, list) = (self.expr(expr)?, self.exprs(list)?);
+                let value = self.expr(expr)?;
+                let list = self.exprs(list)?;
                 let both = |to: Type, item: &Expr| {
                     to.common(item.data_type).ok_or_else(|| no_operator(to, "=", item.data_type))
                 };
@@ -128,7 +133,8 @@ impl Binder {
                     .negated_if(*negated))
             }
             Ast::InSubquery { expr, subquery, negated } => {
-                let (value, array) = (self.expr(expr)?, self.collect(subquery)?);
+                let value = self.expr(expr)?;
+                let array = self.collect(subquery)?;
                 Ok(self.any(value, "=", array, false)?.negated_if(*negated))
             }
             Ast::AnyOp { left, compare_op, right, .. } | Ast::AllOp { left, compare_op, right } => {
@@ -283,7 +289,8 @@ impl Binder {
         for (position, result) in results.into_iter().enumerate() {
             match (whens.get(position), &operand) {
                 (Some(when), Some(operand)) => {
-                    let (left, right) = (self.copy(operand)?, self.expr(&when.condition)?);
+                    let left = self.copy(operand)?;
+                    let right = self.expr(&when.condition)?;
                     args.push(self.operator(left, "=", right)?);
                 }
                 (Some(when), None) => {
@@ -324,7 +331,8 @@ impl Binder {
                 .data_type
                 .common(element)
                 .ok_or_else(|| no_operator(value.data_type, operator, element))?;
-            let (value, array) = (self.cast(value, to)?, self.cast(array, array_of(to)?)?);
+            let value = self.cast(value, to)?;
+            let array = self.cast(array, array_of(to)?)?;
             return Ok(boolean(ExprKind::In(array.reads().is_empty().then_some(id)), [value, array])
                 .negated_if(is_all));
         }
@@ -346,7 +354,8 @@ impl Binder {
     }
 
     pub(super) fn operator(&mut self, left: Expr, operator: &str, right: Expr) -> Result<Expr> {
-        let (left_type, right_type) = (left.data_type, right.data_type);
+        let left_type = left.data_type;
+        let right_type = right.data_type;
         let missing = || no_operator(left_type, operator, right_type);
         match operator {
             "=" | "<>" | "<" | "<=" | ">" | ">=" => {
@@ -357,10 +366,8 @@ impl Binder {
                 if left_type == Type::TIMESTAMPTZ
                     && (right_type == Type::INTERVAL || right_type == left_type && operator == "-") =>
             {
-                let (sign, to) = (
-                    if operator == "+" { '+' } else { '-' },
-                    if right_type == left_type { Type::INTERVAL } else { left_type },
-                );
+                let sign = if operator == "+" { '+' } else { '-' };
+                let to = if right_type == left_type { Type::INTERVAL } else { left_type };
                 Ok(Expr::new(ExprKind::Arithmetic(sign), [left, right], to))
             }
             "+" | "-" | "*" | "/" | "%" | "&" | "|" => {

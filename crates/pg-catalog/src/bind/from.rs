@@ -38,7 +38,8 @@ fn with_register(expr: &Expr, id: usize) -> Expr {
 }
 
 pub(super) fn rename<T>(columns: &mut [(String, T)], alias: &TableAlias) -> Result<()> {
-    let (has, named) = (columns.len(), alias.columns.len());
+    let has = columns.len();
+    let named = alias.columns.len();
     if named > has {
         let message = format!(
             "table \"{}\" has {has} columns available but {named} columns specified",
@@ -107,7 +108,8 @@ impl Binder {
             found.map(|(_, expr)| expr.clone()).ok_or_else(missing)
         };
         let (left, right) = self.tables().split_at(self.tables().len() - 1);
-        let (left, right) = (find(&left[first..])?, find(right)?);
+        let left = find(&left[first..])?;
+        let right = find(right)?;
         if let Some(table) = self.scopes.last_mut().and_then(|scope| scope.tables.last_mut()) {
             table.merged.push(name);
         }

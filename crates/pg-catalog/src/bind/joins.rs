@@ -90,13 +90,16 @@ pub(super) fn plan(FromList { items, conditions }: FromList) -> (Vec<Expr>, Vec<
 
         let ready: Vec<_> =
             pending.extract_if(.., |conjunct| conjunct.reads.is_disjoint(&unjoined)).collect();
-        let (is_uncorrelated, is_outer) = (dependencies.is_empty(), on.is_some());
+        let is_uncorrelated = dependencies.is_empty();
+        let is_outer = on.is_some();
         let (join_conjuncts, post_join_conditions) = match on {
             Some(on) => (on, ready.into_iter().map(|conjunct| conjunct.expr).collect()),
             None => (ready, Vec::new()),
         };
 
-        let (mut filters, mut keys, mut conditions) = (Vec::new(), Vec::new(), Vec::new());
+        let mut filters = Vec::new();
+        let mut keys = Vec::new();
+        let mut conditions = Vec::new();
         for conjunct in join_conjuncts {
             match conjunct.key_side(id) {
                 _ if is_uncorrelated && conjunct.is_local(id) => filters.push(conjunct.expr),

@@ -205,7 +205,8 @@ impl Binder {
     fn expr_of_type(&mut self, what: &str, expr: &ast::Expr, to: Type) -> Result<Expr> {
         let expr = self.expr(expr)?;
         if !expr.data_type.coerces_to(to) {
-            let (to, from) = (to.name(), expr.data_type.name());
+            let to = to.name();
+            let from = expr.data_type.name();
             return Err(error("42804", format!("argument of {what} must be type {to}, not type {from}")));
         }
         self.cast(expr, to)

@@ -36,7 +36,8 @@ impl Binder {
 
     /// Assigns an id to a query body, and records the outer registers that it reads.
     fn finish(&mut self, bind: impl FnOnce(&mut Self) -> Result<(Columns, QueryBody)>) -> Result<Query> {
-        let (id, mark) = (self.next_id(), self.read.len());
+        let id = self.next_id();
+        let mark = self.read.len();
         let (columns, body) = self.nested(bind)?;
         let outer: Ids = self.read.drain(mark..).filter(|read| *read < id).collect();
         self.read.extend(&outer);
@@ -83,7 +84,8 @@ impl Binder {
                 if is_recursive && is_bare =>
             {
                 Arc::new(self.finish(|binder| {
-                    let (work, left) = (binder.next_id(), binder.body(left, OrderAndLimit::default())?);
+                    let work = binder.next_id();
+                    let left = binder.body(left, OrderAndLimit::default())?;
                     let left = binder.resolve_unknown_columns(left)?;
                     let mut columns = left.columns.clone();
                     rename(&mut columns, &cte.alias)?;
@@ -103,10 +105,8 @@ impl Binder {
                     }
                     let right = binder
                         .cast_columns(right, &columns.iter().map(|column| column.1).collect::<Vec<_>>())?;
-                    let (is_all, work) = (
-                        *set_quantifier == SetQuantifier::All,
-                        Some(work).filter(|id| right.outer.contains(id)),
-                    );
+                    let is_all = *set_quantifier == SetQuantifier::All;
+                    let work = Some(work).filter(|id| right.outer.contains(id));
                     Ok((columns, QueryBody::Set { operator: SetOperator::Union, is_all, left, right, work }))
                 })?)
             }
@@ -124,16 +124,15 @@ impl Binder {
             SetExpr::Query(query) => self.untyped_query(query)?,
             SetExpr::Values(values) => self.finish(|binder| binder.values(values))?,
             SetExpr::SetOperation { left, op, set_quantifier, right } => self.finish(|binder| {
-                let (left, right) = (
-                    binder.body(left, OrderAndLimit::default())?,
-                    binder.body(right, OrderAndLimit::default())?,
-                );
+                let left = binder.body(left, OrderAndLimit::default())?;
+                let right = binder.body(right, OrderAndLimit::default())?;
                 let is_all = *set_quantifier == SetQuantifier::All;
                 if is_all && *op != SetOperator::Union {
                     return Err(unsupported(format_args!("{op} ALL")));
                 }
                 let types = set_types(&op.to_string(), &left.columns, &right.columns)?;
-                let (left, right) = (binder.cast_columns(left, &types)?, binder.cast_columns(right, &types)?);
+                let left = binder.cast_columns(left, &types)?;
+                let right = binder.cast_columns(right, &types)?;
                 Ok((left.columns.clone(), QueryBody::Set { operator: *op, is_all, left, right, work: None }))
             })?,
             _ => return Err(unsupported("a statement other than a query")),

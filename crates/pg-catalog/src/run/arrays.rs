@@ -84,7 +84,8 @@ fn check_comparable(expected: Option<T>, given: T) -> Result<()> {
 
 /// The lowest and the highest subscript, in the dimension that the second argument names.
 fn bounds(call: &Call) -> Option<(i64, i64)> {
-    let (lower, length) = (call.get(0).lower(), call.get(0).items().len() as i64);
+    let lower = call.get(0).lower();
+    let length = call.get(0).items().len() as i64;
     (call.int(1) == 1 && length > 0).then_some((lower, lower + length - 1))
 }
 

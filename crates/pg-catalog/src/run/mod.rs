@@ -125,7 +125,8 @@ pub(crate) fn run(
     session: &dyn Session,
     parameters: &[Option<String>],
 ) -> Result<Vec<Vec<Value>>> {
-    let (given, needed) = (parameters.len(), prepared.parameters.len());
+    let given = parameters.len();
+    let needed = prepared.parameters.len();
     if given != needed {
         return Err(error(
             "08P01",

@@ -157,7 +157,8 @@ fn index_definition(call: &mut Call) -> Result<Value> {
     }
     let is_short = call.get(2).is_true() && call.run.is_visible(index);
     let schema = if is_short { String::new() } else { quote(&index.relation.schema) + "." };
-    let (name, table) = (quote(&index.name), quote(&index.relation.name));
+    let name = quote(&index.name);
+    let table = quote(&index.relation.name);
     Ok(format!("CREATE UNIQUE INDEX {name} ON {schema}{table} USING btree ({})", index.column_list()).into())
 }
 
@@ -175,7 +176,8 @@ fn table_size(call: &mut Call) -> Result<Option<(u64, u64)>> {
 
 /// The size in the first unit in which it is below 10,240.
 fn pretty_size(bytes: i64) -> String {
-    let (sign, bytes) = (bytes.signum(), bytes.unsigned_abs());
+    let sign = bytes.signum();
+    let bytes = bytes.unsigned_abs();
     let rounded = |power: u32| if power == 0 { bytes } else { (bytes >> (10 * power - 1)).div_ceil(2) };
     let power = (0..5).find(|power| rounded(*power) < 10_240).unwrap_or(5);
     format!("{} {}", sign * rounded(power) as i64, ["bytes", "kB", "MB", "GB", "TB", "PB"][power as usize])
@@ -230,7 +232,8 @@ impl Executor<'_> {
             return Ok(self.reg_value(Type::named(text).ok_or_else(|| missing("42704", "type"))?.0, kind));
         }
         let mut parts = parts(text).map_err(|_| error("42602", "invalid name syntax"))?;
-        let (name, schema) = (parts.pop().unwrap_or_default(), parts.pop());
+        let name = parts.pop().unwrap_or_default();
+        let schema = parts.pop();
         let oid = match kind {
             Type::REGCLASS => {
                 let find = |schema: &str| self.catalog.by_name.get(&(schema.to_owned(), name.clone()));

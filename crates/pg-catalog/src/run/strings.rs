@@ -50,7 +50,9 @@ pub(super) static FUNCTIONS: &[Function] = &[
     function("format", &[T::TEXT, T::ANY], T::TEXT, format).requiring(1).non_strict(),
     function("_first_character", &[T::TEXT], T::TEXT, |c| Ok(char_range(c.str(0), 0, 1))),
     function("split_part", &[T::TEXT, T::TEXT, T::INT4], T::TEXT, |c| {
-        let (text, separator, skipped) = (c.str(0), c.str(1), c.int(2).unsigned_abs().saturating_sub(1) as usize);
+        let text = c.str(0);
+        let separator = c.str(1);
+        let skipped = c.int(2).unsigned_abs().saturating_sub(1) as usize;
         let part = match c.int(2) {
             0 => return Err(error("22023", "field position must not be zero")),
             _ if separator.is_empty() => (skipped == 0).then_some(text),
@@ -90,7 +92,9 @@ fn quote_literal(text: &str) -> String {
 /// `format()` with `%s`, `%I`, `%L` and positions such as `%2$s`.
 fn format(call: &mut Call) -> Result<Value> {
     let Value::Text(pattern) = call.get(0).clone() else { return Ok(Value::Null) };
-    let (mut out, mut rest, mut next) = (String::new(), &*pattern, 1);
+    let mut out = String::new();
+    let mut rest = &*pattern;
+    let mut next = 1;
     while let Some((before, specifier)) = rest.split_once('%') {
         out += before;
         let explicit_position =

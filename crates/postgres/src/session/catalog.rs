@@ -126,9 +126,10 @@ impl Session {
         statement: &Statement,
         parameters: &[Option<String>],
     ) -> Result<Rows> {
-        let (tables, current) =
-            (self.engine.tables()?, self.engine.session().catalog().current().database.clone());
-        let (admission, interrupt) = (&self.shared.admission, &self.client.interrupt);
+        let tables = self.engine.tables()?;
+        let current = self.engine.session().catalog().current().database.clone();
+        let admission = &self.shared.admission;
+        let interrupt = &self.client.interrupt;
         let mut context = CatalogQueryContext {
             database: &self.database,
             schema: tables.schema(&current),
@@ -154,7 +155,8 @@ impl Session {
             }
         };
 
-        let (settings, memory) = (context.settings.into_inner(), context.memory.into_inner());
+        let settings = context.settings.into_inner();
+        let memory = context.memory.into_inner();
         self.apply_settings(settings)?;
         Ok(Rows::of_values(super::types(statement.columns.as_deref()).collect(), rows, memory))
     }

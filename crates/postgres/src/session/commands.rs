@@ -68,8 +68,8 @@ impl Session {
     /// Updates the settings that a Flink SQL statement may have changed. `before` is the previously current
     /// database.
     pub(super) fn sync_settings_from_engine(&mut self, before: Option<&DatabasePath>) -> Result<()> {
-        let (zone, now) =
-            (time_zone(self.engine.session().config()), self.engine.session().catalog().current().clone());
+        let zone = time_zone(self.engine.session().config());
+        let now = self.engine.session().catalog().current().clone();
         if std::mem::replace(&mut self.zone, zone) != zone {
             self.settings.set(TIME_ZONE, &zone_value(zone))?;
         }
@@ -189,7 +189,8 @@ impl Session {
             }
             Command::ResetAll => self.apply_settings(self.initial_settings.clone()).map(|()| "RESET")?,
             Command::Fetch { cursor, rows, is_move, timeout } => {
-                let (mut open, requested) = (self.close(cursor)?, rows.unwrap_or(u64::MAX));
+                let mut open = self.close(cursor)?;
+                let requested = rows.unwrap_or(u64::MAX);
                 if requested > max_rows {
                     self.portals.insert(cursor.clone(), open);
                     return Err(error(

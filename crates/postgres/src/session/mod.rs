@@ -203,7 +203,8 @@ impl Session {
 
     /// Prepares a text that holds a single statement.
     pub(crate) fn prepare(&mut self, text: &str, declared_types: &[Type]) -> Result<Arc<Statement>> {
-        let (tables, generation) = (self.engine.tables()?, self.generation);
+        let tables = self.engine.tables()?;
+        let generation = self.generation;
         let current = self.engine.session().catalog().current().database.clone();
         let prepared = Preparer {
             engine: &mut *self.engine,
@@ -393,7 +394,8 @@ impl Session {
         text: &str,
         wire: &mut MessageStream,
     ) -> Result<ExecuteOutcome, Failure> {
-        let (tag, before) = (command_tag(text), self.engine.session().catalog().current().clone());
+        let tag = command_tag(text);
+        let before = self.engine.session().catalog().current().clone();
         self.in_statement_set &= !matches!(&*tag, "END" | "COMMIT");
         let notice = self.dialect_notice(text, &tag)?;
         let output = self.run_statement(text)?;

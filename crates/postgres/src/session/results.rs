@@ -103,7 +103,8 @@ impl Session {
         subscription: Option<SubscribeOptions>,
     ) -> Result<Rows> {
         let text = self.engine_text(statement, parameters)?;
-        let (admission, interrupt) = (&self.shared.admission, &self.client.interrupt);
+        let admission = &self.shared.admission;
+        let interrupt = &self.client.interrupt;
         let StartedQuery { mut fields, kind, warnings, running } =
             query::start(&mut *self.engine, &text, subscription.is_some(), admission, interrupt)?;
         if !fields.iter().map(|field| Column::of(field).data_type).eq(types(statement.columns.as_deref())) {
@@ -136,7 +137,8 @@ impl Session {
         wire: &mut MessageStream,
     ) -> Result<ExecuteOutcome, Failure> {
         let mut rows = self.start(&Portal::new(query.clone(), parameters.to_vec(), Formats::default()))?;
-        let (columns, is_binary) = (query.columns.as_deref().unwrap_or_default(), encoder.is_binary());
+        let columns = query.columns.as_deref().unwrap_or_default();
+        let is_binary = encoder.is_binary();
         let formats = vec![i16::from(is_binary); columns.len()];
         wire.put(&CopyOutResponse::new(is_binary.into(), columns.len() as i16, formats))?;
         if let Some(header) = encoder.header_line(columns) {

@@ -60,7 +60,9 @@ fn write(mut bytes: &[u8], data_type: Type, out: &mut Vec<u8>) -> Option<()> {
             );
         }
         Type::INTERVAL => {
-            let (micros, days, months) = (read_int(rest, 8)?, read_int(rest, 4)?, read_int(rest, 4)?);
+            let micros = read_int(rest, 8)?;
+            let days = read_int(rest, 4)?;
+            let months = read_int(rest, 4)?;
             put!(out, "{months} mons {days} days {micros} microseconds");
         }
         other => write_array(rest, other.element()?, out)?,
@@ -70,8 +72,10 @@ fn write(mut bytes: &[u8], data_type: Type, out: &mut Vec<u8>) -> Option<()> {
 
 /// Converts a binary NUMERIC: base-10,000 digits, where `weight` is the exponent of the first.
 fn write_numeric(rest: &mut &[u8], out: &mut Vec<u8>) -> Option<()> {
-    let (count, weight, sign, scale) =
-        (read_int(rest, 2)?, read_int(rest, 2)?, read_int(rest, 2)?, read_int(rest, 2)?);
+    let count = read_int(rest, 2)?;
+    let weight = read_int(rest, 2)?;
+    let sign = read_int(rest, 2)?;
+    let scale = read_int(rest, 2)?;
     if !matches!(sign, 0 | 0x4000) || weight >= 100 || !(0..400).contains(&scale) {
         return None;
     }
@@ -93,7 +97,9 @@ fn write_numeric(rest: &mut &[u8], out: &mut Vec<u8>) -> Option<()> {
 
 /// Converts a binary array of at most one dimension.
 fn write_array(rest: &mut &[u8], element: Type, out: &mut Vec<u8>) -> Option<()> {
-    let (dimensions, _has_nulls, _element) = (read_int(rest, 4)?, read_int(rest, 4)?, read_int(rest, 4)?);
+    let dimensions = read_int(rest, 4)?;
+    let _has_nulls = read_int(rest, 4)?;
+    let _element = read_int(rest, 4)?;
     let (count, _first) = if dimensions == 1 { (read_int(rest, 4)?, read_int(rest, 4)?) } else { (0, 0) };
     out.push(b'{');
     for at in 0..count {

@@ -28,7 +28,8 @@ pub(super) fn write_date(days: i64, out: &mut Vec<u8>, time: impl FnOnce(&mut Ve
 }
 
 pub(super) fn write_time(micros: u64, out: &mut Vec<u8>) {
-    let (seconds, fraction) = (micros / 1_000_000, micros % 1_000_000);
+    let seconds = micros / 1_000_000;
+    let fraction = micros % 1_000_000;
     put!(out, "{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60);
     if fraction > 0 {
         put!(out, ".{fraction:06}");

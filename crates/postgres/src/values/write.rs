@@ -92,11 +92,9 @@ impl<'a> Writer<'a> {
                 )
             }
             T::Array(_) | T::Map(..) | T::Multiset(_) | T::Row(_) => {
-                let (json, mut text, mut starts) = (
-                    JsonValues::new(std::slice::from_ref(array)).map_err(|reason| failed(&reason))?,
-                    Vec::new(),
-                    vec![0],
-                );
+                let json = JsonValues::new(std::slice::from_ref(array)).map_err(|reason| failed(&reason))?;
+                let mut text = Vec::new();
+                let mut starts = vec![0];
                 for row in 0..array.len() {
                     json.write(row, &mut text).map_err(|reason| failed(&reason))?;
                     starts.push(text.len());
@@ -133,7 +131,8 @@ impl<'a> Writer<'a> {
             Values::Floats(values) => write_float(values[row], 1e6, out),
             Values::Doubles(values) => write_float(values[row], 1e15, out),
             Values::Decimals(values, scale) => {
-                let (number, one) = (values[row].unsigned_abs(), 10u128.pow(*scale));
+                let number = values[row].unsigned_abs();
+                let one = 10u128.pow(*scale);
                 put!(out, "{}{}", if values[row] < 0 { "-" } else { "" }, number / one);
                 if *scale > 0 {
                     put!(out, ".{:0width$}", number % one, width = *scale as usize);
@@ -188,7 +187,8 @@ impl<'a> Writer<'a> {
             }
             Values::Months(values) => out.extend([0; 12].into_iter().chain(values[row].to_be_bytes())),
             Values::Milliseconds(values) => {
-                let (micros, days) = (values[row] % 86_400_000 * 1000, (values[row] / 86_400_000) as i32);
+                let micros = values[row] % 86_400_000 * 1000;
+                let days = (values[row] / 86_400_000) as i32;
                 out.extend(micros.to_be_bytes().into_iter().chain(days.to_be_bytes()).chain([0; 4]));
             }
             Values::Intervals(values) => {
@@ -224,7 +224,8 @@ fn items_of(lists: &ListArray, row: usize) -> std::ops::Range<usize> {
 /// Quotes the array element at `out[start..]`, if the text format requires it.
 pub(super) fn quote_element(start: usize, out: &mut Vec<u8>) {
     let is_special = |byte: &u8| b"{},\"\\ \t\n\r\x0b\x0c".contains(byte);
-    let (text, end) = (&out[start..], out.len());
+    let text = &out[start..];
+    let end = out.len();
     if text.is_empty() || text.eq_ignore_ascii_case(b"null") || text.iter().any(is_special) {
         out.push(b'"');
         for at in start..end {
@@ -259,7 +260,9 @@ fn write_float<F: Into<f64> + Copy + std::fmt::Display + std::fmt::LowerExp>(
 
 /// Writes a binary NUMERIC: base-10,000 digits, aligned at the decimal point.
 fn write_numeric(number: i128, scale: u32, out: &mut Vec<u8>) {
-    let (mut rest, mut digits, mut count) = (number.unsigned_abs(), [0u16; 12], 0);
+    let mut rest = number.unsigned_abs();
+    let mut digits = [0u16; 12];
+    let mut count = 0;
     let mut base = 10u128.pow((scale + 3) % 4 + 1);
     while rest > 0 {
         digits[count] = (rest % base * (10_000 / base)) as u16;

@@ -15,7 +15,8 @@ fn rows_match(actual: &str, expected: &str) -> bool {
 #[test]
 fn names_rows_and_errors_are_those_of_postgresql() {
     let server = server(1, 1);
-    let (mut client, mut count) = (Client::new(&server), 0);
+    let mut client = Client::new(&server);
+    let mut count = 0;
     for case in include_str!("answers.txt").split("\n\n").skip(1) {
         let (query, expected) = case.trim_end_matches('\n').split_once('\n').unwrap();
         let mut actual = client.query(query);

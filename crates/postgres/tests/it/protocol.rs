@@ -124,7 +124,8 @@ fn a_statement_ends_when_it_is_cancelled_or_takes_too_long() {
 #[test]
 fn stalled_client_is_cancelled_when_another_query_is_queued() {
     let server = server(2, 1);
-    let (mut slow, mut other) = (Client::new(&server), Client::new(&server));
+    let mut slow = Client::new(&server);
+    let mut other = Client::new(&server);
     assert_eq!(Client::connect(&server).read_responses(), ["ERROR 53300"]);
     assert_eq!(
         slow.query(&format!("{LARGE_TABLE_DDL}; BEGIN; DECLARE c CURSOR FOR SELECT n FROM many; MOVE 1 c")),

@@ -132,7 +132,9 @@ impl Client {
     /// Reads responses until the server is ready or disconnects. Returns a line for the column names, each
     /// row and each error. Binary values are in hexadecimal.
     pub(crate) fn read_responses(&mut self) -> Vec<String> {
-        let (mut lines, mut head, mut is_binary) = (Vec::new(), [0; 5], false);
+        let mut lines = Vec::new();
+        let mut head = [0; 5];
+        let mut is_binary = false;
         while self.stream.read_exact(&mut head).is_ok() {
             let mut body = vec![0; read_integer(&mut &head[1..], 4) - 4];
             self.stream.read_exact(&mut body).unwrap();

@@ -202,7 +202,8 @@ impl Binder<'_> {
         if known.len() == args.len() {
             return Ok(known);
         }
-        let (sibling_type, mut known) = (known.first().map(|arg| arg.data_type().clone()), known.into_iter());
+        let sibling_type = known.first().map(|arg| arg.data_type().clone());
+        let mut known = known.into_iter();
         let bound = |arg: &&Ast| match self.parameter(arg) {
             Some((parameters, number)) => Some(parameters.bind(number, function, sibling_type.as_ref())),
             None => known.next(),
@@ -312,7 +313,8 @@ impl Binder<'_> {
             let [start, end] = pair.as_slice() else {
                 return Err(SqlError::validation("OVERLAPS compares pairs: (start, end)", span));
             };
-            let (start, end) = (self.bind(start)?, self.bind(end)?);
+            let start = self.bind(start)?;
+            let end = self.bind(end)?;
             let end = match end.data_type().kind {
                 TypeKind::IntervalDayTime | TypeKind::IntervalYearMonth => {
                     build("+", vec![start.clone(), end], span)?
@@ -325,7 +327,8 @@ impl Binder<'_> {
             };
             Ok([pick(&start, &end)?, pick(&end, &start)?])
         };
-        let ([start, end], [other_start, other_end]) = (ends(left)?, ends(right)?);
+        let [start, end] = ends(left)?;
+        let [other_start, other_end] = ends(right)?;
         let reaches = build(">=", vec![end, other_start], span)?;
         let is_reached = build(">=", vec![other_end, start], span)?;
         build("AND", vec![reaches, is_reached], span)

@@ -63,8 +63,11 @@ pub(crate) fn timestamp_text(value: NaiveDateTime, precision: u8) -> String {
 /// An INTERVAL DAY TO SECOND, `+1 02:03:04.500`.
 pub(crate) fn day_time_text(milliseconds: i64) -> String {
     let ms = milliseconds.unsigned_abs();
-    let (s, sign) = (ms / 1000, if milliseconds < 0 { '-' } else { '+' });
-    let (d, h, m) = (s / 86_400, s / 3600 % 24, s / 60 % 60);
+    let s = ms / 1000;
+    let sign = if milliseconds < 0 { '-' } else { '+' };
+    let d = s / 86_400;
+    let h = s / 3600 % 24;
+    let m = s / 60 % 60;
     format!("{sign}{d} {h:02}:{m:02}:{:02}.{:03}", s % 60, ms % 1000)
 }
 
@@ -173,7 +176,9 @@ pub(crate) fn time_text(ms: i32, precision: u8) -> String {
 pub(crate) fn parse_date(text: &str) -> Option<NaiveDate> {
     let date = text.trim().split(' ').next()?;
     let mut parts = date.split('-');
-    let (year, month, day) = (parts.next()?, parts.next().unwrap_or("1"), parts.next().unwrap_or("1"));
+    let year = parts.next()?;
+    let month = parts.next().unwrap_or("1");
+    let day = parts.next().unwrap_or("1");
     if parts.next().is_some() || !date.starts_with(|c: char| c.is_ascii_digit()) {
         return None;
     }
@@ -222,7 +227,9 @@ fn parse_canonical_timestamp(text: &[u8]) -> Option<NaiveDateTime> {
 fn parse_lenient_timestamp(text: &str) -> Option<NaiveDateTime> {
     let (date, time) = text.split_once(' ').unwrap_or((text, "0:0:0"));
     let mut parts = date.split('-').map(|part| part.parse::<u32>().ok());
-    let (year, month, day) = (i32::try_from(parts.next()??).ok()?, parts.next()??, parts.next()??);
+    let year = i32::try_from(parts.next()??).ok()?;
+    let month = parts.next()??;
+    let day = parts.next()??;
     if parts.next().is_some()
         || !(1..=12).contains(&month)
         || !(1..=31).contains(&day)

@@ -28,8 +28,9 @@ pub(super) fn evaluate(
     frame: &Frame,
 ) -> Result<ArrayRef, EvalError> {
     let row_count = batch.num_rows();
-    let (mut undecided, mut branches, mut retained) =
-        (BooleanBuffer::new_set(row_count), Vec::new(), 0_usize);
+    let mut undecided = BooleanBuffer::new_set(row_count);
+    let mut branches = Vec::new();
+    let mut retained = 0_usize;
     let mut add = |rows: BooleanBuffer, values: ColumnarValue| {
         let chosen = rows.count_set_bits();
         if chosen > 0 {
@@ -82,7 +83,8 @@ fn merge(branches: &[Branch], row_count: usize) -> Result<ArrayRef, EvalError> {
 }
 
 fn merge_numbers<T: ArrowPrimitiveType>(branches: &[Branch], row_count: usize) -> ArrayRef {
-    let (mut values, mut valid) = (vec![T::default_value(); row_count], BooleanBuffer::new_unset(row_count));
+    let mut values = vec![T::default_value(); row_count];
+    let mut valid = BooleanBuffer::new_unset(row_count);
     for branch in branches {
         let source = branch.values.array().as_primitive::<T>();
         let stride = usize::from(matches!(branch.values, ColumnarValue::Array(_)));

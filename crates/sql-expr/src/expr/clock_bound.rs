@@ -84,7 +84,8 @@ impl ClockBound {
 
     /// The first time after `now_ms` at which the bound is at least `value`, or else the end of the search.
     pub fn reaches(&self, value: i64, now_ms: i64) -> OperatorResult<i64> {
-        let (mut before, mut after) = (now_ms, now_ms + SEARCH_HORIZON_MS);
+        let mut before = now_ms;
+        let mut after = now_ms + SEARCH_HORIZON_MS;
         while after - before > 1 {
             let middle = before.midpoint(after);
             *(if self.at(middle)? >= value { &mut after } else { &mut before }) = middle;

@@ -28,7 +28,8 @@ fn coerce_timestamps(function: &str, mut args: Vec<ScalarExpr>) -> Result<Vec<Sc
         return Ok(args);
     }
 
-    let (first, second) = (args[0].data_type().kind.clone(), args[1].data_type().kind.clone());
+    let first = args[0].data_type().kind.clone();
+    let second = args[1].data_type().kind.clone();
     let ((Timestamp(m), TimestampLtz(n)) | (TimestampLtz(m), Timestamp(n))) = (&first, &second) else {
         return Ok(args);
     };

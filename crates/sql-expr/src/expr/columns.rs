@@ -30,7 +30,8 @@ pub(super) fn written_strings(
     expected_bytes: usize,
     mut write: impl FnMut(usize, &mut Vec<u8>),
 ) -> Result<ArrayRef, EvalError> {
-    let (nulls, mut bytes) = (input.nulls(), Vec::with_capacity(expected_bytes));
+    let nulls = input.nulls();
+    let mut bytes = Vec::with_capacity(expected_bytes);
     let mut offsets = Vec::with_capacity(input.len() + 1);
     offsets.push(0);
     for row in 0..input.len() {

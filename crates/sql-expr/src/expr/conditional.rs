@@ -128,7 +128,8 @@ impl LogicExpr {
         }
         let rows: Vec<u32> = undecided.set_indices_u32().collect();
         let values = term.condition.eval_rows(batch, &rows)?;
-        let (mut all, mut next) = (BooleanBuilder::with_capacity(left.len()), 0);
+        let mut all = BooleanBuilder::with_capacity(left.len());
+        let mut next = 0;
         for (row, value) in rows.into_iter().zip(values.as_boolean()) {
             all.append_n(row as usize - next, false);
             all.append_option(value);
@@ -188,7 +189,9 @@ impl Expr for LazyCase {
         let (last, branches) = self.args.split_last().expect("CASE always has an ELSE");
         let frame = Frame::open();
         // For each row, the part that has its value, and the position there.
-        let (mut sources, mut parts, mut retained) = (vec![(0, 0); batch.num_rows()], Vec::new(), 0);
+        let mut sources = vec![(0, 0); batch.num_rows()];
+        let mut parts = Vec::new();
+        let mut retained = 0;
         let mut add_branch = |value: &ExprWithColumns, rows: &[u32]| {
             if !rows.is_empty() {
                 rows.iter().enumerate().for_each(|(at, row)| sources[*row as usize] = (parts.len(), at));

@@ -7,7 +7,8 @@ use arrow::datatypes::i256;
 
 /// All powers of ten that an `i128` can hold.
 static POWERS_OF_TEN: [i128; 39] = {
-    let (mut powers, mut n) = ([1; 39], 1);
+    let mut powers = [1; 39];
+    let mut n = 1;
     while n < powers.len() {
         powers[n] = powers[n - 1] * 10;
         n += 1;
@@ -37,7 +38,8 @@ fn product(a: i128, b: i128) -> Option<i128> {
 /// `value / divisor`, rounded half away from zero. Operands of 64 bits are divided in hardware.
 #[inline]
 fn rounded_quotient(value: i128, divisor: i128) -> Option<i128> {
-    let (a, b) = (value.unsigned_abs(), divisor.unsigned_abs());
+    let a = value.unsigned_abs();
+    let b = divisor.unsigned_abs();
     let quotient = match (u64::try_from(a), u64::try_from(b)) {
         (Ok(a), Ok(b)) => u128::from(a.checked_div(b)?),
         _ => a.checked_div(b)?,
@@ -51,7 +53,8 @@ fn rounded_quotient(value: i128, divisor: i128) -> Option<i128> {
 /// `+ - * / %`; a divisor is not zero.
 #[inline]
 pub fn apply(op: char, x: (i128, u32), y: (i128, u32), (precision, scale): (u8, u8)) -> Option<i128> {
-    let (common, scale) = (x.1.max(y.1), u32::from(scale));
+    let common = x.1.max(y.1);
+    let scale = u32::from(scale);
     let aligned = |f: fn(i128, i128) -> Option<i128>| {
         rescale(f(rescale(x.0, x.1, common)?, rescale(y.0, y.1, common)?)?, common, scale)
     };
@@ -155,7 +158,8 @@ pub fn divide(a: (i128, u32), b: (i128, u32), scale: u32) -> Option<i128> {
 
 /// `a * 10^up / b`, in 256 bits.
 fn divide_wide(a: i128, b: i128, up: i64) -> Option<i128> {
-    let (mut value, mut divisor) = (i256::from_i128(a), i256::from_i128(b));
+    let mut value = i256::from_i128(a);
+    let mut divisor = i256::from_i128(b);
     for _ in 0..up.unsigned_abs() {
         if up > 0 {
             value = value.checked_mul(i256::from_i128(10))?;

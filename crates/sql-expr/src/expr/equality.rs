@@ -29,7 +29,8 @@ pub fn in_order(column: &ArrayRef) -> Result<ArrayRef, ArrowError> {
         plain if !holds_maps(plain) => Ok(Arc::clone(column)),
         ArrowType::List(item) => {
             let lists = column.as_list::<i32>();
-            let (offsets, nulls) = (lists.offsets().clone(), lists.nulls().cloned());
+            let offsets = lists.offsets().clone();
+            let nulls = lists.nulls().cloned();
             Ok(Arc::new(ListArray::try_new(item.clone(), offsets, in_order(lists.values())?, nulls)?))
         }
         ArrowType::Struct(fields) => {
@@ -43,7 +44,8 @@ pub fn in_order(column: &ArrayRef) -> Result<ArrayRef, ArrowError> {
 
 fn entries_in_order(maps: &MapArray) -> Result<MapArray, ArrowError> {
     let ArrowType::Map(field, sorted) = maps.data_type() else { unreachable!("a map's type is Map") };
-    let (keys, values) = (in_order(maps.keys())?, in_order(maps.values())?);
+    let keys = in_order(maps.keys())?;
+    let values = in_order(maps.values())?;
     let converter = RowConverter::new(vec![SortField::new(keys.data_type().clone())])?;
     let encoded = converter.convert_columns(std::slice::from_ref(&keys))?;
     let mut order: Vec<u32> = (0..).take(keys.len()).collect();

@@ -273,7 +273,8 @@ fn compile_cast(
     on_error: OnError,
     ctx: &EvalContext,
 ) -> Result<ExprRef, FunctionError> {
-    let (from, input) = (input.data_type().clone(), compile(input, ctx)?);
+    let from = input.data_type().clone();
+    let input = compile(input, ctx)?;
     Ok(Arc::new(CastExpr { input, from, data_type: to.clone(), on_error, ctx: ctx.clone() }))
 }
 
@@ -415,7 +416,9 @@ impl CallExpr {
         if rows == 1 || all <= MAX_BATCH_BYTES {
             return self.run_kernel(values, rows, all);
         }
-        let (frame, mut parts, mut retained) = (Frame::open(), Vec::new(), 0);
+        let frame = Frame::open();
+        let mut parts = Vec::new();
+        let mut retained = 0;
         for range in batch_size::ranges(rows, usize::MAX, |row| input_bytes(row..row + 1)) {
             let values: Vec<_> = values.iter().map(|value| value.slice(range.clone())).collect();
             let part = self.run_kernel(&values, range.len(), input_bytes(range))?;
@@ -441,7 +444,10 @@ impl CallExpr {
             budget::require(input_bytes)?;
         }
 
-        let (types, data_type, ctx, memory) = (&self.types, &self.data_type, &self.ctx, &self.memory);
+        let types = &self.types;
+        let data_type = &self.data_type;
+        let ctx = &self.ctx;
+        let memory = &self.memory;
         let result = (self.kernel)(&Args { values, types, data_type, ctx, rows, memory });
         if memory.load(Ordering::Relaxed) != 0 {
             budget::pin();
@@ -460,7 +466,8 @@ impl Expr for CallExpr {
         if batch.num_rows() == 0 {
             return Ok(empty_result(&self.data_type));
         }
-        let (_clock, frame) = (clock::hold(), Frame::open());
+        let _clock = clock::hold();
+        let frame = Frame::open();
         let values = self.args.iter().map(|arg| arg.eval(batch)).collect::<Result<Vec<_>, _>>()?;
         let scalar = !self.per_row && values.iter().all(|v| matches!(v, ColumnarValue::Scalar(_)));
         let rows = if scalar { 1 } else { batch.num_rows() };

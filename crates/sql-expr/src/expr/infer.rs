@@ -349,7 +349,8 @@ pub(super) fn coerce_to_booleans(
 }
 
 pub(super) fn comparable(name: &str, args: Vec<ScalarExpr>) -> Result<Vec<ScalarExpr>, FunctionError> {
-    let (a, b) = (&args[0].data_type().kind, &args[1].data_type().kind);
+    let a = &args[0].data_type().kind;
+    let b = &args[1].data_type().kind;
     let date_and_time =
         (*a == TypeKind::Date) != (*b == TypeKind::Date) && *a != TypeKind::Null && *b != TypeKind::Null;
     let types: Vec<_> = args.iter().map(|a| a.data_type().clone()).collect();
@@ -360,7 +361,8 @@ pub(super) fn comparable(name: &str, args: Vec<ScalarExpr>) -> Result<Vec<Scalar
 }
 
 fn arithmetic(name: &str, args: Vec<ScalarExpr>, nullable: bool) -> Result<ScalarExpr, FunctionError> {
-    let (a, b) = (args[0].data_type().kind.clone(), args[1].data_type().kind.clone());
+    let a = args[0].data_type().kind.clone();
+    let b = args[1].data_type().kind.clone();
     let intervals = matches!(a, TypeKind::IntervalDayTime | TypeKind::IntervalYearMonth);
     if intervals && a == b && matches!(name, "+" | "-") {
         return Ok(typed_call(operator(name), args, DataType { kind: a, nullable }));
@@ -392,7 +394,8 @@ fn arithmetic(name: &str, args: Vec<ScalarExpr>, nullable: bool) -> Result<Scala
         return Err(wrong_types(name, &args));
     }
     let mut args = args.into_iter();
-    let (left, right) = (args.next().expect("counted"), args.next().expect("counted"));
+    let left = args.next().expect("counted");
+    let right = args.next().expect("counted");
     if let (Some(l), Some(r), false) = (exact_digits(&a), exact_digits(&b), is_integer(&a) && is_integer(&b))
     {
         let decimal = |(p, s): (u32, u32)| TypeKind::Decimal { precision: p as u8, scale: s as u8 };

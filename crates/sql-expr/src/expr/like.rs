@@ -77,7 +77,8 @@ impl LikeMatcher {
 
 /// `text LIKE pattern`, for patterns without an escape character.
 pub(crate) fn like(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, pattern) = (args.str(0), args.str(1));
+    let text = args.str(0);
+    let pattern = args.str(1);
     if pattern.is_constant()
         && !text.is_constant()
         && let Some(pattern) = pattern.get(0)

@@ -30,7 +30,8 @@ pub(super) fn any_of(x: &ScalarExpr, list: &[ScalarExpr]) -> Result<ScalarExpr, 
     if list.len() <= MAX_CHAIN || !supports_hash_set(&x.data_type().to_arrow()) {
         return one_of(list.iter().map(equal).collect::<Result<_, _>>()?);
     }
-    let (mut groups, mut others) = (InListGroups::default(), Vec::new());
+    let mut groups = InListGroups::default();
+    let mut others = Vec::new();
     for value in list {
         if value.is_constant() { groups.add(x, value)? } else { others.push(equal(value)?) }
     }

@@ -49,7 +49,8 @@ pub(crate) fn kernel(name: &str) -> Option<Kernel> {
 }
 
 fn concatenate(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (x, y) = (args.str(0), args.str(1));
+    let x = args.str(0);
+    let y = args.str(1);
     super::functions::string::texts(args, |i, out| {
         out.extend([x.get(i)?, y.get(i)?]);
         Some(())
@@ -115,7 +116,8 @@ fn primitive<T: ArrowPrimitiveType>(args: &Args<'_>, op: char, integer: bool) ->
 
     let zero = T::Native::ZERO;
     let run = |x: T::Native, y: T::Native| if op == '/' { x.div_wrapping(y) } else { x.mod_wrapping(y) };
-    let (left, right) = (args.prim::<T>(0), args.prim::<T>(1));
+    let left = args.prim::<T>(0);
+    let right = args.prim::<T>(1);
     if let ColumnarValue::Scalar(_) = args.values[1] {
         let Some(y) = right.get(0) else {
             return Ok(arrow::array::new_null_array(&T::DATA_TYPE, args.rows));
@@ -142,8 +144,8 @@ fn each_pair<T: ArrowPrimitiveType>(
     args: &Args<'_>,
     op: impl Fn(T::Native, T::Native) -> T::Native,
 ) -> Result<ArrayRef, EvalError> {
-    let (left, right) =
-        (args.values[0].array().as_primitive::<T>(), args.values[1].array().as_primitive::<T>());
+    let left = args.values[0].array().as_primitive::<T>();
+    let right = args.values[1].array().as_primitive::<T>();
     let null = |side: &PrimitiveArray<T>| side.is_null(0);
     Ok(Arc::new(match (&args.values[0], &args.values[1]) {
         (ColumnarValue::Array(_), ColumnarValue::Scalar(_)) if null(right) => {
@@ -169,12 +171,14 @@ fn decimal(args: &Args<'_>, op: char, precision: u8, scale: u8) -> Result<ArrayR
         TypeKind::Decimal { scale, .. } => u32::from(scale),
         _ => 0,
     };
-    let (s1, s2) = (scale_of(0), scale_of(1));
+    let s1 = scale_of(0);
+    let s2 = scale_of(1);
     if let Some(values) = narrow_decimal(args, op, [s1, s2], precision, scale.into())? {
         return Ok(Arc::new(values.with_precision_and_scale(precision, scale as i8)?));
     }
 
-    let (left, right) = (args.prim::<Decimal128Type>(0), args.prim::<Decimal128Type>(1));
+    let left = args.prim::<Decimal128Type>(0);
+    let right = args.prim::<Decimal128Type>(1);
     let eval_row = |x: i128, y: i128| -> Result<Option<i128>, EvalError> {
         if y == 0 && matches!(op, '/' | '%') {
             return Err(EvalError(
@@ -281,7 +285,8 @@ fn is_nested(args: &Args<'_>) -> bool {
 /// Tests ARRAYs, ROWs, MAPs and MULTISETs for equality, or for inequality if `equal` is false. With
 /// `distinct`, NULLs compare as in IS DISTINCT FROM. Otherwise a NULL operand yields NULL.
 fn compare_nested(args: &Args<'_>, equal: bool, distinct: bool) -> Result<ArrayRef, EvalError> {
-    let (left, right) = (args.any(0), args.any(1));
+    let left = args.any(0);
+    let right = args.any(1);
     let rows = encoded(&[left.array, right.array])?;
     let eval_row = |i| match (left.index(i), right.index(i)) {
         (Some(l), Some(r)) => {

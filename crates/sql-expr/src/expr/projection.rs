@@ -71,7 +71,8 @@ pub struct SharedColumns {
 
 impl SharedColumns {
     pub fn append_to(&self, mut batch: RecordBatch) -> Result<RecordBatch, EvalError> {
-        let (rows, mut width) = (batch.num_rows(), self.first);
+        let rows = batch.num_rows();
+        let mut width = self.first;
         for layer in &self.layers {
             let mut columns: Vec<_> = batch.columns().iter().take(width).cloned().map(Some).collect();
             columns.resize(width, None);
@@ -289,7 +290,8 @@ mod tests {
 
     #[test]
     fn repeated_subexpressions_are_computed_once() {
-        let (sum, product) = (apply("+", [&column(0), &column(1)]), apply("*", [&column(2), &column(2)]));
+        let sum = apply("+", [&column(0), &column(1)]);
+        let product = apply("*", [&column(2), &column(2)]);
         let filter = apply(">", [&sum, &literal_int(0)]);
         assert_eq!(shape(&filter, &[apply("-", [&sum, &product]), product]), (1, 1, vec![2, 3]));
     }

@@ -36,7 +36,8 @@ pub(crate) fn days_in_month(year: i64, month: u32) -> u32 {
 pub(crate) fn add_months(days: i64, months: i64) -> i64 {
     let (year, month, day) = civil_from_days(days);
     let total = year * 12 + i64::from(month) - 1 + months;
-    let (year, month) = (total.div_euclid(12), total.rem_euclid(12) as u32 + 1);
+    let year = total.div_euclid(12);
+    let month = total.rem_euclid(12) as u32 + 1;
     days_from_civil(year, month, day.min(days_in_month(year, month)))
 }
 
@@ -140,7 +141,8 @@ pub(crate) fn add_interval(args: &Args<'_>, sign: i64) -> Result<ArrayRef, EvalE
     let values = [widen_to_i64(&args.values[0])?, widen_to_i64(&args.values[1])?];
     let units = Args { values: &values, ..*args };
     let months = args.types[1].kind == TypeKind::IntervalYearMonth;
-    let (x, y) = (units.prim::<Int64Type>(0), units.prim::<Int64Type>(1));
+    let x = units.prim::<Int64Type>(0);
+    let y = units.prim::<Int64Type>(1);
     let by_months = |value: i64, by: i64| {
         let moved = add_months(value.div_euclid(per_day), by);
         moved.wrapping_mul(per_day).wrapping_add(value.rem_euclid(per_day))
@@ -149,7 +151,8 @@ pub(crate) fn add_interval(args: &Args<'_>, sign: i64) -> Result<ArrayRef, EvalE
     if matches!(stamp.data_type(), ArrowType::Timestamp(TimeUnit::Nanosecond, _)) {
         let checked = |row| {
             let (Some(value), Some(by)) = (x.get(row), y.get(row)) else { return Ok(None) };
-            let (days, by) = (value.div_euclid(per_day), by.wrapping_mul(sign));
+            let days = value.div_euclid(per_day);
+            let by = by.wrapping_mul(sign);
             let (count, each) = if months { (add_months(days, by) - days, per_day) } else { (by, unit) };
             let moved = i64::try_from(i128::from(value) + i128::from(count) * i128::from(each));
             moved.map(Some).map_err(|_| out_of_range("the result"))
@@ -169,7 +172,8 @@ pub(crate) fn add_interval(args: &Args<'_>, sign: i64) -> Result<ArrayRef, EvalE
     }
 
     let one = |row| {
-        let (value, by) = (x.get(row)?, y.get(row)?.wrapping_mul(sign));
+        let value = x.get(row)?;
+        let by = y.get(row)?.wrapping_mul(sign);
         Some(match (time, months) {
             (true, true) => value,
             (true, false) => (value + by % DAY_MS).rem_euclid(DAY_MS),

@@ -188,7 +188,8 @@ pub fn conjuncts(expr: &ScalarExpr) -> Vec<ScalarExpr> {
 /// operand.
 #[doc(hidden)]
 pub fn operands<'a>(function: &str, expr: &'a ScalarExpr) -> Vec<&'a ScalarExpr> {
-    let (mut pending, mut found) = (vec![expr], Vec::new());
+    let mut pending = vec![expr];
+    let mut found = Vec::new();
     while let Some(expr) = pending.pop() {
         match expr {
             ScalarExpr::Call { function: joined, args, .. } if *joined == function => {

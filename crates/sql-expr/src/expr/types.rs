@@ -33,7 +33,8 @@ pub fn exact_digits(kind: &TypeKind) -> Option<(u32, u32)> {
 
 /// The type of `left operator right` for exact numbers of which at least one is a DECIMAL.
 pub(crate) fn decimal_result(operator: &str, left: (u32, u32), right: (u32, u32)) -> TypeKind {
-    let ((p1, s1), (p2, s2)) = (left, right);
+    let (p1, s1) = left;
+    let (p2, s2) = right;
     match operator {
         "*" => adjust_decimal(p1 + p2 + 1, s1 + s2),
         "/" => {

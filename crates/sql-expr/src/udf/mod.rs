@@ -159,7 +159,8 @@ impl UserFunction {
         let mut given = args;
         if let Some(wanted) = &signature.args {
             if wanted.len() != given.len() {
-                let (expected, got) = (wanted.len().to_string(), given.len());
+                let expected = wanted.len().to_string();
+                let got = given.len();
                 return Err(FunctionError::Arguments { function: self.name.clone(), expected, got });
             }
             let is_null =
@@ -186,8 +187,10 @@ impl UserFunction {
             cast(arg, wanted.clone().with_nullable(nullable), false)
         };
         let args = args.into_iter().zip(signature.args.iter().flatten()).map(converted);
-        let (args, data_type) = (args.collect::<Result<_, _>>()?, signature.result.clone());
-        let (name, identity) = (self.name.clone(), self.identity.clone());
+        let args = args.collect::<Result<_, _>>()?;
+        let data_type = signature.result.clone();
+        let name = self.name.clone();
+        let identity = self.identity.clone();
         let function = Self { name, identity, signature: Some(signature), evaluation, ..*self };
         Ok(ScalarExpr::User { function: Arc::new(function), args, data_type })
     }

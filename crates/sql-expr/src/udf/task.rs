@@ -158,7 +158,8 @@ mod tests {
     #[test]
     fn operators_of_one_attempt_share_their_workers() {
         let context = OperatorContext::detached("calc", 0, 2);
-        let (first, second) = (TaskWorkers::enter(&context), TaskWorkers::enter(&context));
+        let first = TaskWorkers::enter(&context);
+        let second = TaskWorkers::enter(&context);
         assert!(Rc::ptr_eq(&first, &second));
         let rescaled = TaskWorkers::enter(&OperatorContext::detached("calc", 0, 3));
         assert!(!Rc::ptr_eq(&first, &rescaled));

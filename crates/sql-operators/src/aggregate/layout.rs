@@ -99,8 +99,8 @@ impl Layout {
         };
 
         let layout = self.clone();
-        let ((theirs, their_calls), (ours, our_calls)) =
-            (parse_fingerprint(written), parse_fingerprint(&self.fingerprint));
+        let (theirs, their_calls) = parse_fingerprint(written);
+        let (ours, our_calls) = parse_fingerprint(&self.fingerprint);
         let known = their_calls.is_some() && our_calls.is_some();
         if theirs == ours && (!known || their_calls == our_calls) {
             let found: Vec<_> = self.calls.iter().map(|(columns, _)| Some(columns.clone())).collect();

@@ -200,7 +200,8 @@ impl Accumulator for SlidingMinMax {
 
     /// Merges only into groups that contain nothing but restored values.
     fn merge(&mut self, groups: &[u32], state: &[ArrayRef]) -> OperatorResult<()> {
-        let ((values, owners), (counts, _)) = (unlist(&state[0], groups)?, unlist(&state[1], groups)?);
+        let (values, owners) = unlist(&state[0], groups)?;
+        let (counts, _) = unlist(&state[1], groups)?;
         if counts.len() != owners.len() {
             return Err(OperatorError::fatal(
                 "corrupt aggregate state: the numbers of values and counts differ",

@@ -27,7 +27,10 @@ fn expressions(steps: &[(u8, [Index; 3])]) -> (Vec<ScalarExpr>, Vec<ScalarExpr>)
     let mut numbers = vec![literal_int(0), column(0), column(1), column(2)];
     let mut conditions = vec![apply("<>", [&numbers[1], &numbers[0]])];
     for (kind, [a, b, c]) in steps {
-        let (x, y, p, q) = (a.get(&numbers), b.get(&numbers), c.get(&conditions), a.get(&conditions));
+        let x = a.get(&numbers);
+        let y = b.get(&numbers);
+        let p = c.get(&conditions);
+        let q = a.get(&conditions);
         match kind {
             0 => numbers.push(apply("+", [x, y])),
             1 => numbers.push(apply("/", [x, y])),

@@ -141,7 +141,8 @@ mod tests {
         let mut live = [vec![], vec![]];
         let mut output = Vec::new();
         for (input, rows, restores) in steps {
-            let (live, mut lines): (&mut Vec<String>, _) = (&mut live[*input], Vec::new());
+            let live: &mut Vec<String> = &mut live[*input];
+            let mut lines = Vec::new();
             for (value, retracts) in rows {
                 if *retracts && !live.is_empty() {
                     lines.push(format!("-D|{}", live.remove(usize::from(value.unwrap_or(0)) % live.len())));

@@ -315,7 +315,8 @@ impl RegularJoinState {
         changes: &InputChanges,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let ([left, right], mut pending) = (&mut self.sides, PendingJoinOutput::default());
+        let [left, right] = &mut self.sides;
+        let mut pending = PendingJoinOutput::default();
         for (row, slot) in changes.slots.iter().enumerate() {
             let change = changes.change(row);
             let Some(counts) = self.counts.get_mut(change.key as usize) else {
@@ -350,7 +351,8 @@ impl RegularJoinState {
                 has_reloaded = true;
                 self.join_wide(changes, row, &mut pending, out)?;
             } else {
-                let ([left, right], counts) = (&mut self.sides, &mut self.counts[key as usize]);
+                let [left, right] = &mut self.sides;
+                let counts = &mut self.counts[key as usize];
                 if !counts.defer(retracts) {
                     interrupt::check()?;
                     counts.flush(left, key);

@@ -63,7 +63,8 @@ impl LazyRestore {
 
     /// Removes and returns the pending slices that contain these keys.
     pub(super) fn take_for(&mut self, keys: &[ArrayRef], rows: usize) -> OperatorResult<Vec<RestoredState>> {
-        let (mut hashes, mut is_needed) = (Vec::new(), vec![false; usize::from(self.max_parallelism)]);
+        let mut hashes = Vec::new();
+        let mut is_needed = vec![false; usize::from(self.max_parallelism)];
         hash_columns(keys, rows, &mut hashes)?;
         for hash in hashes {
             is_needed[usize::from(key_group(hash, self.max_parallelism))] = true;

@@ -125,7 +125,8 @@ impl RowCondition {
         if is_integer(from) && *to == TypeKind::Double {
             return Some(Self::IntegerToDouble(Box::new(input)));
         }
-        let ((digits, scale), (new_digits, new_scale)) = (exact_digits(from)?, exact_digits(to)?);
+        let (digits, scale) = exact_digits(from)?;
+        let (new_digits, new_scale) = exact_digits(to)?;
         let is_lossless = new_scale >= scale
             && new_digits - new_scale >= digits - scale
             && (is_integer(from) || !is_integer(to));
@@ -192,7 +193,8 @@ impl RowCondition {
                 Value::Boolean(eval(&operands[0])?.partial_cmp(&eval(&operands[1])?).map_or(*of_nan, holds))
             }
             Self::Logic(decisive, operands) => {
-                let (decisive, left) = (Value::Boolean(*decisive), eval(&operands[0]));
+                let decisive = Value::Boolean(*decisive);
+                let left = eval(&operands[0]);
                 if left == Some(decisive) {
                     return left;
                 }
@@ -235,7 +237,8 @@ fn aggregate<'a>(call: &AggregateCall, mut values: impl Iterator<Item = Value<'a
         AggregateFunction::Max => return values.filter_map(exact).max().map(Value::Exact),
         _ => {}
     }
-    let (mut sum, mut count) = (values.next()?, 1);
+    let mut sum = values.next()?;
+    let mut count = 1;
     for value in values {
         count += 1;
         sum = match (sum, value) {
@@ -280,7 +283,8 @@ fn arithmetic<'a>(
     if let (Value::Double(x), Value::Double(y)) = (x, y) {
         return Some(Value::Double(apply(op, x, y)));
     }
-    let (x, y) = (exact(x)?, exact(y)?);
+    let x = exact(x)?;
+    let y = exact(y)?;
     Some(Value::Exact(match result {
         TypeKind::Decimal { precision, scale } => {
             decimal::apply(op, (x, scales[0]), (y, scales[1]), (*precision, *scale))?

@@ -374,7 +374,8 @@ type ChunkConsumer<'a> = &'a mut dyn FnMut(ShardChunk, Option<&Provenance>) -> O
 
 impl Scan {
     fn read(&mut self, each: ChunkConsumer<'_>) -> OperatorResult<()> {
-        let (epoch, counted): (_, Vec<usize>) = (self.barrier.epoch, (0..self.columns.len() - 1).collect());
+        let epoch = self.barrier.epoch;
+        let counted: Vec<usize> = (0..self.columns.len() - 1).collect();
         let mut emit = |all: RecordBatch| {
             for start in (0..all.num_rows()).step_by(BATCH_ROWS) {
                 let rows = all.slice(start, BATCH_ROWS.min(all.num_rows() - start));
@@ -401,7 +402,8 @@ impl Scan {
 
     /// Sends the changes of each later version, and a heartbeat while there are none.
     fn follow(&self, follower: u64, each: ChunkConsumer<'_>) -> OperatorResult<()> {
-        let (shard, (published, changed)) = (&self.shard, &self.shard.published);
+        let shard = &self.shard;
+        let (published, changed) = &self.shard.published;
         let mut reached = Some(shard.provenance(&self.barrier));
         each(ShardChunk::Whole, reached.as_ref())?;
         loop {

@@ -244,7 +244,8 @@ impl SourceReader<RecordBatch> for TableReader {
                 self.source.reader.name()
             )));
         }
-        let ((to, from), is_stopped) = (sync_channel(MAX_QUEUED_BATCHES), Arc::<AtomicBool>::default());
+        let (to, from) = sync_channel(MAX_QUEUED_BATCHES);
+        let is_stopped = Arc::<AtomicBool>::default();
         let feed = BatchSender { to, task: TaskWaker(self.task.clone()), is_stopped: is_stopped.clone() };
         let source = self.source.clone();
         let notices = Notices::current();

@@ -224,7 +224,8 @@ impl SortedOverState {
         if !self.rows_clause {
             // Peers share a frame.
             for at in (0..rows.len() - 1).rev() {
-                let ((key, (order, _), _), (next, (next_order, _), _)) = (&rows[at], &rows[at + 1]);
+                let (key, (order, _), _) = &rows[at];
+                let (next, (next_order, _), _) = &rows[at + 1];
                 if key == next && order == next_order {
                     ends[at] = ends[at + 1];
                 }

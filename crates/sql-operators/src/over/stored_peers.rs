@@ -21,7 +21,8 @@ pub(super) struct StoredPeers {
 impl StoredPeers {
     /// `row` is the index of `first` in the new results. It must increase from call to call.
     pub(super) fn add(&mut self, partition: &Partition, first: &Edit, row: usize) {
-        let (start, (order, _)) = (self.slots.len(), &first.position);
+        let start = self.slots.len();
+        let (order, _) = &first.position;
         let peers = partition.range(..&first.position).rev().take_while(|((other, _), _)| other == order);
         self.slots.extend(peers.map(|(_, (slot, _))| *slot));
         if self.slots.len() > start {

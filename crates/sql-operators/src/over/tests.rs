@@ -53,7 +53,9 @@ fn spec(frame: Frame, aggregates: Vec<AggregateCall>) -> OverSpec {
 
 /// The output for each batch.
 fn run(make: impl Fn() -> SortedOver, batches: &[(Vec<Change>, bool)]) -> Vec<Vec<String>> {
-    let (mut operator, mut live, mut outputs) = (Harness::open(make()).unwrap(), Vec::new(), Vec::new());
+    let mut operator = Harness::open(make()).unwrap();
+    let mut live = Vec::new();
+    let mut outputs = Vec::new();
     for (changes, restores) in batches {
         let mut lines = Vec::new();
         for (key, order, value, offset, retracts) in changes {

@@ -48,8 +48,10 @@ fn check(steps: &[Step], operator: &str, room: usize) {
     let rows = |lines: &[String]| {
         batch(&fields, true, &lines.iter().map(String::as_str).collect::<Vec<_>>()).unwrap()
     };
-    let (mut tasks, mut now) = (start(&[], 1, 0), 0);
-    let (mut input, mut output) = (BTreeMap::<_, i64>::new(), BTreeMap::<_, i64>::new());
+    let mut tasks = start(&[], 1, 0);
+    let mut now = 0;
+    let mut input = BTreeMap::<_, i64>::new();
+    let mut output = BTreeMap::<_, i64>::new();
     for step in steps {
         match step {
             Step::Changes(changes) => {
@@ -61,8 +63,8 @@ fn check(steps: &[Step], operator: &str, room: usize) {
                     }
                     *count += if adds { 1 } else { -1 };
                     let time = time.map_or("null".to_owned(), |time| time.to_string());
-                    let (line, mut hashes) =
-                        (format!("{}|{key}|{time}", if adds { "+U" } else { "-U" }), Vec::new());
+                    let line = format!("{}|{key}|{time}", if adds { "+U" } else { "-U" });
+                    let mut hashes = Vec::new();
                     hash_columns(&rows(std::slice::from_ref(&line)).columns()[..2], 1, &mut hashes).unwrap();
                     let group = key_group(hashes[0], DEFAULT_MAX_PARALLELISM);
                     lines[subtask_of(group, tasks.len(), DEFAULT_MAX_PARALLELISM)].push(line);

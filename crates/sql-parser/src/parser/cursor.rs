@@ -231,7 +231,8 @@ impl Cursor {
         if matches!(self.parser.peek_token_ref().token, Token::SingleQuotedString(_)) {
             return Ok((key, self.string()?));
         }
-        let (mut value, mut end) = (String::new(), None);
+        let mut value = String::new();
+        let mut end = None;
         while !self.is_end() {
             let TokenWithSpan { token, span } = self.parser.peek_token_ref();
             if end.is_some_and(|end| end != span.start) {
@@ -249,7 +250,8 @@ impl Cursor {
         if matches!(self.parser.peek_token_ref().token, Token::SingleQuotedString(_)) {
             return self.string();
         }
-        let (mut text, mut end) = (String::new(), None);
+        let mut text = String::new();
+        let mut end = None;
         loop {
             let TokenWithSpan { token, span } = self.parser.peek_token_ref();
             if matches!(token, Token::EOF | Token::Eq) || end.is_some_and(|end| end != span.start) {

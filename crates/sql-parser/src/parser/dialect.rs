@@ -115,7 +115,8 @@ impl Dialect for FlinkDialect {
             if !symmetric {
                 return Expr::Between { expr, negated, low: Box::new(low), high: Box::new(high) };
             }
-            let (low, high) = (Box::new(low), Box::new(high));
+            let low = Box::new(low);
+            let high = Box::new(high);
             let bounds = Expr::BinaryOp { left: low, op: BinaryOperator::And, right: high };
             clause(*expr, if negated { NOT_BETWEEN_SYMMETRIC } else { BETWEEN_SYMMETRIC }, bounds)
         }))

@@ -19,7 +19,8 @@ pub(super) fn wrap(tokens: Vec<TokenWithSpan>) -> Vec<TokenWithSpan> {
     }
     let mut out: Vec<TokenWithSpan> = Vec::with_capacity(tokens.len() + 3);
     // The positions of the unclosed `(` tokens, and of the most recently closed one.
-    let (mut open, mut closed) = (Vec::new(), 0);
+    let mut open = Vec::new();
+    let mut closed = 0;
     for token in tokens {
         match &token.token {
             Token::LParen => open.push(out.len()),
@@ -32,7 +33,8 @@ pub(super) fn wrap(tokens: Vec<TokenWithSpan>) -> Vec<TokenWithSpan> {
                 .get(closed + 1)
                 .is_some_and(|first| ["SELECT", "WITH"].iter().any(|word| is_word(first, word)));
         if follows_query {
-            let (first, last) = (out[closed].span, out[out.len() - 1].span);
+            let first = out[closed].span;
+            let last = out[out.len() - 1].span;
             let function =
                 [raw_word(WRAPPER_FUNCTION.to_owned(), first), TokenWithSpan::new(Token::LParen, first)];
             out.splice(closed..closed, function);

@@ -156,7 +156,8 @@ impl Parameter {
                 enclosed(&[word("TO_TIMESTAMP_LTZ")], args)
             }
             Self::Interval(millis) => {
-                let (sign, millis) = (if *millis < 0 { "-" } else { "" }, millis.unsigned_abs());
+                let sign = if *millis < 0 { "-" } else { "" };
+                let millis = millis.unsigned_abs();
                 let seconds = format!("{sign}{}.{:03}", millis / 1000, millis % 1000);
                 enclosed(&[], vec![word("INTERVAL"), string(&seconds), word("SECOND")])
             }

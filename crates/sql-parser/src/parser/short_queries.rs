@@ -31,7 +31,8 @@ pub(super) fn expand(tokens: Vec<TokenWithSpan>) -> Vec<TokenWithSpan> {
         return tokens;
     }
     // For each token, how many rows start before it and end after it.
-    let (mut opens, mut closes) = (vec![0; tokens.len()], vec![0; tokens.len()]);
+    let mut opens = vec![0; tokens.len()];
+    let mut closes = vec![0; tokens.len()];
     let mut out = Vec::with_capacity(tokens.len());
     let mut awaits_source = false;
     for (at, token) in tokens.iter().enumerate() {
@@ -60,7 +61,8 @@ pub(super) fn expand(tokens: Vec<TokenWithSpan>) -> Vec<TokenWithSpan> {
 /// Whether a query can start after these tokens. `awaits_source`: they end within the head of an INSERT.
 fn is_query_start(before: &[TokenWithSpan], awaits_source: bool) -> bool {
     let Some(at) = before.iter().rposition(|token| token.token != Token::LParen) else { return true };
-    let (previous, is_nested) = (&before[at], at + 1 < before.len());
+    let previous = &before[at];
+    let is_nested = at + 1 < before.len();
     let is_comma = previous.token == Token::Comma;
     let is_in_name = previous.token == Token::Period || is_any(previous, &["INTO", "OVERWRITE"]);
     is_any(previous, BEFORE_QUERY)
@@ -92,7 +94,9 @@ fn starts_rows(tokens: &[TokenWithSpan]) -> bool {
 
 /// The token ranges of the rows of a VALUES clause that start at `first`.
 fn rows(tokens: &[TokenWithSpan], first: usize) -> Vec<std::ops::Range<usize>> {
-    let (mut rows, mut start, mut depth) = (Vec::new(), first, 0usize);
+    let mut rows = Vec::new();
+    let mut start = first;
+    let mut depth = 0usize;
     let mut end = tokens.len();
     for (at, token) in tokens.iter().enumerate().skip(first) {
         let ends_rows = matches!(token.token, Token::RParen | Token::RBracket | Token::SemiColon)

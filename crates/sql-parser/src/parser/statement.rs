@@ -133,7 +133,8 @@ fn other_statement(cursor: &mut Cursor) -> Result<Statement> {
     }
     if cursor.take(&["STOP", "JOB"]) {
         let id = cursor.string()?;
-        let (mut savepoint, mut drain) = (false, false);
+        let mut savepoint = false;
+        let mut drain = false;
         while cursor.take(&["WITH"]) {
             if cursor.take(&["DRAIN"]) {
                 drain = true;

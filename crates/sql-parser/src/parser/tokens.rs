@@ -43,7 +43,9 @@ pub fn tokenize(text: &str) -> Result<Vec<TokenWithSpan>, SqlError> {
 /// All tokens of the text. `sqlparser` stops at the period of `a[1]._f`, which it takes for the start of a
 /// number, so tokenizing resumes after it.
 fn raw_tokens(text: &str) -> Result<Vec<TokenWithSpan>, SqlError> {
-    let (mut tokens, mut rest, mut origin) = (Vec::new(), text, Location::new(1, 1));
+    let mut tokens = Vec::new();
+    let mut rest = text;
+    let mut origin = Location::new(1, 1);
     loop {
         let moved = |at: Location| match at.line {
             1 => Location::new(origin.line, origin.column + at.column - 1),

@@ -214,7 +214,8 @@ impl TypeParser<'_> {
     }
 
     fn decimal(&mut self) -> Result<TypeKind, SqlError> {
-        let (mut precision, mut scale) = (10, 0);
+        let mut precision = 10;
+        let mut scale = 0;
         if self.take_token(&Token::LParen) {
             let span = self.span();
             precision = self.number()?;

@@ -79,7 +79,8 @@ pub(super) fn subquery(expr: &Expr) -> Option<(Subquery, bool)> {
 
 /// The conditions that `expr` joins by AND.
 pub(super) fn and_parts(expr: &Expr) -> Vec<&Expr> {
-    let (mut pending, mut parts) = (vec![expr], Vec::new());
+    let mut pending = vec![expr];
+    let mut parts = Vec::new();
     while let Some(expr) = pending.pop() {
         match expr {
             Expr::BinaryOp { left, op: BinaryOperator::And, right } => pending.extend([&**right, &**left]),
@@ -213,7 +214,8 @@ pub(super) fn quantified(expr: &Expr, only_true: bool) -> Option<Expr> {
     let text = if only_true && !all {
         holds
     } else {
-        let (rows, values) = (select_from_query("COUNT(*)"), select_from_query("COUNT(`$v`)"));
+        let rows = select_from_query("COUNT(*)");
+        let values = select_from_query("COUNT(`$v`)");
         // The result is unknown if a NULL in the query could change it.
         let (empty, open) = if all { ("TRUE", "") } else { ("FALSE", "NOT ") };
         format!(

@@ -133,7 +133,8 @@ impl Binder<'_> {
         let [collection] = array_exprs.as_slice() else {
             return Err(SqlError::unsupported("UNNEST with multiple collections", relation.span()));
         };
-        let (value, span) = (self.scalar(collection, scope)?, collection.span());
+        let value = self.scalar(collection, scope)?;
+        let span = collection.span();
         let elements = UnnestCall {
             function_name: "UNNEST",
             collection: value,
@@ -359,7 +360,8 @@ pub(super) fn join_plans(
         }
     }
 
-    let (left, right) = (Box::new(left), Box::new(right));
+    let left = Box::new(left);
+    let right = Box::new(right);
     let node = Node::Join { left, right, kind, condition, ttl: [None; 2] };
     let mut plan = Plan { node, schema };
     if !is_append_join(&plan) {

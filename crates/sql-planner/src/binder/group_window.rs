@@ -49,7 +49,8 @@ impl Binder<'_> {
 
         let (time, kind) = self.bind_window_arguments(&window, &scope)?;
         let mut keys = Vec::new();
-        let (mut plan, mut scope) = (plan, scope);
+        let mut plan = plan;
+        let mut scope = scope;
         if matches!(kind, WindowKind::Session { .. }) {
             // Session windows are partitioned by the other grouping keys.
             let key_exprs =
@@ -66,7 +67,8 @@ impl Binder<'_> {
             None
         });
         let plan = with_window(plan, time, (kind, firing), keys);
-        let (input_width, len) = (scope.schema.len(), 3);
+        let input_width = scope.schema.len();
+        let len = 3;
         let start = plan.schema.len() - len;
         for (column, windowed) in scope.schema.iter_mut().zip(&plan.schema) {
             (column.rowtime, column.grouped_time) = (windowed.rowtime, windowed.grouped_time);

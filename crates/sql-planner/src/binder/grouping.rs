@@ -216,7 +216,8 @@ pub(super) fn expand(
     function_values: &[Vec<i64>],
 ) -> ExpandedGroupingSets {
     let width = plan.schema.len();
-    let (mut inputs, mut schema): (Vec<Plan>, Schema) = (Vec::new(), Vec::new());
+    let mut inputs: Vec<Plan> = Vec::new();
+    let mut schema: Schema = Vec::new();
     for (number, set) in sets.iter().enumerate() {
         let mut projection = all_columns(&plan.schema);
         let is_in_set = |key: usize| set.contains(&key);

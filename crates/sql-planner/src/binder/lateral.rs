@@ -25,7 +25,8 @@ impl Binder<'_> {
         condition: Option<&ast::Expr>,
     ) -> Result<(Plan, Scope), SqlError> {
         let span = query.span();
-        let (mut right, mut name) = (self.bind_subquery(query, &scope)?, Vec::new());
+        let mut right = self.bind_subquery(query, &scope)?;
+        let mut name = Vec::new();
         let is_correlated = is_correlated_plan(&mut right);
         if is_correlated && !matches!(kind, JoinKind::Inner | JoinKind::Left) {
             let message = "The LATERAL subquery of a RIGHT or FULL JOIN cannot reference the left input";

@@ -237,7 +237,8 @@ impl MatchScope<'_, '_> {
     /// Strips the pattern variable from the column references in `expr`. Returns the variable and the
     /// stripped expression.
     fn strip_variable(&self, expr: &Expr) -> Result<(Option<usize>, Expr), SqlError> {
-        let (mut expr, mut variable) = (expr.clone(), None);
+        let mut expr = expr.clone();
+        let mut variable = None;
         let text = expr.to_string();
         let stripped = walk::expressions_mut(&mut expr, |part: &mut Expr| {
             let Expr::CompoundIdentifier(parts) = part else { return ControlFlow::Continue(()) };
@@ -291,7 +292,8 @@ impl MatchScope<'_, '_> {
     }
 
     fn aggregate(&self, function: &Function) -> Result<ScalarExpr, SqlError> {
-        let (mut function, mut variable) = (function.clone(), None);
+        let mut function = function.clone();
+        let mut variable = None;
         if let FunctionArguments::List(list) = &mut function.args {
             if list.duplicate_treatment.is_some() {
                 let message = format!("DISTINCT/ALL not allowed with {} function", function.name);
@@ -331,7 +333,8 @@ impl ExprScope for MatchScope<'_, '_> {
 
     fn intercept(&self, expr: &Expr) -> Option<Result<ScalarExpr, SqlError>> {
         let Expr::Function(function) = expr else { return None };
-        let (name, span) = (function.name.to_string().to_ascii_uppercase(), function.name.span());
+        let name = function.name.to_string().to_ascii_uppercase();
+        let span = function.name.span();
         let list: &[FunctionArg] = match &function.args {
             FunctionArguments::List(list) => &list.args,
             _ => &[],
@@ -382,7 +385,8 @@ fn pattern_elements(
     pattern: &MatchRecognizePattern,
     span: Span,
 ) -> Result<(Vec<PatternElement>, Option<String>), SqlError> {
-    let (mut elements, mut within) = (Vec::new(), None);
+    let mut elements = Vec::new();
+    let mut within = None;
     add_elements(pattern, span, &mut elements, &mut within)?;
     let reject = |message: &str| Err(SqlError::validation(message, span));
     for (at, element) in elements.iter().enumerate() {

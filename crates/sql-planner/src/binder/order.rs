@@ -101,7 +101,8 @@ impl<'a> OrderAndLimit<'a> {
 impl Binder<'_> {
     /// Applies ORDER BY and LIMIT to a query body other than a SELECT, such as a UNION.
     pub(super) fn ordered(&self, plan: Plan, ordering: &OrderAndLimit<'_>) -> Result<Plan, SqlError> {
-        let (width, scope) = (plan.schema.len(), Scope::of(plan.schema.clone(), Vec::new()));
+        let width = plan.schema.len();
+        let scope = Scope::of(plan.schema.clone(), Vec::new());
         let mut exprs = Vec::new();
         for by in ordering.by {
             exprs.push(match ordinal(&by.expr, width)? {

@@ -81,7 +81,8 @@ fn with_call_options(mut options: PredictOptions, config: &ast::Expr) -> Result<
         ))
     })?;
     for entry in texts.chunks_exact(2) {
-        let (key, value) = (entry[0].as_str(), entry[1].as_str());
+        let key = entry[0].as_str();
+        let value = entry[1].as_str();
         let is_one_of =
             |values: [&str; 2]| values.iter().any(|known| known.eq_ignore_ascii_case(value)).then_some(());
         let (accepted, expected) = match key {

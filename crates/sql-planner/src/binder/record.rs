@@ -49,7 +49,8 @@ pub fn to_record(plan: Plan, record: &[Field], span: Span) -> Result<Plan, SqlEr
             return Err(mismatch(format!("Two columns are named '{}'; rename one with AS.", field.name)));
         }
         let value = column(&plan.schema, at);
-        let (from, to) = (value.data_type(), &field.data_type);
+        let from = value.data_type();
+        let to = &field.data_type;
         if !is_implicitly_castable(&from.kind, &to.kind) {
             return Err(mismatch(format!(
                 "Column '{}' is of type {from}, which cannot be assigned to a field of type {to}.",

@@ -51,8 +51,8 @@ impl Binder<'_> {
         let seed = seed.collect::<Result<Vec<_>, _>>()?;
         let invalid = |error: FunctionError| SqlError::validation(error.to_string(), span);
         let draw = call("RAND", seed).and_then(|random| call("*", vec![random, literal_int(100)]));
-        let (projection, names) =
-            (all_columns(&plan.schema), plan.schema.iter().map(|c| c.name.clone()).collect());
+        let projection = all_columns(&plan.schema);
+        let names = plan.schema.iter().map(|c| c.name.clone()).collect();
         // The optimizer never moves a nondeterministic column, so the draw stays above the final rows.
         let plan = if self.ctx.streaming { plan } else { settled(plan) };
         let (plan, at) = plan.with_columns(&[draw.map_err(invalid)?]);

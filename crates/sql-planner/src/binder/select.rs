@@ -45,7 +45,9 @@ impl Binder<'_> {
         let (mut plan, mut scope) = self.from(&select.from)?;
         let rewritten =
             self.is_postgres.then(|| self.postgres_select(select, ordering, (&mut plan, &mut scope)));
-        let (rewritten, mut select, mut ordering) = (rewritten.transpose()?, select, *ordering);
+        let rewritten = rewritten.transpose()?;
+        let mut select = select;
+        let mut ordering = *ordering;
         if let Some((postgres, by)) = &rewritten {
             (select, ordering.by) = (postgres, by);
         }

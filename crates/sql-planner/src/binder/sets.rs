@@ -148,7 +148,8 @@ fn intersect_or_except(
 /// Repeats each row according to the two counts that follow its `width` columns: their minimum if
 /// `is_intersect` is set, and otherwise their difference.
 fn repeat_rows(plan: Plan, width: usize, is_intersect: bool, span: Span) -> Result<Plan, SqlError> {
-    let (left, right) = (column(&plan.schema, width), column(&plan.schema, width + 1));
+    let left = column(&plan.schema, width);
+    let right = column(&plan.schema, width + 1);
     let times = if is_intersect { call("LEAST", vec![left, right]) } else { call("-", vec![left, right]) };
     let collection = times.and_then(|times| call("$REPEATED", vec![times]));
     let collection = collection.map_err(|error| SqlError::validation(error.to_string(), span))?;

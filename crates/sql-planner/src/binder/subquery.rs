@@ -396,7 +396,9 @@ pub(super) fn left_join(left: Plan, right: Plan, on: &[ScalarExpr]) -> (Plan, us
         column.data_type.nullable = true;
         Column { window: None, ..column.materialized() }
     }));
-    let (left, right, kind) = (Box::new(left), Box::new(right), JoinKind::Left);
+    let left = Box::new(left);
+    let right = Box::new(right);
+    let kind = JoinKind::Left;
     let node = Node::Join { left, right, kind, condition, ttl: [None; 2] };
     let mark = schema.len() - 1;
     (Plan { node, schema }, mark, width)

@@ -209,7 +209,8 @@ fn check_lookup(
             Some(_) => "a registered stream".to_owned(),
             None => format!("connector '{}'", table.connector()),
         };
-        let (name, supported) = (table.name(), lookup_sources());
+        let name = table.name();
+        let supported = lookup_sources();
         return Err(SqlError::unsupported(
             format!("A lookup join with {kind} (table '{name}'; lookups are supported for {supported})"),
             spans.0,
@@ -299,7 +300,8 @@ fn event_time_join(
         return invalid(message.to_owned(), spans.0);
     }
     check_key_is_joined(&left, &right, &condition, &key, spans.1)?;
-    let (left, right) = (Box::new(left), Box::new(right));
+    let left = Box::new(left);
+    let right = Box::new(right);
     Ok(Node::TemporalJoin { left, right, kind, condition, left_time, right_time, key })
 }
 
@@ -335,7 +337,8 @@ fn with_final_rows(
     };
     check_key_is_joined(&left, &right, &condition, &key, spans.1)?;
     let right_time = right.schema.len() - 1;
-    let (left, right) = (Box::new(left), Box::new(right));
+    let left = Box::new(left);
+    let right = Box::new(right);
     Ok(Node::TemporalJoin { left, right, kind, condition, left_time, right_time, key })
 }
 

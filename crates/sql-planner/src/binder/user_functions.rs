@@ -81,7 +81,8 @@ impl Binder<'_> {
         kind: JoinKind,
         condition: Option<&ast::Expr>,
     ) -> Result<(Plan, Scope), SqlError> {
-        let (name, span) = (function.name.to_string(), function.name.span());
+        let name = function.name.to_string();
+        let span = function.name.span();
         if udf.shape != UdfKind::Table {
             return Err(SqlError::validation(format!("{name} is not a table function"), span));
         }

@@ -53,7 +53,9 @@ impl Binder<'_> {
             let is_shared = |at: &usize| of_right.iter().any(|c| c.name == scope.schema[*at].name);
             scope.star().filter(is_shared).map(|at| scope.schema[at].name.clone()).collect()
         });
-        let (mut condition, mut merged, mut coalesced) = (Vec::new(), Vec::new(), Vec::new());
+        let mut condition = Vec::new();
+        let mut merged = Vec::new();
+        let mut coalesced = Vec::new();
         for name in names {
             let left = scope.column_index(&name, span)?;
             let right = right_scope.column_index(&name, span)?;

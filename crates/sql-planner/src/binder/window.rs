@@ -58,7 +58,8 @@ impl Binder<'_> {
             "TUMBLE" => WindowKind::Tumble { size_ms: interval(self, 2)?, offset_ms },
             "HOP" => WindowKind::Hop { slide_ms: interval(self, 2)?, size_ms: interval(self, 3)?, offset_ms },
             "CUMULATE" => {
-                let (step_ms, max_size_ms) = (interval(self, 2)?, interval(self, 3)?);
+                let step_ms = interval(self, 2)?;
+                let max_size_ms = interval(self, 3)?;
                 if max_size_ms % step_ms != 0 {
                     return Err(SqlError::validation(
                         format!(

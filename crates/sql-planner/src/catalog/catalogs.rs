@@ -203,7 +203,8 @@ impl Catalog {
     /// As [`Self::create_catalog`]. The catalog is then unchanged.
     pub fn alter_catalog(&mut self, name: &Ident, operation: &AlterCatalog, base_dir: &Path) -> Result<()> {
         let old = self.entry(&name.value, name.span)?;
-        let (mut comment, mut options) = (old.comment.clone(), old.options.clone());
+        let mut comment = old.comment.clone();
+        let mut options = old.options.clone();
         match operation {
             AlterCatalog::Set(set) => set_options(&mut options, set),
             AlterCatalog::Reset(keys) => options.retain(|(key, _)| !keys.contains(key)),

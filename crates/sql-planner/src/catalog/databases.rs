@@ -71,7 +71,8 @@ impl Catalog {
         if_not_exists: bool,
         database: Database,
     ) -> Result<()> {
-        let (path, span) = (self.database_path(name)?, name.span());
+        let path = self.database_path(name)?;
+        let span = name.span();
         if self.skips_changes_to(&path) {
             return Ok(());
         }
@@ -134,7 +135,8 @@ impl Catalog {
     }
 
     pub(super) fn drop_database(&mut self, drop: &Drop) -> Result<()> {
-        let (path, span) = (self.database_path(&drop.name)?, drop.name.span());
+        let path = self.database_path(&drop.name)?;
+        let span = drop.name.span();
         if self.skips_changes_to(&path) || drop.if_exists && !self.has_database(&path, span)? {
             return Ok(());
         }

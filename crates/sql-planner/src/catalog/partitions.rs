@@ -66,7 +66,8 @@ impl Catalog {
     ) -> Result<()> {
         let spec = self.partition_spec(name, given)?;
         let partition = spec.complete(name)?;
-        let (table, shown) = (&spec.table, spec.name_of(&partition));
+        let table = &spec.table;
+        let shown = spec.name_of(&partition);
         let entry =
             self.database_mut(&table.parent()).and_then(|database| database.objects.get_mut(&table.object));
         let is_changed = entry.is_some_and(|entry| match exists {

@@ -64,7 +64,8 @@ impl Catalog {
     /// The databases of the default catalog, without their tables and views.
     pub fn bare_databases(&self) -> impl Iterator<Item = (&str, Database)> {
         self.default_databases().map(|(name, database)| {
-            let (comment, options) = (database.comment.clone(), database.options.clone());
+            let comment = database.comment.clone();
+            let options = database.options.clone();
             (name.as_str(), Database { comment, options, ..Database::default() })
         })
     }

@@ -106,7 +106,8 @@ fn filtered(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
     if conditions.is_empty() {
         return plan;
     }
-    let (projection, schema) = (all_columns(&plan.schema), plan.schema.clone());
+    let projection = all_columns(&plan.schema);
+    let schema = plan.schema.clone();
     calc_over(plan, Some(and_all(conditions)), projection, schema)
 }
 
@@ -148,7 +149,8 @@ impl JoinPredicates {
         } else {
             (on, filter)
         };
-        let (mut pushed_left, mut pushed_right) = (Vec::new(), Vec::new());
+        let mut pushed_left = Vec::new();
+        let mut pushed_right = Vec::new();
         if matches!(kind, JoinKind::Inner | JoinKind::Right | JoinKind::Semi) {
             (pushed_left, on) = partition_pushable(on, |c| c < width);
         }
@@ -176,7 +178,8 @@ fn plan_rank(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
         return plan;
     };
     let number = schema.len() - 1;
-    let (mut first, mut last) = (1, u64::MAX);
+    let mut first = 1;
+    let mut last = u64::MAX;
     let mut rest = Vec::new();
     for condition in conditions {
         match rank_bounds(&condition, number) {
@@ -208,7 +211,9 @@ fn plan_rank(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
             && (!partition.is_empty() || !by.descending)
             && (by.descending || !is_changelog(&input))
         {
-            let (time, input_schema, first) = (by.column, input.schema.clone(), !by.descending);
+            let time = by.column;
+            let input_schema = input.schema.clone();
+            let first = !by.descending;
             let mut projection = all_columns(&input_schema);
             projection.push(crate::expr::literal_bigint(1));
             let node = Node::Deduplicate { input: Box::new(input), keys: partition, time, first };
@@ -220,8 +225,10 @@ fn plan_rank(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
             let clock = order.iter().position(|key| input.schema[key.column].proctime);
             let newest_first = clock.is_some_and(|at| order[at].descending);
             let order = order[..clock.unwrap_or(order.len())].to_vec();
-            let (input, output_rank) = (Box::new(input), true);
-            let (rank_start, rank_end) = (first, last);
+            let input = Box::new(input);
+            let output_rank = true;
+            let rank_start = first;
+            let rank_end = last;
             let node =
                 Node::Rank { input, partition, order, newest_first, rank_start, rank_end, output_rank };
             return filtered(Plan { node, schema }, remaining);

@@ -53,7 +53,8 @@ fn into_rank(Plan { node, schema }: Plan) -> Plan {
             let clock = order.iter().position(|key| input.schema[key.column].proctime);
             let newest_first = clock.is_some_and(|at| order[at].descending);
             order.truncate(clock.unwrap_or(order.len()));
-            let (rank_start, rank_end) = (1, u64::MAX);
+            let rank_start = 1;
+            let rank_end = u64::MAX;
             Node::Rank { input, partition, order, newest_first, rank_start, rank_end, output_rank: true }
         }
         node => node,

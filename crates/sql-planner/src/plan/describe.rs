@@ -196,8 +196,9 @@ pub fn describe(plan: &Plan) -> String {
             names(&plan.schema)
         ),
         Node::TemporalFilter { condition, .. } => {
-            let (column, operator, bound) =
-                (&input[condition.column].name, condition.operator, &condition.bound);
+            let column = &input[condition.column].name;
+            let operator = condition.operator;
+            let bound = &condition.bound;
             format!("TemporalFilter(where=[{column} {operator} {bound}])")
         }
         Node::ChangeCodes { read, .. } => {
@@ -206,7 +207,8 @@ pub fn describe(plan: &Plan) -> String {
         }
         Node::Sort { order, offset, fetch, .. } => {
             let fetch = fetch.map_or_else(|| "unlimited".to_owned(), |fetch| fetch.to_string());
-            let (by, limits) = (sort_keys_text(input, order), format!("offset=[{offset}], fetch=[{fetch}]"));
+            let by = sort_keys_text(input, order);
+            let limits = format!("offset=[{offset}], fetch=[{fetch}]");
             match (order.is_empty(), *offset == 0 && fetch == "unlimited") {
                 (true, true) => "Materialize()".to_owned(),
                 (true, _) => format!("Limit({limits})"),

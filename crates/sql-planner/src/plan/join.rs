@@ -79,7 +79,8 @@ fn classify_equi_join(
 /// Splits a condition into pairs of equated left and right columns, and the other conjuncts. Right positions
 /// are relative to the right input.
 pub fn equalities(condition: &[ScalarExpr], width: usize) -> (Vec<(usize, usize)>, Vec<ScalarExpr>) {
-    let (mut equal, mut others) = (Vec::new(), Vec::new());
+    let mut equal = Vec::new();
+    let mut others = Vec::new();
     for conjunct in condition {
         match equality(conjunct, width) {
             Some(pair) => equal.push(pair),
@@ -117,11 +118,13 @@ fn as_window_join(
 ) -> Option<ClassifiedJoin> {
     let find = |role: WindowProperty| {
         left_keys.iter().zip(right_keys).position(|(l, r)| {
-            let (l, r) = (left.schema[*l].window, right.schema[*r].window);
+            let l = left.schema[*l].window;
+            let r = right.schema[*r].window;
             l.is_some_and(|(property, _)| property == role) && l == r
         })
     };
-    let (start, end) = (find(WindowProperty::Start)?, find(WindowProperty::End)?);
+    let start = find(WindowProperty::Start)?;
+    let end = find(WindowProperty::End)?;
     let others = |keys: &[usize]| {
         keys.iter().enumerate().filter(|(i, _)| *i != start && *i != end).map(|(_, k)| *k).collect()
     };
@@ -149,7 +152,8 @@ fn as_interval_join(
     };
 
     let mut times: Option<(usize, usize)> = None;
-    let (mut lower, mut upper) = (None::<i64>, None::<i64>);
+    let mut lower = None::<i64>;
+    let mut upper = None::<i64>;
     let mut residual = Vec::new();
     for condition in conditions {
         let Some((l, r, bound)) = time_bound(condition, width, &are_times) else {
@@ -166,7 +170,9 @@ fn as_interval_join(
             Bound::AtMost(ms) => upper = Some(upper.map_or(ms, |b| b.min(ms))),
         }
     }
-    let ((left_time, right_time), lower_ms, upper_ms) = (times?, lower?, upper?);
+    let (left_time, right_time) = times?;
+    let lower_ms = lower?;
+    let upper_ms = upper?;
     Some((JoinStrategy::Interval { left_time, right_time, lower_ms, upper_ms }, residual))
 }
 
@@ -183,7 +189,8 @@ fn time_bound(
 ) -> Option<(usize, usize, Bound)> {
     let ScalarExpr::Call { function, args, .. } = condition else { return None };
     let [a, b] = args.as_slice() else { return None };
-    let ((a, a_offset), (b, b_offset)) = (column_with_offset(a)?, column_with_offset(b)?);
+    let (a, a_offset) = column_with_offset(a)?;
+    let (b, b_offset) = column_with_offset(b)?;
     if !are_times(a, b) || (a < width) == (b < width) {
         return None;
     }

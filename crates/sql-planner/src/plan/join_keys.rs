@@ -176,7 +176,8 @@ fn first_guarded(
 /// The input that a deterministic expression reads, if it reads exactly one.
 fn side_of(expr: &ScalarExpr, width: usize) -> Option<usize> {
     let columns = expr.columns();
-    let (first, last) = (*columns.first()? >= width, *columns.last()? >= width);
+    let first = *columns.first()? >= width;
+    let last = *columns.last()? >= width;
     (first == last && expr.is_deterministic()).then_some(usize::from(first))
 }
 

@@ -91,7 +91,8 @@ fn unsupported(expr: &ScalarExpr) -> SqlError {
 
 /// The rows of `plan` while all `conditions` hold.
 fn filtered(plan: Plan, conditions: Vec<ScalarExpr>, ctx: &EvalContext) -> Result<Plan, SqlError> {
-    let (projection, schema) = (all_columns(&plan.schema), plan.schema.clone());
+    let projection = all_columns(&plan.schema);
+    let schema = plan.schema.clone();
     let mut plan = plan;
     for condition in &conditions {
         let (value, operators, bound) = comparison(condition, ctx).ok_or_else(|| unsupported(condition))?;
@@ -136,6 +137,7 @@ fn comparison(
         true => Some(expr.clone()),
         false => cast(expr.clone(), common.clone(), false).ok(),
     };
-    let (value, bound) = (of_common_type(value)?, of_common_type(bound)?);
+    let value = of_common_type(value)?;
+    let bound = of_common_type(bound)?;
     ClockBound(compile(&bound, ctx).ok()?).is_nondecreasing().then_some((value, operators, bound))
 }

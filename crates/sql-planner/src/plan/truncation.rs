@@ -138,7 +138,8 @@ impl Search {
             (ScalarExpr::Call { function: "/", data_type, .. }, [left, right])
                 if is_inferred && is_integer(&data_type.kind) =>
             {
-                let (left, right) = (&left.text, &right.text);
+                let left = &left.text;
+                let right = &right.text;
                 self.add(format!("{left} / {right}"), format!("CAST({left} AS DOUBLE) / {right}"));
                 Lineage::elided(true)
             }
@@ -151,7 +152,8 @@ impl Search {
             Some(at) => column(input, *at),
             None => Lineage { text: "*".to_owned(), is_inferred: reads_inferred_table(rows) },
         };
-        let (name, distinct) = (call.function.sql_name(), if call.distinct { "DISTINCT " } else { "" });
+        let name = call.function.sql_name();
+        let distinct = if call.distinct { "DISTINCT " } else { "" };
         let text = format!("{name}({distinct}{})", arg.text);
         let divides = matches!(call.function, F::Avg | F::StddevPop | F::StddevSamp | F::VarPop | F::VarSamp);
         if divides && arg.is_inferred && is_integer(&call.data_type.kind) {

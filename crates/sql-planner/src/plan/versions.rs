@@ -92,7 +92,8 @@ pub fn rows_of_versions(plan: &Plan) -> (Plan, Option<usize>) {
         Node::Calc { input, filter, projection } => {
             let (rows, time) = rows_of_versions(input);
             let time = time.and_then(|time| projection.iter().position(|p| is_column(p, time)));
-            let (filter, projection) = (filter.clone(), projection.clone());
+            let filter = filter.clone();
+            let projection = projection.clone();
             let node = Node::Calc { input: Box::new(rows), filter, projection };
             (Plan { node, schema: plan.schema.clone() }, time)
         }

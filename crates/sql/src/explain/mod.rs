@@ -47,7 +47,8 @@ fn write_tree(plan: &Plan, annotation: PlanAnnotation, prefix: &str, indent: &st
     let keys = if exchanges { exchange_keys(plan) } else { None };
     for (i, input) in inputs.into_iter().enumerate() {
         let (branch, rest) = if i == last { ("+- ", "   ") } else { (":- ", ":  ") };
-        let (prefix, mut indent) = (format!("{indent}{branch}"), format!("{indent}{rest}"));
+        let prefix = format!("{indent}{branch}");
+        let mut indent = format!("{indent}{rest}");
         match keys.as_ref().and_then(|keys| keys.get(i)) {
             Some(keys) => {
                 let _ = writeln!(text, "{prefix}{}", exchange(keys));

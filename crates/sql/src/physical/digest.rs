@@ -48,7 +48,8 @@ fn node_text(node: &Node) -> String {
                 WindowSource::Time { column } => format!("time {column}"),
             };
             let properties = list(properties.iter().map(|property| property_name(*property).to_owned()));
-            let (keys, calls) = (columns(keys), aggregates(calls));
+            let keys = columns(keys);
+            let calls = aggregates(calls);
             format!("WindowAggregate {keys} {calls} {source} {} {properties}", window_text(*window))
         }
         Node::RowNumber { function, partition, order, .. } => {
@@ -58,23 +59,27 @@ fn node_text(node: &Node) -> String {
             format!("Match {} {} {}", columns(partition), sort_keys(order), pattern_text(pattern))
         }
         Node::Over { partition, order, frame, frame_scale, calls, .. } => {
-            let (partition, order) = (columns(partition), sort_keys(order));
+            let partition = columns(partition);
+            let order = sort_keys(order);
             let scale = if *frame_scale == 0 { String::new() } else { format!(" scale {frame_scale}") };
             format!("Over {partition} {order} {}{scale} {}", frame_text(*frame), aggregates(calls))
         }
         Node::Rank { partition, order, newest_first, rank_start, rank_end, output_rank, .. } => {
-            let (partition, order) = (columns(partition), sort_keys(order));
+            let partition = columns(partition);
+            let order = sort_keys(order);
             format!("Rank {partition} {order} {newest_first} {rank_start} {rank_end} {output_rank}")
         }
         Node::WindowRank { partition, start, end, order, rank_start, rank_end, output_rank, .. } => {
-            let (partition, order) = (columns(partition), sort_keys(order));
+            let partition = columns(partition);
+            let order = sort_keys(order);
             format!("WindowRank {partition} {start} {end} {order} {rank_start} {rank_end} {output_rank}")
         }
         Node::Join { kind, condition, ttl, .. } => {
             format!("Join {} {}{}", kind_name(*kind), expressions(condition), ttl_text(ttl))
         }
         Node::TemporalJoin { kind, condition, left_time, right_time, key, .. } => {
-            let (kind, condition) = (kind_name(*kind), expressions(condition));
+            let kind = kind_name(*kind);
+            let condition = expressions(condition);
             format!("TemporalJoin {kind} {condition} {left_time} {right_time} {}", columns(key))
         }
         Node::LookupJoin { table, kind, condition, stored_by, .. } => {

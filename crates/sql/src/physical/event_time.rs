@@ -122,7 +122,8 @@ impl EventTimeUse {
 }
 
 fn common_divisor(a: i64, b: i64) -> i64 {
-    let (mut a, mut b) = (a.saturating_abs(), b.saturating_abs());
+    let mut a = a.saturating_abs();
+    let mut b = b.saturating_abs();
     while b != 0 {
         (a, b) = (b, a % b);
     }

@@ -61,7 +61,9 @@ impl MergingOperators {
         // that the others need to advance it.
         let is_tree = consumer_counts.iter().all(|count| *count < 2);
 
-        let (mut merged, mut delayed, mut passed) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        let mut merged = BTreeSet::new();
+        let mut delayed = BTreeSet::new();
+        let mut passed = BTreeSet::new();
         for (vertex_id, vertex) in graph.vertices.iter_mut().enumerate() {
             let comes_from =
                 |set: &BTreeSet<usize>| vertex.inputs().iter().any(|edge| set.contains(&edge.from));

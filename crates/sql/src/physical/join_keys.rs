@@ -75,7 +75,8 @@ impl Builder<'_> {
         });
 
         let [left, right] = columns;
-        let (width, added) = (inputs[0].schema.len(), computed[0].len());
+        let width = inputs[0].schema.len();
+        let added = computed[0].len();
         let shifted = |at: usize| if at < width { at } else { at + added };
         let condition = (!residual.is_empty()).then(|| and_all(residual).remap_columns(&shifted));
         let condition = condition.map(|condition| self.compile_condition(&condition)).transpose()?;
@@ -137,7 +138,8 @@ impl Builder<'_> {
 
     /// Removes the computed keys from the output of the join `plan`.
     pub(super) fn join_output(&mut self, join: &KeyedJoin, plan: &Plan, stream: Stream) -> Stream {
-        let (mut columns, width) = (join.visible_columns.clone(), join.spec.output.len());
+        let mut columns = join.visible_columns.clone();
+        let width = join.spec.output.len();
         if columns.len() == width {
             return stream;
         }
@@ -186,7 +188,8 @@ pub(super) fn not_in_columns(conditions: &[ScalarExpr], width: usize) -> Option<
         let ScalarExpr::Call { function: "IS NOT FALSE", args, .. } = condition else { return None };
         let [ScalarExpr::Call { function: "=", args, .. }] = args.as_slice() else { return None };
         let [a, b] = args.as_slice() else { return None };
-        let (left, right) = (column(a)?, column(b)?.checked_sub(width)?);
+        let left = column(a)?;
+        let right = column(b)?.checked_sub(width)?;
         (left < width && a.data_type().to_arrow() == b.data_type().to_arrow()).then_some([left, right])
     })
 }

@@ -43,7 +43,8 @@ impl Builder<'_> {
         columns.extend(calls.map(|call| Field::new(call.to_string(), call.data_type().clone())));
 
         let live = LiveCalc { filter: None, projection: Some(projection), context: self.ctx.clone() };
-        let (live, output) = (Some(Arc::new(live)), columns.clone());
+        let live = Some(Arc::new(live));
+        let output = columns.clone();
         let spec = CalcSpec { live, filter: None, projection: None, output, changelog: true };
         let uid = self.uid("ReadConfig", &digest(plan), &[&stream.uid]);
         let read = move || -> Box<dyn SqlOperator> { Box::new(Calc::new(spec.clone())) };
@@ -66,7 +67,8 @@ fn as_column(node: ScalarExpr, projection: &mut Vec<ScalarExpr>) -> ScalarExpr {
     if !matches!(&node, ScalarExpr::Call { function, .. } if reads_config(function)) {
         return node;
     }
-    let (name, data_type) = (node.to_string(), node.data_type().clone());
+    let name = node.to_string();
+    let data_type = node.data_type().clone();
     let index = projection.iter().position(|known| *known == node).unwrap_or_else(|| {
         projection.push(node);
         projection.len() - 1

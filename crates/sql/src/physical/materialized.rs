@@ -88,7 +88,8 @@ impl Builder<'_> {
         make: impl Fn() -> O + Send + Sync + 'static,
     ) -> BatchNode {
         let rows = format!("{} {} {:?}", table.name(), fields_text(&shape.columns), shape.key);
-        let (uid, what) = (self.uid(kind, &rows, &[]), format!("{kind}(table=[{}])", table.name()));
+        let uid = self.uid(kind, &rows, &[]);
+        let what = format!("{kind}(table=[{}])", table.name());
         self.graph.descriptions.insert(uid.clone(), what.clone());
         self.graph.meanings.insert(
             uid.clone(),
@@ -135,7 +136,8 @@ impl Builder<'_> {
         table: &Table,
         columns: &[usize],
     ) -> Stream {
-        let (shape, in_lists) = (shape(table), std::mem::take(&mut self.in_lists));
+        let shape = shape(table);
+        let in_lists = std::mem::take(&mut self.in_lists);
         let mut read = columns.to_vec();
         if table.is_changelog() {
             read.extend(shape.kept_by().into_iter().filter(|key| !columns.contains(key)));
@@ -143,8 +145,8 @@ impl Builder<'_> {
             self.unbounded_tables.insert(super::table_text(table));
         }
         let fields: Vec<_> = read.iter().map(|at| shape.columns[*at].clone()).collect();
-        let (mut reader, TableReads { snapshot, followed }) =
-            (reader(table, &shape, &read), &self.table_reads);
+        let mut reader = reader(table, &shape, &read);
+        let TableReads { snapshot, followed } = &self.table_reads;
         let reads = if table.is_changelog() {
             let followed = (followed.clone(), followed.add(reader.name().clone()));
             ReadMode::Changes { schema: TableChangelogOperator::input(&fields), followed }
@@ -173,7 +175,8 @@ impl Builder<'_> {
         }
 
         let key = shape.kept_by().iter().filter_map(|key| read.iter().position(|at| at == key)).collect();
-        let (followed, output_width) = (Shape { columns: fields, key }, columns.len());
+        let followed = Shape { columns: fields, key };
+        let output_width = columns.len();
         let Shape { columns, key } = followed.clone();
         let node = self.table_state_node("Changes", table, &followed, move || {
             TableChangelogOperator::new(columns.clone(), key.clone(), output_width)

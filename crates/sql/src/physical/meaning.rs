@@ -164,7 +164,8 @@ pub(super) fn of_values(plan: &Plan) -> StateSemantics {
 /// writes.
 pub(super) fn of_sink(table: &Table, plan: &Plan) -> StateSemantics {
     let Relation { exact, coarse, .. } = relation(plan);
-    let (connector, name) = (super::digest::connector_text(table), quoted(&table.name()));
+    let connector = super::digest::connector_text(table);
+    let name = quoted(&table.name());
     let of = |parts: &[&String]| hash("Sink", &parts.iter().map(|part| (*part).clone()).collect::<Vec<_>>());
     let ids = vec![
         of(&[&connector, &name, &exact]),
@@ -271,8 +272,10 @@ fn state_text(plan: &Plan, inputs: &[Relation]) -> Option<String> {
             is_session.then(|| format!("{names} {rows} {time} {} {}", positions(keys), window_text(*window)))
         }
         Node::Rank { input, partition, order, newest_first, rank_end, .. } => {
-            let (partition, order) = (positions(partition), sort_keys(order));
-            let (rows, changelog) = (stored_rows_text(input, &inputs[0]), changelog::is_changelog(input));
+            let partition = positions(partition);
+            let order = sort_keys(order);
+            let rows = stored_rows_text(input, &inputs[0]);
+            let changelog = changelog::is_changelog(input);
             Some(format!("{rows} {partition} {order} {newest_first} {rank_end} {changelog}"))
         }
         Node::Deduplicate { input, keys, time, first } => {
@@ -280,7 +283,8 @@ fn state_text(plan: &Plan, inputs: &[Relation]) -> Option<String> {
             Some(format!("{} {} {time}{first}", stored_rows_text(input, &inputs[0]), positions(keys)))
         }
         Node::Match { input, partition, order, pattern } => {
-            let (partition, order) = (positions(partition), sort_keys(order));
+            let partition = positions(partition);
+            let order = sort_keys(order);
             Some(format!(
                 "{} {partition} {order} {}",
                 stored_rows_text(input, &inputs[0]),
@@ -288,13 +292,17 @@ fn state_text(plan: &Plan, inputs: &[Relation]) -> Option<String> {
             ))
         }
         Node::Over { input, partition, order, frame, calls, .. } => {
-            let (partition, order, frame) = (positions(partition), sort_keys(order), frame_text(*frame));
-            let (rows, changelog) = (stored_rows_text(input, &inputs[0]), changelog::is_changelog(input));
+            let partition = positions(partition);
+            let order = sort_keys(order);
+            let frame = frame_text(*frame);
+            let rows = stored_rows_text(input, &inputs[0]);
+            let changelog = changelog::is_changelog(input);
             let calls = aggregates(&inputs[0].columns, calls);
             Some(format!("{rows} {partition} {order} {frame} {calls} {changelog}"))
         }
         Node::WindowRank { input, partition, start, end, order, rank_start, rank_end, .. } => {
-            let (partition, order) = (positions(partition), sort_keys(order));
+            let partition = positions(partition);
+            let order = sort_keys(order);
             let rows = stored_rows_text(input, &inputs[0]);
             Some(format!("{rows} {partition} {start} {end} {order} {rank_start} {rank_end}"))
         }
@@ -317,12 +325,14 @@ fn state_text(plan: &Plan, inputs: &[Relation]) -> Option<String> {
             Some(format!("{strategy} {} {keys} {} {both}", kind_name(*kind), expressions(condition)))
         }
         Node::TemporalJoin { left, right, kind, condition, left_time, right_time, key } => {
-            let (kind, condition) = (kind_name(*kind), expressions(condition));
+            let kind = kind_name(*kind);
+            let condition = expressions(condition);
             let both = join_inputs_text(left, right, inputs);
             Some(format!("{kind} {condition} {left_time} {right_time} {} {both}", positions(key)))
         }
         Node::Sort { input, order, offset, fetch } => {
-            let (order, rows) = (sort_keys(order), stored_rows_text(input, &inputs[0]));
+            let order = sort_keys(order);
+            let rows = stored_rows_text(input, &inputs[0]);
             Some(format!("{rows} {} {order} {offset} {fetch:?}", changelog::is_changelog(input)))
         }
         Node::TemporalFilter { input, condition } => {

@@ -252,7 +252,8 @@ pub(crate) fn plan_sinks(
     builder.describe_plan(&sinks);
     builder.finish_pacing(sinks.iter().map(|sink| &sink.plan));
 
-    let (config_documents, merging) = (builder.config_documents, builder.merging);
+    let config_documents = builder.config_documents;
+    let merging = builder.merging;
     let changelog = sinks.first().is_some_and(|sink| changelog::is_changelog(&sink.plan));
     let planned = PlannedSinks { config_documents, bounded: builder.unbounded_tables.is_empty(), changelog };
     merging.mark(graph, late_rows);
@@ -379,7 +380,8 @@ pub(crate) fn descriptor(table: &Table, base_dir: &std::path::Path) -> TableDesc
 }
 
 fn metadata_column(metadata: &Metadata) -> MetadataColumn {
-    let (name, data_type) = (metadata.field.name.clone(), metadata.field.data_type.clone());
+    let name = metadata.field.name.clone();
+    let data_type = metadata.field.data_type.clone();
     MetadataColumn { name, key: metadata.key.clone(), data_type }
 }
 
@@ -500,7 +502,8 @@ impl Builder<'_> {
         }
 
         let stream = self.operator(plan, true)?;
-        let (uid, parallelism) = (stream.uid.clone(), stream.parallelism);
+        let uid = stream.uid.clone();
+        let parallelism = stream.parallelism;
         let port = self.close(stream);
         self.shared.insert(digest, (port, parallelism, uid.clone()));
         Ok(Stream { head: ChainHead::Port(port), rest: vec![], parallelism, uid })
@@ -635,7 +638,8 @@ impl Builder<'_> {
     /// Distributes a source's rows by the split column after their `width` columns, which keeps each split in
     /// order. The stream keeps its uid, so that state does not depend on the parallelism.
     fn spread_by_split(&mut self, stream: Stream, width: usize) -> Stream {
-        let (source_uid, uid) = (stream.uid.clone(), self.uid("Splits", "", &[&stream.uid]));
+        let source_uid = stream.uid.clone();
+        let uid = self.uid("Splits", "", &[&stream.uid]);
         let make = move || -> Box<dyn SqlOperator> { Box::new(Project { columns: (0..width).collect() }) };
         let node = BatchNode::new(uid, "Splits", make);
         Stream { uid: source_uid, ..self.connect(vec![(stream, HashPartitioning(vec![width]))], node) }
@@ -666,14 +670,16 @@ table.name()));
     ) -> Result<Stream, SqlError> {
         let scanned: Vec<Field> = table.scanned().cloned().collect();
         let fields: Vec<Field> = read.iter().map(|column| scanned[*column].clone()).collect();
-        let (ttl, count) = (self.config.ttl(None), read.len());
+        let ttl = self.config.ttl(None);
+        let count = read.len();
         let uid = self.uid("ChangelogNormalize", &digest(plan), &[&stream.uid]);
         self.merging.register("ChangelogNormalize", &uid);
         self.graph.meanings.insert(uid.clone(), meaning::of_normalized_source(table, &fields, &keys));
         self.declare_narrower_normalizers(&uid, table, read, &fields, &keys);
 
         let make = {
-            let (keys, deduplicates) = (keys.clone(), !table.gives_upserts());
+            let keys = keys.clone();
+            let deduplicates = !table.gives_upserts();
             let has_placeholders = table.resumes_without_old_rows();
             let has_early_writes = self.write_ahead.has_early_writes();
             move || -> Box<dyn SqlOperator> {

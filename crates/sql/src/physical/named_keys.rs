@@ -52,7 +52,8 @@ mod tests {
         ];
         let batch =
             RecordBatch::try_from_iter_with_nullable(columns.map(|(name, values)| (name, values, true)));
-        let (batch, keys) = (batch.expect("a batch"), NamedKeys(HashKeys::new([1, 2])));
+        let batch = batch.expect("a batch");
+        let keys = NamedKeys(HashKeys::new([1, 2]));
         assert_eq!(keys.show(&batch, 0).as_deref(), Some("origin = 'JFK', day = 5"));
         assert_eq!(keys.show(&batch, 1).as_deref(), Some("origin = null, day = 6"));
     }

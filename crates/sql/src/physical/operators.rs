@@ -105,7 +105,8 @@ impl Builder<'_> {
                     output: fields(&plan.schema),
                 };
                 let window = input.schema[*start].window.map(|(_, w)| w);
-                let (zone, clock) = (self.window_zone(window), attached_window_clock(window));
+                let zone = self.window_zone(window);
+                let clock = attached_window_clock(window);
                 let node = self.node(plan, "WindowRank", move || {
                     with_processing_time(
                         Box::new(WindowRank::new(spec.clone()).with_time_zone(zone.clone())),
@@ -137,7 +138,9 @@ impl Builder<'_> {
             }
             Node::ChangeCodes { input, read, codes } => {
                 let stream = self.build(input, codes.iter().any(|(_, kind)| *kind == UPDATE_BEFORE))?;
-                let (output, codes, read) = (fields(&plan.schema), codes.clone(), *read);
+                let output = fields(&plan.schema);
+                let codes = codes.clone();
+                let read = *read;
                 if read.is_some() {
                     reject_updating_input(input, plan)?;
                 }
@@ -157,8 +160,10 @@ impl Builder<'_> {
             Node::Sort { input, order, offset, fetch } => self.sort(plan, input, order, *offset, *fetch),
             Node::TemporalFilter { input, condition } => {
                 let stream = self.build(input, true)?;
-                let (columns, bound) = (fields(&input.schema), ClockBound(self.compile(&condition.bound)?));
-                let (column, operator) = (condition.column, condition.operator);
+                let columns = fields(&input.schema);
+                let bound = ClockBound(self.compile(&condition.bound)?);
+                let column = condition.column;
+                let operator = condition.operator;
                 let node = self.node(plan, "TemporalFilter", move || {
                     Box::new(TemporalFilter::new(&columns, column, operator, bound.clone()))
                 });
@@ -200,7 +205,8 @@ impl Builder<'_> {
         let expressions = || projection.iter().chain(&filter);
         let reads: BTreeSet<String> = expressions().flat_map(documents).collect();
         let watermark = expressions().any(reads_watermark);
-        let (changes, mut is_live) = (changelog::is_changelog(plan), watermark || !reads.is_empty());
+        let changes = changelog::is_changelog(plan);
+        let mut is_live = watermark || !reads.is_empty();
         self.config_documents.extend(reads);
 
         let mut projection = projection.to_vec();
@@ -215,7 +221,8 @@ impl Builder<'_> {
         }
 
         let matching = self.failed_row_match(input, filter.as_ref(), &projection, has_before)?;
-        let (projection, output) = ((!is_identity).then_some(projection), fields(&plan.schema));
+        let projection = (!is_identity).then_some(projection);
+        let output = fields(&plan.schema);
         let mut spec = CalcSpec { live: None, filter: None, projection: None, output, changelog: changes };
         let program = if is_live {
             spec.live = Some(Arc::new(LiveCalc { filter, projection, context: self.ctx.clone() }));
@@ -302,7 +309,8 @@ impl Builder<'_> {
         let node = match join.strategy {
             JoinStrategy::Window { left: left_window, right: right_window } => {
                 let window = left.schema[left_window.0].window.map(|(_, w)| w);
-                let (zone, clock) = (self.window_zone(window), attached_window_clock(window));
+                let zone = self.window_zone(window);
+                let clock = attached_window_clock(window);
                 let spec = WindowJoinSpec { join: spec, left_window, right_window };
                 self.node(plan, "WindowJoin", move || {
                     let join = WindowJoin::new(spec.clone()).with_time_zone(zone.clone());

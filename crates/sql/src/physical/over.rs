@@ -103,8 +103,9 @@ impl Builder<'_> {
                 describe(plan)
             ));
         }
-        let (stream, order, changelog) =
-            (self.build(input, true)?, order.to_vec(), changelog::is_changelog(input));
+        let stream = self.build(input, true)?;
+        let order = order.to_vec();
+        let changelog = changelog::is_changelog(input);
         let node = self.node(plan, "OverAggregate", move || {
             let over = if is_running {
                 SortedOver::running(&spec, &order, changelog)
@@ -150,7 +151,9 @@ impl Builder<'_> {
         time: usize,
     ) -> Result<Stream, SqlError> {
         let stream = self.build(input, false)?;
-        let (columns, keys, ttl) = (fields(&input.schema), keys.to_vec(), self.config.ttl(None));
+        let columns = fields(&input.schema);
+        let keys = keys.to_vec();
+        let ttl = self.config.ttl(None);
         let node = self.node(plan, "Deduplicate", move || {
             Box::new(FirstRows::new(columns.clone(), keys.clone(), time).with_ttl(ttl))
         });

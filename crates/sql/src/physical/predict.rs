@@ -39,7 +39,8 @@ impl Builder<'_> {
             return Ok(self.gather(stream, node));
         }
         // The operator starts a new task, so that it can control when it receives input.
-        let (parallelism, uid) = (stream.parallelism, stream.uid.clone());
+        let parallelism = stream.parallelism;
+        let uid = stream.uid.clone();
         let port = self.close(stream);
         Ok(self.chain(Stream { head: ChainHead::Port(port), rest: vec![], parallelism, uid }, node))
     }

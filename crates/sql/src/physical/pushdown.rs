@@ -90,7 +90,8 @@ pub(super) fn column_of(expr: &ScalarExpr) -> Option<(usize, &DataType)> {
         ScalarExpr::Column { index, data_type, .. } => Some((*index, data_type)),
         ScalarExpr::Cast { input, data_type, .. } => {
             let column = column_of(input)?;
-            let (from, to) = (&column.1.kind, &data_type.kind);
+            let from = &column.1.kind;
+            let to = &data_type.kind;
             let is_wider = match (integer_width(from), integer_width(to)) {
                 (Some(from), Some(to)) => from <= to,
                 _ => false,

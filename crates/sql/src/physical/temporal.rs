@@ -130,7 +130,8 @@ impl Builder<'_> {
         let stream = self.join_input(&keyed, 0, input, changelog::is_changelog(input))?;
         let node = self.node(plan, "LookupJoin", move || Box::new(LookupJoin::new(spec.clone())));
         // The operator starts a new task, so that it can control when it receives input.
-        let (parallelism, uid) = (stream.parallelism, stream.uid.clone());
+        let parallelism = stream.parallelism;
+        let uid = stream.uid.clone();
         let port = self.close(stream);
         let stream = self.chain(Stream { head: ChainHead::Port(port), rest: vec![], parallelism, uid }, node);
         if !stored_by.is_empty() {
@@ -148,7 +149,9 @@ impl Builder<'_> {
         key: &[usize],
         match_marker: Option<usize>,
     ) -> Result<Stream, SqlError> {
-        let (columns, keys, ttl) = (fields(&plan.schema), key.to_vec(), self.config.ttl(None));
+        let columns = fields(&plan.schema);
+        let keys = key.to_vec();
+        let ttl = self.config.ttl(None);
         let node = self.node(plan, "ChangelogNormalize", move || {
             Box::new(Normalize::new(columns.clone(), keys.clone(), ttl).deduplicating(false))
         });

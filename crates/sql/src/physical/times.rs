@@ -17,7 +17,8 @@ use crate::plan::{Node, Plan};
 /// # Errors
 /// When a window or a versioned table depends on a lost attribute.
 pub(super) fn materialize(plan: Plan, holds_watermarks: bool) -> Result<(Plan, Vec<bool>), SqlError> {
-    let (mut lost_in_inputs, mut first_error) = (Vec::new(), None);
+    let mut lost_in_inputs = Vec::new();
+    let mut first_error = None;
     let mut plan = plan.map_inputs(&mut |input| match materialize(input, holds_watermarks) {
         Ok((input, lost)) => {
             lost_in_inputs.extend(lost);
@@ -47,7 +48,8 @@ pub(super) fn materialize(plan: Plan, holds_watermarks: bool) -> Result<(Plan, V
         .map(|(column, origins)| (is_regular && column.is_event_time()) || origins.into_iter().any(is_lost))
         .collect();
     if holds_watermarks && is_regular && lost.contains(&true) {
-        let (schema, none) = (plan.schema.clone(), vec![false; lost.len()]);
+        let schema = plan.schema.clone();
+        let none = vec![false; lost.len()];
         let node = Node::Sort { input: Box::new(plan), order: Vec::new(), offset: 0, fetch: None };
         return Ok((Plan { node, schema }, none));
     }

@@ -52,7 +52,8 @@ impl WatermarkStrategy<RecordBatch> for ExpressionWatermark {
         let only_deletions =
             matches!(self.event_time_use, EventTimeUse::Late { rows: LateRows::Deletions, .. });
         let row_kind_column = if only_deletions { self.row_kind } else { None };
-        let (expression, time) = (self.expression.clone(), self.time.clone());
+        let expression = self.expression.clone();
+        let time = self.time.clone();
         Box::new(Generator { expression, time, row_kind_column, tracker, steps })
     }
 
@@ -180,7 +181,8 @@ impl WatermarkTracker {
     /// Advances over a batch, given the watermark expression and the event time of each row. Adds a cut
     /// before each row that is affected by the watermark's advance since the last cut or batch.
     fn advance(&mut self, watermarks: &[i64], times: Option<&[i64]>, cuts: &mut Vec<WatermarkCut>) {
-        let (mut watermark, interval_ms) = (self.watermark, self.interval_ms);
+        let mut watermark = self.watermark;
+        let interval_ms = self.interval_ms;
         let mut due = self.event_time_use.next_after(watermark);
         match (self.event_time_use.reach(), times) {
             (Some(reach), Some(times)) => {
@@ -257,7 +259,9 @@ mod tests {
                 interval_ms: 2,
                 event_time_use: EventTimeUse::Partners,
             };
-            let (mut rows_in_step, mut emitted, mut all) = (0, MIN_WATERMARK, Vec::new());
+            let mut rows_in_step = 0;
+            let mut emitted = MIN_WATERMARK;
+            let mut all = Vec::new();
             for (i, part) in watermarks.chunks(batch).enumerate() {
                 let mut cuts = Vec::new();
                 tracker.advance_in_steps(part, &mut rows_in_step, &mut emitted, &mut cuts);

@@ -37,7 +37,9 @@ pub(super) fn warn_of_ignored_options(table: &Table, warnings: &Warnings) {
 /// When an option is unknown, or its value is invalid.
 pub(super) fn read(table: &Table, warnings: &Warnings) -> Result<WatermarkOptions, SqlError> {
     let mut options = WatermarkOptions::default();
-    let (mut group, mut max_drift, mut update_interval) = (None, None, Duration::from_secs(1));
+    let mut group = None;
+    let mut max_drift = None;
+    let mut update_interval = Duration::from_secs(1);
     for (key, value) in &table.options {
         let Some(name) = key.strip_prefix(OPTION_PREFIX) else { continue };
         let invalid = |reason: &str| {

@@ -20,7 +20,8 @@ impl Builder<'_> {
             stream = self.without_null_times(plan, input, column, stream)?;
         }
 
-        let (time_zone, clock) = (self.window_zone(Some(*window)), window_clock(source, *window));
+        let time_zone = self.window_zone(Some(*window));
+        let clock = window_clock(source, *window);
         let mut spec = WindowAggregateSpec {
             input: fields(&input.schema),
             keys: keys.clone(),

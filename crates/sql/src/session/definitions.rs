@@ -244,7 +244,8 @@ impl DefinitionReader {
     }
 
     fn view(&self, catalog: &Catalog, create: &CreateView, ctx: &EvalContext) -> ParsedDefinition {
-        let (lookups, base_database) = (Mutex::default(), DatabasePath::of_default(&ctx.database));
+        let lookups = Mutex::default();
+        let base_database = DatabasePath::of_default(&ctx.database);
         let names = CatalogResolver {
             catalog,
             ctx,
@@ -307,7 +308,8 @@ mod tests {
     fn exported_definitions_round_trip_through_another_session() {
         let mut first = Session::new(config::new());
         run(&mut first, OBJECTS);
-        let (databases, definitions) = (first.databases(), first.definitions());
+        let databases = first.databases();
+        let definitions = first.definitions();
         assert_eq!(definitions.len(), 5);
         let mut second = Session::new(config::new());
         for (name, database) in &databases {

@@ -187,7 +187,8 @@ impl Session {
             .filter(|(path, definition)| path != root && (definition.is_view || definition.is_materialized()))
             .map(|(path, definition)| (path, definition.statement.to_lowercase()))
             .collect();
-        let (mut dependents, mut inputs) = (Vec::new(), vec![root.clone()]);
+        let mut dependents = Vec::new();
+        let mut inputs = vec![root.clone()];
         while let Some(input) = inputs.pop() {
             // Binding is expensive, so it is skipped where the text lacks the name. Quotes in it may be escaped.
             let name = input.object.to_lowercase();
@@ -214,7 +215,8 @@ impl Session {
                 table.materialized.as_ref().map(|definition| (&definition.query, &definition.database))?
             }
         };
-        let (mut ctx, lookups) = (self.context(), Mutex::default());
+        let mut ctx = self.context();
+        let lookups = Mutex::default();
         ctx.streaming = true;
         let names = CatalogResolver {
             lookups: &lookups,

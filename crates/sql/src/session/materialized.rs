@@ -355,8 +355,9 @@ impl Session {
         create: &CreateMaterializedTable,
         database: DatabasePath,
     ) -> Result<(CatalogTable, PlannedJob)> {
-        let (config, base_dir, current) =
-            (self.config.clone(), self.base_dir.clone(), self.catalog.enter(database));
+        let config = self.config.clone();
+        let base_dir = self.base_dir.clone();
+        let current = self.catalog.enter(database);
         self.config.reset(Some(RUNTIME_MODE));
         if let Some((_, directory)) = create.table.options.iter().find(|(key, _)| key == DIRECTORY) {
             self.base_dir = base_dir.join(directory);

@@ -265,10 +265,12 @@ pub(super) fn describe_catalog(
 /// LIKE with `%` and `_`.
 fn matches(like: &ShowLike, name: &str) -> bool {
     let fold = |text: &str| if like.ignore_case { text.to_lowercase() } else { text.to_owned() };
-    let (pattern, name): (Vec<char>, Vec<char>) =
-        (fold(&like.pattern).chars().collect(), fold(name).chars().collect());
+    let pattern: Vec<char> = fold(&like.pattern).chars().collect();
+    let name: Vec<char> = fold(name).chars().collect();
     // `star` holds the pattern and name positions at the last `%`, for backtracking.
-    let (mut pattern_pos, mut name_pos, mut star) = (0, 0, None);
+    let mut pattern_pos = 0;
+    let mut name_pos = 0;
+    let mut star = None;
     let matched = loop {
         if pattern_pos < pattern.len() && pattern[pattern_pos] == '%' {
             star = Some((pattern_pos, name_pos));

@@ -202,7 +202,8 @@ impl Session {
             None => query.plan.clone(),
         };
         let mut rowtimes = (0..plan.schema.len()).filter(|at| plan.schema[*at].rowtime);
-        let (rowtime, second) = (rowtimes.next(), rowtimes.next());
+        let rowtime = rowtimes.next();
+        let second = rowtimes.next();
         if let (Some(first), Some(second)) = (rowtime, second) {
             return Err(SqlError::validation(
                 format!(

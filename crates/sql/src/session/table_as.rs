@@ -55,7 +55,8 @@ impl Session {
     /// The INSERT that would populate the table, for EXPLAIN. No catalog is changed.
     pub(super) fn bind_table_as(&self, create: &CreateTable, query: &Query) -> Result<SinkPlan> {
         let plan = self.bind_query(query)?;
-        let (ctx, path) = (self.context(), self.catalog.path(&create.name)?);
+        let ctx = self.context();
+        let path = self.catalog.path(&create.name)?;
         let definition = tables::table_of(
             &self.catalog,
             &with_columns_of(create, &plan, query.span())?,

@@ -388,7 +388,8 @@ fn columns(
     }
 
     let scope = Scope::of(declared, Vec::new());
-    let (mut next, mut next_metadata) = (0, physical);
+    let mut next = 0;
+    let mut next_metadata = physical;
     let mut columns = Vec::new();
     for c in &table.columns {
         let (value, is_physical) = match &c.source {

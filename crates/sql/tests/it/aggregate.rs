@@ -49,7 +49,8 @@ fn each_input_row_emits_an_update_of_its_group() {
     use AggregateFunction::{Avg, Count, Max, Sum};
     let input = input();
     let calls = || {
-        let (count, sum) = (call(&input, Count, &[], false), call(&input, Sum, &[1], false));
+        let count = call(&input, Count, &[], false);
+        let sum = call(&input, Sum, &[1], false);
         vec![count, sum, call(&input, Avg, &[4], false), call(&input, Max, &[2], false)]
     };
     let rows = ["1|5|a|true|0.10", "2|null|null|true|null", "1|7|b|true|0.15", "1|null|a|true|0.05"];
@@ -251,7 +252,8 @@ fn a_mini_batch_emits_the_net_change_of_each_group() {
     all.push(AggregateCall { filter: Some(3), ..call(&input, Count, &[2], true) });
     all.push(call(&input, ListAgg, &[2], false));
     for seed in 0..48 {
-        let (changelog, mut random) = (seed % 2 == 0, Random(seed));
+        let changelog = seed % 2 == 0;
+        let mut random = Random(seed);
         let calls = &all[[0, 3, all.len()][seed as usize % 3]..];
         let make = || {
             GroupAggregate::new(GroupAggregateSpec {
@@ -261,12 +263,14 @@ fn a_mini_batch_emits_the_net_change_of_each_group() {
         };
         let mut by_row = Harness::open(make()).unwrap();
         let mut by_batch = Harness::open(make().with_mini_batch(true)).unwrap();
-        let (mut expected, mut table) = (BTreeSet::new(), BTreeSet::new());
+        let mut expected = BTreeSet::new();
+        let mut table = BTreeSet::new();
         for lines in random_rows(&mut random, changelog).chunks(1 + seed as usize % 17) {
             let rows = batch(&input, changelog, &Vec::from_iter(lines.iter().map(String::as_str))).unwrap();
             by_row.push(0, rows.clone()).unwrap();
             by_batch.push(0, rows).unwrap();
-            let (before, changes) = (table.clone(), by_batch.take());
+            let before = table.clone();
+            let changes = by_batch.take();
             materialize(&mut expected, &by_row.take());
             materialize(&mut table, &changes);
             assert_eq!(table, expected, "seed {seed}");

@@ -11,10 +11,12 @@ fn table(seed: u64) -> (Scripts, Vec<Option<i64>>, Vec<Option<i64>>) {
     let mut column = |count: u64, least: i64| -> Vec<Option<i64>> {
         (0..ROWS).map(|_| (random.below(5) > 0).then(|| random.below(count) as i64 + least)).collect()
     };
-    let (keys, backs) = (column(40, -10), column(7, -2));
+    let keys = column(40, -10);
+    let backs = column(7, -2);
     let json = |value: Option<f64>| value.map_or("null".to_owned(), |value| value.to_string());
     let line = |id: usize| {
-        let (k, back) = (json(keys[id].map(|k| k as f64 / 4.0)), json(backs[id].map(|back| back as f64)));
+        let k = json(keys[id].map(|k| k as f64 / 4.0));
+        let back = json(backs[id].map(|back| back as f64));
         format!("{{\"id\":{id},\"k\":{k},\"back\":{back}}}\n")
     };
     let mut scripts = Scripts::new("SET 'execution.runtime-mode' = 'batch'");
@@ -63,8 +65,8 @@ fn range_frame_holds_rows_within_its_offsets_and_null_keys_match_only_nulls() {
         for (direction, sign) in [("ASC", 1), ("DESC", -1)] {
             for (nulls, null_position) in [("FIRST", -1_000), ("LAST", 1_000)] {
                 let call = |(start, end)| {
-                    let (start, end) =
-                        (bound(start, "PRECEDING", distance), bound(end, "FOLLOWING", distance));
+                    let start = bound(start, "PRECEDING", distance);
+                    let end = bound(end, "FOLLOWING", distance);
                     format!(
                         "COUNT(*) OVER (ORDER BY v {direction} NULLS {nulls} RANGE BETWEEN {start} AND {end})"
                     )
@@ -146,7 +148,8 @@ fn a_floating_point_aggregate_depends_only_on_the_rows_of_its_frame() {
         let frame = |id: usize| id.saturating_sub(preceding)..rows.min(id + following + 1);
         let has_no_outlier = |id: &usize| frame(*id).all(|row| value(row).abs() < 11.0);
         let expected = (0..rows).filter(has_no_outlier).map(|id| {
-            let (sum, count) = (frame(id).map(value).sum::<f64>(), frame(id).len() as f64);
+            let sum = frame(id).map(value).sum::<f64>();
+            let count = frame(id).len() as f64;
             let scaled_variance = frame(id).map(|row| value(row).powi(2)).sum::<f64>() * count - sum * sum;
             format!("{id}, {sum:?}, {:?}, {scaled_variance}", sum / count)
         });

@@ -53,7 +53,8 @@ fn describe(catalog: &Catalog, name: &str) -> String {
     let text = |value: Option<String>| value.unwrap_or("null".to_string());
     let rows = table.describe().into_iter().map(|row| {
         let nullable = row.nullable;
-        let (name, data_type) = (row.name, row.data_type);
+        let name = row.name;
+        let data_type = row.data_type;
         format!(
             "{name} | {data_type} | {nullable} | {} | {} | {}\n",
             text(row.key),

@@ -78,10 +78,13 @@ const SMALL_BATCH_ROWS: u64 = 20;
 
 /// One row per second. A batch holds rows of one file only.
 fn write_table(directory: &Path, rows: u64, rows_per_file: u64) {
-    let (mut random, mut text) = (Random(7), String::new());
+    let mut random = Random(7);
+    let mut text = String::new();
     std::fs::create_dir(directory).unwrap();
     for id in 0..rows {
-        let (k, few, ts) = (random.below(rows / 2), random.below(2), at(id as i64 * 1000).replace('T', " "));
+        let k = random.below(rows / 2);
+        let few = random.below(2);
+        let ts = at(id as i64 * 1000).replace('T', " ");
         writeln!(text, "{id},{k},{few},{id},{ts}").unwrap();
         if (id + 1) % rows_per_file == 0 || id + 1 == rows {
             std::fs::write(directory.join(format!("{id:06}.csv")), std::mem::take(&mut text)).unwrap();

@@ -158,7 +158,8 @@ fn a_value_that_is_too_large_is_rejected_before_it_is_allocated() {
 
 #[test]
 fn a_udf_is_called_once_per_row_although_the_batch_is_too_large() {
-    let (mut session, calls) = (session(), Arc::new(AtomicUsize::new(0)));
+    let mut session = session();
+    let calls = Arc::new(AtomicUsize::new(0));
     let counter = calls.clone();
     let counted = move |n: i32| {
         counter.fetch_add(1, Ordering::Relaxed);
@@ -191,7 +192,8 @@ fn a_cancelled_query_stops_computing() {
         (1, "SELECT REGEXP_COUNT(REPEAT('A', started(n) * 10), '.*[^A-Z]|[A-Z]') FROM t".to_owned()),
     ];
     for (rows, query) in queries {
-        let (mut session, (report, reports)) = (session(), mpsc::sync_channel(1));
+        let mut session = session();
+        let (report, reports) = mpsc::sync_channel(1);
         let started = move |n: i32| {
             // One report is enough.
             let _ = report.try_send(());

@@ -20,7 +20,9 @@ struct Table {
 
 impl Table {
     fn new(seed: u64) -> Self {
-        let (directory, mut random, mut text) = (tempfile::tempdir().unwrap(), Random(seed), String::new());
+        let directory = tempfile::tempdir().unwrap();
+        let mut random = Random(seed);
+        let mut text = String::new();
         for id in 0..60 {
             let mut pick = |values: &[&'static str]| values[random.below(values.len() as u64) as usize];
             let values = [

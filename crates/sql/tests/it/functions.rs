@@ -67,7 +67,8 @@ fn function_results_match_flink() {
     files.retain(|path| path.extension().is_some_and(|e| e == "case"));
     files.sort();
     let ctx = EvalContext::new(chrono_tz::Tz::Europe__Berlin);
-    let (mut cases, mut differences) = (0, String::new());
+    let mut cases = 0;
+    let mut differences = String::new();
     for path in &files {
         let text = std::fs::read_to_string(path).expect("text");
         for line in text.lines().filter(|line| !line.starts_with('#') && !line.trim().is_empty()) {

@@ -98,7 +98,9 @@ fn interval_join_matches_nested_loops_across_rescaling() {
         let spec = spec(kinds[seed as usize % 4], lower, upper, seed % 8 >= 4);
         let mut cluster = Cluster::new(|| IntervalJoin::new(spec.clone()), &[&[0], &[0]], 1);
         let mut sides: [Vec<(String, i64, u64)>; 2] = [Vec::new(), Vec::new()];
-        let (mut emitted, mut value, mut forwarded) = (Vec::new(), 0, i64::MIN);
+        let mut emitted = Vec::new();
+        let mut value = 0;
+        let mut forwarded = i64::MIN;
         for step in 0..30 {
             let input = random.below(2) as usize;
             let mut text = Vec::new();

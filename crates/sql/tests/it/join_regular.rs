@@ -301,7 +301,8 @@ fn regular_join_emits_what_flink_emits() {
             join.push(input, batch(fields, true, &[change]).unwrap()).unwrap();
             let emitted = join.take();
             let emitted = emitted.iter().map(String::as_str).collect::<Vec<_>>();
-            let (emitted, expected) = (group_by_match(input, &emitted), group_by_match(input, &expected));
+            let emitted = group_by_match(input, &emitted);
+            let expected = group_by_match(input, &expected);
             assert_eq!(emitted, expected, "{query}: after change {next}, {}", lines[next]);
             next = end;
         }

@@ -39,7 +39,8 @@ impl Less {
 
 impl Expr for Less {
     fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
-        let (left, right) = (batch.column(self.0), batch.column(self.1));
+        let left = batch.column(self.0);
+        let right = batch.column(self.1);
         let result = cmp::lt(left.as_primitive::<Int64Type>(), right.as_primitive::<Int64Type>());
         let result: BooleanArray = result.map_err(|e| EvalError(e.to_string()))?;
         Ok(ColumnarValue::Array(std::sync::Arc::new(result)))

@@ -177,11 +177,14 @@ fn late_retractions_match_the_rows_that_were_emitted() {
         let kind = [JoinKind::Inner, JoinKind::Left][seed as usize % 2];
         let spec = TemporalJoinSpec { left_changelog: true, ..spec(kind, true) };
         let mut cluster = Cluster::new(|| TemporalJoin::new(spec.clone()), &[&[0], &[0]], 1);
-        let (mut live, mut emitted, mut value) = (Vec::<Row>::new(), Vec::new(), 0);
+        let mut live = Vec::<Row>::new();
+        let mut emitted = Vec::new();
+        let mut value = 0;
         for step in 0..60i64 {
             // The last step deletes all remaining rows.
             let is_end = step == 59;
-            let (mut lefts, mut rights) = (Vec::new(), Vec::new());
+            let mut lefts = Vec::new();
+            let mut rights = Vec::new();
             let mut time = || (step * 10 + random.below(60) as i64 - 30).max(0);
             let times = [time(), time(), time(), time()];
             for time in times {
@@ -239,8 +242,10 @@ fn temporal_join_matches_a_search_of_all_versions_across_rescaling() {
         let condition = seed % 8 < 4;
         spec.join.condition = condition.then(|| Arc::new(Less::new(2, 5)) as _);
         let mut cluster = Cluster::new(|| TemporalJoin::new(spec.clone()), &[&[0], &[0]], 1);
-        let (mut lefts, mut rights) = (Vec::<Row>::new(), Vec::<(Row, bool)>::new());
-        let (mut emitted, mut value) = (Vec::new(), 0);
+        let mut lefts = Vec::<Row>::new();
+        let mut rights = Vec::<(Row, bool)>::new();
+        let mut emitted = Vec::new();
+        let mut value = 0;
         for step in 0..30 {
             let is_left = random.below(2) == 0;
             let mut text = Vec::new();

@@ -9,7 +9,8 @@ use streamkeeper_sql::session::{Session, StatementResult};
 /// Filters a table of the ids 1 to 9 and a NULL, and returns the ids that satisfy `condition`.
 fn matching_ids(condition: &str) -> String {
     let directory = tempfile::tempdir().expect("a directory");
-    let (input, output) = (directory.path().join("ids.csv"), directory.path().join("out"));
+    let input = directory.path().join("ids.csv");
+    let output = directory.path().join("out");
     std::fs::write(&input, "1\n2\n3\n4\n5\n6\n7\n8\n9\n\n").expect("written");
     let script = format!(
         "CREATE TABLE t (id INT) WITH ('connector' = 'filesystem', 'path' = '{}', 'format' = 'csv', 'csv.null-literal' = '');

@@ -42,7 +42,9 @@ fn run_query(
     if !input.exists() {
         let mut text = String::new();
         for (id, time) in times().into_iter().enumerate() {
-            let (hour, minute, second) = (time / 3_600, time / 60 % 60, time % 60);
+            let hour = time / 3_600;
+            let minute = time / 60 % 60;
+            let second = time % 60;
             writeln!(text, "{id},{},2024-03-01 {hour:02}:{minute:02}:{second:02}", id % 5).expect("written");
         }
         std::fs::write(&input, text).expect("written");

@@ -54,7 +54,8 @@ type Row = (u64, i64, i64, u64);
 /// Formats a row with the aggregates over a frame of `values`.
 fn format_result(row: &Row, values: &[i64]) -> String {
     let time = at(row.1).trim_end_matches(".000").to_owned();
-    let (sum, min) = (values.iter().sum::<i64>(), values.iter().min().unwrap());
+    let sum = values.iter().sum::<i64>();
+    let min = values.iter().min().unwrap();
     format!("[k{}, {time}, {}, {}, {sum}, {min}, {}]", row.0, row.2, row.3, values.len())
 }
 
@@ -72,7 +73,9 @@ fn time_ordered_frames_match_a_sorted_reference_across_rescaling() {
         let start = before.map_or(Bound::Unbounded, |before: i64| Bound::Offset(-before));
         let frame = Frame { rows: rows_clause, start, end: Bound::Offset(0) };
         let mut cluster = Cluster::new(|| TimedOver::new(spec(Some(1), frame)), &[&[0]], 1);
-        let (mut all, mut emitted, mut id) = (Vec::<Row>::new(), Vec::new(), 0);
+        let mut all = Vec::<Row>::new();
+        let mut emitted = Vec::new();
+        let mut id = 0;
         for step in 0..12 {
             let mut rows = Vec::new();
             for _ in 0..1 + random.below(40) {
@@ -133,11 +136,14 @@ fn row_is_late_only_if_its_key_has_emitted_the_same_or_a_later_time() {
 fn non_time_ordered_results_converge_to_a_sorted_reference() {
     for seed in 0..40 {
         let mut random = Random(seed);
-        let (rows_clause, changelog) = (seed % 2 == 0, seed % 4 < 2);
+        let rows_clause = seed % 2 == 0;
+        let changelog = seed % 4 < 2;
         let frame = Frame { rows: rows_clause, start: Bound::Unbounded, end: Bound::Offset(0) };
         let order = SortKey { column: 1, descending: false, nulls_first: true };
         let mut cluster = Cluster::new(|| SortedOver::new(&spec(None, frame), order, changelog), &[&[0]], 1);
-        let (mut live, mut emitted, mut id) = (Vec::<Row>::new(), Vec::new(), 0);
+        let mut live = Vec::<Row>::new();
+        let mut emitted = Vec::new();
+        let mut id = 0;
         for _ in 0..10 {
             let mut rows = Vec::new();
             for _ in 0..1 + random.below(30) {
@@ -183,7 +189,9 @@ fn first_row_of_a_key_is_emitted_once_no_earlier_row_can_arrive() {
     for seed in 0..20 {
         let mut random = Random(seed);
         let mut cluster = Cluster::new(|| FirstRows::new(columns(), vec![0], 1), &[&[0]], 1);
-        let (mut first, mut emitted, mut id) = (BTreeMap::<u64, Row>::new(), Vec::new(), 0);
+        let mut first = BTreeMap::<u64, Row>::new();
+        let mut emitted = Vec::new();
+        let mut id = 0;
         for step in 0..10 {
             let mut rows = Vec::new();
             for _ in 0..1 + random.below(20) {

@@ -39,7 +39,8 @@ struct Input {
 impl Input {
     fn push(&self, task: &mut Harness, random: &mut Random) {
         let row = |_| {
-            let (key, time) = (random.below(KEYS), at(random.below(SPAN_MS) as i64));
+            let key = random.below(KEYS);
+            let time = at(random.below(SPAN_MS) as i64);
             format!("{key:0>400}|{time}|{}", (self.values)(random))
         };
         let rows: Vec<String> = (0..BATCH_ROWS).map(row).collect();
@@ -58,7 +59,9 @@ where
     let open = |state: &[StateSegment]| {
         Harness::restore_with_clock(clock.clone(), memory.clone(), make(), state, 0, 1).unwrap()
     };
-    let (mut task, mut random, mut peak) = (open(&[]), Random(7), 0);
+    let mut task = open(&[]);
+    let mut random = Random(7);
+    let mut peak = 0;
     for round in 1..=BACKLOG_BATCHES {
         input.push(&mut task, &mut random);
         peak = peak.max(memory.used());

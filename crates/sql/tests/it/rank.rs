@@ -47,7 +47,8 @@ fn window_rank_fires_in_order_of_windows_and_drops_late_rows() {
     assert!(rank.take().is_empty());
     rank.watermark(999).unwrap();
     let time = |ms| at(ms).trim_end_matches(".000").to_owned();
-    let (start, end) = (time(0), time(1000));
+    let start = time(0);
+    let end = time(1000);
     let expected = [
         format!("+I[{start}, {end}, a, 9, 5, 1]"),
         format!("+I[{start}, {end}, a, 1, 2, 2]"),
@@ -114,7 +115,8 @@ fn window_rank_matches_a_sorted_reference_across_rescaling() {
                 let rank = index as u64 + 1;
                 if (spec.rank_start..=spec.rank_end).contains(&rank) {
                     let time = |ms: i64| at(ms).trim_end_matches(".000").to_owned();
-                    let (start, end) = (time(window), time(window + 1000));
+                    let start = time(window);
+                    let end = time(window + 1000);
                     expected.push(format!("+I[{start}, {end}, {key}, {value}, {id}, {rank}]"));
                 }
             }
@@ -151,12 +153,15 @@ pub(crate) fn top(first: u64, last: u64, changelog: bool, newest_first: bool, ou
 fn materialized_top_n_changelog_matches_a_sorted_reference() {
     for seed in 0..40 {
         let mut random = Random(seed);
-        let (changelog, newest_first, output_rank) = (seed % 2 == 0, seed % 4 < 2, seed % 3 > 0);
+        let changelog = seed % 2 == 0;
+        let newest_first = seed % 4 < 2;
+        let output_rank = seed % 3 > 0;
         let first = 1 + random.below(2);
         let last = first + random.below(3);
         let spec = top(first, last, changelog, newest_first, output_rank);
         let mut cluster = Cluster::new(|| Rank::new(spec.clone()), &[&[0]], 1);
-        let (mut live, mut emitted) = (Vec::<(u64, i64, u64)>::new(), Vec::new());
+        let mut live = Vec::<(u64, i64, u64)>::new();
+        let mut emitted = Vec::new();
         for step in 0..12 {
             let mut rows = Vec::new();
             for id in 0..1 + random.below(60) {

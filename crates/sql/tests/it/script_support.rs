@@ -33,7 +33,8 @@ pub(crate) struct Scripts {
 
 impl Scripts {
     pub(crate) fn new(setup: &str) -> Self {
-        let (directory, mut session) = (tempfile::tempdir().unwrap(), Session::new(config::new()));
+        let directory = tempfile::tempdir().unwrap();
+        let mut session = Session::new(config::new());
         session.set_base_directory(directory.path().to_owned());
         let mut scripts = Self { directory, session };
         scripts.changes(&format!("SET 'parallelism.default' = '1'; {setup}"));

@@ -105,7 +105,8 @@ fn query_bids(schema: &str, query: &str) -> String {
 #[test]
 fn sink_enforces_not_null_even_if_the_source_declares_it() {
     let directory = tempfile::tempdir().expect("a directory");
-    let (input, output) = (directory.path().join("guests.json"), directory.path().join("out"));
+    let input = directory.path().join("guests.json");
+    let output = directory.path().join("out");
     std::fs::write(&input, "{\"id\": 1, \"room\": 12}\n{\"id\": 2}\n{\"id\": 3, \"room\": null}\n")
         .expect("written");
     let table = |name: &str, path: &Path| {
@@ -115,7 +116,8 @@ fn sink_enforces_not_null_even_if_the_source_declares_it() {
             path.display()
         )
     };
-    let (guests, shown) = (table("guests", &input), table("shown", &output));
+    let guests = table("guests", &input);
+    let shown = table("shown", &output);
     let set = "SET 'table.exec.sink.not-null-enforcer' = 'DROP';";
     run(&format!("{set}{guests}{shown}INSERT INTO shown SELECT * FROM guests"), 1);
     assert_eq!(lines(&output), ["{\"id\":1,\"room\":12}"]);

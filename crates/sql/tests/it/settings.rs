@@ -6,7 +6,9 @@ use crate::session::lines;
 #[test]
 fn duplicate_change_events_count_once() {
     let mut scripts = Scripts::new("SET 'table.exec.source.cdc-events-duplicate' = 'true'");
-    let (create, update, delete) = ([None, Some((1, 3))], [Some((1, 3)), Some((1, 5))], [Some((2, 4)), None]);
+    let create = [None, Some((1, 3))];
+    let update = [Some((1, 3)), Some((1, 5))];
+    let delete = [Some((2, 4)), None];
     let rekey = [Some((1, 5)), Some((9, 5))];
     let events =
         debezium(&[create, create, [None, Some((2, 4))], update, update, delete, delete, rekey, rekey]);
@@ -57,7 +59,8 @@ fn written((mut scripts, insert): (Scripts, &str)) -> Vec<String> {
 
 #[test]
 fn not_null_is_enforced_as_deep_as_requested() {
-    let (from, to) = ("ROW<a INT, b ARRAY<ROW<x INT>>>", "ROW<a INT NOT NULL, b ARRAY<ROW<x INT NOT NULL>>>");
+    let from = "ROW<a INT, b ARRAY<ROW<x INT>>>";
+    let to = "ROW<a INT NOT NULL, b ARRAY<ROW<x INT NOT NULL>>>";
     let rows = [
         "null",
         r#"{"a":1,"b":[null,{"x":1}]}"#,
@@ -80,12 +83,14 @@ fn not_null_is_enforced_as_deep_as_requested() {
 
 #[test]
 fn lengths_are_enforced_on_request() {
-    let (row, rows) = ("ROW<f CHAR(3), v VARCHAR(2)>", [r#"{"f":"é","v":"abc"}"#, "null"]);
+    let row = "ROW<f CHAR(3), v VARCHAR(2)>";
+    let rows = [r#"{"f":"é","v":"abc"}"#, "null"];
     let trim = [("type-length", "TRIM_PAD"), ("nested-constraint", "ROWS")];
     assert_eq!(written(copy(row, row, &rows, &trim)), ["null", r#"{"f":"é  ","v":"ab"}"#]);
     assert_eq!(written(copy(row, row, &rows, &trim[..1])), ["null", rows[0]]);
     assert_eq!(written(copy("VARCHAR(2)", "VARCHAR(2)", &["\"abc\""], &trim[..1])), ["\"ab\""]);
-    let (array, deep) = ("ARRAY<VARCHAR(2)>", ("nested-constraint", "ROWS_AND_COLLECTIONS"));
+    let array = "ARRAY<VARCHAR(2)>";
+    let deep = ("nested-constraint", "ROWS_AND_COLLECTIONS");
     let (mut scripts, insert) = copy(array, array, &[r#"["a","abc"]"#], &[("type-length", "ERROR"), deep]);
     scripts.fails(insert, "Column 'c[1]' is VARCHAR(2), however, a string of length 3");
     let (mut scripts, insert) = copy(array, array, &[], &[trim[0], deep]);

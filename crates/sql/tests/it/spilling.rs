@@ -55,17 +55,20 @@ fn pad(id: u64) -> String {
 }
 
 fn sort_spec(descending: bool) -> SortSpec {
-    let (input, order) = (vec![bigint("v"), string("pad")], vec![key(0, descending)]);
+    let input = vec![bigint("v"), string("pad")];
+    let order = vec![key(0, descending)];
     SortSpec { input, changelog: false, order, offset: 0, fetch: None, by_time: false }
 }
 
 #[test]
 fn a_sort_is_stable_through_spills_merges_and_restores() {
     for (seed, budget) in (0..9).zip(BUDGETS.into_iter().cycle()) {
-        let (mut random, memory) = (Random(seed), memory(budget));
+        let mut random = Random(seed);
+        let memory = memory(budget);
         let (offset, fetch) = [(0, None), (7, Some(100)), (3000, None)][seed as usize / 3];
         let spec = SortSpec { offset, fetch, ..sort_spec(seed % 2 == 0) };
-        let (mut sort, mut rows) = (open(&memory, Sort::new(spec.clone())), Vec::new());
+        let mut sort = open(&memory, Sort::new(spec.clone()));
+        let mut rows = Vec::new();
         for round in 0..110 {
             let new =
                 (0..random.below(200)).map(|_| (random.below(50).checked_sub(1), pad(random.below(9999))));
@@ -109,12 +112,14 @@ fn a_sort_keeps_its_rows_in_memory_while_the_disk_is_unusable() {
 #[test]
 fn changelog_sort_emits_the_same_rows_when_spilled() {
     for (seed, budget) in (0..6).zip(BUDGETS.into_iter().cycle()) {
-        let (mut random, memory) = (Random(seed), memory(budget));
+        let mut random = Random(seed);
+        let memory = memory(budget);
         let mut spec = SortSpec { changelog: true, ..sort_spec(false) };
         if seed >= 3 {
             spec.order.clear();
         }
-        let (mut sort, mut live) = (open(&memory, Sort::new(spec.clone())), Vec::new());
+        let mut sort = open(&memory, Sort::new(spec.clone()));
+        let mut live = Vec::new();
         for round in 0..60 {
             let mut changes = Vec::new();
             for _ in 0..200 {
@@ -157,9 +162,11 @@ fn changelog_sort_emits_the_same_rows_when_spilled() {
 #[test]
 fn a_sort_by_event_time_emits_spilled_rows_when_they_are_due() {
     for budget in BUDGETS {
-        let (mut random, memory) = (Random(1), memory(budget));
+        let mut random = Random(1);
+        let memory = memory(budget);
         let spec = SortSpec { input: vec![timestamp("t"), string("pad")], by_time: true, ..sort_spec(false) };
-        let (mut sort, mut waiting) = (open(&memory, Sort::new(spec.clone())), Vec::new());
+        let mut sort = open(&memory, Sort::new(spec.clone()));
+        let mut waiting = Vec::new();
         for round in 0..80 {
             // Half of the rows wait long, so that runs are merged after they were read in part.
             let mut row =
@@ -199,8 +206,10 @@ fn remaining_sums() -> (OverSpec, impl Fn() -> BatchOver) {
 fn batch_over_sees_whole_partitions_across_runs_and_batches() {
     let (spec, make) = remaining_sums();
     for budget in BUDGETS {
-        let (mut random, memory) = (Random(2), memory(budget));
-        let (mut over, mut rows) = (open(&memory, make()), Vec::new());
+        let mut random = Random(2);
+        let memory = memory(budget);
+        let mut over = open(&memory, make());
+        let mut rows = Vec::new();
         for round in 0..50 {
             // Partition 100 spans several output batches.
             let mut row =
@@ -261,7 +270,8 @@ fn run_windowed<O: Operator<RecordBatch, RecordBatch> + 'static>(
     make: impl Fn() -> O,
 ) -> (Vec<String>, usize) {
     let memory = memory(budget);
-    let (mut task, mut peak) = (open(&memory, make()), 0);
+    let mut task = open(&memory, make());
+    let mut peak = 0;
     for second in 0..60 {
         let row = |n: i64| format!("{}|{second}-{n}-{}", at(second * 1000 + n), "k".repeat(300));
         let text: Vec<_> = (0..100).map(row).collect();
@@ -328,7 +338,8 @@ fn a_hop_emits_the_copies_of_a_row_in_bounded_batches() {
 
 #[test]
 fn local_window_aggregation_emits_early_when_memory_is_short() {
-    let (memory, spec) = (memory(BUDGET), hop_counts());
+    let memory = memory(BUDGET);
+    let spec = hop_counts();
     let mut local = open(&memory, LocalWindowAggregate::new(spec.clone()));
     let emitted = [1_000, BUDGET].map(|length| {
         let row = format!("{}|{}", at(1), "k".repeat(length));

@@ -112,7 +112,8 @@ fn aggregate(breaks_at: Option<u64>) {
             output: keys.iter().map(|key| input[*key].clone()).chain(results).collect(),
             aggregates: calls.clone(),
         };
-        let (mut both, mut random) = (OperatorPair::new(|| GroupAggregate::new(spec.clone())), Random(3));
+        let mut both = OperatorPair::new(|| GroupAggregate::new(spec.clone()));
+        let mut random = Random(3);
         let mut live = VecDeque::new();
         // The oldest rows have the smallest values and are retracted first, so the new minimum is repeatedly
         // a spilled value.
@@ -169,7 +170,8 @@ fn join(breaks_at: Option<u64>) {
             right_changelog: changelog,
             output_changelog: true,
         };
-        let (mut both, mut random) = (OperatorPair::new(|| RegularJoin::new(spec.clone())), Random(5));
+        let mut both = OperatorPair::new(|| RegularJoin::new(spec.clone()));
+        let mut random = Random(5);
         let mut live = [Vec::new(), Vec::new()];
         for round in 0..60 {
             if breaks_at == Some(round) {

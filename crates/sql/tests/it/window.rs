@@ -288,7 +288,8 @@ fn steps(random: &mut Random) -> Vec<Step> {
 
 fn timestamp_text(millis: i64) -> String {
     let (day, time) = if millis < 0 { ("1969-12-31", millis + 86_400_000) } else { ("1970-01-01", millis) };
-    let (seconds, rest) = (time / 1000, time % 1000);
+    let seconds = time / 1000;
+    let rest = time % 1000;
     format!("{day}T{:02}:{:02}:{:02}.{rest:03}", seconds / 3600, seconds / 60 % 60, seconds % 60)
 }
 
@@ -439,7 +440,8 @@ fn two_phase_aggregation_matches_one_phase() {
                     }
                 }
             }
-            let (mut expected, mut rows) = (one.take(), global.take());
+            let mut expected = one.take();
+            let mut rows = global.take();
             expected.sort();
             rows.sort();
             assert!(!rows.is_empty());

@@ -100,10 +100,13 @@ fn row(random: &mut Random, time: i64) -> String {
 #[test]
 fn incremental_hop_matches_recomputation_with_late_rows_retractions_and_restores() {
     for seed in streamkeeper_test_rounds::seeds(4, 40) {
-        let (mut random, changelog) = (Random(seed), seed % 2 == 1);
+        let mut random = Random(seed);
+        let changelog = seed % 2 == 1;
         let make = || operator(WindowKind::Hop { slide_ms: SLIDE, size_ms: SIZE, offset_ms: 0 }, changelog);
         let mut hop = Harness::open(make()).unwrap();
-        let (mut all, mut live, mut end) = (Vec::new(), Vec::<(i64, String)>::new(), 0);
+        let mut all = Vec::new();
+        let mut live = Vec::<(i64, String)>::new();
+        let mut end = 0;
         for step in 0..40 {
             let mut rows = Vec::new();
             // No rows arrive for longer than a window.

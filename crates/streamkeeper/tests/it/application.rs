@@ -174,7 +174,8 @@ fn program_runs_as_its_own_job_managers_and_task_managers() {
     }
     let result = processes.wait_for_result();
     assert_eq!((result.state, result.name.as_str()), (JobState::Finished, "word count"), "{result:?}");
-    let (one, two) = (processes.printed("tm1"), processes.printed("tm2"));
+    let one = processes.printed("tm1");
+    let two = processes.printed("tm2");
     assert!(!counts(&one).is_empty() && !counts(&two).is_empty(), "both count");
     let alone = processes.command(&["LICENSE"]).output().expect("it runs");
     let alone = String::from_utf8(alone.stdout).expect("text");

@@ -86,7 +86,8 @@ fn truncated_checkpoint_is_rejected_and_output_is_preserved() {
     let input = directory.path().join("in.csv");
     let text: String = (0..1000).map(|i| format!("{i}\n")).collect();
     std::fs::write(&input, text).expect("writable");
-    let (out, checkpoints) = (directory.path().join("out"), directory.path().join("checkpoints"));
+    let out = directory.path().join("out");
+    let checkpoints = directory.path().join("checkpoints");
     let job = copy_job(&input, &out, "a INT", "");
     let set = format!("execution.checkpointing.dir={}", checkpoints.display());
     succeed(&job, &["--quiet", "--set", &set]);

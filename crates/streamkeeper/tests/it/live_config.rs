@@ -116,7 +116,8 @@ fn check_revisions(rows: &BTreeMap<u64, Vec<Vec<String>>>, written: &BTreeMap<u6
         let mut revisions = BTreeSet::new();
         for row in rows {
             let number = |i: usize| row[i].parse::<i64>().unwrap_or_else(|_| panic!("column {i} of {row:?}"));
-            let (revision, threshold) = (number(1).unsigned_abs(), number(2));
+            let revision = number(1).unsigned_abs();
+            let threshold = number(2);
             assert_eq!(written.get(&revision), Some(&threshold), "checkpoint {checkpoint}: {row:?}");
             assert_eq!(
                 row[3],
@@ -150,7 +151,9 @@ fn run_with_kills(rows_per_file: u64, kills: usize, mut seed: u64) {
     write(&store(&quorum), 0, &written);
     let stop = Arc::new(AtomicBool::new(false));
     let writer = {
-        let (quorum, written, stop) = (quorum.clone(), written.clone(), stop.clone());
+        let quorum = quorum.clone();
+        let written = written.clone();
+        let stop = stop.clone();
         std::thread::spawn(move || {
             let store = store(&quorum);
             let mut n = 1_i64;

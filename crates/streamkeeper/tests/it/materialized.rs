@@ -20,10 +20,8 @@ fn add_orders_file(directory: &Path, name: &str, rows: &str) {
 fn example_produces_the_documented_numbers() {
     let directory = tempfile::tempdir().unwrap();
     std::os::unix::fs::symlink(root().join("examples"), directory.path().join("examples")).unwrap();
-    let (cluster, script) = (
-        Standalone::start(directory.path()),
-        std::fs::read_to_string(root().join("examples/dashboard/delays.sql")).unwrap(),
-    );
+    let cluster = Standalone::start(directory.path());
+    let script = std::fs::read_to_string(root().join("examples/dashboard/delays.sql")).unwrap();
     let script = format!("--execute={script}");
     // The script is idempotent.
     assert!((0..2).all(|_| cluster.client(&["run", &script]).status.success()));
@@ -45,7 +43,8 @@ fn rows_survive_a_restart_and_a_broken_source() {
          CREATE MATERIALIZED TABLE shop.sales AS SELECT country, SUM(amount) AS total FROM orders GROUP BY country;
          CREATE MATERIALIZED TABLE once AS SELECT * FROM (VALUES (1), (1), (2)) v (n)",
     );
-    let (query, expected) = ("SELECT * FROM shop.sales ORDER BY total", "country,total\nfr,2\nde,4\n,5\n");
+    let query = "SELECT * FROM shop.sales ORDER BY total";
+    let expected = "country,total\nfr,2\nde,4\n,5\n";
     cluster.wait_until(|| rows(&cluster, query) == expected);
     for (statement, reason) in [
         ("DROP TABLE shop.sales", "use DROP MATERIALIZED TABLE"),

@@ -34,7 +34,8 @@ fn check_files(suite: &str, query: &str, input: &Path) {
             out.path().display()
         );
         succeed(&with_parallelism(&script(suite, query, input, &sink), parallelism), &["--quiet"]);
-        let (name, rows) = (format!("{suite} {query} at {parallelism}"), rows(out.path()));
+        let name = format!("{suite} {query} at {parallelism}");
+        let rows = rows(out.path());
         if answer("xxh3").exists() {
             // The expected result is too large to store, so compare its row count and the XXH3-128 of its
             // sorted rows.
@@ -150,7 +151,8 @@ fn check_changelog(query: &str, exact: bool) {
         assert_rows(&format!("{query} at {parallelism}"), &final_state(&printed), &unquoted);
         if exact {
             let flink = lines(&answers.join(format!("{query}.changelog.gz"))).join("\n");
-            let (ours, flink) = (changes_by_key(&printed), changes_by_key(&flink));
+            let ours = changes_by_key(&printed);
+            let flink = changes_by_key(&flink);
             assert_eq!(ours.len(), flink.len(), "{query}: number of keys");
             for (key, changes) in flink {
                 assert_eq!(ours.get(&key), Some(&changes), "{query}: changes of {key}");

@@ -218,7 +218,8 @@ fn short_queries_match_flink_except_for_listed_differences() {
         } else {
             let is_nondeterministic =
                 *final_rows_only || TWO_INPUT_KEYWORDS.iter().any(|word| sql.contains(word));
-            let (one, two) = (&ours[0][*name], &ours[1][*name]);
+            let one = &ours[0][*name];
+            let two = &ours[1][*name];
             if !ORDER_SENSITIVE_FUNCTIONS.iter().any(|word| sql.contains(word))
                 && !results_agree(two, one, true)
             {

@@ -138,7 +138,8 @@ fn output_is_exactly_once_after_a_kill_in_each_checkpoint_phase() {
 fn nested_keys_survive_a_crash() {
     let job = |directory: &Path, rate: &str| {
         let lines = (0..600).map(|i| {
-            let (a, b) = (i % 7, i % 3);
+            let a = i % 7;
+            let b = i % 3;
             let map =
                 if i % 2 == 0 { format!("\"x\":{a},\"y\":{b}") } else { format!("\"y\":{b},\"x\":{a}") };
             format!("{{\"id\":{i},\"a\":[{a},null],\"r\":{{\"n\":{b},\"s\":[\"{a}\"]}},\"m\":{{{map}}}}}\n")

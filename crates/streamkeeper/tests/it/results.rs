@@ -38,10 +38,12 @@ fn group_by_over_a_file_prints_its_result_in_each_format() {
 #[test]
 fn result_written_to_files_keeps_its_order() {
     let directory = tempfile::tempdir().expect("temp dir");
-    let (input, output) = (directory.path().join("in.csv"), directory.path().join("out"));
+    let input = directory.path().join("in.csv");
+    let output = directory.path().join("out");
     let lines: String = (0..20_000).map(|i| format!("{}\n", i * 7 % 13)).collect();
     write(&input, lines).expect("writable");
-    let (from, to) = (table("v INT", &input), table("v INT, n BIGINT", &output));
+    let from = table("v INT", &input);
+    let to = table("v INT, n BIGINT", &output);
     let insert = "INSERT INTO o SELECT v, COUNT(*) FROM i GROUP BY v ORDER BY v DESC LIMIT 3";
     succeed(&format!("CREATE TABLE i {from}; CREATE TABLE o {to}; {insert};"), &["--quiet", "-p", "2"]);
     assert_eq!(rows(&output).len(), 3);
@@ -65,7 +67,8 @@ fn limit_ends_a_query_over_unbounded_input() {
 #[test]
 fn windows_and_order_by_can_follow_a_bounded_join() {
     let directory = tempfile::tempdir().expect("temp dir");
-    let (orders, customers) = (directory.path().join("orders"), directory.path().join("customers"));
+    let orders = directory.path().join("orders");
+    let customers = directory.path().join("customers");
     write(&orders, "1,a,2024-01-01 10:50:00\n2,b,2024-01-01 10:10:00\n3,a,2024-01-01 11:20:00\n4,x,2024-01-01 10:30:00\n")
         .expect("writable");
     write(&customers, "b,Bert,2023-05-01 00:00:00\na,Ada,2024-06-01 00:00:00\n").expect("writable");

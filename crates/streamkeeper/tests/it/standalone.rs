@@ -51,7 +51,8 @@ impl Standalone {
             let rest = line.split(mark).nth(1).unwrap_or_else(|| panic!("{mark} is in {line:?}"));
             rest.split([';', '\n']).next().unwrap_or_default().to_owned()
         };
-        let (rest, zookeeper) = (value_after("http://"), value_after("ZooKeeper on "));
+        let rest = value_after("http://");
+        let zookeeper = value_after("ZooKeeper on ");
         let cluster = Self { process, directory: directory.to_path_buf(), rest, zookeeper };
         // Wait for a leader.
         cluster.wait_until(|| cluster.client(&["list"]).status.success());

@@ -68,7 +68,8 @@ fn released_cluster_data_resumes_in_another_directory() {
                 cluster.command(&["config", command, "shared/rules", "--zookeeper", &cluster.zookeeper]);
             String::from_utf8_lossy(&output.stdout).into_owned()
         };
-        let (history, document) = (config("history"), config("get"));
+        let history = config("history");
+        let document = config("get");
         assert!(["step 1", "step 2", "step 3"].iter().all(|step| history.contains(step)), "{history}");
         assert_eq!(serde_json::from_str::<Value>(&document).expect("JSON")["threshold"], 3);
 

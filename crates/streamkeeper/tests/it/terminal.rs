@@ -172,7 +172,8 @@ impl Screen {
             '\x08' => self.column = self.column.saturating_sub(1),
             '\x07' => {}
             character => {
-                let (row, column) = (self.row, self.column);
+                let row = self.row;
+                let column = self.column;
                 if self.lines.len() <= row {
                     self.lines.resize(row + 1, Vec::new());
                 }

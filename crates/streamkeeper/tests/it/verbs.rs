@@ -53,7 +53,8 @@ fn numbers(out: &Path, predicate: impl Fn(i64) -> bool) -> Vec<i64> {
 fn rerun_resumes_a_failed_job_from_its_last_checkpoint() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
-    let (input, out) = (directory.path().join("in"), directory.path().join("out"));
+    let input = directory.path().join("in");
+    let out = directory.path().join("out");
     std::fs::create_dir(&input).expect("created");
     std::fs::write(input.join("a.txt"), "1\n2\n3\n").expect("written");
     let script = "SET 'execution.checkpointing.interval' = '50 ms';

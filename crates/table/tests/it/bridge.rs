@@ -167,7 +167,8 @@ fn retractions_of_a_registered_changelog_are_applied() {
         let totals = add_query::<Changelog<Row>>(&job.session, &mut job.graph, &query).unwrap();
         let mut table: BTreeMap<String, i64> = BTreeMap::new();
         for (change, _) in job.collect(&totals) {
-            let (city, total) = (change.value.get("city").unwrap(), change.value.get("total").unwrap());
+            let city = change.value.get("city").unwrap();
+            let total = change.value.get("total").unwrap();
             match change.kind {
                 RowKind::Insert | RowKind::UpdateAfter => drop(table.insert(city, total)),
                 RowKind::UpdateBefore => assert_eq!(table.get(&city), Some(&total)),

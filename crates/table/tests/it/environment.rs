@@ -152,7 +152,8 @@ fn changelog_round_trips_between_sql_and_streams() {
         env.execute("changes").unwrap();
         let mut table = BTreeMap::new();
         for change in changes.take() {
-            let (n, users): (i64, i64) = (change.value.get("n").unwrap(), change.value.get("users").unwrap());
+            let n: i64 = change.value.get("n").unwrap();
+            let users: i64 = change.value.get("users").unwrap();
             match change.kind {
                 RowKind::Insert | RowKind::UpdateAfter => drop(table.insert(n, users)),
                 RowKind::UpdateBefore => assert_eq!(table.get(&n), Some(&users)),
@@ -239,7 +240,8 @@ fn errors_show_their_source_location() {
 
 #[test]
 fn streams_of_another_environment_or_job_are_rejected() {
-    let (env, other) = (StreamExecutionEnvironment::new(), StreamExecutionEnvironment::new());
+    let env = StreamExecutionEnvironment::new();
+    let other = StreamExecutionEnvironment::new();
     let env = StreamTableEnvironment::create(&env);
     let message = error_of(env.create_temporary_view("clicks", other.from_collection(clicks())));
     assert_eq!(message, "the stream belongs to another StreamExecutionEnvironment");

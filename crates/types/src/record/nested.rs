@@ -133,7 +133,8 @@ impl<R> Elements<R> {
 
 /// The range of elements that belong to a column, which may be a slice.
 fn element_range(offsets: &OffsetBuffer<i32>) -> (usize, usize, Vec<i32>) {
-    let (first, last) = (offsets[0], offsets[offsets.len() - 1]);
+    let first = offsets[0];
+    let last = offsets[offsets.len() - 1];
     (first as usize, (last - first) as usize, offsets.iter().map(|offset| offset - first).collect())
 }
 

@@ -138,7 +138,8 @@ fn read_column(column: &ArrayRef, push: impl FnMut(usize, Value)) -> Result<()> 
         ArrowType::Float32 => numbers::<Float32Type>(column, V::Float, push),
         ArrowType::Float64 => numbers::<Float64Type>(column, V::Double, push),
         ArrowType::Decimal128(precision, scale) => {
-            let (precision, scale) = (*precision, scale.unsigned_abs());
+            let precision = *precision;
+            let scale = scale.unsigned_abs();
             numbers::<Decimal128Type>(column, |unscaled| V::Decimal { unscaled, precision, scale }, push)
         }
         ArrowType::Utf8 => typed(column, V::String, push),
@@ -156,7 +157,8 @@ fn read_column(column: &ArrayRef, push: impl FnMut(usize, Value)) -> Result<()> 
             read_each(column, push, |row| {
                 let EntryRange { all, null_key } = EntryRange::of(map, row);
                 let entries = map.entries().slice(all.start, all.len());
-                let (mut keys, items) = (values(entries.column(0))?, values(entries.column(1))?);
+                let mut keys = values(entries.column(0))?;
+                let items = values(entries.column(1))?;
                 if null_key.is_some() {
                     keys[0] = V::Null;
                 }

@@ -2,8 +2,10 @@
 
 /// Formats milliseconds like Java's `Duration`: `PT26H3M4.005S`.
 pub fn duration(milliseconds: i64) -> String {
-    let (hours, minutes) = (milliseconds / 3_600_000, milliseconds / 60_000 % 60);
-    let (seconds, fraction) = (milliseconds / 1000 % 60, milliseconds.unsigned_abs() % 1000);
+    let hours = milliseconds / 3_600_000;
+    let minutes = milliseconds / 60_000 % 60;
+    let seconds = milliseconds / 1000 % 60;
+    let fraction = milliseconds.unsigned_abs() % 1000;
     let mut text = "PT".to_owned();
     if hours != 0 {
         text += &format!("{hours}H");

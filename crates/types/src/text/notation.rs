@@ -89,7 +89,8 @@ const CURRENCIES: [(&str, &str); 40] = [
 /// `None`, and appends nothing, if the text is not a number.
 pub fn number(text: &[u8], decimal: u8, out: &mut Vec<u8>) -> Option<Unit> {
     let mut rest = std::str::from_utf8(text).ok()?.trim();
-    let (mut is_negative, mut unit) = (false, None);
+    let mut is_negative = false;
+    let mut unit = None;
     if let Some(inner) = rest.strip_prefix('(').and_then(|rest| rest.strip_suffix(')')) {
         (is_negative, rest) = (true, inner.trim());
     }

@@ -144,7 +144,8 @@ struct Digits {
 impl Digits {
     #[inline]
     fn new(mut value: u128) -> Self {
-        let (mut buffer, mut start) = ([b'0'; 40], 40);
+        let mut buffer = [b'0'; 40];
+        let mut start = 40;
         // Division is much slower with 128 bits, so only the digits that need it use it.
         while value > u128::from(u64::MAX) {
             start -= 1;
@@ -181,7 +182,8 @@ pub fn write_i64(value: i64, out: &mut Vec<u8>) {
 /// Appends a double as Java's `Double.toString`.
 pub fn write_f64(value: f64, out: &mut Vec<u8>) {
     if value.is_finite() && value != 0.0 {
-        let (magnitude, start) = (value.abs(), out.len());
+        let magnitude = value.abs();
+        let start = out.len();
         if (1e-3..1e7).contains(&magnitude) {
             let _ = write!(out, "{value}");
             if !out[start..].contains(&b'.') {
@@ -212,7 +214,8 @@ pub fn write_plain_f64(value: f64, out: &mut Vec<u8>) {
 /// Appends a float as Java's `Float.toString`.
 pub fn write_f32(value: f32, out: &mut Vec<u8>) {
     if value.is_finite() && value != 0.0 {
-        let (magnitude, start) = (value.abs(), out.len());
+        let magnitude = value.abs();
+        let start = out.len();
         if (1e-3..1e7).contains(&magnitude) {
             let _ = write!(out, "{value}");
             if !out[start..].contains(&b'.') {

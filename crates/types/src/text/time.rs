@@ -21,7 +21,8 @@ pub(crate) fn days_in_month(year: i64, month: u32) -> u32 {
 
 #[inline]
 fn digits2(text: &[u8], at: usize) -> Option<u32> {
-    let (tens, ones) = (text[at].wrapping_sub(b'0'), text[at + 1].wrapping_sub(b'0'));
+    let tens = text[at].wrapping_sub(b'0');
+    let ones = text[at + 1].wrapping_sub(b'0');
     (tens <= 9 && ones <= 9).then(|| u32::from(tens) * 10 + u32::from(ones))
 }
 
@@ -33,7 +34,8 @@ pub fn parse_date(text: &[u8]) -> Option<i64> {
         return None;
     }
     let year = digits2(text, 0)? * 100 + digits2(text, 2)?;
-    let (month, day) = (digits2(text, 5)?, digits2(text, 8)?);
+    let month = digits2(text, 5)?;
+    let day = digits2(text, 8)?;
     if !(1..=12).contains(&month) || !(1..=31).contains(&day) {
         return None;
     }
@@ -49,7 +51,9 @@ pub fn parse_lenient_date(text: &[u8]) -> Option<i64> {
         let digits = parts.next().filter(|p| lengths.contains(&p.len()))?;
         digits.iter().try_fold(0u32, |n, b| b.is_ascii_digit().then(|| n * 10 + u32::from(b - b'0')))
     };
-    let (year, month, day) = (part(4..=4)?, part(1..=2)?, part(1..=2)?);
+    let year = part(4..=4)?;
+    let month = part(1..=2)?;
+    let day = part(1..=2)?;
     let valid = parts.next().is_none() && (1..=12).contains(&month) && (1..=31).contains(&day);
     valid.then(|| days_from_civil(i64::from(year), month, day))
 }
@@ -68,7 +72,9 @@ pub fn parse_time(text: &[u8]) -> Option<i64> {
     if text.len() < 8 || text[2] != b':' || text[5] != b':' {
         return None;
     }
-    let (hour, minute, second) = (digits2(text, 0)?, digits2(text, 3)?, digits2(text, 6)?);
+    let hour = digits2(text, 0)?;
+    let minute = digits2(text, 3)?;
+    let second = digits2(text, 6)?;
     let nanos = match &text[8..] {
         [] => 0,
         [b'.', fraction @ ..] if fraction.len() <= 9 => {

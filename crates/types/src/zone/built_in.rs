@@ -29,9 +29,11 @@ fn table(zone: Tz) -> Rules {
     };
     let first = days_from_civil(1800, 1, 1);
     let mut last = offset(first * DAY_MS);
-    let (mut starts, mut offsets) = (vec![i64::MIN], vec![last]);
+    let mut starts = vec![i64::MIN];
+    let mut offsets = vec![last];
     for day in first..days_from_civil(2101, 1, 1) {
-        let (mut from, mut until) = (day * DAY_MS, (day + 1) * DAY_MS);
+        let mut from = day * DAY_MS;
+        let mut until = (day + 1) * DAY_MS;
         let next = offset(until);
         if next == last {
             continue;

@@ -114,7 +114,8 @@ impl Zone {
             return None;
         }
         // Search for the only transition between the two instants.
-        let (mut from, mut until) = (early, late);
+        let mut from = early;
+        let mut until = late;
         let offset = self.offset_ms(early);
         while until - from > 1 {
             let middle = from + (until - from) / 2;
@@ -174,7 +175,8 @@ impl fmt::Display for Zone {
         match self.0 {
             Kind::Fixed(0) => f.write_str("UTC"),
             Kind::Fixed(offset) => {
-                let (sign, seconds) = (if offset < 0 { '-' } else { '+' }, offset.unsigned_abs() / 1000);
+                let sign = if offset < 0 { '-' } else { '+' };
+                let seconds = offset.unsigned_abs() / 1000;
                 write!(f, "GMT{sign}{:02}:{:02}", seconds / 3600, seconds / 60 % 60)?;
                 if seconds % 60 == 0 { Ok(()) } else { write!(f, ":{:02}", seconds % 60) }
             }

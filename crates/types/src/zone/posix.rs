@@ -42,7 +42,8 @@ impl Rule {
         }
         name(&mut rest)?;
         let offset = if rest.starts_with(',') { standard + HOUR } else { -time(&mut rest)? };
-        let (start, end) = (parse_transition(&mut rest)?, parse_transition(&mut rest)?);
+        let start = parse_transition(&mut rest)?;
+        let end = parse_transition(&mut rest)?;
         rest.is_empty()
             .then_some(Self { standard, daylight_saving: Some(DaylightSavingRule { offset, start, end }) })
     }

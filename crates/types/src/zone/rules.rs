@@ -68,7 +68,8 @@ impl Rules {
             (seconds.unsigned_abs() < 26 * 3600).then_some(i64::from(seconds) * 1000)
         };
 
-        let (mut starts, mut offsets) = (vec![i64::MIN], vec![offset_of(0)?]);
+        let mut starts = vec![i64::MIN];
+        let mut offsets = vec![offset_of(0)?];
         for (time, index) in times.chunks_exact(8).zip(indices) {
             let start = i64::from_be_bytes(time.try_into().ok()?).checked_mul(1000)?;
             if starts.last().is_some_and(|last| *last >= start) {

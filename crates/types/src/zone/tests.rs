@@ -59,7 +59,8 @@ fn tzif_footer_rule_applies_indefinitely() {
         let start = ms("2025-01-01 00:00");
         let ruled = zone(&file(&[(start / 1000, 1)], &[0, (like.offset_ms(start) / 1000) as i32], rule));
         // Check every transition of 25 years, and again in later 400-year cycles.
-        let (ruled_offset, like_offset) = (ruled.offsets(), like.offsets());
+        let ruled_offset = ruled.offsets();
+        let like_offset = like.offsets();
         for instant in (start..ms("2050-01-01 00:00")).step_by(30 * 60_000) {
             assert_eq!(ruled_offset(instant), like_offset(instant), "{rule} at {instant}");
         }
@@ -110,7 +111,8 @@ fn corrupt_tzif_file_does_not_panic() {
 #[test]
 fn local_times_in_overlaps_and_gaps_are_resolved() {
     let local = |zone: chrono_tz::Tz, text| {
-        let (zone, local) = (Zone::from(zone), ms(text));
+        let zone = Zone::from(zone);
+        let local = ms(text);
         (zone.first_instant(local), zone.last_instant(local), zone.gap(local))
     };
     let berlin = chrono_tz::Europe::Berlin;

@@ -393,7 +393,8 @@ fn suggests_tls_port(error: &Error) -> bool {
 fn authenticate(wire: &mut Wire, options: &Options) -> Result<()> {
     let Some(login) = &options.security.sasl else { return Ok(()) };
     let (mut exchange, first) = Exchange::begin(login);
-    let (mut next, within) = (Some(first), options.connect_timeout);
+    let mut next = Some(first);
+    let within = options.connect_timeout;
     while let Some(frame) = next {
         wire.send_frame(&frame)?;
         next = exchange.answer(&wire.read_frame(within)?.ok_or(Error::TimedOut(within))?)?;

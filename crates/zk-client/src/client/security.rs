@@ -78,7 +78,8 @@ impl Tls {
     /// # Errors
     /// When a file or a setting is invalid.
     pub fn new(settings: &TlsSettings) -> std::result::Result<Tls, streamkeeper_tls::Error> {
-        let (files, settings) = (settings.files(), settings.clone());
+        let files = settings.files();
+        let settings = settings.clone();
         let read = move || tls_config(&settings);
         Ok(Tls(Arc::new(Reloadable::new("TLS with ZooKeeper", files, read)?)))
     }

@@ -36,7 +36,8 @@ impl ClientSettings {
     ) -> Result<ClientSettings> {
         let mut settings = Settings::default();
         let add = |settings: &mut Settings, (key, value): (&str, &str)| {
-            let (key, value) = (key.to_owned(), value.trim().to_owned());
+            let key = key.to_owned();
+            let value = value.trim().to_owned();
             settings.add(Setting { key, value, origin: Origin::Option });
         };
         before.into_iter().for_each(|pair| add(&mut settings, pair));

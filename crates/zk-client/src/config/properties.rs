@@ -60,8 +60,8 @@ pub fn without_secrets(text: &str, is_secret: impl Fn(&str) -> bool) -> String {
     let mut redacted = String::with_capacity(text.len());
     let mut lines = text.split_inclusive('\n');
     while let Some(line) = lines.next() {
-        let (mut original, mut logical) =
-            (line.to_owned(), line.trim_matches(|c| is_blank(c) || c == '\n').to_owned());
+        let mut original = line.to_owned();
+        let mut logical = line.trim_matches(|c| is_blank(c) || c == '\n').to_owned();
         let is_entry = !logical.starts_with(['#', '!']);
         while is_entry && is_continued(&logical) {
             logical.pop();

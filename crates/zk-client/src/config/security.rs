@@ -56,7 +56,8 @@ impl JaasConfig {
             line: problem.line,
             problem: problem.text,
         };
-        let (mut sections, mut sectionless_modules) = (BTreeMap::new(), None);
+        let mut sections = BTreeMap::new();
+        let mut sectionless_modules = None;
         match inline && !text.contains('{') {
             true => sectionless_modules = Some(vec![jaas::parse_module(&text).map_err(wrong)?]),
             false => sections = jaas::parse(&text).map_err(wrong)?,

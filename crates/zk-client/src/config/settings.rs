@@ -121,7 +121,8 @@ impl Settings {
     }
 
     pub fn warn(&mut self, setting: &Setting, text: impl Into<String>) {
-        let (origin, key) = (setting.origin.clone(), setting.key.clone());
+        let origin = setting.origin.clone();
+        let key = setting.key.clone();
         self.warnings.push(Warning { origin: Some(origin), key, text: text.into() });
     }
 

@@ -201,8 +201,10 @@ impl<'a> Request<'a> {
                 Request::MultiRead(read_multi(reader, |op| matches!(op, op::GET_DATA | op::GET_CHILDREN))?)
             }
             op::RECONFIG => {
-                let (joining, leaving) = (reader.string_or_null()?, reader.string_or_null()?);
-                let (members, version) = (reader.string_or_null()?, reader.long()?);
+                let joining = reader.string_or_null()?;
+                let leaving = reader.string_or_null()?;
+                let members = reader.string_or_null()?;
+                let version = reader.long()?;
                 Request::Reconfig(Reconfiguration { joining, leaving, members, version })
             }
             op::CLOSE_SESSION => Request::CloseSession,
@@ -220,7 +222,9 @@ impl<'a> Request<'a> {
             op::PING => Request::Ping,
             op::SET_WATCHES | op::SET_WATCHES2 => {
                 let relative_zxid = reader.long()?;
-                let (data, exist, child) = (reader.strings()?, reader.strings()?, reader.strings()?);
+                let data = reader.strings()?;
+                let exist = reader.strings()?;
+                let child = reader.strings()?;
                 let (persistent, persistent_recursive) = match op {
                     op::SET_WATCHES => (Vec::new(), Vec::new()),
                     _ => (reader.strings()?, reader.strings()?),

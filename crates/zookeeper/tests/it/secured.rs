@@ -140,8 +140,8 @@ fn connect_error(quorum: String, security: Security) -> String {
 fn tls_errors_name_the_setting_to_change() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).display().to_string();
-    let (trusted_ca, untrusted_ca) =
-        (authority(directory.path(), "authority"), authority(directory.path(), "other"));
+    let trusted_ca = authority(directory.path(), "authority");
+    let untrusted_ca = authority(directory.path(), "other");
     certificate(directory.path(), "server", "localhost", &trusted_ca);
     certificate(directory.path(), "client", "client", &trusted_ca);
     certificate(directory.path(), "stranger", "client", &untrusted_ca);

@@ -111,7 +111,9 @@ fn wait_until_drained(
     name: &str,
     accepted: &Value,
 ) -> Result<(), Failure> {
-    let (started_at, mut reported, mut has_seen_request) = (Instant::now(), String::new(), false);
+    let started_at = Instant::now();
+    let mut reported = String::new();
+    let mut has_seen_request = false;
     let indicator = WaitIndicator::start("Draining", args.target.json);
     loop {
         let state = fetch_state(client)?;
@@ -165,7 +167,8 @@ fn pending_task_managers<'a>(
 /// The TaskManagers, followed by the drained ones that are not running.
 fn format_table(state: &Value) -> String {
     let line = |[id, state, zone, slots, cpu, bytes]: [&str; 6]| {
-        let (id, zone) = (one_line(id), one_line(zone));
+        let id = one_line(id);
+        let zone = one_line(zone);
         format!("{id:36}  {state:8}  {zone:12}  {slots:>7}  {cpu:>9}  {bytes:>10}\n")
     };
 

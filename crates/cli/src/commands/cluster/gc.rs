@@ -140,7 +140,8 @@ fn as_text(findings: &[GcFinding], delete: bool) -> String {
     }
 
     let orphans = || findings.iter().filter(|finding| finding.verdict == GcVerdict::Orphan);
-    let (count, bytes) = (orphans().count(), orphans().map(|finding| finding.bytes).sum::<u64>());
+    let count = orphans().count();
+    let bytes = orphans().map(|finding| finding.bytes).sum::<u64>();
     text.push_str(&match (count, delete) {
         (0, _) => "Nothing can be deleted.\n".to_owned(),
         (_, true) => format!("Deleted the files of {count} orphaned checkpoints, {bytes} bytes.\n"),

@@ -161,7 +161,8 @@ fn as_text(manifest: &Manifest, states: &BTreeMap<(String, String), StateSummary
     let mut lines = Vec::new();
     for ((uid, name), state) in states {
         let groups = state.key_groups().map_or_else(|| "-".into(), |(first, last)| format!("{first}-{last}"));
-        let (rows, bytes) = (format_rows(state.rows()), state.bytes().to_string());
+        let rows = format_rows(state.rows());
+        let bytes = state.bytes().to_string();
         lines.push(vec![uid.clone(), name.clone(), state.kind.clone(), groups, rows, bytes]);
     }
     text.push_str(&table(&columns, &lines));
@@ -175,8 +176,8 @@ fn as_text(manifest: &Manifest, states: &BTreeMap<(String, String), StateSummary
     let operators: BTreeSet<&String> = states.keys().map(|(uid, _)| uid).collect();
     for uid in operators {
         let states = || states.iter().filter(|((state_uid, _), _)| state_uid == uid).map(|(_, state)| state);
-        let (rows, bytes) =
-            (states().map(StateSummary::rows).sum(), states().map(StateSummary::bytes).sum::<u64>());
+        let rows = states().map(StateSummary::rows).sum();
+        let bytes = states().map(StateSummary::bytes).sum::<u64>();
         let task = manifest.names.get(uid).map_or("", String::as_str);
         text.push_str(&format!("{uid}  {} rows, {bytes} bytes: {task}\n", format_rows(rows)));
     }

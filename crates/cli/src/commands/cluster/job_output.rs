@@ -64,7 +64,8 @@ impl JobOutputReader {
                 continue;
             };
 
-            let (name, size) = (str_field(file, "name"), int_field(file, "size"));
+            let name = str_field(file, "name");
+            let size = int_field(file, "size");
             if size < *offset {
                 crate::output::screen::print_message(&format!(
                     "{worker} prints faster than its output can be fetched: some lines are missing here"

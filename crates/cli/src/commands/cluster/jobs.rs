@@ -74,7 +74,9 @@ pub(crate) fn list(args: &ListArgs) -> Result<(), Failure> {
 
     let mut lines = format!("{:32}  {:12}  {:19}  {}\n", "JOB", "STATE", "STARTED (UTC)", "NAME");
     for job in jobs {
-        let (id, state, name) = (str_field(job, "jid"), str_field(job, "state"), str_field(job, "name"));
+        let id = str_field(job, "jid");
+        let state = str_field(job, "state");
+        let name = str_field(job, "name");
         lines.push_str(&format!(
             "{id:32}  {state:12}  {:19}  {}\n",
             time(int_field(job, "start-time")),
@@ -199,7 +201,8 @@ fn format_checkpoints(checkpoints: &Value) -> String {
 fn format_operator(operator: &Value) -> String {
     let name =
         [str_field(operator, "does"), str_field(operator, "name")].into_iter().find(|name| !name.is_empty());
-    let (rows_in, rows_out) = (int_field(operator, "rows_in"), int_field(operator, "rows_out"));
+    let rows_in = int_field(operator, "rows_in");
+    let rows_out = int_field(operator, "rows_out");
     let mut line = format!("    {}: {rows_in} rows in, {rows_out} out", name.unwrap_or_default());
     if let Some(percent) = operator["busy_percent"].as_f64() {
         line.push_str(&format!(", {percent:.0} % of the time"));
@@ -225,7 +228,8 @@ pub(super) fn last_failure(job: &Value) -> Option<String> {
             )
         }
     };
-    let (at, message) = (time(int_field(failure, "at_ms")), str_field(failure, "message"));
+    let at = time(int_field(failure, "at_ms"));
+    let message = str_field(failure, "message");
     let next = match int_field(job, "next_try_ms") {
         0 => String::new(),
         at => format!("; next attempt at {}", time(at)),

@@ -86,7 +86,8 @@ pub(super) fn follow(
     let query = Query { path: format!("/v1/streamkeeper/jobs/{job}/results"), job, next: AtomicU64::new(0) };
     let outcome = std::thread::scope(|scope| {
         let (done, is_done) = channel::<()>();
-        let (heartbeat_client, query) = (client.clone(), &query);
+        let heartbeat_client = client.clone();
+        let query = &query;
         let heartbeat = move || query.send_heartbeats(&heartbeat_client, timeout, &is_done, should_stop);
         let spawned = std::thread::Builder::new().name("query-alive".into()).spawn_scoped(scope, heartbeat);
         spawned.map_err(|error| Failure::job(format!("cannot start a thread for the query: {error}")))?;
@@ -194,8 +195,10 @@ impl Query {
         should_stop: &(dyn Fn() -> bool + Sync),
         notices: &mut NoticeLog,
     ) -> Result<QueryEnd, Failure> {
-        let (mut attempt, mut backoff) = (None, POLL_BACKOFF);
-        let (started_at, mut notice_printed) = (Instant::now(), false);
+        let mut attempt = None;
+        let mut backoff = POLL_BACKOFF;
+        let started_at = Instant::now();
+        let mut notice_printed = false;
         while !should_stop() {
             let response: ResultsResponse = serde_json::from_value(client.get(&self.path(attempt, ""))?)
                 .map_err(|e| {

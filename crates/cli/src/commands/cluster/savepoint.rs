@@ -277,7 +277,8 @@ mod tests {
         std::thread::spawn(move || {
             for (status, body) in responses {
                 let (mut stream, _) = listener.accept().expect("a client");
-                let (mut request, mut byte) = (Vec::new(), [0]);
+                let mut request = Vec::new();
+                let mut byte = [0];
                 let is_complete = |request: &[u8]| match request.starts_with(b"GET") {
                     true => request.ends_with(b"\r\n\r\n"),
                     false => request.ends_with(b"}"),

@@ -190,7 +190,8 @@ fn select_operator<'a>(
 /// Returns the exported column indexes and their encoder. Columns without a SQL type are reported and
 /// omitted.
 fn projection_and_encoder(schema: &Arc<Schema>, form: TextForm) -> Result<(Vec<usize>, RowEncoder), Failure> {
-    let (mut projection, mut columns) = (Vec::new(), Vec::new());
+    let mut projection = Vec::new();
+    let mut columns = Vec::new();
     for (index, column) in columns_of(schema).into_iter().enumerate() {
         match column {
             Some(column) => {

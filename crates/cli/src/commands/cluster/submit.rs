@@ -240,7 +240,8 @@ pub(super) fn plan_submissions(
     session.set_base_directory(directory.clone());
     session.plan_provisionally();
 
-    let (mut inserts, mut submissions) = (Vec::new(), Vec::new());
+    let mut inserts = Vec::new();
+    let mut submissions = Vec::new();
     let statements =
         parse_script_in(text, streamkeeper_sql::config::dialect(session.config()), None).map_err(reject)?;
     if statements.is_empty() {
@@ -406,7 +407,8 @@ mod tests {
             "last_failure": { "at_ms": 60_000, "message": "no such topic", "task": "t[Source]", "subtask": 0, "attempt": 3 },
             "notices": [{ "kind": "warning", "text": "a file has grown", "times": 1, "rows": 0, "last_ms": 1_000 }],
         });
-        let (mut printed_notices, now) = (PrintedNotices::default(), Instant::now());
+        let mut printed_notices = PrintedNotices::default();
+        let now = Instant::now();
         let messages = printed_notices.take_new_messages(&job, now);
         let why = "t[Source] (1), attempt 3: no such topic; next attempt at 1970-01-01 00:01:01";
         assert!(messages.len() == 3 && messages[0].ends_with(why), "{messages:?}");

@@ -163,7 +163,8 @@ fn wait_for_outcome(
     id: &str,
 ) -> Result<Value, Failure> {
     let indicator = WaitIndicator::start("Upgrading", args.target.json);
-    let (started_at, mut notice_printed) = (Instant::now(), false);
+    let started_at = Instant::now();
+    let mut notice_printed = false;
     loop {
         let status = client.get(&format!("/jobs/{job}/status"))?;
         if let Some(state @ ("FINISHED" | "CANCELED" | "FAILED")) =

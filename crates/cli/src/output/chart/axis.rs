@@ -27,7 +27,8 @@ impl Scale {
     pub(super) fn position(&self, value: f64) -> f64 {
         // Halving keeps the differences finite.
         let project = |value: f64| if self.is_logarithmic { value.log10() } else { value / 2.0 };
-        let (min, max) = (project(self.min), project(self.max));
+        let min = project(self.min);
+        let max = project(self.max);
         (project(value.max(self.min).min(self.max)) - min) / (max - min).max(f64::MIN_POSITIVE)
     }
 

@@ -149,13 +149,15 @@ impl OutlineBuilder for GlyphOutline {
     }
 
     fn quad_to(&mut self, x1: f32, y1: f32, x: f32, y: f32) {
-        let ((x1, y1), (x, y)) = (self.to_canvas(x1, y1), self.to_canvas(x, y));
+        let (x1, y1) = self.to_canvas(x1, y1);
+        let (x, y) = self.to_canvas(x, y);
         self.path.quad_to(x1, y1, x, y);
     }
 
     fn curve_to(&mut self, x1: f32, y1: f32, x2: f32, y2: f32, x: f32, y: f32) {
-        let ((x1, y1), (x2, y2), (x, y)) =
-            (self.to_canvas(x1, y1), self.to_canvas(x2, y2), self.to_canvas(x, y));
+        let (x1, y1) = self.to_canvas(x1, y1);
+        let (x2, y2) = self.to_canvas(x2, y2);
+        let (x, y) = self.to_canvas(x, y);
         self.path.cubic_to(x1, y1, x2, y2, x, y);
     }
 

@@ -98,7 +98,8 @@ fn truncate(text: &str, max_width: usize) -> Cow<'_, str> {
 pub(crate) fn table(names: &[String], rows: &[Vec<String>]) -> String {
     let escape =
         |cells: &[String]| -> Vec<String> { cells.iter().map(|cell| one_line(cell).into_owned()).collect() };
-    let (names, rows) = (escape(names), rows.iter().map(|row| escape(row)).collect::<Vec<_>>());
+    let names = escape(names);
+    let rows = rows.iter().map(|row| escape(row)).collect::<Vec<_>>();
     if rows.is_empty() {
         return "Empty set\n".into();
     }

@@ -187,8 +187,8 @@ pub(crate) fn listing_as_arrow(names: &[String], rows: &[Vec<String>]) -> Operat
         Arc::new(rows.iter().map(cell).collect::<StringArray>()) as ArrayRef
     };
     let batch = RecordBatch::try_new(to_arrow_schema(&columns), (0..names.len()).map(texts).collect())?;
-    let (mut encoder, mut out) =
-        (RowEncoder::new(TextForm::Arrow, &columns).map_err(OperatorError::fatal)?, Vec::new());
+    let mut encoder = RowEncoder::new(TextForm::Arrow, &columns).map_err(OperatorError::fatal)?;
+    let mut out = Vec::new();
     encoder.encode(&batch, &mut out)?;
     encoder.finish(&mut out)?;
     Ok(out)

@@ -180,8 +180,8 @@ impl TableWriter {
             // Leave room for wider values in later rows.
             let widest =
                 if self.is_changelog { widest.max(typical_width(kind)).min(max_width(kind)) } else { widest };
-            let (is_right_aligned, can_truncate) =
-                (is_number(kind), is_text(kind) && self.terminal_width.is_some());
+            let is_right_aligned = is_number(kind);
+            let can_truncate = is_text(kind) && self.terminal_width.is_some();
             Column { width: widest.max(grid::width(&column.name)), is_right_aligned, can_truncate }
         };
         let mut columns: Vec<Column> = self.columns.iter().enumerate().map(column).collect();

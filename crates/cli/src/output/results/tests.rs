@@ -39,7 +39,8 @@ fn render(changes: &[Change<'_>], bounded: bool, format: Format, change: impl Fn
     };
     let mut settings = Settings::new(format, None, &config::new());
     change(&mut settings);
-    let (results, out) = (Results::default(), SharedBuffer::default());
+    let results = Results::default();
+    let out = SharedBuffer::default();
     let begun = results.begin(&query, &settings, Box::new(out.clone()));
     let rows = || {
         results.rows(

@@ -240,7 +240,8 @@ impl Cluster {
     /// Loses a connection with all that is in flight on it, and makes a new one.
     pub(crate) fn reconnect(&mut self, connection: usize) {
         let ((a, b), loops) = &mut self.connections[connection];
-        let (a, b) = (&self.processes[*a].endpoint, &self.processes[*b].endpoint);
+        let a = &self.processes[*a].endpoint;
+        let b = &self.processes[*b].endpoint;
         disconnect(a, b, INJECTED);
         *loops = connect(a, b, self.socket_bytes);
     }
@@ -265,7 +266,8 @@ impl Cluster {
     /// The inventory follows all orders so far, and replaces all reports so far.
     fn inventory(&mut self, index: usize) -> Inventory {
         while self.deliver_order(index) {}
-        let (control, (reply, response)) = (self.control.clone(), mpsc::channel());
+        let control = self.control.clone();
+        let (reply, response) = mpsc::channel();
         let process = &mut self.processes[index];
         process.handle.with_inventory(move |inventory| {
             control.get().messages[index].clear();

@@ -35,7 +35,8 @@ fn jobs_terminate_with_each_row_delivered_once() {
         println!("{:?}", Scenario::draw(seed));
     }
     let seeds = streamkeeper_test_rounds::seeds(100, 1000);
-    let (mut runs, mut violations) = (Vec::new(), Vec::new());
+    let mut runs = Vec::new();
+    let mut violations = Vec::new();
     for seed in seeds.clone() {
         match run(seed) {
             Ok(summary) => runs.push(summary),

@@ -102,8 +102,9 @@ pub(crate) fn graph(scenario: &Scenario, ledger: &Ledger) -> JobGraph {
     let node = |vertex: usize, spec: OperatorSpec| {
         let reads_sources = spec.inputs.iter().all(|(from, _)| *from < scenario.sources.len());
         let checks_order = spec.is_ordered && reads_sources && !scenario.has_checkpoints();
-        let (ledger, time_unit_ms, checks_lateness) =
-            (ledger.clone(), scenario.time_unit_ms, !scenario.has_idleness());
+        let ledger = ledger.clone();
+        let time_unit_ms = scenario.time_unit_ms;
+        let checks_lateness = !scenario.has_idleness();
         let restored_watermark = (scenario.is_paced && spec.inputs.is_empty()).then_some(MIN_WATERMARK);
         let factory = move || -> Box<dyn Operator<Rows, Rows>> {
             Box::new(Probe {
@@ -127,9 +128,11 @@ pub(crate) fn graph(scenario: &Scenario, ledger: &Ledger) -> JobGraph {
     let mut graph = JobGraph::new(KEY_GROUPS);
     let mut ports: Vec<Port<Rows>> = Vec::new();
     for input in inputs(scenario).map(Arc::new) {
-        let (vertex, parallelism) = (input.vertex, input.spec.parallelism);
+        let vertex = input.vertex;
+        let parallelism = input.spec.parallelism;
         let watermarks = input.spec.has_watermarks.then(|| input.clone() as Arc<dyn WatermarkStrategy<Rows>>);
-        let (name, uid) = (format!("vertex {vertex}"), format!("source-{vertex}"));
+        let name = format!("vertex {vertex}");
+        let uid = format!("source-{vertex}");
         let chain = std::iter::once(node(vertex, OperatorSpec::default())).chain(stage(vertex)).collect();
         ports.push(graph.add_source(name, uid, parallelism, input, watermarks, chain));
     }
@@ -264,7 +267,8 @@ impl Operator<Rows, Rows> for Probe {
         let context = self.context.as_ref().expect("it is open");
         let distribution = self.spec.inputs.get(input).map(|(_, distribution)| *distribution);
         let keys = self.is_keyed().then_some(Keys { vertex: self.vertex, keys: self.spec.keys });
-        let (mut values, mut times) = (Vec::new(), Vec::new());
+        let mut values = Vec::new();
+        let mut times = Vec::new();
         for ((id, was_late, _), time) in batch.values.into_iter().zip(batch.timestamps) {
             let watermark = self.watermark.max(self.restored_watermark.unwrap_or(MIN_WATERMARK));
             let was_late = was_late || (distribution.is_none() && time <= watermark);
@@ -321,7 +325,8 @@ impl Operator<Rows, Rows> for Probe {
         let mut entries = self.ledger.entries();
         let total = entries.snapshots.entry((checkpoint, self.vertex)).or_default();
         self.digests.values().for_each(|digests| add(total, digests));
-        let (state, is_keyed) = (self.digests.clone(), self.is_keyed());
+        let state = self.digests.clone();
+        let is_keyed = self.is_keyed();
         let watermark = self.restored_watermark.map(|restored| restored.max(self.watermark));
         Ok(Some(Box::new(move |writer| {
             if let Some(watermark) = watermark {

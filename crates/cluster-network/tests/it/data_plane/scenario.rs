@@ -152,7 +152,9 @@ impl Scenario {
         };
         let parallelism =
             |random: &mut Random| if random.one_in(3) { random.between(1, width) } else { width };
-        let (idles, aligns, orders) = (random.one_in(4), random.one_in(4), random.one_in(2));
+        let idles = random.one_in(4);
+        let aligns = random.one_in(4);
+        let orders = random.one_in(2);
         let sources: Vec<SourceSpec> = (0..random.pick(&[1, 1, 2, 2, 3]))
             .map(|_| {
                 let parallelism = parallelism(random);
@@ -196,7 +198,8 @@ impl Scenario {
         let faults = (0..random.pick(&[0, 0, 1, 2, 4])).map(|_| {
             use Fault::{Cancel, Checkpoint, ConnectionLoss, LeaderChange, Rescale, TaskFailure};
             let kinds = [Checkpoint, Checkpoint, TaskFailure, ConnectionLoss, LeaderChange, Rescale, Rescale];
-            let (latest, cancels) = (random.pick(&[10, 100, 500]), random.one_in(20));
+            let latest = random.pick(&[10, 100, 500]);
+            let cancels = random.one_in(20);
             (random.below(latest), if cancels { Cancel } else { random.pick(&kinds) })
         });
         Self {

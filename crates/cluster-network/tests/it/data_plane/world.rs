@@ -75,7 +75,9 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn new(scenario: Scenario, seed: u64) -> Self {
-        let (epoch, clock, ledger) = (Instant::now(), Arc::new(ManualClock::new(0)), Ledger::default());
+        let epoch = Instant::now();
+        let clock = Arc::new(ManualClock::new(0));
+        let ledger = Ledger::default();
         monotonic::simulate(Some(epoch));
         Self {
             cluster: Cluster::start(&scenario, graph(&scenario, &ledger), clock.clone()),
@@ -97,7 +99,9 @@ impl World {
 
     /// Runs the job to its end. The error is the first violation.
     pub(crate) fn run(mut self) -> Result<Summary, String> {
-        let (mut progress, mut progress_round, mut slept_ms) = (0, 0, 0);
+        let mut progress = 0;
+        let mut progress_round = 0;
+        let mut slept_ms = 0;
         loop {
             if !self.is_ending {
                 self.inject_faults();

@@ -137,7 +137,10 @@ impl JobManager {
         let (events, inbox) = channel();
         let (following, _) = JobManagerWatches::simulated();
         let thread = MainThread::new(setup, Arc::new(job.clone()), events.clone(), Arc::default(), following);
-        let (session, reachable, suspended, store) = (true, true, false, None);
+        let session = true;
+        let reachable = true;
+        let suspended = false;
+        let store = None;
         Self { id, thread, events, inbox, runtime, session, reachable, suspended, store }
     }
 
@@ -157,7 +160,8 @@ impl JobManager {
         if !self.reachable || masters.is_empty() {
             return;
         }
-        let (n, what) = (random.below(masters.len()), random.below(4));
+        let n = random.below(masters.len());
+        let what = random.below(4);
         let master = &mut masters[n];
         if what == 0 && master.has_chore() {
             write(master);

@@ -122,7 +122,8 @@ impl Simulation {
     }
 
     pub(super) fn work(&mut self, t: usize) {
-        let (n, what) = (self.random.below(SLOTS), self.random.below(4));
+        let n = self.random.below(SLOTS);
+        let what = self.random.below(4);
         self.tms[t].work(n, what);
         self.collect_outgoing();
     }
@@ -133,7 +134,8 @@ impl Simulation {
         let leader = lock(&self.zookeeper).leader.clone();
         let what = self.random.below(3);
         if what == 0 && leader.epoch > 0 {
-            let (epoch, address) = (leader.epoch, leader.leader);
+            let epoch = leader.epoch;
+            let address = leader.leader;
             self.tms[t].step(link::Event::Leader { epoch, address }, now);
             let document = TaskManagerDocument {
                 id: self.tms[t].me.id.clone(),

@@ -342,7 +342,8 @@ impl TaskManager {
         let Some(executor) = &mut self.executor else { return };
         let Some(slot) = executor.slots.get_mut(&s) else { return };
         executor.highest = executor.highest.max(checkpoint);
-        let (attempt, numbers) = (slot.attempt, std::mem::take(&mut slot.numbers));
+        let attempt = slot.attempt;
+        let numbers = std::mem::take(&mut slot.numbers);
         let id = format!("{checkpoint}-{s}-{attempt}");
         slot.pending.insert(checkpoint, Transaction { id, subtask: s, attempt, numbers });
         let splits =

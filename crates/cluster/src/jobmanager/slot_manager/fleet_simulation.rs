@@ -32,10 +32,12 @@ struct Fleet {
 impl Fleet {
     /// Hosts of two sizes with `spare` free slots each, and jobs that are placed without regard to their load.
     fn new(seed: u64, spare: usize) -> Self {
-        let (mut random, mut slots) = (Random(seed), SlotManager::default());
+        let mut random = Random(seed);
+        let mut slots = SlotManager::default();
         let hosts: BTreeMap<WorkerId, u64> =
             (0..HOSTS).map(|n| (format!("{n:03}"), if n % 4 == 0 { 12 } else { 8 })).collect();
-        let (mut jobs, mut next) = (BTreeMap::new(), hosts.keys().cycle());
+        let mut jobs = BTreeMap::new();
+        let mut next = hosts.keys().cycle();
         for n in 0..JOBS as u128 {
             // Pareto's law: most jobs are nearly idle, and a few use two cores in each slot.
             let cores = (0.1 / ((1 + random.below(1_000)) as f64 / 1_000.0).powf(0.9)).min(2.0);
@@ -73,7 +75,8 @@ impl Fleet {
 
     /// Measures each slot over a round, with an error of up to 5 %.
     fn measure(&mut self) {
-        let (reserved, mut load) = (self.slots.reserved.clone(), BTreeMap::<&WorkerId, f64>::new());
+        let reserved = self.slots.reserved.clone();
+        let mut load = BTreeMap::<&WorkerId, f64>::new();
         let mut samples: BTreeMap<JobId, Vec<SlotSample<'_>>> = BTreeMap::new();
         for (job, (loads, state_bytes)) in &self.jobs {
             for (worker, cores) in reserved[job].iter().zip(loads) {

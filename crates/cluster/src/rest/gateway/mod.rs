@@ -135,7 +135,8 @@ pub(super) fn heartbeat(api: &ApiState, call: &RestRequest) -> Result<Reply, Res
 /// `POST /sessions/:session/configure-session`: executes a statement that has no result, and returns any
 /// error directly.
 pub(super) fn configure(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    let (session, (text, settings)) = (session(api, call)?, statement(call)?);
+    let session = session(api, call)?;
+    let (text, settings) = statement(call)?;
     let mut sql = lock(&session.sql);
     let (outcome, changes) = statement::plan(api, &mut **sql, &text, &settings)?;
     if !matches!(outcome, StatementOutcome::Done) {
@@ -150,15 +151,16 @@ pub(super) fn configure(api: &ApiState, call: &RestRequest) -> Result<Reply, Res
 
 /// `GET /sessions/:session/complete-statement`, which has a body.
 pub(super) fn complete(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    let (session, CompleteStatementRequest { statement, position }) =
-        (session(api, call)?, parse_body(call)?);
+    let session = session(api, call)?;
+    let CompleteStatementRequest { statement, position } = parse_body(call)?;
     let candidates = lock(&session.sql).complete(&statement, position, &*api.handle.catalog()?);
     Ok(json!({ "candidates": candidates }).into())
 }
 
 /// `POST /sessions/:session/statements`. Errors in the statement are reported through its operation.
 pub(super) fn execute(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    let (session, (text, settings)) = (session(api, call)?, statement(call)?);
+    let session = session(api, call)?;
+    let (text, settings) = statement(call)?;
     // Hold the lock, so that the next statement sees this one's changes.
     let mut sql = lock(&session.sql);
     api.sessions.evict_operations(&api.handle, &session)?;

@@ -77,10 +77,8 @@ impl Sessions {
             return Err(RestError::new(StatusCode::TOO_MANY_REQUESTS, message));
         }
 
-        let (handle, session) = (
-            self.handle_prefix.clone() + &new_handle()[self.handle_prefix.len()..],
-            Session { user, sql: Mutex::new(sql), operations: Mutex::default() },
-        );
+        let handle = self.handle_prefix.clone() + &new_handle()[self.handle_prefix.len()..];
+        let session = Session { user, sql: Mutex::new(sql), operations: Mutex::default() };
         open.insert(handle.clone(), (Arc::new(session), now));
         Ok(handle)
     }
@@ -160,7 +158,8 @@ impl Sessions {
 impl Session {
     /// Stores an operation, and returns its handle.
     pub(super) fn add_operation(&self, operation: Operation) -> String {
-        let (handle, bytes) = (new_handle(), operation.bytes());
+        let handle = new_handle();
+        let bytes = operation.bytes();
         let operation = Arc::new(Mutex::new(operation));
         lock(&self.operations).push_back(OperationEntry {
             handle: handle.clone(),

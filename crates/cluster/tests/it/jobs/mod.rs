@@ -67,7 +67,8 @@ impl TestCluster {
         let directory = tempfile::tempdir().unwrap();
         let keeper = keeper_with(None, storage(directory.path().join("zookeeper")));
         let address = keeper.client_address().unwrap();
-        let (stabilization, grace) = (Duration::from_secs(60), Duration::from_secs(60));
+        let stabilization = Duration::from_secs(60);
+        let grace = Duration::from_secs(60);
         Self { keeper: Some(keeper), address, directory, numbers: Numbers::default(), stabilization, grace }
     }
 
@@ -130,7 +131,8 @@ impl TestCluster {
 fn exchange() -> NetworkEnvironment {
     static RUNTIME: LazyLock<Runtime> =
         LazyLock::new(|| Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap());
-    let (host, connect_timeout) = ("127.0.0.1".to_owned(), Duration::from_secs(30));
+    let host = "127.0.0.1".to_owned();
+    let connect_timeout = Duration::from_secs(30);
     let settings = NetworkSettings { bind_host: host.clone(), port: 0, host, connect_timeout, tls: None };
     RUNTIME.block_on(NetworkEnvironment::start(&settings)).unwrap()
 }

@@ -247,7 +247,8 @@ impl Operator<Pairs, Pairs> for CountPerKey {
     }
 
     fn snapshot(&mut self, _checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        let (counts, max) = (self.counts.clone(), self.max_parallelism);
+        let counts = self.counts.clone();
+        let max = self.max_parallelism;
         Ok(Some(Box::new(move |writer| {
             for (key, count) in counts {
                 let bytes = serde_json::to_vec(&(key, count)).map_err(OperatorError::fatal)?;

@@ -48,10 +48,12 @@ fn collect_garbage(handle: &JobManagerHandle, shared: &Path) {
 fn clusters_with_one_job_id_leave_each_others_checkpoints_alone() {
     for staging_ends_first in [false, true] {
         let shared = tempfile::tempdir().unwrap();
-        let (production, staging) = (TestCluster::start(), TestCluster::start());
+        let production = TestCluster::start();
+        let staging = TestCluster::start();
         let managers = [start_leader(&production, shared.path()), start_leader(&staging, shared.path())];
         let [ours, theirs] = managers.each_ref().map(JobManager::handle);
-        let (worker, _other) = (production.task_manager("a", 2), staging.task_manager("b", 2));
+        let worker = production.task_manager("a", 2);
+        let _other = staging.task_manager("b", 2);
         let run_and_cancel = || {
             let checkpoint = run_checkpointed_job(&staging, &theirs);
             theirs.cancel(JOB).unwrap();
@@ -87,7 +89,8 @@ fn clusters_with_one_job_id_leave_each_others_checkpoints_alone() {
 
 #[test]
 fn a_job_whose_state_is_lost_is_not_running_until_the_files_are_back() {
-    let (cluster, shared) = (TestCluster::start(), tempfile::tempdir().unwrap());
+    let cluster = TestCluster::start();
+    let shared = tempfile::tempdir().unwrap();
     let mut manager = start_leader(&cluster, shared.path());
     let worker = cluster.task_manager("a", 2);
     let checkpoint = run_checkpointed_job(&cluster, &manager.handle());

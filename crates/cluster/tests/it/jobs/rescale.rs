@@ -53,7 +53,8 @@ fn job_without_enough_slots_can_scale_down_to_the_available_ones() {
     let cluster = TestCluster::start();
     let manager = cluster.job_manager("jm");
     let handle = manager.handle();
-    let (_first, second) = (cluster.task_manager("a", 2), cluster.task_manager("b", 2));
+    let _first = cluster.task_manager("a", 2);
+    let second = cluster.task_manager("b", 2);
     cluster.numbers.allow(TOTAL_NUMBERS / 10);
     wait_for("four slots", || {
         handle.view().unwrap().task_managers.iter().filter(|t| t.connected).count() == 2

@@ -64,7 +64,8 @@ fn job_runs_and_is_adopted_over_tls() {
 fn peer_without_a_trusted_certificate_cannot_connect() {
     let cluster = TestCluster::start();
     let directory = tempfile::tempdir().unwrap();
-    let (ours, theirs) = (new_ca(), new_ca());
+    let ours = new_ca();
+    let theirs = new_ca();
     let tls = |name: &str, issuer, trusted| Some(write_tls_files(directory.path(), name, issuer, trusted));
     let manager = job_manager(&cluster, "jm", tls("jm", &ours, &ours));
     let handle = manager.handle();

@@ -160,8 +160,8 @@ fn upgrade_is_atomic_across_leader_changes() {
     let mut names = vec!["version-0".to_owned()];
     for round in 1..=8 {
         cluster.numbers.allow(TOTAL_NUMBERS / 40);
-        let (at, name) =
-            (leader(&managers), if round % 3 == 0 { "fails".into() } else { format!("version-{round}") });
+        let at = leader(&managers);
+        let name = if round % 3 == 0 { "fails".into() } else { format!("version-{round}") };
         let id = format!("upgrade-{round}");
         assert!(managers[at].handle().upgrade(JOB, upgrade_request(&cluster, &id, spec(&name, 3))).unwrap());
         // In most rounds, stop the leader at a varying point of the upgrade.

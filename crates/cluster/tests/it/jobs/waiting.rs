@@ -106,8 +106,8 @@ fn job_resumes_from_temporarily_unavailable_checkpoints() {
     let cluster = TestCluster::start();
     let [lost, _other] = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     let (manager, _) = start_job(&cluster);
-    let (checkpoints, away) =
-        (cluster.directory.path().join("checkpoints"), cluster.directory.path().join("away"));
+    let checkpoints = cluster.directory.path().join("checkpoints");
+    let away = cluster.directory.path().join("away");
     std::fs::rename(&checkpoints, &away).unwrap();
     // A file at this path prevents the directory from being recreated.
     std::fs::write(&checkpoints, "").unwrap();

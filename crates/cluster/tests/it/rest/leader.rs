@@ -128,7 +128,8 @@ fn standby_forwards_to_the_leader_or_reports_that_there_is_none() {
     let second = ServedJobManager::start(&cluster, "second");
     let leader = |served: &ServedJobManager| get_json(served.address(), "/v1/streamkeeper/leader");
     wait_for("the standby knows the leader", || leader(&second)["leader"]["epoch"] == json!(1));
-    let (own, other) = (leader(&first), leader(&second));
+    let own = leader(&first);
+    let other = leader(&second);
     assert_eq!((&own["leads"], &other["leads"]), (&json!(true), &json!(false)));
     assert_eq!(other["leader"]["rest_address"], json!(first.address().to_string()));
 

@@ -49,7 +49,8 @@ fn any_job_manager_returns_the_events_of_all_in_order() {
         let kinds = kinds(&told);
         kinds.contains(&"job-restarting") && kinds.last() == Some(&"job-waiting")
     });
-    let (told, all) = (of_job(), events("limit=1000"));
+    let told = of_job();
+    let all = events("limit=1000");
     assert_eq!((&told["missing"], all["jobmanagers"].as_array().unwrap().len()), (&json!([]), 2));
     let lives =
         ["request", "job-submitted", "assignment-changed", "job-running", "job-restarting", "job-waiting"];

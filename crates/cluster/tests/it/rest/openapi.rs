@@ -221,7 +221,8 @@ fn assert_web_ui_routes_documented(at: std::net::SocketAddr, document: &Value, j
 }
 
 fn assert_config_routes_documented(at: std::net::SocketAddr, document: &Value) {
-    let (one, history) = ("/v1/streamkeeper/config/{scope}", "/v1/streamkeeper/config-history/{scope}");
+    let one = "/v1/streamkeeper/config/{scope}";
+    let history = "/v1/streamkeeper/config-history/{scope}";
     let ask = |method: &str, path: &str, scope: &str, body: Value| {
         let response = send(at, method, &path.replace("{scope}", scope), body.to_string().as_bytes());
         let path = path.split('?').next().unwrap_or(path);
@@ -284,7 +285,8 @@ fn assert_config_routes_documented(at: std::net::SocketAddr, document: &Value) {
 }
 
 fn assert_alert_routes_documented(at: std::net::SocketAddr, document: &Value) {
-    let (path, test) = ("/v1/streamkeeper/alerts", "/v1/streamkeeper/alerts/test");
+    let path = "/v1/streamkeeper/alerts";
+    let test = "/v1/streamkeeper/alerts/test";
     let post = |path: &str, body: Value| {
         let response = send(at, "POST", path, body.to_string().as_bytes());
         assert_described(document, path, "post", response.status, &response.json());

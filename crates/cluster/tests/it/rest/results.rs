@@ -44,7 +44,8 @@ impl Client {
     /// Fetches the available rows twice, as if a response had been lost. Returns `None` while there is no
     /// leader.
     fn fetch(&mut self, at: SocketAddr) -> Option<Value> {
-        let (lost, response) = (self.request_rows(at), self.request_rows(at));
+        let lost = self.request_rows(at);
+        let response = self.request_rows(at);
         assert!(
             [&lost, &response].iter().all(|response| [200, 503].contains(&response.status)),
             "{lost:?} {response:?}"
@@ -52,7 +53,8 @@ impl Client {
         if lost.status == 503 || response.status == 503 {
             return None;
         }
-        let (lost, response) = (lost.json(), response.json());
+        let lost = lost.json();
+        let response = response.json();
         for (index, batch) in response["batches"].as_array().unwrap().iter().enumerate() {
             assert!(lost["batches"].get(index).is_none_or(|known| known == batch), "another batch");
             let rows = Records::<(i64, i64)>::decode(&STANDARD.decode(batch.as_str().unwrap()).unwrap());

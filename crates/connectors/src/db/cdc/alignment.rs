@@ -80,7 +80,8 @@ mod tests {
 
     #[test]
     fn a_barrier_waits_for_the_boundary_within_the_bounds() {
-        let (mut alignment, start) = (CheckpointAlignment::new(MINUTE, 100), Instant::now());
+        let mut alignment = CheckpointAlignment::new(MINUTE, 100);
+        let start = Instant::now();
         alignment.advance(Phase::Snapshot, 1000);
         assert!(alignment.defers(start, "t") && alignment.defers(start + MINUTE / 2, "t"));
         assert!(!alignment.defers(start + MINUTE, "t"), "the snapshot takes too long");

@@ -76,7 +76,9 @@ impl CdcProjection {
         database: Option<&str>,
         has_kinds: bool,
     ) -> Result<Self, ConnectorError> {
-        let (mut columns, mut metadata, mut positions) = (Vec::new(), Vec::new(), Vec::new());
+        let mut columns = Vec::new();
+        let mut metadata = Vec::new();
+        let mut positions = Vec::new();
         for index in &request.projection {
             match index.checked_sub(table.columns.len()) {
                 None => {
@@ -86,7 +88,8 @@ impl CdcProjection {
                 Some(number) => {
                     let column = &table.metadata_columns[number];
                     let kind = Metadata::of(&column.key).ok_or_else(|| {
-                        let (key, name) = (&column.key, &table.name);
+                        let key = &column.key;
+                        let name = &table.name;
                         ConnectorError::invalid(format!("unknown metadata key '{key}' (table `{name}`)"))
                     })?;
                     positions.push((true, metadata.len()));
@@ -99,7 +102,8 @@ impl CdcProjection {
             |(is_metadata, at): (bool, usize)| if is_metadata { columns.len() + at } else { at };
         let output = positions.into_iter().map(output_index).collect();
         let database = database.map(str::to_owned);
-        let (marks_unchanged, infinity) = (false, InfinityMode::default());
+        let marks_unchanged = false;
+        let infinity = InfinityMode::default();
         Ok(Self { columns, metadata, output, database, has_kinds, marks_unchanged, infinity })
     }
 }

@@ -100,7 +100,9 @@ impl<L: ChangeLogReader> SourceReader<RecordBatch> for Reader<L> {
             is_first_attempt: self.context.attempt == 0,
         };
 
-        let (log, from, notices) = (self.log.clone(), progress.clone(), Notices::current());
+        let log = self.log.clone();
+        let from = progress.clone();
+        let notices = Notices::current();
         std::thread::Builder::new()
             .name(L::NAME.into())
             .spawn(move || {

@@ -164,7 +164,8 @@ impl ExternalCatalog for JdbcCatalog {
         let mut table = ExternalTable::default();
         for row in self.columns(database, name)? {
             let text = |at: usize| row.get(at).and_then(Option::as_deref).unwrap_or_default();
-            let (column, database_type) = (text(0), text(1));
+            let column = text(0);
+            let database_type = text(1);
             let kind = if self.is_mysql() { mysql_type(database_type) } else { postgres_type(database_type) };
             let kind = kind.ok_or_else(|| {
                 ConnectorError::invalid(format!(
@@ -211,7 +212,8 @@ fn split_type_parameters(database_type: &str) -> (String, Vec<u32>) {
 }
 
 fn decimal(precision: u32, scale: u32) -> Option<TypeKind> {
-    let (precision, scale) = (u8::try_from(precision).ok()?, u8::try_from(scale).ok()?);
+    let precision = u8::try_from(precision).ok()?;
+    let scale = u8::try_from(scale).ok()?;
     (precision <= 38 && scale <= precision).then_some(TypeKind::Decimal { precision, scale })
 }
 

@@ -146,7 +146,8 @@ impl Constant {
                 Self::Date(text(&|out| write_date(i64::from(c.value(0)), out))?)
             }
             TypedArray::Timestamp(values, per_second, is_instant) => {
-                let (value, per_second) = (values[0], *per_second);
+                let value = values[0];
+                let per_second = *per_second;
                 let exact_range =
                     if per_second > 1_000_000 { EXACT_NANOSECOND_DAY_RANGE } else { EXACT_DAY_RANGE };
                 if !exact_range.contains(&from_epoch(value, per_second).0) {

@@ -119,7 +119,9 @@ fn write_value(cells: &TypedArray<'_>, row: usize, out: &mut Vec<u8>) -> Operato
             write_timestamp(values[row], *per_second, TimestampFormat::Sql, *zoned, out);
         }
         TypedArray::List(list, items) => {
-            let (offsets, mut array, mut item) = (list.value_offsets(), vec![b'{'], Vec::new());
+            let offsets = list.value_offsets();
+            let mut array = vec![b'{'];
+            let mut item = Vec::new();
             for at in offsets[row] as usize..offsets[row + 1] as usize {
                 item.clear();
                 if list.values().is_null(at) {

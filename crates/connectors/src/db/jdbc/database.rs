@@ -42,7 +42,8 @@ impl JdbcTable {
         options: &Options<'_>,
     ) -> Result<Self, ConnectorError> {
         let url = options.required("url")?;
-        let (user, password) = (options.get("username"), options.get("password").map(str::to_owned));
+        let user = options.get("username");
+        let password = options.get("password").map(str::to_owned);
         let mysql_url = url.strip_prefix("jdbc:mysql:").or_else(|| url.strip_prefix("jdbc:mariadb:"));
         let parsed = match mysql_url {
             Some(rest) => mysql::Address::of_url(rest).map(|mut address| {
@@ -97,8 +98,10 @@ impl JdbcTable {
     /// The error for a row that cannot be decoded. `rows` starts with that row.
     fn decode_error(&self, rows: &[u8], reason: &str) -> OperatorError {
         let row = rows.split(|byte| *byte == b'\n').next().unwrap_or_default();
-        let (row, advice) = (shorten(row), advice(reason));
-        let (redacted_url, table) = (&self.redacted_url, &self.table);
+        let row = shorten(row);
+        let advice = advice(reason);
+        let redacted_url = &self.redacted_url;
+        let table = &self.table;
         OperatorError::fatal(format!("{redacted_url}, table {table}: {reason}{advice}; the row is {row}"))
     }
 

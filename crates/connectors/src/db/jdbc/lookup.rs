@@ -94,7 +94,8 @@ pub(super) fn table_lookup(
     // The values -1 and 0 mean that the option is unset.
     let legacy_rows =
         options.number::<i64>("lookup.cache.max-rows")?.and_then(|rows| usize::try_from(rows).ok());
-    let (legacy_rows, legacy_ttl) = (legacy_rows.filter(|rows| *rows > 0), seconds("lookup.cache.ttl")?);
+    let legacy_rows = legacy_rows.filter(|rows| *rows > 0);
+    let legacy_ttl = seconds("lookup.cache.ttl")?;
     let legacy_missing = options.bool("lookup.cache.caching-missing-key", true)?;
     let has_legacy_options = legacy_rows.is_some() || legacy_ttl.is_some();
     let cache = Cache {

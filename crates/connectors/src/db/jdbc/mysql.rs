@@ -142,7 +142,8 @@ impl Session for MySqlSession {
         columns: &[Field],
         take: &mut dyn FnMut(&[u8]) -> bool,
     ) -> Result<(), DatabaseError> {
-        let (mut line, zero_is_null) = (Vec::new(), self.zero_is_null);
+        let mut line = Vec::new();
+        let zero_is_null = self.zero_is_null;
         self.connection.run(query.as_bytes(), &mut |row| {
             line.clear();
             for (value, column) in row.zip(columns) {
@@ -337,7 +338,8 @@ mod tests {
             ("c", Arc::new(BinaryArray::from(vec![&b"\0\xff"[..], b""]))),
         ];
         let batch = RecordBatch::try_from_iter(columns).expect("columns");
-        let (mut out, mut ends) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut ends = Vec::new();
         SqlTupleEncoder(3).encode_rows(&batch, &mut out, &mut ends).expect("all have a form");
         assert_eq!(String::from_utf8_lossy(&out), "(-1,'it''s',x'00ff')\n(NULL,_utf8mb4 x'5c0a',x'')\n");
     }

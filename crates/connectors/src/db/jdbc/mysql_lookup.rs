@@ -65,7 +65,8 @@ pub(super) fn lookup_query(
 
     // These aliases do not collide with the table's column names.
     let names: Vec<String> = (0..fields.len()).map(|at| format!("`streamkeeper's key {at}`")).collect();
-    let (mut selects, keys) = (Vec::new(), rows.num_rows().min(MAX_SELECTS));
+    let mut selects = Vec::new();
+    let keys = rows.num_rows().min(MAX_SELECTS);
     for row in 0..keys {
         selects.extend_from_slice(if row > 0 { b" UNION ALL SELECT " } else { b"SELECT " });
         selects.extend_from_slice(row.to_string().as_bytes());
@@ -113,7 +114,8 @@ fn write_collated(text: &[u8], collation: &str, out: &mut Vec<u8>) {
 
 /// The condition that the columns of `fields` have the values of one of the rows.
 fn in_list_condition(fields: &[Field], rows: &RecordBatch) -> OperatorResult<String> {
-    let (mut lines, mut ends) = (Vec::new(), Vec::new());
+    let mut lines = Vec::new();
+    let mut ends = Vec::new();
     SqlTupleEncoder(fields.len()).encode_rows(rows, &mut lines, &mut ends)?;
     ends.iter().for_each(|end| lines[*end] = b',');
     lines.pop();

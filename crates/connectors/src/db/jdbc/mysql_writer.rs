@@ -101,7 +101,8 @@ impl<'a> StatementBatch<'a> {
 
     fn send(&mut self, connection: &mut Connection, table: &JdbcWriteTarget) -> Result<(), DatabaseError> {
         let Self { bytes, statements } = std::mem::take(self);
-        let (mut done, mut mismatch) = (0, None);
+        let mut done = 0;
+        let mut mismatch = None;
         let run = connection.run_all(&bytes, &mut |records| {
             let sent = statements.get(done).map_or(0, |statement| statement.rows.len() as u64);
             done += 1;

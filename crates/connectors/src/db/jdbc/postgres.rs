@@ -67,7 +67,8 @@ impl Dialect for Address {
         stored: &DatabaseColumnType<'_>,
         constant: &Constant,
     ) -> Option<SqlBounds> {
-        let (name, stored) = (quoted(column), stored.data_type);
+        let name = quoted(column);
+        let stored = stored.data_type;
         let is_number = matches!(stored, "smallint" | "integer" | "bigint") || stored.starts_with("numeric");
         let is_time = |zone| stored.starts_with("timestamp") && stored.ends_with(zone);
         let millisecond = "INTERVAL '1 millisecond'";

@@ -75,8 +75,8 @@ fn decode_arrays(fields: &ArrayRef, element: Field, options: &CsvOptions) -> Ope
         lengths.push(decoder.rows() - before);
     }
 
-    let (item, values) =
-        (Arc::new(element.data_type.to_arrow_field("item")), Arc::clone(decoder.finish()?.column(0)));
+    let item = Arc::new(element.data_type.to_arrow_field("item"));
+    let values = Arc::clone(decoder.finish()?.column(0));
     Ok(Arc::new(ListArray::try_new(
         item,
         OffsetBuffer::from_lengths(lengths),

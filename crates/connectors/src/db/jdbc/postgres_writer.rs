@@ -162,9 +162,12 @@ fn statements(
     let value_indices = |of: &[String]| -> Vec<Option<usize>> {
         layout.columns.iter().map(|column| of.iter().position(|name| name == column)).collect()
     };
-    let (row_indices, key_indices) = (value_indices(&table.columns), value_indices(&table.keys));
+    let row_indices = value_indices(&table.columns);
+    let key_indices = value_indices(&table.keys);
     let mut statements = Vec::new();
-    let (mut deleted, mut all, mut flags) = (vec![b'{'], vec![b'{'], vec![b'{']);
+    let mut deleted = vec![b'{'];
+    let mut all = vec![b'{'];
+    let mut flags = vec![b'{'];
     let mut has_rows = false;
     for change in changes {
         match change.row {
@@ -202,7 +205,8 @@ fn statements(
 /// statement.
 fn upsert_statement(JdbcWriteTarget { name, columns, keys }: &JdbcWriteTarget, layout: &Layout) -> String {
     let list = |names: &[String]| names.join(", ");
-    let (written, by) = (list(&column_aliases(columns, layout)), list(&column_aliases(keys, layout)));
+    let written = list(&column_aliases(columns, layout));
+    let by = list(&column_aliases(keys, layout));
     let (last, order) = match keys.is_empty() {
         true => (String::new(), "place".to_owned()),
         false => (format!("DISTINCT ON ({by}) "), format!("{by}, place DESC")),
@@ -322,7 +326,8 @@ mod tests {
         };
         let row = Change { key: b"1\n", row: Some(b"a\t1\n") };
         let deleted = Change { key: b"2\n", row: None };
-        let (first, second) = ("\"(\\\"1\\\",,\\\"a\\\")\"", "\"(\\\"2\\\",,)\"");
+        let first = "\"(\\\"1\\\",,\\\"a\\\")\"";
+        let second = "\"(\\\"2\\\",,)\"";
         assert_eq!(run(&[row]), [[format!("{{{first}}}"), "{f}".to_owned()]]);
         assert_eq!(run(&[deleted]), [[format!("{{{second}}}")]]);
         let both = [vec![format!("{{{second}}}")], vec![format!("{{{first},{second}}}"), "{f,t}".to_owned()]];

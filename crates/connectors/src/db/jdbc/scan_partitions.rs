@@ -22,7 +22,8 @@ pub(super) struct ScanPartitioning {
 
 impl ScanPartitioning {
     pub(super) fn conditions(&self, column: &str) -> Vec<String> {
-        let ((low, high), count) = (self.bounds, i128::from(self.count));
+        let (low, high) = self.bounds;
+        let count = i128::from(self.count);
         let width = (i128::from(high) - i128::from(low) + 1).max(1);
         // The lower bound of partition `i`.
         let start = |i: i128| i128::from(low) + width * i / count;

@@ -68,7 +68,8 @@ impl JdbcSink {
             keys: names(&table.primary_key),
         };
 
-        let (columns, keys) = (table.columns.clone(), table.primary_key.clone());
+        let columns = table.columns.clone();
+        let keys = table.primary_key.clone();
         Self {
             database,
             columns,
@@ -204,8 +205,10 @@ impl SinkWriter<RecordBatch> for Writer {
             self.count += batch.num_rows();
             self.bytes = self.appended_rows.len();
         } else {
-            let (mut rows, mut ends) = (Vec::new(), Vec::new());
-            let (mut keys, mut key_ends) = (Vec::new(), Vec::new());
+            let mut rows = Vec::new();
+            let mut ends = Vec::new();
+            let mut keys = Vec::new();
+            let mut key_ends = Vec::new();
             self.rows.encode_rows(&written, &mut rows, &mut ends)?;
             self.key.encode_rows(&batch.project(&self.sink.keys)?, &mut keys, &mut key_ends)?;
             let line = |bytes: &[u8], ends: &[usize], row: usize| {

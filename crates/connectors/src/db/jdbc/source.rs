@@ -212,7 +212,9 @@ impl Source<RecordBatch> for JdbcSource {
         let shared = (self.partitions.len() > 1).then(|| self.export_snapshot()).flatten();
         let (shared, session) = shared.unzip();
         let split = |(i, condition): (usize, &String)| {
-            let (condition, wanted, shared) = (condition.clone(), self.filter_text(), shared.clone());
+            let condition = condition.clone();
+            let wanted = self.filter_text();
+            let shared = shared.clone();
             encode(&i.to_string(), &ScanPartition { condition, read: 0, last: Vec::new(), wanted, shared })
         };
         let splits = self.partitions.iter().enumerate().map(split).collect::<OperatorResult<_>>()?;
@@ -260,8 +262,9 @@ impl SourceReader<RecordBatch> for Reader {
         if self.current.is_none() {
             let Some((id, partition)) = self.pending.pop_front() else { return Ok(Poll::NeedSplit) };
             let (send, batches) = sync_channel(4);
-            let (source, waker, thread_partition) =
-                (self.source.clone(), Arc::clone(&self.context.waker), partition.clone());
+            let source = self.source.clone();
+            let waker = Arc::clone(&self.context.waker);
+            let thread_partition = partition.clone();
             let notices = Notices::current();
             let read = move || {
                 notices.enter();
@@ -359,7 +362,8 @@ impl JdbcSource {
     /// the database.
     fn export_snapshot(&self) -> Option<(String, Box<dyn Session>)> {
         let (send, receive) = sync_channel(1);
-        let (database, redacted_url) = (self.database.clone(), self.database.redacted_url.clone());
+        let database = self.database.clone();
+        let redacted_url = self.database.redacted_url.clone();
         let share = move || {
             let shared = database.connect().and_then(|mut session| {
                 let name = session.export_snapshot().map_err(|e| database.failure("cannot read", e))?;
@@ -392,7 +396,8 @@ impl JdbcSource {
     /// Opens a session with the snapshot and row order that this partition needs.
     fn session(&self, partition: &ScanPartition) -> OperatorResult<Box<dyn Session>> {
         let failed = |e| self.database.failure("cannot read", e);
-        let (redacted_url, table) = (&self.database.redacted_url, &self.database.table);
+        let redacted_url = &self.database.redacted_url;
+        let table = &self.database.table;
         if let Some(shared) = &partition.shared {
             let mut session = self.database.connect()?;
             match session.import_snapshot(Some(shared)) {
@@ -424,7 +429,8 @@ impl JdbcSource {
                 column.is_valid(row).then(|| column.value(row).to_owned())
             };
             let column = |row| {
-                let (data_type, collation) = (text(1, row)?, text(2, row));
+                let data_type = text(1, row)?;
+                let collation = text(2, row);
                 let is_primary_key = text(4, row).is_some_and(|key| key == "PRI");
                 Some((text(0, row)?, StoredColumn { data_type, collation, is_primary_key }))
             };

@@ -150,7 +150,8 @@ impl Catalog for HadoopCatalog {
         };
         let metadata = Metadata::parse_file(self.storage.read(&file)?)
             .map_err(|reason| OperatorError::fatal(format!("{file} cannot be read: {reason}")))?;
-        let (name, storage) = (format!("{database}.{name}"), self.storage.clone());
+        let name = format!("{database}.{name}");
+        let storage = self.storage.clone();
         Ok(Some(Table { name, metadata, file, storage, is_partial: false, token: None }))
     }
 

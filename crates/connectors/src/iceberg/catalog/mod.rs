@@ -278,7 +278,8 @@ impl IcebergTableRef {
             let own = own.next();
             options.get(option).or(own).map_or_else(|| options.required(option), Ok).map(str::to_owned)
         };
-        let (database, name) = (name("catalog-database")?, name("catalog-table")?);
+        let database = name("catalog-database")?;
+        let name = name("catalog-table")?;
         Ok(Self { catalog, database, name, schema: options.number("schema-id")? })
     }
 

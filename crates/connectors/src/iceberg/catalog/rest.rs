@@ -64,7 +64,8 @@ impl RestCatalog {
 
     /// The items of all pages of a list.
     fn list(&self, path: &str, key: &str) -> OperatorResult<Vec<Value>> {
-        let (mut all, mut next) = (Vec::new(), path.to_owned());
+        let mut all = Vec::new();
+        let mut next = path.to_owned();
         for _ in 0..MAX_PAGES {
             let page = self.get(&format!("list {key}"), &next)?.unwrap_or_default();
             all.extend_from_slice(items(&page[key]));

@@ -125,7 +125,8 @@ impl RestClient {
                 self.uri
             ))
         };
-        let (mut metadata, mut fields) = (None, Map::new());
+        let mut metadata = None;
+        let mut fields = Map::new();
         for (name, value) in RawJson::new(response.body.into()).members().map_err(invalid)? {
             match name.as_str() {
                 "metadata" => metadata = Some(value),

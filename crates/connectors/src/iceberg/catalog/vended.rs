@@ -39,7 +39,8 @@ fn options_by_prefix(response: &Value) -> Vec<(String, OptionMap)> {
     let config = texts(&response["config"]);
     let mut all = vec![(String::new(), config.clone())];
     for credential in items(&response["storage-credentials"]) {
-        let (mut options, own) = (config.clone(), texts(&credential["config"]));
+        let mut options = config.clone();
+        let own = texts(&credential["config"]);
         if own.contains_key(KEY_ID) {
             options.retain(|name, _| !name.starts_with(SESSION_TOKEN));
         }
@@ -65,9 +66,11 @@ pub(super) fn table_storage(
     table_uuid: &str,
     response: &Value,
 ) -> OperatorResult<Storage> {
-    let (mut scopes, mut ignored) = (Vec::new(), Vec::new());
+    let mut scopes = Vec::new();
+    let mut ignored = Vec::new();
     for (prefix, vended) in options_by_prefix(response) {
-        let (keys, mut options) = (keys_in(&vended), client.configured()?.clone());
+        let keys = keys_in(&vended);
+        let mut options = client.configured()?.clone();
         options.extend(vended);
         ignored.extend(
             ignored_options(&options)

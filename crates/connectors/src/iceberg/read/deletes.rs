@@ -230,7 +230,8 @@ pub(in crate::iceberg) fn read_positions(
                 table.invalid(format!("position delete file {} has a NULL file path or position", file.path))
             );
         }
-        let (paths, positions) = (columns[0].as_string::<i32>(), columns[1].as_primitive::<Int64Type>());
+        let paths = columns[0].as_string::<i32>();
+        let positions = columns[1].as_primitive::<Int64Type>();
         for (path, position) in paths.iter().flatten().zip(positions.values()) {
             match found.get_mut(path) {
                 Some(known) => drop(known.insert(*position as u64)),

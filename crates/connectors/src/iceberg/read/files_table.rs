@@ -37,7 +37,8 @@ fn partition_fields(table: &Metadata) -> Vec<(Column, Field)> {
 
 pub(super) fn columns(table: &Metadata) -> Vec<Field> {
     let [int, long] = [TypeKind::Int, TypeKind::BigInt].map(DataType::from);
-    let (text, bytes) = (DataType::string(), DataType::from(TypeKind::Varbinary(MAX_LENGTH)));
+    let text = DataType::string();
+    let bytes = DataType::from(TypeKind::Varbinary(MAX_LENGTH));
     let by_id =
         |values: &DataType| DataType::from(TypeKind::Map(Box::new(int.clone()), Box::new(values.clone())));
     let array = |items: &DataType| DataType::from(TypeKind::Array(Box::new(items.clone())));

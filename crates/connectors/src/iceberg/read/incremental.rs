@@ -77,7 +77,8 @@ pub(super) fn snapshots_after(
     position: ReadPosition,
     end: Option<i64>,
 ) -> OperatorResult<Vec<&Snapshot>> {
-    let (metadata, position) = (&table.metadata, position.with_known_sequence(&table.metadata));
+    let metadata = &table.metadata;
+    let position = position.with_known_sequence(&table.metadata);
     let mut unread: Vec<_> =
         metadata.ancestors(end).take_while(|s| Some(s.id) != position.snapshot).collect();
     unread.reverse();

@@ -133,7 +133,8 @@ impl DataFileOpener {
         rows: &mut Option<DataFileReader>,
         position: Option<u64>,
     ) -> OperatorResult<Option<RecordBatch>> {
-        let (cached, schema) = (self.deletes.take(), self.schema.clone());
+        let cached = self.deletes.take();
+        let schema = self.schema.clone();
         let scan = self.scan(table)?;
         let mut deletes = match task.deletes {
             Some(snapshot) if cached.as_ref().is_none_or(|cached| cached.snapshot != snapshot) => {
@@ -262,7 +263,9 @@ impl SourceReader<RecordBatch> for Reader {
             ));
         }
 
-        let (rows, tasks, snapshots) = (None, None, VecDeque::new());
+        let rows = None;
+        let tasks = None;
+        let snapshots = VecDeque::new();
         self.splits.push_back(ActiveSplit {
             id: split.id,
             table,

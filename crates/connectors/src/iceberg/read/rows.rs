@@ -92,10 +92,8 @@ impl<'a> SchemaLevel<'a> {
             },
             _ => &[],
         };
-        let (level, columns) = (
-            SchemaLevel { fields, mapping: &self.name_mapping_of(column)["fields"] },
-            column.data_type.inner(),
-        );
+        let level = SchemaLevel { fields, mapping: &self.name_mapping_of(column)["fields"] };
+        let columns = column.data_type.inner();
         let part = |at: usize, declared: &DataType| match columns.get(at).zip(fields.get(at)) {
             Some((column, found)) => level.stored_type(declared, column, found).map(Box::new),
             None => Ok(Box::new(declared.clone())),
@@ -162,7 +160,8 @@ impl DataFileReader {
             mapping.transpose().map_err(|error| invalid(&format!("invalid name mapping: {error}")))?;
         let level =
             SchemaLevel { fields: schema.fields(), mapping: mapping.as_ref().unwrap_or(&Value::Null) };
-        let (mut stored, mut output) = (Vec::new(), Vec::new());
+        let mut stored = Vec::new();
+        let mut output = Vec::new();
         for (declared, column) in columns {
             let field = level.field(declared, column).map_err(|reason| invalid(&reason))?;
             let constant = match task {

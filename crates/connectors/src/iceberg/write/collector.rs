@@ -75,7 +75,8 @@ impl Sink<RecordBatch> for IcebergSink {
 
 /// The files of each snapshot, in order.
 fn snapshots(rounds: Vec<WriteRound>) -> Vec<Vec<ContentFile>> {
-    let (mut snapshots, mut last) = (Vec::<Vec<ContentFile>>::new(), HashMap::new());
+    let mut snapshots = Vec::<Vec<ContentFile>>::new();
+    let mut last = HashMap::new();
     for WriteRound { subtask, files, .. } in rounds {
         let deletes = files.iter().any(|file| file.content == Content::EqualityDeletes);
         let at = *last.entry(subtask).and_modify(|at| *at += usize::from(deletes)).or_insert(0);

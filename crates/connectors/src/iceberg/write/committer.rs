@@ -231,7 +231,8 @@ impl IcebergCommitter {
             return Ok(status != CommitStatus::Applied);
         }
 
-        let (name, checkpoint) = (&table.name, commit.checkpoint);
+        let name = &table.name;
+        let checkpoint = commit.checkpoint;
         let warn = |text: &str| notice::warn(format_args!("Iceberg table `{name}`: {text}"));
         let unknown = format!(
             "cannot tell whether checkpoint {checkpoint} was committed, because the snapshots of that time have \
@@ -280,7 +281,9 @@ impl IcebergCommitter {
         files: &[ContentFile],
         metadata_bytes: usize,
     ) {
-        let (snapshot, name, options) = (&draft.snapshot, base.name.clone(), &self.target.expiry);
+        let snapshot = &draft.snapshot;
+        let name = base.name.clone();
+        let options = &self.target.expiry;
         let property =
             base.metadata.property(expire::ENABLED).is_some_and(|is| is.eq_ignore_ascii_case("true"));
         let expires = options.is_enabled.unwrap_or(property);
@@ -401,7 +404,9 @@ impl Committer for IcebergCommitter {
     fn commit(&self, committables: &[Committable]) -> OperatorResult<()> {
         for committable in committables {
             let commit = Commit::decode(committable)?;
-            let (mut conflicts, mut failures, mut last_attempt) = (0, 0, None);
+            let mut conflicts = 0;
+            let mut failures = 0;
+            let mut last_attempt = None;
             loop {
                 match self.try_commit(&commit, &mut last_attempt) {
                     Ok(true) => break,

@@ -44,7 +44,8 @@ impl MergePolicy {
     /// How many manifests to merge into one, from the start of a list that is sorted by size; 0 or at least
     /// 2.
     pub(super) fn merge_count(&self, sizes: &[ManifestSize]) -> usize {
-        let (max_files, max_bytes) = (MAX_ENTRIES as i64, self.target_bytes);
+        let max_files = MAX_ENTRIES as i64;
+        let max_bytes = self.target_bytes;
         let small = sizes
             .iter()
             .take_while(|size| size.files <= max_files / 2 && size.bytes <= max_bytes / 2)
@@ -52,7 +53,8 @@ impl MergePolicy {
         if small < self.min_count.max(2) {
             return 0;
         }
-        let (mut files, mut bytes) = (0_i64, 0_i64);
+        let mut files = 0_i64;
+        let mut bytes = 0_i64;
         let joins = |(at, size): &(usize, &ManifestSize)| {
             let is_similar = size.files <= files.saturating_mul(MAX_SIZE_RATIO);
             (files, bytes) = (files.saturating_add(size.files), bytes.saturating_add(size.bytes));
@@ -70,7 +72,9 @@ mod tests {
     fn a_hundred_thousand_commits_rewrite_few_entries_and_leave_a_short_list() {
         const COMMITS: i64 = 100_000;
         let size = |files| ManifestSize { files, bytes: 4_000 + 60 * files };
-        let (mut sizes, mut rewritten, mut longest) = (Vec::new(), 0, 0);
+        let mut sizes = Vec::new();
+        let mut rewritten = 0;
+        let mut longest = 0;
         for _ in 0..COMMITS {
             if sizes.len() >= MergePolicy::DEFAULT.min_count {
                 sizes.sort_unstable();

@@ -184,7 +184,8 @@ pub(super) fn accepts(table: &TableDescriptor) -> ChangelogSupport {
 
 /// The columns to shuffle by. All changes of a key must reach one subtask. Grouping by partition is optional.
 pub(super) fn keys(table: &TableDescriptor) -> Option<Vec<usize>> {
-    let (key, partition) = (&table.primary_key, &table.partition_keys);
+    let key = &table.primary_key;
+    let partition = &table.partition_keys;
     let mode = table.options.get("distribution-mode").or(table.options.get("write.distribution-mode"));
     let by_partition = mode.is_some_and(|mode| !mode.eq_ignore_ascii_case("none"))
         && !partition.is_empty()

@@ -81,7 +81,9 @@ pub(super) fn check_overwritable(table: &Table, branch: &str, spec: i32) -> Oper
 impl PendingSnapshot {
     /// A successor of the head of `branch`, without manifests.
     fn begin(table: &Table, branch: &str, summary: OptionMap) -> OperatorResult<Self> {
-        let (metadata, parent, name) = (&table.metadata, table.head(branch)?, uuid()?);
+        let metadata = &table.metadata;
+        let parent = table.head(branch)?;
+        let name = uuid()?;
         let directory = metadata_directory(table);
         let id = ((name >> 64) as i64 ^ name as i64) & i64::MAX;
         let snapshot = NewSnapshot {
@@ -330,7 +332,8 @@ impl PendingSnapshot {
     }
 
     fn summarise(&mut self, parent: Option<&Snapshot>, overwrites: bool) {
-        let ([added, removed], totals) = (self.counts, parent.map(Snapshot::summary));
+        let [added, removed] = self.counts;
+        let totals = parent.map(Snapshot::summary);
         let mut put = |key: &str, value: &dyn std::fmt::Display| {
             self.snapshot.summary.insert(key.to_owned(), value.to_string())
         };

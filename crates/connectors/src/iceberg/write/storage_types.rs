@@ -110,7 +110,8 @@ pub(super) fn to_storage_type(array: &ArrayRef, column: &Column, to: &Field) -> 
             let map = array.as_map();
             let entries = Column::new(column.id, &column.name, true, Type::Struct(inner.to_vec()));
             let entries = to_storage_type(&(Arc::new(map.entries().clone()) as ArrayRef), &entries, field)?;
-            let (offsets, nulls) = (map.offsets().clone(), map.nulls().cloned());
+            let offsets = map.offsets().clone();
+            let nulls = map.nulls().cloned();
             Arc::new(MapArray::try_new(field.clone(), offsets, entries.as_struct().clone(), nulls, false)?)
         }
         _ => held(array, &column.to_sql().map_err(invalid_argument)?.data_type)?,

@@ -281,7 +281,8 @@ impl PartitionWriter {
             Some(file) => file,
             None => shared.open_file(partition, &shared.rows)?,
         };
-        let (mut added, mut deleted) = (Vec::new(), Vec::new());
+        let mut added = Vec::new();
+        let mut deleted = Vec::new();
         for (row, kind) in changes {
             let bytes = keys.row(row as usize).data();
             let key = match self.keys.get_mut(bytes) {
@@ -303,7 +304,8 @@ impl PartitionWriter {
             added.extend(adds.then_some(row));
         }
         self.rows = Some(file);
-        let (keys, equality) = (batch.project(columns)?, equality.clone());
+        let keys = batch.project(columns)?;
+        let equality = equality.clone();
         shared.write((partition, &equality), &mut self.equality, &keys, deleted)?;
         self.add(shared, partition, batch, added)
     }
@@ -366,7 +368,8 @@ pub(super) fn data_directory(table: &Table) -> String {
 impl SharedWriterState {
     fn new(target: &IcebergWriteTarget, subtask: usize) -> OperatorResult<Self> {
         let table = Arc::new(target.open()?);
-        let (metadata, declared) = (&table.metadata, &target.declared);
+        let metadata = &table.metadata;
+        let declared = &target.declared;
         let mut options = metadata.properties.clone();
         options.extend(declared.options.clone());
         let option = |names: [&str; 2]| names.into_iter().find_map(|name| options.get(name));
@@ -423,7 +426,8 @@ impl SharedWriterState {
 
     /// The rows of each partition of a batch, in their order.
     fn partitions(&self, batch: &RecordBatch) -> OperatorResult<Vec<(Partition, Vec<u32>)>> {
-        let (fields, rows) = (&self.table.metadata.spec.fields, batch.num_rows());
+        let fields = &self.table.metadata.spec.fields;
+        let rows = batch.num_rows();
         if fields.is_empty() {
             return Ok(vec![(Partition::new(), (0..rows as u32).collect())]);
         }

@@ -66,7 +66,8 @@ impl LookupDriver {
 }
 
 fn rows(batch: &RecordBatch) -> Vec<String> {
-    let (names, values) = (batch.column(0).as_string::<i32>(), batch.column(1).as_string::<i32>());
+    let names = batch.column(0).as_string::<i32>();
+    let values = batch.column(1).as_string::<i32>();
     let kinds = batch.column(2).as_primitive::<Int8Type>();
     let row = |row| {
         let kind = ["+I", "-U", "+U", "-D"][kinds.value(row) as usize];
@@ -79,7 +80,8 @@ fn rows(batch: &RecordBatch) -> Vec<String> {
 fn each_subtask_receives_the_whole_table_and_then_its_changes() {
     let directory = tempfile::tempdir().unwrap();
     let keeper = server(None, Some(directory.path()));
-    let (address, client) = (keeper.client_address(), ExternalClient::at(&keeper));
+    let address = keeper.client_address();
+    let client = ExternalClient::at(&keeper);
     client.create("/t", "");
     client.create("/t/a", "1");
     client.create("/t/b", "2");

@@ -133,7 +133,8 @@ fn in_memory_each_writer_has_its_parts_until_they_are_deleted() {
         });
         storage.write_state(1, writer, vec![("op".into(), write)]).expect("written")
     };
-    let (mine, others) = (write("w", 1), write("w2", 2));
+    let mine = write("w", 1);
+    let others = write("w2", 2);
     assert_eq!((mine.len(), others.len()), (3, 3));
     let read = |states: &[StateEntry]| {
         storage.write_manifest(&Manifest { checkpoint: 1, states: states.to_vec(), ..manifest() })?;

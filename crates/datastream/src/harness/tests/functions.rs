@@ -62,7 +62,8 @@ impl KeyedProcessFunction<u32, Row> for AllStatesAndTimers {
         list.add(n);
         map.put(n % 3, map.get(&(n % 3)).unwrap_or_default() + 1);
         *short.get_or_insert_with(|| 0) += 1;
-        let (seen, subtask) = (self.seen, self.subtask);
+        let seen = self.seen;
+        let subtask = self.subtask;
         out.collect(format!(
             "{seen} in {subtask}: {key} {:?} {:?} {:?}",
             sum.value(),

@@ -117,7 +117,8 @@ fn check_in_memory<B: Feed, O: Data + Debug, R: Clone>(
     make: impl Fn(R) -> (usize, B),
 ) {
     assert!(template.operator.is_reassignable());
-    let (mut kept, mut now) = (0, 0);
+    let mut kept = 0;
+    let mut now = 0;
     for seed in 1..=SEEDS {
         let label = format!("{name}, seed {seed}");
         kept +=

@@ -85,7 +85,8 @@ pub(super) fn check<B: ConcatBatches, O: Data + Debug>(
     let directory = tempfile::tempdir().expect("a directory");
     let mut was_on_disk = false;
     for seed in 1..=SEEDS {
-        let (what, random) = (format!("{name} on disk, seed {seed}"), &mut Random(seed));
+        let what = format!("{name} on disk, seed {seed}");
+        let random = &mut Random(seed);
         let budget = if seed % 2 == 0 { 1 } else { 600 };
         let mut templates = [budget, usize::MAX].map(|bytes| with_memory_budget(of, bytes, directory.path()));
         let mut both = templates.each_ref().map(|template| vec![template.subtask(0, 1).expect("opens")]);
@@ -121,7 +122,8 @@ pub(super) fn check<B: ConcatBatches, O: Data + Debug>(
                 )
             });
             assert_eq!(tight, free, "{what}: what the snapshot holds");
-            let (parallelism, keeps) = (1 + random.below(2) as usize, random.below(3) > 0);
+            let parallelism = 1 + random.below(2) as usize;
+            let keeps = random.below(3) > 0;
             for ((tasks, snapshot), template) in both.iter_mut().zip(&snapshots).zip(&templates) {
                 tasks.truncate(if keeps { parallelism } else { 0 });
                 for subtask in 0..parallelism {
@@ -161,7 +163,9 @@ fn run_with_many_keys<O: Data>(
     directory: &Path,
 ) -> (Vec<(O, Timestamp)>, usize) {
     let template = with_memory_budget(of, BUDGET, directory);
-    let (mut task, mut out, mut most) = (template.subtask(0, 1).expect("opens"), Vec::new(), 0);
+    let mut task = template.subtask(0, 1).expect("opens");
+    let mut out = Vec::new();
+    let mut most = 0;
     for round in 0..2 {
         for first in (0..KEYS).step_by(50) {
             let note = |key: u64| ((key, "x".repeat(200)), (key * 7 % 1000) as i64 + round);

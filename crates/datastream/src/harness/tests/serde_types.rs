@@ -117,7 +117,8 @@ impl KeyedProcessFunction<Id, Row> for Collect {
 #[test]
 fn keyed_state_timers_and_windows_spill_and_restore() {
     let directory = tempfile::tempdir().expect("a directory");
-    let (key, second) = (|(id, _): &Row| id.clone(), Duration::from_secs(1));
+    let key = |(id, _): &Row| id.clone();
+    let second = Duration::from_secs(1);
     let process = |ttl| OperatorHarness::new(|rows| rows.key_by(key).process(Collect(ttl)));
     let tumbling = TumblingEventTimeWindows::of(second);
     let sessions = EventTimeSessionWindows::with_gap(second);
@@ -131,7 +132,8 @@ fn keyed_state_timers_and_windows_spill_and_restore() {
     let expected: Vec<Row> = (0..KEYS).map(|number| concat(row(number, 0), row(number, 1))).collect();
     for (name, harness) in harnesses {
         let template = with_memory_budget(&harness.expect("opens"), BUDGET, directory.path());
-        let (mut task, mut out) = (template.subtask(0, 1).expect("opens"), Vec::new());
+        let mut task = template.subtask(0, 1).expect("opens");
+        let mut out = Vec::new();
         for round in 0..2 {
             for first in (0..KEYS).step_by(20) {
                 task.push_all((first..first + 20).map(|number| (row(number, round), round))).expect(name);

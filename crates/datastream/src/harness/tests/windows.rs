@@ -107,7 +107,8 @@ impl ProcessWindowFunction<String, TimeWindow, Row> for StatefulWindowFunction {
         rows: &[Row],
         out: &mut Collector<Self::Out>,
     ) -> Result {
-        let (times, sum) = (context.window_state::<u32>("times")?, context.global_state::<i64>("sum")?);
+        let times = context.window_state::<u32>("times")?;
+        let sum = context.global_state::<i64>("sum")?;
         times.update(times.value().unwrap_or(0) + 1);
         *sum.get_or_insert_with(|| 0) += rows.iter().map(|(_, n)| n).sum::<i64>();
         out.collect((key.clone(), times.value().unwrap_or(0), sum.value().unwrap_or(0)));

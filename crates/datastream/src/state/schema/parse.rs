@@ -118,7 +118,8 @@ impl<'a> Parser<'a> {
         if self.eat(")") {
             return Some(Schema::Unit);
         }
-        let (mut items, mut is_enum) = (Vec::new(), false);
+        let mut items = Vec::new();
+        let mut is_enum = false;
         loop {
             let item = self.item()?;
             is_enum |= matches!(item, Item::Variant(..));

@@ -215,7 +215,8 @@ impl MemoryBudget {
         let Some(plan) = self.plan_eviction(resident, batch_keys) else {
             return self.check_growth(resident, batch_keys.records);
         };
-        let (started_at, keys) = (Instant::now(), resident.keys());
+        let started_at = Instant::now();
+        let keys = resident.keys();
         let has_spilled = spill(resident, &plan)?;
         let spilled_keys = keys.saturating_sub(resident.keys());
         self.is_too_large = self.share.is_too_large(self.memory_demand(resident, batch_keys.records));
@@ -246,7 +247,8 @@ impl MemoryBudget {
             self.warn_about_spilling();
         }
         let recent = std::mem::replace(&mut self.recent, RecentKeys::for_keys(keys));
-        let (half, used) = (keys / 2, recent.count.min(keys));
+        let half = keys / 2;
+        let used = recent.count.min(keys);
         let fraction = |count: usize, total: usize| ((count as u64) << 32) / total.max(1) as u64;
         self.round += 1;
         Some(EvictionPlan {
@@ -262,7 +264,8 @@ impl MemoryBudget {
 
     fn warn_about_spilling(&self) {
         let memory = self.share.memory();
-        let (limit, directory) = (memory.limit() >> 20, memory.directory().display());
+        let limit = memory.limit() >> 20;
+        let directory = memory.directory().display();
         notice::warn(format_args!(
             "state exceeds the memory limit of {limit} MiB: idle keys are spilled to {directory}, which \
              slows access to them. If more memory is available, raise taskmanager.memory.managed.size, or \

@@ -170,7 +170,8 @@ impl Case {
         if run > 0 {
             env.restore_from(directory);
         }
-        let (before, after) = (plan.clone(), plan.clone());
+        let before = plan.clone();
+        let after = plan.clone();
         let source = env.from_source(Numbers::new(plan.clone()));
         let rows = match self.job {
             Job::AtSource(job) => job(source),
@@ -232,7 +233,9 @@ fn records(job: &JobHandle) -> u64 {
 
 /// Waits for the job's end; calls `end` when all planned failures have occurred.
 fn drive(job: JobHandle, plan: &Plan, end: impl FnOnce(&JobHandle)) -> Result<JobStatus, String> {
-    let (mut moved_at, mut moved, mut end) = (Instant::now(), 0, Some(end));
+    let mut moved_at = Instant::now();
+    let mut moved = 0;
+    let mut end = Some(end);
     let seconds = std::env::var("RECOVERY_TIMEOUT_S").ok().and_then(|text| text.parse().ok());
     let timeout = seconds.map_or(TIMEOUT, Duration::from_secs);
     while !job.is_done() {

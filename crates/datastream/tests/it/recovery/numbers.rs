@@ -137,7 +137,8 @@ impl SourceReader<Records<Number>> for Reader {
         while *round < first + ROUNDS_PER_BATCH && !self.plan.is_end(*round) {
             *round += 1;
         }
-        let (split, rounds) = (*split, first..*round);
+        let split = *split;
+        let rounds = first..*round;
         if rounds.is_empty() {
             self.splits.remove(self.next);
             return Ok(Poll::SplitEnd(split.to_string()));

@@ -73,7 +73,8 @@ impl Plan {
     /// Sets the failures for the job's next run.
     pub(super) fn begin(&self, failures: impl IntoIterator<Item = Failure>) {
         let mut state = self.state();
-        let (rounds, end) = (state.rounds, state.end);
+        let rounds = state.rounds;
+        let end = state.end;
         *state = State { failures: failures.into_iter().collect(), rounds, end, ..State::default() };
     }
 

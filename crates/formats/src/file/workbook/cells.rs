@@ -90,7 +90,8 @@ fn write_cell(cell: &Data, out: &mut Vec<u8>) {
         // A time of day or a duration.
         Data::DateTime(time) => {
             let seconds = (time.as_f64() * 86_400.0).round() as i64;
-            let (hours, rest) = (seconds / 3600, seconds.abs() % 3600);
+            let hours = seconds / 3600;
+            let rest = seconds.abs() % 3600;
             out.extend_from_slice(format!("{hours:02}:{:02}:{:02}", rest / 60, rest % 60).as_bytes());
         }
         Data::DateTimeIso(text) | Data::DurationIso(text) => write_text(text, out),

@@ -73,7 +73,8 @@ pub(super) fn missing_values(
     columns: &[ColumnSummary],
     options: &CsvOptions,
 ) -> (Option<String>, Option<String>) {
-    let (mut markers, mut affected) = (Vec::new(), Vec::new());
+    let mut markers = Vec::new();
+    let mut affected = Vec::new();
     // The user's null literal replaces the empty one, but an empty field is still not a number.
     let mut has_blank = options.null_literal.as_ref().is_some_and(|literal| !literal.is_empty());
     for (name, column) in names.iter().zip(columns).filter(|(_, c)| c.data_type() != DataType::string()) {

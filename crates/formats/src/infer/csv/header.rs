@@ -65,7 +65,8 @@ impl ColumnTypesBelow {
 /// Finds the header: a record with strings above number or date columns. If all columns are strings, a record
 /// that looks like names is accepted. The records above it must look like a title.
 pub(super) fn find(records: &Records, rows: &Range<usize>, common_width: usize) -> Option<usize> {
-    let (mut above, mut first) = (Vec::new(), None);
+    let mut above = Vec::new();
+    let mut first = None;
     for at in rows.clone().take(HEADER_RECORDS) {
         let record: Vec<&[u8]> = records.get(at).collect();
         let count = record.iter().filter(|text| !trim(text).is_empty()).count();

@@ -89,7 +89,8 @@ impl<'a> File<'a> {
 
     /// Removes the footer from the rows. Totals can only be verified once the first row is known.
     fn skip_footer(&mut self, options: &CsvOptions, width: usize, is_first_row_known: bool) {
-        let (mut tail, mut coverage) = (self.tail.as_slice(), Coverage::LastRows);
+        let mut tail = self.tail.as_slice();
+        let mut coverage = Coverage::LastRows;
         let count = self.records.len();
         if self.sample.whole {
             let text = &self.sample.bytes[self.hint_bytes..];
@@ -227,7 +228,8 @@ impl<'a> SampledTable<'a> {
 
     /// Summarizes each column's fields in its notation.
     fn summaries(&self, notations: &[Notation]) -> Vec<ColumnSummary> {
-        let (mut columns, mut plain) = (vec![ColumnSummary::default(); notations.len()], Vec::new());
+        let mut columns = vec![ColumnSummary::default(); notations.len()];
+        let mut plain = Vec::new();
         for (file, positions) in self.files.iter().zip(&self.positions) {
             for (field, position) in file.rows.clone().flat_map(|at| file.records.get(at).zip(positions)) {
                 if let Some(column) = *position {
@@ -317,7 +319,8 @@ impl TypedTable<'_> {
     /// Warnings about the columns that a few words turn into strings.
     fn stray_word_warnings(&self) -> impl Iterator<Item = String> {
         self.string_columns().filter(|_| self.sampled.options.missing_values.is_none()).filter_map(|at| {
-            let (mut words, mut plain) = (StrayWords::default(), Vec::new());
+            let mut words = StrayWords::default();
+            let mut plain = Vec::new();
             self.sampled.for_each_value(at, &mut |value| words.add(value, self.notations[at], &mut plain));
             words.warning(&self.sampled.names[at])
         })

@@ -36,7 +36,8 @@ impl Scanner<'_> {
     pub(super) fn scan(&mut self, file: &File<'_>, positions: &[Option<usize>]) -> Remainder {
         let mut remainder = Remainder::default();
         let Some(source) = &file.sample.source else { return remainder };
-        let (mut budget, mut plain) = (self.budget, Vec::new());
+        let mut budget = self.budget;
+        let mut plain = Vec::new();
         let mut checks_line_ends = self.options.delimiter == b'\t';
         source.read(file.sampled_bytes, &mut budget, |text, is_last| {
             // The footer is not part of the rows, so the last bytes wait for the end of the file.

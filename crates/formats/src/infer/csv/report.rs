@@ -105,7 +105,8 @@ fn layout_warnings(table: &SampledTable<'_>, user_options: &UserOptions) -> Vec<
     });
 
     let total = table.files.iter().find_map(|file| {
-        let (label, name) = (file.footer.unverified_total.as_ref()?, &file.sample.name);
+        let label = file.footer.unverified_total.as_ref()?;
+        let name = &file.sample.name;
         Some(format!(
             "the row '{label}' at the end of {name} is not the sum of the rows above it, so it is read as a \
              row; exclude it with WHERE if it is a total"

@@ -100,15 +100,13 @@ pub(super) fn find(
     for (at, seen) in seen.iter().enumerate().filter(|(_, seen)| seen.has_values()) {
         // A column of plain numbers that contain a point is evidence for a decimal point.
         let possible = if seen.is_typed() { NUMBERS } else { NUMBERS | DATES };
-        let (mut column, mut plain) = (
-            Column {
-                candidates: possible,
-                example: Vec::new(),
-                begins_with_year: true,
-                fractions: (usize::MAX, 0, false),
-            },
-            Vec::new(),
-        );
+        let mut column = Column {
+            candidates: possible,
+            example: Vec::new(),
+            begins_with_year: true,
+            fractions: (usize::MAX, 0, false),
+        };
+        let mut plain = Vec::new();
 
         let mut has_mark = false;
         values(at, &mut |text| {
@@ -126,8 +124,8 @@ pub(super) fn find(
                     column.example = text.to_vec();
                 }
                 if let Some(point) = text.iter().rposition(|byte| *byte == b'.') {
-                    let (digits, (min_digits, max_digits, ends_with_zero)) =
-                        (text.len() - point - 1, column.fractions);
+                    let digits = text.len() - point - 1;
+                    let (min_digits, max_digits, ends_with_zero) = column.fractions;
                     column.fractions = (
                         min_digits.min(digits),
                         max_digits.max(digits),
@@ -196,7 +194,8 @@ fn infer_decimal_separator(
     let count_unambiguous =
         |notation: u8| numbers().filter(|(_, column)| column.candidates & NUMBERS == notation).count();
     let is_needed = numbers().any(|(at, _)| !seen[*at].is_typed());
-    let (comma, point) = (count_unambiguous(COMMA), count_unambiguous(POINT));
+    let comma = count_unambiguous(COMMA);
+    let point = count_unambiguous(POINT);
     let has_days_first = spelling.written.dates == Some(DateOrder::Dmy);
     // A decimal comma requires a delimiter other than a comma.
     let suits_comma = delimiter.is_some_and(|delimiter| delimiter != b',');
@@ -226,7 +225,8 @@ fn infer_decimal_separator(
 
     let has_comma = |column: &Column| is_ambiguous(column) && column.example.contains(&b',');
     if let Some((at, column)) = numbers().find(|(_, column)| is_comma && comma > 0 && has_comma(column)) {
-        let (name, example) = (&names[*at], String::from_utf8_lossy(&column.example));
+        let name = &names[*at];
+        let example = String::from_utf8_lossy(&column.example);
         spelling.remarks.push(format!(
             "{example} in `{name}` is read with a decimal comma, as in other columns: /*+ \
              OPTIONS('{OTHER_DECIMAL_OPTION}' = '{name}') */ selects the other separator"
@@ -238,7 +238,8 @@ fn infer_decimal_separator(
     }
     spelling.written.decimal = Some(if is_comma { b',' } else { b'.' });
     for (at, column) in numbers().filter(|(_, column)| column.candidates & NUMBERS != NUMBERS) {
-        let (name, notation) = (&names[*at], column.candidates & NUMBERS);
+        let name = &names[*at];
+        let notation = column.candidates & NUMBERS;
         if !(name.contains(';') || notation == POINT && column.may_be_outline()) {
             spelling.unambiguous.push((name.clone(), if notation == COMMA { b',' } else { b'.' }));
         } else if notation == other {

@@ -84,7 +84,8 @@ pub(crate) fn run(options: &Options, address: &str, start: &Start) -> Result<Sum
             }
         }
         for number in 0..options.racers {
-            let (records, operations) = (&records, &operations);
+            let records = &records;
+            let operations = &operations;
             workers.start_worker(move |world| {
                 let mut raced = racer::run(world, number, operations)?;
                 lock(records).append(&mut raced);
@@ -131,7 +132,8 @@ fn kill_and_start(
         let at_start = random.one_in(8).then(|| Duration::from_millis(random.below(30) as u64));
         world.pause(at_start.unwrap_or(life));
         if kill % options.expiry_every == 0 && options.writers > 0 {
-            let (due, until) = (world.expired_so_far() + 2, Instant::now() + EXPIRY_TIMEOUT);
+            let due = world.expired_so_far() + 2;
+            let until = Instant::now() + EXPIRY_TIMEOUT;
             while world.expired_so_far() < due && !world.is_over() && Instant::now() < until {
                 world.pause(Duration::from_millis(20));
             }
@@ -206,7 +208,8 @@ struct Workers<'scope, 'env> {
 
 impl<'scope, 'env> Workers<'scope, 'env> {
     fn start_worker(&self, work: impl FnOnce(&World) -> Result<(), Stop> + Send + 'scope) {
-        let (world, failed) = (self.world, self.failed);
+        let world = self.world;
+        let failed = self.failed;
         self.scope.spawn(move || {
             if let Err(stop) = work(world) {
                 lock(failed).get_or_insert(describe(stop));

@@ -80,7 +80,8 @@ impl Racer<'_> {
                 (op_result, returned)
             }
             Err(Stop::Lost) => {
-                let (session, zxid) = (self.client.session().clone(), self.client.last_zxid());
+                let session = self.client.session().clone();
+                let zxid = self.client.last_zxid();
                 let options = client_options(TIMEOUT, Some(session), zxid);
                 let lost = self.life;
                 (self.client, self.life) = self.world.connect(Some(lost), &options)?;

@@ -224,7 +224,8 @@ mod tests {
             let mut state = None;
             let mut history: Vec<Operation<Event>> = (0..6u64)
                 .map(|at| {
-                    let (data, version) = (random.below(3) as u32, random.of(&[-1, 0, 1]));
+                    let data = random.below(3) as u32;
+                    let version = random.of(&[-1, 0, 1]);
                     let register_op = random.of(&[Create(data), Set(data, version), Delete(version), Get]);
                     let (after, op_result) = run(state, register_op);
                     let lost = random.one_in(5);

@@ -189,7 +189,8 @@ impl<'a> Sessions<'a> {
     fn open_and_fall_silent(&mut self) -> Result<(), Stop> {
         // Request the minimum timeout.
         let Some((mut client, name, life)) = self.open(Duration::from_millis(1))? else { return Ok(()) };
-        let (timeout, before) = (client.session_timeout(), Instant::now());
+        let timeout = client.session_timeout();
+        let before = Instant::now();
         client.ping()?;
         let session = client.abandon();
         let last_touch = (before, Instant::now());

@@ -167,7 +167,8 @@ fn observer_clients_are_served_through_a_follower() {
     let options = CoreOptions { server_id: 3, ..CoreOptions::default() };
     let mut observer = Core::new(Tree::new(true), BTreeMap::new(), options, Now::default());
     observer.follow();
-    let (client, own) = (connect(&mut observer, 0, &[0; 16]), connect(&mut pair.learner, 0, &[0; 16]));
+    let client = connect(&mut observer, 0, &[0; 16]);
+    let own = connect(&mut pair.learner, 0, &[0; 16]);
     pair.exchange_with(&mut observer);
     let (id, passwd) = session(&mut observer, client);
     assert_eq!((id >> 56, session(&mut pair.learner, own).0 >> 56), (3, 2));

@@ -107,7 +107,8 @@ fn receive(stream: &mut Stream) -> io::Result<(i32, Vec<u8>)> {
     let mut header = [0; 16];
     stream.read_exact(&mut header)?;
     let [a, b, c, d, e, f, g, h, status @ .., i, j, k, l] = header;
-    let (magic, length) = (i64::from_be_bytes([a, b, c, d, e, f, g, h]), i32::from_be_bytes([i, j, k, l]));
+    let magic = i64::from_be_bytes([a, b, c, d, e, f, g, h]);
+    let length = i32::from_be_bytes([i, j, k, l]);
     if magic != MAGIC || length > MAX_TOKEN_BYTES {
         return Err(io::Error::other(
             "the other server does not use SASL: set quorum.auth.enableSasl=true there",

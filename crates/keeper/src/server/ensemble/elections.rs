@@ -239,7 +239,9 @@ impl ElectionConnections {
         };
         self.0.events.send(Event::Reachable(peer_id, true));
 
-        let (elections, mut reading, mut writing) = (self.clone(), stream.clone(), stream);
+        let elections = self.clone();
+        let mut reading = stream.clone();
+        let mut writing = stream;
         let threads = super::spawn("keeper-election-in", move || {
             let result = elections.read(peer_id, &mut reading);
             tracing::debug!(

@@ -59,7 +59,8 @@ fn other_owner(text: &str, id: ServerId, members: &Members) -> Option<String> {
     let addresses = |members: &Members| -> Vec<String> {
         members.iter().flat_map(|(_, member)| &member.addresses).map(ToString::to_string).collect()
     };
-    let (before, now) = (addresses(&before), addresses(members));
+    let before = addresses(&before);
+    let now = addresses(members);
     let is_same = before.iter().any(|address| now.contains(address));
     (!is_same).then(|| {
         format!("an ensemble of {}, none of which is in this server's configuration", before.join(", "))
@@ -73,7 +74,8 @@ pub(super) fn write(
     id: ServerId,
     members: &Members,
 ) -> Result<(), StorageError> {
-    let (path, temporary): (PathBuf, PathBuf) = (dir.join(OWNER_FILE), dir.join(TEMPORARY_FILE));
+    let path: PathBuf = dir.join(OWNER_FILE);
+    let temporary: PathBuf = dir.join(TEMPORARY_FILE);
     let text = format!("{ID_PREFIX}{id}\n{members}\n");
     if read(disk, &path)?.as_deref() == Some(&text) {
         return Ok(());

@@ -90,7 +90,9 @@ impl Link {
         let traffic = Arc::new(LinkTraffic::new(stream.peer().ok(), established.as_millis() as i64));
 
         let writer_events = events.clone();
-        let (mut reading, events, received) = (stream.clone(), events.clone(), traffic.clone());
+        let mut reading = stream.clone();
+        let events = events.clone();
+        let received = traffic.clone();
         super::spawn("keeper-link-in", move || {
             first.into_iter().for_each(|first| events.send(first));
             if let Err(error) = read(id, &mut reading, &events, extended_types, &received) {
@@ -100,7 +102,9 @@ impl Link {
             events.send(Event::Closed(id));
         })?;
 
-        let (writing, sent, events) = (stream.clone(), traffic.clone(), writer_events);
+        let writing = stream.clone();
+        let sent = traffic.clone();
+        let events = writer_events;
         super::spawn("keeper-link-out", move || {
             if let Err(error) = write(&writing, &queue, &sent, log.as_ref()) {
                 tracing::info!(peer = writing.peer().ok().map(tracing::field::display), %error, "cannot write to another server");

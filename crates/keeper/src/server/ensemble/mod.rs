@@ -207,8 +207,9 @@ impl Network {
                 self.pending_handshakes.fetch_sub(1, Ordering::Relaxed);
                 continue;
             }
-            let (elections, links, pending_handshakes) =
-                (self.elections.clone(), self.links.clone(), self.pending_handshakes.clone());
+            let elections = self.elections.clone();
+            let links = self.links.clone();
+            let pending_handshakes = self.pending_handshakes.clone();
             let spawned = spawn("keeper-arrival", move || {
                 let socket = TcpStream::from(socket);
                 let served = socket.set_nonblocking(false).and_then(|()| match port {
@@ -257,7 +258,8 @@ impl Network {
 
     /// Synchronizes a learner. If too many syncs are in progress, disconnects it instead, and it retries.
     fn synchronize(&self, link: LinkId, kind: usize, outgoing: impl FnOnce(Arc<()>) -> Outgoing) {
-        let (permits, most) = (&self.sync_permits[kind], self.options.max_syncs[kind]);
+        let permits = &self.sync_permits[kind];
+        let most = self.options.max_syncs[kind];
         if Arc::strong_count(permits) > most {
             tracing::warn!(
                 most,
@@ -273,7 +275,9 @@ impl Network {
 
     /// Persists a new membership, and updates the listeners and election addresses.
     fn set_members(&mut self, configuration: &Configuration) {
-        let (id, current, next) = (self.options.id, &configuration.current, configuration.next.as_ref());
+        let id = self.options.id;
+        let current = &configuration.current;
+        let next = configuration.next.as_ref();
         if let Some(files) = &self.options.files
             && let Err(error) = files.store(id, current, next)
         {
@@ -379,7 +383,8 @@ fn dial(
 ) -> io::Result<Stream> {
     let deadline = Instant::now() + timeout;
     loop {
-        let (mut failure, mut has_timed_out) = (io::Error::other("the server has no address"), false);
+        let mut failure = io::Error::other("the server has no address");
+        let mut has_timed_out = false;
         for address in addresses {
             // Resolve on every attempt, because the server's address may have changed.
             let resolved = match (&*address.host, port(address)).to_socket_addrs() {

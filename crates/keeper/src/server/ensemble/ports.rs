@@ -200,7 +200,8 @@ fn is_transient(error: &ServerError) -> bool {
 }
 
 fn listen_once(binding: &Binding) -> Result<TcpListener, ServerError> {
-    let (host, port) = (binding.host.as_deref().unwrap_or("::"), binding.port);
+    let host = binding.host.as_deref().unwrap_or("::");
+    let port = binding.port;
     let resolve = |source| ServerError::Resolve { host: host.to_owned(), source };
     let mut addresses: Vec<SocketAddr> = (host, port).to_socket_addrs().map_err(resolve)?.collect();
     if binding.host.is_none() {

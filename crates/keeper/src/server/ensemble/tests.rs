@@ -73,7 +73,8 @@ impl Certificates {
         };
         let settings =
             TlsSettings { key_store: store(name), trust_store: store("trusted"), ..TlsSettings::default() };
-        let (verify_servers, verify_clients) = (true, true);
+        let verify_servers = true;
+        let verify_clients = true;
         QuorumTls { settings, dials, port_unification, verify_servers, verify_clients }
     }
 
@@ -147,7 +148,8 @@ fn tls_stream_transfers_large_data_in_both_directions_at_once() {
     let certificates = Certificates::new();
     let [one, two] = ["one", "two"].map(|name| certificates.side(&certificates.settings(name, true, false)));
     let (dialled, accepted) = connect(one, two);
-    let (mut dialled, mut accepted) = (dialled.unwrap(), accepted.unwrap());
+    let mut dialled = dialled.unwrap();
+    let mut accepted = accepted.unwrap();
     let mut words = [0; 11];
     accepted.read_exact(&mut words).unwrap();
     accepted.unread(&words);

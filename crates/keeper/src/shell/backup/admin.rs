@@ -136,8 +136,8 @@ impl Admin {
         // A server that rejects the request does so before the body is sent.
         let (request, out) = written(request.map_err(|error| invalid_request(&url, &error))?);
 
-        let (frozen, sessions) =
-            (state.tree.freeze(), state.sessions.clone().into_iter().collect::<Vec<_>>());
+        let frozen = state.tree.freeze();
+        let sessions = state.sessions.clone().into_iter().collect::<Vec<_>>();
         std::thread::scope(|scope| {
             // The writer's error can be ignored. If the server stops reading, its response is reported. If
             // the writer fails by itself, the server rejects the partial snapshot.

@@ -96,7 +96,8 @@ pub(super) fn restore(context: &mut Context, arguments: &Arguments) -> Result<()
         })?,
     };
     let state = Backup::open(Path::new(arguments.operand(0).unwrap_or_default()))?.state(restore_point)?;
-    let (zxid, znodes) = (state.tree.last_zxid(), state.tree.len());
+    let zxid = state.tree.last_zxid();
+    let znodes = state.tree.len();
 
     let to = match target {
         BackupEndpoint::Directories(data_dir, data_log_dir) => {

@@ -29,7 +29,8 @@ fn run(line: &str) -> Result<String, String> {
 fn run_trusting(tls: &TlsSettings, line: &str) -> Result<String, String> {
     let words = words::split(line);
     let command = Command::named(&words[0]).unwrap();
-    let (mut out, mut err) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut err = Vec::new();
     let mut context = Context {
         link: &mut Link::new("nowhere.invalid", Options::default()),
         tls,
@@ -88,7 +89,8 @@ fn running_server_is_restored_from_its_backup() {
     for compression in [Compression::None, Compression::Gzip, Compression::Snappy] {
         let dir = tempfile::tempdir().unwrap();
         let (keeper, mut client) = keeper(&dir.path().join("data"), compression);
-        let (admin, backup) = (keeper.admin_address().unwrap(), dir.path().join("backup"));
+        let admin = keeper.admin_address().unwrap();
+        let backup = dir.path().join("backup");
         let backup = backup.display();
         create(&mut client, "/a");
         create(&mut client, "/b");
@@ -127,7 +129,8 @@ fn https_backup_requires_a_trusted_certificate() {
         TlsSettings { key_store: store.clone(), client_auth: ClientAuth::None, ..TlsSettings::default() };
     let secured = ServerTls::of_admin(&server_tls).unwrap().secured(false);
     let (keeper, _client) = keeper_with(&dir.path().join("data"), Compression::None, Some(secured));
-    let (admin, backup) = (keeper.admin_address().unwrap(), dir.path().join("backup"));
+    let admin = keeper.admin_address().unwrap();
+    let backup = dir.path().join("backup");
     let backup = backup.display();
 
     let error = run(&format!("backup --admin {admin} {backup}")).unwrap_err();

@@ -130,7 +130,8 @@ impl Server {
         let recovered = recover(disk.clone(), &dirs, &RecoverOptions { log, ..RecoverOptions::default() })?;
         let last = recovered.tree.last_zxid();
         let oracle = &mut clients.oracle;
-        let (answered, proposed) = (oracle.answered, oracle.proposed());
+        let answered = oracle.answered;
+        let proposed = oracle.proposed();
         if !(answered..=proposed.max(answered)).contains(&last) {
             return violation(format!(
                 "0x{last:x} was recovered, 0x{answered:x} answered, 0x{proposed:x} proposed"

@@ -102,7 +102,8 @@ fn crash_and_recover(load: u64, stop: u64, loss: u64, defect: Defect) -> Result<
 
 /// The number of disk operations in an uninterrupted run.
 fn disk_operations(load: u64) -> u64 {
-    let (disk, clients) = (SimDisk::new(), &mut Clients::new(load));
+    let disk = SimDisk::new();
+    let clients = &mut Clients::new(load);
     let result = start(&disk, clients, Defect::None).and_then(|mut server| clients.run(&mut server, TURNS));
     result.unwrap_or_else(|end| panic!("load {load}: {end:?}"));
     disk.operations()

@@ -276,7 +276,8 @@ mod tests {
         python_files: &str,
         limit: u64,
     ) -> Result<String, String> {
-        let (root, store) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let root = tempfile::tempdir().unwrap();
+        let store = tempfile::tempdir().unwrap();
         for (name, content) in files {
             let path = root.path().join(name);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -329,7 +330,8 @@ mod tests {
 
     #[test]
     fn the_size_limit_names_the_file_and_the_key() {
-        let (content, function) = ("x".repeat(2_000), "'a.B' USING JAR 'a.jar'");
+        let content = "x".repeat(2_000);
+        let function = "'a.B' USING JAR 'a.jar'";
         assert_eq!(collect_and_list(&[("a.jar", &content)], function, "", 2_000).unwrap(), "a.jar");
         let error = collect_and_list(&[("a.jar", &content)], function, "", 1_999).unwrap_err();
         assert!(error.contains("a.jar") && error.contains("streamkeeper.job-files.max-size"), "{error}");

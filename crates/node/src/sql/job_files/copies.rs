@@ -92,7 +92,8 @@ fn remove_abandoned(parent: &Path) {
 /// Lets a module open the data files next to it, if this host has its original directory.
 fn link_data_files(original: &Path, copy: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(original).into_iter().flatten().flatten().take(MAX_LINKS) {
-        let (source, link) = (entry.path(), copy.join(entry.file_name()));
+        let source = entry.path();
+        let link = copy.join(entry.file_name());
         let is_code = source.extension().is_some_and(|extension| extension == "py")
             || source.ends_with("__pycache__")
             || source.join("__init__.py").exists();

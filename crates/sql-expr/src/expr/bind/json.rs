@@ -44,7 +44,8 @@ pub(super) fn bind(
         on_error: ("NULL".into(), no_default()),
         on_null: None,
     };
-    let (mut args, mut raw) = (Vec::new(), String::new());
+    let mut args = Vec::new();
+    let mut raw = String::new();
     for arg in &list.args {
         let value = match arg {
             FunctionArg::Unnamed(FunctionArgExpr::Expr(value)) if name != "JSON_OBJECT" => value,
@@ -99,7 +100,8 @@ pub(super) fn bind(
             if clauses.returning.is_some() { build("JSON_ELEMENTS", vec![found], span) } else { Ok(found) }
         }
         _ => {
-            let (empty, error) = (clauses.on_empty, clauses.on_error);
+            let empty = clauses.on_empty;
+            let error = clauses.on_error;
             args.extend([text(&empty.0), empty.1, text(&error.0), error.1]);
             let value = build(name, args, span)?;
             match clauses.returning {

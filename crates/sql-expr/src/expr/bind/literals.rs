@@ -66,7 +66,8 @@ fn numeric_literal(text: &str, span: Span) -> Result<ScalarExpr, SqlError> {
         return Err(invalid("has more than 38 digits"));
     }
 
-    let (precision, scale) = (precision.max(1) as u8, fraction.len() as u8);
+    let precision = precision.max(1) as u8;
+    let scale = fraction.len() as u8;
     let array = Decimal128Array::from(vec![unscaled])
         .with_precision_and_scale(precision, scale as i8)
         .map_err(|e| invalid(&e.to_string()))?;

@@ -166,7 +166,8 @@ fn date_trunc(unit: &str, time: ScalarExpr) -> CallResult {
         return call("FLOOR", vec![time, literal_string(unit)]);
     }
     // PostgreSQL's weeks begin on Monday. The shift uses local time, in which all days are equally long.
-    let (input_kind, day) = (kind(&time).clone(), || literal_interval_day_time(DAY_MS));
+    let input_kind = kind(&time).clone();
+    let day = || literal_interval_day_time(DAY_MS);
     let sunday = call(
         "FLOOR",
         vec![call("-", vec![cast_to(time, TypeKind::Timestamp(3))?, day()])?, literal_string(unit)],

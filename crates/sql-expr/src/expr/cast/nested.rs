@@ -23,7 +23,8 @@ pub(super) fn cast(
     on_error: OnError,
     ctx: &EvalContext,
 ) -> Result<ArrayRef, EvalError> {
-    let (from_types, to_types) = (child_types(from), child_types(to));
+    let from_types = child_types(from);
+    let to_types = child_types(to);
     let types: Vec<_> = from_types.iter().zip(&to_types).collect();
     let cast_children = |children: &[ArrayRef]| cast_children(children, &types, on_error, ctx);
     match (array.data_type(), to.to_arrow()) {
@@ -44,7 +45,8 @@ pub(super) fn cast(
             let MapEntries { offsets, keys, values, nulls } = MapEntries::decode(array.as_map())?;
             let input = Collections::new(&offsets, &[keys, values], nulls.as_ref())?;
             let Collections { offsets, mut children, nulls } = input.map(cast_children)?;
-            let (keys, values) = (children.remove(0), children.remove(0));
+            let keys = children.remove(0);
+            let values = children.remove(0);
             Ok(Arc::new(MapEntries { offsets, keys, values, nulls }.encode(&field)?))
         }
         _ => Err(EvalError(format!("cannot cast {from} to {to}"))),
@@ -71,7 +73,8 @@ fn cast_children(
     on_error: OnError,
     ctx: &EvalContext,
 ) -> Result<CastChildren, EvalError> {
-    let (mut results, mut succeeded) = (Vec::with_capacity(children.len()), None);
+    let mut results = Vec::with_capacity(children.len());
+    let mut succeeded = None;
     for (child, (from, to)) in children.iter().zip(types) {
         let result = cast_array(child, from, to, on_error, ctx)?;
         // A number that overflows a DECIMAL is NULL with CAST too, so it is not a failure.
@@ -106,7 +109,8 @@ impl Collections {
         };
         let rows = offsets.len() - 1;
         let compact = OffsetBuffer::<i32>::from_lengths((0..rows).map(|row| visible(row).len()));
-        let (first, length) = (offsets[0] as usize, compact[rows] as usize);
+        let first = offsets[0] as usize;
+        let length = compact[rows] as usize;
         let children = if first + length == offsets[rows] as usize {
             children.iter().map(|child| child.slice(first, length)).collect()
         } else {

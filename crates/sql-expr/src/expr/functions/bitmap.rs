@@ -130,7 +130,8 @@ fn combine(
     args: &Args<'_>,
     operator: impl Fn(RoaringBitmap, RoaringBitmap) -> RoaringBitmap,
 ) -> Result<ArrayRef, EvalError> {
-    let (left, right) = (args.bin(0), args.bin(1));
+    let left = args.bin(0);
+    let right = args.bin(1);
     bitmap_column(args, |row| match (left.get(row), right.get(row)) {
         (Some(left), Some(right)) => Ok(Some(operator(read(left)?, read(right)?))),
         _ => Ok(None),
@@ -145,7 +146,8 @@ fn cardinality(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 fn to_array(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     require_expansion(args.values[0].array(), size_of::<i32>())?;
-    let (bitmap, mut lists) = (args.bin(0), ListBuilder::new(Int32Builder::new()));
+    let bitmap = args.bin(0);
+    let mut lists = ListBuilder::new(Int32Builder::new());
     for row in 0..args.rows {
         if let Some(bytes) = bitmap.get(row) {
             lists.values().extend(read(bytes)?.iter().map(|number| Some(number.cast_signed())));

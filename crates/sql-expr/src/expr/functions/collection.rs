@@ -154,7 +154,8 @@ fn array(args: Vec<ScalarExpr>) -> InferenceResult {
 }
 
 fn map(args: Vec<ScalarExpr>) -> InferenceResult {
-    let (mut keys, mut values) = (Vec::new(), Vec::new());
+    let mut keys = Vec::new();
+    let mut values = Vec::new();
     for (i, arg) in args.into_iter().enumerate() {
         (if i % 2 == 0 { &mut keys } else { &mut values }).push(arg);
     }
@@ -294,7 +295,8 @@ fn ordered_element_type(args: Vec<ScalarExpr>) -> InferenceResult {
 }
 
 fn same_array_type(args: Vec<ScalarExpr>) -> InferenceResult {
-    let (array, nullable) = (args[0].data_type().clone(), nullable(&args));
+    let array = args[0].data_type().clone();
+    let nullable = nullable(&args);
     if array.kind == TypeKind::Null { Ok(None) } else { typed(args, array.kind, nullable) }
 }
 

@@ -154,10 +154,12 @@ fn digest<D: Digest>(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 fn sha2(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let input = input_bytes(args)?;
-    let (input, length) = (args.col(0, &input), args.prim::<Int32Type>(1));
+    let input = args.col(0, &input);
+    let length = args.prim::<Int32Type>(1);
     let mut unknown = None;
     let result = texts(args, |i, out| {
-        let (text, length) = (input.get(i)?, length.get(i)?);
+        let text = input.get(i)?;
+        let length = length.get(i)?;
         match length {
             224 => hex_digits(&Sha224::digest(text), false, out),
             256 => hex_digits(&Sha256::digest(text), false, out),
@@ -261,7 +263,8 @@ fn charset(name: &str) -> Result<Charset, EvalError> {
 }
 
 fn encode(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, name) = (a.str(0), a.str(1));
+    let text = a.str(0);
+    let name = a.str(1);
     let mut result = BinaryBuilder::new();
     for row in 0..a.rows {
         let (Some(text), Some(name)) = (text.get(row), name.get(row)) else {
@@ -285,10 +288,12 @@ fn encode(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 }
 
 fn decode(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (bytes, name) = (a.bin(0), a.str(1));
+    let bytes = a.bin(0);
+    let name = a.str(1);
     let mut failed = None;
     let result = texts(a, |i, out| {
-        let (bytes, name) = (bytes.get(i)?, name.get(i)?);
+        let bytes = bytes.get(i)?;
+        let name = name.get(i)?;
         match charset(name) {
             Ok(Charset::Utf8) => out.push_str(&String::from_utf8_lossy(bytes)),
             Ok(Charset::Latin1) => out.extend(bytes.iter().map(|b| char::from(*b))),
@@ -398,10 +403,12 @@ impl<'a> Url<'a> {
 
 /// `PARSE_URL(url, part, key)`. Returns NULL if the URL is invalid or lacks the part.
 fn parse_url(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, part) = (args.str(0), args.str(1));
+    let text = args.str(0);
+    let part = args.str(1);
     let key = (args.len() > 2).then(|| args.str(2));
     texts(args, |i, out| {
-        let (url, part) = (Url::parse(text.get(i)?)?, part.get(i)?);
+        let url = Url::parse(text.get(i)?)?;
+        let part = part.get(i)?;
         let Some(key) = &key else { return url.part(part, out) };
         let key = key.get(i)?;
         if part != "QUERY" {

@@ -69,7 +69,8 @@ pub(crate) const TABLE: &[Function] = &[
 
 /// `IS JSON` for the kind `VALUE`, `SCALAR`, `ARRAY` or `OBJECT`. Returns FALSE for NULL.
 fn is_json(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, kind) = (args.str(0), args.str(1));
+    let text = args.str(0);
+    let kind = args.str(1);
     let eval_row = |i| {
         let parsed = text.get(i).and_then(Json::parse);
         Some(match (parsed, kind.get(i)) {
@@ -83,7 +84,8 @@ fn is_json(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 }
 
 fn normalize_json(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, mut failed) = (args.str(0), None);
+    let text = args.str(0);
+    let mut failed = None;
     let result = texts(args, |i, out| {
         let text = text.get(i).filter(|text| !text.trim().is_empty())?;
         match Json::parse(text) {
@@ -197,7 +199,8 @@ impl PathCache {
 /// `JSON_VALUE(text, path, on empty, its default, on error, its default)`.
 fn value(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let [text, path, on_empty, empty, on_error, error] = [0, 1, 2, 3, 4, 5].map(|i| args.str(i));
-    let (mut paths, mut failed) = (PathCache::default(), None);
+    let mut paths = PathCache::default();
+    let mut failed = None;
     let indexed = IndexedPath::new(args);
     let result = texts(args, |i, out| {
         if let Some(indexed) = &indexed {
@@ -249,7 +252,10 @@ fn value(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 /// `JSON_EXISTS(text, path, on error)`.
 fn exists(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, path, on_error, mut paths) = (args.str(0), args.str(1), args.str(2), PathCache::default());
+    let text = args.str(0);
+    let path = args.str(1);
+    let on_error = args.str(2);
+    let mut paths = PathCache::default();
     let indexed = IndexedPath::new(args);
     let rows = (0..args.rows).map(|i| {
         match indexed.as_ref().map(|indexed| (indexed.lookup(i), indexed.lax)) {
@@ -277,7 +283,8 @@ fn exists(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 /// `JSON_QUERY(text, path, wrapper, on empty, on error, STRING or ARRAY)`.
 fn query(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let [text, path, wrapper, on_empty, on_error, returning] = [0, 1, 2, 3, 4, 5].map(|i| args.str(i));
-    let (mut paths, mut failed) = (PathCache::default(), None);
+    let mut paths = PathCache::default();
+    let mut failed = None;
     let indexed = IndexedPath::new(args);
     let result = texts(args, |i, out| {
         if let Some(indexed) = &indexed
@@ -327,7 +334,8 @@ fn query(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 /// Converts a JSON array to an array of strings. String elements are unquoted, and others are serialized.
 fn elements(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, mut lists) = (args.str(0), ListBuilder::new(StringBuilder::new()));
+    let text = args.str(0);
+    let mut lists = ListBuilder::new(StringBuilder::new());
     for i in 0..args.rows {
         let items = match text.get(i).and_then(Json::parse) {
             Some(Json::Array(items)) => items,
@@ -498,7 +506,8 @@ fn write_argument(
 }
 
 fn json_string(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (argument, mut failed) = (args.any(0), None);
+    let argument = args.any(0);
+    let mut failed = None;
     let result = texts(args, |i, out| {
         argument.index(i)?;
         if let Err(error) = write_argument(args, 0, i, false, out) {
@@ -512,11 +521,14 @@ fn json_string(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 /// Builds a JSON array or object. The first argument is the ON NULL behaviour, `ABSENT` or `NULL`. The second
 /// has a letter per value: `R` for raw JSON, otherwise `V`. The entries follow, with `width` arguments each.
 fn construct(a: &Args<'_>, brackets: [char; 2], width: usize) -> Result<ArrayRef, EvalError> {
-    let (on_null, raw, mut failed) = (a.str(0), a.str(1), None);
+    let on_null = a.str(0);
+    let raw = a.str(1);
+    let mut failed = None;
     let mut entries: Vec<(&str, usize)> = Vec::new();
     let has_varying_keys = width == 2 && (2..a.len()).step_by(2).any(|at| !a.str(at).is_constant());
     let result = texts(a, |row, out| {
-        let (absent, raw) = (on_null.get(row)? == "ABSENT", raw.get(row)?.as_bytes());
+        let absent = on_null.get(row)? == "ABSENT";
+        let raw = raw.get(row)?.as_bytes();
         if entries.is_empty() || has_varying_keys {
             list_entries(a, row, width, &mut entries);
         }

@@ -84,7 +84,8 @@ impl<'a> IndexedPath<'a> {
             return None;
         }
 
-        let (texts, mut index) = (column.as_string::<i32>(), CACHED_INDEX.take());
+        let texts = column.as_string::<i32>();
+        let mut index = CACHED_INDEX.take();
         let identity = Arc::downgrade(column);
         if !index.column.as_ref().is_some_and(|known| known.ptr_eq(&identity)) {
             index.build(texts);
@@ -152,7 +153,8 @@ impl<'a> IndexedPath<'a> {
     #[inline]
     fn field(&self, text: &[u8], at: u32, name: &[u8]) -> Option<u32> {
         let entries = &self.index.entries[..self.index.entries[at as usize].next as usize];
-        let (mut key, mut found) = (at as usize + 1, None);
+        let mut key = at as usize + 1;
+        let mut found = None;
         while let Some([Entry { start, end, .. }, value, ..]) = entries.get(key..) {
             // Names are too short to be worth a call to `memcmp`.
             let is_equal = || text[*start as usize + 1..].iter().zip(name).all(|(a, b)| a == b);
@@ -248,7 +250,8 @@ impl Scanner<'_> {
     }
 
     fn value(&mut self, depth: usize) -> Option<()> {
-        let (first, entry) = (self.take()?, self.entries.len());
+        let first = self.take()?;
+        let entry = self.entries.len();
         self.entries.push(Entry { start: self.at as u32 - 1, end: 0, next: 0 });
         match first {
             b'"' => self.string()?,

@@ -56,7 +56,8 @@ pub(crate) fn gather(
     sources: &[&dyn Array],
     mut choose: impl FnMut(usize, &mut Vec<ElementRef>) -> Result<Option<()>, EvalError>,
 ) -> Result<ArrayRef, EvalError> {
-    let (mut selected, mut valid) = (Vec::new(), Vec::with_capacity(args.rows));
+    let mut selected = Vec::new();
+    let mut valid = Vec::with_capacity(args.rows);
     let mut offsets = vec![0_i32];
     for row in 0..args.rows {
         let start = selected.len();
@@ -151,7 +152,8 @@ pub(crate) fn concat_all(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 pub(crate) fn set(args: &Args<'_>, keep: fn(usize, bool) -> bool) -> Result<ArrayRef, EvalError> {
     let lists: Vec<_> = (0..args.len()).map(|i| ListArg::new(args, i)).collect();
     let rows = encoded(&lists.iter().map(ListArg::values).collect::<Vec<_>>())?;
-    let (mut seen, mut second) = (HashSet::default(), HashSet::default());
+    let mut seen = HashSet::default();
+    let mut second = HashSet::default();
     gather(args, &[lists[0].values()], |row, selected| {
         seen.clear();
         second.clear();
@@ -230,7 +232,8 @@ pub(crate) fn reverse(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 /// `ARRAY_SLICE(array, start, end)`: both count from 1, or from the end when negative; 0 is 1.
 pub(crate) fn slice(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (lists, start) = (ListArg::new(args, 0), args.prim::<Int32Type>(1));
+    let lists = ListArg::new(args, 0);
+    let start = args.prim::<Int32Type>(1);
     let end = (args.len() > 2).then(|| args.prim::<Int32Type>(2));
     gather(args, &[lists.values()], |row, selected| {
         let (Some(range), Some(start)) = (lists.get(row), start.get(row)) else { return Ok(None) };
@@ -258,7 +261,8 @@ pub(crate) fn sort(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let elements = ComparableElements::new(&[lists.values()])?;
     let nulls = lists.values().logical_nulls();
     let is_null = |i: &usize| nulls.as_ref().is_some_and(|nulls| nulls.is_null(*i));
-    let (ascending, first) = ((args.len() > 1).then(|| args.bool(1)), (args.len() > 2).then(|| args.bool(2)));
+    let ascending = (args.len() > 1).then(|| args.bool(1));
+    let first = (args.len() > 2).then(|| args.bool(2));
     gather(args, &[lists.values()], |row, selected| {
         let Some(range) = lists.get(row) else { return Ok(None) };
         let ascending = match &ascending {
@@ -319,11 +323,13 @@ pub(crate) fn element(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 /// `ARRAY_JOIN`. NULL elements are skipped, or replaced by the third argument.
 pub(crate) fn join(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (lists, separator) = (ListArg::new(args, 0), args.str(1));
+    let lists = ListArg::new(args, 0);
+    let separator = args.str(1);
     let values: &StringArray = lists.values().as_string();
     let null_replacement = (args.len() > 2).then(|| args.str(2));
     texts(args, |row, out| {
-        let (range, separator) = (lists.get(row)?, separator.get(row)?);
+        let range = lists.get(row)?;
+        let separator = separator.get(row)?;
         let null_replacement = match &null_replacement {
             Some(null_replacement) => Some(null_replacement.get(row)?),
             None => None,

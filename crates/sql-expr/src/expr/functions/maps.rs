@@ -76,8 +76,10 @@ impl<'a> MapEntriesBuilder<'a> {
         let ArrowType::Map(field, _) = args.data_type.to_arrow() else {
             return Err(EvalError(format!("{} is not a map", args.data_type.kind)));
         };
-        let (keys, values) = (interleave(keys, &self.keys)?, interleave(values, &self.values)?);
-        let (offsets, nulls) = (OffsetBuffer::new(self.offsets.into()), Some(NullBuffer::from(self.valid)));
+        let keys = interleave(keys, &self.keys)?;
+        let values = interleave(values, &self.values)?;
+        let offsets = OffsetBuffer::new(self.offsets.into());
+        let nulls = Some(NullBuffer::from(self.valid));
         Ok(Arc::new(MapEntries { offsets, keys, values, nulls }.encode(&field)?))
     }
 }
@@ -85,18 +87,21 @@ impl<'a> MapEntriesBuilder<'a> {
 /// `MAP[k1, v1, k2, v2, …]`.
 pub(crate) fn map(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let side = |odd: usize| args.values.iter().skip(odd).step_by(2).collect::<Vec<&ColumnarValue>>();
-    let (keys, values) = (side(0), side(1));
+    let keys = side(0);
+    let values = side(1);
     let rows = encoded(&keys.iter().map(|k| k.array()).collect::<Vec<_>>())?;
     let mut result = MapEntriesBuilder::new();
     for row in 0..args.rows {
         for (i, (key, value)) in keys.iter().zip(&values).enumerate() {
-            let (key, value) = ((i, value_index(key, row)), (i, value_index(value, row)));
+            let key = (i, value_index(key, row));
+            let value = (i, value_index(value, row));
             result.insert(rows[i].row(key.1), key, value);
         }
         result.end_map(true)?;
     }
     let arrays = |side: &[&ColumnarValue]| side.iter().map(|v| Arc::clone(v.array())).collect::<Vec<_>>();
-    let (keys, values) = (arrays(&keys), arrays(&values));
+    let keys = arrays(&keys);
+    let values = arrays(&values);
     result.finish(args, &as_dyn_arrays(&keys), &as_dyn_arrays(&values))
 }
 
@@ -130,7 +135,8 @@ pub(crate) fn union(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 }
 
 pub(crate) fn from_arrays(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (keys, values) = (ListArg::new(args, 0), ListArg::new(args, 1));
+    let keys = ListArg::new(args, 0);
+    let values = ListArg::new(args, 1);
     let mut result = MapEntriesBuilder::new();
     for row in 0..args.rows {
         let (Some(k), Some(v)) = (keys.get(row), values.get(row)) else {
@@ -178,7 +184,8 @@ pub(crate) fn item(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
         return super::variant::item(args);
     }
     if matches!(args.types[0].kind, TypeKind::Array(_)) {
-        let (lists, at) = (ListArg::new(args, 0), args.prim::<Int32Type>(1));
+        let lists = ListArg::new(args, 0);
+        let at = args.prim::<Int32Type>(1);
         return pick(args, lists.values(), |row| {
             let (Some(range), Some(at)) = (lists.get(row), at.get(row)) else { return Ok(None) };
             let Some(skipped) = usize::try_from(at).ok().and_then(|at| at.checked_sub(1)) else {
@@ -188,8 +195,10 @@ pub(crate) fn item(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
         });
     }
 
-    let (map, key) = (args.values[0].array().as_map(), args.any(1));
-    let (keys, values) = (map.keys(), map.values());
+    let map = args.values[0].array().as_map();
+    let key = args.any(1);
+    let keys = map.keys();
+    let values = map.values();
     // If a map has duplicate keys, the last entry wins.
     if let (Some(known), Some(_)) = (keys.as_string_opt::<i32>(), key.array.as_string_opt::<i32>()) {
         let wanted = args.str(1);

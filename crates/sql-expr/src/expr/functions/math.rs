@@ -231,7 +231,8 @@ fn unary(args: &Args<'_>, f: impl Fn(f64) -> f64) -> Result<ArrayRef, EvalError>
 }
 
 fn binary(args: &Args<'_>, f: impl Fn(f64, f64) -> f64) -> Result<ArrayRef, EvalError> {
-    let (x, y) = (args.prim::<Float64Type>(0), args.prim::<Float64Type>(1));
+    let x = args.prim::<Float64Type>(0);
+    let y = args.prim::<Float64Type>(1);
     let eval_row = |i| Some(f(x.get(i)?, y.get(i)?));
     Ok(Arc::new(primitives::<Float64Type>((0..args.rows).map(eval_row))))
 }
@@ -411,7 +412,8 @@ fn round_or_truncate(args: &Args<'_>, half_up: bool) -> Result<ArrayRef, EvalErr
             Arc::new((0..args.rows).map(eval_row).collect::<Float64Array>())
         }
         ArrowType::Decimal128(..) => {
-            let (from, to) = (scale_of(&args.types[0]), scale_of(args.data_type));
+            let from = scale_of(&args.types[0]);
+            let to = scale_of(args.data_type);
             let x = args.prim::<Decimal128Type>(0);
             // Rounding to the scale of the result takes a single division.
             if half_up && digits.is_constant() && digits.get(0) == Some(to as i32) {
@@ -550,8 +552,10 @@ fn rand_integer(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 fn uuid(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let eval_row = |_| {
-        let (high, low) = (entropy(), entropy());
-        let (high, low) = (high & !0xF000 | 0x4000, low & !(3 << 62) | 1 << 63);
+        let high = entropy();
+        let low = entropy();
+        let high = high & !0xF000 | 0x4000;
+        let low = low & !(3 << 62) | 1 << 63;
         format!(
             "{:08x}-{:04x}-{:04x}-{:04x}-{:012x}",
             high >> 32,

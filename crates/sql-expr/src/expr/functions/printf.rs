@@ -106,7 +106,8 @@ impl FormatSpecifier {
 
 /// Appends the formatted values. Returns `None` if a value is missing or does not match its specifier.
 fn write(format: &str, values: &[Value], out: &mut String) -> Option<()> {
-    let (mut rest, mut next) = (format, 0);
+    let mut rest = format;
+    let mut next = 0;
     while let Some(at) = rest.find('%') {
         out.push_str(&rest[..at]);
         rest = &rest[at + 1..];

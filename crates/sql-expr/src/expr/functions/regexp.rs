@@ -128,7 +128,9 @@ fn boolean_column(
     args: &Args<'_>,
     eval_row: impl Fn(Option<&Regex>, &str) -> bool,
 ) -> Result<ArrayRef, EvalError> {
-    let (text, pattern, mut patterns) = (args.str(0), args.str(1), RegexCache::default());
+    let text = args.str(0);
+    let pattern = args.str(1);
+    let mut patterns = RegexCache::default();
     let rows = (0..args.rows).map(|i| match (text.get(i), pattern.get(i)) {
         (Some(text), Some(pattern)) => Ok(Some(eval_row(patterns.get(pattern)?, text))),
         _ => Ok(None),
@@ -137,7 +139,9 @@ fn boolean_column(
 }
 
 fn int_column(args: &Args<'_>, eval_row: impl Fn(&Regex, &str) -> i32) -> Result<ArrayRef, EvalError> {
-    let (text, pattern, mut patterns) = (args.str(0), args.str(1), RegexCache::default());
+    let text = args.str(0);
+    let pattern = args.str(1);
+    let mut patterns = RegexCache::default();
     let rows = (0..args.rows).map(|i| match (text.get(i), pattern.get(i)) {
         (Some(text), Some(pattern)) => Ok(patterns.get(pattern)?.map(|regex| eval_row(regex, text))),
         _ => Ok(None),
@@ -154,7 +158,9 @@ fn group_index(group: &Option<ArgColumn<'_, Int32Array>>, row: usize, default: u
 }
 
 fn extract(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, pattern, mut patterns) = (args.str(0), args.str(1), RegexCache::default());
+    let text = args.str(0);
+    let pattern = args.str(1);
+    let mut patterns = RegexCache::default();
     let index = (args.len() > 2).then(|| args.prim::<Int32Type>(2));
     let mut result = StringBuilder::with_capacity(args.rows, args.rows * 8);
     let mut groups = None;
@@ -183,7 +189,9 @@ fn extract(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 }
 
 fn extract_all(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, pattern, mut patterns) = (args.str(0), args.str(1), RegexCache::default());
+    let text = args.str(0);
+    let pattern = args.str(1);
+    let mut patterns = RegexCache::default();
     let index = (args.len() > 2).then(|| args.prim::<Int32Type>(2));
     let mut lists = ListBuilder::new(StringBuilder::new());
     for row in 0..args.rows {
@@ -210,11 +218,14 @@ fn extract_all(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 /// `REGEXP_REPLACE`. The replacement is literal: `$1` is not a group reference.
 fn replace(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, pattern, replacement, mut patterns) =
-        (args.str(0), args.str(1), args.str(2), RegexCache::default());
+    let text = args.str(0);
+    let pattern = args.str(1);
+    let replacement = args.str(2);
+    let mut patterns = RegexCache::default();
     let mut failed = None;
     let result = texts(args, |i, out| {
-        let (text, replacement) = (text.get(i)?, replacement.get(i)?);
+        let text = text.get(i)?;
+        let replacement = replacement.get(i)?;
         let regex = match patterns.get(pattern.get(i)?) {
             Ok(regex) => regex?,
             Err(error) => {
@@ -248,7 +259,9 @@ fn escape_character(text: &str) -> Result<Option<char>, EvalError> {
 }
 
 fn similar_to(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, pattern, mut patterns) = (args.str(0), args.str(1), RegexCache::default());
+    let text = args.str(0);
+    let pattern = args.str(1);
+    let mut patterns = RegexCache::default();
     let mut last: Option<((&str, &str), String)> = None;
     let mut result = arrow::array::BooleanBuilder::with_capacity(args.rows);
     for row in 0..args.rows {
@@ -277,7 +290,8 @@ enum LikeToken {
 
 /// `LIKE`, for which a backslash is a character like any other.
 pub(crate) fn like(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, pattern) = (a.str(0), a.str(1));
+    let text = a.str(0);
+    let pattern = a.str(1);
     let plain = a.len() == 2 && !pattern.array.value_data().contains(&b'\\');
     if plain {
         return like::like(a);
@@ -324,7 +338,8 @@ fn parse_like_pattern(pattern: &str, escape: Option<char>) -> Result<Vec<LikeTok
 }
 
 fn is_like(text: &[char], parts: &[LikeToken]) -> bool {
-    let (mut t, mut p) = (0, 0);
+    let mut t = 0;
+    let mut p = 0;
     // The backtracking point: on a mismatch, the last `%` consumes one more character.
     let mut retry: Option<(usize, usize)> = None;
     while t < text.len() {
@@ -357,7 +372,8 @@ fn str_to_map_type(_: &[ScalarExpr]) -> TypeKind {
 /// keys, the last value wins.
 fn str_to_map(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let text = args.str(0);
-    let (mut entries, mut keys) = (RegexCache::default(), RegexCache::default());
+    let mut entries = RegexCache::default();
+    let mut keys = RegexCache::default();
     let delimiter = |i: usize, row: usize| match &args.values.get(i) {
         Some(ColumnarValue::Array(array)) => Some(array.as_string::<i32>())
             .filter(|s| arrow::array::Array::is_valid(s, row))
@@ -369,7 +385,8 @@ fn str_to_map(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     };
     let names = MapFieldNames { entry: "entries".into(), key: "key".into(), value: "value".into() };
     let mut maps = MapBuilder::new(Some(names), StringBuilder::new(), StringBuilder::new());
-    let (mut found, mut indexes) = (Vec::<(&str, Option<&str>)>::new(), HashMap::default());
+    let mut found = Vec::<(&str, Option<&str>)>::new();
+    let mut indexes = HashMap::default();
     for row in 0..args.rows {
         let (Some(text), Some(by), Some(key_by)) = (text.get(row), delimiter(1, row), delimiter(2, row))
         else {
@@ -391,7 +408,8 @@ fn str_to_map(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
             }
             for part in all {
                 let mut sides = key_by.splitn(part, 2);
-                let (key, value) = (sides.next().unwrap_or(""), sides.next());
+                let key = sides.next().unwrap_or("");
+                let value = sides.next();
                 let next_index = found.len();
                 match found.get_mut(*indexes.entry(key).or_insert(next_index)) {
                     Some(known) => known.1 = value,

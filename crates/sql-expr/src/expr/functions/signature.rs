@@ -110,7 +110,10 @@ const fn table_entry(
     resolution: Resolution,
     kernel: Option<Kernel>,
 ) -> Function {
-    let (varies, total, form, bare) = (Volatility::Never, false, None, false);
+    let varies = Volatility::Never;
+    let total = false;
+    let form = None;
+    let bare = false;
     Function { name, about, args, resolution, kernel, varies, total, form, bare }
 }
 
@@ -197,7 +200,8 @@ impl Function {
         if let Some(form) = self.form {
             return form.to_owned();
         }
-        let (mut text, mut optional) = (format!("{}(", self.name), false);
+        let mut text = format!("{}(", self.name);
+        let mut optional = false;
         for (i, letter) in self.args.chars().enumerate() {
             match letter {
                 '[' => {
@@ -230,7 +234,8 @@ impl Function {
             return Err(wrong_types(self.name, &args));
         }
 
-        let (any, of_first) = (nullable(&args), args.first().is_some_and(|a| a.data_type().nullable));
+        let any = nullable(&args);
+        let of_first = args.first().is_some_and(|a| a.data_type().nullable);
         let given: Vec<_> = args.iter().map(|arg| arg.data_type().clone()).collect();
         let coerced = args.into_iter().enumerate().map(|(i, arg)| coerce_by_letter(letter(i), arg));
         let args: Vec<_> = coerced.collect::<Result<_, _>>()?;

@@ -104,7 +104,8 @@ pub(crate) const TABLE: &[Function] = &[
         test_strings(a, |s| s.chars().all(char::is_numeric))
     }),
     function("LEFT", "the leftmost n characters", "SI", varying, Always, |a| {
-        let (text, count) = (a.str(0), a.prim::<Int32Type>(1));
+        let text = a.str(0);
+        let count = a.prim::<Int32Type>(1);
         texts(a, |i, out| {
             out.push_str(prefix(text.get(i)?, count.get(i)?));
             Some(())
@@ -154,11 +155,15 @@ pub(crate) const TABLE: &[Function] = &[
         string,
         OfArguments,
         |a| {
-            let (text, from, to) = (a.str(0), a.str(1), a.str(2));
+            let text = a.str(0);
+            let from = a.str(1);
+            let to = a.str(2);
             // Preparing a search costs more than running it on a short string.
             let constant = from.get(0).filter(|part| from.is_constant() && !part.is_empty()).map(Finder::new);
             texts(a, |i, out| {
-                let (text, from, to) = (text.get(i)?, from.get(i)?, to.get(i)?);
+                let text = text.get(i)?;
+                let from = from.get(i)?;
+                let to = to.get(i)?;
                 match &constant {
                     Some(finder) => replace(text, occurrences(finder, text), from.len(), to, out),
                     None => replace(text, text.match_indices(from).map(|(at, _)| at), from.len(), to, out),
@@ -176,9 +181,11 @@ pub(crate) const TABLE: &[Function] = &[
     })
     .total(),
     function("RIGHT", "the rightmost n characters", "SI", varying, Always, |a| {
-        let (text, count) = (a.str(0), a.prim::<Int32Type>(1));
+        let text = a.str(0);
+        let count = a.prim::<Int32Type>(1);
         texts(a, |i, out| {
-            let (text, count) = (text.get(i)?, usize::try_from(count.get(i)?).unwrap_or(0));
+            let text = text.get(i)?;
+            let count = usize::try_from(count.get(i)?).unwrap_or(0);
             let skipped = text.chars().count().saturating_sub(count);
             out.push_str(&text[byte_at(text, skipped)..]);
             Some(())
@@ -272,7 +279,8 @@ pub(crate) fn texts(
     mut eval_row: impl FnMut(usize, &mut String) -> Option<()>,
 ) -> Result<ArrayRef, EvalError> {
     let mut result = StringBuilder::with_capacity(args.rows, args.rows * 8);
-    let (mut text, mut available) = (String::new(), budget::available());
+    let mut text = String::new();
+    let mut available = budget::available();
     for row in 0..args.rows {
         text.clear();
         if eval_row(row, &mut text).is_none() {
@@ -298,7 +306,8 @@ fn change_case(
 ) -> Result<ArrayRef, EvalError> {
     let text = args.str(0);
     let offsets = text.array.value_offsets();
-    let (start, end) = (offsets[0], offsets[text.array.len()]);
+    let start = offsets[0];
+    let end = offsets[text.array.len()];
     let bytes = &text.array.value_data()[start as usize..end as usize];
     if bytes.is_ascii() {
         // No length changes, so the column is converted as one string.
@@ -339,7 +348,8 @@ fn is_decimal(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         let digit = |s: &str| s.bytes().any(|b| b.is_ascii_digit());
         return test_strings(a, |s| digit(s) && s.trim().parse::<f64>().is_ok());
     }
-    let (value, number) = (a.any(0), crate::expr::types::is_numeric(&a.types[0].kind));
+    let value = a.any(0);
+    let number = crate::expr::types::is_numeric(&a.types[0].kind);
     Ok(Arc::new((0..a.rows).map(|i| Some(number && value.index(i).is_some())).collect::<BooleanArray>()))
 }
 
@@ -399,9 +409,12 @@ fn affix(args: &Args<'_>, holds: impl Fn(&[u8], &[u8]) -> bool) -> Result<ArrayR
             arrow::compute::cast(array, &ArrowType::Binary)
         }
     };
-    let (text, part) = (bytes(0)?, bytes(1)?);
-    let (text, part) = (text.as_binary::<i32>(), part.as_binary::<i32>());
-    let (text_at, part_at) = (args.any(0), args.any(1));
+    let text = bytes(0)?;
+    let part = bytes(1)?;
+    let text = text.as_binary::<i32>();
+    let part = part.as_binary::<i32>();
+    let text_at = args.any(0);
+    let part_at = args.any(1);
     let eval_row = |i| Some(holds(text.value(text_at.index(i)?), part.value(part_at.index(i)?)));
     Ok(Arc::new((0..args.rows).map(eval_row).collect::<BooleanArray>()))
 }
@@ -435,10 +448,14 @@ fn push_units(text: &str, length: usize, out: &mut String) {
 
 /// `LPAD` or `RPAD`. Returns NULL if the length is negative or the padding is empty.
 fn pad(args: &Args<'_>, left: bool) -> Result<ArrayRef, EvalError> {
-    let (text, length, padding) = (args.str(0), args.prim::<Int32Type>(1), args.str(2));
+    let text = args.str(0);
+    let length = args.prim::<Int32Type>(1);
+    let padding = args.str(2);
     let mut too_long = None;
     let result = texts(args, |i, out| {
-        let (text, length, padding) = (text.get(i)?, usize::try_from(length.get(i)?).ok()?, padding.get(i)?);
+        let text = text.get(i)?;
+        let length = usize::try_from(length.get(i)?).ok()?;
+        let padding = padding.get(i)?;
         if padding.is_empty() {
             return None;
         }
@@ -469,10 +486,12 @@ fn check_length(too_long: Option<usize>, result: Result<ArrayRef, EvalError>) ->
 }
 
 fn repeat(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, count) = (args.str(0), args.prim::<Int32Type>(1));
+    let text = args.str(0);
+    let count = args.prim::<Int32Type>(1);
     let mut too_long = None;
     let result = texts(args, |i, out| {
-        let (text, count) = (text.get(i)?, usize::try_from(count.get(i)?).unwrap_or(0));
+        let text = text.get(i)?;
+        let count = usize::try_from(count.get(i)?).unwrap_or(0);
         let length = text.len().saturating_mul(count);
         if length > MAX_STRING_BYTES {
             too_long = Some(length);
@@ -524,10 +543,14 @@ fn overlay_type(args: &[ScalarExpr]) -> TypeKind {
 /// `OVERLAY`. A start outside the string leaves it unchanged. A length that is not positive replaces the rest
 /// of the string.
 fn overlay(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, replacement, start) = (args.str(0), args.str(1), args.prim::<Int32Type>(2));
+    let text = args.str(0);
+    let replacement = args.str(1);
+    let start = args.prim::<Int32Type>(2);
     let length = (args.len() > 3).then(|| args.prim::<Int32Type>(3));
     texts(args, |i, out| {
-        let (text, replacement, start) = (text.get(i)?, replacement.get(i)?, start.get(i)?);
+        let text = text.get(i)?;
+        let replacement = replacement.get(i)?;
+        let start = start.get(i)?;
         let length = match &length {
             Some(length) => length.get(i)?,
             None => replacement.chars().count() as i32,
@@ -550,10 +573,12 @@ fn overlay(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 /// A negative start counts from the end; the result is NULL when the length is negative.
 fn substring(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, start) = (args.str(0), args.prim::<Int32Type>(1));
+    let text = args.str(0);
+    let start = args.prim::<Int32Type>(1);
     let length = (args.len() > 2).then(|| args.prim::<Int32Type>(2));
     texts(args, |i, out| {
-        let (text, start) = (text.get(i)?, start.get(i)?);
+        let text = text.get(i)?;
+        let start = start.get(i)?;
         let length = match &length {
             Some(length) => usize::try_from(length.get(i)?).ok()?,
             None => usize::MAX,
@@ -575,9 +600,13 @@ fn substring(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 /// `TRANSLATE`. Each character of the second argument is replaced by the one at the same position in the
 /// third, or removed if there is none.
 fn translate(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, from, to) = (args.str(0), args.str(1), args.str(2));
+    let text = args.str(0);
+    let from = args.str(1);
+    let to = args.str(2);
     texts(args, |i, out| {
-        let (text, from, to) = (text.get(i)?, from.get(i).unwrap_or(""), to.get(i).unwrap_or(""));
+        let text = text.get(i)?;
+        let from = from.get(i).unwrap_or("");
+        let to = to.get(i).unwrap_or("");
         for c in text.chars() {
             budget::poll(from.len())?;
             match from.chars().position(|f| f == c) {
@@ -597,7 +626,9 @@ fn strip<'a>(text: &'a str, set: &str, start: bool, end: bool) -> &'a str {
 
 /// `TRIM(side, characters, text)`.
 fn trim(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (side, set, text) = (args.str(0), args.str(1), args.str(2));
+    let side = args.str(0);
+    let set = args.str(1);
+    let text = args.str(2);
     texts(args, |i, out| {
         let side = side.get(i)?;
         out.push_str(strip(text.get(i)?, set.get(i)?, side != "TRAILING", side != "LEADING"));

@@ -29,7 +29,8 @@ fn string_literal(arg: &ScalarExpr) -> Option<&str> {
 /// The fields that the arguments after the first one describe, as pairs of a name and a value.
 fn named_fields(function: &str, args: &[ScalarExpr]) -> Result<Vec<Field>, FunctionError> {
     if args.len() < 3 || args.len().is_multiple_of(2) {
-        let (expected, got) = ("an odd number of 3 or more".into(), args.len());
+        let expected = "an odd number of 3 or more".into();
+        let got = args.len();
         return Err(FunctionError::Arguments { function: function.into(), expected, got });
     }
     let mut fields: Vec<Field> = Vec::new();

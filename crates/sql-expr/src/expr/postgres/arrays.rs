@@ -36,7 +36,8 @@ pub(super) const TABLE: &[Overload] = &[
     overload("array_to_string", "RS", TEXT, |a| join(a, false)),
     overload("$string_agg", "RS", TEXT, |a| join(a, true)),
     overload("$element", "RI", ELEMENT, |a| {
-        let (lists, positions) = (ListArg::new(a, 0), super::kernel::Column::<i64>::read(a.values.get(1))?);
+        let lists = ListArg::new(a, 0);
+        let positions = super::kernel::Column::<i64>::read(a.values.get(1))?;
         let skipped = |row| usize::try_from(positions.get(row)?.checked_sub(1)?).ok();
         pick(a, lists.values(), |row| {
             Ok(lists.get(row).zip(skipped(row)).and_then(|(mut rows, n)| rows.nth(n)))
@@ -107,7 +108,9 @@ fn first_field_kind(args: &[ScalarExpr]) -> TypeKind {
 /// Joins the non-NULL elements. `string_agg` returns NULL if there are none, and treats a NULL separator as
 /// empty.
 fn join(args: &Args<'_>, is_aggregate: bool) -> Result<ArrayRef> {
-    let (lists, separators, mut bytes) = (ListArg::new(args, 0), args.str(1), 0usize);
+    let lists = ListArg::new(args, 0);
+    let separators = args.str(1);
+    let mut bytes = 0usize;
     let eval_row = |row| {
         let separator = separators.get(row).or(is_aggregate.then_some(""));
         let (Some(rows), Some(separator)) = (lists.get(row), separator) else { return Ok(None) };
@@ -127,7 +130,8 @@ fn join(args: &Args<'_>, is_aggregate: bool) -> Result<ArrayRef> {
 fn slice(args: &Args<'_>) -> Result<ArrayRef> {
     let lists = ListArg::new(args, 0);
     let [from, to] = [1, 2].map(|at| super::kernel::Column::<i64>::read(args.values.get(at)));
-    let (from, to) = (from?, to?);
+    let from = from?;
+    let to = to?;
     gather(args, &[lists.values().as_ref()], |row, out| {
         Ok(lists.get(row).zip(from.get(row).zip(to.get(row))).map(|(rows, (from, to))| {
             out.extend(rows.take(to.max(0) as usize).skip(from.max(1) as usize - 1).map(|at| (0, at)));
@@ -149,8 +153,8 @@ fn concatenate(args: &Args<'_>) -> Result<ArrayRef> {
 /// Compares an element of the first argument with the second argument of a row. NULLs are equal.
 fn comparison(args: &Args<'_>, elements: &ArrayRef) -> Result<impl Fn(usize, usize) -> Ordering + use<>> {
     let values = args.values[1].array();
-    let (compare, last) =
-        (make_comparator(elements, values, SortOptions::default())?, values.len().saturating_sub(1));
+    let compare = make_comparator(elements, values, SortOptions::default())?;
+    let last = values.len().saturating_sub(1);
     Ok(move |element, row: usize| compare(element, row.min(last)))
 }
 
@@ -173,9 +177,11 @@ fn remove(args: &Args<'_>) -> Result<ArrayRef> {
 
 /// `value operator ANY (array)`, or `ALL` if the last argument is true.
 fn quantified(args: &Args<'_>) -> Result<ArrayRef> {
-    let (lists, values) = (ListArg::new(args, 0), args.any(1));
+    let lists = ListArg::new(args, 0);
+    let values = args.any(1);
     let compare = comparison(args, lists.values())?;
-    let (operator, is_all) = (args.str(2).get(0).unwrap_or_default(), args.bool(3).get(0) == Some(true));
+    let operator = args.str(2).get(0).unwrap_or_default();
+    let is_all = args.bool(3).get(0) == Some(true);
     let holds = |element: usize, row: usize| {
         values.index(row)?;
         if !lists.values().is_valid(element) {
@@ -235,7 +241,8 @@ fn sorted(args: &Args<'_>) -> Result<ArrayRef> {
 
 /// The elements of a sorted array that are not NULL, if there are any.
 fn non_null_range(lists: &ListArg<'_>, row: usize) -> Option<Range<usize>> {
-    let (rows, values) = (lists.get(row)?, lists.values());
+    let rows = lists.get(row)?;
+    let values = lists.values();
     Some(rows.clone().find(|at| values.is_valid(*at))?..rows.rev().find(|at| values.is_valid(*at))? + 1)
 }
 
@@ -248,7 +255,8 @@ fn fractions(args: &Args<'_>) -> Result<super::kernel::Column<f64>> {
 }
 
 fn percentile_disc(args: &Args<'_>) -> Result<ArrayRef> {
-    let (lists, fractions) = (ListArg::new(args, 0), fractions(args)?);
+    let lists = ListArg::new(args, 0);
+    let fractions = fractions(args)?;
     pick(args, lists.values(), |row| {
         let position = |(rows, fraction): (Range<usize>, f64)| {
             rows.start + ((fraction * rows.len() as f64).ceil() as usize).saturating_sub(1)
@@ -259,7 +267,8 @@ fn percentile_disc(args: &Args<'_>) -> Result<ArrayRef> {
 
 /// `percentile_cont` for intervals. Numbers use the accumulator of Flink's PERCENTILE.
 fn percentile_cont(args: &Args<'_>) -> Result<ArrayRef> {
-    let (lists, fractions) = (ListArg::new(args, 0), fractions(args)?);
+    let lists = ListArg::new(args, 0);
+    let fractions = fractions(args)?;
     let values = Interval::read(lists.values())?;
     let eval_row = |row| {
         let Some((rows, fraction)) = non_null_range(&lists, row).zip(fractions.get(row)) else {

@@ -144,7 +144,8 @@ impl Expressions<'_> {
             Ast::Like { negated, any, expr: text, pattern, escape_char }
             | Ast::ILike { negated, any, expr: text, pattern, escape_char } => {
                 let ignores_case = matches!(expr, Ast::ILike { .. });
-                let (text, pattern) = (self.bind(text)?, self.bind(pattern)?);
+                let text = self.bind(text)?;
+                let pattern = self.bind(pattern)?;
                 let patterns = if *any { operators::elements(&pattern) } else { Some(vec![pattern]) };
                 let one = |pattern| {
                     let pattern = [vec![pattern], self.bind_all(escape_char.as_deref())?].concat();
@@ -267,10 +268,11 @@ impl Expressions<'_> {
         let text =
             literal_text(&text).ok_or_else(|| unsupported("INTERVAL with a unit after an expression"))?;
         let data_type = DataType::from(interval_kind()).not_null();
-        let (name, parse) = (field.to_string(), |unit| match unit {
+        let name = field.to_string();
+        let parse = |unit| match unit {
             Unit::Quarter => input::interval(text, Unit::Month)?.scaled(|part| part * 3.0),
             unit => input::interval(text, unit),
-        });
+        };
         let unit = Unit::named(&name).map_err(|error| invalid(error.0))?;
         let value = parse(unit).and_then(|value| Output::finish(vec![Some(value)], &data_type));
         let value = literal(value.map_err(|error| invalid(error.0))?, data_type.clone());
@@ -324,7 +326,8 @@ impl Expressions<'_> {
     }
 
     fn binary(&self, left: &Ast, operator: &Op, right: &Ast) -> Result<Option<ScalarExpr>, SqlError> {
-        let (ctx, symbol) = (self.ctx, operator.to_string());
+        let ctx = self.ctx;
+        let symbol = operator.to_string();
         if matches!(operator, Op::And | Op::Or) {
             return flink(&symbol, vec![self.condition(left)?, self.condition(right)?]).map(Some);
         }
@@ -332,8 +335,10 @@ impl Expressions<'_> {
             return self.overlaps(left, right).map(Some);
         }
 
-        let (left, right) = (self.bind(left)?, self.bind(right)?);
-        let (is_negated, ignores_case) = (symbol.starts_with('!'), symbol.ends_with('*'));
+        let left = self.bind(left)?;
+        let right = self.bind(right)?;
+        let is_negated = symbol.starts_with('!');
+        let ignores_case = symbol.ends_with('*');
         Ok(Some(match &*symbol {
             "=" | "<>" | "<" | "<=" | ">" | ">=" => compare(&symbol, left, right, ctx)?,
             "+" | "-" | "*" | "/" | "%" | "&" | "|" | "#" => arithmetic(&symbol, left, right, ctx)?,
@@ -374,7 +379,8 @@ impl Expressions<'_> {
             );
             Ok((self.resolve_call("least", ends)?, last?))
         };
-        let ((start, end), (other_start, other_end)) = (period(left)?, period(right)?);
+        let (start, end) = period(left)?;
+        let (other_start, other_end) = period(right)?;
         let is = |operator, a: &ScalarExpr, b: &ScalarExpr| compare(operator, a.clone(), b.clone(), self.ctx);
         let are_known = flink("AND", vec![is("=", &end, &end)?, is("=", &other_end, &other_end)?])?;
         let conditions = vec![

@@ -54,7 +54,8 @@ pub(super) fn folded(expr: ScalarExpr, ctx: &EvalContext) -> ScalarExpr {
 
 /// The engine's type of the result of a cast.
 fn result_kind(expr: &ScalarExpr, target: &Target, zone: Zone) -> Result<TypeKind> {
-    let (from, text) = (kind_of(expr), literal_text(expr));
+    let from = kind_of(expr);
+    let text = literal_text(expr);
     let precision = |to| match (from, text) {
         (TypeKind::Timestamp(digits) | TypeKind::TimestampLtz(digits), _) => Ok((*digits).max(3)),
         (TypeKind::Date, _) => Ok(3),
@@ -92,7 +93,8 @@ fn result_kind(expr: &ScalarExpr, target: &Target, zone: Zone) -> Result<TypeKin
 
 /// The DECIMAL that holds these numbers as they are written.
 fn numeric_kind<'a>(texts: impl Iterator<Item = &'a str>) -> Result<TypeKind> {
-    let (mut whole, mut scale) = (0, 0);
+    let mut whole = 0;
+    let mut scale = 0;
     for text in texts {
         let value = input::numeric(text, MAX_PRECISION.into()).or_else(|_| input::numeric(text, 16))?;
         let all = value.unscaled.unsigned_abs().checked_ilog10().map_or(0, |digits| digits + 1);
@@ -158,7 +160,8 @@ pub fn cast_to(expr: ScalarExpr, target: &Target, ctx: &EvalContext) -> Bound {
         _ if *kind_of(&expr) == to.kind => Ok(expr),
         _ if *kind_of(&expr) == TypeKind::Null => Ok(literal_null(to)),
         _ if !can_cast(kind_of(&expr), &to.kind) => {
-            let (from, name) = (PgType::of_expr(&expr).name(), PgType::of(&to.kind).name());
+            let from = PgType::of_expr(&expr).name();
+            let name = PgType::of(&to.kind).name();
             cast(expr, to, false).map_err(|_| {
                 invalid(SqlState::CannotCoerce.tag(format!("cannot cast type {from} to {name}")))
             })
@@ -175,7 +178,8 @@ pub fn cast_to(expr: ScalarExpr, target: &Target, ctx: &EvalContext) -> Bound {
 /// Converts a value for a column of a table. What PostgreSQL would not convert is left to the check of
 /// INSERT.
 pub fn assign(expr: ScalarExpr, column: &TypeKind, ctx: &EvalContext) -> Bound {
-    let (from, to) = (PgType::of_expr(&expr), PgType::of(column));
+    let from = PgType::of_expr(&expr);
+    let to = PgType::of(column);
     let is_same_category = from.is_number() && to.is_number() || from.is_datetime() && to.is_datetime();
     match to {
         // The sink enforces the length.

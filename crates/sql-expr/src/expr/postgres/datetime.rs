@@ -304,7 +304,8 @@ pub(super) fn zone_named(name: &str) -> Result<Zone> {
     let iana = || chrono_tz::TZ_VARIANTS.iter().find(|zone| zone.name().eq_ignore_ascii_case(name));
     let zone = match abbreviated.map(|(_, minutes)| minutes * 60).or_else(posix) {
         Some(east) => {
-            let (sign, east) = (if east < 0 { '-' } else { '+' }, east.abs());
+            let sign = if east < 0 { '-' } else { '+' };
+            let east = east.abs();
             format!("{sign}{:02}:{:02}:{:02}", east / 3600, east / 60 % 60, east % 60).parse().ok()
         }
         None => iana().and_then(|zone| zone.name().parse().ok()),
@@ -358,7 +359,8 @@ fn age(zone: Zone, x: i64, y: i64) -> Result<Interval> {
         return age(zone, y, x)?.negated();
     }
     let [later, earlier] = [x, y].map(|at| local(zone, at));
-    let (end, start) = (civil_from_days(later.div_euclid(DAY)), civil_from_days(earlier.div_euclid(DAY)));
+    let end = civil_from_days(later.div_euclid(DAY));
+    let start = civil_from_days(earlier.div_euclid(DAY));
     let time = later.rem_euclid(DAY) - earlier.rem_euclid(DAY);
     let days = i64::from(end.2) - i64::from(start.2) - i64::from(time < 0);
     let months = (end.0 - start.0) * 12 + i64::from(end.1) - i64::from(start.1) - i64::from(days < 0);

@@ -163,7 +163,8 @@ impl Fields {
             (if pattern.len() == 4 { year } else { year % 10i64.pow(pattern.len() as u32) }, pattern.len())
         };
         let day_of_year = || Ok::<_, EvalError>(self.date()? - days_from_civil(self.year, 1, 1) + 1);
-        let (hours, fraction) = (self.micros / HOUR, self.micros % SECOND);
+        let hours = self.micros / HOUR;
+        let fraction = self.micros % SECOND;
         Ok(Some(match pattern {
             "HH24" => (hours, 2),
             "HH" | "HH12" => (if hours % 12 == 0 { 12 } else { hours % 12 }, 2),
@@ -197,9 +198,11 @@ impl Fields {
     fn text(&self, pattern: &str, is_compact: bool) -> Result<(String, usize)> {
         let month = || self.date().map(|_| MONTHS[self.month as usize - 1]);
         let weekday = || self.date().map(|days| WEEKDAYS[iso_weekday(days) as usize - 1]);
-        let (offset, is_pm) = (self.offset.unwrap_or(0), self.micros / HOUR % 24 >= 12);
-        let (sign, hours, minutes) =
-            (if offset < 0 { '-' } else { '+' }, offset.abs() / HOUR, offset.abs() % HOUR / MINUTE);
+        let offset = self.offset.unwrap_or(0);
+        let is_pm = self.micros / HOUR % 24 >= 12;
+        let sign = if offset < 0 { '-' } else { '+' };
+        let hours = offset.abs() / HOUR;
+        let minutes = offset.abs() % HOUR / MINUTE;
         let width = if is_compact { 0 } else { 2 };
         let (text, width) = match pattern {
             "MONTH" => (month()?, 9),
@@ -338,7 +341,8 @@ impl Template {
 
     /// The wall clock time, and the offset if the text has one.
     fn parse(&self, text: &str) -> Result<(i64, Option<i64>)> {
-        let (mut rest, mut parsed) = (text, Parsed::default());
+        let mut rest = text;
+        let mut parsed = Parsed::default();
         let is_separator = |c: char| c.is_ascii() && !c.is_ascii_alphanumeric();
         for (at, item) in self.0.iter().enumerate() {
             let next = self.0.get(at + 1);

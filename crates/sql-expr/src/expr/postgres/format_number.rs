@@ -63,7 +63,8 @@ impl Input<'_> for Rc<Template> {
 
 impl Template {
     fn new(text: &str) -> Result<Self> {
-        let (mut template, mut chars) = (Self::default(), text.chars());
+        let mut template = Self::default();
+        let mut chars = text.chars();
         while let Some(c) = chars.next() {
             let pair: String =
                 [c].into_iter().chain(chars.clone().next()).collect::<String>().to_ascii_uppercase();
@@ -144,7 +145,9 @@ impl Template {
                 }
             }
         });
-        let (mut out, mut blanks, mut digits) = (String::new(), width - shown, digits.chars());
+        let mut out = String::new();
+        let mut blanks = width - shown;
+        let mut digits = digits.chars();
         let padding = if self.is_compact { "" } else { " " };
         for item in &self.items {
             match item {

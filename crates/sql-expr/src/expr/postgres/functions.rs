@@ -87,7 +87,8 @@ fn greatest_or_least(name: &str, args: Vec<ScalarExpr>, ctx: &EvalContext) -> Bo
 
 /// The result has the type in which the first argument is compared.
 fn null_if(value: &ScalarExpr, other: &ScalarExpr, ctx: &EvalContext) -> Bound {
-    let (own, with) = (PgType::of_expr(value), PgType::of_expr(other));
+    let own = PgType::of_expr(value);
+    let with = PgType::of_expr(other);
     let value = match with {
         _ if own == PgType::Unknown => cast_to(value.clone(), &Target::like(kind_of(other)), ctx)?,
         PgType::Numeric if own.is_integer() => cast_to_type(value.clone(), with, ctx)?,
@@ -126,7 +127,8 @@ pub(super) fn array(elements: Vec<ScalarExpr>, ctx: &EvalContext) -> Bound {
 
 /// Builds a CASE. `results` has one entry per condition, followed by the ELSE result.
 pub(super) fn case(conditions: Vec<ScalarExpr>, results: Vec<ScalarExpr>, ctx: &EvalContext) -> Bound {
-    let (mut conditions, mut args) = (conditions.into_iter(), Vec::new());
+    let mut conditions = conditions.into_iter();
+    let mut args = Vec::new();
     for result in unify("CASE", results, ctx)? {
         args.extend(
             conditions

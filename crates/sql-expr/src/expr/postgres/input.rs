@@ -112,7 +112,8 @@ pub(super) fn bytea(text: &str) -> Result<Vec<u8>> {
     if let Some(digits) = text.strip_prefix("\\x") {
         return unhex(digits);
     }
-    let (mut bytes, mut rest) = (Vec::new(), text.as_bytes());
+    let mut bytes = Vec::new();
+    let mut rest = text.as_bytes();
     loop {
         let (byte, length) = match *rest {
             [] => return Ok(bytes),
@@ -133,13 +134,15 @@ pub(super) fn array(text: &str) -> Result<Vec<Option<String>>> {
     let malformed =
         || EvalError(SqlState::InvalidTextRepresentation.tag(format!("malformed array literal: \"{text}\"")));
     let body = text.trim().strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).ok_or_else(malformed)?;
-    let (mut elements, mut chars) = (Vec::new(), body.trim().chars().peekable());
+    let mut elements = Vec::new();
+    let mut chars = body.trim().chars().peekable();
     while chars.peek().is_some() {
         if !elements.is_empty() && chars.next() != Some(',') {
             return Err(malformed());
         }
         while chars.next_if(|c| c.is_whitespace()).is_some() {}
-        let (is_quoted, mut element) = (chars.next_if_eq(&'"').is_some(), String::new());
+        let is_quoted = chars.next_if_eq(&'"').is_some();
+        let mut element = String::new();
         while let Some(c) = chars.next_if(|c| *c != if is_quoted { '"' } else { ',' }) {
             element.push(match c {
                 '\\' => chars.next().ok_or_else(malformed)?,
@@ -283,7 +286,9 @@ pub(super) fn interval(text: &str, bare: Unit) -> Result<Interval> {
     let lower = text.trim().to_ascii_lowercase();
     let (is_ago, rest) = lower.strip_suffix("ago").map_or((false, &*lower), |rest| (true, rest));
     let (is_iso, mut rest) = rest.strip_prefix('p').map_or((false, rest), |rest| (true, rest));
-    let (mut total, mut units, mut is_iso_time) = (Interval::default(), Vec::new(), false);
+    let mut total = Interval::default();
+    let mut units = Vec::new();
+    let mut is_iso_time = false;
     while !rest.trim().is_empty() || units.is_empty() {
         rest = rest.trim_start_matches([' ', '@', ',']);
         if is_iso && let Some(time) = rest.strip_prefix('t') {

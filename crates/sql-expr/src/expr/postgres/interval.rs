@@ -96,8 +96,8 @@ pub fn is_interval(kind: &TypeKind) -> bool {
 /// The values of a column for whose type [`is_interval`] is true.
 pub fn intervals(array: &ArrayRef) -> Vec<Option<Interval>> {
     let rows = array.as_struct();
-    let (months, days) =
-        (rows.column(1).as_primitive::<Int32Type>(), rows.column(2).as_primitive::<Int32Type>());
+    let months = rows.column(1).as_primitive::<Int32Type>();
+    let days = rows.column(2).as_primitive::<Int32Type>();
     let micros = rows.column(3).as_primitive::<Int64Type>();
     let value =
         |row| Interval { months: months.value(row), days: days.value(row), micros: micros.value(row) };
@@ -141,7 +141,8 @@ impl Interval {
     }
 
     pub(super) fn plus(self, other: Self) -> Result<Self> {
-        let (a, b) = (self.parts(), other.parts());
+        let a = self.parts();
+        let b = other.parts();
         Self::new(a[0] + b[0], a[1] + b[1], a[2] + b[2])
     }
 
@@ -161,7 +162,8 @@ impl Interval {
     /// Scales each part. The fraction of a part cascades to the smaller ones, but nothing is carried upward.
     pub(super) fn scaled(self, scale: impl Fn(f64) -> f64) -> Result<Self> {
         let to_micros = |value: f64| (value * 1e6).round_ties_even() / 1e6;
-        let (months, days) = (scale(self.months.into()), scale(self.days.into()));
+        let months = scale(self.months.into());
+        let days = scale(self.days.into());
         let month_days = to_micros(months.fract() * 30.0);
         let seconds = to_micros((days.fract() + month_days - month_days.trunc()) * 86_400.0);
         let carried = (seconds / 86_400.0).trunc();
@@ -200,7 +202,8 @@ impl Interval {
 /// PostgreSQL's default `IntervalStyle`.
 impl fmt::Display for Interval {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (mut separator, mut follows_negative) = ("", false);
+        let mut separator = "";
+        let mut follows_negative = false;
         for (count, unit) in [(self.months / 12, "year"), (self.months % 12, "mon"), (self.days, "day")] {
             if count != 0 {
                 let sign = if follows_negative && count > 0 { "+" } else { "" };

@@ -216,7 +216,8 @@ fn narrowed<T: ArrowPrimitiveType>(
 /// A timestamp in the supported range, rounded to a precision.
 fn rounded_timestamp(micros: i64, precision: u8) -> Option<i64> {
     SUPPORTED_DAYS.contains(&micros.div_euclid(DAY)).then(|| {
-        let (unit, since) = (10i64.pow(6u8.saturating_sub(precision).into()), micros - POSTGRES_EPOCH);
+        let unit = 10i64.pow(6u8.saturating_sub(precision).into());
+        let since = micros - POSTGRES_EPOCH;
         (since + since.signum() * (unit / 2)) / unit * unit + POSTGRES_EPOCH
     })
 }

@@ -34,7 +34,8 @@ fn coerce_operands(
     right: ScalarExpr,
     ctx: &EvalContext,
 ) -> Result<[ScalarExpr; 2], SqlError> {
-    let (a, b) = (PgType::of_expr(&left), PgType::of_expr(&right));
+    let a = PgType::of_expr(&left);
+    let b = PgType::of_expr(&right);
     let target = match (a.min(b), a.max(b)) {
         (PgType::Unknown, _) => Target::like(kind_of(if a == PgType::Unknown { &right } else { &left })),
         (low, PgType::Real) if low < PgType::Real && low.is_number() => Target::Plain(PgType::Double),
@@ -75,7 +76,8 @@ pub(super) fn compare(operator: &str, left: ScalarExpr, right: ScalarExpr, ctx: 
         let length = |side| flink("FIELD", vec![side, literal_string(LENGTH_FIELD)]);
         return flink(operator, vec![length(left)?, length(right)?]);
     }
-    let (a, b) = (digits(&left), digits(&right));
+    let a = digits(&left);
+    let b = digits(&right);
     if both(PgType::Numeric) && a.0.max(b.0) + a.1.max(b.1) > MAX_PRECISION.into() {
         return compare_wide(operator, left, right, ctx);
     }
@@ -203,7 +205,8 @@ pub(super) fn quantified(
 /// `+`, `-`, `*`, `/`, `%` and the bitwise operators.
 pub(super) fn arithmetic(operator: &str, left: ScalarExpr, right: ScalarExpr, ctx: &EvalContext) -> Bound {
     use PgType as P;
-    let (a, b) = (P::of_expr(&left), P::of_expr(&right));
+    let a = P::of_expr(&left);
+    let b = P::of_expr(&right);
     let is_point = |pg_type: P| pg_type.is_datetime() || pg_type == P::Time;
     let is_swapped = match operator {
         "+" => is_point(b) && !is_point(a) || (a, b) == (P::Time, P::Date),

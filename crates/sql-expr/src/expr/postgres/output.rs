@@ -86,7 +86,9 @@ fn float_text(value: f64, shortest: &str, large: i32) -> String {
 
 /// `HH:MM:SS`, with as many fractional digits as are needed.
 pub(super) fn write_time(f: &mut fmt::Formatter<'_>, micros: u64) -> fmt::Result {
-    let (seconds, mut fraction, mut width) = (micros / 1_000_000, micros % 1_000_000, 6);
+    let seconds = micros / 1_000_000;
+    let mut fraction = micros % 1_000_000;
+    let mut width = 6;
     write!(f, "{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60)?;
     if fraction == 0 {
         return Ok(());

@@ -123,7 +123,8 @@ fn compiled(pattern: &str, flags: &str) -> Result<Rc<Regex>> {
             return Ok(Rc::clone(regex));
         }
         require_compilation(pattern)?;
-        let (mut ignores_case, mut is_multiline) = (false, false);
+        let mut ignores_case = false;
+        let mut is_multiline = false;
         for flag in flags.chars() {
             match flag {
                 'i' | 'c' => ignores_case = flag == 'i',
@@ -161,7 +162,9 @@ fn translated(pattern: &str, is_multiline: bool) -> Result<String> {
         ("[:lower:]", r"\p{Lowercase}"),
         ("[:word:]", r"\w"),
     ];
-    let (mut out, mut rest, mut is_in_class) = (String::new(), pattern, false);
+    let mut out = String::new();
+    let mut rest = pattern;
+    let mut is_in_class = false;
     while let Some(c) = rest.chars().next() {
         if let Some(end) = rest.find(":]")
             && is_in_class
@@ -262,7 +265,8 @@ fn nth_match<'s>(s: &'s str, regex: &Regex, start: i64, n: i64) -> Result<Option
 
 /// In the replacement, `\1` to `\9` are groups and `\&` is the whole match.
 fn replace(s: &str, regex: &Regex, by: &str, max_replacements: usize) -> Result<String> {
-    let (mut out, mut end) = (String::new(), 0);
+    let mut out = String::new();
+    let mut end = 0;
     for found in matches(s, regex, 1).take(max_replacements) {
         let found = found?;
         let Some(whole) = found.get(0) else { continue };
@@ -287,7 +291,8 @@ fn replace(s: &str, regex: &Regex, by: &str, max_replacements: usize) -> Result<
 
 /// An empty match at the start, at the end or directly after another match does not split.
 fn split_at_matches<'s>(s: &'s str, regex: &Regex) -> Result<Vec<&'s str>> {
-    let (mut parts, mut end) = (Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut end = 0;
     for found in matches(s, regex, 1) {
         if let Some(whole) = found?.get(0).filter(|whole| whole.start() < s.len() && whole.end() > end) {
             parts.push(&s[end..whole.start()]);
@@ -300,8 +305,10 @@ fn split_at_matches<'s>(s: &'s str, regex: &Regex) -> Result<Vec<&'s str>> {
 
 /// The regular expression of a SIMILAR TO pattern.
 fn similar(pattern: &str, escape: &str) -> Result<String> {
-    let (escape, mut chars) = (escape_character(escape)?, pattern.chars());
-    let (mut out, mut is_in_class) = (String::from("^(?:"), false);
+    let escape = escape_character(escape)?;
+    let mut chars = pattern.chars();
+    let mut out = String::from("^(?:");
+    let mut is_in_class = false;
     while let Some(c) = chars.next() {
         match c {
             _ if Some(c) == escape => out.extend(chars.next().into_iter().flat_map(|next| ['\\', next])),

@@ -233,8 +233,8 @@ fn decode(s: &str, format: &str) -> Result<Vec<u8>> {
     match &*format.to_ascii_lowercase() {
         "hex" => unhex(s),
         "base64" => {
-            let (digits, mut bytes): (Vec<u8>, _) =
-                (s.bytes().filter(|b| !b.is_ascii_whitespace()).collect(), Vec::new());
+            let digits: Vec<u8> = s.bytes().filter(|b| !b.is_ascii_whitespace()).collect();
+            let mut bytes = Vec::new();
             let is_valid = digits.len().is_multiple_of(4) && base64::decode(&digits, &mut bytes);
             if is_valid { Ok(bytes) } else { fail("invalid base64 sequence") }
         }
@@ -249,7 +249,9 @@ pub(super) fn escape_character(escape: &str) -> Result<Option<char>> {
 
 /// A LIKE pattern in which a backslash escapes only `%`, `_` and itself, as Flink's LIKE requires.
 fn like_pattern(pattern: &str, escape: &str) -> Result<String> {
-    let (escape, mut chars, mut out) = (escape_character(escape)?, pattern.chars(), String::new());
+    let escape = escape_character(escape)?;
+    let mut chars = pattern.chars();
+    let mut out = String::new();
     while let Some(c) = chars.next() {
         let is_escaped = Some(c) == escape;
         let Some(c) = (if is_escaped { chars.next() } else { Some(c) }) else {

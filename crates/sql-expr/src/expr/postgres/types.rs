@@ -246,7 +246,8 @@ impl Target {
             _ => return None,
         };
         let Some(&first) = numbers.first() else { return Some(Self::Plain(plain)) };
-        let (fraction, scale) = (first.min(6) as u8, numbers.get(1).copied().unwrap_or(0));
+        let fraction = first.min(6) as u8;
+        let scale = numbers.get(1).copied().unwrap_or(0);
         let precision = first.min(MAX_PRECISION.into());
         Some(Self::Exact(match plain {
             PgType::Text if first > 0 => TypeKind::Varchar(first.min(MAX_LENGTH)),

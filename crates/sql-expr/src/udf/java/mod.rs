@@ -102,7 +102,8 @@ impl AsyncOptions {
     /// Encodes the options for `AsyncCalls.java`.
     fn write(&self, out: &mut Vec<u8>) {
         let millis = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX).to_string();
-        let (concurrency, retries) = (self.concurrency.max(1).to_string(), self.retries.to_string());
+        let concurrency = self.concurrency.max(1).to_string();
+        let retries = self.retries.to_string();
         wire::texts(&[concurrency, millis(self.timeout), retries, millis(self.retry_delay)], out);
     }
 }
@@ -360,7 +361,8 @@ impl Accumulate for JavaCall {
     }
 
     fn change(&self, accumulators: ArrayRef, rows: AccumulatorInput<'_>) -> Result<[ArrayRef; 2], EvalError> {
-        let (mut content, groups) = (Vec::new(), accumulators.len());
+        let mut content = Vec::new();
+        let groups = accumulators.len();
         write_batch(groups, &[accumulators], &mut content);
         content.push(u8::from(rows.gives_values));
         write_batch(rows.steps.len(), std::slice::from_ref(rows.args), &mut content);
@@ -375,7 +377,8 @@ impl Accumulate for JavaCall {
     }
 
     fn values(&self, accumulators: ArrayRef) -> Result<ArrayRef, EvalError> {
-        let (mut content, groups) = (Vec::new(), accumulators.len());
+        let mut content = Vec::new();
+        let groups = accumulators.len();
         write_batch(groups, &[accumulators], &mut content);
         Ok(wire::read(&mut self.request(b'V', &content)?.as_slice(), &self.result, groups)?)
     }

@@ -38,7 +38,8 @@ pub struct Settings {
 
 impl Default for Settings {
     fn default() -> Self {
-        let (executable, timeout) = ("python3".to_owned(), Duration::from_secs(300));
+        let executable = "python3".to_owned();
+        let timeout = Duration::from_secs(300);
         Self { executable, paths: Vec::new(), timeout, parameters: Vec::new() }
     }
 }

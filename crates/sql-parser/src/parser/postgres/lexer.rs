@@ -36,7 +36,8 @@ impl Lexeme<'_> {
 
 /// The lexemes of a text, without white space and comments. An unterminated one extends to the end.
 pub(super) fn lexemes(text: &str) -> Vec<Lexeme<'_>> {
-    let (mut all, mut start) = (Vec::new(), 0);
+    let mut all = Vec::new();
+    let mut start = 0;
     while start < text.len() {
         let rest = &text[start..];
         let (kind, length) = first_lexeme(rest).unwrap_or((Some(Kind::Other), rest.len()));
@@ -98,7 +99,8 @@ fn quoted_length(bytes: &[u8], has_escapes: bool) -> Option<usize> {
 
 /// The length of a block comment, which may contain nested comments.
 fn comment_length(bytes: &[u8]) -> Option<usize> {
-    let (mut at, mut depth) = (2, 1);
+    let mut at = 2;
+    let mut depth = 1;
     while depth > 0 {
         (at, depth) = match bytes.get(at..at + 2)? {
             b"/*" => (at + 2, depth + 1),

@@ -46,7 +46,9 @@ impl<'a> Locator<'a> {
 }
 
 pub(in crate::parser) fn tokens(text: &str, initial: Dialect) -> Result<Vec<TokenWithSpan>> {
-    let (mut tokens, mut dialect, mut locator) = (Vec::new(), initial, Locator::new(text));
+    let mut tokens = Vec::new();
+    let mut dialect = initial;
+    let mut locator = Locator::new(text);
     for statement in lexemes(text).split(|lexeme| lexeme.is(";")) {
         let (Some(first), Some(last)) = (statement.first(), statement.last()) else { continue };
         let start = locator.advance(first.start);
@@ -90,7 +92,8 @@ fn tokens_at(text: &str, origin: Location) -> Result<Vec<TokenWithSpan>> {
 
 /// The dialect that a statement switches to.
 fn next_dialect(text: &str, statement: &[Lexeme<'_>], initial: Dialect) -> Option<Dialect> {
-    let (first, last) = (statement.first()?, statement.last()?);
+    let first = statement.first()?;
+    let last = statement.last()?;
     if !first.is("set") && !first.is("reset") {
         return None;
     }
@@ -107,7 +110,8 @@ fn next_dialect(text: &str, statement: &[Lexeme<'_>], initial: Dialect) -> Optio
 /// The script with literals in place of its placeholders. A query in the PostgreSQL dialect keeps its text,
 /// so the values have to be in it.
 pub(in crate::parser) fn with_values(text: &str, values: &ParameterValues) -> Result<String> {
-    let (all, mut locator) = (lexemes(text), Locator::new(text));
+    let all = lexemes(text);
+    let mut locator = Locator::new(text);
     let token = |lexeme: &Lexeme<'_>| {
         let span = Span::new(locator.advance(lexeme.start), locator.advance(lexeme.end()));
         match lexeme.text {
@@ -119,7 +123,8 @@ pub(in crate::parser) fn with_values(text: &str, values: &ParameterValues) -> Re
         }
     };
     let bound = bind(all.iter().map(token).collect(), values)?;
-    let (mut out, mut end) = (String::new(), 0);
+    let mut out = String::new();
+    let mut end = 0;
     // The tokens of a value share the span of its placeholder.
     for (lexeme, tokens) in all.iter().zip(bound.chunk_by(|a, b| a.span == b.span)) {
         let printed = tokens.iter().map(|token| match &token.token {

@@ -55,7 +55,8 @@ pub(super) fn rewrite(text: &str, all: &[Lexeme<'_>], spelling: Spelling<'_>) ->
             tail: String::new(),
         });
     };
-    let (mut head, query) = (all[..range.start].to_vec(), &all[range.clone()]);
+    let mut head = all[..range.start].to_vec();
+    let query = &all[range.clone()];
     let mut source = slice(text, query).to_owned();
     if let Some(columns) = materialized_columns(&head) {
         source = format!("SELECT * FROM ({source}) AS query {}", slice(text, &head[columns.clone()]));
@@ -190,7 +191,8 @@ fn backticked(name: &str) -> String {
 fn flink_text(text: &str, all: &[Lexeme<'_>], existing: Option<usize>, spelling: Spelling<'_>) -> String {
     let is_period = |at: usize| all.get(at).is_some_and(|next| next.is("."));
     let table = existing.and_then(|start| (start..all.len()).step_by(2).find(|at| !is_period(at + 1)));
-    let (mut out, mut end) = (String::new(), all.first().map_or(0, |first| first.start));
+    let mut out = String::new();
+    let mut end = all.first().map_or(0, |first| first.start);
     let mut lexemes = all.iter().enumerate();
     while let Some((at, lexeme)) = lexemes.next() {
         // Between two lexemes there may be others that were removed.

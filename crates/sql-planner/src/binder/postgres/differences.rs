@@ -49,8 +49,8 @@ fn aggregate_difference(call: &AggregateCall) -> Option<&'static str> {
 
 fn collect_differences(expr: &ScalarExpr, found: &mut BTreeSet<&'static str>) {
     expr.children().iter().for_each(|child| collect_differences(child, found));
-    let (kind, operand) =
-        (&expr.data_type().kind, expr.children().first().map(|first| &first.data_type().kind));
+    let kind = &expr.data_type().kind;
+    let operand = expr.children().first().map(|first| &first.data_type().kind);
     found.extend(match expr {
         ScalarExpr::Cast { input, try_cast: false, .. } => cast_difference(&input.data_type().kind, kind),
         ScalarExpr::Call { function, args, .. } => match (*function, kind) {

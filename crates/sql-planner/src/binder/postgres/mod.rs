@@ -74,7 +74,8 @@ impl Binder<'_> {
         if values.rows.iter().any(|row| row.content.len() != first.len()) {
             return Err(SqlError::validation("VALUES lists must all be the same length", span));
         }
-        let (mut rows, mut schema) = (vec![Vec::new(); values.rows.len()], Vec::new());
+        let mut rows = vec![Vec::new(); values.rows.len()];
+        let mut schema = Vec::new();
         for at in 0..first.len() {
             let cell = |expr: &Expr| {
                 let value = self.with_expressions(&Scope::default(), |expressions| expressions.bind(expr))?;
@@ -100,7 +101,8 @@ impl Binder<'_> {
         right: &ast::SetExpr,
         span: Span,
     ) -> Result<[Plan; 2]> {
-        let (left, right) = (self.set_expr(left)?, self.set_expr(right)?);
+        let left = self.set_expr(left)?;
+        let right = self.set_expr(right)?;
         if !self.is_postgres || left.schema.len() != right.schema.len() {
             return Ok([left, right]);
         }

@@ -50,7 +50,8 @@ fn flow(done: Result<()>) -> Flow {
 impl Normalizer<'_, '_> {
     /// Evaluates the count of LIMIT or OFFSET. NULL is the same as omitting the clause.
     fn count(&self, expr: &Expr) -> Result<Option<Expr>> {
-        let (binder, at) = (self.binder, |error: SqlError| error.at(expr.span()));
+        let binder = self.binder;
+        let at = |error: SqlError| error.at(expr.span());
         let count = binder.postgres_scalar(expr, &Scope::default(), Some(PgType::BigInt))?;
         let count = cast_to(count, &Target::Plain(PgType::BigInt), binder.ctx).map_err(at)?;
         let value = evaluate(&count, binder.ctx).map_err(at)?;

@@ -140,7 +140,8 @@ impl Binder<'_> {
         ordering: &OrderAndLimit<'_>,
         (plan, scope): (&mut Plan, &mut Scope),
     ) -> Result<(Select, Vec<OrderByExpr>)> {
-        let (mut select, mut order_by) = (select.clone(), ordering.by.to_vec());
+        let mut select = select.clone();
+        let mut order_by = ordering.by.to_vec();
         let mut is_aggregated = select.having.is_some()
             || matches!(&select.group_by, GroupByExpr::Expressions(keys, _) if !keys.is_empty());
         for expr in own_expressions(&mut select.projection) {

@@ -98,14 +98,15 @@ pub fn with_empty_group_rows(plan: Plan) -> Plan {
         return plan;
     }
 
-    let (defaults, schema): (Vec<_>, _) =
-        (calls.iter().map(empty_input_result).collect(), plan.schema.clone());
+    let defaults: Vec<_> = calls.iter().map(empty_input_result).collect();
+    let schema = plan.schema.clone();
     let value = literal_boolean(true);
     let one_row = Plan {
         schema: vec![Column::new("$row", value.data_type().clone())],
         node: Node::Values { rows: vec![vec![value]] },
     };
-    let (kind, no_ttl) = (JoinKind::Left, [Some(Duration::ZERO); 2]);
+    let kind = JoinKind::Left;
+    let no_ttl = [Some(Duration::ZERO); 2];
     let joined = join(one_row, plan, kind, Vec::new(), no_ttl);
     let or_default = |(result, default): (ScalarExpr, ScalarExpr)| match is_null_literal(&default) {
         true => result,

@@ -22,7 +22,8 @@ impl Decorrelator<'_> {
         condition: &[ScalarExpr],
         ttl: [Option<Duration>; 2],
     ) -> Result<LinkedRows, SqlError> {
-        let (left_width, right_width) = (left.schema.len(), right.schema.len());
+        let left_width = left.schema.len();
+        let right_width = right.schema.len();
         let keeps_left = matches!(kind, JoinKind::Left | JoinKind::Full | JoinKind::Anti);
         let keeps_right = matches!(kind, JoinKind::Right | JoinKind::Full);
         let mut left = self.operand(left, if keeps_left { &[] } else { condition }, 0)?;
@@ -40,7 +41,8 @@ impl Decorrelator<'_> {
             right = self.with_domain(right)?;
         }
 
-        let (middle, end) = (left.plan.schema.len(), left.plan.schema.len() + right.plan.schema.len());
+        let middle = left.plan.schema.len();
+        let end = left.plan.schema.len() + right.plan.schema.len();
         let right_end = middle + right_width;
         let domains = (left.has_domain().then_some(left_width), right.has_domain().then_some(right_end));
         let moved = |at: usize| if at < left_width { at } else { at - left_width + middle };

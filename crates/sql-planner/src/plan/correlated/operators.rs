@@ -208,7 +208,8 @@ impl Decorrelator<'_> {
 
         // A limit for each outer row is a Top-N.
         let KeyedRows { plan, keys, outer } = self.keyed(input)?;
-        let (schema, link) = (plan.schema.clone(), link_by(outer, &plan.schema, &keys)?);
+        let schema = plan.schema.clone();
+        let link = link_by(outer, &plan.schema, &keys)?;
         let node = Node::Rank {
             input: Box::new(plan),
             partition: keys,
@@ -252,7 +253,8 @@ impl Decorrelator<'_> {
         };
         let input = self.take_input(&mut plan)?;
         let KeyedRows { plan: input, keys: added, outer } = self.keyed(input)?;
-        let (width, first) = (plan.schema.len(), add_keys(&mut plan.node, &added));
+        let width = plan.schema.len();
+        let first = add_keys(&mut plan.node, &added);
         let key = |at: &usize| Column { window: None, ..input.schema[*at].clone().materialized() };
         plan.schema.splice(first..first, added.iter().map(key));
         replace_input(&mut plan, input);
@@ -277,7 +279,8 @@ impl Decorrelator<'_> {
         groups: LinkedRows,
         defaults: Vec<ScalarExpr>,
     ) -> Result<LinkedRows, SqlError> {
-        let (width, offset) = (groups.width, self.domain.width());
+        let width = groups.width;
+        let offset = self.domain.width();
         let on = match &groups.link {
             Link::Domain => vec![self.domain.matches(0, offset + width)],
             Link::Conditions(on) => {
@@ -303,7 +306,8 @@ impl Decorrelator<'_> {
         if is_correlated_plan(&mut plan) {
             input = self.with_domain(input)?;
         }
-        let (width, input_width) = (plan.schema.len(), input.width);
+        let width = plan.schema.len();
+        let input_width = input.width;
         let (input, link) = if keys_mut(&mut plan.node).is_some() {
             let KeyedRows { plan: input, keys, outer } = self.keyed(input)?;
             add_keys(&mut plan.node, &keys);

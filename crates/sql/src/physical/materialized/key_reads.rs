@@ -130,7 +130,8 @@ fn has_few_rows(plan: &Plan) -> bool {
 /// Replaces a join between few rows and a table with a lookup join.
 fn join_by_key(plan: &Plan, references: &mut usize) -> Option<Plan> {
     let Node::Join { left, right, kind, condition, .. } = &plan.node else { return None };
-    let (width, right_width) = (left.schema.len(), right.schema.len());
+    let width = left.schema.len();
+    let right_width = right.schema.len();
     let is_swapped = match (has_few_rows(left), has_few_rows(right), kind) {
         (true, false, JoinKind::Inner | JoinKind::Left | JoinKind::Semi | JoinKind::Anti) => false,
         (false, true, JoinKind::Inner | JoinKind::Right | JoinKind::Semi) => true,
@@ -172,12 +173,14 @@ fn distinct_keys(probe: &Plan, condition: &[ScalarExpr]) -> Option<Plan> {
     let width = probe.schema.len();
     let compared = |conjunct: &ScalarExpr| {
         let ScalarExpr::Call { function: "=", args, .. } = conjunct else { return None };
-        let (a, b) = (column_of(args.first()?)?.0, column_of(args.get(1)?)?.0);
+        let a = column_of(args.first()?)?.0;
+        let b = column_of(args.get(1)?)?.0;
         ((a < width) != (b < width)).then_some(a.min(b))
     };
     let compared: Vec<usize> = condition.iter().map(compared).collect::<Option<_>>()?;
     (0..width).all(|at| compared.contains(&at)).then(|| {
-        let (input, keys) = (Box::new(probe.clone()), (0..width).collect());
+        let input = Box::new(probe.clone());
+        let keys = (0..width).collect();
         Plan {
             node: Node::Aggregate { input, keys, calls: Vec::new(), ttl: None },
             schema: probe.schema.clone(),
@@ -219,10 +222,12 @@ fn key_join(
 
     let (probe, probe_keys) = probe.with_columns(&values);
 
-    let (mut projection, mut schema) = (access.projection.clone(), table.schema.clone());
+    let mut projection = access.projection.clone();
+    let mut schema = table.schema.clone();
     projection.extend(key.iter().map(|key| column(&access.scan.schema, *key)));
     schema.extend(key.iter().map(|key| access.scan.schema[*key].clone()));
-    let (input, filter) = (Box::new(access.scan.clone()), access.filter.cloned());
+    let input = Box::new(access.scan.clone());
+    let filter = access.filter.cloned();
     let mut keyed = Plan { node: Node::Calc { input, filter, projection }, schema };
     mark_as_key_read(&mut keyed, references);
 
@@ -248,7 +253,8 @@ fn key_join(
     }
 
     let kind = if is_outer { JoinKind::Left } else { JoinKind::Inner };
-    let (input, table) = (Box::new(probe), Box::new(keyed));
+    let input = Box::new(probe);
+    let table = Box::new(keyed);
     let node = Node::LookupJoin { input, table, kind, condition, stored_by: Vec::new() };
     Some(KeyJoin { joined: Plan { node, schema }, positions, marker })
 }

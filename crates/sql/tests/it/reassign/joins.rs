@@ -88,7 +88,8 @@ fn interval_join_state_survives_reassignment() {
 fn window_join_state_survives_reassignment() {
     for kind in JOIN_KINDS {
         for keys in [&[0][..], &[]] {
-            let (left_keys, right_keys) = (keys.to_vec(), keys.to_vec());
+            let left_keys = keys.to_vec();
+            let right_keys = keys.to_vec();
             let join = JoinSpec { left_keys, right_keys, ..join(kind, kind == JoinKind::Full) };
             let spec = WindowJoinSpec { join, left_window: (3, 4), right_window: (3, 4) };
             let by = if keys.is_empty() { &[3, 4] } else { keys };

@@ -280,8 +280,10 @@ where
     O: Operator<RecordBatch, RecordBatch> + 'static,
 {
     let random = &mut Random(4);
-    let (mut live, mut now) = (vec![Vec::new(); case.inputs.len()], 0);
-    let (mut incremental, mut full) = (Vec::new(), Vec::new());
+    let mut live = vec![Vec::new(); case.inputs.len()];
+    let mut now = 0;
+    let mut incremental = Vec::new();
+    let mut full = Vec::new();
     for generation in 0..2 * GENERATIONS {
         let label = &format!("{label}, generation {generation}");
         let task = Harness::restore_within(memory.clone(), make(), &incremental, 0, 1).unwrap();

@@ -81,7 +81,9 @@ impl Log {
         row: (i64, usize, RecordBatch),
     ) -> (Vec<String>, bool) {
         let ttl_of = |input: usize| if case.renewal == Renewal::ByInput { input } else { 0 };
-        let (renewed, before, ttl) = (self.renewed, self.rows.len(), ttl_of(row.1));
+        let renewed = self.renewed;
+        let before = self.rows.len();
+        let ttl = ttl_of(row.1);
         self.rows
             .retain(|(_, input, _)| now < renewed[ttl_of(*input)] + TTL_MS * (1 + ttl_of(*input) as i64));
         if case.renewal == Renewal::ByInput {
@@ -120,7 +122,9 @@ impl<O: Operator<RecordBatch, RecordBatch> + 'static, F: Fn(Duration) -> O> Job<
             task.reassign(state, subtask, parallelism).unwrap();
         }
         for subtask in self.tasks.len()..parallelism {
-            let (clock, memory, operator) = (self.clock.clone(), self.memory.clone(), (self.make)(TTL));
+            let clock = self.clock.clone();
+            let memory = self.memory.clone();
+            let operator = (self.make)(TTL);
             let task = Harness::restore_with_clock(clock, memory, operator, state, subtask, parallelism);
             self.tasks.push(task.unwrap());
         }
@@ -160,7 +164,8 @@ impl<O: Operator<RecordBatch, RecordBatch> + 'static, F: Fn(Duration) -> O> Job<
 
     /// Processes rows and then a watermark, and returns the output.
     pub(super) fn process(&mut self, input: usize, rows: RecordBatch, watermark: i64) -> Vec<String> {
-        let (mut hashes, parallelism) = (Vec::new(), self.tasks.len());
+        let mut hashes = Vec::new();
+        let parallelism = self.tasks.len();
         HashKeys::new(vec![0]).hash(&rows, &mut hashes).unwrap();
         let groups = hashes.iter().map(|hash| key_group(*hash, DEFAULT_MAX_PARALLELISM));
         let targets: Vec<u32> =
@@ -176,7 +181,8 @@ impl<O: Operator<RecordBatch, RecordBatch> + 'static, F: Fn(Duration) -> O> Job<
 }
 
 fn check<O: Operator<RecordBatch, RecordBatch> + 'static>(case: Case, make: impl Fn(Duration) -> O) {
-    let (mut expired, mut incremental) = (0, 0);
+    let mut expired = 0;
+    let mut incremental = 0;
     for seed in 0..SEEDS {
         let random = &mut Random(seed);
         // With one byte, keys are spilled whenever they can be, and restores are lazy.
@@ -192,8 +198,10 @@ fn check<O: Operator<RecordBatch, RecordBatch> + 'static>(case: Case, make: impl
             if random.below(2) == 0 {
                 job.fire_timers();
             }
-            let (input, first) = (random.below(case.inputs) as usize, random.below(KEYS));
-            let (mut rows, mut expected) = (Vec::new(), Vec::new());
+            let input = random.below(case.inputs) as usize;
+            let first = random.below(KEYS);
+            let mut rows = Vec::new();
+            let mut expected = Vec::new();
             for key in (first..=first + random.below(4)).map(|key| key % KEYS) {
                 let kind = if case.changelog { "+U|" } else { "" };
                 let row = format!("{kind}k{key}|{}|{}|{step}", at(step), random.below(9));
@@ -231,7 +239,8 @@ fn aggregation_state_expires_as_in_the_model() {
 
 #[test]
 fn regular_join_state_expires_as_in_the_model() {
-    let (join, changelog) = (join(JoinKind::Inner), false);
+    let join = join(JoinKind::Inner);
+    let changelog = false;
     let spec = RegularJoinSpec {
         join,
         left_changelog: changelog,

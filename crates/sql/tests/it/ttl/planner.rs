@@ -21,8 +21,10 @@ CREATE TABLE keyed (k BIGINT, n BIGINT, PRIMARY KEY (k) NOT ENFORCED) WITH ('con
 
 /// Runs a job, and returns the manifest of its final checkpoint.
 fn final_manifest(statements: &str) -> Manifest {
-    let (directory, lineage) = (tempfile::tempdir().unwrap(), new_lineage());
-    let (mut session, text) = (Session::new(config::new()), format!("{SETUP} {statements}"));
+    let directory = tempfile::tempdir().unwrap();
+    let lineage = new_lineage();
+    let mut session = Session::new(config::new());
+    let text = format!("{SETUP} {statements}");
     for statement in parse_script(&text).unwrap() {
         let result = session.execute(&statement.node).unwrap_or_else(|e| panic!("{}", e.render(&text, None)));
         if let StatementResult::Job(job) = result {

@@ -74,8 +74,8 @@ pub(super) fn format_alerts(response: &Value, all: bool) -> String {
         } else {
             scope.join(" ").trim().to_owned()
         };
-        let (until, by) =
-            (time(int_field(silence, "until_ms")), format_author(&silence["by"], &silence["comment"]));
+        let until = time(int_field(silence, "until_ms"));
+        let by = format_author(&silence["by"], &silence["comment"]);
         lines.push_str(&format!("silent   no notifications for {scope} until {until} (UTC), {by}\n"));
     }
     if let Some(problem) = response["problem"].as_str() {

@@ -285,7 +285,9 @@ impl SetArgs {
         };
         let email = || -> Result<Value, Failure> {
             let password = secret_reference(self.password_file.as_deref())?;
-            let (server, from, to) = (&self.server, &self.from, &self.email);
+            let server = &self.server;
+            let from = &self.from;
+            let to = &self.email;
             Ok(json!({
                 "server": server, "tls": value_name(self.tls), "user": self.user, "password": password, "from": from, "to": to,
                 "authorities": authorities,

@@ -58,7 +58,8 @@ struct RunningJob {
 
 impl<'a> ProgramJobs<'a> {
     pub(super) fn new(client: Client, launch: &'a Launch, is_embedded: bool) -> Self {
-        let (running, unhandled_failures) = (Vec::new(), Vec::new());
+        let running = Vec::new();
+        let unhandled_failures = Vec::new();
         Self { client, launch, is_embedded, running, unhandled_failures, last_poll: Instant::now() }
     }
 
@@ -163,7 +164,8 @@ impl Cluster for ProgramJobs<'_> {
         spec.configuration.retain(|key, _| !is_recovery_key(key));
         let id = self.submit_spec(spec)?;
 
-        let (client, job) = (self.client.clone(), id.clone());
+        let client = self.client.clone();
+        let job = id.clone();
         let timeout = session.config().duration("client.heartbeat.timeout");
         let fetcher: RowFetcher = Box::new(move |rows, is_closed| {
             query::follow(&client, job, timeout, &Forwarder(rows), is_closed)

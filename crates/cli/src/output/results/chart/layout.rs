@@ -55,14 +55,16 @@ fn draw_bars(chart: &Chart, elements: &mut Vec<ChartElement>) -> f64 {
         values.map(|value| format_number(*value).len()).max().unwrap_or(1) as f64 * CHAR_WIDTH + 12.0;
     let x = |value: f64| left + (value - min) / (max - min) * (WIDTH - left - RIGHT_MARGIN - value_width);
 
-    let (thickness, gap) = (if chart.series.len() == 1 { 20.0 } else { 14.0 }, 10.0);
+    let thickness = if chart.series.len() == 1 { 20.0 } else { 14.0 };
+    let gap = 10.0;
     let mut y = TOP_MARGIN;
     for (index, name) in names.into_iter().enumerate() {
         let middle = y + thickness * chart.series.len() as f64 / 2.0 + 4.0;
         elements.push(text(left - 8.0, middle, Anchor::End, name));
         for (colour, series) in chart.series.iter().enumerate() {
             if let Some(value) = series.values[index] {
-                let (from, to) = (x(value.min(0.0).max(min)), x(value.max(0.0).min(max)));
+                let from = x(value.min(0.0).max(min));
+                let to = x(value.max(0.0).min(max));
                 elements.push(ChartElement::Rect {
                     x: from,
                     y,

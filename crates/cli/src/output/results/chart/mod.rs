@@ -135,7 +135,8 @@ impl Chart {
             None
         };
 
-        let (mut labels, mut series): (Vec<String>, Vec<Series>) = (Vec::new(), Vec::new());
+        let mut labels: Vec<String> = Vec::new();
+        let mut series: Vec<Series> = Vec::new();
         let mut label_indexes: HashMap<String, usize> = HashMap::new();
         for row in rows {
             let mut values = Vec::with_capacity(numbers.len());

@@ -133,7 +133,8 @@ fn add_interval(servers: &mut Vec<ServerGtids>, server: [u8; 16], tag: &str, run
 /// Encodes a set for MySQL's request for the binlog.
 pub(super) fn encode_gtid_set(servers: &[ServerGtids]) -> Vec<u8> {
     // The format with tags has its version on both sides of the count. Servers before 8.3 do not know it.
-    let (count, has_tags) = (servers.len() as u64, servers.iter().any(|server| !server.2.is_empty()));
+    let count = servers.len() as u64;
+    let has_tags = servers.iter().any(|server| !server.2.is_empty());
     let mut out = if has_tags { 1 << 56 | count << 8 | 1 } else { count }.to_le_bytes().to_vec();
     for ServerGtids(server, runs, tag) in servers {
         out.extend_from_slice(server);

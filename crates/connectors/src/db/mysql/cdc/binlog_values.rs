@@ -258,7 +258,8 @@ mod tests {
             (BinlogColumnType::Fixed(3), Kind::Bytes, b"\x01a", "a\0\0"),
         ];
         for (stored, kind, bytes, expected) in cases {
-            let (mut row, mut text) = (Reader(bytes), Vec::new());
+            let mut row = Reader(bytes);
+            let mut text = Vec::new();
             stored.take(&mut row).and_then(|value| stored.write(&kind, value, &mut text)).expect(expected);
             assert_eq!((String::from_utf8_lossy(&text).as_ref(), row.0.len()), (expected, 0));
             assert_eq!(stored.take(&mut Reader(&bytes[..bytes.len() - 1])), None);

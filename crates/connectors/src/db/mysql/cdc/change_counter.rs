@@ -79,13 +79,15 @@ mod tests {
                 state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
                 (state >> 33) % bound
             };
-            let (mut progress, mut remaining, mut emitted) =
-                (Progress::default(), vec![0, 1, 2, 3], Vec::new());
+            let mut progress = Progress::default();
+            let mut remaining = vec![0, 1, 2, 3];
+            let mut emitted = Vec::new();
             // Each reader gets any of the remaining transactions, and may fail inside it.
             while !remaining.is_empty() {
-                let (mut counter, at) =
-                    (ChangeCounter::new(&progress), random(remaining.len() as u64) as usize);
-                let (number, read) = (remaining[at], random(CHANGES + 1));
+                let mut counter = ChangeCounter::new(&progress);
+                let at = random(remaining.len() as u64) as usize;
+                let number = remaining[at];
+                let read = random(CHANGES + 1);
                 counter.begin(Some(Gtid::MariaDb { domain: 0, server: 1, number }), true);
                 emitted.extend((0..read).filter(|_| counter.count()).map(|change| number * CHANGES + change));
                 if read == CHANGES {

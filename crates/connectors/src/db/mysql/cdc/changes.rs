@@ -208,7 +208,8 @@ impl ChangeEmitter {
         };
 
         let before = Arc::clone(&self.tables);
-        let (pattern, tables) = (&self.spec.pattern, &mut self.tables);
+        let pattern = &self.spec.pattern;
+        let tables = &mut self.tables;
         let mut applier = DdlApplier { statement, pattern, tables, catalog, affected_tables: Vec::new() };
         applier.apply()?;
         if !applier.affected_tables.is_empty() {
@@ -325,7 +326,9 @@ impl ChangeEmitter {
                 sides == [true; 2] && old.values(projection.key_start).eq(new.values(projection.key_start));
             let kinds = if is_update { [UPDATE_BEFORE, UPDATE_AFTER] } else { [DELETE, INSERT] };
             for side in (0..2).filter(|side| sides[*side]) {
-                let (row, kind, is_new) = (&self.images[side], kinds[side], side == 1);
+                let row = &self.images[side];
+                let kind = kinds[side];
+                let is_new = side == 1;
                 let emitted_kinds = match table.read {
                     SnapshotProgress::All => &[kind][..],
                     SnapshotProgress::UpTo { .. } => {
@@ -414,7 +417,8 @@ impl TableMapDecoder {
         image.clear();
         value_ranges.clear();
         for (at, (stored, kind)) in self.columns.iter().enumerate() {
-            let (begin, is_null) = (image.bytes.len(), nulls[at / 8] >> (at % 8) & 1 == 1);
+            let begin = image.bytes.len();
+            let is_null = nulls[at / 8] >> (at % 8) & 1 == 1;
             if !is_null {
                 let value = stored.take(rest)?;
                 kind.as_ref().map_or(Some(()), |kind| stored.write(kind, value, &mut image.bytes))?;
@@ -482,7 +486,8 @@ mod tests {
     #[test]
     fn restored_reader_resumes_inside_a_transaction() {
         let words = "{|CREATE TABLE t (id tinyint)|t|+12|+34|}";
-        let (mut progress, mut first) = (Progress::default(), changes(&Progress::default()));
+        let mut progress = Progress::default();
+        let mut first = changes(&Progress::default());
         assert_eq!(read(&mut first, words, 2).expect("rows"), [1, 2]);
         first.store_progress(&mut progress);
         let stored = serde_json::to_string(&progress).expect("JSON");

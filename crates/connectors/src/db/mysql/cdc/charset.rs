@@ -58,7 +58,9 @@ impl CodeTable {
 
     /// Builds the table from the result of [`CodeTable::query`]. `None`: that is incomplete or malformed.
     pub(super) fn new(name: &str, max_bytes: u64, rows: &[[String; 2]]) -> Option<Self> {
-        let (mut single, mut double, mut triple) = ([UNMAPPED; 256], Vec::new(), Vec::new());
+        let mut single = [UNMAPPED; 256];
+        let mut double = Vec::new();
+        let mut triple = Vec::new();
         for [code, point] in rows {
             let code = usize::from_str_radix(code, 16).ok()?;
             let character = u32::from_str_radix(point, 16).ok().and_then(char::from_u32).unwrap_or(UNMAPPED);

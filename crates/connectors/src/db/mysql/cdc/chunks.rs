@@ -33,7 +33,8 @@ impl Session<'_> {
 
         // The current table's key, cached until the table is altered.
         let mut cached_key: Option<(Name, Vec<KeyColumn>)> = None;
-        let (mut limit, mut attempts) = (self.settings.chunk_rows, 0);
+        let mut limit = self.settings.chunk_rows;
+        let mut attempts = 0;
         while let Some(at) = self.next_table() {
             let name = self.changes.emitter.tables.read[at].name.clone();
             self.changes.emitter.window = ChunkWindow::default();
@@ -103,8 +104,10 @@ impl Session<'_> {
 
     /// Waits until all transactions before the chunk window are visible to queries.
     fn wait_for_visibility(&mut self) -> OperatorResult<()> {
-        let (begin, before) = (self.changes.log.at.offset.clone(), self.changes.log.count);
-        let (mut pause, mut backoff) = (Duration::ZERO, Backoff::from_millis(1, 200));
+        let begin = self.changes.log.at.offset.clone();
+        let before = self.changes.log.count;
+        let mut pause = Duration::ZERO;
+        let mut backoff = Backoff::from_millis(1, 200);
         while self.stream.is_some()
             && !self.server.is_visible_up_to(&begin, self.changes.log.count - before)?
         {
@@ -125,7 +128,9 @@ impl Session<'_> {
         let projection = self.changes.emitter.projection(&table, &mut self.server)?;
         let SnapshotProgress::UpTo { key, last } = table.read else { return Ok(false) };
         self.wait_for_visibility()?;
-        let (mut chunk, mut count, mut full) = (TextRows::default(), 0, None);
+        let mut chunk = TextRows::default();
+        let mut count = 0;
+        let mut full = None;
         let selected =
             self.server.select((&projection, &projection.query(&last, *limit)), &mut chunk, |chunk| {
                 match full {
@@ -173,7 +178,8 @@ impl Session<'_> {
     fn read_keyless_table(&mut self, at: usize) -> OperatorResult<bool> {
         let projection =
             self.changes.emitter.projection(&self.changes.emitter.tables.read[at], &mut self.server)?;
-        let (what, has_log) = (format!("cannot read table {}", projection.name), self.stream.is_some());
+        let what = format!("cannot read table {}", projection.name);
+        let has_log = self.stream.is_some();
         if has_log {
             self.changes.emitter.window.keyless_table = Some(at);
             self.wait_for_visibility()?;

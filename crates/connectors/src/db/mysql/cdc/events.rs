@@ -122,13 +122,15 @@ fn decode_body(code: u8, server: u32, mut body: Reader<'_>) -> Option<Body<'_>> 
         FORMAT => Body::Format,
         16 => Body::Commit,
         19 => {
-            let (raw_body, id) = (body.0, body.number(6)?);
+            let raw_body = body.0;
+            let id = body.number(6)?;
             body.take(2)?;
             let mut name = || {
                 let length = body.number(1)? as usize;
                 Some(&body.take(length + 1)?[..length])
             };
-            let (database, table) = (name()?, name()?);
+            let database = name()?;
+            let table = name()?;
             // A row without columns would have no bytes, so a rows event would never end.
             Reader(body.0).length().filter(|columns| *columns > 0)?;
             Body::Table(TableMap { id, database, table, raw_body, columns: body })
@@ -138,14 +140,16 @@ fn decode_body(code: u8, server: u32, mut body: Reader<'_>) -> Option<Body<'_>> 
         39 => unreadable_rows(body, "binlog_row_value_options = ''")?,
         27 => Body::Heartbeat(None),
         41 => loop {
-            let (field, value) = (body.length()?, body.text()?);
+            let field = body.length()?;
+            let value = body.text()?;
             if field == 2 {
                 break Body::Heartbeat(Some(Reader(value).length()? as u64));
             }
         },
         33 => {
             body.take(1)?;
-            let (server, number) = (body.take(16)?.try_into().ok()?, body.number(8)?);
+            let server = body.take(16)?.try_into().ok()?;
+            let number = body.number(8)?;
             begin(Some(Gtid::MySql { server, tag: String::new(), number }))
         }
         34 => begin(None),
@@ -163,7 +167,9 @@ fn begin(gtid: Option<Gtid>) -> Body<'static> {
 }
 
 fn mariadb_begin(server: u32, mut body: Reader<'_>) -> Option<Body<'static>> {
-    let (number, domain, flags) = (body.number(8)?, body.number(4)? as u32, body.number(1)?);
+    let number = body.number(8)?;
+    let domain = body.number(4)? as u32;
+    let flags = body.number(1)?;
     if flags & HAS_COMMIT_ID != 0 {
         body.take(8)?;
     }
@@ -180,7 +186,8 @@ fn tagged_gtid(mut body: Reader<'_>) -> Option<Gtid> {
     for _ in 0..3 {
         varint(&mut body)?;
     }
-    let (mut server, mut number) = ([0; 16], 0);
+    let mut server = [0; 16];
+    let mut number = 0;
     loop {
         match varint(&mut body)? {
             0 => _ = varint(&mut body)?,

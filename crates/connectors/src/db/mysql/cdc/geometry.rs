@@ -21,7 +21,8 @@ pub(super) fn write(stored: &[u8], out: &mut Vec<u8>) -> Option<()> {
 }
 
 fn read_kind(rest: &mut Reader<'_>) -> Option<usize> {
-    let (is_little_endian, kind) = (rest.number(1)? == 1, rest.number(4)? as usize);
+    let is_little_endian = rest.number(1)? == 1;
+    let kind = rest.number(4)? as usize;
     (is_little_endian && (1..=COLLECTION).contains(&kind)).then_some(kind)
 }
 

@@ -47,7 +47,8 @@ fn write_value(kind: u8, bytes: &[u8], depth: usize, limit: usize, out: &mut Vec
 /// Appends an object or array in the small or large format. The entries at its start locate its keys and
 /// values.
 fn write_container(kind: u8, bytes: &[u8], depth: usize, limit: usize, out: &mut Vec<u8>) -> Option<()> {
-    let (is_object, width) = (kind < 2, if kind & 1 == 1 { 4 } else { 2 });
+    let is_object = kind < 2;
+    let width = if kind & 1 == 1 { 4 } else { 2 };
     let mut values = Reader(bytes);
     let count = values.number(width)? as usize;
     values.take(width)?;
@@ -58,11 +59,13 @@ fn write_container(kind: u8, bytes: &[u8], depth: usize, limit: usize, out: &mut
             out.extend_from_slice(b", ");
         }
         if is_object {
-            let (offset, length) = (keys.number(width)? as usize, keys.number(2)? as usize);
+            let offset = keys.number(width)? as usize;
+            let length = keys.number(2)? as usize;
             write_string(bytes.get(offset..offset + length)?, out);
             out.extend_from_slice(b": ");
         }
-        let (kind, entry) = (values.number(1)? as u8, values.take(width)?);
+        let kind = values.number(1)? as u8;
+        let entry = values.take(width)?;
         let is_inlined = matches!((kind, width), (4..=6, _) | (7 | 8, 4));
         let bytes = if is_inlined { entry } else { bytes.get(Reader(entry).number(width)? as usize..)? };
         write_value(kind, bytes, depth + 1, limit, out)?;
@@ -125,7 +128,8 @@ fn write_opaque(kind: u64, bytes: &[u8], out: &mut Vec<u8>) -> Option<()> {
     if matches!(kind, 7 | 10..=12) {
         let packed = Reader(bytes).number(8)? as i64;
         out.extend((packed < 0).then_some(b'-'));
-        let (whole, micros) = (packed.unsigned_abs() >> 24, packed.unsigned_abs() & 0xff_ffff);
+        let whole = packed.unsigned_abs() >> 24;
+        let micros = packed.unsigned_abs() & 0xff_ffff;
         match kind {
             10 => write_date_of(whole, out),
             11 => write_clock([whole >> 12, whole >> 6 & 63, whole & 63], micros, 6, out),

@@ -305,7 +305,8 @@ fn parse_column(mut words: TokenCursor<'_>, table_charset: &str) -> Option<(Colu
     let arguments = words.enclosed().map(TokenCursor::list).unwrap_or_default();
     let labels = || arguments.iter().map(|argument| label(*argument)).collect::<Option<Vec<String>>>();
     let mut charset = charset_in(words);
-    let (mut is_unsigned, mut position) = (false, None);
+    let mut is_unsigned = false;
+    let mut position = None;
     loop {
         if words.take_any(&["UNSIGNED", "ZEROFILL"]) {
             is_unsigned = true;

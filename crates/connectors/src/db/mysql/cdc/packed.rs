@@ -31,7 +31,8 @@ pub(super) fn write_decimal(bytes: &[u8], precision: usize, scale: usize, out: &
     };
     out.extend(is_negative.then_some(b'-'));
 
-    let (begin, whole) = (out.len(), precision.checked_sub(scale)?);
+    let begin = out.len();
+    let whole = precision.checked_sub(scale)?;
     out.push(b'0');
     group(whole % 9, out)?;
     (0..whole / 9).try_for_each(|_| group(9, out))?;

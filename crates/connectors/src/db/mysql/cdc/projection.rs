@@ -55,7 +55,8 @@ impl TableProjection {
         let names =
             fields.iter().map(|field| &field.name).chain(key).chain(order.iter().map(|column| &column.name));
         let source_columns = names.map(source).collect::<OperatorResult<_>>()?;
-        let (key_start, order_key_start) = (fields.len(), fields.len() + key.len());
+        let key_start = fields.len();
+        let order_key_start = fields.len() + key.len();
         Ok(Self { name: table.name.clone(), source_columns, key_start, order_key_start, order, zone })
     }
 
@@ -157,7 +158,8 @@ impl ProjectedColumn {
             }
             let available: Vec<String> =
                 table.layout.columns.iter().map(|column| quoted(&column.name)).collect();
-            let (table, available) = (&table.name, available.join(", "));
+            let table = &table.name;
+            let available = available.join(", ");
             return Err(OperatorError::fatal(format!(
                 "table {table} has no column `{name}`; its columns are {available}"
             )));
@@ -294,7 +296,8 @@ impl ProjectedColumn {
         }
 
         let wants_instant = matches!(into, Column::Timestamp { zoned: true, .. });
-        let (mut seconds, mut nanos) = (0, 0);
+        let mut seconds = 0;
+        let mut nanos = 0;
         if !is_zero_date(text) {
             let (days, of_day) = parse_datetime(text)?;
             (seconds, nanos) = (days * 86_400 + of_day / 1_000_000_000, of_day % 1_000_000_000);
@@ -305,7 +308,8 @@ impl ProjectedColumn {
             };
         }
 
-        let (days, nanos) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400) * 1_000_000_000 + nanos);
+        let days = seconds.div_euclid(86_400);
+        let nanos = seconds.rem_euclid(86_400) * 1_000_000_000 + nanos;
         match into {
             Column::Date(column) => column.values.push(days as i32),
             Column::Timestamp { values, per_second, .. } => {

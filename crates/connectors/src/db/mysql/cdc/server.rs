@@ -256,7 +256,8 @@ impl Server {
 impl Catalog for Server {
     fn layout(&mut self, name: &Name) -> OperatorResult<Option<(TableLayout, Offset)>> {
         loop {
-            let (before, end) = (self.current_layout(name)?, self.end()?);
+            let before = self.current_layout(name)?;
+            let end = self.end()?;
             if self.current_layout(name)? == before {
                 return Ok(before.map(|layout| (layout, end)));
             }

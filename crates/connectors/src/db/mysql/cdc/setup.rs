@@ -55,9 +55,11 @@ pub(super) fn check_variables(server: &Server) -> OperatorResult<()> {
 impl Settings {
     /// Creates the initial progress of a new job.
     pub(super) fn begin(&self, server: &mut Server) -> OperatorResult<Progress> {
-        let (mut tables, mut at) = (self.tables(server)?, BinlogPosition::default());
+        let mut tables = self.tables(server)?;
+        let mut at = BinlogPosition::default();
         // If the schemas are equal before and after a position is taken, they are valid at that position.
-        let (mut is_settled, mut attempts) = (self.start == MySqlStartupMode::Snapshot, 0);
+        let mut is_settled = self.start == MySqlStartupMode::Snapshot;
+        let mut attempts = 0;
         while !is_settled {
             if attempts == MAX_SCHEMA_ATTEMPTS {
                 return Err(OperatorError::recoverable(format!(

@@ -117,7 +117,8 @@ mod tests {
     fn a_spool_holds_the_same_events_as_a_vector() {
         let mut spool = Spool::new(StateMemory::of_process());
         for seed in 1..200u64 {
-            let (mut state, mut expected) = (seed, Vec::<(u64, Vec<u8>)>::new());
+            let mut state = seed;
+            let mut expected = Vec::<(u64, Vec<u8>)>::new();
             for _ in 0..40 {
                 state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
                 let number = (state >> 33) as usize;

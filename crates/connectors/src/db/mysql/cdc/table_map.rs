@@ -44,7 +44,8 @@ pub(super) struct LoggedColumn<'a> {
 /// Decodes the part of a table map event after the table's name. `None`: it is malformed, or a type is
 /// unknown.
 pub(super) fn columns(mut body: Reader<'_>, is_mariadb: bool) -> Option<Vec<LoggedColumn<'_>>> {
-    let (codes, mut details) = (body.text()?, Reader(body.text()?));
+    let codes = body.text()?;
+    let mut details = Reader(body.text()?);
     let column = |code: &u8| {
         let (code, bits, stored) = match (*code, details.0) {
             (STRING, [real @ (ENUM | SET), ..]) => (*real, 0, STRING),

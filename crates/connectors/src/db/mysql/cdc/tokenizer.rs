@@ -32,7 +32,8 @@ impl Syntax {
 /// The first `limit` tokens of a statement.
 pub(super) fn tokens(statement: &str, syntax: Syntax, limit: usize) -> Vec<Token> {
     let is_letter = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '$') || !c.is_ascii();
-    let (mut tokens, mut rest) = (Vec::new(), statement);
+    let mut tokens = Vec::new();
+    let mut rest = statement;
     while tokens.len() < limit
         && let Some(first) = rest.chars().next()
     {
@@ -66,7 +67,8 @@ pub(super) fn tokens(statement: &str, syntax: Syntax, limit: usize) -> Vec<Token
 
 /// Returns the unescaped text up to the closing quote, and the rest after it.
 fn read_quoted(text: &str, quote: char, has_escapes: bool) -> (String, &str) {
-    let (mut unescaped, mut chars) = (String::new(), text.chars());
+    let mut unescaped = String::new();
+    let mut chars = text.chars();
     while let Some(c) = chars.next() {
         if c == quote && !chars.as_str().starts_with(quote) {
             break;
@@ -158,7 +160,8 @@ impl<'a> TokenCursor<'a> {
 
     /// Splits the tokens at commas outside parentheses.
     pub(super) fn list(mut self) -> Vec<Self> {
-        let (mut items, mut begin) = (Vec::new(), self.0);
+        let mut items = Vec::new();
+        let mut begin = self.0;
         loop {
             let item = Self(&begin[..begin.len() - self.0.len()]);
             if self.take_sign(',') {

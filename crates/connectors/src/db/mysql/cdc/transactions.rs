@@ -330,7 +330,8 @@ pub(super) mod tests {
     /// statement. `t` maps a captured table and `o` another one. `+1` inserts a row and `-1` deletes one.
     /// `xa` prepares an XA transaction. Anything else is a statement.
     pub(in super::super) fn log(words: &str) -> Vec<Vec<u8>> {
-        let (mut number, mut table) = (0u64, 0);
+        let mut number = 0u64;
+        let mut table = 0;
         let event = |(at, word): (usize, &str)| {
             let (code, body) = match word {
                 "{" | "[" => {
@@ -403,7 +404,8 @@ pub(super) mod tests {
         assert!(
             committed_values(&mut main, "[|XA COMMIT 'a'").is_err_and(|e| e.contains("has no XA PREPARE"))
         );
-        let (mut search, mut found) = (reader(BinlogPosition::default()), None);
+        let mut search = reader(BinlogPosition::default());
+        let mut found = None;
         for event in log(&words) {
             search.take(&event).expect("well-formed");
             found = search.skip_unless_prepared("'a'").or(found);

@@ -115,7 +115,8 @@ impl ChunkWindow {
         server: &mut dyn KeyComparator,
         mut take: impl FnMut(Row<'_>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
-        let (mut key, mut last) = (Vec::new(), None);
+        let mut key = Vec::new();
+        let mut last = None;
         for row in chunk.rows(projection.source_columns.len()) {
             encode_key(projection, row, &mut key);
             if !self.ahead_of_snapshot.contains_key(&key) {

@@ -257,7 +257,8 @@ impl Changes {
             _ => None,
         };
 
-        let (rows, time) = (&mut self.rows, transaction.time);
+        let rows = &mut self.rows;
+        let time = transaction.time;
         let mut emit = |kind, tuple, whole| -> OperatorResult<()> {
             let pushed = for_each_projected_cell(captured, tuple, whole, |column, cell| match cell {
                 Cell::Unchanged if fetches_omitted => {
@@ -360,7 +361,8 @@ mod tests {
 
     #[test]
     fn changes_get_their_row_kind_and_the_declared_column_order() {
-        let (one, two) = ([Some("a"), Some("1")], [Some("b"), Some("1")]);
+        let one = [Some("a"), Some("1")];
+        let two = [Some("b"), Some("1")];
         let messages =
             log(9, 100, &[insert(3, &one), update(3, Some(&one), &two), delete(3, &two), insert(8, &one)]);
         let progress = tables();
@@ -441,7 +443,8 @@ mod tests {
         changes.spec =
             WalCaptureSpec { projection: Arc::new(projection), skips_snapshot: true, ..changes.spec };
         changes.rows = ChangeBatchBuilder::new(changes.spec.projection.clone());
-        let (old, new) = ([Some("large"), Some("1")], [Some("\u{1}"), Some("1")]);
+        let old = [Some("large"), Some("1")];
+        let new = [Some("\u{1}"), Some("1")];
         let messages = log(9, 100, &[update(3, None, &new), update(3, Some(&old), &new)]);
         messages
             .iter()

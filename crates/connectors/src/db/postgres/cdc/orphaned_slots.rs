@@ -39,7 +39,8 @@ pub fn slot_of(table: &BTreeMap<String, String>) -> Option<Slot> {
     if option("connector") != Some(CONNECTOR.name) || option("scan.startup.mode") == Some("snapshot") {
         return None;
     }
-    let (host, port) = (option("hostname")?, option("port").unwrap_or("5432"));
+    let host = option("hostname")?;
+    let port = option("port").unwrap_or("5432");
     let name = slot_name(option("slot.name")?, option(SUFFIX).unwrap_or_default());
     Some(slot(&name, &format!("{host}:{port}/{}", option("database-name")?)))
 }

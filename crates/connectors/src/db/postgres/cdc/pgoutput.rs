@@ -164,34 +164,43 @@ impl<'a> Reader<'a> {
     }
 
     fn begin(&mut self) -> Option<Message<'a>> {
-        let (commit, time, transaction) = (self.u64()?, self.u64()? as i64, self.u32()?);
+        let commit = self.u64()?;
+        let time = self.u64()? as i64;
+        let transaction = self.u32()?;
         Some(Message::Begin { commit, time, transaction })
     }
 
     fn commit(&mut self) -> Option<Message<'a>> {
-        let (_flags, _commit) = (self.byte()?, self.u64()?);
+        let _flags = self.byte()?;
+        let _commit = self.u64()?;
         Some(Message::Commit { end: self.u64()? })
     }
 
     fn relation(&mut self) -> Option<Message<'a>> {
-        let (id, schema, name, identity) = (self.u32()?, self.text()?, self.text()?, self.byte()?);
+        let id = self.u32()?;
+        let schema = self.text()?;
+        let name = self.text()?;
+        let identity = self.byte()?;
         let count = u16::from_be_bytes(self.number()?);
         let mut columns = Vec::with_capacity(usize::from(count));
         for _ in 0..count {
             let is_key = self.byte()? & 1 == 1;
             columns.push((self.text()?, is_key));
-            let (_type, _modifier) = (self.u32()?, self.u32()?);
+            let _type = self.u32()?;
+            let _modifier = self.u32()?;
         }
         Some(Message::Relation(Relation { id, schema, name, identity, columns }))
     }
 
     fn insert(&mut self) -> Option<Message<'a>> {
-        let (relation, kind) = (self.u32()?, self.byte()?);
+        let relation = self.u32()?;
+        let kind = self.byte()?;
         (kind == b'N').then_some(Message::Insert { relation, new: self.tuple(kind)? })
     }
 
     fn update(&mut self) -> Option<Message<'a>> {
-        let (relation, mut kind) = (self.u32()?, self.byte()?);
+        let relation = self.u32()?;
+        let mut kind = self.byte()?;
         let mut old = None;
         if matches!(kind, b'K' | b'O') {
             old = Some(self.tuple(kind)?);
@@ -201,12 +210,14 @@ impl<'a> Reader<'a> {
     }
 
     fn delete(&mut self) -> Option<Message<'a>> {
-        let (relation, kind) = (self.u32()?, self.byte()?);
+        let relation = self.u32()?;
+        let kind = self.byte()?;
         matches!(kind, b'K' | b'O').then_some(Message::Delete { relation, old: self.tuple(kind)? })
     }
 
     fn truncate(&mut self) -> Option<Message<'a>> {
-        let (count, _flags) = (self.u32()?, self.byte()?);
+        let count = self.u32()?;
+        let _flags = self.byte()?;
         let relations = (0..count).map_while(|_| self.u32()).collect::<Vec<_>>();
         (relations.len() == count as usize).then_some(Message::Truncate { relations })
     }

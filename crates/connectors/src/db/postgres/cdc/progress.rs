@@ -169,7 +169,8 @@ impl TransactionSnapshot {
     /// Parses `xmin:xmax:running,running`.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split(':');
-        let (xmin, next) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        let xmin = parts.next()?.parse().ok()?;
+        let next = parts.next()?.parse().ok()?;
         let running = parts.next()?.split(',').filter(|id| !id.is_empty()).map(str::parse);
         Some(Self { xmin, next, running: running.collect::<Result<_, _>>().ok()? })
     }

@@ -136,7 +136,8 @@ impl<'a> Rewind<'a> {
         is_insert: bool,
     ) -> OperatorResult<()> {
         let Some(Some(captured)) = self.relations.get(&relation) else { return Ok(()) };
-        let (table, undo) = (&self.progress.tables[captured.table], &mut self.undos[captured.table]);
+        let table = &self.progress.tables[captured.table];
+        let undo = &mut self.undos[captured.table];
         if table.is_read {
             return Ok(());
         }
@@ -215,7 +216,8 @@ pub(super) fn row_values(
     old: Option<Tuple<'_>>,
     width: usize,
 ) -> OperatorResult<(RowValues, bool)> {
-    let (mut row, mut is_whole) = (vec![None; width], true);
+    let mut row = vec![None; width];
+    let mut is_whole = true;
     for_each_projected_cell(captured, tuple, old, |column, cell| {
         match cell {
             Cell::Text(text) => row[column] = Some(text.into()),

@@ -16,7 +16,8 @@ impl ChangeBatchBuilder {
     /// # Errors
     /// When the value cannot be converted to the column's type.
     pub(super) fn push(&mut self, column: usize, cell: Cell<'_>) -> OperatorResult<()> {
-        let (into, Field { name, data_type }) = (&mut self.columns[column], &self.projection.columns[column]);
+        let into = &mut self.columns[column];
+        let Field { name, data_type } = &self.projection.columns[column];
         let push_scalar = |into: &mut Column, text: &[u8]| {
             push_text(into, text) || self.projection.infinity.push(into, name, text)
         };
@@ -48,7 +49,8 @@ impl ChangeBatchBuilder {
 
     /// Appends a placeholder for an unknown value: NULL, or an empty or zero value if the column is NOT NULL.
     pub(super) fn push_unknown(&mut self, column: usize) -> OperatorResult<()> {
-        let (into, Field { name, data_type }) = (&mut self.columns[column], &self.projection.columns[column]);
+        let into = &mut self.columns[column];
+        let Field { name, data_type } = &self.projection.columns[column];
         let is_pushed = match into {
             into if data_type.nullable => {
                 into.push_null();

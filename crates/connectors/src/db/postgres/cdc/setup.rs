@@ -176,7 +176,8 @@ impl Settings {
         match self.slot(connection)? {
             None => Err(self.fatal(self.missing_changes_message("slot '{slot}' no longer exists", None))),
             Some(slot) if slot.confirmed > progress.next => {
-                let (confirmed, next) = (format_lsn(slot.confirmed), format_lsn(progress.next));
+                let confirmed = format_lsn(slot.confirmed);
+                let next = format_lsn(progress.next);
                 let reason = format!(
                     "slot '{{slot}}' was advanced to {confirmed} by another consumer, or recreated \
                      there, but the job must resume from {next}"

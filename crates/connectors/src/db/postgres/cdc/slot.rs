@@ -40,7 +40,8 @@ impl Settings {
         let rows = connection.query(&query).map_err(self.failed("cannot query the slot"))?;
         let Some(row) = rows.first() else { return Ok(None) };
         let text = |at: usize| row.get(at).and_then(Option::as_deref);
-        let (plugin, database) = (text(0).unwrap_or_default(), text(3).unwrap_or_default());
+        let plugin = text(0).unwrap_or_default();
+        let database = text(3).unwrap_or_default();
         let slot = &self.slot;
         if plugin != "pgoutput" || database != self.address.database {
             return Err(self.fatal(format!(

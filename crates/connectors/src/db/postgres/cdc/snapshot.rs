@@ -186,12 +186,15 @@ impl Settings {
         connection.copy_out(&copy).map_err(&failed)?;
 
         let mut rows = ChangeBatchBuilder::new(projection.clone());
-        let (width, key_width) = (projection.columns.len(), table.key.len());
-        let (mut key, mut unescaped) = (vec![Vec::new(); key_width], Vec::new());
+        let width = projection.columns.len();
+        let key_width = table.key.len();
+        let mut key = vec![Vec::new(); key_width];
+        let mut unescaped = Vec::new();
         let mut changed = std::mem::take(&mut undo.rows).into_iter().peekable();
         let is_counted = !undo.counts.is_empty();
         while let Some(line) = connection.copied().map_err(&failed)? {
-            let (mut is_emitted, mut row) = (false, RowValues::new());
+            let mut is_emitted = false;
+            let mut row = RowValues::new();
             let split = for_each_copy_value(&line, &mut unescaped, |at, cell| {
                 if let (Some(key), Cell::Text(text)) = (key.get_mut(at), cell) {
                     text.clone_into(key);
@@ -303,7 +306,8 @@ mod tests {
 
     #[test]
     fn copy_line_is_split_and_unescaped() {
-        let (mut found, mut text) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut text = Vec::new();
         let line = b"1\t\\N\ta\\tb\\\\\t\n";
         let take = |at, cell: Cell<'_>| {
             found.push((

@@ -75,7 +75,8 @@ impl<'a> Stream<'a> {
             format_lsn(next),
             quoted(&settings.publication).replace('\'', "''")
         );
-        let (started, mut has_warned) = (Instant::now(), false);
+        let started = Instant::now();
+        let mut has_warned = false;
         loop {
             let connection = Connection::open_replication(&settings.address);
             let mut connection = connection.map_err(settings.failed("cannot connect"))?;
@@ -156,7 +157,8 @@ impl<'a> Stream<'a> {
     /// Checks over another connection that the server is up and still serves this stream.
     fn probe(&mut self) -> OperatorResult<()> {
         self.probed_at = Instant::now();
-        let (settings, mut address) = (self.settings, self.settings.address.clone());
+        let settings = self.settings;
+        let mut address = self.settings.address.clone();
         address.connect_timeout = address.connect_timeout.min(PROBE_INTERVAL);
         let query = format!(
             "SELECT active_pid FROM pg_replication_slots WHERE slot_name = {}",

@@ -186,7 +186,8 @@ impl PathEvaluator<'_> {
             (Step::Slice(from, to), Json::Array(items)) => {
                 let length = items.len() as i64;
                 let bound = |at: i64| (if at < 0 { length + at } else { at }).clamp(0, length) as usize;
-                let (from, to) = (from.map_or(0, bound), to.map_or(items.len(), bound));
+                let from = from.map_or(0, bound);
+                let to = to.map_or(items.len(), bound);
                 let part = items.get(from..to).unwrap_or_default();
                 part.iter().try_for_each(|item| self.step(rest, item, false))
             }
@@ -197,7 +198,8 @@ impl PathEvaluator<'_> {
             (Step::All, _) => Ok(()),
             (Step::Below, value) => self.descend(rest, value),
             (Step::Filter(test), Json::Array(items)) => {
-                let (root, lax) = (self.root, self.lax);
+                let root = self.root;
+                let lax = self.lax;
                 let accepted = items.iter().filter(|item| test.accepts(item, root, lax));
                 accepted.into_iter().try_for_each(|item| self.step(rest, item, false))
             }
@@ -417,7 +419,8 @@ impl PathParser<'_> {
     /// Parses a string in single or double quotes.
     pub(super) fn quoted(&mut self) -> Option<String> {
         let quote = self.rest.chars().next().filter(|c| matches!(c, '\'' | '"'))?;
-        let (mut text, mut escaped) = (String::new(), false);
+        let mut text = String::new();
+        let mut escaped = false;
         for (at, c) in self.rest.char_indices().skip(1) {
             match c {
                 c if escaped => {

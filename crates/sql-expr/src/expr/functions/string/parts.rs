@@ -22,10 +22,12 @@ fn position(text: &str, part: &str, from: usize) -> i32 {
 
 /// `LOCATE(part, text, from)`.
 pub(super) fn locate(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (part, text) = (args.str(0), args.str(1));
+    let part = args.str(0);
+    let text = args.str(1);
     let from = (args.len() > 2).then(|| args.prim::<Int32Type>(2));
     let eval_row = |i| {
-        let (part, text) = (part.get(i)?, text.get(i)?);
+        let part = part.get(i)?;
+        let text = text.get(i)?;
         let from = match &from {
             Some(from) => usize::try_from(from.get(i)?).unwrap_or(0).saturating_sub(1),
             None => 0,
@@ -37,9 +39,11 @@ pub(super) fn locate(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 /// `INSTR(text, part, start, which)`: a negative start counts, and searches, from the end.
 pub(super) fn instr(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, part) = (args.str(0), args.str(1));
+    let text = args.str(0);
+    let part = args.str(1);
     let optional = |i: usize| (args.len() > i).then(|| args.prim::<Int32Type>(i));
-    let (start, which) = (optional(2), optional(3));
+    let start = optional(2);
+    let which = optional(3);
     let eval_row = |i| {
         let number = |col: &Option<_>, default| match col {
             Some(col) => crate::expr::eval::ArgColumn::<'_, Int32Array>::get(col, i),
@@ -81,7 +85,8 @@ fn nth_occurrence(text: &str, part: &str, start: i32, which: i32) -> i32 {
 
 /// `SPLIT`. An empty delimiter splits the string into characters.
 pub(super) fn split(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, delimiter) = (args.str(0), args.str(1));
+    let text = args.str(0);
+    let delimiter = args.str(1);
     let mut lists = ListBuilder::new(StringBuilder::new());
     for row in 0..args.rows {
         let (Some(text), Some(delimiter)) = (text.get(row), delimiter.get(row)) else {
@@ -108,7 +113,8 @@ fn nth_part(text: &str, separator: u8, index: usize) -> Option<&str> {
     let (words, rest) = text.as_bytes().as_chunks::<8>();
     let last =
         rest.iter().rfold(u64::from_le_bytes([!separator; 8]), |word, byte| word << 8 | u64::from(*byte));
-    let (mut start, mut skipped) = (0, 0);
+    let mut start = 0;
+    let mut skipped = 0;
     for (base, word) in (0..).step_by(8).zip(words.iter().copied().map(u64::from_le_bytes).chain([last])) {
         let differences = word ^ u64::from_le_bytes([separator; 8]);
         let mut separators = !(((differences & LOW_BITS) + LOW_BITS) | differences | LOW_BITS);
@@ -136,7 +142,8 @@ pub(super) fn split_index(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let separators = codes.is_none().then(|| args.str(1));
     let separator_arg = args.any(1);
     texts(args, |i, out| {
-        let (text, index) = (text.get(i)?, usize::try_from(index.get(i)?).ok()?);
+        let text = text.get(i)?;
+        let index = usize::try_from(index.get(i)?).ok()?;
         let part = match (&separators, &codes) {
             _ if text.is_empty() => None,
             (Some(separators), _) => match separators.get(i)? {

@@ -247,11 +247,13 @@ fn months_between(a: i64, b: i64) -> i64 {
         if a < b {
             return -between_days(b, a);
         }
-        let ((y1, m1, _), (y2, m2, _)) = (civil_from_days(a), civil_from_days(b));
+        let (y1, m1, _) = civil_from_days(a);
+        let (y2, m2, _) = civil_from_days(b);
         let months = (y1 - y2) * 12 + i64::from(m1) - i64::from(m2);
         if add_months(b, months) > a { months - 1 } else { months }
     }
-    let (day_a, day_b) = (a.div_euclid(DAY_MS), b.div_euclid(DAY_MS));
+    let day_a = a.div_euclid(DAY_MS);
+    let day_b = b.div_euclid(DAY_MS);
     let months = between_days(day_a, day_b);
     let late = a.rem_euclid(DAY_MS) < b.rem_euclid(DAY_MS);
     if late && add_months(day_b, months) == day_a { months - 1 } else { months }
@@ -259,8 +261,10 @@ fn months_between(a: i64, b: i64) -> i64 {
 
 pub(super) fn timestamp_diff(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let field = field_at(args, 0)?;
-    let (from, to) = (millis(args.values[1].array())?.0, millis(args.values[2].array())?.0);
-    let (from, to) = (args.col(1, &from), args.col(2, &to));
+    let from = millis(args.values[1].array())?.0;
+    let to = millis(args.values[2].array())?.0;
+    let from = args.col(1, &from);
+    let to = args.col(2, &to);
     let unit = field.unit_ms();
     let months_per_unit = match field {
         Field::Year => 12,
@@ -268,7 +272,8 @@ pub(super) fn timestamp_diff(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
         _ => 1,
     };
     let one = |i| {
-        let (from, to) = (from.get(i)?, to.get(i)?);
+        let from = from.get(i)?;
+        let to = to.get(i)?;
         Some(match unit {
             Some(unit) => to.wrapping_sub(from) / unit,
             None => months_between(to, from) / months_per_unit,

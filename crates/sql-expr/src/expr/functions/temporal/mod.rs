@@ -238,7 +238,8 @@ mod tests {
     fn seeded_sequence_continues_in_the_next_batch() {
         let rand = compile_in_berlin(&call("RAND_INTEGER", vec![literal_int(7), literal_int(1000)]).unwrap());
         let rows = |n| Arc::new(Int32Array::from(vec![0; n])) as ArrayRef;
-        let (first, second) = (evaluate(&rand, vec![rows(2)]), evaluate(&rand, vec![rows(1)]));
+        let first = evaluate(&rand, vec![rows(2)]);
+        let second = evaluate(&rand, vec![rows(1)]);
         let again =
             compile_in_berlin(&call("RAND_INTEGER", vec![literal_int(7), literal_int(1000)]).unwrap());
         let all = evaluate(&again, vec![rows(3)]);

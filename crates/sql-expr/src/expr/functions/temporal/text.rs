@@ -163,7 +163,8 @@ pub(super) fn date_format(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         });
     }
     let (ms, sub_ms_nanos) = local_millis(a, 0)?;
-    let (ms, sub_ms_nanos) = (a.col(0, &ms), sub_ms_nanos.as_ref().map(|b| a.col(0, b)));
+    let ms = a.col(0, &ms);
+    let sub_ms_nanos = sub_ms_nanos.as_ref().map(|b| a.col(0, b));
     let mut patterns = DatePatternCache::new(a, 1, Style::Formatter, DEFAULT_PATTERN)?;
     collect_strings(a.rows, |row, out| {
         let Some(value) = ms.get(row) else { return Ok(None) };
@@ -303,7 +304,8 @@ pub(super) fn to_timestamp_ltz(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 /// `TO_TIMESTAMP_LTZ(text [, pattern [, zone]])`. Without a pattern, a malformed string is an error.
 fn parse_instants(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let mut parse = timestamp_parser(args);
-    let (zones, mut cached) = ((args.len() > 2).then(|| args.str(2)), ZoneCache::new(str::parse::<Zone>));
+    let zones = (args.len() > 2).then(|| args.str(2));
+    let mut cached = ZoneCache::new(str::parse::<Zone>);
     let mut instant = |row| {
         let (local, nanos) = parse(row)?;
         let zone = match &zones {
@@ -370,13 +372,17 @@ fn epochs_to_instants(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 pub(super) fn convert_tz(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let pattern = Pattern::new(DEFAULT_PATTERN, Style::Simple).map_err(EvalError)?;
-    let (texts, from, to) = (args.str(0), args.str(1), args.str(2));
-    let (mut from_zones, mut to_zones) = (ZoneCache::new(Zone::of_any), ZoneCache::new(Zone::of_any));
+    let texts = args.str(0);
+    let from = args.str(1);
+    let to = args.str(2);
+    let mut from_zones = ZoneCache::new(Zone::of_any);
+    let mut to_zones = ZoneCache::new(Zone::of_any);
     collect_strings(args.rows, |row, out| {
         let (Some(text), Some(from), Some(to)) = (texts.get(row), from.get(row), to.get(row)) else {
             return Ok(None);
         };
-        let (from, to) = (from_zones.get(from), to_zones.get(to));
+        let from = from_zones.get(from);
+        let to = to_zones.get(to);
         let Some(instant) = pattern.read_instant(text, from) else { return Ok(None) };
         pattern.write(Moment::of_millis(instant.saturating_add(to.offset_ms(instant))), out);
         Ok(Some(()))
