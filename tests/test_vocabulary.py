@@ -1,7 +1,4 @@
-"""The manual, messages, module headers and names use the standard terms of the field.
-
-Other comments have an allowance, which may only shrink.
-"""
+"""The manual, messages, comments and type names use the standard terms of the field."""
 
 import functools
 import re
@@ -35,8 +32,6 @@ NAMES = {
     r"Place": "Offset, Position, Location or Permit, with a qualifier",
     r"Found|Held|Known|Wanted|Asked|Kept|Told|Fate|Way|Look": "a noun that says what the type holds",
 }
-# Banned phrases in comments other than module headers. Never raise this number.
-COMMENT_ALLOWANCE = 614
 
 # Names that the manual has to quote as they are: an event kind.
 QUOTED_NAMES = re.compile(r"`journal-damaged`")
@@ -60,7 +55,7 @@ def test_markdown():
     assert not hits, "\n".join(hits)
 
 
-@pytest.mark.parametrize("kind", ["message", "header"])
+@pytest.mark.parametrize("kind", ["message", "header", "comment"])
 def test_rust_text(kind):
     hits = [hit for _, hit in rust_hits(kind)]
     assert not hits, "\n".join(hits)
@@ -70,8 +65,3 @@ def test_names_of_types_and_constants():
     names = [text for text in rust_texts() if text.kind == "name"]
     hits = [f"{name.path}:{name.line}: {name.text}; write: {term}" for name in names for banned, term in NAMES.items() if re.fullmatch(banned, name.text)]
     assert not hits, "\n".join(hits)
-
-
-def test_other_comments_stay_within_their_allowance():
-    hits = [hit for _, hit in rust_hits("comment")]
-    assert len(hits) <= COMMENT_ALLOWANCE, "\n".join(hits)

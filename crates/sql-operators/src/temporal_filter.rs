@@ -302,7 +302,7 @@ impl KeyedLogic for UnpassedRows {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let (columns, kinds) = batch.columns().split_at(self.key.len());
-        // The filter may pass only one half of an update, so the halves become a delete and an insert.
+        // The filter can match only one half of an update, so the halves become a delete and an insert.
         let kinds = match kinds.first().and_then(|kinds| kinds.as_primitive_opt::<Int8Type>()) {
             Some(kinds) => {
                 kinds.unary(|kind| if matches!(kind, INSERT | UPDATE_AFTER) { INSERT } else { DELETE })
