@@ -93,7 +93,7 @@ pub(super) fn write_time(f: &mut fmt::Formatter<'_>, micros: u64) -> fmt::Result
     if fraction == 0 {
         return Ok(());
     }
-    while fraction % 10 == 0 {
+    while fraction.is_multiple_of(10) {
         (fraction, width) = (fraction / 10, width - 1);
     }
     write!(f, ".{fraction:0width$}")
