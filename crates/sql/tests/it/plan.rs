@@ -578,7 +578,7 @@ fn unknown_function_is_reported_instead_of_a_grouping_error() {
         let message = error_message(&format!("SELECT auction, {call} FROM bid GROUP BY auction"));
         assert_eq!(
             message,
-            "No match found for function signature MEAN; in Flink SQL, use AVG(CAST(x AS DOUBLE))"
+            "No match found for function signature MEAN; in Flink SQL, use AVG(CAST(x AS DOUBLE)) [SQLSTATE 42883]"
         );
     }
     assert!(error_message("SELECT ABS(price) FROM bid GROUP BY auction").contains("is not being grouped"));
