@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn extreme_times_are_no_special_case() {
+    fn extreme_timer_timestamps_do_not_overflow() {
         let clock = ManualClock::new(5);
         let mut alarm = TimerAlarm::default();
         assert_eq!(alarm.fires(Some(Timestamp::MIN), &clock), Some(5));

@@ -26,8 +26,8 @@ impl Rows for RecordBatch {
     }
 
     fn num_bytes(&self) -> usize {
-        // `get_array_memory_size` counts a shared buffer in full for each slice of it; a slice's own share is
-        // what a channel holds back.
+        // `get_array_memory_size` counts a shared buffer in full for each slice of it. Only a slice's own
+        // share should count against a channel's capacity.
         self.columns().iter().map(slice_bytes).sum()
     }
 
@@ -108,8 +108,8 @@ impl Batch for RecordBatch {
     }
 }
 
-/// The first offset from `rows` on that does not divide a run of retractions from as many additions after it.
-/// A barrier between the halves of an update would make a sink write a delete.
+/// The first offset at or after `rows` that does not separate a run of retractions from the matching
+/// additions. A barrier between the halves of an update would make a sink write a delete.
 fn end_of_updates(kinds: &[i8], rows: usize) -> usize {
     if rows >= kinds.len() {
         return rows;

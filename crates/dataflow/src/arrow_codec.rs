@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_decoded_batch_lies_in_its_frame_and_is_copied_only_when_not_aligned() {
+    fn decoding_is_zero_copy_unless_the_frame_is_unaligned() {
         let mut encoder = ArrowCodec::default();
         let batch = batch(100);
         let bytes = encode(&mut encoder, &batch);

@@ -56,9 +56,11 @@ pub struct LongRunningCall {
 /// Tracks a task's operator calls: the current call, the number of calls, and their duration.
 #[derive(Debug)]
 pub struct CallTracker {
-    /// Bits 0 to 15: the operator; 16 to 19: the purpose; above: a count, which tells one call from the next.
+    /// The current call. Bits 0 to 15 hold the operator, 16 to 19 the purpose, and the rest a sequence
+    /// number.
     now: AtomicU64,
-    /// When that began, in nanoseconds since `begin`; [`PAUSED`]: the task waits, or does not run.
+    /// When the current call began, in nanoseconds since `begin`. [`PAUSED`] while the task waits or is not
+    /// running.
     since: AtomicU64,
     /// Each operator's self time in nanoseconds, excluding the operators that it calls.
     spent: Box<[AtomicU64]>,

@@ -25,7 +25,7 @@ use crate::time::{Clock, Timestamp};
 /// An operator in a chain, with the uid under which its state is stored.
 pub(crate) struct ChainLink<I, O> {
     pub(crate) uid: String,
-    /// Ids of the operators that are fused into it.
+    /// The uids of the operators that are fused into this operator.
     pub(crate) parts: Vec<String>,
     pub(crate) operator: Box<dyn Operator<I, O>>,
     /// The operator's own metrics. `None` for the first operator of a task.
@@ -91,7 +91,7 @@ impl<I, O> ChainLink<I, O> {
         self.enter(CallPurpose::Time)
     }
 
-    /// Milliseconds until its next timer.
+    /// Milliseconds until the operator's next timer.
     pub(crate) fn left_ms(&mut self, clock: &dyn Clock) -> Option<i64> {
         self.alarm.left_ms(self.operator.next_processing_time(), clock)
     }
@@ -264,7 +264,7 @@ impl<O: Batch> Output<O> for ChainOutput<'_, O> {
     }
 }
 
-/// The part of a chain in which the type does not change.
+/// The operators of a chain whose input and output have the same batch type.
 pub(crate) struct Chain<O>(pub(crate) Vec<ChainLink<O, O>>);
 
 impl<O: Batch> Chain<O> {

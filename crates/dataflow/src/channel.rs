@@ -71,7 +71,7 @@ pub trait Sender<B>: Send {
     /// Whether the producer may take another step.
     fn has_room(&self) -> bool;
 
-    /// Leaves no room until the consumer has received everything that was sent.
+    /// Backpressures the producer until the consumer has received everything that was sent.
     #[doc(hidden)]
     fn block_until_empty(&mut self) {}
 

@@ -41,9 +41,9 @@ impl BarrierKind {
 /// Separates what belongs to a checkpoint from what comes after it (Chandy and Lamport 1985; Carbone et al. 2015).
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Barrier {
-    /// The checkpoint it belongs to.
+    /// The id of the barrier's checkpoint.
     pub checkpoint: CheckpointId,
-    /// Why it was sent.
+    /// Why the barrier was sent.
     pub kind: BarrierKind,
     /// The configuration that applies to the rows after the barrier.
     #[serde(with = "crate::live_config::as_text")]

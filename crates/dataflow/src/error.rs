@@ -14,7 +14,7 @@ pub type OperatorResult<T> = Result<T, OperatorError>;
 pub struct OperatorError {
     message: String,
     recoverable: bool,
-    /// Only the process in which the error occurred needs it.
+    /// The category of the cause. Only the process in which the error occurred needs it.
     #[serde(skip)]
     cause: FailureCause,
 }
@@ -50,8 +50,8 @@ impl OperatorError {
         Self::new(message, false)
     }
 
-    /// The failure of an operation on a file or directory, such as `cannot write to /a/b`: the restart
-    /// strategy decides, if it is [transient](is_transient).
+    /// Wraps a failed file or directory operation, such as `cannot write to /a/b`. The failure is recoverable
+    /// if the I/O error is [transient](is_transient).
     pub fn io(what: impl std::fmt::Display, error: &io::Error) -> Self {
         let cause = if error.kind() == ErrorKind::NotFound {
             FailureCause::MissingData
@@ -165,7 +165,7 @@ pub enum Error {
         /// The I/O error.
         reason: io::Error,
     },
-    /// The graph or the configuration asks for something impossible.
+    /// The job graph or the configuration is invalid.
     #[error("{0}")]
     InvalidJob(String),
 }

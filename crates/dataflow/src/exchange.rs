@@ -24,13 +24,13 @@ use crate::network::remote::{RemoteReceiver, RemoteSender};
 use crate::network::{ChannelId, EdgeId, Network};
 use crate::time::{MAX_WATERMARK, Timestamp};
 
-/// Rows at which a channel's pending rows are sent.
+/// A channel is flushed once it has this many pending rows.
 const COALESCE_ROWS: usize = 1024;
 /// Partitioning has a fixed cost per channel, so batches are first coalesced to this many rows per channel,
 /// up to [`MAX_PARTITION_ROWS`] in all.
 const PARTITION_ROWS_PER_CHANNEL: usize = 128;
 const MAX_PARTITION_ROWS: usize = 8192;
-/// The number of a producer's channels from which an edge is wide.
+/// An edge is wide if each producer has at least this many channels.
 const WIDE_EDGE_CHANNELS: usize = 8;
 
 /// Assigns each row to one of the consumer's subtasks.
@@ -73,7 +73,7 @@ impl<B> Clone for Exchange<B> {
 }
 
 impl<B> Exchange<B> {
-    /// Its name in Flink's job graph.
+    /// The name of this exchange in Flink's job graph.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Forward => "FORWARD",
@@ -223,7 +223,7 @@ struct PendingChannel<B> {
     consumer: Subtask,
     pending: Vec<B>,
     rows: usize,
-    /// A delayed watermark. There are no pending rows then.
+    /// A delayed watermark. While it is set, the channel has no pending rows.
     watermark: Option<Timestamp>,
     /// The channel had room, and nothing was sent since. This saves a lock per channel and step.
     had_room: Cell<bool>,
@@ -304,7 +304,8 @@ impl<B: Batch> EdgeOutput<B> {
             Exchange::Hash(_) => {
                 let min_rows = MAX_PARTITION_ROWS.min(parallelism * PARTITION_ROWS_PER_CHANNEL);
                 if batch.num_rows() >= min_rows {
-                    // A large batch is not copied for the sake of a few rows.
+                    // Partition the buffered rows first, to avoid copying a large batch just to coalesce it
+                    // with a few rows.
                     self.partition_by_key()?;
                 }
                 self.unpartitioned_rows += batch.num_rows();
@@ -552,7 +553,7 @@ mod tests {
     }
 
     #[test]
-    fn rescale_connects_every_subtask_and_no_more_than_it_must() {
+    fn rescale_connects_every_subtask_with_the_fewest_channels() {
         let rescale = Exchange::<Records<u64>>::Rescale;
         for (producers, consumers) in [(1, 4), (2, 4), (3, 4), (4, 4), (4, 3), (4, 1), (2, 5)] {
             let pairs: Vec<(usize, usize)> = (0..producers)

@@ -3,7 +3,7 @@
 //! They exist only in debug builds. `STREAMKEEPER_FAULT=<point>:<n>` kills the process when it passes the
 //! point for the n-th time, counting from 1.
 
-/// Dies here if the environment says so.
+/// Kills the process if `STREAMKEEPER_FAULT` selects this fault point.
 #[inline]
 pub fn point(name: &str) {
     #[cfg(debug_assertions)]

@@ -58,7 +58,7 @@ use crate::error::OperatorResult;
 use crate::stall::WaitReason;
 use crate::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 
-/// The number of channels from which a gate is wide.
+/// A gate is wide if it has at least this many channels.
 const WIDE_GATE_CHANNELS: usize = 8;
 
 /// A wide gate coalesces batches until they reach one of these sizes.
@@ -313,7 +313,7 @@ impl<B: Rows> Gate<B> {
 
         for position in (first..count).chain(0..first) {
             let channel = &mut self.channels[position];
-            // Stopping at another input gives it its turn.
+            // Stop at a channel of another input, so that this input does not starve it.
             if channel.index != input || !has_room(rows, bytes) {
                 break;
             }

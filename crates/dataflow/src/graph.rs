@@ -89,12 +89,13 @@ pub(crate) struct AnyInput<I> {
     make: MakeEdge,
     pub(crate) take: TakeReceivers<I>,
     pub(crate) decoder: InputDecoder<I>,
-    /// Its rows cannot be redistributed after a rescale, so no checkpoint may hold them.
+    /// The input's rows cannot be redistributed after a rescale, so a checkpoint must not store them as
+    /// in-flight data.
     pub(crate) requires_alignment: bool,
 }
 
 impl<X: Batch> Input<X> {
-    /// An input of an operator that takes `I`, into which `convert` puts this input's batches.
+    /// Adapts this input to an operator that takes `I`, by applying `convert` to each batch.
     fn of<I: 'static>(self, convert: fn(X) -> I) -> AnyInput<I> {
         let exchange = self.exchange.clone();
         let keys = match &exchange {
@@ -225,7 +226,7 @@ pub(crate) type MakeSidePort =
 pub(crate) struct VertexPort {
     /// `None` for the main output.
     pub(crate) side: Option<MakeSidePort>,
-    /// Known only once consumers are connected.
+    /// The outgoing edges, which are added as consumers are connected.
     pub(crate) edges: Vec<OutEdge>,
 }
 
@@ -279,15 +280,15 @@ pub struct Vertex {
     pub(crate) committers: Vec<(String, Arc<dyn Committer>)>,
     pub(crate) ports: Vec<VertexPort>,
     pub(crate) inputs: Vec<Edge>,
-    /// See [`JobGraph::restore_in_all_subtasks`].
+    /// Selects the state that every subtask restores. See [`JobGraph::restore_in_all_subtasks`].
     pub(crate) shared_state: Option<StateFilter>,
-    /// See [`JobGraph::set_plan_version`].
+    /// The vertex's plan version. See [`JobGraph::set_plan_version`].
     plan_version: u32,
-    /// See [`JobGraph::plan_info`]. Only the first vertex has it.
+    /// How the graph was planned ([`JobGraph::plan_info`]). Set only on the first vertex.
     plan_info: Option<Arc<PlanInfo>>,
-    /// See [`JobGraph::pacing`]. Only the first vertex has it.
+    /// The graph's pacing plan ([`JobGraph::pacing`]). Set only on the first vertex.
     pacing: Option<Arc<PacingPlan>>,
-    /// See [`JobGraph::keep_alive`].
+    /// Resources that must live as long as the graph. See [`JobGraph::keep_alive`].
     resources: Vec<Arc<dyn Send + Sync>>,
 }
 
@@ -350,7 +351,7 @@ impl Vertex {
         self.ports.iter().all(|port| port.edges.is_empty())
     }
 
-    /// Its incoming edges.
+    /// The incoming edges of the vertex.
     pub fn inputs(&self) -> &[Edge] {
         &self.inputs
     }
@@ -581,7 +582,7 @@ impl JobGraph {
     /// Checks what the types cannot: parallelisms, unique uids.
     ///
     /// # Errors
-    /// Names the vertex that is wrong.
+    /// When the graph is invalid. The message names the offending vertex.
     pub fn validate(&self) -> Result<(), Error> {
         let invalid = |message: String| Err(Error::InvalidJob(message));
         if self.max_parallelism == 0 || self.max_parallelism > MAX_MAX_PARALLELISM {
@@ -630,7 +631,7 @@ impl JobGraph {
                 text.push_str(&format!(" plan version {}", vertex.plan_version));
             }
         }
-        // The fingerprints of earlier versions must stay those of their releases.
+        // Earlier plan versions must keep the fingerprints that they were released with.
         if let Some(PlanInfo { record, .. }) = self.plan_info()
             && record.version > LAST_UNRECORDED_VERSION
         {

@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_batch_of_a_slow_subtask_is_enough_and_fast_ones_are_not_held_up() {
+    fn slow_subtask_gets_enough_samples_from_one_batch_and_fast_subtasks_sample_rarely() {
         let looked =
             |of_batch, waited| rows(of_batch, of_batch, Duration::from_millis(waited)).collect::<Vec<_>>();
         let slow = looked(1_000, 5_000);
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frequent_key_is_found_among_many_and_forgotten_when_it_cools_down() {
+    fn hot_key_is_reported_until_it_becomes_infrequent() {
         let keys = HotKeys::default();
         let rows = |hot: &str, every: u32| {
             for row in 0..2_000 {

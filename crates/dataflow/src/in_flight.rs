@@ -27,7 +27,7 @@ pub struct InFlight {
     bytes: u64,
     sent: VecDeque<InFlightElement>,
     last_taken_at: Option<Instant>,
-    /// There is no room until the channel has been empty.
+    /// The producer is backpressured until the channel has drained.
     is_blocked: bool,
 }
 
@@ -59,7 +59,7 @@ impl InFlight {
         !self.is_blocked && self.bytes < self.limit.max(1)
     }
 
-    /// Leaves no room until everything in flight is consumed.
+    /// Backpressures the producer until all in-flight data is consumed.
     pub fn block_until_empty(&mut self) {
         self.is_blocked = !self.is_empty();
     }

@@ -36,17 +36,17 @@ where
     K: Eq + Hash + Clone + Send + Serialize + DeserializeOwned + 'static,
     V: Clone + Send + Serialize + DeserializeOwned + 'static,
 {
-    /// What the checkpoint has of the state `name`.
+    /// Restores the state `name` from a checkpoint.
     ///
     /// # Errors
-    /// When it was written under another fingerprint, or is corrupt.
+    /// When the state was written under another fingerprint, or is corrupt.
     pub fn restore(name: &str, fingerprint: &str, restored: &RestoredState) -> OperatorResult<Self> {
         let mut state = Self::default();
         state.adopt(name, fingerprint, restored)?;
         Ok(state)
     }
 
-    /// Adds what the checkpoint has of the state `name`, for keys that have no value yet.
+    /// Merges in the checkpointed entries of the state `name`, for keys that have no value yet.
     ///
     /// # Errors
     /// As for [`KeyedState::restore`].
@@ -71,7 +71,7 @@ where
         }
     }
 
-    /// The key as it is kept, and its value; `make` gives the value of a key that has none.
+    /// Returns the stored key and its value. A missing key is inserted with the result of `make`.
     #[inline]
     pub fn entry<Q>(&mut self, key: &Q, make: impl FnOnce() -> V) -> (&K, &mut V)
     where
@@ -98,8 +98,8 @@ where
         self.entries.is_empty()
     }
 
-    /// Captures the state; the returned function writes it as the keyed state `name`, one frame per key group, which
-    /// `key_group` tells of a key.
+    /// Captures the state. The returned function writes it as the keyed state `name`, one frame per key
+    /// group. `key_group` maps a key to its key group.
     pub fn snapshot(
         &self,
         name: &'static str,
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_and_what_is_adopted_are_the_whole() {
+    fn retained_and_adopted_keys_form_the_complete_state() {
         let group = |key: &i64| key_group(hash_i64(*key), 128);
         let mut state = KeyedState::<i64, i64>::default();
         for key in 0..1000 {

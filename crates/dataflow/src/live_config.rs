@@ -21,7 +21,7 @@ pub const MAX_BYTES: usize = 4 << 20;
 pub struct ConfigDocument {
     /// Number of the revision, from 1.
     pub revision: u64,
-    /// Its content; null if this revision has deleted the document.
+    /// The document's content, or null if this revision deleted the document.
     pub data: Value,
 }
 
@@ -32,7 +32,7 @@ pub struct ConfigSnapshot {
     documents: BTreeMap<String, ConfigDocument>,
 }
 
-/// Names and revisions; contents can be long.
+/// Prints only names and revisions, because contents can be long.
 impl fmt::Debug for ConfigSnapshot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_map()
@@ -69,7 +69,7 @@ impl ConfigSnapshot {
         self.documents.iter().map(|(name, document)| (name.as_str(), document))
     }
 
-    /// Whether there is none.
+    /// Whether the snapshot has no documents.
     pub fn is_empty(&self) -> bool {
         self.documents.is_empty()
     }
@@ -77,7 +77,8 @@ impl ConfigSnapshot {
     /// The document `name` as a `T`, with its revision.
     ///
     /// # Errors
-    /// When the document does not fit the type: says where, fatally, since it would not fit again.
+    /// When the document cannot be deserialized as `T`. The error locates the mismatch, and is fatal because
+    /// a retry would fail too.
     ///
     /// ```
     /// # use streamkeeper_dataflow::live_config::{ConfigDocument, ConfigSnapshot};
@@ -103,7 +104,8 @@ impl ConfigSnapshot {
         Ok(Some((document.revision, value)))
     }
 
-    /// This snapshot with those documents of `newer` whose revision is higher; `None` when there is no such.
+    /// Returns this snapshot updated with the documents of `newer` that have a higher revision, or `None` if
+    /// there are none.
     pub fn advance(&self, newer: &Self) -> Option<Self> {
         let mut advanced = self.clone();
         let mut changed = false;
@@ -126,10 +128,10 @@ impl ConfigSnapshot {
         })
     }
 
-    /// Whether it is within [`MAX_BYTES`].
+    /// Checks that the snapshot's size is within [`MAX_BYTES`].
     ///
     /// # Errors
-    /// Says how large it is.
+    /// When the snapshot is too large. The message states its size.
     pub fn check_size(&self) -> Result<(), String> {
         let bytes = serde_json::to_vec(self).map_err(|e| e.to_string())?.len();
         if bytes > MAX_BYTES {
@@ -141,7 +143,7 @@ impl ConfigSnapshot {
     }
 }
 
-/// A snapshot in a message: as the text of its JSON, since not every codec can hold JSON's values.
+/// Serializes a snapshot as JSON text, because not every message codec can represent JSON values.
 pub(crate) mod as_text {
     use std::sync::Arc;
 
@@ -171,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn revisions_never_go_back_and_documents_stay() {
+    fn revisions_never_decrease_and_documents_are_never_removed() {
         let known = snapshot(&[("a", 5), ("b", 2)]);
         assert_eq!(known.advance(&snapshot(&[("a", 4), ("b", 2)])), None);
         assert_eq!(known.advance(&ConfigSnapshot::default()), None);
@@ -201,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_document_that_does_not_fit_its_type_says_where() {
+    fn document_type_mismatch_is_reported_with_its_location() {
         #[derive(Debug, Deserialize)]
         struct Rules {
             threshold: String,

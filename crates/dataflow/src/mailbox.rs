@@ -49,7 +49,7 @@ pub(crate) struct Mailbox {
     mail: Mutex<VecDeque<Mail>>,
     cancelled: AtomicBool,
     signal: Arc<Signal>,
-    /// In the other direction: what the task waits for, and since when, if it has stopped making progress.
+    /// What the task waits for, and since when. The task publishes this when it stops making progress.
     wait: Mutex<Option<(Wait, Instant)>>,
 }
 

@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_leaves_room_to_grow() {
+    fn default_max_parallelism_allows_scaling_up() {
         let parallelisms = [1, 85, 86, 171, 172, 1_000, 21_846, 32_768, usize::MAX];
         assert_eq!(parallelisms.map(default_for), [128, 128, 256, 256, 512, 2_048, 32_768, 32_768, 32_768]);
     }

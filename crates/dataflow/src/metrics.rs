@@ -33,7 +33,7 @@ impl Counter {
 pub struct Gauge(AtomicI64);
 
 impl Gauge {
-    /// A gauge that stands at `value`.
+    /// Creates a gauge with an initial `value`.
     pub fn new(value: i64) -> Self {
         Self(AtomicI64::new(value))
     }
@@ -54,9 +54,9 @@ impl Gauge {
 pub enum TaskActivity {
     /// The task is processing, or waiting for an external system such as a database.
     Busy,
-    /// It waits for input.
+    /// The task is waiting for input.
     Idle,
-    /// It waits for room in an output.
+    /// The task is waiting for output capacity.
     BackPressured,
 }
 
@@ -69,7 +69,7 @@ pub struct TimeSpent(Mutex<ActivityTotals>);
 struct ActivityTotals {
     /// The total time, indexed by activity.
     total: [Duration; 3],
-    /// `None`: the task has not begun, or has ended.
+    /// The current activity and its start time. `None` before the task starts and after it ends.
     now: Option<(TaskActivity, Instant)>,
 }
 
@@ -136,9 +136,10 @@ pub struct TaskMetrics {
     pub num_records_out: Counter,
     /// `numBytesOut`.
     pub num_bytes_out: Counter,
-    /// `numRecordsInErrors`: malformed records that were left out, and fields that became NULL, as asked.
+    /// `numRecordsInErrors`: malformed records that were skipped, and fields that were set to NULL, as
+    /// configured.
     pub num_records_in_errors: Counter,
-    /// When a sink got its first row, epoch milliseconds; 0 before, and elsewhere.
+    /// When a sink received its first row, in epoch milliseconds. 0 until then, and in tasks without a sink.
     pub first_row_at: Gauge,
     /// `numLateRecordsDropped`: records behind the watermark that a window dropped.
     pub num_late_records_dropped: Counter,
@@ -146,8 +147,8 @@ pub struct TaskMetrics {
     pub current_input_watermark: Gauge,
     /// `currentOutputWatermark`, epoch milliseconds.
     pub current_output_watermark: Gauge,
-    /// `busyTimeMsPerSecond`, `idleTimeMsPerSecond` and `backPressuredTimeMsPerSecond` are its rates;
-    /// `isBackPressured`: it waits for room now.
+    /// The time per activity, from which `busyTimeMsPerSecond`, `idleTimeMsPerSecond`,
+    /// `backPressuredTimeMsPerSecond` and `isBackPressured` are derived.
     pub time: TimeSpent,
     #[deprecated(since = "0.2.0", note = "use `time`, which includes the current activity")]
     #[doc(hidden)]
@@ -333,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn time_counts_while_it_passes_and_not_after_the_end() {
+    fn activity_time_includes_the_current_activity_and_stops_when_the_task_ends() {
         let time = TimeSpent::default();
         assert_eq!(time.so_far(), ([0; 3], None));
         time.turn_to(Some(TaskActivity::Busy));

@@ -148,12 +148,12 @@ impl Notices {
         CURRENT.set(Some(self.clone()));
     }
 
-    /// As [`warn`].
+    /// Raises a warning for this handle's job, like [`warn`].
     pub fn warn(&self, text: impl fmt::Display) {
         self.raise(Kind::Warning, 0, &text.to_string());
     }
 
-    /// As [`lost`].
+    /// Reports lost rows for this handle's job, like [`lost`].
     pub fn lost(&self, rows: u64, text: impl fmt::Display) {
         let kind = if IS_COMMITTING.get() { Kind::Uncommitted } else { Kind::RowsLost };
         self.raise(kind, rows, &text.to_string());

@@ -171,9 +171,9 @@ pub trait Operator<I, O> {
         let _ = (input, watermark);
     }
 
-    /// Event time has advanced to `watermark` on all inputs together. What is due is emitted *before* the
-    /// watermark that this method returns: the one to forward, `<= watermark` where the operator holds
-    /// results back.
+    /// Called when the combined watermark of all inputs advances. Emits the results that are due, then
+    /// returns the watermark to forward. An operator that holds results back may return less than
+    /// `watermark`.
     ///
     /// # Errors
     /// When a result cannot be computed.
@@ -221,7 +221,7 @@ pub trait Operator<I, O> {
         None
     }
 
-    /// Processing time has reached what `next_processing_time` asked for.
+    /// Called when the time from `next_processing_time` is reached.
     ///
     /// # Errors
     /// When a result cannot be computed.

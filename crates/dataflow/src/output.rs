@@ -21,8 +21,8 @@ use crate::side_output::{SideOutput, SideOutputs};
 use crate::stall::{Wait, WaitReason};
 use crate::time::{MIN_WATERMARK, Timestamp};
 
-/// What a step may emit without checking for room, like Flink's overdraft buffers. Ordinary steps stay below
-/// it, so they never block, and mail and barriers are not delayed.
+/// The bytes that a step may emit without checking for capacity, like Flink's overdraft buffers. Ordinary
+/// steps stay below this limit, so they never block, and mail and barriers are not delayed.
 const MAX_OVERDRAFT_BYTES: usize = 2 * MAX_BATCH_BYTES;
 
 /// A batch counts as at least this many bytes, so that batches without columns are bounded too.
@@ -194,7 +194,7 @@ impl<B: Batch> TaskOutput<B> {
         has_room
     }
 
-    /// Leaves no room until the consumers have received everything that was sent.
+    /// Backpressures the task until the consumers have received everything that was sent.
     pub(crate) fn block_until_empty(&mut self) {
         self.edges.block_until_empty();
         self.sides.iter_mut().for_each(|side| side.block_until_empty());

@@ -41,9 +41,10 @@ impl Default for PlanRecord {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ChangelogConsumer {
-    /// The query asks for it. It may start empty in a restored job, with a warning.
+    /// The query specifies the operator. It may start without state in a restored job, with a warning.
     Explicit,
-    /// The planner added it. Without its state, it cannot match the retractions of rows that are downstream.
+    /// The planner added the operator. Without its state, it cannot match the retractions of rows that were
+    /// already sent downstream.
     Implicit,
 }
 

@@ -29,7 +29,7 @@ pub(crate) fn is_of(job: &str) {
 /// Prints whole lines, with one call under the stream's lock, so that lines of different subtasks never mix.
 ///
 /// # Errors
-/// What standard output says.
+/// When writing to standard output fails.
 pub fn print(lines: &[u8]) -> io::Result<()> {
     let mut out = io::stdout().lock();
     if let Some(copy) = PRINT_LISTENER.get() {

@@ -24,9 +24,9 @@ use crate::element::CheckpointId;
 /// The name of a table in a cluster's catalog.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TableName {
-    /// Its database.
+    /// The database name.
     pub database: String,
-    /// Its own name.
+    /// The unqualified table name.
     pub name: String,
 }
 
@@ -58,7 +58,7 @@ pub struct ExpectedSchema {
 /// The kind of read that is requested from a shard.
 #[derive(Debug, Clone)]
 pub enum ShardQuery {
-    /// Nothing but its [`ShardHeader`].
+    /// Only the shard's [`ShardHeader`], without rows.
     Status,
     /// The rows of these distinct keys. A missing key is returned with a count of 0.
     Keys(RecordBatch),
@@ -87,7 +87,7 @@ pub struct ShardHeader {
     pub version: Version,
     /// How many shards there are.
     pub parallelism: usize,
-    /// How many key groups they have together.
+    /// The total number of key groups of all shards.
     pub max_parallelism: u16,
     /// The shard's total row count.
     pub rows: u64,
@@ -150,13 +150,13 @@ pub trait ShardResponse: Send {
     /// Waits for the header. Must be called once, before any other method.
     ///
     /// # Errors
-    /// When there is none.
+    /// When no header is received.
     fn head(&mut self) -> Result<ShardHeader, ShardError>;
 
     /// Passes the remaining chunks to `each`, until it returns false.
     ///
     /// # Errors
-    /// When it breaks off.
+    /// When the response stream is interrupted.
     fn read(self: Box<Self>, each: &mut dyn FnMut(ShardChunk) -> bool) -> Result<(), ShardError>;
 
     /// The details that follow the header of a `Status` or `Follow` response. Earlier releases send none.
@@ -223,7 +223,7 @@ impl TableLocation {
     /// Waits for the header of a response.
     ///
     /// # Errors
-    /// When there is none, or the table has other shards by now.
+    /// When no header is received, or the table's shards have changed.
     pub fn head(&self, answer: &mut dyn ShardResponse) -> Result<ShardHeader, ShardError> {
         let head = answer.head()?;
         if head.parallelism != self.shards.len() {
@@ -238,7 +238,7 @@ impl TableLocation {
     /// Sends the same query to all shards.
     ///
     /// # Errors
-    /// When one does not answer.
+    /// When a shard does not respond.
     pub fn ask_all(
         &self,
         wanted: &ExpectedSchema,
@@ -295,7 +295,7 @@ pub fn directory() -> Result<Arc<dyn Directory>, ShardError> {
     lock(&DIRECTORIES).iter().find_map(Weak::upgrade).ok_or_else(none)
 }
 
-/// By lineage and subtask.
+/// The registered shards, by lineage and subtask.
 type Shards = BTreeMap<String, BTreeMap<usize, Arc<dyn Shard>>>;
 
 static SERVED_SHARDS: Mutex<Shards> = Mutex::new(BTreeMap::new());
@@ -307,16 +307,16 @@ pub struct ShardRegistration {
     shard: Arc<dyn Shard>,
 }
 
-/// Serves the shard of a subtask, in the place of that of an earlier attempt.
+/// Registers the shard of a subtask, replacing the shard of an earlier attempt.
 pub fn serve(lineage: &str, subtask: usize, shard: Arc<dyn Shard>) -> ShardRegistration {
     lock(&SERVED_SHARDS).entry(lineage.to_owned()).or_default().insert(subtask, shard.clone());
     ShardRegistration { lineage: lineage.to_owned(), subtask, shard }
 }
 
-/// The shard that this process serves of a subtask.
+/// Looks up a subtask's shard in this process.
 ///
 /// # Errors
-/// When there is none.
+/// When this process does not serve the shard.
 pub fn served(lineage: &str, subtask: usize) -> Result<Arc<dyn Shard>, ShardError> {
     let found = lock(&SERVED_SHARDS).get(lineage).and_then(|shards| shards.get(&subtask).cloned());
     found.ok_or_else(|| ShardError::Passing("its job is being started or restored".into()))

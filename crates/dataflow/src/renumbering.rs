@@ -27,18 +27,18 @@ impl Renumbering {
         Self { new, len: next as usize }
     }
 
-    /// The new id of `old`; `None` when it is gone.
+    /// The new id of `old`, or `None` if it was removed.
     #[inline]
     pub fn get(&self, old: u32) -> Option<u32> {
         self.new.get(old as usize).copied().filter(|new| *new != REMOVED_ID)
     }
 
-    /// Number of ids that stay.
+    /// The number of retained ids.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// No id stays.
+    /// Whether all ids were removed.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }

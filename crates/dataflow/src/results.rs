@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_are_kept_until_the_next_ones_are_asked_for_and_the_end_as_well() {
+    fn rows_and_the_end_marker_are_retained_until_acknowledged() {
         assert_eq!(ask(&Results::default(), None, 0, 1), Reply::NotYet);
         let (results, mut writer) = sink(0);
         writer.write(batch(&["a", "b"])).expect("taken");
@@ -270,7 +270,7 @@ mod tests {
         lock(&results.0).waker = Some(waker.clone());
         ask(&results, Some(0), 2, 9);
         assert!(writer.wants_input());
-        // It returns, since the task was woken.
+        // This wait does not block, because the task has already been woken.
         waker.wait(None);
         ask(&results, Some(0), written / 2, 9);
         let long = "x".repeat(MAX_FRAME_BYTES * 2 / 3);

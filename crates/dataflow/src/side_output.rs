@@ -41,7 +41,7 @@ impl SideOutputs {
     }
 }
 
-/// Where an operator emits batches of one tag. They leave when its current step is over.
+/// The buffer of one side output tag. Its batches are sent when the operator's current step ends.
 pub struct SideOutput<B>(Rc<RefCell<Vec<B>>>);
 
 impl<B> SideOutput<B> {

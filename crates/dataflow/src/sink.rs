@@ -25,15 +25,15 @@ pub trait SinkWriter<B> {
     /// Writes a batch.
     ///
     /// # Errors
-    /// When it cannot be written (a full disk, say), or a row has no text form; nothing of it becomes
-    /// visible.
+    /// When the batch cannot be written (a full disk, say), or a row cannot be formatted. No part of the
+    /// batch becomes visible.
     fn write(&mut self, batch: B) -> OperatorResult<()>;
 
-    /// Makes all that was written durable, but not visible, and returns what has to be committed for it. For
-    /// a sink that cannot commit: flushes, and returns nothing.
+    /// Pre-commits: makes all written rows durable but not visible, and returns their committables. A
+    /// non-transactional sink flushes, and returns none.
     ///
     /// # Errors
-    /// When it cannot be made durable.
+    /// When the rows cannot be made durable.
     fn prepare_commit(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>>;
 
     /// Returns the writer's state other than committables. On restore, each item goes to one writer, which
@@ -107,7 +107,7 @@ pub trait Committer: Send + Sync {
     /// pending output is stale. A deposed master may call this late, while a later attempt runs.
     ///
     /// # Errors
-    /// When one could not be committed or removed.
+    /// When pending output cannot be committed or aborted.
     fn recover(
         &self,
         lineage: &str,
@@ -130,7 +130,7 @@ pub trait Committer: Send + Sync {
     /// Hung tasks may still be running. Transient failures are retried for a limited time.
     ///
     /// # Errors
-    /// When something could not be committed or ended.
+    /// When pending output cannot be committed or aborted.
     fn conclude(
         &self,
         lineage: &str,

@@ -38,7 +38,7 @@ pub struct Split {
 pub enum Assignment {
     /// A split to read.
     Split(Split),
-    /// There will never be more for this reader.
+    /// No more splits will be assigned to this reader.
     NoMoreSplits,
 }
 
@@ -53,7 +53,7 @@ pub trait SplitEnumerator: Send {
     /// Serializes the unassigned splits, for [`Source::enumerator`] to restore.
     ///
     /// # Errors
-    /// When it cannot be encoded.
+    /// When the enumerator's state cannot be encoded.
     fn snapshot(&self) -> OperatorResult<Vec<u8>>;
 }
 
@@ -117,8 +117,8 @@ pub trait SourceReader<B> {
         None
     }
 
-    /// The splits that have not ended, at their positions: all rows returned by `poll` are before them. Their
-    /// watermarks are set by the runtime.
+    /// Returns the unfinished splits, each positioned after the last row that `poll` returned. The runtime
+    /// sets their watermarks.
     ///
     /// # Errors
     /// When a position cannot be encoded.

@@ -41,7 +41,8 @@ const MAX_NAMED_TASKS: usize = 8;
 /// What a task needs from other tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum WaitReason {
-    /// Output capacity, from every one of its peers. Any one peer can end each of the other waits.
+    /// Output capacity, which the task needs from all of its peers. For the other reasons, any one peer can
+    /// end the wait.
     Capacity,
     Input,
     FirstElement,
@@ -68,7 +69,7 @@ impl WaitReason {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Wait {
     pub(crate) reason: WaitReason,
-    /// As ranges, since a task often waits for all subtasks of a vertex.
+    /// The awaited subtasks, stored as ranges because a task often waits for all subtasks of a vertex.
     peers: Vec<(VertexId, Range<usize>)>,
 }
 
@@ -121,7 +122,7 @@ impl WaitCycle {
     }
 }
 
-/// The latest report of each worker. A pure core.
+/// Detects deadlocks from the latest report of each worker. It is a pure state machine.
 #[derive(Debug, Default)]
 pub(crate) struct StallDetector {
     reports: BTreeMap<WorkerId, (i64, BlockedTasks)>,
@@ -194,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cycle_across_workers_is_named_without_the_tasks_that_only_wait_for_it() {
+    fn deadlock_across_workers_is_reported_without_tasks_outside_the_cycle() {
         let mut detector = StallDetector::default();
         let first = blocked(&[
             ((0, 0), Capacity, &[(1, 0)]),

@@ -133,7 +133,7 @@ impl<'a> StateWriter<'a> {
     /// flushed.
     ///
     /// # Errors
-    /// When they cannot be stored.
+    /// When the key groups cannot be stored.
     pub fn complete(&mut self, name: &str) -> OperatorResult<()> {
         let is_target = |segment: &StateSegment| segment.name == name && segment.kind == StateKind::Keyed;
         match (&mut self.take, self.segments.iter().position(is_target)) {
@@ -254,7 +254,7 @@ struct RestoredShare {
     frames: Vec<Frame>,
     /// Lazily loaded frames, each with the key groups to read from them.
     stored: Vec<(LazyFrames, Vec<u16>)>,
-    /// The operator has asked for it. Shared by clones and slices.
+    /// Whether the operator has requested this state. Shared by clones and slices.
     is_claimed: Arc<AtomicBool>,
 }
 
@@ -424,7 +424,7 @@ impl RestoredState {
             .collect()
     }
 
-    /// True when the checkpoint holds nothing for this operator, or there is none.
+    /// Whether there is no checkpoint, or the checkpoint has no state for this operator.
     pub fn is_empty(&self) -> bool {
         self.states.is_empty() && self.layers.is_empty()
     }
@@ -453,7 +453,8 @@ impl RestoredState {
     /// read part by part.
     ///
     /// # Errors
-    /// When the state was written under another fingerprint; of a frame: when it cannot be read.
+    /// When the state was written under another fingerprint. An unreadable frame yields an error during
+    /// iteration.
     pub fn keyed(
         &self,
         name: &str,

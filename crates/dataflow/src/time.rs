@@ -53,17 +53,17 @@ impl Clock for SystemClock {
 #[derive(Debug, Default)]
 pub struct ManualClock {
     wall: AtomicI64,
-    /// How far the wall clock has been set forward, in all.
+    /// The total adjustment of the wall clock, in milliseconds.
     ahead: AtomicI64,
 }
 
 impl ManualClock {
-    /// A clock that stands at `now_ms`.
+    /// Creates a clock that is set to `now_ms`.
     pub fn new(now_ms: Timestamp) -> Self {
         Self { wall: AtomicI64::new(now_ms), ahead: AtomicI64::new(0) }
     }
 
-    /// Lets time pass until `now_ms`.
+    /// Advances the clock to `now_ms`.
     pub fn set(&self, now_ms: Timestamp) {
         self.wall.store(now_ms, SeqCst);
     }

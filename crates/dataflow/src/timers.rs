@@ -1,7 +1,7 @@
-//! Timers of both clocks as keyed state.
+//! Event-time and processing-time timers, stored as keyed state.
 //!
-//! Invariants: a timer is a (time, key group, key) and is there at most once however often it is set; due timers come in
-//! order of time; they are snapshotted by key group and so move with their key when the parallelism changes.
+//! Invariants: timers are deduplicated by (time, key group, key), and fire in time order. They are
+//! snapshotted by key group, so they move with their key when the parallelism changes.
 
 #![allow(deprecated, reason = "it implements a deprecated type for released programs")]
 
@@ -15,7 +15,7 @@ use crate::error::{OperatorError, OperatorResult};
 use crate::state::{RestoredState, StateWriter};
 use crate::time::Timestamp;
 
-/// The timers of one clock of one operator.
+/// One operator's timers in one time domain.
 #[derive(Debug, Clone)]
 #[deprecated(note = "use the keyed state and timers of the DataStream API")]
 pub struct Timers<K> {

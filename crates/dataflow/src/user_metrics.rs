@@ -25,7 +25,7 @@ const QUANTILES: [(&str, f64); 4] = [("median", 0.5), ("p95", 0.95), ("p99", 0.9
 pub struct Level(AtomicU64);
 
 impl Level {
-    /// Sets it.
+    /// Sets the gauge.
     pub fn set(&self, value: f64) {
         self.0.store(value.to_bits(), Ordering::Relaxed);
     }
@@ -56,7 +56,7 @@ impl Histogram {
         self.values[at].store(value.to_bits(), Ordering::Relaxed);
     }
 
-    /// How many values there were.
+    /// The total number of recorded values.
     pub fn count(&self) -> u64 {
         self.count.load(Ordering::Relaxed)
     }
@@ -92,7 +92,7 @@ enum UserMetric {
 pub struct UserMetrics(Mutex<BTreeMap<String, UserMetric>>);
 
 impl UserMetrics {
-    /// The counter of this name, new or known.
+    /// Gets or registers the counter with this name.
     pub fn counter(&self, name: &str) -> Arc<Counter> {
         match self.get(name, || UserMetric::Counter(Arc::default())) {
             Some(UserMetric::Counter(counter)) => counter,
@@ -100,7 +100,7 @@ impl UserMetrics {
         }
     }
 
-    /// The gauge of this name, new or known.
+    /// Gets or registers the gauge with this name.
     pub fn level(&self, name: &str) -> Arc<Level> {
         match self.get(name, || UserMetric::Level(Arc::default())) {
             Some(UserMetric::Level(level)) => level,
@@ -108,7 +108,7 @@ impl UserMetrics {
         }
     }
 
-    /// The histogram of this name, new or known.
+    /// Gets or registers the histogram with this name.
     pub fn histogram(&self, name: &str) -> Arc<Histogram> {
         match self.get(name, || UserMetric::Histogram(Arc::default())) {
             Some(UserMetric::Histogram(histogram)) => histogram,
@@ -139,7 +139,7 @@ impl UserMetrics {
         Some(new)
     }
 
-    /// Each value under its name; of a histogram there are several, as in Flink's REST API.
+    /// Returns all metric values by name. A histogram has several values, as in Flink's REST API.
     pub fn snapshot(&self) -> Vec<(String, f64)> {
         let all = lock(&self.0).clone();
         let mut values = Vec::new();

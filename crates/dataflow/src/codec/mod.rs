@@ -139,7 +139,7 @@ fn round_trips<T: Serialize + DeserializeOwned>(bytes: &[u8], tagged: bool) -> R
     if tagged {
         let mut decoder = Decoder::new(&bytes[MAGIC.len()..]);
         let value = T::deserialize(&mut decoder)?;
-        // With `skip_deserializing` the type asks for a field to be reset.
+        // A `skip_deserializing` field is reset on purpose when it is decoded.
         let is_reset = decoder.has_ignored_field && !decoder.may_have_misnamed_field;
         return Ok(is_reset || has_same_bytes(&to_tagged(&value)?, bytes));
     }

@@ -75,13 +75,13 @@ pub(super) fn survey<T: Serialize + DeserializeOwned>() -> TypeSurvey {
     TypeSurvey { strategy, arities, shape: (is_whole && has_names && !needs_tags).then_some(shape) }
 }
 
-/// Runs once. A type may also reject a made-up value by panicking.
+/// Runs the type's `Deserialize` once. A type may also reject a synthetic value by panicking.
 fn run_once(shape: &mut Shape, trace: &mut ProbeTrace, run: ProbeRun<'_>) -> Result<(), ProbeAbort> {
     trace.begin_run();
     catch_unwind(AssertUnwindSafe(|| run(Probe::new(shape, trace)))).unwrap_or(Err(ProbeAbort::Value))
 }
 
-/// Runs until the whole shape was seen, if that is possible.
+/// Probes the type repeatedly until its shape is fully explored, if that is possible.
 fn explore(trace: &mut ProbeTrace, run: ProbeRun<'_>) -> (Shape, bool) {
     let mut shape = Shape::Unseen;
     for _ in 0..MAX_RUNS {

@@ -99,7 +99,8 @@ fn secret_parameters(key: &str, list: &str) -> Vec<Range<usize>> {
     found
 }
 
-/// Users choose the names of parameters freely, so more spellings count than for options.
+/// Whether a parameter's name marks a secret. Users choose these names freely, so more spellings match than
+/// for options.
 fn names_parameter_secret(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let words: Vec<&str> =

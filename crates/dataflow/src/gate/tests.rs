@@ -155,7 +155,7 @@ fn ordered_gate_blocks_a_channel_whose_watermark_is_ahead() {
     };
     assert_eq!(read(vec![ahead.clone(), behind.clone()]), (true, true, true));
     assert_eq!(read(vec![behind, ahead.clone()]), (true, true, true));
-    // Nothing comes from the other yet.
+    // The lagging channel has sent no watermark yet.
     let mut waiting = gate(vec![ahead, vec![Batch("d")]], true);
     let taken: Vec<_> = std::iter::from_fn(|| match waiting.next() {
         Ok(GateEvent::Empty) | Err(_) => None,
@@ -175,7 +175,7 @@ fn ordered_gate_reads_ahead_during_alignment() {
 }
 
 #[test]
-fn an_ended_channel_holds_nothing_back_and_still_delivers_barriers() {
+fn ended_channel_does_not_hold_back_the_watermark_and_still_delivers_barriers() {
     let end = || Element::Control(Control::End);
     let seen = run(vec![
         vec![watermark(5), end(), barrier(1), barrier(2)],

@@ -15,15 +15,15 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An edge, as one of its processes sees it.
 pub struct Edge<'a, B> {
-    /// Names it; the same in all processes.
+    /// The edge's id, which is the same in all processes.
     pub id: EdgeId,
-    /// How rows are dealt out.
+    /// How rows are partitioned.
     pub exchange: Exchange<B>,
     /// Where each producing subtask is: the address of its process's network, or `None`: in this one.
     pub producers: &'a [Option<&'a str>],
     /// Where each consuming subtask is.
     pub consumers: &'a [Option<&'a str>],
-    /// Bound of each channel.
+    /// The capacity of each channel, in bytes.
     pub capacity_bytes: usize,
 }
 
@@ -43,7 +43,7 @@ pub struct Consumer<B> {
 pub type LocalEdgeEnds<B> = (Vec<Option<Producer<B>>>, Vec<Option<Consumer<B>>>);
 
 impl<B: Batch> Edge<'_, B> {
-    /// Makes this process's ends.
+    /// Creates the local producers and consumers of the edge.
     ///
     /// # Errors
     /// When an end is of another type.
@@ -95,7 +95,7 @@ impl<B: Batch> Producer<B> {
     /// Emits a batch as soon as all channels have room.
     ///
     /// # Errors
-    /// As an edge's output, and when there is no room within a minute.
+    /// When sending fails, or the producer is backpressured for a minute.
     pub fn emit(&mut self, batch: B) -> OperatorResult<()> {
         let deadline = Instant::now() + SEND_TIMEOUT;
         while !self.output.has_room() {
@@ -117,15 +117,15 @@ impl<B: Batch> Producer<B> {
     /// Sends a control to all channels, after all rows.
     ///
     /// # Errors
-    /// As an edge's output.
+    /// When sending to a channel fails.
     pub fn broadcast(&mut self, control: &Control) -> OperatorResult<()> {
         self.output.broadcast(control)
     }
 
-    /// Sends what waits to be coalesced.
+    /// Flushes the rows that are buffered for coalescing.
     ///
     /// # Errors
-    /// As an edge's output.
+    /// When sending to a channel fails.
     pub fn flush(&mut self) -> OperatorResult<()> {
         self.output.flush()
     }
@@ -136,7 +136,7 @@ impl<B: Batch> Consumer<B> {
     /// `timeout`.
     ///
     /// # Errors
-    /// As a channel, and when nothing comes in time.
+    /// When the channel fails, or the timeout expires.
     pub fn receive(&mut self, channel: usize, timeout: Duration) -> OperatorResult<Element<B>> {
         let deadline = Instant::now() + timeout;
         loop {

@@ -82,9 +82,9 @@ pub trait Network: Send + Sync {
 /// What a frame holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FrameKind {
-    /// A batch, which takes credit.
+    /// A batch, which consumes flow-control credit.
     Data,
-    /// A watermark, barrier, idleness or end, which takes none.
+    /// A watermark, barrier, idleness or end marker, which consumes no credit.
     Control,
 }
 
@@ -94,7 +94,7 @@ pub trait FrameSender: Send {
     /// Hands over a frame in parts. Never blocks.
     ///
     /// # Errors
-    /// When the connection is lost (recoverable, names the peer), or the frame is larger than any may be
+    /// When the connection is lost (recoverable, names the peer), or the frame exceeds the maximum size
     /// (fatal).
     fn send(&mut self, kind: FrameKind, parts: Vec<Buffer>) -> OperatorResult<()>;
 
@@ -102,7 +102,7 @@ pub trait FrameSender: Send {
     /// also if sending would fail.
     fn has_room(&self) -> bool;
 
-    /// Leaves no room until the consumer has received everything that was sent.
+    /// Backpressures the producer until the consumer has received everything that was sent.
     #[doc(hidden)]
     fn block_until_empty(&mut self) {}
 
@@ -115,12 +115,12 @@ pub trait FrameSender: Send {
     }
 }
 
-/// The consumer's end of a channel from another process. Dropping it tells the producer that nothing more is
-/// wanted.
+/// The consumer's end of a channel from another process. Dropping it notifies the producer that the channel
+/// is closed.
 pub trait FrameReceiver: Send {
     /// The next frame, if there is one. Taking it gives its bytes back to the producer as credit.
     ///
     /// # Errors
-    /// When the connection is lost before the producer has left (recoverable, names the peer).
+    /// When the connection is lost before the producer has closed the channel (recoverable, names the peer).
     fn receive(&mut self) -> OperatorResult<Option<(FrameKind, Buffer)>>;
 }

@@ -42,7 +42,8 @@ pub struct PacingPlan {
     pub settings: PacingSettings,
     /// The operators that can have an input queue, by uid.
     pub operators: BTreeMap<String, PacedOperator>,
-    /// The uids for which a planner has made that decision. A graph can have parts from several planners.
+    /// The uids of the operators whose pacing a planner has decided. A graph can have parts from several
+    /// planners.
     pub planned: BTreeSet<String>,
     /// The uids of the operators whose results depend neither on the order nor on the subtask of their rows.
     pub order_insensitive: BTreeSet<String>,

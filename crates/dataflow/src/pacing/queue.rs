@@ -26,10 +26,10 @@ const CHUNK_ROWS: usize = 4096;
 
 /// The input of an operator, which can be sliced and stored.
 pub(crate) trait QueuedRows: Rows + Clone + Send {
-    /// See [`Batch::split_front`].
+    /// Removes and returns the first rows, like [`Batch::split_front`].
     fn take_front(&mut self, rows: usize) -> Option<Self>;
 
-    /// See [`Batch::into_chunks`].
+    /// Divides a large batch into chunks, like [`Batch::into_chunks`].
     fn chunks(self) -> Vec<Self>;
 
     /// Encodes the rows as a batch of the edge on which they arrived.
@@ -96,7 +96,7 @@ pub(crate) struct Slice<I> {
 /// What an operator processes in one step.
 pub(crate) enum Work<I> {
     Slice(Slice<I>),
-    /// It stays in the queue until [`InputQueue::finish_watermark`].
+    /// A watermark, which stays in the queue until [`InputQueue::finish_watermark`].
     Watermark(Timestamp),
 }
 

@@ -36,7 +36,7 @@ pub(crate) struct InputDecoder<I> {
 }
 
 impl<I: 'static> InputDecoder<I> {
-    /// For an edge of batches `X`, with the keys of its hash exchange.
+    /// Creates the decoder for an edge of batches `X`, given the key selector of its hash exchange.
     pub(crate) fn new<X: Batch>(
         input: usize,
         keys: Option<Arc<dyn KeySelector<X>>>,
@@ -64,7 +64,7 @@ impl<I: 'static> InputDecoder<I> {
 }
 
 impl<B: Batch> InputDecoder<B> {
-    /// For the input from the previous operator of a chain.
+    /// Creates the decoder for the input from the previous operator of a chain.
     pub(crate) fn chained() -> Self {
         Self::new(0, None, |batch| batch)
     }

@@ -33,11 +33,11 @@ pub struct Provenance {
 /// What a shard reports in addition to its header.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardDetails {
-    /// The lineage of its job.
+    /// The lineage of the shard's job.
     pub lineage: String,
     /// The job's sources in this process have had no backlog at some version up to the visible one.
     pub is_caught_up: bool,
-    /// The versions that it can serve, newest first.
+    /// The versions that the shard can serve, newest first.
     pub versions: Vec<Provenance>,
 }
 
@@ -48,7 +48,7 @@ pub struct JobProgress {
     pub caught_up_at: Option<CheckpointId>,
     /// No task has changed since the latest completed checkpoint.
     pub is_idle: bool,
-    /// The sources read nothing.
+    /// The job's sources are paused.
     pub is_suspended: bool,
 }
 

@@ -79,7 +79,7 @@ fn own_group(membership: &str, version: Version) -> Option<&Path> {
     })
 }
 
-/// `None` for `max`, or a missing file.
+/// Parses a byte count. Returns `None` for `max` or a missing file.
 fn bytes(text: &str) -> Option<u64> {
     text.trim().parse().ok()
 }

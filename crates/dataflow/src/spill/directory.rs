@@ -104,7 +104,7 @@ pub(super) struct RunFile {
 }
 
 impl RunFile {
-    /// An empty one in `directory`.
+    /// Creates an empty run file in `directory`.
     pub(super) fn create(directory: &Path) -> io::Result<Self> {
         Ok(Self { shared: lock(&REGISTRY).file_in(directory)?, slots: Vec::new() })
     }

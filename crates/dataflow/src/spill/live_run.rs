@@ -198,7 +198,7 @@ pub(super) fn page(runs: &[LiveRun], places: &mut Range<u64>, into: &mut RowByte
 #[derive(Debug, Clone)]
 pub(super) struct RowBitmap {
     words: Vec<u64>,
-    /// How many are set.
+    /// The number of set bits.
     count: u64,
 }
 
@@ -216,7 +216,7 @@ impl RowBitmap {
         self.words[(row / 64) as usize] >> (row % 64) & 1 == 1
     }
 
-    /// False if it was set before.
+    /// Sets a row's bit. Returns false if it was already set.
     fn set(&mut self, row: u64) -> bool {
         let is_new = !self.has(row);
         self.words[(row / 64) as usize] |= 1 << (row % 64);

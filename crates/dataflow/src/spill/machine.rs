@@ -12,9 +12,9 @@ static MOUNTS: LazyLock<Vec<Mount>> =
 /// A memory limit and the amount still free under it, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct MemoryLimit {
-    /// All that there is.
+    /// The total memory under this limit.
     pub all: u64,
-    /// What can still be had.
+    /// The memory that is still available.
     pub free: u64,
 }
 
@@ -23,9 +23,9 @@ pub fn scarcest() -> Option<MemoryLimit> {
     effective_limit(&MOUNTS, &read)
 }
 
-/// A part of the memory that this process can have.
+/// The given fraction of this process's memory limit, in bytes.
 pub fn part_of_machine(fraction: f64) -> usize {
-    // Where nothing can be read there is no reason to hold back.
+    // If no limit can be read, memory counts as unlimited.
     (scarcest().map_or(u64::MAX, |limit| limit.all) as f64 * fraction) as usize
 }
 
@@ -58,13 +58,13 @@ fn limits(mounts: &[Mount], read: &impl Fn(&Path) -> String) -> Vec<MemoryLimit>
     limits.into_iter().chain(cgroup::limits(mounts, read)).filter(|limit| limit.all > 0).collect()
 }
 
-/// The number behind a name in a file of `/proc`; 0 if there is none.
+/// Parses the number after `name` in a `/proc` file. Returns 0 if there is none.
 pub fn number(text: &str, name: &str) -> u64 {
     let value = text.lines().find_map(|line| line.strip_prefix(name));
     value.and_then(|value| value.split_whitespace().next()?.parse().ok()).unwrap_or(0)
 }
 
-/// The same in bytes, of a number of KiB.
+/// Parses the KiB value after `name` in a `/proc` file, and returns it in bytes.
 pub fn kib(text: &str, name: &str) -> u64 {
     number(text, name) << 10
 }
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_what_is_gone_first() {
+    fn effective_memory_limit_is_the_tightest_limit() {
         let found = |limit: &str, most: &str| {
             let files = |path: &Path| match path.to_str().expect("UTF-8") {
                 "/proc/meminfo" => "MemTotal: 100 kB\nMemAvailable: 60 kB\n".to_owned(),

@@ -32,7 +32,7 @@ pub struct StateMemory {
     machine: fn() -> Option<MemoryLimit>,
     /// The state size below which state is not blamed for memory exhaustion.
     watched_from: OnceLock<usize>,
-    /// Whether state has had half of its limit.
+    /// Whether state has ever exceeded half of its budget.
     was_scarce: Once,
 }
 
@@ -60,7 +60,7 @@ impl StateMemory {
         Self::new(limit, directory)
     }
 
-    /// Up to `limit` bytes in memory, the rest below `directory`.
+    /// Creates a budget of `limit` bytes, beyond which state spills to `directory`.
     pub fn new(limit: usize, directory: impl Into<PathBuf>) -> Self {
         Self {
             limit,
@@ -160,7 +160,7 @@ struct HolderUsage {
 }
 
 impl MemoryShare {
-    /// A holder that uses nothing yet.
+    /// Registers a state holder with no memory usage yet.
     pub fn new(memory: Arc<StateMemory>) -> Self {
         memory.holders.fetch_add(1, Ordering::Relaxed);
         Self { memory, holder: Arc::default(), used: 0 }
@@ -172,7 +172,7 @@ impl MemoryShare {
         Self { memory: self.memory.clone(), holder: self.holder.clone(), used: 0 }
     }
 
-    /// The memory that it is a share of.
+    /// The memory budget that this share belongs to.
     pub fn memory(&self) -> &StateMemory {
         &self.memory
     }
@@ -196,7 +196,7 @@ impl MemoryShare {
     /// [recorded](Self::is_too_large) usage has grown.
     ///
     /// # Errors
-    /// When memory is nearly gone.
+    /// When memory is nearly exhausted.
     pub fn check_growth(&self, more: usize) -> OperatorResult<()> {
         let used = self.holder.used.load(Ordering::Relaxed);
         if used < self.holder.checked.fetch_min(used, Ordering::Relaxed).saturating_add(CHECK_INTERVAL_BYTES)

@@ -154,7 +154,7 @@ impl PendingMerge {
         self.from.iter().any(|run| Arc::ptr_eq(run, &live.run))
     }
 
-    /// Notes that a row was taken out.
+    /// Records that the row at this position was removed during the merge.
     fn note(&mut self, place: u64) {
         if self.taken.last() != Some(&place) {
             self.taken.push(place);
@@ -211,7 +211,7 @@ impl SpilledRows {
     /// checkpoint. Filters and indexes may use a fraction of `memory` bytes.
     ///
     /// # Errors
-    /// When `write` fails, or there is no room on the disk. Then none of the rows is here.
+    /// When `write` fails, or the disk is full. No rows are added in that case.
     pub fn add(
         &mut self,
         memory: usize,
@@ -370,7 +370,7 @@ impl SpilledRows {
         Ok(())
     }
 
-    /// Keeps the rows of some key groups.
+    /// Retains only the rows of the given key groups.
     ///
     /// # Errors
     /// As [`SpilledRows::take`].
@@ -576,10 +576,10 @@ pub struct SpillWriter<'a> {
 }
 
 impl SpillWriter<'_> {
-    /// Adds a row. Its place is not before that of the last one.
+    /// Adds a row. Positions must not decrease.
     ///
     /// # Errors
-    /// When there is no room on the disk.
+    /// When the disk is full.
     pub fn push(&mut self, place: u64, row: &[u8]) -> OperatorResult<()> {
         self.run.push(place, row).map_err(|error| failed(self.directory, &error))
     }
@@ -597,15 +597,15 @@ impl Snapshot {
         self.runs.is_empty()
     }
 
-    /// As [`SpilledRows::page`].
+    /// Reads the next page of rows, like [`SpilledRows::page`].
     fn page(&self, places: &mut Range<u64>, into: &mut RowBytes) -> OperatorResult<()> {
         page(&self.runs, places, into).map_err(|error| failed(&self.directory, &error))
     }
 
-    /// Gives each row with its place, in the order of places.
+    /// Passes each row and its position to `each`, in position order.
     ///
     /// # Errors
-    /// When a file cannot be read or is corrupt, and those of `each`.
+    /// When a file cannot be read or is corrupt, or `each` fails.
     pub fn read(self, mut each: impl FnMut(u64, &[u8]) -> OperatorResult<()>) -> OperatorResult<()> {
         let failed = |error: io::Error| failed(&self.directory, &error);
         let mut rows = MergedRuns::new(self.runs).map_err(failed)?;

@@ -35,7 +35,7 @@ impl Reservation {
         if bytes < MIN_CHECKED_BYTES {
             return Ok(Self(0));
         }
-        // No machine has this much, and the sum cannot overflow.
+        // Cap the size so that the sum of reservations cannot overflow. The cap exceeds any machine's memory.
         let reservation = Self(bytes.min(usize::MAX >> 16));
         let total = RESERVED_BYTES.fetch_add(reservation.0, Ordering::Relaxed) + reservation.0;
         let (limits, address_space) = machine::all_limits();

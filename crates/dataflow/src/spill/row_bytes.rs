@@ -14,17 +14,17 @@ impl RowBytes {
         self.ends.push(self.bytes.len());
     }
 
-    /// How many there are.
+    /// The number of rows.
     pub fn len(&self) -> usize {
         self.ends.len()
     }
 
-    /// How many bytes they have together.
+    /// The total size of the rows, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Whether there are none.
+    /// Whether the buffer has no rows.
     pub fn is_empty(&self) -> bool {
         self.ends.is_empty()
     }
@@ -35,13 +35,13 @@ impl RowBytes {
         self.push(second);
     }
 
-    /// Each of them.
+    /// Iterates over the rows.
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
         let starts = std::iter::once(0).chain(self.ends.iter().copied());
         starts.zip(&self.ends).map(|(start, end)| &self.bytes[start..*end])
     }
 
-    /// Forgets them.
+    /// Removes all rows.
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.ends.clear();

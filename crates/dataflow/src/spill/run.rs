@@ -161,7 +161,7 @@ pub(super) fn end_of(row: &[u8]) -> Timestamp {
 /// The rows of a block that was read.
 #[derive(Clone, Copy)]
 pub(super) struct Block<'a> {
-    /// How many rows of the run come before it.
+    /// The number of rows in the run before this block.
     pub(super) before: u64,
     places: &'a [[u8; 8]],
     ends: &'a [[u8; 4]],
@@ -219,7 +219,7 @@ pub(super) struct RunWriter {
     places: Vec<u64>,
     ends: Vec<u32>,
     rows: Vec<u8>,
-    /// A block ends with the row by which it is at least this large.
+    /// The target block size. A block is finished once it reaches this size.
     block_bytes: usize,
     has_ttl: bool,
 }

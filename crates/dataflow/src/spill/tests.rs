@@ -9,7 +9,7 @@ fn place_of(key: i64) -> u64 {
     place(hash_i64(key), GROUPS)
 }
 
-/// Rows as they are, and as they should be.
+/// The spilled rows under test, with a reference model of the expected rows.
 struct RowsWithModel {
     spilled: SpilledRows,
     expected: BTreeMap<i64, Vec<u8>>,
@@ -96,7 +96,7 @@ fn rows_are_reloaded_exactly_once_despite_merges() {
 }
 
 #[test]
-fn a_place_is_taken_out_of_the_latest_run_that_has_it_or_of_all_that_are_being_merged() {
+fn position_is_removed_from_the_latest_matching_run_or_from_all_merge_inputs() {
     let mut spilled = SpilledRows::new(&std::env::temp_dir(), false);
     // Each run has a key of its own at place 5. The second is too large to be merged with the others.
     let add = |spilled: &mut SpilledRows, run: u8| {
@@ -186,7 +186,7 @@ fn bloom_filters_stay_within_their_shared_budget() {
 }
 
 #[test]
-fn a_merge_counts_while_it_lasts_and_a_snapshot_keeps_no_filter_of_what_was_merged() {
+fn running_merge_counts_as_memory_and_snapshots_retain_no_filters_of_merged_runs() {
     let mut both = RowsWithModel::new(1 << 30);
     let add = |both: &mut RowsWithModel, run: usize| {
         both.add((run * 5_000..(run + 1) * 5_000).map(|key| key as i64), "a")
@@ -210,7 +210,7 @@ fn a_merge_counts_while_it_lasts_and_a_snapshot_keeps_no_filter_of_what_was_merg
 }
 
 #[test]
-fn a_merge_counts_before_it_begins() {
+fn merge_memory_is_accounted_before_the_merge_starts() {
     let mut spilled = SpilledRows::new(&std::env::temp_dir(), false);
     let mut bytes = Vec::new();
     for run in 0..MERGE_FAN_IN as u64 {
@@ -224,7 +224,7 @@ fn a_merge_counts_before_it_begins() {
 }
 
 #[test]
-fn many_rows_that_are_taken_out_during_a_merge_stay_out() {
+fn many_rows_removed_during_a_merge_do_not_reappear() {
     let mut both = RowsWithModel::new(1 << 30);
     let each = MAX_MARKED_ROWS as i64 / 4;
     (0..MERGE_FAN_IN as i64).for_each(|run| both.add(run * each..(run + 1) * each, "a"));
@@ -236,7 +236,7 @@ fn many_rows_that_are_taken_out_during_a_merge_stay_out() {
 }
 
 #[test]
-fn blocks_grow_so_that_indexes_keep_to_their_part() {
+fn blocks_grow_so_that_indexes_stay_within_their_memory_budget() {
     let memory = 512 << 20;
     assert_eq!(block_bytes(memory, 0), *BLOCK_BYTES.start());
     for disk_bytes in [1 << 30, 8 << 30, 32 << 30] {

@@ -87,7 +87,7 @@ impl WideKeyStore {
         !self.is_empty() && self.keys.contains_key(&key)
     }
 
-    /// How many entries a key has here.
+    /// The number of spilled entries of a key.
     pub fn count(&self, key: u32) -> usize {
         self.keys.get(&key).map_or(0, |entries| entries.count as usize)
     }
@@ -116,7 +116,7 @@ impl WideKeyStore {
     /// order.
     ///
     /// # Errors
-    /// When there is no room on the disk, and those of `encode`. Then none of the entries is here.
+    /// When the disk is full, or `encode` fails. No entries are spilled in that case.
     pub fn put<T: Copy>(
         &mut self,
         entries: Vec<(u32, u64, T)>,
@@ -246,7 +246,7 @@ impl WideKeyStore {
         self.close_if_empty();
     }
 
-    /// Keeps the entries of keys that stay, under their new ids.
+    /// Retains only the entries of the retained keys, under their new ids.
     pub fn renumber(&mut self, ids: &Renumbering) {
         for (key, entries) in std::mem::take(&mut self.keys) {
             match ids.get(key) {
@@ -290,7 +290,7 @@ impl WideSnapshot {
     /// request.
     ///
     /// # Errors
-    /// When a file cannot be read or is corrupt, and those of `each`.
+    /// When a file cannot be read or is corrupt, or `each` fails.
     pub fn read(self, mut each: impl FnMut(&[u32], &RowBytes) -> OperatorResult<()>) -> OperatorResult<()> {
         let mut owners = Vec::new();
         let mut part = RowBytes::default();

@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn picked_rows_come_by_key_group_in_their_order_and_a_hot_key_in_several_frames() {
+    fn selected_rows_are_written_in_order_by_key_group_and_a_hot_key_spans_several_frames() {
         let row = |n: u32| (if n.is_multiple_of(3) { i64::from(n % 50) } else { 7 }, n);
         let batch =
             |rows: std::ops::Range<u32>| Records::new(rows.clone().map(row).collect(), vec![0; rows.len()]);

@@ -37,7 +37,7 @@ pub trait KeyedStore {
     /// watermark is restored afterwards.
     ///
     /// # Errors
-    /// When it was written for another layout, or is corrupt.
+    /// When the state was written for another layout, or is corrupt.
     fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()>;
 
     /// Drops all keys outside the `kept` key groups. Called only when the operator is reassigned.
@@ -134,7 +134,7 @@ pub trait SpillDecoder: Send + Sync + 'static {
     /// Decodes rows of one state.
     ///
     /// # Errors
-    /// When they are corrupt.
+    /// When the rows are corrupt.
     fn decode(&self, state: usize, rows: &RowBytes) -> OperatorResult<Self::Batch>;
 }
 
@@ -227,7 +227,7 @@ impl KeyedShare {
     /// Fills an empty store with the subtask's share of the checkpoint.
     ///
     /// # Errors
-    /// Those of the store.
+    /// When the store cannot restore its state.
     pub fn open(store: &mut dyn KeyedStore, context: &OperatorContext) -> OperatorResult<()> {
         Self::adopt(store, context, None)
     }
@@ -235,7 +235,7 @@ impl KeyedShare {
     /// Reassigns the store to another subtask: see [`crate::operator::Operator::reassign`].
     ///
     /// # Errors
-    /// Those of the store.
+    /// When the store cannot drop or restore key groups.
     pub fn reassign(store: &mut dyn KeyedStore, context: &OperatorContext) -> OperatorResult<()> {
         if let Some(kept) = context.keeps_of(&store.share().key_groups) {
             store.retain(&kept)?;
@@ -279,7 +279,7 @@ impl KeyedShare {
     /// Captures the state for a checkpoint.
     ///
     /// # Errors
-    /// Those of the store.
+    /// When the store cannot capture its state.
     pub fn snapshot(store: &mut dyn KeyedStore) -> OperatorResult<Option<SnapshotFn>> {
         let states = store.capture()?;
         let watermark = store.watermark().copied();
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn state_moves_by_key_group_with_the_least_watermark() {
+    fn state_is_redistributed_by_key_group_with_the_minimum_watermark() {
         let mut store = Lists::default();
         KeyedShare::open(&mut store, &context(&[], 0, 1)).expect("nothing to restore");
         assert_eq!(store.watermark, MIN_WATERMARK);
@@ -422,7 +422,8 @@ mod tests {
             seen += part.by_key.len();
         }
         assert_eq!(seen, 500);
-        // The same subtask as the second of two: it keeps what it has of that half.
+        // Reassigned as the second of two subtasks, the store retains its state in that half of the key
+        // groups.
         let mut next = context(&[], 1, 2);
         next.kept = next.key_groups.clone();
         KeyedShare::reassign(&mut store, &next).expect("good");

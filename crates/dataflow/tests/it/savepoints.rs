@@ -174,7 +174,7 @@ fn restored_checkpoint_is_unchanged_unless_claimed() {
 }
 
 #[test]
-fn a_job_that_fails_after_a_savepoint_repeats_nothing() {
+fn failure_after_a_savepoint_commits_no_duplicates() {
     let directory = temp_dir();
     for fuse in [20, 45, 80] {
         let committed = Committed::default();

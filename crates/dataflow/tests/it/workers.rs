@@ -1,5 +1,5 @@
-//! A job on several workers that die, under masters that are replaced: each number is committed exactly once,
-//! and tasks whose master is replaced do not notice.
+//! Runs a job through worker failures and master failovers. Each number is committed exactly once, and tasks
+//! keep running during a master failover.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
