@@ -24,7 +24,7 @@ use crate::udf::TaskWorkers;
 /// What an operator retains between two calls.
 #[derive(Debug, Clone, Copy)]
 pub enum Footprint<'a> {
-    /// Nothing: each batch is processed by itself.
+    /// The operator retains nothing: each batch is processed independently.
     Stateless,
     /// This many bytes, which cannot spill. They are charged on the operator's behalf.
     Resident(usize),
@@ -39,7 +39,7 @@ impl<'a> Footprint<'a> {
     }
 }
 
-/// What the plan determines about state TTL, besides an operator's own TTL.
+/// The planner's state TTL options, apart from the operator's own TTL.
 #[derive(Debug, Clone, Copy)]
 pub struct TtlOptions {
     /// Whether the rows and values of a key expire individually. Older plan versions expire only whole keys.
@@ -78,7 +78,8 @@ pub struct AccountedOperator {
     error_monitor: Option<ErrorMonitor>,
 }
 
-/// The output of a stateless operator outside of `on_batch`. It has the operator's name.
+/// The output of a stateless operator outside of `on_batch`, which rejects rows. It holds the operator's
+/// name.
 struct RejectingOutput<'a>(&'a str);
 
 impl Output<RecordBatch> for RejectingOutput<'_> {
@@ -129,14 +130,14 @@ impl AccountedOperator {
                     self.resident = self.memory.clone().map(MemoryShare::new);
                 }
                 let Some(share) = &mut self.resident else { return Ok(()) };
-                // These bytes cannot spill, but other operators make room for them.
+                // Resident bytes cannot spill, but charging them makes other operators free memory.
                 share.is_too_large(bytes);
                 share.check_growth(0)
             }
         }
     }
 
-    /// Makes a call in which only an operator that retains rows has any to emit.
+    /// Runs a callback in which only a stateful operator may emit rows.
     fn release<T>(
         &mut self,
         out: &mut dyn Output<RecordBatch>,
@@ -350,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn resident_bytes_are_charged_and_released_and_fail_the_job_when_memory_is_gone() {
+    fn resident_bytes_are_charged_and_released_and_fail_the_job_when_out_of_memory() {
         let (memory, mut task, rows) = open(false);
         task.push(0, rows.clone()).unwrap();
         assert_eq!(memory.used(), BATCH_BYTES);
@@ -362,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_buffer_cannot_claim_to_be_stateless() {
+    fn buffering_operator_that_is_declared_stateless_fails() {
         let (_, mut task, rows) = open(true);
         task.push(0, rows).unwrap();
         for error in [task.snapshot().unwrap_err(), task.finish().unwrap_err()] {

@@ -75,7 +75,8 @@ impl ChangelogSort {
         indexed.apply(batch)?;
         // The rows are copied when they are sorted or checkpointed.
         let is_too_large = self.share.is_too_large(2 * indexed.bytes());
-        // The index knows an early retraction only by its hash, so it cannot hand that over.
+        // The index stores only the hash of an early retraction, so it cannot move that retraction to the
+        // external sort.
         let Some(indexed) = self.indexed.take_if(|indexed| is_too_large && !indexed.has_early_retractions())
         else {
             return self.share.check_growth(0);

@@ -184,8 +184,8 @@ impl KeyedLogic for RetractableRows {
                 self.stored.link(slots[row], keys[row], Some(identities[row]), 0);
                 changes.push(if is_matched { UPDATE_AFTER } else { kind }, RowLocation::Input(row));
             } else if !is_matched && self.multiplicity != Multiplicity::Group {
-                // It may still match in a sink. In a group, all retractions but the first are unmatched by
-                // design.
+                // An unmatched retraction may still match a row in the sink. In a group, all retractions but
+                // the first are unmatched by design.
                 self.stored.unmatched_retractions += 1;
                 changes.push(kind, RowLocation::Input(row));
             }

@@ -91,7 +91,7 @@ pub struct RankState {
 struct Partition {
     /// The rows up to the last rank.
     top: RankedRows,
-    /// The rows after it, which may move up. Boxed, since most queries have none.
+    /// The rows beyond the last rank, which may be promoted. Boxed, since most queries have none.
     rest: Option<Box<RankedRows>>,
 }
 
@@ -100,7 +100,7 @@ impl Partition {
         self.rest.get_or_insert_default().insert(position, entry);
     }
 
-    /// Removes a row from the rest, and frees that if it becomes empty.
+    /// Removes a row from `rest`, and frees `rest` if it becomes empty.
     fn take_from_rest<T>(&mut self, take: impl FnOnce(&mut RankedRows) -> Option<T>) -> Option<T> {
         let taken = take(self.rest.as_mut()?);
         self.rest.take_if(|rest| rest.is_empty());

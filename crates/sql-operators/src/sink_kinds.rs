@@ -117,7 +117,7 @@ impl NestedEnforcer {
         let inside =
             children.iter().filter_map(|(_, data_type, child)| self.violations(child, data_type, check));
         let inside = inside.reduce(|a, b| &a | &b).map(|inside| {
-            // The parts of a NULL are arbitrary.
+            // The child values of a NULL are arbitrary.
             let has_violation =
                 |row| array.is_valid(row) && entries(offsets.as_deref(), row).any(|at| inside.value(at));
             BooleanBuffer::collect_bool(array.len(), has_violation)
@@ -148,7 +148,7 @@ impl NestedEnforcer {
 
 /// A value that violates a constraint.
 struct Violation<'t> {
-    /// Its column, followed by field names and indexes.
+    /// The path to the value: its column, followed by field names and indexes.
     path: String,
     data_type: &'t DataType,
     array: ArrayRef,

@@ -183,7 +183,7 @@ impl KeyedStore for Sort {
 
         let count: CapturedState = Box::new(move |writer, max_parallelism| {
             if passed > 0 {
-                // Rows without a key have this hash.
+                // Rows without a key have the hash 0.
                 let group = key_group(0, max_parallelism);
                 writer.keyed_rows(PASSED.0, PASSED.1, group, 0, passed.to_le_bytes().to_vec());
             }

@@ -320,7 +320,7 @@ impl KeyedLogic for UnpassedRows {
             (0..values.len()).map(|row| compared.is_valid(row) && !self.expires).collect();
         for (row, id) in (0..values.len()).filter(|row| unpassed[*row]).zip(&ids) {
             let count = self.entries[*id as usize].1 + if kinds.value(row) == INSERT { 1 } else { -1 };
-            // A retracted row that is not stored was passed before the clock went back.
+            // If a retracted row is not stored, the bound passed it before the clock was set back.
             if count >= 0 {
                 self.set(*id, values[row], count);
                 emitted[row] = self.expires;

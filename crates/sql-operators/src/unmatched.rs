@@ -6,7 +6,7 @@ use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::notice;
 use streamkeeper_dataflow::operator::OperatorContext;
 
-/// The name of the counter. A task has it from its first unmatched retraction on.
+/// The name of the counter, which a task registers at its first unmatched retraction.
 const METRIC: &str = "numUnmatchedRetractions";
 
 /// Counts the unmatched retractions of one operator, and warns unless a state TTL explains them.

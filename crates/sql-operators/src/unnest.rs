@@ -284,7 +284,7 @@ impl Operator<RecordBatch, RecordBatch> for Unnest {
         if let (Some(_), Some(last)) = (&self.finishing, batch.num_rows().checked_sub(1)) {
             self.last_row = Some(match batch.num_columns() {
                 0 => batch.slice(last, 1),
-                // A copy, so that the batch is freed.
+                // Copy the last row, so that its batch can be freed.
                 _ => take_record_batch(&batch, &UInt32Array::from(vec![last as u32]))?,
             });
         }

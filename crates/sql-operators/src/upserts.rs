@@ -60,7 +60,7 @@ struct WaitingDelete {
     due: Timestamp,
 }
 
-/// The operator. All changes of a key must reach the same subtask.
+/// Operator that converts a changelog to upserts. All changes of a key must reach the same subtask.
 pub struct ToUpserts {
     columns: Vec<Field>,
     key: Vec<usize>,
@@ -139,7 +139,7 @@ impl ToUpserts {
         self.drop_keys(released)
     }
 
-    /// Drops those of the keys for which no delete waits.
+    /// Removes the given keys, except those with a delayed delete.
     fn drop_keys(&mut self, mut ids: Vec<u32>) -> OperatorResult<()> {
         if self.rows.len() == 0 {
             return self.clear();
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_keeps_its_order_and_deletes_at_any_batch_size() {
+    fn copied_changelog_retains_its_order_and_its_deletes_at_any_batch_size() {
         let changes = ["-U|1|0", "+U|1|1", "-U|1|1", "+U|2|1", "-D|2|1", "+I|2|2", "-U|3|0"];
         for batch_rows in 1..=changes.len() {
             let [immediate, delayed] = upserts(UpdateHalves::Adjacent, &changes, batch_rows);
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_delete_is_not_overtaken_by_another_spelling_of_its_key() {
+    fn delete_is_not_overtaken_by_a_key_that_collates_equal() {
         let changes = ["-D|Ann|0", "+I|ann|0", "-D|ann|0", "+I|ann|1"];
         for halves in [UpdateHalves::AdjacentDeleteAndInsert, UpdateHalves::Apart] {
             for batch_rows in 1..=changes.len() {
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn separated_halves_become_one_upsert_at_any_batch_size() {
+    fn separated_update_halves_become_one_upsert_at_any_batch_size() {
         let changes = ["-D|1|0", "-U|2|0", "-D|3|0", "+I|1|1", "+U|2|1", "-D|2|1", "+I|2|2"];
         for batch_rows in 1..=changes.len() {
             let [immediate, delayed] = upserts(UpdateHalves::Apart, &changes, batch_rows);

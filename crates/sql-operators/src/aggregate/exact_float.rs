@@ -200,7 +200,7 @@ impl ExactFloatAccumulator {
     fn result(&self, group: u32, scratch: &mut ExactNumber) -> Option<f64> {
         let sums = &self.groups[group as usize];
         match self.function {
-            // It starts from 0.0, so it is never -0.0.
+            // `$SUM0` starts from 0.0, so its result is never -0.0.
             F::Sum0 => Some(0.0 + self.rounded_sum(sums)),
             _ if sums.count == 0 => None,
             F::Sum => Some(self.rounded_sum(sums)),

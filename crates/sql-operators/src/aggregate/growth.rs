@@ -17,7 +17,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use super::{Aggregates, BOX_OVERHEAD_BYTES, TREE_ENTRY_BYTES};
 use crate::batch_size::array_bytes;
 
-/// The subject of the error when memory is short.
+/// Names the state in the out-of-memory error.
 const STATE: &str = "the state of an aggregate function";
 
 /// Free memory is checked after this much growth.

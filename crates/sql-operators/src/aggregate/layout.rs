@@ -158,7 +158,7 @@ impl Layout {
         let first = UInt32Array::from(vec![0; rows.first().map_or(0, |column| column.len())]);
         for ((own, empty), found) in self.calls.iter().zip(found) {
             let known = found.clone().and_then(|found| rows.get(found)).unwrap_or_default();
-            // More than the write times is dropped: the accumulator of a DISTINCT call.
+            // Besides the write times, this drops the accumulator state of a DISTINCT call.
             if known.len() > empty.len() + 1 {
                 notice::warn(
                     "an aggregation was restored without its state TTL or with an older plan version, so its \

@@ -78,7 +78,7 @@ const BOX_OVERHEAD_BYTES: usize = 16;
 /// Approximate heap overhead of a tree entry, given half-full nodes.
 const TREE_ENTRY_BYTES: usize = 48;
 
-/// The subject of the error when memory for results cannot be reserved.
+/// Names the results in the out-of-memory error.
 const RESULTS: &str = "the result of an aggregate function";
 
 /// The state of one aggregate call for all groups of a [`super::keys::GroupTable`].
@@ -251,7 +251,7 @@ impl Aggregates {
         }
         let mut all = Self { calls: Vec::with_capacity(calls.len()), filters, ..Self::default() };
 
-        // Calls without a filter come first, since others can use their values.
+        // Register unfiltered calls first, because filtered calls can share their distinct values.
         let (unfiltered, filtered) =
             (0..calls.len()).partition::<Vec<_>, _>(|at| calls[*at].filter.is_none());
         let mut distinct = vec![None; calls.len()];

@@ -68,7 +68,7 @@ impl SortedValues {
         let position = percentage * (self.total - 1) as f64 + 1.0;
         let lower = position.floor();
         let higher = position.ceil();
-        // With negative counts, several values can reach the position, and the first counts.
+        // With negative counts, several values can reach the position. The first such value is used.
         let mut start = Cursor::START;
         if let Some(cursor) = self.cursors.get(index)
             && self.negative_counts == 0

@@ -11,11 +11,11 @@ use crate::batch_size::{self, MAX_BATCH_BYTES, is_variable, row_bytes, widest_ro
 /// How the size of an aggregate's result depends on the rows of its group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ResultSize {
-    /// It is small whatever the rows are, as for SUM.
+    /// The result is small for any input, as for SUM.
     Fixed,
-    /// It is one of the values, as for MAX of strings.
+    /// The result is one of the input values, as for MAX of strings.
     OneValue,
-    /// It contains all values, as for LISTAGG.
+    /// The result contains all input values, as for LISTAGG.
     AllValues,
 }
 

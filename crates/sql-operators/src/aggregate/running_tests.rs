@@ -78,7 +78,7 @@ proptest! {
     }
 
     #[test]
-    fn variances_and_multisets(batches in batches()) {
+    fn running_variances_and_multisets_match_row_by_row_results(batches in batches()) {
         check(|| Variance::new(AggregateFunction::VarSamp, ArrowType::Float64), &batches, integers);
         let multiset = DataType::from(TypeKind::Multiset(Box::new(TypeKind::Int.into()))).to_arrow();
         let collect = || ValueCountAccumulator::new(&ArrowType::Int32, ValueCountResult::All(multiset.clone()));

@@ -65,7 +65,8 @@ impl ResultIndices {
     /// `positions[i]` is the index of row `i`'s group among the `touched` groups.
     pub(super) fn new(selection: &Selection<'_>, touched: usize, positions: &[u32]) -> Self {
         let mut current = (0..touched as u32).collect::<Vec<_>>();
-        // First the results of the selected rows; the others leave their groups as they were.
+        // Assign the results of the selected rows first. Unselected rows leave their group's result
+        // unchanged.
         let mut after = vec![0; positions.len()];
         match &selection.rows {
             Some(rows) => rows.iter().zip(touched as u32..).for_each(|(row, at)| after[*row as usize] = at),

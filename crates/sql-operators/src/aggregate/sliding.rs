@@ -41,7 +41,7 @@ enum Strategy {
 struct SlidingCall {
     call: AggregateCall,
     strategy: Strategy,
-    /// Its columns in [`SliceState::columns`].
+    /// The call's columns in [`SliceState::columns`].
     columns: Range<usize>,
     /// The accumulators of this call alone.
     aggregates: Aggregates,

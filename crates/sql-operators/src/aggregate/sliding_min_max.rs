@@ -35,7 +35,7 @@ struct Frame {
     restored: BTreeMap<Rank, i64>,
     /// The remaining values, oldest first.
     values: VecDeque<Rank>,
-    /// Those of `values` that no later one exceeds. They are in descending order.
+    /// The monotonic queue: the entries of `values` that no later entry exceeds, in descending order.
     candidates: VecDeque<Rank>,
 }
 
@@ -243,7 +243,7 @@ mod tests {
 
         /// Each accumulator regularly continues from the state of the other.
         #[test]
-        fn results_and_state_are_those_of_counted_values(
+        fn results_and_state_match_the_value_count_accumulator(
             steps in prop::collection::vec((0u8..12, prop::option::of(-5i64..5)), 0..80),
             greatest in any::<bool>(),
             data_type in prop::sample::select(vec![ArrowType::Int32, ArrowType::Float64, ArrowType::Decimal128(9, 2)]),

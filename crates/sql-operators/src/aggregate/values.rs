@@ -19,7 +19,8 @@ use crate::{batch_size, work};
 /// Encodes a NULL string. It is not valid UTF-8.
 const NULL_TEXT: &[u8] = &[0xff];
 
-/// A retraction scans this many values. If it does not find its own among them, the list is indexed.
+/// Maximum number of values that a retraction scans. If the retracted value is not among them, the list is
+/// indexed.
 const MAX_SCANNED_VALUES: usize = 32;
 
 /// Approximate size of a value's entry in the index, with the gap that its removal may leave.
@@ -277,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn strings_and_nulls_survive_their_encoding() {
+    fn strings_and_nulls_round_trip() {
         let texts: ArrayRef = Arc::new(StringArray::from(vec![Some("ÿ"), None, Some(""), None, Some("b")]));
         let codec = ValueCodec::new(&ArrowType::Utf8).unwrap();
         let encoded = codec.encode(&texts).unwrap();

@@ -17,9 +17,10 @@ use crate::keys::key_columns;
 #[derive(Debug, Clone)]
 #[doc(hidden)]
 pub enum FailedRowMatch {
-    /// Its retraction, which has the same values in the columns that the fallible expressions read.
+    /// The row's retraction cancels it. Both have the same values in the columns that the fallible
+    /// expressions read.
     Retraction { columns: Vec<usize> },
-    /// The next change of its key, since the input may omit the old rows of updates.
+    /// The next change of the row's key cancels it, since the input may omit the old rows of updates.
     Upsert {
         key: Vec<usize>,
         /// The projection for a delete that fails. `None` is a computed output that is no part of the key.
@@ -108,7 +109,7 @@ impl Calc {
             match output.eval(row).and_then(|value| value.into_array(1)).map_err(failed) {
                 Ok(value) => columns.push(value),
                 Err(error) if error.is_recoverable() => return Err(error),
-                // The key itself fails, so no version was emitted.
+                // Evaluating the key fails too, so no earlier version of the row was emitted.
                 Err(_) => return Ok(None),
             }
         }

@@ -54,7 +54,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(streamkeeper_test_rounds::count(1000, 20_000) as u32))]
 
     #[test]
-    fn sharing_changes_neither_rows_nor_failures(
+    fn sharing_subexpressions_changes_neither_rows_nor_failures(
         steps in vec((0..6_u8, any::<[Index; 3]>()), 0..12),
         filter in option::of(any::<Index>()),
         outputs in option::weighted(0.8, vec(any::<Index>(), 0..4)),

@@ -21,7 +21,8 @@ const MAX_MESSAGES: usize = 256;
 /// The id of the entry that counts the rows beyond [`MAX_ENTRIES`].
 const OVERFLOW_ID: u64 = u64::MAX;
 
-/// Fewer barriers in a row may find different transient errors by chance.
+/// Minimum number of consecutive declined barriers that fails the job. Fewer could each hit a different
+/// transient error by chance.
 const MIN_DECLINED_BARRIERS: u32 = 3;
 
 /// The limit of [`Ledger::net_failing_time`], in timeouts.
@@ -29,9 +30,10 @@ const MAX_NET_FAILING_TIMEOUTS: u32 = 4;
 
 #[derive(Debug)]
 struct PendingError {
-    /// The number of rows. A key's entry stays at 0 while it loses its age, which thus survives an update.
+    /// The number of failed rows. A key's entry stays at 0 rows while its age decays, so the age survives an
+    /// update.
     rows: u64,
-    /// The time of the first check that found it.
+    /// The time of the first check that found this error.
     since: Option<Duration>,
     error: Arc<OperatorError>,
 }
@@ -44,7 +46,7 @@ pub(super) struct Ledger {
     /// The sum of the entries' rows.
     rows: u64,
     latest_error: Option<Arc<OperatorError>>,
-    /// Ids are keys, which survive updates.
+    /// Whether entry ids identify keys, and therefore stay the same across updates.
     is_keyed: bool,
     /// The time with pending errors less the time without, since the last barrier without any.
     net_failing_time: Duration,
@@ -138,7 +140,7 @@ impl Ledger {
             return Ok(());
         }
         if !self.is_keyed {
-            // One sample says little about a long step.
+            // Cap the elapsed time, because a single check is weak evidence for a long interval.
             self.net_failing_time += elapsed.min(self.timeout);
         }
 

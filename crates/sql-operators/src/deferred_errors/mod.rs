@@ -38,7 +38,7 @@ const CHECK_INTERVAL_MS: i64 = 250;
 pub struct ErrorTimeout {
     /// The timeout in an idle job.
     pub idle: Duration,
-    /// How many times longer it is in a job that is catching up with its input.
+    /// The factor by which the timeout grows while the job is processing a backlog.
     pub backlog_factor: u32,
 }
 

@@ -64,7 +64,7 @@ struct Buffer {
     batches: Vec<RecordBatch>,
     rows: usize,
     bytes: usize,
-    /// The memory that sorting them takes.
+    /// The memory needed to sort the buffered rows.
     sort_bytes: usize,
 }
 
@@ -127,7 +127,7 @@ impl ExternalSort {
             }
             self.rows_after_pruning = self.buffer.rows;
         }
-        // The runs take memory too, which tiny further runs would not relieve.
+        // Spilled runs use memory too, and spilling more tiny runs would not reduce that usage.
         let is_worthwhile = self.charge() && self.buffer.charge() > self.share.part() / 4;
         if is_worthwhile && self.retry_at.is_none_or(|at| at <= Instant::now()) {
             self.spill()?;

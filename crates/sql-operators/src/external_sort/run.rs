@@ -23,7 +23,7 @@ pub(super) struct Run {
     /// Where the next record begins in `page`.
     offset: usize,
     source: Source,
-    /// How many merges its records have been through.
+    /// The number of merges that the run's records have been through.
     pub(super) level: u32,
 }
 

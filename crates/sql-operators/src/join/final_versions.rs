@@ -26,7 +26,8 @@ pub struct FinalVersionJoin {
     /// The left's processing-time column.
     left_time: usize,
     clock: Arc<dyn Clock>,
-    /// Not stored: an input that has ended reports that again after a restore.
+    /// Whether the right input has ended. It is not checkpointed, because the input reports its end again
+    /// after a restore.
     has_right_ended: bool,
     /// Rows or a watermark may be waiting for the end of the right input.
     has_pending: bool,

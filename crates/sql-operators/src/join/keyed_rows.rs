@@ -130,7 +130,8 @@ impl KeyedRows {
         Ok(())
     }
 
-    /// Replaces [`KeyedRows::open`] where retractions may never come: it is called before the first one.
+    /// Builds the content index lazily, before the first retraction. Use it instead of [`KeyedRows::open`] if
+    /// retractions may never arrive.
     pub(crate) fn index_linked_rows(&mut self) -> OperatorResult<()> {
         if self.index.is_some() {
             return Ok(());

@@ -78,7 +78,7 @@ impl LookupJoin {
     /// Charges the cached rows, and checks that the index has room for `more` keys.
     fn charge(&mut self, more: usize) -> OperatorResult<()> {
         let Some(share) = &mut self.share else { return Ok(()) };
-        // The cache cannot spill, but other operators make room for it.
+        // The cache cannot spill, but charging it makes other operators free memory.
         share.is_too_large(self.keys.bytes(more) + self.rows.bytes());
         share.check_growth(self.keys.bytes(more).saturating_sub(self.keys.bytes(0))).map_err(|error| {
             OperatorError::fatal(format!(

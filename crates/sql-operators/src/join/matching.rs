@@ -24,7 +24,7 @@ pub struct ChangeHandling {
     /// How each input identifies its rows. `None`: by all columns.
     pub identities: [Option<RowIdentity>; 2],
     pub netting: Option<Netting>,
-    /// Some state of the job expires.
+    /// Whether any state of the job has a TTL.
     pub has_ttl: bool,
 }
 
@@ -32,7 +32,7 @@ impl ChangeHandling {
     /// `None` if the retractions of the input can be joined as they are.
     pub(super) fn matching(&self, input: usize) -> Option<RetractionMatching> {
         let identity = self.identities[input].as_ref();
-        // Netting needs it too, or an unmatched retraction would cancel a new row.
+        // Netting also requires matching. Otherwise an unmatched retraction would cancel a new row.
         if identity.is_none() && self.netting != Some(Netting::All) {
             return None;
         }
@@ -59,7 +59,8 @@ pub(super) struct MatchedChanges {
 }
 
 impl RetractionMatching {
-    /// `identities` has the [`KeyedRows::content`] of each row. The stored rows with those must be in memory.
+    /// Matches the retractions of a batch. `identities` has the [`KeyedRows::content`] of each row. Stored
+    /// rows with these hashes must be in memory.
     pub(super) fn apply(
         self,
         stored: &KeyedRows,

@@ -26,10 +26,9 @@ use crate::keys::{hash_columns, key_columns};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[doc(hidden)]
 pub enum Netting {
-    /// Only rows that the batch adds and then retracts. An update that changes nothing must still renew a
-    /// TTL.
+    /// Cancels only rows that the batch adds and then retracts. A no-op update must still renew a TTL.
     TransientRows,
-    /// Also rows that it retracts and then adds again.
+    /// Also cancels rows that the batch retracts and then adds again.
     All,
 }
 
@@ -53,7 +52,8 @@ impl Netting {
         Ok(RecordBatch::try_new(batch.schema(), columns)?)
     }
 
-    /// `contents` numbers the distinct rows, below the number of changes.
+    /// Finds the changes that are not cancelled. `contents` gives equal rows the same id, which is less than
+    /// the number of changes.
     fn survivors(self, kinds: &[i8], contents: &[usize], null_keys: Option<&[bool]>) -> Survivors {
         let count = kinds.len();
         let mut survives = vec![true; count];

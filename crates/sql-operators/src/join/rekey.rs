@@ -51,7 +51,7 @@ struct StoredSide {
     computed: Vec<ExprRef>,
 }
 
-/// Takes restored rows of an input.
+/// A callback that receives the restored rows of an input.
 pub(crate) type RowConsumer<'a> = &'a mut dyn FnMut(usize, RecordBatch) -> OperatorResult<()>;
 
 impl StoredKeys {

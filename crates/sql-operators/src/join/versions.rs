@@ -59,7 +59,7 @@ struct Version {
 }
 
 impl Version {
-    /// The first time for which it can be valid.
+    /// The earliest time at which the version can be valid.
     fn start(&self) -> i64 {
         self.event_time.max(self.validity.after.saturating_add(1))
     }

@@ -418,7 +418,7 @@ impl ColdState {
             warn_about_spilling(self.share.memory());
         }
         match self.write_run(state, states, access, &ids) {
-            // `make_room` retries, and reports the failure.
+            // `make_room` will retry the spill and report the failure.
             Err(error) if error.is_recoverable() => return Ok(()),
             written => written?,
         };

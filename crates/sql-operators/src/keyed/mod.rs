@@ -642,7 +642,8 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
         let previous = self.tiers.state.watermark().copied();
         self.tiers.state.on_watermark(watermark, &mut self.tiers.access, out)?;
         while self.tiers.reload_due_keys(watermark)? {
-            // Reloaded keys see the same advance as those in memory: their rows have not become late.
+            // Replay the same watermark advance for reloaded keys as for in-memory keys, so that their rows
+            // do not count as late.
             if let Some((current, previous)) = self.tiers.state.watermark().zip(previous) {
                 *current = previous;
             }

@@ -30,7 +30,7 @@ pub(crate) struct PendingRows<T> {
     arrivals: u64,
     /// The number of rows of each key.
     counts: Vec<u32>,
-    /// Sorted by key and position. Every change drops it.
+    /// The index of the rows, sorted by key and position. Every change invalidates it.
     by_key: OnceLock<Vec<PendingRow<T>>>,
 }
 
@@ -207,7 +207,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(32))]
 
         #[test]
-        fn rows_leave_by_time_and_then_by_arrival(
+        fn rows_are_popped_in_time_order_and_then_in_arrival_order(
             steps in prop::collection::vec((0u8..60, 0i64..40, 0u32..4), 0..400),
         ) {
             let mut pending = PendingRows::new();

@@ -114,8 +114,8 @@ impl Ttl {
         let mut expired = Vec::new();
         for &id in ids {
             if id != NO_GROUP && self.expiry(id) <= now {
-                // A key with pending rows starts a new period, as in Flink. For other keys, this skips
-                // repeated ids.
+                // A key with pending rows starts a new TTL period, as in Flink. For other keys, the new
+                // access time causes repeated ids to be skipped.
                 self.set(id, now);
                 if !state.has_pending_rows(id) {
                     expired.push(id);
@@ -170,7 +170,7 @@ impl Ttls {
         }
     }
 
-    /// The subtask starts or is reassigned. A sweep that is already scheduled is not postponed.
+    /// Called when the subtask starts or is reassigned. A sweep that is already scheduled is not postponed.
     pub(super) fn open(&mut self, clock: &Arc<dyn Clock>) {
         self.clock = Arc::clone(clock);
         for ttl in self.ttls.iter_mut().filter(|ttl| ttl.is_enabled()) {
@@ -208,7 +208,8 @@ impl Ttls {
         self.index_of(state).map_or(Timestamp::MAX, |index| self.ttls[index].expiry(id))
     }
 
-    /// The expiry that a key is spilled with. One with pending rows has none until they are processed.
+    /// The expiry time to store with a spilled key. A key with pending rows does not expire until they are
+    /// processed.
     pub(super) fn spilled_expiry(&self, operator: &impl KeyedLogic, state: usize, id: u32) -> Timestamp {
         let expiry = self.expiry(state, id);
         if expiry < Timestamp::MAX && operator.has_pending_rows(id) { Timestamp::MAX } else { expiry }

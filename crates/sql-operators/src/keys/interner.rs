@@ -216,7 +216,7 @@ impl<K: KeyStorage> KeyInterner<K> {
 mod tests {
     use super::*;
 
-    /// All of these have the same hash.
+    /// A test key whose values all have the same hash.
     #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
     struct CollidingKey(usize);
 

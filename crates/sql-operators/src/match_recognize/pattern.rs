@@ -1,9 +1,9 @@
 //! Compiles patterns to an NFA and runs it, as Flink's CEP library does. A transition either consumes a row
 //! or proceeds without one.
 //!
-//! The module performs no I/O: the caller that drives a [`Nfa`] reports which rows satisfy each variable.
-//! The rows of a match are contiguous and the variables occur in order, so a [`PartialMatch`] match consists
-//! of its first row and a row count per variable.
+//! The module performs no I/O: the caller that drives an [`Nfa`] reports which rows satisfy each variable.
+//! The rows of a match are contiguous and the variables occur in order, so a [`PartialMatch`] consists of its
+//! first row and a row count per variable.
 //!
 //! Invariant: among several matches, the one that started first is emitted first, and only after all partial
 //! matches that started earlier have failed.
@@ -18,7 +18,7 @@ pub use crate::pattern::{PatternElement, SkipStrategy};
 pub struct PartialMatch {
     /// The index of the current NFA state.
     pub state: usize,
-    /// The number of its first row in the partition.
+    /// The sequence number of the match's first row in the partition.
     pub start: u64,
     /// The number of rows that each variable has matched.
     pub rows: Vec<u32>,
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_match_waits_for_attempts_that_began_earlier() {
+    fn complete_match_waits_for_partial_matches_that_started_earlier() {
         assert_eq!(run("a b", SkipStrategy::ToNextRow, "XXX"), ["0:[1, 1]", "1:[1, 1]"]);
         assert_eq!(run("a b", SkipStrategy::PastLastRow, "XXXX"), ["0:[1, 1]", "2:[1, 1]"]);
         assert_eq!(run("a b+ c", SkipStrategy::ToLast(1), "abbcaXbc"), ["0:[1, 2, 1]", "4:[1, 2, 1]"]);

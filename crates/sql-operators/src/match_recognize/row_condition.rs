@@ -37,7 +37,7 @@ pub enum RowCondition {
     Aggregate(Option<usize>, Box<AggregateCall>),
     /// The function, its result if an operand is NaN, and the operands.
     Compare(fn(Ordering) -> bool, bool, Box<[Self; 2]>),
-    /// AND or OR, by the value of an operand that decides it.
+    /// AND or OR, identified by the operand value that short-circuits it.
     Logic(bool, Box<[Self; 2]>),
     Not(Box<Self>),
     IsNull(Box<Self>),
@@ -86,7 +86,7 @@ fn value_at(array: &ArrayRef, row: usize) -> Option<Value<'_>> {
 }
 
 impl RowCondition {
-    /// The columns of `expr` are `reads`. `None`: it is not supported.
+    /// Compiles `expr`, whose input columns are `reads`. Returns `None` if the expression is unsupported.
     pub fn compile(expr: &ScalarExpr, reads: &[MatchReference]) -> Option<Self> {
         (expr.depth() <= MAX_DEPTH).then(|| Self::of(expr, reads)).flatten()
     }
@@ -174,7 +174,7 @@ impl RowCondition {
         self.eval(found, store) == Some(Value::Boolean(true))
     }
 
-    /// `None` is NULL.
+    /// Evaluates the condition. Returns `None` for NULL.
     fn eval<'a>(&'a self, found: &MatchView<'_>, store: &'a RowStore) -> Option<Value<'a>> {
         let eval = |operand: &'a Self| operand.eval(found, store);
         Some(match self {

@@ -24,7 +24,7 @@ pub(super) enum AlignmentEvent {
 #[derive(Clone)]
 enum ShardPosition {
     Initial,
-    /// The shard is of an earlier release, or has mixed two versions.
+    /// The shard runs an earlier release, or has mixed two table versions.
     Unversioned,
     At(Provenance),
 }

@@ -91,7 +91,7 @@ impl Reader {
         self.snapshot.as_ref().map_or(Ok(None), |snapshot| snapshot.version_of(&self.name, should_continue))
     }
 
-    /// The versions that all shards can serve. `None` means that a shard is of an earlier release.
+    /// The versions that all shards can serve. `None` means that a shard runs an earlier release.
     pub(super) fn versions(
         &self,
         should_continue: ShouldContinue<'_>,

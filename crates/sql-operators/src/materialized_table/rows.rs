@@ -57,7 +57,7 @@ pub(super) struct TableRows {
     store: RowStore,
     /// The row slot of each key.
     slots: Vec<u32>,
-    /// 0 while rows are restored.
+    /// The current epoch, which is 0 during a restore.
     pub(super) epoch: Epoch,
     /// The sum of all counts.
     pub(super) total: i64,

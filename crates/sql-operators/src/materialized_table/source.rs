@@ -186,7 +186,8 @@ impl BatchSender {
         };
         let aligner = ShardAligner::new(answers.len());
         let checked_at = Mutex::new(Instant::now());
-        // A TaskManager that is cut off from its leader would go on answering.
+        // Check the table's location, because a TaskManager that is partitioned from its leader would keep
+        // responding.
         let has_moved = || -> Result<bool, ShardError> {
             let mut checked_at = checked_at.lock().unwrap_or_else(PoisonError::into_inner);
             if checked_at.elapsed() < LOCATION_CHECK_INTERVAL {

@@ -5,8 +5,8 @@
 //! the change. The operator therefore evaluates the window on those rows only, as if they were the partition,
 //! once without the change and once with it.
 //!
-//! Invariant: a row whose frame is cut off by the selection has no change in its frame. Its two results are
-//! wrong but equal, so they are not emitted.
+//! Invariant: a row whose frame is truncated by the selection has no change in its frame. Its old and new
+//! results are wrong but equal, so they are not emitted.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -60,7 +60,7 @@ impl Reach {
         Some(reach)
     }
 
-    /// Extends the reach to the offsets in `rows`. Every row must pass here before it is stored.
+    /// Extends the reach to the offsets in `rows`. It must be called for every row before the row is stored.
     pub(super) fn observe(&mut self, rows: &RecordBatch) {
         for (column, direction) in self.offsets.clone() {
             let offsets = rows.column(column).as_primitive_opt::<Int32Type>();
@@ -116,8 +116,8 @@ pub(super) struct Neighborhoods<'a> {
 
 impl<'a> Neighborhoods<'a> {
     pub(super) fn new(margin: usize, is_running: bool) -> Self {
-        // One more group holds the peers of the changed row. The first row of yet another ends the last
-        // group.
+        // Running aggregates need two more peer groups: one holds the changed row's peers, and the first row
+        // of the other marks the end of the last group.
         let margin = margin.saturating_add(if is_running { 2 } else { 0 });
         Self { margin, is_running, before: Vec::new(), after: Vec::new() }
     }
@@ -129,7 +129,7 @@ impl<'a> Neighborhoods<'a> {
         for edits in edits.chunk_by(|a, b| a.position == b.position) {
             let Edit { position, slot, is_insert, .. } = &edits[0];
             self.add_gap(key, partition, previous, Some(position));
-            // Two edits are a row that the same batch inserted and removed.
+            // Two edits at one position mean that the same batch inserted and removed the row.
             if edits.len() == 1 {
                 if *is_insert { &mut self.after } else { &mut self.before }.push((key, position, *slot));
             }

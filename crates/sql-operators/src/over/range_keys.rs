@@ -71,7 +71,7 @@ impl RangeKeys {
         match &self.values {
             Values::Exact { values, distance_factor, offset_factor } => {
                 let value = |row: usize| i256::from_i128(values[row].unwrap_or_default());
-                // At most 39 digits times 38, which 256 bits hold.
+                // The product of a 39-digit and a 38-digit number fits in 256 bits.
                 let distance = value(to).wrapping_sub(value(from)).wrapping_mul(*distance_factor);
                 distance.cmp(&i256::from_i128(offset.into()).wrapping_mul(*offset_factor))
             }

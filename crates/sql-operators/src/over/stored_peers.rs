@@ -32,7 +32,7 @@ impl StoredPeers {
         }
     }
 
-    /// `aggregates` must not have seen the appended rows yet.
+    /// Adds the peers' old results. Call it before the appended rows are added to `aggregates`.
     pub(super) fn add_old_results(
         &self,
         aggregates: &Aggregates,

@@ -105,7 +105,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
 
     #[test]
-    fn rows_frames(batches in batches(), start in -4..3i64, length in 0..4i64) {
+    fn rows_frames_match_full_recomputation(batches in batches(), start in -4..3i64, length in 0..4i64) {
         let frame = Frame { rows: true, start: Bound::Offset(start), end: Bound::Offset(start + length) };
         let of_integers = [F::Sum, F::Avg, F::Min, F::FirstValue, F::LastValue, F::ArrayAgg];
         let mut calls = Vec::from(of_integers.map(|function| call(function, &[INTEGER])));
@@ -117,14 +117,14 @@ proptest! {
     }
 
     #[test]
-    fn lag_and_lead(batches in batches(), arguments in 1..4usize, is_lead: bool) {
+    fn lag_and_lead_match_full_recomputation(batches in batches(), arguments in 1..4usize, is_lead: bool) {
         let function = if is_lead { F::Lead } else { F::Lag };
         let spec = spec(RUNNING, vec![call(function, &[INTEGER, OFFSET, INTEGER][..arguments])]);
         assert_same_changelog(|| SortedOver::recomputing(&spec, &[ORDER], 0, true), &batches);
     }
 
     #[test]
-    fn running_aggregates(mut batches in batches(), rows: bool) {
+    fn running_aggregates_match_full_recomputation(mut batches in batches(), rows: bool) {
         // Most rows are appended, and many tie with the last stored row.
         for (number, (changes, _)) in (0u8..).zip(&mut batches) {
             for (_, order, _, _, retracts) in changes {
@@ -141,7 +141,7 @@ proptest! {
     }
 
     #[test]
-    fn running_lag(mut batches in batches(), arguments in 1..4usize, rows: bool, drift in 0..4u8) {
+    fn running_lag_matches_full_recomputation(mut batches in batches(), arguments in 1..4usize, rows: bool, drift in 0..4u8) {
         // With a drift, most rows arrive near the end of their partition, and some are appended.
         for (number, (changes, _)) in (0u8..).zip(&mut batches) {
             for (_, order, _, offset, _) in changes {

@@ -88,7 +88,7 @@ impl RankChanges {
                 continue;
             }
             let edits = &edits[edits.partition_point(|edit| edit.position.0 < *order)..];
-            // Two edits at one position are a row that the same batch inserted and removed.
+            // Two edits at one position mean that the same batch inserted and removed the row.
             let rows = edits.chunk_by(|a, b| a.position == b.position);
             for edits in rows.take_while(|edits| edits[0].position.0 == *order) {
                 if let [Edit { slot, is_insert: true, .. }] = edits {

@@ -100,7 +100,7 @@ struct PendingPartitions {
     batches: Vec<RecordBatch>,
     rows: usize,
     bytes: usize,
-    /// The further memory that evaluating them takes.
+    /// The additional memory needed to evaluate the pending rows.
     evaluation_bytes: usize,
 }
 
@@ -138,7 +138,7 @@ impl Evaluator<'_> {
             + batch.project(&arguments.collect::<Vec<_>>())?.num_bytes() * ARGUMENT_COPIES;
         pending.batches.push(batch);
 
-        // A partition cannot spill, but other operators make room for it.
+        // A partition cannot spill, but charging it makes other operators free memory.
         self.share.is_too_large(pending.bytes + pending.evaluation_bytes);
         self.share.check_growth(pending.evaluation_bytes).map_err(|error| {
             OperatorError::fatal(format!(

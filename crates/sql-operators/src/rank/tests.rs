@@ -71,7 +71,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn a_limit_column_keeps_the_filtered_changelog(batches in batches(), changelog: bool) {
+    fn limit_column_pushdown_preserves_the_filtered_changelog(batches in batches(), changelog: bool) {
         let spec = RankSpec {
             input: columns(3),
             partition: vec![0],
@@ -94,7 +94,7 @@ proptest! {
     }
 
     #[test]
-    fn a_last_rank_keeps_the_filtered_table(batches in batches(), changelog: bool, is_dense: bool, last in 0..5u64) {
+    fn last_rank_pushdown_preserves_the_filtered_table(batches in batches(), changelog: bool, is_dense: bool, last in 0..5u64) {
         let function = if is_dense { AggregateFunction::DenseRank } else { AggregateFunction::Rank };
         let spec = OverSpec {
             input: columns(3),

@@ -91,7 +91,7 @@ pub struct FiringState {
 struct WindowGroup {
     /// The watermark that closes the window.
     closes_at: Timestamp,
-    /// Its entry in the event timers: when the window closes, or when the group is dropped.
+    /// The time of the group's event-time timer: when the window closes, or when the group is dropped.
     due: Timestamp,
     pending: Option<PendingChange>,
 }
@@ -100,7 +100,7 @@ struct WindowGroup {
 struct PendingChange {
     /// The slot of the row that was emitted last, or [`NO_ROW`].
     emitted: u32,
-    /// Its entry in the delay timers.
+    /// The time of the group's delay timer.
     timer: Option<Timestamp>,
 }
 
@@ -217,8 +217,8 @@ impl FiringState {
     /// Replaces a group's pending change, and sets its timers accordingly.
     fn register(&mut self, id: u32, closes_at: Timestamp, pending: Option<PendingChange>) {
         self.unregister(id);
-        // A timer does not wait for a close that has passed. Without one, the next watermark emits the
-        // change.
+        // A change with a delay timer does not wait for a window that has already closed. Without a timer,
+        // the next watermark emits the change.
         let waits_for_close = pending.is_some_and(|it| it.timer.is_none() || closes_at > self.watermark);
         let due = if waits_for_close { closes_at } else { self.expires_at(closes_at) };
         self.event_timers.insert((due, id));

@@ -34,7 +34,8 @@ pub(super) struct Session {
     pub(super) start: i64,
     pub(super) end: i64,
     pub(super) slot: u32,
-    /// When it last changed. Sessions are merged in this order, which functions such as LISTAGG reveal.
+    /// When the session last changed. Sessions are merged in this order, which affects functions such as
+    /// LISTAGG.
     change: u32,
 }
 

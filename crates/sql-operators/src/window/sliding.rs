@@ -23,7 +23,7 @@ use crate::keys::GroupTable;
 /// Windows of fewer slices are merged anew, which needs less memory.
 pub(super) const MIN_SLIDING_SLICES: i64 = 8;
 
-/// The state of a larger slice may not fit into one batch.
+/// Maximum size of a cached slice. The state of a larger slice may not fit into one batch.
 const MAX_SLICE_BYTES: usize = 256 << 20;
 
 /// The cache takes up to about this many times the memory of its slices.

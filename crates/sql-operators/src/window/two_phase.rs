@@ -67,7 +67,7 @@ impl Operator<RecordBatch, RecordBatch> for LocalWindowAggregate {
         let slices = self.slices.as_mut().ok_or_else(not_open)?;
         slices.add(&batch)?;
 
-        // Emitting early is this operator's way to spill.
+        // Under memory pressure, this operator flushes its partial results instead of spilling.
         let is_too_large = self.share.as_mut().ok_or_else(not_open)?.is_too_large(slices.bytes());
         if is_too_large || self.rows >= MAX_LOCAL_ROWS { self.flush(out) } else { Ok(()) }
     }

@@ -77,8 +77,7 @@ impl WriteAheadBuffer {
         if self.has_backlog && !tiers.state.has_ready_keys() {
             self.has_backlog = tiers.reload_due_keys(tiers.state.committed())?;
             if !self.has_backlog {
-                // Returns the memory of the emitted rows. Any earlier, this could spill the reloaded keys
-                // again.
+                // Free the memory of the emitted rows. Doing so earlier could spill the reloaded keys again.
                 tiers.make_room(0)?;
             }
         }

@@ -176,7 +176,7 @@ impl BufferedChanges {
         Ok(())
     }
 
-    /// Cuts the committed changes off a key's list, and returns the slot of the newest of them, or
+    /// Detaches the committed changes from a key's list, and returns the slot of the newest of them, or
     /// [`NO_ROW`].
     fn detach_committed(&mut self, key: u32) -> u32 {
         let uncommitted = self.slots_of(key).take_while(|slot| self.sequence(*slot) > self.committed);
@@ -350,7 +350,8 @@ impl KeyedLogic for BufferedChanges {
                 self.remove_newest(key);
             }
 
-            // Only a retained retraction can be left. It names the row that the sink has, unlike a later one.
+            // The only unsealed change that can remain is a retained retraction. Unlike a later retraction,
+            // it identifies the row that the sink stores.
             if self.changes[slot as usize].is_retraction && self.unsealed_change(key).is_some() {
                 self.rows.remove(slot);
             } else {

@@ -133,7 +133,7 @@ fn simulate(firing: Firing, changelog: bool, memory: usize, mut seed: u64) {
 }
 
 #[test]
-fn each_trigger_shows_the_results_that_are_due_across_restores_and_spills() {
+fn each_trigger_emits_the_due_results_across_restores_and_spills() {
     let mut seed = 0;
     for early_delay_ms in [None, Some(0), Some(DELAY_MS)] {
         for (late_delay_ms, lateness_ms) in [(0, 0), (0, 1_500), (DELAY_MS, 1_500)] {
