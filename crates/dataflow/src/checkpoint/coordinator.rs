@@ -47,7 +47,7 @@ pub type Subtask = (VertexId, usize);
 /// When to take checkpoints. Names are those of Flink's `execution.checkpointing.*`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CoordinatorConfig {
-    /// `interval`; `None` takes only the final one.
+    /// `interval`: the time between periodic checkpoints. With `None`, only the final checkpoint is taken.
     pub interval_ms: Option<i64>,
     /// `timeout`: a checkpoint that takes longer is aborted.
     pub timeout_ms: i64,
@@ -189,7 +189,7 @@ pub struct CheckpointCoordinator {
     snapshot: Arc<ConfigSnapshot>,
     /// No completed checkpoint holds `snapshot`.
     changed: bool,
-    /// A change causes no checkpoint before this time.
+    /// A configuration change triggers no checkpoint before this time.
     change_not_before: Timestamp,
     requests: RequestQueue,
     replay: Option<Replay>,
@@ -244,7 +244,7 @@ impl CheckpointCoordinator {
         let interval_ms = self.config.interval_ms.unwrap_or(MAX_RESCUE_DELAY_MS);
         self.suspended = false;
         self.next_trigger = Some(now_ms + interval_ms.clamp(MIN_RESCUE_DELAY_MS, MAX_RESCUE_DELAY_MS));
-        // The next failure is again one too many.
+        // The next failure exceeds the tolerable number again.
         self.failures_in_a_row = self.config.tolerable_failures;
     }
 
@@ -263,7 +263,7 @@ impl CheckpointCoordinator {
         &self.snapshot
     }
 
-    /// Records whether the job is idle. A failed task or checkpoint ends that by itself.
+    /// Records whether the job is idle. A task or checkpoint failure clears the idle state.
     pub(crate) fn set_idle(&mut self, is_idle: bool, now_ms: Timestamp) {
         if std::mem::replace(&mut self.is_idle, is_idle) && !is_idle {
             self.next_trigger = self.next_trigger.map(|due| due.max(now_ms + WAKE_UP_DELAY_MS));
@@ -652,7 +652,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_causes_a_checkpoint_and_those_that_follow_soon_share_the_next() {
+    fn config_change_triggers_a_checkpoint_and_later_changes_are_debounced() {
         let mut c = coordinator(0);
         c.config.interval_ms = None;
         c.next_trigger = None;

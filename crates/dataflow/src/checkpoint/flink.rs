@@ -36,7 +36,7 @@ const MAX_LISTED_STATES: usize = 20;
 
 /// A source that can continue at the offsets of one of Flink's Kafka sources.
 pub trait KafkaSuccessor {
-    /// Whether it subscribes to a topic.
+    /// Whether the source subscribes to `topic`.
     fn reads(&self, topic: &str) -> bool;
 
     /// The state from which its enumerator starts at these offsets. It must not contact the brokers.
@@ -66,7 +66,7 @@ impl FlinkRestore {
     /// Reads the directory or `_metadata` file that `path` names. Returns `None` unless Flink has written it.
     ///
     /// # Errors
-    /// If it is Flink's, and is corrupt, incomplete or of an unsupported version.
+    /// If the Flink savepoint is corrupt, incomplete or of an unsupported version.
     pub fn open(path: &Path) -> Result<Option<Self>, Error> {
         let path = path.to_str().map_or(path, |text| Path::new(without_scheme(text)));
         let directory = path.parent().filter(|_| path.ends_with(MANIFEST)).unwrap_or(path);
@@ -123,7 +123,7 @@ impl FlinkRestore {
         Ok(plan)
     }
 
-    /// The plan, unless it loses state and that is not allowed.
+    /// Builds the restore plan. Fails if it loses state, unless `allow` is set.
     fn checked_plan<'a>(&self, graph: &'a JobGraph, allow: bool) -> Result<RestorePlan<'a>, Error> {
         let plan = self.plan(graph)?;
         if plan.lost.is_empty() || allow {
@@ -138,7 +138,7 @@ impl FlinkRestore {
         )))
     }
 
-    /// Checks that a job can start from it. `allow`: the job may lose state.
+    /// Checks that a job can start from this savepoint. `allow` permits non-restored state.
     pub(crate) fn check(&self, graph: &JobGraph, allow: bool) -> Result<(), Error> {
         self.checked_plan(graph, allow).map(drop)
     }
@@ -233,8 +233,9 @@ fn read_state_file(directory: &Path, file: &StateFile) -> Result<Vec<u8>, String
     read.map_err(|error| format!("{}: {error}", path.display()))
 }
 
-/// Where a state file may be. Flink records the absolute paths of some, which are outdated in a copy: those
-/// are in the directory of `_metadata`, or in `shared` or `taskowned` beside it. Their names are UUIDs.
+/// The candidate paths of a state file. Flink records some paths as absolute, so they are stale in a copied
+/// savepoint. Such files are in the directory of `_metadata`, or in `shared` or `taskowned` beside it. Their
+/// names are UUIDs.
 fn state_file_locations(directory: &Path, recorded: &str) -> Vec<PathBuf> {
     let path = Path::new(without_scheme(recorded));
     if path.components().any(|component| component == Component::ParentDir) {

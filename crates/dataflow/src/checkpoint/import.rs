@@ -31,7 +31,7 @@ const COPY_BYTES: u64 = 8 << 20;
 /// Idempotent. With `claim`, the job owns the source, and deletes it once it is no longer needed.
 ///
 /// # Errors
-/// When there is none, or the checkpoint of the new lineage cannot be written.
+/// When `path` has no savepoint or checkpoint, or the checkpoint of the new lineage cannot be written.
 pub fn import(
     storage: &CheckpointStorage,
     lineage: &str,
@@ -170,7 +170,7 @@ fn link(from: &FilePath, to: &FilePath) -> io::Result<()> {
     directories().try_for_each(|directory| File::open(directory)?.sync_all())
 }
 
-/// Deletes a claimed savepoint or checkpoint, but not the origin of that one.
+/// Deletes a claimed savepoint or checkpoint, but not the one from which it was itself imported.
 pub(super) fn dispose(origin: &StateOrigin) -> Result<(), Error> {
     match find(&origin.path)? {
         RestoreSource::Savepoint(path) => savepoint::dispose(&path),

@@ -254,7 +254,7 @@ mod tests {
         let half = 2 * MIN_INCREMENTAL_BYTES;
         assert_eq!(take(&mut increments, 1, 0, 2 * half), (None, 1));
         assert_eq!(take(&mut increments, 2, 1, half), (Some(0), 2));
-        // The third did not complete, so that the fourth has what has changed since the second.
+        // Checkpoint 3 does not complete, so checkpoint 4 holds the changes since checkpoint 2.
         assert_eq!(take(&mut increments, 3, 2, half), (Some(1), 3));
         assert_eq!(take(&mut increments, 4, 2, half + 1), (Some(1), 3));
         assert_eq!(take(&mut increments, 5, 4, half), (None, 1), "there is more in layers than below them");
@@ -280,7 +280,7 @@ mod tests {
         let mut increments = IncrementTracker::default();
         take(&mut increments, 1, 0, MIN_INCREMENTAL_BYTES);
         assert_eq!(take(&mut increments, 2, 0, MIN_INCREMENTAL_BYTES), (None, 1));
-        // The second was aborted, and a new master does not know that a full one is due.
+        // Checkpoint 2 was aborted, and a new master does not know that a full checkpoint is due.
         assert_eq!(take(&mut increments, 3, 1, MIN_INCREMENTAL_BYTES), (None, 1));
     }
 

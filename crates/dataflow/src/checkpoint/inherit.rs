@@ -261,7 +261,7 @@ mod tests {
     use crate::graph::Vertex;
     use crate::state::StateKind;
 
-    /// Operators by uid, with the ids of their meaning.
+    /// Operator uids, each with the ids of its state semantics.
     type Operators<'a> = &'a [(&'a str, &'a [&'a str])];
 
     /// A test case: the change, the operators before and after it, and the expected state mapping.

@@ -61,7 +61,7 @@ impl Lease {
                 });
                 match responded {
                     Ok(()) | Err(object_store::Error::NotFound { .. }) => {}
-                    // Checkpoints report an outage of S3.
+                    // Only logged, because failing checkpoints already report an S3 outage.
                     Err(error) => tracing::debug!("cannot poll {probe}: {error}"),
                 }
             }
@@ -70,7 +70,7 @@ impl Lease {
         Ok(Self::Responder { _stop: stop })
     }
 
-    /// Whether other processes can still see it. A cleaner of old files may have deleted the lock file.
+    /// Whether other processes can still see the lease. An external cleanup may have deleted the lock file.
     pub(super) fn is_visible(&self) -> bool {
         match self {
             Self::Lock { path, .. } => path.exists(),

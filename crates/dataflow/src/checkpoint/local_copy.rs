@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restarted_process_restores_without_the_original() {
+    fn restarted_process_restores_from_its_local_copy_alone() {
         let root = tempfile::tempdir().expect("a directory");
         write(&storage(root.path()), 1);
         fs::remove_file(root.path().join("l/chk-1/state-w")).expect("removed");

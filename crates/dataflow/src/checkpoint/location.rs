@@ -26,9 +26,9 @@ pub enum RestoreSource {
 /// what [`locate`] finds.
 ///
 /// # Errors
-/// When there is none, or more than one could be meant.
+/// When `path` has no checkpoint or savepoint, or is ambiguous.
 pub fn find(path: &std::path::Path) -> Result<RestoreSource, Error> {
-    // The REST API and `list` name them by URIs.
+    // The REST API and `list` report checkpoint paths as URIs.
     let path = path.to_str().map_or(path, |text| std::path::Path::new(without_scheme(text)));
     let directory = match path.file_name() {
         Some(name) if name == MANIFEST => path.parent().unwrap_or(path),
@@ -54,7 +54,7 @@ pub(crate) fn has_pointer(directory: &std::path::Path) -> Result<bool, Error> {
 pub struct CheckpointLocation {
     /// The checkpoint directory (`execution.checkpointing.dir`).
     pub directory: std::path::PathBuf,
-    /// The lineage within it.
+    /// The lineage's subdirectory in the checkpoint directory.
     pub lineage: String,
     /// The checkpoint.
     pub checkpoint: CheckpointId,
@@ -82,7 +82,7 @@ impl CheckpointLocation {
 /// job (its latest), or a checkpoint directory with one run in it.
 ///
 /// # Errors
-/// When there is none, or more than one could be meant.
+/// When `path` has no checkpoint, or is ambiguous.
 pub fn locate(path: &std::path::Path) -> Result<CheckpointLocation, Error> {
     let fail = |reason: String| Error::CheckpointRead { location: path.display().to_string(), reason };
     let path = if path.file_name().is_some_and(|name| name == MANIFEST) {

@@ -32,9 +32,9 @@ pub struct Manifest {
     pub job: String,
     /// The checkpoint's id.
     pub checkpoint: CheckpointId,
-    /// Why it was taken.
+    /// The kind of barrier that triggered the checkpoint.
     pub kind: BarrierKind,
-    /// When it was triggered, epoch milliseconds.
+    /// The trigger time, in epoch milliseconds.
     pub timestamp_ms: Timestamp,
     /// Number of key groups.
     pub max_parallelism: u16,
@@ -79,10 +79,10 @@ pub struct StateEntry {
     pub kind: StateKind,
     /// Describes the types of the state.
     pub fingerprint: String,
-    /// First and last key group inside.
+    /// The first and last key group of this entry.
     pub key_groups: (u16, u16),
-    /// The object, relative to the checkpoint directory of the lineage, or to the savepoint; absolute, when
-    /// it is in another one.
+    /// The object's path, relative to the lineage's checkpoint directory or to the savepoint. It is absolute
+    /// if the object is stored elsewhere.
     pub object: String,
     /// Position in the object, bytes.
     pub offset: u64,
@@ -132,7 +132,7 @@ impl Manifest {
     /// Reads what [`Manifest::encode`] wrote.
     ///
     /// # Errors
-    /// Says what is wrong with the text.
+    /// When the text is not a valid manifest. The message names the cause.
     pub fn decode(text: impl AsRef<[u8]>) -> Result<Self, String> {
         if text.as_ref().starts_with(&FLINK_METADATA_MAGIC) {
             return Err(
@@ -187,7 +187,7 @@ pub fn encode_frames(segment: &StateSegment) -> Result<Vec<u8>, String> {
 /// Reads what [`encode_frames`] wrote.
 ///
 /// # Errors
-/// When the bytes end within a frame.
+/// When a frame is truncated.
 pub fn decode_frames(state: &Bytes) -> Result<Vec<Frame>, String> {
     let mut frames = Vec::new();
     let mut bytes = state.as_ref();

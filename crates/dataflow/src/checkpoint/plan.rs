@@ -95,9 +95,10 @@ pub(super) fn obsolete_state(graph: &JobGraph, manifest: &Manifest) -> BTreeSet<
 /// Describes the operators that would start empty in the middle of a restored changelog.
 #[derive(Debug, Default)]
 pub(crate) struct EmptyOperators {
-    /// The planner added them upstream of a sink or of state that already has rows of the changelog.
+    /// The operators that the planner added upstream of a sink or of state that already has rows of the
+    /// changelog.
     pub(crate) harmful: Vec<String>,
-    /// The query asks for them, or they serve a new sink.
+    /// The operators that the query itself requires, or that serve a new sink.
     pub(crate) tolerated: Vec<String>,
 }
 

@@ -29,7 +29,7 @@ pub(super) const POINTER: &str = "_latest";
 pub struct Pointer {
     /// Format version, 1.
     pub v: u32,
-    /// Complete and retained, in ascending order.
+    /// The retained completed checkpoints, in ascending order.
     pub retained: Vec<CheckpointId>,
     /// Completed checkpoints that are exempt from the retention limit, so that lost rows can be replayed from
     /// them.
@@ -48,7 +48,7 @@ pub trait CheckpointStore: Send + Sync {
     /// Replaces the pointer, durably.
     ///
     /// # Errors
-    /// When it is not known to be replaced.
+    /// When the write fails or its outcome is unknown.
     fn publish(&self, pointer: &Pointer) -> Result<(), String>;
 }
 
@@ -147,7 +147,7 @@ impl CheckpointStorage {
     /// Checks that the object store supports the conditional writes that replace the pointer.
     ///
     /// # Errors
-    /// When it rejects them, so that no checkpoint could complete.
+    /// When the store rejects conditional writes, so that no checkpoint could complete.
     pub(crate) fn probe_conditional_writes(&self) -> Result<(), Error> {
         if !self.is_remote || self.is_owner() {
             return Ok(());
@@ -298,7 +298,8 @@ impl CheckpointStorage {
                 error
                 @ (object_store::Error::Precondition { .. } | object_store::Error::AlreadyExists { .. }),
             ) => {
-                // The version first: if the content read afterwards is ours, so is that version.
+                // Read the version before the content: if this storage wrote the content, it also wrote that
+                // version.
                 let current = self.version_of(path)?;
                 match (self.get(name).map_err(reason)?, current) {
                     // The response to an earlier attempt was lost.

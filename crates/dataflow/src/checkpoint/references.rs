@@ -13,9 +13,9 @@ const MAX_HEAD_REQUESTS: usize = 4;
 /// The result of checking the files that state entries refer to.
 #[derive(Debug)]
 pub(crate) enum ReferenceCheck {
-    /// All are there. Their total size includes parts that the entries do not refer to.
+    /// All files are intact. Their total size includes parts that the entries do not refer to.
     Intact { bytes: u64 },
-    /// One is missing or truncated.
+    /// A file is missing or truncated.
     Broken(Error),
 }
 
@@ -23,7 +23,7 @@ impl ReferenceCheck {
     /// The total size of the files.
     ///
     /// # Errors
-    /// When one is missing or truncated.
+    /// When a file is missing or truncated.
     pub(crate) fn intact(self) -> Result<u64, Error> {
         match self {
             Self::Intact { bytes } => Ok(bytes),

@@ -28,7 +28,7 @@ pub(super) fn try_is_savepoint(path: &Path) -> std::io::Result<bool> {
 /// Reads the manifest of a savepoint.
 ///
 /// # Errors
-/// When there is none, or its manifest is corrupt.
+/// When `path` has no savepoint, or its manifest is corrupt.
 pub fn read(path: &Path) -> Result<Manifest, Error> {
     let fail = |reason: String| Error::CheckpointRead { location: path.display().to_string(), reason };
     match disk::read(&path.join(MANIFEST)) {
@@ -81,7 +81,7 @@ pub(crate) fn storage(savepoint: &str) -> Result<CheckpointStorage, Error> {
 /// Removes a savepoint, its manifest first. Other files in its directory stay, and the directory with them.
 ///
 /// # Errors
-/// When it is no savepoint, or cannot be removed.
+/// When `path` is not a savepoint, or cannot be removed.
 pub fn dispose(path: &Path) -> Result<(), Error> {
     let fail = |reason: String| Error::CheckpointRead { location: path.display().to_string(), reason };
     read(path)?;

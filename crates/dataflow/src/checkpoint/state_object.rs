@@ -21,7 +21,7 @@ use crate::state::StateSegment;
 /// While checkpoints are written to memory, free memory is checked after every so many bytes.
 const MEMORY_CHECK_BYTES: u64 = 2 << 20;
 
-/// The free memory that such a check requires: for the next parts, and for the tasks that run meanwhile.
+/// The free memory that an in-memory checkpoint must leave for its next parts and for the running tasks.
 const MEMORY_HEADROOM_BYTES: usize = 96 << 20;
 
 pub(super) struct StateObject<'a> {
@@ -70,7 +70,7 @@ impl<'a> StateObject<'a> {
         Ok(())
     }
 
-    /// Fails before checkpoints in memory exhaust it, which would abort the process.
+    /// Fails before in-memory checkpoints run out of memory, which would abort the process.
     fn check_memory(&self, more: u64) -> Result<(), String> {
         let before = self.storage.written_bytes.fetch_add(more, Ordering::Relaxed);
         let is_due = (before + more) / MEMORY_CHECK_BYTES > before / MEMORY_CHECK_BYTES;

@@ -61,7 +61,7 @@ pub struct CheckpointStorage {
     pub(super) location: String,
     /// The key prefix within an S3 bucket. Empty for other stores.
     root: Path,
-    /// Whether it is in S3.
+    /// Whether the storage is in S3.
     pub(super) is_remote: bool,
     /// Whether requests may run on other threads. A simulation has only one.
     pub(super) has_threads: bool,
@@ -69,11 +69,11 @@ pub struct CheckpointStorage {
     lineage: String,
     /// Whether what is written here outlives the process.
     pub(super) durable: bool,
-    /// It holds one savepoint and nothing else.
+    /// Whether the storage holds a single savepoint instead of a lineage.
     savepoint: bool,
     /// The bytes of state that all checkpoints have written so far.
     pub(super) written_bytes: AtomicU64,
-    /// Set when checkpoints in memory have used it up.
+    /// Set when in-memory checkpoints have exhausted the available memory.
     pub(super) is_exhausted: AtomicBool,
     /// Copies of the state that this process writes, for local recovery.
     pub(super) local: Option<LocalCopies>,
@@ -197,7 +197,7 @@ impl CheckpointStorage {
         format!("{}/chk-{checkpoint}", self.location)
     }
 
-    /// Where an object is in the file system, if it is in one.
+    /// The file system path of an object, if it has one.
     pub(super) fn absolute(&self, name: &str) -> Option<PathBuf> {
         let is_local = self.durable && !self.is_remote;
         let path = std::path::absolute(&self.location).ok().filter(|_| is_local)?;
@@ -302,7 +302,7 @@ impl CheckpointStorage {
     /// Like [`CheckpointStorage::read`], but reads only the entries that `wanted` selects.
     ///
     /// # Errors
-    /// When any part of that is missing or corrupt.
+    /// When a selected entry is missing or corrupt.
     pub fn read_where(
         &self,
         checkpoint: CheckpointId,
@@ -393,7 +393,7 @@ impl CheckpointStorage {
     /// Reads the manifest of a checkpoint.
     ///
     /// # Errors
-    /// When it is missing or corrupt.
+    /// When the manifest is missing or corrupt.
     pub fn manifest(&self, checkpoint: CheckpointId) -> Result<Manifest, Error> {
         let name = self.object(checkpoint, MANIFEST);
         self.check_fence().map_err(|reason| self.read_error(&name, reason))?;

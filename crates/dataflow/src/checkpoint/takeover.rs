@@ -28,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 5 } else {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ResumePoint {
     Latest,
-    /// The user named it. With `keep` it is never deleted.
+    /// A checkpoint that the user specified. With `keep` it is never deleted.
     Named {
         checkpoint: CheckpointId,
         keep: bool,
@@ -79,7 +79,7 @@ impl CheckpointStorage {
         // The owner may have completed another checkpoint just before it exited.
         let mut file = self.read_pointer().map_err(failed)?.unwrap_or(seen);
         if self.is_remote && file.writer != former {
-            // Another successor was faster.
+            // Another process took the lineage over first.
             return Ok(alive());
         }
         if let Some(fork) = superseded(&file) {
@@ -91,7 +91,8 @@ impl CheckpointStorage {
         self.verify(&manifest)?;
 
         if file.latest() != Some(checkpoint) {
-            // The owner died between manifest and pointer. Sinks commit only what the pointer names.
+            // The owner died after writing the manifest but before updating the pointer. Add the checkpoint,
+            // because sinks commit only checkpoints that the pointer lists.
             file.pointer.retained.push(checkpoint);
         }
         if matches!(resume, ResumePoint::Named { keep: true, .. }) && !file.pointer.kept.contains(&checkpoint)

@@ -17,7 +17,8 @@ pub(super) struct Activity {
 }
 
 impl ExecutorLoop {
-    /// A checkpoint has completed. Must precede the tasks' notification, which makes it visible to readers.
+    /// Checks for idleness when a checkpoint completes. Must run before the tasks are notified, which makes
+    /// the checkpoint visible to readers.
     pub(super) fn check_idle(&mut self, checkpoint: CheckpointId) {
         if !self.setup.graph.stays {
             return;

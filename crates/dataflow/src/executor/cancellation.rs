@@ -44,7 +44,7 @@ impl CancellationConfig {
 pub struct AbandonedTask {
     /// The job's id. Empty if the process has only one job.
     pub job: String,
-    /// Its name, with the subtask.
+    /// The task's name, with its subtask index.
     pub task: String,
     /// When the task was cancelled.
     pub since: SystemTime,

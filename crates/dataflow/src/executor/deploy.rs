@@ -301,7 +301,7 @@ impl ExecutorLoop {
     fn task_events(&self) -> Arc<dyn Fn(TaskEvent) + Send + Sync> {
         let events = self.events.clone();
         Arc::new(move |event| {
-            // An executor that is gone has cancelled the task.
+            // The send fails only if the executor has exited, and it has then cancelled the task.
             let _ = events.send(Event::Task(event));
         })
     }
@@ -311,7 +311,7 @@ impl ExecutorLoop {
         let send_event = self.task_events();
         let task = setup.id;
         let name = graph.vertices[task.vertex].name.clone();
-        // Linux shows the first 15 bytes.
+        // Linux truncates thread names to 15 bytes.
         let thread_name = format!("{}/{}", name.replace('\0', " "), task.subtask);
         let log = LogContext { job: hex::encode(self.setup.job), epoch: self.setup.epoch.clone() };
         let notices = self.notices.clone();

@@ -38,9 +38,9 @@ pub(super) struct HostedTask {
     pub(super) standing: Option<BarrierPause>,
     /// The previous id of a reassigned task, until it reports that it is running.
     pub(super) previous_id: Option<TaskId>,
-    /// The first barrier after its latest change.
+    /// The first barrier after the task's latest state change.
     pub(super) unchanged_since: Option<CheckpointId>,
-    /// At its latest barrier, it had input left to catch up on.
+    /// The task had an input backlog at its latest barrier.
     pub(super) has_backlog: bool,
     /// The [fence](crate::pacing::fence) of its region.
     pub(super) fence: Option<Position>,
@@ -122,7 +122,7 @@ impl HostedTask {
         self.mailbox.send(mail);
     }
 
-    /// What it waits for and since when, if it has stopped making progress.
+    /// What the task waits for and since when, if it has stopped making progress.
     pub(super) fn published_wait(&self) -> Option<(Wait, Instant)> {
         self.mailbox.published_wait()
     }
@@ -169,7 +169,7 @@ impl HostedTask {
         }
     }
 
-    /// Waits for its thread, which has ended.
+    /// Joins the task's exited thread.
     pub(super) fn join(&mut self) {
         if let Some(thread) = self.thread.take() {
             // A task reports its own panic as a failure.

@@ -86,7 +86,7 @@ pub struct ExecutorSetup {
     pub lineage: String,
     /// This process.
     pub worker: Worker,
-    /// Where state is written to and restored from; the same place for all processes of the job.
+    /// The checkpoint storage, which all processes of the job share.
     pub storage: Arc<CheckpointStorage>,
     /// Channels to other processes; `None` in a job of one process.
     pub network: Option<Arc<dyn Network>>,
@@ -255,7 +255,7 @@ struct ExecutorLoop {
 impl ExecutorLoop {
     fn new(setup: ExecutorSetup, events: mpsc::Sender<Event>) -> Self {
         let notice_events = events.clone();
-        // An executor that is gone has no master either.
+        // The send fails only if the executor has exited, and then there is no master to notify.
         let send = Box::new(move |notice| drop(notice_events.send(Event::Notice(notice))));
         Self {
             notices: Notices::new(label(setup.job), Some(send)),
@@ -295,7 +295,7 @@ impl ExecutorLoop {
         }
     }
 
-    /// When there is something to do without an event.
+    /// The next deadline at which the event loop must wake without an event.
     fn next_due(&self) -> Option<Instant> {
         let cancelled = self.tasks.values().filter_map(|task| task.next_due(&self.setup.cancellation));
         // Idle tasks wait for their sources, which is no stall.
@@ -428,8 +428,8 @@ impl ExecutorLoop {
             tasks.into_iter().partition(|task| task.standing.is_some());
         self.stop(others);
         self.parked.extend(standing);
-        // Their own exit events no longer match a task, and the master may be waiting for them to restart
-        // another region.
+        // Report these tasks as exited here: their exit events no longer match a hosted task, and the master
+        // may be waiting for the exits before it restarts another region.
         for task in unreported {
             self.report(Report::Exited(task, None));
         }

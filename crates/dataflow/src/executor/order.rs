@@ -27,9 +27,9 @@ pub type WorkerId = String;
 /// A worker and its data exchange address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Worker {
-    /// Its id.
+    /// The worker's id.
     pub id: WorkerId,
-    /// `host:port` of its end of the exchange; empty in a job of one process.
+    /// The `host:port` of the worker's data exchange. Empty in a single-process job.
     pub exchange_address: String,
 }
 
@@ -102,7 +102,7 @@ pub enum Report {
         /// The tasks. Empty if a task declines the checkpoint; a master of an earlier release lets it time
         /// out.
         tasks: Vec<TaskId>,
-        /// Where their state is.
+        /// The locations of the tasks' state.
         states: Vec<StateEntry>,
     },
     /// The state of tasks here could not be written.
@@ -125,11 +125,11 @@ pub enum Report {
 pub struct Inventory {
     /// [`crate::graph::JobGraph::fingerprint`] of the plan that runs here.
     pub fingerprint: u64,
-    /// Tasks that have been started and whose end no master knows of.
+    /// The started tasks whose exit no master has learned of.
     pub tasks: Vec<TaskInventory>,
     /// The highest checkpoint id that the worker has seen.
     pub highest_checkpoint: CheckpointId,
-    /// The highest that is known here to be complete; 0: none.
+    /// The highest checkpoint id that the worker knows to be complete, or 0 if there is none.
     pub completed_checkpoint: CheckpointId,
     /// The notices that the job has raised on this worker.
     pub notices: Vec<Notice>,
@@ -144,7 +144,7 @@ pub struct TaskInventory {
     pub state: TaskState,
     /// The task has a pending split request.
     pub wants_split: bool,
-    /// Ids of the splits that it got after the barrier of `completed_checkpoint`.
+    /// The ids of the splits assigned to the task after the barrier of `completed_checkpoint`.
     pub splits: Vec<String>,
     /// The latest [`Report::Progress`].
     pub progress: Option<Option<Timestamp>>,
@@ -155,10 +155,10 @@ pub struct TaskInventory {
 /// The execution state of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskState {
-    /// It runs.
+    /// The task is running.
     Running,
-    /// It has emitted everything, and waits for the last checkpoint.
+    /// The task has emitted all its output, and waits for the final checkpoint.
     Finished,
-    /// Its thread has ended: with this message, or as ordered.
+    /// The task's thread has exited, with the error if it failed, or `None` if it was ordered to stop.
     Exited(Option<OperatorError>),
 }

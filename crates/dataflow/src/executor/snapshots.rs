@@ -150,7 +150,7 @@ impl ExecutorLoop {
             let worker = &self.setup.worker.id;
             match savepoint {
                 None => self.setup.storage.delete_state(checkpoint, worker),
-                // The master does not know of it yet, so the savepoint is not complete.
+                // This state was never acknowledged to the master, so the savepoint cannot be complete.
                 Some(savepoint) => savepoint::abandon_state(&savepoint, worker),
             }
             return;

@@ -30,7 +30,7 @@ impl SteppedExecutor {
         self.inbox.try_recv().is_ok_and(|event| self.runner.on_event(event).is_continue())
     }
 
-    /// When it wants a step without an event.
+    /// When the executor needs its next step, even without an event.
     pub fn deadline(&self) -> Option<Instant> {
         self.runner.next_due()
     }
@@ -46,7 +46,7 @@ impl SteppedExecutor {
     }
 }
 
-/// What would be a task's thread.
+/// The simulated thread of a task.
 pub struct SteppedTask {
     driver: TaskDriver,
     schedule: Schedule,
@@ -54,7 +54,7 @@ pub struct SteppedTask {
 }
 
 impl SteppedTask {
-    /// The subtask that it currently is.
+    /// The task's current id, which a reassignment changes.
     pub fn id(&self) -> TaskId {
         self.driver.id
     }
@@ -71,7 +71,7 @@ impl SteppedTask {
         self.schedule == Schedule::Now
     }
 
-    /// When it wakes without a notification.
+    /// When the task wakes without a notification.
     pub fn deadline(&self) -> Option<Instant> {
         match self.schedule {
             Schedule::OnSignal(deadline) => deadline,
@@ -79,7 +79,7 @@ impl SteppedTask {
         }
     }
 
-    /// Whether it has exited.
+    /// Whether the task has exited.
     pub fn has_exited(&self) -> bool {
         self.schedule == Schedule::Never
     }
@@ -93,7 +93,7 @@ impl SteppedTask {
         self.schedule = *outcome.as_ref().unwrap_or(&Schedule::Never);
         if self.has_exited() {
             let exited = TaskEvent::Exited { task: self.driver.id, failure: outcome.err() };
-            // An executor that is gone has cancelled the task.
+            // The send fails only if the executor has exited, and it has then cancelled the task.
             let _ = self.events.send(Event::Task(exited));
         }
         true

@@ -14,7 +14,7 @@ use crate::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 struct Member {
     group: String,
     max_drift_ms: i64,
-    /// [`MAX_WATERMARK`] when it is idle.
+    /// The member's watermark, or [`MAX_WATERMARK`] if it is idle.
     watermark: Timestamp,
 }
 
@@ -28,7 +28,7 @@ pub(super) struct AlignmentGroups {
 pub(super) type WatermarkLimits = Vec<(Subtask, Timestamp)>;
 
 impl AlignmentGroups {
-    /// A source starts, or starts again. Returns the limits of its group.
+    /// Registers a source that starts or restarts. Returns the watermark limits of its group.
     pub(super) fn join(&mut self, subtask: Subtask, alignment: &WatermarkAlignment) -> WatermarkLimits {
         let member = Member {
             group: alignment.group.clone(),
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_starts_again_is_the_slowest_and_each_has_its_own_drift() {
+    fn restarted_source_resets_the_group_watermark_and_max_drift_is_per_source() {
         let a = (0, 0);
         let b = (1, 0);
         let mut groups = AlignmentGroups::default();

@@ -56,7 +56,7 @@ impl JobHandle {
     pub fn checkpoint_requester(&self) -> impl Fn(Reply) + Send + Sync + use<> {
         let events = self.events.clone();
         move |reply| {
-            // If the job has ended, dropping the reply says so.
+            // If the job has ended, the dropped reply reports that to the caller.
             let _ = events.send(MasterEvent::Trigger(Trigger::Checkpoint, reply));
         }
     }

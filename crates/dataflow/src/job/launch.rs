@@ -80,7 +80,8 @@ pub fn launch(
     Ok(job)
 }
 
-/// Whether a path is that of one checkpoint, not of a directory in which the latest is meant.
+/// Whether `path` names a specific checkpoint, rather than a directory that resolves to its latest
+/// checkpoint.
 fn names_checkpoint(path: &Path) -> bool {
     let directory = if path.ends_with(MANIFEST) { path.parent() } else { Some(path) };
     let name = directory.and_then(Path::file_name).and_then(|name| name.to_str());

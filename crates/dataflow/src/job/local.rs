@@ -109,12 +109,12 @@ pub fn start(
             if matches!(report, Report::Running(_)) {
                 opened.fetch_add(1, Ordering::Relaxed);
             }
-            // A master that is gone has cancelled the tasks.
+            // The send fails only if the master has exited, and it has then cancelled the tasks.
             let _ = reports.send(MasterEvent::Report(LOCAL_WORKER_ID.into(), report));
         }),
     })?;
     let master = events.clone();
-    // As with reports.
+    // A failed send is ignored here too, because the master has exited.
     executor
         .on_blocked(move |blocked| drop(master.send(MasterEvent::Blocked(LOCAL_WORKER_ID.into(), blocked))));
 

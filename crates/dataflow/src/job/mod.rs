@@ -107,13 +107,13 @@ pub enum JobStatus {
 pub struct VertexProgress {
     /// Name of the task.
     pub name: String,
-    /// Whether it contains a source.
+    /// Whether the vertex contains a source.
     pub is_source: bool,
-    /// Whether it contains a sink.
+    /// Whether the vertex contains a sink.
     pub is_sink: bool,
     /// Metrics of its subtasks.
     pub subtasks: Vec<Arc<TaskMetrics>>,
-    /// How many of them have finished.
+    /// The number of finished subtasks.
     pub finished: usize,
 }
 
@@ -339,7 +339,7 @@ pub struct MasterSetup {
     pub graph: Arc<JobGraph>,
     /// How the job is run.
     pub config: JobConfig,
-    /// Where checkpoints are; it must be that of `config.lineage`.
+    /// The checkpoint storage, which must belong to `config.lineage`.
     pub storage: Arc<CheckpointStorage>,
     /// Stores the list of completed checkpoints.
     pub pointer: Arc<dyn CheckpointStore>,
@@ -353,7 +353,7 @@ pub struct MasterSetup {
     pub metrics: GraphMetrics,
 }
 
-/// Starts the master of a job whose tasks run where `setup.workers` says.
+/// Starts the master of a job whose tasks run on `setup.workers`.
 ///
 /// # Errors
 /// When the graph is invalid or the checkpoint does not fit it; nothing was started then.
@@ -430,7 +430,7 @@ fn check_restorable(graph: &JobGraph, manifest: &Manifest, config: &JobConfig) -
 /// non-restored state.
 ///
 /// # Errors
-/// When there is none, or why it does not fit.
+/// When the checkpoint or savepoint is missing, corrupt or incompatible.
 pub fn check_restorable_from(graph: &JobGraph, path: &Path, allow: bool) -> Result<(), Error> {
     if let Some(flink) = FlinkRestore::open(path)? {
         return flink.check(graph, allow);
@@ -443,7 +443,7 @@ pub fn check_restorable_from(graph: &JobGraph, path: &Path, allow: bool) -> Resu
 /// Reports which state a job would restore or lose from the checkpoint or savepoint at `path`.
 ///
 /// # Errors
-/// When there is none.
+/// When `path` has no checkpoint or savepoint.
 pub fn fit(graph: &JobGraph, path: &Path) -> Result<StateCompatibility, Error> {
     match FlinkRestore::open(path)? {
         Some(flink) => flink.compatibility(graph),
@@ -476,7 +476,7 @@ pub fn choose_plan(
 /// The manifest of the checkpoint or savepoint that `path` names, and where its state is.
 ///
 /// # Errors
-/// When there is none, or its manifest is corrupt.
+/// When `path` has no checkpoint or savepoint, or its manifest is corrupt.
 pub fn open(path: &Path) -> Result<(CheckpointStorage, Manifest), Error> {
     Ok(match find(path)? {
         RestoreSource::Savepoint(path) => {
@@ -589,7 +589,7 @@ fn check_fits(graph: &JobGraph, manifest: &Manifest, location: String, allow: bo
     ))
 }
 
-/// The likely reason why a graph does not fit a checkpoint.
+/// The likely reason why a graph is incompatible with a checkpoint.
 fn mismatch_cause(graph: &JobGraph, manifest: &Manifest) -> String {
     let changed = "the query was changed".to_owned();
     let Some(planned) = graph.plan_info().map(|info| info.record.version) else { return changed };

@@ -50,7 +50,7 @@ pub fn cancel_all() -> usize {
         if let Some(observed) = job.observed.upgrade() {
             lock(&observed).is_stopping = true;
         }
-        // One that has just ended needs no cancelling.
+        // The send fails only if the job has already ended.
         let _ = job.events.send(MasterEvent::Cancel);
     }
     jobs.len()

@@ -21,7 +21,7 @@ use crate::sink::COMMITTABLES;
 /// `allow` permits non-restored state.
 ///
 /// # Errors
-/// When there is no such checkpoint, or why it does not fit.
+/// When the checkpoint is missing or incompatible.
 pub fn check_next_version(
     graph: &JobGraph,
     directory: &Path,

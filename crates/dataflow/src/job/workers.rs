@@ -21,7 +21,7 @@ pub trait Workers: Send {
     /// Returns `None` if there are too few slots. The master then waits for [`JobHandle::resources_changed`].
     ///
     /// # Errors
-    /// When this process leads no more.
+    /// When this process has lost leadership.
     ///
     /// [`JobHandle::resources_changed`]: super::JobHandle::resources_changed
     fn place(

@@ -16,7 +16,7 @@ use crate::mailbox::Mailbox;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Schedule {
     Now,
-    /// When its signal is notified, or at the deadline.
+    /// Run when the task's signal is notified, or at the deadline.
     OnSignal(Option<Instant>),
     /// The task has exited.
     Never,

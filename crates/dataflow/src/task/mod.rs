@@ -67,7 +67,7 @@ pub struct BarrierTimings {
 
 /// An event that a task reports to its executor.
 pub(crate) enum TaskEvent {
-    /// Its operators are open.
+    /// The task has opened its operators.
     Running(TaskId),
     /// A task is loading large state, or a source is deferring a barrier: the checkpoint's timeout restarts.
     Restoring,

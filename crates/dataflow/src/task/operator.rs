@@ -77,8 +77,8 @@ impl<I: QueuedRows, O: Batch> OperatorTask<I, O> {
         if std::mem::replace(&mut self.began, true) { Ok(()) } else { self.shared.begin() }
     }
 
-    /// Waits for something other than input. The task begins first: until then its consumers read no channel
-    /// further, so they would never make room.
+    /// Waits for something other than input. The task first sends its initial element, because its consumers
+    /// block their channels until then and would never free capacity.
     fn pause(&mut self, reason: WaitFor) -> OperatorResult<Step> {
         self.begin()?;
         self.shared.wait(reason, None)

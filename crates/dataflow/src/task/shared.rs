@@ -85,7 +85,7 @@ pub(super) struct TaskCore<I, O> {
     is_unchanged: bool,
     /// The status that the consumers last received.
     is_idle: bool,
-    /// The input is idle, which the consumers must not learn before the queued rows.
+    /// The input is idle, but the idle status must not overtake the queued rows.
     is_idle_deferred: bool,
     /// The task's first element is due, but should be a queued watermark if there is one.
     is_begin_deferred: bool,
@@ -187,7 +187,8 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         self.out.has_room()
     }
 
-    /// Whether the head operator takes input. A held one must take barriers, and receives nothing else.
+    /// Whether the head operator accepts input. A fenced operator must accept barriers, and receives nothing
+    /// else.
     pub(super) fn wants_input(&self) -> bool {
         self.head.operator.wants_input() || self.held_count() > 0
     }
@@ -217,7 +218,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         }
     }
 
-    /// As [`Self::wait`], for what other tasks must provide. `describe` is called only if that takes long.
+    /// Like [`Self::wait`], for a wait on other tasks. `describe` is called only if the wait is long.
     pub(super) fn wait_for_tasks(
         &mut self,
         reason: WaitFor,
@@ -237,8 +238,8 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             self.send_status(self.is_idle)?;
         }
         if self.finished {
-            // No later send would notice, and a consumer that was deployed after the loss waits on a new
-            // connection.
+            // Check for a lost connection now: no later send would detect it, and a consumer that was
+            // deployed after the loss waits on a new connection.
             self.out.check_connections()?;
         }
         let now = monotonic::now();
@@ -335,7 +336,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
     }
 
     pub(super) fn on_input_watermark(&mut self, input: usize, watermark: Timestamp) {
-        // It must not overtake queued rows. A paced operator relies on the combined watermark.
+        // The watermark must not overtake queued rows. A paced operator relies on the combined watermark.
         if !self.head.has_queued_input() {
             self.head.operator.on_input_watermark(input, watermark);
         }
@@ -354,7 +355,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         }
     }
 
-    /// Sends every consumer an element, which it waits for before it reads any channel further.
+    /// Sends every consumer a first element. A consumer blocks its input channels until it has received one.
     pub(super) fn begin(&mut self) -> OperatorResult<()> {
         self.is_begin_deferred = true;
         self.send_deferred_status()

@@ -65,8 +65,8 @@ struct SourceTask<S, B> {
     is_paused_for_rescale: bool,
     /// When the current [pause](Self::pause) began.
     paused_at: Option<Instant>,
-    /// Present for an unbounded source of a job that tracks its activity. Others have a backlog until they
-    /// end.
+    /// Present for an unbounded source of a job that tracks its activity. Other sources count as backlogged
+    /// until their input ends.
     catch_up: Option<CatchUpTracker>,
 }
 
@@ -319,7 +319,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         let rows = batch.num_rows();
         for WatermarkCut { row, watermark } in cuts.drain(..) {
             self.splits.seen(split, watermark);
-            // Where another split holds the reader's watermark back, the batch stays whole.
+            // The batch is cut only where the reader's watermark advances, which another split may prevent.
             let Some(watermark) = self.splits.advance() else { continue };
             if row > begin {
                 self.shared.on_batch(0, batch.slice(begin, row - begin))?;
@@ -398,7 +398,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         if self.quiet_check_at.is_some() {
             self.check_quiet_splits(monotonic::now());
         }
-        // A reader that asks for a split may get one that is behind.
+        // A reader that requests a split may be assigned one that lags in event time.
         if until.is_some() {
             self.advance()?;
             if !self.began {
@@ -424,7 +424,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
 
     /// Waits for something other than records. That time does not count towards the splits' idle timeout.
     fn pause(&mut self, reason: WaitFor) -> OperatorResult<Step> {
-        // Until then its consumers read no channel further.
+        // Consumers block their input channels until this task has sent its first element.
         if !self.began {
             return self.begin().map(|()| Step::Continue);
         }
@@ -473,8 +473,8 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
             }
             Poll::SplitEnd(split) => {
                 self.end_split(&split);
-                // Its last rows need not wait for the next split, and the ends of other tables do not
-                // overtake them.
+                // Flush, so that the split's last rows neither wait for the next split nor are overtaken by
+                // the end of input of other tables.
                 self.shared.flush()?;
             }
             Poll::WaitUntil(due) => {
@@ -550,7 +550,7 @@ impl<S: Batch, B: Batch> TaskBody for SourceTask<S, B> {
         if self.paused || self.shared.is_fenced() || self.stop_barrier.is_some() {
             return self.pause(WaitFor::Input);
         }
-        // The sources that are behind may be blocked by the checkpoint that this one defers.
+        // Keep reading while a barrier is deferred: the lagging sources may be blocked by that checkpoint.
         if ahead && self.deferred.is_empty() {
             return self.pause(WaitFor::Alignment);
         }

@@ -17,17 +17,17 @@ pub(super) const QUIET_SPLIT_TIMEOUT: Duration = Duration::from_secs(30);
 struct SplitWatermark {
     id: String,
     watermark: Timestamp,
-    /// When it last had a record, or was added.
+    /// When the split last returned a record, or was added.
     active_at: Instant,
     idle: bool,
 }
 
-/// The splits that have not ended.
+/// The watermarks and idleness of a reader's unfinished splits.
 pub(super) struct SplitWatermarks {
     splits: Vec<SplitWatermark>,
     timeout: Option<Duration>,
     watermark: Timestamp,
-    /// When the reader last had a record, or a split.
+    /// When the reader last returned a record or held a split.
     active_at: Instant,
     idle: bool,
 }
@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_watermark_is_the_smallest_of_the_splits_and_never_goes_back() {
+    fn watermark_is_the_minimum_over_splits_and_never_decreases() {
         let now = Instant::now();
         let mut splits = SplitWatermarks::new(None, now);
         splits.add("a", MIN_WATERMARK, now);
@@ -197,7 +197,7 @@ mod tests {
         assert_eq!((splits.check_idle(at(6), |split| split == "b"), splits.advance()), (None, None));
         assert_eq!(splits.idle_at(), Some(at(7)), "nobody asks again and again");
         assert_eq!((splits.check_idle(at(12), |_| false), splits.advance()), (Some(true), None));
-        // Records have come that the reader cannot take yet.
+        // Records have arrived, but the reader cannot read them yet.
         assert_eq!((splits.check_idle(at(13), |split| split == "b"), splits.advance()), (Some(false), None));
         splits.records("b", at(14));
         splits.seen("b", 50);
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quiet_split_is_named_while_it_holds_others_back() {
+    fn quiet_split_is_reported_while_it_holds_back_the_watermark() {
         let start = Instant::now();
         let at = |seconds: u64| start + Duration::from_secs(seconds);
         let mut splits = SplitWatermarks::new(None, start);

@@ -13,7 +13,7 @@ const DESCRIBE_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(crate) struct WaitTracker {
-    /// The first wait after the last progress.
+    /// When the task first waited after it last made progress.
     blocked_since: Option<Instant>,
     /// The latest description, and since when it has applied.
     described: Option<(Wait, Instant)>,

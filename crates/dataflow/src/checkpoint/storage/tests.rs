@@ -124,7 +124,7 @@ fn final_checkpoint_has_keyed_state_only_in_durable_storage() {
 }
 
 #[test]
-fn in_memory_each_writer_has_its_parts_until_they_are_deleted() {
+fn in_memory_storage_retains_each_writers_parts_until_deleted() {
     let storage = CheckpointStorage::in_memory("l").expect("memory");
     let write = |writer: &str, value: u8| {
         let write: SnapshotFn = Box::new(move |writer| {
@@ -148,7 +148,7 @@ fn in_memory_each_writer_has_its_parts_until_they_are_deleted() {
 }
 
 #[test]
-fn state_is_found_whatever_its_writer_and_its_directory_are_called() {
+fn state_is_found_with_special_characters_in_writer_and_directory_names() {
     let directory = tempfile::tempdir().expect("temp dir");
     let root = directory.path().join("Prüfung #1 [50%]");
     let storage = CheckpointStorage::directory(&root, "l").expect("a directory");
@@ -170,7 +170,7 @@ fn state_is_found_whatever_its_writer_and_its_directory_are_called() {
     read("chk-1/state-tm__1___").expect("as it is written");
     let absolute = written.display().to_string();
     read(&absolute).expect("as another job names it");
-    // As older releases have written it.
+    // Older releases wrote the percent-encoded file name.
     std::fs::rename(&written, root.join("l/chk-1/state-tm%5B1%5D")).expect("renamed");
     read("chk-1/state-tm[1]").expect("a writer's name was encoded");
     read(&absolute.replace("tm__1___", "tm[1]")).expect("by its path as well");
@@ -227,7 +227,7 @@ fn files_of_earlier_checkpoints_are_retained_while_referenced() {
     };
     assert_eq!(first(&restored), [1]);
     assert_eq!(restored.layers().map(first).collect::<Vec<_>>(), [[2], [3]]);
-    // What cannot be read may name anything.
+    // An unreadable manifest may refer to any file.
     let metadata = directory.path().join("l/chk-3/_metadata");
     let text = std::fs::read(&metadata).expect("written");
     std::fs::write(&metadata, "damaged").expect("written");

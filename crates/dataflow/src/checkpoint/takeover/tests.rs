@@ -80,7 +80,7 @@ fn a_live_owner_or_a_newer_checkpoint_means_a_fork() {
 fn a_takeover_deletes_garbage_and_never_reuses_its_numbers() {
     for backend in Backend::all() {
         let owner = owner(&backend);
-        // It dies before it deletes checkpoint 1.
+        // The owner dies before it deletes checkpoint 1.
         owner.publish(&pointer(&[2])).expect("it is the owner");
         owner.release();
         // The second successor follows one that died before its first checkpoint.

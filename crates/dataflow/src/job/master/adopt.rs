@@ -191,7 +191,8 @@ impl Master {
                 self.limit(limits);
             }
             for (_, task) in &reported {
-                // A finished source reports nothing more, and holds back no other.
+                // A finished source sends no more reports, so it must not limit the watermarks of other
+                // sources.
                 let progress = if task.state == TaskState::Finished { Some(None) } else { task.progress };
                 if let Some(progress) = progress {
                     let limits = self.alignment.report((v, task.task.subtask), progress);

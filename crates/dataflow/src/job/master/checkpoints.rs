@@ -32,7 +32,7 @@ use crate::time::Timestamp;
 pub(in crate::job) enum WriteOutcome {
     /// The job can restart from `retained` now. `bytes` is what was written for this checkpoint.
     Checkpoint { bytes: u64, retained: Vec<CheckpointId>, needs_full: bool },
-    /// The job restarts from the same checkpoints as before.
+    /// A savepoint was written. The checkpoints from which the job restarts are unchanged.
     Savepoint { bytes: u64 },
     /// Nothing was written, because a file that the checkpoint refers to is missing or truncated.
     FilesLost(Error),

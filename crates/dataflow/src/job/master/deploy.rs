@@ -83,8 +83,8 @@ impl Master {
         None
     }
 
-    /// Whether the restart strategy applies to a checkpoint that cannot be read. Without a cluster, nothing
-    /// else carries a job through an outage of its object store.
+    /// Whether the restart strategy applies to an unreadable checkpoint. Without a cluster, nothing else
+    /// retries during an object store outage.
     fn retries_reads(&self) -> bool {
         self.workers.is_in_process() && is_remote(self.storage.location()) && self.storage.fenced().is_none()
     }
@@ -110,7 +110,7 @@ impl Master {
             }
         };
         if let Some(RestoredCheckpoint { manifest, .. }) = &latest {
-            // Otherwise the tasks would start and fail, again and again.
+            // Check the state files first, or a missing file would put the tasks into a restart loop.
             let states = states_of(manifest, vertices.iter().map(|v| &self.graph.vertices[*v]));
             let stored_bytes = self.storage.references(states)?.intact()?;
             self.needs_full |= needs_full_checkpoint(manifest, stored_bytes);
@@ -246,7 +246,7 @@ impl Master {
             self.enumerators.insert(v, enumerator);
         }
 
-        // The first attempt after a start from a checkpoint follows any number of others.
+        // After a start from a checkpoint, attempt 0 may follow any number of attempts of earlier runs.
         let before = (attempt > 0).then_some(attempt);
         if restored.is_some() || attempt > 0 {
             for (uid, committer) in &vertex.committers {

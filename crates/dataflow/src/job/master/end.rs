@@ -25,7 +25,8 @@ const ABANDON_REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the end of a job waits for the deletion of its expired checkpoints.
 const FINAL_DELETION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a replaced master waits for that deletion, which then continues in the background.
+/// How long a replaced master waits for the deletion of expired checkpoints, which then continues in the
+/// background.
 const HANDOVER_DELETION_TIMEOUT: Duration = Duration::from_millis(200);
 
 impl Master {
@@ -61,7 +62,7 @@ impl Master {
 
         let needs_sink_cleanup = match &result {
             Ok(status) => *status == JobStatus::Canceled,
-            // Another master may be able to read it.
+            // Another master may be able to read the checkpoint.
             Err(error) => !matches!(error, Error::CheckpointRead { .. }),
         };
         let is_replaced = matches!(result, Ok(JobStatus::Suspended)) || self.storage.fenced().is_some();

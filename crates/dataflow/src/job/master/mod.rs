@@ -52,7 +52,7 @@ use crate::state::SnapshotFn;
 use crate::task::TaskId;
 use crate::time::{Clock, Timestamp};
 
-/// A reader whose split stays silent reports that again within this time. An older report has expired.
+/// A reader repeats its quiet-split report within this time, so an older report has expired.
 const QUIET_REPORT_TTL_MS: i64 = 45_000;
 
 /// An input of the job master's event loop.
@@ -63,9 +63,9 @@ pub(super) enum MasterEvent {
     Idle(WorkerId, Option<CheckpointId>),
     /// A worker and all its tasks are gone.
     WorkerLost(WorkerId),
-    /// There may be slots now.
+    /// More slots may be available.
     ResourcesChanged,
-    /// The checkpoint's thread is done.
+    /// The checkpoint's writer thread has finished.
     Written(CheckpointId, Result<WriteOutcome, Error>),
     /// The configuration has changed.
     Reconfigure(Arc<ConfigSnapshot>),
@@ -84,7 +84,7 @@ struct Task {
     attempt: u32,
     worker: WorkerId,
     finished: bool,
-    /// Its thread has ended, or its worker is lost.
+    /// The task's thread has exited, or its worker is lost.
     exited: bool,
 }
 

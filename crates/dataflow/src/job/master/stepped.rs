@@ -57,7 +57,7 @@ pub fn committables(storage: &CheckpointStorage, checkpoint: CheckpointId) -> Re
     Ok(restored.segments.iter().flat_map(|s| s.frames.iter().map(|(_, bytes)| bytes.to_vec())).collect())
 }
 
-/// The master. Dropping it ends it as a crash would.
+/// A job master that the caller drives step by step. Dropping it simulates a crash.
 pub struct SteppedMaster {
     master: Master,
     inbox: mpsc::Receiver<MasterEvent>,
@@ -136,7 +136,7 @@ impl SteppedMaster {
         matches!(self.stop, Some(StopReason::Failed(Error::CheckpointRead { .. })))
     }
 
-    /// Why it has failed.
+    /// The cause of the job's failure, if it has failed.
     pub fn failure(&self) -> Option<String> {
         match &self.stop {
             Some(StopReason::Failed(error)) => Some(error.to_string()),

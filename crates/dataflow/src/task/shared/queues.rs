@@ -21,7 +21,7 @@ use crate::state::SnapshotFn;
 /// round trip of a credit, and a slice in each of them would add up.
 const READ_AHEAD_PERIOD: Duration = Duration::from_secs(2);
 
-/// A barrier that has reached the task, with what the task captured then.
+/// A barrier that has reached the task, with the state captured on its arrival.
 pub(in crate::task) struct ArrivedBarrier {
     pub(in crate::task) barrier: Barrier,
     pub(in crate::task) alignment_duration: Duration,
@@ -37,9 +37,10 @@ pub(super) struct PendingBarriers {
     arrived: VecDeque<ArrivedBarrier>,
     /// The latest checkpoint that was announced or aborted.
     latest: CheckpointId,
-    /// From when its barrier overtakes queued rows. `None` if it must not, or has passed.
+    /// When the announced barrier starts to overtake queued rows. `None` if it must stay aligned, or was
+    /// already forwarded.
     overtake_at: Option<Instant>,
-    /// That time had come when the current step began.
+    /// `overtake_at` had passed when the current step began.
     is_overdue: bool,
     /// The current step began within the [`READ_AHEAD_PERIOD`].
     only_reads: bool,
@@ -90,7 +91,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         self.pacing.fence = fence;
     }
 
-    /// The number of operators that the fence holds.
+    /// The number of operators that the fence blocks.
     pub(super) fn held_count(&self) -> usize {
         match self.pacing.fence {
             Some((vertex, _)) if vertex > self.id.vertex => self.chain.0.len() + 1,
@@ -130,7 +131,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             || (self.barriers.is_overdue && self.last_queued().is_some())
     }
 
-    /// Starts the aligned timeout of a checkpoint, unless it is known already.
+    /// Starts the aligned timeout of a checkpoint, unless it was already announced or aborted.
     pub(in crate::task) fn announce(&mut self, barrier: &Barrier) {
         if barrier.checkpoint > self.barriers.latest {
             self.barriers.close(barrier.checkpoint);
@@ -178,7 +179,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             && self.wants_input()
     }
 
-    /// Passes a barrier on, now or in a later step.
+    /// Forwards a barrier, now or in a later step.
     pub(in crate::task) fn on_barrier(&mut self, arrived: ArrivedBarrier) -> OperatorResult<()> {
         self.announce(&arrived.barrier);
         self.barriers.arrived.push_back(arrived);
@@ -187,7 +188,8 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
 
     fn is_barrier_ready(&self) -> bool {
         let Some(ArrivedBarrier { barrier, .. }) = self.barriers.arrived.front() else { return false };
-        // As without a queue, a barrier from a channel reaches an operator only while that wants input.
+        // A barrier from a channel reaches an operator only while the operator accepts input, with or without
+        // a queue.
         if self.head.queue.is_some() && !self.pacing.is_source && !self.wants_input() {
             return false;
         }
