@@ -70,7 +70,7 @@ impl Overview<'_> {
         }
     }
 
-    /// Adds what only the leader knows.
+    /// Adds the job's runtime details, which only the leader has, to `view`.
     fn with_tasks(&self, mut view: JobView) -> JobView {
         let (Some(dispatcher), Ok(id)) = (self.dispatcher, view.id.parse::<JobId>()) else { return view };
         // The job's result may be visible before the leader has archived the job.

@@ -88,7 +88,7 @@ impl SlotManager {
         Self { blocklist: Blocklist::new(options.max_failures, timeout_ms), options, ..Self::default() }
     }
 
-    /// Drops what is known of a lost TaskManager.
+    /// Removes the state of a lost TaskManager.
     pub(crate) fn remove_worker(&mut self, worker: &WorkerId) {
         self.leaving.remove(worker);
         self.blocklist.remove_worker(worker);
@@ -181,7 +181,7 @@ impl SlotManager {
         slots == 1 && self.tables.contains(&job)
     }
 
-    /// The reservations in the shared pool, or those of slots.
+    /// The shared pool's reservations if `is_shared`, otherwise the slot reservations.
     fn reserved_in(&self, is_shared: bool) -> impl Iterator<Item = (&JobId, &Vec<WorkerId>)> {
         self.reserved.iter().filter(move |(job, workers)| self.is_shared(**job, workers.len()) == is_shared)
     }
@@ -223,7 +223,7 @@ impl SlotManager {
         self.candidates(job, false).iter().filter(|candidate| candidate.used < candidate.slots).count()
     }
 
-    /// TaskManagers by their ids; `None`: one of them is lost.
+    /// Looks up TaskManagers by id. Returns `None` if any of them is lost.
     pub(crate) fn workers(&self, ids: &[WorkerId]) -> Option<Vec<Worker>> {
         ids.iter().map(|id| self.members.get(id).map(|member| member.worker.clone())).collect()
     }

@@ -164,7 +164,7 @@ impl JobManagerHandle {
             let location = self.directory().locate_job(id, job)?;
             let mut is_filled = true;
             for (_, answer) in location.ask_all(&ExpectedSchema::default(), &ShardQuery::Status)? {
-                // A TaskManager of an earlier release cannot tell.
+                // A TaskManager of an earlier release does not report whether the table is filled.
                 is_filled &= answer.details().is_none_or(|details| details.is_caught_up);
                 answer.read(&mut |_| true)?;
             }

@@ -239,7 +239,7 @@ impl TaskManagerThread {
                 self.send(attempt, &FromTaskManager::Report(job, report));
             }
             Event::Blocked(job, blocked) => {
-                // The report is repeated, so it need not wait for a connection.
+                // The report is sent repeatedly, so it can be dropped while there is no connection.
                 if let Some((attempt, _)) = self.connection {
                     self.send(attempt, &FromTaskManager::Blocked(job, blocked));
                 }
@@ -250,7 +250,7 @@ impl TaskManagerThread {
                     return;
                 };
                 hosted.idle = since.map(|_| false);
-                // Without a connection the job gets a new master, which assumes that it is active.
+                // Without a connection the job gets a new master, which assumes that the job is active.
                 if let Some(attempt) = hosted.inventory_attempt {
                     self.send(attempt, &FromTaskManager::Idle(job, since));
                 }

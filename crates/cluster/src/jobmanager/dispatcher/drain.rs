@@ -117,7 +117,7 @@ impl Dispatcher {
         for (id, job) in &mut self.jobs {
             let is_here = slots.reserved(*id).contains(worker) || job.has_tasks_on(worker);
             if is_here && job.can_move() && (mode == DrainMode::Forced || fits_elsewhere(&slots, *id)) {
-                // The next master leaves out the draining TaskManagers, wherever there is room by then.
+                // The next master places the job on any free slots outside the draining TaskManagers.
                 job.rescale.target_slots = Some(Vec::new());
                 let leaves = JournalEntry::new(Kind::AssignmentChanged).job(id).actor("leader");
                 let reason = format!("moving off TaskManager {worker}, which is draining");
@@ -128,7 +128,7 @@ impl Dispatcher {
             let is_deploying = progress.jobs.contains(id) && !job.all_tasks_run() && !is_stuck;
             let is_endless_query =
                 job.last_fetch_ms.is_some() && job.graph.vertices.iter().any(|v| v.is_unbounded);
-            // Under a graceful drain, its next placement might keep these slots.
+            // Under a graceful drain, the job's next placement might keep its slots on this TaskManager.
             let is_done = mode == DrainMode::Forced && will_be_placed_again(job, worker, self.now.unix_ms);
             let depends = (is_here || is_deploying) && !is_done;
             if is_unreported || depends && !(is_leaving && is_endless_query) {

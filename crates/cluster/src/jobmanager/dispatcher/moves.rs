@@ -106,7 +106,7 @@ impl Dispatcher {
             let rested = self.jobs.iter().filter(|(id, job)| job.can_move() && is_rested(id));
             let movable: MovableJobs = rested.filter_map(|(id, job)| Some((*id, pause_ms(job)?))).collect();
             let mut moves = slots.plan_moves(&movable);
-            // A region that has restarted elsewhere has left the job's other regions behind.
+            // A region that has restarted on other TaskManagers is separated from the job's other regions.
             for id in movable.keys().filter(|id| self.jobs[*id].has_tasks_outside(slots.reserved(**id))) {
                 moves.entry(*id).or_default();
             }

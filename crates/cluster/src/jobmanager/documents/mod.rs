@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_runs_once_it_was_placed_and_each_later_time_is_a_restart() {
+    fn first_placement_starts_the_job_and_later_placements_count_as_restarts() {
         let created = JobStatus { state: JobState::Created, since_ms: 1, ..JobStatus::default() };
         assert_eq!(status_without_slots(&created, 2), None, "it still waits for the first time");
         let first = status_after_placement(&created, 5);

@@ -74,7 +74,7 @@ pub(crate) struct ManagedJob {
     pub(crate) upgrade: Upgrade,
     /// When the client last fetched rows; `None` if the job is not a query.
     pub(crate) last_fetch_ms: Option<u64>,
-    /// It refreshes a materialized table, so it takes no slot at parallelism 1.
+    /// Whether the job refreshes a materialized table. Such a job takes no slot at parallelism 1.
     pub(crate) is_table: bool,
     /// Whether the job's submission or takeover has been journaled.
     pub(crate) is_recorded: bool,

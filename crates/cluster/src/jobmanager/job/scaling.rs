@@ -13,7 +13,7 @@ use crate::scaling::settings::ScalingSettings;
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Elasticity {
     pub(crate) settings: ScalingSettings,
-    /// The parallelism of its spec: the upper bound, unless another one is requested.
+    /// The parallelism in the job's spec. It is the upper bound unless a client requests another bound.
     pub(crate) submitted: u32,
     pub(crate) max_parallelism: u32,
     /// The vertices whose parallelism does not follow the job's, and the slots that they need.
@@ -26,7 +26,7 @@ pub(crate) struct Elasticity {
 /// The resource requirements that a user has requested.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct ResourceRequest {
-    /// The version of the `desired` document, which makes a repeated request a new one.
+    /// The version of the `desired` document, which distinguishes requests with identical content.
     pub(crate) version: i32,
     /// The bounds; 0 where none was requested.
     pub(crate) lower: u32,

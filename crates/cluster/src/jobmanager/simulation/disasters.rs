@@ -25,7 +25,8 @@ impl Simulation {
         Backup { zookeeper: lock(&self.zookeeper).clone(), upper_bound: self.upper_bound }
     }
 
-    /// Kills all processes, restores ZooKeeper, and starts new ones. Epochs and attempts go back too.
+    /// Kills all processes, restores ZooKeeper from `backup`, and starts new processes. Epochs and attempt
+    /// numbers are rolled back too.
     fn restore(&mut self, backup: &Backup) {
         self.trace(|| format!("ZooKeeper is rolled back to checkpoint {}", backup.zookeeper.pointer()));
         self.wires.clear();

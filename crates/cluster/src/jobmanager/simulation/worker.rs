@@ -97,7 +97,7 @@ pub(super) struct TaskManager {
     pub(super) closing: Vec<u64>,
     /// Outgoing messages, each with its connection attempt.
     pub(super) out: Vec<(u64, FromTaskManager)>,
-    /// It shuts down once the leader has released it.
+    /// Whether the TaskManager shuts down once the leader has released it.
     pub(super) is_leaving: bool,
     pub(super) is_released: bool,
     /// All tasks that are deployed to it fail.

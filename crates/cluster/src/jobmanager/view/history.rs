@@ -292,7 +292,7 @@ pub struct Failure {
     pub message: String,
     /// The failed task's name, subtask index and attempt; `None` if no single task failed.
     pub task: Option<(String, usize, u32)>,
-    /// The TaskManager, if it was on one.
+    /// The TaskManager on which the failure occurred, if any.
     pub worker: String,
 }
 
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_are_bounded() {
+    fn failure_history_is_bounded() {
         let mut failures = Failures::default();
         for at_ms in 0..MAX_FAILURES as i64 + 1 {
             assert!(!failures.truncated);

@@ -45,6 +45,6 @@ pub(crate) struct TaskManagerPlacement {
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct PlacementView {
     pub(crate) taskmanagers: Vec<TaskManagerPlacement>,
-    /// By TaskManager id or resource id. It includes TaskManagers that are not running.
+    /// The drain requests, by TaskManager id or resource id, including TaskManagers that are not running.
     pub(crate) drains: BTreeMap<String, DrainRequest>,
 }

@@ -40,7 +40,7 @@ pub struct OperatorDescription {
     pub name: String,
     /// A human-readable description of the operator's keys, conditions and columns; empty if there is none.
     pub does: String,
-    /// The uids under which it keeps state: its own, and those of operators that are fused into it.
+    /// The uids under which the operator stores state: its own uid, and those of operators fused into it.
     pub uids: Vec<String>,
 }
 
