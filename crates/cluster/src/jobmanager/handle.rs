@@ -189,7 +189,7 @@ impl JobManagerHandle {
             let read = |directory: &Path, lineage: &str, checkpoint| {
                 CheckpointStorage::directory(directory, lineage)?.manifest(checkpoint)
             };
-            // The check of the state reports a checkpoint that cannot be read.
+            // An unreadable checkpoint is ignored here, because the state compatibility check reports it.
             if let Ok(Some(manifest)) = self.read_latest_checkpoint(store, id, read)? {
                 record = plan_version::of_unversioned(&*self.planner, current, &manifest);
             }
@@ -321,7 +321,7 @@ impl JobManagerHandle {
             }
             plan_version::store_planned(&mut wanted.spec, &planned.graph);
         }
-        // As in `submit`.
+        // If this is a standby, the leader may have deleted the files during planning.
         self.files().add(&local_files)?;
         let until_then = view.as_ref().map_or(0, |view| view.wanted_parallelism);
         block_on(

@@ -26,7 +26,7 @@ pub(super) fn plan_submission(
     unlimited.configuration.insert(KEY.to_owned(), MAX_MAX_PARALLELISM.to_string());
     let mut plan = planner.plan(&unlimited)?;
     if plan.graph.max_parallelism != MAX_MAX_PARALLELISM {
-        // The job's own statements set it.
+        // The job's own statements set the number of key groups.
         return Ok(plan);
     }
     let restore_from = plan.settings.recovery_path.as_deref();

@@ -200,7 +200,7 @@ impl Leader {
         }
         let context = self.context.clone();
         let probe = move || {
-            // The connections of a process that dies may be closed before its port is.
+            // A dying process may close its connections before its listening port.
             let timeout = Duration::from_millis(RECONNECT_TIMEOUT_MS);
             let mut backoff = Backoff::new(Duration::from_millis(10), timeout);
             while !refuses_connections(&address) {

@@ -20,7 +20,7 @@ pub(super) struct Overview<'a> {
     pub(super) leader: Option<&'a LeaderDocument>,
     pub(super) task_managers: Option<&'a TaskManagers>,
     pub(super) jobs: Option<&'a JobsView>,
-    /// `None` on a standby.
+    /// The leader's dispatcher; `None` on a standby.
     pub(super) dispatcher: Option<&'a Dispatcher>,
 }
 
@@ -70,7 +70,7 @@ impl Overview<'_> {
         }
     }
 
-    /// Adds what only the leader knows.
+    /// Adds the job's runtime details, which only the leader has, to `view`.
     fn with_tasks(&self, mut view: JobView) -> JobView {
         let (Some(dispatcher), Ok(id)) = (self.dispatcher, view.id.parse::<JobId>()) else { return view };
         // The job's result may be visible before the leader has archived the job.

@@ -10,10 +10,11 @@ use crate::error::{Error, Result};
 pub(super) struct PeriodicTask(#[expect(dead_code, reason = "ends with this")] mpsc::Sender<()>);
 
 impl PeriodicTask {
-    /// Does `work` every `interval` while this JobManager leads. `failure` says what it means when that fails; each reason is logged once.
+    /// Runs `work` every `interval` while this JobManager is the leader. `failure` describes a failed run in
+    /// the log. Each distinct error is logged once.
     ///
     /// # Errors
-    /// When there is no thread.
+    /// If the thread cannot be spawned.
     pub(super) fn start(
         handle: &JobManagerHandle,
         failure: &'static str,

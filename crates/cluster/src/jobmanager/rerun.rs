@@ -10,8 +10,8 @@ use crate::job_id::JobId;
 use crate::tables::TableMarker;
 
 impl JobManagerHandle {
-    /// Runs a job that has failed, or was cancelled, again, under this id: from its latest checkpoint, if it has left one. Doing it again with
-    /// the same id does no harm. Gives the checkpoint as well.
+    /// Reruns a failed or cancelled job under the new `id`, from its latest retained checkpoint, if any. The
+    /// call is idempotent for the same `id`. The result includes the checkpoint.
     ///
     /// # Errors
     /// [`Error::StillRuns`]; [`Error::InvalidJob`] when it cannot be run again; those of [`JobManagerHandle::submit`].

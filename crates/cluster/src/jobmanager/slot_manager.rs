@@ -36,8 +36,8 @@ use crate::placement::zones::place_by_zone;
 /// How long a disconnected TaskManager may take to reconnect.
 pub(crate) const RECONNECT_TIMEOUT_MS: u64 = 3000;
 
-/// How long it may take once the leader reaches ZooKeeper again. A connection attempt that began during the
-/// partition fails after three seconds, and is then retried.
+/// The reconnect timeout after the leader regains its ZooKeeper connection. A connection attempt that began
+/// during the partition fails after three seconds, and is then retried.
 pub(crate) const RECONNECT_TIMEOUT_AFTER_OUTAGE_MS: u64 = 4000;
 
 /// How many materialized tables with parallelism 1 a TaskManager hosts for each of its slots.
@@ -54,7 +54,7 @@ pub(crate) struct RegisteredTaskManager {
 }
 
 impl RegisteredTaskManager {
-    /// Its capacity in the shared pool, or its slots.
+    /// The TaskManager's shared pool capacity if `is_shared`, otherwise its slot count.
     fn capacity(&self, is_shared: bool) -> usize {
         if is_shared { self.slots.saturating_mul(MAX_SHARED_TABLES_PER_SLOT) } else { self.slots }
     }
@@ -88,7 +88,7 @@ impl SlotManager {
         Self { blocklist: Blocklist::new(options.max_failures, timeout_ms), options, ..Self::default() }
     }
 
-    /// Drops what is known of a lost TaskManager.
+    /// Removes the state of a lost TaskManager.
     pub(crate) fn remove_worker(&mut self, worker: &WorkerId) {
         self.leaving.remove(worker);
         self.blocklist.remove_worker(worker);
@@ -181,12 +181,13 @@ impl SlotManager {
         slots == 1 && self.tables.contains(&job)
     }
 
-    /// The reservations in the shared pool, or those of slots.
+    /// The shared pool's reservations if `is_shared`, otherwise the slot reservations.
     fn reserved_in(&self, is_shared: bool) -> impl Iterator<Item = (&JobId, &Vec<WorkerId>)> {
         self.reserved.iter().filter(move |(job, workers)| self.is_shared(**job, workers.len()) == is_shared)
     }
 
-    /// Places the slots of a job, and reserves them; `None`: there are not enough, and nothing has changed.
+    /// Places and reserves a job's slots. Returns `None`, and changes nothing, if too few slots are
+    /// available.
     pub(crate) fn place(&mut self, job: JobId, current: &[Option<WorkerId>]) -> Option<Vec<Worker>> {
         let candidates = self.candidates_for(job, current.len());
         let current = self.with_successors(job, current);
@@ -202,7 +203,7 @@ impl SlotManager {
         workers
     }
 
-    /// Whether a job could have so many slots.
+    /// Whether the given number of slots is available to the job.
     pub(crate) fn has_room(&self, job: JobId, slots: usize) -> bool {
         let candidates = self.candidates(job, self.is_shared(job, slots));
         candidates.iter().map(|candidate| candidate.slots - candidate.used).sum::<usize>() >= slots
@@ -223,7 +224,7 @@ impl SlotManager {
         self.candidates(job, false).iter().filter(|candidate| candidate.used < candidate.slots).count()
     }
 
-    /// TaskManagers by their ids; `None`: one of them is lost.
+    /// Looks up TaskManagers by id. Returns `None` if any of them is lost.
     pub(crate) fn workers(&self, ids: &[WorkerId]) -> Option<Vec<Worker>> {
         ids.iter().map(|id| self.members.get(id).map(|member| member.worker.clone())).collect()
     }

@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// The state of a job that a statement has started.
 enum StartState {
     Running,
-    /// It may still start. The notice applies if it does not.
+    /// The job may still start. The notice applies only if the job does not start.
     Pending(String),
     Failed(String),
 }

@@ -41,7 +41,8 @@ impl JobManagerHandle {
         let object = block_on(CatalogStore::new(self.cluster().clone()).get(&table.database, &table.name))?;
         if let Some(current) = object.and_then(|object| job_of(&object.value)) {
             let is_independent = |current: JobSpec| {
-                // A later job that starts from a savepoint reads the slots that the savepoint names.
+                // A later job that starts from a savepoint reads the replication slots recorded in the
+                // savepoint.
                 let may_resume =
                     current.configuration.contains_key(PATH) && current.submitted_ms >= spec.submitted_ms;
                 generation::of(&current) != generation::of(spec) && !may_resume

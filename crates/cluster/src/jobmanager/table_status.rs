@@ -26,7 +26,7 @@ pub struct TableStatus {
     /// `RUNNING`, `STALE`, `SUSPENDED`, `COMPLETE` when all input is read, or the state of a job that does
     /// not run.
     pub state: String,
-    /// How many rows it has.
+    /// The table's row count.
     pub rows: Option<u64>,
     /// The size of the rows, in memory and on disk.
     pub bytes: Option<u64>,
@@ -34,7 +34,7 @@ pub struct TableStatus {
     pub age_ms: Option<u64>,
     /// How far event time is behind the clock.
     pub lag_ms: Option<i64>,
-    /// Why it cannot be read.
+    /// Why the table cannot be read.
     pub problem: Option<String>,
 }
 

@@ -33,7 +33,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Maximum length of a job's error in the catalog.
 const MAX_ERROR_CHARS: usize = 1_000;
 
-/// What the supervisor remembers between two checks, only to avoid needless work.
+/// The supervisor's state between checks, cached only to avoid redundant work.
 #[derive(Default)]
 pub(super) struct TableSupervisor {
     /// The catalog and the jobs at the last check that left nothing to do.
@@ -164,7 +164,7 @@ impl JobManagerHandle {
             let location = self.directory().locate_job(id, job)?;
             let mut is_filled = true;
             for (_, answer) in location.ask_all(&ExpectedSchema::default(), &ShardQuery::Status)? {
-                // A TaskManager of an earlier release cannot tell.
+                // A TaskManager of an earlier release does not report whether the table is filled.
                 is_filled &= answer.details().is_none_or(|details| details.is_caught_up);
                 answer.read(&mut |_| true)?;
             }

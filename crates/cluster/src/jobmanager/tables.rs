@@ -101,7 +101,7 @@ impl JobManagerHandle {
         self.release_sources(table, job, spec);
     }
 
-    /// Carries out the request that a change has for its table's job, and puts the result into the change.
+    /// Executes the refresh request in a catalog change, and stores the result in the change.
     fn begin_change(&self, change: &mut Change, jobs: &mut AffectedJobs) -> Result<()> {
         let Change::Object { database, object, content, version } = change else { return Ok(()) };
         let table = TableName { database: database.clone(), name: object.clone() };

@@ -256,7 +256,7 @@ pub(super) fn plan(open: &OpenJob, worker: &Worker, planner: &dyn Planner) -> Op
     })?;
     let fingerprint = planned.graph.fingerprint();
     while planned.graph.fingerprint() != open.fingerprint {
-        // Recoverable, so that a leader of an earlier release retries until it is upgraded too.
+        // The error is recoverable, so that a leader of an earlier release retries until it is upgraded too.
         let mismatch = || {
             OperatorError::recoverable(format!(
                 "TaskManager {} {PLAN_MISMATCH} (fingerprint {fingerprint:016x}, the JobManager's is {:016x}); \

@@ -100,7 +100,7 @@ fn own_user(directory: &Path) -> io::Result<u32> {
     user
 }
 
-/// Deletes the copies of one job.
+/// Deletes one job's local state copies.
 pub(super) fn discard(directory: &Path) {
     if let Err(error) = fs::remove_dir_all(directory)
         && error.kind() != io::ErrorKind::NotFound

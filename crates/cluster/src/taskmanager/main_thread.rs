@@ -75,7 +75,7 @@ pub(super) enum Event {
     Blocked(JobId, BlockedTasks),
     /// The checkpoint since which an instance of a job is idle, if it is.
     Idle(JobId, u64, Option<u64>),
-    /// A task inventory, after its job, instance, connection attempt and request number.
+    /// A task inventory. The leading fields are the job, instance, connection attempt and request number.
     Inventory(JobId, u64, u64, u64, Inventory),
     /// The result of planning and opening a job.
     Opened(JobId, Box<OperatorResult<HostedJob>>),
@@ -89,7 +89,7 @@ pub(super) enum Event {
     Unreachable(BTreeSet<String>),
     /// The result of a survey of the JobManagers.
     Surveyed(Option<Reachability>),
-    /// Whether a probe file exists, after the connection attempt that requested it.
+    /// Whether a probe file exists. The first field is the connection attempt that requested the probe.
     StorageProbed(u64, PathBuf, bool),
     /// Begins the drain before a shutdown, or asks for its status.
     Drain(Sender<DrainStatus>),
@@ -239,7 +239,7 @@ impl TaskManagerThread {
                 self.send(attempt, &FromTaskManager::Report(job, report));
             }
             Event::Blocked(job, blocked) => {
-                // The report is repeated, so it need not wait for a connection.
+                // The report is sent repeatedly, so it can be dropped while there is no connection.
                 if let Some((attempt, _)) = self.connection {
                     self.send(attempt, &FromTaskManager::Blocked(job, blocked));
                 }
@@ -250,7 +250,7 @@ impl TaskManagerThread {
                     return;
                 };
                 hosted.idle = since.map(|_| false);
-                // Without a connection the job gets a new master, which assumes that it is active.
+                // Without a connection the job gets a new master, which assumes that the job is active.
                 if let Some(attempt) = hosted.inventory_attempt {
                     self.send(attempt, &FromTaskManager::Idle(job, since));
                 }

@@ -50,7 +50,7 @@ impl Dispatcher {
         );
     }
 
-    /// A completed checkpoint shows that a job works where it is now.
+    /// Records a completed checkpoint as evidence that the job works on its current TaskManagers.
     pub(super) fn count_checkpoint(&mut self, id: JobId, checkpoint: CheckpointId) {
         // The command is repeated for each TaskManager, and by each new master.
         let known = self.jobs.get(&id).and_then(|job| job.graph.checkpoints.checkpoint(checkpoint));

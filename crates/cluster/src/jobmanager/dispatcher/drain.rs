@@ -36,7 +36,7 @@ pub(super) struct DrainProgress {
 }
 
 impl Dispatcher {
-    /// Takes the drain requests from ZooKeeper.
+    /// Applies the drain requests read from ZooKeeper.
     pub(super) fn on_drains_changed(&mut self, drains: Arc<Drains>) {
         let mut slots = lock(&self.slots);
         if *slots.drains() != *drains {
@@ -117,7 +117,7 @@ impl Dispatcher {
         for (id, job) in &mut self.jobs {
             let is_here = slots.reserved(*id).contains(worker) || job.has_tasks_on(worker);
             if is_here && job.can_move() && (mode == DrainMode::Forced || fits_elsewhere(&slots, *id)) {
-                // The next master leaves out the draining TaskManagers, wherever there is room by then.
+                // The next master places the job on any free slots outside the draining TaskManagers.
                 job.rescale.target_slots = Some(Vec::new());
                 let leaves = JournalEntry::new(Kind::AssignmentChanged).job(id).actor("leader");
                 let reason = format!("moving off TaskManager {worker}, which is draining");
@@ -128,7 +128,7 @@ impl Dispatcher {
             let is_deploying = progress.jobs.contains(id) && !job.all_tasks_run() && !is_stuck;
             let is_endless_query =
                 job.last_fetch_ms.is_some() && job.graph.vertices.iter().any(|v| v.is_unbounded);
-            // Under a graceful drain, its next placement might keep these slots.
+            // Under a graceful drain, the job's next placement might keep its slots on this TaskManager.
             let is_done = mode == DrainMode::Forced && will_be_placed_again(job, worker, self.now.unix_ms);
             let depends = (is_here || is_deploying) && !is_done;
             if is_unreported || depends && !(is_leaving && is_endless_query) {
@@ -193,7 +193,7 @@ fn fits_elsewhere(slots: &SlotManager, job: JobId) -> bool {
     slots.has_preferred_room(job, slots.reserved(job).len())
 }
 
-/// Whether a job loses nothing with a TaskManager although it has slots there: it will be placed again anyway.
+/// Whether the job will be placed again anyway, so that it does not depend on its current slots.
 fn will_be_placed_again(job: &ManagedJob, worker: &WorkerId, unix_ms: i64) -> bool {
     let is_delayed = matches!(job.phase, Phase::Waiting(_)) || job.graph.next_try_ms > unix_ms;
     job.waits_for_slots() || is_delayed && !job.has_tasks_on(worker)

@@ -41,7 +41,7 @@ impl Dispatcher {
         self.health.default_directory.as_ref().is_some_and(|directory| slots.health.lacks(worker, directory))
     }
 
-    /// Takes the data exchange addresses that a TaskManager cannot reach.
+    /// Records the data exchange addresses that a TaskManager cannot reach.
     pub(super) fn on_unreachable(&mut self, worker: &WorkerId, addresses: BTreeSet<String>) {
         let mut slots = lock(&self.slots);
         if addresses.is_empty() {

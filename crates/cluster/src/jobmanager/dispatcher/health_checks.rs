@@ -1,4 +1,4 @@
-//! The state of the dispatcher's health checks. `health` has the decisions.
+//! The state of the dispatcher's health checks. The decision logic is in `health`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ pub(super) struct HealthChecks {
     /// The default checkpoint directory; `None` disables storage probes.
     pub(super) default_directory: Option<PathBuf>,
     pub(super) directories: BTreeMap<PathBuf, DirectoryProbes>,
-    /// When waiting jobs are offered the new TaskManagers at the latest.
+    /// The deadline for offering the new TaskManagers to waiting jobs.
     pub(super) offer_at: Option<u64>,
     /// The live TaskManagers that report that they cannot reach the leader.
     pub(super) cut_off: BTreeSet<WorkerId>,

@@ -122,7 +122,7 @@ pub(crate) struct TaskManager {
     pub(crate) process: ProcessStatus,
     /// How far the TaskManager's clock is ahead of the leader's.
     pub(crate) ahead_ms: i64,
-    /// `None` unless it is draining or drained.
+    /// The drain's progress; `None` unless the TaskManager is draining or drained.
     drain: Option<DrainProgress>,
 }
 

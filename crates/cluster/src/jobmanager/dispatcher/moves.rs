@@ -1,4 +1,4 @@
-//! Measures the load of running jobs, and moves them when that pays.
+//! Measures the load of running jobs, and moves a job when the benefit exceeds the cost.
 //!
 //! A move uses the rescale protocol: the tasks pause after a checkpoint, and a new job master deploys them to
 //! their new slots. Invariants: a job moves only while its tasks are paused at its latest checkpoint, so a move
@@ -24,7 +24,7 @@ use crate::placement::load::SlotSample;
 /// The interval between load samples, unless the stabilization timeout is shorter.
 const SAMPLE_INTERVAL_MS: u64 = 1_000;
 
-/// After a move, a job stays for this many stabilization timeouts.
+/// The cooldown after a job's move, as a number of stabilization timeouts.
 const COOLDOWN_ROUNDS: u64 = 5;
 
 /// The pause of a move apart from its checkpoint and its restore: planning, deployment and cold caches.
@@ -75,7 +75,7 @@ impl Dispatcher {
         lock(&self.slots).loads.add(processes, &samples, elapsed_ms, self.stabilization_ms);
     }
 
-    /// An optional move is not worth a second checkpoint.
+    /// Drops the moves whose checkpoint failed, because an optional move is not worth a second checkpoint.
     fn drop_failed_moves(&mut self) {
         self.balancer.moved_at.retain(|id, _| self.jobs.contains_key(id));
         self.balancer.pending.retain(|id, _| {
@@ -106,7 +106,7 @@ impl Dispatcher {
             let rested = self.jobs.iter().filter(|(id, job)| job.can_move() && is_rested(id));
             let movable: MovableJobs = rested.filter_map(|(id, job)| Some((*id, pause_ms(job)?))).collect();
             let mut moves = slots.plan_moves(&movable);
-            // A region that has restarted elsewhere has left the job's other regions behind.
+            // A region that has restarted on other TaskManagers is separated from the job's other regions.
             for id in movable.keys().filter(|id| self.jobs[*id].has_tasks_outside(slots.reserved(**id))) {
                 moves.entry(*id).or_default();
             }

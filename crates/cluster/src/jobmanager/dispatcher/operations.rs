@@ -46,7 +46,7 @@ impl OperationKind {
 /// An asynchronous operation, with its result once it has finished.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Operation {
-    /// 32 hexadecimal digits.
+    /// The operation's id, as 32 hexadecimal digits.
     pub id: String,
     /// The requested operation.
     pub asked: OperationKind,

@@ -1,4 +1,4 @@
-//! The state of a checkpoint, savepoint or stop request. `triggers` has the decisions.
+//! The state of a checkpoint, savepoint or stop request. The decision logic is in `triggers`.
 
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::job::trigger::Trigger;

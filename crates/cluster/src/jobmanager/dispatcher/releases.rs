@@ -33,7 +33,7 @@ impl Dispatcher {
     pub(super) fn exclude(&mut self, worker: &WorkerId, id: JobId, reason: &str) {
         let reason = format!("TaskManager {worker} cannot run this job: {reason}");
         let is_new = lock(&self.slots).exclude(id, worker.clone(), reason.clone());
-        // The report reaches no master, so the next one needs inventories that are newer than it.
+        // No master receives this report, so the next master needs inventories taken after the report.
         match self.jobs.get(&id).map(|job| &job.phase) {
             None | Some(Phase::Ending(_)) => {}
             Some(_) if is_new => self.take_over(id, None, &reason),
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_another_plan_or_an_older_release_excuses_an_error() {
+    fn only_a_plan_mismatch_or_an_older_release_counts_as_version_skew() {
         let errors = [
             OperatorError::recoverable(format!("TaskManager a {PLAN_MISMATCH}")),
             OperatorError::fatal("unknown function"),

@@ -43,7 +43,7 @@ impl Dispatcher {
             }
             FromTaskManager::Report(id, report) => self.on_report(worker, id, report),
             FromTaskManager::Blocked(id, blocked) => {
-                // It is repeated, so a job without a master does not store it.
+                // The TaskManager resends this report, so it is not buffered for a job without a master.
                 if self.jobs.get(&id).is_some_and(|job| matches!(job.phase, Phase::Running(_))) {
                     self.effects.push(Effect::Tell(id, MasterCommand::Blocked(worker.clone(), blocked)));
                 }

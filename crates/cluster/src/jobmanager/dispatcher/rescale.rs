@@ -46,7 +46,7 @@ impl Dispatcher {
                 if job.rescale.target_slots.is_none() {
                     continue;
                 }
-                // Its slots move while the rescale waits.
+                // The job's slots move while the rescale waits.
                 wanted = 0;
             }
 

@@ -46,7 +46,7 @@ impl Dispatcher {
 
     fn adapt_jobs(&mut self) {
         let shares = self.reactive_shares();
-        // Until a job is planned, the slots that it needs are unknown, and so are the spare ones.
+        // Until every job is planned, the slot demand is unknown, and so is the number of spare slots.
         let are_shares_final = self.jobs.values().all(|job| job.rescale.current > 0 || job.backoff.is_some());
         let promised_to = |job: &ManagedJob| job.scaling.slots_promised(job.rescale.current);
         let mut promised: u32 = self.jobs.values().map(promised_to).sum();
@@ -149,7 +149,7 @@ fn saturating_u32(slots: usize) -> u32 {
     u32::try_from(slots).unwrap_or(u32::MAX)
 }
 
-/// The highest parallelism that a vertex of the job should have; for a reactive job, at least.
+/// The highest parallelism that a vertex of the job should have. For a reactive job this is a minimum.
 fn parallelism_wanted(job: &ManagedJob) -> u32 {
     if job.cancelled || matches!(job.phase, Phase::Ending(_)) {
         return 0;

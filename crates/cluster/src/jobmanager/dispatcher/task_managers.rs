@@ -81,7 +81,7 @@ impl Dispatcher {
 
         self.check_drains_at = Some(self.now.ms);
         self.postpone_balancing();
-        // Also after a reconnect: no slot was placed on the TaskManager while it was disconnected.
+        // Offer the slots after a reconnect too: nothing was placed on the disconnected TaskManager.
         self.probe_and_offer(&id);
         if !has_reconnected {
             self.rebalance_at = Some(self.now.ms + self.stabilization_ms);

@@ -120,7 +120,7 @@ fn a_job_starts_once_each_of_its_task_managers_has_answered_or_is_dead() {
 }
 
 #[test]
-fn a_job_does_not_wait_for_a_task_manager_whose_port_another_one_has() {
+fn job_does_not_wait_for_a_task_manager_whose_port_was_reused() {
     let mut steps = Steps::of_job_on(&["killed"]);
     assert_eq!(steps.register("elsewhere", &[]), ["admit elsewhere"]);
     let worker = Worker { id: "next".into(), exchange_address: "killed:1".into() };

@@ -115,7 +115,7 @@ fn unreadable(part: JobPart, reason: &str) -> String {
 pub(crate) struct RecoveredJob {
     pub(crate) documents: Job,
     pub(crate) spec: JobSpec,
-    /// `None`: it was never placed.
+    /// The assignment's details; `None` if the job was never placed.
     pub(crate) details: Option<AssignmentDetails>,
 }
 
@@ -149,7 +149,7 @@ impl RecoveredJob {
         self.documents.checkpoint.as_ref().map(|pointer| pointer.value.clone()).unwrap_or_default()
     }
 
-    /// The latest checkpoint that it has completed.
+    /// The job's latest completed checkpoint.
     pub(crate) fn completed(&self) -> Option<CheckpointId> {
         self.documents.checkpoint.as_ref().and_then(|pointer| pointer.value.latest())
     }
@@ -233,7 +233,7 @@ pub(crate) fn with_suspended(mut status: JobStatus, is_suspended: bool) -> JobSt
     status
 }
 
-/// The status when there are not enough slots; `None`: as it was.
+/// The job's status when there are not enough slots; `None` if the status is unchanged.
 pub(crate) fn status_without_slots(before: &JobStatus, now_ms: u64) -> Option<JobStatus> {
     (before.state == JobState::Running).then(|| JobStatus {
         state: JobState::Restarting,
@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_runs_once_it_was_placed_and_each_later_time_is_a_restart() {
+    fn first_placement_starts_the_job_and_later_placements_count_as_restarts() {
         let created = JobStatus { state: JobState::Created, since_ms: 1, ..JobStatus::default() };
         assert_eq!(status_without_slots(&created, 2), None, "it still waits for the first time");
         let first = status_after_placement(&created, 5);

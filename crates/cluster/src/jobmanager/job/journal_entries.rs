@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_names_its_cause() {
+    fn restart_is_journaled_with_its_cause() {
         let mut job = ManagedJob::new(1, String::new(), ClockReading::default());
         let task = TaskId { vertex: 0, subtask: 1, attempt: 4 };
         let report = Report::Exited(task, Some(OperatorError::recoverable("the disk is full")));
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn only_slots_that_move_are_named() {
+    fn journal_entry_lists_only_moved_slots() {
         let worker = |id: &str| Worker { id: id.into(), exchange_address: String::new() };
         let before = [Some("a".to_owned()), None, Some("b".to_owned())];
         let after = ids(&["a", "b", "c"].map(worker));

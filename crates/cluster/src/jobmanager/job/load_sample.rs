@@ -27,7 +27,8 @@ impl ExecutionGraph {
             for subtask in 0..shape.parallelism {
                 let task = self.executions.get(&(index, subtask))?;
                 subtasks.push(subtask_sample(task)?);
-                // Attempts only increase, and every deployment increases that of a first subtask.
+                // Attempt numbers only increase, and every deployment increases the attempt of some vertex's
+                // subtask 0.
                 sample.generation += if subtask == 0 { u64::from(task.attempt) } else { 0 };
                 let call = task.call.filter(|_| !task.is_over());
                 let call = call.map(|(call, at_ms)| CallView::new(call, now_ms.saturating_sub(at_ms), shape));

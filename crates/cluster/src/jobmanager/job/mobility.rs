@@ -23,12 +23,12 @@ impl ManagedJob {
             && lock(&self.documents.status).state != JobState::Running
     }
 
-    /// Whether it has a task on a TaskManager that has not exited.
+    /// Whether the job has a live task on this TaskManager.
     pub(crate) fn has_tasks_on(&self, worker: &WorkerId) -> bool {
         self.graph.executions.values().any(|task| task.worker == *worker && !task.is_over())
     }
 
-    /// Whether one of its tasks runs elsewhere than its slot is.
+    /// Whether any of the job's tasks runs on a different TaskManager than `slots` assigns to it.
     pub(crate) fn has_tasks_outside(&self, slots: &[WorkerId]) -> bool {
         let mut live = self.graph.executions.iter().filter(|(_, task)| !task.is_over());
         live.any(|((_, subtask), task)| slots.get(*subtask).is_some_and(|slot| *slot != task.worker))

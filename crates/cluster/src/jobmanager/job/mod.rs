@@ -74,11 +74,12 @@ pub(crate) struct ManagedJob {
     pub(crate) upgrade: Upgrade,
     /// When the client last fetched rows; `None` if the job is not a query.
     pub(crate) last_fetch_ms: Option<u64>,
-    /// It refreshes a materialized table, so it takes no slot at parallelism 1.
+    /// Whether the job refreshes a materialized table. Such a job takes no slot at parallelism 1.
     pub(crate) is_table: bool,
     /// Whether the job's submission or takeover has been journaled.
     pub(crate) is_recorded: bool,
-    /// No task of it was alive when its master was last started, and no master has reported since that all run.
+    /// Whether the job had no live task when its master last started, and no master has since reported that
+    /// all tasks are running.
     is_down: bool,
 }
 
@@ -253,7 +254,7 @@ impl ManagedJob {
         }
     }
 
-    /// The parallelism that it should have if there are enough slots; 0 before it is planned.
+    /// The job's desired parallelism, given enough slots; 0 before the job is planned.
     pub(crate) fn upper_bound(&self) -> u32 {
         match (self.scaling.bounds(), self.wanted_parallelism()) {
             (Some(bounds), _) => bounds.upper,
@@ -262,7 +263,8 @@ impl ManagedJob {
         }
     }
 
-    /// The parallelism to rescale it to; 0: none. For an elastic job, the adaptive scheduler chooses it.
+    /// The job's target parallelism, or 0 if there is none. The adaptive scheduler sets it for an elastic
+    /// job.
     pub(crate) fn target_parallelism(&self) -> u32 {
         if self.scaling.elasticity.is_some() { self.scaling.target } else { self.wanted_parallelism() }
     }
@@ -281,7 +283,8 @@ impl ManagedJob {
         }
     }
 
-    /// The state in its documents. These say RUNNING from the placement on, also while tasks restore their state or fail to.
+    /// The job state stored in ZooKeeper. It is RUNNING from the placement on, even while tasks are restoring
+    /// their state or failing to restore it.
     fn documented_state(&self) -> JobState {
         let documented = lock(&self.documents.status);
         let runs = |state| matches!(state, "RUNNING" | "FINISHED");

@@ -9,11 +9,11 @@ use crate::scaling::adaptive::{AdaptiveScheduler, Bounds, JobResources};
 use crate::scaling::autoscaler::Autoscaler;
 use crate::scaling::settings::ScalingSettings;
 
-/// What planning has found out about an elastic job.
+/// The scaling properties of an elastic job, determined by planning it.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Elasticity {
     pub(crate) settings: ScalingSettings,
-    /// The parallelism of its spec: the upper bound, unless another one is requested.
+    /// The parallelism in the job's spec. It is the upper bound unless a client requests another bound.
     pub(crate) submitted: u32,
     pub(crate) max_parallelism: u32,
     /// The vertices whose parallelism does not follow the job's, and the slots that they need.
@@ -26,7 +26,7 @@ pub(crate) struct Elasticity {
 /// The resource requirements that a user has requested.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct ResourceRequest {
-    /// The version of the `desired` document, which makes a repeated request a new one.
+    /// The version of the `desired` document, which distinguishes requests with identical content.
     pub(crate) version: i32,
     /// The bounds; 0 where none was requested.
     pub(crate) lower: u32,
@@ -43,7 +43,7 @@ pub(crate) struct JobScaling {
     request: Option<ResourceRequest>,
     /// The parallelism that the adaptive scheduler has chosen; 0: the current one.
     pub(crate) target: u32,
-    /// Why it has chosen it, for the journal.
+    /// Why the adaptive scheduler chose the target parallelism, for the journal.
     pub(crate) cause: Option<String>,
     /// The available slots, if they are too few for the upper bound.
     shortage: Option<u32>,
@@ -52,7 +52,7 @@ pub(crate) struct JobScaling {
 }
 
 impl JobScaling {
-    /// A master has started the job at this parallelism.
+    /// Records that a master has started the job at this parallelism.
     pub(crate) fn started(&mut self, elasticity: Option<Elasticity>, parallelism: u32) {
         let settings = elasticity.as_ref().and_then(|elasticity| elasticity.settings.autoscaler.as_ref());
         if self.autoscaler.as_ref().map(Autoscaler::settings) != settings {
@@ -79,7 +79,7 @@ impl JobScaling {
         }
     }
 
-    /// The autoscaler has chosen another parallelism.
+    /// Records that the autoscaler has chosen another parallelism.
     pub(crate) fn on_autoscaled(&mut self) {
         self.scheduler.on_request();
     }

@@ -43,11 +43,11 @@ pub(crate) struct StartedJob {
     /// If the plan has changed, the highest attempt number of the earlier plan.
     pub(crate) replanned: Option<u32>,
     pub(crate) settings: JobSettings,
-    /// How it can be rescaled, if it uses the adaptive scheduler.
+    /// How the job can be rescaled, if it uses the adaptive scheduler.
     pub(crate) elasticity: Option<Elasticity>,
-    /// How its SQL was planned.
+    /// How the job's SQL was planned.
     pub(crate) plan: Option<PlanInfo>,
-    /// A client fetches its rows.
+    /// Whether the job is a query, whose rows a client fetches.
     pub(crate) is_query: bool,
     /// If the version is on trial, the checkpoint that it started from.
     pub(crate) trial: Option<Option<CheckpointId>>,

@@ -33,7 +33,7 @@ use crate::planner::JobCheckpointLocation;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ExistingTasks {
     None,
-    /// All have exited.
+    /// All of the job's tasks have exited.
     Exited,
     Running,
 }
@@ -97,7 +97,7 @@ impl JobCheckpoints {
             let storage = &checkpoints.storage;
             let allow = settings.allow_non_restored_state;
             check_adoptable_from(graph, storage, checkpoint, allow).map_err(|e| e.to_string())?;
-            // Tasks that run have their state, and their next checkpoint replaces lost files.
+            // Running tasks still hold their state, and their next checkpoint replaces any lost files.
             if tasks != ExistingTasks::Running {
                 check_state_files(graph, storage, checkpoint).map_err(|e| e.to_string())?;
             }

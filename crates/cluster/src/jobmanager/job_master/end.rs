@@ -233,8 +233,8 @@ impl RemainingCheckpoints {
         true
     }
 
-    /// Deletes the checkpoints unless they are retained, and frees the lineage if none stay. What cannot be deleted stays as
-    /// garbage, which `gc` finds: the result names its directory.
+    /// Deletes the checkpoints unless they are retained, and releases the lineage if none remain. Files that
+    /// cannot be deleted are left to `gc`, which finds their directory in the job's result.
     fn clean_up(self, context: &LeaderContext, is_retained: bool) {
         let CheckpointPointer { lineage, directory, retained, kept } = self.pointer;
         if lineage.is_empty() {

@@ -172,7 +172,8 @@ fn confirm_pointer(
     let Some(known) = pointer.latest().filter(|known| !listing.marked.contains(known)) else { return Ok(()) };
     let exists = listing.manifests.contains(&known);
 
-    // A leader that dies leaves at most one manifest beyond the pointer, and has not deleted the pointer's.
+    // A crashed leader leaves at most one manifest newer than the checkpoint pointer, and has not deleted the
+    // manifest that the pointer references.
     let newer: Vec<_> = listing.manifests.iter().copied().filter(|id| *id > known).collect();
     if let Some(&newest) = newer.last()
         && tasks != ExistingTasks::Running

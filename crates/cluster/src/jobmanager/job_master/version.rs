@@ -95,7 +95,7 @@ pub(super) fn adopt_checkpoint_plan(context: &LeaderContext, recovered: &Recover
     }
     let (Some(at), Some(checkpoint)) = (&recovered.details, recovered.latest()) else { return };
     let location = JobCheckpointLocation { directory: at.directory.clone(), lineage: at.lineage.clone() };
-    // The restore reports a checkpoint that cannot be read.
+    // An unreadable checkpoint is ignored here, because the restore reports it.
     let Ok(storage) = context.services.storage(&location) else { return };
     let Ok(manifest) = storage.manifest(checkpoint) else { return };
 

@@ -25,7 +25,8 @@ impl Simulation {
         Backup { zookeeper: lock(&self.zookeeper).clone(), upper_bound: self.upper_bound }
     }
 
-    /// Kills all processes, restores ZooKeeper, and starts new ones. Epochs and attempts go back too.
+    /// Kills all processes, restores ZooKeeper from `backup`, and starts new processes. Epochs and attempt
+    /// numbers are rolled back too.
     fn restore(&mut self, backup: &Backup) {
         self.trace(|| format!("ZooKeeper is rolled back to checkpoint {}", backup.zookeeper.pointer()));
         self.wires.clear();
@@ -48,7 +49,7 @@ impl Simulation {
         self.configure("execution.checkpointing.tolerable-failed-checkpoints", "0");
     }
 
-    /// Sets a key of the job, before it starts.
+    /// Sets a configuration option before the job starts.
     fn configure(&self, key: &str, value: &str) {
         let mut zookeeper = lock(&self.zookeeper);
         let spec = &mut zookeeper.job.spec.as_mut().expect("submitted").value;

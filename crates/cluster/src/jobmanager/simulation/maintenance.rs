@@ -11,7 +11,7 @@ use super::world::Simulation;
 use crate::lock::lock;
 
 impl Simulation {
-    /// Begins planned work on a TaskManager, or breaks it.
+    /// Begins planned maintenance on a TaskManager, or makes its tasks fail.
     pub(super) fn maintain(&mut self, t: usize) {
         if self.random.below(6) == 0 {
             self.trace(|| format!("{} loses a mount", self.tms[t].me.id));
@@ -106,7 +106,7 @@ pub(super) fn for_each_seed(quick: u64, stride: usize, test: fn(Simulation)) {
 }
 
 #[test]
-fn planned_work_restarts_nothing_and_repeats_no_row() {
+fn planned_maintenance_causes_no_restarts_or_duplicate_rows() {
     for_each_seed(24, 1, |mut world| {
         for _ in 0..STEPS {
             world.step(false);
@@ -121,9 +121,9 @@ fn planned_work_restarts_nothing_and_repeats_no_row() {
 }
 
 #[test]
-fn busy_subtasks_end_up_apart_and_stay() {
+fn load_balancing_separates_busy_subtasks_and_converges() {
     for_each_seed(6, 2, |mut world| {
-        // A checkpoint must take less time than the move is worth.
+        // Checkpoints must be fast enough for a move's benefit to exceed its cost.
         (world.job.parallelism, world.pace) = (4, 50);
         world.jms = (0..2).map(|_| world.job_manager()).collect();
         world.tms = (0..2).map(|_| world.task_manager()).collect();

@@ -93,14 +93,14 @@ pub(super) struct TaskManager {
     pub(super) link: LeaderLink,
     /// The pending connection attempt, and the leader's address.
     pub(super) connecting: Option<(u64, String)>,
-    /// Connections that it closes, by attempt.
+    /// The attempt numbers of the connections that the TaskManager is closing.
     pub(super) closing: Vec<u64>,
     /// Outgoing messages, each with its connection attempt.
     pub(super) out: Vec<(u64, FromTaskManager)>,
-    /// It shuts down once the leader has released it.
+    /// Whether the TaskManager shuts down once the leader has released it.
     pub(super) is_leaving: bool,
     pub(super) is_released: bool,
-    /// All tasks that are deployed to it fail.
+    /// Whether all tasks deployed to this TaskManager fail.
     pub(super) is_broken: bool,
     executor: Option<Executor>,
     job: SimulatedJob,

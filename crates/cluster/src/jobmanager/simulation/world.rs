@@ -23,7 +23,7 @@ use crate::time::simulate;
 const JOB_MANAGERS: usize = 3;
 const TASK_MANAGERS: usize = 3;
 
-/// Number of steps within which everything that can be committed must be.
+/// Maximum number of steps until all committable rows must be committed.
 const MAX_SETTLE_STEPS: usize = 120_000;
 
 pub(super) struct Simulation {

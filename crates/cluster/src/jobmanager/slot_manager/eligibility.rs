@@ -20,9 +20,9 @@ use crate::placement::options::{ZONE_KEY, resource_id};
 /// What happens to the jobs of a draining TaskManager that fit nowhere else.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DrainMode {
-    /// They keep running until there is room.
+    /// The jobs keep running until slots are available elsewhere.
     Graceful,
-    /// They pause at a checkpoint, and wait for slots.
+    /// The jobs pause at a checkpoint, and wait for slots.
     Forced,
 }
 
@@ -30,13 +30,13 @@ pub(crate) enum DrainMode {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Usage {
     pub(crate) slots: usize,
-    /// The tables in its shared pool.
+    /// The number of materialized tables in the TaskManager's shared pool.
     shared: usize,
     pub(crate) load: SlotLoad,
 }
 
 impl Usage {
-    /// What is taken of the shared pool, or of the slots.
+    /// The number of shared pool reservations if `is_shared`, otherwise the number of reserved slots.
     pub(super) fn count(&self, is_shared: bool) -> usize {
         if is_shared { self.shared } else { self.slots }
     }
@@ -121,7 +121,7 @@ impl SlotManager {
         self.candidates_where(job, is_shared, |worker| self.is_preferred(job, worker))
     }
 
-    /// What the jobs other than `except` use of each TaskManager.
+    /// The usage of each TaskManager by all jobs other than `except`.
     pub(crate) fn usage(&self, except: Option<JobId>) -> BTreeMap<&WorkerId, Usage> {
         let mut usage: BTreeMap<&WorkerId, Usage> = BTreeMap::new();
         for (job, workers) in self.reserved.iter().filter(|(job, _)| Some(**job) != except) {
@@ -162,7 +162,7 @@ impl SlotManager {
             self.candidates_where(job, is_shared, may_stay).into_iter().map(|host| (held(&host), host));
         let is_blocked = |worker: &WorkerId| self.accepts(job, worker) && self.is_blocked(job, worker);
         let mut blocked = self.candidates_where(job, is_shared, is_blocked);
-        // A job that fails everywhere stays where it is.
+        // A job that fails on every TaskManager keeps its current placement.
         blocked.sort_by_key(|host| held(host) == 0);
         for (free, host) in draining.chain(blocked.into_iter().map(|host| (host.slots - host.used, host))) {
             let taken = free.min(missing);
@@ -189,7 +189,7 @@ impl SlotManager {
                 PlacementCandidate {
                     worker: worker.clone(),
                     slots,
-                    // The job keeps what it has reserved, also in the middle of a swap.
+                    // The job keeps its reserved slots, even during a swap.
                     used: others
                         .count(is_shared)
                         .min(slots.saturating_sub(self.reserved_count(job, is_shared, worker))),
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_draining_task_manager_keeps_only_what_fits_nowhere_else() {
+    fn draining_task_manager_keeps_only_slots_that_fit_nowhere_else() {
         let mut slots = cluster(&["a-1", "b-1"]);
         assert_eq!(place(&mut slots, 4).as_deref(), Some("a-1 b-1 a-1 b-1"));
         drain(&mut slots, "a", false);

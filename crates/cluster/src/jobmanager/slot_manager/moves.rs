@@ -12,7 +12,7 @@ use crate::job_id::JobId;
 use crate::placement::balance::{self, BalanceHost, BalanceJob, HORIZON_MS, MIN_GAIN_CORES, Transfer};
 use crate::placement::{place, rebalance, zones};
 
-/// A round has at most one transfer for every so many TaskManagers, which bounds the jobs that pause at once.
+/// The number of TaskManagers per transfer allowed in a round. This bounds how many jobs pause at once.
 const HOSTS_PER_TRANSFER: usize = 2;
 
 /// A round in a small cluster may have this many transfers.

@@ -35,7 +35,7 @@ pub struct CheckpointHistory {
 /// A checkpoint from which tasks were restored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RestoredCheckpoint {
-    /// Its id.
+    /// The checkpoint id.
     pub id: CheckpointId,
     /// The time of the restore.
     pub at_ms: i64,
@@ -46,13 +46,13 @@ pub struct RestoredCheckpoint {
 /// One checkpoint in the history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckpointView {
-    /// Its id.
+    /// The checkpoint id.
     pub id: CheckpointId,
-    /// Why it was taken.
+    /// Why the checkpoint was taken.
     pub kind: BarrierKind,
     /// The directory of a savepoint.
     pub savepoint: Option<String>,
-    /// When it was triggered.
+    /// When the checkpoint was triggered.
     pub triggered_ms: i64,
     /// The checkpoint's status.
     pub outcome: CheckpointOutcome,
@@ -156,7 +156,7 @@ impl CheckpointView {
         self.acknowledged.values().map(|task| task.at_ms).max().unwrap_or(self.triggered_ms)
     }
 
-    /// From the trigger to the end, or to the latest acknowledgement.
+    /// The time from the trigger to the checkpoint's end, or to the latest acknowledgement.
     pub fn duration_ms(&self) -> i64 {
         let end = match &self.outcome {
             CheckpointOutcome::InProgress => self.latest_ack_ms(),
@@ -226,7 +226,7 @@ impl CheckpointHistory {
         }
     }
 
-    /// The barrier has passed a task.
+    /// Records that the checkpoint barrier has passed a task.
     pub(crate) fn passed(&mut self, id: CheckpointId, task: Subtask, passage: BarrierTimings, now: i64) {
         if let Some(checkpoint) = self.in_progress_mut(id) {
             checkpoint.passed.insert(task, BarrierPassage { at_ms: now, passage });
@@ -292,14 +292,14 @@ pub struct Failure {
     pub message: String,
     /// The failed task's name, subtask index and attempt; `None` if no single task failed.
     pub task: Option<(String, usize, u32)>,
-    /// The TaskManager, if it was on one.
+    /// The TaskManager on which the failure occurred, if any.
     pub worker: String,
 }
 
 /// The latest failures of a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Failures {
-    /// Oldest first.
+    /// The retained failures, oldest first.
     pub entries: VecDeque<Failure>,
     /// Whether older failures were evicted.
     pub truncated: bool,
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_are_bounded() {
+    fn failure_history_is_bounded() {
         let mut failures = Failures::default();
         for at_ms in 0..MAX_FAILURES as i64 + 1 {
             assert!(!failures.truncated);

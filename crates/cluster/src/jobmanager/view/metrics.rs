@@ -5,7 +5,7 @@ use streamkeeper_dataflow::metrics::TaskMetrics;
 /// An operator's metrics, under Flink's names.
 #[derive(Debug, Clone, PartialEq)]
 pub struct OperatorView {
-    /// Its metrics.
+    /// The operator's metric values, by name.
     pub metrics: Vec<(&'static str, i64)>,
     /// The per-second rates.
     pub rates: Vec<(&'static str, f64)>,
@@ -28,7 +28,8 @@ impl OperatorView {
 pub(crate) fn operator_views(values: &[i64], rates: &[f64]) -> Vec<OperatorView> {
     let names = TaskMetrics::default().snapshot();
     let at = |name: &str| names.iter().position(|(of, _)| *of == name).unwrap_or(usize::MAX);
-    // The task's values are followed by two for each operator but the first, and then by one time for each.
+    // The task's metric values are followed by two values for each operator except the first, and then by one
+    // time value per operator.
     let times = names.len() + values.len().saturating_sub(names.len()) / 3 * 2;
     let chained = |offset: usize| (names.len() + offset..times).step_by(2);
     let ends = |first: &str, offset, last: &str| -> Vec<usize> {

@@ -60,7 +60,7 @@ pub struct ClusterView {
 /// A TaskManager.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TaskManagerView {
-    /// Its id.
+    /// The TaskManager's id.
     pub id: String,
     /// The advertised data exchange address.
     pub exchange_address: String,
@@ -83,29 +83,29 @@ pub struct TaskManagerView {
 /// A job. Times are milliseconds since 1970, 0 for never.
 #[derive(Debug, Clone, PartialEq)]
 pub struct JobView {
-    /// 32 hexadecimal digits.
+    /// The job id, as 32 hexadecimal digits.
     pub id: String,
-    /// Its name.
+    /// The job's name.
     pub name: String,
     /// Whether the job returns its rows to the submitting client.
     pub is_query: bool,
     /// The materialized table that the job refreshes; `None` once the job has ended.
     pub table: Option<TableMarker>,
-    /// Its state.
+    /// The job's state.
     pub state: JobState,
-    /// When it was submitted.
+    /// When the job was submitted.
     pub submitted_ms: u64,
-    /// When it first ran.
+    /// When the job first ran.
     pub started_ms: u64,
-    /// When it ended.
+    /// When the job ended.
     pub ended_ms: u64,
     /// The time of the last stored state change.
     pub since_ms: u64,
     /// The number of restarts.
     pub restarts: u32,
-    /// The error that it failed with.
+    /// The error that failed the job.
     pub error: Option<String>,
-    /// Whether it has ended so that it can be [run again](crate::JobManagerHandle::rerun).
+    /// Whether the job has ended and can be [rerun](crate::JobManagerHandle::rerun).
     pub can_rerun: bool,
     /// Messages that describe what the job is waiting for, and its invalid documents.
     pub problems: Vec<String>,
@@ -146,14 +146,14 @@ pub struct JobView {
 pub struct VertexView {
     /// The vertex's static description.
     pub shape: Arc<VertexDescription>,
-    /// Its subtasks.
+    /// The vertex's subtasks.
     pub subtasks: Vec<SubtaskView>,
 }
 
 /// A subtask.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SubtaskView {
-    /// Flink's name of its state.
+    /// The subtask's execution state, under Flink's name.
     pub state: &'static str,
     /// The state transitions of this attempt, with their times in Unix milliseconds.
     pub since: Vec<(&'static str, i64)>,
@@ -218,7 +218,7 @@ impl VertexView {
         self.subtasks.iter().map(SubtaskView::start_ms).filter(|start| *start >= 0).min().unwrap_or(-1)
     }
 
-    /// When the last of its subtasks ended; -1: not all have.
+    /// When the vertex's last subtask ended; -1 until all subtasks have ended.
     pub fn end_ms(&self) -> i64 {
         let ends = self.subtasks.iter().map(SubtaskView::end_ms);
         ends.fold(0, |all: i64, end| if all < 0 || end < 0 { -1 } else { all.max(end) })
@@ -251,13 +251,13 @@ impl VertexView {
 }
 
 impl SubtaskView {
-    /// When it was deployed, in milliseconds since 1970; -1: never.
+    /// When the subtask was deployed, in milliseconds since 1970; -1 before deployment.
     pub fn start_ms(&self) -> i64 {
         let begun = self.since.iter().find(|(state, _)| *state != "CREATED" && *state != "SCHEDULED");
         begun.map_or(-1, |(_, at)| *at)
     }
 
-    /// When it ended; -1: it has not.
+    /// When the subtask ended; -1 if it has not ended.
     pub fn end_ms(&self) -> i64 {
         match self.since.last() {
             Some(("FINISHED" | "CANCELED" | "FAILED", at)) => *at,

@@ -10,9 +10,9 @@ use streamkeeper_coordination::drains::DrainRequest;
 #[serde(rename_all = "UPPERCASE")]
 pub(crate) enum PlacementState {
     Active,
-    /// Jobs are moving off it.
+    /// Jobs are moving off the TaskManager.
     Draining,
-    /// No job depends on it, so it can be stopped.
+    /// No job depends on the TaskManager, so it can be stopped.
     Drained,
     /// All jobs avoid it, because several have failed there, or it does not share the checkpoint directory.
     Blocked,
@@ -31,7 +31,7 @@ pub(crate) struct TaskManagerPlacement {
     pub(crate) cores: u64,
     /// The average CPU use of its slots.
     pub(crate) used_cores: f64,
-    /// The size of its slots in their latest checkpoints.
+    /// The state size of the TaskManager's slots in their latest checkpoints.
     pub(crate) state_bytes: u64,
     /// Why its drain is not complete: a sentence for each job.
     pub(crate) waits_for: Vec<String>,
@@ -45,6 +45,6 @@ pub(crate) struct TaskManagerPlacement {
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct PlacementView {
     pub(crate) taskmanagers: Vec<TaskManagerPlacement>,
-    /// By TaskManager id or resource id. It includes TaskManagers that are not running.
+    /// The drain requests, by TaskManager id or resource id, including TaskManagers that are not running.
     pub(crate) drains: BTreeMap<String, DrainRequest>,
 }

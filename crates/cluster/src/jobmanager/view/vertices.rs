@@ -13,9 +13,9 @@ pub struct VertexDescription {
     pub id: String,
     /// An id that is equal for all vertices that share slots.
     pub slot_sharing_group: String,
-    /// Its name.
+    /// The vertex's name.
     pub name: String,
-    /// How many subtasks it has.
+    /// The vertex's number of subtasks.
     pub parallelism: usize,
     /// Whether the vertex contains a source.
     pub is_source: bool,
@@ -40,7 +40,7 @@ pub struct OperatorDescription {
     pub name: String,
     /// A human-readable description of the operator's keys, conditions and columns; empty if there is none.
     pub does: String,
-    /// The uids under which it keeps state: its own, and those of operators that are fused into it.
+    /// The uids under which the operator stores state: its own uid, and those of operators fused into it.
     pub uids: Vec<String>,
 }
 
