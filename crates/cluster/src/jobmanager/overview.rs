@@ -20,7 +20,7 @@ pub(super) struct Overview<'a> {
     pub(super) leader: Option<&'a LeaderDocument>,
     pub(super) task_managers: Option<&'a TaskManagers>,
     pub(super) jobs: Option<&'a JobsView>,
-    /// `None` on a standby.
+    /// The leader's dispatcher; `None` on a standby.
     pub(super) dispatcher: Option<&'a Dispatcher>,
 }
 

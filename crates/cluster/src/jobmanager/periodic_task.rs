@@ -14,7 +14,7 @@ impl PeriodicTask {
     /// the log. Each distinct error is logged once.
     ///
     /// # Errors
-    /// When there is no thread.
+    /// If the thread cannot be spawned.
     pub(super) fn start(
         handle: &JobManagerHandle,
         failure: &'static str,

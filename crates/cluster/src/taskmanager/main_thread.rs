@@ -75,7 +75,7 @@ pub(super) enum Event {
     Blocked(JobId, BlockedTasks),
     /// The checkpoint since which an instance of a job is idle, if it is.
     Idle(JobId, u64, Option<u64>),
-    /// A task inventory, after its job, instance, connection attempt and request number.
+    /// A task inventory. The leading fields are the job, instance, connection attempt and request number.
     Inventory(JobId, u64, u64, u64, Inventory),
     /// The result of planning and opening a job.
     Opened(JobId, Box<OperatorResult<HostedJob>>),
@@ -89,7 +89,7 @@ pub(super) enum Event {
     Unreachable(BTreeSet<String>),
     /// The result of a survey of the JobManagers.
     Surveyed(Option<Reachability>),
-    /// Whether a probe file exists, after the connection attempt that requested it.
+    /// Whether a probe file exists. The first field is the connection attempt that requested the probe.
     StorageProbed(u64, PathBuf, bool),
     /// Begins the drain before a shutdown, or asks for its status.
     Drain(Sender<DrainStatus>),

@@ -36,7 +36,7 @@ pub(super) struct DrainProgress {
 }
 
 impl Dispatcher {
-    /// Takes the drain requests from ZooKeeper.
+    /// Applies the drain requests read from ZooKeeper.
     pub(super) fn on_drains_changed(&mut self, drains: Arc<Drains>) {
         let mut slots = lock(&self.slots);
         if *slots.drains() != *drains {
@@ -193,7 +193,7 @@ fn fits_elsewhere(slots: &SlotManager, job: JobId) -> bool {
     slots.has_preferred_room(job, slots.reserved(job).len())
 }
 
-/// Whether a job loses nothing with a TaskManager although it has slots there: it will be placed again anyway.
+/// Whether the job will be placed again anyway, so that it does not depend on its current slots.
 fn will_be_placed_again(job: &ManagedJob, worker: &WorkerId, unix_ms: i64) -> bool {
     let is_delayed = matches!(job.phase, Phase::Waiting(_)) || job.graph.next_try_ms > unix_ms;
     job.waits_for_slots() || is_delayed && !job.has_tasks_on(worker)

@@ -23,7 +23,7 @@ impl ManagedJob {
             && lock(&self.documents.status).state != JobState::Running
     }
 
-    /// Whether it has a task on a TaskManager that has not exited.
+    /// Whether the job has a live task on this TaskManager.
     pub(crate) fn has_tasks_on(&self, worker: &WorkerId) -> bool {
         self.graph.executions.values().any(|task| task.worker == *worker && !task.is_over())
     }

@@ -33,7 +33,7 @@ use crate::planner::JobCheckpointLocation;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ExistingTasks {
     None,
-    /// All have exited.
+    /// All of the job's tasks have exited.
     Exited,
     Running,
 }

@@ -49,7 +49,7 @@ impl Simulation {
         self.configure("execution.checkpointing.tolerable-failed-checkpoints", "0");
     }
 
-    /// Sets a key of the job, before it starts.
+    /// Sets a configuration option before the job starts.
     fn configure(&self, key: &str, value: &str) {
         let mut zookeeper = lock(&self.zookeeper);
         let spec = &mut zookeeper.job.spec.as_mut().expect("submitted").value;

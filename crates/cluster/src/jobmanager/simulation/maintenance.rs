@@ -11,7 +11,7 @@ use super::world::Simulation;
 use crate::lock::lock;
 
 impl Simulation {
-    /// Begins planned work on a TaskManager, or breaks it.
+    /// Begins planned maintenance on a TaskManager, or makes its tasks fail.
     pub(super) fn maintain(&mut self, t: usize) {
         if self.random.below(6) == 0 {
             self.trace(|| format!("{} loses a mount", self.tms[t].me.id));

@@ -5,7 +5,7 @@ use streamkeeper_dataflow::metrics::TaskMetrics;
 /// An operator's metrics, under Flink's names.
 #[derive(Debug, Clone, PartialEq)]
 pub struct OperatorView {
-    /// Its metrics.
+    /// The operator's metric values, by name.
     pub metrics: Vec<(&'static str, i64)>,
     /// The per-second rates.
     pub rates: Vec<(&'static str, f64)>,

@@ -10,9 +10,9 @@ use streamkeeper_coordination::drains::DrainRequest;
 #[serde(rename_all = "UPPERCASE")]
 pub(crate) enum PlacementState {
     Active,
-    /// Jobs are moving off it.
+    /// Jobs are moving off the TaskManager.
     Draining,
-    /// No job depends on it, so it can be stopped.
+    /// No job depends on the TaskManager, so it can be stopped.
     Drained,
     /// All jobs avoid it, because several have failed there, or it does not share the checkpoint directory.
     Blocked,
@@ -31,7 +31,7 @@ pub(crate) struct TaskManagerPlacement {
     pub(crate) cores: u64,
     /// The average CPU use of its slots.
     pub(crate) used_cores: f64,
-    /// The size of its slots in their latest checkpoints.
+    /// The state size of the TaskManager's slots in their latest checkpoints.
     pub(crate) state_bytes: u64,
     /// Why its drain is not complete: a sentence for each job.
     pub(crate) waits_for: Vec<String>,

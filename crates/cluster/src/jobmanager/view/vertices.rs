@@ -13,9 +13,9 @@ pub struct VertexDescription {
     pub id: String,
     /// An id that is equal for all vertices that share slots.
     pub slot_sharing_group: String,
-    /// Its name.
+    /// The vertex's name.
     pub name: String,
-    /// How many subtasks it has.
+    /// The vertex's number of subtasks.
     pub parallelism: usize,
     /// Whether the vertex contains a source.
     pub is_source: bool,
