@@ -53,7 +53,8 @@ impl CompactionOptions {
             min_file_bytes: None,
             min_input_files: 5,
             delete_file_threshold: usize::MAX,
-            delete_ratio_threshold: 0.3,
+            // At Iceberg's default of 0.3, the position deletes triple the CPU time of its Java reader.
+            delete_ratio_threshold: 0.15,
             rewrites_all: false,
             max_bytes: 1 << 30,
             codec: first(["compression-codec", "write.parquet.compression-codec"])
