@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use streamkeeper_node::live_config;
-use streamkeeper_sql::error::SqlError;
+use streamkeeper_sql::error::{SqlError, SqlState};
 
 use crate::commands::config;
 use crate::output::messages::{self, Message, Position};
@@ -65,7 +65,8 @@ impl Failure {
             line: location.line,
             column: location.column,
         });
-        let details = SqlDetails { message: error.told(text), position };
+        let message = SqlState::untagged(&error.told(text)).into_owned();
+        let details = SqlDetails { message, position };
         Self { sql: Some(Box::new(details)), ..Self::usage(error.render(text, file)) }
     }
 

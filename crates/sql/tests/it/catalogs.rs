@@ -58,7 +58,10 @@ fn names_resolve_in_the_current_catalog_or_in_that_of_their_view() {
         ("USE CATALOG default_catalog; SHOW TABLES FROM c.d", "v"),
         ("SHOW DATABASES FROM c LIKE 'de%'", "default"),
         ("ALTER CATALOG c COMMENT 'ours'; DESCRIBE CATALOG c", "name c type generic_in_memory comment ours"),
-        ("SELECT * FROM e.d.v", "catalog `e` does not exist; there are `c`, `default_catalog`"),
+        (
+            "SELECT * FROM e.d.v",
+            "catalog `e` does not exist; there are `c`, `default_catalog` [SQLSTATE 42704]",
+        ),
         ("CREATE VIEW x AS SELECT * FROM w; CREATE VIEW y AS SELECT * FROM t", "OK"),
     ] {
         assert_eq!(result_text(&mut session, script), expected);

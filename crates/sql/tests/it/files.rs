@@ -187,7 +187,7 @@ fn missing_file_error_suggests_similar_names() {
         assert_eq!(error, expected);
     }
     let error = execute(&mut session, "SELECT * FROM orders.csv").expect_err("a table");
-    assert!(error.ends_with("; to read a file, quote its path: 'orders.csv'"), "{error}");
+    assert!(error.ends_with("; to read a file, quote its path: 'orders.csv' [SQLSTATE 42P01]"), "{error}");
     let error =
         execute(&mut session, "INSERT INTO 'out.csv' SELECT * FROM 'orders.csv'").expect_err("no table");
     assert!(error.starts_with("Table 'out.csv' not found. To write files, declare a table"), "{error}");
