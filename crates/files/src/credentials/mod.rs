@@ -195,9 +195,9 @@ mod tests {
     fn instance_credentials_are_used_only_if_their_provider_is_named() {
         let of = |provider| [("s3.aws.credentials.provider", provider)];
         let machine = "com.amazonaws.auth.InstanceProfileCredentialsProvider";
-        assert_eq!(resolve(&of(machine), &[]).unwrap(), "Machine");
+        assert_eq!(resolve(&of(machine), &[]).unwrap(), "InstanceProfile");
         let chain = format!("org.apache.hadoop.fs.s3a.SimpleAWSCredentialsProvider, {machine}");
-        assert_eq!(resolve(&of(&chain), &[]).unwrap(), "Machine");
+        assert_eq!(resolve(&of(&chain), &[]).unwrap(), "InstanceProfile");
         let other = resolve(&of("com.amazonaws.auth.DefaultAWSCredentialsProviderChain"), &[]).unwrap_err();
         assert!(other.contains("not supported"), "{other}");
         let nobody = "org.apache.hadoop.fs.s3a.AnonymousAWSCredentialsProvider";
