@@ -16,6 +16,7 @@ mod eligibility;
 mod fleet_simulation;
 mod health;
 mod moves;
+mod path_health;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,9 +25,9 @@ use streamkeeper_coordination::drains::Drains;
 use streamkeeper_dataflow::executor::order::{Worker, WorkerId};
 
 pub(crate) use self::eligibility::DrainMode;
-use self::health::PathHealth;
-pub(crate) use self::health::describe_unshared;
 pub(crate) use self::moves::{MovableJobs, PlannedMove};
+use self::path_health::PathHealth;
+pub(crate) use self::path_health::describe_unshared;
 use crate::job_id::JobId;
 use crate::placement::blocklist::Blocklist;
 use crate::placement::load::Loads;

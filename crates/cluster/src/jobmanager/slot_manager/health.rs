@@ -5,68 +5,16 @@
 //! gets no slot on a TaskManager that is known not to share its checkpoint directory.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
 
 use streamkeeper_dataflow::executor::order::WorkerId;
 
 use super::SlotManager;
-use crate::job_id::JobId;
+use super::path_health::describe_unshared;
 use crate::placement::PlacementCandidate;
 use crate::placement::zones::place_by_zone;
 
 /// Bounds the search for TaskManagers that all reach each other. It is exhaustive for up to ten suspects.
 const MAX_SEARCH_STEPS: usize = 1024;
-
-/// The known faults between TaskManagers, and between them and the checkpoint storage.
-#[derive(Debug, Default)]
-pub(crate) struct PathHealth {
-    /// The data exchange addresses that each TaskManager cannot reach.
-    pub(crate) unreachable: BTreeMap<WorkerId, BTreeSet<String>>,
-    /// The TaskManagers that do not share each directory.
-    pub(crate) unshared: BTreeMap<PathBuf, BTreeSet<WorkerId>>,
-    /// The checkpoint directory of each job that takes checkpoints.
-    pub(crate) directories: BTreeMap<JobId, PathBuf>,
-}
-
-impl PathHealth {
-    pub(super) fn remove_worker(&mut self, worker: &WorkerId) {
-        self.unreachable.remove(worker);
-        for workers in self.unshared.values_mut() {
-            workers.remove(worker);
-        }
-    }
-
-    /// Whether a TaskManager is known not to share a directory.
-    pub(crate) fn lacks(&self, worker: &WorkerId, directory: &Path) -> bool {
-        self.unshared.get(directory).is_some_and(|workers| workers.contains(worker))
-    }
-
-    /// Whether a TaskManager is known not to share a job's checkpoint directory.
-    pub(super) fn lacks_storage_of(&self, job: JobId, worker: &WorkerId) -> bool {
-        self.directories.get(&job).is_some_and(|directory| self.lacks(worker, directory))
-    }
-
-    /// Whether a job without periodic checkpoints may fail to write its final one from a TaskManager.
-    pub(super) fn may_lack_storage_of(&self, job: JobId, worker: &WorkerId) -> bool {
-        !self.directories.contains_key(&job) && self.unshared.values().any(|workers| workers.contains(worker))
-    }
-
-    /// Explains that a job cannot use a TaskManager for lack of its checkpoint directory, if so.
-    pub(crate) fn storage_problem(&self, job: JobId) -> Option<String> {
-        let directory = self.directories.get(&job)?;
-        Some(describe_unshared(self.unshared.get(directory)?.first()?, directory))
-    }
-}
-
-/// Describes an unshared directory, with the remedy.
-pub(crate) fn describe_unshared(worker: &WorkerId, directory: &Path) -> String {
-    format!(
-        "TaskManager {worker} does not share the checkpoint directory {} with the leader: mount the same storage \
-         on both hosts",
-        directory.display()
-    )
-}
 
 impl SlotManager {
     fn cannot_reach(&self, from: &WorkerId, to: &WorkerId) -> bool {
@@ -152,6 +100,7 @@ mod tests {
     use streamkeeper_dataflow::executor::order::Worker;
 
     use super::*;
+    use crate::job_id::JobId;
 
     const JOB: JobId = JobId([1; 16]);
 
