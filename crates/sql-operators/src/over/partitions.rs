@@ -22,6 +22,9 @@ use crate::spec::{AggregateCall, AggregateFunction as F, Bound, SortKey};
 /// By default, floating-point aggregates of frames up to this size are rounded as in Flink, row by row.
 const SEQUENTIAL_FRAME_ROWS: usize = 32;
 
+/// The rows per update of an accumulator. Memory and cancellation are checked between updates.
+const UPDATE_ROWS: usize = 8192;
+
 /// Consecutive complete partitions, each sorted.
 pub(super) struct SortedPartitions<'a> {
     spec: &'a OverSpec,
@@ -241,7 +244,30 @@ impl<'a> SortedPartitions<'a> {
                 self.sequential_rows,
             );
         }
+
+        let is_whole = |partition: &Range<usize>| partition.clone().all(|row| frames[row] == *partition);
+        if !frames.is_empty() && self.partitions.iter().all(is_whole) {
+            return self.aggregate_whole(call, &batch_of(args, frames.len())?);
+        }
         self.slide(call, &args, &frames)
+    }
+
+    /// Evaluates each partition once. A result after each row would take quadratic time if it grows with the rows.
+    fn aggregate_whole(&self, call: AggregateCall, args: &RecordBatch) -> OperatorResult<ArrayRef> {
+        let mut groups = Vec::with_capacity(args.num_rows());
+        for (group, partition) in (0u32..).zip(&self.partitions) {
+            groups.resize(groups.len() + partition.len(), group);
+        }
+
+        let mut aggregates = Aggregates::of_frames(&[call], false)?;
+        for (index, chunk) in groups.chunks(UPDATE_ROWS).enumerate() {
+            aggregates.update(self.partitions.len(), chunk, &args.slice(index * UPDATE_ROWS, chunk.len()))?;
+        }
+
+        let all_groups: Vec<u32> = (0..).take(self.partitions.len()).collect();
+        let results = aggregates.evaluate(&all_groups)?;
+        let positions: Vec<_> = groups.iter().map(|group| (0, *group as usize)).collect();
+        gather_from(&[&results[0]], &positions)
     }
 
     /// Adds the rows that enter the frame, and retracts those that leave it, from one row to the next.
