@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::inherit::StateSemantics;
 use crate::element::{BarrierKind, CheckpointId};
 use crate::live_config::ConfigSnapshot;
+use crate::spill::reservation::try_buffer;
 use crate::state::{Frame, StateKind, StateSegment};
 use crate::time::Timestamp;
 
@@ -172,7 +173,7 @@ impl Manifest {
 /// When a frame is longer than 4 GiB.
 pub fn encode_frames(segment: &StateSegment) -> Result<Vec<u8>, String> {
     let length = segment.frames.iter().map(|(_, bytes)| bytes.len() + 6).sum();
-    let mut out = Vec::with_capacity(length);
+    let mut out = try_buffer(length, "a checkpoint").map_err(|error| error.to_string())?;
     for (key_group, bytes) in &segment.frames {
         let length = u32::try_from(bytes.len()).map_err(|_| {
             format!("a frame of state `{}` has {} bytes; the limit is 4 GiB", segment.name, bytes.len())

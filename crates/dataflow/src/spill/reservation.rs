@@ -60,6 +60,19 @@ impl Drop for Reservation {
     }
 }
 
+/// Allocates an empty buffer, or fails. Another thread may have taken the memory since it was reserved.
+pub(crate) fn try_buffer(capacity: usize, purpose: &str) -> OperatorResult<Vec<u8>> {
+    let mut buffer = Vec::new();
+    if buffer.try_reserve_exact(capacity).is_err() {
+        return Err(OperatorError::fatal(SqlState::OutOfMemory.tag(format!(
+            "out of memory: {purpose} cannot allocate {} MiB. Use fewer or shorter values, or give the \
+             process more memory",
+            capacity >> 20
+        ))));
+    }
+    Ok(buffer)
+}
+
 /// The first limit that has no room for `bytes`. The allocator does not unmap what was freed, so the address
 /// space (`ulimit -v`) can look full while the allocator has room: for that limit `can_allocate` decides.
 fn exceeded(

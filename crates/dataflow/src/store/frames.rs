@@ -7,6 +7,7 @@ use crate::batch::Batch;
 use crate::checkpoint::parts::PART_BYTES;
 use crate::error::OperatorResult;
 use crate::key_group::{KeySelector, key_group};
+use crate::spill::reservation::{Reservation, try_buffer};
 use crate::state::StateWriter;
 
 /// Maximum number of rows in a frame. Its size in bytes is bounded too.
@@ -19,6 +20,9 @@ const SOURCE_BYTES: usize = 256 << 20;
 
 /// The typical overhead of a frame in addition to its rows.
 const HEAD_BYTES: usize = 4 << 10;
+
+/// Names a frame in the out-of-memory error. A frame has at least one row, which may be a huge accumulator.
+const FRAME_PURPOSE: &str = "the checkpoint of a large state value";
 
 /// Rows that are hashed at a time.
 const HASHED_ROWS: usize = 1 << 16;
@@ -101,6 +105,8 @@ struct PendingFrame<'a, B> {
 
 impl<B: Batch> PendingFrame<'_, B> {
     fn take(&mut self) -> OperatorResult<B> {
+        // The columns of the copy may grow by doubling.
+        let _reservation = Reservation::new(2 * self.bytes, FRAME_PURPOSE)?;
         let frame = B::gather(&self.sources, &self.rows);
         self.sources.clear();
         self.rows.clear();
@@ -176,7 +182,10 @@ impl FrameWriter {
         group: u16,
         rows: &impl Batch,
     ) -> OperatorResult<()> {
-        let mut bytes = Vec::with_capacity(rows.num_bytes() / 32 * 33 + HEAD_BYTES);
+        let capacity = rows.num_bytes() / 32 * 33 + HEAD_BYTES;
+        // Encoding or shrinking may copy the frame once more.
+        let _reservation = Reservation::new(2 * capacity, FRAME_PURPOSE)?;
+        let mut bytes = try_buffer(capacity, FRAME_PURPOSE)?;
         rows.encode(&mut bytes)?;
         bytes.shrink_to_fit();
         self.held += bytes.len();
