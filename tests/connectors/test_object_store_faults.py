@@ -138,7 +138,7 @@ def inject(binary, stage, target, status):
     done = run(binary, store.respond, stage.script, *stage.options(store.bucket))
     what = f"status {status} at {target}: {done.stderr[-700:]}"
     if done.returncode:
-        cause = {DISCONNECT: "connection", 301: "redirect", 404: "404|missing|not exist|not found|no completed"}.get(status, f"returned {status}")
+        cause = {DISCONNECT: "connection", 301: "redirect", 404: "404|missing|not exist|no longer exists|not found|no completed"}.get(status, f"returned {status}")
         expect_that(f"the error lacks its cause; {what}", re.search(cause, done.stderr))
         # 501 is permanent, and a 404 can mean that data is lost.
         expect_that(f"a running job has ended; {what}", not store.was_running or status in (404, 501))

@@ -51,15 +51,19 @@ fn local_worker() -> Worker {
 
 /// Takes over a lineage that another run has written, unless the caller has done so.
 fn take_over_lineage(storage: &CheckpointStorage, checkpoint: CheckpointId) -> Result<(), Error> {
-    if !storage.is_durable() || storage.is_owner() || storage.load() == Ok(None) {
+    if !storage.is_durable() || storage.is_owner() {
         return Ok(());
     }
+    let unreadable = |reason| Error::CheckpointRead { location: storage.path_of(checkpoint), reason };
+    if storage.load().map_err(unreadable)?.is_none() {
+        return Ok(());
+    }
+
     match storage.take_over(ResumePoint::Named { checkpoint, keep: false })? {
         Takeover::Owned(_) => Ok(()),
-        Takeover::Fork(reason) => Err(Error::CheckpointRead {
-            location: storage.path_of(checkpoint),
-            reason: format!("{reason}; import it into a new lineage, as `launch` does"),
-        }),
+        Takeover::Fork(reason) => {
+            Err(unreadable(format!("{reason}; import it into a new lineage, as `launch` does")))
+        }
     }
 }
 
