@@ -220,6 +220,9 @@ mod tests {
         let check = |free: u64| check_memory(Some(MemoryLimit { all: 1600 << 20, free: free << 20 }), &cause);
         assert_eq!(check(100), Ok(()));
         let error = check(99).unwrap_err();
-        assert!(!error.is_recoverable() && error.to_string().contains("the disk is full"), "{error}");
+        assert!(
+            !error.is_recoverable() && error.to_string().ends_with("the disk is full [SQLSTATE 53200]"),
+            "{error}"
+        );
     }
 }
