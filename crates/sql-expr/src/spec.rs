@@ -228,6 +228,16 @@ pub enum JoinKind {
     Anti,
 }
 
+/// An input of a join.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum JoinSide {
+    /// The first input.
+    Left,
+    /// The second input.
+    Right,
+}
+
 /// What all joins share. Output: left columns, right columns (Semi and Anti: left only).
 #[derive(Debug, Clone)]
 pub struct JoinSpec {

@@ -54,6 +54,8 @@ const LATE_FIRE_ENABLED: &str = "table.exec.emit.late-fire.enabled";
 const LATE_FIRE_DELAY: &str = "table.exec.emit.late-fire.delay";
 const ALLOW_LATENESS: &str = "table.exec.emit.allow-lateness";
 const NON_DETERMINISTIC_UPDATES: &str = "table.optimizer.non-deterministic-update.strategy";
+const DISABLED_RULES: &str = "table.optimizer.disabled-rules";
+const JOIN_REORDER: &str = "table.optimizer.join-reorder-enabled";
 const SORT_DEFAULT_LIMIT: &str = "table.exec.sort.default-limit";
 const LEGACY_CAST: &str = "table.exec.legacy-cast-behaviour";
 const COLUMN_EXPANSION: &str = "table.column-expansion-strategy";
@@ -190,6 +192,18 @@ pub const SETTINGS: &[Setting] = &[
         Kind::OneOf(&["IGNORE", "TRY_RESOLVE"]),
         "IGNORE",
         "whether a [lookup join](../sql/sql-joins.md#lookup-joins) of updating input stores its results, to retract them exactly",
+    ),
+    setting(
+        DISABLED_RULES,
+        Kind::Checked(check_rule_names),
+        "",
+        "the [optimizer rules](../sql/sql-optimizer.md#rules) to switch off, separated by `;`, or `all`",
+    ),
+    setting(
+        JOIN_REORDER,
+        Kind::Boolean,
+        "true",
+        "`false`: tables are [joined](../sql/sql-optimizer.md#join-order) in the order in which they are written",
     ),
     setting(
         SORT_DEFAULT_LIMIT,
@@ -347,6 +361,7 @@ pub(crate) fn was_unchecked(key: &str) -> bool {
         CDC_EVENTS_DUPLICATE,
         COLUMN_EXPANSION,
         FORCE_RECOMPILE,
+        JOIN_REORDER,
         LEGACY_CAST,
         NESTED_ENFORCER,
         NON_DETERMINISTIC_UPDATES,
@@ -361,6 +376,27 @@ pub(crate) fn was_unchecked(key: &str) -> bool {
 
 fn check_time_zone(value: &str) -> Result<(), String> {
     value.parse::<Zone>().map(|_| ()).map_err(|error| error.to_string())
+}
+
+fn check_rule_names(value: &str) -> Result<(), String> {
+    let known: Vec<&str> = Feature::rules().filter_map(Feature::rule_name).collect();
+    match list_items(value).find(|name| *name != "all" && !known.contains(name)) {
+        Some(unknown) => Err(format!("`{unknown}` is not a rule; the rules are {}", known.join(", "))),
+        None => Ok(()),
+    }
+}
+
+/// The features of a plan version, without the rules that the configuration switches off.
+pub(crate) fn plan_features(config: &Config, version: u32) -> PlanFeatures {
+    let mut features = PlanFeatures::of_version(version);
+    for name in list_items(config.get(DISABLED_RULES).unwrap_or_default()) {
+        let named = Feature::rules().filter(|rule| name == "all" || rule.rule_name() == Some(name));
+        features = named.fold(features, PlanFeatures::without);
+    }
+    if has_value(config, JOIN_REORDER, "false") {
+        features = features.without(Feature::JoinReordering);
+    }
+    features
 }
 
 /// The session time zone (`table.local-time-zone`).

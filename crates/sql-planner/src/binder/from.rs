@@ -362,7 +362,7 @@ pub(super) fn join_plans(
 
     let left = Box::new(left);
     let right = Box::new(right);
-    let node = Node::Join { left, right, kind, condition, ttl: [None; 2] };
+    let node = Node::Join { left, right, kind, condition, ttl: [None; 2], build: None };
     let mut plan = Plan { node, schema };
     if !is_append_join(&plan) {
         plan.schema.iter_mut().for_each(|column| column.proctime = false);

@@ -151,7 +151,8 @@ impl Binder<'_> {
         let kind = if negated { JoinKind::Anti } else { JoinKind::Semi };
         let schema = left.schema.clone();
         let ttl = [None; 2];
-        let node = Node::Join { left: Box::new(left), right: Box::new(right), kind, condition, ttl };
+        let node =
+            Node::Join { left: Box::new(left), right: Box::new(right), kind, condition, ttl, build: None };
         Ok(Plan { node, schema })
     }
 
@@ -399,7 +400,7 @@ pub(super) fn left_join(left: Plan, right: Plan, on: &[ScalarExpr]) -> (Plan, us
     let left = Box::new(left);
     let right = Box::new(right);
     let kind = JoinKind::Left;
-    let node = Node::Join { left, right, kind, condition, ttl: [None; 2] };
+    let node = Node::Join { left, right, kind, condition, ttl: [None; 2], build: None };
     let mark = schema.len() - 1;
     (Plan { node, schema }, mark, width)
 }

@@ -37,13 +37,16 @@ pub(super) fn push_down(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
             let plan = Plan { node: Node::RowNumber { input, function, partition, order }, schema };
             plan_rank(plan, conditions)
         }
-        Node::Join { left, right, kind, condition, ttl } => {
+        Node::Join { left, right, kind, condition, ttl, build } => {
             let width = left.schema.len();
             let JoinPredicates { on, pushed_left, pushed_right, remaining } =
                 JoinPredicates::new(kind, condition, conditions, width);
             let left = Box::new(push_down(*left, pushed_left));
             let right = Box::new(push_down(*right, pushed_right));
-            filtered(Plan { node: Node::Join { left, right, kind, condition: on, ttl }, schema }, remaining)
+            filtered(
+                Plan { node: Node::Join { left, right, kind, condition: on, ttl, build }, schema },
+                remaining,
+            )
         }
         Node::TemporalJoin { left, right, kind, condition, left_time, right_time, key } => {
             let width = left.schema.len();

@@ -143,7 +143,7 @@ pub fn describe(plan: &Plan) -> String {
                 names(&plan.schema)
             )
         }
-        Node::Join { left, right, kind, condition, ttl } => join_text(
+        Node::Join { left, right, kind, condition, ttl, .. } => join_text(
             plan,
             (left, right),
             *kind,

@@ -4,13 +4,17 @@
 //! A plan version names a set of features. A job keeps the version that its state was written with, so a new
 //! rule never has to accept old state: it asks [`PlanFeatures::has`], and is switched off for older jobs.
 //!
+//! A feature that is only an optimization also has a rule name, by which `table.optimizer.disabled-rules`
+//! switches it off. The final rows of a query are the same with any set of rules.
+//!
 //! Invariant: the features of a released version never change.
 
 use streamkeeper_dataflow::plan::LATEST_VERSION;
 
-/// Declares each feature as `Name since VERSION: "description",`.
+/// Declares each feature as `Name since VERSION: "description",`, with `as "rule-name"` after the version if it
+/// can be switched off.
 macro_rules! features {
-    ($($name:ident since $version:literal: $description:literal,)*) => {
+    ($($name:ident since $version:literal $(as $rule:literal)?: $description:literal,)*) => {
         /// A planner rule that is disabled for jobs with an older plan version.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Feature {
@@ -24,6 +28,13 @@ macro_rules! features {
             pub fn since(self) -> u32 {
                 match self {
                     $(Self::$name => $version,)*
+                }
+            }
+
+            /// The name in `table.optimizer.disabled-rules`, if the feature can be switched off.
+            pub fn rule_name(self) -> Option<&'static str> {
+                match self {
+                    $(Self::$name => None$(.or(Some($rule)))?,)*
                 }
             }
 
@@ -51,9 +62,22 @@ features! {
     UnalignedCheckpoints since 3: "unaligned checkpoints, which do not wait for slow operators",
     UpsertKeys since 3: "upsert keys: materializers for keyed sinks, and retraction by key",
     UpsertWriteAhead since 3: "write-ahead buffers, with which upsert sinks converge after a failure",
+
+    JoinReordering since 3 as "join-reordering": "join orders chosen from statistics",
+
+    SourcePredicates since 3 as "source-predicates": "pushdown of IN, OR and other predicates into sources",
+
+    BatchHashJoin since 3 as "hash-join": "hash joins of bounded inputs, which store only one input",
+
+    LocalAggregation since 3 as "local-aggregation": "partial aggregation before a shuffle",
 }
 
 impl Feature {
+    /// The features that can be switched off.
+    pub fn rules() -> impl Iterator<Item = Self> {
+        Self::ALL.iter().copied().filter(|feature| feature.rule_name().is_some())
+    }
+
     /// Whether a query that uses the feature has other results without it.
     pub fn is_correction(self) -> bool {
         matches!(self, Self::WindowFiring | Self::GroupByWindowTime | Self::ParsedTimestampPrecision)
@@ -64,7 +88,11 @@ impl Feature {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PlanFeatures {
     version: u32,
+    /// One bit for each [`Feature`] that the user has switched off.
+    disabled: u64,
 }
+
+const _: () = assert!(Feature::ALL.len() <= u64::BITS as usize);
 
 impl Default for PlanFeatures {
     fn default() -> Self {
@@ -75,7 +103,13 @@ impl Default for PlanFeatures {
 impl PlanFeatures {
     /// The features of a plan version.
     pub fn of_version(version: u32) -> Self {
-        Self { version }
+        Self { version, disabled: 0 }
+    }
+
+    /// The same set with a rule switched off.
+    #[must_use]
+    pub fn without(self, rule: Feature) -> Self {
+        Self { disabled: self.disabled | 1 << rule as u32, ..self }
     }
 
     /// The version that names this set. Rules ask [`Self::has`] instead.
@@ -85,11 +119,11 @@ impl PlanFeatures {
 
     /// Whether the rule applies.
     pub fn has(self, feature: Feature) -> bool {
-        self.version >= feature.since()
+        self.version >= feature.since() && self.disabled & 1 << feature as u32 == 0
     }
 
-    /// The features of new jobs that this set lacks.
+    /// The features of new jobs that this version lacks.
     pub fn withheld(self) -> impl Iterator<Item = Feature> {
-        Feature::ALL.iter().copied().filter(move |feature| !self.has(*feature))
+        Feature::ALL.iter().copied().filter(move |feature| self.version < feature.since())
     }
 }

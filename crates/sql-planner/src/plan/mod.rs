@@ -38,7 +38,7 @@ use crate::error::{ErrorKind, SqlError};
 use crate::expr::{ScalarExpr, and_all, call};
 use crate::models::Prediction;
 use crate::plan::spec::{
-    AggregateCall, AggregateFunction, Frame, JoinKind, SortKey, WindowKind, WindowProperty,
+    AggregateCall, AggregateFunction, Frame, JoinKind, JoinSide, SortKey, WindowKind, WindowProperty,
 };
 use crate::planning::spend;
 
@@ -205,6 +205,8 @@ pub enum Node {
         kind: JoinKind,
         condition: Vec<ScalarExpr>,
         ttl: [Option<Duration>; 2],
+        /// The input that a hash join should store, if a hint or the statistics tell.
+        build: Option<BuildSide>,
     },
     /// Joins each left row with the version of the right row that was valid at its event time. If `left_time`
     /// is a processing time, joins with the final rows of the right input.
@@ -257,6 +259,14 @@ pub enum Node {
     /// ORDER BY, OFFSET and FETCH over the final rows. With an empty `order`, rows stay in order of arrival.
     /// Without sort keys and limits, the node only materializes its input.
     Sort { input: Box<Plan>, order: Vec<SortKey>, offset: u64, fetch: Option<u64> },
+}
+
+/// The input that a hash join stores.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BuildSide {
+    pub side: JoinSide,
+    /// The input is small enough to be sent to every subtask, so the other one needs no shuffle.
+    pub is_broadcast: bool,
 }
 
 /// How a window aggregation assigns rows to windows.

@@ -60,11 +60,15 @@ pub fn with_temporal_filters(plan: Plan, ctx: &EvalContext) -> Result<Plan, SqlE
             let input = Box::new(filtered(input.filter(others), timed, ctx)?);
             Plan { node: Node::Calc { input, filter: None, projection }, schema }
         }
-        Node::Join { left, right, kind: kind @ JoinKind::Inner, condition, ttl }
+        Node::Join { left, right, kind: kind @ JoinKind::Inner, condition, ttl, build }
             if condition.iter().any(ScalarExpr::reads_clock) =>
         {
             let (timed, condition) = condition.iter().flat_map(conjuncts).partition(ScalarExpr::reads_clock);
-            filtered(Plan { node: Node::Join { left, right, kind, condition, ttl }, schema }, timed, ctx)?
+            filtered(
+                Plan { node: Node::Join { left, right, kind, condition, ttl, build }, schema },
+                timed,
+                ctx,
+            )?
         }
         node => Plan { node, schema },
     };

@@ -105,7 +105,7 @@ impl Session {
     }
 
     pub(super) fn features(&self) -> PlanFeatures {
-        PlanFeatures::of_version(self.plan_record().version)
+        config::plan_features(&self.config, self.plan_record().version)
     }
 
     /// Lets the state that the job restores, if any, choose the plan of the current statement. `add` binds the

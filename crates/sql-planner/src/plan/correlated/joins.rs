@@ -110,5 +110,7 @@ pub(super) fn join(
     if !matches!(kind, JoinKind::Semi | JoinKind::Anti) {
         schema.extend(columns(&right, matches!(kind, JoinKind::Left | JoinKind::Full)));
     }
-    Plan { node: Node::Join { left: Box::new(left), right: Box::new(right), kind, condition, ttl }, schema }
+    let left = Box::new(left);
+    let right = Box::new(right);
+    Plan { node: Node::Join { left, right, kind, condition, ttl, build: None }, schema }
 }

@@ -63,7 +63,7 @@ impl Decorrelator<'_> {
                 self.calc(input, filter.iter().flat_map(conjuncts).collect(), projection, &schema)
             }
             Node::Sort { input, order, offset, fetch } => self.sort(*input, order, offset, fetch),
-            Node::Join { left, right, kind, condition, ttl } => {
+            Node::Join { left, right, kind, condition, ttl, .. } => {
                 self.join(*left, *right, kind, &condition, ttl)
             }
             Node::Union { inputs } => {
