@@ -7,4 +7,6 @@ pub mod connector;
 #[doc(hidden)]
 pub mod create;
 pub mod lookup;
+#[doc(hidden)]
+pub mod statistics;
 pub mod table;

@@ -51,6 +51,7 @@ pub mod resnapshot;
 #[cfg(any(feature = "iceberg", feature = "kafka"))]
 mod sigv4;
 mod split_queue;
+mod statistics;
 pub mod table;
 mod upsert;
 pub mod zookeeper;

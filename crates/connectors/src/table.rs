@@ -7,6 +7,7 @@ use std::sync::Arc;
 use streamkeeper_dataflow::config::secret;
 use streamkeeper_formats::declared::Kind;
 use streamkeeper_formats::options::TableUsage;
+use streamkeeper_formats::warnings::Warnings;
 use streamkeeper_types::ConnectorError;
 pub use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
 use streamkeeper_types::schema::DataType;
@@ -15,6 +16,8 @@ pub use streamkeeper_types::schema::MetadataColumn;
 use crate::api::connector::{Connector, Lookup};
 use crate::api::create::{check_projection, options};
 use crate::api::lookup::LookupSource;
+#[doc(hidden)]
+pub use crate::api::statistics::{ColumnStatistics, TableStatistics};
 pub use crate::api::table::{
     ChangelogSupport, ScanRequest, ScanTable, SinkRequest, SinkTable, TableDescriptor, UNCHANGED_COLUMN,
 };
@@ -22,7 +25,7 @@ use crate::full_cache::ReloadingLookupSource;
 use crate::registry::{feature_disabled, feature_of, find, names};
 #[doc(hidden)]
 pub use crate::upsert::merging_updates;
-use crate::{elasticsearch, zookeeper};
+use crate::{datagen, elasticsearch, filesystem, zookeeper};
 
 /// The data type of a connector's `METADATA FROM` key, or `None` if the key is unknown.
 pub fn metadata_type(connector: &str, key: &str) -> Option<DataType> {
@@ -96,6 +99,27 @@ pub fn needs_update_before(connector: &str) -> bool {
 /// When the connector, the format or an option is unknown, missing or malformed, or a file is not there.
 pub fn create_source(table: &TableDescriptor, request: &ScanRequest) -> Result<ScanTable, ConnectorError> {
     connector(table, |connector| connector.source.is_some())?.create_source(table, request)
+}
+
+/// Estimates the contents of a table from its metadata, or from a small sample. Returns `None` if the table is
+/// unbounded, its size is unknown, or it cannot be read, which the scan then reports.
+#[doc(hidden)]
+pub fn statistics(table: &TableDescriptor) -> Option<TableStatistics> {
+    let connector = find(table.options.get("connector")?)?;
+    let estimate = match connector.name {
+        "datagen" => datagen::statistics,
+        "filesystem" => filesystem::statistics,
+        #[cfg(feature = "iceberg")]
+        "iceberg" => crate::iceberg::statistics,
+        _ => return None,
+    };
+
+    // The scan reports the warnings about the options.
+    let options = options(table, connector).with_warnings(Warnings::default());
+    estimate(table, &options).unwrap_or_else(|error| {
+        tracing::debug!("table `{}` has no statistics: {error}", table.name);
+        None
+    })
 }
 
 /// Creates the lookup source of a table. It has the current state of the rows that [`create_source`] would

@@ -203,6 +203,12 @@ impl Manifest {
         self.counts[..2].iter().flatten().fold(0, |sum, count| sum.saturating_add(*count))
     }
 
+    /// The number of rows in added and existing files, if the manifest list has it.
+    #[doc(hidden)]
+    pub fn live_rows(&self) -> Option<i64> {
+        Some(self.counts[3]?.saturating_add(self.counts[4]?))
+    }
+
     /// Whether it has all counts, as a version 2 manifest list requires.
     pub fn is_counted(&self) -> bool {
         self.counts.iter().all(Option::is_some)

@@ -31,7 +31,8 @@ use self::generator::Generator;
 pub(crate) use self::generator::mix;
 use self::share::DataGenSplit;
 use crate::api::connector::Connector;
-use crate::api::table::ScanTable;
+use crate::api::statistics::TableStatistics;
+use crate::api::table::{ScanTable, TableDescriptor};
 use crate::rate_limit::{MonotonicTime, RateLimiter};
 use crate::split_queue::SplitQueue;
 
@@ -111,6 +112,15 @@ pub(crate) struct DataGenSource<G> {
     /// The total number of rows, or `None` for an unbounded source.
     rows: Option<u64>,
     seed: Option<u64>,
+}
+
+/// The row count of a bounded table.
+pub(crate) fn statistics(
+    table: &TableDescriptor,
+    options: &Options<'_>,
+) -> OperatorResult<Option<TableStatistics>> {
+    let source = DataGenSource::from_options(&table.columns, &[], options).map_err(OperatorError::fatal)?;
+    Ok(source.rows.map(|rows| TableStatistics { row_count: rows as f64, columns: Vec::new() }))
 }
 
 impl DataGenSource<Generator> {

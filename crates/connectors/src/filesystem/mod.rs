@@ -1,6 +1,7 @@
 //! The `filesystem` connector.
 //!
 //! - [`table`]: parses table options, and creates the source or sink
+//! - [`statistics`](mod@statistics): estimates a table's contents from a few files
 //! - [`relocation`]: recognizes files after the table has moved
 //! - [`source`]: file splits and their assignment; [`change_order`]: the order of a changelog's files
 //! - [`reader`]: reads splits; [`records`]: decodes a split's bytes
@@ -35,6 +36,7 @@ mod relocation;
 mod shares;
 pub(crate) mod sink;
 pub(crate) mod source;
+mod statistics;
 mod sync;
 mod table;
 mod tail;
@@ -43,6 +45,7 @@ mod version;
 mod watch;
 mod writer;
 
+pub(crate) use statistics::statistics;
 pub(crate) use table::CONNECTOR;
 
 #[cfg(test)]

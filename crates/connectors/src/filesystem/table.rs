@@ -189,7 +189,7 @@ fn dead_letters(
 }
 
 /// Which files a source reads.
-fn selection(options: &Options<'_>, is_changelog: bool) -> Result<Selection, ConnectorError> {
+pub(super) fn selection(options: &Options<'_>, is_changelog: bool) -> Result<Selection, ConnectorError> {
     let pattern = options.get("source.path.regex-pattern").map(|pattern| {
         Regex::new(&format!("^(?:{pattern})$")).map_err(|error| {
             let error = error.to_string();

@@ -6,7 +6,7 @@
 //! - [`statements`]: exposes such a catalog to SQL
 //! - [`read`], [`mod@write`]: the source and the sink; [`key_map`]: their spillable set of keys
 //!
-//! Invariant: planning a job neither reads nor writes anything.
+//! Invariant: planning a job writes nothing, and reads only metadata for [`statistics`].
 
 mod catalog;
 mod definition;
@@ -23,6 +23,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::declared::{OptionSpec, ignored, needless, text};
 use streamkeeper_iceberg_format as format;
 
+pub(crate) use self::read::statistics;
 pub(crate) use self::statements::open_catalog;
 pub(crate) use self::write::CONTENTS;
 use crate::api::catalog::ADDED_COLUMNS;

@@ -7,4 +7,5 @@ mod generated;
 mod harness;
 mod output;
 mod saved;
+mod statistics;
 mod zookeeper;

@@ -41,7 +41,7 @@ const FOOTER_PREFETCH_BYTES: u64 = 64 << 10;
 /// A file whose footer has been read.
 pub struct ParquetFile {
     ranges: Arc<RandomAccessFile>,
-    metadata: Arc<ParquetMetaData>,
+    pub(super) metadata: Arc<ParquetMetaData>,
 }
 
 /// The columns, options and filters with which each file is read.
@@ -83,7 +83,7 @@ struct ParquetColumnLocation {
 }
 
 /// Runs `read` and converts a panic to an error, because the Parquet reader can panic on a corrupt file.
-fn catch_panic<T>(read: impl FnOnce() -> FileResult<T>) -> FileResult<T> {
+pub(super) fn catch_panic<T>(read: impl FnOnce() -> FileResult<T>) -> FileResult<T> {
     catch_unwind(AssertUnwindSafe(read))
         .unwrap_or_else(|_| Err(ParquetError::General("it is corrupt".to_owned())))
 }
@@ -119,7 +119,7 @@ impl ParquetFile {
         self.metadata.row_groups().iter().map(|group| group.compressed_size().unsigned_abs())
     }
 
-    fn rows(&self, row_group: usize) -> u64 {
+    pub(super) fn rows(&self, row_group: usize) -> u64 {
         self.metadata.row_group(row_group).num_rows().unsigned_abs()
     }
 

@@ -5,7 +5,7 @@
 //! - [`chunk`]: reads a column chunk; [`brotli`]: decompresses Brotli pages
 //! - [`coerce`]: converts decoded columns to the table's types
 //! - [`encode`]: writes a file; [`stored`]: converts columns to their storage types
-//! - [`skip`]: row group pruning
+//! - [`statistics`]: the footer's bounds and counts; [`skip`]: row group pruning
 //! - [`int96`]: the unit and range of INT96 timestamps; [`local`]: their time zone
 
 mod brotli;
@@ -16,6 +16,7 @@ mod file;
 mod int96;
 mod local;
 mod skip;
+mod statistics;
 mod stored;
 mod types;
 
@@ -29,6 +30,8 @@ use crate::options::Options;
 pub use coerce::held;
 pub(crate) use encode::ParquetEncoder;
 pub use file::{ParquetFile, ParquetRows, ParquetScanConfig};
+#[doc(hidden)]
+pub use statistics::ChunkStatistics;
 pub(crate) use types::{columns_of, sql_type};
 
 pub(crate) const OPTIONS: &[OptionSpec] = &[

@@ -46,6 +46,7 @@ const CONNECTORS: &[&str] = &[
     "full_cache",
     "sigv4",
     "split_queue",
+    "statistics",
     "upsert",
     // The connectors.
     "blackhole",

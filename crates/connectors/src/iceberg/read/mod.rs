@@ -3,6 +3,7 @@
 //! - `snapshot_selection`: selects snapshots from the options; `incremental`: the snapshots after a position
 //! - `plan`: selects files; `rows`: reads one file by field id; `deletes`: applies delete files
 //! - `reader`: splits and their positions
+//! - `statistics`: estimates a snapshot's contents for the planner
 //! - `metadata_tables`: `$snapshots`, `$history` and, with `files_table`, `$files`
 //!
 //! Invariant: the snapshot to read, or the one after which a stream starts, is chosen once and stored in the
@@ -16,6 +17,7 @@ mod plan;
 mod reader;
 mod rows;
 mod snapshot_selection;
+mod statistics;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +38,7 @@ use self::plan::Scan;
 use self::reader::{IcebergSplit, Reader, StreamingSplit};
 pub(super) use self::rows::{DataFileReader, lossless_fields};
 use self::snapshot_selection::SnapshotSelection;
+pub(crate) use self::statistics::statistics;
 use super::catalog::IcebergTableRef;
 use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
 use crate::split_queue::SplitQueue;
