@@ -8,10 +8,10 @@ mod explain;
 mod physical;
 pub mod session;
 
+use streamkeeper_sql_expr::models;
 #[doc(hidden)]
 pub use streamkeeper_sql_expr::work;
 pub use streamkeeper_sql_expr::{expr, udf};
-use streamkeeper_sql_expr::{integer_columns, models};
 #[doc(inline)]
 pub use streamkeeper_sql_operators as operators;
 pub use streamkeeper_sql_parser::{error, parser, planning};

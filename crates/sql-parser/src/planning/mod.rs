@@ -24,7 +24,12 @@ const STACK_BYTES: usize = 256 << 20;
 /// bytes.
 const MAX_STEPS: usize = 4_000_000;
 
+/// Visiting a plan node allocates nothing that lasts, so this many visits count as one step.
+const VISITS_PER_STEP: usize = 4;
+
 thread_local! {
+    /// The plan nodes that this thread has visited since it was last charged for them.
+    static UNCHARGED_VISITS: Cell<usize> = const { Cell::new(0) };
     /// The remaining step budget of this thread, or `None` if steps are not counted.
     static REMAINING_STEPS: Cell<Option<usize>> = const { Cell::new(None) };
 }
@@ -94,6 +99,14 @@ pub fn spend(steps: usize) {
             resume_unwind(Box::new(StepLimitExceeded));
         }
     }
+}
+
+/// Charges for a visit to a plan node. This stops a traversal that expands the shared inputs of a plan.
+#[doc(hidden)]
+pub fn spend_visit() {
+    let visits = UNCHARGED_VISITS.get() + 1;
+    UNCHARGED_VISITS.set(visits % VISITS_PER_STEP);
+    spend(visits / VISITS_PER_STEP);
 }
 
 /// Whether this thread is planning a statement, and so counts steps.

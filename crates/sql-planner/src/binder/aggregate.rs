@@ -20,7 +20,7 @@ use crate::expr::{self, ScalarExpr, literal_string};
 use crate::parser::{self, walk};
 use crate::plan::features::{Feature, PlanFeatures};
 use crate::plan::spec::{AggregateCall, AggregateFunction as F, WindowProperty};
-use crate::plan::{Column, Node, Plan, WindowSource};
+use crate::plan::{Column, Node, Plan, PlanRef, WindowSource};
 
 /// Name of the approximate distinct count, which is computed as an exact `COUNT(DISTINCT …)`.
 const APPROX_COUNT_DISTINCT: &str = "APPROX_COUNT_DISTINCT";
@@ -408,7 +408,7 @@ pub(crate) fn aggregate_plan(
     let aggregates = (plain.len()..plain.len() + calls.len()).collect();
     let source = WindowSource::Attached { start, end };
     let node =
-        Node::WindowAggregate { input: Box::new(input), keys: plain, calls, source, window, properties };
+        Node::WindowAggregate { input: PlanRef::new(input), keys: plain, calls, source, window, properties };
     AggregationPlan { plan: Plan { node, schema }, keys, aggregates }
 }
 
@@ -424,6 +424,6 @@ fn unbounded_aggregation(
     schema.extend(calls.iter().map(|c| Column::new(c.name.clone(), c.data_type.clone())));
     let positions = keys.iter().map(|k| unique.iter().position(|u| u == k).unwrap_or(0)).collect();
     let aggregates = (unique.len()..unique.len() + calls.len()).collect();
-    let node = Node::Aggregate { input: Box::new(input), keys: unique.to_vec(), calls, ttl: None };
+    let node = Node::Aggregate { input: PlanRef::new(input), keys: unique.to_vec(), calls, ttl: None };
     AggregationPlan { plan: Plan { node, schema }, keys: positions, aggregates }
 }

@@ -11,7 +11,7 @@ use super::window::{arguments, descriptor};
 use crate::error::SqlError;
 use crate::expr::types;
 use crate::parser;
-use crate::plan::{Column, Node, Plan};
+use crate::plan::{Column, Node, Plan, PlanRef};
 
 const ROW_KIND_NAMES: [(&str, i8); 4] = [
     ("INSERT", INSERT),
@@ -82,7 +82,7 @@ impl Binder<'_> {
             schema.insert(0, Column::new(op, DataType::string().not_null()));
             None
         };
-        Ok(Plan { node: Node::ChangeCodes { input: Box::new(input), read, codes }, schema })
+        Ok(Plan { node: Node::ChangeCodes { input: PlanRef::new(input), read, codes }, schema })
     }
 
     /// Parses `MAP['c, r', 'INSERT', …]`. It maps op codes to row kinds if `is_from_changelog` is set, and

@@ -17,7 +17,7 @@ use crate::parser::walk;
 use crate::plan::correlated::nested;
 use crate::plan::join::is_append_join;
 use crate::plan::spec::JoinKind;
-use crate::plan::{Column, Node, Plan, Schema, Table};
+use crate::plan::{Column, Node, Plan, PlanRef, Schema, Table};
 
 impl Binder<'_> {
     /// Binds the FROM clause as the cross product of its relations.
@@ -204,7 +204,7 @@ impl Binder<'_> {
                 ));
             }
         }
-        let node = Node::Unnest { input: Box::new(left), collection, outer, with_ordinality };
+        let node = Node::Unnest { input: PlanRef::new(left), collection, outer, with_ordinality };
         Ok((Plan { node, schema: scope.schema.clone() }.filter(filter), scope))
     }
 
@@ -309,17 +309,25 @@ impl Binder<'_> {
                     ));
                 }
 
+                if let Some(plan) = self.views.get(&path) {
+                    return Ok((rename(plan.clone(), &columns, span)?, path.to_vec()));
+                }
+
                 // A view cannot see the common table expressions of the query that uses it.
                 let mut inner = Binder {
                     depth: self.depth,
                     database: Some(database),
+                    views: std::mem::take(&mut self.views),
                     ..Binder::new(self.names, self.ctx)
                 };
-                let plan = inner.query(&query).map_err(|mut e| {
+                let plan = inner.query(&query);
+                self.views = inner.views;
+                let plan = plan.map_err(|mut e| {
                     e.message = format!("In view '{}': {}", path[2], e.message);
                     e.location = None;
                     e.at(span)
                 })?;
+                self.views.insert(path.clone(), plan.clone());
                 Ok((rename(plan, &columns, span)?, path.to_vec()))
             }
         }
@@ -360,8 +368,8 @@ pub(super) fn join_plans(
         }
     }
 
-    let left = Box::new(left);
-    let right = Box::new(right);
+    let left = PlanRef::new(left);
+    let right = PlanRef::new(right);
     let node = Node::Join { left, right, kind, condition, ttl: [None; 2], build: None };
     let mut plan = Plan { node, schema };
     if !is_append_join(&plan) {

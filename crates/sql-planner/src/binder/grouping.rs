@@ -12,7 +12,7 @@ use super::scope::Scope;
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, literal_bigint, literal_null};
 use crate::parser::walk;
-use crate::plan::{Column, Node, Plan, Schema, all_columns, column, same};
+use crate::plan::{Column, Plan, Schema, all_columns, column, same};
 
 /// Maximum number of grouping sets, which a CUBE of ten columns reaches.
 const MAX_SETS: usize = 1024;
@@ -249,7 +249,7 @@ pub(super) fn expand(
     for column in &mut schema[width + keys.len()..] {
         column.data_type = DataType::from(TypeKind::BigInt).not_null();
     }
-    let plan = Plan { node: Node::Union { inputs }, schema };
+    let plan = Plan::union(inputs, schema);
     let keys = (width..plan.schema.len()).map(|at| column(&plan.schema, at)).collect();
     ExpandedGroupingSets { plan, keys }
 }

@@ -25,7 +25,7 @@ use crate::plan::pattern::{
     Condition, Expression, MatchReference, MatchValue, Pattern, PatternElement, SkipStrategy,
 };
 use crate::plan::spec::SortKey;
-use crate::plan::{Column, Node, Plan, same};
+use crate::plan::{Column, Node, Plan, PlanRef, same};
 
 /// Maximum number of pattern variables. Each row has a bit mask of the variables whose conditions it
 /// satisfies.
@@ -176,7 +176,7 @@ impl Binder<'_> {
                 ..Column::new((*name).clone(), expr.data_type().clone())
             });
         }
-        let node = Node::Match { input: Box::new(input), partition, order, pattern: Box::new(pattern) };
+        let node = Node::Match { input: PlanRef::new(input), partition, order, pattern: Box::new(pattern) };
         Ok(Plan { node, schema })
     }
 }

@@ -45,7 +45,7 @@ mod user_functions;
 mod using;
 mod window;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use sqlparser::ast::{self, Spanned};
@@ -117,6 +117,8 @@ pub struct Binder<'a> {
     pub ctx: &'a EvalContext,
     /// The common table expressions in scope, each with the number of queries that enclose its definition.
     ctes: Vec<(String, Plan, usize)>,
+    /// The views that the statement has bound, by path. All references to a view share its plan.
+    views: HashMap<[String; 3], Plan>,
     /// Where a view's unqualified names are looked up.
     database: Option<DatabasePath>,
     depth: usize,
@@ -134,6 +136,7 @@ impl<'a> Binder<'a> {
             names,
             ctx,
             ctes: Vec::new(),
+            views: HashMap::new(),
             database: None,
             depth: 0,
             keeps_order: true,

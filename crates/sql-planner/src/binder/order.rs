@@ -15,7 +15,7 @@ use super::scope::Scope;
 use super::select::{SelectListExpr, SelectListItem};
 use crate::error::SqlError;
 use crate::plan::spec::SortKey;
-use crate::plan::{Node, Plan, column};
+use crate::plan::{Node, Plan, PlanRef, column};
 
 /// The ORDER BY, OFFSET and FETCH clauses of a query.
 #[derive(Debug, Default, Clone, Copy)]
@@ -87,7 +87,7 @@ impl<'a> OrderAndLimit<'a> {
         }
 
         let schema = plan.schema.clone();
-        let node = Node::Sort { input: Box::new(plan), order, offset: self.offset, fetch: self.fetch };
+        let node = Node::Sort { input: PlanRef::new(plan), order, offset: self.offset, fetch: self.fetch };
         let plan = Plan { node, schema };
         if plan.schema.len() == width {
             return Ok(plan);

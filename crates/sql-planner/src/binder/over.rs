@@ -25,7 +25,7 @@ use crate::expr::aggregate::aggregate;
 use crate::expr::types::is_numeric;
 use crate::parser::walk;
 use crate::plan::spec::{AggregateFunction as F, Bound, Frame, SortKey};
-use crate::plan::{Column, Node, Plan, same};
+use crate::plan::{Column, Node, Plan, PlanRef, same};
 
 /// A bound OVER window specification.
 #[derive(Debug)]
@@ -344,7 +344,7 @@ fn with_over(plan: Plan, mut scope: Scope, calls: Vec<(usize, OverCall)>, is_ran
     schema.extend(
         calls.iter().map(|(at, call)| Column::new(over_column_name(*at), call.aggregate.data_type().clone())),
     );
-    let input = Box::new(input);
+    let input = PlanRef::new(input);
     let node = if is_ranking {
         Node::RowNumber { input, function: calls[0].1.aggregate.function(), partition, order }
     } else {

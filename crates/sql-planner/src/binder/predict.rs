@@ -11,7 +11,7 @@ use crate::error::SqlError;
 use crate::expr::types::is_string;
 use crate::models::{MAX_CONCURRENCY, PredictOptions, Prediction};
 use crate::parser;
-use crate::plan::{Column, Node, Plan};
+use crate::plan::{Column, Node, Plan, PlanRef};
 
 const FUNCTION: &str = "ML_PREDICT";
 
@@ -49,7 +49,7 @@ impl Binder<'_> {
             let name = names.find(|name| schema.iter().all(|column| column.name != *name));
             schema.push(Column::new(name.unwrap_or_default(), field.data_type.clone()));
         }
-        let node = Node::Predict { input: Box::new(input), text, how: Prediction { model, asking } };
+        let node = Node::Predict { input: PlanRef::new(input), text, how: Prediction { model, asking } };
         Ok(Plan { node, schema })
     }
 }

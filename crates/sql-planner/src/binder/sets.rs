@@ -11,7 +11,7 @@ use super::{Binder, cast_columns};
 use crate::error::SqlError;
 use crate::expr::{FunctionError, ScalarExpr, call, common_type, literal_int, literal_null};
 use crate::plan::spec::{AggregateCall, AggregateFunction};
-use crate::plan::{Column, Node, Plan, Schema, all_columns, column};
+use crate::plan::{Column, Node, Plan, PlanRef, Schema, all_columns, column};
 
 impl Binder<'_> {
     pub(super) fn set_operation(
@@ -78,7 +78,7 @@ fn union_all([left, right]: [Plan; 2], operator: &str, span: Span) -> Result<Pla
         let side = cast_columns(side, &schema, span)?;
         match side.node {
             Node::Union { inputs: nested } => inputs.extend(nested),
-            _ => inputs.push(side),
+            _ => inputs.push(PlanRef::new(side)),
         }
     }
     Ok(Plan { node: Node::Union { inputs }, schema })
@@ -129,7 +129,7 @@ fn intersect_or_except(
     let calls = vec![mark(width), mark(width + 1)];
     let mut schema: Schema = union.schema[..width].iter().map(|c| c.clone().grouped()).collect();
     schema.extend(calls.iter().map(|call| Column::new(call.name.clone(), call.data_type.clone())));
-    let node = Node::Aggregate { input: Box::new(union), keys: (0..width).collect(), calls, ttl: None };
+    let node = Node::Aggregate { input: PlanRef::new(union), keys: (0..width).collect(), calls, ttl: None };
     let plan = Plan { node, schema };
     if all {
         return repeat_rows(plan, width, is_intersect, span);
@@ -155,7 +155,7 @@ fn repeat_rows(plan: Plan, width: usize, is_intersect: bool, span: Span) -> Resu
     let collection = collection.map_err(|error| SqlError::validation(error.to_string(), span))?;
     let mut schema = plan.schema.clone();
     schema.push(Column::new("$repeated", TypeKind::Boolean.into()));
-    let node = Node::Unnest { input: Box::new(plan), collection, outer: false, with_ordinality: false };
+    let node = Node::Unnest { input: PlanRef::new(plan), collection, outer: false, with_ordinality: false };
     let plan = Plan { node, schema };
     let projection = (0..width).map(|at| column(&plan.schema, at)).collect();
     let names = plan.schema[..width].iter().map(|c| c.name.clone()).collect();

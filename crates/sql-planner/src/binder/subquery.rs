@@ -20,7 +20,7 @@ use crate::plan::correlated::{
     decorrelate, entered, equalities, has_one_row, is_correlated, is_correlated_plan, is_null_literal,
 };
 use crate::plan::spec::JoinKind;
-use crate::plan::{Column, Node, Plan, all_columns, column};
+use crate::plan::{Column, Node, Plan, PlanRef, all_columns, column};
 
 /// Calls a built-in function for a subquery at `span`.
 fn apply(function: &str, args: Vec<ScalarExpr>, span: Span) -> Result<ScalarExpr, SqlError> {
@@ -151,8 +151,14 @@ impl Binder<'_> {
         let kind = if negated { JoinKind::Anti } else { JoinKind::Semi };
         let schema = left.schema.clone();
         let ttl = [None; 2];
-        let node =
-            Node::Join { left: Box::new(left), right: Box::new(right), kind, condition, ttl, build: None };
+        let node = Node::Join {
+            left: PlanRef::new(left),
+            right: PlanRef::new(right),
+            kind,
+            condition,
+            ttl,
+            build: None,
+        };
         Ok(Plan { node, schema })
     }
 
@@ -397,8 +403,8 @@ pub(super) fn left_join(left: Plan, right: Plan, on: &[ScalarExpr]) -> (Plan, us
         column.data_type.nullable = true;
         Column { window: None, ..column.materialized() }
     }));
-    let left = Box::new(left);
-    let right = Box::new(right);
+    let left = PlanRef::new(left);
+    let right = PlanRef::new(right);
     let kind = JoinKind::Left;
     let node = Node::Join { left, right, kind, condition, ttl: [None; 2], build: None };
     let mark = schema.len() - 1;

@@ -22,7 +22,7 @@ use crate::plan::join::equalities;
 use crate::plan::join_keys::{lookup_keys, narrowed_equality};
 use crate::plan::spec::JoinKind;
 use crate::plan::versions::{hides_versions, projected_table, row_key, unique_key};
-use crate::plan::{Column, Node, Plan, Schema, all_columns};
+use crate::plan::{Column, Node, Plan, PlanRef, Schema, all_columns};
 
 impl Binder<'_> {
     /// A join with `relation` as of a time attribute of `left`.
@@ -79,7 +79,13 @@ impl Binder<'_> {
             let stores_results = self.names.settings().resolves_updates && is_changelog(&left);
             let stored_by =
                 if stores_results { result_key(&left, &right, &condition, spans.0)? } else { Vec::new() };
-            Node::LookupJoin { input: Box::new(left), table: Box::new(right), kind, condition, stored_by }
+            Node::LookupJoin {
+                input: PlanRef::new(left),
+                table: PlanRef::new(right),
+                kind,
+                condition,
+                stored_by,
+            }
         };
 
         let mut plan = Plan { node, schema };
@@ -300,8 +306,8 @@ fn event_time_join(
         return invalid(message.to_owned(), spans.0);
     }
     check_key_is_joined(&left, &right, &condition, &key, spans.1)?;
-    let left = Box::new(left);
-    let right = Box::new(right);
+    let left = PlanRef::new(left);
+    let right = PlanRef::new(right);
     Ok(Node::TemporalJoin { left, right, kind, condition, left_time, right_time, key })
 }
 
@@ -337,8 +343,8 @@ fn with_final_rows(
     };
     check_key_is_joined(&left, &right, &condition, &key, spans.1)?;
     let right_time = right.schema.len() - 1;
-    let left = Box::new(left);
-    let right = Box::new(right);
+    let left = PlanRef::new(left);
+    let right = PlanRef::new(right);
     Ok(Node::TemporalJoin { left, right, kind, condition, left_time, right_time, key })
 }
 

@@ -13,7 +13,7 @@ use super::scope::Scope;
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
 use crate::plan::spec::{WindowKind, WindowProperty};
-use crate::plan::{Column, Firing, Node, Plan, Window};
+use crate::plan::{Column, Firing, Node, Plan, PlanRef, Window};
 
 impl Binder<'_> {
     /// Binds a table-valued function such as `TUMBLE(TABLE t, DESCRIPTOR(ts), size [, offset])`, with
@@ -267,7 +267,7 @@ pub(crate) fn with_window(
     for property in [WindowProperty::Start, WindowProperty::End, WindowProperty::Time] {
         schema.push(property_column(property, window));
     }
-    Plan { node: Node::WindowTvf { input: Box::new(input), time, window, keys }, schema }
+    Plan { node: Node::WindowTvf { input: PlanRef::new(input), time, window, keys }, schema }
 }
 
 /// The column of a window property.

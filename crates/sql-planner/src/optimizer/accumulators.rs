@@ -14,11 +14,11 @@ use crate::plan::spec::{AggregateCall, AggregateFunction};
 use crate::plan::{Column, Node, Plan, column, same};
 use crate::udf::{UserFunction, row_of_group};
 
-/// Applies the rule. Column pruning later removes the ARRAY_AGG calls that become unused.
-pub(super) fn accumulate(plan: Plan) -> Plan {
-    let mut plan = plan.map_inputs(&mut accumulate);
+/// Applies the rule to one node. Column pruning later removes the ARRAY_AGG calls that become unused.
+pub(super) fn accumulate(mut plan: Plan) -> Plan {
     if let Node::Calc { input, filter, projection } = &mut plan.node
         && matches!(input.node, Node::Aggregate { .. })
+        && projection.iter().chain(&*filter).any(calls_udf)
     {
         // The aggregation, and the UDF calls that have been moved into it with their result columns.
         let changed = RefCell::new((&mut **input, Vec::<(ScalarExpr, ScalarExpr)>::new()));

@@ -13,7 +13,7 @@ use crate::expr::{ScalarExpr, and_all, conjuncts};
 use crate::plan::changelog::is_changelog;
 use crate::plan::columns::RowDependency;
 use crate::plan::spec::{AggregateFunction, Bound, Frame, JoinKind, SortKey, WindowProperty};
-use crate::plan::{Node, Plan, all_columns, column, number_call};
+use crate::plan::{Node, Plan, PlanRef, all_columns, column, number_call};
 
 /// The rows of `plan` for which all of `conditions` are true.
 pub(super) fn push_down(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
@@ -30,7 +30,7 @@ pub(super) fn push_down(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
                 deterministic && c.is_deterministic() && !reads_proctime(c) && c.depth() <= depth_budget
             });
             below.extend(pushed.iter().map(|c| c.inline_columns(&projection)));
-            let input = push_down(*input, below);
+            let input = push_down(input.into_plan(), below);
             filtered(calc_over(input, None, projection, schema), remaining)
         }
         Node::RowNumber { input, function, partition, order } => {
@@ -41,8 +41,8 @@ pub(super) fn push_down(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
             let width = left.schema.len();
             let JoinPredicates { on, pushed_left, pushed_right, remaining } =
                 JoinPredicates::new(kind, condition, conditions, width);
-            let left = Box::new(push_down(*left, pushed_left));
-            let right = Box::new(push_down(*right, pushed_right));
+            let left = PlanRef::new(push_down(left.into_plan(), pushed_left));
+            let right = PlanRef::new(push_down(right.into_plan(), pushed_right));
             filtered(
                 Plan { node: Node::Join { left, right, kind, condition: on, ttl, build }, schema },
                 remaining,
@@ -59,8 +59,8 @@ pub(super) fn push_down(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
                 (vec![], condition)
             };
             pushed_left.extend(left_on);
-            let left = Box::new(push_down(*left, pushed_left));
-            let right = Box::new(push_down(*right, Vec::new()));
+            let left = PlanRef::new(push_down(left.into_plan(), pushed_left));
+            let right = PlanRef::new(push_down(right.into_plan(), Vec::new()));
             let node = Node::TemporalJoin { left, right, kind, condition: on, left_time, right_time, key };
             filtered(Plan { node, schema }, remaining)
         }
@@ -68,8 +68,8 @@ pub(super) fn push_down(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
             let width = input.schema.len();
             let JoinPredicates { on, pushed_left, pushed_right, remaining } =
                 JoinPredicates::new(kind, condition, conditions, width);
-            let input = Box::new(push_down(*input, pushed_left));
-            let table = Box::new(push_down(*table, pushed_right));
+            let input = PlanRef::new(push_down(input.into_plan(), pushed_left));
+            let table = PlanRef::new(push_down(table.into_plan(), pushed_right));
             filtered(
                 Plan { node: Node::LookupJoin { input, table, kind, condition: on, stored_by }, schema },
                 remaining,
@@ -80,7 +80,7 @@ pub(super) fn push_down(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
             filtered(Plan { node, schema }.map_inputs(&mut |input| push_down(input, Vec::new())), conditions)
         }
         Node::Shared { input } => {
-            let input = Box::new(push_down(*input, Vec::new()));
+            let input = PlanRef::new(push_down(input.into_plan(), Vec::new()));
             filtered(Plan { node: Node::Shared { input }, schema }, conditions)
         }
         node => push_through(Plan { node, schema }, conditions),
@@ -195,7 +195,7 @@ fn plan_rank(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
     }
 
     let (below, remaining) = partition_pushable(rest, |c| partition.contains(&c));
-    let input = push_down(*input, below);
+    let input = push_down(input.into_plan(), below);
     let window = partition.iter().find_map(|p| {
         input.schema[*p].window.filter(|(r, _)| *r == WindowProperty::Start).map(|w| (*p, w.1))
     });
@@ -219,7 +219,7 @@ fn plan_rank(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
             let first = !by.descending;
             let mut projection = all_columns(&input_schema);
             projection.push(crate::expr::literal_bigint(1));
-            let node = Node::Deduplicate { input: Box::new(input), keys: partition, time, first };
+            let node = Node::Deduplicate { input: PlanRef::new(input), keys: partition, time, first };
             let latest = Plan { node, schema: input_schema };
             return filtered(calc_over(latest, None, projection, schema), remaining);
         }
@@ -228,7 +228,7 @@ fn plan_rank(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
             let clock = order.iter().position(|key| input.schema[key.column].proctime);
             let newest_first = clock.is_some_and(|at| order[at].descending);
             let order = order[..clock.unwrap_or(order.len())].to_vec();
-            let input = Box::new(input);
+            let input = PlanRef::new(input);
             let output_rank = true;
             let rank_start = first;
             let rank_end = last;
@@ -237,7 +237,7 @@ fn plan_rank(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
             return filtered(Plan { node, schema }, remaining);
         }
         let node = if last < u64::MAX {
-            Node::RowNumber { input: Box::new(input), function, partition, order }
+            Node::RowNumber { input: PlanRef::new(input), function, partition, order }
         } else {
             ranking_over(input, function, partition, order)
         };
@@ -253,7 +253,7 @@ fn plan_rank(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
     };
     let partition = partition.into_iter().filter(|p| *p != start && *p != end).collect();
     let node = Node::WindowRank {
-        input: Box::new(input),
+        input: PlanRef::new(input),
         partition,
         start,
         end,
@@ -275,7 +275,7 @@ fn ranking_over(
     let rows = function == AggregateFunction::RowNumber;
     let frame = Frame { rows, start: Bound::Unbounded, end: Bound::Offset(0) };
     Node::Over {
-        input: Box::new(input),
+        input: PlanRef::new(input),
         partition,
         order,
         frame,

@@ -11,12 +11,12 @@ mod windows;
 pub use self::filters::rank_bounds;
 pub use self::variable_top_n::rank_by_variable_bounds;
 use crate::expr::{ScalarExpr, and_all, conjuncts};
-use crate::plan::{Node, Plan, Schema};
+use crate::plan::{Node, Plan, PlanRef, Schema};
 
 /// Optimizes a plan. Its output columns do not change.
 pub fn optimize(plan: Plan) -> Plan {
     let plan = filters::push_down(plan, Vec::new());
-    let plan = accumulators::accumulate(windows::fuse(plan));
+    let plan = plan.rewrite_up(&mut windows::fuse).rewrite_up(&mut accumulators::accumulate);
     let all: Vec<usize> = (0..plan.schema.len()).collect();
     columns::prune(plan, &all)
 }
@@ -38,7 +38,7 @@ pub fn calc_over(
         conditions.extend(filter.iter().flat_map(|f| conjuncts(&f.inline_columns(&below))));
         let projection = projection.iter().map(|p| p.inline_columns(&below)).collect();
         let filter = (!conditions.is_empty()).then(|| and_all(conditions));
-        return calc_over(*inner, filter, projection, schema);
+        return calc_over(inner.into_plan(), filter, projection, schema);
     }
 
     let identity = projection.len() == input.schema.len()
@@ -49,13 +49,15 @@ pub fn calc_over(
     if filter.is_none() && identity {
         return Plan { node: input.node, schema };
     }
-    Plan { node: Node::Calc { input: Box::new(input), filter, projection }, schema }
+    Plan { node: Node::Calc { input: PlanRef::new(input), filter, projection }, schema }
 }
 
 /// Simplifies a projection at the top of the plan with [`calc_over`].
 fn simplify_calc(plan: Plan) -> Plan {
     match plan.node {
-        Node::Calc { input, filter, projection } => calc_over(*input, filter, projection, plan.schema),
+        Node::Calc { input, filter, projection } => {
+            calc_over(input.into_plan(), filter, projection, plan.schema)
+        }
         node => Plan { node, schema: plan.schema },
     }
 }

@@ -12,7 +12,10 @@ use crate::plan::{Node, Plan, number_call};
 
 /// Plans each Top-N that has no constant number of rows.
 pub fn rank_by_variable_bounds(plan: Plan) -> Plan {
-    let mut plan = plan.map_inputs(&mut rank_by_variable_bounds);
+    plan.rewrite_up(&mut rank_node)
+}
+
+fn rank_node(mut plan: Plan) -> Plan {
     if let Node::RowNumber { input, function, partition, order } = plan.node {
         let frame = Frame { rows: false, start: Bound::Unbounded, end: Bound::Unbounded };
         let calls = vec![number_call(function)];

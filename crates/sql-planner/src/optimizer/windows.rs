@@ -5,11 +5,10 @@
 use super::calc_over;
 use crate::expr::ScalarExpr;
 use crate::plan::spec::WindowKind;
-use crate::plan::{Node, Plan, WindowSource, all_columns, column};
+use crate::plan::{Node, Plan, PlanRef, WindowSource, all_columns, column};
 
-/// Fuses window functions into the window aggregations over them.
+/// Fuses a window aggregation with the window function below it.
 pub(super) fn fuse(plan: Plan) -> Plan {
-    let plan = plan.map_inputs(&mut fuse);
     match plan.node {
         Node::WindowAggregate {
             input,
@@ -26,10 +25,10 @@ pub(super) fn fuse(plan: Plan) -> Plan {
                 .collect::<Vec<_>>();
             let (input, source) = match without_window_function(&input, start, end, &keys, &used) {
                 Some(input) => (input, WindowSource::Time { column: start }),
-                None => (*input, WindowSource::Attached { start, end }),
+                None => (input.into_plan(), WindowSource::Attached { start, end }),
             };
             let node =
-                Node::WindowAggregate { input: Box::new(input), keys, calls, source, window, properties };
+                Node::WindowAggregate { input: PlanRef::new(input), keys, calls, source, window, properties };
             Plan { node, schema: plan.schema }
         }
         node => Plan { node, schema: plan.schema },

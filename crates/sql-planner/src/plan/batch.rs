@@ -9,17 +9,16 @@ use std::sync::Arc;
 use streamkeeper_connectors::table::snapshot_option;
 
 use super::changelog::is_changelog;
-use super::{Node, Plan};
+use super::{Node, Plan, PlanRef};
 use crate::expr::literal_int;
 use crate::plan::spec::{AggregateFunction, Bound, Frame};
 
 /// Rewrites the plan to emit only final rows.
 pub fn finalize(plan: Plan) -> Plan {
-    settled(finalize_inputs(plan))
+    settled(plan.rewrite_up(&mut finalize_node))
 }
 
-fn finalize_inputs(plan: Plan) -> Plan {
-    let plan = plan.map_inputs(&mut finalize_inputs);
+fn finalize_node(plan: Plan) -> Plan {
     let needs_final_rows = matches!(
         plan.node,
         Node::WindowTvf { .. }
@@ -53,7 +52,10 @@ fn finalize_inputs(plan: Plan) -> Plan {
 
 /// Reads each table that would follow changes once, if its connector can. Lookup joins are not affected.
 pub fn scan_snapshots(plan: Plan) -> Plan {
-    let mut plan = plan.map_inputs(&mut scan_snapshots);
+    plan.rewrite_up(&mut scan_snapshot)
+}
+
+fn scan_snapshot(mut plan: Plan) -> Plan {
     if let Node::Scan { table, .. } = &mut plan.node
         && let Some((option, value)) = snapshot_option(table.connector())
     {
@@ -64,7 +66,10 @@ pub fn scan_snapshots(plan: Plan) -> Plan {
 
 /// Gives each ORDER BY without LIMIT and OFFSET this limit (`table.exec.sort.default-limit`).
 pub fn limit_sorts(plan: Plan, limit: u64) -> Plan {
-    let mut plan = plan.map_inputs(&mut |input| limit_sorts(input, limit));
+    plan.rewrite_up(&mut |node| limit_sort(node, limit))
+}
+
+fn limit_sort(mut plan: Plan, limit: u64) -> Plan {
     if let Node::Sort { order, offset: 0, fetch: fetch @ None, .. } = &mut plan.node
         && !order.is_empty()
     {
@@ -76,11 +81,10 @@ pub fn limit_sorts(plan: Plan, limit: u64) -> Plan {
 /// Rewrites a plan over bounded input to emit only its final rows. Aggregations of insert-only input emit
 /// each result once.
 pub fn final_rows(plan: Plan) -> Plan {
-    settled(buffer_aggregations(plan))
+    settled(plan.rewrite_up(&mut buffer_aggregation))
 }
 
-fn buffer_aggregations(plan: Plan) -> Plan {
-    let plan = plan.map_inputs(&mut buffer_aggregations);
+fn buffer_aggregation(plan: Plan) -> Plan {
     let aggregates_inserts = matches!(&plan.node, Node::Aggregate { input, .. } if !is_changelog(input));
     if aggregates_inserts { settled(plan) } else { plan }
 }
@@ -97,5 +101,5 @@ fn buffered(plan: Plan) -> Plan {
         return buffered(row).calc(None, Vec::new(), Vec::new());
     }
     let schema = plan.schema.clone();
-    Plan { node: Node::Sort { input: Box::new(plan), order: Vec::new(), offset: 0, fetch: None }, schema }
+    Plan { node: Node::Sort { input: PlanRef::new(plan), order: Vec::new(), offset: 0, fetch: None }, schema }
 }

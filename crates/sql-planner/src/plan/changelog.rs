@@ -1,31 +1,40 @@
 //! Changelog mode inference: determines which relations update or delete rows that they have emitted.
 
-use super::{Node, Plan};
+use super::{Node, Plan, PlanRef};
 use crate::plan::spec::{Bound, Frame, JoinKind, SortKey};
 
 /// Whether the relation's stream has a row-kind column.
 pub fn is_changelog(plan: &Plan) -> bool {
     match &plan.node {
         Node::Scan { table, .. } => table.is_changelog(),
-        Node::Aggregate { input, calls, .. } => !calls.is_empty() || is_changelog(input),
+        Node::Aggregate { input, calls, .. } => !calls.is_empty() || input_is_changelog(input),
         Node::Join { left, right, kind, .. } => {
             let inner = matches!(kind, JoinKind::Inner | JoinKind::Semi);
-            (!inner && !crate::plan::join::is_append_join(plan)) || is_changelog(left) || is_changelog(right)
+            (!inner && !crate::plan::join::is_append_join(plan))
+                || input_is_changelog(left)
+                || input_is_changelog(right)
         }
         Node::Deduplicate { first, .. } => !first,
         Node::Over { input, order, frame, .. } => !is_timed(input, order, *frame),
         // In order of arrival, a later row never displaces an earlier one.
         Node::Rank { input, order, newest_first, .. } => {
-            !order.is_empty() || *newest_first || is_changelog(input)
+            !order.is_empty() || *newest_first || input_is_changelog(input)
         }
         Node::WindowAggregate { window, .. } => window.firing.is_some(),
         Node::Sort { .. } => false,
         Node::TemporalFilter { .. } => true,
         Node::ChangeCodes { read, codes, .. } => read.is_some() && codes.iter().any(|(_, kind)| *kind != 0),
         // Each left row is joined once, and retains its row kind.
-        Node::TemporalJoin { left, .. } => is_changelog(left),
-        _ => plan.inputs().into_iter().any(is_changelog),
+        Node::TemporalJoin { left, .. } => input_is_changelog(left),
+        _ => plan.input_refs().into_iter().any(input_is_changelog),
     }
+}
+
+fn input_is_changelog(input: &PlanRef) -> bool {
+    #[derive(Clone)]
+    struct IsChangelog(bool);
+
+    input.property(|input| IsChangelog(is_changelog(input))).0
 }
 
 /// The changelog mode in Flink's notation, such as `I,UB,UA`. `before` means that the consumer needs

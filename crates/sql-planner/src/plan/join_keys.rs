@@ -110,11 +110,14 @@ pub fn nested_loop_advice(plan: &Plan) -> Option<String> {
 }
 
 fn has_few_rows(plan: &Plan) -> bool {
+    #[derive(Clone)]
+    struct HasFewRows(bool);
+
     match &plan.node {
         Node::Values { .. } | Node::Sort { fetch: Some(_), .. } => true,
         Node::Aggregate { keys, .. } | Node::Rank { partition: keys, .. } if keys.is_empty() => true,
         Node::Calc { .. } | Node::Aggregate { .. } | Node::Union { .. } | Node::Join { .. } => {
-            plan.inputs().into_iter().all(has_few_rows)
+            plan.input_refs().iter().all(|input| input.property(|input| HasFewRows(has_few_rows(input))).0)
         }
         _ => false,
     }

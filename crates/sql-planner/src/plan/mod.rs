@@ -1,4 +1,4 @@
-//! The logical plan: a tree of relational operators whose expressions reference input columns by position.
+//! The logical plan: a [DAG](dag) of relational operators whose expressions reference input columns by position.
 //!
 //! Invariant: a column that is a copy of an input column keeps its time attribute and its window role; a
 //! computed column loses both. Windows and event time are therefore recognized through any number of renaming
@@ -10,7 +10,9 @@ pub mod batch;
 pub mod changelog;
 pub mod columns;
 pub mod correlated;
+pub mod dag;
 pub mod describe;
+pub mod digest;
 pub mod features;
 pub mod join;
 pub mod join_keys;
@@ -30,6 +32,7 @@ pub use streamkeeper_sql_expr::spec::{Firing, OpMapping, count_call, number_call
 pub use streamkeeper_sql_expr::{pattern, spec};
 use streamkeeper_types::schema::{DataType, Field};
 
+pub use self::dag::PlanRef;
 use self::pattern::Pattern;
 use self::retractions::RowIdentity;
 pub use self::table::Table;
@@ -40,7 +43,7 @@ use crate::models::Prediction;
 use crate::plan::spec::{
     AggregateCall, AggregateFunction, Frame, JoinKind, JoinSide, SortKey, WindowKind, WindowProperty,
 };
-use crate::planning::spend;
+use crate::planning::{spend, spend_visit};
 
 /// A column of a relation.
 #[derive(Debug, Clone, PartialEq)]
@@ -148,15 +151,15 @@ pub enum Node {
     /// Constant rows.
     Values { rows: Vec<Vec<ScalarExpr>> },
     /// Projects rows that pass the filter.
-    Calc { input: Box<Plan>, filter: Option<ScalarExpr>, projection: Vec<ScalarExpr> },
+    Calc { input: PlanRef, filter: Option<ScalarExpr>, projection: Vec<ScalarExpr> },
     /// Appends the windows of each row. `time` is the event-time column.
-    WindowTvf { input: Box<Plan>, time: usize, window: Window, keys: Vec<usize> },
+    WindowTvf { input: PlanRef, time: usize, window: Window, keys: Vec<usize> },
     /// An unbounded aggregation, which emits the keys followed by the aggregates. `ttl` overrides the
     /// configured state TTL.
-    Aggregate { input: Box<Plan>, keys: Vec<usize>, calls: Vec<AggregateCall>, ttl: Option<Duration> },
+    Aggregate { input: PlanRef, keys: Vec<usize>, calls: Vec<AggregateCall>, ttl: Option<Duration> },
     /// Aggregation by window. Output: keys, aggregates, properties.
     WindowAggregate {
-        input: Box<Plan>,
+        input: PlanRef,
         keys: Vec<usize>,
         calls: Vec<AggregateCall>,
         source: WindowSource,
@@ -165,10 +168,10 @@ pub enum Node {
     },
     /// Appends `function`, which is ROW_NUMBER, RANK or DENSE_RANK. The optimizer converts the node to a
     /// Top-N if the rank is bounded, and otherwise to an OVER aggregation.
-    RowNumber { input: Box<Plan>, function: AggregateFunction, partition: Vec<usize>, order: Vec<SortKey> },
+    RowNumber { input: PlanRef, function: AggregateFunction, partition: Vec<usize>, order: Vec<SortKey> },
     /// An OVER aggregation, which appends aggregates of each row's frame.
     Over {
-        input: Box<Plan>,
+        input: PlanRef,
         partition: Vec<usize>,
         order: Vec<SortKey>,
         frame: Frame,
@@ -178,7 +181,7 @@ pub enum Node {
     },
     /// A Top-N over all rows so far. `newest_first` breaks ties in favour of the latest row.
     Rank {
-        input: Box<Plan>,
+        input: PlanRef,
         partition: Vec<usize>,
         order: Vec<SortKey>,
         newest_first: bool,
@@ -188,7 +191,7 @@ pub enum Node {
     },
     /// A Top-N per window. `partition` excludes the window columns.
     WindowRank {
-        input: Box<Plan>,
+        input: PlanRef,
         partition: Vec<usize>,
         start: usize,
         end: usize,
@@ -200,8 +203,8 @@ pub enum Node {
     /// A regular, interval or window join, as classified by the physical planner. `ttl` overrides the
     /// configured state TTL of each input.
     Join {
-        left: Box<Plan>,
-        right: Box<Plan>,
+        left: PlanRef,
+        right: PlanRef,
         kind: JoinKind,
         condition: Vec<ScalarExpr>,
         ttl: [Option<Duration>; 2],
@@ -211,8 +214,8 @@ pub enum Node {
     /// Joins each left row with the version of the right row that was valid at its event time. If `left_time`
     /// is a processing time, joins with the final rows of the right input.
     TemporalJoin {
-        left: Box<Plan>,
-        right: Box<Plan>,
+        left: PlanRef,
+        right: PlanRef,
         kind: JoinKind,
         condition: Vec<ScalarExpr>,
         /// The time attribute of the left input.
@@ -225,8 +228,8 @@ pub enum Node {
     /// Joins each row with the current contents of a table. `table` is a scan below projections and filters,
     /// and is not a streaming input.
     LookupJoin {
-        input: Box<Plan>,
-        table: Box<Plan>,
+        input: PlanRef,
+        table: PlanRef,
         kind: JoinKind,
         condition: Vec<ScalarExpr>,
         /// The input's key, by which results are stored so that they are retracted as they were emitted.
@@ -234,31 +237,31 @@ pub enum Node {
         stored_by: Vec<usize>,
     },
     /// MATCH_RECOGNIZE, which emits the partition columns followed by the measures.
-    Match { input: Box<Plan>, partition: Vec<usize>, order: Vec<SortKey>, pattern: Box<Pattern> },
+    Match { input: PlanRef, partition: Vec<usize>, order: Vec<SortKey>, pattern: Box<Pattern> },
     /// Retains the last row of each key by event time, or the `first`. A first row is emitted once no earlier
     /// row can arrive.
-    Deduplicate { input: Box<Plan>, keys: Vec<usize>, time: usize, first: bool },
+    Deduplicate { input: PlanRef, keys: Vec<usize>, time: usize, first: bool },
     /// The rows while they satisfy a comparison with the clock: they are inserted and retracted as time
     /// passes.
-    TemporalFilter { input: Box<Plan>, condition: TemporalCondition },
+    TemporalFilter { input: PlanRef, condition: TemporalCondition },
     /// Appends the elements of a collection.
-    Unnest { input: Box<Plan>, collection: ScalarExpr, outer: bool, with_ordinality: bool },
+    Unnest { input: PlanRef, collection: ScalarExpr, outer: bool, with_ordinality: bool },
     /// Appends a model's prediction for the column `text`, and emits a row for each result.
-    Predict { input: Box<Plan>, text: usize, how: Prediction },
+    Predict { input: PlanRef, text: usize, how: Prediction },
     /// FROM_CHANGELOG or TO_CHANGELOG. Takes row kinds from the op codes in the column `read`, and removes
     /// that column. Without `read`, prepends a column of op codes.
-    ChangeCodes { input: Box<Plan>, read: Option<usize>, codes: OpMapping },
+    ChangeCodes { input: PlanRef, read: Option<usize>, codes: OpMapping },
     /// The rows of the input, which the optimizer does not adapt to their consumer. All copies of the node
     /// therefore stay identical and are computed once, so they agree even if the input is nondeterministic.
-    Shared { input: Box<Plan> },
+    Shared { input: PlanRef },
     /// The rows of the input, with each retraction replaced by the stored row that it retracts. It is added
     /// after optimization, by [`retractions::rewrite`].
-    ExactRetractions { input: Box<Plan>, identity: RowIdentity },
+    ExactRetractions { input: PlanRef, identity: RowIdentity },
     /// All rows of all inputs.
-    Union { inputs: Vec<Plan> },
+    Union { inputs: Vec<PlanRef> },
     /// ORDER BY, OFFSET and FETCH over the final rows. With an empty `order`, rows stay in order of arrival.
     /// Without sort keys and limits, the node only materializes its input.
-    Sort { input: Box<Plan>, order: Vec<SortKey>, offset: u64, fetch: Option<u64> },
+    Sort { input: PlanRef, order: Vec<SortKey>, offset: u64, fetch: Option<u64> },
 }
 
 /// The input that a hash join stores.
@@ -308,7 +311,12 @@ impl Plan {
                 },
             })
             .collect();
-        Self { node: Node::Calc { input: Box::new(self), filter, projection }, schema }
+        Self { node: Node::Calc { input: PlanRef::new(self), filter, projection }, schema }
+    }
+
+    /// All rows of all inputs, which have the columns `schema`.
+    pub(crate) fn union(inputs: Vec<Plan>, schema: Schema) -> Self {
+        Self { node: Node::Union { inputs: inputs.into_iter().map(PlanRef::new).collect() }, schema }
     }
 
     /// The rows for which all of `conditions` are true.
@@ -318,7 +326,7 @@ impl Plan {
         }
         let projection = all_columns(&self.schema);
         let schema = self.schema.clone();
-        let node = Node::Calc { input: Box::new(self), filter: Some(and_all(conditions)), projection };
+        let node = Node::Calc { input: PlanRef::new(self), filter: Some(and_all(conditions)), projection };
         Self { node, schema }
     }
 
@@ -345,10 +353,7 @@ impl Plan {
 
     /// Rejects a plan whose operator chain is too deep for a task's stack.
     pub fn check_height(&self) -> Result<(), SqlError> {
-        fn height(plan: &Plan) -> usize {
-            1 + plan.inputs().into_iter().map(height).max().unwrap_or(0)
-        }
-        if height(self) <= MAX_HEIGHT {
+        if self.size().height <= MAX_HEIGHT {
             return Ok(());
         }
         let message = format!(
@@ -371,9 +376,24 @@ impl Plan {
 
     /// The inputs, in order.
     pub fn inputs(&self) -> Vec<&Plan> {
-        let mut inputs = self.node.operands();
+        self.input_refs().into_iter().map(|input| &**input).collect()
+    }
+
+    /// The inputs, with access to their cached properties.
+    pub fn input_refs(&self) -> Vec<&PlanRef> {
+        let mut inputs = self.node.operand_refs();
         inputs.truncate(self.node.max_inputs());
         inputs
+    }
+
+    /// Applies `change` to each input of the node, without copying a shared one.
+    #[must_use]
+    pub fn map_input_refs(mut self, change: &mut dyn FnMut(PlanRef) -> PlanRef) -> Self {
+        let inputs = self.node.max_inputs();
+        for input in self.node.operand_refs_mut().into_iter().take(inputs) {
+            *input = change(std::mem::replace(input, PlanRef::new(Self::placeholder())));
+        }
+        self
     }
 
     /// Applies `change` to each input of the node.
@@ -386,8 +406,12 @@ impl Plan {
 
     /// Replaces the plan in place with the result of `change`.
     pub fn replace(&mut self, change: impl FnOnce(Plan) -> Plan) {
-        let nothing = Self { node: Node::Values { rows: Vec::new() }, schema: Vec::new() };
-        *self = change(std::mem::replace(self, nothing));
+        *self = change(std::mem::replace(self, Self::placeholder()));
+    }
+
+    /// Stands in for a plan that has been taken, or could not be built.
+    pub fn placeholder() -> Self {
+        Self { node: Node::Values { rows: Vec::new() }, schema: Vec::new() }
     }
 }
 
@@ -424,10 +448,21 @@ macro_rules! operands {
 impl Node {
     /// The relations whose columns it can read: its inputs, and the table of a lookup join.
     pub fn operands(&self) -> Vec<&Plan> {
+        self.operand_refs().into_iter().map(|operand| &**operand).collect()
+    }
+
+    /// The operands for a change. Those that are shared are copied first.
+    pub fn operands_mut(&mut self) -> Vec<&mut Plan> {
+        self.operand_refs_mut().into_iter().map(|operand| &mut **operand).collect()
+    }
+
+    /// The operands, with access to their cached properties.
+    pub fn operand_refs(&self) -> Vec<&PlanRef> {
+        spend_visit();
         operands!(self)
     }
 
-    pub fn operands_mut(&mut self) -> Vec<&mut Plan> {
+    pub(crate) fn operand_refs_mut(&mut self) -> Vec<&mut PlanRef> {
         operands!(self)
     }
 

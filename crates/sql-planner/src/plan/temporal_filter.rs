@@ -9,7 +9,7 @@ use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::TypeKind;
 
 use super::spec::JoinKind;
-use super::{Node, Plan, all_columns};
+use super::{Node, Plan, PlanRef, all_columns};
 use crate::error::SqlError;
 use crate::expr::clock_bound::ClockBound;
 use crate::expr::{EvalContext, ScalarExpr, cast, common_type, compile, conjuncts};
@@ -26,7 +26,7 @@ pub struct TemporalCondition {
 
 /// The first expression whose value for a row changes with time, if the plan has one.
 pub fn time_dependent_expression(plan: &Plan) -> Option<ScalarExpr> {
-    own_time_dependent(plan).or_else(|| plan.node.operands().into_iter().find_map(time_dependent_expression))
+    plan.nodes_with_lookups().into_iter().find_map(own_time_dependent)
 }
 
 fn own_time_dependent(plan: &Plan) -> Option<ScalarExpr> {
@@ -44,20 +44,23 @@ fn own_time_dependent(plan: &Plan) -> Option<ScalarExpr> {
 /// The plan with a temporal filter for each condition on the clock.
 pub fn with_temporal_filters(plan: Plan, ctx: &EvalContext) -> Result<Plan, SqlError> {
     let mut failed = None;
-    let Plan { node, schema } = plan.map_inputs(&mut |input| {
-        with_temporal_filters(input, ctx).unwrap_or_else(|error| {
-            failed.get_or_insert(error);
-            Plan { node: Node::Values { rows: Vec::new() }, schema: Vec::new() }
+    let plan = plan.rewrite_up(&mut |node| {
+        if failed.is_some() {
+            return node;
+        }
+        with_temporal_filter(node, ctx).unwrap_or_else(|error| {
+            failed = Some(error);
+            Plan::placeholder()
         })
     });
-    if let Some(error) = failed {
-        return Err(error);
-    }
+    failed.map_or(Ok(plan), Err)
+}
 
+fn with_temporal_filter(Plan { node, schema }: Plan, ctx: &EvalContext) -> Result<Plan, SqlError> {
     let plan = match node {
         Node::Calc { input, filter: Some(filter), projection } if filter.reads_clock() => {
             let (timed, others) = conjuncts(&filter).into_iter().partition(ScalarExpr::reads_clock);
-            let input = Box::new(filtered(input.filter(others), timed, ctx)?);
+            let input = PlanRef::new(filtered(input.into_plan().filter(others), timed, ctx)?);
             Plan { node: Node::Calc { input, filter: None, projection }, schema }
         }
         Node::Join { left, right, kind: kind @ JoinKind::Inner, condition, ttl, build }
@@ -81,7 +84,7 @@ pub fn with_temporal_filters(plan: Plan, ctx: &EvalContext) -> Result<Plan, SqlE
 }
 
 fn has_temporal_filter(plan: &Plan) -> bool {
-    matches!(plan.node, Node::TemporalFilter { .. }) || plan.inputs().into_iter().any(has_temporal_filter)
+    plan.nodes().iter().any(|plan| matches!(plan.node, Node::TemporalFilter { .. }))
 }
 
 fn unsupported(expr: &ScalarExpr) -> SqlError {
@@ -106,11 +109,11 @@ fn filtered(plan: Plan, conditions: Vec<ScalarExpr>, ctx: &EvalContext) -> Resul
             let condition = TemporalCondition { column: positions[0], bound: bound.clone(), operator };
             plan = Plan {
                 schema: plan.schema.clone(),
-                node: Node::TemporalFilter { input: Box::new(plan), condition },
+                node: Node::TemporalFilter { input: PlanRef::new(plan), condition },
             };
         }
     }
-    Ok(Plan { node: Node::Calc { input: Box::new(plan), filter: None, projection }, schema })
+    Ok(Plan { node: Node::Calc { input: PlanRef::new(plan), filter: None, projection }, schema })
 }
 
 /// Splits a condition into the row's value, the operators that must all hold, and the bound.

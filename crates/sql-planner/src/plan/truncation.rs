@@ -9,6 +9,7 @@
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::columns::ColumnUse;
+use super::dag::Rewrites;
 use super::pattern::{Condition, MatchValue, Pattern};
 use super::spec::{AggregateCall, AggregateFunction as F};
 use super::{Node, Plan};
@@ -25,7 +26,7 @@ const ELIDED: &str = "…";
 pub fn warning<'a>(plans: impl IntoIterator<Item = &'a mut Plan>) -> Option<String> {
     let mut search = Search::default();
     for plan in plans.into_iter().filter(|plan| reads_inferred_table(plan)) {
-        search.plan(plan);
+        search.plan(plan, &mut Rewrites::default());
     }
     let fix = &search.found.first()?.fix;
     let mut listed: Vec<&str> = search.found.iter().take(MAX_LISTED).map(|found| &*found.text).collect();
@@ -40,8 +41,8 @@ pub fn warning<'a>(plans: impl IntoIterator<Item = &'a mut Plan>) -> Option<Stri
 }
 
 fn reads_inferred_table(plan: &Plan) -> bool {
-    matches!(&plan.node, Node::Scan { table, .. } if table.inferred)
-        || plan.node.operands().into_iter().any(reads_inferred_table)
+    let is_inferred = |plan: &Plan| matches!(&plan.node, Node::Scan { table, .. } if table.inferred);
+    plan.nodes_with_lookups().into_iter().any(is_inferred)
 }
 
 /// The origin of a column or expression.
@@ -80,9 +81,14 @@ impl Search {
     }
 
     /// The lineage of each output column.
-    fn plan(&mut self, plan: &mut Plan) -> Vec<Lineage> {
-        let input: Vec<Lineage> =
-            plan.node.operands_mut().into_iter().flat_map(|operand| self.plan(operand)).collect();
+    fn plan(&mut self, plan: &mut Plan, rewrites: &mut Rewrites<Vec<Lineage>>) -> Vec<Lineage> {
+        let mut input = Vec::new();
+        for operand in plan.node.operand_refs() {
+            input.extend(
+                rewrites.of(operand.clone(), |mut operand, rewrites| self.plan(&mut operand, rewrites)),
+            );
+        }
+
         let mut expressions = Vec::new();
         for read in plan.node.reads() {
             if let ColumnUse::Expression(expr) = read {

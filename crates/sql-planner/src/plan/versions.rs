@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::{Node, Plan, Table, changelog};
+use super::{Node, Plan, PlanRef, Table, changelog};
 use crate::expr::ScalarExpr;
 use crate::plan::spec::{WindowKind, WindowProperty};
 
@@ -94,7 +94,7 @@ pub fn rows_of_versions(plan: &Plan) -> (Plan, Option<usize>) {
             let time = time.and_then(|time| projection.iter().position(|p| is_column(p, time)));
             let filter = filter.clone();
             let projection = projection.clone();
-            let node = Node::Calc { input: Box::new(rows), filter, projection };
+            let node = Node::Calc { input: PlanRef::new(rows), filter, projection };
             (Plan { node, schema: plan.schema.clone() }, time)
         }
         _ => (plan.clone(), None),

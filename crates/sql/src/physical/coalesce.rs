@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::digest::digest;
 use crate::expr::ScalarExpr;
 use crate::plan::correlated::OUTER_PREFIX;
+use crate::plan::dag::Visited;
 use crate::plan::join::classify;
 use crate::plan::join_keys::computed_keys;
 use crate::plan::spec::JoinKind;
@@ -19,7 +20,8 @@ use crate::plan::{Node, Plan};
 /// The digests of the aggregations whose updates are amplified by all their consumers.
 pub(super) fn amplified_aggregations<'a>(plans: impl IntoIterator<Item = &'a Plan>) -> BTreeSet<String> {
     let mut found = BTreeMap::new();
-    plans.into_iter().for_each(|plan| visit(plan, false, &mut found));
+    let mut visited = Visited::default();
+    plans.into_iter().for_each(|plan| visit(plan, false, &mut found, &mut visited));
     found.into_iter().filter(|(_, is_amplified)| *is_amplified).map(|(digest, _)| digest).collect()
 }
 
@@ -27,7 +29,16 @@ fn is_subquery(plan: &Plan) -> bool {
     plan.schema.iter().any(|column| column.name.starts_with(OUTER_PREFIX))
 }
 
-fn visit(plan: &Plan, is_amplified: bool, found: &mut BTreeMap<String, bool>) {
+fn visit<'p>(
+    plan: &'p Plan,
+    is_amplified: bool,
+    found: &mut BTreeMap<String, bool>,
+    visited: &mut Visited<'p, bool>,
+) {
+    if !visited.insert(plan, is_amplified) {
+        return;
+    }
+
     let amplifies = match &plan.node {
         Node::Aggregate { .. } => {
             *found.entry(digest(plan)).or_insert(true) &= is_amplified;
@@ -35,8 +46,8 @@ fn visit(plan: &Plan, is_amplified: bool, found: &mut BTreeMap<String, bool>) {
         }
         Node::Calc { filter: None, .. } => is_amplified,
         Node::Join { left, right, kind: JoinKind::Left, .. } if is_subquery(right) => {
-            visit(left, false, found);
-            return visit(right, true, found);
+            visit(left, false, found, visited);
+            return visit(right, true, found, visited);
         }
         Node::Join { .. } => {
             classify(plan).is_some_and(|join| join.left_keys.is_empty()) && computed_keys(plan).is_none()
@@ -44,5 +55,5 @@ fn visit(plan: &Plan, is_amplified: bool, found: &mut BTreeMap<String, bool>) {
         Node::Unnest { collection: ScalarExpr::Call { function: "$REPEATED", .. }, .. } => true,
         _ => false,
     };
-    plan.inputs().into_iter().for_each(|input| visit(input, amplifies, found));
+    plan.inputs().into_iter().for_each(|input| visit(input, amplifies, found, visited));
 }

@@ -9,6 +9,7 @@ use crate::expr::ScalarExpr;
 use crate::operators::calc::FailedRowMatch;
 use crate::operators::deferred_errors::ErrorTimeout;
 use crate::plan::changelog::is_changelog;
+use crate::plan::dag::Visited;
 use crate::plan::versions::update_key;
 use crate::plan::{Node, Plan};
 
@@ -20,11 +21,21 @@ const REFRESH_JOB_BACKLOG_FACTOR: u32 = 120;
 /// The digests of the updating nodes whose every row version can reach the result. They must not withhold one.
 pub(super) fn nodes_with_visible_history<'a>(plans: impl IntoIterator<Item = &'a Plan>) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
-    plans.into_iter().for_each(|plan| visit(plan, false, &mut found));
+    let mut visited = Visited::default();
+    plans.into_iter().for_each(|plan| visit(plan, false, &mut found, &mut visited));
     found
 }
 
-fn visit(plan: &Plan, is_visible: bool, found: &mut BTreeSet<String>) {
+fn visit<'p>(
+    plan: &'p Plan,
+    is_visible: bool,
+    found: &mut BTreeSet<String>,
+    visited: &mut Visited<'p, bool>,
+) {
+    if !visited.insert(plan, is_visible) {
+        return;
+    }
+
     if is_visible && is_changelog(plan) {
         found.insert(digest(plan));
     }
@@ -34,7 +45,7 @@ fn visit(plan: &Plan, is_visible: bool, found: &mut BTreeSet<String>) {
             Node::TemporalJoin { .. } => index == 1,
             _ => false,
         };
-        visit(input, is_visible || reads_history, found);
+        visit(input, is_visible || reads_history, found, visited);
     }
 }
 

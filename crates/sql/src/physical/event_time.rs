@@ -11,6 +11,7 @@ use super::digest::table_text;
 use crate::expr::watermark::reads_watermark;
 use crate::plan::changelog::is_changelog;
 use crate::plan::columns::RowDependency;
+use crate::plan::dag::Visited;
 use crate::plan::join::{JoinStrategy, classify};
 use crate::plan::spec::WindowKind;
 use crate::plan::versions::rows_of_versions;
@@ -137,18 +138,18 @@ pub(super) fn uses<'a>(
     downstream: EventTimeUse,
 ) -> BTreeMap<String, EventTimeUse> {
     let mut uses = BTreeMap::new();
-    plans.into_iter().for_each(|plan| visit(plan, downstream, &mut uses));
+    let mut visited = Visited::default();
+    plans.into_iter().for_each(|plan| visit(plan, downstream, &mut uses, &mut visited));
     uses
 }
 
 /// Whether the plan has an operator that waits for watermarks, but never treats a row as late.
 pub(super) fn waits_for_watermarks(plan: &Plan) -> bool {
-    let waits_itself = match &plan.node {
+    plan.nodes().into_iter().any(|plan| match &plan.node {
         Node::TemporalJoin { .. } => true,
         Node::Sort { order, .. } => !order.is_empty(),
         _ => false,
-    };
-    waits_itself || plan.inputs().into_iter().any(waits_for_watermarks)
+    })
 }
 
 /// Whether an input row can make the node emit older rows: the row that it replaces, or the successor of a
@@ -164,7 +165,16 @@ fn emits_older_rows(plan: &Plan) -> bool {
     }
 }
 
-fn visit(plan: &Plan, downstream: EventTimeUse, uses: &mut BTreeMap<String, EventTimeUse>) {
+fn visit<'p>(
+    plan: &'p Plan,
+    downstream: EventTimeUse,
+    uses: &mut BTreeMap<String, EventTimeUse>,
+    visited: &mut Visited<'p, EventTimeUse>,
+) {
+    if !visited.insert(plan, downstream) {
+        return;
+    }
+
     let any_late = EventTimeUse::Late { step_ms: 1, rows: LateRows::Reached };
     let downstream = if emits_older_rows(plan) { downstream.upstream_of_older_rows() } else { downstream };
     let of_column = |plan: &Plan, column: usize| {
@@ -197,8 +207,8 @@ fn visit(plan: &Plan, downstream: EventTimeUse, uses: &mut BTreeMap<String, Even
             Some(JoinStrategy::Regular) | None => EventTimeUse::None,
         },
         Node::TemporalJoin { left, right, left_time, .. } if left.schema[*left_time].proctime => {
-            visit(left, downstream, uses);
-            visit(right, EventTimeUse::None, uses);
+            visit(left, downstream, uses, visited);
+            visit(right, EventTimeUse::None, uses, visited);
             return;
         }
         Node::TemporalJoin { left, right, .. } => {
@@ -207,8 +217,8 @@ fn visit(plan: &Plan, downstream: EventTimeUse, uses: &mut BTreeMap<String, Even
             let (versions, _) = rows_of_versions(right);
             let deletions = EventTimeUse::Late { step_ms: 1, rows: LateRows::Deletions };
             let of_right = if is_changelog(&versions) { deletions } else { EventTimeUse::None };
-            visit(left, downstream.and(any_late), uses);
-            visit(&versions, of_right, uses);
+            visit(left, downstream.and(any_late), uses, visited);
+            visit(&versions, of_right, uses, &mut Visited::default());
             return;
         }
         Node::Over { input, order, .. } if order.iter().any(|key| input.schema[key.column].rowtime) => {
@@ -217,7 +227,7 @@ fn visit(plan: &Plan, downstream: EventTimeUse, uses: &mut BTreeMap<String, Even
         Node::Deduplicate { first: true, .. } => any_late,
         Node::Sort { input, order, fetch: None, .. } if !order.is_empty() => {
             // A sort forwards only the final watermark, at the end of its input.
-            visit(input, EventTimeUse::None, uses);
+            visit(input, EventTimeUse::None, uses, visited);
             return;
         }
         Node::Sort { .. }
@@ -234,7 +244,7 @@ fn visit(plan: &Plan, downstream: EventTimeUse, uses: &mut BTreeMap<String, Even
     };
 
     for input in plan.inputs() {
-        visit(input, downstream.and(own), uses);
+        visit(input, downstream.and(own), uses, visited);
     }
 }
 

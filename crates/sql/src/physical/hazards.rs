@@ -3,11 +3,12 @@
 //! A warning needs evidence in the plan. State that grows with the number of keys raises none, because that
 //! number is unknown; the operator reports it when it starts to spill.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use streamkeeper_connectors::table::sink_moves_rows;
 
-use super::digest::table_text;
+use super::digest::{digest, table_text};
 use super::{Builder, Delivery, materialized};
 use crate::expr::ScalarExpr;
 use crate::operators::aggregate::{has_expiring_values, retains_all_values};
@@ -52,7 +53,7 @@ impl Builder<'_> {
             return;
         }
 
-        let exposure = self.check_hazards(&sink.plan);
+        let exposure = self.check_hazards(&sink.plan, &mut HashMap::new());
         if delivery.materializer.is_some() {
             self.check_materializer(sink, delivery, exposure);
         }
@@ -127,14 +128,27 @@ impl Builder<'_> {
         }
     }
 
-    fn check_hazards<'p>(&self, plan: &'p Plan) -> Exposure<'p> {
+    /// Checks each subplan once. `checked` has the results by digest.
+    fn check_hazards<'p>(&self, plan: &'p Plan, checked: &mut HashMap<String, Exposure<'p>>) -> Exposure<'p> {
+        let digest = digest(plan);
+        if let Some(exposure) = checked.get(&digest) {
+            return *exposure;
+        }
+
+        let inputs: Vec<_> =
+            plan.inputs().into_iter().map(|input| self.check_hazards(input, checked)).collect();
+        let exposure = self.check_node(plan, &inputs);
+        checked.insert(digest, exposure);
+        exposure
+    }
+
+    fn check_node<'p>(&self, plan: &'p Plan, inputs: &[Exposure<'p>]) -> Exposure<'p> {
         if let Node::Scan { table, .. } = &plan.node {
             return self.table_exposure(table);
         }
-        let inputs: Vec<_> = plan.inputs().into_iter().map(|input| self.check_hazards(input)).collect();
         let mut exposure = inputs.iter().fold(Exposure::default(), Exposure::merge);
 
-        self.check_state_growth(plan, &inputs);
+        self.check_state_growth(plan, inputs);
         if inputs.iter().any(|input| input.unbounded.is_some()) {
             self.check_ttl_bounds_state(plan);
         }

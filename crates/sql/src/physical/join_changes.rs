@@ -9,6 +9,7 @@ use super::Builder;
 use super::digest::digest;
 use crate::operators::join::{ChangeHandling, Netting};
 use crate::plan::changelog::is_changelog;
+use crate::plan::dag::Visited;
 use crate::plan::features::Feature;
 use crate::plan::keys::partition_columns;
 use crate::plan::{Node, Plan};
@@ -23,7 +24,15 @@ pub(super) struct JoinConsumers {
 
 impl JoinConsumers {
     /// Adds a consumer of `plan`.
-    pub(super) fn add(&mut self, plan: &Plan, mut is_visible: bool) {
+    pub(super) fn add(&mut self, plan: &Plan, is_visible: bool) {
+        self.visit(plan, is_visible, &mut Visited::default());
+    }
+
+    fn visit<'p>(&mut self, plan: &'p Plan, mut is_visible: bool, visited: &mut Visited<'p, bool>) {
+        if !visited.insert(plan, is_visible) {
+            return;
+        }
+
         match &plan.node {
             Node::Join { ttl, .. } => {
                 *self.is_visible.entry(digest(plan)).or_default() |= is_visible;
@@ -34,7 +43,7 @@ impl JoinConsumers {
             Node::Sort { .. } => is_visible = false,
             _ => {}
         }
-        plan.inputs().into_iter().for_each(|input| self.add(input, is_visible));
+        plan.inputs().into_iter().for_each(|input| self.visit(input, is_visible, visited));
     }
 }
 

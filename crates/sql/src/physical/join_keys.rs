@@ -6,7 +6,7 @@ use streamkeeper_types::schema::Field;
 
 use super::Builder;
 use super::deferred_errors::match_by_retraction;
-use super::digest::{digest, expressions};
+use super::digest::expressions;
 use super::node::BatchNode;
 use super::rank_limit::integer_column;
 use super::stream::Stream;
@@ -146,7 +146,7 @@ impl Builder<'_> {
         columns.extend(is_changelog(plan).then_some(width));
         // The uid of a sink is derived from that of its input.
         let uid = stream.uid.clone();
-        let projection_uid = self.uid("WithoutJoinKeys", &digest(plan), &[]);
+        let projection_uid = self.plan_uid("WithoutJoinKeys", plan, &[]);
         let node =
             BatchNode::new(projection_uid, "Project", move || Box::new(Project { columns: columns.clone() }));
         Stream { uid, ..self.chain(stream, node) }

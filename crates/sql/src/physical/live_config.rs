@@ -11,7 +11,6 @@ use std::sync::Arc;
 
 use streamkeeper_types::schema::Field;
 
-use super::digest::digest;
 use super::node::BatchNode;
 use super::stream::{HashPartitioning, Stream};
 use super::{Builder, meaning};
@@ -46,12 +45,12 @@ impl Builder<'_> {
         let live = Some(Arc::new(live));
         let output = columns.clone();
         let spec = CalcSpec { live, filter: None, projection: None, output, changelog: true };
-        let uid = self.uid("ReadConfig", &digest(plan), &[&stream.uid]);
+        let uid = self.plan_uid("ReadConfig", plan, &[&stream.uid]);
         let read = move || -> Box<dyn SqlOperator> { Box::new(Calc::new(spec.clone())) };
         let stream = self.chain(stream, BatchNode::new(uid, "Calc", read));
 
         let ttl = self.config.ttl(if let Node::Aggregate { ttl, .. } = &input.node { *ttl } else { None });
-        let uid = self.uid("PinConfig", &digest(plan), &[&stream.uid]);
+        let uid = self.plan_uid("PinConfig", plan, &[&stream.uid]);
         self.merging.register("ChangelogNormalize", &uid);
         self.graph.meanings.insert(uid.clone(), meaning::of_pinned_config(input, &columns));
         let partitioning = HashPartitioning(keys.clone());

@@ -9,7 +9,7 @@ use arrow::compute::{concat, take};
 use streamkeeper_dataflow::checkpoint::inherit::StateSemantics;
 use streamkeeper_dataflow::queryable::TableName;
 
-use super::digest::{digest, fields_text};
+use super::digest::fields_text;
 use super::node::BatchNode;
 use super::pushdown::InListPredicate;
 use super::stream::{ChainHead, HashPartitioning, Stream};
@@ -155,7 +155,7 @@ impl Builder<'_> {
             keys(&shape, &in_lists).map_or(ReadMode::All, ReadMode::Keys)
         };
 
-        let uid = self.uid("Source", &digest(plan), &[]);
+        let uid = self.plan_uid("Source", plan, &[]);
         self.graph.meanings.insert(uid.clone(), meaning::of_source(table));
         self.graph.descriptions.insert(uid.clone(), meaning::description(plan));
         let name = format!(

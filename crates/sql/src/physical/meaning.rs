@@ -29,6 +29,7 @@ use crate::plan::{Node, Plan, Table, WindowSource, changelog, fields};
 const MAX_DESCRIPTION_CHARS: usize = 300;
 
 /// The provenance of a plan's rows.
+#[derive(Clone)]
 struct Relation {
     /// The lineage of each column.
     columns: Vec<String>,
@@ -199,7 +200,7 @@ pub(super) fn of_operator(plan: &Plan, kind: &str, sink: &str) -> Option<StateSe
         return None;
     }
 
-    let inputs: Vec<Relation> = plan.inputs().into_iter().map(relation).collect();
+    let inputs = input_relations(plan);
     let state = match state_text(plan, &inputs) {
         Some(state) => state,
         // This normalizer stores the output rows of a stateless node.
@@ -400,8 +401,12 @@ fn aggregates(columns: &[String], calls: &[AggregateCall]) -> String {
 }
 
 fn relation(plan: &Plan) -> Relation {
-    let inputs: Vec<Relation> = plan.inputs().into_iter().map(relation).collect();
+    let inputs = input_relations(plan);
     derive_relation(plan, &inputs)
+}
+
+fn input_relations(plan: &Plan) -> Vec<Relation> {
+    plan.input_refs().into_iter().map(|input| input.property(relation)).collect()
 }
 
 /// Derives the provenance of a plan's rows from that of its inputs.

@@ -9,7 +9,6 @@ mod added_columns;
 mod coalesce;
 mod deferred_errors;
 mod delivery;
-mod digest;
 pub(crate) mod distribution;
 mod event_time;
 mod hazards;
@@ -61,7 +60,6 @@ use streamkeeper_types::filter::Filter;
 use streamkeeper_types::schema::{Field, MetadataColumn};
 
 pub(crate) use self::delivery::Delivery;
-use self::digest::{digest, table_text};
 use self::event_time::EventTimeUse;
 use self::in_order::MergingOperators;
 pub(crate) use self::materialized::key_reads::read_by_key;
@@ -84,11 +82,15 @@ use crate::operators::normalize::Normalize;
 use crate::operators::project::Project;
 use crate::plan::batch::final_rows;
 use crate::plan::describe::describe;
+use crate::plan::digest::{self, canonical_text, digest, fingerprint, table_text};
 use crate::plan::features::{Feature, PlanFeatures};
 use crate::plan::retractions::RetractionAnalysis;
 use crate::plan::sink::{ResultDestination, SinkPlan};
 use crate::plan::table::{Metadata, StreamInput};
 use crate::plan::{Plan, Table, changelog};
+
+/// The uid of a larger plan derives from its digest, because its canonical text can be exponentially long.
+const MAX_CANONICAL_NODES: usize = 200;
 
 /// Properties of a job that the planner has derived.
 #[derive(Debug)]
@@ -598,7 +600,7 @@ impl Builder<'_> {
         };
 
         self.plan_info.has_cdc_source |= added_columns::is_cdc(table);
-        let uid = self.uid("Source", &digest(plan), &[]);
+        let uid = self.plan_uid("Source", plan, &[]);
         self.graph.meanings.insert(uid.clone(), meaning::of_source(table));
         self.graph.descriptions.insert(uid.clone(), meaning::description(plan));
         let name = format!("{}[Source]", table.path[2]);
@@ -672,7 +674,7 @@ table.name()));
         let fields: Vec<Field> = read.iter().map(|column| scanned[*column].clone()).collect();
         let ttl = self.config.ttl(None);
         let count = read.len();
-        let uid = self.uid("ChangelogNormalize", &digest(plan), &[&stream.uid]);
+        let uid = self.plan_uid("ChangelogNormalize", plan, &[&stream.uid]);
         self.merging.register("ChangelogNormalize", &uid);
         self.graph.meanings.insert(uid.clone(), meaning::of_normalized_source(table, &fields, &keys));
         self.declare_narrower_normalizers(&uid, table, read, &fields, &keys);
@@ -696,7 +698,7 @@ table.name()));
         }
 
         let columns: Vec<usize> = (0..width).chain([count]).collect();
-        let uid = self.uid("Project", &digest(plan), &[&stream.uid]);
+        let uid = self.plan_uid("Project", plan, &[&stream.uid]);
         let make = move || -> Box<dyn SqlOperator> { Box::new(Project { columns: columns.clone() }) };
         Ok(self.chain(stream, BatchNode::new(uid, "Project", make)))
     }
@@ -749,6 +751,15 @@ table.name()));
         Ok(Arc::new(ExprWithColumns { expr: self.compile(condition)?, columns: condition.columns() }))
     }
 
+    /// The uid of the operator `kind` of a plan node.
+    fn plan_uid(&mut self, kind: &str, plan: &Plan, inputs: &[&str]) -> String {
+        let is_too_large = plan.size().tree_nodes > MAX_CANONICAL_NODES;
+        if is_too_large && self.config.features.has(Feature::DeepViews) {
+            return self.uid(kind, &digest(plan), inputs);
+        }
+        self.uid(kind, &canonical_text(plan), inputs)
+    }
+
     /// A uid that is the same in every process that plans the same statement.
     fn uid(&mut self, kind: &str, specification: &str, inputs: &[&str]) -> String {
         let text = format!("{kind}\n{specification}\n{}", inputs.join("\n"));
@@ -762,13 +773,4 @@ table.name()));
             }
         }
     }
-}
-
-/// 128 bits of FNV-1a, in hexadecimal.
-fn fingerprint(text: &str) -> String {
-    let mut hash = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d_u128;
-    for byte in text.split(digest::NOT_IN_UIDS).flat_map(str::bytes) {
-        hash = (hash ^ u128::from(byte)).wrapping_mul(0x0000_0000_0100_0000_0000_0000_0000_013b);
-    }
-    format!("{hash:032x}")
 }

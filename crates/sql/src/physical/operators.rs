@@ -42,7 +42,7 @@ use crate::plan::spec::{
     WindowKind, WindowRankSpec, WindowTableFunctionSpec,
 };
 use crate::plan::versions::row_key;
-use crate::plan::{Node, Plan, Window, WindowSource, all_columns, changelog, fields};
+use crate::plan::{Node, Plan, PlanRef, Window, WindowSource, all_columns, changelog, fields};
 
 type BoxedOperator = Box<dyn SqlOperator>;
 
@@ -247,7 +247,7 @@ impl Builder<'_> {
         kind: &str,
         make: impl Fn() -> BoxedOperator + Send + Sync + 'static,
     ) -> BatchNode {
-        let uid = self.uid(kind, &digest(plan), &[]);
+        let uid = self.plan_uid(kind, plan, &[]);
         self.merging.register(kind, &uid);
         self.declare_operator(&uid, plan, kind);
         self.pace_operator(&uid, plan, kind);
@@ -355,7 +355,7 @@ impl Builder<'_> {
     fn union(
         &mut self,
         plan: &Plan,
-        inputs: &[Plan],
+        inputs: &[PlanRef],
         changes: bool,
         need_before: bool,
     ) -> Result<Stream, SqlError> {
@@ -409,7 +409,7 @@ impl Builder<'_> {
         )
         .map_err(|e| validation_error(&e))?;
 
-        let uid = self.uid("Values", &digest(plan), &[]);
+        let uid = self.plan_uid("Values", plan, &[]);
         self.graph.meanings.insert(uid.clone(), meaning::of_values(plan));
         self.graph.descriptions.insert(uid.clone(), meaning::description(plan));
         let head = ChainHead::Source {

@@ -52,10 +52,13 @@ fn is_standard_when_running(frame: Frame, calls: &[AggregateCall]) -> bool {
 /// Whether a streaming plan has an OVER window that batch mode computes better: one that recomputes its
 /// partitions, or a running rank, which is not the standard one for ties.
 pub(crate) fn prefers_batch_over(plan: &Plan) -> bool {
-    let prefers = matches!(&plan.node, Node::Over { input, order, frame, calls, .. }
+    plan.nodes().into_iter().any(is_better_in_batch_mode)
+}
+
+fn is_better_in_batch_mode(plan: &Plan) -> bool {
+    matches!(&plan.node, Node::Over { input, order, frame, calls, .. }
         if calls.iter().any(|call| matches!(call.function, F::Rank | F::DenseRank))
-            || !changelog::is_timed(input, order, *frame) && incremental_order(order, *frame, calls).is_none());
-    prefers || plan.inputs().into_iter().any(prefers_batch_over)
+            || !changelog::is_timed(input, order, *frame) && incremental_order(order, *frame, calls).is_none())
 }
 
 impl Builder<'_> {

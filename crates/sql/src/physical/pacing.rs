@@ -38,10 +38,7 @@ fn is_remote(table: &Table) -> bool {
 }
 
 fn scans(plan: &Plan, predicate: fn(&Table) -> bool) -> bool {
-    match &plan.node {
-        Node::Scan { table, .. } => predicate(table),
-        _ => plan.inputs().into_iter().any(|input| scans(input, predicate)),
-    }
+    super::sort::tables(plan).into_iter().any(predicate)
 }
 
 /// Whether the table's barriers mark consistent states, which the job's checkpoints must reflect.

@@ -1,6 +1,6 @@
 //! Subplan reuse: parts that the plans of a job have in common are computed once.
 //!
-//! Invariant: two subplans with the same [digest](super::digest) produce the same rows, and are built once.
+//! Invariant: two subplans with the same [digest] produce the same rows, and are built once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,11 +13,11 @@ use crate::plan::{Column, Node, Plan, column};
 /// Makes all scans of a table read the same columns: those that any of them, or the watermark, needs.
 pub(super) fn widen_scans(plans: &mut [&mut Plan]) {
     let mut needed: BTreeMap<String, BTreeSet<usize>> = BTreeMap::new();
-    for plan in plans.iter() {
+    for plan in plans.iter().flat_map(|plan| plan.nodes()) {
         collect(plan, &mut needed);
     }
     for plan in plans {
-        **plan = widen(plan.clone(), &needed);
+        plan.replace(|plan| plan.rewrite_up(&mut |node| widen(node, &needed)));
     }
 }
 
@@ -31,9 +31,6 @@ fn collect(plan: &Plan, needed: &mut BTreeMap<String, BTreeSet<usize>>) {
         if all.is_empty() && !table.physical.is_empty() {
             all.insert(0);
         }
-    }
-    for input in plan.inputs() {
-        collect(input, needed);
     }
 }
 
@@ -57,10 +54,8 @@ fn widen(plan: Plan, needed: &BTreeMap<String, BTreeSet<usize>>) -> Plan {
             let scan = Plan { node: Node::Scan { table, columns: wide }, schema: wide_schema };
             calc_over(scan, None, projection, schema)
         }
-        Node::Calc { input, filter, projection } => {
-            calc_over(widen(*input, needed), filter, projection, schema)
-        }
-        node => Plan { node, schema }.map_inputs(&mut |input| widen(input, needed)),
+        Node::Calc { input, filter, projection } => calc_over(input.into_plan(), filter, projection, schema),
+        node => Plan { node, schema },
     }
 }
 

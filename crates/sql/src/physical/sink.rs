@@ -61,10 +61,10 @@ fn iceberg_name(table: &Table) -> Option<&str> {
 }
 
 fn reads_iceberg_table(plan: &Plan, name: &str) -> bool {
-    match &plan.node {
+    plan.nodes_with_lookups().into_iter().any(|plan| match &plan.node {
         Node::Scan { table, .. } => iceberg_name(table).is_some_and(|read| read.eq_ignore_ascii_case(name)),
-        node => node.operands().into_iter().any(|operand| reads_iceberg_table(operand, name)),
-    }
+        _ => false,
+    })
 }
 
 impl Builder<'_> {

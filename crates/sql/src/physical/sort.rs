@@ -37,13 +37,12 @@ pub(crate) fn reads_only_files(plan: &Plan) -> bool {
 
 /// The paths of the `filesystem` tables that the plan reads, including those of lookup joins.
 pub(crate) fn input_paths(plan: &Plan, base_dir: &std::path::Path) -> Vec<std::path::PathBuf> {
-    let Node::Scan { table, .. } = &plan.node else {
-        return plan.node.operands().into_iter().flat_map(|operand| input_paths(operand, base_dir)).collect();
-    };
-    let is_files = table.options.get("connector").is_some_and(|name| name == "filesystem");
-    let path = if is_files { table.options.get("path") } else { None };
+    let tables = plan.nodes_with_lookups().into_iter().filter_map(scanned_table);
+    let paths = tables
+        .filter(|table| table.connector() == "filesystem")
+        .filter_map(|table| table.options.get("path"));
     // An invalid path is reported when its source is created.
-    path.and_then(|path| local_path(path, base_dir).ok()).into_iter().collect()
+    paths.filter_map(|path| local_path(path, base_dir).ok()).collect()
 }
 
 /// Whether the plan reads at least one table, and all of them are snapshots of materialized tables.
@@ -54,7 +53,10 @@ pub(crate) fn reads_only_table_snapshots(plan: &Plan) -> bool {
 
 /// Rewrites a LIMIT on unbounded input as a Top-N, if later changes can displace the first rows.
 pub(crate) fn unbounded_limits_to_top_n(plan: Plan, base_dir: &std::path::Path) -> Plan {
-    let Plan { node, schema } = plan.map_inputs(&mut |input| unbounded_limits_to_top_n(input, base_dir));
+    plan.rewrite_up(&mut |node| unbounded_limit_to_top_n(node, base_dir))
+}
+
+fn unbounded_limit_to_top_n(Plan { node, schema }: Plan, base_dir: &std::path::Path) -> Plan {
     let node = match node {
         Node::Sort { input, order, offset, fetch: Some(fetch @ 1..) }
             if (!order.is_empty() || changelog::is_changelog(&input))
@@ -110,9 +112,13 @@ fn is_bounded(table: &Table, base_dir: &std::path::Path) -> Result<bool, SqlErro
 }
 
 pub(super) fn tables(plan: &Plan) -> Vec<&Table> {
+    plan.nodes().into_iter().filter_map(scanned_table).collect()
+}
+
+fn scanned_table(plan: &Plan) -> Option<&Table> {
     match &plan.node {
-        Node::Scan { table, .. } => vec![table],
-        _ => plan.inputs().into_iter().flat_map(tables).collect(),
+        Node::Scan { table, .. } => Some(table),
+        _ => None,
     }
 }
 

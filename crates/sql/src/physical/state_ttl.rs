@@ -33,12 +33,11 @@ impl PhysicalConfig {
 
     /// Whether the job has a TTL, or a hint sets one anywhere in `plan`.
     fn has_ttl(&self, plan: &Plan) -> bool {
-        let hints = match &plan.node {
+        let hints = plan.nodes().into_iter().flat_map(|plan| match &plan.node {
             Node::Join { ttl, .. } => *ttl,
             Node::Aggregate { ttl, .. } => [*ttl; 2],
             _ => [None; 2],
-        };
-        hints.into_iter().any(|hint| !self.ttl(hint).is_zero())
-            || plan.inputs().into_iter().any(|input| self.has_ttl(input))
+        });
+        hints.map(|hint| self.ttl(hint)).any(|ttl| !ttl.is_zero())
     }
 }

@@ -7,8 +7,9 @@
 use sqlparser::tokenizer::Span;
 
 use crate::error::SqlError;
+use crate::plan::dag::Rewrites;
 use crate::plan::join::{JoinStrategy, classify};
-use crate::plan::{Node, Plan};
+use crate::plan::{Node, Plan, PlanRef};
 
 /// Turns the time attributes that pass through a regular join into plain columns. Returns the plan, and for
 /// each column whether it lost its attribute. With `holds_watermarks`, the attributes are preserved instead,
@@ -17,16 +18,28 @@ use crate::plan::{Node, Plan};
 /// # Errors
 /// When a window or a versioned table depends on a lost attribute.
 pub(super) fn materialize(plan: Plan, holds_watermarks: bool) -> Result<(Plan, Vec<bool>), SqlError> {
+    let (plan, lost) = materialize_node(plan, holds_watermarks, &mut Rewrites::default())?;
+    Ok((plan.into_plan(), lost))
+}
+
+type Materialized = Result<(PlanRef, Vec<bool>), SqlError>;
+
+fn materialize_node(
+    plan: Plan,
+    holds_watermarks: bool,
+    rewrites: &mut Rewrites<Materialized>,
+) -> Materialized {
+    let materialize_input = |input, rewrites: &mut _| materialize_node(input, holds_watermarks, rewrites);
     let mut lost_in_inputs = Vec::new();
     let mut first_error = None;
-    let mut plan = plan.map_inputs(&mut |input| match materialize(input, holds_watermarks) {
+    let mut plan = plan.map_input_refs(&mut |input| match rewrites.of(input, materialize_input) {
         Ok((input, lost)) => {
             lost_in_inputs.extend(lost);
             input
         }
         Err(error) => {
             first_error.get_or_insert(error);
-            Plan { node: Node::Values { rows: Vec::new() }, schema: Vec::new() }
+            PlanRef::new(Plan::placeholder())
         }
     });
     if let Some(error) = first_error {
@@ -50,13 +63,13 @@ pub(super) fn materialize(plan: Plan, holds_watermarks: bool) -> Result<(Plan, V
     if holds_watermarks && is_regular && lost.contains(&true) {
         let schema = plan.schema.clone();
         let none = vec![false; lost.len()];
-        let node = Node::Sort { input: Box::new(plan), order: Vec::new(), offset: 0, fetch: None };
-        return Ok((Plan { node, schema }, none));
+        let node = Node::Sort { input: PlanRef::new(plan), order: Vec::new(), offset: 0, fetch: None };
+        return Ok((PlanRef::new(Plan { node, schema }), none));
     }
 
     for (column, lost) in plan.schema.iter_mut().zip(&lost) {
         column.rowtime &= !lost;
         column.grouped_time &= !lost;
     }
-    Ok((plan, lost))
+    Ok((PlanRef::new(plan), lost))
 }

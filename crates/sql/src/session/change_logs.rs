@@ -52,9 +52,10 @@ impl Session {
 }
 
 fn collect_notes(plan: &Plan, notes: &mut Vec<String>) {
-    if let Node::Scan { table, .. } = &plan.node {
-        let note = describe_release(&table.options).filter(|note| !notes.contains(note));
-        notes.extend(note);
+    for plan in plan.nodes() {
+        if let Node::Scan { table, .. } = &plan.node {
+            let note = describe_release(&table.options).filter(|note| !notes.contains(note));
+            notes.extend(note);
+        }
     }
-    plan.inputs().into_iter().for_each(|input| collect_notes(input, notes));
 }

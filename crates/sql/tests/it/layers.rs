@@ -28,7 +28,7 @@ const PLANNER: &[&str] =
     &["error expr integer_columns models parser planning udf", "catalog", "plan", "optimizer", "binder"];
 
 const SQL: &[&str] = &[
-    "binder catalog error expr integer_columns models operators optimizer parser plan planning udf zone",
+    "binder catalog error expr models operators optimizer parser plan planning udf zone",
     "physical",
     "explain",
     "config",

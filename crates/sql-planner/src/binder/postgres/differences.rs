@@ -12,7 +12,11 @@ use crate::plan::{Node, Plan};
 
 /// What Flink SQL does differently in this plan, as one phrase for each construct.
 pub fn differences(plan: &Plan) -> BTreeSet<&'static str> {
-    let mut found: BTreeSet<_> = plan.node.operands().into_iter().flat_map(differences).collect();
+    plan.nodes_with_lookups().into_iter().flat_map(node_differences).collect()
+}
+
+fn node_differences(plan: &Plan) -> BTreeSet<&'static str> {
+    let mut found = BTreeSet::new();
     match &plan.node {
         Node::Calc { filter, projection, .. } => {
             filter.iter().chain(projection).for_each(|expr| collect_differences(expr, &mut found))

@@ -13,10 +13,13 @@ use crate::plan::{Node, Plan, all_columns, column};
 
 /// Removes the sorts that have no LIMIT or OFFSET.
 pub(in crate::binder) fn unordered(plan: Plan) -> Plan {
-    let Plan { node, schema } = plan.map_inputs(&mut unordered);
+    plan.rewrite_up(&mut without_sort)
+}
+
+fn without_sort(Plan { node, schema }: Plan) -> Plan {
     match node {
         Node::Sort { input, order, offset: 0, fetch: None } if !order.is_empty() => {
-            Plan { node: input.node, schema }
+            Plan { node: input.into_plan().node, schema }
         }
         node => Plan { node, schema },
     }

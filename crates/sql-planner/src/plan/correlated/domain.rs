@@ -11,7 +11,7 @@ use crate::error::SqlError;
 use crate::expr::ScalarExpr;
 use crate::expr::types::is_approximate;
 use crate::plan::spec::{AggregateCall, AggregateFunction, JoinKind};
-use crate::plan::{Column, Node, Plan, Schema, column};
+use crate::plan::{Column, Node, Plan, PlanRef, Schema, column};
 
 /// Prefix of the columns that hold the results of subqueries.
 pub(crate) const SUBQUERY_COLUMN: &str = "$sub";
@@ -51,7 +51,7 @@ impl<'a> Domain<'a> {
         }
         let schema = self.schema();
         let (depth, columns) = origin(self.left, self.columns.clone());
-        let input = Box::new(select(shared_copy(self.left, depth), &columns));
+        let input = PlanRef::new(select(shared_copy(self.left, depth), &columns));
         let node =
             Node::Aggregate { input, keys: (0..columns.len()).collect(), calls: Vec::new(), ttl: None };
         Ok(self.plan.insert(Plan { node, schema }).clone())
@@ -121,7 +121,7 @@ fn shared_copy(plan: &mut Plan, depth: usize) -> Plan {
     if !is_repeatable(plan) {
         plan.replace(|input| Plan {
             schema: input.schema.clone(),
-            node: Node::Shared { input: Box::new(input) },
+            node: Node::Shared { input: PlanRef::new(input) },
         });
     }
     plan.clone()

@@ -14,7 +14,7 @@ use crate::expr::{
     EvalContext, ScalarExpr, and_all, call, conjuncts, fold, literal_bigint, literal_boolean, literal_null,
 };
 use crate::plan::spec::{AggregateCall, AggregateFunction, JoinKind};
-use crate::plan::{Column, Node, Plan, all_columns};
+use crate::plan::{Column, Node, Plan, PlanRef, all_columns};
 
 /// The result for empty input of projections and filters on an aggregation without keys.
 pub struct EmptyGroup {
@@ -86,7 +86,10 @@ impl EmptyGroup {
 /// Makes each aggregation without keys emit its row also while its input is empty. A streaming aggregation,
 /// as in Flink, has no row then.
 pub fn with_empty_group_rows(plan: Plan) -> Plan {
-    let plan = plan.map_inputs(&mut with_empty_group_rows);
+    plan.rewrite_up(&mut with_empty_group_row)
+}
+
+fn with_empty_group_row(plan: Plan) -> Plan {
     let Node::Aggregate { keys, calls, .. } = &plan.node else { return plan };
     // The join of a scalar subquery supplies its NULL.
     let has_default = |call: &AggregateCall| match call.function {
@@ -114,7 +117,7 @@ pub fn with_empty_group_rows(plan: Plan) -> Plan {
     };
     let results = all_columns(&joined.schema).into_iter().skip(1);
     let projection = results.zip(defaults).map(or_default).collect();
-    Plan { node: Node::Calc { input: Box::new(joined), filter: None, projection }, schema }
+    Plan { node: Node::Calc { input: PlanRef::new(joined), filter: None, projection }, schema }
 }
 
 /// The result of an aggregate function for no rows.

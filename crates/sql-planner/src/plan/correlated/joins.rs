@@ -11,7 +11,7 @@ use super::{Decorrelator, Link, LinkedRows, invalid};
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, call};
 use crate::plan::spec::JoinKind;
-use crate::plan::{Column, Node, Plan, column};
+use crate::plan::{Column, Node, Plan, PlanRef, column};
 
 impl Decorrelator<'_> {
     pub(super) fn join(
@@ -110,7 +110,7 @@ pub(super) fn join(
     if !matches!(kind, JoinKind::Semi | JoinKind::Anti) {
         schema.extend(columns(&right, matches!(kind, JoinKind::Left | JoinKind::Full)));
     }
-    let left = Box::new(left);
-    let right = Box::new(right);
+    let left = PlanRef::new(left);
+    let right = PlanRef::new(right);
     Plan { node: Node::Join { left, right, kind, condition, ttl, build: None }, schema }
 }

@@ -14,7 +14,7 @@ use crate::expr::{ScalarExpr, and_all, call, conjuncts};
 use crate::plan::columns::ColumnUse;
 use crate::plan::describe::describe;
 use crate::plan::spec::{JoinKind, SortKey, WindowKind};
-use crate::plan::{Column, Node, Plan, Schema, all_columns, column, same};
+use crate::plan::{Column, Node, Plan, PlanRef, Schema, all_columns, column, same};
 
 /// Rows with key columns that identify their outer rows.
 struct KeyedRows {
@@ -59,15 +59,15 @@ impl Decorrelator<'_> {
         let Plan { node, schema } = plan;
         match node {
             Node::Calc { input, filter, projection } => {
-                let input = self.rewrite(*input, emits_empty_group)?;
+                let input = self.rewrite(input.into_plan(), emits_empty_group)?;
                 self.calc(input, filter.iter().flat_map(conjuncts).collect(), projection, &schema)
             }
-            Node::Sort { input, order, offset, fetch } => self.sort(*input, order, offset, fetch),
+            Node::Sort { input, order, offset, fetch } => self.sort(input.into_plan(), order, offset, fetch),
             Node::Join { left, right, kind, condition, ttl, .. } => {
-                self.join(*left, *right, kind, &condition, ttl)
+                self.join(left.into_plan(), right.into_plan(), kind, &condition, ttl)
             }
             Node::Union { inputs } => {
-                let inputs = inputs.into_iter().map(|input| self.operand(input, &[], 0));
+                let inputs = inputs.into_iter().map(|input| self.operand(input.into_plan(), &[], 0));
                 let inputs = inputs.collect::<Result<_, _>>()?;
                 self.union(inputs, schema)
             }
@@ -199,7 +199,7 @@ impl Decorrelator<'_> {
         let width = input.width;
         if input.is_uncorrelated() {
             let schema = input.plan.schema.clone();
-            let node = Node::Sort { input: Box::new(input.plan), order, offset, fetch };
+            let node = Node::Sort { input: PlanRef::new(input.plan), order, offset, fetch };
             return Ok(LinkedRows::uncorrelated(Plan { node, schema }));
         }
         if offset == 0 && fetch.is_none() {
@@ -211,7 +211,7 @@ impl Decorrelator<'_> {
         let schema = plan.schema.clone();
         let link = link_by(outer, &plan.schema, &keys)?;
         let node = Node::Rank {
-            input: Box::new(plan),
+            input: PlanRef::new(plan),
             partition: keys,
             order,
             newest_first: false,
@@ -227,7 +227,7 @@ impl Decorrelator<'_> {
         let inputs = inputs.collect::<Result<_, SqlError>>()?;
         let width = schema.len();
         schema.extend(self.domain.schema());
-        Ok(LinkedRows { plan: Plan { node: Node::Union { inputs }, schema }, width, link: Link::Domain })
+        Ok(LinkedRows { plan: Plan::union(inputs, schema), width, link: Link::Domain })
     }
 
     /// Computes each row from the domain.

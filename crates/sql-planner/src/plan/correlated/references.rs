@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 
 use crate::expr::ScalarExpr;
-use crate::plan::Plan;
 use crate::plan::columns::ColumnUse;
+use crate::plan::{Plan, PlanRef};
 
 /// Renumbers the levels of a bound subquery for the query that contains it.
 pub(crate) fn entered(plan: Plan) -> Plan {
@@ -35,13 +35,32 @@ fn with_levels(mut plan: Plan, change: &dyn Fn(usize) -> usize) -> Plan {
     plan
 }
 
+/// Visits the expressions of the top node, and of all nodes that may read a column of an enclosing query.
 fn visit_expressions(plan: &mut Plan, visit: &mut dyn FnMut(&mut ScalarExpr)) {
     for read in plan.node.reads() {
         if let ColumnUse::Expression(expr) = read {
             visit(expr);
         }
     }
-    plan.node.operands_mut().into_iter().for_each(|operand| visit_expressions(operand, visit));
+    for operand in plan.node.operand_refs_mut() {
+        if reads_outer(operand) {
+            visit_expressions(operand, visit);
+        }
+    }
+}
+
+/// Whether any expression of a plan reads a column of an enclosing query. Those of a view never do.
+fn reads_outer(plan: &PlanRef) -> bool {
+    #[derive(Clone)]
+    struct ReadsOuter(bool);
+
+    let derive = |plan: &Plan| {
+        let is_outer =
+            |read: &ColumnUse<'_>| matches!(read, ColumnUse::Expression(expr) if expr.reads_outer());
+        let reads_itself = plan.node.clone().reads().iter().any(is_outer);
+        ReadsOuter(reads_itself || plan.node.operand_refs().into_iter().any(reads_outer))
+    };
+    plan.property(derive).0
 }
 
 /// Whether an expression reads a column of the join's left input.

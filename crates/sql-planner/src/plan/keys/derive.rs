@@ -9,7 +9,7 @@ use crate::expr::{ScalarExpr, operands};
 use crate::plan::changelog::is_changelog;
 use crate::plan::spec::{WindowKind, WindowProperty};
 use crate::plan::versions::row_key;
-use crate::plan::{Node, Plan, Table};
+use crate::plan::{Node, Plan, PlanRef, Table};
 
 pub(super) fn node_keys(plan: &Plan, operands: Vec<Keys>) -> Keys {
     let width = plan.schema.len();
@@ -137,7 +137,7 @@ fn rank_keys(input: Keys, partition: &[usize], [first, last]: [u64; 2], output_r
 }
 
 /// A union has keys only if a column tags each input with another constant.
-fn union_keys(width: usize, inputs: &[Plan], input_keys: &[Keys]) -> Keys {
+fn union_keys(width: usize, inputs: &[PlanRef], input_keys: &[Keys]) -> Keys {
     let mut keys = Keys::none(width);
     for tag in (0..width).filter(|column| is_tag(inputs, *column)) {
         let combined = |select: fn(&Keys) -> &[Key]| {
@@ -153,7 +153,7 @@ fn union_keys(width: usize, inputs: &[Plan], input_keys: &[Keys]) -> Keys {
     keys
 }
 
-fn is_tag(inputs: &[Plan], column: usize) -> bool {
+fn is_tag(inputs: &[PlanRef], column: usize) -> bool {
     let mut seen = Vec::new();
     for input in inputs {
         let Node::Calc { projection, .. } = &input.node else { return false };

@@ -44,8 +44,8 @@ pub struct Keys {
 impl Keys {
     /// Derives the keys of a plan.
     pub fn of(plan: &Plan) -> Self {
-        let operands: Vec<Self> = plan.node.operands().into_iter().map(Self::of).collect();
-        derive::node_keys(plan, operands)
+        let operands = plan.node.operand_refs().into_iter().map(|operand| operand.property(Self::of));
+        derive::node_keys(plan, operands.collect())
     }
 
     pub fn unique(&self) -> &[Key] {

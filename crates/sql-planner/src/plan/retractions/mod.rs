@@ -20,7 +20,7 @@ use super::keys::{Keys, has_one_match, partition_columns};
 use super::spec::JoinKind;
 pub use super::spec::{Multiplicity, RowIdentity};
 use super::versions::projected_table;
-use super::{Node, Plan, Table};
+use super::{Node, Plan, PlanRef, Table};
 use crate::expr::live_config::reads_config;
 use crate::expr::{ScalarExpr, literal_null, operands};
 
@@ -107,8 +107,19 @@ pub struct RetractionAnalysis {
 
 impl RetractionAnalysis {
     pub fn of(self, plan: &Plan) -> Retractions {
-        let inputs = plan.inputs().into_iter().map(|input| self.of(input)).collect();
+        let inputs = plan.input_refs().into_iter().map(|input| self.of_input(input)).collect();
         self.of_node(plan, inputs)
+    }
+
+    fn of_input(self, input: &PlanRef) -> Retractions {
+        #[derive(Clone)]
+        struct WithNormalizedSources(Retractions);
+
+        if self.normalizes_sources {
+            input.property(|input| WithNormalizedSources(self.of(input))).0
+        } else {
+            input.property(|input| self.of(input))
+        }
     }
 
     fn of_node(self, plan: &Plan, mut inputs: Vec<Retractions>) -> Retractions {

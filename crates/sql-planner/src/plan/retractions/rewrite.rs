@@ -11,11 +11,12 @@ use std::sync::Arc;
 use super::{Multiplicity, RetractionAnalysis, Retractions, RowIdentity, is_repeatable, windows_each_change};
 use crate::expr::{ScalarExpr, and_all, conjuncts, literal_boolean};
 use crate::plan::changelog::is_changelog;
+use crate::plan::dag::Rewrites;
 use crate::plan::describe::describe;
 use crate::plan::join::is_append_join;
 use crate::plan::keys::{Keys, has_one_match, partition_columns};
 use crate::plan::spec::JoinKind;
-use crate::plan::{Column, Node, Plan, Schema, Table, all_columns, column};
+use crate::plan::{Column, Node, Plan, PlanRef, Schema, Table, all_columns, column};
 
 /// What a node needs to process the retractions of one input.
 #[derive(PartialEq)]
@@ -31,11 +32,22 @@ enum Requirement {
 impl RetractionAnalysis {
     /// Rewrites the plan so that each of its operators can match retractions. Returns those of its result.
     pub fn protect_operators(self, plan: &mut Plan) -> Retractions {
+        self.protect(plan, &mut Rewrites::default())
+    }
+
+    fn protect(self, plan: &mut Plan, rewrites: &mut Rewrites<(PlanRef, Retractions)>) -> Retractions {
         let mut inputs = Vec::new();
         for side in 0..retracting_inputs(plan) {
-            let mut retractions = self.protect_operators(plan.node.operands_mut().swap_remove(side));
+            let slot = plan.node.operand_refs_mut().swap_remove(side);
+            let input = std::mem::replace(slot, PlanRef::new(Plan::placeholder()));
+            let (protected, mut retractions) = rewrites.of(input, |mut input, rewrites| {
+                let retractions = self.protect(&mut input, rewrites);
+                (PlanRef::new(input), retractions)
+            });
+            *slot = protected;
+
             if requirement(plan, side, &retractions) == Requirement::Exactness {
-                plan.node.operands_mut().swap_remove(side).replace(|input| self.make_exact(input));
+                plan.node.operand_refs_mut().swap_remove(side).replace(|input| self.make_exact(input));
                 retractions = Retractions::exact(retractions.columns.len());
             }
             inputs.push(retractions);
@@ -74,10 +86,10 @@ impl RetractionAnalysis {
         match node {
             Node::Scan { table, columns } => exact_scan(table, &columns, schema),
             Node::Calc { input, filter, projection } => {
-                exact_calc(*input, filter.as_ref(), projection, schema)
+                exact_calc(input.into_plan(), filter.as_ref(), projection, schema)
             }
             Node::LookupJoin { input, table, kind, condition, .. } => {
-                exact_lookup(*input, *table, kind, condition, schema)
+                exact_lookup(input.into_plan(), table.into_plan(), kind, condition, schema)
             }
             node => {
                 let identity = identity_of(node.operands()[0], Multiplicity::Group);
@@ -195,8 +207,8 @@ fn exact_lookup(
     let has_match = projection.pop();
 
     let node = Node::LookupJoin {
-        input: Box::new(input),
-        table: Box::new(table),
+        input: PlanRef::new(input),
+        table: PlanRef::new(table),
         kind: JoinKind::Left,
         condition,
         stored_by: Vec::new(),
@@ -215,10 +227,10 @@ fn identity_of(input: &Plan, rows_per_key: Multiplicity) -> RowIdentity {
 
 fn with_exact_retractions(input: Plan, identity: RowIdentity) -> Plan {
     let schema = input.schema.clone();
-    Plan { node: Node::ExactRetractions { input: Box::new(input), identity }, schema }
+    Plan { node: Node::ExactRetractions { input: PlanRef::new(input), identity }, schema }
 }
 
 /// Unlike [`Plan::calc`], this copies a processing time instead of reading the clock again.
 fn calc(input: Plan, filter: Option<ScalarExpr>, projection: Vec<ScalarExpr>, schema: Schema) -> Plan {
-    Plan { node: Node::Calc { input: Box::new(input), filter, projection }, schema }
+    Plan { node: Node::Calc { input: PlanRef::new(input), filter, projection }, schema }
 }

@@ -16,7 +16,7 @@ use crate::physical::pushdown::{column_of, in_lists};
 use crate::plan::join::equalities;
 use crate::plan::join_keys::lookup_keys;
 use crate::plan::spec::JoinKind;
-use crate::plan::{Column, Node, Plan, Table, all_columns, column};
+use crate::plan::{Column, Node, Plan, PlanRef, Table, all_columns, column};
 
 /// The option that marks a table reference which is read by key. Its value numbers the references, so that
 /// they are not merged into one scan.
@@ -24,6 +24,9 @@ pub(super) const KEY_READ: &str = "scan.key-read";
 
 /// Rewrites an optimized batch plan.
 pub(crate) fn read_by_key(plan: Plan) -> Plan {
+    if !crate::physical::sort::tables(&plan).iter().any(|table| table.is_materialized()) {
+        return plan;
+    }
     rewrite(plan, &mut 0)
 }
 
@@ -179,7 +182,7 @@ fn distinct_keys(probe: &Plan, condition: &[ScalarExpr]) -> Option<Plan> {
     };
     let compared: Vec<usize> = condition.iter().map(compared).collect::<Option<_>>()?;
     (0..width).all(|at| compared.contains(&at)).then(|| {
-        let input = Box::new(probe.clone());
+        let input = PlanRef::new(probe.clone());
         let keys = (0..width).collect();
         Plan {
             node: Node::Aggregate { input, keys, calls: Vec::new(), ttl: None },
@@ -226,7 +229,7 @@ fn key_join(
     let mut schema = table.schema.clone();
     projection.extend(key.iter().map(|key| column(&access.scan.schema, *key)));
     schema.extend(key.iter().map(|key| access.scan.schema[*key].clone()));
-    let input = Box::new(access.scan.clone());
+    let input = PlanRef::new(access.scan.clone());
     let filter = access.filter.cloned();
     let mut keyed = Plan { node: Node::Calc { input, filter, projection }, schema };
     mark_as_key_read(&mut keyed, references);
@@ -253,8 +256,8 @@ fn key_join(
     }
 
     let kind = if is_outer { JoinKind::Left } else { JoinKind::Inner };
-    let input = Box::new(probe);
-    let table = Box::new(keyed);
+    let input = PlanRef::new(probe);
+    let table = PlanRef::new(keyed);
     let node = Node::LookupJoin { input, table, kind, condition, stored_by: Vec::new() };
     Some(KeyJoin { joined: Plan { node, schema }, positions, marker })
 }

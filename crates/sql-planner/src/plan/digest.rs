@@ -1,10 +1,9 @@
-//! Computes the digest of a plan: the canonical text from which operator uids are derived, and by which
+//! Computes the canonical text of a plan, from which operator uids are derived, and its digest, a hash by which
 //! identical subplans are recognized.
 //!
-//! Invariants: the digest covers everything that a plan's rows depend on, so plans with equal digests produce
+//! Invariants: the text covers everything that a plan's rows depend on, so plans with equal digests produce
 //! the same rows. It is built explicitly here, without `Debug` output or names that a user can change without
-//! changing the rows, because a checkpoint can be restored only while the digests of its operators stay the
-//! same.
+//! changing the rows, because a checkpoint can be restored only while the texts of its operators stay the same.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -22,10 +21,34 @@ use crate::plan::pattern::{
 use crate::plan::spec::{AggregateCall, Bound, Frame, JoinKind, SortKey, WindowKind, WindowProperty};
 use crate::plan::{Node, Plan, Table, Window, WindowSource};
 
-/// Returns a canonical text of everything that the rows of `plan` depend on.
-pub(super) fn digest(plan: &Plan) -> String {
-    let inputs: Vec<String> = plan.inputs().into_iter().map(digest).collect();
+/// Returns a hash of everything that the rows of `plan` depend on. It takes time only for the top node.
+pub fn digest(plan: &Plan) -> String {
+    #[derive(Clone)]
+    struct Digest(String);
+
+    let inputs = plan.input_refs().into_iter().map(|input| input.property(|input| Digest(digest(input))).0);
+    fnv_hash(format!("{}{}", node_text(&plan.node), list(inputs)).bytes())
+}
+
+/// Returns a canonical text of everything that the rows of `plan` depend on. A shared input is repeated for
+/// each of its consumers.
+pub fn canonical_text(plan: &Plan) -> String {
+    let inputs: Vec<String> = plan.inputs().into_iter().map(canonical_text).collect();
     format!("{}({})", node_text(&plan.node), inputs.join(", "))
+}
+
+/// The hash of a text from which a uid or an id of state is derived.
+pub fn fingerprint(text: &str) -> String {
+    fnv_hash(text.split(NOT_IN_UIDS).flat_map(str::bytes))
+}
+
+/// 128 bits of FNV-1a, in hexadecimal.
+fn fnv_hash(bytes: impl Iterator<Item = u8>) -> String {
+    let mut hash = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d_u128;
+    for byte in bytes {
+        hash = (hash ^ u128::from(byte)).wrapping_mul(0x0000_0000_0100_0000_0000_0000_0000_013b);
+    }
+    format!("{hash:032x}")
 }
 
 fn node_text(node: &Node) -> String {
@@ -85,7 +108,8 @@ fn node_text(node: &Node) -> String {
         Node::LookupJoin { table, kind, condition, stored_by, .. } => {
             let stored =
                 if stored_by.is_empty() { String::new() } else { format!(" by {}", columns(stored_by)) };
-            format!("LookupJoin {} {} {}{stored}", kind_name(*kind), expressions(condition), digest(table))
+            let table = canonical_text(table);
+            format!("LookupJoin {} {} {table}{stored}", kind_name(*kind), expressions(condition))
         }
         Node::Deduplicate { keys, time, first, .. } => {
             format!("Deduplicate {} {time}{}", columns(keys), if *first { " first" } else { "" })
@@ -121,7 +145,7 @@ fn ttl_text(ttl: &[Option<Duration>]) -> String {
 }
 
 /// The digest of a table: its name and options, which determine its rows.
-pub(super) fn table_text(table: &Table) -> String {
+pub fn table_text(table: &Table) -> String {
     // The catalog derives this option from `schema-id`, and earlier releases lack it.
     let options =
         table.options.iter().filter(|(key, _)| *key != streamkeeper_connectors::catalog::ADDED_COLUMNS);
@@ -130,7 +154,7 @@ pub(super) fn table_text(table: &Table) -> String {
 }
 
 /// A table's connector. A JAR cannot restore the state of the built-in connector of the same name.
-pub(super) fn connector_text(table: &Table) -> String {
+pub fn connector_text(table: &Table) -> String {
     quoted(table.connector()) + jar_suffix(table)
 }
 
@@ -139,11 +163,11 @@ fn jar_suffix(table: &Table) -> &'static str {
 }
 
 /// Names and types of columns.
-pub(super) fn fields_text(fields: &[Field]) -> String {
+pub fn fields_text(fields: &[Field]) -> String {
     list(fields.iter().map(|field| format!("{} {}", quoted(&field.name), field.data_type)))
 }
 
-pub(super) fn kind_name(kind: JoinKind) -> &'static str {
+pub fn kind_name(kind: JoinKind) -> &'static str {
     match kind {
         JoinKind::Inner => "inner",
         JoinKind::Left => "left",
@@ -154,20 +178,20 @@ pub(super) fn kind_name(kind: JoinKind) -> &'static str {
     }
 }
 
-pub(super) fn list(items: impl Iterator<Item = String>) -> String {
+pub fn list(items: impl Iterator<Item = String>) -> String {
     format!("[{}]", items.collect::<Vec<_>>().join(", "))
 }
 
 /// Quotes `text` with a length prefix, which makes the result unambiguous without escaping.
-pub(super) fn quoted(text: &str) -> String {
+pub fn quoted(text: &str) -> String {
     format!("{}'{text}'", text.len())
 }
 
-pub(super) fn columns(indices: &[usize]) -> String {
+pub fn columns(indices: &[usize]) -> String {
     list(indices.iter().map(ToString::to_string))
 }
 
-pub(super) fn sort_keys(order: &[SortKey]) -> String {
+pub fn sort_keys(order: &[SortKey]) -> String {
     list(order.iter().map(|key| {
         let direction = if key.descending { "desc" } else { "asc" };
         let nulls = if key.nulls_first { "nulls-first" } else { "nulls-last" };
@@ -185,7 +209,7 @@ fn aggregates(calls: &[AggregateCall]) -> String {
 }
 
 /// A pattern with its conditions and measures.
-pub(super) fn pattern_text(pattern: &Pattern) -> String {
+pub fn pattern_text(pattern: &Pattern) -> String {
     let element = |element: &PatternElement| {
         let most = element.most.map_or(String::new(), |most| most.to_string());
         let greediness = if element.greedy { "greedy" } else { "reluctant" };
@@ -224,7 +248,7 @@ fn match_expression(expression: &Expression) -> String {
     super::digest::expression(&expression.expr) + &list(expression.reads.iter().map(read))
 }
 
-pub(super) fn frame_text(frame: Frame) -> String {
+pub fn frame_text(frame: Frame) -> String {
     let bound = |bound| match bound {
         Bound::Unbounded => "unbounded".to_owned(),
         Bound::Offset(offset) => offset.to_string(),
@@ -233,7 +257,7 @@ pub(super) fn frame_text(frame: Frame) -> String {
     format!("{unit} {} {}", bound(frame.start), bound(frame.end))
 }
 
-pub(super) fn window_text(window: Window) -> String {
+pub fn window_text(window: Window) -> String {
     let clock = match (window.proctime, window.ltz) {
         (true, _) => "proctime",
         (false, true) => "ltz",
@@ -253,7 +277,7 @@ pub(super) fn window_text(window: Window) -> String {
     }
 }
 
-pub(super) fn property_name(property: WindowProperty) -> &'static str {
+pub fn property_name(property: WindowProperty) -> &'static str {
     match property {
         WindowProperty::Start => "start",
         WindowProperty::End => "end",
@@ -261,11 +285,11 @@ pub(super) fn property_name(property: WindowProperty) -> &'static str {
     }
 }
 
-pub(super) fn expressions(exprs: &[ScalarExpr]) -> String {
+pub fn expressions(exprs: &[ScalarExpr]) -> String {
     list(exprs.iter().map(expression))
 }
 
-pub(super) fn expression(expr: &ScalarExpr) -> String {
+pub fn expression(expr: &ScalarExpr) -> String {
     let mut text = String::new();
     write_expression(expr, &mut text);
     text
@@ -325,7 +349,7 @@ fn write_call(function: &str, args: &[ScalarExpr], text: &mut String) {
 
 /// Marks an expression whose result was corrected after a release. It keeps the expression's digest apart from
 /// that of the expression it used to equal, and is removed before a uid is derived.
-pub(super) const NOT_IN_UIDS: &str = "\0corrected\0";
+const NOT_IN_UIDS: &str = "\0corrected\0";
 
 /// Appends the exact representation of a value: the bits of a float, or the unscaled integer of a decimal or
 /// time.
