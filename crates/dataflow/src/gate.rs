@@ -47,6 +47,9 @@
 //! an idle input (see [`Vertex::reads_in_order`](crate::graph::Vertex)). Alignment upstream is such a delay,
 //! and can depend on a producer that this gate blocks. So from the announcement of a checkpoint until its
 //! barrier, an ordered gate reads ahead rather than wait.
+//!
+//! A gate with a [first input](crate::input_order) blocks the other inputs until that one has ended. It reads
+//! ahead for a checkpoint in the same way.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -121,6 +124,10 @@ pub(crate) struct Gate<B> {
     received: VecDeque<(usize, Element<B>)>,
     /// Channels are read in the order of their watermarks.
     in_order: bool,
+    /// The input that blocks the others, until it has ended.
+    first_input: Option<usize>,
+    /// The input whose last channel has just ended.
+    ended_input: Option<usize>,
     watermark: Timestamp,
     /// The last reported watermark of each operator input. Empty if there is only one input.
     inputs: Vec<Timestamp>,
@@ -162,6 +169,8 @@ impl<B: Rows> Gate<B> {
             next: 0,
             received: VecDeque::new(),
             in_order,
+            first_input: None,
+            ended_input: None,
             watermark: MIN_WATERMARK,
             inputs,
             idle: false,
@@ -172,6 +181,16 @@ impl<B: Rows> Gate<B> {
             announced: 0,
             begun: false,
         }
+    }
+
+    /// Sets the input that is read to its end before the others.
+    pub(crate) fn with_first_input(self, first_input: Option<usize>) -> Self {
+        Self { first_input, ..self }
+    }
+
+    /// Returns the input that the latest element has ended, unless all have ended.
+    pub(crate) fn take_ended_input(&mut self) -> Option<usize> {
+        self.ended_input.take()
     }
 
     /// Returns the next input whose watermark has advanced since it was last returned, with that watermark.
@@ -243,7 +262,7 @@ impl<B: Rows> Gate<B> {
             WaitReason::FirstElement => !channel.begun,
             WaitReason::Barrier => !channel.aligned,
             WaitReason::Watermark => channel.is_active() && channel.watermark <= limit,
-            _ => !channel.ended,
+            _ => !channel.ended && self.first_input.is_none_or(|first| channel.index == first),
         };
         (reason, (0..self.channels.len()).filter(move |position| is_awaited(&self.channels[*position])))
     }
@@ -260,20 +279,25 @@ impl<B: Rows> Gate<B> {
             return Ok(self.take(channel, element));
         }
         let limit = self.limit();
-        match self.read_up_to(limit)? {
-            GateEvent::Empty if limit < MAX_WATERMARK && self.expects_barrier() => {
-                self.read_up_to(MAX_WATERMARK)
+        let only_input = self.first_input.filter(|_| self.begun);
+        match self.read_up_to(limit, only_input)? {
+            GateEvent::Empty if (limit < MAX_WATERMARK || only_input.is_some()) && self.expects_barrier() => {
+                self.read_up_to(MAX_WATERMARK, None)
             }
             event => Ok(event),
         }
     }
 
-    /// Takes one element from the channels whose watermark is at most `limit`.
-    fn read_up_to(&mut self, limit: Timestamp) -> OperatorResult<GateEvent<B>> {
+    /// Takes one element from the channels whose watermark is at most `limit`, and that belong to `only_input`
+    /// if it is set.
+    fn read_up_to(&mut self, limit: Timestamp, only_input: Option<usize>) -> OperatorResult<GateEvent<B>> {
         for _ in 0..self.channels.len() {
             let current = self.next;
             self.next = (self.next + 1) % self.channels.len();
             let channel = &mut self.channels[current];
+            if only_input.is_some_and(|input| channel.index != input) {
+                continue;
+            }
             let is_ahead = channel.watermark > limit && !channel.idle && !channel.ended;
             if is_ahead || channel.aligned || (channel.begun && !self.begun) {
                 continue;
@@ -362,7 +386,15 @@ impl<B: Rows> Gate<B> {
             Control::End => {
                 channel.ended = true;
                 channel.watermark = MAX_WATERMARK;
-                if self.channels.iter().all(|c| c.ended) { GateEvent::End } else { self.advance() }
+                let input = channel.index;
+                if self.channels.iter().all(|c| c.ended || c.index != input) {
+                    self.first_input.take_if(|first| *first == input);
+                    if self.channels.iter().all(|c| c.ended) {
+                        return GateEvent::End;
+                    }
+                    self.ended_input = Some(input);
+                }
+                self.advance()
             }
             Control::Barrier(barrier) => {
                 if barrier.checkpoint <= self.closed {

@@ -268,6 +268,8 @@ pub struct Vertex {
     /// have no other consumer; otherwise tasks could deadlock. In a job with an idle timeout, the request
     /// applies only if all inputs are sources.
     pub reads_in_order: bool,
+    /// The input that is read to its end before the others. See [`JobGraph::read_inputs_first`].
+    pub(crate) first_input: Option<usize>,
     pub(crate) body: BodyFactory,
     pub(crate) enumerator: Option<EnumeratorFactory>,
     pub(crate) kafka_successor: Option<KafkaSuccessorFactory>,
@@ -305,6 +307,7 @@ impl Vertex {
             parallelism,
             scaling: Scaling::default(),
             reads_in_order: false,
+            first_input: None,
             body: Arc::new(|_, _| Err(OperatorError::fatal("a vertex has no body"))),
             enumerator: None,
             kafka_successor: None,

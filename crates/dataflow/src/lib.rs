@@ -39,6 +39,7 @@ pub mod hot_key;
 #[doc(hidden)]
 pub mod idle_time;
 pub mod in_flight;
+mod input_order;
 pub mod interrupt;
 pub mod job;
 pub mod job_id;

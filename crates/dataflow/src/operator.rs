@@ -171,6 +171,17 @@ pub trait Operator<I, O> {
         let _ = (input, watermark);
     }
 
+    /// Called when one input has ended while another has not. Only a task's head operator receives this call,
+    /// and not if it is paced. After a restore, it is called again.
+    ///
+    /// # Errors
+    /// When a result cannot be computed.
+    #[doc(hidden)]
+    fn on_input_end(&mut self, input: usize, out: &mut dyn Output<O>) -> OperatorResult<()> {
+        let _ = (input, out);
+        Ok(())
+    }
+
     /// Called when the combined watermark of all inputs advances. Emits the results that are due, then
     /// returns the watermark to forward. An operator that holds results back may return less than
     /// `watermark`.

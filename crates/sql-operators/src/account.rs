@@ -188,6 +188,10 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
         self.inner.on_input_watermark(input, watermark);
     }
 
+    fn on_input_end(&mut self, input: usize, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        self.release(out, |inner, out| inner.on_input_end(input, out))
+    }
+
     fn on_watermark(
         &mut self,
         watermark: Timestamp,

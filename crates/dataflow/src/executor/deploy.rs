@@ -169,6 +169,7 @@ impl ExecutorLoop {
                 ports: vertex.ports.iter().map(|port| port.side.clone()).collect(),
                 inputs: ends.inputs.into_values().collect(),
                 reads_in_order: graph.has_ordered_gate(id.vertex),
+                first_input: graph.vertices[id.vertex].first_input,
                 tracks_activity: graph.stays,
                 pacing: PacingSetup::new(&graph, id.vertex, manifest.as_ref()),
                 restored: segments.clone(),

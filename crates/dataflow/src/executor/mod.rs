@@ -334,7 +334,10 @@ impl ExecutorLoop {
                     let vertex = &self.setup.graph.vertices[*v];
                     if vertex.is_source() {
                         task.trigger(&barrier);
-                    } else if self.setup.graph.has_ordered_gate(*v) || self.setup.graph.pacing().is_some() {
+                    } else if self.setup.graph.has_ordered_gate(*v)
+                        || vertex.first_input.is_some()
+                        || self.setup.graph.pacing().is_some()
+                    {
                         task.send(Mail::Announce(barrier.clone()));
                     }
                 }

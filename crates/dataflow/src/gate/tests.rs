@@ -55,6 +55,18 @@ fn watermark<B>(time: Timestamp) -> Element<B> {
 }
 
 #[test]
+fn first_input_blocks_the_other_until_it_ends_except_during_a_checkpoint() {
+    let active = || Element::Control(Control::Active);
+    let probe = vec![active(), Element::Batch("p1"), barrier(1), Element::Batch("p2")];
+    let build = || vec![active(), Element::Batch("b1"), Element::Batch("b2")];
+    let read = |build| all(gate(vec![probe.clone(), build], false).with_first_input(Some(1)));
+    assert_eq!(read(build()), ["1:b1", "1:b2"]);
+
+    let rest = vec![barrier(1), Element::Batch("b3"), Element::Control(Control::End)];
+    assert_eq!(read([build(), rest].concat()), ["1:b1", "1:b2", "0:p1", "barrier 1", "1:b3", "0:p2"]);
+}
+
+#[test]
 fn channels_are_blocked_until_all_deliver_a_first_element() {
     let (sender, scripts) = std::sync::mpsc::channel();
     struct Late(std::sync::mpsc::Receiver<Element<&'static str>>);

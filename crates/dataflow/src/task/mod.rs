@@ -120,6 +120,8 @@ pub(crate) struct TaskSetup {
     pub(crate) inputs: Vec<Box<dyn Any + Send>>,
     /// [`Vertex::reads_in_order`](crate::graph::Vertex::reads_in_order).
     pub(crate) reads_in_order: bool,
+    /// The input that is read to its end before the others.
+    pub(crate) first_input: Option<usize>,
     /// The task reports changes and backlog, so that its job can skip checkpoints while it is idle.
     pub(crate) tracks_activity: bool,
     pub(crate) pacing: PacingSetup,

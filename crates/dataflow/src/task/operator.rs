@@ -60,7 +60,7 @@ pub(crate) fn operator_body<I: QueuedRows, O: Batch>(
     let open =
         |setup: &TaskSetup, kept| setup.open_link(head, kept, &side_outputs, &decoders, aligned_inputs);
     let shared = TaskCore::open(&mut setup, &side_outputs, kept.map(|kept| *kept), open, rest)?;
-    let gate = Gate::new(receivers, setup.reads_in_order);
+    let gate = Gate::new(receivers, setup.reads_in_order).with_first_input(setup.first_input);
     Ok(Box::new(OperatorTask {
         shared,
         gate,
@@ -137,6 +137,9 @@ impl<I: QueuedRows, O: Batch> OperatorTask<I, O> {
         if !matches!(event, GateEvent::Batch { .. }) {
             while let Some((input, watermark)) = self.gate.next_input_watermark() {
                 self.shared.on_input_watermark(input, watermark);
+            }
+            if let Some(input) = self.gate.take_ended_input() {
+                self.shared.on_input_end(input)?;
             }
         }
 

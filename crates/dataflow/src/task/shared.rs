@@ -342,6 +342,16 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         }
     }
 
+    pub(super) fn on_input_end(&mut self, input: usize) -> OperatorResult<()> {
+        // The end must not overtake queued rows.
+        if self.head.has_queued_input() {
+            return Ok(());
+        }
+        self.note_change();
+        self.head.enter(CallPurpose::Rows);
+        self.head.operator.on_input_end(input, &mut self.chain.tail(&mut self.out))
+    }
+
     pub(super) fn on_watermark(&mut self, watermark: Timestamp) -> OperatorResult<()> {
         self.note_change();
         self.metrics.current_input_watermark.set(watermark);

@@ -165,6 +165,14 @@ impl Harness {
         self.operator.on_input_watermark(input, watermark);
     }
 
+    /// Ends one of several inputs.
+    ///
+    /// # Errors
+    /// When the operator fails.
+    pub fn end_input(&mut self, input: usize) -> OperatorResult<()> {
+        self.operator.on_input_end(input, &mut self.output)
+    }
+
     /// Whether the operator takes input now.
     pub fn wants_input(&self) -> bool {
         self.operator.wants_input()
