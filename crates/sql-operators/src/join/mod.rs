@@ -1,9 +1,10 @@
-//! Join operators: window, interval, temporal, regular and lookup joins.
+//! Join operators: window, interval, temporal, regular, hash and lookup joins.
 //!
 //! - [`interval`]: joins rows with equal keys and nearby event times
 //! - [`window`]: joins rows with equal windows and keys
 //! - [`regular`]: joins two changelogs by key; [`rules`]: the changes that it emits; [`keyed_rows`]: the state of
 //!   one input; [`wide`]: spilling for keys with very many rows
+//! - [`hash`]: joins two bounded, insert-only inputs, and stores only one of them
 //! - [`temporal`]: joins each row with the version that was valid at its event time; [`versions`]: the
 //!   versioned table
 //! - [`lookup`]: joins each row with the current contents of a table
@@ -14,6 +15,8 @@
 //! - [`rekey`]: restores rows that were stored under other keys
 
 mod final_versions;
+#[doc(hidden)]
+pub mod hash;
 pub mod interval;
 pub(crate) mod keyed_rows;
 pub mod lookup;

@@ -17,7 +17,7 @@ use crate::parser::walk;
 use crate::plan::correlated::nested;
 use crate::plan::join::is_append_join;
 use crate::plan::spec::JoinKind;
-use crate::plan::{Column, Node, Plan, PlanRef, Schema, Table};
+use crate::plan::{Column, JoinAlgorithm, Node, Plan, PlanRef, Schema, Table};
 
 impl Binder<'_> {
     /// Binds the FROM clause as the cross product of its relations.
@@ -370,7 +370,15 @@ pub(super) fn join_plans(
 
     let left = PlanRef::new(left);
     let right = PlanRef::new(right);
-    let node = Node::Join { left, right, kind, condition, ttl: [None; 2], build: None };
+    let node = Node::Join {
+        left,
+        right,
+        kind,
+        condition,
+        ttl: [None; 2],
+        build: None,
+        algorithm: JoinAlgorithm::Streaming,
+    };
     let mut plan = Plan { node, schema };
     if !is_append_join(&plan) {
         plan.schema.iter_mut().for_each(|column| column.proctime = false);

@@ -20,7 +20,7 @@ use crate::plan::correlated::{
     decorrelate, entered, equalities, has_one_row, is_correlated, is_correlated_plan, is_null_literal,
 };
 use crate::plan::spec::JoinKind;
-use crate::plan::{Column, Node, Plan, PlanRef, all_columns, column};
+use crate::plan::{Column, JoinAlgorithm, Node, Plan, PlanRef, all_columns, column};
 
 /// Calls a built-in function for a subquery at `span`.
 fn apply(function: &str, args: Vec<ScalarExpr>, span: Span) -> Result<ScalarExpr, SqlError> {
@@ -158,6 +158,7 @@ impl Binder<'_> {
             condition,
             ttl,
             build: None,
+            algorithm: JoinAlgorithm::Streaming,
         };
         Ok(Plan { node, schema })
     }
@@ -406,7 +407,15 @@ pub(super) fn left_join(left: Plan, right: Plan, on: &[ScalarExpr]) -> (Plan, us
     let left = PlanRef::new(left);
     let right = PlanRef::new(right);
     let kind = JoinKind::Left;
-    let node = Node::Join { left, right, kind, condition, ttl: [None; 2], build: None };
+    let node = Node::Join {
+        left,
+        right,
+        kind,
+        condition,
+        ttl: [None; 2],
+        build: None,
+        algorithm: JoinAlgorithm::Streaming,
+    };
     let mark = schema.len() - 1;
     (Plan { node, schema }, mark, width)
 }

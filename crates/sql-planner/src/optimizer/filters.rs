@@ -37,14 +37,14 @@ pub(super) fn push_down(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
             let plan = Plan { node: Node::RowNumber { input, function, partition, order }, schema };
             plan_rank(plan, conditions)
         }
-        Node::Join { left, right, kind, condition, ttl, build } => {
+        Node::Join { left, right, kind, condition, ttl, build, algorithm } => {
             let width = left.schema.len();
             let JoinPredicates { on, pushed_left, pushed_right, remaining } =
                 JoinPredicates::new(kind, condition, conditions, width);
             let left = PlanRef::new(push_down(left.into_plan(), pushed_left));
             let right = PlanRef::new(push_down(right.into_plan(), pushed_right));
             filtered(
-                Plan { node: Node::Join { left, right, kind, condition: on, ttl, build }, schema },
+                Plan { node: Node::Join { left, right, kind, condition: on, ttl, build, algorithm }, schema },
                 remaining,
             )
         }

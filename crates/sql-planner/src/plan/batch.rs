@@ -2,23 +2,29 @@
 //! results are emitted.
 //!
 //! A streaming plan converges to the same rows. Where a downstream operator needs final rows, a
-//! [`Node::Sort`] without sort keys buffers them.
+//! [`Node::Sort`] without sort keys buffers them. A hash join emits only final rows by itself.
 
 use std::sync::Arc;
 
 use streamkeeper_connectors::table::snapshot_option;
 
 use super::changelog::is_changelog;
-use super::{Node, Plan, PlanRef};
+use super::features::{Feature, PlanFeatures};
+use super::join::is_append_join;
+use super::{JoinAlgorithm, Node, Plan, PlanRef};
 use crate::expr::literal_int;
 use crate::plan::spec::{AggregateFunction, Bound, Frame};
 
 /// Rewrites the plan to emit only final rows.
-pub fn finalize(plan: Plan) -> Plan {
-    settled(plan.rewrite_up(&mut finalize_node))
+pub fn finalize(plan: Plan, features: PlanFeatures) -> Plan {
+    settled(plan.rewrite_up(&mut |plan| finalize_node(plan, features)))
 }
 
-fn finalize_node(plan: Plan) -> Plan {
+fn finalize_node(plan: Plan, features: PlanFeatures) -> Plan {
+    if features.has(Feature::BatchHashJoin) && is_regular_join(&plan) {
+        return into_hash_join(if has_changelog_input(&plan) { plan.map_inputs(&mut settled) } else { plan });
+    }
+
     let needs_final_rows = matches!(
         plan.node,
         Node::WindowTvf { .. }
@@ -79,14 +85,37 @@ fn limit_sort(mut plan: Plan, limit: u64) -> Plan {
 }
 
 /// Rewrites a plan over bounded input to emit only its final rows. Aggregations of insert-only input emit
-/// each result once.
-pub fn final_rows(plan: Plan) -> Plan {
-    settled(plan.rewrite_up(&mut buffer_aggregation))
+/// each result once. With `allows_hash_joins`, so do regular joins of insert-only inputs that have no state TTL.
+pub fn final_rows(plan: Plan, allows_hash_joins: bool) -> Plan {
+    settled(plan.rewrite_up(&mut |plan| emit_results_once(plan, allows_hash_joins)))
 }
 
-fn buffer_aggregation(plan: Plan) -> Plan {
+fn emit_results_once(plan: Plan, allows_hash_joins: bool) -> Plan {
+    if allows_hash_joins
+        && matches!(plan.node, Node::Join { ttl: [None, None], .. })
+        && is_regular_join(&plan)
+        && !has_changelog_input(&plan)
+    {
+        return into_hash_join(plan);
+    }
+
     let aggregates_inserts = matches!(&plan.node, Node::Aggregate { input, .. } if !is_changelog(input));
     if aggregates_inserts { settled(plan) } else { plan }
+}
+
+fn is_regular_join(plan: &Plan) -> bool {
+    matches!(plan.node, Node::Join { .. }) && !is_append_join(plan)
+}
+
+fn has_changelog_input(plan: &Plan) -> bool {
+    plan.inputs().into_iter().any(is_changelog)
+}
+
+fn into_hash_join(mut plan: Plan) -> Plan {
+    if let Node::Join { algorithm, .. } = &mut plan.node {
+        *algorithm = JoinAlgorithm::Hash;
+    }
+    plan
 }
 
 /// Buffers a changelog, so that only its final rows are emitted. An insert-only plan is unchanged.

@@ -1,6 +1,6 @@
 //! Changelog mode inference: determines which relations update or delete rows that they have emitted.
 
-use super::{Node, Plan, PlanRef};
+use super::{JoinAlgorithm, Node, Plan, PlanRef};
 use crate::plan::spec::{Bound, Frame, JoinKind, SortKey};
 
 /// Whether the relation's stream has a row-kind column.
@@ -8,6 +8,7 @@ pub fn is_changelog(plan: &Plan) -> bool {
     match &plan.node {
         Node::Scan { table, .. } => table.is_changelog(),
         Node::Aggregate { input, calls, .. } => !calls.is_empty() || input_is_changelog(input),
+        Node::Join { algorithm: JoinAlgorithm::Hash, .. } => false,
         Node::Join { left, right, kind, .. } => {
             let inner = matches!(kind, JoinKind::Inner | JoinKind::Semi);
             (!inner && !crate::plan::join::is_append_join(plan))

@@ -3,10 +3,11 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use super::hash_join::{HashJoinStrategy, hash_join_strategy};
 use super::join::{JoinStrategy, classify, equalities};
 use super::join_keys::{JoinKeys, computed_keys};
 use super::pattern::PatternElement;
-use super::spec::{AggregateCall, Bound, Frame, JoinKind, SortKey, WindowKind, WindowProperty};
+use super::spec::{AggregateCall, Bound, Frame, JoinKind, JoinSide, SortKey, WindowKind, WindowProperty};
 use super::versions::projected_table;
 use super::{Column, Node, Plan, Window, WindowSource};
 use crate::expr::ScalarExpr;
@@ -314,6 +315,13 @@ fn join_text(
     let kind = join_type(kind);
     let on = conjunction_text(condition);
     let select = names(&plan.schema);
+    if let Some(strategy) = hash_join_strategy(plan) {
+        return format!(
+            "HashJoin(joinType=[{kind}], where=[{on}], select=[{select}]{})",
+            hash_join_text(&strategy)
+        );
+    }
+
     match classify(plan).map(|c| c.strategy) {
         Some(JoinStrategy::Window { left: l, right: r }) => {
             let side = |schema: &[Column], (start, end): (usize, usize)| {
@@ -334,6 +342,22 @@ fn join_text(
         ),
         _ => format!("Join(joinType=[{kind}], where=[{on}], select=[{select}]{ttl})"),
     }
+}
+
+fn hash_join_text(strategy: &HashJoinStrategy) -> String {
+    let mut text = String::new();
+    if strategy.build.is_broadcast {
+        text.push_str(", isBroadcast=[true]");
+    }
+    text.push_str(if strategy.build.side == JoinSide::Left { ", build=[left]" } else { ", build=[right]" });
+    if let Some([build, _]) = &strategy.not_in {
+        let _ = write!(text, ", nullAwareKey=[{build}]");
+    }
+    if !strategy.ranges.is_empty() {
+        let values: Vec<String> = strategy.ranges.iter().map(|range| range.value.to_string()).collect();
+        let _ = write!(text, ", rangeIndex=[{}]", values.join(", "));
+    }
+    text
 }
 
 fn duration_text(ms: i64) -> String {

@@ -18,8 +18,10 @@ use crate::integer_columns::widen;
 use crate::plan::pattern::{
     Condition, Expression, MatchReference, MatchValue, Pattern, PatternElement, SkipStrategy,
 };
-use crate::plan::spec::{AggregateCall, Bound, Frame, JoinKind, SortKey, WindowKind, WindowProperty};
-use crate::plan::{Node, Plan, Table, Window, WindowSource};
+use crate::plan::spec::{
+    AggregateCall, Bound, Frame, JoinKind, JoinSide, SortKey, WindowKind, WindowProperty,
+};
+use crate::plan::{BuildSide, JoinAlgorithm, Node, Plan, Table, Window, WindowSource};
 
 /// Returns a hash of everything that the rows of `plan` depend on. It takes time only for the top node.
 pub fn digest(plan: &Plan) -> String {
@@ -97,6 +99,9 @@ fn node_text(node: &Node) -> String {
             let order = sort_keys(order);
             format!("WindowRank {partition} {start} {end} {order} {rank_start} {rank_end} {output_rank}")
         }
+        Node::Join { kind, condition, build, algorithm: JoinAlgorithm::Hash, .. } => {
+            format!("HashJoin {} {} {}", kind_name(*kind), expressions(condition), build_side_text(*build))
+        }
         Node::Join { kind, condition, ttl, .. } => {
             format!("Join {} {}{}", kind_name(*kind), expressions(condition), ttl_text(ttl))
         }
@@ -165,6 +170,13 @@ fn jar_suffix(table: &Table) -> &'static str {
 /// Names and types of columns.
 pub fn fields_text(fields: &[Field]) -> String {
     list(fields.iter().map(|field| format!("{} {}", quoted(&field.name), field.data_type)))
+}
+
+pub fn build_side_text(build: Option<BuildSide>) -> String {
+    let side = if build.is_some_and(|build| build.side == JoinSide::Left) { "left" } else { "right" };
+    let distribution =
+        if build.is_some_and(|build| build.is_broadcast) { "broadcast" } else { "partitioned" };
+    format!("{side} {distribution}")
 }
 
 pub fn kind_name(kind: JoinKind) -> &'static str {

@@ -8,6 +8,7 @@
 
 use streamkeeper_types::schema::TypeKind;
 
+use super::hash_join::hash_join_strategy;
 use super::join::{JoinStrategy, classify, equalities};
 use super::spec::JoinKind;
 use super::{Node, Plan, same};
@@ -75,8 +76,8 @@ pub(crate) fn narrowed_equality(condition: &ScalarExpr, width: usize) -> Option<
     Some((column, call("=", sides.into()).ok()?))
 }
 
-/// Whether a join compares each row with all rows of the other input, in one subtask. It is not reported if
-/// one input has few rows by construction.
+/// Whether a join compares each row with all rows of the other input. It is not reported if one input
+/// has few rows by construction.
 pub fn is_nested_loop(plan: &Plan) -> bool {
     let Node::Join { left, right, kind, condition, .. } = &plan.node else { return false };
     let Some(join) = classify(plan) else { return false };
@@ -87,6 +88,7 @@ pub fn is_nested_loop(plan: &Plan) -> bool {
         && !has_few_rows(left)
         && !has_few_rows(right)
         && computed_keys(plan).is_none()
+        && hash_join_strategy(plan).is_none_or(|hash| hash.not_in.is_none() && hash.ranges.is_empty())
 }
 
 /// What to tell the user about a [nested-loop join](is_nested_loop).
@@ -106,7 +108,9 @@ pub fn nested_loop_advice(plan: &Plan) -> Option<String> {
         [] => "a cross join".to_owned(),
         _ => format!("the join on {}", and_all(condition.clone())),
     };
-    Some(format!("{join} has no equi-join key, so it runs as a nested loop in one subtask; {remedy}"))
+    let is_parallel = hash_join_strategy(plan).is_some_and(|hash| hash.build.is_broadcast);
+    let subtasks = if is_parallel { "" } else { " in one subtask" };
+    Some(format!("{join} has no equi-join key, so it runs as a nested loop{subtasks}; {remedy}"))
 }
 
 fn has_few_rows(plan: &Plan) -> bool {
@@ -177,7 +181,7 @@ fn first_guarded(
 }
 
 /// The input that a deterministic expression reads, if it reads exactly one.
-fn side_of(expr: &ScalarExpr, width: usize) -> Option<usize> {
+pub(super) fn side_of(expr: &ScalarExpr, width: usize) -> Option<usize> {
     let columns = expr.columns();
     let first = *columns.first()? >= width;
     let last = *columns.last()? >= width;

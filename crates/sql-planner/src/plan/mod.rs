@@ -14,6 +14,8 @@ pub mod dag;
 pub mod describe;
 pub mod digest;
 pub mod features;
+#[doc(hidden)]
+pub mod hash_join;
 pub mod join;
 pub mod join_keys;
 pub mod keys;
@@ -210,6 +212,8 @@ pub enum Node {
         ttl: [Option<Duration>; 2],
         /// The input that a hash join should store, if a hint or the statistics tell.
         build: Option<BuildSide>,
+        /// [`batch`] chooses the algorithm, after optimization.
+        algorithm: JoinAlgorithm,
     },
     /// Joins each left row with the version of the right row that was valid at its event time. If `left_time`
     /// is a processing time, joins with the final rows of the right input.
@@ -262,6 +266,15 @@ pub enum Node {
     /// ORDER BY, OFFSET and FETCH over the final rows. With an empty `order`, rows stay in order of arrival.
     /// Without sort keys and limits, the node only materializes its input.
     Sort { input: PlanRef, order: Vec<SortKey>, offset: u64, fetch: Option<u64> },
+}
+
+/// How a join is executed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum JoinAlgorithm {
+    /// The join stores both inputs, and updates its result as rows arrive.
+    Streaming,
+    /// The join stores one of two bounded, insert-only inputs, and emits only final rows.
+    Hash,
 }
 
 /// The input that a hash join stores.

@@ -63,12 +63,12 @@ fn with_temporal_filter(Plan { node, schema }: Plan, ctx: &EvalContext) -> Resul
             let input = PlanRef::new(filtered(input.into_plan().filter(others), timed, ctx)?);
             Plan { node: Node::Calc { input, filter: None, projection }, schema }
         }
-        Node::Join { left, right, kind: kind @ JoinKind::Inner, condition, ttl, build }
+        Node::Join { left, right, kind: kind @ JoinKind::Inner, condition, ttl, build, algorithm }
             if condition.iter().any(ScalarExpr::reads_clock) =>
         {
             let (timed, condition) = condition.iter().flat_map(conjuncts).partition(ScalarExpr::reads_clock);
             filtered(
-                Plan { node: Node::Join { left, right, kind, condition, ttl, build }, schema },
+                Plan { node: Node::Join { left, right, kind, condition, ttl, build, algorithm }, schema },
                 timed,
                 ctx,
             )?

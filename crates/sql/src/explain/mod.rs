@@ -11,7 +11,9 @@ use crate::expr::ScalarExpr;
 use crate::parser::ExplainDetail;
 use crate::physical::distribution::distribution;
 use crate::plan::describe::{at, describe, names};
+use crate::plan::hash_join::hash_join_strategy;
 use crate::plan::join_keys::{computed_keys, is_nested_loop, nested_loop_advice};
+use crate::plan::spec::JoinSide;
 use crate::plan::{Plan, changelog};
 
 /// The extra information that is printed with each operator.
@@ -44,14 +46,14 @@ fn write_tree(plan: &Plan, annotation: PlanAnnotation, prefix: &str, indent: &st
 
     let inputs = plan.inputs();
     let last = inputs.len().saturating_sub(1);
-    let keys = if exchanges { exchange_keys(plan) } else { None };
+    let distributions = if exchanges { input_distributions(plan) } else { Vec::new() };
     for (i, input) in inputs.into_iter().enumerate() {
         let (branch, rest) = if i == last { ("+- ", "   ") } else { (":- ", ":  ") };
         let prefix = format!("{indent}{branch}");
         let mut indent = format!("{indent}{rest}");
-        match keys.as_ref().and_then(|keys| keys.get(i)) {
-            Some(keys) => {
-                let _ = writeln!(text, "{prefix}{}", exchange(keys));
+        match distributions.get(i).and_then(Option::as_ref) {
+            Some(distribution) => {
+                let _ = writeln!(text, "{prefix}Exchange(distribution=[{distribution}])");
                 let prefix = format!("{indent}+- ");
                 indent.push_str("   ");
                 write_tree(input, input_annotation, &prefix, &indent, text);
@@ -82,11 +84,17 @@ fn write_advice(plan: &Plan, lines: &mut Vec<String>) {
     plan.inputs().into_iter().for_each(|input| write_advice(input, lines));
 }
 
-fn exchange(keys: &str) -> String {
-    if keys.is_empty() {
-        return "Exchange(distribution=[single])".to_owned();
+/// The distribution of each input of `plan` that passes through an exchange.
+fn input_distributions(plan: &Plan) -> Vec<Option<String>> {
+    if let Some(build) = hash_join_strategy(plan).map(|join| join.build).filter(|build| build.is_broadcast) {
+        return [JoinSide::Left, JoinSide::Right]
+            .map(|side| (side == build.side).then(|| "broadcast".to_owned()))
+            .into();
     }
-    format!("Exchange(distribution=[hash[{keys}]])")
+
+    let distribution =
+        |keys: String| if keys.is_empty() { "single".to_owned() } else { format!("hash[{keys}]") };
+    exchange_keys(plan).into_iter().flatten().map(distribution).map(Some).collect()
 }
 
 /// The tasks of a job, as EXPLAIN JSON_EXECUTION_PLAN shows them.

@@ -28,7 +28,7 @@ pub(super) struct KeyedJoin {
     /// The expressions of the columns that are appended to each input.
     computed: [Vec<ScalarExpr>; 2],
     /// The positions of the plan's columns in the operator's output.
-    visible_columns: Vec<usize>,
+    pub(super) visible_columns: Vec<usize>,
     /// How long an error in a computed key may be deferred.
     error_timeout: Option<ErrorTimeout>,
 }

@@ -12,8 +12,8 @@ use streamkeeper_types::schema::Field;
 
 use super::added_columns::NarrowerLayout;
 use super::digest::{
-    columns as positions, expression, expressions, fields_text, frame_text, kind_name, list, pattern_text,
-    property_name, quoted, sort_keys, window_text,
+    build_side_text, columns as positions, expression, expressions, fields_text, frame_text, kind_name, list,
+    pattern_text, property_name, quoted, sort_keys, window_text,
 };
 use super::fingerprint;
 use crate::expr::ScalarExpr;
@@ -22,7 +22,7 @@ use crate::plan::describe::{describe, function};
 use crate::plan::join::{JoinStrategy, classify};
 use crate::plan::sink::SinkPlan;
 use crate::plan::spec::{AggregateCall, JoinKind, WindowKind};
-use crate::plan::{Node, Plan, Table, WindowSource, changelog, fields};
+use crate::plan::{JoinAlgorithm, Node, Plan, Table, WindowSource, changelog, fields};
 
 /// Maximum length of an operator's description. It is truncated because every checkpoint and every leader
 /// stores it.
@@ -306,6 +306,15 @@ fn state_text(plan: &Plan, inputs: &[Relation]) -> Option<String> {
             let order = sort_keys(order);
             let rows = stored_rows_text(input, &inputs[0]);
             Some(format!("{rows} {partition} {start} {end} {order} {rank_start} {rank_end}"))
+        }
+        Node::Join { left, right, kind, condition, build, algorithm: JoinAlgorithm::Hash, .. } => {
+            let both = join_inputs_text(left, right, inputs);
+            Some(format!(
+                "{} {} {} {both}",
+                kind_name(*kind),
+                expressions(condition),
+                build_side_text(*build)
+            ))
         }
         Node::Join { left, right, kind, condition, .. } => {
             let join = classify(plan)?;

@@ -11,6 +11,7 @@ mod deferred_errors;
 mod delivery;
 pub(crate) mod distribution;
 mod event_time;
+mod hash_join;
 mod hazards;
 mod in_order;
 mod join_changes;
@@ -201,7 +202,8 @@ pub(crate) fn prepare_sinks(
         });
         sink.plan = materialized.map_err(|e| e.at(sink.span))?.0;
         if receives_final_rows(sink, config) {
-            sink.plan = final_rows(sink.plan.clone());
+            let allows_hash_joins = config.features.has(Feature::BatchHashJoin) && config.state_ttl.is_zero();
+            sink.plan = final_rows(sink.plan.clone(), allows_hash_joins);
         }
     }
     if config.features.has(Feature::UpsertKeys) {
@@ -256,9 +258,11 @@ pub(crate) fn plan_sinks(
 
     let config_documents = builder.config_documents;
     let merging = builder.merging;
+    let hash_joins = builder.hash_joins;
     let changelog = sinks.first().is_some_and(|sink| changelog::is_changelog(&sink.plan));
     let planned = PlannedSinks { config_documents, bounded: builder.unbounded_tables.is_empty(), changelog };
     merging.mark(graph, late_rows);
+    hash_joins.mark(graph, true);
     // A process of an earlier release would read the slot that the table declares, so it must not share the job.
     if config.features.has(Feature::ExclusiveSlots)
         && config.refresh_job.as_ref().is_some_and(RefreshJobSources::has_own_slot)
@@ -341,6 +345,7 @@ pub(crate) fn plan_query(
     builder.describe_plan(&[]);
     builder.finish_pacing(std::iter::once(&plan));
     let config_documents = builder.config_documents;
+    builder.hash_joins.mark(builder.graph, false);
     graph.validate().map_err(|e| SqlError::new(ErrorKind::Validation, e.to_string()))?;
     Ok(PlannedQuery { port, uid, config_documents, changelog: changelog::is_changelog(&plan), lost_times })
 }
@@ -413,6 +418,7 @@ pub(crate) struct Builder<'a> {
     /// The target table of the INSERT that is being planned.
     current_sink_name: String,
     join_consumers: join_changes::JoinConsumers,
+    hash_joins: hash_join::HashJoins,
     merging: MergingOperators,
     table_reads: materialized::TableReads,
     write_ahead: write_ahead::WriteAheadSinks,
@@ -459,6 +465,7 @@ impl<'a> Builder<'a> {
             existing_uids,
             current_sink_name: String::new(),
             join_consumers: join_changes::JoinConsumers::default(),
+            hash_joins: hash_join::HashJoins::default(),
             merging: MergingOperators {
                 has_idle_timeout: config.idle_timeout.is_some(),
                 ..MergingOperators::default()

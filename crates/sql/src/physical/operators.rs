@@ -42,13 +42,14 @@ use crate::plan::spec::{
     WindowKind, WindowRankSpec, WindowTableFunctionSpec,
 };
 use crate::plan::versions::row_key;
-use crate::plan::{Node, Plan, PlanRef, Window, WindowSource, all_columns, changelog, fields};
+use crate::plan::{JoinAlgorithm, Node, Plan, PlanRef, Window, WindowSource, all_columns, changelog, fields};
 
 type BoxedOperator = Box<dyn SqlOperator>;
 
 impl Builder<'_> {
     pub(super) fn operator(&mut self, plan: &Plan, need_before: bool) -> Result<Stream, SqlError> {
         let changes = changelog::is_changelog(plan);
+        self.limit_join_output(plan);
         match &plan.node {
             Node::Scan { table, columns } => self.source(plan, table, columns),
             Node::Values { rows } => self.values(plan, rows),
@@ -115,6 +116,7 @@ impl Builder<'_> {
                 });
                 Ok(self.distribute(plan, vec![stream], node))
             }
+            Node::Join { algorithm: JoinAlgorithm::Hash, .. } => self.hash_join(plan),
             Node::Join { left, right, kind, ttl, .. } => self.join(plan, left, right, *kind, *ttl),
             Node::TemporalJoin { .. } => self.temporal_join(plan, need_before),
             Node::LookupJoin { .. } => self.lookup_join(plan),

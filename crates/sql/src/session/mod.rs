@@ -686,11 +686,10 @@ impl Session {
         if !config::is_batch(&self.config) {
             return unbounded_limits_to_top_n(rank_by_variable_bounds(plan), &self.base_dir);
         }
-        finalize(if self.features().has(Feature::TableReadsByKey) {
-            crate::physical::read_by_key(plan)
-        } else {
-            plan
-        })
+        let features = self.features();
+        let plan =
+            if features.has(Feature::TableReadsByKey) { crate::physical::read_by_key(plan) } else { plan };
+        finalize(plan, features)
     }
 
     fn physical_config(&self) -> PhysicalConfig {

@@ -15,6 +15,7 @@ mod files;
 mod float_sums;
 mod functions;
 mod hazards;
+mod join_hash;
 mod join_interval;
 mod join_lookup;
 mod join_regular;

@@ -11,7 +11,7 @@ use super::{Decorrelator, Link, LinkedRows, invalid};
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, call};
 use crate::plan::spec::JoinKind;
-use crate::plan::{Column, Node, Plan, PlanRef, column};
+use crate::plan::{Column, JoinAlgorithm, Node, Plan, PlanRef, column};
 
 impl Decorrelator<'_> {
     pub(super) fn join(
@@ -112,5 +112,16 @@ pub(super) fn join(
     }
     let left = PlanRef::new(left);
     let right = PlanRef::new(right);
-    Plan { node: Node::Join { left, right, kind, condition, ttl, build: None }, schema }
+    Plan {
+        node: Node::Join {
+            left,
+            right,
+            kind,
+            condition,
+            ttl,
+            build: None,
+            algorithm: JoinAlgorithm::Streaming,
+        },
+        schema,
+    }
 }

@@ -1,0 +1,99 @@
+//! The checkpoints of a hash join: the build rows with their match flags, and the probe rows that have not been
+//! joined yet. Joined probe rows leave no other trace.
+//!
+//! Both are keyed by the join key, unless the build input is broadcast. All subtasks then have the same build
+//! rows at a barrier, so the first one writes them and all restore them. Any subtask can join a probe row, so
+//! each writes its own under one of its key groups.
+//!
+//! Invariant: the layout depends neither on the parallelism nor on what was spilled.
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::key_group::KeySelector;
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
+use streamkeeper_dataflow::store::{CapturedState, ChunkReader, captured_parts};
+
+use super::buffer::RowBuffer;
+use super::joiner::{JoinInput, Joiner};
+use super::{BuildRows, JoinState};
+use crate::keys::HashKeys;
+use crate::parts::coalesced;
+
+/// The name of the state with the build rows. After a broadcast, every subtask restores all of it.
+pub const BUILD_STATE: &str = "hash-join-build";
+const PROBE_STATE: &str = "hash-join-probe";
+
+/// The position of a subtask among those that write the operator's state.
+pub(super) struct StateOwner {
+    first_key_group: u16,
+    parallelism: usize,
+    max_parallelism: u16,
+}
+
+impl StateOwner {
+    pub(super) fn new(context: &OperatorContext) -> Self {
+        Self {
+            first_key_group: context.key_groups.start,
+            parallelism: context.parallelism,
+            max_parallelism: context.max_parallelism,
+        }
+    }
+
+    /// Whether the subtask must retain the build rows after its own input has ended.
+    pub(super) fn checkpoints_for_others(&self, joiner: &Joiner) -> bool {
+        joiner.spec.is_broadcast && self.first_key_group == 0 && self.parallelism > 1
+    }
+}
+
+/// Assigns all rows to one key group.
+struct FixedKeyGroup(u16);
+
+impl KeySelector<RecordBatch> for FixedKeyGroup {
+    fn hash(&self, batch: &RecordBatch, hashes: &mut Vec<u64>) -> OperatorResult<()> {
+        hashes.clear();
+        hashes.resize(batch.num_rows(), u64::from(self.0) << 32);
+        Ok(())
+    }
+}
+
+pub(super) fn snapshot(joiner: &Joiner, state: &JoinState) -> OperatorResult<SnapshotFn> {
+    let StateOwner { first_key_group, max_parallelism, .. } = state.owner;
+    let capture = |name, input: &JoinInput, rows: ChunkReader<RecordBatch>| -> CapturedState {
+        let rows = coalesced(vec![rows]);
+        if joiner.spec.is_broadcast {
+            captured_parts(name, input.fingerprint.clone(), FixedKeyGroup(first_key_group), rows)
+        } else {
+            captured_parts(name, input.fingerprint.clone(), HashKeys::new(input.keys.clone()), rows)
+        }
+    };
+
+    let mut states = vec![capture(PROBE_STATE, &joiner.probe, state.probe.reader())];
+    if !joiner.spec.is_broadcast || first_key_group == 0 {
+        let rows = match &state.build {
+            BuildRows::Buffered(rows) => rows.reader(),
+            BuildRows::Indexed(table) => table.reader(joiner)?,
+        };
+        states.push(capture(BUILD_STATE, &joiner.build, rows));
+    }
+    Ok(Box::new(move |writer| states.into_iter().try_for_each(|write| write(writer, max_parallelism))))
+}
+
+pub(super) fn restore(
+    joiner: &Joiner,
+    context: &OperatorContext,
+    build: &mut RowBuffer,
+    probe: &mut RowBuffer,
+) -> OperatorResult<()> {
+    // Requesting the subtask's own share also marks the state as used.
+    let mut own_rows = context.restored.rows(BUILD_STATE, &joiner.build.fingerprint)?;
+    if joiner.spec.is_broadcast {
+        let segments = context.segments.iter().filter(|segment| segment.uid == context.uid);
+        let all = RestoredState::share(segments, 0, 1, |_| true)?;
+        all.rows(BUILD_STATE, &joiner.build.fingerprint)?.try_for_each(|batch| build.push(batch?))?;
+    } else {
+        own_rows.try_for_each(|batch| build.push(batch?))?;
+    }
+
+    context.restored.rows(PROBE_STATE, &joiner.probe.fingerprint)?.try_for_each(|batch| probe.push(batch?))
+}

@@ -1,0 +1,269 @@
+//! Finds the build rows of a key. The row numbers are sorted by key, so the rows of a key are one span of them.
+//!
+//! Integer keys from a narrow range need no hashing: a bitmap rejects absent keys, and a key's rank in the bitmap
+//! numbers it. That takes under two bits per possible key, so it stays in the CPU caches where a hash table would
+//! not.
+//!
+//! Invariant: a key that contains NULL has no span. Its build rows follow all others.
+
+use arrow::array::{Array, ArrayRef};
+use arrow::buffer::NullBuffer;
+use streamkeeper_dataflow::{OperatorResult, interrupt};
+
+use crate::integer_columns::widen;
+use crate::join::output::OUTPUT_ROWS;
+use crate::keys::{GroupTable, NO_GROUP};
+
+/// A bitmap is used if it has at most this many bits per row, or [`SMALL_BITMAP_BITS`] in all.
+const MAX_BITS_PER_ROW: u64 = 128;
+const SMALL_BITMAP_BITS: u64 = 1 << 20;
+
+/// The candidates of one probe row: a range of positions in [`KeyIndex::rows`].
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Span {
+    pub(super) probe_row: u32,
+    pub(super) start: u32,
+    pub(super) end: u32,
+}
+
+impl Span {
+    pub(super) fn is_empty(self) -> bool {
+        self.start >= self.end
+    }
+}
+
+/// A set of integers that numbers its members in ascending order.
+struct RankedBitmap {
+    min: i64,
+    /// The offset of a bit that is never set, to which keys out of range are mapped.
+    end: u64,
+    words: Vec<u64>,
+    /// The number of members before each word.
+    ranks: Vec<u32>,
+    len: usize,
+}
+
+impl RankedBitmap {
+    /// Returns `None` if the keys are too sparse.
+    fn new(keys: impl Iterator<Item = i64> + Clone, row_count: usize) -> Option<Self> {
+        let (min, max) =
+            keys.clone().fold((i64::MAX, i64::MIN), |(min, max), key| (min.min(key), max.max(key)));
+        let end = if min > max { 0 } else { max.abs_diff(min).checked_add(1)? };
+        if end > SMALL_BITMAP_BITS.max(MAX_BITS_PER_ROW * row_count as u64) {
+            return None;
+        }
+
+        let mut words = vec![0_u64; end as usize / 64 + 1];
+        for key in keys {
+            let offset = key.abs_diff(min);
+            words[offset as usize / 64] |= 1 << (offset % 64);
+        }
+
+        let mut len = 0;
+        let mut ranks = Vec::with_capacity(words.len());
+        for word in &words {
+            ranks.push(len);
+            len += word.count_ones();
+        }
+        Some(Self { min, end, words, ranks, len: len as usize })
+    }
+
+    #[inline]
+    fn offset(&self, key: i64) -> usize {
+        (key.wrapping_sub(self.min) as u64).min(self.end) as usize
+    }
+
+    #[inline]
+    fn contains(&self, key: i64) -> bool {
+        let offset = self.offset(key);
+        (self.words[offset / 64] >> (offset % 64)) & 1 == 1
+    }
+
+    /// The number of members below `key`.
+    #[inline]
+    fn rank(&self, key: i64) -> u32 {
+        let offset = self.offset(key);
+        self.ranks[offset / 64] + (self.words[offset / 64] & !(u64::MAX << (offset % 64))).count_ones()
+    }
+}
+
+/// Numbers the distinct keys.
+enum KeyIds {
+    Ranked(RankedBitmap),
+    Hashed(Box<GroupTable>),
+}
+
+impl KeyIds {
+    /// Also returns the id of each row, which is arbitrary for the rows in `nulls`.
+    fn new(
+        keys: &[ArrayRef],
+        nulls: Option<&NullBuffer>,
+        row_count: usize,
+    ) -> OperatorResult<(Self, Vec<u32>)> {
+        if let [key] = keys
+            && let Some(values) = widen(key)
+        {
+            let valid_rows = (0..row_count).filter(|row| nulls.is_none_or(|nulls| nulls.is_valid(*row)));
+            if let Some(bitmap) = RankedBitmap::new(valid_rows.map(|row| values[row]), row_count) {
+                let ids = values.iter().map(|key| bitmap.rank(*key)).collect();
+                return Ok((Self::Ranked(bitmap), ids));
+            }
+        }
+
+        let types: Vec<_> = keys.iter().map(|key| key.data_type().clone()).collect();
+        let mut table = GroupTable::new(&types)?;
+        let mut ids = Vec::with_capacity(row_count);
+        let mut chunk_ids = Vec::new();
+        for start in (0..row_count).step_by(OUTPUT_ROWS) {
+            interrupt::check()?;
+            let length = OUTPUT_ROWS.min(row_count - start);
+            let chunk: Vec<_> = keys.iter().map(|key| key.slice(start, length)).collect();
+            table.intern(&chunk, length, &mut chunk_ids)?;
+            ids.extend_from_slice(&chunk_ids);
+        }
+        Ok((Self::Hashed(Box::new(table)), ids))
+    }
+
+    fn len(&self) -> usize {
+        match self {
+            Self::Ranked(bitmap) => bitmap.len,
+            Self::Hashed(table) => table.capacity(),
+        }
+    }
+
+    /// The span `id..id + 1` of each row whose key has an id.
+    fn lookup(&self, keys: &[ArrayRef], row_count: usize) -> OperatorResult<Vec<Span>> {
+        let span = |probe_row, id| Span { probe_row, start: id, end: id + 1 };
+        match self {
+            Self::Ranked(bitmap) => {
+                let values = widen(&keys[0]).unwrap_or_default();
+                debug_assert_eq!(values.len(), row_count, "the keys of both inputs have the same type");
+                let found = rows_where(&values, |key| bitmap.contains(key));
+                Ok(found.into_iter().map(|row| span(row, bitmap.rank(values[row as usize]))).collect())
+            }
+            Self::Hashed(table) => {
+                let mut ids = Vec::new();
+                table.lookup(keys, row_count, &mut ids)?;
+                let found = rows_where(&ids, |id| id != NO_GROUP);
+                Ok(found.into_iter().map(|row| span(row, ids[row as usize])).collect())
+            }
+        }
+    }
+}
+
+/// The positions of the values that satisfy `predicate`, found without branches.
+fn rows_where<T: Copy>(values: &[T], predicate: impl Fn(T) -> bool) -> Vec<u32> {
+    let mut rows = vec![0; values.len()];
+    let mut count = 0;
+    for (row, value) in values.iter().enumerate() {
+        rows[count] = row as u32;
+        count += usize::from(predicate(*value));
+    }
+    rows.truncate(count);
+    rows
+}
+
+/// The rows in which any of the columns is NULL.
+fn null_rows(columns: &[ArrayRef]) -> Option<NullBuffer> {
+    let union = |all: Option<NullBuffer>, column: &ArrayRef| {
+        NullBuffer::union(all.as_ref(), column.logical_nulls().as_ref())
+    };
+    columns.iter().fold(None, union).filter(|nulls| nulls.null_count() > 0)
+}
+
+/// An index of the build rows by their key. Without key columns, all rows have the same key.
+pub(super) struct KeyIndex {
+    ids: KeyIds,
+    /// The first position of each id, and one more entry. Empty if every id has one row.
+    starts: Vec<u32>,
+    /// The row numbers, sorted by key id.
+    pub(super) rows: Vec<u32>,
+    /// The position of the first row with a NULL key.
+    nulls_start: u32,
+    longest_span: usize,
+}
+
+impl KeyIndex {
+    pub(super) fn new(keys: &[ArrayRef], row_count: usize) -> OperatorResult<Self> {
+        let nulls = null_rows(keys);
+        let (ids, mut row_ids) = KeyIds::new(keys, nulls.as_ref(), row_count)?;
+        let id_count = ids.len();
+        if let Some(nulls) = &nulls {
+            (!nulls.inner()).set_indices().for_each(|row| row_ids[row] = id_count as u32);
+        }
+
+        // A counting sort. It leaves each entry of `starts` at the first position of its id.
+        let mut starts = vec![0_u32; id_count + 1];
+        row_ids.iter().for_each(|id| starts[*id as usize] += 1);
+        let is_unique = starts[..id_count].iter().all(|count| *count == 1);
+        let longest_span = starts[..id_count].iter().copied().max().unwrap_or(0) as usize;
+        let mut end = 0;
+        for entry in &mut starts {
+            end += *entry;
+            *entry = end;
+        }
+
+        let mut rows = vec![0; row_count];
+        for (row, id) in row_ids.iter().enumerate().rev() {
+            let start = &mut starts[*id as usize];
+            *start -= 1;
+            rows[*start as usize] = row as u32;
+        }
+
+        let nulls_start = starts[id_count];
+        if is_unique {
+            starts = Vec::new();
+        }
+        Ok(Self { ids, starts, rows, nulls_start, longest_span })
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        let ids = match &self.ids {
+            KeyIds::Ranked(bitmap) => size_of_val(&bitmap.words[..]) + size_of_val(&bitmap.ranks[..]),
+            KeyIds::Hashed(table) => table.bytes(0),
+        };
+        ids + size_of_val(&self.starts[..]) + size_of_val(&self.rows[..])
+    }
+
+    /// The largest number of rows with one key.
+    pub(super) fn longest_span(&self) -> usize {
+        self.longest_span
+    }
+
+    /// Sorts the rows of each key.
+    pub(super) fn sort_spans_by<K: Ord>(&mut self, sort_key: impl Fn(u32) -> K) {
+        for span in self.starts.windows(2) {
+            self.rows[span[0] as usize..span[1] as usize].sort_unstable_by_key(|row| sort_key(*row));
+        }
+    }
+
+    /// The span of each probe row that has candidates, in order.
+    pub(super) fn lookup(&self, keys: &[ArrayRef], row_count: usize) -> OperatorResult<Vec<Span>> {
+        let mut spans = self.ids.lookup(keys, row_count)?;
+        if let Some(nulls) = null_rows(keys) {
+            spans.retain(|span| nulls.is_valid(span.probe_row as usize));
+        }
+
+        if !self.starts.is_empty() {
+            for span in &mut spans {
+                span.start = self.starts[span.start as usize];
+                span.end = self.starts[span.end as usize];
+            }
+        }
+        Ok(spans)
+    }
+
+    /// Like [`Self::lookup`], but NULL matches every key, as in NOT IN. The spans are in no order, and a row can
+    /// have two.
+    pub(super) fn lookup_null_aware(&self, keys: &[ArrayRef], row_count: usize) -> OperatorResult<Vec<Span>> {
+        let mut spans = self.lookup(keys, row_count)?;
+        let nulls = null_rows(keys);
+        let null_span = |row: usize| {
+            let is_null = nulls.as_ref().is_some_and(|nulls| nulls.is_null(row));
+            let start = if is_null { 0 } else { self.nulls_start };
+            Span { probe_row: row as u32, start, end: self.rows.len() as u32 }
+        };
+        spans.extend((0..row_count).map(null_span).filter(|span| !span.is_empty()));
+        Ok(spans)
+    }
+}

@@ -1,0 +1,205 @@
+//! The hash join of two bounded, insert-only inputs. It stores the *build* input, and streams the *probe* input
+//! past it.
+//!
+//! The task normally holds the probe input back until the build input has ended. Where it cannot, early probe
+//! rows are [buffered](buffer). If the build rows do not fit in memory, all probe rows are buffered, and both
+//! inputs are [joined in partitions](partitioned) at the end.
+//!
+//! - [`table`]: joins probe rows with build rows in memory, by a [`key_index`] and a [`range_index`]
+//! - [`joiner`]: the rows that each join kind emits; [`checkpoint`]: snapshots and restores
+//!
+//! Invariants: the output is insert-only, and does not depend on how the inputs interleave. The watermark is held
+//! back until the last row has been emitted.
+
+mod buffer;
+mod checkpoint;
+mod joiner;
+mod key_index;
+mod partitioned;
+mod range_index;
+mod table;
+#[cfg(test)]
+mod tests;
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::spill::memory::MemoryShare;
+use streamkeeper_dataflow::state::SnapshotFn;
+use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use self::buffer::RowBuffer;
+pub use self::checkpoint::BUILD_STATE;
+use self::checkpoint::StateOwner;
+use self::joiner::Joiner;
+use self::partitioned::PartitionedJoin;
+use self::table::BuildTable;
+use crate::account::{Footprint, SqlOperator};
+use crate::expr::ExprRef;
+use crate::spec::{JoinSide, JoinSpec};
+
+/// Specification of a [`HashJoin`].
+#[derive(Debug, Clone)]
+pub struct HashJoinSpec {
+    /// The keys, condition and output.
+    pub join: JoinSpec,
+    /// The input that is stored.
+    pub build: JoinSide,
+    /// Every subtask receives all build rows. The join kind must emit them only in pairs.
+    pub is_broadcast: bool,
+    /// The position of each output column among the left and right columns. `None` emits a placeholder for a
+    /// column that the consumer does not read.
+    pub output_columns: Vec<Option<usize>>,
+    /// The operands of NOT IN, in a semi or anti join without keys.
+    pub not_in: Option<NotInOperands>,
+    /// Inequalities that the condition implies. The first two are indexed.
+    pub ranges: Vec<RangeCondition>,
+}
+
+/// Two values of one type. The join's condition implies that they are equal, or that one is NULL.
+#[derive(Debug, Clone)]
+pub struct NotInOperands {
+    /// The value of a build row.
+    pub build: ExprRef,
+    /// The value of a probe row.
+    pub probe: ExprRef,
+}
+
+/// The bounds that a probe row sets for a number or time in the build rows.
+#[derive(Debug, Clone)]
+pub struct RangeCondition {
+    /// The value of a build row.
+    pub value: ExprRef,
+    /// At least one bound, in the unit and scale of `value`.
+    pub bounds: Vec<RangeBound>,
+}
+
+/// One bound of a [`RangeCondition`].
+#[derive(Debug, Clone)]
+pub struct RangeBound {
+    /// The bound of a probe row.
+    pub limit: ExprRef,
+    /// Whether it is an upper bound.
+    pub is_upper: bool,
+    /// Whether a value that equals the bound is out of range.
+    pub is_strict: bool,
+}
+
+/// The hash join operator.
+pub struct HashJoin {
+    joiner: Joiner,
+    /// `None` until the operator is opened.
+    state: Option<JoinState>,
+}
+
+struct JoinState {
+    /// The account of which the buffers and the table are parts.
+    share: MemoryShare,
+    owner: StateOwner,
+    build: BuildRows,
+    /// The probe rows that have not been joined yet.
+    probe: RowBuffer,
+}
+
+enum BuildRows {
+    /// The build input has not ended, or is too large for one table.
+    Buffered(RowBuffer),
+    Indexed(Box<BuildTable>),
+}
+
+impl HashJoin {
+    /// Creates a hash join.
+    pub fn new(spec: HashJoinSpec) -> Self {
+        Self { joiner: Joiner::new(spec), state: None }
+    }
+}
+
+fn opened(state: &mut Option<JoinState>) -> OperatorResult<&mut JoinState> {
+    state.as_mut().ok_or_else(|| OperatorError::fatal("the hash join was called before it was opened"))
+}
+
+impl JoinState {
+    /// Indexes the complete build input if it fits in memory, and joins the buffered probe rows.
+    fn end_build(&mut self, joiner: &Joiner, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let BuildRows::Buffered(rows) = &mut self.build else { return Ok(()) };
+        if !BuildTable::fits(joiner, rows, &self.share) {
+            return Ok(());
+        }
+
+        let mut table = BuildTable::new(joiner, rows.take_batches()?, self.share.beside())?;
+        self.probe.drain(&mut |batch| table.probe_once(joiner, &batch, out))?;
+        self.build = BuildRows::Indexed(Box::new(table));
+        Ok(())
+    }
+}
+
+impl SqlOperator for HashJoin {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::managed(self.state.as_ref().map(|state| &state.share))
+    }
+}
+
+impl Operator<RecordBatch, RecordBatch> for HashJoin {
+    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        let share = MemoryShare::new(context.memory.clone());
+        let mut build = RowBuffer::new(&share);
+        let mut probe = RowBuffer::new(&share);
+        checkpoint::restore(&self.joiner, context, &mut build, &mut probe)?;
+
+        let owner = StateOwner::new(context);
+        self.state = Some(JoinState { share, owner, build: BuildRows::Buffered(build), probe });
+        Ok(())
+    }
+
+    fn on_batch(
+        &mut self,
+        input: usize,
+        batch: RecordBatch,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let joiner = &self.joiner;
+        let state = opened(&mut self.state)?;
+        match (&mut state.build, input == joiner.build.input) {
+            (BuildRows::Indexed(table), false) => table.probe_once(joiner, &batch, out),
+            (BuildRows::Buffered(_), false) => state.probe.push(joiner.probe.to_stored(&batch)?),
+            (BuildRows::Buffered(rows), true) => rows.push(joiner.build.to_stored(&batch)?),
+            (BuildRows::Indexed(_), true) => {
+                Err(OperatorError::fatal("the hash join received a build row after the end of that input"))
+            }
+        }
+    }
+
+    fn on_input_end(&mut self, input: usize, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        if input != self.joiner.build.input {
+            return Ok(());
+        }
+        opened(&mut self.state)?.end_build(&self.joiner, out)
+    }
+
+    fn on_watermark(&mut self, _: Timestamp, _: &mut dyn Output<RecordBatch>) -> OperatorResult<Timestamp> {
+        Ok(MIN_WATERMARK)
+    }
+
+    fn snapshot(&mut self, _: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        Ok(Some(checkpoint::snapshot(&self.joiner, opened(&mut self.state)?)?))
+    }
+
+    fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let joiner = &self.joiner;
+        let state = opened(&mut self.state)?;
+        state.end_build(joiner, out)?;
+
+        match &mut state.build {
+            BuildRows::Indexed(table) => table.finish(joiner, out)?,
+            BuildRows::Buffered(build) => {
+                PartitionedJoin::new(joiner, &state.share, out).join(build, &mut state.probe)?;
+            }
+        }
+
+        if !state.owner.checkpoints_for_others(joiner) {
+            state.build = BuildRows::Buffered(RowBuffer::new(&state.share));
+        }
+        out.watermark(MAX_WATERMARK)
+    }
+}

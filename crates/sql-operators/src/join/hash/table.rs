@@ -1,0 +1,410 @@
+//! Joins probe rows with build rows that are in memory.
+//!
+//! The indexes give each probe row a span of candidates. Candidates are paired with their probe rows a batch at a
+//! time, and the condition is evaluated once per batch. A semi or anti join stops looking at a row once it has
+//! matched.
+//!
+//! Invariant: pairs and unmatched probe rows are emitted in the order of the probe rows.
+
+use std::sync::Arc;
+
+use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch};
+use arrow::compute::concat;
+use streamkeeper_dataflow::batch::{MAX_BATCH_BYTES, Rows};
+use streamkeeper_dataflow::operator::Output;
+use streamkeeper_dataflow::spill::memory::MemoryShare;
+use streamkeeper_dataflow::store::ChunkReader;
+use streamkeeper_dataflow::{OperatorResult, interrupt};
+
+use super::buffer::RowBuffer;
+use super::joiner::{Joiner, SingleRows, SourceRows, new_batch};
+use super::key_index::{KeyIndex, Span};
+use super::range_index::{LOWEST, MaxTree, Ordinal, SortedValues, bound_tree, thresholds};
+use crate::calc::failed;
+use crate::expr::ExprRef;
+use crate::gather::NO_ROW;
+use crate::join::output::OUTPUT_ROWS;
+use crate::keys::key_columns;
+
+/// A table of this size is built even if memory is short.
+const MIN_TABLE_BYTES: usize = if cfg!(test) { 8 << 10 } else { 1 << 20 };
+
+/// The columns of a table are single arrays, whose offsets have 32 bits.
+const MAX_TABLE_BYTES: usize = i32::MAX as usize;
+
+/// The estimated memory of the indexes, for each build row.
+const KEY_INDEX_BYTES: usize = 32;
+const RANGE_INDEX_BYTES: usize = 80;
+
+/// Spans up to this length are scanned faster than they are searched.
+const MAX_SCANNED_SPAN: usize = if cfg!(test) { 4 } else { 32 };
+
+/// Evaluates an expression for all rows.
+pub(super) fn evaluate(expr: &ExprRef, batch: &RecordBatch) -> OperatorResult<ArrayRef> {
+    expr.eval(batch).and_then(|value| value.into_array(batch.num_rows())).map_err(failed)
+}
+
+/// Pairs of a probe row and a build row.
+#[derive(Default)]
+struct Pairs {
+    probe: Vec<u32>,
+    build: Vec<u32>,
+}
+
+impl Pairs {
+    fn with_capacity(capacity: usize) -> Self {
+        Self { probe: Vec::with_capacity(capacity), build: Vec::with_capacity(capacity) }
+    }
+
+    fn len(&self) -> usize {
+        self.probe.len()
+    }
+
+    #[inline]
+    fn push(&mut self, probe_row: u32, build_row: u32) {
+        self.probe.push(probe_row);
+        self.build.push(build_row);
+    }
+
+    /// Adds a pair with [`NO_ROW`] for each unmatched probe row in `start..end`, in order.
+    fn pad(self, start: u32, end: u32, matched: &[bool]) -> Self {
+        let mut padded = Self::with_capacity(self.len().max((end - start) as usize));
+        let mut pairs = self.probe.into_iter().zip(self.build).peekable();
+        for row in start..end {
+            if !matched[row as usize] {
+                padded.push(row, NO_ROW);
+            }
+            while let Some((_, build_row)) = pairs.next_if(|(probe_row, _)| *probe_row == row) {
+                padded.push(row, build_row);
+            }
+        }
+        pairs.for_each(|(probe_row, build_row)| padded.push(probe_row, build_row));
+        padded
+    }
+}
+
+/// A batch of probe rows, and their remaining candidates.
+struct Probe<'a> {
+    rows: SourceRows,
+    spans: Vec<Span>,
+    /// The value that a candidate of each row must reach in the table's tree. Empty if any value will do.
+    thresholds: Vec<Ordinal>,
+    /// Whether each row has matched. It is maintained only if the join emits single probe rows.
+    matched: &'a mut [bool],
+}
+
+/// Build rows in memory, with their indexes.
+pub(super) struct BuildTable {
+    rows: SourceRows,
+    index: KeyIndex,
+    /// The values of the first range condition, if it is indexed.
+    sorted_values: Option<SortedValues>,
+    /// Skips the positions that miss the second range condition, and those that need no further match.
+    tree: Option<MaxTree>,
+    /// The position of each row, if matched rows are removed from `tree`.
+    positions: Vec<u32>,
+    /// Whether each row has matched. Empty unless the join emits single build rows.
+    matched: Vec<bool>,
+    _share: MemoryShare,
+}
+
+impl BuildTable {
+    /// The memory that a table of rows with `data_bytes` would need.
+    pub(super) fn estimated_bytes(joiner: &Joiner, row_count: usize, data_bytes: usize) -> usize {
+        let range_bytes = if joiner.spec.ranges.is_empty() { 0 } else { RANGE_INDEX_BYTES };
+        data_bytes + row_count * (KEY_INDEX_BYTES + range_bytes)
+    }
+
+    /// The size up to which `holder` may build a table while the memory budget is exhausted.
+    pub(super) fn guaranteed_bytes(holder: &MemoryShare) -> usize {
+        holder.part().clamp(MIN_TABLE_BYTES, MAX_TABLE_BYTES / 2)
+    }
+
+    /// Whether `holder` has the memory to turn `rows` into one table.
+    pub(super) fn fits(joiner: &Joiner, rows: &RowBuffer, holder: &MemoryShare) -> bool {
+        let bytes = Self::estimated_bytes(joiner, rows.row_count(), rows.data_bytes());
+        let memory = holder.memory();
+        let has_room = memory.used() + bytes.saturating_sub(rows.resident_bytes()) <= memory.limit();
+        bytes <= Self::guaranteed_bytes(holder) || (has_room && bytes <= MAX_TABLE_BYTES)
+    }
+
+    /// Indexes stored build rows, and charges them to `share`.
+    pub(super) fn new(
+        joiner: &Joiner,
+        batches: Vec<RecordBatch>,
+        mut share: MemoryShare,
+    ) -> OperatorResult<Self> {
+        let row_count = batches.iter().map(RecordBatch::num_rows).sum();
+        share.is_too_large(Self::estimated_bytes(
+            joiner,
+            row_count,
+            batches.iter().map(Rows::num_bytes).sum(),
+        ));
+        share.check_growth(0)?;
+
+        let spec = &joiner.spec;
+        let batch = concatenate(joiner, batches, row_count)?;
+        let keys = match &spec.not_in {
+            Some(operands) => vec![evaluate(&operands.build, &batch)?],
+            None => key_columns(&batch, &joiner.build.keys)?,
+        };
+        let mut index = KeyIndex::new(&keys, row_count)?;
+
+        let has_long_spans = index.longest_span() > MAX_SCANNED_SPAN;
+        let ranges = if has_long_spans { &spec.ranges[..] } else { &[] };
+        let sorted_values =
+            ranges.first().map(|range| SortedValues::new(range, &batch, &mut index)).transpose()?;
+        let mut tree = ranges.get(1).map(|range| bound_tree(range, &batch, &index)).transpose()?;
+
+        let mut matched = Vec::new();
+        if joiner.build.stores_matches {
+            matched.extend(batch.column(batch.num_columns() - 1).as_boolean().values());
+        }
+
+        let mut positions = Vec::new();
+        if joiner.build.stores_matches && !joiner.emits_pairs() && (has_long_spans || spec.not_in.is_some()) {
+            tree.get_or_insert_with(|| MaxTree::new(std::iter::repeat_n(0, row_count)));
+            positions.resize(row_count, 0);
+            (0..).zip(&index.rows).for_each(|(position, row)| positions[*row as usize] = position);
+        }
+
+        let range_bytes =
+            sorted_values.as_ref().map_or(0, SortedValues::bytes) + tree.as_ref().map_or(0, MaxTree::bytes);
+        let flag_bytes = matched.len() + size_of_val(&positions[..]);
+        share.is_too_large(batch.num_bytes() + index.bytes() + range_bytes + flag_bytes);
+        Ok(Self {
+            rows: SourceRows::new(batch),
+            index,
+            sorted_values,
+            tree,
+            positions,
+            matched,
+            _share: share,
+        })
+    }
+
+    /// A snapshot of the stored rows with their current match flags, which another thread can read.
+    pub(super) fn reader(&self, joiner: &Joiner) -> OperatorResult<ChunkReader<RecordBatch>> {
+        let row_count = self.rows.batch.num_rows();
+        let mut columns = self.rows.batch.columns().to_vec();
+        if joiner.build.stores_matches {
+            columns.pop();
+            columns.push(Arc::new(BooleanArray::new(self.matched[..].into(), None)));
+        }
+
+        let batch = new_batch(&joiner.build.stored_schema, columns, row_count)?;
+        let row_bytes = batch.num_bytes() / row_count.max(1) + 1;
+        let step = (MAX_BATCH_BYTES / row_bytes).clamp(1, OUTPUT_ROWS);
+        Ok(Box::new(move |emit| {
+            (0..row_count)
+                .step_by(step)
+                .try_for_each(|start| emit(batch.slice(start, step.min(row_count - start))))
+        }))
+    }
+
+    /// Joins probe rows that meet no other table.
+    pub(super) fn probe_once(
+        &mut self,
+        joiner: &Joiner,
+        batch: &RecordBatch,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        self.probe(joiner, batch, &mut vec![false; batch.num_rows()], true, out)
+    }
+
+    /// Joins probe rows, and records in `matched` which have matched this table or an earlier one. Single probe
+    /// rows are emitted only by the last table.
+    pub(super) fn probe(
+        &mut self,
+        joiner: &Joiner,
+        batch: &RecordBatch,
+        matched: &mut [bool],
+        is_last_table: bool,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        interrupt::check()?;
+        let spec = &joiner.spec;
+        let mut spans = match &spec.not_in {
+            Some(operands) => {
+                self.index.lookup_null_aware(&[evaluate(&operands.probe, batch)?], batch.num_rows())?
+            }
+            None => self.index.lookup(&key_columns(batch, &joiner.probe.keys)?, batch.num_rows())?,
+        };
+        if spans.is_empty() && joiner.probe.single_rows == SingleRows::None {
+            return Ok(());
+        }
+
+        let mut tree_thresholds = Vec::new();
+        if let Some(values) = &self.sorted_values {
+            values.narrow(&spec.ranges[0], batch, &mut spans)?;
+            if let Some(range) = spec.ranges.get(1) {
+                tree_thresholds = thresholds(range, batch)?;
+            }
+        }
+
+        let mut probe =
+            Probe { rows: SourceRows::new(batch.clone()), spans, thresholds: tree_thresholds, matched };
+        if joiner.emits_pairs() {
+            let pads = is_last_table && joiner.probe.single_rows == SingleRows::Unmatched;
+            return self.emit_pairs(joiner, &mut probe, pads, out);
+        }
+        if joiner.build.stores_matches {
+            return self.mark_build_rows(joiner, &mut probe);
+        }
+
+        self.mark_probe_rows(joiner, &mut probe)?;
+        if !is_last_table {
+            return Ok(());
+        }
+        joiner.emit(None, Some(probe.rows.select(&joiner.probe.single_rows.select(probe.matched))), out)
+    }
+
+    /// Emits the single build rows, after all probe rows.
+    pub(super) fn finish(&self, joiner: &Joiner, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        joiner.emit(Some(self.rows.select(&joiner.build.single_rows.select(&self.matched))), None, out)
+    }
+
+    /// Takes up to `quota` candidates from each span, starting at `*next_span`, until they fill a batch.
+    fn next_candidates(&self, probe: &mut Probe<'_>, next_span: &mut usize, quota: usize) -> Pairs {
+        let mut pairs = Pairs::with_capacity(OUTPUT_ROWS.min(probe.spans.len() - *next_span));
+        while pairs.len() < OUTPUT_ROWS
+            && let Some(span) = probe.spans.get_mut(*next_span)
+        {
+            let room = OUTPUT_ROWS - pairs.len();
+            self.take_candidates(span, &probe.thresholds, quota.min(room), &mut pairs);
+            *next_span += usize::from(span.is_empty() || quota <= room);
+        }
+        pairs
+    }
+
+    /// Moves up to `limit` candidates from the front of the nonempty `span` to `pairs`.
+    #[inline]
+    fn take_candidates(&self, span: &mut Span, thresholds: &[Ordinal], limit: usize, pairs: &mut Pairs) {
+        let Some(tree) = &self.tree else {
+            let end = (span.end as usize).min(span.start as usize + limit);
+            match &self.index.rows[span.start as usize..end] {
+                [only] => pairs.push(span.probe_row, *only),
+                rows => {
+                    pairs.build.extend_from_slice(rows);
+                    pairs.probe.resize(pairs.build.len(), span.probe_row);
+                }
+            }
+            span.start = end as u32;
+            return;
+        };
+
+        let threshold = thresholds.get(span.probe_row as usize).copied().unwrap_or(LOWEST);
+        let full_length = pairs.len() + limit;
+        while pairs.len() < full_length && !span.is_empty() {
+            let Some(position) = tree.find(*span, threshold) else {
+                span.start = span.end;
+                break;
+            };
+            pairs.push(span.probe_row, self.index.rows[position as usize]);
+            span.start = position + 1;
+        }
+    }
+
+    /// The candidates that satisfy the join's condition.
+    fn matches(&self, joiner: &Joiner, probe: &Probe<'_>, pairs: Pairs) -> OperatorResult<Pairs> {
+        interrupt::check()?;
+        if !joiner.has_condition() {
+            return Ok(pairs);
+        }
+
+        let accepted = joiner.accepted(self.rows.select(&pairs.build), probe.rows.select(&pairs.probe))?;
+        let select = |rows: &[u32]| accepted.iter().map(|pair| rows[*pair]).collect();
+        Ok(Pairs { probe: select(&pairs.probe), build: select(&pairs.build) })
+    }
+
+    /// Emits all matching pairs. With `pads`, it also emits the unmatched probe rows.
+    fn emit_pairs(
+        &mut self,
+        joiner: &Joiner,
+        probe: &mut Probe<'_>,
+        pads: bool,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let row_count = probe.matched.len() as u32;
+        let mut next_span = 0;
+        let mut first_open_row = 0;
+        while first_open_row < row_count {
+            let candidates = self.next_candidates(probe, &mut next_span, usize::MAX);
+            let mut pairs = self.matches(joiner, probe, candidates)?;
+            if joiner.build.stores_matches {
+                pairs.build.iter().for_each(|row| self.matched[*row as usize] = true);
+            }
+            if joiner.probe.single_rows != SingleRows::None {
+                pairs.probe.iter().for_each(|row| probe.matched[*row as usize] = true);
+            }
+
+            // The rows before the next span have no further candidates.
+            let closed_end = probe.spans.get(next_span).map_or(row_count, |span| span.probe_row);
+            if pads {
+                pairs = pairs.pad(first_open_row, closed_end, probe.matched);
+            }
+            first_open_row = closed_end;
+            joiner.emit(Some(self.rows.select(&pairs.build)), Some(probe.rows.select(&pairs.probe)), out)?;
+        }
+        Ok(())
+    }
+
+    /// Marks the probe rows that have a match. Each round tries twice as many candidates of the remaining rows.
+    fn mark_probe_rows(&self, joiner: &Joiner, probe: &mut Probe<'_>) -> OperatorResult<()> {
+        if !joiner.has_condition() {
+            probe.spans.iter().for_each(|span| probe.matched[span.probe_row as usize] = true);
+            return Ok(());
+        }
+
+        let mut quota = 1_usize;
+        loop {
+            probe.spans.retain(|span| !span.is_empty() && !probe.matched[span.probe_row as usize]);
+            if probe.spans.is_empty() {
+                return Ok(());
+            }
+
+            let mut next_span = 0;
+            while next_span < probe.spans.len() {
+                let candidates = self.next_candidates(probe, &mut next_span, quota);
+                for row in self.matches(joiner, probe, candidates)?.probe {
+                    probe.matched[row as usize] = true;
+                }
+            }
+            quota = OUTPUT_ROWS.min(2 * quota);
+        }
+    }
+
+    /// Marks the build rows that have a match.
+    fn mark_build_rows(&mut self, joiner: &Joiner, probe: &mut Probe<'_>) -> OperatorResult<()> {
+        let mut next_span = 0;
+        while next_span < probe.spans.len() {
+            let candidates = self.next_candidates(probe, &mut next_span, usize::MAX);
+            for row in self.matches(joiner, probe, candidates)?.build {
+                self.matched[row as usize] = true;
+                if let Some(tree) = &mut self.tree {
+                    tree.remove(self.positions[row as usize]);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Concatenates stored build rows one column at a time, so that only one column exists twice.
+fn concatenate(joiner: &Joiner, batches: Vec<RecordBatch>, row_count: usize) -> OperatorResult<RecordBatch> {
+    let schema = &joiner.build.stored_schema;
+    if batches.is_empty() {
+        return Ok(RecordBatch::new_empty(Arc::clone(schema)));
+    }
+
+    let mut pieces = vec![Vec::with_capacity(batches.len()); schema.fields().len()];
+    for batch in batches {
+        pieces.iter_mut().zip(batch.columns()).for_each(|(pieces, column)| pieces.push(Arc::clone(column)));
+    }
+
+    let mut columns = Vec::new();
+    for pieces in pieces {
+        columns.push(concat(&pieces.iter().map(AsRef::as_ref).collect::<Vec<&dyn Array>>())?);
+    }
+    new_batch(schema, columns, row_count)
+}
