@@ -66,12 +66,12 @@ def run_process(command: Sequence[str | Path], output: Path, limit_s: int) -> tu
 
 
 class Streamkeeper:
-    def __init__(self, settings: Settings) -> None:
-        self.binary, self.report = settings.binary, settings.directory / "report.json"
+    def __init__(self, settings: Settings, *flags: str) -> None:
+        self.binary, self.report, self.flags = settings.binary, settings.directory / "report.json", flags
 
     def run(self, script: str, output: Path = DISCARD, limit_s: int = DEFAULT_LIMIT_S) -> Usage:
         self.report.unlink(missing_ok=True)
-        usage, _ = run_process([self.binary, "sql", "--quiet", "--report", self.report, "-e", script], output, limit_s)
+        usage, _ = run_process([self.binary, "sql", "--quiet", *self.flags, "--report", self.report, "-e", script], output, limit_s)
         if usage.error or usage.timed_out:
             return usage
         # The peak that wait4 reports would include this process's memory at the time of the fork.

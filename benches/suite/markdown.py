@@ -40,21 +40,21 @@ def mib(value: float) -> str:
     return f"{value:,.0f}" if value else MISSING
 
 
-def ratio(row: Comparison) -> str:
+def ratio(row: Comparison, digits: int = 1) -> str:
     if row.ratio is None or row.theirs is None:
         return MISSING
-    return f"{'over ' * row.theirs.timed_out}{row.ratio:.1f}"
+    return f"{'over ' * row.theirs.timed_out}{row.ratio:.{digits}f}"
 
 
 def ratios(part: Part) -> list[float]:
     return [row.ratio for row in part.comparisons if row.ratio is not None]
 
 
-def ratio_summary(part: Part) -> str:
+def ratio_summary(part: Part, digits: int = 1) -> str:
     values = ratios(part)
     if not values:
         return "No query ran on both engines."
-    return f"The ratio is {min(values):.1f} to {max(values):.1f}, with a geometric mean of {statistics.geometric_mean(values):.1f}."
+    return f"The ratio is {min(values):.{digits}f} to {max(values):.{digits}f}, with a geometric mean of {statistics.geometric_mean(values):.{digits}f}."
 
 
 def failures(part: Part) -> list[str]:

@@ -10,7 +10,7 @@ from harness.paths import ROOT
 
 sys.path.append(str(ROOT))
 
-from benches.suite import changelog, engines, inputs, nexmark, publish, results
+from benches.suite import changelog, engines, inputs, nexmark, publish, results, tpch
 from benches.suite.results import Comparison, Environment, Part, Usage
 from benches.suite.settings import Settings
 
@@ -56,3 +56,17 @@ def test_nexmark_queries_run(binary, tmp_path):
     assert list(queries) == [f"q{number}" for number in range(23)]
     errors = {name: ours.run(nexmark.prepare(settings, ours, query, 500)).error for name, query in queries.items()}
     assert not {name: error for name, error in errors.items() if error}
+
+
+def test_tpch_results_are_compared_within_the_rounding_of_decimals():
+    assert tpch.compare("q", [["b", "2.00"], ["a", "0.333333"]], [["a", "0.3333333333"], ["b", "2"]]) == results.SAME
+    for theirs in [[], [["a", "0.33334"]], [["b", "0.333333"]], [["a", "0.333333"]] * 2]:
+        assert tpch.compare("q", [["a", "0.333333"]], theirs) == results.DIFFERENT
+
+
+def test_tpch_part_runs_and_fills_its_section(binary, tmp_path):
+    pytest.importorskip("duckdb_extension_tpch")
+    comparisons = []
+    other_engine = tpch.measure(Settings(binary, tmp_path, scale=0.001, only="q(1|15)$", flink_home=None, flink_everyday=""), comparisons.append)
+    assert [row.check for row in comparisons] == [results.SAME] * 4
+    assert "\n| q15 | " in publish.pages({"tpch": Part(ENVIRONMENT, other_engine, comparisons)})[publish.PAGE]
