@@ -201,7 +201,13 @@ where
         let sums: &dyn std::any::Any = &self.sums;
         let Some(sums) = sums.downcast_ref::<Vec<i128>>() else { return Ok(()) };
         const DECIMAL_OVERFLOW_LIMIT: u128 = 10u128.pow(38);
-        if groups.iter().any(|group| sums[*group as usize].unsigned_abs() >= DECIMAL_OVERFLOW_LIMIT) {
+        let overflows = |sum: &i128| sum.unsigned_abs() >= DECIMAL_OVERFLOW_LIMIT;
+        let has_overflow = if sums.len() < groups.len() {
+            sums.iter().any(overflows)
+        } else {
+            groups.iter().any(|group| overflows(&sums[*group as usize]))
+        };
+        if has_overflow {
             return Err(OperatorError::fatal(
                 "a SUM or AVG of decimals exceeds 38 digits; cast the argument to DOUBLE or to fewer digits",
             ));

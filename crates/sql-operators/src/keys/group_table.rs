@@ -5,8 +5,9 @@
 
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, AsArray, BinaryArray, StringArray, new_null_array};
+use arrow::array::{Array, ArrayRef, AsArray, BinaryArray, StringArray, UInt32Array, new_null_array};
 use arrow::buffer::NullBuffer;
+use arrow::compute::take;
 use arrow::datatypes::DataType as ArrowType;
 use arrow::row::{RowConverter, SortField};
 use foldhash::fast::RandomState;
@@ -18,6 +19,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use super::byte_keys::ByteKeys;
 use super::hash_columns;
 use super::interner::{IdAllocator, KeyInterner, KeyStorage};
+use super::repeats::Repeats;
 use crate::expr::equality::{holds_maps, in_order};
 use crate::integer_columns::{is_integer_like, narrow, widen};
 
@@ -196,6 +198,18 @@ impl GroupTable {
             ));
         }
 
+        let Some(repeats) = Repeats::find(keys, rows) else { return self.intern_each(keys, rows, ids) };
+        let representatives = UInt32Array::from(repeats.representatives);
+        let keys = keys.iter().map(|key| take(key, &representatives, None)).collect::<Result<Vec<_>, _>>()?;
+        let mut distinct_ids = Vec::new();
+        self.intern_each(&keys, representatives.len(), &mut distinct_ids)?;
+
+        ids.clear();
+        ids.extend(repeats.positions.iter().map(|position| distinct_ids[*position as usize]));
+        Ok(())
+    }
+
+    fn intern_each(&mut self, keys: &[ArrayRef], rows: usize, ids: &mut Vec<u32>) -> OperatorResult<()> {
         ids.clear();
         ids.resize(rows, 0);
         let next = &mut IdAllocator { free: &mut self.free, end: &mut self.end };
