@@ -12,7 +12,7 @@ use streamkeeper_flink_connectors::JarSettings;
 use crate::binder::settings::{EmitStrategy, FirePhase, QuerySettings};
 use crate::models::{MAX_CONCURRENCY, PredictOptions};
 use crate::operators::sink_kinds::{NestedEnforcer, NotNullEnforcer, TypeLengthEnforcer};
-use crate::physical::{SinkSettings, UpsertMaterialize, WriteAheadMode, WriteAheadSettings};
+use crate::physical::{AggregatePhases, SinkSettings, UpsertMaterialize, WriteAheadMode, WriteAheadSettings};
 use crate::plan::features::{Feature, PlanFeatures};
 use crate::udf::{java, python};
 use crate::zone::Zone;
@@ -23,6 +23,7 @@ pub const RESULT_MODE: &str = "sql-client.execution.result-mode";
 pub const RUNTIME_MODE: &str = "execution.runtime-mode";
 const DEFERRED_ERRORS_TIMEOUT: &str = "table.exec.deferred-errors.timeout";
 const MINI_BATCH: &str = "table.exec.mini-batch.enabled";
+const AGGREGATE_PHASES: &str = "table.optimizer.agg-phase-strategy";
 const STATE_TTL: &str = "table.exec.state.ttl";
 const PYTHON_EXECUTABLE: &str = "python.executable";
 const PYTHON_FILES: &str = "python.files";
@@ -341,8 +342,15 @@ pub const SETTINGS: &[Setting] = &[
     setting(
         MINI_BATCH,
         Kind::Boolean,
-        "false",
+        "",
         "`GROUP BY` emits [one change per key and batch](../sql/sql-changelogs.md#mini-batch), instead of one per row",
+    )
+    .otherwise("where the changes cannot be seen"),
+    setting(
+        AGGREGATE_PHASES,
+        Kind::OneOf(&["AUTO", "ONE_PHASE", "TWO_PHASE"]),
+        "AUTO",
+        "whether rows are [aggregated before a shuffle](../sql/sql-optimizer.md#local-aggregation)",
     ),
     // Each input batch is one mini-batch, so its latency and size are not configurable.
     ignored("table.exec.mini-batch.allow-latency"),
@@ -358,6 +366,7 @@ pub fn new() -> Config {
 pub(crate) fn was_unchecked(key: &str) -> bool {
     const PREFIXES: [&str; 3] = ["job.autoscaler.", "table.exec.async-scalar.", "table.exec.emit."];
     const KEYS: &[&str] = &[
+        AGGREGATE_PHASES,
         CDC_EVENTS_DUPLICATE,
         COLUMN_EXPANSION,
         FORCE_RECOMPILE,
@@ -414,9 +423,20 @@ pub(crate) fn deferred_errors_timeout(config: &Config) -> Duration {
     config.duration(DEFERRED_ERRORS_TIMEOUT)
 }
 
-/// Whether `table.exec.mini-batch.enabled` is true.
-pub(crate) fn is_mini_batch(config: &Config) -> bool {
-    has_value(config, MINI_BATCH, "true")
+/// The value of `table.exec.mini-batch.enabled`, if it is set.
+pub(crate) fn mini_batch(config: &Config) -> Option<bool> {
+    config.get(MINI_BATCH).map(|_| has_value(config, MINI_BATCH, "true"))
+}
+
+/// The value of `table.optimizer.agg-phase-strategy`.
+pub(crate) fn aggregate_phases(config: &Config) -> AggregatePhases {
+    if has_value(config, AGGREGATE_PHASES, "ONE_PHASE") {
+        AggregatePhases::One
+    } else if has_value(config, AGGREGATE_PHASES, "TWO_PHASE") {
+        AggregatePhases::Two
+    } else {
+        AggregatePhases::Auto
+    }
 }
 
 /// The dialect in which a session's statements are read.

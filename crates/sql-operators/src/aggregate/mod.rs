@@ -560,7 +560,7 @@ impl Aggregates {
     }
 
     /// Columns of the state.
-    fn state_fields(&self) -> Vec<ArrowField> {
+    pub(crate) fn state_fields(&self) -> Vec<ArrowField> {
         let types = self.calls.iter().flat_map(|call| match call.distinct {
             None => call.accumulator.state_types(),
             Some((values, _)) if call.expiry_columns == 0 => self.distinct[values].values.state_types(),

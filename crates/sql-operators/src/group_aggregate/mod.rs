@@ -3,8 +3,9 @@
 //! Invariant: for each key, the changelog is the same as Flink's without mini-batching, in the same order. A
 //! batch is processed as a whole: the results before and after each row are computed column by column, and
 //! the rows to emit are then selected from them. With mini-batching, only the net changes of a batch are
-//! emitted.
+//! emitted. The input can also be the partial results of a [local phase](local).
 
+mod local;
 mod mini_batch;
 
 use std::sync::Arc;
@@ -21,6 +22,8 @@ use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
+#[doc(hidden)]
+pub use self::local::LocalGroupAggregate;
 use super::ROW_KIND;
 use super::aggregate::{
     Aggregates, Layout, RunningResults, distinct_groups, has_expiring_values, keep_equal,
@@ -46,7 +49,7 @@ pub struct GroupAggregateState {
     output: SchemaRef,
     /// Whether results are emitted only at the end of the input. See [`GroupAggregate::at_end`].
     at_end: bool,
-    /// Set with a state TTL: an unchanged result is emitted too, to renew the TTL of downstream state.
+    /// Whether an unchanged result is emitted too, as is necessary to renew the TTL of downstream state.
     emits_unchanged: bool,
     /// Whether a batch emits one net change per group; see [`GroupAggregate::with_mini_batch`].
     is_mini_batch: bool,
@@ -70,7 +73,7 @@ impl GroupAggregate {
     /// Sets the state TTL of groups. Zero disables it.
     #[must_use]
     pub fn with_ttl(mut self, ttl: Duration) -> Self {
-        self.tiers.state.emits_unchanged = !ttl.is_zero();
+        self.tiers.state.emits_unchanged |= !ttl.is_zero();
         self.with_state_ttls([ttl])
     }
 
@@ -79,6 +82,14 @@ impl GroupAggregate {
     #[must_use]
     pub fn with_mini_batch(mut self, is_enabled: bool) -> Self {
         self.tiers.state.is_mini_batch = is_enabled;
+        self
+    }
+
+    /// Sets whether a group's result is emitted even if its rows have left it unchanged. A TTL implies this.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_unchanged_results(mut self, is_enabled: bool) -> Self {
+        self.tiers.state.emits_unchanged |= is_enabled;
         self
     }
 
@@ -123,7 +134,7 @@ impl GroupAggregateState {
         let capacity = self.table.capacity();
         if !self.spec.input_changelog {
             self.rows.count(ids, None);
-            return self.aggregates.update(capacity, ids, batch);
+            return self.insert(ids, batch);
         }
 
         let changes = self.rows.count(ids, Some(&retractions(batch)?));
@@ -133,6 +144,15 @@ impl GroupAggregateState {
         let ids: Vec<u32> = applied_rows.values().iter().map(|row| ids[*row as usize]).collect();
         let batch = arrow::compute::take_record_batch(batch, &applied_rows)?;
         self.aggregates.update_changes(capacity, &ids, &batch, row_kinds(&batch)?)
+    }
+
+    /// Adds insert-only rows or partial results to the functions of their groups.
+    fn insert(&mut self, ids: &[u32], batch: &RecordBatch) -> OperatorResult<()> {
+        let capacity = self.table.capacity();
+        match local::partial_state(batch, &self.spec.keys) {
+            Some(state) => self.aggregates.merge(capacity, ids, state),
+            None => self.aggregates.update(capacity, ids, batch),
+        }
     }
 
     pub(super) fn has_rows(&self, id: u32) -> bool {
@@ -515,11 +535,12 @@ impl KeyedLogic for GroupAggregateState {
             self.table.intern(&key_columns(&batch, &self.spec.keys)?, batch.num_rows(), &mut ids)?;
             access.touch(0, &ids);
             if !self.at_end {
+                debug_assert!(local::partial_state(&batch, &self.spec.keys).is_none());
                 self.rows.grow(self.table.capacity(), 0);
                 return self.process(&batch, &ids, None, out);
             }
             self.rows.grow(self.table.capacity(), 1);
-            return self.aggregates.update(self.table.capacity(), &ids, &batch);
+            return self.insert(&ids, &batch);
         }
 
         let retract = retractions(&batch)?;

@@ -6,10 +6,12 @@ mod accumulators;
 mod columns;
 mod filters;
 mod variable_top_n;
+mod window_slices;
 mod windows;
 
 pub use self::filters::rank_bounds;
 pub use self::variable_top_n::rank_by_variable_bounds;
+pub use self::window_slices::slice_windows;
 use crate::expr::{ScalarExpr, and_all, conjuncts};
 use crate::plan::{Node, Plan, PlanRef, Schema};
 

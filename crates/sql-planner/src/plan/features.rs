@@ -71,6 +71,9 @@ features! {
     BatchHashJoin since 3 as "hash-join": "hash joins of bounded inputs, which store only one input",
 
     LocalAggregation since 3 as "local-aggregation": "partial aggregation before a shuffle",
+    AutomaticMiniBatch since 3 as "mini-batch": "mini-batch where intermediate changes cannot be seen",
+    FinalAggregation since 3 as "final-aggregation": "aggregations that emit only the final rows of bounded input",
+    WindowSlices since 3 as "window-slices": "slices for windows with ROLLUP, CUBE and GROUPING SETS",
 }
 
 impl Feature {

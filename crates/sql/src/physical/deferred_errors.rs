@@ -50,7 +50,7 @@ fn visit<'p>(
 }
 
 /// Whether finding the failed rows of a batch may evaluate the expression again.
-fn is_repeatable(expr: &ScalarExpr) -> bool {
+pub(super) fn is_repeatable(expr: &ScalarExpr) -> bool {
     let has_side_effects = matches!(expr, ScalarExpr::User { function, .. } if !function.deterministic);
     !has_side_effects && expr.children().iter().all(is_repeatable)
 }

@@ -63,7 +63,7 @@ impl Builder<'_> {
 
         let consumers = &self.join_consumers;
         handling.has_ttl = consumers.has_ttl_hints || !self.config.ttl(None).is_zero();
-        if self.config.mini_batch || consumers.is_visible.get(&digest(plan)) == Some(&false) {
+        if self.config.mini_batch == Some(true) || consumers.is_visible.get(&digest(plan)) == Some(&false) {
             handling.netting = Some(if handling.has_ttl { Netting::TransientRows } else { Netting::All });
         }
         handling

@@ -195,7 +195,14 @@ pub(super) fn of_write_ahead(sink: &SinkPlan, key_text: &str) -> StateSemantics 
 pub(super) fn of_operator(plan: &Plan, kind: &str, sink: &str) -> Option<StateSemantics> {
     if matches!(
         kind,
-        "LocalWindowAggregate" | "Calc" | "Inserts" | "Project" | "Union" | "Correlate" | "LookupJoin"
+        "LocalGroupAggregate"
+            | "LocalWindowAggregate"
+            | "Calc"
+            | "Inserts"
+            | "Project"
+            | "Union"
+            | "Correlate"
+            | "LookupJoin"
     ) {
         return None;
     }

@@ -9,6 +9,7 @@ mod added_columns;
 mod coalesce;
 mod deferred_errors;
 mod delivery;
+mod demand;
 pub(crate) mod distribution;
 mod event_time;
 mod hash_join;
@@ -71,6 +72,7 @@ pub(crate) use self::sort::{
     input_paths, reads_only_files, reads_only_table_snapshots, unbounded_limits_to_top_n,
 };
 use self::stream::{ChainHead, HashPartitioning, Stream};
+pub(crate) use self::unbounded::AggregatePhases;
 pub(crate) use self::write_ahead::{WriteAheadMode, WriteAheadSettings};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::live_config::documents;
@@ -118,8 +120,9 @@ pub(crate) struct PhysicalConfig {
     pub(crate) pacing: PacingSettings,
     /// `table.exec.source.cdc-events-duplicate`.
     pub(crate) duplicate_cdc_events: bool,
-    /// `table.exec.mini-batch.enabled`.
-    pub(crate) mini_batch: bool,
+    /// `table.exec.mini-batch.enabled`, if the session sets it.
+    pub(crate) mini_batch: Option<bool>,
+    pub(crate) aggregate_phases: AggregatePhases,
     /// `table.exec.deferred-errors.timeout`.
     pub(crate) deferred_errors_timeout: Duration,
     /// Early or late firing is enabled, which only some windows support.
@@ -206,6 +209,9 @@ pub(crate) fn prepare_sinks(
             sink.plan = final_rows(sink.plan.clone(), allows_hash_joins);
         }
     }
+    if !config.batch {
+        demand::emit_final_results_once(&mut sinks, config);
+    }
     if config.features.has(Feature::UpsertKeys) {
         sinks.iter_mut().try_for_each(|sink| delivery::make_retractions_match(sink, config))?;
     }
@@ -245,6 +251,7 @@ pub(crate) fn plan_sinks(
 
     for (sink, delivery) in sinks.iter().zip(&deliveries) {
         builder.join_consumers.add(&sink.plan, delivery.shows_intermediate_changes(sink));
+        builder.demands.add(&sink.plan, demand::of_sink(sink, delivery, config));
     }
     for (sink, delivery) in sinks.iter().zip(&deliveries) {
         builder.sink(sink, delivery)?;
@@ -438,6 +445,7 @@ pub(crate) struct Builder<'a> {
     rank_limit: Option<rank_limit::RankLimit>,
     /// See [`coalesce::amplified_aggregations`].
     amplified_aggregations: BTreeSet<String>,
+    demands: demand::Demands,
 }
 
 impl<'a> Builder<'a> {
@@ -480,6 +488,7 @@ impl<'a> Builder<'a> {
             visible_history: BTreeSet::new(),
             rank_limit: None,
             amplified_aggregations: BTreeSet::new(),
+            demands: demand::Demands::default(),
         }
     }
 }

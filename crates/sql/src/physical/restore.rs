@@ -14,7 +14,8 @@ use crate::plan::changelog::is_changelog;
 use crate::plan::sink::SinkPlan;
 
 /// The operators that retain rows, but store none in checkpoints: they flush before a barrier, or only cache.
-const UNCHECKPOINTED_OPERATORS: &[&str] = &["Correlate", "LocalWindowAggregate", "LookupJoin", "Upserts"];
+const UNCHECKPOINTED_OPERATORS: &[&str] =
+    &["Correlate", "LocalGroupAggregate", "LocalWindowAggregate", "LookupJoin", "Upserts"];
 
 /// The operators that the planner adds to a query in order to complete or correct its retractions.
 const RETRACTION_OPERATORS: &[&str] = &["ChangelogNormalize", "ExactRetractions"];

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::demand::{Demand, depends_on_order};
 use super::digest::digest;
 use super::rank_limit::RankLimit;
 use super::stream::Stream;
@@ -9,12 +10,22 @@ use super::{Builder, meaning};
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
 use crate::operators::aggregate::{EXACT_ORIGIN_PREFIX, sums_floats};
-use crate::operators::group_aggregate::GroupAggregate;
+use crate::operators::group_aggregate::{GroupAggregate, LocalGroupAggregate};
 use crate::operators::rank::{Rank, RankSpec};
 use crate::operators::unnest::Unnest;
 use crate::plan::features::Feature;
-use crate::plan::spec::{AggregateCall, GroupAggregateSpec, SortKey, UnnestSpec};
+use crate::plan::spec::{AggregateCall, AggregateFunction, GroupAggregateSpec, SortKey, UnnestSpec};
 use crate::plan::{Plan, changelog, fields};
+
+/// `table.optimizer.agg-phase-strategy`: whether an aggregation has a local phase before its shuffle.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AggregatePhases {
+    /// It has one where possible, which is bypassed while it removes few rows.
+    Auto,
+    One,
+    /// It has one where possible, which is never bypassed.
+    Two,
+}
 
 impl Builder<'_> {
     /// The calls of an operator, with the origins that identify their state and select its layout.
@@ -36,7 +47,7 @@ impl Builder<'_> {
         ttl: Option<Duration>,
         need_before: bool,
     ) -> Result<Stream, SqlError> {
-        let stream = self.build(input, true)?;
+        let mut stream = self.build(input, true)?;
         let spec = GroupAggregateSpec {
             input: fields(&input.schema),
             keys: keys.to_vec(),
@@ -47,10 +58,57 @@ impl Builder<'_> {
             output_changelog: changelog::is_changelog(plan),
         };
         let ttl = self.config.ttl(ttl);
-        let mini_batch = self.config.mini_batch || self.amplified_aggregations.contains(&digest(plan));
-        let operator = move || GroupAggregate::new(spec.clone()).with_ttl(ttl).with_mini_batch(mini_batch);
-        let node = self.node(plan, "GroupAggregate", move || Box::new(operator()));
+        let demand = self.lowered_demand(plan, &spec);
+        let mini_batch = self.config.mini_batch == Some(true)
+            || demand.is_some()
+            || self.amplified_aggregations.contains(&digest(plan));
+        // In a replay, the rows of a batch may cancel although the failed attempt wrote a result between them.
+        let emits_unchanged = demand == Some(Demand::RewrittenRows) && !calls.iter().all(is_monotonic);
+        if mini_batch || calls.is_empty() {
+            stream = self.aggregate_locally(plan, stream, &spec, false);
+        }
+
+        let node = self.node(plan, "GroupAggregate", move || {
+            let operator = GroupAggregate::new(spec.clone()).with_ttl(ttl).with_mini_batch(mini_batch);
+            Box::new(operator.with_unchanged_results(emits_unchanged))
+        });
         Ok(self.distribute(plan, vec![stream], node))
+    }
+
+    /// The demand on an aggregation, if it is low enough to enable mini-batch automatically.
+    fn lowered_demand(&self, plan: &Plan, spec: &GroupAggregateSpec) -> Option<Demand> {
+        let is_automatic =
+            self.config.mini_batch.is_none() && self.config.features.has(Feature::AutomaticMiniBatch);
+        // A mini-batch applies its additions before its retractions.
+        let has_same_results = !spec.input_changelog || !spec.aggregates.iter().any(depends_on_order);
+        if !is_automatic || !has_same_results || !spec.output_changelog {
+            return None;
+        }
+        Some(self.demands.on(plan)).filter(|demand| *demand < Demand::Changes)
+    }
+
+    /// Appends the local phase of an aggregation, if it can have one. The aggregation's own uid and state do not
+    /// depend on that, so a checkpoint can be restored at any parallelism.
+    fn aggregate_locally(
+        &mut self,
+        plan: &Plan,
+        stream: Stream,
+        spec: &GroupAggregateSpec,
+        is_buffering: bool,
+    ) -> Stream {
+        let phases = self.config.aggregate_phases;
+        let is_enabled =
+            self.config.features.has(Feature::LocalAggregation) && phases != AggregatePhases::One;
+        if !is_enabled || stream.parallelism == 1 || !LocalGroupAggregate::supports(spec) {
+            return stream;
+        }
+
+        let spec = spec.clone();
+        let node = self.node(plan, "LocalGroupAggregate", move || {
+            let operator = LocalGroupAggregate::new(spec.clone()).with_buffering(is_buffering);
+            Box::new(operator.with_bypass(phases == AggregatePhases::Auto))
+        });
+        self.chain(stream, node)
     }
 
     /// Plans an aggregation that emits each result once, at the end of the input.
@@ -71,6 +129,7 @@ impl Builder<'_> {
             output: fields(&plan.schema),
             output_changelog: false,
         };
+        let stream = self.aggregate_locally(plan, stream, &spec, true);
         let node =
             self.node(plan, "GroupAggregate", move || Box::new(GroupAggregate::new(spec.clone()).at_end()));
         Ok(self.distribute(plan, vec![stream], node))
@@ -143,4 +202,11 @@ impl Builder<'_> {
         });
         Ok(self.chain(stream, node))
     }
+}
+
+/// Whether further inserts never return a function's result to an earlier value.
+fn is_monotonic(call: &AggregateCall) -> bool {
+    use AggregateFunction::{Count, FirstValue, Max, Min};
+
+    call.of_user.is_none() && matches!(call.function, Count | Min | Max | FirstValue)
 }

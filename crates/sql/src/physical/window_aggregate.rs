@@ -1,8 +1,8 @@
 //! Translates window aggregations to operators: in one phase, in two phases, or with early and late firing.
 
-use super::Builder;
 use super::operators::{window_clock, with_processing_time};
 use super::stream::{HashPartitioning, Stream};
+use super::{AggregatePhases, Builder};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::call;
 use crate::operators::calc::Calc;
@@ -63,7 +63,8 @@ impl Builder<'_> {
             WindowInput::TimeColumn { kind, .. } => !matches!(kind, WindowKind::Session { .. }),
             WindowInput::Attached { .. } => false,
         };
-        if is_sliced && self.config.parallelism > 1 && !spec.changelog && clock.is_none() {
+        let may_split = self.config.parallelism > 1 && self.config.aggregate_phases != AggregatePhases::One;
+        if is_sliced && may_split && !spec.changelog && clock.is_none() {
             return Ok(self.two_phases(plan, stream, &spec));
         }
         let node = self.node(plan, "WindowAggregate", move || {

@@ -156,7 +156,7 @@ impl Builder<'_> {
     }
 
     fn needs_buffer(&self, sink: &SinkPlan, spec: &WriteAheadSpec) -> bool {
-        if self.config.write_ahead.mode == WriteAheadMode::Force || self.config.mini_batch {
+        if self.config.write_ahead.mode == WriteAheadMode::Force || self.config.mini_batch == Some(true) {
             return true;
         }
         // The placeholders of a resumed snapshot would violate NOT NULL. With a buffer, they are not emitted.

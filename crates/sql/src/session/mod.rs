@@ -69,7 +69,7 @@ use crate::config::{self, Config, ZOOKEEPER_QUORUM};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::EvalContext;
 use crate::models::Models;
-use crate::optimizer::{optimize, rank_by_variable_bounds};
+use crate::optimizer::{optimize, rank_by_variable_bounds, slice_windows};
 use crate::parser::{DescribeObject, DropKind, ExplainDetail, Insert, ShowKind, Statement};
 use crate::physical::{PhysicalConfig, PlannedSinks, descriptor, plan_sinks, unbounded_limits_to_top_n};
 use crate::plan::Plan;
@@ -683,6 +683,7 @@ impl Session {
             Some(limit) if config::is_batch(&self.config) => limit_sorts(plan, limit),
             _ => plan,
         });
+        let plan = if self.features().has(Feature::WindowSlices) { slice_windows(plan) } else { plan };
         if !config::is_batch(&self.config) {
             return unbounded_limits_to_top_n(rank_by_variable_bounds(plan), &self.base_dir);
         }
@@ -703,7 +704,8 @@ impl Session {
             write_ahead: config::write_ahead_settings(&self.config),
             duplicate_cdc_events: config::has_duplicate_cdc_events(&self.config),
             deferred_errors_timeout: config::deferred_errors_timeout(&self.config),
-            mini_batch: config::is_mini_batch(&self.config),
+            mini_batch: config::mini_batch(&self.config),
+            aggregate_phases: config::aggregate_phases(&self.config),
             fires_early_or_late: config::query_settings(&self.config, self.features()).emit.is_enabled(),
             base_dir: self.base_dir.clone(),
             batch: config::is_batch(&self.config),

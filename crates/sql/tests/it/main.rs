@@ -1,6 +1,7 @@
 //! Integration tests of statements, functions, and individual operators without a runtime.
 
 mod aggregate;
+mod aggregation_rules;
 mod batch_frames;
 mod calc;
 mod calc_sink_kinds;

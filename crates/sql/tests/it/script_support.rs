@@ -29,6 +29,8 @@ impl RowConsumer for Changes {
 pub(crate) struct Scripts {
     pub(crate) directory: tempfile::TempDir,
     pub(crate) session: Session,
+    /// Whether queries run as for a client that displays only their final rows.
+    pub(crate) reads_final_rows: bool,
 }
 
 impl Scripts {
@@ -36,7 +38,7 @@ impl Scripts {
         let directory = tempfile::tempdir().unwrap();
         let mut session = Session::new(config::new());
         session.set_base_directory(directory.path().to_owned());
-        let mut scripts = Self { directory, session };
+        let mut scripts = Self { directory, session, reads_final_rows: false };
         scripts.changes(&format!("SET 'parallelism.default' = '1'; {setup}"));
         scripts
     }
@@ -53,7 +55,11 @@ impl Scripts {
         let mut output = Vec::new();
         for statement in parse_script(script).map_err(|error| error.message)? {
             let changes = Arc::new(Changes::default());
-            self.session.collect_into(Some(changes.clone()));
+            if self.reads_final_rows {
+                self.session.collect_final_rows_into(changes.clone());
+            } else {
+                self.session.collect_into(Some(changes.clone()));
+            }
             output = match self.session.execute(&statement.node).map_err(|error| error.message)? {
                 StatementResult::Job(job) => {
                     let lineage = new_lineage();

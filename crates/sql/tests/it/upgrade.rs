@@ -347,13 +347,17 @@ fn start(directory: &Path, script: &str, from: Option<&Path>) -> Result<JobHandl
     launch(job.graph, &job.name, &settings, from, Arc::default()).map_err(|error| error.to_string())
 }
 
-/// Takes a savepoint in the middle of the job, which ends with it or is cancelled after it.
 fn savepoint(directory: &Path, stop: bool) -> PathBuf {
+    savepoint_of(directory, JOB, stop)
+}
+
+/// Takes a savepoint in the middle of a job, which ends with it or is cancelled after it.
+fn savepoint_of(directory: &Path, script: &str, stop: bool) -> PathBuf {
     for (name, numbers) in [("1.csv", 0..2000), ("2.csv", 2000..4000), ("3.csv", 4000..6000)] {
         write(&directory.join("in"), name, numbers);
     }
-    let job = start(directory, JOB, None).expect("valid");
-    while job.vertices()[0].subtasks[0].num_records_in.get() == 0 {
+    let job = start(directory, script, None).expect("valid");
+    while job.vertices()[0].subtasks.iter().all(|subtask| subtask.num_records_in.get() == 0) {
         std::thread::sleep(Duration::from_millis(1));
     }
     let savepoint = directory.join("savepoint");
@@ -414,6 +418,24 @@ fn job_resumes_with_a_new_filter_on_a_previously_unread_column() {
     let changed = JOB.replace("GROUP BY k", "WHERE a < 1 GROUP BY k");
     finish(start(at, &changed, Some(&savepoint)));
     assert!([rows(at, &["plain"]), rows(at, &["sums"])] == expected(6000));
+}
+
+#[test]
+fn group_aggregation_resumes_with_and_without_a_local_phase() {
+    const JOB: &str = "
+    CREATE TABLE numbers (a BIGINT, n BIGINT, k BIGINT, ts TIMESTAMP(3))
+      WITH ('connector' = 'filesystem', 'path' = 'in', 'format' = 'csv', 'source.max-rows-per-second' = '20000');
+    CREATE TABLE sums (k BIGINT, c BIGINT, s BIGINT) WITH ('connector' = 'filesystem', 'path' = 'sums', 'format' = 'csv');
+    INSERT INTO sums SELECT k, COUNT(*), SUM(n) FROM numbers GROUP BY k";
+
+    for (before, after) in [(1, 3), (3, 1), (2, 3)] {
+        let directory = tempfile::tempdir().expect("a directory");
+        let at = directory.path();
+        let job = |parallelism| format!("SET 'parallelism.default' = '{parallelism}'; {JOB}");
+        let savepoint = savepoint_of(at, &job(before), true);
+        finish(start(at, &job(after), Some(&savepoint)));
+        assert_eq!(rows(at, &["sums"]), ["0,2000,5997000", "1,2000,5999000", "2,2000,6001000"]);
+    }
 }
 
 /// The sorted rows without their last column.

@@ -57,7 +57,7 @@ impl Keys {
     }
 
     /// Whether these columns include a unique key.
-    pub(crate) fn is_unique_by(&self, columns: &[usize]) -> bool {
+    pub fn is_unique_by(&self, columns: &[usize]) -> bool {
         let columns = self.canonical(columns.iter().copied());
         self.unique.iter().any(|key| key.is_subset(&columns))
     }

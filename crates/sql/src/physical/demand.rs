@@ -1,0 +1,230 @@
+//! Determines how much of an aggregation's changelog its consumers need.
+//!
+//! An aggregation emits a change for each input row, as in Flink. Most consumers retain only the current rows,
+//! and some only the final ones, so most of these changes are wasted work. Each sink states its [`Demand`], and
+//! each operator derives the demand on its inputs from its own. An aggregation then uses mini-batch, or emits
+//! each result once at the end of its input.
+//!
+//! Invariants: an aggregation meets the highest demand of all its consumers. An operator that is not listed here
+//! demands every change, in order.
+
+use std::collections::BTreeMap;
+
+use super::deferred_errors::is_repeatable;
+use super::delivery::{Delivery, SinkKind};
+use super::digest::digest;
+use super::{PhysicalConfig, sort};
+use crate::expr::ScalarExpr;
+use crate::operators::aggregate::sums_floats;
+use crate::plan::batch::settled;
+use crate::plan::changelog::is_changelog;
+use crate::plan::dag::{Rewrites, Visited};
+use crate::plan::features::Feature;
+use crate::plan::join::{JoinStrategy, classify};
+use crate::plan::keys::Keys;
+use crate::plan::replay::is_replay_safe;
+use crate::plan::sink::{ResultDestination, SinkPlan};
+use crate::plan::spec::{AggregateCall, AggregateFunction as F};
+use crate::plan::{Node, Plan, PlanRef};
+
+/// What a consumer needs of a changelog. Each level includes the lower ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Demand {
+    /// The rows at the end of the input.
+    FinalRows,
+    /// The final rows, which a client may preview. It displays the results of the last stateful operator.
+    Preview,
+    /// The current rows after each batch.
+    CurrentRows,
+    /// Also a change for each key that has received a row. The sink is written before checkpoints complete, and
+    /// relies on a replay to overwrite what a failed attempt wrote.
+    RewrittenRows,
+    /// Every change.
+    Changes,
+    /// Every change, and the order of the rows affects the consumer's results.
+    OrderedChanges,
+}
+
+/// The demand on each aggregation of a job.
+#[derive(Debug, Default)]
+pub(super) struct Demands {
+    by_digest: BTreeMap<String, Demand>,
+}
+
+impl Demands {
+    /// The demand on an aggregation.
+    pub(super) fn on(&self, aggregation: &Plan) -> Demand {
+        self.by_digest.get(&digest(aggregation)).copied().unwrap_or(Demand::OrderedChanges)
+    }
+
+    /// Adds a consumer of `plan`.
+    pub(super) fn add(&mut self, plan: &Plan, demand: Demand) {
+        self.visit(plan, demand, &mut Visited::default());
+    }
+
+    fn visit<'p>(&mut self, plan: &'p Plan, demand: Demand, visited: &mut Visited<'p, Demand>) {
+        if !visited.insert(plan, demand) {
+            return;
+        }
+        if let Node::Aggregate { .. } = plan.node {
+            let known = self.by_digest.entry(digest(plan)).or_insert(demand);
+            *known = demand.max(*known);
+        }
+
+        let on_inputs = demand_on_inputs(plan, demand);
+        plan.inputs().into_iter().for_each(|input| self.visit(input, on_inputs, visited));
+    }
+}
+
+fn demand_on_inputs(plan: &Plan, demand: Demand) -> Demand {
+    let of_stateful = if demand == Demand::Preview { Demand::FinalRows } else { demand };
+    match &plan.node {
+        Node::Calc { filter, projection, .. } => demand.max(of_expressions(projection.iter().chain(filter))),
+        Node::Unnest { collection, .. } => demand.max(of_expressions([collection])),
+        Node::Union { .. } | Node::ExactRetractions { .. } => demand,
+        Node::Shared { .. } | Node::LookupJoin { .. } => demand.max(Demand::CurrentRows),
+        Node::Join { condition, .. } if is_regular_join(plan) => of_stateful.max(of_expressions(condition)),
+        Node::Aggregate { calls, .. } => calls.iter().map(of_call).fold(of_stateful, Demand::max),
+        Node::Rank { order, newest_first: false, .. } if !order.is_empty() => of_stateful,
+        Node::Sort { order, .. } if order.is_empty() && demand == Demand::OrderedChanges => demand,
+        Node::Sort { input, .. } if is_changelog(input) => Demand::FinalRows,
+        Node::Sort { .. } => of_stateful,
+        _ => Demand::OrderedChanges,
+    }
+}
+
+fn is_regular_join(plan: &Plan) -> bool {
+    classify(plan).is_some_and(|join| join.strategy == JoinStrategy::Regular)
+}
+
+/// The demand that evaluating these expressions adds.
+fn of_expressions<'a>(expressions: impl IntoIterator<Item = &'a ScalarExpr>) -> Demand {
+    let of_one = |expression: &ScalarExpr| {
+        if expression.is_deterministic() {
+            Demand::FinalRows
+        } else if is_repeatable(expression) {
+            Demand::CurrentRows
+        } else {
+            Demand::OrderedChanges
+        }
+    };
+    expressions.into_iter().map(of_one).max().unwrap_or(Demand::FinalRows)
+}
+
+/// The demand that an aggregate function adds.
+fn of_call(call: &AggregateCall) -> Demand {
+    if depends_on_order(call) {
+        return Demand::OrderedChanges;
+    }
+    // Floating-point results are independent of the order only if the input is a changelog.
+    let reads_floats =
+        sums_floats(call) || call.arg_types.iter().any(|argument| argument.to_arrow().is_floating());
+    if reads_floats { Demand::CurrentRows } else { Demand::FinalRows }
+}
+
+/// Whether the result of a function over a changelog may depend on the order of the changes.
+pub(super) fn depends_on_order(call: &AggregateCall) -> bool {
+    let is_commutative =
+        matches!(call.function, F::Count | F::Sum | F::Sum0 | F::Avg | F::Min | F::Max | F::SingleValue);
+    call.of_user.is_some() || !(is_commutative || sums_floats(call))
+}
+
+/// The demand of a SELECT's client. Any other sink is assumed to need every change.
+fn of_client(sink: &SinkPlan, config: &PhysicalConfig) -> Demand {
+    let shows_final_rows = matches!(sink.collect, Some(ResultDestination::Reader(_)))
+        && is_changelog(&sink.plan)
+        && sort::has_bounded_input(&sink.plan, &config.base_dir) == Ok(true);
+    if shows_final_rows { Demand::Preview } else { Demand::Changes }
+}
+
+/// The demand of a sink on its query.
+pub(super) fn of_sink(sink: &SinkPlan, delivery: &Delivery, config: &PhysicalConfig) -> Demand {
+    if sink.on_conflict.is_some() {
+        return Demand::OrderedChanges;
+    }
+    if matches!(delivery.kind, SinkKind::InsertOnly | SinkKind::Changelog) {
+        return of_client(sink, config);
+    }
+
+    // Of several rows with one primary key, the sink retains the last.
+    if !delivery.key.is_empty() && !Keys::of(&sink.plan).is_unique_by(&delivery.key) {
+        return Demand::OrderedChanges;
+    }
+    if delivery.kind == SinkKind::Table {
+        return Demand::CurrentRows;
+    }
+
+    // A topic retains each change, and a connector JAR may do so.
+    if sink.table.connector() == "upsert-kafka" || sink.table.jar.is_some() || delivery.key.is_empty() {
+        return Demand::Changes;
+    }
+    match (is_replay_safe(&sink.plan, &delivery.key), delivery.materializer) {
+        (false, _) => Demand::CurrentRows,
+        (true, None) => Demand::RewrittenRows,
+        // A materializer may drop a change that repeats the stored row.
+        (true, Some(_)) => Demand::Changes,
+    }
+}
+
+/// Makes the aggregations of a streaming job emit each result once, if only their final rows are needed.
+pub(super) fn emit_final_results_once(sinks: &mut [SinkPlan], config: &PhysicalConfig) {
+    // With a TTL, the rows that a result would join could expire before the end of the input.
+    if !config.features.has(Feature::FinalAggregation)
+        || config.mini_batch == Some(false)
+        || sinks.iter().any(|sink| config.ttl_options(&sink.plan).has_upstream_ttl)
+    {
+        return;
+    }
+
+    let mut demands = Demands::default();
+    for sink in sinks.iter() {
+        demands.add(&sink.plan, of_client(sink, config));
+    }
+    if demands.by_digest.values().any(|demand| *demand == Demand::FinalRows) {
+        let mut rewrites = Rewrites::default();
+        for sink in sinks {
+            sink.plan.replace(|plan| settle_aggregations(plan, &demands, config, &mut rewrites));
+        }
+    }
+}
+
+fn settle_aggregations(
+    plan: Plan,
+    demands: &Demands,
+    config: &PhysicalConfig,
+    rewrites: &mut Rewrites<PlanRef>,
+) -> Plan {
+    // Without keys, an aggregation would emit a row for empty input, as in batch mode.
+    let has_keys = matches!(&plan.node, Node::Aggregate { keys, .. } if !keys.is_empty());
+    let is_final = has_keys && demands.on(&plan) == Demand::FinalRows;
+
+    let plan = plan.map_input_refs(&mut |input| {
+        rewrites
+            .of(input, |input, rewrites| PlanRef::new(settle_aggregations(input, demands, config, rewrites)))
+    });
+    if is_final && can_wait_for_end(plan.inputs()[0], config) {
+        return settled(plan);
+    }
+    match buffered_input(&plan) {
+        // The aggregation was already settled.
+        Some(input) if buffered_input(input).is_some() => {
+            Plan { node: input.node.clone(), schema: plan.schema.clone() }
+        }
+        _ => plan,
+    }
+}
+
+/// The input of a node that only buffers it until its end.
+fn buffered_input(plan: &Plan) -> Option<&Plan> {
+    match &plan.node {
+        Node::Sort { input, order, offset: 0, fetch: None } if order.is_empty() => Some(input),
+        _ => None,
+    }
+}
+
+/// Whether an aggregation of `input` can wait for its end, without holding back a watermark.
+fn can_wait_for_end(input: &Plan, config: &PhysicalConfig) -> bool {
+    !is_changelog(input)
+        && sort::tables(input).iter().all(|table| table.watermark.is_none())
+        && sort::has_bounded_input(input, &config.base_dir) == Ok(true)
+}
