@@ -8,7 +8,9 @@
 //! [`MERGE_FAN_IN`] runs.
 //!
 //! - [`order`]: sorting in memory; [`record`]: the format of spilled rows; [`run`]: runs and their merge
+//! - [`cutoff`]: drops rows beyond a limit early
 
+mod cutoff;
 mod order;
 mod record;
 mod run;
@@ -25,6 +27,7 @@ use streamkeeper_dataflow::store::ChunkReader;
 use streamkeeper_dataflow::time::{MAX_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorResult, notice};
 
+use self::cutoff::Cutoff;
 use self::order::{MAX_BATCH_ROWS, SortedBatches};
 pub(crate) use self::order::{encode_keys, grouped_by, rows_per_batch};
 pub(crate) use self::record::event_times;
@@ -52,6 +55,7 @@ pub(crate) struct ExternalSort {
     buffer: Buffer,
     /// The rows that the buffer had after those beyond the limit were last dropped.
     rows_after_pruning: usize,
+    cutoff: Option<Cutoff>,
     runs: Vec<Run>,
     /// The encoding of spilled rows. Set by the first spill.
     codec: Option<Arc<Codec>>,
@@ -96,6 +100,7 @@ impl ExternalSort {
             share,
             buffer: Buffer::default(),
             rows_after_pruning: 0,
+            cutoff: None,
             runs: Vec::new(),
             codec: None,
             retry_at: None,
@@ -117,7 +122,10 @@ impl ExternalSort {
     }
 
     /// Adds rows, and spills if memory is short.
-    pub(crate) fn push(&mut self, batch: RecordBatch) -> OperatorResult<()> {
+    pub(crate) fn push(&mut self, mut batch: RecordBatch) -> OperatorResult<()> {
+        if let Some(cutoff) = &self.cutoff {
+            batch = cutoff.filter(&batch)?;
+        }
         self.buffer.push(batch, &self.order)?;
         let rows = self.buffer.rows;
         if rows > self.limit.saturating_mul(2) && rows > 2 * self.rows_after_pruning + MAX_BATCH_ROWS {
@@ -126,6 +134,9 @@ impl ExternalSort {
                 self.buffer.push(batch?, &self.order)?;
             }
             self.rows_after_pruning = self.buffer.rows;
+            if let (Some(last), Some(key)) = (self.buffer.batches.last(), self.order.first()) {
+                self.cutoff = Cutoff::at_last_row(last, *key);
+            }
         }
         // Spilled runs use memory too, and spilling more tiny runs would not reduce that usage.
         let is_worthwhile = self.charge() && self.buffer.charge() > self.share.part() / 4;
@@ -179,6 +190,7 @@ impl ExternalSort {
         until: Timestamp,
         emit: &mut dyn FnMut(RecordBatch) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
+        self.cutoff = None;
         let mut sorted = SortedBatches::new(self.take_due(until)?, &self.order, self.limit)?;
         match self.codec.as_ref().filter(|_| !self.runs.is_empty()) {
             None => sorted.try_for_each(|batch| emit(batch?))?,

@@ -3,7 +3,7 @@
 use streamkeeper_sql::operators::harness::{Harness, batch};
 use streamkeeper_sql::operators::sort::{Sort, SortSpec};
 use streamkeeper_sql::operators::spec::SortKey;
-use streamkeeper_types::schema::Field;
+use streamkeeper_types::schema::{Field, TypeKind};
 
 use crate::join_support::{Cluster, Random, at, bigint, lines, string, timestamp};
 
@@ -89,4 +89,34 @@ fn unbounded_input_is_sorted_by_event_time_up_to_the_watermark() {
     assert_eq!(sort.metrics.num_late_records_dropped.get(), 1);
     sort.watermark(i64::MAX).unwrap();
     assert_eq!(sort.take(), [shown(2002, "d"), shown(3001, "a")]);
+}
+
+#[test]
+fn a_limit_selects_the_first_rows_of_the_whole_sort() {
+    let keys = [
+        (bigint("v"), ["-3", "0", "7", "8", "null"]),
+        (string("v"), ["a", "ab", "b", "é", "null"]),
+        (Field::new("v", TypeKind::Double.into()), ["-0.0", "0.0", "NaN", "-1.5", "null"]),
+    ];
+    for seed in streamkeeper_test_rounds::seeds(6, 120) {
+        let mut random = Random(seed);
+        let (key, values) = &keys[seed as usize % keys.len()];
+        let mut spec = spec(vec![key.clone(), bigint("tie")]);
+        spec.order[0] = SortKey { column: 0, descending: seed % 2 == 0, nulls_first: random.below(2) == 0 };
+        spec.order.push(SortKey { column: 1, descending: true, nulls_first: false });
+        let limit = 1 + random.below(4000);
+
+        let mut whole = Harness::open(Sort::new(spec.clone())).unwrap();
+        let mut limited = Harness::open(Sort::new(SortSpec { fetch: Some(limit), ..spec.clone() })).unwrap();
+        for _ in 0..4 {
+            let row = |_| format!("{}|{}", values[random.below(5) as usize], random.below(1000));
+            let rows = batch(&spec.input, false, &lines(&Vec::from_iter((0..3000).map(row)))).unwrap();
+            whole.push(0, rows.clone()).unwrap();
+            limited.push(0, rows).unwrap();
+        }
+
+        whole.finish().unwrap();
+        limited.finish().unwrap();
+        assert!(limited.take() == whole.take()[..limit as usize], "seed {seed}");
+    }
 }
