@@ -99,11 +99,11 @@ impl Operator<RecordBatch, RecordBatch> for WindowAggregate {
                 let (assigner, spec) = unsliced(&self.spec);
                 self.assigner.insert(assigner).open(context)?;
                 let clock = LocalClock::new(time_zone.as_deref())?;
-                Box::new(SlicedAggregate::new(&spec, false)?.with_attached_clock(clock))
+                Box::new(SlicedAggregate::new(&spec)?.with_attached_clock(clock))
             }
             _ => {
                 let clock = LocalClock::new(self.time_zone.as_deref())?;
-                Box::new(SlicedAggregate::new(&self.spec, self.of_groups)?.with_attached_clock(clock))
+                Box::new(SlicedAggregate::new(&self.spec)?.with_attached_clock(clock))
             }
         };
         self.windows.insert(windows).open(context)

@@ -25,6 +25,9 @@ pub(super) const STATE: &str = "window-aggs";
 /// Number of state columns that identify the pane.
 pub(super) const PANE_ID_COLUMNS: usize = 3;
 
+/// Name of the first state column.
+const KIND_COLUMN: &str = "$kind";
+
 /// Number of rows per output batch.
 pub(crate) const OUTPUT_ROWS: usize = 8192;
 
@@ -68,7 +71,8 @@ impl PaneConfig {
         let kinds = spec.changelog.then(|| project(spec.input.len()));
 
         let key_types = spec.keys.iter().map(|key| spec.input[*key].data_type.to_arrow()).collect::<Vec<_>>();
-        let mut state = ["$kind", "$a", "$b"].map(|n| ArrowField::new(n, ArrowType::Int64, true)).to_vec();
+        let mut state =
+            [KIND_COLUMN, "$a", "$b"].map(|n| ArrowField::new(n, ArrowType::Int64, true)).to_vec();
         let names = (0..).map(|i| format!("$key{i}"));
         state.extend(names.zip(&key_types).map(|(name, t)| ArrowField::new(name, t.clone(), true)));
         let head = format!("{:?} by {key_types:?}:", spec.window);
@@ -311,4 +315,9 @@ impl KeyedLogic for Pane {
         last_access.touch(0, &ids);
         self.config.update(&mut self.aggregates, self.table.capacity(), &ids, &batch)
     }
+}
+
+/// Whether a batch holds the state rows that the local phase emits, instead of input rows.
+pub(super) fn holds_partial_aggregates(batch: &RecordBatch) -> bool {
+    batch.schema_ref().fields().first().is_some_and(|field| field.name() == KIND_COLUMN)
 }

@@ -43,7 +43,7 @@ use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::assign::{LocalClock, Slices};
-use super::pane::{GROUPS, OUTPUT_ROWS, Pane, PaneConfig, ROWS, STATE};
+use super::pane::{GROUPS, OUTPUT_ROWS, Pane, PaneConfig, ROWS, STATE, holds_partial_aggregates};
 use super::sliding::{MIN_SLIDING_SLICES, SlidingWindow, is_cacheable};
 use crate::account::{Footprint, SqlOperator};
 use crate::integer_columns::widen;
@@ -79,12 +79,10 @@ pub(super) struct SlicedAggregate {
     watermark: Timestamp,
     /// Counts late rows. It is `None` in the local phase, which leaves late rows to the global phase.
     metrics: Option<Arc<TaskMetrics>>,
-    /// Whether the input consists of partial aggregates from the local phase.
-    merges_partials: bool,
 }
 
 impl SlicedAggregate {
-    pub(super) fn new(spec: &WindowAggregateSpec, merges_partials: bool) -> OperatorResult<Self> {
+    pub(super) fn new(spec: &WindowAggregateSpec) -> OperatorResult<Self> {
         let (assigner, time) = match &spec.window {
             WindowInput::TimeColumn { column, time_zone, kind } => {
                 let clock = LocalClock::new(time_zone.as_deref())?;
@@ -105,7 +103,6 @@ impl SlicedAggregate {
             last_fired_end: i64::MIN,
             watermark: MIN_WATERMARK,
             metrics: None,
-            merges_partials,
         })
     }
 
@@ -555,7 +552,8 @@ impl Operator<RecordBatch, RecordBatch> for SlicedAggregate {
         batch: RecordBatch,
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        if self.merges_partials {
+        // A rescale can add or remove the local phase, and still reuse this operator.
+        if holds_partial_aggregates(&batch) {
             split_by_pane(&batch)
                 .into_iter()
                 .try_for_each(|(name, groups)| self.add_to_pane(name, GROUPS, groups))?;

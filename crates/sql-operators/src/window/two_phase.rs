@@ -52,7 +52,7 @@ impl SqlOperator for LocalWindowAggregate {
 impl Operator<RecordBatch, RecordBatch> for LocalWindowAggregate {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.share = Some(MemoryShare::new(context.memory.clone()));
-        self.slices = Some(SlicedAggregate::new(&self.spec, false)?);
+        self.slices = Some(SlicedAggregate::new(&self.spec)?);
         Ok(())
     }
 

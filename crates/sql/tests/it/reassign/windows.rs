@@ -121,6 +121,18 @@ fn global_window_aggregate_panes_survive_reassignment() {
     check("two phases", &case, || WindowAggregate::of_groups(two_phase()));
 }
 
+/// A rescale from or to one subtask adds or removes the local phase.
+#[test]
+fn a_reused_window_aggregate_accepts_the_input_of_the_other_phase_layout() {
+    let input = Input {
+        keys: LocalWindowAggregate::output_keys(&two_phase()),
+        preprocess: partials,
+        ..Input::new(fields(), false, &[], row)
+    };
+    check("one phase to two", &Case::new(vec![input]), || WindowAggregate::new(two_phase()));
+    check("two phases to one", &case(&[0, 2]), || WindowAggregate::of_groups(two_phase()));
+}
+
 #[test]
 fn window_table_function_state_survives_reassignment() {
     for (kind, keys) in [(SESSION, &[0][..]), (SESSION, &[0, 2]), (HOP, &[0])] {
