@@ -62,9 +62,9 @@ pub use self::literal::{
     literal, literal_bigint, literal_boolean, literal_int, literal_interval_day_time,
     literal_interval_year_month, literal_null, literal_string,
 };
-#[doc(hidden)]
-pub use self::tree::operands;
 pub use self::tree::{and_all, conjuncts, evaluate_constant, fold};
+#[doc(hidden)]
+pub use self::tree::{operands, or_all};
 pub use self::types::common_type;
 use crate::planning::spend;
 use crate::udf::UserFunction;

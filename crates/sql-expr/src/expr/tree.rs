@@ -228,6 +228,12 @@ pub fn and_all(conditions: Vec<ScalarExpr>) -> ScalarExpr {
     join_conditions("AND", conditions).unwrap_or_else(|| literal_boolean(true))
 }
 
+/// Joins the conditions with OR. Returns FALSE if there are none.
+#[doc(hidden)]
+pub fn or_all(conditions: Vec<ScalarExpr>) -> ScalarExpr {
+    join_conditions("OR", conditions).unwrap_or_else(|| literal_boolean(false))
+}
+
 /// Replaces constant parts by their values. A part whose evaluation fails is kept: it fails at run time, on a
 /// row.
 #[must_use]

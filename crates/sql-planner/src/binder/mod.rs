@@ -7,7 +7,7 @@
 //! - [`scope`]: name resolution
 //! - `from`: tables, joins and window table functions; `using`: USING and NATURAL joins
 //! - `select`: a single SELECT; `aggregate`: its aggregates; `over`: OVER windows; `qualify`: QUALIFY;
-//!   `state_ttl`: the `STATE_TTL` hint; `order`: ORDER BY and LIMIT
+//!   `state_ttl`: the `STATE_TTL` hint; `join_hints`: `BROADCAST` and its kin; `order`: ORDER BY and LIMIT
 //! - `extraction`, `subquery`, `outer_aggregates`: subqueries in expressions; `lateral`: in FROM and ON;
 //!   `sample`: TABLESAMPLE
 //! - `postgres`: the PostgreSQL dialect
@@ -22,6 +22,7 @@ mod from;
 mod group_window;
 mod grouping;
 pub(crate) mod insert;
+mod join_hints;
 mod lateral;
 mod match_recognize;
 mod order;

@@ -20,11 +20,12 @@ use super::scope::{Relation, Scope};
 use super::sets::distinct;
 use super::state_ttl::StateTtl;
 use super::user_functions::unknown_function;
-use super::{Binder, outer_aggregates, qualify};
+use super::{Binder, join_hints, outer_aggregates, qualify};
 use crate::error::SqlError;
 use crate::expr::parameter::Parameters;
 use crate::expr::{ScalarExpr, conjuncts};
 use crate::parser::{self, walk};
+use crate::plan::features::Feature;
 use crate::plan::{Column, Plan, column, same};
 
 /// One column of the select list.
@@ -54,6 +55,9 @@ impl Binder<'_> {
 
         let mut ttl = StateTtl::of(select)?;
         ttl.apply_to_joins(&mut plan, &scope)?;
+        if self.names.settings().features.has(Feature::BatchHashJoin) {
+            join_hints::apply(select, &mut plan, &scope);
+        }
         if let Some(selection) = &select.selection {
             plan = self.filter(plan, &scope, selection, "WHERE")?;
         }

@@ -49,31 +49,14 @@ impl StateTtl {
         if !self.hints.is_empty() {
             self.input =
                 sole_relation_name(&scope.relations, 0..plan.schema.len()).unwrap_or_default().to_vec();
-            self.apply_to_joins_at(0, plan, &scope.relations)?;
+            visit_joins(plan, 0, &scope.relations, &mut |join, names| {
+                if let Node::Join { ttl, .. } = join {
+                    *ttl = self.input_ttls(names)?;
+                }
+                Ok::<_, SqlError>(())
+            })?;
         }
         Ok(())
-    }
-
-    /// Applies the hints to the joins in `plan`, whose columns begin at `start` in the scope.
-    fn apply_to_joins_at(&mut self, start: usize, plan: &mut Plan, all: &[Relation]) -> Result<(), SqlError> {
-        if sole_relation_name(all, start..start + plan.schema.len()).is_some() {
-            return Ok(());
-        }
-        match &mut plan.node {
-            Node::Join { left, right, ttl, .. } => {
-                let middle = start + left.schema.len();
-                let names = [start..middle, middle..middle + right.schema.len()]
-                    .map(|at| sole_relation_name(all, at));
-                *ttl = self.input_ttls(names.map(Option::unwrap_or_default))?;
-                self.apply_to_joins_at(start, left, all)?;
-                self.apply_to_joins_at(middle, right, all)
-            }
-            Node::Calc { input, .. }
-            | Node::Unnest { input, .. }
-            | Node::LookupJoin { input, .. }
-            | Node::TemporalJoin { left: input, .. } => self.apply_to_joins_at(start, input, all),
-            _ => Ok(()),
-        }
     }
 
     /// Applies the hints to the aggregation at the top of `plan`.
@@ -94,10 +77,7 @@ impl StateTtl {
         self.has_target = true;
         let mut ttls = [None; 2];
         for hint in &mut self.hints {
-            let parts = || hint.relation.rsplit('.');
-            let is_named = inputs.map(|name| {
-                !name.is_empty() && name.iter().rev().zip(parts()).all(|(part, named)| part == named)
-            });
+            let is_named = inputs.map(|name| is_named(name, &hint.relation));
             if is_named == [true; 2] {
                 let names = inputs.map(|name| name.join(".")).join(", ");
                 let message = format!(
@@ -126,6 +106,43 @@ impl StateTtl {
             unknown.join(", ")
         );
         Err(SqlError::validation(message, self.span))
+    }
+}
+
+/// Whether a hint's `argument` refers to the relation with this qualified name.
+pub(super) fn is_named(name: &[String], argument: &str) -> bool {
+    !name.is_empty() && name.iter().rev().zip(argument.rsplit('.')).all(|(part, named)| part == named)
+}
+
+/// Receives a join and the names of its inputs. The name of an input that is itself a join is empty.
+type JoinVisitor<'v, E> = dyn FnMut(&mut Node, [&[String]; 2]) -> Result<(), E> + 'v;
+
+/// Visits the joins of a FROM clause in `plan`, whose columns begin at `start` in the scope.
+pub(super) fn visit_joins<E>(
+    plan: &mut Plan,
+    start: usize,
+    all: &[Relation],
+    visit: &mut JoinVisitor<'_, E>,
+) -> Result<(), E> {
+    if sole_relation_name(all, start..start + plan.schema.len()).is_some() {
+        return Ok(());
+    }
+    if let Node::Join { left, right, .. } = &plan.node {
+        let middle = start + left.schema.len();
+        let columns = [start..middle, middle..middle + right.schema.len()];
+        visit(&mut plan.node, columns.map(|at| sole_relation_name(all, at).unwrap_or_default()))?;
+    }
+
+    match &mut plan.node {
+        Node::Join { left, right, .. } => {
+            visit_joins(left, start, all, visit)?;
+            visit_joins(right, start + left.schema.len(), all, visit)
+        }
+        Node::Calc { input, .. }
+        | Node::Unnest { input, .. }
+        | Node::LookupJoin { input, .. }
+        | Node::TemporalJoin { left: input, .. } => visit_joins(input, start, all, visit),
+        _ => Ok(()),
     }
 }
 

@@ -1,14 +1,50 @@
 //! Column pruning (projection pushdown). Each node [declares](crate::plan::columns) the columns that it
 //! needs.
 //!
-//! Invariant: `prune(plan, needed)` returns exactly the columns `needed` of `plan`; `needed` is in ascending
-//! order.
+//! Invariant: a pruned plan has exactly the columns that its consumer needs, in their original order.
 
-use super::{calc_over, simplify_calc};
+use std::collections::BTreeSet;
+
+use super::calc::{calc_over, simplify_calc};
+use super::sharing::{TopDownRule, Walk};
 use crate::plan::columns::ColumnUse;
 use crate::plan::{Plan, Schema, column};
 
-pub(super) fn prune(mut plan: Plan, needed: &[usize]) -> Plan {
+pub(super) struct ColumnPruning;
+
+impl TopDownRule for ColumnPruning {
+    /// The positions of the needed columns, ascending.
+    type Demand = Vec<usize>;
+
+    fn unrestricted(plan: &Plan) -> Self::Demand {
+        (0..plan.schema.len()).collect()
+    }
+
+    fn rewrite(&self, plan: Plan, needed: Self::Demand, walk: &mut Walk<'_, Self>) -> Plan {
+        prune(plan, &needed, walk)
+    }
+
+    fn can_share(_plan: &Plan, _needed: &Self::Demand) -> bool {
+        true
+    }
+
+    fn merge(_plan: &Plan, demands: &[&Self::Demand]) -> Option<Self::Demand> {
+        let needed: BTreeSet<usize> = demands.iter().copied().flatten().copied().collect();
+        Some(needed.into_iter().collect())
+    }
+
+    fn narrow(plan: Plan, applied: &Self::Demand, needed: Self::Demand, schema: Schema) -> Plan {
+        let select =
+            |positions: &[usize]| -> Schema { positions.iter().map(|at| schema[*at].clone()).collect() };
+        let plan = Plan { node: plan.node, schema: select(applied) };
+        let projection =
+            needed.iter().map(|old| column(&plan.schema, applied.partition_point(|at| at < old)));
+        let projection = projection.collect();
+        calc_over(plan, None, projection, select(&needed))
+    }
+}
+
+fn prune(mut plan: Plan, needed: &[usize], walk: &mut Walk<'_, ColumnPruning>) -> Plan {
     let schema: Schema = needed.iter().map(|at| plan.schema[*at].clone()).collect();
     let produced = plan.prune_outputs(needed);
     let origins = plan.origins();
@@ -40,7 +76,7 @@ pub(super) fn prune(mut plan: Plan, needed: &[usize]) -> Plan {
     for ((operand, start), width) in plan.node.operands_mut().into_iter().zip(&starts).zip(&widths) {
         let own: Vec<usize> =
             retained[new_position(*start)..new_position(start + width)].iter().map(|at| at - start).collect();
-        operand.replace(|operand| prune(operand, &own));
+        operand.replace(|operand| walk.adapt(operand, own));
     }
 
     let is_emitted =

@@ -1,97 +1,123 @@
-//! The optimizer: semantics-preserving rewrites of the logical plan. It pushes filters down ([`filters`]),
-//! merges window table functions into window aggregations ([`windows`]), switches aggregate UDFs to
-//! [`accumulators`], and prunes unused columns ([`columns`]). In streaming mode, [`variable_top_n`] follows.
+//! The optimizer: rewrites the logical plans of a job into cheaper ones with the same final rows.
+//!
+//! | step | rules |
+//! |---|---|
+//! | 1 | [`filters`] moves predicates to the sources, with [`disjunctions`], [`outer_joins`] and [`top_n`] |
+//! | 2 | [`transitive`] copies predicates across join keys |
+//! | 3 | [`windows`] merges window functions into aggregations; [`accumulators`] adapts aggregate UDFs |
+//! | 4 | [`columns`] prunes unused columns |
+//! | 5 | [`joins`] orders joins and chooses their build sides, from [`estimates`] or stored [`decisions`] |
+//! | 6 | [`window_slices`] moves window functions past the unions of grouping sets |
+//!
+//! Steps 1, 2 and 4 adapt a node to its consumers, so they run on [`sharing`]. In streaming mode,
+//! [`variable_top_n`] follows.
+//!
+//! Invariant: a rule that came after a release evaluates no expression that can fail on a row on which the
+//! query as written would not.
 
 mod accumulators;
+mod calc;
 mod columns;
+mod decisions;
+mod disjunctions;
+mod estimates;
 mod filters;
+mod joins;
+mod outer_joins;
+mod sharing;
+mod top_n;
+mod transitive;
 mod variable_top_n;
 mod window_slices;
 mod windows;
 
-pub use self::filters::rank_bounds;
+use std::collections::BTreeMap;
+
+use streamkeeper_connectors::table::TableStatistics;
+
+pub use self::calc::calc_over;
+use self::columns::ColumnPruning;
+use self::decisions::Decisions;
+use self::estimates::Estimator;
+use self::filters::FilterPushdown;
+use self::sharing::TopDownRule;
+pub use self::top_n::rank_bounds;
+use self::transitive::TransitivePredicates;
 pub use self::variable_top_n::rank_by_variable_bounds;
-pub use self::window_slices::slice_windows;
-use crate::expr::{ScalarExpr, and_all, conjuncts};
-use crate::plan::{Node, Plan, PlanRef, Schema};
+use crate::plan::features::{Feature, PlanFeatures};
+use crate::plan::{Node, Plan, Table};
 
-/// Optimizes a plan. Its output columns do not change.
-pub fn optimize(plan: Plan) -> Plan {
-    let plan = filters::push_down(plan, Vec::new());
-    let plan = plan.rewrite_up(&mut windows::fuse).rewrite_up(&mut accumulators::accumulate);
-    let all: Vec<usize> = (0..plan.schema.len()).collect();
-    columns::prune(plan, &all)
+/// Reads the statistics of a table, if it has any.
+pub type StatisticsSource<'a> = &'a dyn Fn(&Table) -> Option<TableStatistics>;
+
+/// Optimizes the plans of one job together.
+pub struct Optimizer<'a> {
+    features: PlanFeatures,
+    decisions: Decisions,
+    estimator: Estimator<'a>,
 }
 
-/// Adds a projection and filter over `input`. They are merged into a projection below where possible, and
-/// omitted if they have no effect.
-pub fn calc_over(
-    input: Plan,
-    filter: Option<ScalarExpr>,
-    projection: Vec<ScalarExpr>,
-    schema: Schema,
-) -> Plan {
-    if let Node::Calc { projection: below, .. } = &input.node
-        && can_inline(below, filter.as_ref(), &projection)
-        && max_depth(below) + max_depth(projection.iter().chain(&filter)) <= MAX_DEPTH
-        && let Node::Calc { input: inner, filter: first, projection: below } = input.node
-    {
-        let mut conditions: Vec<ScalarExpr> = first.iter().flat_map(conjuncts).collect();
-        conditions.extend(filter.iter().flat_map(|f| conjuncts(&f.inline_columns(&below))));
-        let projection = projection.iter().map(|p| p.inline_columns(&below)).collect();
-        let filter = (!conditions.is_empty()).then(|| and_all(conditions));
-        return calc_over(inner.into_plan(), filter, projection, schema);
+impl<'a> Optimizer<'a> {
+    /// `stored` has the decisions of an earlier planning of the job, or none for a new job.
+    pub fn new(
+        features: PlanFeatures,
+        stored: BTreeMap<String, String>,
+        statistics: StatisticsSource<'a>,
+    ) -> Self {
+        Self { features, decisions: Decisions::new(stored), estimator: Estimator::new(statistics) }
     }
 
-    let identity = projection.len() == input.schema.len()
-        && projection
-            .iter()
-            .enumerate()
-            .all(|(i, p)| matches!(p, ScalarExpr::Column { index, .. } if *index == i));
-    if filter.is_none() && identity {
-        return Plan { node: input.node, schema };
-    }
-    Plan { node: Node::Calc { input: PlanRef::new(input), filter, projection }, schema }
-}
-
-/// Simplifies a projection at the top of the plan with [`calc_over`].
-fn simplify_calc(plan: Plan) -> Plan {
-    match plan.node {
-        Node::Calc { input, filter, projection } => {
-            calc_over(input.into_plan(), filter, projection, plan.schema)
+    /// Optimizes the plans. Their output columns do not change.
+    pub fn optimize(&mut self, plans: Vec<Plan>) -> Vec<Plan> {
+        let has_joins = plans.iter().any(contains_join);
+        if has_joins && self.features.has(Feature::DeepViews) {
+            self.decisions.mark_as_planned();
         }
-        node => Plan { node, schema: plan.schema },
+
+        let mut plans = self.apply(&FilterPushdown { features: self.features }, plans);
+        if has_joins && self.features.has(Feature::TransitivePredicates) {
+            plans = self.apply(&TransitivePredicates, plans);
+        }
+        let fused = plans.into_iter().map(|plan| plan.rewrite_up(&mut windows::fuse));
+        let fused = fused.map(|plan| plan.rewrite_up(&mut accumulators::accumulate));
+        plans = self.apply(&ColumnPruning, fused.collect());
+
+        if has_joins && self.features.has(Feature::JoinReordering) {
+            let is_changed = joins::reorder(&mut plans, &mut self.estimator, &mut self.decisions);
+            if is_changed {
+                plans = self.apply(&ColumnPruning, plans);
+            }
+        }
+        if has_joins && self.features.has(Feature::BatchHashJoin) {
+            joins::choose_build_sides(&mut plans, &mut self.estimator, &mut self.decisions);
+        }
+        if self.features.has(Feature::WindowSlices) {
+            plans = plans.into_iter().map(window_slices::slice_windows).collect();
+        }
+        plans
+    }
+
+    /// What must be stored with the job, so that it is planned in the same way again.
+    pub fn into_decisions(self) -> BTreeMap<String, String> {
+        self.decisions.into_map()
+    }
+
+    fn apply(&mut self, rule: &impl TopDownRule, plans: Vec<Plan>) -> Vec<Plan> {
+        sharing::apply(rule, plans, self.features, &mut self.decisions)
     }
 }
 
-/// Maximum expression depth that merging two projections may produce. Expressions are evaluated recursively
-/// on the task's stack.
-const MAX_DEPTH: usize = 1_000;
-
-/// The maximum depth of the expressions.
-fn max_depth<'a>(exprs: impl IntoIterator<Item = &'a ScalarExpr>) -> usize {
-    exprs.into_iter().map(ScalarExpr::depth).max().unwrap_or(0)
+/// Applies only the rules that all plan versions have, so that what the binder derives from the result does not
+/// depend on the version.
+pub(crate) fn optimize(plan: Plan) -> Plan {
+    let mut optimizer = Optimizer::new(PlanFeatures::of_version(0), BTreeMap::new(), &|_| None);
+    optimizer.optimize(vec![plan]).swap_remove(0)
 }
 
-/// Whether the projection `below` can be inlined: each computed expression is deterministic and used at most
-/// once.
-fn can_inline(below: &[ScalarExpr], filter: Option<&ScalarExpr>, above: &[ScalarExpr]) -> bool {
-    below.iter().enumerate().all(|(i, expr)| {
-        if matches!(expr, ScalarExpr::Column { .. } | ScalarExpr::Literal { .. }) {
-            return true;
-        }
-        let uses: usize = above.iter().chain(filter).map(|e| count_uses(e, i)).sum();
-        expr.is_deterministic() && uses <= 1
-    })
-}
+fn contains_join(plan: &Plan) -> bool {
+    #[derive(Clone)]
+    struct ContainsJoin(bool);
 
-fn count_uses(expr: &ScalarExpr, column: usize) -> usize {
-    match expr {
-        ScalarExpr::Column { index, .. } => usize::from(*index == column),
-        ScalarExpr::Outer { .. } | ScalarExpr::Literal { .. } => 0,
-        ScalarExpr::Call { args, .. } | ScalarExpr::User { args, .. } => {
-            args.iter().map(|a| count_uses(a, column)).sum()
-        }
-        ScalarExpr::Cast { input, .. } => count_uses(input, column),
-    }
+    matches!(plan.node, Node::Join { .. })
+        || plan.input_refs().iter().any(|input| input.property(|input| ContainsJoin(contains_join(input))).0)
 }

@@ -5,7 +5,7 @@
 //! Invariant: the rule applies only if the windows are used as nothing but the aggregation's window. The rows of
 //! each window are therefore the same.
 
-use super::calc_over;
+use super::calc::calc_over;
 use crate::expr::ScalarExpr;
 use crate::plan::spec::{AggregateCall, AggregateFunction as F, WindowKind};
 use crate::plan::{Node, Plan, PlanRef, Window, WindowSource, all_columns, column};
@@ -26,7 +26,7 @@ struct Unwindowed {
 }
 
 /// Moves the window table functions below unions into the window aggregations over them.
-pub fn slice_windows(plan: Plan) -> Plan {
+pub(super) fn slice_windows(plan: Plan) -> Plan {
     plan.rewrite_up(&mut slice_aggregation)
 }
 

@@ -2,7 +2,7 @@
 //! used as grouping keys, the aggregation slices time itself, and rows need not be duplicated for each
 //! window.
 
-use super::calc_over;
+use super::calc::calc_over;
 use crate::expr::ScalarExpr;
 use crate::plan::spec::WindowKind;
 use crate::plan::{Node, Plan, PlanRef, WindowSource, all_columns, column};

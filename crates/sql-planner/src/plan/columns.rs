@@ -77,6 +77,18 @@ impl Plan {
         origins
     }
 
+    /// The operand that an output column is copied from, and its position there. For a union, that is the first.
+    pub(crate) fn origin(&self, column: usize) -> Option<(usize, usize)> {
+        let mut position = *self.origins()[column].first()?;
+        for (index, operand) in self.node.operands().into_iter().enumerate() {
+            if position < operand.schema.len() {
+                return Some((index, position));
+            }
+            position -= operand.schema.len();
+        }
+        None
+    }
+
     /// Stops computing the columns that are not in `needed`, where the node allows it. `needed` must be
     /// ascending. Returns the old positions of the remaining columns.
     pub(crate) fn prune_outputs(&mut self, needed: &[usize]) -> Vec<usize> {

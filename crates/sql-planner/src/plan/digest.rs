@@ -21,15 +21,20 @@ use crate::plan::pattern::{
 use crate::plan::spec::{
     AggregateCall, Bound, Frame, JoinKind, JoinSide, SortKey, WindowKind, WindowProperty,
 };
-use crate::plan::{BuildSide, JoinAlgorithm, Node, Plan, Table, Window, WindowSource};
+use crate::plan::{BuildSide, JoinAlgorithm, Node, Plan, PlanRef, Table, Window, WindowSource};
 
 /// Returns a hash of everything that the rows of `plan` depend on. It takes time only for the top node.
 pub fn digest(plan: &Plan) -> String {
+    let inputs = plan.input_refs().into_iter().map(input_digest);
+    fnv_hash(format!("{}{}", node_text(&plan.node), list(inputs)).bytes())
+}
+
+/// The cached [`digest`] of an input.
+pub fn input_digest(input: &PlanRef) -> String {
     #[derive(Clone)]
     struct Digest(String);
 
-    let inputs = plan.input_refs().into_iter().map(|input| input.property(|input| Digest(digest(input))).0);
-    fnv_hash(format!("{}{}", node_text(&plan.node), list(inputs)).bytes())
+    input.property(|input| Digest(digest(input))).0
 }
 
 /// Returns a canonical text of everything that the rows of `plan` depend on. A shared input is repeated for

@@ -64,7 +64,11 @@ features! {
     UpsertWriteAhead since 3: "write-ahead buffers, with which upsert sinks converge after a failure",
     DeepViews since 3: "planning of deeply nested views in linear time",
 
-    JoinReordering since 3 as "join-reordering": "join orders chosen from statistics",
+    Disjunctions since 3 as "disjunctions": "join keys and filters that are extracted from an OR",
+    OuterJoinSimplification since 3 as "outer-join-simplification": "inner joins in place of filtered outer joins",
+    TransitivePredicates since 3 as "transitive-predicates": "filters that are copied across join keys",
+    SharedJoins since 3 as "shared-joins": "one join for all consumers of a view",
+    JoinReordering since 3 as "join-reordering": "join orders without cross products, or by cost",
 
     SourcePredicates since 3 as "source-predicates": "pushdown of IN, OR and other predicates into sources",
 

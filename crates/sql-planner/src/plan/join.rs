@@ -2,9 +2,10 @@
 
 use arrow::array::{Array, AsArray};
 use arrow::datatypes::Int64Type;
-use streamkeeper_types::schema::TypeKind;
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 use crate::expr::ScalarExpr;
+use crate::expr::types::{is_approximate, is_string};
 use crate::plan::spec::{JoinKind, WindowProperty};
 use crate::plan::{Node, Plan};
 
@@ -31,6 +32,20 @@ pub enum JoinStrategy {
 pub(crate) fn is_append_join(plan: &Plan) -> bool {
     matches!(&plan.node, Node::Join { .. })
         && classify(plan).is_some_and(|c| c.strategy != JoinStrategy::Regular)
+}
+
+/// Whether a condition on the joined row of two inputs reads several time attributes. Such a condition can decide the
+/// join's strategy.
+pub(crate) fn compares_times(condition: &ScalarExpr, [left, right]: [&Plan; 2]) -> bool {
+    let column = |at: usize| left.schema.get(at).unwrap_or_else(|| &right.schema[at - left.schema.len()]);
+    condition.columns().into_iter().filter(|at| column(*at).is_time()).count() > 1
+}
+
+/// Whether equal values of these types are identical, so that one can take the place of the other. `0.0` and `-0.0`
+/// are not.
+pub(crate) fn has_exact_equality(a: &DataType, b: &DataType) -> bool {
+    let is_same_type = a.kind == b.kind || (is_string(&a.kind) && is_string(&b.kind));
+    is_same_type && !is_approximate(&a.kind) && !a.to_arrow().is_nested()
 }
 
 /// Splits a join's condition into keys, time bounds and a residual. Returns `None` for other nodes.

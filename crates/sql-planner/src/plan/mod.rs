@@ -103,6 +103,11 @@ impl Column {
         self.rowtime || self.grouped_time
     }
 
+    /// Whether a comparison with such a column can make a join an interval or window join.
+    pub(crate) fn is_time(&self) -> bool {
+        self.rowtime || self.proctime || self.window.is_some()
+    }
+
     pub(crate) fn has_role(&self, role: WindowProperty) -> bool {
         self.window.is_some_and(|(r, _)| r == role)
     }
@@ -114,6 +119,24 @@ pub type Schema = Vec<Column>;
 /// Converts plan columns to the fields that operators use.
 pub fn fields(schema: &[Column]) -> Vec<Field> {
     schema.iter().map(|c| Field::new(c.name.clone(), c.data_type.clone())).collect()
+}
+
+/// The columns of a regular inner, left, semi or anti join.
+pub(crate) fn join_schema(left: &[Column], right: &[Column], kind: JoinKind) -> Schema {
+    let mut schema = left.to_vec();
+    if matches!(kind, JoinKind::Semi | JoinKind::Anti) {
+        return schema;
+    }
+
+    schema.extend_from_slice(right);
+    schema.iter_mut().for_each(|column| column.proctime = false);
+    if kind == JoinKind::Left {
+        for padded in &mut schema[left.len()..] {
+            padded.data_type.nullable = true;
+            padded.window = None;
+        }
+    }
+    schema
 }
 
 /// A reference to column `index` of `schema`.

@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use super::reuse::Reuse;
 use crate::physical::Delivery;
 use crate::physical::distribution::distribution;
 use crate::plan::changelog::is_changelog;
@@ -19,20 +20,25 @@ pub(crate) fn keys_section(sinks: &[(SinkPlan, Delivery)]) -> String {
     let mut text = "== Optimized Plan Keys ==\n".to_owned();
     for (sink, delivery) in sinks {
         if sink.collect.is_some() {
-            write_node(&sink.plan, "", &mut text);
+            write_node(&sink.plan, "", &mut text, &mut Reuse::of(&sink.plan));
         } else {
             let key = at(&sink.plan.schema, &delivery.key);
             let materializes =
                 if delivery.materializer.is_some() { ", upsertMaterialize=[true]" } else { "" };
             let _ = write!(text, "Sink(table=[{}], key=[{key}]{materializes})\n+- ", sink.table.name());
-            write_node(&sink.plan, "   ", &mut text);
+            write_node(&sink.plan, "   ", &mut text, &mut Reuse::of(&sink.plan));
         }
         text.push('\n');
     }
     text
 }
 
-fn write_node(plan: &Plan, indent: &str, text: &mut String) {
+fn write_node(plan: &Plan, indent: &str, text: &mut String, reuse: &mut Reuse) {
+    if let Some(reference) = reuse.reference(plan) {
+        let _ = writeln!(text, "{reference}");
+        return;
+    }
+
     let description = describe(plan);
     let name = description.split('(').next().unwrap_or_default();
     let table = match &plan.node {
@@ -43,8 +49,9 @@ fn write_node(plan: &Plan, indent: &str, text: &mut String) {
     let unique = format_keys(plan, keys.unique());
     let _ = writeln!(
         text,
-        "{name}({table}uniqueKeys=[{unique}], upsertKeys=[{}])",
-        format_keys(plan, keys.upsert())
+        "{name}({table}uniqueKeys=[{unique}], upsertKeys=[{}]){}",
+        format_keys(plan, keys.upsert()),
+        reuse.label(plan)
     );
 
     let partitions = match plan.node {
@@ -60,7 +67,7 @@ fn write_node(plan: &Plan, indent: &str, text: &mut String) {
             let _ = write!(text, "{}\n{indent}+- ", describe_exchange(input, partition));
             indent.push_str("   ");
         }
-        write_node(input, &indent, text);
+        write_node(input, &indent, text, reuse);
     }
 }
 

@@ -1,12 +1,14 @@
 //! Renders plans as text, in the format of Flink's EXPLAIN.
 
 mod keys;
+mod reuse;
 
 use std::fmt::Write as _;
 
 use streamkeeper_dataflow::graph::{JobGraph, Vertex};
 
 pub(crate) use self::keys::keys_section;
+use self::reuse::Reuse;
 use crate::expr::ScalarExpr;
 use crate::parser::ExplainDetail;
 use crate::physical::distribution::distribution;
@@ -14,7 +16,7 @@ use crate::plan::describe::{at, describe, names};
 use crate::plan::hash_join::hash_join_strategy;
 use crate::plan::join_keys::{computed_keys, is_nested_loop, nested_loop_advice};
 use crate::plan::spec::JoinSide;
-use crate::plan::{Plan, changelog};
+use crate::plan::{Plan, Table, changelog};
 
 /// The extra information that is printed with each operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,7 +31,19 @@ enum PlanAnnotation {
 }
 
 /// Writes `plan` and its inputs.
-fn write_tree(plan: &Plan, annotation: PlanAnnotation, prefix: &str, indent: &str, text: &mut String) {
+fn write_tree(
+    plan: &Plan,
+    annotation: PlanAnnotation,
+    prefix: &str,
+    indent: &str,
+    text: &mut String,
+    reuse: &mut Reuse,
+) {
+    if let Some(reference) = reuse.reference(plan) {
+        let _ = writeln!(text, "{prefix}{reference}");
+        return;
+    }
+
     let mut description = describe(plan);
     let mut input_annotation = annotation;
     if let PlanAnnotation::Changes { before } = annotation {
@@ -42,7 +56,7 @@ fn write_tree(plan: &Plan, annotation: PlanAnnotation, prefix: &str, indent: &st
         let _ = description.pop();
         description.push_str(", equiJoinKeys=[none], algorithm=[NestedLoop])");
     }
-    let _ = writeln!(text, "{prefix}{description}");
+    let _ = writeln!(text, "{prefix}{description}{}", reuse.label(plan));
 
     let inputs = plan.inputs();
     let last = inputs.len().saturating_sub(1);
@@ -56,9 +70,9 @@ fn write_tree(plan: &Plan, annotation: PlanAnnotation, prefix: &str, indent: &st
                 let _ = writeln!(text, "{prefix}Exchange(distribution=[{distribution}])");
                 let prefix = format!("{indent}+- ");
                 indent.push_str("   ");
-                write_tree(input, input_annotation, &prefix, &indent, text);
+                write_tree(input, input_annotation, &prefix, &indent, text, reuse);
             }
-            None => write_tree(input, input_annotation, &prefix, &indent, text),
+            None => write_tree(input, input_annotation, &prefix, &indent, text, reuse),
         }
     }
 }
@@ -78,10 +92,9 @@ fn exchange_keys(plan: &Plan) -> Option<Vec<String>> {
 
 /// Appends a line of `EXPLAIN PLAN_ADVICE` for each nested-loop join.
 fn write_advice(plan: &Plan, lines: &mut Vec<String>) {
-    if let Some(advice) = nested_loop_advice(plan) {
+    for advice in plan.nodes().into_iter().filter_map(nested_loop_advice) {
         lines.push(format!("advice[{}]: [WARNING] {advice}\n", lines.len() + 1));
     }
-    plan.inputs().into_iter().for_each(|input| write_advice(input, lines));
 }
 
 /// The distribution of each input of `plan` that passes through an exchange.
@@ -121,37 +134,42 @@ pub(crate) fn tasks(graph: &JobGraph) -> String {
     format!("{:#}", serde_json::json!({ "nodes": nodes }))
 }
 
-/// Renders EXPLAIN for the plans of one job and their sinks, with the requested `details`.
-pub(crate) fn explain(
-    plans: &[(Option<std::sync::Arc<crate::plan::Table>>, Plan)],
-    optimize: impl Fn(Plan) -> Plan,
+/// One statement of a job.
+pub(crate) struct ExplainedPlan<'a> {
+    /// `None` for a query.
+    pub(crate) sink: Option<&'a Table>,
+    pub(crate) bound: &'a Plan,
+    pub(crate) optimized: &'a Plan,
+}
+
+/// Renders EXPLAIN for the plans of one job, with the requested `details`.
+pub(crate) fn explain<'a>(
+    plans: impl Iterator<Item = ExplainedPlan<'a>>,
     details: &[ExplainDetail],
     keys_section: &str,
 ) -> String {
     let shows_changes = details.contains(&ExplainDetail::ChangelogMode);
     let mut texts = [String::new(), String::new(), String::new()];
     let mut advice = Vec::new();
-    for (sink, plan) in plans {
-        let head = sink
-            .as_ref()
-            .map(|table| format!("Sink(table=[{}], fields=[{}])\n", table.name(), names(&plan.schema)));
-        let optimized = optimize(plan.clone());
-        write_advice(&optimized, &mut advice);
+    for ExplainedPlan { sink, bound: plan, optimized } in plans {
+        let head =
+            sink.map(|table| format!("Sink(table=[{}], fields=[{}])\n", table.name(), names(&plan.schema)));
+        write_advice(optimized, &mut advice);
         let [ast, physical, execution] = &mut texts;
-        let before = sink.as_ref().is_some_and(|table| table.needs_update_before());
+        let before = sink.is_some_and(Table::needs_update_before);
         let changes =
             if shows_changes { PlanAnnotation::Changes { before } } else { PlanAnnotation::Nothing };
         for (text, plan, annotation) in [
             (ast, plan, PlanAnnotation::Nothing),
-            (physical, &optimized, changes),
-            (execution, &optimized, PlanAnnotation::Exchanges),
+            (physical, optimized, changes),
+            (execution, optimized, PlanAnnotation::Exchanges),
         ] {
             match &head {
                 Some(head) => {
                     text.push_str(head);
-                    write_tree(plan, annotation, "+- ", "   ", text);
+                    write_tree(plan, annotation, "+- ", "   ", text, &mut Reuse::of(plan));
                 }
-                None => write_tree(plan, annotation, "", "", text),
+                None => write_tree(plan, annotation, "", "", text, &mut Reuse::of(plan)),
             }
             text.push('\n');
         }

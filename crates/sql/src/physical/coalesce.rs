@@ -45,7 +45,7 @@ fn visit<'p>(
             false
         }
         Node::Calc { filter: None, .. } => is_amplified,
-        Node::Join { left, right, kind: JoinKind::Left, .. } if is_subquery(right) => {
+        Node::Join { left, right, kind: JoinKind::Left | JoinKind::Inner, .. } if is_subquery(right) => {
             visit(left, false, found, visited);
             return visit(right, true, found, visited);
         }

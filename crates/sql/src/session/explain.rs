@@ -10,9 +10,10 @@ use streamkeeper_dataflow::job::fit;
 use streamkeeper_dataflow::max_parallelism;
 use streamkeeper_dataflow::plan::PlanInfo;
 
+use super::optimize::Statistics;
 use super::{Result, Session, StatementResult, unsupported};
 use crate::error::{ErrorKind, SqlError};
-use crate::explain::{explain, keys_section, tasks};
+use crate::explain::{ExplainedPlan, explain, keys_section, tasks};
 use crate::parser::{ExplainDetail, Statement};
 use crate::physical::prepare_sinks;
 use crate::plan::sink::SinkPlan;
@@ -32,19 +33,21 @@ impl Session {
         self.choose_job_plan(|| self.bind_explained(statement))?;
         let sinks = self.bind_explained(statement)?;
         let mut graph = JobGraph::new(max_parallelism::for_planning(&self.config));
-        if let Err(error) = self.plan(sinks.clone(), &mut graph) {
+        let (optimized, record) = self.optimized_sinks(sinks.clone(), Statistics::Read);
+        if let Err(error) = self.plan_optimized(optimized.clone(), record, &mut graph) {
             graph = query.and_then(|query| self.select_from_files(query)).ok_or(error)?.graph;
         }
 
-        let optimized =
-            sinks.iter().cloned().map(|sink| SinkPlan { plan: self.optimized(sink.plan), ..sink });
         // This fails only for a query that has fallen back to batch mode, where nothing is updated.
         let keys =
-            keys_section(&prepare_sinks(optimized.collect(), &self.physical_config()).unwrap_or_default());
+            keys_section(&prepare_sinks(optimized.clone(), &self.physical_config()).unwrap_or_default());
 
-        let shown = |sink: SinkPlan| (query.is_none().then_some(sink.table), sink.plan);
-        let plans: Vec<_> = sinks.into_iter().map(shown).collect();
-        let mut text = explain(&plans, |plan| self.optimized(plan), details, &keys);
+        let plans = sinks.iter().zip(&optimized).map(|(bound, optimized)| ExplainedPlan {
+            sink: query.is_none().then_some(&*bound.table),
+            bound: &bound.plan,
+            optimized: &optimized.plan,
+        });
+        let mut text = explain(plans, details, &keys);
         if details.contains(&ExplainDetail::JsonExecutionPlan) {
             text += &format!("\n\n== Physical Execution Plan ==\n{}", tasks(&graph));
         }
@@ -72,7 +75,9 @@ impl Session {
             other @ (Statement::Delete { .. } | Statement::Update { .. }) => return Err(unsupported(other)),
             _ => return Err(unsupported_explain()),
         };
-        sinks.iter_mut().for_each(|sink| allow_missing_input(&mut sink.plan));
+        for sink in &mut sinks {
+            sink.plan.replace(|plan| plan.rewrite_up(&mut allow_missing_input));
+        }
         Ok(sinks)
     }
 }
@@ -94,9 +99,11 @@ fn unsupported_explain() -> SqlError {
     SqlError::new(ErrorKind::Unsupported, message)
 }
 
-fn allow_missing_input(plan: &mut Plan) {
-    if let Node::Scan { table, .. } = &mut plan.node {
-        Arc::make_mut(table).may_be_absent = true;
+fn allow_missing_input(mut plan: Plan) -> Plan {
+    match &mut plan.node {
+        Node::Scan { table, .. } => Arc::make_mut(table).may_be_absent = true,
+        Node::LookupJoin { table, .. } => table.replace(|table| table.rewrite_up(&mut allow_missing_input)),
+        _ => {}
     }
-    plan.node.operands_mut().into_iter().for_each(allow_missing_input);
+    plan
 }

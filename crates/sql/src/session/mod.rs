@@ -27,6 +27,7 @@ mod files;
 mod functions;
 mod materialized;
 mod modules;
+mod optimize;
 mod plan_choice;
 mod postgres;
 mod queries;
@@ -46,6 +47,7 @@ use streamkeeper_connectors::collect::{CollectSink, RowConsumer};
 use streamkeeper_connectors::table::{TableDescriptor, earlier_output};
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::max_parallelism;
+use streamkeeper_dataflow::plan::PlanRecord;
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::results::Results;
 use streamkeeper_files::settings::{configure, is_setting};
@@ -56,6 +58,7 @@ use streamkeeper_types::schema::Field;
 pub use self::dependents::materialized_inputs;
 pub use self::functions::function_names;
 pub use self::materialized::{MaterializedTableMode, TableJob, TableJobAction};
+use self::optimize::Statistics;
 use self::plan_choice::PlanChoice;
 use self::streams::RegisteredStream;
 pub use self::streams::{BoundQuery, QueryStream, StreamTable};
@@ -69,11 +72,9 @@ use crate::config::{self, Config, ZOOKEEPER_QUORUM};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::EvalContext;
 use crate::models::Models;
-use crate::optimizer::{optimize, rank_by_variable_bounds, slice_windows};
 use crate::parser::{DescribeObject, DropKind, ExplainDetail, Insert, ShowKind, Statement};
-use crate::physical::{PhysicalConfig, PlannedSinks, descriptor, plan_sinks, unbounded_limits_to_top_n};
+use crate::physical::{PhysicalConfig, PlannedSinks, descriptor, plan_sinks};
 use crate::plan::Plan;
-use crate::plan::batch::{finalize, limit_sorts, scan_snapshots};
 use crate::plan::features::Feature;
 use crate::plan::sink::{ResultDestination, SinkPlan};
 use crate::planning::bounded;
@@ -634,7 +635,7 @@ impl Session {
             sinks.iter().flat_map(|sink| crate::physical::input_paths(&sink.plan, &self.base_dir)).collect();
 
         let mut graph = JobGraph::new(max_parallelism::for_planning(&self.config));
-        let planned = self.plan(sinks, &mut graph)?;
+        let planned = self.plan(sinks, &mut graph, Statistics::Read)?;
         max_parallelism::resolve(&mut graph, &self.config, None);
 
         let config_documents = planned.config_documents.clone();
@@ -659,38 +660,33 @@ impl Session {
         Ok((job, planned))
     }
 
-    fn plan(&self, sinks: Vec<SinkPlan>, graph: &mut JobGraph) -> Result<PlannedSinks> {
-        let optimized = |sink: SinkPlan| -> Result<SinkPlan> {
-            let plan = self.optimized(sink.plan);
-            plan.check_height().map_err(|e| e.at(sink.span))?;
-            Ok(SinkPlan { plan, ..sink })
-        };
-        let mut sinks: Vec<SinkPlan> = sinks.into_iter().map(optimized).collect::<Result<_>>()?;
+    fn plan(
+        &self,
+        sinks: Vec<SinkPlan>,
+        graph: &mut JobGraph,
+        statistics: Statistics,
+    ) -> Result<PlannedSinks> {
+        let (sinks, record) = self.optimized_sinks(sinks, statistics);
+        self.plan_optimized(sinks, record, graph)
+    }
+
+    fn plan_optimized(
+        &self,
+        mut sinks: Vec<SinkPlan>,
+        plan_record: PlanRecord,
+        graph: &mut JobGraph,
+    ) -> Result<PlannedSinks> {
+        for sink in &sinks {
+            sink.plan.check_height().map_err(|e| e.at(sink.span))?;
+        }
+
         let truncation = crate::plan::truncation::warning(sinks.iter_mut().map(|sink| &mut sink.plan));
-        let physical = self.physical_config().for_sinks(&sinks);
+        let physical = PhysicalConfig { plan_record, ..self.physical_config() }.for_sinks(&sinks);
         let planned = plan_sinks(sinks, graph, &physical, &self.context())?;
         if let Some(warning) = truncation {
             self.planner_warnings.add(warning);
         }
         Ok(planned)
-    }
-
-    fn optimized(&self, plan: Plan) -> Plan {
-        let plan = if config::is_batch(&self.config) { scan_snapshots(plan) } else { plan };
-        // The default limit is applied first, because the optimizer pushes filters below a sort without a
-        // limit.
-        let plan = optimize(match config::default_sort_limit(&self.config) {
-            Some(limit) if config::is_batch(&self.config) => limit_sorts(plan, limit),
-            _ => plan,
-        });
-        let plan = if self.features().has(Feature::WindowSlices) { slice_windows(plan) } else { plan };
-        if !config::is_batch(&self.config) {
-            return unbounded_limits_to_top_n(rank_by_variable_bounds(plan), &self.base_dir);
-        }
-        let features = self.features();
-        let plan =
-            if features.has(Feature::TableReadsByKey) { crate::physical::read_by_key(plan) } else { plan };
-        finalize(plan, features)
     }
 
     fn physical_config(&self) -> PhysicalConfig {

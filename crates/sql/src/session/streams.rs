@@ -12,13 +12,13 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::graph::{JobGraph, Port};
 use streamkeeper_types::schema::Field;
 
+use super::optimize::Statistics;
 use super::{Result, Session};
 use crate::binder::record::to_record;
 use crate::catalog::{CatalogTable, Column, ColumnSource, UniqueKey};
 use crate::error::{ErrorKind, SqlError};
-use crate::optimizer::optimize;
 use crate::parser::{Insert, Statement, Watermark, plain_call};
-use crate::physical::{PlannedQuery, plan_query, unsupported_updates_error};
+use crate::physical::{PhysicalConfig, PlannedQuery, plan_query, unsupported_updates_error};
 use crate::plan::features::Feature;
 use crate::plan::table::StreamInput;
 use crate::plan::{Plan, changelog, fields};
@@ -216,9 +216,11 @@ impl Session {
         }
 
         let columns = fields(&plan.schema);
-        let plan = optimize(plan);
+        let (mut plans, plan_record) = self.apply_rules(vec![plan], Statistics::Ignored);
+        let plan = plans.swap_remove(0);
         plan.check_height()?;
-        let planned = plan_query(plan, graph, &self.physical_config(), &self.context())?;
+        let physical = PhysicalConfig { plan_record, ..self.physical_config() };
+        let planned = plan_query(plan, graph, &physical, &self.context())?;
         reject_config_calls(&planned.config_documents, span)?;
         let PlannedQuery { port, uid, changelog, lost_times, .. } = planned;
         let rowtime = rowtime.filter(|at| lost_times.get(*at) != Some(&true));
@@ -239,7 +241,8 @@ impl Session {
             Statement::Execute(statement) => return self.add_inserts(statement, graph),
             _ => return Ok(false),
         };
-        let documents = self.add_to_graph(graph, |graph| self.plan(self.bind(inserts)?, graph))?;
+        let documents =
+            self.add_to_graph(graph, |graph| self.plan(self.bind(inserts)?, graph, Statistics::Ignored))?;
         reject_config_calls(&documents.config_documents, Span::empty())?;
         Ok(true)
     }

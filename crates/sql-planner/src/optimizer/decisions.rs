@@ -1,0 +1,100 @@
+//! Records the choices that do not follow from the text of a query, and replays them.
+//!
+//! Statistics change, and each process of a cluster may see other files. A job's state, however, fits only one join
+//! order. The first planning of a job therefore records each choice, and all later ones repeat it: on a TaskManager,
+//! after a restart, and in an upgrade.
+//!
+//! A choice is stored under the [`shape`] of the plan that it concerns, which survives changed filters, columns and
+//! table options.
+//!
+//! Invariant: a replay reads no statistics. Where it finds no stored choice, the query is planned without them.
+
+use std::collections::{BTreeMap, HashMap};
+
+use crate::plan::digest::{digest, fingerprint, list, quoted};
+use crate::plan::{Node, Plan};
+
+/// The key that marks a job with joins as planned, even if no choice had to be made.
+const PLANNED: &str = "planned";
+
+/// The number of hexadecimal digits of a shape in a key. All keys go into the job's spec in ZooKeeper.
+const KEY_DIGITS: usize = 16;
+
+pub(super) struct Decisions {
+    choices: BTreeMap<String, String>,
+    is_replay: bool,
+    /// The digests of the plans that have asked for each key, in order.
+    occurrences: HashMap<String, Vec<String>>,
+}
+
+impl Decisions {
+    pub(super) fn new(stored: BTreeMap<String, String>) -> Self {
+        Self { is_replay: !stored.is_empty(), choices: stored, occurrences: HashMap::new() }
+    }
+
+    pub(super) fn into_map(self) -> BTreeMap<String, String> {
+        self.choices
+    }
+
+    /// Makes the next planning a replay, so that a changed query does not reorganize the joins that it retains.
+    pub(super) fn mark_as_planned(&mut self) {
+        self.choices.entry(PLANNED.to_owned()).or_default();
+    }
+
+    /// Whether a rewrite applies to the plans of a shape: always in a new job, and in a replay if it did before.
+    pub(super) fn allows(&mut self, rewrite: &str, shape: &str) -> bool {
+        let key = key(rewrite, shape);
+        if self.is_replay {
+            return self.choices.contains_key(&key);
+        }
+        self.choices.insert(key, String::new());
+        true
+    }
+
+    /// The stored choice about `plan`, or in a new job the result of `choose`. Different plans of one shape are told
+    /// apart by their order in the job.
+    pub(super) fn decide(
+        &mut self,
+        subject: &str,
+        shape: &str,
+        plan: &Plan,
+        choose: impl FnOnce() -> Option<String>,
+    ) -> Option<String> {
+        let mut key = key(subject, shape);
+        let digest = digest(plan);
+        let digests = self.occurrences.entry(key.clone()).or_default();
+        let known = digests.iter().position(|known| *known == digest);
+        let occurrence = known.unwrap_or(digests.len());
+        if known.is_none() {
+            digests.push(digest);
+        }
+        if occurrence > 0 {
+            key += &format!("-{occurrence}");
+        }
+
+        if !self.is_replay
+            && known.is_none()
+            && let Some(choice) = choose()
+        {
+            self.choices.insert(key.clone(), choice);
+        }
+        self.choices.get(&key).cloned()
+    }
+}
+
+fn key(subject: &str, shape: &str) -> String {
+    format!("{subject}-{}", &fingerprint(shape)[..KEY_DIGITS])
+}
+
+/// Identifies a plan by the tables that it reads, and the order in which it combines them.
+pub(super) fn shape(plan: &Plan) -> String {
+    #[derive(Clone)]
+    struct Shape(String);
+
+    if let Node::Scan { table, .. } = &plan.node {
+        return quoted(&table.name());
+    }
+    let inputs = plan.input_refs().into_iter().map(|input| input.property(|input| Shape(shape(input))).0);
+    let mut inputs: Vec<String> = inputs.collect();
+    if inputs.len() == 1 { inputs.swap_remove(0) } else { fingerprint(&list(inputs.into_iter())) }
+}

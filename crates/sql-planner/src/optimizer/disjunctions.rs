@@ -1,0 +1,73 @@
+//! Optimizer rule that extracts join keys and filters from a disjunction over several tables.
+//!
+//! ```text
+//! (a.id = b.id AND a.x = 1 AND b.y = 2) OR (a.id = b.id AND a.x = 3 AND b.y = 4)
+//!
+//! common factor:  a.id = b.id
+//! implied for a:  a.x = 1 OR a.x = 3
+//! ```
+
+use super::calc::is_movable;
+use crate::expr::{ScalarExpr, and_all, operands, or_all};
+use crate::plan::same;
+
+/// Splits a condition into conjuncts: those that all branches of an OR have, and the rest.
+pub(super) fn factor(condition: ScalarExpr) -> Vec<ScalarExpr> {
+    let branches: Vec<_> =
+        operands("OR", &condition).into_iter().map(|branch| operands("AND", branch)).collect();
+    if branches.len() < 2 {
+        return vec![condition];
+    }
+
+    let is_in_all = |part: &ScalarExpr| branches[1..].iter().all(|branch| contains(branch, part));
+    let common: Vec<_> =
+        branches[0].iter().copied().filter(|part| is_in_all(part) && is_movable(part)).collect();
+    let mut factors: Vec<ScalarExpr> = common.iter().copied().cloned().collect();
+    // A common factor may guard an operand that can fail, which must not be moved away from it.
+    if common.is_empty() || !is_movable(&condition) {
+        factors.push(condition);
+        return factors;
+    }
+
+    let mut rests = Vec::new();
+    for branch in branches {
+        let rest: Vec<_> = branch.into_iter().filter(|part| !contains(&common, part)).cloned().collect();
+        if rest.is_empty() {
+            return factors;
+        }
+        rests.push(and_all(rest));
+    }
+    factors.push(or_all(rests));
+    factors
+}
+
+fn contains(parts: &[&ScalarExpr], wanted: &ScalarExpr) -> bool {
+    parts.iter().any(|part| same(part, wanted) || is_mirrored_equality(part, wanted))
+}
+
+fn is_mirrored_equality(a: &ScalarExpr, b: &ScalarExpr) -> bool {
+    let is_equality = |expr: &ScalarExpr| matches!(expr, ScalarExpr::Call { function: "=", .. });
+    is_equality(a)
+        && is_equality(b)
+        && a.children().iter().zip(b.children().iter().rev()).all(|(a, b)| same(a, b))
+}
+
+/// A condition that is true whenever `condition` is, and reads only the columns that `is_wanted` accepts.
+pub(super) fn implied(condition: &ScalarExpr, is_wanted: &dyn Fn(usize) -> bool) -> Option<ScalarExpr> {
+    match condition {
+        ScalarExpr::Call { function: "OR", .. } => {
+            let branches = operands("OR", condition).into_iter().map(|branch| implied(branch, is_wanted));
+            branches.collect::<Option<_>>().map(or_all)
+        }
+        ScalarExpr::Call { function: "AND", .. } => {
+            let parts = operands("AND", condition).into_iter().filter_map(|part| implied(part, is_wanted));
+            let parts: Vec<ScalarExpr> = parts.collect();
+            if parts.is_empty() { None } else { Some(and_all(parts)) }
+        }
+        _ => {
+            let columns = condition.columns();
+            let is_local = !columns.is_empty() && columns.into_iter().all(is_wanted);
+            if is_local && is_movable(condition) { Some(condition.clone()) } else { None }
+        }
+    }
+}

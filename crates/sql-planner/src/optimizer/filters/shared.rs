@@ -1,0 +1,95 @@
+//! Decides which filter a subplan gets when its consumers have different ones.
+//!
+//! For `WHERE paid AND region = 1` and `WHERE paid AND region = 2` over one view, the view is computed with
+//! `paid AND (region = 1 OR region = 2)`, and each consumer applies its own comparison afterwards.
+
+use std::collections::BTreeSet;
+
+use crate::expr::{ScalarExpr, and_all, or_all};
+use crate::optimizer::calc::{is_movable, node_count};
+use crate::plan::columns::ColumnUse;
+use crate::plan::digest::digest;
+use crate::plan::{Node, Plan, same};
+
+/// A larger disjunction is not pushed down. Each level of shared views could double its size.
+const MAX_DISJUNCTION_NODES: usize = 400;
+
+/// Whether the conditions only remove rows. Others give a join its keys, bound a rank or prevent an error, and must
+/// reach the operator that needs them.
+pub(super) fn can_filter_afterwards(plan: &Plan, conditions: &[ScalarExpr]) -> bool {
+    let only_removes_rows = |condition| is_movable(condition) && !relates_columns(condition);
+    conditions.is_empty() || (conditions.iter().all(only_removes_rows) && !relies_on_filters(plan))
+}
+
+fn relates_columns(condition: &ScalarExpr) -> bool {
+    match condition {
+        ScalarExpr::Call { function: "AND" | "OR" | "NOT", args, .. } => args.iter().any(relates_columns),
+        _ => condition.columns().len() > 1,
+    }
+}
+
+fn relies_on_filters(plan: &Plan) -> bool {
+    #[derive(Clone)]
+    struct ReliesOnFilters(bool);
+
+    let can_fail = |read: &ColumnUse<'_>| matches!(read, ColumnUse::Expression(expr) if expr.can_fail());
+    matches!(plan.node, Node::RowNumber { .. })
+        || plan.node.clone().reads().iter().any(can_fail)
+        || plan
+            .input_refs()
+            .iter()
+            .any(|input| input.property(|input| ReliesOnFilters(relies_on_filters(input))).0)
+}
+
+/// Conditions that keep the rows of all consumers. `None` if they would hardly restrict any table, although each
+/// consumer does: separate copies are then smaller than a shared one.
+pub(super) fn weakest_conditions(plan: &Plan, demands: &[&Vec<ScalarExpr>]) -> Option<Vec<ScalarExpr>> {
+    let mut conditions = common_conditions(demands);
+    let own: Vec<_> =
+        demands.iter().map(|demand| remaining_conditions(demand.to_vec(), &conditions)).collect();
+    if own.iter().any(Vec::is_empty) {
+        return Some(conditions);
+    }
+
+    let sources = own
+        .iter()
+        .map(|own| own.iter().flat_map(ScalarExpr::columns).map(|at| source_of(plan, at)).collect());
+    let common_sources = sources.reduce(|common: BTreeSet<String>, sources| &common & &sources)?;
+    if common_sources.is_empty() {
+        return None;
+    }
+
+    let any = or_all(own.into_iter().map(and_all).collect());
+    if node_count(&any) <= MAX_DISJUNCTION_NODES {
+        conditions.push(any);
+    }
+    Some(conditions)
+}
+
+/// The conditions that all demands contain.
+pub(in crate::optimizer) fn common_conditions(demands: &[&Vec<ScalarExpr>]) -> Vec<ScalarExpr> {
+    let Some((first, others)) = demands.split_first() else { return Vec::new() };
+    let is_common = |condition| others.iter().all(|other| other.iter().any(|found| same(condition, found)));
+    first.iter().filter(|condition| is_common(condition)).cloned().collect()
+}
+
+/// The `conditions` that are not among those `applied`.
+pub(in crate::optimizer) fn remaining_conditions(
+    mut conditions: Vec<ScalarExpr>,
+    applied: &[ScalarExpr],
+) -> Vec<ScalarExpr> {
+    if conditions == applied {
+        return Vec::new();
+    }
+    conditions.retain(|condition| !applied.iter().any(|found| same(condition, found)));
+    conditions
+}
+
+/// The digest of the node that reads or computes a column.
+fn source_of(mut plan: &Plan, mut column: usize) -> String {
+    while let Some((operand, position)) = plan.origin(column) {
+        plan = plan.node.operands()[operand];
+        column = position;
+    }
+    digest(plan)
+}

@@ -1,0 +1,240 @@
+//! Builds the [graph](super::graph) of a join and of the joins directly below it.
+
+use std::collections::BTreeSet;
+
+use super::graph::{Dependency, EquivalenceClass, Hint, JoinGraph, Predicate, Relation};
+use super::tree::{JoinTree, MAX_RELATIONS, RelationSet};
+use crate::expr::{ScalarExpr, conjuncts};
+use crate::optimizer::calc::is_pinned;
+use crate::plan::digest::input_digest;
+use crate::plan::join::{compares_times, has_exact_equality};
+use crate::plan::spec::{JoinKind, JoinSide};
+use crate::plan::{BuildSide, Node, Plan, PlanRef};
+
+/// Whether the node is a join that gives the same rows in any position.
+pub(super) fn is_reorderable(plan: &Plan) -> bool {
+    let Node::Join { left, right, kind, condition, ttl, .. } = &plan.node else { return false };
+    // A key that can fail is evaluated on all rows of the inputs, so these must stay as they are.
+    let mut keys = condition.iter().filter(|condition| key_operands(condition).is_some()).peekable();
+    let has_only_fallible_keys = keys.peek().is_some() && keys.all(ScalarExpr::can_fail);
+
+    !matches!(kind, JoinKind::Right | JoinKind::Full)
+        && ttl.iter().all(Option::is_none)
+        && !has_only_fallible_keys
+        && condition
+            .iter()
+            .all(|condition| !is_pinned(condition) && !compares_times(condition, [left, right]))
+}
+
+/// Flattens a [reorderable](is_reorderable) join. Each relation first passes through `optimize`; the returned plan has
+/// the results in the written order. The subplans in `common` have other consumers, and are not taken apart.
+pub(super) fn flatten(
+    plan: Plan,
+    common: &BTreeSet<String>,
+    optimize: &mut dyn FnMut(PlanRef) -> PlanRef,
+) -> (JoinGraph, Plan) {
+    let graph = JoinGraph {
+        relations: Vec::new(),
+        owners: Vec::new(),
+        classes: Vec::new(),
+        predicates: Vec::new(),
+        written: JoinTree::Relation(0),
+        output: Vec::new(),
+    };
+    let mut flattening = Flattening { graph, common, optimize, join_count: 0 };
+    let Part { plan, tree, columns } = flattening.node(plan);
+
+    let mut graph = JoinGraph { written: tree, output: columns, ..flattening.graph };
+    graph.predicates.sort_by_key(|predicate| predicate.condition.can_fail());
+    (graph, plan.into_plan())
+}
+
+struct Flattening<'f> {
+    graph: JoinGraph,
+    common: &'f BTreeSet<String>,
+    optimize: &'f mut dyn FnMut(PlanRef) -> PlanRef,
+    join_count: usize,
+}
+
+/// A subplan that has been added to the graph.
+struct Part {
+    plan: PlanRef,
+    tree: JoinTree,
+    /// The graph's number for each of its columns.
+    columns: Vec<usize>,
+}
+
+impl Flattening<'_> {
+    fn input(&mut self, plan: PlanRef) -> Part {
+        if self.join_count + 1 < MAX_RELATIONS && self.belongs_to_graph(&plan) {
+            self.node(plan.into_plan())
+        } else {
+            self.relation(plan, None)
+        }
+    }
+
+    /// Whether a subplan is a join that belongs to the graph, or only selects rows and columns of one.
+    fn belongs_to_graph(&self, plan: &PlanRef) -> bool {
+        // Sharing a cross product would cost more than it saves.
+        if self.common.contains(&input_digest(plan)) && !has_cross_product(plan) {
+            return false;
+        }
+        let Node::Calc { input, filter, projection } = &plan.node else { return is_reorderable(plan) };
+        let is_movable = |filter: &ScalarExpr| !is_pinned(filter) && !compares_times(filter, [input, input]);
+        projection.iter().all(|expr| matches!(expr, ScalarExpr::Column { .. }))
+            && filter.iter().flat_map(conjuncts).all(|filter| is_movable(&filter))
+            && self.belongs_to_graph(input)
+    }
+
+    fn node(&mut self, Plan { node, schema }: Plan) -> Part {
+        match node {
+            Node::Calc { input, filter, projection } => {
+                let input = self.input(input);
+                for condition in filter.iter().flat_map(conjuncts) {
+                    self.add_predicate(
+                        condition.remap_columns(&|at| input.columns[at]),
+                        input.tree.relations(),
+                    );
+                }
+
+                let columns =
+                    projection.iter().flat_map(ScalarExpr::columns).map(|at| input.columns[at]).collect();
+                let node = Node::Calc { input: input.plan, filter, projection };
+                Part { plan: PlanRef::new(Plan { node, schema }), tree: input.tree, columns }
+            }
+            Node::Join { left, right, kind, condition, ttl, build, algorithm } => {
+                let [left, right] = self.join_inputs([left, right], kind, build);
+                let mut columns = [left.columns, right.columns].concat();
+                let renumbered = condition.iter().map(|condition| condition.remap_columns(&|at| columns[at]));
+                self.add_condition(kind, renumbered.collect(), left.tree.relations(), right.tree.relations());
+
+                columns.truncate(schema.len());
+                let node =
+                    Node::Join { left: left.plan, right: right.plan, kind, condition, ttl, build, algorithm };
+                Part {
+                    plan: PlanRef::new(Plan { node, schema }),
+                    tree: JoinTree::join(left.tree, right.tree),
+                    columns,
+                }
+            }
+            node => self.relation(PlanRef::new(Plan { node, schema }), None),
+        }
+    }
+
+    fn join_inputs(
+        &mut self,
+        [left, right]: [PlanRef; 2],
+        kind: JoinKind,
+        build: Option<BuildSide>,
+    ) -> [Part; 2] {
+        self.join_count += 1;
+        let hint_for = |side| {
+            build.filter(|build| build.side == side).map(|build| Hint { is_broadcast: build.is_broadcast })
+        };
+
+        let left = match hint_for(JoinSide::Left) {
+            None => self.input(left),
+            hint => self.relation(left, hint),
+        };
+        let right = match hint_for(JoinSide::Right) {
+            None if kind == JoinKind::Inner => self.input(right),
+            hint => self.relation(right, hint),
+        };
+        [left, right]
+    }
+
+    fn relation(&mut self, plan: PlanRef, hint: Option<Hint>) -> Part {
+        let plan = (self.optimize)(plan);
+        let position = self.graph.relations.len();
+        let offset = self.graph.owners.len();
+        let end = offset + plan.schema.len();
+        self.graph.owners.resize(end, position);
+        self.graph.relations.push(Relation { plan: plan.clone(), offset, dependency: None, hint });
+        Part { plan, tree: JoinTree::Relation(position), columns: (offset..end).collect() }
+    }
+
+    fn add_condition(
+        &mut self,
+        kind: JoinKind,
+        condition: Vec<ScalarExpr>,
+        left: RelationSet,
+        right: RelationSet,
+    ) {
+        if kind == JoinKind::Inner {
+            condition.into_iter().for_each(|condition| self.add_predicate(condition, left | right));
+            return;
+        }
+
+        let required = condition.iter().fold(0, |all, condition| all | self.required(condition, left)) & left;
+        let dependent = &mut self.graph.relations[right.trailing_zeros() as usize];
+        dependent.dependency = Some(Dependency { kind, condition, required });
+    }
+
+    /// Adds a predicate that was written above the relations `scope`.
+    fn add_predicate(&mut self, condition: ScalarExpr, scope: RelationSet) {
+        if let Some([a, b]) = self.equated_columns(&condition) {
+            self.equate(a, b);
+            return;
+        }
+
+        let operands = if condition.can_fail() { None } else { key_operands(&condition) };
+        let key_operands = operands.map(|operands| operands.map(|operand| self.relations_of(operand)));
+        let required = self.required(&condition, scope);
+        self.graph.predicates.push(Predicate { condition, required, key_operands });
+    }
+
+    fn required(&self, condition: &ScalarExpr, scope: RelationSet) -> RelationSet {
+        let read = self.relations_of(condition);
+        if read == 0 || condition.can_fail() { scope } else { read }
+    }
+
+    fn relations_of(&self, expr: &ScalarExpr) -> RelationSet {
+        expr.columns().into_iter().fold(0, |set, column| set | 1 << self.graph.owners[column])
+    }
+
+    /// The columns of an equality that can join an equivalence class.
+    fn equated_columns(&self, condition: &ScalarExpr) -> Option<[usize; 2]> {
+        let ScalarExpr::Call { function: "=", args, .. } = condition else { return None };
+        let [ScalarExpr::Column { index: a, .. }, ScalarExpr::Column { index: b, .. }] = args.as_slice()
+        else {
+            return None;
+        };
+        // A class could equate two time attributes that the query does not, which would make an interval join.
+        let is_plain = |column: usize| {
+            let relation = &self.graph.relations[self.graph.owners[column]];
+            relation.dependency.is_none() && !relation.plan.schema[column - relation.offset].is_time()
+        };
+        let is_exact = has_exact_equality(args[0].data_type(), args[1].data_type());
+        (a != b && is_exact && is_plain(*a) && is_plain(*b)).then_some([*a, *b])
+    }
+
+    fn equate(&mut self, a: usize, b: usize) {
+        let mut columns = vec![a, b];
+        let is_affected =
+            |class: &mut EquivalenceClass| class.columns.contains(&a) || class.columns.contains(&b);
+        columns.extend(self.graph.classes.extract_if(.., is_affected).flat_map(|class| class.columns));
+        columns.sort_unstable();
+        columns.dedup();
+
+        let relations = columns.iter().fold(0, |set, column| set | 1 << self.graph.owners[*column]);
+        self.graph.classes.push(EquivalenceClass { columns, relations });
+    }
+}
+
+/// The operands of an equality that reads columns on both sides.
+fn key_operands(condition: &ScalarExpr) -> Option<[&ScalarExpr; 2]> {
+    let ScalarExpr::Call { function: "=" | "IS NOT DISTINCT FROM", args, .. } = condition else {
+        return None;
+    };
+    args.iter().all(|arg| !arg.columns().is_empty()).then(|| [&args[0], &args[1]])
+}
+
+fn has_cross_product(plan: &Plan) -> bool {
+    match &plan.node {
+        Node::Calc { input, .. } => has_cross_product(input),
+        Node::Join { left, kind: JoinKind::Inner, condition, .. } => {
+            condition.is_empty() || has_cross_product(left)
+        }
+        _ => false,
+    }
+}

@@ -1,0 +1,153 @@
+//! A group of joins as a graph, which says in which orders its relations may be joined.
+//!
+//! Inner joins commute, so only their predicates remain. Equalities of columns form *classes*: `a.k = b.k` and
+//! `b.k = c.k` also connect `a` with `c`. The right input of a left, semi or anti join is a *dependent* relation. It
+//! keeps its own condition, and can be joined to any subtree that has the relations which that condition reads:
+//!
+//! ```text
+//! (a JOIN b) SEMI JOIN c ON a.x = c.x   =   (a SEMI JOIN c ON a.x = c.x) JOIN b
+//! ```
+//!
+//! Invariant: expressions number the columns of all relations consecutively, in the written order.
+
+use std::fmt::Write as _;
+
+use super::tree::{JoinTree, RelationSet, is_subset, members};
+use crate::expr::ScalarExpr;
+use crate::optimizer::decisions::shape;
+use crate::plan::PlanRef;
+use crate::plan::digest::kind_name;
+use crate::plan::spec::JoinKind;
+
+pub(super) struct JoinGraph {
+    pub(super) relations: Vec<Relation>,
+    /// The relation of each column.
+    pub(super) owners: Vec<usize>,
+    pub(super) classes: Vec<EquivalenceClass>,
+    /// The other predicates of inner joins and filters. Those that can fail are last, in the written order.
+    pub(super) predicates: Vec<Predicate>,
+    pub(super) written: JoinTree,
+    /// The columns of the result.
+    pub(super) output: Vec<usize>,
+}
+
+/// An input of the joins.
+pub(super) struct Relation {
+    pub(super) plan: PlanRef,
+    /// The number of its first column.
+    pub(super) offset: usize,
+    pub(super) dependency: Option<Dependency>,
+    /// A hint that makes this relation the build side of its join.
+    pub(super) hint: Option<Hint>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Hint {
+    pub(super) is_broadcast: bool,
+}
+
+/// How the right input of a left, semi or anti join is joined.
+pub(super) struct Dependency {
+    pub(super) kind: JoinKind,
+    pub(super) condition: Vec<ScalarExpr>,
+    /// The relations that must be on its left.
+    pub(super) required: RelationSet,
+}
+
+/// Columns that are equal, and not NULL, in all rows of the result.
+pub(super) struct EquivalenceClass {
+    /// Ascending.
+    pub(super) columns: Vec<usize>,
+    pub(super) relations: RelationSet,
+}
+
+pub(super) struct Predicate {
+    pub(super) condition: ScalarExpr,
+    /// It is evaluated as soon as these relations are joined. If it can fail, they are all that it was written above.
+    pub(super) required: RelationSet,
+    /// The relations of each operand, if the predicate can be a computed key.
+    pub(super) key_operands: Option<[RelationSet; 2]>,
+}
+
+/// What relates the two inputs of a join, from the cheapest to the most expensive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Connection {
+    Key = 0,
+    Predicate = 1,
+    CrossProduct = 2,
+}
+
+impl JoinGraph {
+    pub(super) fn all(&self) -> RelationSet {
+        self.written.relations()
+    }
+
+    /// The dependency of a set that consists of one dependent relation.
+    pub(super) fn dependency(&self, set: RelationSet) -> Option<&Dependency> {
+        if !set.is_power_of_two() {
+            return None;
+        }
+        self.relations[set.trailing_zeros() as usize].dependency.as_ref()
+    }
+
+    /// How two disjoint sets are related, or `None` if they may not be joined in this order. A dependent relation
+    /// counts as keyed: its condition is the same in every order.
+    pub(super) fn connection(&self, left: RelationSet, right: RelationSet) -> Option<Connection> {
+        if self.dependency(left).is_some() {
+            return None;
+        }
+        if let Some(dependency) = self.dependency(right) {
+            return is_subset(dependency.required, left).then_some(Connection::Key);
+        }
+        if self.classes.iter().any(|class| class.relations & left != 0 && class.relations & right != 0) {
+            return Some(Connection::Key);
+        }
+
+        let mut connection = Connection::CrossProduct;
+        for predicate in self.predicates_between(left, right) {
+            let is_side = |operand| is_subset(operand, left) || is_subset(operand, right);
+            if predicate.key_operands.is_some_and(|operands| operands.into_iter().all(is_side)) {
+                return Some(Connection::Key);
+            }
+            connection = Connection::Predicate;
+        }
+        Some(connection)
+    }
+
+    /// The predicates that can be evaluated once two sets are joined, and no earlier.
+    pub(super) fn predicates_between(
+        &self,
+        left: RelationSet,
+        right: RelationSet,
+    ) -> impl Iterator<Item = &Predicate> {
+        // The predicates on a dependent relation also apply to its padded rows.
+        let is_right_filtered = self.dependency(right).is_none();
+        self.predicates.iter().filter(move |predicate| {
+            let is_of_input = is_subset(predicate.required, left)
+                || (is_right_filtered && is_subset(predicate.required, right));
+            is_subset(predicate.required, left | right) && !is_of_input
+        })
+    }
+
+    /// Whether a tree has each relation once, in an order that is allowed.
+    pub(super) fn is_valid(&self, tree: &JoinTree) -> bool {
+        let is_allowed = |(left, right)| left & right == 0 && self.connection(left, right).is_some();
+        tree.relations() == self.all() && tree.joins().into_iter().all(is_allowed)
+    }
+
+    /// Identifies the graph by its relations and keys, which a changed filter or projection leaves as they are.
+    pub(super) fn shape(&self) -> String {
+        let mut text = String::new();
+        for relation in &self.relations {
+            let kind = relation.dependency.as_ref().map_or(JoinKind::Inner, |dependency| dependency.kind);
+            let _ = writeln!(text, "{} {}", kind_name(kind), shape(&relation.plan));
+        }
+
+        let mut keys: Vec<RelationSet> = self.classes.iter().map(|class| class.relations).collect();
+        keys.sort_unstable();
+        for key in keys {
+            let _ = writeln!(text, "{:?}", members(key).collect::<Vec<_>>());
+        }
+        text
+    }
+}

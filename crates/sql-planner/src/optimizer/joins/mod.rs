@@ -1,0 +1,93 @@
+//! Optimizer rule that chooses the order of joins.
+//!
+//! Adjacent joins are flattened into a [`graph`] of relations and predicates, in which it no longer matters how
+//! they were written. [`search`] finds a [`tree`] for it, by [`cost`] if all relations have statistics, and
+//! [`rebuild`] turns that into a plan. Afterwards, [`build_side`] chooses the input that each hash join stores.
+//!
+//! Invariant: the written order stays unless another is clearly better.
+
+mod build_side;
+mod cost;
+mod flatten;
+mod graph;
+mod rebuild;
+mod search;
+mod tree;
+
+use std::collections::{BTreeSet, HashMap};
+
+pub(super) use self::build_side::choose_build_sides;
+use self::cost::CostModel;
+use self::flatten::{flatten, is_reorderable};
+use self::graph::JoinGraph;
+use self::tree::JoinTree;
+use super::decisions::Decisions;
+use super::estimates::Estimator;
+use super::sharing::common_subplans;
+use crate::plan::digest::input_digest;
+use crate::plan::{Plan, PlanRef};
+
+/// Reorders the joins of a job's plans. Returns whether any has changed.
+pub(super) fn reorder(plans: &mut [Plan], estimator: &mut Estimator<'_>, decisions: &mut Decisions) -> bool {
+    let common = common_subplans(plans).into_keys().collect();
+    let mut reordering = Reordering { estimator, decisions, reordered: HashMap::new(), is_changed: false };
+    for plan in plans {
+        plan.replace(|plan| reordering.node(plan, &common));
+    }
+    reordering.is_changed
+}
+
+struct Reordering<'r, 'a> {
+    estimator: &'r mut Estimator<'a>,
+    decisions: &'r mut Decisions,
+    /// The results for common subplans, by digest.
+    reordered: HashMap<String, PlanRef>,
+    is_changed: bool,
+}
+
+impl Reordering<'_, '_> {
+    fn input(&mut self, input: PlanRef, common: &BTreeSet<String>) -> PlanRef {
+        let digest = input_digest(&input);
+        if let Some(known) = self.reordered.get(&digest) {
+            return PlanRef::new(Plan { node: known.node.clone(), schema: input.schema.clone() });
+        }
+
+        let reordered = PlanRef::new(self.node(input.into_plan(), common));
+        if common.contains(&digest) {
+            self.reordered.insert(digest, reordered.clone());
+        }
+        reordered
+    }
+
+    fn node(&mut self, plan: Plan, common: &BTreeSet<String>) -> Plan {
+        if !is_reorderable(&plan) {
+            return plan.map_input_refs(&mut |input| self.input(input, common));
+        }
+
+        let (graph, as_written) = flatten(plan, common, &mut |relation| self.input(relation, common));
+        if graph.relations.len() < 3 {
+            return as_written;
+        }
+        let tree = self.choose(&graph, &as_written);
+        if tree == graph.written {
+            return as_written;
+        }
+
+        self.is_changed = true;
+        rebuild::rebuild(&graph, &tree, as_written.schema)
+    }
+
+    fn choose(&mut self, graph: &JoinGraph, plan: &Plan) -> JoinTree {
+        let by_cost = || {
+            // A hint is about the join that the user wrote.
+            if graph.relations.iter().any(|relation| relation.hint.is_some()) {
+                return None;
+            }
+            let model = CostModel::new(graph, self.estimator)?;
+            Some(search::cheapest(graph, &model).to_string())
+        };
+        let decided = self.decisions.decide("order", &graph.shape(), plan, by_cost);
+        let tree = decided.and_then(|text| JoinTree::parse(&text));
+        tree.filter(|tree| graph.is_valid(tree)).unwrap_or_else(|| search::connected(graph))
+    }
+}

@@ -1,0 +1,156 @@
+//! Searches for the order in which to join the relations of a graph.
+//!
+//! Invariant: an order with fewer joins without keys wins at any estimated cost. Estimates can be far off, and such a
+//! join is quadratic and runs in one subtask.
+
+use super::cost::{CostModel, join_cost};
+use super::graph::{Connection, JoinGraph};
+use super::tree::{JoinTree, RelationSet, members};
+use crate::plan::spec::JoinKind;
+
+/// Up to this many relations, all orders are compared. That takes 3^n steps.
+const MAX_EXHAUSTIVE_RELATIONS: usize = 10;
+
+/// The written order stays unless it costs more than this many times the best, plus [`NEGLIGIBLE_COST`].
+const TOLERATED_COST_RATIO: f64 = 1.1;
+
+const NEGLIGIBLE_COST: f64 = 200.0;
+
+/// The cost of a tree, which is compared field by field.
+#[derive(Debug, Clone, Copy, Default, PartialEq, PartialOrd)]
+struct Cost {
+    /// The sum of the [`Connection`]s of its joins.
+    missing_keys: usize,
+    work: f64,
+}
+
+impl Cost {
+    fn and(self, other: Self) -> Self {
+        Self { missing_keys: self.missing_keys + other.missing_keys, work: self.work + other.work }
+    }
+
+    fn of_join(connection: Connection, left_rows: f64, right_rows: f64) -> Self {
+        Self { missing_keys: connection as usize, work: join_cost(connection, left_rows, right_rows) }
+    }
+
+    fn of_tree(tree: &JoinTree, graph: &JoinGraph, model: &CostModel) -> Self {
+        let costs = tree.joins().into_iter().map(|(left, right)| {
+            let connection = graph.connection(left, right).unwrap_or(Connection::CrossProduct);
+            Self::of_join(connection, model.rows(left), model.rows(right))
+        });
+        costs.fold(Self::default(), Self::and)
+    }
+}
+
+/// The order with the lowest estimated cost.
+pub(super) fn cheapest(graph: &JoinGraph, model: &CostModel) -> JoinTree {
+    let best = if graph.relations.len() <= MAX_EXHAUSTIVE_RELATIONS {
+        exhaustive(graph, model)
+    } else {
+        greedy(graph, |left, right| model.rows(left | right))
+    };
+    let Some(best) = best else { return graph.written.clone() };
+
+    let mut tolerated = Cost::of_tree(&best, graph, model);
+    tolerated.work = tolerated.work * TOLERATED_COST_RATIO + NEGLIGIBLE_COST;
+    if Cost::of_tree(&graph.written, graph, model) <= tolerated { graph.written.clone() } else { best }
+}
+
+/// The order without statistics: as written, except that cross products come last and semi joins first.
+pub(super) fn connected(graph: &JoinGraph) -> JoinTree {
+    let is_filter = |right: RelationSet| {
+        graph
+            .dependency(right)
+            .is_some_and(|dependency| dependency.kind == JoinKind::Semi && dependency.required != 0)
+    };
+    let flaws = |tree: &JoinTree| {
+        let joins = tree.joins().into_iter();
+        let missing_keys: usize = joins
+            .clone()
+            .filter_map(|(left, right)| graph.connection(left, right))
+            .map(|found| found as usize)
+            .sum();
+        let unfiltered: u32 =
+            joins.filter(|(_, right)| is_filter(*right)).map(|(left, _)| left.count_ones()).sum();
+        (missing_keys, unfiltered)
+    };
+
+    let tree =
+        greedy(graph, |left, right| (!is_filter(right), right.trailing_zeros(), left.trailing_zeros()));
+    tree.filter(|tree| flaws(tree) < flaws(&graph.written)).unwrap_or_else(|| graph.written.clone())
+}
+
+/// How two sets can be joined with `left` on the left. Of the two ways to write an inner join, only the one that
+/// starts with the earlier relation counts.
+fn oriented_connection(graph: &JoinGraph, left: RelationSet, right: RelationSet) -> Option<Connection> {
+    if graph.dependency(right).is_none() && right.trailing_zeros() < left.trailing_zeros() {
+        return None;
+    }
+    graph.connection(left, right)
+}
+
+/// Dynamic programming over all subsets.
+fn exhaustive(graph: &JoinGraph, model: &CostModel) -> Option<JoinTree> {
+    let all = graph.all();
+    let rows: Vec<f64> = (0..=all).map(|set| model.rows(set)).collect();
+    // By set: its lowest cost, and the left input that achieves it.
+    let mut best: Vec<Option<(Cost, RelationSet)>> = vec![None; rows.len()];
+
+    for set in 1..=all {
+        if set.is_power_of_two() {
+            best[set as usize] = Some((Cost::default(), 0));
+        }
+        let subsets =
+            std::iter::successors(Some(set), |left| Some((left - 1) & set).filter(|left| *left != 0));
+        for left in subsets.skip(1) {
+            let right = set ^ left;
+            let Some((left_cost, _)) = best[left as usize] else { continue };
+            let Some((right_cost, _)) = best[right as usize] else { continue };
+            let Some(connection) = oriented_connection(graph, left, right) else { continue };
+
+            let cost = Cost::of_join(connection, rows[left as usize], rows[right as usize])
+                .and(left_cost)
+                .and(right_cost);
+            if best[set as usize].is_none_or(|(lowest, _)| cost < lowest) {
+                best[set as usize] = Some((cost, left));
+            }
+        }
+    }
+    best_tree(all, &best)
+}
+
+fn best_tree(set: RelationSet, best: &[Option<(Cost, RelationSet)>]) -> Option<JoinTree> {
+    if set.is_power_of_two() {
+        return Some(JoinTree::Relation(set.trailing_zeros() as usize));
+    }
+    let (_, left) = best[set as usize]?;
+    Some(JoinTree::join(best_tree(left, best)?, best_tree(set ^ left, best)?))
+}
+
+/// Repeatedly joins the two subtrees with the best connection, and among those the lowest `rank`.
+fn greedy<K: PartialOrd>(
+    graph: &JoinGraph,
+    rank: impl Fn(RelationSet, RelationSet) -> K,
+) -> Option<JoinTree> {
+    let mut trees: Vec<JoinTree> = members(graph.all()).map(JoinTree::Relation).collect();
+    while trees.len() > 1 {
+        let sets: Vec<RelationSet> = trees.iter().map(JoinTree::relations).collect();
+        let mut best = None;
+        for (left, right) in (0..sets.len()).flat_map(|left| (0..sets.len()).map(move |right| (left, right)))
+        {
+            if left == right {
+                continue;
+            }
+            let Some(connection) = oriented_connection(graph, sets[left], sets[right]) else { continue };
+            let key = (connection as usize, rank(sets[left], sets[right]));
+            if best.as_ref().is_none_or(|(lowest, _, _)| key < *lowest) {
+                best = Some((key, left, right));
+            }
+        }
+
+        let (_, left, right) = best?;
+        trees[left] = JoinTree::join(trees[left].clone(), trees[right].clone());
+        trees.remove(right);
+    }
+    trees.pop()
+}

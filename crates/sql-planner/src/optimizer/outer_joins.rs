@@ -1,0 +1,88 @@
+//! Optimizer rule that turns an outer join into a simpler one if its padded rows are discarded later.
+//!
+//! In `a LEFT JOIN b … WHERE b.x > 0`, no padded row passes the filter. As an inner join, it can be reordered,
+//! takes the filter into `b`, and retracts nothing.
+
+use super::calc::is_movable;
+use crate::expr::{ScalarExpr, call, operands};
+use crate::plan::spec::JoinKind;
+use crate::plan::{Node, Plan, column};
+
+/// The functions whose result is NULL if any argument is.
+const STRICT_FUNCTIONS: &[&str] = &[
+    "=", "<>", "<", "<=", ">", ">=", "+", "-", "*", "/", "%", "NOT", "LIKE", "NOT LIKE", "ABS", "LOWER",
+    "UPPER",
+];
+
+/// The kind of join that gives the same rows as `kind` does under `filters`. The left input has `width` columns.
+pub(super) fn simplest_kind(kind: JoinKind, filters: &[ScalarExpr], width: usize) -> JoinKind {
+    let is_discarded =
+        |is_null: &dyn Fn(usize) -> bool| filters.iter().any(|filter| rejects_nulls(filter, is_null));
+    let pads_left =
+        matches!(kind, JoinKind::Right | JoinKind::Full) && !is_discarded(&|column| column < width);
+    let pads_right =
+        matches!(kind, JoinKind::Left | JoinKind::Full) && !is_discarded(&|column| column >= width);
+    match (kind, pads_left, pads_right) {
+        (JoinKind::Semi | JoinKind::Anti, ..) => kind,
+        (_, true, true) => JoinKind::Full,
+        (_, true, false) => JoinKind::Right,
+        (_, false, true) => JoinKind::Left,
+        (_, false, false) => JoinKind::Inner,
+    }
+}
+
+/// `IS NOT NULL` for each column of a join's `input` that an outer join pads, and that the join's condition needs a
+/// value in. The input's columns start at `offset`.
+pub(super) fn null_checks(on: &[ScalarExpr], input: &Plan, offset: usize) -> Vec<ScalarExpr> {
+    let mut required = Vec::new();
+    for condition in on.iter().filter(|condition| is_movable(condition)) {
+        let columns =
+            condition.columns().into_iter().filter(|at| (offset..offset + input.schema.len()).contains(at));
+        required.extend(columns.filter(|at| rejects_nulls(condition, &|column| column == *at)));
+    }
+    required.sort_unstable();
+    required.dedup();
+
+    let padded = required.into_iter().map(|at| at - offset).filter(|at| is_padded(input, *at));
+    padded.filter_map(|at| call("IS NOT NULL", vec![column(&input.schema, at)]).ok()).collect()
+}
+
+/// Whether a column comes, through projections and joins, from the padded side of an outer join.
+fn is_padded(plan: &Plan, column: usize) -> bool {
+    let Some((operand, position)) = plan.origin(column) else { return false };
+    match (&plan.node, operand) {
+        (Node::Join { kind: JoinKind::Full, .. }, _)
+        | (Node::Join { kind: JoinKind::Right, .. }, 0)
+        | (Node::Join { kind: JoinKind::Left, .. }, 1) => true,
+        (Node::Join { .. } | Node::Calc { .. }, _) => is_padded(plan.node.operands()[operand], position),
+        _ => false,
+    }
+}
+
+/// Whether a condition is never true while the columns `is_null` are NULL.
+fn rejects_nulls(condition: &ScalarExpr, is_null: &dyn Fn(usize) -> bool) -> bool {
+    let rejects = |operand: &ScalarExpr| rejects_nulls(operand, is_null);
+    match condition {
+        ScalarExpr::Call { function: "AND", .. } => operands("AND", condition).into_iter().any(rejects),
+        ScalarExpr::Call { function: "OR", .. } => operands("OR", condition).into_iter().all(rejects),
+        ScalarExpr::Call { function: "IS TRUE", args, .. } => rejects(&args[0]),
+        ScalarExpr::Call { function: "IS NOT NULL" | "IS FALSE", args, .. } => yields_null(&args[0], is_null),
+        _ => yields_null(condition, is_null),
+    }
+}
+
+/// Whether an expression is NULL while the columns `is_null` are.
+fn yields_null(expr: &ScalarExpr, is_null: &dyn Fn(usize) -> bool) -> bool {
+    match expr {
+        ScalarExpr::Column { index, .. } => is_null(*index),
+        ScalarExpr::Cast { input, .. } => yields_null(input, is_null),
+        ScalarExpr::Call { function: "IN", args, .. } => yields_null(&args[0], is_null),
+        ScalarExpr::Call { function: function @ ("AND" | "OR"), .. } => {
+            operands(function, expr).into_iter().all(|operand| yields_null(operand, is_null))
+        }
+        ScalarExpr::Call { function, args, .. } if STRICT_FUNCTIONS.contains(function) => {
+            args.iter().any(|arg| yields_null(arg, is_null))
+        }
+        _ => false,
+    }
+}

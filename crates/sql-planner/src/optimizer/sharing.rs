@@ -1,0 +1,203 @@
+//! Runs a rule that adapts each node to its consumer, on plans whose nodes can have several consumers.
+//!
+//! Six INSERTs read different columns of one join. Pruning each plan alone gives six different joins, and the job
+//! stores all of them. So the rule runs twice. The first run only collects the *demands* that reach each common
+//! subplan, consumers first. The second rewrites the subplan once, for a demand that covers them all, and each
+//! consumer narrows that result:
+//!
+//! ```text
+//! INSERT 1 wants (a, b) --> Calc (a, b) --+
+//!                                         +--> Join, pruned to (a, b, c)
+//! INSERT 2 wants (a, c) --> Calc (a, c) --+
+//! ```
+//!
+//! The physical planner then finds the identical copies by their digest, and builds one.
+//!
+//! Invariant: the demands that a rule passes to the inputs of a node do not depend on what it gets back.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
+
+use super::contains_join;
+use super::decisions::{Decisions, shape};
+use crate::plan::digest::{digest, input_digest};
+use crate::plan::features::{Feature, PlanFeatures};
+use crate::plan::versions::projected_table;
+use crate::plan::{Plan, Schema};
+
+/// A rule that rewrites a plan from the top down.
+pub(super) trait TopDownRule: Sized {
+    /// What a consumer wants of a node.
+    type Demand: Clone + PartialEq;
+
+    /// The demand for all rows and columns.
+    fn unrestricted(plan: &Plan) -> Self::Demand;
+
+    /// Rewrites the top node. Its inputs go through [`Walk::adapt`].
+    fn rewrite(&self, plan: Plan, demand: Self::Demand, walk: &mut Walk<'_, Self>) -> Plan;
+
+    /// Whether the demand can be met by [narrowing](Self::narrow) a plan that also serves other consumers.
+    fn can_share(plan: &Plan, demand: &Self::Demand) -> bool;
+
+    /// A demand that covers all of these, or `None` if separate copies are cheaper.
+    fn merge(plan: &Plan, demands: &[&Self::Demand]) -> Option<Self::Demand>;
+
+    /// Adapts a plan that was rewritten for the demand `applied`. `schema` has the consumer's names for the columns
+    /// of the original plan.
+    fn narrow(plan: Plan, applied: &Self::Demand, demand: Self::Demand, schema: Schema) -> Plan;
+}
+
+/// A subplan that occurs more than once.
+struct CommonSubplan<D> {
+    plan: Plan,
+    /// The distinct demands of its consumers.
+    demands: Vec<D>,
+    /// Replaces the demands that can share a plan.
+    merged: Option<D>,
+    rewritten: Vec<(D, Plan)>,
+}
+
+/// The traversal of a [`TopDownRule`].
+pub(super) struct Walk<'r, R: TopDownRule> {
+    rule: &'r R,
+    /// By digest.
+    common: BTreeMap<String, CommonSubplan<R::Demand>>,
+    is_collecting: bool,
+}
+
+/// Applies a rule to the plans of a job.
+pub(super) fn apply<R: TopDownRule>(
+    rule: &R,
+    plans: Vec<Plan>,
+    features: PlanFeatures,
+    decisions: &mut Decisions,
+) -> Vec<Plan> {
+    let mut walk = Walk { rule, common: BTreeMap::new(), is_collecting: false };
+    if features.has(Feature::DeepViews) {
+        for (digest, plan) in common_subplans(&plans) {
+            let subplan = CommonSubplan {
+                plan: plan.clone(),
+                demands: Vec::new(),
+                merged: None,
+                rewritten: Vec::new(),
+            };
+            walk.common.insert(digest, subplan);
+        }
+    }
+
+    if !walk.common.is_empty() {
+        let mut may_merge = |plan: &Plan| {
+            features.has(Feature::SharedJoins)
+                && contains_join(plan)
+                && decisions.allows("share", &shape(plan))
+        };
+        walk.collect_demands(&plans, &mut may_merge);
+    }
+    plans.into_iter().map(|plan| walk.adapt_root(plan)).collect()
+}
+
+/// The subplans with several consumers, by digest. A table with its projections is left out: it holds no state.
+pub(super) fn common_subplans(plans: &[Plan]) -> BTreeMap<String, &Plan> {
+    let mut consumers: HashMap<String, usize> = HashMap::new();
+    let mut common = BTreeMap::new();
+    let mut pending: Vec<(String, &Plan)> = plans.iter().map(|plan| (digest(plan), plan)).collect();
+    while let Some((digest, plan)) = pending.pop() {
+        let count = consumers.entry(digest.clone()).or_default();
+        *count += 1;
+        if *count == 1 {
+            pending.extend(plan.input_refs().into_iter().map(|input| (input_digest(input), &**input)));
+        } else if *count == 2 && projected_table(plan).is_none() {
+            common.insert(digest, plan);
+        }
+    }
+    common
+}
+
+impl<R: TopDownRule> Walk<'_, R> {
+    /// Rewrites a plan for one consumer.
+    pub(super) fn adapt(&mut self, plan: Plan, demand: R::Demand) -> Plan {
+        let rule = self.rule;
+        if self.common.is_empty() {
+            return rule.rewrite(plan, demand, self);
+        }
+        let digest = digest(&plan);
+        let Some(common) = self.common.get_mut(&digest) else { return rule.rewrite(plan, demand, self) };
+
+        if self.is_collecting {
+            if !common.demands.contains(&demand) {
+                common.demands.push(demand.clone());
+            }
+            let everything = R::unrestricted(&plan);
+            let schema = plan.schema.clone();
+            return R::narrow(plan, &everything, demand, schema);
+        }
+
+        let applied = common.applied_demand::<R>(&demand).clone();
+        let rewritten = self.rewrite_once(&digest, &plan, &applied);
+        R::narrow(rewritten, &applied, demand, plan.schema)
+    }
+
+    fn adapt_root(&mut self, plan: Plan) -> Plan {
+        let demand = R::unrestricted(&plan);
+        self.adapt(plan, demand)
+    }
+
+    fn rewrite_once(&mut self, digest: &str, plan: &Plan, demand: &R::Demand) -> Plan {
+        if let Some((_, rewritten)) = self.common[digest].rewritten.iter().find(|(known, _)| known == demand)
+        {
+            return rewritten.clone();
+        }
+
+        let rewritten = self.rule.rewrite(plan.clone(), demand.clone(), self);
+        if let Some(common) = self.common.get_mut(digest) {
+            common.rewritten.push((demand.clone(), rewritten.clone()));
+        }
+        rewritten
+    }
+
+    fn collect_demands(&mut self, plans: &[Plan], may_merge: &mut dyn FnMut(&Plan) -> bool) {
+        self.is_collecting = true;
+        for plan in plans {
+            self.adapt_root(plan.clone());
+        }
+
+        // A consumer is higher than its input, so all demands on a subplan are known when its turn comes.
+        let mut digests: Vec<String> = self.common.keys().cloned().collect();
+        digests.sort_by_cached_key(|digest| Reverse(self.common[digest].plan.size().height));
+        for digest in digests {
+            let Some(common) = self.common.get_mut(&digest) else { continue };
+            let plan = common.plan.clone();
+            for demand in common.merge_demands::<R>(may_merge) {
+                self.rule.rewrite(plan.clone(), demand, self);
+            }
+        }
+        self.is_collecting = false;
+    }
+}
+
+impl<D: Clone + PartialEq> CommonSubplan<D> {
+    /// Merges the demands where that is possible. Returns those that the subplan will be rewritten for.
+    fn merge_demands<R: TopDownRule<Demand = D>>(
+        &mut self,
+        may_merge: &mut dyn FnMut(&Plan) -> bool,
+    ) -> Vec<D> {
+        let (sharing, separate): (Vec<&D>, Vec<&D>) =
+            self.demands.iter().partition(|demand| R::can_share(&self.plan, demand));
+        if sharing.len() > 1 && may_merge(&self.plan) {
+            self.merged = R::merge(&self.plan, &sharing);
+        }
+
+        match &self.merged {
+            Some(merged) => separate.into_iter().chain([merged]).cloned().collect(),
+            None => self.demands.clone(),
+        }
+    }
+
+    /// The demand for which the subplan of a consumer with `demand` is rewritten.
+    fn applied_demand<'d, R: TopDownRule<Demand = D>>(&'d self, demand: &'d D) -> &'d D {
+        match &self.merged {
+            Some(merged) if R::can_share(&self.plan, demand) => merged,
+            _ => demand,
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! Optimizer rule that turns a rank with an upper bound into an operator that stores only the first rows.
+
+use arrow::array::AsArray;
+use arrow::datatypes::{Int32Type, Int64Type};
+use streamkeeper_types::schema::TypeKind;
+
+use super::calc::{calc_over, filtered, partition_pushable};
+use crate::expr::ScalarExpr;
+use crate::plan::changelog::is_changelog;
+use crate::plan::spec::{AggregateFunction, Bound, Frame, SortKey, WindowProperty};
+use crate::plan::{Node, Plan, PlanRef, all_columns, column, number_call};
+
+/// Converts `ROW_NUMBER()` with an upper bound into a Top-N, a window Top-N or a deduplication.
+/// `push_down` receives the input, and the conditions that remove whole partitions.
+pub(super) fn plan_rank(
+    plan: Plan,
+    conditions: Vec<ScalarExpr>,
+    push_down: impl FnOnce(Plan, Vec<ScalarExpr>) -> Plan,
+) -> Plan {
+    let Plan { node: Node::RowNumber { input, function, partition, order }, schema } = plan else {
+        return plan;
+    };
+    let number = schema.len() - 1;
+    let mut first = 1;
+    let mut last = u64::MAX;
+    let mut rest = Vec::new();
+    for condition in conditions {
+        match rank_bounds(&condition, number) {
+            Some((from, to)) => {
+                first = first.max(from);
+                last = last.min(to);
+            }
+            None => rest.push(condition),
+        }
+    }
+
+    let (below, remaining) = partition_pushable(rest, |c| partition.contains(&c));
+    let input = push_down(input.into_plan(), below);
+    let window = partition.iter().find_map(|p| {
+        input.schema[*p].window.filter(|(r, _)| *r == WindowProperty::Start).map(|w| (*p, w.1))
+    });
+    let bounds = window.and_then(|(start, window)| {
+        let end = partition
+            .iter()
+            .copied()
+            .find(|p| input.schema[*p].window == Some((WindowProperty::End, window)))?;
+        Some((start, end))
+    });
+    let is_top_n = last < u64::MAX && function == AggregateFunction::RowNumber;
+    let window_bounds = if is_top_n { bounds } else { None };
+    let Some((start, end)) = window_bounds else {
+        if let ([by], 1, 1, true) = (order.as_slice(), first, last, is_top_n)
+            && input.schema[by.column].rowtime
+            && (!partition.is_empty() || !by.descending)
+            && (by.descending || !is_changelog(&input))
+        {
+            let time = by.column;
+            let input_schema = input.schema.clone();
+            let first = !by.descending;
+            let mut projection = all_columns(&input_schema);
+            projection.push(crate::expr::literal_bigint(1));
+            let node = Node::Deduplicate { input: PlanRef::new(input), keys: partition, time, first };
+            let latest = Plan { node, schema: input_schema };
+            return filtered(calc_over(latest, None, projection, schema), remaining);
+        }
+        if is_top_n {
+            // Processing time is the order of arrival, which leaves no ties for later sort keys.
+            let clock = order.iter().position(|key| input.schema[key.column].proctime);
+            let newest_first = clock.is_some_and(|at| order[at].descending);
+            let order = order[..clock.unwrap_or(order.len())].to_vec();
+            let input = PlanRef::new(input);
+            let output_rank = true;
+            let rank_start = first;
+            let rank_end = last;
+            let node =
+                Node::Rank { input, partition, order, newest_first, rank_start, rank_end, output_rank };
+            return filtered(Plan { node, schema }, remaining);
+        }
+        let node = if last < u64::MAX {
+            Node::RowNumber { input: PlanRef::new(input), function, partition, order }
+        } else {
+            ranking_over(input, function, partition, order)
+        };
+        let mut conditions = remaining;
+        let number = column(&schema, number);
+        let limit = |op, value: u64| {
+            let value = crate::expr::literal_bigint(i64::try_from(value).unwrap_or(i64::MAX));
+            crate::expr::call(op, vec![number.clone(), value]).ok()
+        };
+        conditions.extend((first > 1).then(|| limit(">=", first)).flatten());
+        conditions.extend((last < u64::MAX).then(|| limit("<=", last)).flatten());
+        return filtered(Plan { node, schema }, conditions);
+    };
+    let partition = partition.into_iter().filter(|p| *p != start && *p != end).collect();
+    let node = Node::WindowRank {
+        input: PlanRef::new(input),
+        partition,
+        start,
+        end,
+        order,
+        rank_start: first,
+        rank_end: last,
+        output_rank: true,
+    };
+    filtered(Plan { node, schema }, remaining)
+}
+
+/// An OVER aggregation that ranks all rows, for a rank without an upper bound.
+fn ranking_over(
+    input: Plan,
+    function: AggregateFunction,
+    partition: Vec<usize>,
+    order: Vec<SortKey>,
+) -> Node {
+    let rows = function == AggregateFunction::RowNumber;
+    let frame = Frame { rows, start: Bound::Unbounded, end: Bound::Offset(0) };
+    Node::Over {
+        input: PlanRef::new(input),
+        partition,
+        order,
+        frame,
+        frame_scale: 0,
+        calls: vec![number_call(function)],
+    }
+}
+
+/// The inclusive range of ranks that `condition` accepts. `number` is the position of the rank column.
+pub fn rank_bounds(condition: &ScalarExpr, number: usize) -> Option<(u64, u64)> {
+    let ScalarExpr::Call { function, args, .. } = condition else { return None };
+    let [a, b] = args.as_slice() else { return None };
+    let is_number = |e: &ScalarExpr| matches!(e, ScalarExpr::Column { index, .. } if *index == number);
+    let (value, operator) = if is_number(a) {
+        (integer_literal(b)?, *function)
+    } else if is_number(b) {
+        let flipped = match *function {
+            "<" => ">",
+            "<=" => ">=",
+            ">" => "<",
+            ">=" => "<=",
+            other => other,
+        };
+        (integer_literal(a)?, flipped)
+    } else {
+        return None;
+    };
+    let at_least = |v: i64| u64::try_from(v).unwrap_or(0).max(1);
+    match operator {
+        "=" => Some((at_least(value), u64::try_from(value).unwrap_or(0))),
+        "<=" => Some((1, u64::try_from(value).unwrap_or(0))),
+        "<" => Some((1, u64::try_from(value.saturating_sub(1)).unwrap_or(0))),
+        ">=" => Some((at_least(value), u64::MAX)),
+        ">" => Some((at_least(value.saturating_add(1)), u64::MAX)),
+        _ => None,
+    }
+}
+
+fn integer_literal(expr: &ScalarExpr) -> Option<i64> {
+    let ScalarExpr::Literal { value, data_type } = expr else { return None };
+    if value.is_null(0) {
+        return None;
+    }
+    match data_type.kind {
+        TypeKind::Int => Some(value.as_primitive::<Int32Type>().value(0).into()),
+        TypeKind::BigInt => Some(value.as_primitive::<Int64Type>().value(0)),
+        _ => None,
+    }
+}

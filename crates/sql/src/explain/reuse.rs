@@ -1,0 +1,49 @@
+//! Abbreviates the repeated subplans of a large plan, in Flink's notation. Written out, they could be exponentially long.
+
+use std::collections::HashMap;
+
+use crate::plan::Plan;
+use crate::plan::digest::{digest, input_digest};
+
+/// A plan with up to this many nodes is written out.
+const MAX_EXPANDED_NODES: usize = 200;
+
+/// The repeated subplans of one plan.
+pub(super) struct Reuse {
+    /// By digest: the subplan's id, once it has been written.
+    ids: HashMap<String, Option<usize>>,
+    written: usize,
+}
+
+impl Reuse {
+    pub(super) fn of(plan: &Plan) -> Self {
+        let mut consumers: HashMap<String, usize> = HashMap::new();
+        if plan.size().tree_nodes > MAX_EXPANDED_NODES {
+            let mut pending = plan.input_refs();
+            while let Some(input) = pending.pop() {
+                let count = consumers.entry(input_digest(input)).or_default();
+                *count += 1;
+                if *count == 1 {
+                    pending.extend(input.input_refs());
+                }
+            }
+        }
+
+        let repeated = consumers.into_iter().filter(|(_, count)| *count > 1);
+        Self { ids: repeated.map(|(digest, _)| (digest, None)).collect(), written: 0 }
+    }
+
+    /// The line that stands for a subplan that has been written before.
+    pub(super) fn reference(&self, plan: &Plan) -> Option<String> {
+        let id = (*self.ids.get(&digest(plan))?)?;
+        Some(format!("Reused(reference_id=[{id}])"))
+    }
+
+    /// The suffix of a node that is being written. It has an id if it occurs again.
+    pub(super) fn label(&mut self, plan: &Plan) -> String {
+        let Some(id) = self.ids.get_mut(&digest(plan)) else { return String::new() };
+        self.written += 1;
+        *id = Some(self.written);
+        format!("(reuse_id=[{}])", self.written)
+    }
+}
