@@ -29,6 +29,7 @@ mod late_rows;
 mod layers;
 mod live_config;
 mod match_recognize;
+mod optimizer;
 mod over;
 mod parser;
 mod parser_depth;

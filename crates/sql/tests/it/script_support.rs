@@ -82,13 +82,18 @@ impl Scripts {
     /// The rows that the changes of the last query add up to, sorted, as `1, a`.
     #[track_caller]
     pub(crate) fn rows(&mut self, script: &str) -> Vec<String> {
+        self.try_rows(script).unwrap_or_else(|error| panic!("{script}: {error}"))
+    }
+
+    #[track_caller]
+    pub(crate) fn try_rows(&mut self, script: &str) -> Result<Vec<String>, String> {
         let mut counts: BTreeMap<String, isize> = BTreeMap::new();
-        for change in self.changes(script) {
+        for change in self.run(script)? {
             let count = counts.entry(change[3..change.len() - 1].to_owned()).or_default();
             *count += if change.starts_with('+') { 1 } else { -1 };
             assert!(*count >= 0, "{script}: {change} retracts a row that is not there");
         }
-        counts.into_iter().flat_map(|(row, count)| vec![row; count.unsigned_abs()]).collect()
+        Ok(counts.into_iter().flat_map(|(row, count)| vec![row; count.unsigned_abs()]).collect())
     }
 
     /// Like [`Self::changes`], for a script that must cause this warning.
