@@ -11,6 +11,7 @@ import random
 import re
 import subprocess
 import time
+import urllib.parse
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
@@ -175,15 +176,62 @@ def test_imported_output_is_not_dropped_while_the_store_fails(binary, status):
     assert inject(binary, prepare(binary, "import"), ("POST out/part* uploadId", 1), status) == "exact"
 
 
+def resume(binary, stage, respond=None):
+    return run(binary, respond or stage.bucket.respond, stage.script, *stage.options(stage.bucket))
+
+
 @pytest.mark.parametrize("interval", ["100 ms", "1 h"], ids=["periodic", "final"])
-def test_an_aborted_upload_of_a_completed_checkpoint_fails_the_restore(binary, interval):
+def test_an_aborted_upload_of_a_completed_checkpoint_fails_every_restore(binary, interval):
     stage = Stage(TO_FILES.replace("100 ms", interval), Bucket())
     assert run(binary, stage.bucket.respond, stage.script, crash_at="before-commit:1").returncode < 0
     stage.bucket.uploads.clear()
 
-    resumed = run(binary, stage.bucket.respond, stage.script, *stage.options(stage.bucket))
-    assert resumed.returncode != 0
-    assert "were lost before they were committed" in resumed.stderr
+    for _ in range(2):
+        resumed = resume(binary, stage)
+        assert resumed.returncode != 0
+        assert "were lost before they were committed" in resumed.stderr
+
+    text, marker = re.search(r"write the text (\d+) into the object s3://b/([\w./-]+)", resumed.stderr).groups()
+    stage.bucket.objects[marker] = text.encode()
+    assert resume(binary, stage).returncode == 0
+
+
+@pytest.mark.parametrize("interval", ["100 ms", "1 h"], ids=["periodic", "final"])
+@pytest.mark.parametrize("state", ["committed", "interrupted", "interrupted long ago"])
+def test_a_missing_object_is_silently_taken_as_consumed_only_after_its_commit(binary, interval, state):
+    stage = Stage(TO_FILES.replace("100 ms", interval), Bucket())
+    bucket = stage.bucket
+
+    def fail_completion(request):
+        return error(501, "NotImplemented") if request.method == "POST" and "uploadId" in request.query else bucket.respond(request)
+
+    assert run(binary, bucket.respond if state == "committed" else fail_completion, stage.script, crash_at="after-commit:1").returncode
+    bucket.uploads.clear()
+    bucket.objects = {key: content for key, content in bucket.objects.items() if not key.startswith("out/part")}
+    if state == "interrupted long ago":
+        [marker] = [key for key in bucket.objects if key.endswith(".started")]
+        bucket.objects[marker] = bucket.objects[marker].split()[0] + b" 0"
+
+    resumed = resume(binary, stage)
+    assert bool(resumed.returncode) == (state == "interrupted long ago"), resumed.stderr
+    assert ("nor its upload exists" in resumed.stderr) == (state != "committed"), resumed.stderr
+
+
+def test_an_import_reports_a_lost_upload_that_follows_an_intact_one(binary):
+    script = TO_FILES.replace("100 ms", "1 h").replace("o (n INT)", "o (n INT, p INT) PARTITIONED BY (p)").replace("SELECT *", "SELECT n, n % 3")
+    bucket = Bucket()
+    assert run(binary, bucket.respond, script, crash_at="before-commit:1").returncode < 0
+    [pointer] = [key for key in bucket.objects if key.endswith("/_latest")]
+    del bucket.objects[pointer]
+    bucket.uploads = {upload: target for upload, target in bucket.uploads.items() if "p=1" not in urllib.parse.unquote(target[0])}
+    origin = ["--from-checkpoint", f"s3://b/{pointer.replace('_latest', 'chk-1')}"]
+
+    for _ in range(2):
+        imported = run(binary, bucket.respond, script, *origin)
+        assert imported.returncode and "were lost before they were committed" in imported.stderr, imported.stderr
+    imported = run(binary, bucket.respond, script, *origin, "--allow-non-restored-state")
+    assert imported.returncode == 0 and "dropping the savepoint's uncommitted output" in imported.stderr, imported.stderr
+    assert sorted(map(int, bucket.lines("out/"))) == [2, 3, 5, 6]
 
 
 def test_parts_have_equal_sizes(binary):

@@ -16,7 +16,7 @@
 //! - [`partitioned`]: one directory per partition
 //! - [`partition_commit`]: partition commit, using [`partition_time`]
 //! - [`commit`]: commits files, and verifies the commit of missing ones
-//! - [`uploads`]: the same for S3
+//! - [`uploads`]: the same for S3, with [`upload_markers`]
 //! - [`lines`]: text lines as typed records
 //!
 //! Listing, opening and decompressing files is in `streamkeeper_formats::file`.
@@ -40,6 +40,7 @@ mod statistics;
 mod sync;
 mod table;
 mod tail;
+mod upload_markers;
 mod uploads;
 mod version;
 mod watch;

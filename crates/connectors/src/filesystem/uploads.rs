@@ -3,11 +3,10 @@
 //!
 //! Invariant: no object is visible before its checkpoint completes, and no row is in two objects, because an
 //! upload can be completed only once. Consumers may remove an object as soon as it is visible, so commits are
-//! recorded beforehand, as for local files ([`commit`](super::commit)): a writer's **commit marker** is an
-//! object that contains its latest checkpoint id.
+//! recorded in [markers](super::upload_markers).
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, ErrorKind};
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -20,6 +19,7 @@ use streamkeeper_files::path::is_remote;
 use streamkeeper_files::upload::{PendingUpload, complete, unfinished};
 
 use super::commit::{FileCommitter, attempt_of, failed, marker_path, short_lineage};
+use super::upload_markers::{UploadMarkers, ensure_marker};
 
 /// A fully uploaded object that is not visible yet.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -48,14 +48,9 @@ impl PendingObject {
         marker_path(table.unwrap_or(self.directory()), &self.writer)
     }
 
-    /// Creates its writer's commit marker, if there is none. The marker must exist before the last commit,
-    /// because its absence afterwards means that this commit is complete.
+    /// Creates its writer's commit marker, if there is none.
     pub(super) fn ensure_marker(&self) -> OperatorResult<()> {
-        let marker = self.marker();
-        if read_marker(&marker).map_err(|e| failed("read", &marker, &e))?.is_some() {
-            return Ok(());
-        }
-        disk::write_remote(&marker, "0".to_owned()).map_err(|e| failed("write", &marker, &e))
+        ensure_marker(&self.marker())
     }
 }
 
@@ -148,47 +143,53 @@ impl TableCommitter {
 
 /// Completes the uploads that are still pending, which makes their objects visible.
 fn commit_objects(objects: &[PendingObject]) -> OperatorResult<()> {
-    let mut markers: BTreeMap<PathBuf, CheckpointId> = BTreeMap::new();
+    let mut latest: BTreeMap<PathBuf, &PendingObject> = BTreeMap::new();
     for object in objects {
-        let latest = markers.entry(object.marker()).or_default();
-        *latest = object.checkpoint.max(*latest);
+        let known = latest.entry(object.marker()).or_insert(object);
+        if object.checkpoint > known.checkpoint {
+            *known = object;
+        }
     }
 
-    let mut committed = BTreeMap::new();
-    for (marker, checkpoint) in markers {
-        let before = read_marker(&marker).map_err(|e| failed("read", &marker, &e))?;
-        if before.is_none_or(|before| before < checkpoint) {
-            disk::write_remote(&marker, checkpoint.to_string()).map_err(|e| failed("write", &marker, &e))?;
-        }
-        committed.insert(marker, before);
+    let mut markers = BTreeMap::new();
+    for (path, object) in latest {
+        markers.insert(path.clone(), UploadMarkers::start(path, object.checkpoint, object.last)?);
     }
 
     let pending: Vec<&PendingUpload> = objects.iter().map(|object| &object.object).collect();
-    let completed = complete(&pending);
     let mut replaced = BTreeMap::new();
-    for (object, completed) in objects.iter().zip(completed) {
-        let path = &object.object.path;
+    let mut failure = None;
+    for (object, completed) in objects.iter().zip(complete(&pending)) {
         let target = (object.directory(), object.writer.rsplit_once('-').map_or("", |(sink, _)| sink));
-        if completed.map_err(|e| failed("complete the upload of", path, &e))? {
-            if object.replaces {
+        match completed {
+            Ok(true) if object.replaces => {
                 replaced.insert(target, None);
             }
-            continue;
+            Ok(true) => {}
+            Ok(false) => match check_was_committed(object, &markers[&object.marker()]) {
+                Ok(Some(written_at)) if object.replaces => {
+                    // An earlier commit may have failed before it removed the old objects. Newer ones stay.
+                    replaced.entry(target).or_insert(Some(written_at));
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    markers.values().for_each(UploadMarkers::withdraw);
+                    return Err(error);
+                }
+            },
+            // The other uploads are still checked: a retry could no longer prove that one is lost.
+            Err(error) => failure = Some(failed("complete the upload of", &object.object.path, &error)),
         }
-        let written_at = check_was_committed(object, committed.get(&object.marker()).copied().flatten())?;
-        if object.replaces && written_at.is_some() {
-            // An earlier commit may have failed before it removed the old objects. Newer ones stay.
-            replaced.entry(target).or_insert(written_at);
-        }
+    }
+    if let Some(failure) = failure {
+        return Err(failure);
     }
 
     // A query that reads the overwritten table has finished reading it by now.
     for ((directory, sink), until) in replaced {
         remove_overwritten(directory, &format!("part-{sink}-"), until)?;
     }
-    let last: BTreeSet<PathBuf> =
-        objects.iter().filter(|object| object.last).map(PendingObject::marker).collect();
-    last.iter().try_for_each(|marker| disk::remove_file(marker).map_err(|e| failed("remove", marker, &e)))
+    markers.values().try_for_each(UploadMarkers::finish)
 }
 
 /// Writes a partition's success object, unless another writer of the sink still has pending uploads there.
@@ -208,44 +209,24 @@ pub(super) fn write_success_file(complete: &Path, writer: &str) -> OperatorResul
 }
 
 /// Checks that an upload that no longer exists was completed. Returns its object's modification time, unless
-/// a consumer has removed it. `marked` is the checkpoint in the commit marker before this commit.
+/// a consumer has removed it.
 fn check_was_committed(
     object: &PendingObject,
-    marked: Option<CheckpointId>,
+    markers: &UploadMarkers,
 ) -> OperatorResult<Option<SystemTime>> {
     let path = &object.object.path;
     match disk::about(path) {
-        Ok(about) if about.length == object.object.bytes => return Ok(about.modified),
-        Ok(about) => {
-            let path = path.display();
-            let found = about.length;
-            let bytes = object.object.bytes;
-            return Err(OperatorError::fatal(format!(
-                "cannot commit {path}: a different object exists there, with {found} bytes instead \
-                 of {bytes}; move it away"
-            )));
+        Ok(about) if about.length == object.object.bytes => Ok(about.modified),
+        Ok(about) => Err(OperatorError::fatal(format!(
+            "cannot commit {}: a different object exists there, with {} bytes instead of {}; move it away",
+            path.display(),
+            about.length,
+            object.object.bytes
+        ))),
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            markers.check_was_consumed(path, object.checkpoint).map(|()| None)
         }
-        Err(error) if error.kind() == ErrorKind::NotFound => {}
-        Err(error) => return Err(failed("access", path, &error)),
-    }
-
-    // The object was committed, and a consumer has removed it.
-    if marked.map_or(object.last, |marked| marked >= object.checkpoint) {
-        return Ok(None);
-    }
-    Err(OperatorError::fatal(format!(
-        "neither {} nor its upload exists: rows of the completed checkpoint {} were lost before they \
-         were committed (did a lifecycle rule of the bucket abort the upload?)",
-        path.display(),
-        object.checkpoint
-    )))
-}
-
-fn read_marker(marker: &Path) -> io::Result<Option<CheckpointId>> {
-    match disk::read_to_string(marker) {
-        Ok(text) => Ok(text.trim().parse().ok()),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
+        Err(error) => Err(failed("access", path, &error)),
     }
 }
 

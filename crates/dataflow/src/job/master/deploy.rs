@@ -258,12 +258,7 @@ impl Master {
                 let committer = committer.clone();
                 let lineage = self.config.lineage.clone();
                 let recover = move || committer.recover(&lineage, before, &committables);
-                self.commit_outside(recover).map_err(|error| {
-                    fail(with_remedy(
-                        &error,
-                        "the job is restoring from a checkpoint that contains these rows",
-                    ))
-                })?;
+                self.commit_outside(recover).map_err(fail)?;
             }
         }
         Ok(begun)
@@ -276,36 +271,38 @@ impl Master {
         committer: &Arc<dyn Committer>,
         committables: Vec<Committable>,
     ) -> Result<(), OperatorError> {
-        for committable in committables {
-            let committer = committer.clone();
-            match self.commit_outside(move || committer.commit(&[committable])) {
-                Ok(()) => {}
-                Err(error) if self.is_stopping() => return Err(error),
-                Err(error) if self.config.allow_non_restored_state && error.is_output_lost() => {
-                    notice::warn(format_args!("dropping the savepoint's uncommitted output: {error}"));
-                }
-                Err(error) => {
-                    return Err(with_remedy(
-                        &error,
-                        "the savepoint was taken before these rows were committed",
-                    ));
-                }
+        // A committer can distinguish lost output from consumed output only if it gets all of it at once.
+        if committables.is_empty() || self.commit_or_drop(committer, committables.clone())? {
+            return Ok(());
+        }
+        if committables.len() > 1 {
+            for committable in committables {
+                self.commit_or_drop(committer, vec![committable])?;
             }
         }
         Ok(())
     }
-}
 
-/// Adds the remedy to a commit error during a restore, if the output is lost.
-fn with_remedy(error: &OperatorError, why: &str) -> OperatorError {
-    if !error.is_output_lost() {
-        return error.clone();
+    /// Returns false if some of the output is lost, and the job may continue without it.
+    fn commit_or_drop(
+        &self,
+        committer: &Arc<dyn Committer>,
+        committables: Vec<Committable>,
+    ) -> Result<bool, OperatorError> {
+        let committer = committer.clone();
+        match self.commit_outside(move || committer.commit(&committables)) {
+            Ok(()) => Ok(true),
+            Err(error) if self.is_stopping() || !error.is_output_lost() => Err(error),
+            Err(error) if self.config.allow_non_restored_state => {
+                notice::warn(format_args!("dropping the savepoint's uncommitted output: {error}"));
+                Ok(false)
+            }
+            Err(error) => Err(error.with_message(format_args!(
+                "{error}; the savepoint was taken before these rows were committed. To continue without them, \
+                 restore with --allow-non-restored-state (execution.state-recovery.ignore-unclaimed-state)"
+            ))),
+        }
     }
-    let message = format!(
-        "{error}; {why}. To continue without them, restore with --allow-non-restored-state \
-         (execution.state-recovery.ignore-unclaimed-state)"
-    );
-    error.with_message(message)
 }
 
 /// Why a region could not be started.
