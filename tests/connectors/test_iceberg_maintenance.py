@@ -11,7 +11,8 @@ import pytest
 
 from harness.checks import check
 from harness.iceberg import Lake
-from harness.runner import SqlRunner
+from harness.local_sql import sql_error
+from harness.runner import SqlRunner, with_clause
 
 pytest.importorskip("pyiceberg")
 
@@ -67,6 +68,29 @@ def test_expiry_deletes_exactly_the_files_that_no_snapshot_needs(lake, parameter
     table = StaticTable.from_metadata(f"{lake.directory}/hadoop/db/t")
     assert (len(table.snapshots()), len(table.history()), rows_of(table)) == (3, 3, sorted(rows))
     assert stored_files(table) == needed_files(table)
+
+
+def test_orphan_removal_deletes_exactly_the_old_unreferenced_files(lake, parameters):
+    rng, rows = random.Random(parameters().seed), []
+    lake.options = {"type": "iceberg", "catalog-type": "hadoop", "warehouse": f"{lake.directory}/hadoop", "default-database": "db"}
+    lake.run(f"CREATE TABLE t (n BIGINT, p BIGINT) PARTITIONED BY (p); {random_writes(rng, rows, 8)}")
+    root = Path(lake.directory, "hadoop/db/t")
+    orphans = {root / "data/orphan.parquet", root / "data/p=7/orphan.parquet", root / "metadata/orphan-m0.avro"}
+    for file in (*orphans, root / "data/nested/data/other-table.parquet", root / "data/notes.txt"):
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.touch()
+    for file in root.rglob("*"):
+        os.utime(file, (0, 0))
+    (root / "data/uncommitted.parquet").touch()
+    before = set(root.rglob("*"))
+
+    call = "CALL system.remove_orphan_files('db.t'"
+    catalog = f"CREATE CATALOG lake {with_clause(lake.options)}; USE CATALOG lake;"
+    assert "24 hours" in sql_error(lake.binary, f"{catalog} {call}, CURRENT_TIMESTAMP)")
+    assert "gc.enabled" in sql_error(lake.binary, f"{catalog} ALTER TABLE t SET ('gc.enabled' = 'false'); {call})")
+    assert lake.run(f"ALTER TABLE t RESET ('gc.enabled'); {call})") == ["3"]
+    assert before - set(root.rglob("*")) == orphans
+    assert rows_of(StaticTable.from_metadata(str(root))) == sorted(rows)
 
 
 @pytest.mark.nightly

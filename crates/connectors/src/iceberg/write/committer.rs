@@ -430,8 +430,8 @@ impl Committer for IcebergCommitter {
         Ok(())
     }
 
-    /// Leaves the files that no checkpoint holds. No snapshot lists them, and Iceberg's tools remove them as
-    /// orphans.
+    /// Leaves the files that no checkpoint holds. No snapshot lists them, and `remove_orphan_files`
+    /// deletes them.
     fn recover(&self, _: &str, _: Option<u32>, committables: &[Committable]) -> OperatorResult<()> {
         let committed = self.commit(committables);
         // This is the job master, which would hold the key index for the rest of the job.

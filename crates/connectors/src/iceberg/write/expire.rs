@@ -94,7 +94,7 @@ pub(super) fn commit_expiry(
 }
 
 /// A copy of a Hadoop table's directory still names the files of the original, which must not be deleted.
-fn check_not_copied(table: &Table) -> OperatorResult<()> {
+pub(super) fn check_not_copied(table: &Table) -> OperatorResult<()> {
     let is_hadoop = table.file.rsplit('/').next().is_some_and(|name| name.starts_with('v'));
     let canonical = |location: &str| {
         let path = table.storage.path(location.replacen("s3a://", "s3://", 1).as_str())?;

@@ -7,7 +7,7 @@
 //! - `committer`: commits snapshots exactly once; `snapshot`: writes their manifests, and `merge` selects
 //!   those to merge
 //! - `contents`: truncates a table, and replaces its rows
-//! - `expire`: expires snapshots and deletes their files
+//! - `expire`: expires snapshots and deletes their files; `orphans`: deletes unreferenced files
 //! - `initial_load`: omits the deletes of new keys; `isolation`: detects commits that an overwrite would lose
 //! - `compaction`: merges files and removes deletes; `listing`: the live files; `procedures`: maintenance by
 //!   `CALL`
@@ -26,6 +26,7 @@ mod initial_load;
 mod isolation;
 mod listing;
 mod merge;
+mod orphans;
 pub(super) mod procedures;
 mod snapshot;
 mod storage_types;

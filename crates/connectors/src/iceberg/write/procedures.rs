@@ -1,27 +1,34 @@
 //! The maintenance procedures of an Iceberg catalog, with the names and parameters that they have in Spark.
 
 use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 
 use streamkeeper_dataflow::time::{Clock, SystemClock};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt, notice};
 
 use super::compaction::{Compaction, CompactionOptions};
 use super::expire::{MAX_SNAPSHOTS, commit_expiry};
-use super::{check_writable, retry_delay};
+use super::{check_writable, orphans, retry_delay};
 use crate::api::catalog::{ProcedureArgument, ProcedureArguments, ProcedureResult};
 use crate::iceberg::catalog::{Catalog, History, IcebergTableRef};
 use crate::iceberg::format::metadata::MAIN;
 use crate::iceberg::format::retention::RetentionPolicy;
 
 const EXPIRE_SNAPSHOTS: &str = "expire_snapshots";
+const REMOVE_ORPHAN_FILES: &str = "remove_orphan_files";
 const REWRITE_DATA_FILES: &str = "rewrite_data_files";
 
 pub(in crate::iceberg) const SIGNATURES: &[(&str, &[&str])] = &[
     (EXPIRE_SNAPSHOTS, &["table", "older_than", "retain_last"]),
+    (REMOVE_ORPHAN_FILES, &["table", "older_than"]),
     (REWRITE_DATA_FILES, &["table", "strategy", "sort_order", "options", "where", "branch"]),
 ];
 
 const MAX_CONFLICTS: u32 = 20;
+
+/// A younger file may still be committed. Spark has the same minimum and default.
+const MIN_ORPHAN_AGE_MS: i64 = 24 * 3_600_000;
+const DEFAULT_ORPHAN_AGE_MS: i64 = 3 * MIN_ORPHAN_AGE_MS;
 
 pub(in crate::iceberg) fn call(
     catalog: Arc<dyn Catalog>,
@@ -41,6 +48,7 @@ pub(in crate::iceberg) fn call(
 
     match procedure {
         EXPIRE_SNAPSHOTS => expire_snapshots(&table_ref, &arguments),
+        REMOVE_ORPHAN_FILES => remove_orphan_files(&table_ref, &arguments),
         REWRITE_DATA_FILES => rewrite_data_files(table_ref, arguments),
         _ => Err(OperatorError::fatal("there is no such procedure")),
     }
@@ -104,6 +112,26 @@ fn rewrite_data_files(
         ("rewritten_bytes_count", totals.rewritten_bytes),
         ("removed_delete_files_count", totals.removed_delete_files),
     ])
+}
+
+fn remove_orphan_files(
+    table_ref: &IcebergTableRef,
+    arguments: &ProcedureArguments,
+) -> OperatorResult<ProcedureResult> {
+    let now_ms = SystemClock.now_ms();
+    let cutoff_ms = match arguments.get("older_than") {
+        None => now_ms - DEFAULT_ORPHAN_AGE_MS,
+        Some(ProcedureArgument::Timestamp(time_ms)) if *time_ms <= now_ms - MIN_ORPHAN_AGE_MS => *time_ms,
+        Some(_) => {
+            let expected =
+                "a TIMESTAMP at least 24 hours ago, because a running job may still commit younger files";
+            return Err(invalid("older_than", expected));
+        }
+    };
+
+    let cutoff = UNIX_EPOCH + Duration::from_millis(cutoff_ms.max(0).unsigned_abs());
+    let count = orphans::remove_orphan_files(table_ref, cutoff)?;
+    Ok(vec![("deleted_files_count", count as i64)])
 }
 
 fn expire_snapshots(
