@@ -40,7 +40,10 @@ pub(super) struct BinlogCaptureSpec {
     pub(super) projection: Arc<CdcProjection>,
     /// The columns of the declared PRIMARY KEY.
     pub(super) key: Vec<String>,
+    /// The mode for added columns.
     pub(super) divergence: DivergenceMode,
+    /// The mode for DDL that adds or removes rows. By default it only warns, as in Flink and earlier releases.
+    pub(super) ddl_divergence: DivergenceMode,
 }
 
 /// Decodes a table's rows from row events, based on its table map event.
@@ -210,7 +213,14 @@ impl ChangeEmitter {
         let before = Arc::clone(&self.tables);
         let pattern = &self.spec.pattern;
         let tables = &mut self.tables;
-        let mut applier = DdlApplier { statement, pattern, tables, catalog, affected_tables: Vec::new() };
+        let mut applier = DdlApplier {
+            statement,
+            pattern,
+            tables,
+            catalog,
+            divergence: self.spec.ddl_divergence,
+            affected_tables: Vec::new(),
+        };
         applier.apply()?;
         if !applier.affected_tables.is_empty() {
             self.spec.track_added_columns(statement, &before, &mut self.tables)?;
@@ -465,6 +475,7 @@ mod tests {
             projection,
             key: Vec::new(),
             divergence: DivergenceMode::Fail,
+            ddl_divergence: DivergenceMode::Warn,
         };
         Changes::new(&spec, Zone::UTC, progress, StateMemory::of_process())
     }

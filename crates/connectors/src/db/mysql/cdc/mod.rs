@@ -157,6 +157,7 @@ fn table_source(
             projection: Arc::new(CdcProjection::new(table, request, None, has_kinds)?),
             key: table.primary_key.iter().map(|at| table.columns[*at].name.clone()).collect(),
             divergence: DivergenceMode::of(options)?.unwrap_or(DivergenceMode::Fail),
+            ddl_divergence: DivergenceMode::of(options)?.unwrap_or(DivergenceMode::Warn),
         },
         zone: zone.transpose()?,
         chunk_rows,

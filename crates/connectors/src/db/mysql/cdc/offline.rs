@@ -73,6 +73,7 @@ pub fn decode_binlog(columns: &[Field], events: &[&[u8]]) -> OperatorResult<Reco
         projection,
         key: Vec::new(),
         divergence: DivergenceMode::Warn,
+        ddl_divergence: DivergenceMode::Warn,
     };
     let mut changes = Changes::new(&spec, Zone::UTC, &Progress::default(), StateMemory::of_process());
     for event in events {

@@ -66,7 +66,8 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     choice(
         DIVERGENCE_MODE,
         &["fail", "warn"],
-        "what a resumed job does if a column that it starts to read already has values",
+        "what a resumed job does if a column that it starts to read already has values. If set explicitly, also \
+         after [DDL that adds or removes rows](#schema-changes)",
     ),
     APPEND_ONLY,
     MAX_CHECKPOINT_DELAY,

@@ -11,7 +11,7 @@ use super::layout::{DEFAULT_CHARSET, TableLayout, changes_columns, charset_in};
 use super::options::IDENTICAL_COPIES;
 use super::progress::{AssumedLayout, Name, SnapshotProgress, Table, Tables};
 use super::tokenizer::{Syntax, Token, TokenCursor, tokens};
-use crate::db::cdc::RESNAPSHOT;
+use crate::db::cdc::{DivergenceMode, RESNAPSHOT};
 
 /// Maximum number of uncaptured tables whose layout is tracked.
 const MAX_UNCAPTURED_LAYOUTS: usize = 16;
@@ -67,6 +67,8 @@ pub(super) struct DdlApplier<'a> {
     pub(super) pattern: &'a Pattern,
     pub(super) tables: &'a mut Arc<Tables>,
     pub(super) catalog: &'a mut dyn Catalog,
+    /// What to do if the statement adds or removes rows that the binlog does not contain.
+    pub(super) divergence: DivergenceMode,
     /// The captured tables that the statement affected.
     pub(super) affected_tables: Vec<Name>,
 }
@@ -119,14 +121,16 @@ impl DdlApplier<'_> {
         } else if words.take_any(&["TRUNCATE TABLE", "TRUNCATE"]) {
             let name = self.name(&mut words);
             if let Some(name) = name.filter(|name| self.find(name).is_some()) {
-                notice::warn(format_args!(
-                    "table {name} was truncated: as in Flink, its rows are not retracted. Use DELETE \
-                     to retract them"
-                ));
+                self.report_unretracted(&name, "truncated")?;
                 self.affected_tables.push(name);
             }
         }
         Ok(())
+    }
+
+    fn report_unretracted(&self, table: &Name, change: &str) -> OperatorResult<()> {
+        self.divergence
+            .report(format_args!("table {table} was {change}: as in Flink, its rows are not retracted"))
     }
 
     fn warn_of_statement_based_dml(&self, head: &[Token]) {
@@ -283,7 +287,7 @@ impl DdlApplier<'_> {
             false => self.resolve(TableLayout::parse_create_table(words), &name.database)?,
         };
         if self.remove(&name)?.is_some_and(|table| !self.is_ahead(&table)) {
-            notice::warn(format_args!("table {name} was replaced: as in Flink, its rows are not retracted"));
+            self.report_unretracted(&name, "replaced")?;
         }
         // All its rows are in the binlog.
         self.add(name, layout, SnapshotProgress::All)
@@ -297,7 +301,7 @@ impl DdlApplier<'_> {
         }
         words.take("NOWAIT");
         let clauses = words.list();
-        self.warn_of_moved_rows(&name, &clauses, may_delete_rows);
+        self.report_moved_rows(&name, &clauses, may_delete_rows)?;
         if let Some(at) = self.find(&name) {
             self.alter_captured(at, &clauses)?;
             self.affected_tables.push(name.clone());
@@ -321,8 +325,13 @@ impl DdlApplier<'_> {
         }
     }
 
-    /// Warns if an ALTER TABLE adds rows to a captured table or removes some, which is not logged.
-    fn warn_of_moved_rows(&mut self, name: &Name, clauses: &[TokenCursor<'_>], may_delete_rows: bool) {
+    /// Reports an ALTER TABLE that adds rows to a captured table or removes some, which is not logged.
+    fn report_moved_rows(
+        &mut self,
+        name: &Name,
+        clauses: &[TokenCursor<'_>],
+        may_delete_rows: bool,
+    ) -> OperatorResult<()> {
         const MOVING_CLAUSES: [&str; 7] = [
             "DROP PARTITION",
             "TRUNCATE PARTITION",
@@ -341,13 +350,14 @@ impl DdlApplier<'_> {
         let altered = (moving.is_some() || may_delete_rows).then(|| name.clone());
         for name in altered.into_iter().chain(partner) {
             if self.pattern.has(&name.database, &name.table) {
-                notice::warn(format_args!(
+                self.divergence.report(format_args!(
                     "ALTER TABLE may have added or removed rows of table {name}: as in Flink they are not \
                      captured, because the binlog does not contain them"
-                ));
+                ))?;
                 self.affected_tables.push(name);
             }
         }
+        Ok(())
     }
 
     fn alter_captured(&mut self, at: usize, clauses: &[TokenCursor<'_>]) -> OperatorResult<()> {
@@ -421,9 +431,7 @@ impl DdlApplier<'_> {
         }
 
         for Table { name, .. } in renamed_away {
-            notice::warn(format_args!(
-                "table {name} was renamed, and is no longer captured. Its rows are not retracted"
-            ));
+            self.report_unretracted(&name, "renamed, and is no longer captured")?;
         }
         Ok(())
     }
@@ -450,9 +458,7 @@ impl DdlApplier<'_> {
         let names = read.iter().map(|table| &table.name).chain(others.iter().map(|(name, _)| name));
         for name in names.chain(uncaptured).filter(|name| is_gone(name)).cloned().collect::<Vec<_>>() {
             if self.remove(&name)?.is_some() {
-                notice::warn(format_args!(
-                    "table {name} was dropped: as in Flink, its rows are not retracted"
-                ));
+                self.report_unretracted(&name, "dropped")?;
             }
         }
         Ok(())
@@ -503,6 +509,14 @@ pub(super) mod tests {
     }
 
     fn apply(tables: &mut Arc<Tables>, statements: &str) -> OperatorResult<String> {
+        apply_in_mode(tables, statements, DivergenceMode::Warn)
+    }
+
+    fn apply_in_mode(
+        tables: &mut Arc<Tables>,
+        statements: &str,
+        divergence: DivergenceMode,
+    ) -> OperatorResult<String> {
         for text in statements.split(';') {
             let at = Offset { file: "bin.1".into(), bytes: 100 };
             let statement =
@@ -512,6 +526,7 @@ pub(super) mod tests {
                 pattern: &pattern(),
                 tables,
                 catalog: &mut MockCatalog,
+                divergence,
                 affected_tables: Vec::new(),
             }
             .apply()?;
@@ -554,6 +569,30 @@ pub(super) mod tests {
             let error = apply(&mut tables.clone(), statement).expect_err(statement);
             assert!(error.to_string().contains("were changed at bin.1:100"), "{error}");
         }
+    }
+
+    #[test]
+    fn unlogged_row_changes_fail_the_job_on_request() {
+        let apply = |statement: &str, mode| {
+            apply_in_mode(&mut Arc::default(), &format!("CREATE TABLE t (a int); {statement}"), mode)
+        };
+        for statement in [
+            "TRUNCATE t",
+            "DROP TABLE t",
+            "DROP DATABASE shop",
+            "CREATE OR REPLACE TABLE t (a int)",
+            "RENAME TABLE t TO old",
+            "ALTER TABLE t DROP PARTITION p0",
+            "ALTER TABLE other EXCHANGE PARTITION p0 WITH TABLE t",
+        ] {
+            assert!(apply(statement, DivergenceMode::Warn).is_ok(), "{statement}");
+            let error = apply(statement, DivergenceMode::Fail).expect_err(statement);
+            assert!(error.to_string().contains("--resnapshot"), "{error}");
+        }
+
+        let harmless =
+            "TRUNCATE other; CREATE TABLE _new LIKE t; RENAME TABLE t TO _old, _new TO t; DROP TABLE _old";
+        assert!(apply(harmless, DivergenceMode::Fail).is_ok());
     }
 
     #[test]
