@@ -47,6 +47,7 @@ pub use netting::Netting;
 pub(crate) use output::{key_types, no_keys};
 pub use regular::RegularJoin;
 #[doc(hidden)]
+pub(crate) use rekey::STATES;
 pub use rekey::StoredKeys;
 #[doc(hidden)]
 pub use state::{EventTime, captured, fingerprint, millis, retain_rows};

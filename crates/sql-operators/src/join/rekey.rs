@@ -31,7 +31,7 @@ use crate::spec::JoinSpec;
 use crate::write_times::{WRITE_TIME_COLUMN, untimed_fingerprint};
 
 /// The names of the states that hold the rows of each input.
-const STATES: [&str; 2] = ["left", "right"];
+pub(crate) const STATES: [&str; 2] = ["left", "right"];
 
 /// How the rows of a join are keyed in checkpoints.
 #[doc(hidden)]

@@ -25,6 +25,11 @@ fn column_count(fingerprint: &str) -> Option<usize> {
     None
 }
 
+/// The part of a fingerprint after the key columns, which identifies the computed keys of a join.
+fn computed_keys(fingerprint: &str) -> Option<&str> {
+    fingerprint.rsplit_once(']').map(|(_, rest)| rest)
+}
+
 /// Inserts adjacent NULL columns into stored rows. Bookkeeping columns after the row are retained.
 pub(super) struct AddedColumns<'a> {
     fields: &'a [FieldRef],
@@ -36,7 +41,9 @@ impl<'a> AddedColumns<'a> {
     pub(super) fn new(state: &'a KeyedStateDescriptor, written: &str) -> Option<Self> {
         let fields = state.schema.fields().get(..column_count(&state.fingerprint)?)?;
         let stored_count = column_count(written)?;
-        let is_supported = [crate::normalize::ROWS, crate::conflict::ROWS].contains(&state.name);
+        let is_join = crate::join::STATES.contains(&state.name)
+            && computed_keys(written) == computed_keys(&state.fingerprint);
+        let is_supported = is_join || [crate::normalize::ROWS, crate::conflict::ROWS].contains(&state.name);
         (is_supported && stored_count < fields.len()).then_some(Self { fields, stored_count })
     }
 

@@ -22,14 +22,22 @@ pub(super) struct NarrowerLayout {
 }
 
 impl NarrowerLayout {
+    /// The layout that lacks no column.
+    pub(super) const COMPLETE: Self = Self { added: 0..0 };
+
     /// Selects the remaining items from a list with one item for each column.
     pub(super) fn select<'a, T>(&self, columns: &'a [T]) -> impl Iterator<Item = &'a T> + use<'a, T> {
         columns[..self.added.start].iter().chain(&columns[self.added.end..])
     }
 
+    /// The position of a remaining column in this layout.
+    pub(super) fn position(&self, column: usize) -> usize {
+        if column < self.added.start { column } else { column - self.added.len() }
+    }
+
     /// The positions of remaining columns in this layout.
     pub(super) fn positions(&self, columns: &[usize]) -> Vec<usize> {
-        columns.iter().map(|at| if *at < self.added.start { *at } else { at - self.added.len() }).collect()
+        columns.iter().map(|column| self.position(*column)).collect()
     }
 }
 
@@ -54,17 +62,49 @@ fn is_verified(table: &Table, column: usize) -> bool {
     is_cdc(table) && table.physical.get(column).is_some_and(|field| field.data_type.nullable)
 }
 
+/// Whether the source reads a scanned column even if the query does not, so that it is never new to the source.
+fn feeds_watermark(table: &Table, column: usize) -> bool {
+    table.watermark.as_ref().is_some_and(|watermark| {
+        [&watermark.expression, &table.columns[watermark.column].value]
+            .iter()
+            .any(|expr| expr.columns().contains(&column))
+    })
+}
+
 /// Whether an output column copies a verified source column that the plan has no other use for.
 fn copies_verified_column(plan: &Plan, column: usize) -> bool {
     match &plan.node {
-        Node::Scan { table, columns } => is_verified(table, columns[column]),
+        Node::Scan { table, columns } => {
+            is_verified(table, columns[column]) && !feeds_watermark(table, columns[column])
+        }
         Node::Calc { input, filter, projection } => {
             let ScalarExpr::Column { index, .. } = &projection[column] else { return false };
             let uses = projection.iter().chain(filter).filter(|expr| expr.columns().contains(index));
             copies_verified_column(input, *index) && uses.count() == 1
         }
+        Node::Join { left, right, condition, .. } => {
+            let (input, input_column) = match column.checked_sub(left.schema.len()) {
+                None => (left, column),
+                Some(right_column) => (right, right_column),
+            };
+            !is_used_by(condition, column)
+                && !has_namesake(plan, column)
+                && copies_verified_column(input, input_column)
+        }
         _ => false,
     }
+}
+
+fn is_used_by(condition: &[ScalarExpr], column: usize) -> bool {
+    condition.iter().any(|expr| expr.columns().contains(&column))
+}
+
+/// Whether another column has the same name, apart from a number that makes it unique. Stored columns are
+/// matched by name, so the new column could get the other one's values.
+fn has_namesake(plan: &Plan, column: usize) -> bool {
+    let name = plan.schema[column].name.as_str();
+    let suffixes = plan.schema.iter().filter_map(|other| other.name.strip_prefix(name));
+    suffixes.filter(|suffix| suffix.bytes().all(|byte| byte.is_ascii_digit())).count() > 1
 }
 
 impl Builder<'_> {
@@ -82,6 +122,25 @@ impl Builder<'_> {
             Vec::from_iter((0..read.len()).map(|at| !keys.contains(&at) && is_verified(table, read[at])));
         let ids = meaning::of_narrower_normalizers(table, fields, keys, &narrower_layouts(&may_be_new));
         self.plan_info.migrates_from.insert(uid.to_owned(), ids);
+    }
+
+    /// Declares the layouts from which a regular join can restore its state: those in which one input is narrower.
+    pub(super) fn declare_narrower_joins(&mut self, uid: &str, plan: &Plan, kind: &str) {
+        let Node::Join { left, right, condition, .. } = &plan.node else { return };
+        let layouts = |input: &Plan, offset: usize| {
+            let is_new = |at| !is_used_by(condition, offset + at) && copies_verified_column(input, at);
+            narrower_layouts(&Vec::from_iter((0..input.schema.len()).map(is_new)))
+        };
+        let left_layouts = layouts(left, 0).into_iter().map(|layout| [layout, NarrowerLayout::COMPLETE]);
+        let right_layouts =
+            layouts(right, left.schema.len()).into_iter().map(|layout| [NarrowerLayout::COMPLETE, layout]);
+
+        let layouts = Vec::from_iter(left_layouts.chain(right_layouts));
+        if !layouts.is_empty() {
+            self.plan_info
+                .migrates_from
+                .insert(uid.to_owned(), meaning::of_narrower_joins(plan, kind, &layouts));
+        }
     }
 
     pub(super) fn declare_narrower_materializers(

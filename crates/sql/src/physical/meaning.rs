@@ -119,6 +119,51 @@ pub(super) fn of_narrower_materializers(
     layouts.iter().map(id).collect()
 }
 
+/// The most specific id of [`of_operator`] for a regular join, in each of the layouts of its two inputs.
+pub(super) fn of_narrower_joins(
+    plan: &Plan,
+    operator: &str,
+    layouts: &[[NarrowerLayout; 2]],
+) -> BTreeSet<String> {
+    let Node::Join { left, right, kind, condition, algorithm: JoinAlgorithm::Streaming, .. } = &plan.node
+    else {
+        return BTreeSet::new();
+    };
+    let Some(join) = classify(plan).filter(|join| join.strategy == JoinStrategy::Regular) else {
+        return BTreeSet::new();
+    };
+
+    let inputs = input_relations(plan);
+    let exact = derive_relation(plan, &inputs).exact;
+    let left_columns = stored_columns(left, &inputs[0]);
+    let right_columns = stored_columns(right, &inputs[1]);
+    let left_changelog = changelog::is_changelog(left);
+    let right_changelog = changelog::is_changelog(right);
+    let condition = if *kind == JoinKind::Inner { &[][..] } else { condition };
+
+    let mut ids = BTreeSet::new();
+    for [left_layout, right_layout] in layouts {
+        let position = |column: usize| match column.checked_sub(left_columns.len()) {
+            None => left_layout.position(column),
+            Some(right_column) => {
+                left_layout.position(left_columns.len()) + right_layout.position(right_column)
+            }
+        };
+        let condition = Vec::from_iter(condition.iter().map(|expr| expr.remap_columns(&position)));
+        let state = format!(
+            "regular {} {} {} {} {} {left_changelog} {} {right_changelog}",
+            kind_name(*kind),
+            positions(&left_layout.positions(&join.left_keys)),
+            positions(&right_layout.positions(&join.right_keys)),
+            expressions(&condition),
+            list(left_layout.select(&left_columns).cloned()),
+            list(right_layout.select(&right_columns).cloned()),
+        );
+        ids.insert(hash(operator, &[state, exact.clone()]));
+    }
+    ids
+}
+
 /// The semantics of the rows that a materializer stores for each primary key of its sink.
 ///
 /// They mirror the sink's contents, so they outlive a changed filter, and a changed expression in any column that
@@ -396,8 +441,12 @@ fn join_inputs_text(left: &Plan, right: &Plan, inputs: &[Relation]) -> String {
 
 /// Describes rows that are stored in full: the lineage and type of each column.
 fn stored_rows_text(plan: &Plan, relation: &Relation) -> String {
+    list(stored_columns(plan, relation).into_iter())
+}
+
+fn stored_columns(plan: &Plan, relation: &Relation) -> Vec<String> {
     let types = plan.schema.iter().map(|column| column.data_type.clone().with_nullable(true));
-    list(relation.columns.iter().zip(types).map(|(column, data_type)| format!("{column} {data_type}")))
+    relation.columns.iter().zip(types).map(|(column, data_type)| format!("{column} {data_type}")).collect()
 }
 
 fn types(plan: &Plan, keys: &[usize]) -> String {

@@ -61,6 +61,7 @@ impl Builder<'_> {
     pub(super) fn declare_operator(&mut self, uid: &str, plan: &Plan, kind: &str) {
         let Some(semantics) = meaning::of_operator(plan, kind, &self.current_sink_name) else { return };
         self.graph.meanings.insert(uid.to_owned(), semantics);
+        self.declare_narrower_joins(uid, plan, kind);
         if plan.inputs().into_iter().any(is_changelog) {
             self.plan_info.changelog_consumers.insert(uid.to_owned(), ChangelogConsumer::Explicit);
         }
