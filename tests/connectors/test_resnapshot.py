@@ -1,6 +1,8 @@
 """The life of a CDC mirror: `--resnapshot`, `TRUNCATE TABLE`, and columns that are added to the target."""
 
+import collections
 import itertools
+import json
 import random
 import shutil
 import subprocess
@@ -16,8 +18,10 @@ from harness.checks import until
 from harness.iceberg_reader import read_table
 from harness.job import KEYS, Job, wait_for
 from harness.local_sql import sql_error, sql_rows
+from harness.memory_store import Bucket, serve
 from harness.runner import with_clause
 from processes import Cluster
+from server import Server
 
 pytestmark = pytest.mark.needs("postgres")
 
@@ -26,6 +30,7 @@ DEFINITION = "(id int, p int, v int, PRIMARY KEY (id, p))"
 # Several batches, so that a barrier could fall inside the snapshot.
 ROWS = 9000
 ROWS_OF = "SELECT CONCAT_WS(',', id, p, v) FROM "
+SNAPSHOT = "s /*+ OPTIONS('scan.startup.mode' = 'snapshot') */"
 NAMES = (f"t{n}" for n in itertools.count())
 
 
@@ -42,6 +47,7 @@ class Target(NamedTuple):
     name: str
     rows: Callable[[], list[str]]
     is_atomic: bool = True
+    select: str = "SELECT *"
 
 
 @pytest.fixture(scope="module")
@@ -107,8 +113,95 @@ def to_opensearch(opensearch):
     return Target(ddl, "t", lambda: sorted("{id},{p},{v}".format(**row) for row in opensearch.documents("t").values()), is_atomic=False)
 
 
-def mirror(source, target, insert="SELECT * FROM s"):
-    return f"SET 'parallelism.default' = '2'; {source.ddl} {target.ddl} INSERT INTO {target.name} {insert};"
+def materialize(files):
+    """Applies the `debezium-json` events of (partition, content) pairs, which may be in any order."""
+    counts = collections.Counter()
+    for partition, content in files:
+        for event in map(json.loads, content.splitlines()):
+            row = event["after"] or event["before"]
+            counts[f"{row['id']},{partition.removeprefix('p=')},{row['v']}"] += 1 if event["after"] else -1
+    return sorted(row for row, count in counts.items() for _ in range(abs(count)))
+
+
+def files_ddl(path):
+    return f"CREATE TABLE t ({COLUMNS}) PARTITIONED BY (p) WITH ('connector' = 'filesystem', 'path' = '{path}', 'format' = 'debezium-json');"
+
+
+@pytest.fixture
+def to_files(directory):
+    def rows():
+        try:
+            return materialize([(file.parent.name, file.read_text()) for file in Path(directory, "t").glob("*/part-*")])
+        except FileNotFoundError:
+            return rows()
+
+    return Target(files_ddl(f"{directory}/t"), "t", rows, is_atomic=False)
+
+
+@pytest.fixture
+def to_objects(cleanup):
+    bucket = Bucket()
+    options = cleanup.enter_context(serve(bucket.respond))
+    settings = "".join("SET '{}' = '{}';".format(*option.split("=")[1:]) for option in options)
+
+    def rows():
+        return materialize((key.split("/")[1], content) for key, content in dict(bucket.objects).items() if "/part-" in key)
+
+    return Target(settings + files_ddl("s3://b/t"), "t", rows, is_atomic=False)
+
+
+@pytest.fixture
+def zookeeper(binary, cleanup):
+    keeper = cleanup.enter_context(Server(f"keeper:{binary}"))
+    client = pytest.importorskip("kazoo.client").KazooClient(keeper.address, timeout=40)
+    client.start(timeout=120)
+    cleanup.callback(client.close)
+    cleanup.callback(client.stop)
+    return keeper.address, client
+
+
+def znodes_ddl(address, path, mode):
+    options = {"connector": "zookeeper", "zookeeper.quorum": address, "path": path, "mode": mode, "format": "json"}
+    return f"CREATE TABLE t (name STRING PRIMARY KEY NOT ENFORCED, v INT) {with_clause(options)};"
+
+
+@pytest.fixture
+def to_znodes(zookeeper):
+    address, client = zookeeper
+    client.create("/t")
+    # The name holds the whole row, so that one request reads the table.
+    return Target(znodes_ddl(address, "/t", "children"), "t", lambda: sorted(client.get_children("/t")), is_atomic=False,
+                  select="SELECT CONCAT_WS(',', CAST(id AS STRING), CAST(p AS STRING), CAST(v AS STRING)), v")
+
+
+def topic_target(kafka, options):
+    name = next(NAMES)
+    kafka.create(name)
+    options |= {"connector": "upsert-kafka", "topic": name, "properties.bootstrap.servers": kafka.address, "key.format": "json", "value.format": "json"}
+
+    def rows():
+        values = {record.key(): record.value() for record in kafka.read(name)}
+        return sorted("{id},{p},{v}".format(**json.loads(value)) for value in values.values() if value)
+
+    return Target(f"CREATE TABLE {name} ({COLUMNS}) {with_clause(options)};", name, rows, is_atomic=False)
+
+
+@pytest.fixture
+def to_topic(kafka):
+    return topic_target(kafka, {})
+
+
+@pytest.fixture
+def to_transactions(kafka):
+    return topic_target(kafka, {"sink.delivery-guarantee": "exactly-once", "sink.transactional-id-prefix": next(NAMES), "properties.transaction.timeout.ms": 20_000})
+
+
+def mirror(source, target, insert=None):
+    return f"SET 'parallelism.default' = '2'; {source.ddl} {target.ddl} INSERT INTO {target.name} {insert or target.select + ' FROM s'};"
+
+
+def insert_stale_row(binary, target):
+    sql_rows(binary, f"{target.ddl} INSERT INTO {target.name} {target.select} FROM (VALUES (-1, 9, 0)) AS stale (id, p, v)")
 
 
 def catch_up(source, target, job=None):
@@ -123,6 +216,11 @@ def change(source):
 @pytest.mark.parametrize(("origin", "destination"), [
     ("postgres", "iceberg"),
     ("postgres", "postgres"),
+    ("postgres", "files"),
+    pytest.param("postgres", "objects", marks=pytest.mark.nightly),
+    pytest.param("postgres", "znodes", marks=pytest.mark.nightly),
+    pytest.param("postgres", "topic", marks=[pytest.mark.needs("kafka"), pytest.mark.nightly]),
+    pytest.param("postgres", "transactions", marks=[pytest.mark.needs("kafka"), pytest.mark.nightly]),
     pytest.param("mysql", "iceberg", marks=[pytest.mark.needs("mariadb"), pytest.mark.nightly]),
     pytest.param("mysql", "mysql", marks=pytest.mark.needs("mariadb")),
     pytest.param("postgres", "opensearch", marks=[pytest.mark.needs("opensearch"), pytest.mark.nightly]),
@@ -135,7 +233,7 @@ def test_readers_see_the_old_or_the_new_rows_through_kills(binary, directory, cl
     job = Job(binary, KEYS.format(directory=directory).replace("150 ms", "20 ms") + mirror(source, target), directory)
     cleanup.callback(job.kill)
 
-    sql_rows(binary, f"{target.ddl} INSERT INTO {target.name} VALUES (-1, 9, 0)")
+    insert_stale_row(binary, target)
     until("the stale row is visible", target.rows)
     job.start()
     wait_for(lambda: len(target.rows()) == ROWS + 1 and job.has_checkpoint(), "the first snapshot", job)
@@ -175,15 +273,46 @@ def test_readers_see_the_old_or_the_new_rows_through_kills(binary, directory, cl
     assert target.rows() == []
 
 
-@pytest.mark.parametrize("destination", ["iceberg", "postgres"])
+@pytest.mark.parametrize("destination", ["iceberg", "postgres", "objects"])
 def test_empty_snapshot_empties_the_target(binary, request, from_postgres, destination):
     target = request.getfixturevalue(f"to_{destination}")
-    script = mirror(from_postgres, target, "SELECT * FROM s /*+ OPTIONS('scan.startup.mode' = 'snapshot') */")
+    script = mirror(from_postgres, target, f"SELECT * FROM {SNAPSHOT}")
     sql_rows(binary, script, "--resnapshot")
     assert len(target.rows()) == ROWS
     from_postgres.ask("DELETE FROM {t}")
     sql_rows(binary, script, "--resnapshot")
     assert target.rows() == []
+
+
+def test_replaced_tree_retains_only_the_ancestors_of_new_znodes(binary, from_postgres, zookeeper):
+    address, client = zookeeper
+    for path in ("/t/1", "/t/1/old/leaf", "/t/1-sibling", "/t/old/leaf", "/other"):
+        client.create(path, b"old", makepath=True)
+    insert = f"INSERT INTO t SELECT CAST(id AS STRING) || '/row', v FROM {SNAPSHOT} WHERE id < 3"
+
+    assert "has children" in sql_error(binary, znodes_ddl(address, "/t", "children") + "TRUNCATE TABLE t")
+    assert "fences" in sql_error(binary, znodes_ddl(address, "/", "tree") + "TRUNCATE TABLE t")
+    sql_rows(binary, from_postgres.ddl + znodes_ddl(address, "/t", "tree") + insert, "--resnapshot")
+    assert {name: (client.get(f"/t/{name}")[0], client.get_children(f"/t/{name}")) for name in client.get_children("/t")} == dict.fromkeys("12", (b"", ["row"]))
+
+    sql_rows(binary, znodes_ddl(address, "/t", "tree") + "TRUNCATE TABLE t")
+    assert client.get_children("/t") == [] and client.exists("/other")
+
+
+@pytest.mark.nightly
+def test_topic_gets_tombstones_only_for_deleted_keys(binary, kafka, from_postgres, to_topic):
+    script = mirror(from_postgres, to_topic, f"SELECT * FROM {SNAPSHOT}")
+    sql_rows(binary, script, "--resnapshot")
+    from_postgres.ask("DELETE FROM {t} WHERE id < 4")
+    sql_rows(binary, script, "--resnapshot")
+    assert to_topic.rows() == from_postgres.rows()
+    assert sorted(json.loads(record.key())["id"] for record in kafka.read(to_topic.name) if record.value() is None) == [1, 2, 3]
+
+    kafka.grow(to_topic.name, 5)
+    until("the topic has grown", lambda: len(kafka.producer().list_topics(to_topic.name, timeout=20).topics[to_topic.name].partitions) == 5)
+    assert "Choose a new topic" in sql_error(binary, script, "--resnapshot")
+    sql_rows(binary, f"{to_topic.ddl} TRUNCATE TABLE {to_topic.name}")
+    assert to_topic.rows() == []
 
 
 def test_resnapshot_repairs_a_lost_slot(binary, directory, cleanup, postgres, from_postgres, to_iceberg):
@@ -220,10 +349,12 @@ def test_resnapshot_repairs_a_lost_slot(binary, directory, cleanup, postgres, fr
 
 def test_resnapshot_that_would_lose_rows_is_rejected(binary, directory, from_postgres, to_postgres):
     tables = f"""{from_postgres.ddl} {to_postgres.ddl} CREATE TABLE same LIKE t; CREATE TABLE g (id INT, p INT, v INT) WITH ('connector' = 'datagen');
-        CREATE TABLE f ({COLUMNS}) WITH ('connector' = 'filesystem', 'path' = '{directory}/f', 'format' = 'debezium-json');"""
+        CREATE TABLE k ({COLUMNS}) WITH ('connector' = 'kafka', 'topic' = 'k', 'properties.bootstrap.servers' = '127.0.0.1:1', 'format' = 'debezium-json');
+        CREATE TABLE f ({COLUMNS}) WITH ('connector' = 'filesystem', 'path' = '{directory}/*.json', 'format' = 'debezium-json');"""
     reasons = {
-        "INSERT INTO f SELECT * FROM s": "connector 'filesystem'",
-        "TRUNCATE TABLE f": "connector 'filesystem'",
+        "INSERT INTO k SELECT * FROM s": "Write to a new topic",
+        "TRUNCATE TABLE k": "connector 'kafka'",
+        "TRUNCATE TABLE f": "must be a directory",
         "INSERT INTO t SELECT * FROM s": "execution.checkpointing.interval",
         "INSERT INTO t SELECT * FROM s UNION ALL SELECT * FROM g": "has no CDC snapshot",
         "EXECUTE STATEMENT SET BEGIN INSERT INTO t SELECT * FROM s; INSERT INTO same SELECT * FROM s; END": "several INSERTs",

@@ -18,6 +18,7 @@ use streamkeeper_dataflow::sink::{Committable, Committer};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::path::is_remote;
 
+use super::contents::StaleFiles;
 use super::partition_commit::CompletePartition;
 use super::sync::sync_all;
 use super::uploads;
@@ -157,10 +158,12 @@ impl PendingFile {
 fn commit_files(committables: &[Committable]) -> OperatorResult<Vec<CompletePartition>> {
     let mut files = Vec::new();
     let mut partitions = Vec::new();
+    let mut stale_files = Vec::new();
     for bytes in committables {
         match decode(bytes)? {
             FileCommittable::File(file) => files.push(file),
             FileCommittable::Partition(partition) => partitions.push(partition),
+            FileCommittable::Stale(stale) => stale_files.push(stale),
         }
     }
 
@@ -202,6 +205,7 @@ fn commit_files(committables: &[Committable]) -> OperatorResult<Vec<CompletePart
     let mut directories: Vec<&Path> = files.iter().filter_map(|file| file.visible.parent()).collect();
     directories.dedup();
     sync_all(&directories)?;
+    stale_files.iter().try_for_each(StaleFiles::remove)?;
     for (marker, _) in files.iter().filter(|file| file.last).filter_map(PendingFile::marker) {
         remove(&marker)?;
     }
@@ -324,6 +328,7 @@ pub(super) fn attempt_of(rest: &str) -> Option<u32> {
 enum FileCommittable {
     File(PendingFile),
     Partition(CompletePartition),
+    Stale(StaleFiles),
 }
 
 fn decode(bytes: &[u8]) -> OperatorResult<FileCommittable> {

@@ -17,11 +17,13 @@
 //! - [`partition_commit`]: partition commit, using [`partition_time`]
 //! - [`commit`]: commits files, and verifies the commit of missing ones
 //! - [`uploads`]: the same for S3, with [`upload_markers`]
+//! - [`contents`]: truncates a table, and replaces its files
 //! - [`lines`]: text lines as typed records
 //!
 //! Listing, opening and decompressing files is in `streamkeeper_formats::file`.
 mod change_order;
 mod commit;
+mod contents;
 mod dead_letters;
 pub(crate) mod file_columns;
 pub(crate) mod lines;
@@ -47,7 +49,7 @@ mod watch;
 mod writer;
 
 pub(crate) use statistics::statistics;
-pub(crate) use table::CONNECTOR;
+pub(crate) use table::{CONNECTOR, CONTENTS};
 
 #[cfg(test)]
 mod tests;

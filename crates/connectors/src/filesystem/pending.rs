@@ -13,6 +13,7 @@ use streamkeeper_files::path::is_remote;
 use streamkeeper_files::upload::PendingUpload;
 
 use super::commit::{PendingFile, create_marker};
+use super::contents::StaleFiles;
 use super::sync::sync_all;
 use super::uploads::PendingObject;
 
@@ -33,12 +34,23 @@ pub(super) struct PendingFiles {
     by_directory: BTreeMap<PathBuf, Vec<ClosedFile>>,
     count: usize,
     has_finished: bool,
+    /// The files that the next commit deletes.
+    pub(super) stale_files: Option<StaleFiles>,
 }
 
 impl PendingFiles {
     pub(super) fn new(writer: String, incarnation: String, overwrites: bool) -> Self {
         let by_directory = BTreeMap::new();
-        Self { writer, incarnation, overwrites, sequence: 0, by_directory, count: 0, has_finished: false }
+        Self {
+            writer,
+            incarnation,
+            overwrites,
+            sequence: 0,
+            by_directory,
+            count: 0,
+            has_finished: false,
+            stale_files: None,
+        }
     }
 
     /// The name of a new file.
@@ -84,6 +96,7 @@ impl PendingFiles {
         let writer = &self.writer;
         let last = self.has_finished;
         let replaces = self.overwrites;
+        let failed = |e| OperatorError::fatal(format!("cannot serialize a file name: {e}"));
         let mut committables = Vec::with_capacity(std::mem::take(&mut self.count));
         for (directory, files) in std::mem::take(&mut self.by_directory) {
             for (index, file) in files.into_iter().enumerate() {
@@ -101,9 +114,12 @@ impl PendingFiles {
                         serde_json::to_vec(&PendingFile { pending, visible, marked: true, last, replaces })
                     }
                 };
-                let failed = |e| OperatorError::fatal(format!("cannot serialize a file name: {e}"));
                 committables.push(stored.map_err(failed)?);
             }
+        }
+
+        if let Some(stale_files) = self.stale_files.take() {
+            committables.push(serde_json::to_vec(&stale_files).map_err(failed)?);
         }
         Ok(committables)
     }

@@ -20,6 +20,7 @@ use streamkeeper_formats::format::FileFormat;
 use streamkeeper_types::schema::Field;
 
 use super::commit::{FileCommitter, short_lineage};
+use super::contents::{DirectoryContents, StaleFiles};
 use super::partition_commit::PartitionCommitTracker;
 use super::partitioned::{PartitionedWriter, Partitions, buffer_budget};
 use super::pending::PendingFiles;
@@ -45,6 +46,25 @@ pub(crate) struct FileSink {
     pub(crate) overwrites: bool,
 }
 
+/// A sink for a single subtask, whose first commit after a start without a checkpoint deletes the old files.
+pub(super) struct ReplacingFileSink(pub(super) FileSink);
+
+impl Sink<RecordBatch> for ReplacingFileSink {
+    fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
+        let Self(sink) = self;
+        let contents = DirectoryContents {
+            directory: sink.directory.clone(),
+            partition_columns: sink.partitions.as_ref().map_or(0, |partitions| partitions.columns.len()),
+        };
+        let stale_files = context.is_fresh_start().then(|| contents.stale_files()).transpose()?;
+        sink.open_writer(context, stale_files)
+    }
+
+    fn committer(&self) -> Option<Arc<dyn Committer>> {
+        self.0.committer()
+    }
+}
+
 /// Eight hex digits that stand for an operator's uid (FNV-1a).
 fn uid_hash(uid: &str) -> String {
     let hash = uid
@@ -53,8 +73,12 @@ fn uid_hash(uid: &str) -> String {
     format!("{:08x}", (hash >> 32) ^ (hash & 0xffff_ffff))
 }
 
-impl Sink<RecordBatch> for FileSink {
-    fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
+impl FileSink {
+    fn open_writer(
+        &self,
+        context: &OperatorContext,
+        stale_files: Option<StaleFiles>,
+    ) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
         static INCARNATION: AtomicU64 = AtomicU64::new(0);
         let count = INCARNATION.fetch_add(1, Ordering::Relaxed);
         let incarnation = format!(
@@ -65,7 +89,8 @@ impl Sink<RecordBatch> for FileSink {
         );
 
         let name = format!("{}-{}-{}", short_lineage(&context.lineage), uid_hash(&self.uid), context.subtask);
-        let pending = PendingFiles::new(name, incarnation, self.overwrites);
+        let mut pending = PendingFiles::new(name, incarnation, self.overwrites);
+        pending.stale_files = stale_files;
         let options = Arc::new(WriterOptions {
             format: self.format.clone(),
             avro_codec: self.avro_codec,
@@ -90,6 +115,12 @@ impl Sink<RecordBatch> for FileSink {
             .transpose()?;
         let budget = buffer_budget(context);
         Ok(Box::new(PartitionedWriter::new(directory, partitions, options, pending, commit_tracker, budget)))
+    }
+}
+
+impl Sink<RecordBatch> for FileSink {
+    fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
+        self.open_writer(context, None)
     }
 
     fn committer(&self) -> Option<Arc<dyn Committer>> {

@@ -20,17 +20,19 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::filter::Filter;
 use streamkeeper_types::schema::Field;
 
+use super::contents::DirectoryContents;
 use super::file_columns::{self, FileColumns, FileConstant};
 use super::partition_commit::{PartitionCommitPolicy, Trigger};
 use super::partition_time::{Formatter, PartitionTime, Zone};
 use super::partitioned::Partitions;
-use super::sink::FileSink;
+use super::sink::{FileSink, ReplacingFileSink};
 use super::source::{FileSource, InferredSchema, Selection};
 use crate::api::connector::{
     Connector, Lookup, MetadataKeys, SinkConnector, by_primary_key, changes_by_format,
     takes_changes_by_format,
 };
 use crate::api::table::{ScanRequest, ScanTable, SinkRequest, TableDescriptor};
+use crate::contents::ContentsSupport;
 use crate::full_cache;
 
 pub(crate) const CONNECTOR: Connector = Connector {
@@ -51,6 +53,17 @@ pub(crate) const CONNECTOR: Connector = Connector {
     }),
     gives_changes: changes_by_format,
     ..Connector::new("filesystem")
+};
+
+pub(crate) const CONTENTS: ContentsSupport = ContentsSupport {
+    open: |table, options| {
+        let directory = files::local_path(options.required("path")?, &table.base_dir)?;
+        Ok(Box::new(DirectoryContents { directory, partition_columns: table.partition_keys.len() }))
+    },
+    replacing_sink: |table, request, options| {
+        let (sink, description) = configure_sink(table, request, options)?;
+        Ok((Arc::new(ReplacingFileSink(sink)), description))
+    },
 };
 
 fn earlier_output(table: &TableDescriptor) -> Option<String> {
@@ -399,6 +412,15 @@ fn file_sink(
     request: &SinkRequest,
     options: &Options<'_>,
 ) -> Result<(Arc<dyn Sink<RecordBatch>>, String), ConnectorError> {
+    let (sink, description) = configure_sink(table, request, options)?;
+    Ok((Arc::new(sink), description))
+}
+
+fn configure_sink(
+    table: &TableDescriptor,
+    request: &SinkRequest,
+    options: &Options<'_>,
+) -> Result<(FileSink, String), ConnectorError> {
     let directory = files::local_path(options.required("path")?, &table.base_dir)?;
     let format = FileFormat::from_options(options)?;
     format.check_written()?;
@@ -430,5 +452,5 @@ fn file_sink(
         uid: request.uid.clone(),
         overwrites: request.overwrites,
     };
-    Ok((Arc::new(sink), description))
+    Ok((sink, description))
 }

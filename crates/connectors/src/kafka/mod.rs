@@ -5,12 +5,14 @@
 //! - `reader`: the source reader; `rows`: decodes records into batches; `metadata`: metadata columns;
 //!   `dead_letters`: the dead letter topic
 //! - `sink`: encodes rows as records; `commit`: exactly-once transactions; `ids`: transactional ids
+//! - `contents`: deletes the keys of an `upsert-kafka` table
 //! - `typed`: the source and sink of the typed API
 //!
 //! The protocol is implemented in the crate `streamkeeper-kafka`.
 
 mod columns;
 mod commit;
+mod contents;
 mod dead_letters;
 mod flink;
 mod ids;
@@ -22,7 +24,7 @@ mod sink;
 mod splits;
 mod typed;
 
-pub(crate) use options::{CONNECTOR, UPSERT_CONNECTOR};
+pub(crate) use options::{CONNECTOR, UPSERT_CONNECTOR, UPSERT_CONTENTS};
 pub use typed::{KafkaSink, KafkaSource};
 
 use streamkeeper_dataflow::OperatorError;

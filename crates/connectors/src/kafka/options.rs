@@ -15,6 +15,7 @@ use streamkeeper_kafka::settings::Settings;
 use streamkeeper_types::ConnectorError;
 
 use super::columns::{self, Columns};
+use super::contents::TopicContents;
 use super::dead_letters::DeadLetterTopic;
 use super::metadata;
 use super::reader::KafkaSource;
@@ -23,6 +24,7 @@ use super::sink::{KafkaSink, Partitioner};
 use super::splits::{OffsetSpec, Topics};
 use crate::api::connector::{Connector, SinkConnector, changes_by_format, takes_changes_by_format};
 use crate::api::table::{ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor};
+use crate::contents::ContentsSupport;
 use crate::sigv4::Signer;
 use crate::upsert::merging_updates;
 
@@ -47,6 +49,17 @@ pub(crate) const UPSERT_CONNECTOR: Connector = Connector {
     gives_changes: |_| true,
     gives_upserts: |_| true,
     ..Connector::new("upsert-kafka")
+};
+
+pub(crate) const UPSERT_CONTENTS: ContentsSupport = ContentsSupport {
+    open: |table, options| {
+        Ok(Box::new(TopicContents::new(settings(table, options)?, sink_topic(table, options)?)))
+    },
+    replacing_sink: |table, request, options| {
+        let (sink, description) = upsert_kafka_sink(table, request, options)?;
+        let sink = KafkaSink { is_resnapshot: true, ..sink };
+        Ok((merging_updates(Arc::new(sink), &table.primary_key, request), description))
+    },
 };
 
 const DEAD_LETTERS: &str = "scan.dead-letter.topic";
@@ -300,6 +313,15 @@ fn upsert_sink(
     request: &SinkRequest,
     options: &Options<'_>,
 ) -> Result<(Arc<dyn Sink<RecordBatch>>, String), ConnectorError> {
+    let (sink, description) = upsert_kafka_sink(table, request, options)?;
+    Ok((merging_updates(Arc::new(sink), &table.primary_key, request), description))
+}
+
+fn upsert_kafka_sink(
+    table: &TableDescriptor,
+    request: &SinkRequest,
+    options: &Options<'_>,
+) -> Result<(KafkaSink, String), ConnectorError> {
     request.warn_of_emptied(table, options);
     sink(table, request, options, Columns::by_primary_key(table, options)?, true)
 }
@@ -309,7 +331,8 @@ fn table_sink(
     request: &SinkRequest,
     options: &Options<'_>,
 ) -> Result<(Arc<dyn Sink<RecordBatch>>, String), ConnectorError> {
-    sink(table, request, options, Columns::from_options(table, options)?, false)
+    let (sink, description) = sink(table, request, options, Columns::from_options(table, options)?, false)?;
+    Ok((Arc::new(sink), description))
 }
 
 /// Warns that an option, if it is set, has no effect in combination with another.
@@ -335,23 +358,25 @@ fn warn_of_reordering(options: &Options<'_>, partitioner: Partitioner, columns: 
     }
 }
 
+fn sink_topic(table: &TableDescriptor, options: &Options<'_>) -> Result<String, ConnectorError> {
+    match topics(table, options)? {
+        Topics::Names(names) if names.len() == 1 => Ok(names.into_iter().next().unwrap_or_default()),
+        _ => Err(ConnectorError::invalid(format!(
+            "Flink Kafka sink currently only supports single topic, but got 'topic' or 'topic-pattern' with several (table `{}`).",
+            table.name
+        ))),
+    }
+}
+
 fn sink(
     table: &TableDescriptor,
     request: &SinkRequest,
     options: &Options<'_>,
     columns: Columns,
     is_upsert: bool,
-) -> Result<(Arc<dyn Sink<RecordBatch>>, String), ConnectorError> {
+) -> Result<(KafkaSink, String), ConnectorError> {
     let settings = settings(table, options)?;
-    let topic = match topics(table, options)? {
-        Topics::Names(names) if names.len() == 1 => names.into_iter().next().unwrap_or_default(),
-        _ => {
-            return Err(ConnectorError::invalid(format!(
-                "Flink Kafka sink currently only supports single topic, but got 'topic' or 'topic-pattern' with several (table `{}`).",
-                table.name
-            )));
-        }
-    };
+    let topic = sink_topic(table, options)?;
 
     let partitioner = match options.get("sink.partitioner").unwrap_or("default") {
         "default" => Partitioner::Default,
@@ -422,13 +447,11 @@ fn sink(
         timestamp: written("timestamp"),
         headers: written("headers"),
         is_upsert,
+        is_resnapshot: false,
         uid: request.uid.clone(),
         id_pool: Arc::default(),
     };
-    if is_upsert {
-        return Ok((merging_updates(Arc::new(sink), &table.primary_key, request), description));
-    }
-    Ok((Arc::new(sink), description))
+    Ok((sink, description))
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ use streamkeeper_types::map_entries::reject_null_keys;
 
 use super::columns::{Columns, RecordPart};
 use super::commit::{KafkaCommitter, PendingTransaction, TransactionalIdPool, abort_orphaned_transactions};
+use super::contents::{StaleKeys, TopicContents};
 use super::{failure, ids};
 
 /// Buffered records are sent immediately when they reach this size.
@@ -55,6 +56,8 @@ pub(super) struct KafkaSink {
     pub(super) headers: Option<usize>,
     /// A deletion is a record without a value.
     pub(super) is_upsert: bool,
+    /// Whether the first barrier after a start without a checkpoint deletes the keys that were not written.
+    pub(super) is_resnapshot: bool,
     pub(super) uid: String,
     /// Transactional ids that can be used again.
     pub(super) id_pool: Arc<TransactionalIdPool>,
@@ -92,8 +95,12 @@ impl Sink<RecordBatch> for KafkaSink {
             clock: Arc::clone(&context.clock),
             send_deadline: None,
             ack_check_deadline: None,
+            stale_keys: None,
         };
         writer.begin();
+        if self.is_resnapshot && context.is_fresh_start() {
+            writer.read_stale_keys()?;
+        }
         Ok(Box::new(writer))
     }
 
@@ -169,9 +176,52 @@ struct Writer {
     send_deadline: Option<Timestamp>,
     /// When to check for the brokers' acknowledgements.
     ack_check_deadline: Option<Timestamp>,
+    /// During a resnapshot: the topic's keys that it has not written yet.
+    stale_keys: Option<StaleKeys>,
 }
 
 impl Writer {
+    fn read_stale_keys(&mut self) -> OperatorResult<()> {
+        let mut stale_keys = StaleKeys::default();
+        TopicContents::new(self.sink.settings.clone(), self.sink.topic.clone()).for_each_key(
+            |partition, key| {
+                self.check_partition(partition, key)?;
+                stale_keys.add(partition, key);
+                if stale_keys.is_full() { self.write_tombstones(&mut stale_keys) } else { Ok(()) }
+            },
+        )?;
+        self.stale_keys = Some(stale_keys);
+        Ok(())
+    }
+
+    /// Rejects an old record in another partition than this writer chooses for its key. A consumer could read it,
+    /// or its tombstone, after the new row.
+    fn check_partition(&self, partition: usize, key: &[u8]) -> OperatorResult<()> {
+        let count = self.producer.partitions();
+        let chosen = match self.sink.partitioner {
+            Partitioner::Fixed => self.subtask % count,
+            Partitioner::Default | Partitioner::RoundRobin => partition_of_key(key, count),
+        };
+        if chosen == partition {
+            return Ok(());
+        }
+        Err(OperatorError::fatal(format!(
+            "--resnapshot cannot replace the contents of topic '{}': partition {partition} has a key that now \
+             belongs to partition {chosen}, so consumers could apply its changes out of order. Choose a new topic",
+            self.sink.topic
+        )))
+    }
+
+    fn write_tombstones(&mut self, keys: &mut StaleKeys) -> OperatorResult<()> {
+        let now = self.clock.now_ms();
+        let count = keys.write_tombstones(&mut self.producer, now)?;
+        if count > 0 {
+            self.first_row_at.get_or_insert(now);
+            self.rows += count;
+        }
+        Ok(())
+    }
+
     fn begin(&mut self) {
         if let Some(prefix) = &self.transactional_id_prefix {
             let id = self.sink.id_pool.take(prefix).unwrap_or_else(|| {
@@ -227,6 +277,10 @@ impl Drop for Writer {
     }
 }
 
+fn partition_of_key(key: &[u8], partitions: usize) -> usize {
+    (murmur2(key) & 0x7fff_ffff) as usize % partitions
+}
+
 /// Kafka's key hash (MurmurHash2), so that all producers assign a key to the same partition.
 fn murmur2(bytes: &[u8]) -> u32 {
     const M: u32 = 0x5bd1_e995;
@@ -280,13 +334,17 @@ impl SinkWriter<RecordBatch> for Writer {
             let value = if is_tombstone { None } else { self.value.row(&batch, row) };
             let partition = match (self.sink.partitioner, key) {
                 (Partitioner::Fixed, _) => self.subtask % count,
-                (Partitioner::Default, Some(key)) => (murmur2(key) & 0x7fff_ffff) as usize % count,
+                (Partitioner::Default, Some(key)) => partition_of_key(key, count),
                 (Partitioner::Default, None) => self.next_partition,
                 (Partitioner::RoundRobin, _) => {
                     self.next_partition = self.producer.available((self.next_partition + 1) % count);
                     self.next_partition
                 }
             };
+
+            if let (Some(stale_keys), Some(key)) = (&mut self.stale_keys, key) {
+                stale_keys.remove(partition, key);
+            }
 
             let time = times.filter(|times| times.is_valid(row)).map_or(now, |times| times.value(row));
             record_headers.clear();
@@ -312,6 +370,10 @@ impl SinkWriter<RecordBatch> for Writer {
     }
 
     fn prepare_commit(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {
+        if let Some(mut stale_keys) = self.stale_keys.take() {
+            self.write_tombstones(&mut stale_keys)?;
+        }
+
         (self.send_deadline, self.ack_check_deadline) = (None, None);
         self.producer.flush().map_err(failure)?;
         if self.transactional_id_prefix.is_some() {

@@ -20,9 +20,10 @@ use crate::api::connector::{Connector, OptionMap, SinkConnector};
 use crate::api::create::options;
 use crate::api::table::{ScanRequest, ScanTable, SinkRequest, SinkTable, TableDescriptor};
 use crate::contents::{ContentsSupport, TableContents};
-use crate::{elasticsearch, registry, table};
+use crate::{elasticsearch, filesystem, registry, table, zookeeper};
 
-const SUPPORTED_CONNECTORS: &str = "iceberg, jdbc, elasticsearch and opensearch";
+const SUPPORTED_CONNECTORS: &str =
+    "iceberg, jdbc, elasticsearch, opensearch, upsert-kafka, filesystem and zookeeper";
 
 fn connector_name(options: &OptionMap) -> &str {
     options.get("connector").map_or("", String::as_str)
@@ -35,6 +36,10 @@ fn support(table: &TableDescriptor) -> Option<(&'static Connector, ContentsSuppo
         "iceberg" => crate::iceberg::CONTENTS,
         #[cfg(feature = "db")]
         "jdbc" => crate::db::jdbc::CONTENTS,
+        #[cfg(feature = "kafka")]
+        "upsert-kafka" => crate::kafka::UPSERT_CONTENTS,
+        "filesystem" => filesystem::CONTENTS,
+        "zookeeper" => zookeeper::CONTENTS,
         name if name.starts_with("elasticsearch") || name.starts_with("opensearch") => {
             elasticsearch::CONTENTS
         }
@@ -85,12 +90,16 @@ pub fn create_sink(table: &TableDescriptor, request: &SinkRequest) -> Result<Sin
 
 /// The error for a resnapshot into a sink that does not support it.
 pub fn cannot_replace(table: &TableDescriptor) -> ConnectorError {
+    let connector = connector_name(&table.options);
+    let remedy = match connector {
+        "kafka" => "Write to a new topic, and let its consumers start with empty state",
+        _ => "Empty the target, or choose a new one",
+    };
     ConnectorError::invalid(format!(
-        "--resnapshot cannot replace the contents of `{}` (connector '{}'): only the built-in {SUPPORTED_CONNECTORS} \
-         sinks can. Empty the target or choose a new one, drop the replication slot of a PostgreSQL source, and \
-         start the job without --resnapshot and without its state",
-        table.name,
-        connector_name(&table.options)
+        "--resnapshot cannot replace the contents of `{}` (connector '{connector}'): only the built-in \
+         {SUPPORTED_CONNECTORS} sinks can. {remedy}. Then drop the replication slot of a PostgreSQL source with \
+         pg_drop_replication_slot, and start the job without --resnapshot and without its state",
+        table.name
     ))
 }
 

@@ -11,9 +11,11 @@
 //! - `subscription`: the task side of that
 //! - `source`: the source for typed records and, through `rows`, for tables and lookup joins
 //! - `sink`, `commit`: buffer a checkpoint's changes, and write them exactly once
+//! - `contents`: lists and deletes a table's znodes
 //! - `options`: table options
 
 mod commit;
+mod contents;
 mod follow;
 mod mirror;
 mod options;
@@ -23,7 +25,7 @@ mod source;
 mod subscription;
 mod znode;
 
-pub(crate) use options::{CONNECTOR, QUORUM, SNAPSHOT};
+pub(crate) use options::{CONNECTOR, CONTENTS, QUORUM, SNAPSHOT};
 pub use source::ZooKeeperSource;
 pub use znode::ZNode;
 

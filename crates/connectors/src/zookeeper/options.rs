@@ -15,6 +15,7 @@ use streamkeeper_zookeeper::{ClientSettings, Login, Options as SessionOptions, S
 use crate::api::connector::{Connector, Lookup, MetadataKeys, SinkConnector};
 use crate::api::lookup::LookupSource;
 use crate::api::table::{ScanRequest, ScanTable, SinkRequest, TableDescriptor};
+use crate::contents::ContentsSupport;
 use crate::zookeeper::commit::OnConflict;
 use crate::zookeeper::mirror::Limits;
 use crate::zookeeper::rows::{Cell, Metadata, TableSource, metadata_type};
@@ -37,6 +38,17 @@ pub(crate) const CONNECTOR: Connector = Connector {
     metadata: Some(MetadataKeys { keys: METADATA_KEYS, type_of: metadata_type, written: &[] }),
     gives_changes: |options| options.get(SNAPSHOT.0).is_none_or(|mode| mode != SNAPSHOT.1),
     ..Connector::new("zookeeper")
+};
+
+pub(crate) const CONTENTS: ContentsSupport = ContentsSupport {
+    open: |table, options| {
+        let (sink_options, _) = sink_options(table, &SinkRequest::default(), options)?;
+        Ok(Box::new(ZooKeeperSink::new(sink_options)))
+    },
+    replacing_sink: |table, request, options| {
+        let (sink_options, description) = sink_options(table, request, options)?;
+        Ok((Arc::new(ZooKeeperSink::new(SinkOptions { is_resnapshot: true, ..sink_options })), description))
+    },
 };
 
 const OPTIONS: &[OptionSpec] = &[
@@ -283,6 +295,16 @@ fn table_sink(
     request: &SinkRequest,
     options: &Options<'_>,
 ) -> Result<(Arc<dyn Sink<RecordBatch>>, String), ConnectorError> {
+    let (sink_options, description) = sink_options(table, request, options)?;
+    Ok((Arc::new(ZooKeeperSink::new(sink_options)), description))
+}
+
+/// Parses the options of a sink. Also returns its description.
+fn sink_options(
+    table: &TableDescriptor,
+    request: &SinkRequest,
+    options: &Options<'_>,
+) -> Result<(SinkOptions, String), ConnectorError> {
     let config = ZooKeeperTableConfig::from_options(table, options)?;
     if config.key.is_none() && config.mode != Mode::Node {
         return Err(ConnectorError::invalid(format!(
@@ -306,7 +328,7 @@ fn table_sink(
 
     let description =
         format!("zookeeper {}{} ({})", config.session.quorum, config.root, config.format.name());
-    let sink = ZooKeeperSink::new(SinkOptions {
+    let sink_options = SinkOptions {
         values: config.value_fields(table),
         value_columns: config.values,
         key_column: config.key,
@@ -319,6 +341,7 @@ fn table_sink(
         max_document_bytes: usize::try_from(max_document_bytes).unwrap_or(usize::MAX),
         on_conflict,
         fence,
-    });
-    Ok((Arc::new(sink), description))
+        is_resnapshot: false,
+    };
+    Ok((sink_options, description))
 }

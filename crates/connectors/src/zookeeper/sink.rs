@@ -15,9 +15,11 @@ use streamkeeper_formats::format::Format;
 use streamkeeper_types::schema::Field;
 use streamkeeper_zookeeper::{Error, Multi, Options, ZooKeeper, block_on};
 
+use crate::contents::TableContents;
 use crate::zookeeper::commit::{
     Chunk, OnConflict, WrittenVersions, commit, failure, raise_fence, read_fence,
 };
+use crate::zookeeper::contents::TableZnodes;
 use crate::zookeeper::znode::{Mode, join};
 
 /// Maximum number of changes per request.
@@ -47,6 +49,14 @@ pub(crate) struct SinkOptions {
     pub(crate) on_conflict: OnConflict,
     /// The parent path of the fence znodes.
     pub(crate) fence: String,
+    /// Whether the first commit after a start without a checkpoint deletes the znodes that it does not write.
+    pub(crate) is_resnapshot: bool,
+}
+
+impl SinkOptions {
+    fn znodes(&self) -> TableZnodes<'_> {
+        TableZnodes { root: &self.root, mode: self.mode, fence: &self.fence }
+    }
 }
 
 pub(crate) struct ZooKeeperSink {
@@ -90,6 +100,20 @@ impl ZooKeeperSink {
     }
 }
 
+impl TableContents for ZooKeeperSink {
+    fn has_rows(&self) -> OperatorResult<bool> {
+        let SinkOptions { root, mode, .. } = &self.shared.options;
+        let zookeeper = self.shared.zookeeper()?;
+        let stat = block_on(zookeeper.exists(root)).map_err(failure)?;
+        Ok(stat.is_some_and(|stat| *mode == Mode::Node || stat.num_children > 0))
+    }
+
+    fn truncate(&self) -> OperatorResult<()> {
+        let zookeeper = self.shared.zookeeper()?;
+        block_on(self.shared.options.znodes().delete(&zookeeper))
+    }
+}
+
 impl Sink<RecordBatch> for ZooKeeperSink {
     fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
         let options = &self.shared.options;
@@ -107,6 +131,7 @@ impl Sink<RecordBatch> for ZooKeeperSink {
             epoch: state.epoch,
             changes: BTreeMap::new(),
             bytes: 0,
+            replaces_znodes: options.is_resnapshot && context.is_fresh_start(),
         }))
     }
 
@@ -124,9 +149,27 @@ struct Writer {
     /// The latest change of each znode since the last checkpoint.
     changes: BTreeMap<String, Option<Vec<u8>>>,
     bytes: usize,
+    /// Whether the next checkpoint's changes replace all znodes of the table.
+    replaces_znodes: bool,
 }
 
 impl Writer {
+    /// Deletes the table's znodes that have no pending document. The ancestors of one are emptied instead.
+    fn delete_other_znodes(&mut self) -> OperatorResult<()> {
+        let zookeeper = self.shared.zookeeper()?;
+        // Children come first, so that an emptied znode retains its own ancestors.
+        for path in block_on(self.shared.options.znodes().list(&zookeeper))?.into_iter().rev() {
+            if matches!(self.changes.get(&path), Some(Some(_))) {
+                continue;
+            }
+            // `0` is the character after `/`.
+            let mut descendants = self.changes.range(format!("{path}/")..format!("{path}0"));
+            let is_ancestor = descendants.any(|(_, document)| document.is_some());
+            self.put(path, is_ancestor.then(Vec::new))?;
+        }
+        Ok(())
+    }
+
     /// Encodes each row of a batch as a document.
     fn documents(&mut self, batch: &RecordBatch) -> OperatorResult<Vec<Vec<u8>>> {
         let columns = &self.shared.options.value_columns;
@@ -207,6 +250,13 @@ impl SinkWriter<RecordBatch> for Writer {
     }
 
     fn prepare_commit(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {
+        if std::mem::take(&mut self.replaces_znodes) {
+            self.delete_other_znodes()?;
+        }
+        // A znode is deleted after its children, and created before them.
+        let (deletes, writes): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut self.changes).into_iter().partition(|(_, document)| document.is_none());
+
         let max_chunk_bytes = self.shared.options.session.max_request_bytes - REQUEST_MARGIN_BYTES;
         let fresh = |number: u32| Chunk {
             fence: self.fence.clone(),
@@ -218,7 +268,7 @@ impl SinkWriter<RecordBatch> for Writer {
         let mut chunks: Vec<Chunk> = Vec::new();
         let mut bytes = 0;
         self.bytes = 0;
-        for (path, document) in std::mem::take(&mut self.changes) {
+        for (path, document) in deletes.into_iter().rev().chain(writes) {
             let more = Multi::operation_bytes(&path, document.as_ref().map_or(0, Vec::len));
             let full = chunks
                 .last()

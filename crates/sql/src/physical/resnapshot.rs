@@ -17,7 +17,7 @@ use crate::plan::Table;
 use crate::plan::sink::SinkPlan;
 
 /// The options that select a sink's rows in the external system. Two SQL tables may have the same ones.
-const TARGET_OPTIONS: [&str; 10] = [
+const TARGET_OPTIONS: [&str; 14] = [
     "url",
     "table-name",
     "hosts",
@@ -28,6 +28,10 @@ const TARGET_OPTIONS: [&str; 10] = [
     "catalog-table",
     "branch",
     "ref",
+    "properties.bootstrap.servers",
+    "topic",
+    "zookeeper.quorum",
+    "path",
 ];
 
 /// Whether a snapshot reproduces all rows of the table. That excludes the history in an append-only changelog.
@@ -45,7 +49,10 @@ fn is_mirror(sink: &SinkPlan) -> bool {
 
 fn target_of(table: &Table) -> Vec<Option<&String>> {
     let mut target = TARGET_OPTIONS.map(|name| table.options.get(name)).to_vec();
-    if !["table-name", "index", "catalog-table"].iter().any(|name| table.options.contains_key(*name)) {
+    if !["table-name", "index", "catalog-table", "topic", "path"]
+        .iter()
+        .any(|name| table.options.contains_key(*name))
+    {
         target.extend(table.path.iter().map(Some));
     }
     target

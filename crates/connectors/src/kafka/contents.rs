@@ -1,0 +1,199 @@
+//! Truncates an `upsert-kafka` table, or replaces its rows in a resnapshot, by writing tombstones.
+//!
+//! The topic is read to find its keys. A resnapshot removes each key that it writes from that set, and deletes the
+//! remaining keys at its first barrier. So consumers see no delete for a row that still exists.
+//!
+//! Invariant: every key with a value in the topic gets a new value or a tombstone. Keys that exceed the set's
+//! memory get their tombstones before the first new row.
+
+use std::collections::{BTreeMap, HashSet};
+use std::ops::Range;
+use std::time::Duration;
+
+use streamkeeper_dataflow::time::{Clock, SystemClock, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt, notice};
+use streamkeeper_kafka::TopicPartition;
+use streamkeeper_kafka::client::{Client, OffsetQuery};
+use streamkeeper_kafka::consumer::{Consumer, Event};
+use streamkeeper_kafka::producer::Producer;
+use streamkeeper_kafka::records::{Record, batches};
+use streamkeeper_kafka::settings::{Reset, Settings};
+
+use super::failure;
+use crate::contents::TableContents;
+
+const MAX_KEY_BYTES: usize = 256 << 20;
+/// The memory of a set's entry, apart from the key's bytes.
+const KEY_OVERHEAD_BYTES: usize = 48;
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The keys to delete, by partition.
+#[derive(Default)]
+pub(super) struct StaleKeys {
+    by_partition: BTreeMap<usize, HashSet<Box<[u8]>>>,
+    added_bytes: usize,
+}
+
+impl StaleKeys {
+    pub(super) fn add(&mut self, partition: usize, key: &[u8]) {
+        let keys = self.by_partition.entry(partition).or_default();
+        if !keys.contains(key) {
+            keys.insert(key.into());
+            self.added_bytes += key.len() + KEY_OVERHEAD_BYTES;
+        }
+    }
+
+    pub(super) fn remove(&mut self, partition: usize, key: &[u8]) {
+        if let Some(keys) = self.by_partition.get_mut(&partition) {
+            keys.remove(key);
+        }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.added_bytes >= MAX_KEY_BYTES
+    }
+
+    /// Empties the set by writing a tombstone for each key. Returns their number.
+    pub(super) fn write_tombstones(
+        &mut self,
+        producer: &mut Producer,
+        now: Timestamp,
+    ) -> OperatorResult<u64> {
+        let mut count = 0;
+        for (partition, keys) in std::mem::take(self).by_partition {
+            if partition >= producer.partitions() {
+                return Err(OperatorError::recoverable(
+                    "the topic got new partitions while its keys were read",
+                ));
+            }
+            for key in keys {
+                producer.push(partition, now, (Some(&key), None), &[]).map_err(failure)?;
+                count += 1;
+            }
+        }
+        Ok(count)
+    }
+}
+
+pub(super) struct TopicContents {
+    settings: Settings,
+    topic: String,
+}
+
+impl TopicContents {
+    pub(super) fn new(mut settings: Settings, topic: String) -> Self {
+        // An open transaction would hide all later records. A tombstone for an aborted record is harmless.
+        settings.read_committed = false;
+        settings.reset = Some(Reset::Earliest);
+        Self { settings, topic }
+    }
+
+    fn client(&self) -> Client {
+        Client::new(self.settings.clone()).on_wait(|reason| notice::warn(reason))
+    }
+
+    /// The offsets of the retained records, for each partition that has any.
+    fn retained_offsets(&self) -> OperatorResult<BTreeMap<TopicPartition, Range<i64>>> {
+        let mut client = self.client();
+        let partitions = client.partitions(std::slice::from_ref(&self.topic)).map_err(failure)?;
+        let partitions = Vec::from_iter(partitions.into_iter().map(|partition| partition.place));
+        let starts =
+            BTreeMap::from_iter(client.offsets(&partitions, OffsetQuery::Earliest).map_err(failure)?);
+
+        let mut offsets = BTreeMap::new();
+        for (partition, end) in client.offsets(&partitions, OffsetQuery::Latest).map_err(failure)? {
+            let start = starts.get(&partition).copied().unwrap_or(0);
+            if start < end {
+                offsets.insert(partition, start..end);
+            }
+        }
+        Ok(offsets)
+    }
+
+    /// Visits the partition and the key of each record that has a value. The caller may append tombstones.
+    pub(super) fn for_each_key(
+        &self,
+        mut visit: impl FnMut(usize, &[u8]) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        let mut unread = self.retained_offsets()?;
+        let consumer = Consumer::start(self.settings.clone(), None, || {})
+            .map_err(|error| OperatorError::io("cannot start a thread", &error))?;
+        unread.iter().for_each(|(partition, offsets)| consumer.add(partition.clone(), offsets.start));
+
+        while !unread.is_empty() {
+            interrupt::check()?;
+            let (partition, next) = match consumer.event() {
+                Some(Event::Fetched(fetched)) => {
+                    let number = fetched.partition.partition as usize;
+                    let next = visit_batches(&fetched.records[..], |key| visit(number, key))?;
+                    (fetched.partition, next.max(fetched.offset))
+                }
+                Some(Event::Skipped { partition, from, to }) if to > from => (partition, to),
+                Some(
+                    Event::Skipped { partition, .. } | Event::Anew { partition, .. } | Event::Gone(partition),
+                ) => {
+                    return Err(OperatorError::recoverable(format!(
+                        "{partition} was truncated or deleted while its keys were read"
+                    )));
+                }
+                Some(Event::Failed(error)) => return Err(failure(error)),
+                Some(Event::Waits(reason)) => {
+                    notice::warn(reason);
+                    continue;
+                }
+                Some(Event::Partitions(_) | Event::Identified(..) | Event::Begun(..)) => continue,
+                None => {
+                    interrupt::sleep(POLL_INTERVAL)?;
+                    continue;
+                }
+            };
+
+            if unread.get(&partition).is_some_and(|offsets| next >= offsets.end) {
+                consumer.remove(&partition);
+                unread.remove(&partition);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Visits the keys of the records that have a value. Returns the offset after the last batch.
+fn visit_batches(bytes: &[u8], mut visit: impl FnMut(&[u8]) -> OperatorResult<()>) -> OperatorResult<i64> {
+    let mut next = 0;
+    for batch in batches(bytes) {
+        let batch = batch.map_err(failure)?;
+        next = batch.next_offset();
+        if batch.is_control() {
+            continue;
+        }
+
+        let payload = batch.payload().map_err(failure)?;
+        for record in batch.records(&payload) {
+            if let Record { key: Some(key), value: Some(_), .. } = record.map_err(failure)? {
+                visit(key)?;
+            }
+        }
+    }
+    Ok(next)
+}
+
+impl TableContents for TopicContents {
+    /// Whether the topic has records, even if tombstones cover all their keys.
+    fn has_rows(&self) -> OperatorResult<bool> {
+        Ok(!self.retained_offsets()?.is_empty())
+    }
+
+    fn truncate(&self) -> OperatorResult<()> {
+        let mut producer = Producer::of(self.client(), &self.topic).map_err(failure)?;
+        let mut stale = StaleKeys::default();
+        self.for_each_key(|partition, key| {
+            stale.add(partition, key);
+            if stale.is_full() {
+                stale.write_tombstones(&mut producer, SystemClock.now_ms())?;
+            }
+            Ok(())
+        })?;
+        stale.write_tombstones(&mut producer, SystemClock.now_ms())?;
+        producer.flush().map_err(failure)
+    }
+}
