@@ -44,7 +44,7 @@ const NARROW_DECIMAL_DIGITS: u8 = 29;
 /// The minimum number of rows from which the reduction is judged.
 const MIN_SAMPLE_ROWS: usize = 8192;
 
-/// After a sample that was hardly reduced, this many times as many rows bypass the hash table.
+/// After a sample with too few repeats, this many times its rows bypass the hash table.
 const BYPASS_FACTOR: usize = 32;
 
 /// Pre-aggregates the input of a [`GroupAggregate`](super::GroupAggregate) before the shuffle.
