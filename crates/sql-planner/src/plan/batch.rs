@@ -111,7 +111,8 @@ fn has_changelog_input(plan: &Plan) -> bool {
     plan.inputs().into_iter().any(is_changelog)
 }
 
-fn into_hash_join(mut plan: Plan) -> Plan {
+/// Makes a regular join of bounded, insert-only inputs a hash join.
+pub fn into_hash_join(mut plan: Plan) -> Plan {
     if let Node::Join { algorithm, .. } = &mut plan.node {
         *algorithm = JoinAlgorithm::Hash;
     }

@@ -3,7 +3,7 @@
 //! An aggregation emits a change for each input row, as in Flink. Most consumers retain only the current rows,
 //! and some only the final ones, so most of these changes are wasted work. Each sink states its [`Demand`], and
 //! each operator derives the demand on its inputs from its own. An aggregation then uses mini-batch, or emits
-//! each result once at the end of its input.
+//! each result once at the end of its input. A join of which only the final rows are needed becomes a hash join.
 //!
 //! Invariants: an aggregation meets the highest demand of all its consumers. An operator that is not listed here
 //! demands every change, in order.
@@ -16,7 +16,7 @@ use super::digest::digest;
 use super::{PhysicalConfig, sort};
 use crate::expr::ScalarExpr;
 use crate::operators::aggregate::sums_floats;
-use crate::plan::batch::settled;
+use crate::plan::batch::{into_hash_join, settled};
 use crate::plan::changelog::is_changelog;
 use crate::plan::dag::{Rewrites, Visited};
 use crate::plan::features::Feature;
@@ -45,16 +45,16 @@ pub(super) enum Demand {
     OrderedChanges,
 }
 
-/// The demand on each aggregation of a job.
+/// The demand on each aggregation and each join of a job.
 #[derive(Debug, Default)]
 pub(super) struct Demands {
     by_digest: BTreeMap<String, Demand>,
 }
 
 impl Demands {
-    /// The demand on an aggregation.
-    pub(super) fn on(&self, aggregation: &Plan) -> Demand {
-        self.by_digest.get(&digest(aggregation)).copied().unwrap_or(Demand::OrderedChanges)
+    /// The demand on an aggregation or a join.
+    pub(super) fn on(&self, plan: &Plan) -> Demand {
+        self.by_digest.get(&digest(plan)).copied().unwrap_or(Demand::OrderedChanges)
     }
 
     /// Adds a consumer of `plan`.
@@ -66,7 +66,7 @@ impl Demands {
         if !visited.insert(plan, demand) {
             return;
         }
-        if let Node::Aggregate { .. } = plan.node {
+        if matches!(plan.node, Node::Aggregate { .. } | Node::Join { .. }) {
             let known = self.by_digest.entry(digest(plan)).or_insert(demand);
             *known = demand.max(*known);
         }
@@ -166,7 +166,7 @@ pub(super) fn of_sink(sink: &SinkPlan, delivery: &Delivery, config: &PhysicalCon
     }
 }
 
-/// Makes the aggregations of a streaming job emit each result once, if only their final rows are needed.
+/// Makes the aggregations and joins of a streaming job emit each result once, if only their final rows are needed.
 pub(super) fn emit_final_results_once(sinks: &mut [SinkPlan], config: &PhysicalConfig) {
     // With a TTL, the rows that a result would join could expire before the end of the input.
     if !config.features.has(Feature::FinalAggregation)
@@ -183,27 +183,30 @@ pub(super) fn emit_final_results_once(sinks: &mut [SinkPlan], config: &PhysicalC
     if demands.by_digest.values().any(|demand| *demand == Demand::FinalRows) {
         let mut rewrites = Rewrites::default();
         for sink in sinks {
-            sink.plan.replace(|plan| settle_aggregations(plan, &demands, config, &mut rewrites));
+            sink.plan.replace(|plan| with_final_forms(plan, &demands, config, &mut rewrites));
         }
     }
 }
 
-fn settle_aggregations(
+fn with_final_forms(
     plan: Plan,
     demands: &Demands,
     config: &PhysicalConfig,
     rewrites: &mut Rewrites<PlanRef>,
 ) -> Plan {
-    // Without keys, an aggregation would emit a row for empty input, as in batch mode.
-    let has_keys = matches!(&plan.node, Node::Aggregate { keys, .. } if !keys.is_empty());
-    let is_final = has_keys && demands.on(&plan) == Demand::FinalRows;
+    let has_final_form = match &plan.node {
+        // Without keys, it would emit a row for empty input, as in batch mode.
+        Node::Aggregate { keys, .. } => !keys.is_empty(),
+        Node::Join { .. } => config.features.has(Feature::BatchHashJoin) && is_regular_join(&plan),
+        _ => false,
+    };
+    let is_final = has_final_form && demands.on(&plan) == Demand::FinalRows;
 
     let plan = plan.map_input_refs(&mut |input| {
-        rewrites
-            .of(input, |input, rewrites| PlanRef::new(settle_aggregations(input, demands, config, rewrites)))
+        rewrites.of(input, |input, rewrites| PlanRef::new(with_final_forms(input, demands, config, rewrites)))
     });
-    if is_final && can_wait_for_end(plan.inputs()[0], config) {
-        return settled(plan);
+    if is_final && plan.inputs().into_iter().all(|input| can_wait_for_end(input, config)) {
+        return if matches!(plan.node, Node::Join { .. }) { into_hash_join(plan) } else { settled(plan) };
     }
     match buffered_input(&plan) {
         // The aggregation was already settled.
@@ -222,7 +225,7 @@ fn buffered_input(plan: &Plan) -> Option<&Plan> {
     }
 }
 
-/// Whether an aggregation of `input` can wait for its end, without holding back a watermark.
+/// Whether an operator can wait for the end of `input`, without holding back a watermark.
 fn can_wait_for_end(input: &Plan, config: &PhysicalConfig) -> bool {
     !is_changelog(input)
         && sort::tables(input).iter().all(|table| table.watermark.is_none())

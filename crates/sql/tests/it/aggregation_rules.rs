@@ -16,7 +16,7 @@ use crate::join_support::{Random, bigint, sorted, string};
 use crate::script_support::{Scripts, debezium};
 use crate::window::call;
 
-const RULES: [&str; 3] = ["mini-batch", "final-aggregation", "local-aggregation"];
+const RULES: &[&str] = &["mini-batch", "final-aggregation", "local-aggregation", "hash-join"];
 
 /// Keys with few, skewed, many and clustered values.
 const KEYS: &[&str] = &["tag", "tag, flag", "hot", "id", "id / 4", "hot, tag", "MOD(id, 700), amount"];
@@ -46,6 +46,8 @@ const CONSUMERS: &[&str] = &[
     "SELECT c.id, COUNT(a.y) FROM cdc c LEFT JOIN (SELECT * FROM $A WHERE x > 2) a ON c.id = a.x GROUP BY c.id",
     "SELECT x, y FROM (SELECT *, ROW_NUMBER() OVER (ORDER BY y, x) AS r FROM $A) WHERE r <= 3",
     "SELECT * FROM $A UNION ALL SELECT COUNT(*), SUM(large) FROM events WHERE id < 0",
+    "SELECT e.tag, COUNT(*), SUM(a.y) FROM events e LEFT JOIN $A a ON e.id = a.x GROUP BY e.tag",
+    "SELECT COUNT(*) FROM events WHERE id < 200 AND hot NOT IN (SELECT x FROM $A)",
 ];
 
 fn choose<'a>(random: &mut Random, choices: &[&'a str]) -> &'a str {
@@ -108,10 +110,10 @@ fn random_aggregation(random: &mut Random, is_batch: bool) -> String {
 
 #[test]
 fn random_aggregations_have_the_same_final_rows_with_any_rules() {
-    for seed in streamkeeper_test_rounds::seeds(16, 1000) {
+    for seed in streamkeeper_test_rounds::seeds(20, 1000) {
         let random = &mut Random(seed);
-        let mut scripts = random_tables(random, if seed % 8 == 0 { 40_000 } else { 1_500 });
-        let consumer = CONSUMERS[(seed + seed / 8) as usize % CONSUMERS.len()];
+        let mut scripts = random_tables(random, if seed % 16 == 0 { 40_000 } else { 1_500 });
+        let consumer = CONSUMERS[seed as usize % CONSUMERS.len()];
         let is_batch = !consumer.contains("cdc") && random.below(3) == 0;
         let query = consumer.replace("$A", &random_aggregation(random, is_batch));
 
@@ -119,7 +121,7 @@ fn random_aggregations_have_the_same_final_rows_with_any_rules() {
         scripts.changes(&format!("SET 'execution.runtime-mode' = '{mode}'"));
         let expected = scripts.rows(&format!("SET 'table.optimizer.disabled-rules' = 'all'; {query}"));
 
-        for disabled in ["", choose(random, &RULES)] {
+        for disabled in ["", choose(random, RULES)] {
             let settings = format!(
                 "SET 'table.optimizer.disabled-rules' = '{disabled}'; SET 'parallelism.default' = '{}';
                  SET 'table.optimizer.agg-phase-strategy' = '{}'; SET 'table.exec.state.ttl' = '{}';",
@@ -195,6 +197,21 @@ fn an_aggregation_has_a_local_phase_if_its_results_stay_the_same() {
         "'table.optimizer.disabled-rules' = 'local-aggregation'",
     ] {
         assert!(!is_local(&format!("SET {setting}"), upsert), "{setting}");
+    }
+}
+
+#[test]
+fn a_join_below_a_sorted_aggregation_stores_one_input() {
+    let insert =
+        "INSERT INTO printed SELECT a.k, COUNT(b.v) FROM t a LEFT JOIN t b ON a.v = b.k GROUP BY a.k";
+    assert!(!operators("", insert).contains("HashJoin"));
+
+    let sorted = format!("{insert} ORDER BY 2 LIMIT 3");
+    assert!(operators("", &sorted).contains("HashJoin"));
+    for setting in
+        ["'table.exec.state.ttl' = '1 h'", "'table.optimizer.disabled-rules' = 'final-aggregation'"]
+    {
+        assert!(!operators(&format!("SET {setting}"), &sorted).contains("HashJoin"), "{setting}");
     }
 }
 
