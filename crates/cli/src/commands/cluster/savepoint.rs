@@ -19,6 +19,9 @@ use crate::output::progress::WaitIndicator;
 /// How often the operation's status is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// How many leader failovers an operation on a job survives.
+const MAX_LEADER_CHANGES: usize = 3;
+
 /// What `streamkeeper savepoint` is asked to do.
 #[derive(Args, Debug)]
 #[command(
@@ -188,7 +191,8 @@ pub(super) fn absolute_path(path: &Path) -> Result<PathBuf, Failure> {
     std::path::absolute(path).map_err(|e| Failure::usage(format!("{}: {e}", path.display())))
 }
 
-/// Triggers an asynchronous operation and waits for it to complete.
+/// Triggers an asynchronous operation and waits for it to complete. Only the leader that accepted an operation
+/// knows it, so an operation on a job is triggered again after a leader failover.
 pub(super) fn run_async_operation(
     client: &Client,
     path: &str,
@@ -197,24 +201,48 @@ pub(super) fn run_async_operation(
     indicator: &WaitIndicator,
 ) -> Result<Value, Failure> {
     let job = status_path.strip_suffix("/savepoints").or(status_path.strip_suffix("/checkpoints"));
-    let accepted = match job {
-        // A client-generated trigger id makes retries idempotent.
-        Some(_) => {
-            body["triggerId"] = JobId::random().to_string().into();
-            client.post(path, &body)?
-        }
-        None => client.post_once(path, &body)?,
-    };
+    let unknown_outcome = || Failure::job(unknown_outcome_message(job));
+    if job.is_none() {
+        let accepted = client.post_once(path, &body)?;
+        return await_operation(client, status_path, &accepted, job, indicator)?.ok_or_else(unknown_outcome);
+    }
 
+    // A client-generated trigger id makes retries idempotent.
+    body["triggerId"] = JobId::random().to_string().into();
+    let attempt = || await_operation(client, status_path, &client.post(path, &body)?, job, indicator);
+    if let Some(result) = attempt()? {
+        return Ok(result);
+    }
+    for _ in 0..MAX_LEADER_CHANGES {
+        match attempt() {
+            Ok(Some(result)) => return Ok(result),
+            Ok(None) => {}
+            // The first attempt may have succeeded, and stopped the job.
+            Err(failure) => {
+                let message = unknown_outcome_message(job);
+                return Err(Failure::job(format!("{message}. Repeating it failed: {}", failure.message)));
+            }
+        }
+    }
+    Err(unknown_outcome())
+}
+
+/// Polls an accepted operation until it completes. Returns `None` if the leader does not know it.
+fn await_operation(
+    client: &Client,
+    status_path: &str,
+    accepted: &Value,
+    job: Option<&str>,
+    indicator: &WaitIndicator,
+) -> Result<Option<Value>, Failure> {
     let id = accepted.get("request-id").and_then(Value::as_str).unwrap_or_default();
     let path = format!("{status_path}/{id}");
-    loop {
-        let status = client.find(&path)?.ok_or_else(|| Failure::job(unknown_outcome_message(job)))?;
+    while let Some(status) = client.find(&path)? {
         if status.pointer("/status/id").and_then(Value::as_str) == Some("COMPLETED") {
             let result = status.get("operation").cloned().unwrap_or_default();
             return match result.pointer("/failure-cause/stack-trace").and_then(Value::as_str) {
                 Some(reason) => Err(Failure::job(reason)),
-                None => Ok(result),
+                None => Ok(Some(result)),
             };
         }
         if let Some(job) = job {
@@ -222,6 +250,7 @@ pub(super) fn run_async_operation(
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+    Ok(None)
 }
 
 /// The advice for an operation whose outcome is unknown. Only the leader that started it tracks it.
@@ -298,11 +327,12 @@ mod tests {
     }
 
     #[test]
-    fn operation_unknown_to_the_new_leader_fails_with_advice() {
+    fn operation_that_the_new_leader_neither_knows_nor_accepts_fails_with_advice() {
         let responses = &[
             ("503 Service Unavailable", r#"{"errors": ["nobody leads"]}"#),
             ("202 Accepted", r#"{"request-id": "ab"}"#),
             ("404 Not Found", r#"{"errors": ["Operation not found"]}"#),
+            ("404 Not Found", r#"{"errors": ["Job cd has ended: FINISHED"]}"#),
         ];
         let target =
             ClusterTarget { jobmanager: Some(mock_job_manager(responses)), set: Vec::new(), json: true };
@@ -314,5 +344,6 @@ mod tests {
         assert_eq!(failure.code, 1);
         assert!(failure.message.contains("the leading JobManager has changed"), "{}", failure.message);
         assert!(failure.message.contains("`streamkeeper events cd`"), "{}", failure.message);
+        assert!(failure.message.contains("has ended: FINISHED"), "{}", failure.message);
     }
 }
