@@ -296,7 +296,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
     /// Runs between input elements: fires timers, drains side outputs, and flushes at the buffer timeout.
     pub(super) fn before_input(&mut self) -> OperatorResult<()> {
         if !self.finished {
-            self.on_timers()?;
+            self.on_timers().map_err(|error| self.with_replay_remedy(error))?;
         }
         self.send_deferred_status()?;
         self.out.drain_sides()?;

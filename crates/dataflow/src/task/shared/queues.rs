@@ -10,7 +10,7 @@ use super::{TaskCore, WaitFor};
 use crate::batch::Batch;
 use crate::chain::ChainOutput;
 use crate::element::{Barrier, BarrierKind, CheckpointId};
-use crate::error::OperatorResult;
+use crate::error::{OperatorError, OperatorResult};
 use crate::monotonic;
 use crate::pacing::fence::Position;
 use crate::pacing::queue::{InputQueue, QueuedRows, TaskStatus};
@@ -89,6 +89,17 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
 
     pub(in crate::task) fn move_fence(&mut self, fence: Option<Position>) {
         self.pacing.fence = fence;
+    }
+
+    /// Explains the failure of a task that has waited for a retraction, which the fence may have held back.
+    pub(super) fn with_replay_remedy(&self, error: OperatorError) -> OperatorError {
+        if error.is_recoverable() || !self.is_fenced() || !self.declines_checkpoint() {
+            return error;
+        }
+        error.with_message(format!(
+            "a restored in-flight row has failed, and its retraction cannot arrive during the replay (to let it \
+             arrive, restore the checkpoint with parallelism 1): {error}"
+        ))
     }
 
     /// The number of operators that the fence blocks.
@@ -202,7 +213,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             && let Some(arrived) = self.barriers.arrived.pop_front()
         {
             let checkpoint = arrived.barrier.checkpoint;
-            self.pass_barrier(arrived)?;
+            self.pass_barrier(arrived).map_err(|error| self.with_replay_remedy(error))?;
             self.barriers.close(checkpoint);
         }
         Ok(())
