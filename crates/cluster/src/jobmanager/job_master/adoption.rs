@@ -103,7 +103,10 @@ pub(super) fn adopt(
         // Running tasks would lose progress, so they stay until the dispatcher has paused them.
         let manager = lock(&context.slots);
         for slot in &mut slots {
-            slot.take_if(|worker| manager.drain_mode(&worker.id).is_some());
+            // A drained TaskManager may have exited since it sent its inventory.
+            slot.take_if(|worker| {
+                manager.drain_mode(&worker.id).is_some() || manager.member(&worker.id).is_none()
+            });
         }
     }
 

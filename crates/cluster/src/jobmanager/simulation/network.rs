@@ -74,6 +74,8 @@ impl Simulation {
             Some(message) => connection::Event::Message(message),
             None if wire.broken || !tm_lives || wire.connection.is_closed() || (!cut && !wire.tm_open) => {
                 wire.jm_open = false;
+                // A connection that is never removed would take the turns of the others.
+                wire.tm_open &= tm_lives;
                 connection::Event::Closed("simulated".into())
             }
             None => return,
