@@ -88,7 +88,7 @@ MUTATIONS = [
     ("what hangs for a job holds up others", "jobmanager/io_executor.rs", "queues.threads >= MAX_THREADS", "queues.threads >= MAX_THREADS.min(1)"),
     ("a cancelled job leaves its checkpoints behind", "jobmanager/job_master/end.rs", "JobState::Canceled => retention == Retention::RetainOnCancellation", "JobState::Canceled => retention != Retention::DeleteOnCancellation"),
     ("gc deletes another cluster's checkpoints", "gc/claims.rs", "if is_owner {", "if is_owner || result.is_some() {"),
-    ("a deposed leader marks its checkpoint", "jobmanager/job_master/workers.rs", "        match self.store.complete_checkpoint(", "        marker.write(&self.storage);\n        match self.store.complete_checkpoint("),
+    ("a deposed leader marks its checkpoint", "jobmanager/job_master/workers.rs", "        match self.store.complete_checkpoint(", "        marker.write(&self.storage)?;\n        match self.store.complete_checkpoint("),
     ("attempts are reused after a rollback", "jobmanager/job_master/roll_forward.rs", "marker.attempt.saturating_add(SKIPPED_ATTEMPTS)", "0"),
     ("a new master commits an unmarked checkpoint", "jobmanager/job_master/roll_forward.rs", "    if exists {", "    if false {"),
     ("a job takes another cluster's lineage", "lineage_owner.rs", "Ok(found?.as_ref() == Some(self))", "Ok(found?.is_some())"),

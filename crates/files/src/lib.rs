@@ -45,4 +45,4 @@ pub mod upload;
 mod xml;
 
 pub use bucket::{explain, store};
-pub use own_directory::own_directory;
+pub use own_directory::{lazy_own_directory, own_directory};

@@ -2,12 +2,12 @@
 
 use std::fmt;
 use std::ops::Range;
-use std::path::Path as FilePath;
-use std::sync::Arc;
+use std::path::{Path as FilePath, PathBuf};
+use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures_util::stream::BoxStream;
+use futures_util::stream::{self, BoxStream};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{
@@ -19,7 +19,12 @@ use crate::private;
 
 /// A local object store that creates directories with owner-only permissions.
 #[derive(Debug)]
-struct OwnDirectory(LocalFileSystem);
+struct OwnDirectory {
+    path: PathBuf,
+    cleans_up: bool,
+    /// Opening it requires the directory to exist.
+    store: OnceLock<LocalFileSystem>,
+}
 
 /// Opens a directory as an object store, creating it if necessary. Writes are durable when they return. With
 /// `cleans_up`, directories that become empty are removed.
@@ -27,24 +32,47 @@ struct OwnDirectory(LocalFileSystem);
 /// # Errors
 /// When the directory cannot be created or read.
 pub fn own_directory(path: &FilePath, cleans_up: bool) -> std::io::Result<Arc<dyn ObjectStore>> {
-    private::create_dir_all(path)?;
-    let store = LocalFileSystem::new_with_prefix(path).map_err(std::io::Error::other)?;
-    Ok(Arc::new(OwnDirectory(store.with_fsync(true).with_automatic_cleanup(cleans_up))))
+    let directory = OwnDirectory { path: path.to_owned(), cleans_up, store: OnceLock::new() };
+    directory.open()?;
+    Ok(Arc::new(directory))
+}
+
+/// Like [`own_directory`], for a directory that may be inaccessible now. Each request tries to open it.
+#[doc(hidden)]
+pub fn lazy_own_directory(path: &FilePath, cleans_up: bool) -> Arc<dyn ObjectStore> {
+    Arc::new(OwnDirectory { path: path.to_owned(), cleans_up, store: OnceLock::new() })
+}
+
+fn directory_error(error: std::io::Error) -> Error {
+    Error::Generic { store: "directory", source: Box::new(error) }
 }
 
 impl OwnDirectory {
+    fn open(&self) -> std::io::Result<&LocalFileSystem> {
+        if let Some(store) = self.store.get() {
+            return Ok(store);
+        }
+        private::create_dir_all(&self.path)?;
+        let store = LocalFileSystem::new_with_prefix(&self.path).map_err(std::io::Error::other)?;
+        Ok(self.store.get_or_init(|| store.with_fsync(true).with_automatic_cleanup(self.cleans_up)))
+    }
+
+    fn store(&self) -> Result<&LocalFileSystem> {
+        self.open().map_err(directory_error)
+    }
+
     /// Creates the parent directories, which the store itself would create world-readable.
     fn create_parents(&self, location: &Path) -> Result<()> {
-        let path = self.0.path_to_filesystem(location)?;
+        let path = self.store()?.path_to_filesystem(location)?;
         let directory = path.parent().filter(|directory| !directory.is_dir());
         let created = directory.map_or(Ok(()), private::create_dir_all);
-        created.map_err(|error| Error::Generic { store: "directory", source: Box::new(error) })
+        created.map_err(directory_error)
     }
 }
 
 impl fmt::Display for OwnDirectory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
+        write!(f, "{}", self.path.display())
     }
 }
 
@@ -52,7 +80,7 @@ impl fmt::Display for OwnDirectory {
 impl ObjectStore for OwnDirectory {
     async fn put_opts(&self, to: &Path, content: PutPayload, options: PutOptions) -> Result<PutResult> {
         self.create_parents(to)?;
-        self.0.put_opts(to, content, options).await
+        self.store()?.put_opts(to, content, options).await
     }
 
     async fn put_multipart_opts(
@@ -61,36 +89,42 @@ impl ObjectStore for OwnDirectory {
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
         self.create_parents(to)?;
-        self.0.put_multipart_opts(to, options).await
+        self.store()?.put_multipart_opts(to, options).await
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
         self.create_parents(to)?;
-        self.0.copy_opts(from, to, options).await
+        self.store()?.copy_opts(from, to, options).await
     }
 
     async fn rename_opts(&self, from: &Path, to: &Path, options: RenameOptions) -> Result<()> {
         self.create_parents(to)?;
-        self.0.rename_opts(from, to, options).await
+        self.store()?.rename_opts(from, to, options).await
     }
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
-        self.0.get_opts(location, options).await
+        self.store()?.get_opts(location, options).await
     }
 
     async fn get_ranges(&self, location: &Path, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
-        self.0.get_ranges(location, ranges).await
+        self.store()?.get_ranges(location, ranges).await
     }
 
     fn delete_stream(&self, locations: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
-        self.0.delete_stream(locations)
+        match self.store() {
+            Ok(store) => store.delete_stream(locations),
+            Err(error) => Box::pin(stream::iter([Err(error)])),
+        }
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        self.0.list(prefix)
+        match self.store() {
+            Ok(store) => store.list(prefix),
+            Err(error) => Box::pin(stream::iter([Err(error)])),
+        }
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        self.0.list_with_delimiter(prefix).await
+        self.store()?.list_with_delimiter(prefix).await
     }
 }

@@ -20,11 +20,22 @@ const LATENCY: Duration = Duration::from_millis(10);
 #[derive(Debug, Clone, Default)]
 pub struct SimulatedObjectStore(Arc<Mutex<StoreState>>);
 
+/// What happens to a write instead of storing its object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WriteFault {
+    /// The write fails.
+    Rejected,
+    /// The write seems to succeed.
+    Dropped,
+}
+
 #[derive(Debug, Default)]
 struct StoreState {
     objects: Arc<InMemory>,
     is_down: bool,
     blocks_deletions: bool,
+    /// The fault that hits the writes of objects with this file name.
+    write_fault: Option<(&'static str, WriteFault)>,
     /// The longest chain of requests in which each began after the previous one ended; `None` unless counting.
     round_trips: Option<u64>,
 }
@@ -37,6 +48,11 @@ impl SimulatedObjectStore {
     /// Begins or ends an outage, during which all requests fail.
     pub fn set_down(&self, is_down: bool) {
         self.state().is_down = is_down;
+    }
+
+    /// Sets or clears the fault for the writes of all objects named `file_name`.
+    pub fn set_write_fault(&self, file_name: &'static str, fault: Option<WriteFault>) {
+        self.state().write_fault = fault.map(|fault| (file_name, fault));
     }
 
     /// Loses all objects.
@@ -84,7 +100,16 @@ impl fmt::Display for SimulatedObjectStore {
 #[async_trait]
 impl ObjectStore for SimulatedObjectStore {
     async fn put_opts(&self, to: &Path, content: PutPayload, options: PutOptions) -> Result<PutResult> {
-        self.request()?.put_opts(to, content, options).await
+        let objects = self.request()?;
+        let fault = self.state().write_fault.filter(|(file_name, _)| to.filename() == Some(file_name));
+        match fault {
+            None => objects.put_opts(to, content, options).await,
+            Some((_, WriteFault::Dropped)) => InMemory::new().put_opts(to, content, options).await,
+            Some((_, WriteFault::Rejected)) => Err(object_store::Error::Generic {
+                store: "simulated",
+                source: "the write is rejected".into(),
+            }),
+        }
     }
 
     async fn put_multipart_opts(

@@ -23,6 +23,14 @@ pub(crate) trait Services: Send + Sync {
     fn storage(&self, location: &JobCheckpointLocation)
     -> std::result::Result<Arc<CheckpointStorage>, Error>;
 
+    /// Opens a job's checkpoint storage, even if it is lost or unreachable now.
+    fn unchecked_storage(
+        &self,
+        location: &JobCheckpointLocation,
+    ) -> std::result::Result<Arc<CheckpointStorage>, Error> {
+        self.storage(location)
+    }
+
     /// Whether there is a complete checkpoint.
     fn has_checkpoint(&self, location: &JobCheckpointLocation, checkpoint: CheckpointId) -> bool;
 
@@ -68,6 +76,13 @@ impl Services for SystemServices {
         location: &JobCheckpointLocation,
     ) -> std::result::Result<Arc<CheckpointStorage>, Error> {
         CheckpointStorage::directory(&location.directory, &location.lineage).map(Arc::new)
+    }
+
+    fn unchecked_storage(
+        &self,
+        location: &JobCheckpointLocation,
+    ) -> std::result::Result<Arc<CheckpointStorage>, Error> {
+        CheckpointStorage::unchecked(&location.directory, &location.lineage).map(Arc::new)
     }
 
     fn has_checkpoint(&self, location: &JobCheckpointLocation, checkpoint: CheckpointId) -> bool {

@@ -1,8 +1,9 @@
 //! REST handlers for a job's checkpoint statistics and settings.
 //!
-//! Fields that apply only to unaligned checkpoints are 0.
+//! The in-flight rows of an unaligned checkpoint are its `persisted_data`. Flink's `processed_data` is always 0.
 
 use serde_json::{Map, Value, json};
+use streamkeeper_dataflow::checkpoint::coordinator::Subtask;
 use streamkeeper_dataflow::element::BarrierKind;
 use streamkeeper_files::path::uri;
 
@@ -50,7 +51,7 @@ pub(super) fn statistics(api: &ApiState, call: &RestRequest) -> Result<Reply, Re
             "end_to_end_duration": summary(completed().map(CheckpointView::duration_ms)),
             "alignment_buffered": zero(),
             "processed_data": zero(),
-            "persisted_data": zero(),
+            "persisted_data": summary(completed().map(|c| persisted(&job, c, |_| true))),
         },
         "latest": {
             "completed": history.latest_completed().map(|c| checkpoint_json(&job, c, false)),
@@ -73,6 +74,7 @@ pub(super) fn config(api: &ApiState, call: &RestRequest) -> Result<Reply, RestEr
         ))
     };
     let settings = job.checkpointing.as_ref().ok_or_else(unknown)?;
+    let aligned_timeout = job.notices.unaligned.aligned_timeout;
     Ok(json!({
         "mode": "exactly_once",
         // Flink's number for "never".
@@ -86,9 +88,9 @@ pub(super) fn config(api: &ApiState, call: &RestRequest) -> Result<Reply, RestEr
         },
         "state_backend": "HashMapStateBackend",
         "checkpoint_storage": "FileSystemCheckpointStorage",
-        "unaligned_checkpoints": false,
+        "unaligned_checkpoints": aligned_timeout.is_some(),
         "tolerable_failed_checkpoints": settings.tolerable_failures,
-        "aligned_checkpoint_timeout": 0,
+        "aligned_checkpoint_timeout": aligned_timeout.map_or(0, |timeout| timeout.as_millis().try_into().unwrap_or(i64::MAX)),
         "checkpoints_after_tasks_finish": true,
         "state_changelog_enabled": false,
         "changelog_periodic_materialization_interval": 0,
@@ -108,14 +110,15 @@ pub(super) fn subtasks(api: &ApiState, call: &RestRequest) -> Result<Reply, Rest
     let job = api.job(call)?;
     let found = requested_checkpoint(&job, call)?;
     let (index, vertex) = vertex_of(&job, call)?;
-    let mut details = vertex_statistics(found, index, vertex);
+    let mut details = vertex_statistics(&job, found, index, vertex);
+    let persisted_by = |subtask| persisted(&job, found, |task| task == (index, subtask));
     let acknowledged = || (0..vertex.subtasks.len()).filter_map(|s| found.acknowledged.get(&(index, s)));
     let size = |measure: fn(&CheckpointedSize) -> u64| {
         summary(acknowledged().map(|task| saturating_i64(measure(&task.state))))
     };
     let zero = || summary(acknowledged().map(|_| 0));
     let all = (0..vertex.subtasks.len()).filter(|s| found.acknowledged.contains_key(&(index, *s)));
-    let times: Vec<CheckpointTimings> = all.map(|s| found.times((index, s), now_ms())).collect();
+    let times: Vec<CheckpointTimings> = all.clone().map(|s| found.times((index, s), now_ms())).collect();
     let time = |measure: fn(&CheckpointTimings) -> i64| summary(times.iter().map(measure));
     details.insert(
         "summary".into(),
@@ -127,7 +130,7 @@ pub(super) fn subtasks(api: &ApiState, call: &RestRequest) -> Result<Reply, Rest
             "alignment": {
                 "buffered": zero(),
                 "processed": zero(),
-                "persisted": zero(),
+                "persisted": summary(all.map(persisted_by)),
                 "duration": time(|times| times.aligned),
             },
             "start_delay": time(|times| times.waited),
@@ -146,9 +149,9 @@ pub(super) fn subtasks(api: &ApiState, call: &RestRequest) -> Result<Reply, Rest
             "checkpointed_size": task.state.written,
             "state_size": task.state.bytes,
             "checkpoint": { "sync": captured, "async": written },
-            "alignment": { "buffered": 0, "processed": 0, "persisted": 0, "duration": aligned },
+            "alignment": { "buffered": 0, "processed": 0, "persisted": persisted_by(subtask), "duration": aligned },
             "start_delay": waited,
-            "unaligned_checkpoint": false,
+            "unaligned_checkpoint": persisted_by(subtask) > 0,
             "aborted": matches!(found.outcome, CheckpointOutcome::Failed(..)),
             "status": "completed",
             })
@@ -172,6 +175,11 @@ pub(super) fn path(job: &JobView, checkpoint: u64) -> String {
     uri(&format!("{}/chk-{checkpoint}", job.checkpoint_directory))
 }
 
+/// The bytes of in-flight rows that the selected subtasks have stored in a checkpoint.
+fn persisted(job: &JobView, checkpoint: &CheckpointView, is_selected: impl Fn(Subtask) -> bool) -> i64 {
+    saturating_i64(job.notices.unaligned.persisted_bytes(checkpoint.id, is_selected))
+}
+
 fn status_name(outcome: &CheckpointOutcome) -> &'static str {
     match outcome {
         CheckpointOutcome::InProgress => "IN_PROGRESS",
@@ -185,12 +193,15 @@ fn checkpoint_json(job: &JobView, checkpoint: &CheckpointView, with_tasks: bool)
     let tasks = if with_tasks {
         let vertices = job.vertices.iter().enumerate();
         vertices
-            .map(|(v, vertex)| (vertex.shape.id.clone(), vertex_statistics(checkpoint, v, vertex).into()))
+            .map(|(v, vertex)| {
+                (vertex.shape.id.clone(), vertex_statistics(job, checkpoint, v, vertex).into())
+            })
             .collect()
     } else {
         Map::new()
     };
 
+    let persisted_data = persisted(job, checkpoint, |_| true);
     let mut object = json!({
         "className": status_name(&checkpoint.outcome).to_lowercase(),
         "id": checkpoint.id,
@@ -204,12 +215,13 @@ fn checkpoint_json(job: &JobView, checkpoint: &CheckpointView, with_tasks: bool)
         "end_to_end_duration": checkpoint.duration_ms(),
         "alignment_buffered": 0,
         "processed_data": 0,
-        "persisted_data": 0,
+        "persisted_data": persisted_data,
         "num_subtasks": job.vertices.iter().map(|v| v.subtasks.len()).sum::<usize>(),
         "num_acknowledged_subtasks": checkpoint.acknowledged.len(),
         "checkpoint_type": match checkpoint.kind {
             BarrierKind::Savepoint => "SAVEPOINT",
             BarrierKind::Stop { .. } => "SYNC_SAVEPOINT",
+            _ if persisted_data > 0 => "UNALIGNED_CHECKPOINT",
             BarrierKind::Checkpoint | BarrierKind::Reconfigure | BarrierKind::Rescale | BarrierKind::Final => {
                 "CHECKPOINT"
             },
@@ -233,7 +245,12 @@ fn checkpoint_json(job: &JobView, checkpoint: &CheckpointView, with_tasks: bool)
     object
 }
 
-fn vertex_statistics(checkpoint: &CheckpointView, index: usize, vertex: &VertexView) -> Map<String, Value> {
+fn vertex_statistics(
+    job: &JobView,
+    checkpoint: &CheckpointView,
+    index: usize,
+    vertex: &VertexView,
+) -> Map<String, Value> {
     let acknowledged = || (0..vertex.subtasks.len()).filter_map(|s| checkpoint.acknowledged.get(&(index, s)));
     let bytes =
         |measure: fn(&CheckpointedSize) -> u64| acknowledged().map(|task| measure(&task.state)).sum::<u64>();
@@ -252,7 +269,7 @@ fn vertex_statistics(checkpoint: &CheckpointView, index: usize, vertex: &VertexV
         "end_to_end_duration": latest.map_or(-1, |at| at - checkpoint.triggered_ms),
         "alignment_buffered": 0,
         "processed_data": 0,
-        "persisted_data": 0,
+        "persisted_data": persisted(job, checkpoint, |(v, _)| v == index),
         "num_subtasks": vertex.subtasks.len(),
         "num_acknowledged_subtasks": count,
     });

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::calls::LongRunningCall;
 use streamkeeper_dataflow::executor::order::{Inventory, Order, Report, Worker, WorkerId};
 use streamkeeper_dataflow::hot_key::HotKey;
+use streamkeeper_dataflow::job::master_snapshot::MasterSnapshot;
 use streamkeeper_dataflow::results;
 use streamkeeper_dataflow::stall::BlockedTasks;
 use streamkeeper_dataflow::task::TaskId;
@@ -107,6 +108,8 @@ pub(crate) enum Command {
     Survey,
     /// Probe the TaskManager at this data exchange address, and report it if it is unreachable. Since version 10.
     ProbePeer(String),
+    /// Keep the job master's part of the latest checkpoint for the next leader. Since version 10.
+    KeepMasterSnapshot(JobId, Box<MasterSnapshot>),
 }
 
 /// What a TaskManager needs to plan and run a job.
@@ -156,6 +159,8 @@ pub(crate) enum FromTaskManager {
     StorageProbed(PathBuf, bool),
     /// All data exchange addresses that the TaskManager cannot reach. Since version 10.
     Unreachable(BTreeSet<String>),
+    /// The snapshot of the latest [`Command::KeepMasterSnapshot`]. It precedes each inventory. Since version 10.
+    MasterSnapshot(JobId, Box<MasterSnapshot>),
 }
 
 /// A request to list or read a TaskManager's log files.

@@ -60,7 +60,8 @@ impl Message for FromLeader {
             Command::ProbeStorage(_)
             | Command::StorageShared(_)
             | Command::Survey
-            | Command::ProbePeer(_) => 10,
+            | Command::ProbePeer(_)
+            | Command::KeepMasterSnapshot(..) => 10,
         }
     }
 }
@@ -77,7 +78,7 @@ impl Message for FromTaskManager {
             | Self::Log(..)
             | Self::Results(..) => 8,
             Self::Blocked(..) | Self::Idle(..) | Self::Leaving => 9,
-            Self::StorageProbed(..) | Self::Unreachable(_) => 10,
+            Self::StorageProbed(..) | Self::Unreachable(_) | Self::MasterSnapshot(..) => 10,
         }
     }
 }

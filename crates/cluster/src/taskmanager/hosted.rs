@@ -17,6 +17,7 @@ use streamkeeper_dataflow::executor::order::{Deployment, Order, Worker};
 use streamkeeper_dataflow::executor::{ExecutionPlan, ExecutorSetup, GraphMetrics, TaskExecutor, metrics_of};
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::job_config;
+use streamkeeper_dataflow::job::master_snapshot::MasterSnapshot;
 use streamkeeper_dataflow::network::Network;
 use streamkeeper_dataflow::plan::PlanRecord;
 use streamkeeper_dataflow::results;
@@ -45,6 +46,8 @@ pub(super) struct HostedJob {
     pub(super) instance: u64,
     /// The connection attempt on which the inventory was sent. Reports may follow on it.
     pub(super) inventory_attempt: Option<u64>,
+    /// The job master's part of the latest checkpoint, which the next leader may be unable to read.
+    pub(super) master_snapshot: Option<Box<MasterSnapshot>>,
     executor: TaskExecutor,
     graph: Arc<JobGraph>,
     metrics: GraphMetrics,
@@ -108,6 +111,7 @@ impl HostedJob {
             open,
             instance,
             inventory_attempt: None,
+            master_snapshot: None,
             executor,
             graph,
             metrics,

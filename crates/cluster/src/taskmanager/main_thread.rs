@@ -259,6 +259,9 @@ impl TaskManagerThread {
                 let hosted = self.jobs.get_mut(&job).filter(|hosted| hosted.instance == instance);
                 if let Some(hosted) = hosted {
                     hosted.inventory_attempt = Some(attempt);
+                    if let Some(snapshot) = hosted.master_snapshot.clone() {
+                        self.send(attempt, &FromTaskManager::MasterSnapshot(job, snapshot));
+                    }
                     self.send(attempt, &FromTaskManager::Inventory(job, request, Some(inventory)));
                 }
             }
@@ -520,7 +523,10 @@ impl TaskManagerThread {
     fn on_command(&mut self, attempt: u64, command: Command) {
         let of_job = match &command {
             Command::Open(open) => Some(open.job),
-            Command::Order(job, _) | Command::Close(job) | Command::TakeInventory(job, _) => Some(*job),
+            Command::Order(job, _)
+            | Command::Close(job)
+            | Command::TakeInventory(job, _)
+            | Command::KeepMasterSnapshot(job, _) => Some(*job),
             Command::Heartbeat
             | Command::ReadLog(..)
             | Command::FetchResults(..)
@@ -554,6 +560,11 @@ impl TaskManagerThread {
                 Some(hosted) => hosted.order(&self.setup.worker, order),
                 None => self.reject_deployment(attempt, job, &order),
             },
+            Command::KeepMasterSnapshot(job, snapshot) => {
+                if let Some(hosted) = self.jobs.get_mut(&job) {
+                    hosted.master_snapshot = Some(snapshot);
+                }
+            }
             Command::Close(job) => {
                 self.failed.remove(&job);
                 self.close(job);

@@ -50,6 +50,16 @@ pub trait CheckpointStore: Send + Sync {
     /// # Errors
     /// When the write fails or its outcome is unknown.
     fn publish(&self, pointer: &Pointer) -> Result<(), String>;
+
+    /// Records the published pointer next to the checkpoints, if it is stored elsewhere. Until this succeeds, a
+    /// rollback of the pointer would go unnoticed, so no output of its checkpoint may be committed.
+    ///
+    /// # Errors
+    /// When the write fails. The call can be repeated.
+    #[doc(hidden)]
+    fn confirm(&self) -> Result<(), String> {
+        Ok(())
+    }
 }
 
 /// The content of the pointer file.

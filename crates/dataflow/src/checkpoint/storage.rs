@@ -13,7 +13,7 @@ use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt};
 use streamkeeper_files::path::{is_absolute, is_remote};
 use streamkeeper_files::simulated::SimulatedObjectStore;
-use streamkeeper_files::{disk, explain, own_directory};
+use streamkeeper_files::{disk, explain, lazy_own_directory, own_directory};
 
 use crate::checkpoint::increment::CheckpointParts;
 use crate::checkpoint::local_copy::LocalCopies;
@@ -89,12 +89,27 @@ impl CheckpointStorage {
         let fail = |reason| Error::CheckpointDirectory { location: location.clone(), reason };
         if is_remote(directory) {
             disk::check_remote(directory).map_err(fail)?;
-            let (store, root) = streamkeeper_files::store(directory).map_err(fail)?;
-            let storage = Self::new(store, location, lineage, true)?;
-            return Ok(Self { root, is_remote: true, ..storage });
+            return Self::unchecked(directory, lineage);
         }
         let store = own_directory(directory, true).map_err(fail)?;
         Self::new(store, location, lineage, true)
+    }
+
+    /// Like [`Self::directory`], but succeeds while the directory is lost or unreachable.
+    ///
+    /// # Errors
+    /// When the object store's settings are invalid, or the I/O runtime cannot be started.
+    #[doc(hidden)]
+    pub fn unchecked(directory: &FilePath, lineage: &str) -> Result<Self, Error> {
+        let location = directory.join(lineage).display().to_string();
+        if !is_remote(directory) {
+            return Self::new(lazy_own_directory(directory, true), location, lineage, true);
+        }
+
+        let fail = |reason| Error::CheckpointDirectory { location: location.clone(), reason };
+        let (store, root) = streamkeeper_files::store(directory).map_err(fail)?;
+        let storage = Self::new(store, location, lineage, true)?;
+        Ok(Self { root, is_remote: true, ..storage })
     }
 
     /// Checkpoints that live as long as the process: enough to restart a task, not to restart the process.

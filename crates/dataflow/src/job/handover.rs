@@ -6,8 +6,11 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use super::StartMode;
+use super::master_snapshot::MasterSnapshot;
 use crate::channel::lock;
 use crate::element::CheckpointId;
+use crate::graph::JobGraph;
 use crate::restart::{RestartStrategy, RestartTracker};
 use crate::time::Timestamp;
 
@@ -23,6 +26,8 @@ struct SharedState {
     savepoint: Option<(CheckpointId, String)>,
     /// The checkpoints that are exempt from retention, which the pointer may not list yet.
     pinned: BTreeSet<CheckpointId>,
+    /// The master's part of the newest checkpoint that is known to be confirmed.
+    snapshot: Option<Arc<MasterSnapshot>>,
 }
 
 impl Handover {
@@ -40,6 +45,21 @@ impl Handover {
     /// Records that a savepoint is complete.
     pub fn record_savepoint(&self, checkpoint: CheckpointId, path: &str) {
         lock(&self.0).savepoint = Some((checkpoint, path.to_owned()));
+    }
+
+    /// Records the master's part of a checkpoint, unless that of a later one is known.
+    pub fn record_snapshot(&self, snapshot: Arc<MasterSnapshot>) {
+        let known = &mut lock(&self.0).snapshot;
+        if known.as_ref().is_none_or(|known| known.checkpoint <= snapshot.checkpoint) {
+            *known = Some(snapshot);
+        }
+    }
+
+    /// The snapshot with which a master that starts as `begin` needs no checkpoint storage, if there is one.
+    pub fn snapshot_for(&self, graph: &JobGraph, begin: &StartMode) -> Option<Arc<MasterSnapshot>> {
+        let StartMode::Adopt { retained, adoption } = begin else { return None };
+        let snapshot = lock(&self.0).snapshot.clone()?;
+        snapshot.suffices_for(graph, *retained.last()?, adoption).then_some(snapshot)
     }
 
     /// A savepoint that completed after the checkpoint `latest`. Its output is not committed yet.

@@ -15,6 +15,8 @@ pub mod hooks;
 mod launch;
 mod local;
 mod master;
+#[doc(hidden)]
+pub mod master_snapshot;
 pub mod running;
 mod savepoints;
 pub mod trigger;
@@ -389,7 +391,9 @@ fn start_with(
     setup.graph.validate()?;
     setup.config.config.check_size().map_err(Error::InvalidJob)?;
     let mut config = setup.config.config.clone();
-    if let Some(checkpoint) = setup.begin.checkpoint() {
+    if let Some(snapshot) = setup.workers.handover().snapshot_for(&setup.graph, &setup.begin) {
+        config = snapshot.config.clone();
+    } else if let Some(checkpoint) = setup.begin.checkpoint() {
         let manifest = setup.storage.read_where(checkpoint, |_| false)?.manifest;
         check_restorable(&setup.graph, &manifest, &setup.config)?;
         config = manifest.config.into();

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::handover::Handover;
+use super::master_snapshot::MasterSnapshot;
 use crate::element::CheckpointId;
-use crate::executor::order::{Inventory, Order, Worker, WorkerId};
-use crate::graph::VertexId;
+use crate::executor::order::{Inventory, Order, TaskState, Worker, WorkerId};
+use crate::graph::{JobGraph, VertexId};
 use crate::notice::NoticeListener;
 
 /// The error with which a master learns that it has lost leadership, and must leave its job untouched.
@@ -57,6 +58,12 @@ pub trait Workers: Send {
         Handover::default()
     }
 
+    /// Leaves the master's part of the latest checkpoint with a worker, for the next leader.
+    #[doc(hidden)]
+    fn send_snapshot(&mut self, worker: &WorkerId, snapshot: &MasterSnapshot) {
+        let _ = (worker, snapshot);
+    }
+
     /// Limits the delay between the deployment and this master's first checkpoint, whatever the interval.
     #[doc(hidden)]
     fn max_first_checkpoint_delay_ms(&self) -> Option<i64> {
@@ -91,6 +98,24 @@ impl Adoption {
     /// The highest checkpoint id that any worker knows, or 0 if there is none.
     pub fn highest_checkpoint(&self) -> CheckpointId {
         self.inventories.values().map(|inventory| inventory.highest_checkpoint).max().unwrap_or(0)
+    }
+
+    /// Whether all subtasks of `vertices` run in their slots, as their current attempt, and from this plan.
+    pub(super) fn runs_as_assigned(&self, graph: &JobGraph, vertices: &[VertexId]) -> bool {
+        let fingerprint = graph.fingerprint();
+        let runs = |v: VertexId, s: usize| {
+            let slot = self.slots.get(s).and_then(Option::as_ref);
+            let (Some(slot), Some(attempt)) = (slot, self.attempts.get(&v)) else {
+                return false;
+            };
+            let Some(inventory) = self.inventories.get(&slot.id) else { return false };
+            let task = inventory.tasks.iter().find(|t| (t.task.vertex, t.task.subtask) == (v, s));
+            inventory.fingerprint == fingerprint
+                && task.is_some_and(|task| {
+                    task.task.attempt == *attempt && !matches!(task.state, TaskState::Exited(_))
+                })
+        };
+        vertices.iter().all(|v| (0..graph.vertices[*v].parallelism).all(|s| runs(*v, s)))
     }
 }
 

@@ -52,5 +52,6 @@ pub(crate) mod stored;
 
 pub(crate) use self::deadline::with_deadline;
 pub use self::deadline::{has_yielded, should_yield};
-pub use self::plan::{PacedOperator, PacingPlan, PacingSettings};
+pub use self::plan::{PacedOperator, PacingPlan, PacingSettings, aligned_timeout};
 pub(crate) use self::slice_size::{SLICE_TARGET, SliceCost};
+pub use self::stored::overtaken_operator;

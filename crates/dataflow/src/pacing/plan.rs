@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::graph::JobGraph;
+
 /// How the input of one operator is sliced.
 ///
 /// At a checkpoint, the subtasks of a paced operator can be at different watermarks. No operator with keyed
@@ -67,4 +69,12 @@ impl PacingPlan {
     pub(crate) fn allows_overtaking(&self) -> bool {
         !self.requires_alignment && self.settings.is_unaligned != Some(false)
     }
+}
+
+/// How long the barriers of a job wait before they overtake queued rows. `None` if its checkpoints are always aligned.
+pub fn aligned_timeout(graph: &JobGraph) -> Option<Duration> {
+    let plan = graph.pacing()?;
+    let is_unbounded = graph.vertices.iter().any(|vertex| vertex.unbounded);
+    let is_unaligned = plan.is_enabled(is_unbounded) && plan.allows_overtaking() && !graph.stays;
+    is_unaligned.then_some(plan.settings.aligned_timeout)
 }

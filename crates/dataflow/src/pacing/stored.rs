@@ -104,15 +104,17 @@ pub(crate) fn fenced_marker() -> (String, SnapshotFn) {
 /// Removes the entries that a restore has no use for, so that a checkpoint whose queues were all empty is an
 /// ordinary one. Returns whether a task was fenced.
 pub(crate) fn remove_markers(states: &mut Vec<StateEntry>) -> bool {
-    let in_flight = || states.iter().filter(|entry| entry.uid == IN_FLIGHT);
-    let is_fenced = in_flight().any(|entry| entry.name == FENCED);
-    let has_work = |entry: &&StateEntry| {
-        Label::decode(&entry.fingerprint).is_some_and(|label| label.content != Content::Watermark)
-    };
-    let operators: Vec<String> = in_flight().filter(has_work).map(|entry| entry.name.clone()).collect();
+    let is_fenced = states.iter().any(|entry| entry.uid == IN_FLIGHT && entry.name == FENCED);
+    let operators: Vec<String> = states.iter().filter_map(overtaken_operator).cloned().collect();
 
     states.retain(|entry| entry.uid != IN_FLIGHT || operators.contains(&entry.name));
     is_fenced
+}
+
+/// The uid of the operator whose queue `entry` stores, if the barrier has overtaken rows or timers in it.
+pub fn overtaken_operator(entry: &StateEntry) -> Option<&String> {
+    let has_work = entry.uid == IN_FLIGHT && Label::decode(&entry.fingerprint)?.content != Content::Watermark;
+    has_work.then_some(&entry.name)
 }
 
 /// Whether a checkpoint is unaligned.

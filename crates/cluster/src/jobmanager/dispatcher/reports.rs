@@ -41,6 +41,14 @@ impl Dispatcher {
             FromTaskManager::Inventory(id, request, inventory) => {
                 self.on_inventory(worker, id, request, inventory);
             }
+            FromTaskManager::MasterSnapshot(id, snapshot) => {
+                // Like an unexpected inventory, an unexpected snapshot may be of an earlier job with this id.
+                let is_expected =
+                    self.task_managers.get(worker).is_some_and(|known| known.pending.contains_key(&id));
+                if is_expected && let Some(job) = self.jobs.get(&id) {
+                    job.handover.record_snapshot(snapshot.into());
+                }
+            }
             FromTaskManager::Report(id, report) => self.on_report(worker, id, report),
             FromTaskManager::Blocked(id, blocked) => {
                 // The TaskManager resends this report, so it is not buffered for a job without a master.

@@ -103,6 +103,7 @@ impl Steps {
             settings: Config::default().job(),
             elasticity: None,
             plan: None,
+            aligned_timeout: None,
             is_query: false,
             trial: None,
         };

@@ -7,10 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use streamkeeper_dataflow::checkpoint::coordinator::{DECLINED, Subtask};
+use streamkeeper_dataflow::checkpoint::manifest::StateEntry;
 use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::executor::order::{Report, TaskState, WorkerId};
 use streamkeeper_dataflow::graph::VertexId;
 use streamkeeper_dataflow::notice::Notice;
+use streamkeeper_dataflow::pacing::overtaken_operator;
 use streamkeeper_dataflow::task::TaskId;
 
 use super::execution::Execution;
@@ -81,7 +83,7 @@ impl ExecutionGraph {
             Report::Snapshot { checkpoint, tasks, .. } if tasks.is_empty() => {
                 Arc::make_mut(&mut self.checkpoints).aborted(*checkpoint, DECLINED, now.unix_ms);
             }
-            Report::Snapshot { checkpoint, tasks, states } => {
+            Report::Snapshot { checkpoint, tasks, states: reported } => {
                 let mut subtasks: BTreeMap<VertexId, Vec<Subtask>> = BTreeMap::new();
                 for task in tasks {
                     subtasks.entry(task.vertex).or_default().push((task.vertex, task.subtask));
@@ -89,12 +91,17 @@ impl ExecutionGraph {
                 for (vertex, subtasks) in subtasks {
                     let shape = self.vertices.get(vertex);
                     let uids = shape.map_or(&[][..], |shape| &shape.operators);
-                    let states = || states.iter().filter(|state| uids.contains(&state.uid));
+                    let states = || reported.iter().filter(|state| uids.contains(&state.uid));
                     let written = states().filter(|state| state.is_written_for(*checkpoint));
                     let bytes = CheckpointedSize {
                         bytes: states().map(|state| state.length).sum(),
                         written: written.map(|state| state.length).sum(),
                     };
+                    let in_flight = in_flight_bytes(reported, uids);
+                    if in_flight > 0 {
+                        Arc::make_mut(&mut self.notices).unaligned.record(*checkpoint, &subtasks, in_flight);
+                    }
+
                     let checkpoints = Arc::make_mut(&mut self.checkpoints);
                     checkpoints.acknowledged(*checkpoint, &subtasks, bytes, now.unix_ms);
                     for (at, operator) in shape.iter().flat_map(|shape| &shape.chain).enumerate() {
@@ -224,4 +231,11 @@ impl ExecutionGraph {
             known.enter(state, now.unix_ms);
         }
     }
+}
+
+/// The size of the in-flight rows that `states` hold for the operators `uids`.
+fn in_flight_bytes(states: &[StateEntry], uids: &[String]) -> u64 {
+    let queues =
+        states.iter().filter(|state| overtaken_operator(state).is_some_and(|uid| uids.contains(uid)));
+    queues.map(|state| state.length).sum()
 }

@@ -170,7 +170,9 @@ impl ManagedJob {
         self.graph.vertices = started.vertices;
         self.graph.max_parallelism = started.max_parallelism;
         self.graph.settings = Some(started.settings);
-        Arc::make_mut(&mut self.graph.notices).plan = started.plan;
+        let notices = Arc::make_mut(&mut self.graph.notices);
+        notices.plan = started.plan;
+        notices.unaligned.aligned_timeout = started.aligned_timeout;
         self.last_fetch_ms = started.is_query.then_some(now.ms);
         if let Some(latest) = started.replanned {
             // The master may already have reported tasks of the new plan.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::element::CheckpointId;
@@ -47,6 +48,8 @@ pub(crate) struct StartedJob {
     pub(crate) elasticity: Option<Elasticity>,
     /// How the job's SQL was planned.
     pub(crate) plan: Option<PlanInfo>,
+    /// How long a barrier waits before it overtakes queued rows, if it may.
+    pub(crate) aligned_timeout: Option<Duration>,
     /// Whether the job is a query, whose rows a client fetches.
     pub(crate) is_query: bool,
     /// If the version is on trial, the checkpoint that it started from.

@@ -22,7 +22,7 @@ use streamkeeper_dataflow::live_config::ConfigSnapshot;
 
 use super::LeaderContext;
 use crate::job_id::JobId;
-use crate::jobmanager::documents::RecoveredJob;
+use crate::jobmanager::documents::{AssignmentDetails, RecoveredJob};
 use crate::jobmanager::job::backoff::StartError;
 use crate::jobmanager::services::Services;
 use crate::journal::{JournalEntry, Kind};
@@ -103,6 +103,20 @@ impl JobCheckpoints {
             }
         }
         Ok(checkpoints)
+    }
+
+    /// Opens the storage of a placed job whose latest checkpoint is unreadable.
+    pub(super) fn unchecked(
+        context: &LeaderContext,
+        job: JobId,
+        recovered: &RecoveredJob,
+        details: &AssignmentDetails,
+    ) -> Result<Self, StartError> {
+        let location =
+            JobCheckpointLocation { directory: details.directory.clone(), lineage: details.lineage.clone() };
+        check_owner(context, &context.owner(job, recovered.spec.submitted_ms), &location)?;
+        let storage = context.services.unchecked_storage(&location)?;
+        Ok(Self { location, storage, restored: details.restored })
     }
 
     /// Claims an unused lineage in `directory`: the `preferred` one if it is free.

@@ -69,15 +69,15 @@ impl CompletionMarker {
         self.statements_hash == statements_hash(spec)
     }
 
-    /// Writes the marker. A failure is only logged: the checkpoint is complete, and cannot be aborted any more.
-    pub(super) fn write(&self, storage: &CheckpointStorage) {
-        let content = serde_json::to_vec(self).unwrap_or_default();
-        if let Err(error) = storage.write_marker(self.checkpoint(), content) {
-            tracing::warn!(
-                "only ZooKeeper records that checkpoint {} is complete: {error}",
-                self.checkpoint()
-            );
-        }
+    /// Writes the marker.
+    ///
+    /// # Errors
+    /// If the storage fails. The checkpoint's output must not be committed then.
+    pub(super) fn write(&self, storage: &CheckpointStorage) -> Result<(), String> {
+        let content = serde_json::to_vec(self).map_err(|error| error.to_string())?;
+        storage.write_marker(self.checkpoint(), content).map_err(|error| {
+            format!("{error}; sinks commit nothing until a completion marker can be written")
+        })
     }
 }
 

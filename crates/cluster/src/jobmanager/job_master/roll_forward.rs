@@ -157,10 +157,10 @@ fn roll_forward(
 }
 
 /// Marks the pointer's checkpoint before the new master commits it. Its marker is missing if the previous leader
-/// died just after it wrote the pointer, or was of an earlier release.
+/// died just after it wrote the pointer, could not write the marker, or was of an earlier release.
 ///
 /// # Errors
-/// If an earlier release seems to have completed later checkpoints.
+/// If an earlier release seems to have completed later checkpoints, or the marker cannot be written.
 fn confirm_pointer(
     recovered: &RecoveredJob,
     details: &AssignmentDetails,
@@ -189,7 +189,7 @@ fn confirm_pointer(
 
     if exists {
         let spec = recovered.previous_version().map_or(&recovered.spec, |previous| &previous.spec);
-        CompletionMarker::new(spec, details.highest_attempt(), &pointer).write(storage);
+        CompletionMarker::new(spec, details.highest_attempt(), &pointer).write(storage)?;
     }
     Ok(())
 }

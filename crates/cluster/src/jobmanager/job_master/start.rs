@@ -2,12 +2,16 @@
 //!
 //! It first locates the job's checkpoints (`checkpoints`), then selects the spec to run (`version`), then
 //! adopts running tasks (`adoption`). If any of these steps fails, nothing has been started.
+//!
+//! An unreadable checkpoint is tolerated if all tasks keep running, and the previous master has left its
+//! [snapshot](streamkeeper_dataflow::job::master_snapshot). The next checkpoint then replaces the lost one.
 
-use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
+use std::sync::{Arc, Mutex};
 
 use streamkeeper_dataflow::executor::metrics_of;
 use streamkeeper_dataflow::job::{MasterSetup, job_config};
+use streamkeeper_dataflow::pacing::aligned_timeout;
 
 use super::LeaderContext;
 use super::adoption::{self, AdoptionPlan, ReplanReason};
@@ -15,9 +19,9 @@ use super::checkpoints::{self, ExistingTasks, JobCheckpoints};
 use super::version::{self, JobVersion};
 use super::workers::{JobWorkers, PointerInZooKeeper};
 use super::{elasticity, roll_forward};
-use crate::job_files;
+use crate::job_id::JobId;
 use crate::jobmanager::dispatcher;
-use crate::jobmanager::documents::{AssignmentDetails, is_suspended};
+use crate::jobmanager::documents::{AssignmentDetails, RecoveredJob, is_suspended};
 use crate::jobmanager::event::Event;
 use crate::jobmanager::fence::Fence;
 use crate::jobmanager::job::backoff::StartError;
@@ -52,6 +56,19 @@ pub(crate) fn start(context: &LeaderContext, order: StartRequest, fence: Arc<Fen
     }
 }
 
+/// Updates `recovered` to the checkpoint that the job resumes from. Returns whether its pointer was outdated.
+fn locate(
+    context: &LeaderContext,
+    job: JobId,
+    recovered: &mut RecoveredJob,
+    tasks: ExistingTasks,
+) -> Result<bool, StartError> {
+    let is_pointer_outdated =
+        roll_forward::placed_job(context, job, recovered, tasks).map_err(StartError::Recoverable)?;
+    checkpoints::find(context, recovered, tasks != ExistingTasks::None)?;
+    Ok(is_pointer_outdated)
+}
+
 fn try_start(
     context: &LeaderContext,
     order: StartRequest,
@@ -73,19 +90,20 @@ fn try_start(
         () if inventories.values().any(|inventory| !inventory.tasks.is_empty()) => ExistingTasks::Exited,
         () => ExistingTasks::None,
     };
-    let mut is_pointer_outdated =
-        roll_forward::placed_job(context, job, &mut recovered, tasks).map_err(StartError::Recoverable)?;
-    checkpoints::find(context, &mut recovered, tasks != ExistingTasks::None)?;
-    let version = version::choose(context, job, &recovered, &status, version, parallelism)?;
-    let JobVersion { spec, active_spec, previous, unwritten_spec, parallelism: scaled } = version;
-    let mut spec = job_files::relocated(spec, &context.checkpoint_directory);
-    version::adopt_checkpoint_plan(context, &recovered, &mut spec);
-    if unwritten_spec.is_some() {
+    let may_adopt_all = tasks == ExistingTasks::Running && version.is_none() && parallelism.is_none();
+    let (mut is_pointer_outdated, storage_error) = match locate(context, job, &mut recovered, tasks) {
+        Ok(is_pointer_outdated) => (is_pointer_outdated, None),
+        Err(error) if may_adopt_all => (false, Some(error)),
+        Err(error) => return Err(error),
+    };
+    let mut version = version::choose(context, job, &recovered, &status, version);
+    if version.unwritten_spec.is_some() {
         lock(&context.slots).clear_exclusions(job);
         handover.reset_restarts();
     }
 
-    let JobPlan { name, graph, settings, config } = context.planner.plan(&spec)?;
+    let JobPlan { name, graph, settings, config } = version::plan(context, job, &mut version, parallelism)?;
+    let JobVersion { spec, active_spec, previous, unwritten_spec, parallelism: scaled } = version;
     let elasticity =
         elasticity::probe(context, job, &active_spec.spec, scaled, &graph, recovered.details.is_none())?;
     let graph = Arc::new(graph);
@@ -95,8 +113,14 @@ fn try_start(
             roll_forward::unplaced_job(context, job, &mut recovered, &directory, graph.vertices.len())
                 .map_err(StartError::Recoverable)?;
     }
-    let checkpoints = JobCheckpoints::of(context, job, &recovered, &graph, &settings, &config, tasks)?;
-    let JobCheckpoints { location, storage, restored } = checkpoints;
+    let opened = match storage_error {
+        Some(error) => Err(error),
+        None => JobCheckpoints::of(context, job, &recovered, &graph, &settings, &config, tasks),
+    };
+    let restored = match &opened {
+        Ok(checkpoints) => checkpoints.restored,
+        Err(_) => recovered.details.as_ref().and_then(|details| details.restored),
+    };
 
     let replan = match (&unwritten_spec, parallelism) {
         (Some(_), _) => ReplanReason::Version,
@@ -107,6 +131,13 @@ fn try_start(
     let is_planned = unwritten_spec.is_none() && (is_resumed || are_paused(&inventories, recovered.latest()));
     let adopted = adoption::adopt(context, job, &recovered, restored, &graph, inventories, replan);
     let AdoptionPlan { begin, paused_hosts, hosts_to_stop, replanned } = adopted;
+    let JobCheckpoints { location, storage, .. } = match (opened, &recovered.details) {
+        (Err(_), Some(details)) if may_adopt_all && handover.snapshot_for(&graph, &begin).is_some() => {
+            tracing::warn!("job {job} adopts its tasks, although its latest checkpoint is unreadable");
+            JobCheckpoints::unchecked(context, job, &recovered, details)?
+        }
+        (opened, _) => opened?,
+    };
     for worker in &hosts_to_stop {
         // Fenced: closing the job could drop an inventory that a later master is waiting for.
         fence.run_if_open(|| context.connections.send(worker, Command::Close(job)));
@@ -156,11 +187,13 @@ fn try_start(
         spec: active_spec.spec.clone(),
         highest_attempt,
         initial: recovered.pointer(),
+        unwritten_marker: Mutex::default(),
     };
     let vertices = describe_vertices(&graph);
     let max_parallelism = graph.max_parallelism;
     let is_query = graph.results.is_some();
     let plan = graph.plan_info().cloned();
+    let aligned_timeout = aligned_timeout(&graph);
     let status_context = context.clone();
     let setup = MasterSetup {
         config: job_config(&name, location.lineage, &settings, config),
@@ -196,6 +229,7 @@ fn try_start(
         settings,
         elasticity,
         plan,
+        aligned_timeout,
         is_query,
         trial,
     };

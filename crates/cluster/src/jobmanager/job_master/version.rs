@@ -10,16 +10,16 @@ use streamkeeper_dataflow::job::{check_next_version, commit_checkpoint};
 
 use super::LeaderContext;
 use super::recover::write_upgraded;
+use crate::job_files;
 use crate::job_id::JobId;
 use crate::jobmanager::documents::desired::{UpgradeState, UpgradeStatus, stored_upgrade_status};
 use crate::jobmanager::documents::{PreviousVersion, RecoveredJob, SharedStatus};
-use crate::jobmanager::job::backoff::StartError;
 use crate::jobmanager::job::known_documents::ActiveSpec;
 use crate::jobmanager::job::upgrade::NextVersion;
 use crate::journal::{JournalEntry, Kind};
 use crate::lock::lock;
 use crate::plan_version::{self, plan_record};
-use crate::planner::{JobCheckpointLocation, JobPlan};
+use crate::planner::{JobCheckpointLocation, JobPlan, PlanError};
 
 /// The spec and parallelism that a job master runs.
 pub(super) struct JobVersion {
@@ -43,18 +43,14 @@ struct VersionSwitch {
     upgraded: UpgradeStatus,
 }
 
-/// Selects the spec to run. `next` requests a version change, and `parallelism` a rescale.
-///
-/// # Errors
-/// If planning at the new parallelism fails transiently.
+/// Selects the spec to run. `next` requests a version change.
 pub(super) fn choose(
     context: &LeaderContext,
     job: JobId,
     recovered: &RecoveredJob,
     status: &SharedStatus,
     next: Option<NextVersion>,
-    parallelism: Option<u32>,
-) -> Result<JobVersion, StartError> {
+) -> JobVersion {
     let mut version = match next.and_then(|next| switch(context, job, recovered, status, next)) {
         Some(VersionSwitch { spec, parallelism, previous, upgraded }) => JobVersion {
             spec: spec.clone(),
@@ -74,22 +70,41 @@ pub(super) fn choose(
     if version.parallelism > 0 {
         version.spec.parallelism = version.parallelism;
     }
-    if let Some(wanted) = parallelism {
-        let other = JobSpec { parallelism: wanted, ..version.spec.clone() };
-        match context.planner.plan(&other) {
-            Ok(_) => (version.spec, version.parallelism) = (other, wanted),
-            Err(error) if error.may_pass => return Err(error.into()),
+    version.spec = job_files::relocated(version.spec, &context.checkpoint_directory);
+    adopt_checkpoint_plan(context, recovered, &mut version.spec);
+    version
+}
+
+/// Plans a version, at the `wanted` parallelism if it supports that. The tasks are paused meanwhile, and planning
+/// can start a UDF's process, so a rescale plans only once.
+///
+/// # Errors
+/// If planning fails transiently, or at the version's current parallelism.
+pub(super) fn plan(
+    context: &LeaderContext,
+    job: JobId,
+    version: &mut JobVersion,
+    wanted: Option<u32>,
+) -> Result<JobPlan, PlanError> {
+    if let Some(wanted) = wanted {
+        match context.planner.plan(&JobSpec { parallelism: wanted, ..version.spec.clone() }) {
+            Ok(plan) => {
+                version.spec.parallelism = wanted;
+                version.parallelism = wanted;
+                return Ok(plan);
+            }
+            Err(error) if error.may_pass => return Err(error),
             Err(reason) => {
                 let refused = JournalEntry::new(Kind::JobRescaleFailed).job(job).actor("leader");
                 context.record(refused.subject(format!("parallelism {wanted}")).reason(reason));
             }
         }
     }
-    Ok(version)
+    context.planner.plan(&version.spec)
 }
 
 /// Lets the latest checkpoint choose the plan of a SQL job whose spec stores no plan version.
-pub(super) fn adopt_checkpoint_plan(context: &LeaderContext, recovered: &RecoveredJob, spec: &mut JobSpec) {
+fn adopt_checkpoint_plan(context: &LeaderContext, recovered: &RecoveredJob, spec: &mut JobSpec) {
     if spec.kind != JobKind::Sql || plan_version::is_versioned(spec) {
         return;
     }

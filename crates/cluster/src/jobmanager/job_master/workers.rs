@@ -12,6 +12,7 @@ use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::executor::order::{Deployment, Order, Worker, WorkerId};
 use streamkeeper_dataflow::graph::{JobGraph, VertexId};
 use streamkeeper_dataflow::job::handover::Handover;
+use streamkeeper_dataflow::job::master_snapshot::MasterSnapshot;
 use streamkeeper_dataflow::job::workers::{LeadershipLost, Workers};
 use streamkeeper_dataflow::notice::NoticeListener;
 use streamkeeper_dataflow::task::TaskId;
@@ -218,6 +219,11 @@ impl Workers for JobWorkers {
         self.handover.clone()
     }
 
+    fn send_snapshot(&mut self, worker: &WorkerId, snapshot: &MasterSnapshot) {
+        let command = Command::KeepMasterSnapshot(self.job, Box::new(snapshot.clone()));
+        self.fence.run_if_open(|| self.context.connections.send(worker, command));
+    }
+
     fn max_first_checkpoint_delay_ms(&self) -> Option<i64> {
         self.max_first_checkpoint_delay_ms
     }
@@ -265,6 +271,8 @@ pub(super) struct PointerInZooKeeper {
     pub(super) highest_attempt: Arc<AtomicU32>,
     /// The pointer that the master loads when it starts. It may be ahead of the one in ZooKeeper.
     pub(super) initial: CheckpointPointer,
+    /// The marker of the published pointer, until it is written.
+    pub(super) unwritten_marker: Mutex<Option<CompletionMarker>>,
 }
 
 impl CheckpointStore for PointerInZooKeeper {
@@ -285,7 +293,7 @@ impl CheckpointStore for PointerInZooKeeper {
         let marker = CompletionMarker::new(&self.spec, self.highest_attempt.load(Ordering::Relaxed), &new);
         match self.store.complete_checkpoint(&job, &new) {
             Ok(()) => {
-                marker.write(&self.storage);
+                *lock(&self.unwritten_marker) = Some(marker);
                 Ok(())
             }
             Err(StoreError::Deposed) => {
@@ -294,5 +302,13 @@ impl CheckpointStore for PointerInZooKeeper {
             }
             Err(StoreError::Refused(error)) => Err(error.to_string()),
         }
+    }
+
+    fn confirm(&self) -> Result<(), String> {
+        // The write may hang on a dead mount, so the lock is not held meanwhile.
+        let Some(marker) = lock(&self.unwritten_marker).clone() else { return Ok(()) };
+        marker.write(&self.storage)?;
+        lock(&self.unwritten_marker).take_if(|unwritten| unwritten.checkpoint() == marker.checkpoint());
+        Ok(())
     }
 }

@@ -1,11 +1,12 @@
 //! Disasters in the simulation: ZooKeeper is restored from a backup, and the checkpoint storage is down or lost.
 //!
-//! Rollbacks and outages are mixed with all other faults. A permanent loss is not, because a task or a master that
-//! fails before the next checkpoint has nothing to restore.
+//! Rollbacks, outages and failing marker writes are mixed with all other faults. A permanent loss is mixed only with
+//! failovers and reconnects, because a task that fails before the next checkpoint has nothing to restore.
 
 use std::sync::Arc;
 
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
+use streamkeeper_files::simulated::WriteFault;
 
 use super::STEPS;
 use super::maintenance::for_each_seed;
@@ -42,6 +43,27 @@ impl Simulation {
         self.object_store.set_down(is_down);
     }
 
+    fn set_marker_fault(&self, fault: Option<WriteFault>) {
+        self.trace(|| format!("the fault of completion markers: {fault:?}"));
+        self.object_store.set_write_fault("_completed", fault);
+    }
+
+    fn is_pointer_marked(&self) -> bool {
+        matches!(self.storage.read_marker(lock(&self.zookeeper).pointer()), Ok(Some(_)))
+    }
+
+    /// Kills the leader, or breaks its connections, so that the job gets a new master.
+    fn replace_master(&mut self) {
+        let leader = lock(&self.zookeeper).leader.leader.clone();
+        match self.jms.iter().position(|jm| jm.id == leader) {
+            Some(j) if self.random.below(2) == 0 => {
+                self.trace(|| format!("{leader} is dead"));
+                self.jms[j] = self.job_manager();
+            }
+            _ => self.wires.iter_mut().for_each(|wire| wire.broken = true),
+        }
+    }
+
     /// Gives the job the default setting, with which one failed checkpoint restarts it.
     fn tolerate_no_failed_checkpoint(&mut self) {
         // With a fast clock, checkpoints would time out.
@@ -70,7 +92,12 @@ impl Simulation {
     }
 }
 
-fn simulate_rollbacks(mut world: Simulation) {
+fn simulate_rollbacks(world: Simulation) {
+    simulate_rollbacks_with(world, None);
+}
+
+/// Rolls ZooKeeper back, while `marker_fault` hits the writes of completion markers from time to time.
+fn simulate_rollbacks_with(mut world: Simulation, marker_fault: Option<WriteFault>) {
     if world.random.below(2) == 0 {
         world.tolerate_no_failed_checkpoint();
     }
@@ -79,11 +106,14 @@ fn simulate_rollbacks(mut world: Simulation) {
     for _ in 0..3 * STEPS {
         world.step(true);
         match world.random.below(STEPS) {
-            0 | 1 => backup = world.back_up(),
+            // If neither the backup's checkpoint nor its successors are marked, the job waits for the user.
+            0 | 1 if marker_fault.is_none() || world.is_pointer_marked() => backup = world.back_up(),
             2 => world.restore(&backup),
             3..=7 => lock(&world.zookeeper).loses_pointer_response = true,
             8 | 9 => world.set_storage_down(true),
             10..=25 => world.set_storage_down(false),
+            26..=29 => world.set_marker_fault(marker_fault),
+            30..=33 => world.set_marker_fault(None),
             _ => {}
         }
 
@@ -94,6 +124,7 @@ fn simulate_rollbacks(mut world: Simulation) {
         }
     }
     world.set_storage_down(false);
+    world.set_marker_fault(None);
     world.settle();
 }
 
@@ -111,6 +142,11 @@ fn simulate_storage_loss(mut world: Simulation) {
         world.object_store.wipe();
         world.set_storage_down(true);
         (0..world.random.below(STEPS / 2)).for_each(|_| world.step(false));
+        for _ in 0..world.random.below(3) {
+            // The TaskManagers must have learned of the latest checkpoint.
+            (0..STEPS / 4).for_each(|_| world.step(false));
+            world.replace_master();
+        }
         world.set_storage_down(false);
         world.complete_checkpoint();
     }
@@ -134,6 +170,19 @@ fn assert_finds(expected: &str, scenario: fn(Simulation)) {
 #[test]
 fn rollbacks_and_storage_outages_lose_and_repeat_nothing() {
     for_each_seed(12, 1, simulate_rollbacks);
+}
+
+#[test]
+fn rollbacks_repeat_nothing_although_marker_writes_fail() {
+    for_each_seed(12, 1, |world| simulate_rollbacks_with(world, Some(WriteFault::Rejected)));
+}
+
+#[test]
+fn rollback_forgets_commits_if_a_failed_marker_write_is_ignored() {
+    assert_finds("has already committed", |world| {
+        world.configure("execution.checkpointing.num-retained", "30");
+        simulate_rollbacks_with(world, Some(WriteFault::Dropped));
+    });
 }
 
 #[test]

@@ -11,6 +11,7 @@ use streamkeeper_dataflow::element::BarrierKind;
 use streamkeeper_dataflow::executor::order::{
     Deployment, Inventory, Order, Report, TaskInventory, TaskState, Worker,
 };
+use streamkeeper_dataflow::job::master_snapshot::MasterSnapshot;
 use streamkeeper_dataflow::job::stepped::{ModelState, write_model_state};
 use streamkeeper_dataflow::sink::Committer;
 use streamkeeper_dataflow::source::Assignment;
@@ -79,6 +80,7 @@ struct Executor {
     open: OpenJob,
     /// The attempt of the connection on which the inventory has been sent.
     inventory_attempt: u64,
+    master_snapshot: Option<Box<MasterSnapshot>>,
     slots: BTreeMap<usize, Slot>,
     /// Slots that have passed the barrier; none once their state is written.
     snapshots: BTreeMap<u64, Option<BTreeMap<usize, Snapshot>>>,
@@ -183,6 +185,9 @@ impl TaskManager {
     fn send_inventory(&mut self, attempt: u64, request: u64) {
         let Some(executor) = &mut self.executor else { return };
         executor.inventory_attempt = attempt;
+        if let Some(snapshot) = executor.master_snapshot.clone() {
+            self.out.push((attempt, FromTaskManager::MasterSnapshot(executor.open.job, snapshot)));
+        }
         let inventory = executor.inventory(executor.open.fingerprint);
         self.out.push((attempt, FromTaskManager::Inventory(executor.open.job, request, Some(inventory))));
     }
@@ -216,6 +221,11 @@ impl TaskManager {
                 assert!(is_open || !matches!(order, Order::Deploy(_)), "tasks of a job that is not open");
                 if is_open {
                     self.order(order);
+                }
+            }
+            Command::KeepMasterSnapshot(_, snapshot) => {
+                if let Some(executor) = &mut self.executor {
+                    executor.master_snapshot = Some(snapshot);
                 }
             }
             Command::Close(_) => self.executor = None,
@@ -284,7 +294,7 @@ impl TaskManager {
                 }
             }
             Order::Resume(_) => executor.slots.values_mut().for_each(|slot| slot.standing = None),
-            // The simulation takes no savepoints.
+            // An abort follows `Kept`, since the simulation takes no savepoints.
             Order::LimitWatermark(..) | Order::Kept(_) | Order::Exit => {}
         }
     }
@@ -378,6 +388,7 @@ impl Executor {
         Self {
             open,
             inventory_attempt,
+            master_snapshot: None,
             slots: BTreeMap::new(),
             snapshots: BTreeMap::new(),
             closed: 0,

@@ -15,6 +15,7 @@ pub(crate) mod metrics;
 mod notices;
 pub(crate) mod placement;
 pub(crate) mod scaling;
+pub(crate) mod unaligned;
 pub(crate) mod vertices;
 
 use std::collections::BTreeMap;

@@ -10,6 +10,8 @@ use std::collections::BTreeMap;
 use streamkeeper_dataflow::notice::{Kind, MAX_TEXTS, Notice, show};
 use streamkeeper_dataflow::plan::PlanInfo;
 
+use super::unaligned::UnalignedCheckpoints;
+
 /// Maximum number of distinct texts per job. Different processes may report different texts.
 const MAX_NOTICES: usize = 4 * MAX_TEXTS;
 
@@ -54,6 +56,8 @@ pub struct NoticeHistory {
     entries: Vec<NoticeView>,
     /// What the planner reports about the job's current plan. Unlike the entries, an upgrade replaces it.
     pub(crate) plan: Option<PlanInfo>,
+    /// It is here because the released checkpoint views cannot gain a field.
+    pub(crate) unaligned: UnalignedCheckpoints,
 }
 
 impl NoticeHistory {

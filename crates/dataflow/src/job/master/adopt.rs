@@ -6,42 +6,45 @@
 //! split is held either by its reader or by the enumerator.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use super::deploy::items;
-use super::{ENUMERATOR, Master, StopReason, Task};
+use super::{Master, StopReason, Task};
 use crate::channel::lock;
 use crate::checkpoint::coordinator::Event;
-use crate::checkpoint::storage::RestoredCheckpoint;
 use crate::error::Error;
 use crate::executor::order::{Order, TaskInventory, TaskState, WorkerId};
 use crate::graph::VertexId;
 use crate::job::JobStatus;
+use crate::job::master_snapshot::MasterSnapshot;
 use crate::job::workers::Adoption;
-use crate::pacing::stored::has_in_flight;
 use crate::source::{Assignment, SplitEnumerator};
-use crate::state::StateSegment;
 
 impl Master {
-    pub(super) fn adopt(&mut self, adoption: Adoption) -> Option<StopReason> {
+    /// Adopts the tasks. With a `snapshot` of the latest checkpoint, its storage is not accessed.
+    pub(super) fn adopt(
+        &mut self,
+        adoption: Adoption,
+        snapshot: Option<Arc<MasterSnapshot>>,
+    ) -> Option<StopReason> {
         let highest = adoption.highest_checkpoint();
-        let latest = match self.latest {
-            None => None,
-            Some(checkpoint) => {
+        let latest = match (snapshot, self.latest) {
+            (None, Some(checkpoint)) => {
                 match self.storage.read_for(&self.graph, checkpoint, |entry| entry.name.starts_with('$')) {
-                    Ok(latest) => Some(latest),
+                    Ok(latest) => Some(Arc::new(MasterSnapshot::of(&self.graph, &latest))),
                     Err(error) => return Some(StopReason::Failed(error)),
                 }
             }
+            (snapshot, _) => snapshot,
         };
 
         self.take_over(&adoption);
-        if latest.as_ref().is_some_and(|latest| has_in_flight(&latest.manifest)) {
+        if latest.as_ref().is_some_and(|latest| latest.has_in_flight) {
             self.coordinator.start_replay(None, self.clock.steady_ms());
         }
         if let Some(checkpoint) = self.latest {
             self.broadcast(&Order::Completed(checkpoint));
         }
-        if latest.as_ref().is_some_and(|latest| latest.manifest.kind.ends_job()) {
+        if latest.as_ref().is_some_and(|latest| latest.ends_job) {
             return Some(match self.commit_last() {
                 Err(error) if !error.is_recoverable() => StopReason::Failed(error),
                 // No region was adopted, so `end` repeats the commit.
@@ -53,7 +56,7 @@ impl Master {
         let regions: BTreeSet<VertexId> = self.regions.iter().copied().collect();
         for region in regions {
             let vertices = self.vertices_of(region);
-            let keeps_running = self.runs_as_assigned(&vertices, &adoption);
+            let keeps_running = adoption.runs_as_assigned(&self.graph, &vertices);
             if !keeps_running && self.is_paused_at_latest(&vertices, &adoption) {
                 self.release_paused_tasks(&vertices);
                 continue;
@@ -64,7 +67,7 @@ impl Master {
             }
             self.broadcast(&Order::Resume(vertices.iter().copied().collect()));
             for v in vertices {
-                if let Err(error) = self.adopt_vertex(v, latest.as_ref(), &adoption) {
+                if let Err(error) = self.adopt_vertex(v, latest.as_deref(), &adoption) {
                     // The event that ends this master is already in its inbox.
                     if self.is_stopping() {
                         return None;
@@ -155,29 +158,12 @@ impl Master {
         }
     }
 
-    fn runs_as_assigned(&self, vertices: &[VertexId], adoption: &Adoption) -> bool {
-        let fingerprint = self.graph.fingerprint();
-        let runs = |v: VertexId, s: usize| {
-            let slot = adoption.slots.get(s).and_then(Option::as_ref);
-            let (Some(slot), Some(attempt)) = (slot, adoption.attempts.get(&v)) else {
-                return false;
-            };
-            let Some(inventory) = adoption.inventories.get(&slot.id) else { return false };
-            let task = inventory.tasks.iter().find(|t| (t.task.vertex, t.task.subtask) == (v, s));
-            inventory.fingerprint == fingerprint
-                && task.is_some_and(|task| {
-                    task.task.attempt == *attempt && !matches!(task.state, TaskState::Exited(_))
-                })
-        };
-        vertices.iter().all(|v| (0..self.graph.vertices[*v].parallelism).all(|s| runs(*v, s)))
-    }
-
     /// Rebuilds the previous master's state for a vertex: watermark alignment, pending split requests, and
     /// the enumerator without the splits assigned since the checkpoint.
     fn adopt_vertex(
         &mut self,
         v: VertexId,
-        latest: Option<&RestoredCheckpoint>,
+        latest: Option<&MasterSnapshot>,
         adoption: &Adoption,
     ) -> Result<(), Error> {
         let graph = self.graph.clone();
@@ -202,9 +188,7 @@ impl Master {
         }
 
         let Some(make) = &vertex.enumerator else { return Ok(()) };
-        let none = Vec::new();
-        let segments: &[StateSegment] = latest.map_or(&none, |latest| &latest.segments);
-        let restored = items(segments, &vertex.uid, ENUMERATOR.0);
+        let restored = latest.and_then(|latest| latest.enumerators.get(&vertex.uid)).cloned();
         let enumerator = self.create_enumerator(make, vertex.parallelism, restored);
         let mut enumerator = enumerator.map_err(|source| Error::Task {
             operator: vertex.name.clone(),

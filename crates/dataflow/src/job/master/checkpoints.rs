@@ -2,28 +2,26 @@
 //! [`CheckpointCoordinator`](crate::checkpoint::coordinator::CheckpointCoordinator).
 //!
 //! Invariants: task state is durable before the tasks acknowledge. One thread writes the enumerators' state,
-//! the manifest and the pointer, each durable before the next. Only after the pointer is durable are the
-//! tasks notified and an old checkpoint deleted. The manifest is written only if every file that it refers to
-//! exists.
+//! the manifest and the pointer, each durable before the next. Only after the pointer is durable and
+//! [confirmed](super::confirmation) are the tasks notified and an old checkpoint deleted. The manifest is written
+//! only if every file that it refers to exists.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::lost_commits::min_retained;
 use super::{ENUMERATOR, Master, MasterEvent, PendingCheckpoint, StopReason};
-use crate::checkpoint::cleaner::CheckpointCleaner;
 use crate::checkpoint::coordinator::{Effect, Event};
 use crate::checkpoint::increment::{FILES_LOST, needs_full_checkpoint};
 use crate::checkpoint::manifest::{Manifest, StateEntry, VERSION};
 use crate::checkpoint::plan::manifest_entry;
 use crate::checkpoint::references::ReferenceCheck;
 use crate::checkpoint::savepoint;
-use crate::checkpoint::storage::{CheckpointStore, Pointer};
 use crate::element::{Barrier, BarrierKind, CheckpointId};
 use crate::error::Error;
 use crate::executor::order::Order;
 use crate::graph::JobGraph;
-use crate::pacing::stored::remove_markers;
+use crate::job::master_snapshot::MasterSnapshot;
+use crate::pacing::stored::{has_in_flight, remove_markers};
 use crate::state::SnapshotFn;
 use crate::task::TaskId;
 use crate::time::Timestamp;
@@ -32,6 +30,8 @@ use crate::time::Timestamp;
 pub(in crate::job) enum WriteOutcome {
     /// The job can restart from `retained` now. `bytes` is what was written for this checkpoint.
     Checkpoint { bytes: u64, retained: Vec<CheckpointId>, needs_full: bool },
+    /// The job can restart from `retained` now, but must not commit the newest one yet.
+    Unconfirmed { retained: Vec<CheckpointId>, reason: String },
     /// A savepoint was written. The checkpoints from which the job restarts are unchanged.
     Savepoint { bytes: u64 },
     /// Nothing was written, because a file that the checkpoint refers to is missing or truncated.
@@ -92,8 +92,12 @@ impl Master {
         barrier.builds_on = (is_checkpoint && self.config.incremental).then_some(base);
 
         let mut snapshots: Vec<(String, SnapshotFn)> = Vec::new();
+        let mut enumerators = BTreeMap::new();
         for (v, enumerator) in &self.enumerators {
             let captured = enumerator.snapshot();
+            if let Ok(state) = &captured {
+                enumerators.insert(self.graph.vertices[*v].uid.clone(), state.clone());
+            }
             let write: SnapshotFn = Box::new(move |writer| {
                 writer.list(ENUMERATOR.0, ENUMERATOR.1, captured?);
                 Ok(())
@@ -101,7 +105,16 @@ impl Master {
             snapshots.push((self.graph.vertices[*v].uid.clone(), write));
         }
 
+        let own = MasterSnapshot {
+            checkpoint: barrier.checkpoint,
+            fingerprint: self.graph.fingerprint(),
+            ends_job: barrier.kind.ends_job(),
+            has_in_flight: false,
+            config: barrier.config.clone(),
+            enumerators,
+        };
         self.pending = Some(PendingCheckpoint {
+            own,
             barrier: barrier.clone(),
             started: now,
             snapshots,
@@ -149,6 +162,7 @@ impl Master {
     }
 
     fn write(&mut self) {
+        let completion = self.completion();
         let Some(pending) = self.pending.as_mut() else { return };
         let checkpoint = pending.barrier.checkpoint;
         let has_fenced_tasks = remove_markers(&mut pending.states);
@@ -171,15 +185,11 @@ impl Master {
             finished: std::mem::take(&mut pending.finished),
             states: std::mem::take(&mut pending.states),
         };
+        pending.own.has_in_flight = has_in_flight(&manifest);
 
         let snapshots = std::mem::take(&mut pending.snapshots);
         let savepoint = pending.barrier.savepoint.clone();
-        let retained = self.retained.clone();
-        let kept = self.kept.clone();
-        let num_retained = self.config.num_retained.max(min_retained(&self.graph));
         let storage = self.storage.clone();
-        let pointer = self.pointer.clone();
-        let cleaner = self.cleaner.clone();
         let handover = self.handover.clone();
         let events = self.events.clone();
         let write = move || {
@@ -209,9 +219,7 @@ impl Master {
                     }
                 };
 
-                let retained = publish(&cleaner, &*pointer, (retained, kept), checkpoint, num_retained)?;
-                let needs_full = needs_full_checkpoint(&manifest, stored_bytes);
-                Ok(WriteOutcome::Checkpoint { bytes, retained, needs_full })
+                completion.complete(&manifest, bytes, needs_full_checkpoint(&manifest, stored_bytes))
             };
             let written = write_all();
             if let (Ok(_), Some(path)) = (&written, &savepoint) {
@@ -244,8 +252,15 @@ impl Master {
         let event = match result {
             Err(error) => Event::WriteFailed(checkpoint, error.to_string()),
             Ok(WriteOutcome::FilesLost(error)) => return self.on_files_lost(checkpoint, &error),
+            Ok(WriteOutcome::Unconfirmed { reason, .. }) => return self.on_unconfirmed(checkpoint, reason),
             Ok(WriteOutcome::Checkpoint { bytes, .. } | WriteOutcome::Savepoint { bytes }) => {
-                let started = self.pending.take().map_or(0, |f| f.started);
+                let pending = self.pending.take();
+                let started = pending.as_ref().map_or(0, |pending| pending.started);
+                if let Some(pending) = pending
+                    && self.latest == Some(checkpoint)
+                {
+                    self.share(Arc::new(pending.own));
+                }
                 self.metrics.last_checkpoint_duration.set(self.clock.steady_ms() - started);
                 self.metrics.last_checkpoint_size.set(bytes as i64);
                 self.metrics.last_checkpoint_id.set(checkpoint as i64);
@@ -281,41 +296,17 @@ impl Master {
 
     /// Updates the checkpoint from which a restart restores.
     pub(super) fn note_written(&mut self, checkpoint: CheckpointId, result: &Result<WriteOutcome, Error>) {
-        if let Ok(WriteOutcome::Checkpoint { retained, needs_full, .. }) = result {
-            self.needs_full = *needs_full;
-            self.losses = 0;
-            self.latest = Some(checkpoint);
-            self.retained.clone_from(retained);
-        }
+        let (retained, needs_full) = match result {
+            Ok(WriteOutcome::Checkpoint { retained, needs_full, .. }) => (retained, *needs_full),
+            // The tasks never learn that it is complete, so they cannot build on it.
+            Ok(WriteOutcome::Unconfirmed { retained, .. }) => (retained, true),
+            Ok(WriteOutcome::Savepoint { .. } | WriteOutcome::FilesLost(_)) | Err(_) => return,
+        };
+        self.needs_full = needs_full;
+        self.losses = 0;
+        self.latest = Some(checkpoint);
+        self.retained.clone_from(retained);
     }
-}
-
-/// Adds a checkpoint to the pointer, and returns the retained checkpoints. Schedules the deletion of those
-/// beyond the retention limit, except the `kept` ones.
-fn publish(
-    cleaner: &Arc<CheckpointCleaner>,
-    pointer: &dyn CheckpointStore,
-    (mut retained, kept): (Vec<CheckpointId>, Vec<CheckpointId>),
-    checkpoint: CheckpointId,
-    num_retained: usize,
-) -> Result<Vec<CheckpointId>, Error> {
-    retained.push(checkpoint);
-    debug_assert!(
-        retained.is_sorted_by(|earlier, later| earlier < later),
-        "the pointer goes back: {retained:?}"
-    );
-    let expired = retained.len().saturating_sub(num_retained);
-    let deleted: Vec<CheckpointId> = retained.drain(..expired).collect();
-
-    let latest = Pointer { v: VERSION, retained: retained.clone(), kept: kept.clone() };
-    pointer.publish(&latest).map_err(|reason| Error::CheckpointWrite {
-        checkpoint,
-        location: "pointer".into(),
-        reason,
-    })?;
-    let deleted: Vec<CheckpointId> = deleted.into_iter().filter(|old| !kept.contains(old)).collect();
-    cleaner.expire(deleted, retained.iter().chain(&kept).copied().collect());
-    Ok(retained)
 }
 
 fn names(graph: &JobGraph) -> BTreeMap<String, String> {

@@ -20,6 +20,7 @@ use crate::checkpoint::storage::RestoredCheckpoint;
 use crate::error::{Error, OperatorError};
 use crate::executor::order::{Deployment, Order, Worker, WorkerId};
 use crate::graph::{Vertex, VertexId};
+use crate::job::master_snapshot::MasterSnapshot;
 use crate::notice;
 use crate::pacing::fence;
 use crate::pacing::stored::IN_FLIGHT;
@@ -114,6 +115,7 @@ impl Master {
             let states = states_of(manifest, vertices.iter().map(|v| &self.graph.vertices[*v]));
             let stored_bytes = self.storage.references(states)?.intact()?;
             self.needs_full |= needs_full_checkpoint(manifest, stored_bytes);
+            self.confirm_before_restore(manifest.checkpoint)?;
 
             if vertices.iter().any(|v| fence::after_restore(&self.graph, manifest, *v).is_some()) {
                 // Other regions may already run with a newer configuration.
@@ -134,6 +136,7 @@ impl Master {
         let (inside, outside): (Vec<_>, Vec<_>) =
             limits.into_iter().partition(|((v, _), _)| vertices.contains(v));
 
+        let snapshot = latest.as_ref().map(|latest| MasterSnapshot::of(&self.graph, latest));
         let deployment = Deployment {
             vertices: starting.clone(),
             slots: slots.clone(),
@@ -174,6 +177,9 @@ impl Master {
         let cancel_earlier = Order::Cancel(earlier);
         vacated_workers.iter().for_each(|worker| self.workers.send(worker, cancel_earlier.clone()));
         self.limit(outside);
+        if let Some(snapshot) = snapshot {
+            self.share(Arc::new(snapshot));
+        }
         Ok(true)
     }
 
@@ -236,7 +242,7 @@ impl Master {
 
         let mut begun = 0;
         if let Some(make) = &vertex.enumerator {
-            let restored = items(segments, &vertex.uid, ENUMERATOR.0);
+            let restored = items(segments, &vertex.uid, ENUMERATOR.0).into_iter().next();
             let mut enumerator = self.create_enumerator(make, vertex.parallelism, restored).map_err(fail)?;
             let splits: Result<Vec<_>, _> =
                 items(segments, &vertex.uid, SPLITS.0).iter().map(|bytes| decode_split(bytes)).collect();

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use super::deploy::items;
 use super::{Master, MasterEvent, StopReason};
+use crate::channel::lock;
 use crate::checkpoint::savepoint;
 use crate::error::Error;
 use crate::executor::order::{Order, Report};
@@ -57,6 +58,8 @@ impl Master {
             }
         };
         if let Some(writing) = self.writing.take() {
+            // Ends the retries of a confirmation.
+            lock(&self.observed).is_stopping = true;
             writing.join();
         }
 
@@ -68,6 +71,7 @@ impl Master {
         let is_replaced = matches!(result, Ok(JobStatus::Suspended)) || self.storage.fenced().is_some();
         let is_leader = !is_replaced && self.drain_inbox(inbox);
         if is_leader && needs_sink_cleanup {
+            self.confirm_before_end();
             self.track_lost_commits(|master| master.conclude());
         }
         if is_leader && !self.kept.is_empty() {

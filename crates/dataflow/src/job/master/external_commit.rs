@@ -36,10 +36,10 @@ impl Master {
         &self,
         make: &EnumeratorFactory,
         parallelism: usize,
-        restored: Vec<Vec<u8>>,
+        restored: Option<Vec<u8>>,
     ) -> OperatorResult<Box<dyn SplitEnumerator>> {
         let make = make.clone();
-        let create = move || make(parallelism, restored.first().map(Vec::as_slice));
+        let create = move || make(parallelism, restored.as_deref());
         self.call_outside("enumerator", "the source's enumerator", create)
     }
 

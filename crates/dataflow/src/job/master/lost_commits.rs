@@ -81,7 +81,7 @@ impl Master {
         let retained = self.retained.clone();
         let kept = self.kept.clone();
         let pointer = Pointer { v: crate::checkpoint::manifest::VERSION, retained, kept };
-        if let Err(reason) = self.pointer.publish(&pointer) {
+        if let Err(reason) = self.pointer.publish(&pointer).and_then(|()| self.pointer.confirm()) {
             tracing::warn!("the checkpoints retained to recover lost rows may be deleted: {reason}");
         }
     }

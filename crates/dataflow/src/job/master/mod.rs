@@ -8,6 +8,7 @@
 
 mod adopt;
 mod checkpoints;
+mod confirmation;
 mod deploy;
 mod end;
 mod external_commit;
@@ -30,6 +31,7 @@ use self::requests::PendingRequests;
 use self::rescue::Rescue;
 use super::alignment::{AlignmentGroups, WatermarkLimits};
 use super::handover::Handover;
+use super::master_snapshot::MasterSnapshot;
 use super::trigger::{Reply, Trigger};
 use super::workers::{LeadershipLost, Workers};
 use super::{JobConfig, JobStatus, MasterSetup, ObservedJobState, StartMode};
@@ -101,6 +103,8 @@ struct PendingCheckpoint {
     started: Timestamp,
     /// The enumerators' snapshots.
     snapshots: Vec<(String, SnapshotFn)>,
+    /// A copy of the master's own state, for its successors.
+    own: MasterSnapshot,
     /// The state that the tasks have written.
     states: Vec<StateEntry>,
     finished: Vec<String>,
@@ -236,7 +240,14 @@ impl Master {
         let notices = Notices::new(listener.is_some().then(|| label(&*workers, &job)), listener);
 
         // A predecessor may have begun checkpoints that neither the pointer nor a worker knows of.
-        let stored = if matches!(begin, StartMode::Fresh) { 0 } else { storage.last_checkpoint_id()? };
+        let listed = if matches!(begin, StartMode::Fresh) { Ok(0) } else { storage.last_checkpoint_id() };
+        let stored = match listed {
+            Err(error) if handover.snapshot_for(&graph, begin).is_some() => {
+                tracing::warn!("continuing after the highest checkpoint id that the tasks know: {error}");
+                0
+            }
+            listed => listed?,
+        };
         let first = begin.highest_checkpoint().max(stored) + 1;
         let now = clock.steady_ms();
         let regions = graph.regions();
@@ -309,8 +320,9 @@ impl Master {
         self.warn_of_stale_revisions(&newer);
         let stop = self.coordinate(Event::Suspended);
         let stop = stop.or_else(|| self.coordinate(Event::Reconfigured(newer)));
+        let snapshot = self.handover.snapshot_for(&self.graph, &begin);
         let stop = stop.or_else(|| match begin {
-            StartMode::Adopt { adoption, .. } => self.adopt(adoption),
+            StartMode::Adopt { adoption, .. } => self.adopt(adoption, snapshot),
             StartMode::Fresh | StartMode::Restore(_) => None,
         });
         stop.or_else(|| self.start_due_regions())
@@ -496,12 +508,19 @@ impl Master {
     /// Sends an order to all workers that have or had tasks. A worker must learn that a checkpoint has
     /// completed before it learns that a later one was aborted.
     fn broadcast(&mut self, order: &Order) {
-        let mut workers: Vec<&WorkerId> = self.tasks.values().map(|task| &task.worker).collect();
-        workers.sort();
-        workers.dedup();
-        for worker in workers {
+        for worker in hosts(&self.tasks) {
             self.workers.send(worker, order.clone());
         }
+    }
+
+    /// Leaves the master's part of a confirmed checkpoint for its successors.
+    fn share(&mut self, snapshot: Arc<MasterSnapshot>) {
+        if snapshot.is_sendable() {
+            for worker in hosts(&self.tasks) {
+                self.workers.send_snapshot(worker, &snapshot);
+            }
+        }
+        self.handover.record_snapshot(snapshot);
     }
 
     /// Whether a task belongs to the current attempt of a running region. Its vertex may not exist in this
@@ -599,6 +618,11 @@ impl Master {
             (self.on_status)(status);
         }
     }
+}
+
+/// The workers that have or had tasks.
+fn hosts(tasks: &HashMap<Subtask, Task>) -> BTreeSet<&WorkerId> {
+    tasks.values().map(|task| &task.worker).collect()
 }
 
 /// The name of a job in the log.

@@ -53,11 +53,15 @@ impl Master {
         if std::mem::take(&mut self.rescue.is_active) { self.check_all_finished() } else { None }
     }
 
-    /// Checks that a restart could restore the latest checkpoint, if there is one.
+    /// Checks that a restart could restore and commit the latest checkpoint, if there is one.
     fn check_restore_point(&mut self) -> Result<(), String> {
         let Some(latest) = self.latest.filter(|_| self.storage.is_durable()) else { return Ok(()) };
         let storage = self.storage.clone();
-        let check = move || storage.check_readable(latest).map_err(|error| error.to_string());
+        let pointer = self.pointer.clone();
+        let check = move || {
+            storage.check_readable(latest).map_err(|error| error.to_string())?;
+            pointer.confirm()
+        };
         if !self.has_threads {
             return check();
         }

@@ -1,0 +1,119 @@
+//! Completes a written checkpoint: publishes the pointer, and [confirms](CheckpointStore::confirm) it.
+//!
+//! A cluster's pointer is in ZooKeeper, which may be restored from a backup. The job then resumes from its newest
+//! confirmed checkpoint, and would repeat any later output. A published checkpoint cannot be aborted any more, so
+//! one whose confirmation fails stays the restore point, but counts as failed. A later checkpoint commits its output.
+//!
+//! Invariant: a running job neither commits a checkpoint nor deletes its predecessor before it is confirmed.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use super::checkpoints::WriteOutcome;
+use super::lost_commits::min_retained;
+use super::{Master, StopReason};
+use crate::channel::lock;
+use crate::checkpoint::cleaner::CheckpointCleaner;
+use crate::checkpoint::coordinator::Event;
+use crate::checkpoint::manifest::{Manifest, VERSION};
+use crate::checkpoint::storage::{CheckpointStore, Pointer};
+use crate::element::CheckpointId;
+use crate::error::Error;
+use crate::executor::order::Order;
+use crate::job::ObservedJobState;
+use crate::notice::Notices;
+
+/// The delay between attempts to confirm a job's last checkpoint.
+const CONFIRM_RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// What the thread that writes a checkpoint needs to complete it.
+pub(super) struct Completion {
+    pointer: Arc<dyn CheckpointStore>,
+    cleaner: Arc<CheckpointCleaner>,
+    retained: Vec<CheckpointId>,
+    kept: Vec<CheckpointId>,
+    num_retained: usize,
+    observed: Arc<Mutex<ObservedJobState>>,
+    notices: Notices,
+}
+
+impl Completion {
+    /// Adds the checkpoint of `manifest` to the pointer. Schedules the deletion of those beyond the retention
+    /// limit, except the `kept` ones.
+    pub(super) fn complete(
+        &self,
+        manifest: &Manifest,
+        bytes: u64,
+        needs_full: bool,
+    ) -> Result<WriteOutcome, Error> {
+        let checkpoint = manifest.checkpoint;
+        let mut all = self.retained.clone();
+        all.push(checkpoint);
+        debug_assert!(all.is_sorted_by(|earlier, later| earlier < later), "the pointer goes back: {all:?}");
+        let (expired, retained) = all.split_at(all.len().saturating_sub(self.num_retained));
+
+        let latest = Pointer { v: VERSION, retained: retained.to_vec(), kept: self.kept.clone() };
+        self.pointer.publish(&latest).map_err(|reason| Error::CheckpointWrite {
+            checkpoint,
+            location: "pointer".into(),
+            reason,
+        })?;
+        let confirmed = if manifest.kind.ends_job() { self.confirm_last() } else { self.pointer.confirm() };
+        if let Err(reason) = confirmed {
+            return Ok(WriteOutcome::Unconfirmed { retained: all, reason });
+        }
+
+        let expired = expired.iter().copied().filter(|old| !self.kept.contains(old)).collect();
+        self.cleaner.expire(expired, retained.iter().chain(&self.kept).copied().collect());
+        Ok(WriteOutcome::Checkpoint { bytes, retained: latest.retained, needs_full })
+    }
+
+    /// Confirms a checkpoint that has no successor. Retries until the master stops.
+    fn confirm_last(&self) -> Result<(), String> {
+        loop {
+            match self.pointer.confirm() {
+                Err(reason) if !lock(&self.observed).is_stopping => {
+                    self.notices.warn(format_args!("the job waits to commit its last checkpoint: {reason}"));
+                    std::thread::sleep(CONFIRM_RETRY_DELAY);
+                }
+                result => return result,
+            }
+        }
+    }
+}
+
+impl Master {
+    pub(super) fn completion(&self) -> Completion {
+        Completion {
+            pointer: self.pointer.clone(),
+            cleaner: self.cleaner.clone(),
+            retained: self.retained.clone(),
+            kept: self.kept.clone(),
+            num_retained: self.config.num_retained.max(min_retained(&self.graph)),
+            observed: self.observed.clone(),
+            notices: self.notices.clone(),
+        }
+    }
+
+    /// Fails a checkpoint that the pointer names. Unlike those of an aborted one, its files must stay.
+    pub(super) fn on_unconfirmed(&mut self, checkpoint: CheckpointId, reason: String) -> Option<StopReason> {
+        self.pending = None;
+        self.broadcast(&Order::Kept(checkpoint));
+        self.coordinate(Event::WriteFailed(checkpoint, reason))
+    }
+
+    /// Confirms the latest checkpoint, whose output a restore commits. If that fails, the job waits as it does for
+    /// an unreadable checkpoint.
+    pub(super) fn confirm_before_restore(&self, latest: CheckpointId) -> Result<(), Error> {
+        let location = self.storage.path_of(latest);
+        self.pointer.confirm().map_err(|reason| Error::CheckpointRead { location, reason })
+    }
+
+    /// Confirms the latest checkpoint of a job that ends. Its sinks are cleaned up in any case, because their open
+    /// transactions would block other systems.
+    pub(super) fn confirm_before_end(&self) {
+        if let Err(reason) = self.pointer.confirm() {
+            tracing::warn!("only ZooKeeper records that the job's latest checkpoint is complete: {reason}");
+        }
+    }
+}
