@@ -5,12 +5,14 @@ import json
 import os
 import shutil
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from harness.checks import until
 from processes import Cluster
+from server import free_port
 
 # Enough keys for incremental checkpoints. Only the non-negative ones reach the sink.
 BALLAST_KEYS = 20_000
@@ -82,6 +84,10 @@ class Site(Cluster):
     def newest(self):
         return self.lineage / f"chk-{self.newest_checkpoint()}"
 
+    def revision(self):
+        """The revision of the configuration document in the newest checkpoint."""
+        return json.loads((self.newest() / "_metadata").read_text().splitlines()[0])["config"]["limits"]["revision"]
+
     def savepoint(self):
         self.command("savepoint", self.id, self.root / "rescue")
         [path] = self.root.glob("rescue/*")
@@ -115,6 +121,18 @@ class Site(Cluster):
         self.run("--from-savepoint", source)
         self.advance()
 
+    def block_markers(self):
+        """Puts directories in the place of the next completion markers, and returns them."""
+        newest = self.newest_checkpoint()
+        obstacles = [self.lineage / f"chk-{newest + n}/_completed" for n in range(1, 60)]
+        for obstacle in obstacles:
+            obstacle.mkdir(parents=True)
+        return obstacles
+
+    def fail_over(self):
+        self.kill("jm0")
+        self.start("jm0")
+
     def lose_checkpoint_disk(self):
         """Replaces the directory with a file, and lets checkpoints of new rows fail."""
         (self.root / "checkpoints").rename(self.root / "lost")
@@ -122,6 +140,26 @@ class Site(Cluster):
         for _ in range(4):
             self.feed()
             assert self.attempt("checkpoint", self.id).returncode != 0
+
+
+class StandaloneSite(Site):
+    """The same job in one `standalone` process."""
+
+    def __init__(self, binary, directory):
+        super().__init__(binary, directory)
+        self.data = self.root / "data"
+        self.zookeeper_port = free_port()
+
+    def start_all(self):
+        (self.root / "conf.yaml").write_text(f"rest.port: {self.rest['jm0']}\njobmanager.rpc.port: {self.rpc['jm0']}\n")
+        command = [self.binary, "standalone", "--data-dir", self.data, "--zookeeper-port", str(self.zookeeper_port)]
+        with open(self.root / "logs/standalone.log", "a") as log:
+            environment = os.environ | {"STREAMKEEPER_CONF": str(self.root / "conf.yaml")}
+            self.running["standalone"] = subprocess.Popen(command, stdout=log, stderr=log, env=environment)
+        until("the TaskManager registers", lambda: (self.ask("/overview") or {}).get("taskmanagers"))
+
+    def newest(self):
+        return max(self.data.rglob("_completed"), key=lambda marker: int(marker.parent.name.removeprefix("chk-"))).parent
 
 
 @pytest.fixture
@@ -184,6 +222,102 @@ def test_job_that_ended_after_the_backup_waits(site):
     site.replace_waiting_job("the job ended", site.lineage)
 
 
+@pytest.mark.nightly
+def test_job_that_was_submitted_after_the_backup_is_resubmitted(site):
+    site.back_up()
+    site.run_until_incremental()
+    site.restore()
+    assert site.id not in site.command("list")
+    site.run("--from-savepoint", site.lineage)
+    site.advance()
+
+
+@pytest.mark.nightly
+def test_job_that_was_rescaled_after_the_backup_is_rescaled_again(site):
+    def parallelism():
+        return max(vertex["parallelism"] for vertex in site.wait_running(site.id)[0]["vertices"])
+
+    site.run_until_incremental()
+    site.back_up()
+    site.command("rescale", site.id, "-p", 2)
+    site.advance()
+    site.restore()
+    site.advance()
+    assert parallelism() == 1
+    site.command("rescale", site.id, "-p", 2)
+    site.advance()
+    assert parallelism() == 2
+
+
+@pytest.mark.nightly
+def test_job_keeps_a_newer_configuration_until_the_restored_document_overtakes_it(site):
+    def set_minimum(minimum):
+        site.command("config", "set", "limits", f"min={minimum}")
+
+    site.script.write_text(site.script.read_text().replace("n >= 0", "n >= CAST(CONFIG('limits', 'min') AS INT)"))
+    set_minimum(10**6)
+    site.run()
+    site.wait_running(site.id)
+    site.back_up()
+    set_minimum(10**5)
+    set_minimum(0)
+    until("the job has the revision", lambda: site.command("checkpoint", site.id) and site.revision() == 3)
+    site.advance()
+    site.advance()
+
+    site.restore()
+    site.advance()
+    for _ in range(3):
+        assert site.revision() == 3
+        set_minimum(0)
+    until("the job has the revision", lambda: site.command("checkpoint", site.id) and site.revision() == 4)
+    site.advance()
+
+
+@pytest.mark.nightly
+def test_dropped_table_and_changed_document_are_traced_and_restored(site):
+    create = "CREATE TABLE orders (n INT) WITH ('connector' = 'datagen')"
+    site.script.write_text(site.script.read_text().replace("n >= 0", "n >= CAST(CONFIG('limits', 'min') AS INT)"))
+    site.command("config", "set", "limits", "min=0")
+    site.run_until_incremental()
+
+    address = f"127.0.0.1:{site.rest['jm0']}"
+    site.command("sql", "-m", address, "-e", f"{create}; DROP TABLE orders")
+    assert "orders" in site.command("events")
+    site.command("sql", "-m", address, "-e", create)
+
+    site.command("config", "set", "limits", "min=1000000")
+    assert len(site.command("config", "history", "limits", "--json").splitlines()) == 2
+    site.command("config", "rollback", "limits", 1)
+    until("the job has the revision", lambda: site.command("checkpoint", site.id) and site.revision() == 3)
+    site.advance()
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("method", ["copy", "backup"])
+def test_standalone_resumes_from(binary, directory, method):
+    site = StandaloneSite(binary, directory)
+    data = site.root / "data"
+    try:
+        site.start_all()
+        site.run_until_incremental()
+        if method == "copy":
+            site.stop_all()
+            shutil.copytree(data, site.root / "copy")
+            shutil.rmtree(data)
+            site.data = site.root / "copy"
+        else:
+            site.command("zk", "backup", "--data-dir", data / "zookeeper", site.root / "backup")
+            site.advance()
+            site.stop_all()
+            shutil.rmtree(data / "zookeeper")
+            site.command("zk", "restore", "--data-dir", data / "zookeeper", site.root / "backup")
+        site.start_all()
+        site.advance()
+    finally:
+        site.stop_all()
+
+
 def test_newer_checkpoints_without_markers_are_not_collected(site):
     site.run_until_incremental()
     site.back_up()
@@ -236,6 +370,80 @@ def test_running_job_survives_lost_files_and_a_replaced_disk_and_moves_to_anothe
     savepoint = site.savepoint()
     site.cancel()
     site.run("--from-savepoint", savepoint, "--set", f"execution.checkpointing.dir={site.root}/other")
+    site.advance()
+
+
+@pytest.mark.nightly
+def test_new_leader_adopts_the_tasks_while_the_checkpoint_disk_is_lost(site):
+    site.run_until_incremental()
+    site.lose_checkpoint_disk()
+    site.fail_over()
+    site.wait_running(site.id)
+    savepoint = site.savepoint()
+    assert (savepoint / "_metadata").exists()
+
+    (site.root / "checkpoints").unlink()
+    site.advance()
+    assert site.shown("restarts") == 0
+
+    # The checkpoint on the new disk is sufficient by itself.
+    site.kill("tm0")
+    site.start("tm0")
+    until("the job restarts", lambda: site.shown("restarts"))
+    site.advance()
+
+
+@pytest.mark.nightly
+def test_output_is_not_committed_without_a_completion_marker(site):
+    site.run_until_incremental("--set", "execution.checkpointing.num-retained=10")
+    site.back_up()
+    site.advance()
+    committed = site.output()
+
+    obstacles = site.block_markers()
+    for _ in range(2):
+        site.feed()
+        until("output is pending", lambda: site.command("savepoint", site.id) and list(site.root.glob("out/.part*")))
+        assert "completion marker" in site.attempt("checkpoint", site.id).stderr
+    assert site.output() == committed and site.shown("restarts") == 0
+
+    site.stop_all()
+    for obstacle in obstacles:
+        shutil.rmtree(obstacle, ignore_errors=True)
+    site.restore()
+    site.advance()
+
+
+@pytest.mark.nightly
+def test_stop_waits_for_its_completion_marker(site):
+    site.run_until_incremental()
+    obstacles = site.block_markers()
+    with ThreadPoolExecutor() as executor:
+        stop = executor.submit(site.command, "stop", site.id, "--json")
+        until("the job waits", lambda: "waits to commit its last checkpoint" in str(site.job(site.id)))
+        assert not stop.done()
+        for obstacle in obstacles:
+            # The marker may be written as soon as its path is free.
+            obstacle.rmdir()
+        location = json.loads(stop.result())["location"]
+    site.run("--from-savepoint", location)
+    site.advance()
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("command", ["savepoint", "stop"])
+def test_command_survives_a_leader_failover(site, command):
+    site.run_until_incremental()
+    site.freeze("tm0")
+    with ThreadPoolExecutor() as executor:
+        request = executor.submit(site.command, command, site.id, "--json")
+        until("the savepoint begins", lambda: site.ask(f"/jobs/{site.id}/checkpoints", timeout=30)["counts"]["in_progress"])
+        site.fail_over()
+        site.thaw("tm0")
+        location = json.loads(request.result())["location"]
+    if command == "savepoint":
+        site.cancel()
+    site.run("--from-savepoint", location)
     site.advance()
 
 

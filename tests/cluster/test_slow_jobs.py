@@ -42,10 +42,20 @@ def expect_commits(job, when):
     assert before + added < ROWS, "the backlog has run out"
 
 
+def expect_unaligned_checkpoints(job):
+    config = job.request("/checkpoints/config")
+    assert (config["unaligned_checkpoints"], config["aligned_checkpoint_timeout"]) == (True, 500)
+    latest = job.request("/checkpoints")["latest"]["completed"]
+    assert latest["checkpoint_type"] == "UNALIGNED_CHECKPOINT"
+    tasks = job.request(f"/checkpoints/details/{latest['id']}")["tasks"]
+    assert sum(task["persisted_data"] for task in tasks.values()) == latest["persisted_data"] > 0
+
+
 @jobs(in_short_round="join")
 def test_rows_are_exact_through_a_rescale_a_drain_and_a_kill(binary, workload):
     with run_on_cluster(binary, workload) as job:
         expect_commits(job, "at the start")
+        expect_unaligned_checkpoints(job)
         print(f"the rescale takes {job.rescale(PARALLELISM + 1):.1f} s")
         expect_commits(job, "after the rescale")
         print(f"the drain takes {job.drain():.1f} s")
