@@ -11,6 +11,7 @@
 //! - [`row_store`]: row storage for one input; [`output`]: builds output batches
 //! - [`state`]: checkpointing of rows, and event times, including those of windows in local time
 //! - [`match_counts`]: hot keys in semi and anti joins; [`not_in`]: an index for NOT IN on nullable values
+//! - [`range`]: inequalities that can be indexed; [`range_trees`]: their index in the regular join
 //! - [`matching`]: matches retractions to stored rows; [`netting`]: cancels opposite changes
 //! - [`rekey`]: restores rows that were stored under other keys
 
@@ -26,6 +27,9 @@ mod matching;
 mod netting;
 mod not_in;
 mod output;
+#[doc(hidden)]
+pub mod range;
+mod range_trees;
 pub mod regular;
 mod rekey;
 pub(crate) mod row_store;
@@ -45,6 +49,8 @@ pub use matching::ChangeHandling;
 #[doc(hidden)]
 pub use netting::Netting;
 pub(crate) use output::{key_types, no_keys};
+#[doc(hidden)]
+pub use range_trees::IndexedRanges;
 pub use regular::RegularJoin;
 #[doc(hidden)]
 pub(crate) use rekey::STATES;

@@ -37,6 +37,7 @@ use super::match_counts::MatchCounts;
 use super::matching::ChangeHandling;
 use super::not_in::{NotInIndex, ValueHash, value_hashes};
 use super::output::{OUTPUT_ROWS, any_null, key_types, no_keys};
+use super::range_trees::{IndexedRanges, RangeQuery, RangeTrees};
 use super::rekey::StoredKeys;
 use super::row_store::{CapturedChunk, NO_ROW};
 use super::rules::{InputChanges, JoinChangelogRules, JoinMatches, PendingJoinOutput, UpdateMatches};
@@ -69,6 +70,8 @@ pub struct RegularJoinState {
     /// The NOT IN index of each side. `None` while rows are spilled, and until the next batch after other
     /// changes.
     not_in: Option<[NotInIndex; 2]>,
+    /// The range index of each side. It is empty while rows of wide keys are spilled.
+    ranges: [RangeTrees; 2],
 }
 
 impl RegularJoin {
@@ -99,6 +102,7 @@ impl RegularJoin {
             counts: Vec::new(),
             not_in_columns: None,
             not_in: None,
+            ranges: Default::default(),
         })
     }
 
@@ -112,6 +116,14 @@ impl RegularJoin {
     /// these columns differ and are not NULL.
     pub fn with_not_in_columns(mut self, columns: Option<[usize; 2]>) -> Self {
         self.tiers.state.not_in_columns = columns;
+        self
+    }
+
+    /// Sets the inequalities by which the rows of each side are indexed. The join's condition must not be able to
+    /// fail, because the index changes which pairs it is evaluated for. The stored state is the same.
+    #[doc(hidden)]
+    pub fn with_range_indexes(mut self, ranges: [IndexedRanges; 2]) -> Self {
+        self.tiers.state.ranges = ranges.map(RangeTrees::new);
         self
     }
 
@@ -241,7 +253,7 @@ impl RegularJoinState {
             return Ok(Vec::new());
         };
         if self.wide.iter().any(|wide| wide.spilled.has(*key)) {
-            self.not_in = None;
+            self.drop_indexes();
             return Ok(Vec::new());
         }
         if self.not_in.is_none() {
@@ -251,6 +263,22 @@ impl RegularJoinState {
         value_hashes(changes.rows.column(columns[changes.input]))
     }
 
+    /// Prepares the other side's [range index](super::range_trees), and returns the query of each change. The
+    /// result is empty if the index is not used.
+    fn range_queries(&mut self, changes: &InputChanges) -> OperatorResult<Vec<RangeQuery>> {
+        if self.wide.iter().any(|wide| !wide.spilled.is_empty()) {
+            return Ok(Vec::new());
+        }
+        let other = 1 - changes.input;
+        self.ranges[other].prepare(&self.sides[other], changes)
+    }
+
+    /// Drops the indexes that only batches keep up to date.
+    fn drop_indexes(&mut self) {
+        self.not_in = None;
+        self.ranges.iter_mut().for_each(RangeTrees::clear);
+    }
+
     /// Finds the matches of the changes from row `first` on. It stops after about [`MATCH_CHUNK_ROWS`]
     /// matches, or before a row whose matches are spilled.
     fn find_matches(
@@ -258,6 +286,7 @@ impl RegularJoinState {
         input: usize,
         changes: &InputChanges,
         values: &[ValueHash],
+        queries: &[RangeQuery],
         first: usize,
     ) -> OperatorResult<JoinMatches> {
         let other = &self.sides[1 - input];
@@ -269,7 +298,11 @@ impl RegularJoinState {
             }
             if let (Some(indexes), Some(Some(value))) = (&self.not_in, values.get(row)) {
                 indexes[1 - input].candidates(*value, &mut matches.slots);
-            } else if *key != NO_GROUP {
+            } else if *key != NO_GROUP
+                && !queries
+                    .get(row)
+                    .is_some_and(|query| self.ranges[1 - input].candidates(*key, query, &mut matches.slots))
+            {
                 matches.slots.extend(other.of_key(*key));
             }
             matches.ends.push(matches.slots.len());
@@ -397,12 +430,14 @@ impl RegularJoinState {
         let input = changes.input;
         let mut pending = PendingJoinOutput::default();
         let values = self.not_in_values(changes)?;
+        let queries = self.range_queries(changes)?;
+        let entries = self.ranges[input].entries(&changes.rows)?;
         let mut row = 0;
         let mut update = UpdateMatches::default();
         while row < changes.keys.len() {
             // A semi or anti join can visit many partners without emitting.
             interrupt::check()?;
-            let matches = self.find_matches(input, changes, &values, row)?;
+            let matches = self.find_matches(input, changes, &values, &queries, row)?;
             if matches.ends.is_empty() {
                 self.join_wide(changes, row, &mut pending, out)?;
                 row += 1;
@@ -433,6 +468,11 @@ impl RegularJoinState {
                     (Some(indexes), Some(slot), _) => indexes[input].remove(slot),
                     (Some(indexes), None, slot) => indexes[input].insert(slot, values[row]),
                 }
+                match (entries.get(row), retracted, changes.slots[row]) {
+                    (None, ..) | (_, None, NO_ROW) => {}
+                    (Some(_), Some(slot), _) => self.ranges[input].remove(change.key, slot),
+                    (Some(entry), None, slot) => self.ranges[input].insert(change.key, slot, *entry),
+                }
                 start = *end;
                 row += 1;
                 if pending.len() >= OUTPUT_ROWS {
@@ -449,7 +489,7 @@ impl RegularJoinState {
     }
 
     fn clear_key(&mut self, side: usize, key: u32) {
-        self.not_in = None;
+        self.drop_indexes();
         self.sides[side].clear_key(key);
         self.wide[side].spilled.forget(key);
         self.reset_counts(&[key]);
@@ -483,7 +523,8 @@ impl KeyedLogic for RegularJoinState {
 
     fn clear(&mut self) -> OperatorResult<()> {
         self.keys = GroupTable::new(&key_types(&self.sides[0].columns, &self.sides[0].keys))?;
-        (self.wide, self.counts, self.not_in) = Default::default();
+        (self.wide, self.counts) = Default::default();
+        self.drop_indexes();
         self.sides.iter_mut().try_for_each(KeyedRows::clear)
     }
 
@@ -514,6 +555,7 @@ impl KeyedLogic for RegularJoinState {
         self.keys.bytes(more)
             + counts
             + indexes
+            + self.ranges.iter().map(RangeTrees::bytes).sum::<usize>()
             + self.sides.iter().map(KeyedRows::bytes).sum::<usize>()
             + wide_bytes
     }
@@ -550,7 +592,7 @@ impl KeyedLogic for RegularJoinState {
             return Ok(false);
         }
 
-        self.not_in = None;
+        self.drop_indexes();
         self.reset_counts(&candidates[0].0);
         for ((wide, side), (keys, _)) in self.wide.iter_mut().zip(&mut self.sides).zip(candidates) {
             wide.spilled.prepare(&budget);
@@ -568,7 +610,7 @@ impl KeyedLogic for RegularJoinState {
     }
 
     fn add(&mut self, state: usize, rows: RecordBatch) -> OperatorResult<()> {
-        self.not_in = None;
+        self.drop_indexes();
         let keys = self.keys_of(state, &rows)?;
         self.reset_counts(&keys);
         self.sides[state].restore(rows, |row| keys[row]).map(drop)
@@ -614,7 +656,7 @@ impl KeyedLogic for RegularJoinState {
             let has_expired = self.sides[state].expire(key, cutoff);
             let is_wide = self.wide[state].spilled.has(key);
             if has_expired || is_wide {
-                self.not_in = None;
+                self.drop_indexes();
                 self.reset_counts(&[key]);
             }
             if is_wide {
@@ -630,7 +672,7 @@ impl KeyedLogic for RegularJoinState {
     }
 
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
-        self.not_in = None;
+        self.drop_indexes();
         keys.apply(&mut self.counts);
         self.wide.iter_mut().for_each(|wide| wide.spilled.renumber(keys));
         self.sides.iter_mut().try_for_each(|side| side.renumber(keys))

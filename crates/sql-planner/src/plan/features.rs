@@ -73,6 +73,7 @@ features! {
     SourcePredicates since 3 as "source-predicates": "pushdown of IN, OR and other predicates into sources",
 
     BatchHashJoin since 3 as "hash-join": "hash joins of bounded inputs, which store only one input",
+    JoinRangeIndex since 3 as "range-index": "indexes for the inequalities of streaming joins",
 
     LocalAggregation since 3 as "local-aggregation": "partial aggregation before a shuffle",
     AutomaticMiniBatch since 3 as "mini-batch": "mini-batch where intermediate changes cannot be seen",

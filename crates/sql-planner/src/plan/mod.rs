@@ -17,6 +17,8 @@ pub mod features;
 #[doc(hidden)]
 pub mod hash_join;
 pub mod join;
+#[doc(hidden)]
+pub mod join_indexes;
 pub mod join_keys;
 pub mod keys;
 pub mod replay;

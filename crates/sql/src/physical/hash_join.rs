@@ -2,7 +2,7 @@
 //!
 //! Invariant: the layout of the join's state depends on the plan alone, so it can be restored at any parallelism.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 
 use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph};
 
@@ -12,11 +12,8 @@ use super::join_keys::KeyedJoin;
 use super::node::BatchNode;
 use super::stream::{ChainHead, HashPartitioning, Stream};
 use crate::error::{ErrorKind, SqlError};
-use crate::expr::ScalarExpr;
-use crate::operators::join::hash::{
-    BUILD_STATE, HashJoin, HashJoinSpec, NotInOperands, RangeBound, RangeCondition,
-};
-use crate::plan::hash_join::{BoundedValue, ValueBound, hash_join_strategy, is_hash_join};
+use crate::operators::join::hash::{BUILD_STATE, HashJoin, HashJoinSpec, NotInOperands};
+use crate::plan::hash_join::hash_join_strategy;
 use crate::plan::join::classify;
 use crate::plan::join_keys::nested_loop_advice;
 use crate::plan::spec::JoinSide;
@@ -27,8 +24,6 @@ use crate::plan::{BuildSide, Node, Plan};
 pub(super) struct HashJoins {
     /// The build side of each join, by uid.
     build_sides: HashMap<String, BuildSide>,
-    /// The columns that the only consumer of a join reads, by the digest of the join.
-    read_columns: HashMap<String, BTreeSet<usize>>,
 }
 
 impl HashJoins {
@@ -55,20 +50,6 @@ fn input_index(side: JoinSide) -> usize {
 }
 
 impl Builder<'_> {
-    /// If `plan` is a Calc and the only consumer of a hash join, lets the join omit the columns that it ignores.
-    pub(super) fn limit_join_output(&mut self, plan: &Plan) {
-        let Node::Calc { input, filter, projection } = &plan.node else { return };
-        if !is_hash_join(input) {
-            return;
-        }
-
-        let digest = digest(input);
-        if self.is_used_once(&digest) {
-            let columns = projection.iter().chain(filter).flat_map(ScalarExpr::columns).collect();
-            self.hash_joins.read_columns.insert(digest, columns);
-        }
-    }
-
     pub(super) fn hash_join(&mut self, plan: &Plan) -> Result<Stream, SqlError> {
         let (Node::Join { left, right, kind, .. }, Some(join), Some(strategy)) =
             (&plan.node, classify(plan), hash_join_strategy(plan))
@@ -87,7 +68,7 @@ impl Builder<'_> {
             }
         };
 
-        let read_columns = self.hash_joins.read_columns.remove(&digest(plan));
+        let read_columns = self.read_join_columns.get(&digest(plan));
         let is_read = |position: usize| read_columns.as_ref().is_none_or(|read| read.contains(&position));
         let output_columns = keyed.visible_columns.iter().enumerate();
         let mut spec = HashJoinSpec {
@@ -98,11 +79,7 @@ impl Builder<'_> {
                 .map(|(position, column)| is_read(position).then_some(*column))
                 .collect(),
             not_in: None,
-            ranges: strategy
-                .ranges
-                .iter()
-                .map(|range| self.range_condition(range))
-                .collect::<Result<_, _>>()?,
+            ranges: self.range_conditions(&strategy.ranges)?,
         };
         spec.join.output = crate::plan::fields(&plan.schema);
         if let Some([build, probe]) = &strategy.not_in {
@@ -118,18 +95,6 @@ impl Builder<'_> {
 
         let partitioning = [keyed.spec.left_keys, keyed.spec.right_keys].map(HashPartitioning);
         Ok(self.connect(streams.into_iter().zip(partitioning).collect(), node))
-    }
-
-    fn range_condition(&self, range: &BoundedValue) -> Result<RangeCondition, SqlError> {
-        let mut bounds = Vec::new();
-        for ValueBound { limit, is_upper, is_strict } in &range.bounds {
-            bounds.push(RangeBound {
-                limit: self.compile(limit)?,
-                is_upper: *is_upper,
-                is_strict: *is_strict,
-            });
-        }
-        Ok(RangeCondition { value: self.compile(&range.value)?, bounds })
     }
 
     /// Runs the join beside each subtask of its probe input, and sends all build rows to each.

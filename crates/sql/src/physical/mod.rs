@@ -16,6 +16,7 @@ mod hash_join;
 mod hazards;
 mod in_order;
 mod join_changes;
+mod join_indexes;
 mod join_keys;
 mod live_config;
 mod match_recognize;
@@ -426,6 +427,8 @@ pub(crate) struct Builder<'a> {
     current_sink_name: String,
     join_consumers: join_changes::JoinConsumers,
     hash_joins: hash_join::HashJoins,
+    /// The columns that the only consumer of a join reads, by the digest of the join.
+    read_join_columns: HashMap<String, BTreeSet<usize>>,
     merging: MergingOperators,
     table_reads: materialized::TableReads,
     write_ahead: write_ahead::WriteAheadSinks,
@@ -474,6 +477,7 @@ impl<'a> Builder<'a> {
             current_sink_name: String::new(),
             join_consumers: join_changes::JoinConsumers::default(),
             hash_joins: hash_join::HashJoins::default(),
+            read_join_columns: HashMap::new(),
             merging: MergingOperators {
                 has_idle_timeout: config.idle_timeout.is_some(),
                 ..MergingOperators::default()

@@ -49,7 +49,7 @@ type BoxedOperator = Box<dyn SqlOperator>;
 impl Builder<'_> {
     pub(super) fn operator(&mut self, plan: &Plan, need_before: bool) -> Result<Stream, SqlError> {
         let changes = changelog::is_changelog(plan);
-        self.limit_join_output(plan);
+        self.note_read_join_columns(plan);
         match &plan.node {
             Node::Scan { table, columns } => self.source(plan, table, columns),
             Node::Values { rows } => self.values(plan, rows),
@@ -338,8 +338,11 @@ impl Builder<'_> {
                 };
                 let ttl = ttl.map(|hint| self.config.ttl(hint));
                 let handling = self.change_handling(plan);
+                let ranges = self.range_indexes(plan, &handling)?;
                 self.node(plan, "Join", move || {
-                    let join = RegularJoin::new(spec.clone()).with_not_in_columns(not_in);
+                    let join = RegularJoin::new(spec.clone())
+                        .with_not_in_columns(not_in)
+                        .with_range_indexes(ranges.clone());
                     Box::new(
                         join.with_ttl(ttl).with_stored_keys(&keys).with_change_handling(handling.clone()),
                     )

@@ -27,6 +27,8 @@ const QUERIES: &[&str] = &[
     "SELECT a.id FROM t a JOIN t FOR SYSTEM_TIME AS OF a.p b ON b.few = 1 AND a.id = b.id + 1",
     "SELECT a.id FROM t a JOIN t b ON a.s = b.s OR (a.s IS NULL AND b.s IS NULL)",
     "SELECT a.id FROM t a JOIN t b ON (a.id = b.id AND a.few = 1) OR (b.id = a.id AND b.k > 9)",
+    "SELECT a.id FROM t a JOIN t b ON a.k BETWEEN b.id AND b.id + 1",
+    "SELECT a.id FROM t a LEFT JOIN updates b ON a.few = b.few AND a.id >= b.id AND a.id < b.id + 3",
     "SELECT id FROM t WHERE k IN (SELECT id FROM t)",
     "SELECT id FROM (SELECT id, id * 0.5 d FROM t) WHERE d NOT IN (SELECT id * 0.5 FROM t WHERE few = 1)",
     "SELECT few FROM t INTERSECT ALL SELECT few FROM t WHERE k > 9",

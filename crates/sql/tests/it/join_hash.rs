@@ -1,4 +1,4 @@
-//! Hash joins in whole jobs. The regular join is the oracle for their rows.
+//! Hash joins in whole jobs. The regular join, without its range index, is the oracle for their rows.
 
 use crate::join_support::Random;
 use crate::script_support::Scripts;
@@ -60,12 +60,14 @@ fn random_query(random: &mut Random) -> String {
 
 #[test]
 fn random_joins_have_the_rows_of_the_regular_join() {
-    for seed in streamkeeper_test_rounds::seeds(60, 3_000) {
+    for seed in streamkeeper_test_rounds::seeds(40, 3_000) {
         let mut scripts = with_random_tables(seed);
         let query = random_query(&mut Random(!seed));
-        let rows = scripts.rows(&format!("SET 'parallelism.default' = '{}'; {query}", 1 + seed % 3));
-        let expected = scripts.rows(&format!("SET 'table.optimizer.disabled-rules' = 'hash-join'; {query}"));
-        assert_eq!(rows, expected, "seed {seed}: {query}");
+        scripts.changes(&format!("SET 'parallelism.default' = '{}'", 1 + seed % 3));
+        let [hashed, indexed, expected] = ["", "hash-join", "all"]
+            .map(|rules| scripts.rows(&format!("SET 'table.optimizer.disabled-rules' = '{rules}'; {query}")));
+        assert_eq!(hashed, expected, "seed {seed}: {query}");
+        assert_eq!(indexed, expected, "seed {seed}: {query}");
     }
 }
 

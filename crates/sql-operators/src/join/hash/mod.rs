@@ -35,6 +35,7 @@ use self::checkpoint::StateOwner;
 use self::joiner::Joiner;
 use self::partitioned::PartitionedJoin;
 use self::table::BuildTable;
+use super::range::RangeCondition;
 use crate::account::{Footprint, SqlOperator};
 use crate::expr::ExprRef;
 use crate::spec::{JoinSide, JoinSpec};
@@ -64,26 +65,6 @@ pub struct NotInOperands {
     pub build: ExprRef,
     /// The value of a probe row.
     pub probe: ExprRef,
-}
-
-/// The bounds that a probe row sets for a number or time in the build rows.
-#[derive(Debug, Clone)]
-pub struct RangeCondition {
-    /// The value of a build row.
-    pub value: ExprRef,
-    /// At least one bound, in the unit and scale of `value`.
-    pub bounds: Vec<RangeBound>,
-}
-
-/// One bound of a [`RangeCondition`].
-#[derive(Debug, Clone)]
-pub struct RangeBound {
-    /// The bound of a probe row.
-    pub limit: ExprRef,
-    /// Whether it is an upper bound.
-    pub is_upper: bool,
-    /// Whether a value that equals the bound is out of range.
-    pub is_strict: bool,
 }
 
 /// The hash join operator.

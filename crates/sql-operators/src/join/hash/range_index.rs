@@ -5,79 +5,11 @@
 //!
 //! Invariant: no matching row is skipped. The join still evaluates its whole condition for the candidates.
 
-use arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
-use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Float32Type, Float64Type};
-use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::OperatorResult;
 
 use super::key_index::{KeyIndex, Span};
-use super::table::evaluate;
-use super::{RangeBound, RangeCondition};
-use crate::expr::ExprRef;
-use crate::integer_columns::widen;
-
-/// An integer that is ordered like the number or time that it stands for.
-pub(super) type Ordinal = i128;
-
-/// The ordinal of NULL, which satisfies no bound.
-const NULL: Ordinal = Ordinal::MIN;
-
-/// The lower bound that all values satisfy.
-pub(super) const LOWEST: Ordinal = NULL + 1;
-
-/// The ordinal of each row's value of `expr`.
-fn ordinals(expr: &ExprRef, batch: &RecordBatch) -> OperatorResult<Vec<Ordinal>> {
-    let column = evaluate(expr, batch)?;
-    let mut ordinals = ordinals_ignoring_nulls(&column)?;
-    if let Some(nulls) = column.nulls() {
-        (!nulls.inner()).set_indices().for_each(|row| ordinals[row] = NULL);
-    }
-    Ok(ordinals)
-}
-
-fn ordinals_ignoring_nulls(column: &ArrayRef) -> OperatorResult<Vec<Ordinal>> {
-    if let Some(values) = widen(column) {
-        return Ok(values.iter().map(|value| Ordinal::from(*value)).collect());
-    }
-
-    Ok(match column.data_type() {
-        ArrowType::Decimal128(..) => column.as_primitive::<Decimal128Type>().values().to_vec(),
-        ArrowType::Float32 => column
-            .as_primitive::<Float32Type>()
-            .values()
-            .iter()
-            .map(|value| float_ordinal(f64::from(*value)))
-            .collect(),
-        ArrowType::Float64 => {
-            column.as_primitive::<Float64Type>().values().iter().copied().map(float_ordinal).collect()
-        }
-        other => return Err(OperatorError::fatal(format!("a range index cannot order Arrow type {other}"))),
-    })
-}
-
-/// Both zeros are equal. NaN is the largest value, in case a comparison accepts it.
-fn float_ordinal(value: f64) -> Ordinal {
-    let magnitude = Ordinal::from(value.abs().to_bits());
-    if value.is_nan() {
-        Ordinal::from(u64::MAX)
-    } else if value < 0.0 {
-        -magnitude
-    } else {
-        magnitude
-    }
-}
-
-/// The inclusive lower bound that each probe row sets. An upper bound is negated, as the values must be too.
-fn lower_bounds(bound: &RangeBound, batch: &RecordBatch) -> OperatorResult<Vec<Ordinal>> {
-    let mut limits = ordinals(&bound.limit, batch)?;
-    for limit in &mut limits {
-        *limit = match *limit {
-            NULL => Ordinal::MAX,
-            limit if bound.is_upper => -limit + Ordinal::from(bound.is_strict),
-            limit => limit + Ordinal::from(bound.is_strict),
-        };
-    }
-    Ok(limits)
-}
+use crate::join::range::{NULL, Ordinal, RangeCondition, lower_bounds, ordinals};
 
 /// A segment tree that finds the next position whose value reaches a threshold.
 pub(super) struct MaxTree {
@@ -176,23 +108,4 @@ impl SortedValues {
         spans.retain(|span| !span.is_empty());
         Ok(())
     }
-}
-
-/// A tree in which the rows that satisfy the first bound of `range` reach their [`thresholds`].
-pub(super) fn bound_tree(
-    range: &RangeCondition,
-    build: &RecordBatch,
-    index: &KeyIndex,
-) -> OperatorResult<MaxTree> {
-    let values = ordinals(&range.value, build)?;
-    let is_negated = range.bounds[0].is_upper;
-    Ok(MaxTree::new(index.rows.iter().map(|row| match values[*row as usize] {
-        value if is_negated && value != NULL => -value,
-        value => value,
-    })))
-}
-
-/// The threshold of each probe row in the [`bound_tree`] of `range`.
-pub(super) fn thresholds(range: &RangeCondition, probe: &RecordBatch) -> OperatorResult<Vec<Ordinal>> {
-    lower_bounds(&range.bounds[0], probe)
 }

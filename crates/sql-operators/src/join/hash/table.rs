@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch};
+use arrow::array::{Array, AsArray, BooleanArray, RecordBatch};
 use arrow::compute::concat;
 use streamkeeper_dataflow::batch::{MAX_BATCH_BYTES, Rows};
 use streamkeeper_dataflow::operator::Output;
@@ -19,11 +19,10 @@ use streamkeeper_dataflow::{OperatorResult, interrupt};
 use super::buffer::RowBuffer;
 use super::joiner::{Joiner, SingleRows, SourceRows, new_batch};
 use super::key_index::{KeyIndex, Span};
-use super::range_index::{LOWEST, MaxTree, Ordinal, SortedValues, bound_tree, thresholds};
-use crate::calc::failed;
-use crate::expr::ExprRef;
+use super::range_index::{MaxTree, SortedValues};
 use crate::gather::NO_ROW;
 use crate::join::output::OUTPUT_ROWS;
+use crate::join::range::{LOWEST, MAX_SCANNED_ROWS, Ordinal, evaluate};
 use crate::keys::key_columns;
 
 /// A table of this size is built even if memory is short.
@@ -35,14 +34,6 @@ const MAX_TABLE_BYTES: usize = i32::MAX as usize;
 /// The estimated memory of the indexes, for each build row.
 const KEY_INDEX_BYTES: usize = 32;
 const RANGE_INDEX_BYTES: usize = 80;
-
-/// Spans up to this length are scanned faster than they are searched.
-const MAX_SCANNED_SPAN: usize = if cfg!(test) { 4 } else { 32 };
-
-/// Evaluates an expression for all rows.
-pub(super) fn evaluate(expr: &ExprRef, batch: &RecordBatch) -> OperatorResult<ArrayRef> {
-    expr.eval(batch).and_then(|value| value.into_array(batch.num_rows())).map_err(failed)
-}
 
 /// Pairs of a probe row and a build row.
 #[derive(Default)]
@@ -150,11 +141,13 @@ impl BuildTable {
         };
         let mut index = KeyIndex::new(&keys, row_count)?;
 
-        let has_long_spans = index.longest_span() > MAX_SCANNED_SPAN;
+        let has_long_spans = index.longest_span() > MAX_SCANNED_ROWS;
         let ranges = if has_long_spans { &spec.ranges[..] } else { &[] };
         let sorted_values =
             ranges.first().map(|range| SortedValues::new(range, &batch, &mut index)).transpose()?;
-        let mut tree = ranges.get(1).map(|range| bound_tree(range, &batch, &index)).transpose()?;
+        let reaches = ranges.get(1).map(|range| range.oriented_values(&batch)).transpose()?;
+        let mut tree =
+            reaches.map(|reaches| MaxTree::new(index.rows.iter().map(|row| reaches[*row as usize])));
 
         let mut matched = Vec::new();
         if joiner.build.stores_matches {
@@ -238,7 +231,7 @@ impl BuildTable {
         if let Some(values) = &self.sorted_values {
             values.narrow(&spec.ranges[0], batch, &mut spans)?;
             if let Some(range) = spec.ranges.get(1) {
-                tree_thresholds = thresholds(range, batch)?;
+                tree_thresholds = range.thresholds(batch)?;
             }
         }
 

@@ -12,6 +12,7 @@ use super::*;
 use crate::account::AccountedOperator;
 use crate::expr::{EvalContext, ScalarExpr, and_all, call, compile};
 use crate::harness::Harness;
+use crate::join::range::RangeBound;
 use crate::keys::HashKeys;
 use crate::spec::JoinKind;
 

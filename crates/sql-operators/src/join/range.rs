@@ -1,0 +1,119 @@
+//! The inequalities that a join can index, and the integers by which its indexes compare values.
+//!
+//! Invariant: a value that satisfies a bound has an ordinal within that bound's ordinal.
+
+use arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
+use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Float32Type, Float64Type};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use crate::calc::failed;
+use crate::expr::ExprRef;
+use crate::integer_columns::widen;
+
+/// Up to this many rows of a key are scanned faster than they are searched.
+pub(super) const MAX_SCANNED_ROWS: usize = if cfg!(test) { 4 } else { 32 };
+
+/// The bounds that a row of one input sets for a number or time in the indexed rows of the other.
+#[derive(Debug, Clone)]
+pub struct RangeCondition {
+    /// The value of an indexed row.
+    pub value: ExprRef,
+    /// At least one bound, in the unit and scale of `value`.
+    pub bounds: Vec<RangeBound>,
+}
+
+/// One bound of a [`RangeCondition`].
+#[derive(Debug, Clone)]
+pub struct RangeBound {
+    /// The bound that a row of the other input sets.
+    pub limit: ExprRef,
+    /// Whether it is an upper bound.
+    pub is_upper: bool,
+    /// Whether a value that equals the bound is out of range.
+    pub is_strict: bool,
+}
+
+impl RangeCondition {
+    /// The values of indexed rows, negated if necessary so that the first bound is a lower one.
+    pub(super) fn oriented_values(&self, rows: &RecordBatch) -> OperatorResult<Vec<Ordinal>> {
+        let mut values = ordinals(&self.value, rows)?;
+        if self.bounds[0].is_upper {
+            values.iter_mut().filter(|value| **value != NULL).for_each(|value| *value = -*value);
+        }
+        Ok(values)
+    }
+
+    /// The lower bound that each row of the other input sets for the [`Self::oriented_values`].
+    pub(super) fn thresholds(&self, rows: &RecordBatch) -> OperatorResult<Vec<Ordinal>> {
+        lower_bounds(&self.bounds[0], rows)
+    }
+}
+
+/// Evaluates an expression for all rows.
+pub(super) fn evaluate(expr: &ExprRef, batch: &RecordBatch) -> OperatorResult<ArrayRef> {
+    expr.eval(batch).and_then(|value| value.into_array(batch.num_rows())).map_err(failed)
+}
+
+/// An integer that is ordered like the number or time that it stands for.
+pub(super) type Ordinal = i128;
+
+/// The ordinal of NULL, which satisfies no bound.
+pub(super) const NULL: Ordinal = Ordinal::MIN;
+
+/// The lower bound that all values satisfy.
+pub(super) const LOWEST: Ordinal = NULL + 1;
+
+/// The ordinal of each row's value of `expr`.
+pub(super) fn ordinals(expr: &ExprRef, batch: &RecordBatch) -> OperatorResult<Vec<Ordinal>> {
+    let column = evaluate(expr, batch)?;
+    let mut ordinals = ordinals_ignoring_nulls(&column)?;
+    if let Some(nulls) = column.nulls() {
+        (!nulls.inner()).set_indices().for_each(|row| ordinals[row] = NULL);
+    }
+    Ok(ordinals)
+}
+
+fn ordinals_ignoring_nulls(column: &ArrayRef) -> OperatorResult<Vec<Ordinal>> {
+    if let Some(values) = widen(column) {
+        return Ok(values.iter().map(|value| Ordinal::from(*value)).collect());
+    }
+
+    Ok(match column.data_type() {
+        ArrowType::Decimal128(..) => column.as_primitive::<Decimal128Type>().values().to_vec(),
+        ArrowType::Float32 => column
+            .as_primitive::<Float32Type>()
+            .values()
+            .iter()
+            .map(|value| float_ordinal(f64::from(*value)))
+            .collect(),
+        ArrowType::Float64 => {
+            column.as_primitive::<Float64Type>().values().iter().copied().map(float_ordinal).collect()
+        }
+        other => return Err(OperatorError::fatal(format!("a range index cannot order Arrow type {other}"))),
+    })
+}
+
+/// Both zeros are equal. NaN is the largest value, in case a comparison accepts it.
+fn float_ordinal(value: f64) -> Ordinal {
+    let magnitude = Ordinal::from(value.abs().to_bits());
+    if value.is_nan() {
+        Ordinal::from(u64::MAX)
+    } else if value < 0.0 {
+        -magnitude
+    } else {
+        magnitude
+    }
+}
+
+/// The inclusive lower bound that each row sets. An upper bound is negated, as the values must be too.
+pub(super) fn lower_bounds(bound: &RangeBound, batch: &RecordBatch) -> OperatorResult<Vec<Ordinal>> {
+    let mut limits = ordinals(&bound.limit, batch)?;
+    for limit in &mut limits {
+        *limit = match *limit {
+            NULL => Ordinal::MAX,
+            limit if bound.is_upper => -limit + Ordinal::from(bound.is_strict),
+            limit => limit + Ordinal::from(bound.is_strict),
+        };
+    }
+    Ok(limits)
+}

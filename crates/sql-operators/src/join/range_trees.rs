@@ -1,0 +1,451 @@
+//! An index for the inequalities of a regular join, as in `ip BETWEEN lo AND hi` or `price > (SELECT AVG …)`.
+//!
+//! The rows of a key that has many of them form a treap, ordered by one value (`lo`). Each node also knows the
+//! maximum of a second value (`hi`) in its subtree, as in an interval tree.
+//!
+//! The index is a cache. It only narrows the candidates that the join's condition tests, it is in no checkpoint,
+//! and it is rebuilt from the stored rows after anything but a batch has changed them.
+
+use arrow::array::RecordBatch;
+use foldhash::HashMap;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::key_group::hash_i64;
+use streamkeeper_dataflow::spill::memory::vector_bytes;
+
+use super::keyed_rows::KeyedRows;
+use super::output::OUTPUT_ROWS;
+use super::range::{LOWEST, MAX_SCANNED_ROWS, Ordinal, RangeCondition, lower_bounds, ordinals};
+use super::row_store::NO_ROW;
+use super::rules::InputChanges;
+use crate::expr::subset::batch_of;
+use crate::keys::NO_GROUP;
+
+/// How a regular join indexes the rows of one input.
+#[doc(hidden)]
+#[derive(Debug, Clone, Default)]
+pub struct IndexedRanges {
+    /// The bounds that the other input sets. The first two are indexed.
+    pub ranges: Vec<RangeCondition>,
+    /// An update of the other input may skip the rows that match both its halves. This requires an inner join
+    /// with netting, whose condition is a single bound, and whose consumer ignores the other input's columns.
+    pub skips_unchanged_matches: bool,
+}
+
+/// The indexed values of a row.
+#[derive(Clone, Copy, Default)]
+pub(super) struct RangeEntry {
+    value: Ordinal,
+    /// The second value, [oriented](RangeCondition::oriented_values) so that it has a lower bound.
+    reach: Ordinal,
+}
+
+/// The inclusive bounds that a row of the other input sets.
+#[derive(Clone, Copy)]
+pub(super) struct RangeQuery {
+    low: Ordinal,
+    high: Ordinal,
+    min_reach: Ordinal,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Node {
+    entry: RangeEntry,
+    max_reach: Ordinal,
+    arrival: u64,
+    left: u32,
+    right: u32,
+}
+
+/// The rows of one side's large keys, by value.
+#[derive(Default)]
+pub(super) struct RangeTrees {
+    spec: IndexedRanges,
+    /// The root of each indexed key.
+    roots: HashMap<u32, u32>,
+    /// The node of each indexed row, by slot.
+    nodes: Vec<Node>,
+    arrivals: u64,
+}
+
+impl RangeTrees {
+    pub(super) fn new(spec: IndexedRanges) -> Self {
+        Self { spec, ..Self::default() }
+    }
+
+    /// Drops all trees.
+    pub(super) fn clear(&mut self) {
+        if !self.nodes.is_empty() {
+            *self = Self::new(std::mem::take(&mut self.spec));
+        }
+    }
+
+    /// The approximate memory of the index, in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        self.roots.capacity() * size_of::<(u32, u32)>() + vector_bytes(&self.nodes, self.nodes.len())
+    }
+
+    /// Indexes the large keys of `side` that the other input's `changes` have, and returns a query for each change.
+    /// The result is empty if no key is indexed.
+    pub(super) fn prepare(
+        &mut self,
+        side: &KeyedRows,
+        changes: &InputChanges,
+    ) -> OperatorResult<Vec<RangeQuery>> {
+        if self.spec.ranges.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        for key in changes.keys.chunk_by(PartialEq::eq).map(|run| run[0]).filter(|key| *key != NO_GROUP) {
+            if !self.roots.contains_key(&key) && side.of_key(key).nth(MAX_SCANNED_ROWS).is_some() {
+                self.index_key(side, key)?;
+            }
+        }
+        if self.roots.is_empty() { Ok(Vec::new()) } else { self.queries(changes) }
+    }
+
+    fn index_key(&mut self, side: &KeyedRows, key: u32) -> OperatorResult<()> {
+        let is_read = |column: &usize| {
+            self.spec
+                .ranges
+                .iter()
+                .any(|range| range.value.columns().is_none_or(|read| read.contains(column)))
+        };
+        let read: Vec<usize> = (0..side.columns.len()).filter(is_read).collect();
+
+        self.roots.insert(key, NO_ROW);
+        for slots in side.of_key(key).collect::<Vec<_>>().chunks(OUTPUT_ROWS) {
+            let mut columns = vec![None; side.columns.len()];
+            for (at, column) in read.iter().zip(side.rows.gather_columns(&read, slots)?) {
+                columns[*at] = Some(column);
+            }
+            for (slot, entry) in slots.iter().zip(self.entries(&batch_of(columns, slots.len())?)?) {
+                self.insert(key, *slot, entry);
+            }
+        }
+        Ok(())
+    }
+
+    /// The entry of each of the side's own `rows`. The result is empty if no key is indexed.
+    pub(super) fn entries(&self, rows: &RecordBatch) -> OperatorResult<Vec<RangeEntry>> {
+        if self.roots.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let values = ordinals(&self.spec.ranges[0].value, rows)?;
+        let mut entries: Vec<_> = values.into_iter().map(|value| RangeEntry { value, reach: 0 }).collect();
+        if let Some(range) = self.spec.ranges.get(1) {
+            entries
+                .iter_mut()
+                .zip(range.oriented_values(rows)?)
+                .for_each(|(entry, reach)| entry.reach = reach);
+        }
+        Ok(entries)
+    }
+
+    fn queries(&self, changes: &InputChanges) -> OperatorResult<Vec<RangeQuery>> {
+        let rows = &changes.rows;
+        let bounds = &self.spec.ranges[0].bounds;
+        let mut queries =
+            vec![RangeQuery { low: LOWEST, high: Ordinal::MAX, min_reach: LOWEST }; rows.num_rows()];
+        for bound in bounds {
+            for (query, limit) in queries.iter_mut().zip(lower_bounds(bound, rows)?) {
+                if bound.is_upper {
+                    query.high = query.high.min(-limit);
+                } else {
+                    query.low = query.low.max(limit);
+                }
+            }
+        }
+        if let Some(range) = self.spec.ranges.get(1) {
+            queries
+                .iter_mut()
+                .zip(range.thresholds(rows)?)
+                .for_each(|(query, limit)| query.min_reach = limit);
+        }
+
+        if self.spec.skips_unchanged_matches {
+            let limit = |query: RangeQuery| if bounds[0].is_upper { query.high } else { query.low };
+            for row in (0..queries.len()).filter(|row| changes.begins_update(*row)) {
+                let old = limit(queries[row]);
+                let new = limit(queries[row + 1]);
+                queries[row..=row + 1].fill(RangeQuery {
+                    low: old.min(new),
+                    high: old.max(new),
+                    min_reach: LOWEST,
+                });
+            }
+        }
+        Ok(queries)
+    }
+
+    /// Appends the slots of the rows of `key` that may match, in arrival order. Returns false, and appends nothing,
+    /// if the key is not indexed.
+    pub(super) fn candidates(&self, key: u32, query: &RangeQuery, slots: &mut Vec<u32>) -> bool {
+        let Some(root) = self.roots.get(&key) else { return false };
+        let start = slots.len();
+        self.collect(*root, query, slots);
+        crate::work::count(slots.len() - start);
+        slots[start..].sort_unstable_by_key(|slot| self.nodes[*slot as usize].arrival);
+        true
+    }
+
+    fn collect(&self, mut tree: u32, query: &RangeQuery, slots: &mut Vec<u32>) {
+        while let Some(node) = self.nodes.get(tree as usize).filter(|node| node.max_reach >= query.min_reach)
+        {
+            if node.entry.value > query.high {
+                tree = node.left;
+                continue;
+            }
+
+            if node.entry.value >= query.low {
+                self.collect(node.left, query, slots);
+                slots.extend((node.entry.reach >= query.min_reach).then_some(tree));
+            }
+            tree = node.right;
+        }
+    }
+
+    /// Adds the newest row of a key, if the key is indexed.
+    pub(super) fn insert(&mut self, key: u32, slot: u32, entry: RangeEntry) {
+        let Some(&root) = self.roots.get(&key) else { return };
+        self.arrivals += 1;
+        self.nodes.resize(self.nodes.len().max(slot as usize + 1), Node::default());
+        self.nodes[slot as usize] =
+            Node { entry, max_reach: entry.reach, arrival: self.arrivals, left: NO_ROW, right: NO_ROW };
+
+        let root = self.with_node(root, slot);
+        self.roots.insert(key, root);
+    }
+
+    /// Removes a row of a key, if the key is indexed.
+    pub(super) fn remove(&mut self, key: u32, slot: u32) {
+        let Some(&root) = self.roots.get(&key) else { return };
+        match self.without_node(root, slot) {
+            NO_ROW => self.roots.remove(&key),
+            root => self.roots.insert(key, root),
+        };
+    }
+
+    fn sort_key(&self, slot: u32) -> (Ordinal, u64) {
+        let node = &self.nodes[slot as usize];
+        (node.entry.value, node.arrival)
+    }
+
+    /// A parent has a higher priority than its children. Random priorities keep the depth logarithmic.
+    fn priority(&self, slot: u32) -> u64 {
+        hash_i64(self.nodes[slot as usize].arrival as i64)
+    }
+
+    /// Sets the children of a node, and returns the node.
+    fn link(&mut self, slot: u32, left: u32, right: u32) -> u32 {
+        let children = [left, right].into_iter().filter_map(|child| self.nodes.get(child as usize));
+        let max_reach =
+            children.map(|child| child.max_reach).fold(self.nodes[slot as usize].entry.reach, Ord::max);
+        self.nodes[slot as usize] = Node { max_reach, left, right, ..self.nodes[slot as usize] };
+        slot
+    }
+
+    fn with_node(&mut self, tree: u32, slot: u32) -> u32 {
+        if tree == NO_ROW || self.priority(slot) > self.priority(tree) {
+            let (left, right) = self.split(tree, slot);
+            return self.link(slot, left, right);
+        }
+
+        let Node { mut left, mut right, .. } = self.nodes[tree as usize];
+        let child = if self.sort_key(slot) < self.sort_key(tree) { &mut left } else { &mut right };
+        *child = self.with_node(*child, slot);
+        self.link(tree, left, right)
+    }
+
+    fn without_node(&mut self, tree: u32, slot: u32) -> u32 {
+        let Node { mut left, mut right, .. } = self.nodes[tree as usize];
+        if tree == slot {
+            return self.merge(left, right);
+        }
+
+        let child = if self.sort_key(slot) < self.sort_key(tree) { &mut left } else { &mut right };
+        *child = self.without_node(*child, slot);
+        self.link(tree, left, right)
+    }
+
+    /// Divides a tree into the nodes that sort before `slot`, and those after it.
+    fn split(&mut self, tree: u32, slot: u32) -> (u32, u32) {
+        let Some(&Node { left, right, .. }) = self.nodes.get(tree as usize) else { return (NO_ROW, NO_ROW) };
+        if self.sort_key(tree) < self.sort_key(slot) {
+            let (before, after) = self.split(right, slot);
+            (self.link(tree, left, before), after)
+        } else {
+            let (before, after) = self.split(left, slot);
+            (before, self.link(tree, after, right))
+        }
+    }
+
+    /// Joins two trees, of which the first sorts before the second.
+    fn merge(&mut self, first: u32, second: u32) -> u32 {
+        if first == NO_ROW || second == NO_ROW {
+            return first.min(second);
+        }
+
+        if self.priority(first) > self.priority(second) {
+            let Node { left, right, .. } = self.nodes[first as usize];
+            let right = self.merge(right, second);
+            self.link(first, left, right)
+        } else {
+            let Node { left, right, .. } = self.nodes[second as usize];
+            let left = self.merge(first, left);
+            self.link(second, left, right)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+    use streamkeeper_types::schema::{Field, TypeKind};
+
+    use super::*;
+    use crate::expr::{EvalContext, ScalarExpr, and_all, call, compile};
+    use crate::harness::{Harness, batch};
+    use crate::join::range::RangeBound;
+    use crate::join::{ChangeHandling, Netting, RegularJoin};
+    use crate::spec::{JoinKind, JoinSpec, RegularJoinSpec};
+
+    /// A left column, an operator and a right column.
+    type Comparison = (usize, &'static str, usize);
+
+    /// A key, two values, and the change: 0 deletes an earlier row, 1 updates one, and the rest insert.
+    type Change = (u8, [Option<u8>; 2], u8);
+
+    /// An input, its changes, and whether a checkpoint is restored afterwards.
+    type Step = (usize, Vec<Change>, bool);
+
+    fn fields() -> Vec<Field> {
+        ["k", "a", "b"].map(|name| Field::new(name, TypeKind::Int.into())).into()
+    }
+
+    fn column(index: usize) -> ScalarExpr {
+        ScalarExpr::Column { index, name: String::new(), data_type: TypeKind::Int.into() }
+    }
+
+    fn join(kind: JoinKind, comparisons: &[Comparison]) -> RegularJoin {
+        let compare =
+            |&(left, operator, right): &Comparison| call(operator, vec![column(left), column(3 + right)]);
+        let condition = and_all(comparisons.iter().map(|comparison| compare(comparison).unwrap()).collect());
+        let sides = if matches!(kind, JoinKind::Semi | JoinKind::Anti) { 1 } else { 2 };
+        let join = JoinSpec {
+            kind,
+            left: fields(),
+            right: fields(),
+            left_keys: vec![0],
+            right_keys: vec![0],
+            condition: Some(compile(&condition, &EvalContext::default()).unwrap()),
+            output: vec![fields(); sides].concat(),
+        };
+        RegularJoin::new(RegularJoinSpec {
+            join,
+            left_changelog: true,
+            right_changelog: true,
+            output_changelog: true,
+        })
+    }
+
+    fn indexes(comparisons: &[Comparison]) -> [IndexedRanges; 2] {
+        let compiled = |index| compile(&column(index), &EvalContext::default()).unwrap();
+        [true, false].map(|is_left| {
+            let mut ranges = BTreeMap::new();
+            for &(left, operator, right) in comparisons {
+                let (own, other) = if is_left { (left, right) } else { (right, left) };
+                let range =
+                    ranges.entry(own).or_insert(RangeCondition { value: compiled(own), bounds: Vec::new() });
+                let is_upper = operator.starts_with('<') == is_left;
+                range.bounds.push(RangeBound {
+                    limit: compiled(other),
+                    is_upper,
+                    is_strict: operator.len() == 1,
+                });
+            }
+            IndexedRanges { ranges: ranges.into_values().collect(), skips_unchanged_matches: false }
+        })
+    }
+
+    fn changelog(steps: &[Step], make: impl Fn() -> RegularJoin) -> Vec<String> {
+        let mut join = Harness::open(make()).unwrap();
+        let mut live = [Vec::<String>::new(), Vec::new()];
+        let mut output = Vec::new();
+        for (input, changes, restores) in steps {
+            let live = &mut live[*input];
+            let mut lines = Vec::new();
+            for (key, values, change) in changes {
+                let [a, b] = values.map(|value| value.map_or("null".to_owned(), |value| value.to_string()));
+                let row = format!("{key}|{a}|{b}");
+                let has_old_row = *change < 2 && !live.is_empty();
+                let old = has_old_row.then(|| live.remove(usize::from(values[1].unwrap_or(0)) % live.len()));
+                match (old, change) {
+                    (Some(old), 0) => lines.push(format!("-D|{old}")),
+                    (Some(old), _) => lines.extend([format!("-U|{old}"), format!("+U|{row}")]),
+                    (None, _) => lines.push(format!("+I|{row}")),
+                }
+                live.extend((!has_old_row || *change == 1).then_some(row));
+            }
+
+            let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
+            join.push(*input, batch(&fields(), true, &lines).unwrap()).unwrap();
+            output.extend(join.take());
+            if *restores {
+                join = Harness::restore(make(), &join.snapshot().unwrap(), 0, 1).unwrap();
+            }
+        }
+        output
+    }
+
+    fn steps() -> impl Strategy<Value = Vec<Step>> {
+        let change = (0..2u8, prop::array::uniform2(prop::option::weighted(0.9, 0..20u8)), 0..4u8);
+        prop::collection::vec(
+            (0..2usize, prop::collection::vec(change, 1..16), prop::bool::weighted(0.1)),
+            1..20,
+        )
+    }
+
+    fn comparison() -> impl Strategy<Value = Comparison> {
+        (1..3usize, prop::sample::select(&["<", "<=", ">", ">="][..]), 1..3usize)
+    }
+
+    /// The count of each left row in the materialized changelog of an inner join.
+    fn left_rows(changelog: Vec<String>) -> BTreeMap<String, i32> {
+        let mut counts = BTreeMap::new();
+        for change in changelog {
+            let row = change[3..].split(", ").take(3).collect::<Vec<_>>().join(", ");
+            *counts.entry(row).or_default() += if change.starts_with('+') { 1 } else { -1 };
+        }
+        counts.retain(|_, count| *count != 0);
+        counts
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+
+        #[test]
+        fn index_emits_the_same_changelog_as_a_nested_loop(
+            steps in steps(),
+            comparisons in prop::collection::vec(comparison(), 1..4),
+            kind in prop::sample::select(&[JoinKind::Inner, JoinKind::Full, JoinKind::Semi, JoinKind::Anti][..]),
+        ) {
+            let indexed = || join(kind, &comparisons).with_range_indexes(indexes(&comparisons));
+            prop_assert_eq!(changelog(&steps, indexed), changelog(&steps, || join(kind, &comparisons)));
+        }
+
+        #[test]
+        fn skipping_unchanged_matches_leaves_the_same_left_rows(steps in steps(), comparison in comparison()) {
+            let plain = || join(JoinKind::Inner, &[comparison]);
+            let skipping = || {
+                let mut indexes = indexes(&[comparison]);
+                indexes[0].skips_unchanged_matches = true;
+                let handling = ChangeHandling { netting: Some(Netting::All), ..ChangeHandling::default() };
+                plain().with_range_indexes(indexes).with_change_handling(handling)
+            };
+            prop_assert_eq!(left_rows(changelog(&steps, skipping)), left_rows(changelog(&steps, plain)));
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! Finds the conditions of a join, other than its keys, that an index can apply: inequalities and NOT IN.
+//!
+//! Invariant: an indexed condition stays part of the join's condition, and its operands cannot fail, because the
+//! index evaluates them for every row. Each operand reads the columns of one input, by their positions in it.
+
+use arrow::datatypes::DataType as ArrowType;
+
+use super::join::{JoinStrategy, classify};
+use super::join_keys::{computed_keys, side_of};
+use super::spec::JoinSide;
+use super::{Node, Plan, same};
+use crate::expr::ScalarExpr;
+use crate::integer_columns::is_integer_like;
+
+/// A value of the indexed rows, and the bounds that a row of the other input sets for it.
+#[derive(Debug, Clone)]
+pub struct BoundedValue {
+    pub value: ScalarExpr,
+    pub bounds: Vec<ValueBound>,
+}
+
+/// One bound of a [`BoundedValue`].
+#[derive(Debug, Clone)]
+pub struct ValueBound {
+    pub limit: ScalarExpr,
+    pub is_upper: bool,
+    pub is_strict: bool,
+}
+
+/// The conditions of a join that its keys do not cover.
+pub fn residual_conditions(plan: &Plan) -> Vec<ScalarExpr> {
+    let residual = computed_keys(plan).map(|keys| keys.residual);
+    residual.or_else(|| Some(classify(plan)?.residual)).unwrap_or_default()
+}
+
+/// The values by which a streaming regular join indexes each input. There are none if its condition can fail: a
+/// deferred error is cancelled only if the retraction is tested against the same rows as the insertion was.
+pub fn streaming_ranges(plan: &Plan) -> [Vec<BoundedValue>; 2] {
+    let Node::Join { left, .. } = &plan.node else { return Default::default() };
+    let residual = residual_conditions(plan);
+    let is_regular = classify(plan).is_some_and(|join| join.strategy == JoinStrategy::Regular);
+    if !is_regular || residual.iter().any(ScalarExpr::can_fail) {
+        return Default::default();
+    }
+    [JoinSide::Left, JoinSide::Right]
+        .map(|side| IndexedInput { left_width: left.schema.len(), side }.bounded_values(&residual))
+}
+
+/// The input of a join whose rows are indexed. The rows of the other input probe the index.
+pub(super) struct IndexedInput {
+    pub(super) left_width: usize,
+    pub(super) side: JoinSide,
+}
+
+/// A comparison of an indexed value with a probe value.
+struct Comparison {
+    function: &'static str,
+    indexed: ScalarExpr,
+    probe: ScalarExpr,
+    /// The indexed value is the first operand.
+    is_indexed_first: bool,
+}
+
+impl IndexedInput {
+    fn comparison(&self, condition: &ScalarExpr) -> Option<Comparison> {
+        let ScalarExpr::Call { function, args, .. } = condition else { return None };
+        let [first, second] = args.as_slice() else { return None };
+        let first_side = side_of(first, self.left_width)?;
+        if first_side == side_of(second, self.left_width)? || first.can_fail() || second.can_fail() {
+            return None;
+        }
+
+        let is_indexed_first = (first_side == 0) == (self.side == JoinSide::Left);
+        let (indexed, probe) = if is_indexed_first { (first, second) } else { (second, first) };
+        let own_column = |column: usize| column.checked_sub(self.left_width).unwrap_or(column);
+        let indexed = indexed.remap_columns(&own_column);
+        Some(Comparison { function, indexed, probe: probe.remap_columns(&own_column), is_indexed_first })
+    }
+
+    /// The operands of `(a = b) IS NOT FALSE`, if equal values are equal keys.
+    pub(super) fn not_in_operands(&self, condition: &ScalarExpr) -> Option<[ScalarExpr; 2]> {
+        let ScalarExpr::Call { function: "IS NOT FALSE", args, .. } = condition else { return None };
+        let Comparison { function: "=", indexed, probe, .. } = self.comparison(args.first()?)? else {
+            return None;
+        };
+        let data_type = indexed.data_type().to_arrow();
+        let is_exact = is_integer_like(&data_type)
+            || matches!(data_type, ArrowType::Utf8 | ArrowType::Binary | ArrowType::Decimal128(..));
+        (is_exact && data_type == probe.data_type().to_arrow()).then_some([indexed, probe])
+    }
+
+    /// The two most promising values: one with both bounds comes first, since only the first is searched by both.
+    pub(super) fn bounded_values(&self, conditions: &[ScalarExpr]) -> Vec<BoundedValue> {
+        let mut values: Vec<BoundedValue> = Vec::new();
+        for comparison in conditions.iter().filter_map(|condition| self.comparison(condition)) {
+            let Comparison { function, indexed, probe, is_indexed_first } = comparison;
+            if !matches!(function, "<" | "<=" | ">" | ">=") || !are_ordered_alike(&indexed, &probe) {
+                continue;
+            }
+
+            let is_upper = function.starts_with('<') == is_indexed_first;
+            let bound = ValueBound { limit: probe, is_upper, is_strict: !function.ends_with('=') };
+            match values.iter_mut().find(|known| same(&known.value, &indexed)) {
+                Some(known) => known.bounds.push(bound),
+                None => values.push(BoundedValue { value: indexed, bounds: vec![bound] }),
+            }
+        }
+
+        values
+            .sort_by_key(|value| value.bounds.iter().all(|bound| bound.is_upper == value.bounds[0].is_upper));
+        values.truncate(2);
+        values
+    }
+}
+
+/// Whether both are numbers or times whose stored values have the same unit.
+fn are_ordered_alike(a: &ScalarExpr, b: &ScalarExpr) -> bool {
+    match (a.data_type().to_arrow(), b.data_type().to_arrow()) {
+        (ArrowType::Decimal128(_, a_scale), ArrowType::Decimal128(_, b_scale)) => a_scale == b_scale,
+        (a, b) => a == b && (is_integer_like(&a) || a.is_floating()),
+    }
+}
