@@ -73,6 +73,7 @@ features! {
     SourcePredicates since 3 as "source-predicates": "pushdown of IN, OR and other predicates into sources",
 
     BatchHashJoin since 3 as "hash-join": "hash joins of bounded inputs, which store only one input",
+    RuntimeFilters since 3 as "runtime-filters": "filters of a hash join's input by the keys of the other",
     JoinRangeIndex since 3 as "range-index": "indexes for the inequalities of streaming joins",
 
     LocalAggregation since 3 as "local-aggregation": "partial aggregation before a shuffle",

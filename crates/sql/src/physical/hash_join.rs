@@ -79,8 +79,10 @@ impl Builder<'_> {
                 .map(|(position, column)| is_read(position).then_some(*column))
                 .collect(),
             not_in: None,
+            filtered_keys: Vec::new(),
             ranges: self.range_conditions(&strategy.ranges)?,
         };
+        spec.filtered_keys = self.plan_runtime_filters(&spec, [left, right]);
         spec.join.output = crate::plan::fields(&plan.schema);
         if let Some([build, probe]) = &strategy.not_in {
             spec.not_in = Some(NotInOperands { build: self.compile(build)?, probe: self.compile(probe)? });

@@ -32,6 +32,7 @@ mod pushdown;
 mod rank_limit;
 mod resnapshot;
 mod restore;
+mod runtime_filters;
 mod share;
 mod sink;
 mod sort;
@@ -427,6 +428,8 @@ pub(crate) struct Builder<'a> {
     current_sink_name: String,
     join_consumers: join_changes::JoinConsumers,
     hash_joins: hash_join::HashJoins,
+    /// The filters for the outputs of nodes that have not been built yet, by digest.
+    runtime_filters: HashMap<String, Vec<runtime_filters::PlannedFilter>>,
     /// The columns that the only consumer of a join reads, by the digest of the join.
     read_join_columns: HashMap<String, BTreeSet<usize>>,
     merging: MergingOperators,
@@ -477,6 +480,7 @@ impl<'a> Builder<'a> {
             current_sink_name: String::new(),
             join_consumers: join_changes::JoinConsumers::default(),
             hash_joins: hash_join::HashJoins::default(),
+            runtime_filters: HashMap::new(),
             read_join_columns: HashMap::new(),
             merging: MergingOperators {
                 has_idle_timeout: config.idle_timeout.is_some(),
@@ -520,7 +524,8 @@ impl Builder<'_> {
             });
         }
         if self.is_used_once(&digest) {
-            return self.operator(plan, need_before);
+            let stream = self.operator(plan, need_before)?;
+            return Ok(self.apply_runtime_filters(&digest, stream));
         }
 
         let stream = self.operator(plan, true)?;

@@ -72,6 +72,30 @@ fn random_joins_have_the_rows_of_the_regular_join() {
 }
 
 #[test]
+fn runtime_filters_through_joins_and_aggregations_do_not_change_the_rows() {
+    for seed in streamkeeper_test_rounds::seeds(16, 1_000) {
+        let mut random = Random(!seed);
+        let mut scripts = with_random_tables(seed);
+        scripts.table("c", "k INT, n BIGINT", "json", "{\"k\":1,\"n\":3}\n{\"k\":5,\"n\":17}\n{\"n\":4}\n");
+        let input = match random.below(6) as usize {
+            kind @ 0..4 => {
+                let kind = ["INNER", "LEFT", "RIGHT", "FULL"][kind];
+                format!("SELECT a.k, b.n FROM a {kind} JOIN b ON a.s = b.s WHERE a.d > 2 OR b.d IS NULL")
+            }
+            4 => "SELECT k, COUNT(*) n FROM a GROUP BY k".to_owned(),
+            _ => "SELECT k, n FROM a ORDER BY n, k LIMIT 30".to_owned(),
+        };
+        let kind = ["INNER", "INNER", "LEFT", "RIGHT"][random.below(4) as usize];
+        let key = ["k", "n"][random.below(2) as usize];
+        let query = format!("SELECT * FROM ({input}) t {kind} JOIN c ON t.{key} = c.{key}");
+
+        let rows = scripts.rows(&format!("SET 'parallelism.default' = '{}'; {query}", 1 + seed % 3));
+        let expected = scripts.rows(&format!("SET 'table.optimizer.disabled-rules' = 'all'; {query}"));
+        assert_eq!(rows, expected, "seed {seed}: {query}");
+    }
+}
+
+#[test]
 fn joins_over_shared_scans_do_not_deadlock() {
     let mut scripts = Scripts::new(BATCH);
     for name in ["a", "b"] {

@@ -26,14 +26,16 @@ const PROBE_STATE: &str = "hash-join-probe";
 
 /// The position of a subtask among those that write the operator's state.
 pub(super) struct StateOwner {
+    pub(super) subtask: usize,
     first_key_group: u16,
-    parallelism: usize,
+    pub(super) parallelism: usize,
     max_parallelism: u16,
 }
 
 impl StateOwner {
     pub(super) fn new(context: &OperatorContext) -> Self {
         Self {
+            subtask: context.subtask,
             first_key_group: context.key_groups.start,
             parallelism: context.parallelism,
             max_parallelism: context.max_parallelism,

@@ -7,6 +7,7 @@
 //!
 //! - [`table`]: joins probe rows with build rows in memory, by a [`key_index`] and a [`range_index`]
 //! - [`joiner`]: the rows that each join kind emits; [`checkpoint`]: snapshots and restores
+//! - [`runtime_filter`]: drops probe rows before they reach the join
 //!
 //! Invariants: the output is insert-only, and does not depend on how the inputs interleave. The watermark is held
 //! back until the last row has been emitted.
@@ -17,9 +18,12 @@ mod joiner;
 mod key_index;
 mod partitioned;
 mod range_index;
+mod runtime_filter;
 mod table;
 #[cfg(test)]
 mod tests;
+
+use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::element::CheckpointId;
@@ -34,6 +38,8 @@ pub use self::checkpoint::BUILD_STATE;
 use self::checkpoint::StateOwner;
 use self::joiner::Joiner;
 use self::partitioned::PartitionedJoin;
+use self::runtime_filter::{Attempt, BuildKeys};
+pub use self::runtime_filter::{KeyChannel, RuntimeFilter};
 use self::table::BuildTable;
 use super::range::RangeCondition;
 use crate::account::{Footprint, SqlOperator};
@@ -56,6 +62,17 @@ pub struct HashJoinSpec {
     pub not_in: Option<NotInOperands>,
     /// Inequalities that the condition implies. The first two are indexed.
     pub ranges: Vec<RangeCondition>,
+    /// The keys whose build values are published to a [`RuntimeFilter`].
+    pub filtered_keys: Vec<FilteredKey>,
+}
+
+/// A join key that has a [`RuntimeFilter`].
+#[derive(Debug, Clone)]
+pub struct FilteredKey {
+    /// The position among the join's keys.
+    pub key: usize,
+    /// Leads to the filter.
+    pub channel: Arc<KeyChannel>,
 }
 
 /// Two values of one type. The join's condition implies that they are equal, or that one is NULL.
@@ -78,6 +95,9 @@ struct JoinState {
     /// The account of which the buffers and the table are parts.
     share: MemoryShare,
     owner: StateOwner,
+    attempt: Attempt,
+    /// Runtime filters can use these keys until they are dropped.
+    published_keys: Vec<Arc<BuildKeys>>,
     build: BuildRows,
     /// The probe rows that have not been joined yet.
     probe: RowBuffer,
@@ -109,9 +129,19 @@ impl JoinState {
         }
 
         let mut table = BuildTable::new(joiner, rows.take_batches()?, self.share.beside())?;
+        self.publish_keys(joiner, &table);
         self.probe.drain(&mut |batch| table.probe_once(joiner, &batch, out))?;
         self.build = BuildRows::Indexed(Box::new(table));
         Ok(())
+    }
+
+    fn publish_keys(&mut self, joiner: &Joiner, table: &BuildTable) {
+        let part_count = if joiner.spec.is_broadcast { 1 } else { self.owner.parallelism };
+        for FilteredKey { key, channel } in &joiner.spec.filtered_keys {
+            let values = Arc::clone(table.column(joiner.build.keys[*key]));
+            let keys = BuildKeys { attempt: self.attempt.clone(), values, part_count };
+            self.published_keys.push(channel.publish(self.owner.subtask, keys));
+        }
     }
 }
 
@@ -128,8 +158,14 @@ impl Operator<RecordBatch, RecordBatch> for HashJoin {
         let mut probe = RowBuffer::new(&share);
         checkpoint::restore(&self.joiner, context, &mut build, &mut probe)?;
 
-        let owner = StateOwner::new(context);
-        self.state = Some(JoinState { share, owner, build: BuildRows::Buffered(build), probe });
+        self.state = Some(JoinState {
+            share,
+            owner: StateOwner::new(context),
+            attempt: Attempt::of(context),
+            published_keys: Vec::new(),
+            build: BuildRows::Buffered(build),
+            probe,
+        });
         Ok(())
     }
 
@@ -178,6 +214,7 @@ impl Operator<RecordBatch, RecordBatch> for HashJoin {
             }
         }
 
+        state.published_keys.clear();
         if !state.owner.checkpoints_for_others(joiner) {
             state.build = BuildRows::Buffered(RowBuffer::new(&state.share));
         }

@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use arrow::array::{Array, AsArray, BooleanArray, RecordBatch};
+use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch};
 use arrow::compute::concat;
 use streamkeeper_dataflow::batch::{MAX_BATCH_BYTES, Rows};
 use streamkeeper_dataflow::operator::Output;
@@ -174,6 +174,10 @@ impl BuildTable {
             matched,
             _share: share,
         })
+    }
+
+    pub(super) fn column(&self, column: usize) -> &ArrayRef {
+        self.rows.batch.column(column)
     }
 
     /// A snapshot of the stored rows with their current match flags, which another thread can read.

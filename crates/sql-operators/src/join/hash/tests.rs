@@ -164,6 +164,7 @@ impl Case {
             is_broadcast: self.is_broadcast,
             output_columns: (0..output.len()).map(Some).collect(),
             not_in,
+            filtered_keys: Vec::new(),
             ranges: ranges.into_iter().map(|(_, range)| range).collect(),
             join: JoinSpec {
                 kind: self.kind,

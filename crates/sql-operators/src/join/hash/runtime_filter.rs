@@ -1,0 +1,280 @@
+//! Runtime filters: once a hash join has all its build rows, an operator further up its probe input drops the rows
+//! whose key is not among them, before they are shuffled, joined or aggregated.
+//!
+//! The keys are passed in memory, so a filter takes effect only in a process that has all of them: the build input
+//! is broadcast, or all subtasks of the join run there. Until then, the filter passes every row.
+//!
+//! Invariant: a dropped row cannot match, also after a restore. If a row is dropped before a barrier, the join has
+//! seen the end of its build input before that barrier, so the checkpoint holds the same keys.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use arrow::array::{Array, ArrayRef, BooleanArray, RecordBatch};
+use arrow::buffer::BooleanBuffer;
+use arrow::compute::filter_record_batch;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+
+use crate::account::{Footprint, SqlOperator};
+use crate::integer_columns::widen;
+use crate::keys::hash_columns;
+
+/// The size limit of a filter. With more keys than fit, every row passes.
+const MAX_FILTER_BITS: usize = 1 << 25;
+
+/// A Bloom filter with two bits per key in one word has about 2 % false positives at this size.
+const BLOOM_BITS_PER_KEY: usize = 16;
+
+/// A bitmap is exact and needs no hashing, so it is preferred up to this size.
+const MAX_BITMAP_BITS_PER_KEY: usize = 256;
+
+/// After a batch of which most rows have passed, a growing number of batches is not tested.
+const MAX_SKIPPED_BATCHES: usize = 32;
+
+/// One run of a join and its filters. They are in one region, so they restart together.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Attempt {
+    lineage: String,
+    number: u32,
+}
+
+impl Attempt {
+    pub(super) fn of(context: &OperatorContext) -> Self {
+        Self { lineage: context.lineage.clone(), number: context.attempt }
+    }
+}
+
+/// All values that one subtask's build rows have in a key column.
+pub(super) struct BuildKeys {
+    pub(super) attempt: Attempt,
+    pub(super) values: ArrayRef,
+    /// The number of subtasks whose keys make up the whole build input.
+    pub(super) part_count: usize,
+}
+
+/// Passes the values of a key column from the subtasks of a join to those of its filter.
+#[derive(Debug, Default)]
+pub struct KeyChannel {
+    /// By subtask. The join owns the keys, and is charged for them.
+    parts: Mutex<BTreeMap<usize, Weak<BuildKeys>>>,
+}
+
+impl KeyChannel {
+    fn parts(&self) -> MutexGuard<'_, BTreeMap<usize, Weak<BuildKeys>>> {
+        self.parts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Offers the keys for as long as the caller retains the result.
+    pub(super) fn publish(&self, subtask: usize, keys: BuildKeys) -> Arc<BuildKeys> {
+        let keys = Arc::new(keys);
+        self.parts().insert(subtask, Arc::downgrade(&keys));
+        keys
+    }
+
+    /// The keys of the whole build input, if they are available.
+    fn complete_keys(&self, attempt: &Attempt) -> Option<Vec<ArrayRef>> {
+        let parts: Vec<_> =
+            self.parts().values().filter_map(Weak::upgrade).filter(|part| part.attempt == *attempt).collect();
+        let parts = parts.get(..parts.first()?.part_count)?;
+        Some(parts.iter().map(|part| Arc::clone(&part.values)).collect())
+    }
+}
+
+/// A superset of some keys.
+enum KeySet {
+    All,
+    /// One bit for each integer from `min` on, and a last bit that is never set.
+    Bitmap {
+        min: i64,
+        words: Vec<u64>,
+    },
+    /// The number of words is a power of two.
+    Bloom {
+        words: Vec<u64>,
+    },
+}
+
+impl KeySet {
+    fn new(parts: &[ArrayRef]) -> OperatorResult<Self> {
+        let key_count: usize = parts.iter().map(|part| part.len()).sum();
+        if key_count > MAX_FILTER_BITS / BLOOM_BITS_PER_KEY {
+            return Ok(Self::All);
+        }
+        if let Some(bitmap) = Self::bitmap(parts, MAX_FILTER_BITS.min(key_count * MAX_BITMAP_BITS_PER_KEY)) {
+            return Ok(bitmap);
+        }
+
+        let mut words = vec![0; (key_count * BLOOM_BITS_PER_KEY / 64).next_power_of_two()];
+        for part in parts {
+            for hash in hashes(part)? {
+                let (word, bits) = bloom_bits(hash, words.len());
+                words[word] |= bits;
+            }
+        }
+        Ok(Self::Bloom { words })
+    }
+
+    /// Returns `None` unless the keys are integers within a range of `max_bits`.
+    fn bitmap(parts: &[ArrayRef], max_bits: usize) -> Option<Self> {
+        let parts = parts.iter().map(widen).collect::<Option<Vec<_>>>()?;
+        let keys = || parts.iter().flat_map(|part| part.iter().copied());
+        let min = keys().min()?;
+        let width = keys().max()?.abs_diff(min);
+        if width >= max_bits as u64 {
+            return None;
+        }
+
+        let mut words = vec![0; (width as usize + 1) / 64 + 1];
+        for offset in keys().map(|key| key.abs_diff(min) as usize) {
+            words[offset / 64] |= 1 << (offset % 64);
+        }
+        Some(Self::Bitmap { min, words })
+    }
+
+    /// Which of the keys may be in the set. The result for NULL is arbitrary, since NULL never matches.
+    fn may_contain(&self, keys: &ArrayRef) -> OperatorResult<BooleanBuffer> {
+        if let Self::Bloom { words } = self {
+            let hashes = hashes(keys)?;
+            return Ok(BooleanBuffer::collect_bool(hashes.len(), |row| {
+                let (word, bits) = bloom_bits(hashes[row], words.len());
+                words[word] & bits == bits
+            }));
+        }
+
+        let (Self::Bitmap { min, words }, Some(keys)) = (self, widen(keys)) else {
+            return Ok(BooleanBuffer::new_set(keys.len()));
+        };
+        let last_bit = words.len() as u64 * 64 - 1;
+        Ok(BooleanBuffer::collect_bool(keys.len(), |row| {
+            let offset = (keys[row].wrapping_sub(*min) as u64).min(last_bit) as usize;
+            (words[offset / 64] >> (offset % 64)) & 1 == 1
+        }))
+    }
+}
+
+fn hashes(keys: &ArrayRef) -> OperatorResult<Vec<u64>> {
+    let mut hashes = Vec::new();
+    hash_columns(std::slice::from_ref(keys), keys.len(), &mut hashes)?;
+    Ok(hashes)
+}
+
+/// The word of a hash in a Bloom filter, and its bits there.
+#[inline]
+fn bloom_bits(hash: u64, word_count: usize) -> (usize, u64) {
+    ((hash >> 12) as usize & (word_count - 1), (1 << (hash % 64)) | (1 << ((hash >> 6) % 64)))
+}
+
+/// The operator that applies a join's keys to one column.
+pub struct RuntimeFilter {
+    channel: Arc<KeyChannel>,
+    column: usize,
+    attempt: Attempt,
+    keys: Option<KeySet>,
+    /// The number of batches to pass untested, now and after the next batch that is hardly reduced.
+    skips_left: usize,
+    next_skips: usize,
+}
+
+impl RuntimeFilter {
+    /// Creates a filter of `column` by the keys that a join publishes to `channel`.
+    pub fn new(channel: Arc<KeyChannel>, column: usize) -> Self {
+        Self { channel, column, attempt: Attempt::default(), keys: None, skips_left: 0, next_skips: 1 }
+    }
+}
+
+impl SqlOperator for RuntimeFilter {
+    fn footprint(&self) -> Footprint<'_> {
+        match &self.keys {
+            Some(KeySet::Bitmap { words, .. } | KeySet::Bloom { words }) => {
+                Footprint::Resident(size_of_val(&words[..]))
+            }
+            Some(KeySet::All) | None => Footprint::Stateless,
+        }
+    }
+}
+
+impl Operator<RecordBatch, RecordBatch> for RuntimeFilter {
+    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.attempt = Attempt::of(context);
+        Ok(())
+    }
+
+    fn on_batch(
+        &mut self,
+        _: usize,
+        batch: RecordBatch,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        if self.keys.is_none() {
+            self.keys =
+                self.channel.complete_keys(&self.attempt).map(|parts| KeySet::new(&parts)).transpose()?;
+        }
+        let Some(keys) = self.keys.as_ref().filter(|_| self.skips_left == 0) else {
+            self.skips_left = self.skips_left.saturating_sub(1);
+            return out.emit(batch);
+        };
+
+        let passes = keys.may_contain(batch.column(self.column))?;
+        if passes.count_set_bits() > batch.num_rows() / 2 {
+            self.skips_left = self.next_skips;
+            self.next_skips = MAX_SKIPPED_BATCHES.min(2 * self.next_skips);
+            return out.emit(batch);
+        }
+
+        self.next_skips = 1;
+        out.emit(filter_record_batch(&batch, &BooleanArray::new(passes, None))?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use arrow::array::{Int64Array, StringArray};
+
+    use super::*;
+    use crate::harness::Harness;
+
+    fn numbers(values: impl Iterator<Item = i64>) -> ArrayRef {
+        Arc::new(Int64Array::from_iter_values(values))
+    }
+
+    #[test]
+    fn key_set_contains_all_its_keys_and_few_others() {
+        let columns: [fn(i64) -> ArrayRef; 4] = [
+            |first| numbers((first..2_000).step_by(2)),
+            |first| numbers((first..2_000).step_by(2).map(|key| i64::MAX - key)),
+            |first| numbers((first..2_000).step_by(2).map(|key| (key - 1_000) << 52)),
+            |first| {
+                Arc::new(StringArray::from_iter_values((first..2_000).step_by(2).map(|key| key.to_string())))
+            },
+        ];
+        for column in columns {
+            let keys = column(0);
+            let set = KeySet::new(&[keys.slice(0, 300), keys.slice(300, 700)]).unwrap();
+            assert_eq!(set.may_contain(&keys).unwrap().count_set_bits(), 1_000);
+            assert!(set.may_contain(&column(1)).unwrap().count_set_bits() < 50);
+        }
+    }
+
+    #[test]
+    fn rows_are_dropped_only_once_all_subtasks_of_the_same_attempt_have_published() {
+        let channel = Arc::new(KeyChannel::default());
+        let mut filter = Harness::open(RuntimeFilter::new(channel.clone(), 0)).unwrap();
+        let mut passed = || {
+            filter.push(0, RecordBatch::try_from_iter([("k", numbers(0..10))]).unwrap()).unwrap();
+            filter.take().len()
+        };
+        let publish = |subtask: usize, number| {
+            let attempt = Attempt { number, ..Attempt::of(&OperatorContext::detached("", 0, 1)) };
+            let values = numbers(std::iter::once(subtask as i64));
+            channel.publish(subtask, BuildKeys { attempt, values, part_count: 2 })
+        };
+
+        let _first = publish(0, 0);
+        assert_eq!(passed(), 10);
+        let _of_another_attempt = publish(1, 1);
+        assert_eq!(passed(), 10);
+        let _second = publish(1, 0);
+        assert_eq!(passed(), 2);
+    }
+}
