@@ -1,8 +1,8 @@
 //! Filters pushed down to a source. The source may use them to skip rows; the query evaluates them again.
 
-use arrow::array::{Array, ArrayRef, Scalar};
-use arrow::compute::kernels::cmp::{gt, gt_eq, lt, lt_eq};
-use arrow::datatypes::DataType;
+use arrow::array::{Array, ArrayRef};
+
+use crate::predicate::{Bounds, Domain};
 
 /// How a column is compared with a constant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,24 +35,9 @@ impl Filter {
     /// is unknown. Always true for floats, because bounds do not cover NaN.
     #[doc(hidden)]
     pub fn may_hold(&self, min: &ArrayRef, max: &ArrayRef) -> bool {
-        let comparable = |bound: &ArrayRef| {
-            bound.data_type() == self.value.data_type()
-                && !matches!(bound.data_type(), DataType::Float32 | DataType::Float64)
-        };
-        if self.value.len() != 1 || !comparable(min) || !comparable(max) {
-            return true;
-        }
-        let value = Scalar::new(self.value.clone());
-        let fails = |result: Result<arrow::array::BooleanArray, _>| {
-            result.is_ok_and(|result| result.len() == 1 && result.is_valid(0) && !result.value(0))
-        };
-        match self.comparison {
-            Comparison::Equal => !fails(lt_eq(min, &value)) && !fails(gt_eq(max, &value)),
-            Comparison::Less => !fails(lt(min, &value)),
-            Comparison::LessOrEqual => !fails(lt_eq(min, &value)),
-            Comparison::Greater => !fails(gt(max, &value)),
-            Comparison::GreaterOrEqual => !fails(gt_eq(max, &value)),
-        }
+        let is_comparable = [min, max].iter().all(|bound| bound.data_type() == self.value.data_type());
+        let domain = Domain::compared(self.comparison, &self.value).filter(|_| is_comparable);
+        domain.is_none_or(|domain| domain.may_overlap(&Bounds::between(min, max)))
     }
 }
 

@@ -25,6 +25,10 @@ mod error;
 pub mod filter;
 #[doc(hidden)]
 pub mod map_entries;
+#[doc(hidden)]
+pub mod predicate;
+#[doc(hidden)]
+pub mod pushdown;
 pub mod record;
 pub mod row_kind;
 pub mod schema;

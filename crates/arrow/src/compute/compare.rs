@@ -11,6 +11,8 @@ use arrow_buffer::{ArrowNativeType, BooleanBuffer, Buffer, NullBuffer};
 use arrow_data::ArrayData;
 use arrow_schema::{ArrowError, DataType};
 
+use super::bits::word_of;
+
 type Result = std::result::Result<BooleanArray, ArrowError>;
 
 /// The two operands of a comparison, each with a flag that marks a scalar.
@@ -124,16 +126,16 @@ impl<'a> Operands<'a> {
     fn pack_by<T: Copy>(&self, left: &[T], right: &[T], predicate: impl Fn(&T, &T) -> bool) -> BooleanBuffer {
         match (self.left.1, self.right.1, left.first(), right.first()) {
             (true, false, Some(left), _) => {
-                pack_words(right, |chunk| chunk_bits(chunk.iter().map(|r| predicate(left, r))))
+                pack_words(right, |chunk| word_of(chunk.iter().map(|r| predicate(left, r))))
             }
             (_, true, _, Some(right)) => {
-                pack_words(left, |chunk| chunk_bits(chunk.iter().map(|l| predicate(l, right))))
+                pack_words(left, |chunk| word_of(chunk.iter().map(|l| predicate(l, right))))
             }
             _ => {
                 let mut right = right.chunks(64);
                 pack_words(left, |chunk| {
                     let right = right.next().unwrap_or_default();
-                    chunk_bits(chunk.iter().zip(right).map(|(l, r)| predicate(l, r)))
+                    word_of(chunk.iter().zip(right).map(|(l, r)| predicate(l, r)))
                 })
             }
         }
@@ -173,11 +175,6 @@ fn physical_values<T: ArrowNativeType>(data: &ArrayData) -> &[T] {
 fn pack_words<T>(values: &[T], mut bits: impl FnMut(&[T]) -> u64) -> BooleanBuffer {
     let words: Vec<u64> = values.chunks(64).map(&mut bits).collect();
     BooleanBuffer::new(Buffer::from_vec(words), 0, values.len())
-}
-
-#[inline]
-fn chunk_bits(predicate: impl Iterator<Item = bool>) -> u64 {
-    predicate.enumerate().fold(0, |bits, (i, predicate)| bits | (u64::from(predicate) << i))
 }
 
 /// `=`

@@ -1,5 +1,6 @@
 //! Compute kernels that operate on whole arrays.
 
+mod bits;
 mod cast;
 mod compare;
 mod logic;
@@ -11,6 +12,8 @@ pub use arrow_select::interleave::{interleave, interleave_record_batch};
 pub use arrow_select::nullif::nullif;
 pub use arrow_select::take::{take, take_record_batch};
 
+#[doc(hidden)]
+pub use self::bits::pack_bits;
 pub use self::cast::cast;
 pub use self::logic::{and_kleene, binary, is_not_null, is_null, not, or_kleene};
 

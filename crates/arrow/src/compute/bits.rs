@@ -1,0 +1,27 @@
+//! Builds bitmaps from tests of values.
+
+use arrow_buffer::{BooleanBuffer, Buffer};
+
+/// One bit for each value, set if it passes `test`.
+#[doc(hidden)]
+pub fn pack_bits<T: Copy>(values: &[T], test: impl Fn(T) -> bool) -> BooleanBuffer {
+    let words: Vec<u64> =
+        values.chunks(64).map(|chunk| word_of(chunk.iter().map(|value| test(*value)))).collect();
+    BooleanBuffer::new(Buffer::from_vec(words), 0, values.len())
+}
+
+/// Packs up to 64 results into a word of a bitmap. They are first stored as bytes, because that loop
+/// vectorizes, unlike one that shifts each bit into place.
+#[inline]
+pub(super) fn word_of(results: impl Iterator<Item = bool>) -> u64 {
+    /// Multiplying by it collects the lowest bit of each byte in the highest byte.
+    const GATHER_BITS: u64 = 0x0102_0408_1020_4080;
+
+    let mut bytes = [0u8; 64];
+    for (byte, result) in bytes.iter_mut().zip(results) {
+        *byte = result.into();
+    }
+    let groups = bytes.as_chunks::<8>().0;
+    let gather = |group: usize| (u64::from_le_bytes(groups[group]).wrapping_mul(GATHER_BITS) >> 56) as u8;
+    u64::from_ne_bytes(std::array::from_fn(gather))
+}
