@@ -1,7 +1,9 @@
 //! The `parquet` file format.
 //!
 //! - [`types`]: maps SQL types to Parquet types and back
-//! - [`file`]: reads a file's footer and row groups
+//! - [`file`]: reads a file's footer and pages; [`projection`]: selects the leaf columns to read
+//! - [`rows`]: reads a file from a position; [`row_group`]: reads and filters the batches of one row group
+//! - [`flat`]: late materialization of primitive columns, from [`rle`] indices and [`plain`] values
 //! - [`chunk`]: reads a column chunk; [`brotli`]: decompresses Brotli pages
 //! - [`coerce`]: converts decoded columns to the table's types
 //! - [`encode`]: writes a file; [`stored`]: converts columns to their storage types
@@ -13,8 +15,14 @@ mod chunk;
 mod coerce;
 mod encode;
 mod file;
+mod flat;
 mod int96;
 mod local;
+mod plain;
+mod projection;
+mod rle;
+mod row_group;
+mod rows;
 mod skip;
 mod statistics;
 mod stored;
@@ -29,7 +37,8 @@ use crate::declared::{OptionSpec, choice, flag, ignored, text};
 use crate::options::Options;
 pub use coerce::held;
 pub(crate) use encode::ParquetEncoder;
-pub use file::{ParquetFile, ParquetRows, ParquetScanConfig};
+pub use file::{ParquetFile, ParquetScanConfig};
+pub use rows::ParquetRows;
 #[doc(hidden)]
 pub use statistics::ChunkStatistics;
 pub(crate) use types::{columns_of, sql_type};
@@ -183,5 +192,7 @@ fn is_supported(data_type: &DataType) -> bool {
     }
 }
 
+#[cfg(test)]
+mod flat_tests;
 #[cfg(test)]
 mod tests;
