@@ -21,6 +21,18 @@ impl Connector {
                 table.name
             )));
         };
+        self.create_source_with(table, request, |options| source(table, request, options))
+    }
+
+    /// Like [`Self::create_source`], with another factory function than the connector's own.
+    #[doc(hidden)]
+    pub fn create_source_with(
+        &self,
+        table: &TableDescriptor,
+        request: &ScanRequest,
+        create: impl FnOnce(&Options<'_>) -> Result<ScanTable, ConnectorError>,
+    ) -> Result<ScanTable, ConnectorError> {
+        let name = self.name;
         check_projection(table, request)?;
         if self.metadata.is_none()
             && let Some(column) = table.metadata_columns.first()
@@ -33,7 +45,7 @@ impl Connector {
         }
 
         let options = options(table, self);
-        let scan = source(table, request, &options)?;
+        let scan = create(&options)?;
         options.warn_of_ignored(TableUsage::Scan);
         Ok(scan)
     }

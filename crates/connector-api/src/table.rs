@@ -11,6 +11,8 @@ use streamkeeper_dataflow::source::Source;
 use streamkeeper_formats::options::Options;
 use streamkeeper_formats::warnings::Warnings;
 use streamkeeper_types::filter::Filter;
+use streamkeeper_types::predicate::Predicate;
+use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::{Field, MetadataColumn};
 use streamkeeper_types::zone::Zone;
 
@@ -61,6 +63,18 @@ pub struct ScanRequest {
     pub limit: Option<u64>,
     /// Filters that all needed rows satisfy. A source may also emit rows that do not match.
     pub filters: Vec<Filter>,
+}
+
+impl ScanRequest {
+    /// The filters as a pushdown, which refers to the projected columns.
+    #[doc(hidden)]
+    pub fn pushdown(&self, table: &TableDescriptor) -> Pushdown {
+        let position = |column| self.projection.iter().position(|projected| *projected == column);
+        let metadata =
+            table.metadata_columns.iter().map(|column| Field::new(&column.name, column.data_type.clone()));
+        let columns: Vec<Field> = table.columns.iter().cloned().chain(metadata).collect();
+        Predicate::of_filters(&self.filters, &columns).remap_columns(position).into()
+    }
 }
 
 /// What a statement writes to a table.

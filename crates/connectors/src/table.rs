@@ -9,6 +9,7 @@ use streamkeeper_formats::declared::Kind;
 use streamkeeper_formats::options::TableUsage;
 use streamkeeper_formats::warnings::Warnings;
 use streamkeeper_types::ConnectorError;
+use streamkeeper_types::pushdown::Pushdown;
 pub use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
 use streamkeeper_types::schema::DataType;
 pub use streamkeeper_types::schema::MetadataColumn;
@@ -99,6 +100,28 @@ pub fn needs_update_before(connector: &str) -> bool {
 /// When the connector, the format or an option is unknown, missing or malformed, or a file is not there.
 pub fn create_source(table: &TableDescriptor, request: &ScanRequest) -> Result<ScanTable, ConnectorError> {
     connector(table, |connector| connector.source.is_some())?.create_source(table, request)
+}
+
+/// Like [`create_source`]. A connector that supports `pushdown` applies it in place of the request's filters.
+///
+/// # Errors
+/// As for [`create_source`].
+#[doc(hidden)]
+pub fn create_source_with_pushdown(
+    table: &TableDescriptor,
+    request: &ScanRequest,
+    pushdown: &Pushdown,
+) -> Result<ScanTable, ConnectorError> {
+    let connector = connector(table, |connector| connector.source.is_some())?;
+    let create = match connector.name {
+        "filesystem" => filesystem::table_source,
+        #[cfg(feature = "iceberg")]
+        "iceberg" => crate::iceberg::table_source,
+        #[cfg(feature = "db")]
+        "jdbc" => crate::db::jdbc::table_source,
+        _ => return connector.create_source(table, request),
+    };
+    connector.create_source_with(table, request, |options| create(table, request, Some(pushdown), options))
 }
 
 /// Estimates the contents of a table from its metadata, or from a small sample. Returns `None` if the table is

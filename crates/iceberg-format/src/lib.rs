@@ -8,7 +8,7 @@
 //! - [`metadata`]: the table metadata JSON (schemas, snapshots, branches), split by [`raw_json`]
 //! - [`update`]: changes to the metadata; [`retention`]: which snapshots expire
 //! - [`manifest`]: the Avro files that list a snapshot's files
-//! - [`prune`]: skips files that cannot match a filter
+//! - [`prune`]: skips files that cannot match a predicate
 
 pub mod evolution;
 pub mod literal;

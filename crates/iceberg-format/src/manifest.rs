@@ -95,7 +95,7 @@ pub struct Entry {
 /// The bounds of one partition field over all files of a manifest.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PartitionFieldSummary {
-    has_null: bool,
+    pub(crate) has_null: bool,
     has_nan: Option<bool>,
     /// The serialized lower bound.
     pub lower: Option<Vec<u8>>,

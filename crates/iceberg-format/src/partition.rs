@@ -9,7 +9,7 @@ use super::schema::{Type, int, items};
 /// The id of a table's first partition field.
 pub const FIRST_FIELD_ID: i32 = 1000;
 
-const HOUR_MICROS: i64 = 3_600_000_000;
+pub(crate) const HOUR_MICROS: i64 = 3_600_000_000;
 
 /// A current or former partition spec of a table.
 #[derive(Debug, Clone, PartialEq)]

@@ -1,93 +1,271 @@
-//! Prunes manifests and files that cannot match a filter, using partition values and column bounds.
+//! Prunes manifests and files that cannot match a predicate, using partition values and column bounds.
+//!
+//! Each statistic is converted to [`Bounds`] of the column as the query reads it. For a partition, these are the
+//! bounds of all values that its transform maps to it.
 //!
 //! Invariant: if any required statistic is unknown, the file is read.
 
 use arrow::datatypes::{DataType, TimeUnit};
-use streamkeeper_types::filter::{Comparison, Filter};
+use chrono::NaiveDate;
+use streamkeeper_types::filter::Filter;
+use streamkeeper_types::predicate::{Bounds, Domain, Predicate, Value};
 
-use super::literal::{Literal, literals, of_bound};
+use super::literal::{Literal, of_bound};
 use super::manifest::{ContentFile, Manifest};
-use super::partition::{PartitionSpec, Transform};
+use super::partition::{HOUR_MICROS, PartitionSpec, Transform};
 use super::schema::{Column, Type};
 
-/// A filter on one column: matching values are not NULL and lie within these bounds.
+const DAY_MICROS: i64 = 24 * HOUR_MICROS;
+/// Maximum number of values that are hashed to prune a bucket.
+const MAX_HASHED_VALUES: usize = 256;
+
+/// A predicate, with the table's columns that it refers to.
+#[doc(hidden)]
 #[derive(Debug, Clone)]
-pub struct ColumnRange {
-    column: i32,
-    data_type: Type,
-    low: Option<Literal<'static>>,
-    high: Option<Literal<'static>>,
+pub struct Pruner {
+    predicate: Predicate,
+    columns: Vec<ReadColumn>,
 }
 
-impl ColumnRange {
-    /// Derives the range from a filter on this column. Returns `None` if the filter cannot prune.
-    pub fn of(filter: &Filter, column: &Column) -> Option<Self> {
-        let value = literals(&filter.value)?.first()?.owned();
-        // A value in milliseconds covers all microseconds within it.
-        let more = match filter.value.data_type() {
-            DataType::Timestamp(TimeUnit::Millisecond, _) | DataType::Time32(_) => 999,
-            _ => 0,
-        };
-        let moved = |by: i64| match &value {
-            Literal::Long(value) => Some(Literal::Long(value.saturating_add(by))),
-            other => Some(other.clone()),
-        };
-        let (low, high) = match filter.comparison {
-            Comparison::Equal => (moved(0), moved(more)),
-            Comparison::Less => (None, moved(-1)),
-            Comparison::LessOrEqual => (None, moved(more)),
-            Comparison::Greater => (moved(more + 1), None),
-            Comparison::GreaterOrEqual => (moved(0), None),
-        };
-        let is_usable =
-            !matches!(value, Literal::Null | Literal::Double(_)) && column.data_type != Type::Uuid;
-        is_usable.then(|| Self { column: column.id, data_type: column.data_type.clone(), low, high })
-    }
+/// A column, and the type as which the query reads it.
+#[derive(Debug, Clone)]
+struct ReadColumn {
+    column: Column,
+    read_type: DataType,
+}
 
-    /// Whether `transform` can map a matching value to a result between `min` and `max`.
-    fn may_overlap(&self, transform: &Transform, min: Option<Literal<'_>>, max: Option<Literal<'_>>) -> bool {
-        let is_point = self.low == self.high;
-        match transform {
-            Transform::Void | Transform::Other(_) => return true,
-            Transform::Bucket(_) if !is_point => return true,
-            _ => {}
-        }
-        let [low, high] = [&self.low, &self.high].map(|bound| {
-            let bound = bound.as_ref()?;
-            let transformed = transform.apply(bound, &self.data_type)?.owned();
-            // Truncation wraps around near the minimum, which makes the bound unusable.
-            (!matches!(transform, Transform::Truncate(_)) || transformed <= *bound).then_some(transformed)
-        });
-        let is_above = |one: Option<Literal<'_>>, other: Option<Literal<'_>>| {
-            one.zip(other).is_some_and(|(one, other)| one.owned() > other.owned())
-        };
-        !is_above(low, max) && !is_above(min, high)
+/// The values of one partition field in a set of files. `None` is unknown.
+struct PartitionBounds<'a> {
+    min: Option<Literal<'a>>,
+    max: Option<Literal<'a>>,
+    may_have_null: bool,
+    may_have_value: bool,
+}
+
+impl Pruner {
+    /// The predicate refers to `columns`, each of which comes with the type as which the query reads it.
+    pub fn new(predicate: Predicate, columns: Vec<(Column, DataType)>) -> Self {
+        let columns =
+            columns.into_iter().map(|(column, read_type)| ReadColumn { column, read_type }).collect();
+        Self { predicate, columns }
     }
 
     /// Whether a manifest's files may contain matching rows.
     pub fn may_be_listed(&self, manifest: &Manifest, spec: &PartitionSpec) -> bool {
-        let mut fields =
-            spec.fields.iter().zip(&manifest.partitions).filter(|(field, _)| field.source == self.column);
-        fields.all(|(field, summary)| {
-            let transformed = field.transform.result(&self.data_type);
-            let [min, max] =
-                [&summary.lower, &summary.upper].map(|bound| of_bound(bound.as_ref()?, &transformed));
-            self.may_overlap(&field.transform, min, max)
+        self.predicate.may_match(&|index, domain| {
+            let read = &self.columns[index];
+            let summaries = spec.fields.iter().zip(&manifest.partitions);
+            summaries.filter(|(field, _)| field.source == read.column.id).all(|(field, summary)| {
+                let data_type = field.transform.result(&read.column.data_type);
+                let [min, max] =
+                    [&summary.lower, &summary.upper].map(|bound| of_bound(bound.as_ref()?, &data_type));
+                let bounds =
+                    PartitionBounds { min, max, may_have_null: summary.has_null, may_have_value: true };
+                read.may_be_in_partitions(domain, &field.transform, &bounds)
+            })
         })
     }
 
     /// Whether a file may contain matching rows.
     pub fn may_be_in(&self, file: &ContentFile, spec: &PartitionSpec) -> bool {
-        let mut fields =
-            spec.fields.iter().zip(&file.partition).filter(|(field, _)| field.source == self.column);
-        let in_partition = fields.all(|(field, value)| match (&field.transform, value) {
-            (Transform::Void | Transform::Other(_), _) => true,
-            (_, Literal::Null) => false,
-            (transform, value) => self.may_overlap(transform, Some(value.clone()), Some(value.clone())),
+        self.predicate.may_match(&|index, domain| {
+            let read = &self.columns[index];
+            let values = spec.fields.iter().zip(&file.partition);
+            let may_be_in_partition =
+                values.filter(|(field, _)| field.source == read.column.id).all(|(field, value)| {
+                    let is_null = *value == Literal::Null;
+                    let value = Some(value.clone());
+                    let bounds = PartitionBounds {
+                        min: value.clone(),
+                        max: value,
+                        may_have_null: is_null,
+                        may_have_value: !is_null,
+                    };
+                    read.may_be_in_partitions(domain, &field.transform, &bounds)
+                });
+            may_be_in_partition && domain.may_overlap(&read.file_bounds(file))
+        })
+    }
+}
+
+impl ReadColumn {
+    fn file_bounds(&self, file: &ContentFile) -> Bounds {
+        let [min, max] = [&file.lower, &file.upper].map(|bounds| {
+            let (_, bytes) = bounds.iter().find(|(id, _)| *id == self.column.id)?;
+            self.value_of(&of_bound(bytes, &self.column.data_type)?)
         });
-        let [min, max] = [&file.lower, &file.upper]
-            .map(|bounds| of_bound(&bounds.iter().find(|(id, _)| *id == self.column)?.1, &self.data_type));
-        in_partition && self.may_overlap(&Transform::Identity, min, max)
+        let null_count = file.nulls.iter().find(|(id, _)| *id == self.column.id).map(|(_, count)| *count);
+        // The counts of a nested column are those of its elements.
+        let null_count = null_count.filter(|_| !self.read_type.is_nested());
+        Bounds {
+            min,
+            max,
+            may_have_null: null_count != Some(0),
+            may_have_value: null_count != Some(file.records),
+        }
+    }
+
+    fn may_be_in_partitions(
+        &self,
+        domain: &Domain,
+        transform: &Transform,
+        partitions: &PartitionBounds<'_>,
+    ) -> bool {
+        let PartitionBounds { min, max, may_have_null, may_have_value } = partitions;
+        let (min, max) = match transform {
+            Transform::Void | Transform::Other(_) => return true,
+            Transform::Bucket(_) => {
+                return (*may_have_null && domain.has_null())
+                    || (*may_have_value && self.may_hash_to(domain, transform, partitions));
+            }
+            Transform::Identity => (
+                min.as_ref().and_then(|min| self.value_of(min)),
+                max.as_ref().and_then(|max| self.value_of(max)),
+            ),
+            Transform::Truncate(width) => self.untruncated(*width, min.as_ref(), max.as_ref()),
+            Transform::Year | Transform::Month | Transform::Day | Transform::Hour => {
+                let first = min.as_ref().and_then(|min| self.period_start(transform, min, 0));
+                let last = max.as_ref().and_then(|max| self.period_start(transform, max, 1)?.checked_sub(1));
+                let value = |time: Option<i64>| self.value_of(&Literal::Long(time?));
+                (value(first), value(last))
+            }
+        };
+        domain.may_overlap(&Bounds {
+            min,
+            max,
+            may_have_null: *may_have_null,
+            may_have_value: *may_have_value,
+        })
+    }
+
+    /// A stored value as the query reads it. `None` if that is unknown, or bounds of its type are unreliable.
+    fn value_of(&self, stored: &Literal<'_>) -> Option<Value> {
+        let integer = match (stored, &self.column.data_type, &self.read_type) {
+            (Literal::Bytes(bytes), Type::String | Type::Binary | Type::Fixed(_), _) => {
+                return Some(Value::Bytes(bytes.to_vec()));
+            }
+            (Literal::Boolean(value), ..) => (*value).into(),
+            (Literal::Decimal(value), ..) => *value,
+            (
+                Literal::Long(micros),
+                _,
+                DataType::Timestamp(TimeUnit::Millisecond, _) | DataType::Time32(_),
+            ) => micros.div_euclid(1_000).into(),
+            (Literal::Long(micros), _, DataType::Timestamp(TimeUnit::Nanosecond, _)) => {
+                i128::from(*micros) * 1_000
+            }
+            (Literal::Long(value), ..) => (*value).into(),
+            _ => return None,
+        };
+        Some(Value::Integer(integer))
+    }
+
+    /// The only stored value that the query reads as `value`, if there is only one.
+    fn literal_of<'a>(&self, value: &'a Value) -> Option<Literal<'a>> {
+        match (value, &self.column.data_type, &self.read_type) {
+            (Value::Bytes(bytes), Type::String | Type::Binary | Type::Fixed(_), _) => {
+                Some(Literal::Bytes(bytes.into()))
+            }
+            (Value::Integer(value), Type::Decimal(..), _) => Some(Literal::Decimal(*value)),
+            (Value::Integer(value), Type::Int | Type::Long | Type::Date, _)
+            | (Value::Integer(value), _, DataType::Timestamp(TimeUnit::Microsecond, _)) => {
+                Some(Literal::Long(i64::try_from(*value).ok()?))
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether a value of the domain may be in one of these buckets.
+    fn may_hash_to(&self, domain: &Domain, transform: &Transform, buckets: &PartitionBounds<'_>) -> bool {
+        let (Some(Literal::Long(min)), Some(Literal::Long(max))) = (&buckets.min, &buckets.max) else {
+            return true;
+        };
+        let is_in_other_bucket = |value: &Value| {
+            let Some(stored) = self.literal_of(value) else { return false };
+            matches!(transform.apply(&stored, &self.column.data_type), Some(Literal::Long(bucket)) if bucket < *min || bucket > *max)
+        };
+
+        let mut hashed_count = 0;
+        for range in domain.ranges() {
+            let (Some(start), Some(end)) = range else { return true };
+            let mut value = start.clone();
+            while value < *end {
+                hashed_count += 1;
+                if hashed_count > MAX_HASHED_VALUES || !is_in_other_bucket(&value) {
+                    return true;
+                }
+                value = value.successor();
+            }
+        }
+        false
+    }
+
+    /// The bounds of the values that are truncated to something between `min` and `max`.
+    fn untruncated(
+        &self,
+        width: i32,
+        min: Option<&Literal<'_>>,
+        max: Option<&Literal<'_>>,
+    ) -> (Option<Value>, Option<Value>) {
+        let width = i128::from(width);
+        match (min.and_then(|min| self.value_of(min)), max.and_then(|max| self.value_of(max))) {
+            (Some(Value::Integer(min)), Some(Value::Integer(max))) => {
+                // A value near the minimum of an int or a long wraps around to near the maximum.
+                let may_be_wrapped = |limit: i128| min <= limit && max > limit - width;
+                if may_be_wrapped(i32::MAX.into()) || may_be_wrapped(i64::MAX.into()) {
+                    return (None, None);
+                }
+                (Some(Value::Integer(min)), Some(Value::Integer(max.saturating_add(width - 1))))
+            }
+            // No string continues with the byte 0xff.
+            (min @ Some(Value::Bytes(_)), Some(Value::Bytes(max)))
+                if self.column.data_type == Type::String =>
+            {
+                (min, Some(Value::Bytes([max.as_slice(), &[0xff]].concat())))
+            }
+            (min @ Some(Value::Bytes(_)), _) => (min, None),
+            _ => (None, None),
+        }
+    }
+
+    /// The first stored value of the year, month, day or hour that is `offset` after `period`.
+    fn period_start(&self, transform: &Transform, period: &Literal<'_>, offset: i64) -> Option<i64> {
+        let Literal::Long(period) = period else { return None };
+        let period = period.checked_add(offset)?;
+        let days_before = |months: i64| {
+            let year = i32::try_from(1970 + months.div_euclid(12)).ok()?;
+            let first_day = NaiveDate::from_ymd_opt(year, months.rem_euclid(12) as u32 + 1, 1)?;
+            Some((first_day - NaiveDate::default()).num_days())
+        };
+        let days = match transform {
+            Transform::Hour => return period.checked_mul(HOUR_MICROS),
+            Transform::Year => days_before(period.checked_mul(12)?)?,
+            Transform::Month => days_before(period)?,
+            _ => period,
+        };
+        if self.column.data_type == Type::Date { Some(days) } else { days.checked_mul(DAY_MICROS) }
+    }
+}
+
+/// A filter on one column.
+#[derive(Debug, Clone)]
+pub struct ColumnRange(Pruner);
+
+impl ColumnRange {
+    /// Derives the range from a filter on this column. Returns `None` if the filter cannot prune.
+    pub fn of(filter: &Filter, column: &Column) -> Option<Self> {
+        let predicate = Predicate::column(0, Domain::compared(filter.comparison, &filter.value)?);
+        Some(Self(Pruner::new(predicate, vec![(column.clone(), filter.value.data_type().clone())])))
+    }
+
+    /// Whether a manifest's files may contain matching rows.
+    pub fn may_be_listed(&self, manifest: &Manifest, spec: &PartitionSpec) -> bool {
+        self.0.may_be_listed(manifest, spec)
+    }
+
+    /// Whether a file may contain matching rows.
+    pub fn may_be_in(&self, file: &ContentFile, spec: &PartitionSpec) -> bool {
+        self.0.may_be_in(file, spec)
     }
 }
 
@@ -96,6 +274,7 @@ mod tests {
     use std::sync::Arc;
 
     use arrow::array::TimestampMillisecondArray;
+    use streamkeeper_types::filter::Comparison;
 
     use super::super::partition::PartitionField;
     use super::*;
@@ -104,8 +283,8 @@ mod tests {
     fn files_with_matching_rows_are_never_pruned() {
         const HOUR_MS: i64 = 3_600_000;
         let column = Column::new(1, "at", false, Type::Timestamp);
-        type Predicate = fn(&i64, &i64) -> bool;
-        let comparisons: [(Comparison, Predicate); 5] = [
+        type Holds = fn(&i64, &i64) -> bool;
+        let comparisons: [(Comparison, Holds); 5] = [
             (Comparison::Equal, i64::eq),
             (Comparison::Less, i64::lt),
             (Comparison::LessOrEqual, i64::le),

@@ -17,7 +17,8 @@ use streamkeeper_formats::column::Column;
 use streamkeeper_formats::file::partition_path::{escaped, unescaped};
 use streamkeeper_formats::file::zip;
 use streamkeeper_formats::json;
-use streamkeeper_types::filter::Filter;
+use streamkeeper_types::predicate::{Bounds, Predicate};
+use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 use streamkeeper_types::text::time::TimestampFormat;
 
@@ -76,12 +77,23 @@ impl FileColumns {
         self.constants.iter().map(|constant| self.value(constant, path)).collect()
     }
 
-    /// Whether a file with these constants can have rows that match the filters, which refer to output
-    /// columns.
-    pub(crate) fn may_match(&self, values: &[ArrayRef], filters: &[Filter]) -> bool {
-        filters.iter().all(|filter| match self.output.get(filter.column) {
-            Some(FileColumnSource::File(constant)) => filter.may_hold(&values[*constant], &values[*constant]),
-            _ => true,
+    /// Evaluates a pushdown for the output columns on a file's constants. Returns the part that remains for the
+    /// decoder's columns, whose predicate is FALSE if the file has no matching row.
+    pub(crate) fn residual_pushdown(&self, pushdown: &Pushdown, constants: &[ArrayRef]) -> Pushdown {
+        let predicate = pushdown.predicate.rewrite(&|column, domain| match self.output.get(column) {
+            Some(FileColumnSource::File(constant)) => {
+                Predicate::constant(domain.may_overlap(&Bounds::exactly(&constants[*constant])))
+            }
+            _ => Predicate::Column(column, domain.clone()),
+        });
+        let residual = Pushdown {
+            predicate,
+            filters_rows: pushdown.filters_rows,
+            field_paths: pushdown.field_paths.clone(),
+        };
+        residual.remap_columns(|column| match self.output.get(column) {
+            Some(FileColumnSource::Rows(decoded)) => Some(*decoded),
+            _ => None,
         })
     }
 

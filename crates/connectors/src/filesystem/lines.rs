@@ -12,6 +12,7 @@ use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_formats::codec::ReportedWarnings;
 use streamkeeper_formats::format::{FileFormat, Format};
 use streamkeeper_formats::raw::RawOptions;
+use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::{DataType, Field};
 
 use super::file_columns::FileColumns;
@@ -44,7 +45,7 @@ impl FileSource {
             inferred: None,
             max_rows_per_second: None,
             split_bytes: TableSource::DEFAULT_SPLIT_BYTES,
-            filters: Vec::new(),
+            pushdown: Pushdown::default(),
             reported_warnings: ReportedWarnings::default(),
             dead_letters: None,
             selection: Selection::default(),

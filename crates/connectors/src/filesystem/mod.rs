@@ -49,7 +49,7 @@ mod watch;
 mod writer;
 
 pub(crate) use statistics::statistics;
-pub(crate) use table::{CONNECTOR, CONTENTS};
+pub(crate) use table::{CONNECTOR, CONTENTS, table_source};
 
 #[cfg(test)]
 mod tests;

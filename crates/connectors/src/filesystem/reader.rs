@@ -23,9 +23,10 @@ use streamkeeper_formats::file::pipe::Pipe;
 use streamkeeper_formats::file::zip;
 use streamkeeper_formats::format::{FileFormat, Format};
 use streamkeeper_formats::ipc::IpcRows;
-use streamkeeper_formats::parquet::{ParquetRows, ParquetScanConfig};
+use streamkeeper_formats::parquet::{ParquetFile, ParquetRows, ParquetScanConfig};
 use streamkeeper_formats::widening::InferredProjection;
-use streamkeeper_types::filter::Filter;
+use streamkeeper_types::predicate::Predicate;
+use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::Field;
 
 use super::dead_letters::DeadLetters;
@@ -47,7 +48,7 @@ pub(crate) struct FileReader {
     projection: Vec<usize>,
     output: Vec<Field>,
     file_columns: FileColumns,
-    filters: Vec<Filter>,
+    pushdown: Pushdown,
     /// The scan settings for Parquet, Arrow and Avro files.
     scan_config: Option<Arc<ParquetScanConfig>>,
     inferred: Option<InferredSchema>,
@@ -95,7 +96,7 @@ enum SplitRowReader {
     Parquet(FileRange, Box<ParquetRows>),
     Arrow(FileRange, Box<IpcRows>),
     Avro(FileRange, Box<AvroRows>),
-    /// The file was pruned by the filters.
+    /// The file was pruned by the predicate.
     Pruned(FileRange),
 }
 
@@ -184,7 +185,7 @@ impl FileReader {
             projection: source.projection.clone(),
             output: source.output.clone(),
             file_columns: source.file_columns.clone(),
-            filters: source.filters.clone(),
+            pushdown: source.pushdown.clone(),
             scan_config: source.scan_config().map(Arc::new),
             inferred: source.inferred.clone(),
             reported_warnings: source.reported_warnings.clone(),
@@ -253,11 +254,14 @@ impl FileReader {
     fn open(&mut self, id: String, mut range: FileRange) -> OperatorResult<CurrentFileSplit> {
         self.check_version(&mut range)?;
         let constants = self.file_columns.of(&range.path)?;
+        let pushdown = self.file_columns.residual_pushdown(&self.pushdown, &constants);
         let rows = match (&self.format, &self.scan_config) {
-            _ if !self.file_columns.may_match(&constants, &self.filters) => SplitRowReader::Pruned(range),
+            _ if pushdown.predicate == Predicate::FALSE => SplitRowReader::Pruned(range),
             (FileFormat::Parquet(_), Some(scan_config)) => {
                 let part = (range.start as usize, range.end.map(|end| end as usize));
-                let rows = ParquetRows::open(&range.path, scan_config.clone(), part, range.position)?;
+                let file = ParquetFile::open(&range.path)?;
+                let rows =
+                    ParquetRows::with_pushdown(file, scan_config.clone(), pushdown, part, range.position)?;
                 self.check_schema(&range.path, scan_config, || rows.stored_columns())?;
                 SplitRowReader::Parquet(range, Box::new(rows))
             }

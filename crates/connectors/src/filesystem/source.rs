@@ -34,11 +34,11 @@ use streamkeeper_formats::format::{FileFormat, Format};
 use streamkeeper_formats::parquet::{ParquetFile, ParquetOptions, ParquetScanConfig};
 use streamkeeper_text::{Charset, Encoding, encoding};
 use streamkeeper_types::ConnectorError;
-use streamkeeper_types::filter::Filter;
+use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::Field;
 
 use super::change_order;
-use super::file_columns::{self, FileColumns};
+use super::file_columns::FileColumns;
 use super::reader::FileReader;
 use super::relocation::FileFingerprints;
 use super::shares::{FileShare, ShareEnumerator};
@@ -82,8 +82,8 @@ pub(crate) struct FileSource {
     /// The rate limit of all readers together.
     pub(crate) max_rows_per_second: Option<f64>,
     pub(crate) split_bytes: u64,
-    /// The pushed-down filters, whose columns are indices into `output`.
-    pub(crate) filters: Vec<Filter>,
+    /// The needed rows and fields, whose columns are indices into `output`.
+    pub(crate) pushdown: Pushdown,
     pub(crate) reported_warnings: ReportedWarnings,
     /// The directory for records that cannot be read; `None`: such a record is an error.
     pub(crate) dead_letters: Option<PathBuf>,
@@ -170,17 +170,10 @@ impl FileSource {
             // No Parquet option applies to these formats.
             FileFormat::Arrow | FileFormat::Avro => ParquetOptions::for_all(),
         };
-        let filters =
-            self.filters.iter().filter_map(|filter| match self.file_columns.output.get(filter.column) {
-                Some(file_columns::FileColumnSource::Rows(column)) => {
-                    Some(Filter { column: *column, ..filter.clone() })
-                }
-                _ => None,
-            });
         Some(ParquetScanConfig {
             columns: self.projection.iter().map(|column| self.columns[*column].clone()).collect(),
             options,
-            filters: filters.collect(),
+            filters: Vec::new(),
         })
     }
 

@@ -17,7 +17,7 @@ use streamkeeper_formats::format::FileFormat;
 use streamkeeper_formats::infer;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
-use streamkeeper_types::filter::Filter;
+use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::Field;
 
 use super::contents::DirectoryContents;
@@ -37,7 +37,7 @@ use crate::full_cache;
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[OPTIONS, full_cache::OPTIONS, PARTITION_OPTIONS],
-    source: Some(file_source),
+    source: Some(|table, request, options| table_source(table, request, None, options)),
     lookup: Lookup::Reads,
     sink: Some(SinkConnector {
         accepts: takes_changes_by_format,
@@ -306,9 +306,10 @@ fn default_partition(options: &Options<'_>) -> String {
     options.get("partition.default-name").unwrap_or(DEFAULT_PARTITION).to_owned()
 }
 
-fn file_source(
+pub(crate) fn table_source(
     table: &TableDescriptor,
     request: &ScanRequest,
+    pushdown: Option<&Pushdown>,
     options: &Options<'_>,
 ) -> Result<ScanTable, ConnectorError> {
     let path = files::local_path(options.required("path")?, &table.base_dir)?;
@@ -376,6 +377,10 @@ fn file_source(
         (false, false) => drop(selection.list(&path)?),
     }
 
+    let mut pushdown = pushdown.cloned().unwrap_or_else(|| request.pushdown(table));
+    // A rate limit counts the rows of the files.
+    pushdown.filters_rows &= max_rows_per_second.is_none();
+
     let description = format!("filesystem {} ({})", path.display(), format.name());
     let source = FileSource {
         path,
@@ -392,14 +397,7 @@ fn file_source(
         } else {
             FileSource::DEFAULT_SPLIT_BYTES
         },
-        filters: request
-            .filters
-            .iter()
-            .filter_map(|filter| {
-                let column = request.projection.iter().position(|column| *column == filter.column)?;
-                Some(Filter { column, ..filter.clone() })
-            })
-            .collect(),
+        pushdown,
         reported_warnings: ReportedWarnings::default(),
         dead_letters,
         selection,

@@ -8,6 +8,7 @@ use streamkeeper_dataflow::source::{Assignment, Poll, Source, SourceReader, Spli
 use streamkeeper_formats::codec::ReportedWarnings;
 use streamkeeper_formats::csv::CsvOptions;
 use streamkeeper_formats::format::{FileFormat, Format};
+use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::{DataType, Field};
 
 use super::file_columns::FileColumns;
@@ -24,7 +25,7 @@ pub(super) fn source(path: &Path, options: CsvOptions) -> FileSource {
         inferred: None,
         max_rows_per_second: None,
         split_bytes: 50,
-        filters: Vec::new(),
+        pushdown: Pushdown::default(),
         reported_warnings: ReportedWarnings::default(),
         dead_letters: None,
         selection: Selection::default(),

@@ -23,7 +23,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::declared::{OptionSpec, ignored, needless, text};
 use streamkeeper_iceberg_format as format;
 
-pub(crate) use self::read::statistics;
+pub(crate) use self::read::{statistics, table_source};
 pub(crate) use self::statements::open_catalog;
 pub(crate) use self::write::CONTENTS;
 use crate::api::catalog::ADDED_COLUMNS;
@@ -32,7 +32,7 @@ use crate::full_cache;
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[catalog::OPTIONS, OPTIONS, read::OPTIONS, write::OPTIONS, full_cache::OPTIONS],
-    source: Some(read::table_source),
+    source: Some(|table, request, options| table_source(table, request, None, options)),
     lookup: Lookup::Reads,
     sink: Some(SinkConnector {
         writers: Some(write::table_writers),

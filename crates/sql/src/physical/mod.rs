@@ -61,6 +61,8 @@ use streamkeeper_dataflow::plan::{PlanInfo, PlanRecord};
 use streamkeeper_dataflow::source::WatermarkStrategy;
 use streamkeeper_formats::warnings::Warnings;
 use streamkeeper_types::filter::Filter;
+use streamkeeper_types::predicate::Predicate;
+use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::{Field, MetadataColumn};
 
 pub(crate) use self::delivery::Delivery;
@@ -240,6 +242,7 @@ pub(crate) fn plan_sinks(
     builder.amplified_aggregations = coalesce::amplified_aggregations(sinks.iter().map(|sink| &sink.plan));
     builder.visible_history =
         deferred_errors::nodes_with_visible_history(sinks.iter().map(|sink| &sink.plan));
+    builder.scan_pushdowns = pushdown::of_scans(sinks.iter().map(|sink| &sink.plan), ctx.time_zone);
     // A sink may commit partitions by their time.
     let commits_by_partition_time = |sink: &SinkPlan| {
         sink.table
@@ -345,6 +348,7 @@ pub(crate) fn plan_query(
     let event_time = event_time::uses([&plan], EventTimeUse::UNKNOWN);
     let mut builder = Builder::new(graph, config, ctx, share::count_uses([&plan]), event_time);
     builder.visible_history = deferred_errors::nodes_with_visible_history([&plan]);
+    builder.scan_pushdowns = pushdown::of_scans([&plan], ctx.time_zone);
     builder.waits_for_watermarks = event_time::waits_for_watermarks(&plan);
     builder.join_consumers.add(&plan, true);
 
@@ -439,6 +443,8 @@ pub(crate) struct Builder<'a> {
     stored_keys: HashMap<String, Arc<StoredKeys>>,
     /// The uids of the joins that are partitioned by computed keys.
     joins_by_computed_keys: HashSet<String>,
+    /// The rows and fields that the consumers of each scan need, by its digest.
+    scan_pushdowns: BTreeMap<String, Pushdown>,
     /// The filters to push down into the next scan.
     pushed_filters: Vec<Filter>,
     /// The IN-list predicates to push down into the next scan.
@@ -490,6 +496,7 @@ impl<'a> Builder<'a> {
             write_ahead: write_ahead::WriteAheadSinks::default(),
             stored_keys: HashMap::new(),
             joins_by_computed_keys: HashSet::new(),
+            scan_pushdowns: BTreeMap::new(),
             pushed_filters: Vec::new(),
             in_lists: Vec::new(),
             limit: None,
@@ -572,6 +579,11 @@ impl Builder<'_> {
             Vec::new()
         };
         let request = ScanRequest { projection: read.clone(), filters, limit: self.limit.take() };
+        let has_pushdown = self.config.features.has(Feature::SourcePredicates) && !upserts;
+        let mut pushdown = self.scan_pushdowns.remove(&digest(plan)).filter(|_| has_pushdown);
+        if let Some(pushdown) = pushdown.as_mut().filter(|_| !ignores_watermarks) {
+            pushdown.predicate = Predicate::TRUE;
+        }
 
         // A connector JAR reads in one subtask. The order of a changelog's splits matters, so it is not spread.
         let parallelism = if table.jar.is_some() || self.reads_files_in_sequence(plan, table) {
@@ -582,7 +594,7 @@ impl Builder<'_> {
         let spreads = parallelism < self.config.parallelism && !table.is_changelog();
         let scan = match &table.jar {
             Some(jar) => jar.create_source(&descriptor, &read, self.config.parallelism, spreads),
-            None => self.built_in_source(&descriptor, &request),
+            None => self.built_in_source(&descriptor, &request, pushdown.as_ref()),
         };
         let scan = scan.map_err(|e| SqlError::new(ErrorKind::Configuration, e.to_string()))?;
         self.merging.has_unbounded_table |= !scan.source.is_bounded();

@@ -7,8 +7,10 @@ use std::collections::HashSet;
 use streamkeeper_connectors::resnapshot::{self, stores_rows, takes_snapshot};
 use streamkeeper_connectors::table::{
     ScanRequest, ScanTable, SinkRequest, SinkTable, TableDescriptor, create_sink, create_source,
+    create_source_with_pushdown,
 };
 use streamkeeper_types::ConnectorError;
+use streamkeeper_types::pushdown::Pushdown;
 
 use super::sort::tables;
 use super::{Builder, PhysicalConfig};
@@ -88,11 +90,15 @@ impl Builder<'_> {
         &self,
         table: &TableDescriptor,
         request: &ScanRequest,
+        pushdown: Option<&Pushdown>,
     ) -> Result<ScanTable, ConnectorError> {
         if self.config.resnapshot && takes_snapshot(&table.options) {
             return resnapshot::create_source(table, request);
         }
-        create_source(table, request)
+        match pushdown {
+            Some(pushdown) => create_source_with_pushdown(table, request, pushdown),
+            None => create_source(table, request),
+        }
     }
 
     pub(super) fn built_in_sink(

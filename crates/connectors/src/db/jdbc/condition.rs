@@ -1,4 +1,4 @@
-//! Filter pushdown: translates a query's filters into SQL conditions for the database. Does no I/O.
+//! Translates the comparison of a column with a constant into SQL for the database. Does no I/O.
 //!
 //! Invariant: the database returns every row that matches the filter. It may return more, because the query
 //! evaluates the filter again. So a condition is pushed down only if the column's database type is known to
@@ -42,7 +42,7 @@ pub(super) enum Constant {
 #[derive(Debug, Clone)]
 pub(super) struct Condition {
     pub(super) column: String,
-    comparison: Comparison,
+    pub(super) comparison: Comparison,
     pub(super) constant: Constant,
 }
 
@@ -65,6 +65,12 @@ impl SqlBounds {
     pub(super) fn of(column: String, value: impl Into<String>) -> Self {
         let value = value.into();
         Self { column, low: value.clone(), high: value }
+    }
+
+    /// The condition that the column equals the constant.
+    pub(super) fn equality(self) -> String {
+        let Self { column, low, high } = self;
+        if low == high { format!("{column} = {low}") } else { format!("{column} BETWEEN {low} AND {high}") }
     }
 }
 
@@ -105,12 +111,13 @@ impl Condition {
     }
 
     /// Formats the condition as SQL, using these [`SqlBounds`].
-    pub(super) fn sql(&self, SqlBounds { column, low, high }: SqlBounds) -> String {
+    pub(super) fn sql(&self, bounds: SqlBounds) -> String {
         match self.comparison {
-            Comparison::Equal if low == high => format!("{column} = {low}"),
-            Comparison::Equal => format!("{column} BETWEEN {low} AND {high}"),
-            Comparison::Less | Comparison::LessOrEqual => format!("{column} <= {high}"),
-            Comparison::Greater | Comparison::GreaterOrEqual => format!("{column} >= {low}"),
+            Comparison::Equal => bounds.equality(),
+            Comparison::Less | Comparison::LessOrEqual => format!("{} <= {}", bounds.column, bounds.high),
+            Comparison::Greater | Comparison::GreaterOrEqual => {
+                format!("{} >= {}", bounds.column, bounds.low)
+            }
         }
     }
 }

@@ -80,6 +80,11 @@ impl JdbcTable {
         Ok(Self { dialect, redacted_url: redact_url(url), table: name, infinity: InfinityMode::of(options)? })
     }
 
+    /// Whether a date or timestamp that is not NULL in the database can be read as NULL.
+    pub(super) fn reads_invalid_times_as_null(&self) -> bool {
+        self.infinity == InfinityMode::Null || self.dialect.reads_zero_dates_as_null()
+    }
+
     pub(super) fn connect(&self) -> OperatorResult<Box<dyn Session>> {
         self.dialect.connect().map_err(|e| self.failure("cannot connect", e))
     }

@@ -36,6 +36,16 @@ pub(super) trait Dialect: Send + Sync {
         constant: &Constant,
     ) -> Option<SqlBounds>;
 
+    /// The condition that a string matches a LIKE pattern, at least if it does so byte by byte.
+    fn like(&self, string: &str, pattern: &str) -> String {
+        format!("{string} LIKE {pattern}")
+    }
+
+    /// Whether dates with a zero month or day are read as NULL.
+    fn reads_zero_dates_as_null(&self) -> bool {
+        false
+    }
+
     /// The statements that create an empty temporary table with the written columns and the key of `target`.
     fn create_staging(&self, staging: &str, target: &JdbcWriteTarget) -> Vec<String>;
 

@@ -3,7 +3,7 @@
 //! Rows are fetched as CSV, so that the CSV decoder can be reused.
 //!
 //! - `catalog`: a server's tables as a catalog
-//! - `condition`: filter pushdown
+//! - `clause`: predicate pushdown; `condition`: its comparisons
 //! - `contents`: truncates a table, and replaces its rows
 //! - `database`: a table, and the decoding of its rows
 //! - `dialect`: the differences between databases, implemented by `postgres` and `mysql`
@@ -14,6 +14,7 @@
 //! - `sink`: writes rows, as upserts if there is a primary key
 
 mod catalog;
+mod clause;
 mod condition;
 mod contents;
 mod copy_text;
@@ -41,6 +42,7 @@ use streamkeeper_formats::declared::{OptionSpec, ignored, needless, secret, text
 use streamkeeper_formats::infinity::INFINITY;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
+use streamkeeper_types::pushdown::Pushdown;
 
 pub(crate) use self::catalog::open_catalog;
 use self::database::JdbcTable;
@@ -54,7 +56,7 @@ use crate::upsert::merging_updates;
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[OPTIONS, lookup::OPTIONS],
-    source: Some(table_source),
+    source: Some(|table, request, options| table_source(table, request, None, options)),
     lookup: Lookup::Follows(lookup::table_lookup),
     sink: Some(SinkConnector {
         accepts: |table| match table.primary_key.is_empty() {
@@ -118,9 +120,10 @@ const OPTIONS: &[OptionSpec] = &[
     ignored("sink.parallelism"),
 ];
 
-fn table_source(
+pub(crate) fn table_source(
     table: &TableDescriptor,
     request: &ScanRequest,
+    pushdown: Option<&Pushdown>,
     options: &Options<'_>,
 ) -> Result<ScanTable, ConnectorError> {
     let database = JdbcTable::from_options(table, options)?;
@@ -143,7 +146,10 @@ fn table_source(
     };
     options.finish()?;
     let description = format!("jdbc {} ({})", database.redacted_url, database.table);
-    let source = JdbcSource::new(database, table, request, partitioning)?;
+    let mut source = JdbcSource::new(database, table, request, partitioning)?;
+    if let Some(pushdown) = pushdown {
+        source.push_down(&pushdown.predicate);
+    }
     Ok(ScanTable { source: Arc::new(source), description })
 }
 

@@ -90,8 +90,13 @@ impl Dialect for MySql {
             Constant::Text(value)
                 if is(&["varchar", "char", "text", "tinytext", "mediumtext", "longtext"]) =>
             {
-                let is_unicode = stored.collation.is_some_and(|collation| collation.starts_with("utf8"));
-                if !is_unicode && !value.is_ascii() {
+                // The server rejects a comparison with a character that the column's character set lacks.
+                let max_character = match stored.collation.unwrap_or_default() {
+                    collation if collation.starts_with("utf8mb4") => char::MAX,
+                    collation if collation.starts_with("utf8") => '\u{ffff}',
+                    _ => '\x7f',
+                };
+                if value.chars().any(|character| character > max_character) {
                     return None;
                 }
                 let mut literal = Vec::new();
@@ -100,6 +105,10 @@ impl Dialect for MySql {
             }
             _ => return None,
         })
+    }
+
+    fn reads_zero_dates_as_null(&self) -> bool {
+        self.0.zero_is_null
     }
 
     fn create_staging(&self, staging: &str, target: &JdbcWriteTarget) -> Vec<String> {

@@ -103,6 +103,11 @@ impl Dialect for Address {
         })
     }
 
+    fn like(&self, string: &str, pattern: &str) -> String {
+        // A nondeterministic collation rejects LIKE.
+        format!("{string} COLLATE \"C\" LIKE {pattern}")
+    }
+
     fn create_staging(&self, staging: &str, target: &JdbcWriteTarget) -> Vec<String> {
         let JdbcWriteTarget { name, columns, keys } = target;
         let mut statements = vec![format!(

@@ -45,7 +45,7 @@ pub(super) struct ScanPartition {
     /// The primary key of the last row read, by column name, if the scan can resume after it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) last: Vec<(String, Constant)>,
-    /// The pushed-down filters with which the rows were read.
+    /// The [id](super::clause::Clause::id) of the pushed-down clause with which the rows were read.
     #[serde(default)]
     pub(super) wanted: String,
     /// The name of the exported snapshot that all partitions read.

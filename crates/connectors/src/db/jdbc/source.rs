@@ -17,9 +17,11 @@ use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnum
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::ConnectorError;
+use streamkeeper_types::predicate::Predicate;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
-use super::condition::{Condition, Constant, DatabaseColumnType};
+use super::clause::Clause;
+use super::condition::{Constant, DatabaseColumnType};
 use super::database::JdbcTable;
 use super::dialect::Session;
 use super::scan_partitions::{ScanPartition, ScanPartitioning, SharedSnapshotEnumerator};
@@ -67,8 +69,9 @@ pub(super) struct JdbcSource {
     select: String,
     order: String,
     partitions: Vec<String>,
-    /// The filters that may be pushed down to the database.
-    conditions_to_push: Vec<Condition>,
+    /// The clauses that may be pushed down to the database. A partition starts with the last one, and resumes
+    /// with the one that it started with, because another might skip other rows when it resumes by row count.
+    clauses: Vec<Clause>,
     /// The pushed-down row limit.
     limit: Option<u64>,
 }
@@ -125,19 +128,24 @@ impl JdbcSource {
             keys: key_indices,
             order,
             partitions,
-            conditions_to_push: request
-                .filters
-                .iter()
-                .filter_map(|filter| Condition::of(filter, &table.columns))
-                .collect(),
+            // The first release pushed nothing down.
+            clauses: vec![Clause::TRUE, Clause::of_filters(&request.filters, &table.columns)],
             // With filters the limit cannot be pushed down, because the database may return extra rows.
             limit: if request.filters.is_empty() { request.limit } else { None },
         })
     }
 
-    /// The filters as text, in the form that a partition's state stores.
-    fn filter_text(&self) -> String {
-        self.conditions_to_push.iter().map(|condition| format!("{condition};")).collect()
+    /// Pushes down a predicate on the projected columns in place of the request's filters.
+    pub(super) fn push_down(&mut self, predicate: &Predicate) {
+        self.clauses.push(Clause::of_predicate(predicate, &self.columns, &self.database));
+        if *predicate != Predicate::TRUE {
+            self.limit = None;
+        }
+    }
+
+    /// The id of the clause with which a partition starts.
+    fn clause_id(&self) -> String {
+        self.clauses.last().map(Clause::id).unwrap_or_default()
     }
 
     /// The primary key of the batch's last row. Empty unless all its values can be compared in the database.
@@ -178,21 +186,15 @@ impl JdbcSource {
     }
 
     /// The query for a partition's remaining rows, and whether it resumes by row count instead of by key.
-    fn query(
-        &self,
-        partition: &ScanPartition,
-        stored: &Columns,
-        conditions_to_push: &[Condition],
-    ) -> (String, bool) {
+    fn query(&self, partition: &ScanPartition, stored: &Columns, clause: &Clause) -> (String, bool) {
         let dialect = &self.database.dialect;
-        let condition = |filter: &Condition| {
-            let stored = stored.get(&filter.column)?.column_type();
-            Some(filter.sql(dialect.bounds_for(&filter.column, &stored, &filter.constant)?))
+        let bounds = |column: &str, constant: &Constant| {
+            dialect.bounds_for(column, &stored.get(column)?.column_type(), constant)
         };
         let after_key = self.after_key_condition(&partition.last, stored);
         let skipped = if after_key.is_some() { 0 } else { partition.read };
         let mut conditions = vec![partition.condition.clone()];
-        conditions.extend(conditions_to_push.iter().filter_map(condition));
+        conditions.extend(clause.sql(&self.database, &bounds));
         conditions.extend(after_key);
         let rest =
             dialect.offset_clause(skipped, self.limit.map(|limit| limit.saturating_sub(partition.read)));
@@ -211,9 +213,10 @@ impl Source<RecordBatch> for JdbcSource {
         }
         let shared = (self.partitions.len() > 1).then(|| self.export_snapshot()).flatten();
         let (shared, session) = shared.unzip();
+        let wanted = self.clause_id();
         let split = |(i, condition): (usize, &String)| {
             let condition = condition.clone();
-            let wanted = self.filter_text();
+            let wanted = wanted.clone();
             let shared = shared.clone();
             encode(&i.to_string(), &ScanPartition { condition, read: 0, last: Vec::new(), wanted, shared })
         };
@@ -252,7 +255,7 @@ impl SourceReader<RecordBatch> for Reader {
         let mut partition: ScanPartition = serde_json::from_slice(&split.payload)
             .map_err(|e| OperatorError::fatal(format!("split {} is not a JDBC split: {e}", split.id)))?;
         if partition.read == 0 {
-            partition.wanted = self.source.filter_text();
+            partition.wanted = self.source.clause_id();
         }
         self.pending.push_back((split.id, partition));
         Ok(())
@@ -319,25 +322,20 @@ impl JdbcSource {
         batches: &SyncSender<OperatorResult<RecordBatch>>,
         wake: &dyn Fn(),
     ) -> OperatorResult<()> {
-        let conditions_to_push = match partition.wanted == self.filter_text() {
-            true => self.conditions_to_push.as_slice(),
-            // The scan was started by a release without filter pushdown.
-            false if partition.wanted.is_empty() => &[],
-            false => {
-                return Err(OperatorError::fatal(format!(
-                    "{}, table {}: the query selects different rows than when the checkpoint was \
-                     taken, in the middle of the scan. Start the job without the checkpoint",
-                    self.database.redacted_url, self.database.table
-                )));
-            }
+        let Some(clause) = self.clauses.iter().find(|clause| clause.id() == partition.wanted) else {
+            return Err(OperatorError::fatal(format!(
+                "{}, table {}: the query selects different rows than when the checkpoint was taken, in the \
+                 middle of the scan. Start the job without the checkpoint",
+                self.database.redacted_url, self.database.table
+            )));
         };
 
         let mut session = self.session(partition)?;
-        let stored = match conditions_to_push.is_empty() && partition.last.is_empty() {
+        let stored = match partition.wanted.is_empty() && partition.last.is_empty() {
             true => Columns::new(),
             false => self.query_columns(session.as_mut())?,
         };
-        let (query, is_by_number) = self.query(partition, &stored, conditions_to_push);
+        let (query, is_by_number) = self.query(partition, &stored, clause);
         if is_by_number {
             notice::warn(format_args!(
                 "{}, table {}: the scan resumes by row count instead of by key. Resuming by key \
@@ -491,17 +489,25 @@ mod tests {
         let select = "SELECT \"name\"::text, \"id\" AS \"key id\" FROM \"t\" WHERE TRUE";
         let order = "ORDER BY \"id\", \"name\" OFFSET";
         let after_key = format!("{select} AND (\"id\", \"name\") > (7, 'it''s') {order} 0");
-        assert_eq!(source.query(&partition, &stored("text"), &[]), (after_key, false));
+        assert_eq!(source.query(&partition, &stored("text"), &Clause::TRUE), (after_key, false));
         let by_number = (format!("{select} {order} 2"), true);
-        assert_eq!(source.query(&partition, &stored("mood"), &[]), by_number, "it has an order of its own");
+        assert_eq!(
+            source.query(&partition, &stored("mood"), &Clause::TRUE),
+            by_number,
+            "it has an order of its own"
+        );
         let mut other = stored("text");
         other.values_mut().for_each(|column| column.is_primary_key = column.data_type == "bigint");
-        assert_eq!(source.query(&partition, &other, &[]), by_number, "the database has another key");
+        assert_eq!(
+            source.query(&partition, &other, &Clause::TRUE),
+            by_number,
+            "the database has another key"
+        );
         let earlier = ScanPartition { last: Vec::new(), ..partition.clone() };
-        assert_eq!(source.query(&earlier, &stored("text"), &[]), by_number);
+        assert_eq!(source.query(&earlier, &stored("text"), &Clause::TRUE), by_number);
         let count = JdbcSource::new(source.database.clone(), &table, &ScanRequest::default(), None)
             .expect("it is fine");
-        let (query, _) = count.query(&partition, &stored("text"), &[]);
+        let (query, _) = count.query(&partition, &stored("text"), &Clause::TRUE);
         assert!(
             query.starts_with("SELECT \"id\" AS \"key id\", \"name\"::text AS \"key name\" FROM"),
             "{query}"

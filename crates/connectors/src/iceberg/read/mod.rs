@@ -29,7 +29,7 @@ use streamkeeper_dataflow::source::{Source, SourceReader, SplitEnumerator};
 use streamkeeper_formats::declared::{OptionSpec, choice, flag, needless, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
-use streamkeeper_types::filter::Filter;
+use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::Field;
 
 pub(super) use self::deletes::{KeyColumns, LoadedDeletes, read_positions};
@@ -72,14 +72,14 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     needless("split-lookback"),
 ];
 
-/// The parameters of a scan: table, snapshots, projection and filters.
+/// The parameters of a scan: table, snapshots, projection and pushdown.
 struct IcebergScanConfig {
     table_ref: IcebergTableRef,
     selection: SnapshotSelection,
     /// All declared columns. `projection` selects those to read.
     columns: Vec<Field>,
     projection: Vec<usize>,
-    filters: Vec<Filter>,
+    pushdown: Pushdown,
     /// The polling interval of a streaming read, or `None` for a bounded read.
     interval: Option<Duration>,
     split_bytes: u64,
@@ -89,9 +89,10 @@ struct IcebergScanConfig {
 
 struct IcebergSource(Arc<IcebergScanConfig>);
 
-pub(super) fn table_source(
+pub(crate) fn table_source(
     table: &TableDescriptor,
     request: &ScanRequest,
+    pushdown: Option<&Pushdown>,
     options: &Options<'_>,
 ) -> Result<ScanTable, ConnectorError> {
     options.refuse("watermark-column", "declare a WATERMARK, in a TEMPORARY table that is LIKE this one")?;
@@ -115,7 +116,7 @@ pub(super) fn table_source(
         selection: SnapshotSelection::of(&table.name, options, streams)?,
         columns: table.columns.clone(),
         projection: request.projection.clone(),
-        filters: request.filters.clone(),
+        pushdown: pushdown.cloned().unwrap_or_else(|| request.pushdown(table)),
         interval: streams.then_some(interval),
         split_bytes: options.memory_size("split-size", 128 << 20)?.max(1),
         in_order: table.in_order,

@@ -1,18 +1,18 @@
 //! Scan planning: selects the files that a query reads.
 //!
 //! Invariant: a snapshot always yields the same files in the same order, minus those pruned by the query's
-//! filters.
+//! predicate.
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_types::filter::Filter;
+use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::Field;
 
 use super::super::catalog::History;
 use super::super::format::literal::Partition;
 use super::super::format::manifest::{ContentFile, Entry, Manifest, Status};
 use super::super::format::metadata::Snapshot;
-use super::super::format::prune::ColumnRange;
+use super::super::format::prune::Pruner;
 use super::super::format::schema::Column;
 use super::super::table::Table;
 use super::IcebergScanConfig;
@@ -43,9 +43,9 @@ pub(super) struct Scan {
     pub(super) table: Table,
     /// The projected columns, each as its SQL field and its Iceberg column.
     pub(super) columns: Vec<(Field, Column)>,
-    /// The pushed-down filters, whose columns are indices into `columns`.
-    pub(super) filters: Vec<Filter>,
-    ranges: Vec<ColumnRange>,
+    /// The needed rows and fields, whose columns are indices into `columns`.
+    pub(super) pushdown: Pushdown,
+    pruner: Pruner,
 }
 
 impl FileScanTask {
@@ -98,16 +98,9 @@ impl Scan {
         let fields = config.projection.iter().map(|at| &config.columns[*at]);
         let columns = fields.map(|field| Ok((field.clone(), table.declared_column(schema, field)?.clone())));
         let columns: Vec<_> = columns.collect::<OperatorResult<_>>()?;
-        let project_filter = |filter: &Filter| {
-            Some(Filter {
-                column: config.projection.iter().position(|at| *at == filter.column)?,
-                ..filter.clone()
-            })
-        };
-        let filters: Vec<Filter> = config.filters.iter().filter_map(project_filter).collect();
-        let ranges =
-            filters.iter().filter_map(|filter| ColumnRange::of(filter, &columns[filter.column].1)).collect();
-        Ok(Self { table, columns, filters, ranges })
+        let types = columns.iter().map(|(field, column)| (column.clone(), field.data_type.to_arrow()));
+        let pruner = Pruner::new(config.pushdown.predicate.clone(), types.collect());
+        Ok(Self { table, columns, pushdown: config.pushdown.clone(), pruner })
     }
 
     pub(super) fn tasks_of(&self, span: SnapshotRange) -> OperatorResult<Vec<FileScanTask>> {
@@ -139,16 +132,13 @@ impl Scan {
             |m: &&Manifest| !m.has_deletes && (is_whole || m.snapshot == snapshot.id && m.has_added_files());
         for manifest in manifests.iter().filter(is_read) {
             let spec = table.metadata.spec_of(manifest.spec).map_err(|reason| table.invalid(reason))?;
-            if !self.ranges.iter().all(|range| range.may_be_listed(manifest, spec)) {
+            if !self.pruner.may_be_listed(manifest, spec) {
                 continue;
             }
             let mut readable = Ok(());
             table.for_each_live_entry(manifest, |entry| {
                 let is_selected = is_whole || entry.status == Status::Added && entry.snapshot == snapshot.id;
-                if is_selected
-                    && readable.is_ok()
-                    && self.ranges.iter().all(|range| range.may_be_in(&entry.file, spec))
-                {
+                if is_selected && readable.is_ok() && self.pruner.may_be_in(&entry.file, spec) {
                     readable = check_readable(table, &entry.file);
                     tasks.push(FileScanTask {
                         deletes: has_deletes.then_some(snapshot.id),

@@ -150,7 +150,7 @@ impl DataFileOpener {
             None => {
                 let mut columns = scan.columns.clone();
                 columns.extend(deletes.iter().flat_map(|deletes| deletes.columns(task)));
-                rows.insert(DataFileReader::of_task(&scan.table, task, (&columns, &scan.filters), position)?)
+                rows.insert(DataFileReader::of_task(&scan.table, task, (&columns, &scan.pushdown), position)?)
             }
         };
         self.deletes = deletes;

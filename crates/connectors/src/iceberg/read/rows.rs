@@ -12,7 +12,8 @@ use serde_json::Value;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_formats::codec::BATCH_ROWS;
 use streamkeeper_formats::parquet::{ParquetFile, ParquetOptions, ParquetRows, ParquetScanConfig, held};
-use streamkeeper_types::filter::Filter;
+use streamkeeper_types::predicate::{Bounds, Predicate};
+use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::super::format::literal::Literal;
@@ -26,7 +27,7 @@ use super::plan::{FileScanTask, check_readable};
 /// A column name that occurs in no file.
 const ABSENT: &str = "\0";
 
-/// A batch of rows, and the position of the first one in its file.
+/// A batch of rows. Unless a predicate has dropped rows, `first` is the position of the first one in its file.
 pub(in crate::iceberg) struct Chunk {
     pub(in crate::iceberg) columns: Vec<ArrayRef>,
     pub(in crate::iceberg) rows: usize,
@@ -122,7 +123,7 @@ impl DataFileReader {
         location: &str,
         columns: &[(Field, Column)],
     ) -> OperatorResult<Self> {
-        Self::open(table, location, (columns, &[]), None)
+        Self::open(table, location, (columns, &Pushdown::default()), None)
     }
 
     /// All rows of a data file, including deleted ones.
@@ -132,14 +133,14 @@ impl DataFileReader {
         columns: &[(Field, Column)],
     ) -> OperatorResult<Self> {
         check_readable(table, &entry.file)?;
-        Self::of_task(table, &FileScanTask::of(entry), (columns, &[]), None)
+        Self::of_task(table, &FileScanTask::of(entry), (columns, &Pushdown::default()), None)
     }
 
-    /// Opens a task's file at a position. Rows that cannot match the filters may be skipped.
+    /// Opens a task's file at a position. Rows that cannot match the predicate may be skipped.
     pub(super) fn of_task(
         table: &Table,
         task: &FileScanTask,
-        projection: (&[(Field, Column)], &[Filter]),
+        projection: (&[(Field, Column)], &Pushdown),
         position: Option<u64>,
     ) -> OperatorResult<Self> {
         Self::open(table, &task.path, projection, Some((task, position)))
@@ -148,7 +149,7 @@ impl DataFileReader {
     fn open(
         table: &Table,
         location: &str,
-        (columns, filters): (&[(Field, Column)], &[Filter]),
+        (columns, pushdown): (&[(Field, Column)], &Pushdown),
         task: Option<(&FileScanTask, Option<u64>)>,
     ) -> OperatorResult<Self> {
         let invalid = |reason: &dyn std::fmt::Display| table.invalid(format!("{location}: {reason}"));
@@ -161,7 +162,7 @@ impl DataFileReader {
         let level =
             SchemaLevel { fields: schema.fields(), mapping: mapping.as_ref().unwrap_or(&Value::Null) };
         let mut stored = Vec::new();
-        let mut output = Vec::new();
+        let mut output: Vec<(ArrowType, Option<ArrayRef>)> = Vec::new();
         for (declared, column) in columns {
             let field = level.field(declared, column).map_err(|reason| invalid(&reason))?;
             let constant = match task {
@@ -176,13 +177,18 @@ impl DataFileReader {
         let ((part, parts), position) = task.map_or(((0, 1), None), |(task, position)| (task.part, position));
         let groups = file.row_group_bytes().count();
         let groups = (part * groups / parts.max(1), Some((part + 1) * groups / parts.max(1)));
-        let config = ParquetScanConfig {
-            columns: stored,
-            options: ParquetOptions::for_all(),
-            filters: filters.to_vec(),
-        };
-        let rows =
-            ParquetRows::of(file, Arc::new(config), groups, position).map_err(|error| redacted(&error))?;
+        let mut pushdown = pushdown.clone();
+        pushdown.predicate = pushdown.predicate.rewrite(&|column, domain| match output.get(column) {
+            Some((_, Some(constant))) => Predicate::constant(domain.may_overlap(&Bounds::exactly(constant))),
+            _ => Predicate::Column(column, domain.clone()),
+        });
+        // Position deletes are applied to chunks of consecutive rows.
+        pushdown.filters_rows &= task.is_some_and(|(task, _)| task.deletes.is_none());
+
+        let config =
+            ParquetScanConfig { columns: stored, options: ParquetOptions::for_all(), filters: Vec::new() };
+        let rows = ParquetRows::with_pushdown(file, Arc::new(config), pushdown, groups, position)
+            .map_err(|error| redacted(&error))?;
         Ok(Self { rows, columns: output })
     }
 

@@ -1,11 +1,18 @@
-//! Filter pushdown into sources: extracts the comparisons of columns with constants from a downstream filter.
-//! The filter itself stays in the plan.
+//! Pushdown into sources. The filter itself always stays in the plan.
+//!
+//! - [`predicate`]: translates a filter into a predicate tree; [`consumers`]: combines those of a scan's consumers
+//! - [`filters`]: the plain comparisons, for registered connectors and for plans without predicate trees
+//! - [`in_lists`]: the keys to read from a materialized table
+
+mod consumers;
+mod predicate;
 
 use arrow::array::{Array, ArrayRef};
 use arrow::compute::cast;
 use streamkeeper_types::filter::{Comparison, Filter};
 use streamkeeper_types::schema::{DataType, TypeKind};
 
+pub(super) use self::consumers::of_scans;
 use crate::expr::{ScalarExpr, conjuncts};
 
 /// Extracts the comparisons that `condition` implies. `columns` lists the columns that the source reads.
