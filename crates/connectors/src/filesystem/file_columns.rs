@@ -147,7 +147,9 @@ impl FileColumns {
                 text.eq_ignore_ascii_case("true") || text.eq_ignore_ascii_case("false")
             }
             Column::Date(_) | Column::Time(_) | Column::Timestamp { .. } => {
-                column.push_time(text.replacen('T', " ", 1).as_bytes(), TimestampFormat::Sql)
+                // Like Java, the sink omits the seconds of a whole minute.
+                let seconds = if text.matches(':').count() == 1 { ":00" } else { "" };
+                column.push_time((text.replacen('T', " ", 1) + seconds).as_bytes(), TimestampFormat::Sql)
             }
             _ => column.push_number(bytes),
         };
