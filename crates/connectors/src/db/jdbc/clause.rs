@@ -177,18 +177,20 @@ impl TypedColumn<'_> {
 
     /// The clause for the values from `start` up to, but excluding, `end`. `None` if neither can be pushed down.
     fn range(&self, start: Option<&Value>, end: Option<&Value>) -> Option<Clause> {
-        let last = match (start, end) {
-            (Some(Value::Bytes(start)), Some(Value::Bytes(end))) => return self.prefix(start, end),
-            (Some(Value::Bytes(_)), _) | (_, Some(Value::Bytes(_))) => return None,
-            (_, Some(Value::Integer(end))) => Some(Value::Integer(end.saturating_sub(1))),
-            (_, None) => None,
-        };
-        let compare = |comparison, value: Option<&Value>| {
-            let constant = self.constant(value?)?;
+        if let (Some(Value::Bytes(start)), Some(Value::Bytes(end))) = (start, end) {
+            return self.prefix(start, end);
+        }
+        // If a bound is a value that cannot be pushed down, the next one outside the range may be.
+        let compare = |comparison, boundary: Option<&Value>, offsets: [i128; 2]| {
+            let Value::Integer(boundary) = boundary? else { return None };
+            let candidates = offsets.map(|offset| Value::Integer(boundary.saturating_add(offset)));
+            let constant = candidates.iter().find_map(|value| self.constant(value))?;
             Some(Clause::Compare(Condition { column: self.name.to_owned(), comparison, constant }))
         };
-        let bounds =
-            [compare(Comparison::GreaterOrEqual, start), compare(Comparison::LessOrEqual, last.as_ref())];
+        let bounds = [
+            compare(Comparison::GreaterOrEqual, start, [0, -1]),
+            compare(Comparison::LessOrEqual, end, [-1, 0]),
+        ];
         let bounds: Vec<Clause> = bounds.into_iter().flatten().collect();
         (!bounds.is_empty()).then_some(Clause::And(bounds))
     }
