@@ -171,7 +171,7 @@ pub struct RuntimeFilter {
     column: usize,
     attempt: Attempt,
     keys: Option<KeySet>,
-    /// The number of batches to pass untested, now and after the next batch that is hardly reduced.
+    /// The number of batches to pass untested, now and after the next batch of which most rows pass.
     skips_left: usize,
     next_skips: usize,
 }
