@@ -90,7 +90,10 @@ class PredicateGenerator:
             return column
         value = VALUES[column][0]
         casts = STRING_CASTS if isinstance(value, str) else TIME_CASTS if isinstance(value, datetime.date) else NUMBER_CASTS
-        return f"CAST({column} AS {self.rng.choice(casts)})"
+        target = self.rng.choice(casts)
+        # In a database, `d` and `ms` can be infinite, which is an error in a cast to nanoseconds.
+        function = "TRY_CAST" if column in ("d", "ms") and target == "TIMESTAMP(9)" else "CAST"
+        return f"{function}({column} AS {target})"
 
     def constant(self, column: str, operand: str) -> str:
         value = self.rng.choice(VALUES[column])
