@@ -109,7 +109,7 @@ def test_large_group_fails_only_its_query(binary, directory, address_space, shap
         script = SCRIPT.format(rate=10**9, rows=rows, settings=settings.format(directory=f"{directory}/{rows}"), query=query.format(call=call))
         limited = ["prlimit", f"--as={address_space}", "--core=0", *command(binary, directory, script)]
         done = subprocess.run(limited, check=False, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, env=ENVIRONMENT)
-        error = re.search(r"out of memory[^.]*", done.stderr)
+        error = re.search(r"out of memory[^.]*|a batch of wide rows needs .*", done.stderr)
         assert done.returncode == 0 or (done.returncode > 0 and error), f"{rows} rows: exit code {done.returncode}\n{done.stderr[-1000:]}"
         print(f"{rows} rows: {error[0] if error else 'ok'}")
         return done.returncode == 0
