@@ -203,7 +203,7 @@ def test_compaction_preserves_all_types_and_evolved_columns(lake):
 
 
 def test_procedures_are_listed_and_reject_invalid_arguments(sql):
-    sql.rows("CREATE TABLE t (n INT); SHOW PROCEDURES IN lake.system;", ["expire_snapshots", "rewrite_data_files"])
+    sql.rows("CREATE TABLE t (n INT); SHOW PROCEDURES IN lake.system;", ["expire_snapshots", "remove_orphan_files", "rewrite_data_files"])
     sql.rows(compact(), ["0,0,0,0"])
     sql.fails(compact(min_input_files="many"), "'min-input-files' = 'many' is invalid")
     sql.fails("CALL system.rewrite_data_files('t', strategy => 'sort');", "'binpack'")
