@@ -98,6 +98,13 @@ pub(super) fn apply<R: TopDownRule>(
 
 /// The subplans with several consumers, by digest. A table with its projections is left out: it holds no state.
 pub(super) fn common_subplans(plans: &[Plan]) -> BTreeMap<String, &Plan> {
+    // A single chain, such as a lookup by key, is planned without computing any digest.
+    if let [plan] = plans
+        && plan.size().tree_nodes == plan.size().height
+    {
+        return BTreeMap::new();
+    }
+
     let mut consumers: HashMap<String, usize> = HashMap::new();
     let mut common = BTreeMap::new();
     let mut pending: Vec<(String, &Plan)> = plans.iter().map(|plan| (digest(plan), plan)).collect();

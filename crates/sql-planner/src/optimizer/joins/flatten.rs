@@ -202,7 +202,7 @@ impl Flattening<'_> {
         // A class could equate two time attributes that the query does not, which would make an interval join.
         let is_plain = |column: usize| {
             let relation = &self.graph.relations[self.graph.owners[column]];
-            relation.dependency.is_none() && !relation.plan.schema[column - relation.offset].is_time()
+            relation.dependency.is_none() && !self.graph.is_time(column)
         };
         let is_exact = has_exact_equality(args[0].data_type(), args[1].data_type());
         (a != b && is_exact && is_plain(*a) && is_plain(*b)).then_some([*a, *b])

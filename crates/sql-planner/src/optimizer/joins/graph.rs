@@ -129,6 +129,21 @@ impl JoinGraph {
         })
     }
 
+    /// Whether a column is a time attribute of its relation.
+    pub(super) fn is_time(&self, column: usize) -> bool {
+        let relation = &self.relations[self.owners[column]];
+        relation.plan.schema[column - relation.offset].is_time()
+    }
+
+    /// Whether another order could turn a regular join into an interval or window join. In the written order, a join
+    /// below has made the time attributes plain values.
+    pub(super) fn compares_times(&self) -> bool {
+        let dependencies = self.relations.iter().filter_map(|relation| relation.dependency.as_ref());
+        let predicates = self.predicates.iter().map(|predicate| &predicate.condition);
+        let mut conditions = predicates.chain(dependencies.flat_map(|dependency| &dependency.condition));
+        conditions.any(|condition| condition.columns().into_iter().filter(|at| self.is_time(*at)).count() > 1)
+    }
+
     /// Whether a tree has each relation once, in an order that is allowed.
     pub(super) fn is_valid(&self, tree: &JoinTree) -> bool {
         let is_allowed = |(left, right)| left & right == 0 && self.connection(left, right).is_some();

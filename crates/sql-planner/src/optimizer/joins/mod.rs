@@ -65,7 +65,7 @@ impl Reordering<'_, '_> {
         }
 
         let (graph, as_written) = flatten(plan, common, &mut |relation| self.input(relation, common));
-        if graph.relations.len() < 3 {
+        if graph.relations.len() < 3 || graph.compares_times() {
             return as_written;
         }
         let tree = self.choose(&graph, &as_written);
