@@ -51,8 +51,8 @@ impl Decisions {
         true
     }
 
-    /// The stored choice about `plan`, or in a new job the result of `choose`. Different plans of one shape are told
-    /// apart by their order in the job.
+    /// The stored choice about `plan`, or in a new job the result of `choose`. Different plans of one shape are
+    /// numbered in the order in which the job has them.
     pub(super) fn decide(
         &mut self,
         subject: &str,

@@ -41,8 +41,8 @@ fn relies_on_filters(plan: &Plan) -> bool {
             .any(|input| input.property(|input| ReliesOnFilters(relies_on_filters(input))).0)
 }
 
-/// Conditions that keep the rows of all consumers. `None` if they would hardly restrict any table, although each
-/// consumer does: separate copies are then smaller than a shared one.
+/// Conditions that keep the rows of all consumers. `None` if each consumer filters another table, since
+/// separate copies are then smaller than a shared one.
 pub(super) fn weakest_conditions(plan: &Plan, demands: &[&Vec<ScalarExpr>]) -> Option<Vec<ScalarExpr>> {
     let mut conditions = common_conditions(demands);
     let own: Vec<_> =
