@@ -8,7 +8,7 @@ use std::time::Duration;
 use streamkeeper_dataflow::checkpoint::coordinator::Subtask;
 use streamkeeper_dataflow::element::CheckpointId;
 
-use super::MAX_CHECKPOINTS;
+use super::history::MAX_CHECKPOINTS;
 
 /// What the leader knows about a job's unaligned checkpoints.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
