@@ -37,7 +37,8 @@ fn run(text: &str) -> Result<StatementResult, SqlError> {
 
 /// The documents that the job of `query` reads.
 fn documents(query: &str) -> Result<Vec<String>, String> {
-    let sink = if query.contains("COUNT") { "changes" } else { "files" };
+    // With a sink that takes only final rows, an outer join of bounded tables would not update its rows.
+    let sink = if query.contains("COUNT") || query.contains("LEFT JOIN") { "changes" } else { "files" };
     let text = format!("INSERT INTO {sink} {query}");
     match run(&text) {
         Ok(StatementResult::Job(job)) => Ok(job.config_documents.into_iter().collect()),
