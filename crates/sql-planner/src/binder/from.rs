@@ -10,7 +10,7 @@ use streamkeeper_types::schema::{DataType, TypeKind};
 use super::extraction::has_subquery;
 use super::scope::Scope;
 use super::time_travel::{named_table, point_in_time};
-use super::{Binder, ResolvedRelation, column_names, rename};
+use super::{Binder, BoundView, ResolvedRelation, column_names, rename};
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, conjuncts, literal_boolean};
 use crate::parser::walk;
@@ -309,8 +309,9 @@ impl Binder<'_> {
                     ));
                 }
 
-                if let Some(plan) = self.views.get(&path) {
-                    return Ok((rename(plan.clone(), &columns, span)?, path.to_vec()));
+                if let Some(view) = self.views.get(&path) {
+                    self.names.repeat_lookups(view.lookups.clone());
+                    return Ok((rename(view.plan.clone(), &columns, span)?, path.to_vec()));
                 }
 
                 // A view cannot see the common table expressions of the query that uses it.
@@ -320,6 +321,7 @@ impl Binder<'_> {
                     views: std::mem::take(&mut self.views),
                     ..Binder::new(self.names, self.ctx)
                 };
+                let first_lookup = self.names.lookup_count();
                 let plan = inner.query(&query);
                 self.views = inner.views;
                 let plan = plan.map_err(|mut e| {
@@ -327,7 +329,8 @@ impl Binder<'_> {
                     e.location = None;
                     e.at(span)
                 })?;
-                self.views.insert(path.clone(), plan.clone());
+                let lookups = first_lookup..self.names.lookup_count();
+                self.views.insert(path.clone(), BoundView { plan: plan.clone(), lookups });
                 Ok((rename(plan, &columns, span)?, path.to_vec()))
             }
         }

@@ -47,6 +47,7 @@ mod using;
 mod window;
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 use std::sync::Arc;
 
 use sqlparser::ast::{self, Spanned};
@@ -103,6 +104,15 @@ pub trait RelationResolver {
     /// Changes the unquoted parts of a name in the PostgreSQL dialect to the case that the catalog has.
     fn respell(&self, _database: Option<&DatabasePath>, _name: &mut ast::ObjectName) {}
 
+    /// The number of lookups that the resolver has recorded for the statement.
+    fn lookup_count(&self) -> usize {
+        0
+    }
+
+    /// Records earlier lookups again, for a view whose plan is reused. A job's definitions are ordered by their last
+    /// lookup, which must come after that of each view that reads them.
+    fn repeat_lookups(&self, _lookups: Range<usize>) {}
+
     /// The session's settings.
     fn settings(&self) -> settings::QuerySettings {
         settings::QuerySettings::default()
@@ -112,6 +122,12 @@ pub trait RelationResolver {
 /// Maximum nesting depth of views and subqueries.
 const MAX_DEPTH: usize = 64;
 
+struct BoundView {
+    plan: Plan,
+    /// The [lookups](RelationResolver::lookup_count) that binding its query has made.
+    lookups: Range<usize>,
+}
+
 /// Binds one statement.
 pub struct Binder<'a> {
     pub names: &'a dyn RelationResolver,
@@ -119,7 +135,7 @@ pub struct Binder<'a> {
     /// The common table expressions in scope, each with the number of queries that enclose its definition.
     ctes: Vec<(String, Plan, usize)>,
     /// The views that the statement has bound, by path. All references to a view share its plan.
-    views: HashMap<[String; 3], Plan>,
+    views: HashMap<[String; 3], BoundView>,
     /// Where a view's unqualified names are looked up.
     database: Option<DatabasePath>,
     depth: usize,

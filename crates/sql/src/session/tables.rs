@@ -1,7 +1,8 @@
 //! Resolves catalog tables for the binder: derives the types of computed columns, and resolves watermarks and
 //! options.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
@@ -49,6 +50,18 @@ pub(super) struct CatalogResolver<'a> {
 impl RelationResolver for CatalogResolver<'_> {
     fn settings(&self) -> QuerySettings {
         self.settings
+    }
+
+    fn lookup_count(&self) -> usize {
+        super::lock_lookups(self.lookups).object_paths.len()
+    }
+
+    fn repeat_lookups(&self, lookups: Range<usize>) {
+        let paths = &mut super::lock_lookups(self.lookups).object_paths;
+        // Only the last lookup of each object counts. Repeating all would double the list with each level of views.
+        let mut seen = BTreeSet::new();
+        let latest: Vec<_> = paths[lookups].iter().rev().filter(|path| seen.insert(*path)).cloned().collect();
+        paths.extend(latest.into_iter().rev());
     }
 
     fn respell(&self, database: Option<&DatabasePath>, name: &mut ObjectName) {
