@@ -3,6 +3,7 @@
 //! Invariant: a split is in the enumerator's snapshot or in exactly one reader's, never in both and never in
 //! none.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use crate::checkpoint::flink::KafkaSuccessor;
@@ -233,6 +234,13 @@ pub trait WatermarkGenerator<B> {
     ) -> OperatorResult<Option<Timestamp>> {
         let _ = cuts;
         self.on_batch(batch)
+    }
+
+    /// Called before each batch. While that batch is read, the reader's watermark is the split's watermark
+    /// clamped to `bounds`: it never decreases, and the reader's other splits hold it back.
+    #[doc(hidden)]
+    fn set_reader_bounds(&mut self, bounds: RangeInclusive<Timestamp>) {
+        let _ = bounds;
     }
 }
 

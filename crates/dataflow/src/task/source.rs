@@ -311,7 +311,10 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         let generator = self.generators.iter_mut().find(|(id, _)| id == split);
         let mut cuts = std::mem::take(&mut self.cuts);
         let seen = match generator {
-            Some((_, generator)) => generator.on_records(&mut batch, &mut cuts)?,
+            Some((_, generator)) => {
+                generator.set_reader_bounds(self.splits.bounds(split));
+                generator.on_records(&mut batch, &mut cuts)?
+            }
             None => None,
         };
 

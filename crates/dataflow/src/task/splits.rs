@@ -4,6 +4,7 @@
 //! Invariants: the reader's watermark is the minimum over its non-idle splits, started or not, and never
 //! decreases. The reader is idle when all its splits are.
 
+use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use crate::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
@@ -128,6 +129,13 @@ impl SplitWatermarks {
         self.watermark
     }
 
+    /// The values that the reader's watermark can take while only this split advances.
+    pub(super) fn bounds(&self, id: &str) -> RangeInclusive<Timestamp> {
+        let others = self.splits.iter().filter(|split| !split.idle && split.id != id);
+        let limit = others.map(|split| split.watermark).min().unwrap_or(MAX_WATERMARK);
+        self.watermark..=limit.max(self.watermark)
+    }
+
     /// The reader's watermark, if it has advanced.
     pub(super) fn advance(&mut self) -> Option<Timestamp> {
         let active = self.splits.iter().filter(|split| !split.idle);
@@ -175,9 +183,12 @@ mod tests {
         splits.seen("b", 7);
         splits.seen("b", 3);
         assert_eq!((splits.advance(), splits.of("b")), (Some(7), Some(7)));
+        assert_eq!((splits.bounds("a"), splits.bounds("b")), (7..=7, 7..=10));
         splits.end("b", now);
         assert_eq!(splits.advance(), Some(10));
+        assert_eq!(splits.bounds("a"), 10..=MAX_WATERMARK);
         splits.add("c", 5, now);
+        assert_eq!(splits.bounds("a"), 10..=10);
         assert_eq!(splits.advance(), None);
         splits.end("a", now);
         splits.end("c", now);

@@ -1,8 +1,8 @@
 //! `CURRENT_WATERMARK(rowtime)`: the current watermark of the operator that evaluates the row.
 //!
-//! It is constant between two watermarks, so, like CONFIG, it has no kernel: the operator substitutes its
-//! value ([`bind_watermark`]) before evaluating the expression. Sources ensure that each watermark is emitted
-//! before the next row.
+//! It has no kernel. Where only projections and filters lie between the source and the call, the planner
+//! replaces it with a column that the source appends. Elsewhere, as with CONFIG, the operator substitutes its
+//! value ([`bind_watermark`]), and sources emit each watermark before the next row.
 
 use std::sync::Arc;
 

@@ -62,6 +62,7 @@ features! {
     UnalignedCheckpoints since 3: "unaligned checkpoints, which do not wait for slow operators",
     UpsertKeys since 3: "upsert keys: materializers for keyed sinks, and retraction by key",
     UpsertWriteAhead since 3: "write-ahead buffers, with which upsert sinks converge after a failure",
+    WatermarkColumn since 3: "whole batches for queries that call CURRENT_WATERMARK",
     DeepViews since 3: "planning of deeply nested views in linear time",
 
     Disjunctions since 3 as "disjunctions": "join keys and filters that are extracted from an OR",

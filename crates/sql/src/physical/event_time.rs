@@ -137,10 +137,26 @@ pub(super) fn uses<'a>(
     plans: impl IntoIterator<Item = &'a Plan>,
     downstream: EventTimeUse,
 ) -> BTreeMap<String, EventTimeUse> {
-    let mut uses = BTreeMap::new();
+    remaining_uses(plans, downstream, &|_| false)
+}
+
+/// Like [`uses`], without the calls of CURRENT_WATERMARK whose input has the
+/// [watermark column](super::watermark_column).
+pub(super) fn remaining_uses<'a>(
+    plans: impl IntoIterator<Item = &'a Plan>,
+    downstream: EventTimeUse,
+    has_watermark_column: &dyn Fn(&Plan) -> bool,
+) -> BTreeMap<String, EventTimeUse> {
+    let mut uses = Uses { by_table: BTreeMap::new(), has_watermark_column };
     let mut visited = Visited::default();
     plans.into_iter().for_each(|plan| visit(plan, downstream, &mut uses, &mut visited));
-    uses
+    uses.by_table
+}
+
+/// The uses that have been found so far.
+struct Uses<'a> {
+    by_table: BTreeMap<String, EventTimeUse>,
+    has_watermark_column: &'a dyn Fn(&Plan) -> bool,
 }
 
 /// Whether the plan has an operator that waits for watermarks, but never treats a row as late.
@@ -168,7 +184,7 @@ fn emits_older_rows(plan: &Plan) -> bool {
 fn visit<'p>(
     plan: &'p Plan,
     downstream: EventTimeUse,
-    uses: &mut BTreeMap<String, EventTimeUse>,
+    uses: &mut Uses<'_>,
     visited: &mut Visited<'p, EventTimeUse>,
 ) {
     if !visited.insert(plan, downstream) {
@@ -184,13 +200,17 @@ fn visit<'p>(
 
     let own = match &plan.node {
         Node::Scan { table, .. } => {
-            let all = uses.entry(table_text(table)).or_default();
+            let all = uses.by_table.entry(table_text(table)).or_default();
             *all = all.and(downstream);
             return;
         }
-        Node::Calc { filter, projection, .. } => {
+        Node::Calc { input, filter, projection } => {
             let shows = projection.iter().chain(filter).any(reads_watermark);
-            if shows { EventTimeUse::Shown } else { EventTimeUse::None }
+            if shows && !(uses.has_watermark_column)(input) {
+                EventTimeUse::Shown
+            } else {
+                EventTimeUse::None
+            }
         }
         Node::WindowTvf { window, .. } if matches!(window.kind, WindowKind::Session { .. }) => {
             EventTimeUse::ANY

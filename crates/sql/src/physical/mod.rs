@@ -43,6 +43,7 @@ mod times;
 mod unbounded;
 mod values;
 mod watermark;
+mod watermark_column;
 mod watermark_options;
 mod window_aggregate;
 mod write_ahead;
@@ -239,6 +240,8 @@ pub(crate) fn plan_sinks(
     let late_rows = event_time.values().any(|event_time_use| *event_time_use != EventTimeUse::None);
 
     let mut builder = Builder::new(graph, config, ctx, uses, event_time);
+    let plans: Vec<&Plan> = sinks.iter().map(|sink| &sink.plan).collect();
+    builder.plan_watermark_columns(&plans, EventTimeUse::None);
     builder.amplified_aggregations = coalesce::amplified_aggregations(sinks.iter().map(|sink| &sink.plan));
     builder.visible_history =
         deferred_errors::nodes_with_visible_history(sinks.iter().map(|sink| &sink.plan));
@@ -347,6 +350,7 @@ pub(crate) fn plan_query(
     share::widen_scans(&mut [&mut plan]);
     let event_time = event_time::uses([&plan], EventTimeUse::UNKNOWN);
     let mut builder = Builder::new(graph, config, ctx, share::count_uses([&plan]), event_time);
+    builder.plan_watermark_columns(&[&plan], EventTimeUse::UNKNOWN);
     builder.visible_history = deferred_errors::nodes_with_visible_history([&plan]);
     builder.scan_pushdowns = pushdown::of_scans([&plan], ctx.time_zone);
     builder.waits_for_watermarks = event_time::waits_for_watermarks(&plan);
@@ -416,6 +420,7 @@ pub(crate) struct Builder<'a> {
     uses: BTreeMap<String, usize>,
     /// How the watermarks of each table are used, by table digest.
     event_time: BTreeMap<String, EventTimeUse>,
+    watermark_columns: watermark_column::WatermarkColumns,
     /// Whether any operator or sink waits for watermarks.
     waits_for_watermarks: bool,
     /// The output port, parallelism and uid of each reused subplan, by digest.
@@ -477,6 +482,7 @@ impl<'a> Builder<'a> {
             ctx,
             uses,
             event_time,
+            watermark_columns: watermark_column::WatermarkColumns::default(),
             waits_for_watermarks: false,
             shared: HashMap::new(),
             uids: HashMap::new(),
@@ -521,6 +527,12 @@ impl Builder<'_> {
 
     /// Builds the stream of `plan`. `need_before` is set if its consumer needs the old rows of updates.
     pub(crate) fn build(&mut self, plan: &Plan, need_before: bool) -> Result<Stream, SqlError> {
+        let stream = self.build_with_watermarks(plan, need_before)?;
+        Ok(self.drop_watermark_column(plan, stream))
+    }
+
+    /// Like [`Self::build`], but the stream keeps its [watermark column](watermark_column) if it has one.
+    fn build_with_watermarks(&mut self, plan: &Plan, need_before: bool) -> Result<Stream, SqlError> {
         let digest = digest(plan);
         if let Some((port, parallelism, uid)) = self.shared.get(&digest) {
             return Ok(Stream {
@@ -617,11 +629,16 @@ impl Builder<'_> {
                 let time = is_read.then(|| self.compile(&time.remap_columns(&at))).transpose()?;
                 let options = watermark_options::read(table, &self.config.warnings)?;
                 self.merging.has_idle_timeout |= options.idle_timeout.is_some();
+                let column = self.watermark_columns.field(plan);
                 Some(Arc::new(watermark::ExpressionWatermark {
                     expression,
                     time,
                     row_kind: table.is_changelog().then_some(read.len()),
-                    event_time_use,
+                    event_time_use: match column {
+                        Some(_) => self.watermark_columns.remaining_use(table),
+                        None => event_time_use,
+                    },
+                    column,
                     is_waited_for: self.waits_for_watermarks || event_time_use != EventTimeUse::None,
                     // An unbounded table may go idle, so a small advance cannot be deferred until its next
                     // row.

@@ -17,7 +17,7 @@ use super::node::BatchNode;
 use super::rank_limit::RankLimit;
 use super::stream::{ChainHead, HashPartitioning, Stream};
 use super::values::ValuesSource;
-use super::{Builder, meaning, pushdown};
+use super::{Builder, meaning, pushdown, watermark_column};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::clock_bound::ClockBound;
 use crate::expr::live_config::documents;
@@ -69,7 +69,7 @@ impl Builder<'_> {
                     Some(limit) if self.is_used_once(&digest(input)) => Some(limit),
                     _ => None,
                 };
-                let stream = self.build(input, need_before)?;
+                let stream = self.build_with_watermarks(input, need_before)?;
                 (self.pushed_filters, self.in_lists, self.rank_limit) = Default::default();
                 self.calc(plan, input, stream, filter.clone(), projection, need_before)
             }
@@ -185,7 +185,10 @@ impl Builder<'_> {
                 });
                 Ok(self.distribute(plan, vec![stream], node))
             }
-            Node::Shared { input } => self.build(input, need_before),
+            Node::Shared { input } => match self.watermark_columns.field(plan) {
+                Some(_) => self.build_with_watermarks(input, need_before),
+                None => self.build(input, need_before),
+            },
             Node::Union { inputs } => self.union(plan, inputs, changes, need_before),
             Node::RowNumber { function, .. } => Err(SqlError::validation(
                 format!("{}() cannot be planned in this position", function.sql_name()),
@@ -204,6 +207,20 @@ impl Builder<'_> {
         projection: &[ScalarExpr],
         has_before: bool,
     ) -> Result<Stream, SqlError> {
+        let mut projection = projection.to_vec();
+        let mut is_identity = projection == all_columns(&input.schema);
+        let mut output = fields(&plan.schema);
+        if let Some(column) = self.watermark_columns.column(input) {
+            for expr in projection.iter_mut().chain(&mut filter) {
+                *expr = watermark_column::read_column(expr, &column);
+            }
+            if let Some(field) = self.watermark_columns.field(plan) {
+                projection.push(column);
+                output.push(field);
+            }
+            is_identity = false;
+        }
+
         let expressions = || projection.iter().chain(&filter);
         let reads: BTreeSet<String> = expressions().flat_map(documents).collect();
         let watermark = expressions().any(reads_watermark);
@@ -211,8 +228,6 @@ impl Builder<'_> {
         let mut is_live = watermark || !reads.is_empty();
         self.config_documents.extend(reads);
 
-        let mut projection = projection.to_vec();
-        let mut is_identity = projection == all_columns(&input.schema);
         if is_live && changes {
             let keys = match row_key(input) {
                 Some(keys) if !watermark => keys,
@@ -224,7 +239,6 @@ impl Builder<'_> {
 
         let matching = self.failed_row_match(input, filter.as_ref(), &projection, has_before)?;
         let projection = (!is_identity).then_some(projection);
-        let output = fields(&plan.schema);
         let mut spec = CalcSpec { live: None, filter: None, projection: None, output, changelog: changes };
         let program = if is_live {
             spec.live = Some(Arc::new(LiveCalc { filter, projection, context: self.ctx.clone() }));

@@ -7,19 +7,22 @@
 //! rate. For unbounded tables, every advance takes effect immediately.
 
 use std::borrow::Cow;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
-use arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
+use arrow::array::{Array, ArrayRef, AsArray, RecordBatch, TimestampMillisecondArray};
 use arrow::datatypes::{
-    DataType as ArrowType, Int8Type, TimeUnit, TimestampMicrosecondType, TimestampMillisecondType,
-    TimestampNanosecondType,
+    DataType as ArrowType, Field as ArrowField, Int8Type, Schema, TimeUnit, TimestampMicrosecondType,
+    TimestampMillisecondType, TimestampNanosecondType,
 };
 use streamkeeper_dataflow::source::{
     WatermarkAlignment, WatermarkCut, WatermarkGenerator, WatermarkStrategy,
 };
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::DELETE;
+use streamkeeper_types::schema::Field;
 
 use super::event_time::{EventTimeUse, LateRows};
 use crate::expr::{ColumnarValue, ExprRef};
@@ -35,6 +38,8 @@ pub(crate) struct ExpressionWatermark {
     /// The position of the row kind column, if the table is a changelog.
     pub(crate) row_kind: Option<usize>,
     pub(crate) event_time_use: EventTimeUse,
+    /// The [column](super::watermark_column) to append, with the reader's watermark before each row.
+    pub(crate) column: Option<Field>,
     /// Whether any result depends on the watermark.
     pub(crate) is_waited_for: bool,
     pub(crate) interval: Duration,
@@ -54,7 +59,9 @@ impl WatermarkStrategy<RecordBatch> for ExpressionWatermark {
         let row_kind_column = if only_deletions { self.row_kind } else { None };
         let expression = self.expression.clone();
         let time = self.time.clone();
-        Box::new(Generator { expression, time, row_kind_column, tracker, steps })
+        let column = self.column.clone();
+        let reader_bounds = MIN_WATERMARK..=MAX_WATERMARK;
+        Box::new(Generator { expression, time, row_kind_column, column, reader_bounds, tracker, steps })
     }
 
     fn idle_timeout(&self) -> Option<Duration> {
@@ -76,6 +83,10 @@ struct Generator {
     time: Option<ExprRef>,
     /// The position of the row kind column, if only deletions can be late.
     row_kind_column: Option<usize>,
+    /// The watermark column to append, if any.
+    column: Option<Field>,
+    /// The range of the reader's watermark during the next batch.
+    reader_bounds: RangeInclusive<Timestamp>,
     tracker: WatermarkTracker,
     /// Set if a watermark is emitted every [`EventTimeUse::STEP_ROWS`] rows. Holds the number of rows since
     /// the last emitted watermark, and that watermark.
@@ -95,6 +106,11 @@ impl WatermarkGenerator<RecordBatch> for Generator {
         let rows = batch.num_rows();
         let watermarks = evaluate(&self.expression, batch)?;
         let watermarks = millis(&watermarks, rows)?;
+        if let Some(column) = &self.column {
+            let preceding = self.tracker.preceding(&watermarks, &self.reader_bounds);
+            *batch = with_watermark_column(batch, column, preceding)?;
+        }
+
         if let Some((rows_in_step, emitted)) = &mut self.steps {
             self.tracker.advance_in_steps(&watermarks, rows_in_step, emitted, cuts);
             return Ok(Some(*emitted).filter(|watermark| *watermark > MIN_WATERMARK));
@@ -109,6 +125,30 @@ impl WatermarkGenerator<RecordBatch> for Generator {
         self.tracker.advance(&watermarks, times.as_deref(), cuts);
         Ok(Some(self.tracker.watermark).filter(|watermark| *watermark > MIN_WATERMARK))
     }
+
+    fn set_reader_bounds(&mut self, bounds: RangeInclusive<Timestamp>) {
+        self.reader_bounds = bounds;
+    }
+}
+
+/// Appends ascending watermarks to a batch. The rows before the first watermark get NULL.
+fn with_watermark_column(
+    batch: &RecordBatch,
+    column: &Field,
+    watermarks: Vec<Timestamp>,
+) -> OperatorResult<RecordBatch> {
+    let values = if watermarks.first() == Some(&MIN_WATERMARK) {
+        watermarks.iter().map(|watermark| (*watermark > MIN_WATERMARK).then_some(*watermark)).collect()
+    } else {
+        TimestampMillisecondArray::from(watermarks)
+    };
+    let data_type = column.data_type.to_arrow();
+
+    let mut columns = batch.columns().to_vec();
+    columns.push(Arc::new(values.with_data_type(data_type.clone())));
+    let mut fields = batch.schema().fields().to_vec();
+    fields.push(Arc::new(ArrowField::new(&column.name, data_type, true)));
+    Ok(RecordBatch::try_new(Arc::new(Schema::new(fields)), columns)?)
 }
 
 fn evaluate(expression: &ExprRef, batch: &RecordBatch) -> OperatorResult<ArrayRef> {
@@ -157,6 +197,19 @@ struct WatermarkTracker {
 }
 
 impl WatermarkTracker {
+    /// The reader's watermark before each row of the next batch, given the watermark expression of each row.
+    fn preceding(&self, watermarks: &[i64], reader_bounds: &RangeInclusive<Timestamp>) -> Vec<Timestamp> {
+        let mut watermark = self.watermark;
+        let mut preceding = Vec::with_capacity(watermarks.len());
+        for next in watermarks {
+            preceding.push(watermark.clamp(*reader_bounds.start(), *reader_bounds.end()));
+            if next.saturating_sub(watermark) > self.interval_ms {
+                watermark = *next;
+            }
+        }
+        preceding
+    }
+
     /// Advances over a batch, and emits a watermark every [`EventTimeUse::STEP_ROWS`] rows. `rows_in_step`
     /// counts the rows since the last watermark, `emitted`.
     fn advance_in_steps(

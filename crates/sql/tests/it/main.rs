@@ -51,6 +51,7 @@ mod time_queries;
 mod ttl;
 mod upgrade;
 mod upsert_writer;
+mod watermark_column;
 mod wide_keys;
 mod window;
 mod window_sliding;
