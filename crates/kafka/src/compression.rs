@@ -1,9 +1,12 @@
 //! The compression codecs for record batches: gzip, Snappy, LZ4 and zstd.
 
+use std::cell::Cell;
 use std::io::{self, Read, Write};
 
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
+use zstd::bulk::Compressor;
+use zstd::zstd_safe::DCtx;
 
 use crate::Error;
 
@@ -13,6 +16,14 @@ const MAX_BYTES: u64 = 256 << 20;
 const SNAPPY_MAGIC: &[u8] = b"\x82SNAPPY\0";
 const SNAPPY_HEADER: usize = 16;
 const SNAPPY_BLOCK: usize = 32 << 10;
+/// A zstd context grows with the window of a frame. A larger one than this is not reused.
+const MAX_ZSTD_CONTEXT_BYTES: usize = 16 << 20;
+
+// Creating a zstd context costs more than a small batch, so each thread reuses its last one.
+thread_local! {
+    static ZSTD_COMPRESSOR: Cell<Option<Compressor<'static>>> = const { Cell::new(None) };
+    static ZSTD_DECOMPRESSOR: Cell<Option<DCtx<'static>>> = const { Cell::new(None) };
+}
 
 /// The value of `compression.type`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -63,7 +74,7 @@ impl Compression {
                 let mut out = lz4_flex::frame::FrameEncoder::new(Vec::new());
                 out.write_all(bytes).and_then(|()| out.finish().map_err(io::Error::other))
             }
-            Self::Zstd => zstd::bulk::compress(bytes, zstd::DEFAULT_COMPRESSION_LEVEL),
+            Self::Zstd => compress_zstd(bytes),
         };
         compressed.map_err(|e| Error::Malformed(format!("cannot compress records: {e}")))
     }
@@ -74,7 +85,7 @@ impl Compression {
             Self::Gzip => read_limited(GzDecoder::new(bytes)),
             Self::Snappy => decompress_snappy(bytes),
             Self::Lz4 => read_limited(lz4_flex::frame::FrameDecoder::new(bytes)),
-            Self::Zstd => zstd::Decoder::with_buffer(bytes).and_then(read_limited),
+            Self::Zstd => decompress_zstd(bytes),
         };
         decompressed
             .map_err(|e| Error::Malformed(format!("records compressed with {self:?} are corrupt: {e}")))
@@ -88,6 +99,26 @@ fn read_limited(from: impl Read) -> io::Result<Vec<u8>> {
         return Err(io::Error::other(format!("a batch has more than {} MiB", MAX_BYTES >> 20)));
     }
     Ok(out)
+}
+
+fn compress_zstd(bytes: &[u8]) -> io::Result<Vec<u8>> {
+    let mut compressor = match ZSTD_COMPRESSOR.take() {
+        Some(compressor) => compressor,
+        None => Compressor::new(zstd::DEFAULT_COMPRESSION_LEVEL)?,
+    };
+    let compressed = compressor.compress(bytes)?;
+    ZSTD_COMPRESSOR.set(Some(compressor));
+    Ok(compressed)
+}
+
+/// After an error the context is in the middle of a frame, so it is not reused.
+fn decompress_zstd(bytes: &[u8]) -> io::Result<Vec<u8>> {
+    let mut context = ZSTD_DECOMPRESSOR.take().unwrap_or_default();
+    let decompressed = read_limited(zstd::Decoder::with_context(bytes, &mut context))?;
+    if context.sizeof() <= MAX_ZSTD_CONTEXT_BYTES {
+        ZSTD_DECOMPRESSOR.set(Some(context));
+    }
+    Ok(decompressed)
 }
 
 /// Writes length-prefixed blocks, as the Java client does. Other clients read both this framing and a raw

@@ -5,7 +5,7 @@
 use std::borrow::Cow;
 
 pub use crate::compression::Compression;
-use crate::wire::{Reader, put_varint};
+use crate::wire::{Reader, Writer, put_varint, varint_len};
 use crate::{Code, Error};
 
 /// The number of leading bytes that a batch's length field does not count.
@@ -178,6 +178,11 @@ impl<'a> Batch<'a> {
     }
 
     #[cfg(test)]
+    pub(crate) fn producer(&self) -> ProducerId {
+        self.producer
+    }
+
+    #[cfg(test)]
     pub(crate) fn sequence(&self) -> i32 {
         self.sequence
     }
@@ -329,11 +334,13 @@ pub(crate) fn describe_batch(batch: &[u8], code: Code) -> String {
     describe().unwrap_or_else(|| format!("a batch of {} bytes", batch.len()))
 }
 
-/// Collects the records of a batch.
+/// Collects the records of a batch. They are encoded in place, so an uncompressed batch is never copied.
 #[derive(Debug, Default)]
 pub struct Builder {
-    records: Vec<u8>,
-    record: Vec<u8>,
+    /// Room for the batch's header, and then the records. Empty before the first record.
+    bytes: Vec<u8>,
+    /// The uncompressed size of the previous batch, which predicts that of the next one.
+    previous_bytes: usize,
     count: i32,
     base_timestamp: i64,
     max_timestamp: i64,
@@ -344,24 +351,34 @@ impl Builder {
     pub fn push(&mut self, timestamp: i64, key: Option<&[u8]>, value: Option<&[u8]>, headers: &[Header<'_>]) {
         if self.count == 0 {
             (self.base_timestamp, self.max_timestamp) = (timestamp, timestamp);
+            self.bytes.reserve(self.previous_bytes + self.previous_bytes / 8);
+            self.bytes.resize(HEADER_BYTES, 0);
         }
 
-        let record = &mut self.record;
-        record.clear();
-        record.push(0);
         // The delta wraps, as it does when it is read.
-        put_varint(record, timestamp.wrapping_sub(self.base_timestamp));
-        put_varint(record, i64::from(self.count));
-        put_bytes(record, key);
-        put_bytes(record, value);
-        put_varint(record, headers.len() as i64);
-        for (name, value) in headers {
-            put_bytes(record, Some(name.as_bytes()));
-            put_bytes(record, *value);
-        }
+        let timestamp_delta = timestamp.wrapping_sub(self.base_timestamp);
+        let offset_delta = i64::from(self.count);
+        let header_count = headers.len() as i64;
+        let header_bytes: usize =
+            headers.iter().map(|(name, value)| bytes_len(Some(name.as_bytes())) + bytes_len(*value)).sum();
+        let varint_bytes = varint_len(timestamp_delta) + varint_len(offset_delta) + varint_len(header_count);
+        let length = 1 + varint_bytes + bytes_len(key) + bytes_len(value) + header_bytes;
 
-        put_varint(&mut self.records, self.record.len() as i64);
-        self.records.extend_from_slice(&self.record);
+        let out = &mut self.bytes;
+        put_varint(out, length as i64);
+        let start = out.len();
+        out.push(0); // Attributes.
+        put_varint(out, timestamp_delta);
+        put_varint(out, offset_delta);
+        put_bytes(out, key);
+        put_bytes(out, value);
+        put_varint(out, header_count);
+        for (name, value) in headers {
+            put_bytes(out, Some(name.as_bytes()));
+            put_bytes(out, *value);
+        }
+        debug_assert_eq!(out.len() - start, length);
+
         self.max_timestamp = self.max_timestamp.max(timestamp);
         self.count += 1;
     }
@@ -373,7 +390,7 @@ impl Builder {
 
     /// The uncompressed size of the buffered records.
     pub fn num_bytes(&self) -> usize {
-        self.records.len()
+        self.bytes.len().saturating_sub(HEADER_BYTES)
     }
 
     /// Encodes the batch with the base sequence number `sequence`, and empties the builder.
@@ -387,40 +404,60 @@ impl Builder {
         sequence: i32,
         transactional: bool,
     ) -> Result<Vec<u8>, Error> {
-        let records = std::mem::take(&mut self.records);
-        // Store incompressible records uncompressed, so that compression never enlarges a batch.
-        let (compression, payload) = match compression {
-            Compression::None => (compression, records),
-            _ => match compression.compress(&records)? {
-                smaller if smaller.len() < records.len() => (compression, smaller),
-                _ => (Compression::None, records),
-            },
-        };
+        let mut batch = std::mem::take(&mut self.bytes);
+        batch.resize(batch.len().max(HEADER_BYTES), 0);
+        self.previous_bytes = batch.len();
+        let compression = compress_records(&mut batch, compression)?;
+        // The producer bounds its memory by the lengths of its batches.
+        if batch.capacity() > 2 * batch.len() {
+            batch.shrink_to_fit();
+        }
 
         let sequence = if producer == ProducerId::NONE { -1 } else { sequence };
         let count = std::mem::take(&mut self.count);
         let attributes = compression.attributes() | if transactional { TRANSACTIONAL } else { 0 };
 
-        let mut batch = Vec::with_capacity(HEADER_BYTES + payload.len());
-        batch.extend_from_slice(&0i64.to_be_bytes());
-        batch.extend_from_slice(&((HEADER_BYTES - LENGTH_END + payload.len()) as i32).to_be_bytes());
-        batch.extend_from_slice(&(-1i32).to_be_bytes());
-        batch.push(2);
-        batch.extend_from_slice(&[0; 4]);
-        batch.extend_from_slice(&attributes.to_be_bytes());
-        batch.extend_from_slice(&(count - 1).to_be_bytes());
-        batch.extend_from_slice(&self.base_timestamp.to_be_bytes());
-        batch.extend_from_slice(&self.max_timestamp.to_be_bytes());
-        batch.extend_from_slice(&producer.id.to_be_bytes());
-        batch.extend_from_slice(&producer.epoch.to_be_bytes());
-        batch.extend_from_slice(&sequence.to_be_bytes());
-        batch.extend_from_slice(&count.to_be_bytes());
-        batch.extend_from_slice(&payload);
+        let header = Writer(Vec::with_capacity(HEADER_BYTES))
+            .i64(0) // Base offset.
+            .i32((batch.len() - LENGTH_END) as i32)
+            .i32(-1) // Leader epoch.
+            .i8(2) // Magic.
+            .i32(0) // Checksum.
+            .i16(attributes)
+            .i32(count - 1)
+            .i64(self.base_timestamp)
+            .i64(self.max_timestamp)
+            .i64(producer.id)
+            .i16(producer.epoch)
+            .i32(sequence)
+            .i32(count);
+        batch[..HEADER_BYTES].copy_from_slice(&header.0);
 
         let checksum = crc32c::crc32c(&batch[CHECKSUMMED_START..]);
         batch[CHECKSUMMED_START - 4..CHECKSUMMED_START].copy_from_slice(&checksum.to_be_bytes());
         Ok(batch)
     }
+}
+
+/// Compresses the records after a batch's header, and returns the codec. Incompressible records stay as they
+/// are, so that compression never enlarges a batch.
+fn compress_records(batch: &mut Vec<u8>, compression: Compression) -> Result<Compression, Error> {
+    if compression == Compression::None {
+        return Ok(compression);
+    }
+
+    let compressed = compression.compress(&batch[HEADER_BYTES..])?;
+    if HEADER_BYTES + compressed.len() >= batch.len() {
+        return Ok(Compression::None);
+    }
+    batch.truncate(HEADER_BYTES);
+    batch.extend_from_slice(&compressed);
+    Ok(compression)
+}
+
+/// The number of bytes that [`put_bytes`] appends.
+fn bytes_len(bytes: Option<&[u8]>) -> usize {
+    bytes.map_or(1, |bytes| varint_len(bytes.len() as i64) + bytes.len())
 }
 
 fn put_bytes(out: &mut Vec<u8>, bytes: Option<&[u8]>) {
@@ -550,7 +587,35 @@ mod tests {
         assert_eq!(shown(vec![(8, 0)]), [true, false, true, false]);
     }
 
+    #[test]
+    fn corrupt_zstd_frame_does_not_affect_the_next_one() {
+        let text = b"row ".repeat(1_000);
+        let frame = Compression::Zstd.compress(&text).unwrap();
+        assert!(Compression::Zstd.decompress(&frame[..frame.len() - 3]).is_err());
+        assert_eq!(Compression::Zstd.decompress(&frame).unwrap(), text);
+    }
+
     proptest! {
+        #[test]
+        fn records_round_trip_with_any_timestamps_and_lengths(
+            records in prop::collection::vec((any::<i64>(), 0..64u32, prop::option::of(0usize..9_000)), 1..80),
+        ) {
+            let bytes = [7; 9_000];
+            let records: Vec<_> =
+                records.iter().map(|(time, shift, length)| (time >> shift, length.map(|n| &bytes[..n]))).collect();
+            let mut builder = Builder::default();
+            for (timestamp, value) in &records {
+                builder.push(*timestamp, *value, *value, &[("h", *value)]);
+            }
+
+            let encoded = builder.finish(Compression::None, PRODUCER, 0, false).unwrap();
+            let batch = batches(&encoded).next().unwrap().unwrap();
+            let payload = batch.payload().unwrap();
+            let decoded: Vec<_> = batch.records(&payload).map(Result::unwrap).collect();
+            prop_assert_eq!(decoded.iter().map(|record| (record.timestamp, record.value)).collect::<Vec<_>>(), records);
+            prop_assert!(decoded.iter().all(|record| record.headers().unwrap() == [("h", record.key)]));
+        }
+
         #[test]
         fn arbitrary_bytes_do_not_panic_the_decoder(mut bytes in prop::collection::vec(any::<u8>(), 0..200), at in 0usize..200) {
             let _ = batches(&bytes).count();
