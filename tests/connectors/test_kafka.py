@@ -8,6 +8,7 @@ import datetime
 import decimal
 import http.server
 import io
+import itertools
 import json
 import os
 import signal
@@ -22,9 +23,10 @@ from pathlib import Path
 import pytest
 
 from harness.checks import check, fail, until
+from harness.delay_proxy import delayed
 from harness.job import KEYS, Job
 from harness.kafka import COLUMNS, OAUTH, KafkaRunner
-from harness.kafka_proxy import limited_versions
+from harness.kafka_proxy import limited_versions, response_reader
 from harness.paths import example
 from harness.pipelines.rounds import Round
 from harness.pipelines.sinks import KafkaSink
@@ -594,6 +596,32 @@ def test_request_versions_are_negotiated(runner, directory, cleanup, step):
     job.start()
     wait_for(lambda: written(f"{directory}/out"), ["1", "2"], "the restored job")
     assert {(key, version) for key, version in used if key in newest} == set(newest.items())
+
+
+@pytest.mark.parametrize("guarantee", ["at-least-once", "exactly-once"])
+def test_pipelined_writes_stay_in_order_when_responses_are_lost(runner, guarantee):
+    topic, rows = f"lossy-{guarantee}", 6000
+    runner.broker.create(topic, partitions=2)
+    read, produce_responses = response_reader(runner.broker.port), itertools.count(1)
+
+    def lose_some(responses, port):
+        response = read(responses, port)
+        # The body of a produce response starts with its list of topics.
+        is_produce = response[14:].startswith(topic.encode())
+        return b"" if is_produce and next(produce_responses) % 17 == 0 else response
+
+    with delayed(runner.broker.port, 0.005, lose_some) as port:
+        sink = runner.table(topic, "id INT", properties__bootstrap__servers=f"127.0.0.1:{port}", properties__batch__size=600,
+                            sink__delivery_guarantee=guarantee, sink__transactional_id_prefix=topic)
+        runner.succeeds(f"""SET 'parallelism.default' = '1'; {NO_RESTARTS} {sink}
+            CREATE TABLE g (id INT) WITH ('connector' = 'datagen', 'fields.id.kind' = 'sequence', 'fields.id.start' = '1', 'fields.id.end' = '{rows}');
+            INSERT INTO `{topic}` SELECT id FROM g""")
+
+    messages = runner.broker.read(topic)
+    partitions = [[json.loads(message.value())["id"] for message in messages if message.partition() == number] for number in range(2)]
+    assert next(produce_responses) > 100
+    assert all(ids == sorted(ids) and len(ids) > rows / 3 for ids in partitions)
+    assert sorted(partitions[0] + partitions[1]) == list(range(1, rows + 1))
 
 
 def test_unsupported_request_version_is_named(runner):

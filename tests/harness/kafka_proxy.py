@@ -1,4 +1,4 @@
-"""A proxy that makes a Kafka broker offer only older versions of its APIs."""
+"""Proxies for a Kafka broker: one that offers only older versions of its APIs, and the response reader for `delay_proxy`."""
 
 import contextlib
 import io
@@ -7,6 +7,8 @@ import socketserver
 import struct
 import threading
 from collections.abc import Iterator
+
+from harness.delay_proxy import ResponseReader
 
 API_VERSIONS = 18
 
@@ -18,6 +20,11 @@ def read_frame(stream: io.BufferedIOBase) -> bytes:
 
 def encoded_address(port: int) -> bytes:
     return b"127.0.0.1" + struct.pack(">i", port)
+
+
+def response_reader(broker_port: int) -> ResponseReader:
+    """Reads one response, in which the proxy's address replaces the broker's."""
+    return lambda responses, port: read_frame(responses).replace(encoded_address(broker_port), encoded_address(port))
 
 
 @contextlib.contextmanager

@@ -1,7 +1,8 @@
 //! A connection to one broker. Responses arrive in request order.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
-use std::io::{self, Read, Write};
+use std::io::{self, BufWriter, Read, Write};
 use std::time::{Duration, Instant};
 
 use streamkeeper_net::failure::{FailureKind, ServiceId};
@@ -16,6 +17,8 @@ use crate::{Code, Error};
 
 /// Maximum response size. A larger length means that the peer is not a Kafka broker.
 const MAX_RESPONSE_BYTES: usize = 1 << 30;
+/// Smaller parts of a request are copied together, to save system calls.
+const WRITE_BUFFER_BYTES: usize = 64 << 10;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Amazon MSK reports its connection rate limit as an authentication failure with these words.
@@ -130,32 +133,59 @@ impl Connection {
         self.versions.negotiate(api, &self.address).is_ok()
     }
 
+    /// Whether the SASL session is about to expire. The next request on an idle connection renews it.
+    pub(crate) fn must_reauthenticate(&self) -> bool {
+        self.reauthenticate_at.is_some_and(|due| due <= Instant::now())
+    }
+
     /// Sends a request whose response is [received](Self::receive) later.
     pub(crate) fn send(&mut self, request: Request<'_>) -> Result<(), Error> {
-        if self.in_flight.is_empty() && self.reauthenticate_at.is_some_and(|due| due <= Instant::now()) {
+        let version = self.versions.negotiate(request.api, &self.address)?;
+        let body = (request.encode)(version);
+        self.send_parts(request.api, &[Cow::Owned(body.0)])
+    }
+
+    /// Like [`Self::send`], for a body that is given in parts.
+    pub(crate) fn send_parts(&mut self, api: Api, body: &[Cow<'_, [u8]>]) -> Result<(), Error> {
+        if self.in_flight.is_empty() && self.must_reauthenticate() {
             self.run_sasl().map_err(|error| classify(self.service, &self.address, error))?;
         }
 
-        let version = self.versions.negotiate(request.api, &self.address)?;
-        let body = (request.encode)(version);
+        let version = self.versions.negotiate(api, &self.address)?;
         self.correlation_id = self.correlation_id.wrapping_add(1);
         self.in_flight.push_back((self.correlation_id, version));
 
-        let head = Writer::default().i16(request.api.key()).i16(version).i32(self.correlation_id);
-        let head = head.text(&self.client_id).tags(request.api.is_flexible(version));
-        let length = head.0.len() + body.0.len();
-        let length =
+        let head = Writer::default().i16(api.key()).i16(version).i32(self.correlation_id);
+        let head = head.text(&self.client_id).tags(api.is_flexible(version));
+        let length = head.0.len() + body.iter().map(|part| part.len()).sum::<usize>();
+        let prefix =
             i32::try_from(length).map_err(|_| Error::Malformed("a request is longer than 2 GiB".into()))?;
-        let mut bytes = Writer::default().i32(length).0;
-        bytes.extend_from_slice(&head.0);
-        // A long body is not copied.
-        let sent = if body.0.len() < 16 << 10 {
-            bytes.extend_from_slice(&body.0);
-            self.stream.write_all(&bytes)
-        } else {
-            self.stream.write_all(&bytes).and_then(|()| self.stream.write_all(&body.0))
-        };
-        sent.and_then(|()| self.stream.flush()).map_err(|e| Error::connection(&self.address, e))
+        let prefix = prefix.to_be_bytes();
+
+        let mut out =
+            BufWriter::with_capacity(WRITE_BUFFER_BYTES.min(prefix.len() + length), &mut self.stream);
+        let mut parts = [&prefix[..], &head.0].into_iter().chain(body.iter().map(|part| &**part));
+        let sent = parts.try_for_each(|part| out.write_all(part)).and_then(|()| out.flush());
+        // Dropping the writer would repeat a write that has timed out.
+        drop(out.into_parts());
+        sent.map_err(|e| Error::connection(&self.address, e))
+    }
+
+    /// Whether a response has begun to arrive, or its connection has failed. Does not block.
+    pub(crate) fn has_response(&mut self) -> bool {
+        if self.in_flight.is_empty() {
+            return false;
+        }
+        if let Stream::Tls(stream) = &mut self.stream
+            && !stream.conn.process_new_packets().is_ok_and(|state| state.plaintext_bytes_to_read() == 0)
+        {
+            return true;
+        }
+
+        let socket = self.stream.socket();
+        let peeked = socket.set_nonblocking(true).and_then(|()| socket.peek(&mut [0]));
+        let is_pending = peeked.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
+        socket.set_nonblocking(false).is_err() || !is_pending
     }
 
     /// Receives the response to the oldest request in flight.

@@ -1,5 +1,6 @@
 //! Encodes Kafka requests and decodes their responses.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::{Deref, Range};
 use std::sync::Arc;
@@ -485,14 +486,21 @@ pub(crate) fn decode_end_transaction(response: &Response) -> Result<Code, Error>
     Ok(Code(reader.i16()?))
 }
 
-pub(crate) fn produce(
+/// The parts of a produce request's body, which is the same in all versions. The batches are not copied.
+pub(crate) fn produce<'a>(
     transactional_id: Option<&str>,
     acks: i16,
     timeout_ms: i32,
-    batches: &[(TopicPartition, Vec<u8>)],
-) -> Request<'static> {
-    let body = Writer::default().optional_text(transactional_id).i16(acks).i32(timeout_ms);
-    Api::Produce.request(write_by_topic(body, batches, |out, batch| out.bytes(batch)))
+    topic: &str,
+    batches: &[(i32, &'a [u8])],
+) -> Vec<Cow<'a, [u8]>> {
+    let head = Writer::default().optional_text(transactional_id).i16(acks).i32(timeout_ms);
+    let mut parts = vec![Cow::Owned(head.i32(1).text(topic).i32(batches.len() as i32).0)];
+    for (partition, batch) in batches {
+        parts.push(Cow::Owned(Writer::default().i32(*partition).i32(batch.len() as i32).0));
+        parts.push(Cow::Borrowed(*batch));
+    }
+    parts
 }
 
 pub(crate) fn decode_produce(response: &Response) -> Result<Vec<(TopicPartition, Code)>, Error> {

@@ -1,13 +1,19 @@
 //! A mock broker with scripted responses, for cases that a real broker cannot be made to produce.
 
-use std::collections::{BTreeMap, VecDeque};
+pub(crate) mod log;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use crate::records::batches;
+use self::log::{NOT_LEADER, PartitionLog, Random};
 use crate::settings::Settings;
 use crate::wire::{Reader, Writer};
+
+/// With faults, one in this many opportunities for each kind is taken.
+const FAULT_PERIOD: u64 = 25;
 
 /// A mock broker with one topic, `t`.
 #[derive(Clone)]
@@ -24,8 +30,15 @@ pub(crate) struct State {
     pub(crate) codes: BTreeMap<i32, VecDeque<i16>>,
     /// The maximum accepted batch size.
     pub(crate) max_bytes: usize,
-    /// The accepted batches by partition, each as its base sequence number and its values.
-    pub(crate) accepted: BTreeMap<i32, Vec<(i32, Vec<String>)>>,
+    pub(crate) logs: BTreeMap<i32, PartitionLog>,
+    /// Draws errors, leader changes and closed connections.
+    pub(crate) faults: Option<Random>,
+    /// Whether produce requests wait.
+    pub(crate) is_paused: bool,
+    /// The latest producer id.
+    producer_id: i64,
+    /// The partitions of the latest producer's transaction.
+    in_transaction: BTreeSet<i32>,
 }
 
 impl Mock {
@@ -49,6 +62,11 @@ impl Mock {
         act(&mut self.state.lock().unwrap())
     }
 
+    /// The values that a partition has accepted.
+    pub(crate) fn values(&self, partition: i32) -> Vec<String> {
+        self.with(|state| state.logs.entry(partition).or_default().values.clone())
+    }
+
     pub(crate) fn settings(&self, more: &[(&str, &str)]) -> Settings {
         let given = [("bootstrap.servers", self.address.as_str())].into_iter().chain(more.iter().copied());
         let given = given.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
@@ -56,6 +74,7 @@ impl Mock {
     }
 
     fn serve(&self, mut stream: TcpStream) {
+        stream.set_nodelay(true).unwrap();
         let mut length = [0; 4];
         while stream.read_exact(&mut length).is_ok() {
             let mut request = vec![0; u32::from_be_bytes(length) as usize];
@@ -64,9 +83,23 @@ impl Mock {
             let (key, _, correlation_id) =
                 (request.i16().unwrap(), request.i16().unwrap(), request.i32().unwrap());
             request.text().unwrap();
+
+            let is_produce = key == 0;
+            while is_produce && self.with(|state| state.is_paused) {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            if is_produce && self.with(State::draws_fault) {
+                return;
+            }
             let response = self.respond(key, &mut request).0;
+            if is_produce && self.with(State::draws_fault) {
+                return;
+            }
+
             let header = Writer::default().i32(response.len() as i32 + 4).i32(correlation_id).0;
-            stream.write_all(&[header, response].concat()).unwrap();
+            if stream.write_all(&[header, response].concat()).is_err() {
+                return;
+            }
         }
     }
 
@@ -75,7 +108,7 @@ impl Mock {
         let out = Writer::default();
         match key {
             0 => {
-                request.optional_text().unwrap();
+                let is_transactional = request.optional_text().unwrap().is_some();
                 request.i16().unwrap();
                 request.i32().unwrap();
                 let topics = request.list(|request| {
@@ -83,6 +116,9 @@ impl Mock {
                     request.list(|request| {
                         let partition = request.i32()?;
                         let batch = request.optional_bytes()?.unwrap();
+                        if is_transactional && !state.in_transaction.contains(&partition) {
+                            return Ok((partition, 48));
+                        }
                         Ok((partition, state.append(partition, batch)))
                     })
                 });
@@ -104,16 +140,40 @@ impl Mock {
                     })
                 })
             }
-            18 => out.i16(0).list([(0, 7), (3, 4), (22, 1)].into_iter(), |out, (key, newest)| {
-                out.i16(key).i16(0).i16(newest)
-            }),
-            22 => out.i32(0).i16(0).i64(7).i16(0),
+            10 => {
+                let (host, port) = self.address.split_once(':').unwrap();
+                out.i32(0).i16(0).optional_text(None).i32(1).text(host).i32(port.parse().unwrap())
+            }
+            18 => out
+                .i16(0)
+                .list([(0, 7), (3, 4), (10, 1), (22, 1), (24, 0)].into_iter(), |out, (key, newest)| {
+                    out.i16(key).i16(0).i16(newest)
+                }),
+            22 => {
+                state.producer_id += 1;
+                state.in_transaction.clear();
+                out.i32(0).i16(0).i64(state.producer_id).i16(0)
+            }
+            24 => {
+                request.text().unwrap();
+                request.take(10).unwrap(); // Producer id and epoch.
+                let topics = request.list(|request| {
+                    request.text()?;
+                    request.list(|request| request.i32())
+                });
+                state.in_transaction.extend(topics.unwrap().concat());
+                out.i32(0).i32(0)
+            }
             other => panic!("request {other}"),
         }
     }
 }
 
 impl State {
+    fn draws_fault(&mut self) -> bool {
+        self.faults.as_mut().is_some_and(|random| random.one_in(FAULT_PERIOD))
+    }
+
     fn append(&mut self, partition: i32, batch: &[u8]) -> i16 {
         if let Some(code) = self.codes.get_mut(&partition).and_then(VecDeque::pop_front) {
             return code;
@@ -121,12 +181,16 @@ impl State {
         if batch.len() > self.max_bytes {
             return 10;
         }
-        let parsed = batches(batch).next().unwrap().unwrap();
-        let payload = parsed.payload().unwrap();
-        let values = parsed.records(&payload);
-        let values =
-            values.map(|record| String::from_utf8_lossy(record.unwrap().value.unwrap()).into_owned());
-        self.accepted.entry(partition).or_default().push((parsed.sequence(), values.collect()));
-        0
+        if self.draws_fault() {
+            let leader = &mut self.leaders[partition as usize];
+            *leader = 3 - *leader;
+            return NOT_LEADER.0;
+        }
+
+        let log = self.logs.entry(partition).or_default();
+        match &mut self.faults {
+            Some(random) => log.append_with_faults(batch, random, FAULT_PERIOD).0,
+            None => log.append(batch).0,
+        }
     }
 }

@@ -1,16 +1,20 @@
 //! An idempotent Kafka producer for one topic: retries do not duplicate records.
 //!
-//! Invariants: each leader has at most one request in flight, with at most one batch per partition, so a
-//! partition's batches arrive in order. A partition that waits for a leader or a retry does not block the
-//! others until `buffer.memory` is full.
+//! This file collects records into batches, and tracks the leaders and the transaction. `queue` decides which
+//! of a partition's batches may be in flight, and `sender` pipelines the requests.
+//!
+//! Invariants: a partition's records are appended in the order in which they were pushed. A partition that
+//! waits for a leader or a retry does not block the others until `buffer.memory` is full.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+mod queue;
+mod sender;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use crate::api::Request;
+use self::queue::BatchQueue;
+use self::sender::Pipeline;
 use crate::client::{BACKOFF, Client};
-use crate::connection::Connection;
-use crate::messages;
 use crate::records::{self, Builder, Header, ProducerId, advance_sequence};
 use crate::settings::Settings;
 use crate::{Code, Error, TopicPartition};
@@ -21,6 +25,8 @@ const MAX_RECORD_OVERHEAD: usize = 64;
 const PRODUCER_ID_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Timeout for aborting a transaction when its writer closes.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// [`Producer::check`] waits for the response to a request of this age, so that a silent broker is detected.
+const RESPONSE_OVERDUE_AFTER: Duration = Duration::from_secs(1);
 
 /// Identifies a non-empty transaction, so that any process can commit or abort it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,9 +36,6 @@ pub struct Transaction {
     /// The id and epoch of the producer that wrote the transaction.
     pub producer: ProducerId,
 }
-
-/// Encoded batches with their partitions.
-type Batches = Vec<(TopicPartition, Vec<u8>)>;
 
 /// Writes records to one topic.
 pub struct Producer {
@@ -52,50 +55,30 @@ pub struct Producer {
     batch_size: usize,
     /// Bytes of records since the last [`Producer::send`].
     buffered_bytes: usize,
-    /// Bytes of records that were sealed into batches since the last dispatch.
+    /// Bytes of records that were sealed into batches since `buffer.memory` was last enforced.
     sealed_bytes: usize,
-    /// Bytes of batches that no broker has acknowledged.
-    unacknowledged_bytes: usize,
     /// When to refresh the partitions and their leaders.
     refresh_at: Instant,
-    /// The produce connections by leader. They are separate from the client's, whose calls are synchronous.
-    connections: BTreeMap<i32, Connection>,
-    /// The batches of the request in flight, by leader.
-    in_flight: BTreeMap<i32, Batches>,
+    /// The delay before a retry.
+    backoff: Duration,
+    /// The produce connections, by broker.
+    pipelines: BTreeMap<i32, Pipeline>,
 }
 
 #[derive(Default)]
 struct Partition {
+    /// The records of the next batch.
     records: Builder,
-    /// The batches that wait to be sent, oldest first.
-    batches: VecDeque<Vec<u8>>,
-    /// Whether a batch of this partition is in flight.
-    is_in_flight: bool,
+    queue: BatchQueue,
     /// The base sequence number of the next batch.
     sequence: i32,
     leader: Option<i32>,
-    retry: Option<PartitionRetry>,
-}
-
-/// The retry state of a partition whose next batch is delayed.
-struct PartitionRetry {
-    since: Instant,
-    next_attempt_at: Instant,
 }
 
 impl Partition {
-    /// Whether the partition has a batch and a leader, and is not backing off.
-    fn is_ready(&self, now: Instant) -> bool {
-        let is_due = self.retry.as_ref().is_none_or(|retry| retry.next_attempt_at <= now);
-        !self.batches.is_empty() && self.leader.is_some() && is_due
-    }
-
-    /// Delays the next batch. Returns how long the partition has been failing.
-    fn back_off(&mut self) -> Duration {
-        let now = Instant::now();
-        let since = self.retry.as_ref().map_or(now, |retry| retry.since);
-        self.retry = Some(PartitionRetry { since, next_attempt_at: now + BACKOFF });
-        now - since
+    /// The leader, if it may be sent another batch of this partition.
+    fn ready_leader(&self, is_idempotent: bool, now: Instant) -> Option<i32> {
+        self.leader.filter(|leader| self.queue.can_send(*leader, is_idempotent, now))
     }
 }
 
@@ -128,10 +111,9 @@ impl Producer {
             batch_size,
             buffered_bytes: 0,
             sealed_bytes: 0,
-            unacknowledged_bytes: 0,
             refresh_at: now,
-            connections: BTreeMap::new(),
-            in_flight: BTreeMap::new(),
+            backoff: BACKOFF,
+            pipelines: BTreeMap::new(),
         };
         let leaders = producer.client.with_retries(|client| leaders(client, topic))?;
         producer.update_leaders(leaders);
@@ -142,7 +124,7 @@ impl Producer {
     fn update_leaders(&mut self, leaders: Vec<(i32, Option<i32>)>) {
         let all_have_leaders = leaders.iter().all(|(_, leader)| leader.is_some());
         self.refresh_at = Instant::now()
-            + if all_have_leaders { self.client.settings.metadata_max_age } else { 5 * BACKOFF };
+            + if all_have_leaders { self.client.settings.metadata_max_age } else { 5 * self.backoff };
         for (number, leader) in leaders {
             let Ok(number) = usize::try_from(number) else { continue };
             if number >= self.partitions.len() {
@@ -158,20 +140,18 @@ impl Producer {
             return Ok(());
         }
 
-        // Await all responses first, so that a batch for a new leader cannot overtake one in flight.
-        self.receive_all()?;
         match leaders(&mut self.client, &self.topic) {
             Ok(leaders) => self.update_leaders(leaders),
             // Batches that wait for a leader fail by themselves at the delivery timeout.
-            Err(error) if error.is_transient() => self.refresh_at = Instant::now() + BACKOFF,
+            Err(error) if error.is_transient() => self.refresh_at = Instant::now() + self.backoff,
             Err(error) => return Err(error),
         }
 
         for number in 0..self.partitions.len() {
-            let partition = &mut self.partitions[number];
-            if partition.leader.is_none() && !partition.batches.is_empty() {
-                self.refresh_at = Instant::now() + BACKOFF;
-                if partition.back_off() > self.client.settings.delivery_timeout {
+            let Partition { queue, leader, .. } = &mut self.partitions[number];
+            if leader.is_none() && queue.has_unsent() {
+                self.refresh_at = Instant::now() + self.backoff;
+                if queue.back_off(Instant::now(), self.backoff) > self.client.settings.delivery_timeout {
                     let topic_partition = self.topic_partition(number);
                     return Err(Error::rejected(
                         format!("write to {topic_partition}"),
@@ -209,7 +189,15 @@ impl Producer {
     /// Drops the producer id and the sequence numbers, so that the next batch gets a new id.
     fn reset_producer_id(&mut self) {
         self.producer = None;
-        self.partitions.iter_mut().for_each(|partition| partition.sequence = 0);
+        for partition in &mut self.partitions {
+            partition.sequence = 0;
+            partition.queue.on_new_producer_id();
+        }
+    }
+
+    /// Whether the brokers check the sequence numbers of batches.
+    fn is_idempotent(&self) -> bool {
+        self.transactional_id.is_some() || self.client.settings.idempotent
     }
 
     /// The transaction to commit after a [flush](Self::flush). `None` if nothing was written in it.
@@ -240,7 +228,11 @@ impl Producer {
 
     /// Whether the brokers have acknowledged all batches.
     pub fn is_settled(&self) -> bool {
-        self.unacknowledged_bytes == 0
+        self.unacknowledged_bytes() == 0
+    }
+
+    fn unacknowledged_bytes(&self) -> usize {
+        self.partitions.iter().map(|partition| partition.queue.num_bytes()).sum()
     }
 
     /// Appends a record to a partition. It is sent when enough records are buffered, or by
@@ -255,29 +247,65 @@ impl Producer {
         (key, value): (Option<&[u8]>, Option<&[u8]>),
         headers: &[Header<'_>],
     ) -> Result<(), Error> {
+        let size = self.record_size((key, value), headers)?;
+        self.seal_if_full(partition, size)?;
+        self.partitions[partition].records.push(timestamp, key, value, headers);
+        self.buffered_bytes += size;
+        Ok(())
+    }
+
+    /// Like [`Producer::push`], for a record that may go to any partition. When the batch of `partition` is
+    /// full, the record starts a batch in the next partition. Returns the record's partition.
+    ///
+    /// # Errors
+    /// As [`Producer::push`].
+    #[doc(hidden)]
+    pub fn push_rotating(
+        &mut self,
+        mut partition: usize,
+        timestamp: i64,
+        record: (Option<&[u8]>, Option<&[u8]>),
+        headers: &[Header<'_>],
+    ) -> Result<usize, Error> {
+        let size = self.record_size(record, headers)?;
+        if self.seal_if_full(partition, size)? {
+            partition = self.available((partition + 1) % self.partitions.len());
+        }
+        self.push(partition, timestamp, record, headers)?;
+        Ok(partition)
+    }
+
+    /// An upper bound of a record's size in a batch. Fails if that exceeds `max.request.size`.
+    fn record_size(
+        &self,
+        (key, value): (Option<&[u8]>, Option<&[u8]>),
+        headers: &[Header<'_>],
+    ) -> Result<usize, Error> {
         let length = |bytes: Option<&[u8]>| bytes.map_or(0, <[u8]>::len);
         let header_bytes: usize =
             headers.iter().map(|(name, value)| name.len() + length(*value) + MAX_RECORD_OVERHEAD).sum();
         let size = length(key) + length(value) + header_bytes + MAX_RECORD_OVERHEAD;
-        let limit = self.client.settings.max_request_size;
-        if size > limit {
+        if size > self.client.settings.max_request_size {
             let record = records::describe_record(key, value);
             let action = format!("write {record} ({size} bytes) to topic '{}'", self.topic);
             return Err(Error::rejected(action, Code::MESSAGE_TOO_LARGE));
         }
+        Ok(size)
+    }
 
+    /// Seals a partition's batch if it has no room for `size` more bytes. Returns whether it did.
+    fn seal_if_full(&mut self, partition: usize, size: usize) -> Result<bool, Error> {
         let records = &self.partitions[partition].records;
-        if records.count() > 0 && records.num_bytes() + size > self.batch_size {
-            self.seal_batch(partition)?;
-            // Small batches of several partitions go out together.
-            if self.sealed_bytes >= limit / 2 {
-                self.dispatch()?;
-            }
+        if records.count() == 0 || records.num_bytes() + size <= self.batch_size {
+            return Ok(false);
         }
 
-        self.partitions[partition].records.push(timestamp, key, value, headers);
-        self.buffered_bytes += size;
-        Ok(())
+        self.seal_batch(partition)?;
+        // Small batches of several partitions go out together.
+        if self.sealed_bytes >= self.client.settings.max_request_size / 2 {
+            self.dispatch_within_memory()?;
+        }
+        Ok(true)
     }
 
     /// Seals a partition's buffered records into a batch.
@@ -294,8 +322,7 @@ impl Producer {
         self.sealed_bytes += partition.records.num_bytes();
         let batch = partition.records.finish(compression, producer, partition.sequence, is_transactional)?;
         partition.sequence = advance_sequence(partition.sequence, count);
-        self.unacknowledged_bytes += batch.len();
-        partition.batches.push_back(batch);
+        partition.queue.push(batch);
         Ok(())
     }
 
@@ -307,23 +334,22 @@ impl Producer {
     pub fn identify(&mut self) -> Result<ProducerId, Error> {
         let was_idle = self.id_last_used.elapsed() > PRODUCER_ID_IDLE_TIMEOUT;
         self.id_last_used = Instant::now();
-        if was_idle && self.unacknowledged_bytes == 0 && self.in_transaction.is_empty() {
+        if was_idle && self.is_settled() && self.in_transaction.is_empty() {
             self.reset_producer_id();
         }
         if let Some(producer) = self.producer {
             return Ok(producer);
         }
 
-        let id = self.transactional_id.as_deref();
-        let producer = match id.is_some() || self.client.settings.idempotent {
-            true => self.client.producer_id(id)?,
+        let producer = match self.is_idempotent() {
+            true => self.client.producer_id(self.transactional_id.as_deref())?,
             false => ProducerId::NONE,
         };
         Ok(*self.producer.insert(producer))
     }
 
-    /// Sends all buffered records, and awaits only the responses to earlier requests. Batches that cannot be
-    /// sent yet are retried by each later call.
+    /// Sends all buffered records, and awaits responses only while a broker has too many requests in flight.
+    /// Batches that wait for a leader or a retry are sent by a later call.
     ///
     /// # Errors
     /// If a batch is rejected, or exceeds the delivery timeout.
@@ -332,28 +358,60 @@ impl Producer {
             self.seal_batch(number)?;
         }
         self.buffered_bytes = 0;
-        self.dispatch()?;
-        let max_bytes = self.client.settings.buffer_memory;
-        if self.unacknowledged_bytes > max_bytes {
-            self.await_acknowledgements(max_bytes / 2)
-        } else {
-            Ok(())
-        }
+        self.dispatch_within_memory()
     }
 
-    /// Receives the pending responses, and retries failed batches. Call it while there are no new records.
+    /// Sends the records that need not wait for a response. The others stay buffered, so that their batches
+    /// can grow. Returns whether all records were sent.
+    ///
+    /// # Errors
+    /// If a batch is rejected, or exceeds the delivery timeout.
+    #[doc(hidden)]
+    pub fn try_send(&mut self) -> Result<bool, Error> {
+        self.receive_arrived()?;
+
+        let now = Instant::now();
+        for number in 0..self.partitions.len() {
+            let partition = &self.partitions[number];
+            // A partition without a leader needs a batch, which starts its delivery timeout.
+            let is_ready = partition.leader.is_none_or(|leader| {
+                self.has_capacity(leader) && partition.queue.can_send(leader, self.is_idempotent(), now)
+            });
+            if is_ready && !partition.queue.has_unsent() {
+                self.seal_batch(number)?;
+            }
+        }
+        self.fill_pipelines()?;
+
+        let has_unsent =
+            |partition: &Partition| partition.records.count() > 0 || partition.queue.has_unsent();
+        if self.partitions.iter().any(has_unsent) {
+            return Ok(false);
+        }
+        self.buffered_bytes = 0;
+        Ok(true)
+    }
+
+    /// Sends the sealed batches, and waits if the unacknowledged ones exceed `buffer.memory`.
+    fn dispatch_within_memory(&mut self) -> Result<(), Error> {
+        self.sealed_bytes = 0;
+        self.dispatch()?;
+        self.await_acknowledgements(self.client.settings.buffer_memory)
+    }
+
+    /// Handles the responses that have arrived or are overdue, and retries failed batches. Call it regularly
+    /// until the producer [is settled](Self::is_settled).
     ///
     /// # Errors
     /// If a batch is rejected, or exceeds the delivery timeout.
     pub fn check(&mut self) -> Result<(), Error> {
-        self.receive_all()?;
+        let now = Instant::now();
+        while let Some((sent_at, broker)) = self.oldest_in_flight()
+            && sent_at + RESPONSE_OVERDUE_AFTER <= now
+        {
+            self.receive_response(broker)?;
+        }
         self.dispatch()
-    }
-
-    /// Receives the responses to all requests in flight.
-    fn receive_all(&mut self) -> Result<(), Error> {
-        let leader_ids: Vec<i32> = self.in_flight.keys().copied().collect();
-        leader_ids.into_iter().try_for_each(|leader| self.receive_response(leader))
     }
 
     /// Sends all buffered records, and waits until the brokers have acknowledged them.
@@ -367,210 +425,19 @@ impl Producer {
 
     /// Waits until at most `limit` bytes are unacknowledged.
     fn await_acknowledgements(&mut self, limit: usize) -> Result<(), Error> {
-        while self.unacknowledged_bytes > limit {
-            match self.in_flight.keys().next().copied() {
-                Some(leader) => self.receive_response(leader)?,
-                None => {
-                    self.dispatch()?;
-                    if self.in_flight.is_empty() && self.unacknowledged_bytes > limit {
-                        if (self.client.settings.is_cancelled)() {
-                            let reason = std::io::Error::other("cancelled while records were unacknowledged");
-                            return Err(Error::connection(&self.client.settings.bootstrap.join(","), reason));
-                        }
-                        std::thread::sleep(BACKOFF);
-                    }
-                }
+        while self.unacknowledged_bytes() > limit {
+            if let Some((_, broker)) = self.oldest_in_flight() {
+                self.receive_response(broker)?;
+            } else if (self.client.settings.is_cancelled)() {
+                let reason = std::io::Error::other("cancelled while records were unacknowledged");
+                return Err(Error::connection(&self.client.settings.bootstrap.join(","), reason));
+            } else {
+                std::thread::sleep(self.backoff);
             }
+            self.dispatch()?;
         }
         Ok(())
     }
-
-    /// Sends the batches of all ready partitions, each after its predecessor was acknowledged.
-    fn dispatch(&mut self) -> Result<(), Error> {
-        self.sealed_bytes = 0;
-        self.refresh()?;
-        loop {
-            let now = Instant::now();
-            let ready = self.partitions.iter().find(|partition| partition.is_ready(now));
-            let Some(leader) = ready.and_then(|partition| partition.leader) else { return Ok(()) };
-            self.receive_response(leader)?;
-            self.send_request(leader, now)?;
-        }
-    }
-
-    /// Sends a leader the next batch of each partition that is ready.
-    fn send_request(&mut self, leader: i32, now: Instant) -> Result<(), Error> {
-        let mut numbers = Vec::new();
-        let mut size = 0;
-        for (number, partition) in self.partitions.iter().enumerate() {
-            let Some(batch) = partition.batches.front() else { continue };
-            let is_sendable =
-                partition.leader == Some(leader) && !partition.is_in_flight && partition.is_ready(now);
-            if is_sendable && (size == 0 || size + batch.len() <= self.client.settings.max_request_size) {
-                numbers.push(number);
-                size += batch.len();
-            }
-        }
-        if numbers.is_empty() {
-            return Ok(());
-        }
-
-        let topic_partitions: Vec<TopicPartition> =
-            numbers.iter().map(|number| self.topic_partition(*number)).collect();
-        if let (Some(id), Some(producer)) = (&self.transactional_id, self.producer) {
-            let new = topic_partitions
-                .iter()
-                .filter(|topic_partition| !self.in_transaction.contains(&topic_partition.partition));
-            let new: Vec<_> = new.map(|topic_partition| (topic_partition.clone(), ())).collect();
-            if !new.is_empty() {
-                // Record the partitions first: the coordinator may add them even if the call fails.
-                self.in_transaction.extend(new.iter().map(|(topic_partition, ())| topic_partition.partition));
-                self.client.add_partitions(id, producer, &new)?;
-            }
-        }
-
-        let mut batches = Batches::new();
-        for (number, topic_partition) in numbers.into_iter().zip(topic_partitions) {
-            let partition = &mut self.partitions[number];
-            if let Some(batch) = partition.batches.pop_front() {
-                partition.is_in_flight = true;
-                batches.push((topic_partition, batch));
-            }
-        }
-
-        let request = self.produce(&batches);
-        match self.connect(leader).and_then(|mut connection| connection.send(request).map(|()| connection)) {
-            Ok(connection) => drop(self.connections.insert(leader, connection)),
-            // The batches are sent again when their response is found missing.
-            Err(error) if error.is_transient() => tracing::debug!("{error}"),
-            Err(error) => return Err(error),
-        }
-        self.in_flight.insert(leader, batches);
-        Ok(())
-    }
-
-    fn produce(&self, batches: &[(TopicPartition, Vec<u8>)]) -> Request<'static> {
-        let settings = &self.client.settings;
-        let timeout = settings.request_timeout.as_millis() as i32;
-        // Committed records must survive the loss of their leader.
-        let acks = if self.transactional_id.is_some() { -1 } else { settings.acks };
-        messages::produce(self.transactional_id.as_deref(), acks, timeout, batches)
-    }
-
-    /// Removes a leader's connection from the cache, or opens one. The caller returns it unless it fails.
-    fn connect(&mut self, leader: i32) -> Result<Connection, Error> {
-        if let Some(connection) = self.connections.remove(&leader) {
-            return Ok(connection);
-        }
-        let address = self.client.address(leader);
-        let address = address.ok_or_else(|| self.leader_unavailable(leader))?;
-        Connection::open(address, &self.client.settings)
-    }
-
-    fn leader_unavailable(&self, leader: i32) -> Error {
-        Error::rejected(
-            format!("write to topic '{}' at broker {leader}", self.topic),
-            Code::LEADER_NOT_AVAILABLE,
-        )
-    }
-
-    /// Waits for a leader's response, and requeues the batches that need a retry.
-    fn receive_response(&mut self, leader: i32) -> Result<(), Error> {
-        let Some(batches) = self.in_flight.remove(&leader) else { return Ok(()) };
-        // A missing connection means that the request was not sent completely.
-        let response = match self.connections.remove(&leader) {
-            None => Err(self.leader_unavailable(leader)),
-            Some(mut connection) => connection.receive().inspect(|_| {
-                self.connections.insert(leader, connection);
-            }),
-        };
-
-        let codes = match response.and_then(|response| messages::decode_produce(&response)) {
-            Ok(codes) => codes,
-            Err(error) if error.is_transient() => {
-                let mut longest = Duration::ZERO;
-                for (topic_partition, batch) in batches {
-                    longest = longest.max(self.requeue(&topic_partition, batch));
-                }
-                let has_timed_out = longest > self.client.settings.delivery_timeout;
-                return if has_timed_out { Err(error) } else { Ok(()) };
-            }
-            Err(error) => return Err(error),
-        };
-
-        for (topic_partition, batch) in batches {
-            let code = codes.iter().find(|(reported, _)| *reported == topic_partition).map(|(_, code)| *code);
-            let code = code.ok_or_else(|| {
-                Error::Malformed(format!("a broker's produce response has no result for {topic_partition}"))
-            })?;
-            self.handle_batch_result(&topic_partition, batch, code)?;
-        }
-        Ok(())
-    }
-
-    /// Requeues a batch for a retry. Returns how long its partition has been failing.
-    fn requeue(&mut self, topic_partition: &TopicPartition, batch: Vec<u8>) -> Duration {
-        let partition = &mut self.partitions[topic_partition.partition as usize];
-        partition.is_in_flight = false;
-        partition.batches.push_front(batch);
-        // The leader may have changed.
-        self.refresh_at = self.refresh_at.min(Instant::now() + BACKOFF);
-        partition.back_off()
-    }
-
-    fn handle_batch_result(
-        &mut self,
-        topic_partition: &TopicPartition,
-        batch: Vec<u8>,
-        code: Code,
-    ) -> Result<(), Error> {
-        match code {
-            // A duplicate means that an earlier attempt has succeeded.
-            Code::NONE | Code::DUPLICATE_SEQUENCE_NUMBER => {
-                self.unacknowledged_bytes -= batch.len();
-                let partition = &mut self.partitions[topic_partition.partition as usize];
-                (partition.is_in_flight, partition.retry) = (false, None);
-                Ok(())
-            }
-            Code::MESSAGE_TOO_LARGE | Code::RECORD_LIST_TOO_LARGE => {
-                self.split(topic_partition, &batch, code)
-            }
-            code if code.is_transient() => {
-                let has_timed_out =
-                    self.requeue(topic_partition, batch) > self.client.settings.delivery_timeout;
-                if has_timed_out {
-                    Err(Error::rejected(format!("write to {topic_partition}"), code))
-                } else {
-                    Ok(())
-                }
-            }
-            code => Err(rejected(topic_partition, &batch, code)),
-        }
-    }
-
-    /// Requeues an oversized batch as two halves, and lowers the size of later batches.
-    fn split(&mut self, topic_partition: &TopicPartition, batch: &[u8], code: Code) -> Result<(), Error> {
-        let too_large = || rejected(topic_partition, batch, code);
-        let whole = records::batches(batch).next().transpose()?.ok_or_else(too_large)?;
-        if whole.count() < 2 {
-            return Err(too_large());
-        }
-
-        let payload = whole.payload()?;
-        self.batch_size = self.batch_size.min(payload.len() / 2);
-        let [first, second] = whole.split_in_half(&payload)?;
-        self.unacknowledged_bytes = self.unacknowledged_bytes + first.len() + second.len() - batch.len();
-
-        let partition = &mut self.partitions[topic_partition.partition as usize];
-        partition.is_in_flight = false;
-        partition.batches.push_front(second);
-        partition.batches.push_front(first);
-        Ok(())
-    }
-}
-
-fn rejected(topic_partition: &TopicPartition, batch: &[u8], code: Code) -> Error {
-    Error::rejected(format!("write {} to {topic_partition}", records::describe_batch(batch, code)), code)
 }
 
 /// Fetches a topic's partitions, each with its leader if it has one.
@@ -587,5 +454,7 @@ fn leaders(client: &mut Client, topic: &str) -> Result<Vec<(i32, Option<i32>)>, 
     }
 }
 
+#[cfg(test)]
+mod simulation;
 #[cfg(test)]
 mod tests;

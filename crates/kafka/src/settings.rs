@@ -12,6 +12,10 @@ use crate::msk::Presigner;
 use crate::sasl::Sasl;
 use crate::tls::Tls;
 
+/// The most requests that a producer has in flight per broker. A broker recognizes duplicates of only a
+/// producer's last five batches.
+pub(crate) const MAX_IN_FLIGHT: usize = 5;
+
 /// Connection, consumer and producer settings for a Kafka cluster.
 #[derive(Clone)]
 pub struct Settings {
@@ -50,7 +54,7 @@ pub struct Settings {
     /// `batch.size`: the maximum size of a batch of several records. `None` allows as much as the topic
     /// accepts.
     pub batch_size: Option<usize>,
-    /// `buffer.memory`: the maximum bytes to buffer for unavailable partitions.
+    /// `buffer.memory`: the maximum bytes of unacknowledged batches.
     pub buffer_memory: usize,
     /// `metadata.max.age.ms`: when to look for new partitions.
     pub metadata_max_age: Duration,
@@ -62,6 +66,8 @@ pub struct Settings {
     pub transaction_timeout: Duration,
     /// The names of the configured properties that are ignored, whether or not Kafka defines them.
     pub without_effect: Vec<String>,
+    /// `max.in.flight.requests.per.connection`, from 1 to [`MAX_IN_FLIGHT`].
+    pub(crate) max_in_flight: usize,
     pub(crate) service: ServiceId,
     pub(crate) tls: Option<Tls>,
     pub(crate) sasl: Option<Sasl>,
@@ -230,6 +236,9 @@ impl Settings {
             // The maximum that a broker allows by default.
             transaction_timeout: p.millis("transaction.timeout.ms", 15 * 60_000)?,
             without_effect: Vec::new(),
+            max_in_flight: p
+                .number("max.in.flight.requests.per.connection", MAX_IN_FLIGHT)?
+                .clamp(1, MAX_IN_FLIGHT),
             service: ServiceId::new(configured),
             tls: if protocol.ends_with("SSL") { Some(tls) } else { None },
             sasl,

@@ -27,6 +27,8 @@ use super::{failure, ids};
 
 /// Buffered records are sent immediately when they reach this size.
 const SEND_BYTES: usize = 512 << 10;
+/// How often to try to send records that wait for a busy broker.
+const SEND_RETRY_INTERVAL_MS: i64 = 5;
 /// How often to poll for the brokers' acknowledgements.
 const ACK_POLL_INTERVAL_MS: i64 = 1_000;
 
@@ -34,7 +36,7 @@ const ACK_POLL_INTERVAL_MS: i64 = 1_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Partitioner {
     /// Hashes the key, as other Kafka producers do. Records without a key rotate through the partitions, one
-    /// batch each.
+    /// record batch each.
     Default,
     /// Each subtask writes to one partition.
     Fixed,
@@ -262,6 +264,15 @@ impl Writer {
         self.ack_check_deadline.get_or_insert(now + ACK_POLL_INTERVAL_MS);
         self.producer.send().map_err(failure)
     }
+
+    /// Sends the records whose linger time has passed. While a broker is busy, its records linger again, and
+    /// the task goes on.
+    fn send_lingering(&mut self, now: Timestamp) -> OperatorResult<()> {
+        self.ack_check_deadline.get_or_insert(now + ACK_POLL_INTERVAL_MS);
+        let has_sent_all = self.producer.try_send().map_err(failure)?;
+        self.send_deadline = (!has_sent_all).then_some(now + SEND_RETRY_INTERVAL_MS);
+        Ok(())
+    }
 }
 
 /// Aborts the open transaction, which is in no checkpoint and would block `read_committed` consumers.
@@ -357,7 +368,12 @@ impl SinkWriter<RecordBatch> for Writer {
                     entries.map(|at| (names.value(at), values.is_valid(at).then(|| values.value(at)))),
                 );
             }
-            self.producer.push(partition, time, (key, value), &record_headers).map_err(failure)?;
+            if self.sink.partitioner == Partitioner::Default && key.is_none() {
+                let pushed = self.producer.push_rotating(partition, time, (key, value), &record_headers);
+                self.next_partition = pushed.map_err(failure)?;
+            } else {
+                self.producer.push(partition, time, (key, value), &record_headers).map_err(failure)?;
+            }
             self.rows += 1;
         }
 
@@ -409,7 +425,7 @@ impl SinkWriter<RecordBatch> for Writer {
 
     fn on_processing_time(&mut self, now_ms: Timestamp) -> OperatorResult<()> {
         if self.send_deadline.is_some_and(|send_deadline| send_deadline <= now_ms) {
-            self.send(now_ms)?;
+            self.send_lingering(now_ms)?;
         }
         if self.ack_check_deadline.is_some_and(|send_deadline| send_deadline <= now_ms) {
             self.producer.check().map_err(failure)?;

@@ -1,18 +1,10 @@
 use super::*;
+use crate::Remedy;
 use crate::mock::Mock;
+use crate::mock::log::OUT_OF_ORDER;
 
 fn push(producer: &mut Producer, partition: usize, value: &str) {
     producer.push(partition, 0, (None, Some(value.as_bytes())), &[]).unwrap();
-}
-
-fn values(mock: &Mock, partition: i32) -> Vec<String> {
-    let accepted = mock.with(|state| state.accepted.get(&partition).cloned().unwrap_or_default());
-    let mut next = 0;
-    for (sequence, values) in &accepted {
-        assert_eq!(*sequence, next, "each batch follows the one before it");
-        next += values.len() as i32;
-    }
-    accepted.into_iter().flat_map(|(_, values)| values).collect()
 }
 
 #[test]
@@ -25,10 +17,10 @@ fn partition_without_a_leader_does_not_block_the_others() {
         producer.send().unwrap();
     }
     // The second send has awaited the response to the first row.
-    assert_eq!((values(&mock, 0)[0].as_str(), values(&mock, 1).len()), ("a", 0));
+    assert_eq!((mock.values(0)[0].as_str(), mock.values(1).len()), ("a", 0));
     mock.with(|state| state.leaders = vec![1, 1, 1, 1]);
     producer.flush().unwrap();
-    assert!((0..3).all(|partition| values(&mock, partition) == ["a", "b"]));
+    assert!((0..3).all(|partition| mock.values(partition) == ["a", "b"]));
     assert_eq!((producer.partitions(), producer.is_settled()), (4, true), "a new one is found");
 }
 
@@ -43,7 +35,7 @@ fn batches_stay_in_order_across_leader_changes() {
         producer.send().unwrap();
     }
     producer.flush().unwrap();
-    assert!((0..2).all(|partition| values(&mock, partition) == ["0", "1", "2", "3", "4"]));
+    assert!((0..2).all(|partition| mock.values(partition) == ["0", "1", "2", "3", "4"]));
 }
 
 #[test]
@@ -64,11 +56,11 @@ fn oversized_batches_are_split_until_the_broker_accepts_them() {
         let rows: Vec<String> = (0..40).map(|_| rows()).collect();
         rows.iter().for_each(|row| push(&mut producer, 0, row));
         producer.flush().unwrap();
-        assert_eq!(values(&mock, 0), rows);
+        assert_eq!(mock.values(0), rows);
         mock.with(|state| state.codes.entry(0).or_default().extend([7, -1, 56]));
         rows.iter().for_each(|row| push(&mut producer, 0, row));
         producer.flush().unwrap();
-        assert_eq!(values(&mock, 0).len(), 80);
+        assert_eq!(mock.values(0).len(), 80);
         if compression == "none" {
             let large = producer.push(0, 9, (Some(b"k17"), Some(&[b'x'; 500])), &[]);
             let error = large.and_then(|()| producer.flush()).unwrap_err().to_string();
@@ -108,4 +100,73 @@ fn write_errors_name_the_rejected_record_or_the_cause() {
     push(&mut producer, 0, "row");
     let error = producer.flush().unwrap_err();
     assert!(error.is_transient() && error.to_string().contains("min.insync.replicas"), "{error}");
+}
+
+/// Sends one record per request to a broker that does not respond, until the producer holds one back. Returns
+/// the number of requests in flight.
+fn requests_in_flight(properties: &[(&str, &str)]) -> usize {
+    let mock = Mock::start(&[1]);
+    let mut producer = Producer::open(mock.settings(properties), "t").unwrap();
+    push(&mut producer, 0, "0");
+    producer.flush().unwrap();
+
+    mock.with(|state| state.is_paused = true);
+    let mut requests = 0;
+    for row in 1..20 {
+        push(&mut producer, 0, &row.to_string());
+        requests += usize::from(producer.try_send().unwrap());
+    }
+
+    mock.with(|state| state.is_paused = false);
+    producer.flush().unwrap();
+    assert_eq!(mock.values(0), (0..20).map(|row| row.to_string()).collect::<Vec<_>>());
+    requests
+}
+
+#[test]
+fn requests_are_pipelined_up_to_the_limit_without_blocking() {
+    assert_eq!(requests_in_flight(&[]), 5);
+    assert_eq!(requests_in_flight(&[("max.in.flight.requests.per.connection", "2")]), 2);
+    assert_eq!(requests_in_flight(&[("max.in.flight.requests.per.connection", "1000000")]), 5);
+    assert_eq!(requests_in_flight(&[("enable.idempotence", "false")]), 1);
+}
+
+#[test]
+fn rejected_first_batch_of_a_producer_id_is_not_overtaken() {
+    let mock = Mock::start(&[1]);
+    let mut producer = Producer::open(mock.settings(&[("batch.size", "0")]), "t").unwrap();
+    for transaction in ["first", "second"] {
+        producer.begin(transaction.to_owned());
+        mock.with(|state| state.codes.entry(0).or_default().push_back(19));
+        ["a", "b", "c"].iter().for_each(|row| push(&mut producer, 0, row));
+        producer.flush().unwrap();
+    }
+    assert_eq!(mock.values(0), ["a", "b", "c", "a", "b", "c"]);
+}
+
+#[test]
+fn loss_of_acknowledged_records_requires_a_restart() {
+    let mock = Mock::start(&[1]);
+    let mut producer = Producer::open(mock.settings(&[("batch.size", "0")]), "t").unwrap();
+    ["a", "b"].iter().for_each(|row| push(&mut producer, 0, row));
+    producer.flush().unwrap();
+
+    mock.with(|state| state.logs.entry(0).or_default().truncate());
+    ["c", "d"].iter().for_each(|row| push(&mut producer, 0, row));
+    let error = producer.flush().unwrap_err();
+    assert_eq!((error.code(), error.remedy()), (Some(OUT_OF_ORDER), Remedy::Restart));
+    assert_eq!(mock.values(0), ["a"]);
+}
+
+#[test]
+fn keyless_records_move_to_the_next_available_partition_after_each_batch() {
+    let mock = Mock::start(&[1, -1, 1]);
+    let mut producer = Producer::open(mock.settings(&[("batch.size", "75")]), "t").unwrap();
+    let mut partition = 0;
+    for row in ["a", "b", "c", "d", "e"] {
+        partition = producer.push_rotating(partition, 0, (None, Some(row.as_bytes())), &[]).unwrap();
+    }
+    producer.flush().unwrap();
+    assert_eq!(mock.values(0), ["a", "b", "e"]);
+    assert_eq!(mock.values(2), ["c", "d"]);
 }
