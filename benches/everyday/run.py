@@ -49,12 +49,14 @@ MAX_ADDRESS_SPACE_BYTES = 12 << 30
 MIN_SECONDS = 0.001
 
 
-def generate(path: Path, rows: int) -> None:
-    """Writes 100 rows per second of event time."""
+def generate(path: Path, rows: int, late_fraction: float = 0.0) -> None:
+    """Writes 100 rows per second of event time. Late rows are up to 30 s behind the watermark."""
+    delays = random.Random(2)
     pick, start, keys = random.Random(1).randrange, datetime.datetime(2026, 1, 1), max(rows // 10, 1)
     with path.open("w") as out:
         for i in range(rows):
-            ts = (start + datetime.timedelta(milliseconds=10 * i)).isoformat(" ", "milliseconds")
+            delay_ms = delays.randrange(1000, 31_000) if delays.random() < late_fraction else 0
+            ts = (start + datetime.timedelta(milliseconds=10 * i - delay_ms)).isoformat(" ", "milliseconds")
             numbers = f"{i},{pick(keys)},{pick(20)},{pick(2) * pick(keys)},{pick(keys)},{pick(3)},{pick(100_000) / 100:.2f},{pick(10**6) / 7}"
             url = f"https://shop.example.com/cat{pick(50)}/item/{pick(100_000)}?ref=Mail&u={pick(9999)}"
             document = f'{{"user":{{"id":{pick(100_000)},"name":"n{pick(777)}"}},"tags":["a","b"],"v":{i % 100}}}'.replace('"', '""')

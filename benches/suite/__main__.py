@@ -54,6 +54,8 @@ def measure(name: str, settings: Settings, commit: str) -> Part:
         comparisons.append(row)
         if row.ours.checkpoint_s:
             figures = f"checkpoint s {row.ours.checkpoint_s} and {row.theirs and row.theirs.checkpoint_s}"
+        elif row.ours.wall_s:
+            figures = f"s {row.ours.wall_s} and {row.theirs and row.theirs.wall_s}"
         else:
             figures = f"CPU s {markdown.cpu(row.ours)} and {markdown.cpu(row.theirs)}, ratio {markdown.ratio(row)}"
         print(f"{name} {row.query}: {figures} {row.check}", file=sys.stderr)

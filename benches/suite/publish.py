@@ -10,12 +10,12 @@ import re
 import statistics
 from pathlib import Path
 
-from . import backpressure, chart, dbsp, everyday, functions, kafka, markdown, nexmark, tpch, tpch_changelog
+from . import backpressure, chart, dbsp, everyday, functions, kafka, markdown, network, nexmark, tpch, tpch_changelog, unbounded
 from .results import Part
 from .settings import HERE, ROOT
 
 PARTS = {"nexmark": nexmark, "kafka": kafka, "functions": functions, "everyday": everyday, "dbsp": dbsp, "backpressure": backpressure}
-PARTS |= {"tpch": tpch, "tpch-changelog": tpch_changelog}
+PARTS |= {"tpch": tpch, "tpch-changelog": tpch_changelog, "unbounded": unbounded, "network": network}
 RESULTS = HERE / "results.json"
 PAGE, CHART, README = ROOT / "docs/reference/benchmark.md", ROOT / "docs/images/nexmark.svg", ROOT / "README.md"
 

@@ -29,6 +29,8 @@ class Usage:
     checkpoint_s: float = 0.0
     rescale_s: float = 0.0
     drain_s: float = 0.0
+    # Network only: the duration of the job by the clock.
+    wall_s: float = 0.0
 
     def minus(self, baseline: Usage) -> Usage:
         if self.error or baseline.error:

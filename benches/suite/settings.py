@@ -28,10 +28,14 @@ class Settings:
         return re.search(self.only, query) is not None
 
 
-def require(component: str) -> Path:
-    """Installs a component as the system tests do, and makes their harness importable. Returns the installation root."""
+def add_harness_to_path() -> None:
     paths = [str(ROOT / path) for path in ("tests", "crates/keeper/tests/foreign", "crates/streamkeeper/tests/cluster")]
     sys.path += [path for path in paths if path not in sys.path]
+
+
+def require(component: str) -> Path:
+    """Installs a component as the system tests do, and makes their harness importable. Returns the installation root."""
+    add_harness_to_path()
     from harness.install import install
     from harness.paths import FOREIGN
 
