@@ -6,7 +6,11 @@
 //!
 //! Invariant: a scaled round includes everything that the quick round runs.
 
+mod random;
+
 use std::ops::Range;
+
+pub use self::random::Random;
 
 /// The value of `STREAMKEEPER_SEEDS` at which each test runs its `long` count.
 const LONG_ROUND: u64 = 1000;
