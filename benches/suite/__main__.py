@@ -24,6 +24,7 @@ from .results import Comparison, Part
 from .settings import ROOT, Settings
 
 MAX_OTHER_LOAD_PERCENT = 10
+PUBLISHED_RUNS = 3
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -33,6 +34,7 @@ def parse_arguments() -> argparse.Namespace:
     source.add_argument("--publish", type=Path, metavar="FILE", help="publish the results in this file, without measuring")
     parser.add_argument("--parts", default=",".join(publish.PARTS), help="default: %(default)s")
     parser.add_argument("--scale", type=float, default=1.0, help="a factor for the size of all measured input")
+    parser.add_argument("--runs", type=int, default=PUBLISHED_RUNS, help="beside Flink, report the median of this many runs (default: %(default)s)")
     parser.add_argument("--only", default="", metavar="REGEX", help="run only the queries whose names match")
     parser.add_argument("--flink-everyday", default=everyday.FLINK_QUERIES, metavar="REGEX", help="the everyday variants that Flink runs too")
     parser.add_argument("--commit", default="", help="the commit that the binary was built from, for the record")
@@ -42,8 +44,8 @@ def parse_arguments() -> argparse.Namespace:
         parser.error(f"unknown parts {', '.join(sorted(unknown))}; the parts are {', '.join(publish.PARTS)}")
     if (path := arguments.publish or arguments.binary) and not path.is_file():
         parser.error(f"{path} is not a file")
-    if not arguments.scale > 0:
-        parser.error("--scale must be positive")
+    if not (arguments.scale > 0 and arguments.runs > 0):
+        parser.error("--scale and --runs must be positive")
     return arguments
 
 
@@ -62,7 +64,7 @@ def measure(name: str, settings: Settings, commit: str) -> Part:
 
     observer = Observer(settings.binary, commit)
     other_engine = publish.PARTS[name].measure(settings, report)
-    return Part(observer.finish(), other_engine, comparisons)
+    return Part(observer.finish(settings.runs), other_engine, comparisons)
 
 
 def has_differences(part: Part) -> bool:
@@ -72,7 +74,7 @@ def has_differences(part: Part) -> bool:
 def reason_not_to_publish(settings: Settings, part: Part) -> str | None:
     if has_differences(part):
         return "the engines' results differ"
-    if settings.only or settings.scale < 1:
+    if settings.only or settings.scale < 1 or settings.runs < PUBLISHED_RUNS:
         return "the run was partial or scaled down"
     if part.environment.other_load_percent > MAX_OTHER_LOAD_PERCENT:
         return f"other processes used {part.environment.other_load_percent:.0f} % of the CPU"
@@ -95,7 +97,7 @@ def main() -> int:
     flink_home = Path(os.environ["FLINK_HOME"]).resolve() if os.environ.get("FLINK_HOME") else None
     parts: dict[str, Part] = {}
     with tempfile.TemporaryDirectory(prefix="streamkeeper-benchmark-") as directory:
-        settings = Settings(arguments.binary.resolve(), Path(directory), arguments.scale, arguments.only, flink_home, arguments.flink_everyday)
+        settings = Settings(arguments.binary.resolve(), Path(directory), arguments.scale, arguments.only, flink_home, arguments.flink_everyday, runs=arguments.runs)
         for name in dict.fromkeys(arguments.parts.split(",")):
             part = measure(name, settings, arguments.commit)
             if not part.comparisons:

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from .results import Part
 
-WIDTH, TOP, ROW_HEIGHT = 860, 92, 19
+WIDTH, TOP, ROW_HEIGHT = 860, 74, 19
 # The left edge of each panel, and the length of its longest bar.
 RATIO_X, MEMORY_X, BAR_LENGTH = 72, 490, 270
 STYLE = """
 text { font: 12px Inter, system-ui, sans-serif; fill: #1f2430 } .title { font-size: 14px; font-weight: 600 } .dim { fill: #5d6879 }
-.card { fill: #fff; stroke: #dfe3ea } .ours { fill: #2456c9 } .flink { fill: #b9c0cc }
+.card { fill: #fff; stroke: #dfe3ea } .ours { fill: #2456c9 }
 @media (prefers-color-scheme: dark) {
   text { fill: #e4e7ee } .dim { fill: #9ca7b8 }
-  .card { fill: #20242d; stroke: #353b47 } .ours { fill: #8ab0ff } .flink { fill: #5d6879 }
+  .card { fill: #20242d; stroke: #353b47 } .ours { fill: #8ab0ff }
 }
 """
 
@@ -21,18 +21,14 @@ def text(x: float, y: float, content: str, css: str = "") -> str:
     return f'<text x="{x:.0f}" y="{y:.0f}" class="{css}">{content}</text>'
 
 
-def bar(x: float, y: float, length: float, css: str, height: int = 12) -> str:
-    return f'<rect x="{x:.0f}" y="{y:.0f}" width="{length:.1f}" height="{height}" rx="2" class="{css}"/>'
-
-
-def legend(x: int, y: int, css: str, label: str) -> str:
-    return bar(x, y - 10, 12, css) + text(x + 18, y, label, "dim")
+def bar(x: float, y: float, length: float, css: str) -> str:
+    return f'<rect x="{x:.0f}" y="{y:.0f}" width="{length:.1f}" height="12" rx="2" class="{css}"/>'
 
 
 def draw(part: Part) -> str:
     rows = part.comparisons
     ratio_scale = BAR_LENGTH / max(row.ratio or 1 for row in rows)
-    memory_scale = BAR_LENGTH / max(max(row.ours.peak_mib, row.theirs.live_mib if row.theirs else 0, 1) for row in rows)
+    memory_scale = BAR_LENGTH / max(max(row.ours.peak_mib, 1) for row in rows)
     height = TOP + ROW_HEIGHT * len(rows) + 36
     shapes = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" viewBox="0 0 {WIDTH} {height}">',
@@ -41,8 +37,7 @@ def draw(part: Part) -> str:
         text(RATIO_X, 32, "Rows per CPU-second, as a multiple of Flink's", "title"),
         text(RATIO_X, 54, "without startup, warm-up and planning", "dim"),
         text(MEMORY_X, 32, "Memory in MiB", "title"),
-        legend(MEMORY_X, 54, "ours", "Streamkeeper: peak resident set"),
-        legend(MEMORY_X, 72, "flink", "Flink: peak after garbage collection"),
+        text(MEMORY_X, 54, "Streamkeeper's peak resident set", "dim"),
         text(RATIO_X, height - 14, f"Nexmark at parallelism 1; {part.other_engine}, with mini-batch and heap state.", "dim"),
     ]
     for index, row in enumerate(rows):
@@ -52,12 +47,11 @@ def draw(part: Part) -> str:
             failed = [name for name, usage in [("Streamkeeper", row.ours), ("Flink", row.theirs)] if usage and (usage.error or usage.timed_out)]
             shapes.append(text(RATIO_X, y + 10, f"{' and '.join(failed)} cannot run it", "dim"))
             continue
-        ours, flink = row.ours.peak_mib, row.theirs.live_mib
+        memory = row.ours.peak_mib
         shapes += [
             bar(RATIO_X, y, row.ratio * ratio_scale, "ours"),
             text(RATIO_X + row.ratio * ratio_scale + 6, y + 10, f"{row.ratio:.1f}×"),
-            bar(MEMORY_X, y, ours * memory_scale, "ours", 6),
-            bar(MEMORY_X, y + 6, flink * memory_scale, "flink", 6),
-            text(MEMORY_X + max(ours, flink) * memory_scale + 6, y + 10, f'{ours:,.0f} <tspan class="dim">/ {flink:,.0f}</tspan>'),
+            bar(MEMORY_X, y, memory * memory_scale, "ours"),
+            text(MEMORY_X + memory * memory_scale + 6, y + 10, f"{memory:,.0f}"),
         ]
     return "\n".join([*shapes, "</svg>\n"])

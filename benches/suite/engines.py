@@ -8,7 +8,6 @@ import resource
 import shutil
 import signal
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -36,7 +35,15 @@ CONFIGURATION = {
     "table.exec.mini-batch.size": "50000",
     "table.optimizer.distinct-agg.split.enabled": "true",
 }
-JVM_OPTIONS = ["-Xms8g", "-Xmx8g", "-XX:+UseParallelGC", "-XX:NewRatio=3"]
+HEAP_MIB = 8192
+
+
+class FlinkEndedError(Exception):
+    """Flink's JVM has ended before it responded."""
+
+
+def jvm_options(heap_mib: int = HEAP_MIB) -> list[str]:
+    return [f"-Xms{heap_mib}m", f"-Xmx{heap_mib}m", "-XX:+UseParallelGC", "-XX:NewRatio=3"]
 
 
 def set_statements(overrides: dict[str, str]) -> str:
@@ -86,7 +93,11 @@ class Flink:
 
     def read_response(self) -> str:
         assert self.process.stdout
-        return self.process.stdout.readline().strip() or sys.exit(f"Flink's JVM has ended:\n{(self.directory / 'log').read_text()[-3000:]}")
+        response = self.process.stdout.readline().strip()
+        # The JVM prints the second kind of line when it exits for lack of memory.
+        if not response or response.startswith("Terminating due to"):
+            raise FlinkEndedError(f"{response}\n{(self.directory / 'log').read_text()[-3000:]}")
+        return response
 
     def run(self, script: str, output: Path = DISCARD, limit_s: int = DEFAULT_LIMIT_S) -> Usage:
         path = self.directory / "job.sql"
@@ -97,14 +108,15 @@ class Flink:
 
 
 @contextmanager
-def start_flink(settings: Settings, *jars: Path) -> Iterator[Flink]:
+def start_flink(settings: Settings, *jars: Path, heap_mib: int = HEAP_MIB) -> Iterator[Flink]:
     home = settings.flink_home or require("flink") / "flink/pyflink"
     directory = settings.directory / "flink"
+    shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir()
     class_path = ":".join(map(str, [home / "lib/*", *jars, directory]))
     subprocess.run(["javac", "-J-XX:TieredStopAtLevel=1", "-proc:none", "-cp", class_path, "-d", directory, HERE / "WarmFlink.java"], check=True)
     opens = [f"--add-opens=java.base/java.{package}=ALL-UNNAMED" for package in PACKAGES]
-    command = ["java", *JVM_OPTIONS, *opens, f"-Djava.io.tmpdir={directory}", "-cp", class_path, "WarmFlink"]
+    command = ["java", *jvm_options(heap_mib), "-XX:+ExitOnOutOfMemoryError", *opens, f"-Djava.io.tmpdir={directory}", "-cp", class_path, "WarmFlink"]
     with (directory / "log").open("w") as log, subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True) as process:
         try:
             yield Flink(process, directory)

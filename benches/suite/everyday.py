@@ -37,7 +37,7 @@ def usage(settings: Settings, engine: Engine, query: str) -> Usage:
         script = f"{set_statements({})}{TABLES.format(path=rows_file(settings, rows))}CREATE TABLE results WITH ('connector' = 'blackhole') AS {query};"
         return engine.run(script, limit_s=LIMIT_S)
 
-    return steady_usage(engine, run, settings.scaled(ROWS))
+    return steady_usage(engine, run, settings.scaled(ROWS), settings.runs)
 
 
 def measure(settings: Settings, report: Callable[[Comparison], None]) -> str:

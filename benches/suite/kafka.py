@@ -78,7 +78,7 @@ class Pipelines:
         return Counter(json.dumps(json.loads(message.value())) for message in self.broker.read(topic))
 
     def usage(self, engine: Engine, query: Query, bids: int) -> Usage:
-        return steady_usage(engine, lambda size: self.run(engine, query, size)[0], bids)
+        return steady_usage(engine, lambda size: self.run(engine, query, size)[0], bids, self.settings.runs)
 
 
 def measure(settings: Settings, report: Callable[[Comparison], None]) -> str:

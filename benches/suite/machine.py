@@ -37,8 +37,8 @@ class Observer:
         self.build = f"Streamkeeper {version}" + (f" (`{commit}`)" if commit else "")
         self.started, self.other_cpu_s = time.monotonic(), other_cpu_s()
 
-    def finish(self) -> Environment:
+    def finish(self, runs: int) -> Environment:
         wall_s = time.monotonic() - self.started
         load = max(other_cpu_s() - self.other_cpu_s, 0) / wall_s / (os.cpu_count() or 1)
         today = datetime.datetime.now(datetime.UTC).date().isoformat()
-        return Environment(today, hardware(), self.build, round(100 * load, 1), round(wall_s))
+        return Environment(today, hardware(), self.build, round(100 * load, 1), round(wall_s), runs)

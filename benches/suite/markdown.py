@@ -69,9 +69,8 @@ def failures(part: Part) -> list[str]:
 
 def flink_table(part: Part) -> str:
     def cells(row: Comparison) -> list[str]:
-        flink = row.theirs or Usage()
-        figures = [cpu(row.ours), mib(row.ours.peak_mib), cpu(row.theirs), mib(flink.peak_mib), mib(flink.live_mib), ratio(row)]
+        figures = [cpu(row.ours), mib(row.ours.peak_mib), cpu(row.theirs), ratio(row)]
         return [row.query, millions(row.rows), *figures, row.check or MISSING]
 
-    header = ["query", "M rows", "CPU s", "peak MiB", "Flink: CPU s", "peak MiB", "after GC", "CPU ratio", "results"]
+    header = ["query", "M rows", "CPU s", "peak MiB", "Flink: CPU s", "CPU ratio", "results"]
     return table(header, map(cells, part.comparisons))

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import dataclasses
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from . import changelog, markdown
-from .engines import JVM_OPTIONS, Engine, Flink, Streamkeeper, set_statements, start_flink
+from .engines import DEFAULT_LIMIT_S, Engine, Flink, Streamkeeper, jvm_options, set_statements, start_flink
 from .inputs import Query, csv_options, file_tables, nexmark_queries
 from .results import UNDEFINED, Comparison, Part, Usage
 from .settings import Settings
@@ -21,16 +22,17 @@ WITHOUT_BIDS_FACTOR = 10
 SIDE_INPUT_ROWS = 10_000
 # The key columns of the updating results.
 KEYS = {"q4": (0,), "q9": (0,), "q15": (0,), "q16": (0, 1), "q17": (0, 1), "q18": (0, 1), "q19": (0, 7)}
+SPLIT_DISTINCT = "table.optimizer.distinct-agg.split.enabled"
 FILE_QUERY, PROCESSING_TIME_QUERY = "q10", "q12"
 
 
-def prepare(settings: Settings, engine: Engine, query: Query, bids: int, sink: str = "'connector' = 'blackhole'") -> str:
+def prepare(settings: Settings, engine: Engine, query: Query, bids: int, sink: str = "'connector' = 'blackhole'", keys: Mapping[str, str] | None = None) -> str:
     """Deletes the previous job's files, and returns the script for the next."""
     checkpoints, output, side_input = (settings.directory / name for name in ("checkpoints", "output", "side-input.csv"))
     for directory in (checkpoints, output):
         shutil.rmtree(directory, ignore_errors=True)
     side_input.write_text("".join(f"{key},{key}\n" for key in range(SIDE_INPUT_ROWS)))
-    overrides = {"execution.checkpointing.interval": "180s", "execution.checkpointing.dir": checkpoints.as_uri()}
+    overrides = {"execution.checkpointing.interval": "180s", "execution.checkpointing.dir": checkpoints.as_uri(), **(keys or {})}
     lookup = csv_options(side_input)
     if isinstance(engine, Flink):
         # Only Flink's legacy file connector supports lookups.
@@ -61,30 +63,66 @@ def check(settings: Settings, engines: list[Engine], query: Query) -> str:
     return UNDEFINED if query.name == PROCESSING_TIME_QUERY else changelog.compare(query.name, ours, theirs)
 
 
-def steady_usage(engine: Engine, run: Callable[[int], Usage], rows: int) -> Usage:
-    """The usage of `run(rows)` without that of `run(0)`, which is planning and startup. Flink warms up first."""
+def steady_usage(engine: Engine, run: Callable[[int], Usage], rows: int, runs: int = 1) -> Usage:
+    """The median usage of `run(rows)` without that of `run(0)`, which is planning and startup. Flink warms up first."""
     if isinstance(engine, Flink) and (warm_up := run(rows // WARM_UP_DIVISOR)).error:
         return warm_up
     empty = run(0)
-    return empty if empty.error else run(rows).minus(empty)
+    if empty.error:
+        return empty
+
+    usages = []
+    for _ in range(runs):
+        usage = run(rows).minus(empty)
+        if usage.error or usage.timed_out:
+            return usage
+        usages.append(usage)
+    return sorted(usages, key=lambda usage: usage.cpu_s)[runs // 2]
 
 
-def measure(settings: Settings, report: Callable[[Comparison], None]) -> str:
-    def usage(engine: Engine, query: Query, bids: int) -> Usage:
-        return steady_usage(engine, lambda size: engine.run(prepare(settings, engine, query, size)), bids)
+def bid_count(settings: Settings, query: Query) -> int:
+    return settings.scaled(BIDS) * (1 if "bid" in query.tables else WITHOUT_BIDS_FACTOR)
 
+
+def usage(settings: Settings, engine: Engine, query: Query, parallelism: int = 1, limit_s: int = DEFAULT_LIMIT_S) -> Usage:
+    """For Flink, that of the faster way to aggregate distinct values."""
+
+    def usage_with(keys: dict[str, str]) -> Usage:
+        keys = keys | {"parallelism.default": str(parallelism)}
+
+        def run(bids: int) -> Usage:
+            return engine.run(prepare(settings, engine, query, bids, keys=keys), limit_s=limit_s)
+
+        return steady_usage(engine, run, bid_count(settings, query), settings.runs)
+
+    if not isinstance(engine, Flink) or "DISTINCT" not in query.statements:
+        return usage_with({})
+    usages = [dataclasses.replace(usage_with({SPLIT_DISTINCT: value}), tuning=name) for name, value in [("on", "true"), ("off", "false")]]
+    return min(usages, key=lambda usage: (bool(usage.error), usage.timed_out, usage.cpu_s))
+
+
+def measure(settings: Settings, report: Callable[[Comparison], None], parallelism: int = 1) -> str:
     queries = [query for query in nexmark_queries().values() if settings.selects(query.name)]
     with start_flink(settings) as flink:
         ours = Streamkeeper(settings)
-        # All checks come first, since they also warm up the JVM.
+        # All checks come first, since they also warm up the JVM. They run at parallelism 1.
         checks = [check(settings, [ours, flink], query) for query in queries]
         for query, verdict in zip(queries, checks, strict=True):
-            bids = settings.scaled(BIDS) * (1 if "bid" in query.tables else WITHOUT_BIDS_FACTOR)
-            report(Comparison(query.name, query.rows(bids), usage(ours, query, bids), usage(flink, query, bids), verdict))
+            our_usage = usage(settings, ours, query, parallelism)
+            their_usage = usage(settings, flink, query, parallelism)
+            report(Comparison(query.name, query.rows(bid_count(settings, query)), our_usage, their_usage, verdict))
         return flink.version
 
 
+def tuning_notes(part: Part) -> list[str]:
+    choices = [f"{row.theirs.tuning} for {row.query}" for row in part.comparisons if row.theirs and row.theirs.tuning]
+    if not choices:
+        return []
+    return [f"**Split distinct:** Flink ran with and without it, and the faster counts: {' and '.join(choices)}."]
+
+
 def describe(part: Part) -> list[str]:
+    runs = "one run" if part.environment.runs == 1 else f"the median of {part.environment.runs} runs"
     return [
         markdown.paragraph(f"""Both engines read the same CSV files at parallelism 1, and write to `blackhole`, or in q10 to files.
             The CPU ratio is the CPU time of {part.other_engine} divided by Streamkeeper's. {markdown.ratio_summary(part)}"""),
@@ -93,17 +131,19 @@ def describe(part: Part) -> list[str]:
             f"""**Configuration:** both engines get the keys that [Nexmark](https://github.com/nexmark/nexmark) recommends for Flink:
             mini-batches of 50,000 rows or 2 s, split distinct aggregates, and a checkpoint every 3 minutes, which is longer than
             a run. Neither engine stores its state at the end of the input, except in q10. State is on the heap
-            instead of in RocksDB, and objects are reused. Flink's local cluster runs with `{" ".join(JVM_OPTIONS)}`.""",
+            instead of in RocksDB, and objects are reused. Flink's local cluster runs with `{" ".join(jvm_options())}`.""",
+            *tuning_notes(part),
             """**Warm-up:** one JVM runs all queries. Before Flink's measured run, it has run every query once, and this one again on
             a tenth of the input. Streamkeeper starts a process for each run.""",
-            """**CPU time** covers all threads, in one run. The time of the same job on empty input is subtracted for both engines,
+            f"""**CPU time** covers all threads, and is {runs}. The time of the same job on empty input is subtracted for both engines,
             which removes planning and startup. Compiling a job's generated code remains part of Flink's time.""",
-            """**Memory** is Streamkeeper's peak resident set. Flink's peak is that of the JVM's memory pools, without off-heap
-            buffers, and includes up to 2 GiB of young garbage. *After GC* is the most that remained after a collection.""",
+            """**Memory** is Streamkeeper's peak resident set. Flink's would only reflect the heap that it is given; the part `flink-heap`
+            finds the heap that it needs.""",
             f"""**Results** are compared after applying all changes, in a separate run with {CHECKED_BIDS:,} bids. Those of q12 depend on
             processing time.""",
             """**Differences from Nexmark:** the events come from files, whose parsing is measured too. q3 and q8 read the auctions and
-            persons of a stream that is ten times as long. q14 counts a letter in SQL instead of in a Java UDF.""",
+            persons of a stream that is ten times as long. q14 counts a letter in SQL instead of in a Java UDF. A bid's `extra` averages
+            10 bytes instead of 68, and event time advances by a second every 10,000 events instead of every 10 million. q23 is missing.""",
             *markdown.failures(part),
         ),
     ]

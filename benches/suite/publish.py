@@ -10,12 +10,13 @@ import re
 import statistics
 from pathlib import Path
 
-from . import backpressure, chart, dbsp, everyday, functions, kafka, markdown, network, nexmark, tpch, tpch_changelog, unbounded
+from . import backpressure, chart, dbsp, everyday, flink_heap, functions, kafka, markdown, network, nexmark, nexmark_parallel, tpch, tpch_changelog, unbounded
 from .results import Part
 from .settings import HERE, ROOT
 
 PARTS = {"nexmark": nexmark, "kafka": kafka, "functions": functions, "everyday": everyday, "dbsp": dbsp, "backpressure": backpressure}
 PARTS |= {"tpch": tpch, "tpch-changelog": tpch_changelog, "unbounded": unbounded, "network": network}
+PARTS |= {"nexmark-parallel": nexmark_parallel, "flink-heap": flink_heap}
 RESULTS = HERE / "results.json"
 PAGE, CHART, README = ROOT / "docs/reference/benchmark.md", ROOT / "docs/images/nexmark.svg", ROOT / "README.md"
 
@@ -45,9 +46,8 @@ def headline(part: Part) -> str:
     return "\n\n".join([
         markdown.paragraph(f"""On {queries}, Streamkeeper processes **{min(ratios):.1f} to {max(ratios):.1f} times as many rows per CPU-second** as
             {part.other_engine}, with a geometric mean of **{statistics.geometric_mean(ratios):.1f}**. Its largest peak memory in any query is
-            {max(row.ours.peak_mib for row in rows):,.0f} MiB; Flink's is {max(flink.peak_mib for flink in both):,.0f} MiB, or
-            {max(flink.live_mib for flink in both):,.0f} MiB after garbage collection."""),
-        "![CPU efficiency and peak memory of Streamkeeper and Flink, for each Nexmark query](docs/images/nexmark.svg)",
+            {max(row.ours.peak_mib for row in rows):,.0f} MiB."""),
+        "![Streamkeeper's CPU efficiency beside Flink, and its peak memory, for each Nexmark query](docs/images/nexmark.svg)",
         markdown.paragraph(f"""Flink ran in a warm JVM, with the mini-batch settings that Nexmark recommends and its state on the heap. Startup and planning
             are excluded. Both engines read the same CSV files at parallelism 1, on {part.environment.machine}."""),
     ])

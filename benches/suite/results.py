@@ -20,6 +20,9 @@ class Usage:
     peak_mib: float = 0.0
     # Flink only: the most memory in use after a garbage collection.
     live_mib: float = 0.0
+    # Flink only: the size of its heap, where that is varied, and the setting that was faster, where several were tried.
+    heap_mib: float = 0.0
+    tuning: str = ""
     # dbsp only: the part of `cpu_s` that parsed the input.
     parsing_cpu_s: float = 0.0
     # The query was stopped at the time limit, so `cpu_s` is a lower bound.
@@ -66,6 +69,8 @@ class Environment:
     # The share of the machine's CPU time that other processes used.
     other_load_percent: float
     wall_s: float
+    # The number of runs of which a comparison with a warm Flink reports the median.
+    runs: int = 1
 
 
 @dataclass(frozen=True)

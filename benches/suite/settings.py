@@ -20,6 +20,7 @@ class Settings:
     only: str
     flink_home: Path | None
     flink_everyday: str
+    runs: int = 1
 
     def scaled(self, rows: int) -> int:
         return max(round(rows * self.scale), 1000)

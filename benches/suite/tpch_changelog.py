@@ -33,7 +33,7 @@ def measure(settings: Settings, report: Callable[[Comparison], None]) -> str:
         return engine.run(set_statements(CONFIGURATION) + data(size).create_tables() + statement, printed)
 
     def usage_and_rows(engine: Engine, query: str) -> tuple[Usage, changelog.Rows | None]:
-        usage = steady_usage(engine, functools.partial(run, engine, query), orders)
+        usage = steady_usage(engine, functools.partial(run, engine, query), orders, settings.runs)
         return usage, None if usage.error or usage.timed_out else changelog.printed_rows(printed)
 
     queries = tpch_inputs.queries(settings)

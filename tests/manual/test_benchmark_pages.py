@@ -10,7 +10,7 @@ from harness.paths import ROOT
 
 sys.path.append(str(ROOT))
 
-from benches.suite import changelog, engines, inputs, nexmark, publish, results, tpch
+from benches.suite import changelog, engines, flink_heap, inputs, nexmark, publish, results, tpch
 from benches.suite.results import Comparison, Environment, Part, Usage
 from benches.suite.settings import Settings
 
@@ -33,10 +33,30 @@ def test_headline_covers_all_queries_that_both_engines_run(tmp_path):
     assert results.load(tmp_path / "results.json") == parts
     pages = publish.pages(parts)
     readme = " ".join(pages[publish.README].split())
-    for figure in ["the 2 of 3 Nexmark queries", "4.0 to 25.0 times", "geometric mean of **10.0**", "5,000 MiB", "1,900 MiB"]:
+    for figure in ["the 2 of 3 Nexmark queries", "4.0 to 25.0 times", "geometric mean of **10.0**", "5,000 MiB"]:
         assert figure in readme
     assert "Flink cannot run q6: `unsupported`" in pages[publish.PAGE]
     assert "Flink cannot run it" in ElementTree.fromstring(pages[publish.CHART]).itertext()
+
+
+def test_median_run_counts_and_a_failed_one_is_reported():
+    def measured(*usages):
+        remaining = iter([Usage(1), *usages])
+        return nexmark.steady_usage(None, lambda rows: next(remaining), 1000, len(usages))
+
+    assert measured(Usage(9, 90), Usage(3, 30), Usage(4, 40)) == Usage(3, 40)
+    assert measured(Usage(3), Usage(error="failed"), Usage(4)).error == "failed"
+
+
+@pytest.mark.parametrize("needed", [*flink_heap.HEAPS_MIB, engines.HEAP_MIB])
+def test_smallest_heap_is_the_first_that_runs_at_nearly_full_speed(monkeypatch, needed):
+    def usage_in_heap(settings, query, heap, full_speed):
+        if heap < needed // 2:
+            return Usage(error="out of memory")
+        return Usage(11 if heap >= needed else 20)
+
+    monkeypatch.setattr(flink_heap, "usage_in_heap", usage_in_heap)
+    assert flink_heap.smallest_heap(None, None, Usage(10)).heap_mib == needed
 
 
 def test_retractions_and_upserts_leave_the_same_table():
