@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::plan::PlanRecord;
 use streamkeeper_files::private;
 
-use super::{Result, Session, StatementResult, unsupported};
+use super::dispatch::unsupported;
+use super::{Result, Session, StatementResult};
 use crate::config::forces_recompile;
 use crate::error::{ErrorKind, SqlError};
 use crate::parser::{Statement, parse_script};

@@ -3,6 +3,7 @@
 //!
 //! - [`Session`]: executes statements in order; `tables`: the binder's view of the catalog; `show`: SHOW and
 //!   DESCRIBE
+//! - `dispatch`: selects the code for a statement; `job`: plans bound statements into a job
 //! - `definitions`: the catalog as DDL statements, for persistence and for jobs that are planned in other
 //!   processes
 //! - `change_logs`: the CDC sources of materialized tables
@@ -22,9 +23,11 @@ mod compiled;
 mod create;
 mod definitions;
 mod dependents;
+mod dispatch;
 mod explain;
 mod files;
 mod functions;
+mod job;
 mod materialized;
 mod modules;
 mod optimize;
@@ -41,24 +44,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use sqlparser::ast::{Query, Spanned};
-use sqlparser::tokenizer::Span;
+use sqlparser::ast::Query;
 use streamkeeper_connectors::collect::{CollectSink, RowConsumer};
-use streamkeeper_connectors::table::{TableDescriptor, earlier_output};
-use streamkeeper_dataflow::graph::JobGraph;
-use streamkeeper_dataflow::max_parallelism;
-use streamkeeper_dataflow::plan::PlanRecord;
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::results::Results;
 use streamkeeper_files::settings::{configure, is_setting};
 use streamkeeper_flink_connectors::JarConnectors;
 use streamkeeper_formats::warnings::Warnings;
-use streamkeeper_types::schema::Field;
 
 pub use self::dependents::materialized_inputs;
 pub use self::functions::function_names;
+pub use self::job::{PlannedJob, QueryRows};
 pub use self::materialized::{MaterializedTableMode, TableJob, TableJobAction};
-use self::optimize::Statistics;
 use self::plan_choice::PlanChoice;
 use self::streams::RegisteredStream;
 pub use self::streams::{BoundQuery, QueryStream, StreamTable};
@@ -68,12 +65,11 @@ use crate::binder::Binder;
 pub use crate::binder::file_stem;
 use crate::catalog::{Catalog, CatalogTable, ObjectPath};
 pub use crate::catalog::{Definition, ExternalChanges};
-use crate::config::{self, Config, ZOOKEEPER_QUORUM};
+use crate::config::{self, Config};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::EvalContext;
 use crate::models::Models;
-use crate::parser::{DescribeObject, DropKind, ExplainDetail, Insert, ShowKind, Statement};
-use crate::physical::{PhysicalConfig, PlannedSinks, descriptor, plan_sinks};
+use crate::parser::{Insert, Statement};
 use crate::plan::Plan;
 use crate::plan::features::Feature;
 use crate::plan::sink::{ResultDestination, SinkPlan};
@@ -99,67 +95,6 @@ pub enum StatementResult {
     Text(String),
     /// A job to run.
     Job(Box<PlannedJob>),
-}
-
-/// A job that is ready to run.
-pub struct PlannedJob {
-    /// The job name: `pipeline.name`, or a name derived from the sink tables.
-    pub name: String,
-    /// The job graph.
-    pub graph: JobGraph,
-    /// The names of the sink tables, in statement order.
-    pub sinks: Vec<String>,
-    /// The descriptors of the sink tables, for [`PlannedJob::earlier_output`].
-    outputs: Vec<TableDescriptor>,
-    /// The paths of the `filesystem` tables that it reads.
-    input_paths: Vec<PathBuf>,
-    /// The live configuration documents that the job reads, as named in CONFIG calls.
-    pub config_documents: BTreeSet<String>,
-    /// The statements that create the job's tables and views in an empty catalog, in dependency order.
-    pub definitions: Vec<String>,
-    /// The statement that recreates the job after `definitions`, if it differs from the executed one. For
-    /// CREATE TABLE … AS, this is the INSERT.
-    pub statement: Option<String>,
-    /// The result of a SELECT. `None` if the job only writes to tables.
-    pub query: Option<QueryRows>,
-    /// Set for `EXPLAIN ANALYZE`: the job discards its rows, and is run only for its metrics.
-    pub analyzes: bool,
-    changelog_sample: Option<u64>,
-}
-
-/// Describes the result of a SELECT before it runs.
-#[derive(Debug, Clone)]
-pub struct QueryRows {
-    /// Names and types of the columns.
-    pub columns: Vec<Field>,
-    /// Whether rows are updated or deleted. If so, each batch has the row kind as its last column.
-    pub changelog: bool,
-    /// Whether the result is bounded.
-    pub bounded: bool,
-    /// The number of rows after which the result is complete, and the job can be cancelled even if input
-    /// remains.
-    pub limit: Option<u64>,
-}
-
-impl PlannedJob {
-    /// Describes each sink that already has rows, in one line, to warn the user before the job starts without
-    /// state.
-    pub fn earlier_output(&self) -> BTreeSet<String> {
-        self.outputs.iter().filter_map(earlier_output).collect()
-    }
-
-    /// The files, directories and globs that the job reads.
-    #[doc(hidden)]
-    pub fn input_paths(&self) -> &[PathBuf] {
-        &self.input_paths
-    }
-}
-
-impl std::fmt::Debug for PlannedJob {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let tasks: Vec<_> = self.graph.vertices.iter().map(|v| (&v.name, v.parallelism)).collect();
-        f.debug_struct("PlannedJob").field("name", &self.name).field("tasks", &tasks).finish_non_exhaustive()
-    }
 }
 
 /// Executes statements.
@@ -333,162 +268,6 @@ impl Session {
         bounded(|| self.execute_on_current_thread(statement))?
     }
 
-    fn execute_on_current_thread(&mut self, statement: &Statement) -> Result<StatementResult> {
-        self.reset_statement_state();
-        let done = || Ok(StatementResult::Ok("OK".to_owned()));
-        match statement {
-            Statement::Query(query) => Ok(StatementResult::Job(Box::new(self.query_job(query)?))),
-            Statement::Insert(insert) => {
-                if let Some(set) = &mut self.open_statement_set {
-                    set.push((**insert).clone());
-                    return Ok(StatementResult::Ok("Added to the statement set".to_owned()));
-                }
-                self.execute_inserts(std::slice::from_ref(&**insert))
-            }
-            Statement::StatementSet(inserts) => self.execute_inserts(inserts),
-            Statement::BeginStatementSet => {
-                if self.open_statement_set.replace(Vec::new()).is_some() {
-                    return Err(SqlError::new(
-                        ErrorKind::Validation,
-                        "A statement set is already open; END it first",
-                    ));
-                }
-                Ok(StatementResult::Ok("Begin a statement set".to_owned()))
-            }
-            Statement::EndStatementSet => match self.open_statement_set.take() {
-                Some(inserts) if !inserts.is_empty() => self.execute_inserts(&inserts),
-                _ => Err(SqlError::new(
-                    ErrorKind::Validation,
-                    "Cannot END the statement set: there is no INSERT in it",
-                )),
-            },
-            Statement::Execute(statement) => self.execute_on_current_thread(statement),
-            Statement::Explain { details, statement } if details.contains(&ExplainDetail::Analyze) => {
-                self.analyze(statement)
-            }
-            Statement::Explain { details, statement } => match &**statement {
-                Statement::Query(query) => {
-                    self.in_mode_of(query, |session| session.explain(details, statement))
-                }
-                _ => self.explain(details, statement),
-            },
-            Statement::CompilePlan { execute, path, if_not_exists, statement } => {
-                self.compile_plan(path, *if_not_exists, statement)?;
-                if *execute { self.execute_plan(path) } else { done() }
-            }
-            Statement::ExecutePlan(path) => self.execute_plan(path),
-            Statement::CreateTable(create) => match &create.as_query {
-                Some(query) => self.create_table_as(create, query),
-                None => self.create_table(create).and_then(|_| done()),
-            },
-            Statement::CreateMaterializedTable(create) => self.create_materialized(create),
-            Statement::AlterMaterializedTable { name, operation } => self.alter_materialized(name, operation),
-            Statement::CreateView(create) => self.create_view(create).and_then(|()| done()),
-            Statement::CreateDatabase { if_not_exists, name, comment, options } => {
-                let mut database = crate::catalog::Database::default();
-                database.comment.clone_from(comment);
-                database.options.clone_from(options);
-                self.catalog.create_database(name, *if_not_exists, database).and_then(|()| done())
-            }
-            Statement::CreateFunction(create) => {
-                self.functions.create(create, &self.base_dir).and_then(|()| done())
-            }
-            Statement::AlterFunction(alter) => {
-                self.functions.alter(alter, &self.base_dir).and_then(|()| done())
-            }
-            Statement::AddJar(jar) => self.functions.add_jar(jar, &self.base_dir).and_then(|()| done()),
-            Statement::RemoveJar(jar) => self.functions.remove_jar(jar, &self.base_dir).and_then(|()| done()),
-            Statement::Show(show) if show.kind == ShowKind::Jars => Ok(show::table(
-                &["jars"],
-                self.functions.jars().iter().map(|jar| vec![jar.clone()]).collect(),
-            )),
-            Statement::Drop(drop) if drop.kind == DropKind::Function => {
-                self.functions.drop(drop).and_then(|()| done())
-            }
-            Statement::CreateModel(create) => self.models.create(create).and_then(|()| done()),
-            Statement::Drop(drop) if drop.kind == DropKind::Model => {
-                self.models.drop(drop).and_then(|()| done())
-            }
-            Statement::Show(show) if matches!(show.kind, ShowKind::Models | ShowKind::CreateModel) => {
-                show::models(show, &self.models)
-            }
-            Statement::Describe { object: DescribeObject::Model, name, .. } => {
-                Ok(show::describe_model(&*self.models.find(name)?))
-            }
-            Statement::Drop(drop) => {
-                self.note_replication_slots(drop);
-                self.drop_with_dependents(drop).and_then(|()| done())
-            }
-            Statement::AlterTable { if_exists, name, operation } => {
-                self.catalog.alter_table(name, *if_exists, operation).and_then(|()| done())
-            }
-            Statement::AlterView { name, operation } => {
-                self.alter_view(name, operation).and_then(|()| done())
-            }
-            Statement::AlterDatabase { name, options } => {
-                self.catalog.alter_database(name, options).and_then(|()| done())
-            }
-            Statement::CreateCatalog { if_not_exists, name, comment, options } => {
-                self.catalog.create_catalog(
-                    (name, *if_not_exists),
-                    comment.as_ref(),
-                    options,
-                    &self.base_dir,
-                )?;
-                done()
-            }
-            Statement::AlterCatalog { name, operation } => {
-                self.catalog.alter_catalog(name, operation, &self.base_dir).and_then(|()| done())
-            }
-            Statement::Describe { object: DescribeObject::Catalog, extended, name } => {
-                show::describe_catalog(&self.catalog, name, *extended)
-            }
-            Statement::LoadModule { name, .. } => self.modules.load(name).and_then(|()| done()),
-            Statement::UnloadModule(name) => self.modules.unload(name).and_then(|()| done()),
-            Statement::UseModules(names) => self.modules.enable(names).and_then(|()| done()),
-            Statement::Show(show) if matches!(show.kind, ShowKind::Modules | ShowKind::FullModules) => {
-                Ok(self.modules.show(show.kind == ShowKind::FullModules))
-            }
-            Statement::Analyze { table, partition, columns } => {
-                self.catalog.check_analyze(table, partition, columns).and_then(|()| done())
-            }
-            Statement::Truncate(name) => self.truncate(name).and_then(|()| done()),
-            Statement::Call(call) => self.call(call),
-            Statement::UseCatalog(name) => self.catalog.use_catalog(name).and_then(|()| done()),
-            Statement::Use(name) => self.catalog.use_database(name).and_then(|()| done()),
-            Statement::Set(None) => Ok(show::configuration(&self.config)),
-            Statement::Set(Some((key, value))) => {
-                let warning = self.set(key, value)?;
-                self.warnings.extend(warning);
-                done()
-            }
-            Statement::Reset(key) => {
-                self.reset(key.as_deref())?;
-                done()
-            }
-            Statement::Show(show) if matches!(show.kind, ShowKind::Functions | ShowKind::UserFunctions) => {
-                Ok(show::functions(show, self.functions.names().cloned()))
-            }
-            Statement::Show(show) => match self.with_files(show.name.as_ref())? {
-                Some((catalog, name)) => show::show_files(show, &catalog, &name),
-                None if show.kind == ShowKind::Columns => {
-                    Ok(self.with_time_attributes(show::show(show, &self.catalog)?, show.name.as_ref()))
-                }
-                None => show::show(show, &self.catalog),
-            },
-            Statement::Describe { object: DescribeObject::Table, name, .. } => {
-                match self.with_files(Some(name))? {
-                    Some((catalog, _)) => show::describe(&catalog, name),
-                    None => Ok(self.with_time_attributes(show::describe(&self.catalog, name)?, Some(name))),
-                }
-            }
-            Statement::Describe { object: DescribeObject::Function, extended, name } => {
-                functions::describe(name, *extended, &self.functions)
-            }
-            other => Err(unsupported(other)),
-        }
-    }
-
     /// Clears the per-statement caches, so that each statement sees the current files and external tables.
     fn reset_statement_state(&self) {
         self.catalog.forget_seen();
@@ -609,140 +388,12 @@ impl Session {
         let names = self.resolver(&ctx);
         Binder::new(&names, &ctx).query(query)
     }
-
-    fn execute_inserts(&mut self, inserts: &[Insert]) -> Result<StatementResult> {
-        if config::is_resnapshot(&self.config) && self.config.job().recovery_path.is_some() {
-            self.warnings.push(
-                "--resnapshot has no effect, because 'execution.state-recovery.path' is set".to_owned(),
-            );
-        }
-        self.choose_job_plan(|| self.bind(inserts))?;
-        let sinks = self.bind(inserts)?;
-        let names: Vec<String> = sinks.iter().map(|s| s.table.name()).collect();
-        let (job, _) = self.job(sinks, &format!("insert-into_{}", names.join(",")))?;
-        Ok(StatementResult::Job(Box::new(job)))
-    }
-
-    /// Plans a job. Also returns the properties that the planner has derived for it.
-    fn job(&mut self, sinks: Vec<SinkPlan>, name: &str) -> Result<(PlannedJob, PlannedSinks)> {
-        let names = sinks.iter().map(|s| s.table.name()).collect();
-        let outputs = sinks
-            .iter()
-            .filter(|s| !s.overwrites && s.table.jar.is_none())
-            .map(|s| descriptor(&s.table, &self.base_dir))
-            .collect();
-        let input_paths =
-            sinks.iter().flat_map(|sink| crate::physical::input_paths(&sink.plan, &self.base_dir)).collect();
-
-        let mut graph = JobGraph::new(max_parallelism::for_planning(&self.config));
-        let planned = self.plan(sinks, &mut graph, Statistics::Read)?;
-        max_parallelism::resolve(&mut graph, &self.config, None);
-
-        let config_documents = planned.config_documents.clone();
-        let name = self.config.get("pipeline.name").unwrap_or(name).to_owned();
-        let definitions = self.required_definitions();
-        self.warn_of_stale_tables();
-        self.warn_of_old_plan(&graph);
-
-        let job = PlannedJob {
-            name,
-            graph,
-            sinks: names,
-            outputs,
-            input_paths,
-            config_documents,
-            definitions,
-            statement: None,
-            query: None,
-            analyzes: false,
-            changelog_sample: None,
-        };
-        Ok((job, planned))
-    }
-
-    fn plan(
-        &self,
-        sinks: Vec<SinkPlan>,
-        graph: &mut JobGraph,
-        statistics: Statistics,
-    ) -> Result<PlannedSinks> {
-        let (sinks, record) = self.optimized_sinks(sinks, statistics);
-        self.plan_optimized(sinks, record, graph)
-    }
-
-    fn plan_optimized(
-        &self,
-        mut sinks: Vec<SinkPlan>,
-        plan_record: PlanRecord,
-        graph: &mut JobGraph,
-    ) -> Result<PlannedSinks> {
-        for sink in &sinks {
-            sink.plan.check_height().map_err(|e| e.at(sink.span))?;
-        }
-
-        let truncation = crate::plan::truncation::warning(sinks.iter_mut().map(|sink| &mut sink.plan));
-        let physical = PhysicalConfig { plan_record, ..self.physical_config() }.for_sinks(&sinks);
-        let planned = plan_sinks(sinks, graph, &physical, &self.context())?;
-        if let Some(warning) = truncation {
-            self.planner_warnings.add(warning);
-        }
-        Ok(planned)
-    }
-
-    fn physical_config(&self) -> PhysicalConfig {
-        PhysicalConfig {
-            parallelism: config::parallelism(&self.config),
-            idle_timeout: config::source_idle_timeout(&self.config),
-            checkpoint_interval: config::checkpoint_interval(&self.config),
-            watermark_interval: config::watermark_interval(&self.config),
-            sinks: config::sink_settings(&self.config),
-            pacing: self.config.pacing(),
-            write_ahead: config::write_ahead_settings(&self.config),
-            duplicate_cdc_events: config::has_duplicate_cdc_events(&self.config),
-            deferred_errors_timeout: config::deferred_errors_timeout(&self.config),
-            mini_batch: config::mini_batch(&self.config),
-            aggregate_phases: config::aggregate_phases(&self.config),
-            fires_early_or_late: config::query_settings(&self.config, self.features()).emit.is_enabled(),
-            base_dir: self.base_dir.clone(),
-            batch: config::is_batch(&self.config),
-            state_ttl: config::state_ttl(&self.config),
-            features: self.features(),
-            plan_record: self.plan_record(),
-            warnings: self.planner_warnings.clone(),
-            zookeeper_quorum: self.config.get(ZOOKEEPER_QUORUM).map(str::to_owned),
-            resnapshot: config::is_resnapshot(&self.config),
-            refresh_job: self.refresh_job.clone(),
-        }
-    }
 }
 
 /// Locks the lookups. Poisoning is ignored: entries are added one at a time, so a panic leaves them
 /// consistent.
 fn lock_lookups(lookups: &Mutex<StatementLookups>) -> MutexGuard<'_, StatementLookups> {
     lookups.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// The error for a Flink statement that Streamkeeper does not support.
-fn unsupported(statement: &Statement) -> SqlError {
-    let with_advice = |construct: &str, span, advice: &str| {
-        let mut error = SqlError::unsupported(construct, span);
-        error.message = format!("{}: {advice}", error.message);
-        error
-    };
-    let rewrite =
-        "upsert the rows into a table with a PRIMARY KEY, or rewrite the table with INSERT OVERWRITE";
-    let (construct, span) = match statement {
-        Statement::Describe { name, .. } => {
-            ("DESCRIBE of an object other than a table, catalog, function or model", name.span())
-        }
-        Statement::Delete { table, .. } => {
-            return with_advice("DELETE", table.span(), "write the remaining rows with INSERT OVERWRITE");
-        }
-        Statement::Update { table, .. } => return with_advice("UPDATE", table.span(), rewrite),
-        Statement::StopJob { .. } => ("STOP JOB", Span::empty()),
-        _ => ("This statement", Span::empty()),
-    };
-    SqlError::unsupported(construct, span)
 }
 
 #[deprecated(note = "renamed to `MaterializedTableMode`")]

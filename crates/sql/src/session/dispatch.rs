@@ -1,0 +1,189 @@
+//! Passes each kind of statement to the part of the session that executes it.
+
+use sqlparser::ast::Spanned;
+use sqlparser::tokenizer::Span;
+
+use super::{Result, Session, StatementResult, functions, show};
+use crate::error::{ErrorKind, SqlError};
+use crate::parser::{DescribeObject, DropKind, ExplainDetail, ShowKind, Statement};
+
+impl Session {
+    pub(super) fn execute_on_current_thread(&mut self, statement: &Statement) -> Result<StatementResult> {
+        self.reset_statement_state();
+        let done = || Ok(StatementResult::Ok("OK".to_owned()));
+        match statement {
+            Statement::Query(query) => Ok(StatementResult::Job(Box::new(self.query_job(query)?))),
+            Statement::Insert(insert) => {
+                if let Some(set) = &mut self.open_statement_set {
+                    set.push((**insert).clone());
+                    return Ok(StatementResult::Ok("Added to the statement set".to_owned()));
+                }
+                self.execute_inserts(std::slice::from_ref(&**insert))
+            }
+            Statement::StatementSet(inserts) => self.execute_inserts(inserts),
+            Statement::BeginStatementSet => {
+                if self.open_statement_set.replace(Vec::new()).is_some() {
+                    return Err(SqlError::new(
+                        ErrorKind::Validation,
+                        "A statement set is already open; END it first",
+                    ));
+                }
+                Ok(StatementResult::Ok("Begin a statement set".to_owned()))
+            }
+            Statement::EndStatementSet => match self.open_statement_set.take() {
+                Some(inserts) if !inserts.is_empty() => self.execute_inserts(&inserts),
+                _ => Err(SqlError::new(
+                    ErrorKind::Validation,
+                    "Cannot END the statement set: there is no INSERT in it",
+                )),
+            },
+            Statement::Execute(statement) => self.execute_on_current_thread(statement),
+            Statement::Explain { details, statement } if details.contains(&ExplainDetail::Analyze) => {
+                self.analyze(statement)
+            }
+            Statement::Explain { details, statement } => match &**statement {
+                Statement::Query(query) => {
+                    self.in_mode_of(query, |session| session.explain(details, statement))
+                }
+                _ => self.explain(details, statement),
+            },
+            Statement::CompilePlan { execute, path, if_not_exists, statement } => {
+                self.compile_plan(path, *if_not_exists, statement)?;
+                if *execute { self.execute_plan(path) } else { done() }
+            }
+            Statement::ExecutePlan(path) => self.execute_plan(path),
+            Statement::CreateTable(create) => match &create.as_query {
+                Some(query) => self.create_table_as(create, query),
+                None => self.create_table(create).and_then(|_| done()),
+            },
+            Statement::CreateMaterializedTable(create) => self.create_materialized(create),
+            Statement::AlterMaterializedTable { name, operation } => self.alter_materialized(name, operation),
+            Statement::CreateView(create) => self.create_view(create).and_then(|()| done()),
+            Statement::CreateDatabase { if_not_exists, name, comment, options } => {
+                let mut database = crate::catalog::Database::default();
+                database.comment.clone_from(comment);
+                database.options.clone_from(options);
+                self.catalog.create_database(name, *if_not_exists, database).and_then(|()| done())
+            }
+            Statement::CreateFunction(create) => {
+                self.functions.create(create, &self.base_dir).and_then(|()| done())
+            }
+            Statement::AlterFunction(alter) => {
+                self.functions.alter(alter, &self.base_dir).and_then(|()| done())
+            }
+            Statement::AddJar(jar) => self.functions.add_jar(jar, &self.base_dir).and_then(|()| done()),
+            Statement::RemoveJar(jar) => self.functions.remove_jar(jar, &self.base_dir).and_then(|()| done()),
+            Statement::Show(show) if show.kind == ShowKind::Jars => Ok(show::table(
+                &["jars"],
+                self.functions.jars().iter().map(|jar| vec![jar.clone()]).collect(),
+            )),
+            Statement::Drop(drop) if drop.kind == DropKind::Function => {
+                self.functions.drop(drop).and_then(|()| done())
+            }
+            Statement::CreateModel(create) => self.models.create(create).and_then(|()| done()),
+            Statement::Drop(drop) if drop.kind == DropKind::Model => {
+                self.models.drop(drop).and_then(|()| done())
+            }
+            Statement::Show(show) if matches!(show.kind, ShowKind::Models | ShowKind::CreateModel) => {
+                show::models(show, &self.models)
+            }
+            Statement::Describe { object: DescribeObject::Model, name, .. } => {
+                Ok(show::describe_model(&*self.models.find(name)?))
+            }
+            Statement::Drop(drop) => {
+                self.note_replication_slots(drop);
+                self.drop_with_dependents(drop).and_then(|()| done())
+            }
+            Statement::AlterTable { if_exists, name, operation } => {
+                self.catalog.alter_table(name, *if_exists, operation).and_then(|()| done())
+            }
+            Statement::AlterView { name, operation } => {
+                self.alter_view(name, operation).and_then(|()| done())
+            }
+            Statement::AlterDatabase { name, options } => {
+                self.catalog.alter_database(name, options).and_then(|()| done())
+            }
+            Statement::CreateCatalog { if_not_exists, name, comment, options } => {
+                self.catalog.create_catalog(
+                    (name, *if_not_exists),
+                    comment.as_ref(),
+                    options,
+                    &self.base_dir,
+                )?;
+                done()
+            }
+            Statement::AlterCatalog { name, operation } => {
+                self.catalog.alter_catalog(name, operation, &self.base_dir).and_then(|()| done())
+            }
+            Statement::Describe { object: DescribeObject::Catalog, extended, name } => {
+                show::describe_catalog(&self.catalog, name, *extended)
+            }
+            Statement::LoadModule { name, .. } => self.modules.load(name).and_then(|()| done()),
+            Statement::UnloadModule(name) => self.modules.unload(name).and_then(|()| done()),
+            Statement::UseModules(names) => self.modules.enable(names).and_then(|()| done()),
+            Statement::Show(show) if matches!(show.kind, ShowKind::Modules | ShowKind::FullModules) => {
+                Ok(self.modules.show(show.kind == ShowKind::FullModules))
+            }
+            Statement::Analyze { table, partition, columns } => {
+                self.catalog.check_analyze(table, partition, columns).and_then(|()| done())
+            }
+            Statement::Truncate(name) => self.truncate(name).and_then(|()| done()),
+            Statement::Call(call) => self.call(call),
+            Statement::UseCatalog(name) => self.catalog.use_catalog(name).and_then(|()| done()),
+            Statement::Use(name) => self.catalog.use_database(name).and_then(|()| done()),
+            Statement::Set(None) => Ok(show::configuration(&self.config)),
+            Statement::Set(Some((key, value))) => {
+                let warning = self.set(key, value)?;
+                self.warnings.extend(warning);
+                done()
+            }
+            Statement::Reset(key) => {
+                self.reset(key.as_deref())?;
+                done()
+            }
+            Statement::Show(show) if matches!(show.kind, ShowKind::Functions | ShowKind::UserFunctions) => {
+                Ok(show::functions(show, self.functions.names().cloned()))
+            }
+            Statement::Show(show) => match self.with_files(show.name.as_ref())? {
+                Some((catalog, name)) => show::show_files(show, &catalog, &name),
+                None if show.kind == ShowKind::Columns => {
+                    Ok(self.with_time_attributes(show::show(show, &self.catalog)?, show.name.as_ref()))
+                }
+                None => show::show(show, &self.catalog),
+            },
+            Statement::Describe { object: DescribeObject::Table, name, .. } => {
+                match self.with_files(Some(name))? {
+                    Some((catalog, _)) => show::describe(&catalog, name),
+                    None => Ok(self.with_time_attributes(show::describe(&self.catalog, name)?, Some(name))),
+                }
+            }
+            Statement::Describe { object: DescribeObject::Function, extended, name } => {
+                functions::describe(name, *extended, &self.functions)
+            }
+            other => Err(unsupported(other)),
+        }
+    }
+}
+
+/// The error for a Flink statement that Streamkeeper does not support.
+pub(super) fn unsupported(statement: &Statement) -> SqlError {
+    let with_advice = |construct: &str, span, advice: &str| {
+        let mut error = SqlError::unsupported(construct, span);
+        error.message = format!("{}: {advice}", error.message);
+        error
+    };
+    let rewrite =
+        "upsert the rows into a table with a PRIMARY KEY, or rewrite the table with INSERT OVERWRITE";
+    let (construct, span) = match statement {
+        Statement::Describe { name, .. } => {
+            ("DESCRIBE of an object other than a table, catalog, function or model", name.span())
+        }
+        Statement::Delete { table, .. } => {
+            return with_advice("DELETE", table.span(), "write the remaining rows with INSERT OVERWRITE");
+        }
+        Statement::Update { table, .. } => return with_advice("UPDATE", table.span(), rewrite),
+        Statement::StopJob { .. } => ("STOP JOB", Span::empty()),
+        _ => ("This statement", Span::empty()),
+    };
+    SqlError::unsupported(construct, span)
+}

@@ -1,0 +1,185 @@
+//! Plans the bound statements of a session into a job.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use streamkeeper_connectors::table::{TableDescriptor, earlier_output};
+use streamkeeper_dataflow::graph::JobGraph;
+use streamkeeper_dataflow::max_parallelism;
+use streamkeeper_dataflow::plan::PlanRecord;
+use streamkeeper_types::schema::Field;
+
+use super::optimize::Statistics;
+use super::{Result, Session, StatementResult};
+use crate::config::{self, ZOOKEEPER_QUORUM};
+use crate::parser::Insert;
+use crate::physical::{PhysicalConfig, PlannedSinks, descriptor, plan_sinks};
+use crate::plan::sink::SinkPlan;
+
+/// A job that is ready to run.
+pub struct PlannedJob {
+    /// The job name: `pipeline.name`, or a name derived from the sink tables.
+    pub name: String,
+    /// The job graph.
+    pub graph: JobGraph,
+    /// The names of the sink tables, in statement order.
+    pub sinks: Vec<String>,
+    /// The descriptors of the sink tables, for [`PlannedJob::earlier_output`].
+    pub(super) outputs: Vec<TableDescriptor>,
+    /// The paths of the `filesystem` tables that it reads.
+    pub(super) input_paths: Vec<PathBuf>,
+    /// The live configuration documents that the job reads, as named in CONFIG calls.
+    pub config_documents: BTreeSet<String>,
+    /// The statements that create the job's tables and views in an empty catalog, in dependency order.
+    pub definitions: Vec<String>,
+    /// The statement that recreates the job after `definitions`, if it differs from the executed one. For
+    /// CREATE TABLE … AS, this is the INSERT.
+    pub statement: Option<String>,
+    /// The result of a SELECT. `None` if the job only writes to tables.
+    pub query: Option<QueryRows>,
+    /// Set for `EXPLAIN ANALYZE`: the job discards its rows, and is run only for its metrics.
+    pub analyzes: bool,
+    pub(super) changelog_sample: Option<u64>,
+}
+
+/// Describes the result of a SELECT before it runs.
+#[derive(Debug, Clone)]
+pub struct QueryRows {
+    /// Names and types of the columns.
+    pub columns: Vec<Field>,
+    /// Whether rows are updated or deleted. If so, each batch has the row kind as its last column.
+    pub changelog: bool,
+    /// Whether the result is bounded.
+    pub bounded: bool,
+    /// The number of rows after which the result is complete, and the job can be cancelled even if input
+    /// remains.
+    pub limit: Option<u64>,
+}
+
+impl PlannedJob {
+    /// Describes each sink that already has rows, in one line, to warn the user before the job starts without
+    /// state.
+    pub fn earlier_output(&self) -> BTreeSet<String> {
+        self.outputs.iter().filter_map(earlier_output).collect()
+    }
+
+    /// The files, directories and globs that the job reads.
+    #[doc(hidden)]
+    pub fn input_paths(&self) -> &[PathBuf] {
+        &self.input_paths
+    }
+}
+
+impl std::fmt::Debug for PlannedJob {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let tasks: Vec<_> = self.graph.vertices.iter().map(|v| (&v.name, v.parallelism)).collect();
+        f.debug_struct("PlannedJob").field("name", &self.name).field("tasks", &tasks).finish_non_exhaustive()
+    }
+}
+
+impl Session {
+    pub(super) fn execute_inserts(&mut self, inserts: &[Insert]) -> Result<StatementResult> {
+        if config::is_resnapshot(&self.config) && self.config.job().recovery_path.is_some() {
+            self.warnings.push(
+                "--resnapshot has no effect, because 'execution.state-recovery.path' is set".to_owned(),
+            );
+        }
+        self.choose_job_plan(|| self.bind(inserts))?;
+        let sinks = self.bind(inserts)?;
+        let names: Vec<String> = sinks.iter().map(|s| s.table.name()).collect();
+        let (job, _) = self.job(sinks, &format!("insert-into_{}", names.join(",")))?;
+        Ok(StatementResult::Job(Box::new(job)))
+    }
+
+    /// Plans a job. Also returns the properties that the planner has derived for it.
+    pub(super) fn job(&mut self, sinks: Vec<SinkPlan>, name: &str) -> Result<(PlannedJob, PlannedSinks)> {
+        let names = sinks.iter().map(|s| s.table.name()).collect();
+        let outputs = sinks
+            .iter()
+            .filter(|s| !s.overwrites && s.table.jar.is_none())
+            .map(|s| descriptor(&s.table, &self.base_dir))
+            .collect();
+        let input_paths =
+            sinks.iter().flat_map(|sink| crate::physical::input_paths(&sink.plan, &self.base_dir)).collect();
+
+        let mut graph = JobGraph::new(max_parallelism::for_planning(&self.config));
+        let planned = self.plan(sinks, &mut graph, Statistics::Read)?;
+        max_parallelism::resolve(&mut graph, &self.config, None);
+
+        let config_documents = planned.config_documents.clone();
+        let name = self.config.get("pipeline.name").unwrap_or(name).to_owned();
+        let definitions = self.required_definitions();
+        self.warn_of_stale_tables();
+        self.warn_of_old_plan(&graph);
+
+        let job = PlannedJob {
+            name,
+            graph,
+            sinks: names,
+            outputs,
+            input_paths,
+            config_documents,
+            definitions,
+            statement: None,
+            query: None,
+            analyzes: false,
+            changelog_sample: None,
+        };
+        Ok((job, planned))
+    }
+
+    pub(super) fn plan(
+        &self,
+        sinks: Vec<SinkPlan>,
+        graph: &mut JobGraph,
+        statistics: Statistics,
+    ) -> Result<PlannedSinks> {
+        let (sinks, record) = self.optimized_sinks(sinks, statistics);
+        self.plan_optimized(sinks, record, graph)
+    }
+
+    pub(super) fn plan_optimized(
+        &self,
+        mut sinks: Vec<SinkPlan>,
+        plan_record: PlanRecord,
+        graph: &mut JobGraph,
+    ) -> Result<PlannedSinks> {
+        for sink in &sinks {
+            sink.plan.check_height().map_err(|e| e.at(sink.span))?;
+        }
+
+        let truncation = crate::plan::truncation::warning(sinks.iter_mut().map(|sink| &mut sink.plan));
+        let physical = PhysicalConfig { plan_record, ..self.physical_config() }.for_sinks(&sinks);
+        let planned = plan_sinks(sinks, graph, &physical, &self.context())?;
+        if let Some(warning) = truncation {
+            self.planner_warnings.add(warning);
+        }
+        Ok(planned)
+    }
+
+    pub(super) fn physical_config(&self) -> PhysicalConfig {
+        PhysicalConfig {
+            parallelism: config::parallelism(&self.config),
+            idle_timeout: config::source_idle_timeout(&self.config),
+            checkpoint_interval: config::checkpoint_interval(&self.config),
+            watermark_interval: config::watermark_interval(&self.config),
+            sinks: config::sink_settings(&self.config),
+            pacing: self.config.pacing(),
+            write_ahead: config::write_ahead_settings(&self.config),
+            duplicate_cdc_events: config::has_duplicate_cdc_events(&self.config),
+            deferred_errors_timeout: config::deferred_errors_timeout(&self.config),
+            mini_batch: config::mini_batch(&self.config),
+            aggregate_phases: config::aggregate_phases(&self.config),
+            fires_early_or_late: config::query_settings(&self.config, self.features()).emit.is_enabled(),
+            base_dir: self.base_dir.clone(),
+            batch: config::is_batch(&self.config),
+            state_ttl: config::state_ttl(&self.config),
+            features: self.features(),
+            plan_record: self.plan_record(),
+            warnings: self.planner_warnings.clone(),
+            zookeeper_quorum: self.config.get(ZOOKEEPER_QUORUM).map(str::to_owned),
+            resnapshot: config::is_resnapshot(&self.config),
+            refresh_job: self.refresh_job.clone(),
+        }
+    }
+}
