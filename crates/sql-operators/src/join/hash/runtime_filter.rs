@@ -210,10 +210,11 @@ impl Operator<RecordBatch, RecordBatch> for RuntimeFilter {
             self.keys =
                 self.channel.complete_keys(&self.attempt).map(|parts| KeySet::new(&parts)).transpose()?;
         }
-        let Some(keys) = self.keys.as_ref().filter(|_| self.skips_left == 0) else {
-            self.skips_left = self.skips_left.saturating_sub(1);
+        if self.skips_left > 0 {
+            self.skips_left -= 1;
             return out.emit(batch);
-        };
+        }
+        let Some(keys) = &self.keys else { return out.emit(batch) };
 
         let passes = keys.may_contain(batch.column(self.column))?;
         if passes.count_set_bits() > batch.num_rows() / 2 {

@@ -100,7 +100,11 @@ impl Translator {
             ">=" => (Comparison::GreaterOrEqual, truth),
             _ => return None,
         };
-        let domain = Domain::compared(comparison, constant).filter(|_| is_comparable(operand, constant))?;
+        if !is_comparable(operand, constant) {
+            return None;
+        }
+
+        let domain = Domain::compared(comparison, constant)?;
         self.restrict(operand, if truth { domain } else { domain.complement() })
     }
 
@@ -226,7 +230,11 @@ fn mirrored(function: &str) -> &str {
 
 /// A superset of the strings for which `LIKE pattern` has the value `truth`.
 fn like(pattern: &ArrayRef, truth: bool) -> Option<Domain> {
-    let text = pattern.as_string_opt::<i32>().filter(|_| pattern.is_valid(0))?.value(0);
+    if pattern.is_null(0) {
+        return None;
+    }
+
+    let text = pattern.as_string_opt::<i32>()?.value(0);
     let (domain, is_exact) = match text.find(['%', '_', '\\']).map(|end| text.split_at(end)) {
         None => (Domain::compared(Comparison::Equal, pattern)?, true),
         Some(("", _)) => return None,
