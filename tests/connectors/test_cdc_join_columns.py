@@ -16,6 +16,7 @@ JOINS = {
     "inner": "a JOIN b ON a.ref = b.id",
     "left": "a LEFT JOIN b ON a.ref = b.id AND a.v <= b.v",
     "three": "a JOIN b ON a.ref = b.id LEFT JOIN c ON b.ref = c.id",
+    "star": "a LEFT JOIN b ON a.ref = b.id LEFT JOIN c ON a.v = c.id LEFT JOIN b d ON a.id = d.id JOIN c e ON a.id = e.id",
 }
 
 

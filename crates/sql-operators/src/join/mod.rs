@@ -4,6 +4,7 @@
 //! - [`window`]: joins rows with equal windows and keys
 //! - [`regular`]: joins two changelogs by key; [`rules`]: the changes that it emits; [`keyed_rows`]: the state of
 //!   one input; [`wide`]: spilling for keys with very many rows
+//! - [`multi`]: assembles the results of a star join by key
 //! - [`hash`]: joins two bounded, insert-only inputs, and stores only one of them
 //! - [`temporal`]: joins each row with the version that was valid at its event time; [`versions`]: the
 //!   versioned table
@@ -24,6 +25,8 @@ pub mod lookup;
 mod lookup_cache;
 mod match_counts;
 mod matching;
+#[doc(hidden)]
+pub mod multi;
 mod netting;
 mod not_in;
 mod output;

@@ -43,7 +43,9 @@ impl<'a> AddedColumns<'a> {
         let stored_count = column_count(written)?;
         let is_join = crate::join::STATES.contains(&state.name)
             && computed_keys(written) == computed_keys(&state.fingerprint);
-        let is_supported = is_join || [crate::normalize::ROWS, crate::conflict::ROWS].contains(&state.name);
+        let is_supported = is_join
+            || [crate::normalize::ROWS, crate::conflict::ROWS, crate::join::multi::STATE]
+                .contains(&state.name);
         (is_supported && stored_count < fields.len()).then_some(Self { fields, stored_count })
     }
 

@@ -20,6 +20,7 @@ use streamkeeper_dataflow::key_group::{self, KeySelector};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 pub use self::group_table::{GroupTable, NO_GROUP};
+pub(crate) use self::index::Index;
 pub(crate) use self::sort_key::EncodedSortKey;
 use crate::integer_columns::widen;
 

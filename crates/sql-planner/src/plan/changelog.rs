@@ -23,7 +23,7 @@ pub fn is_changelog(plan: &Plan) -> bool {
         }
         Node::WindowAggregate { window, .. } => window.firing.is_some(),
         Node::Sort { .. } => false,
-        Node::TemporalFilter { .. } => true,
+        Node::TemporalFilter { .. } | Node::MultiJoin { .. } => true,
         Node::ChangeCodes { read, codes, .. } => read.is_some() && codes.iter().any(|(_, kind)| *kind != 0),
         // Each left row is joined once, and retains its row kind.
         Node::TemporalJoin { left, .. } => input_is_changelog(left),
@@ -52,10 +52,14 @@ pub fn mode(plan: &Plan, before: bool) -> String {
 }
 
 fn updates_and_deletes(plan: &Plan) -> (bool, bool) {
+    #[derive(Clone)]
+    struct UpdatesAndDeletes((bool, bool));
+
     if !is_changelog(plan) {
         return (false, false);
     }
-    let inputs = plan.inputs().into_iter().map(updates_and_deletes);
+    let of_input = |input: &PlanRef| input.property(|input| UpdatesAndDeletes(updates_and_deletes(input))).0;
+    let inputs = plan.input_refs().into_iter().map(of_input);
     let (updates, deletes) =
         inputs.fold((false, false), |(u, d), (update, delete)| (u || update, d || delete));
     match &plan.node {
@@ -65,7 +69,11 @@ fn updates_and_deletes(plan: &Plan) -> (bool, bool) {
         Node::Join { kind: JoinKind::Inner | JoinKind::Semi, .. } | Node::Calc { filter: None, .. } => {
             (updates, deletes)
         }
-        Node::Scan { .. } | Node::Rank { .. } | Node::Join { .. } | Node::ChangeCodes { .. } => (true, true),
+        Node::Scan { .. }
+        | Node::Rank { .. }
+        | Node::Join { .. }
+        | Node::MultiJoin { .. }
+        | Node::ChangeCodes { .. } => (true, true),
         Node::TemporalFilter { .. } => (false, true),
         // A filter can drop the new row of an update, which turns it into a delete.
         Node::Calc { .. } | Node::LookupJoin { .. } => (updates, true),
@@ -100,6 +108,7 @@ pub fn update_producer(plan: &Plan) -> &Plan {
                 Node::Aggregate { .. }
                     | Node::WindowAggregate { .. }
                     | Node::Join { .. }
+                    | Node::MultiJoin { .. }
                     | Node::Deduplicate { .. }
                     | Node::Rank { .. }
                     | Node::Over { .. }
@@ -115,7 +124,7 @@ pub fn update_producer(plan: &Plan) -> &Plan {
 /// What an [`update_producer`] produces, in Flink's words.
 pub fn changes_of(producer: &Plan) -> &'static str {
     match producer.node {
-        Node::Join { .. } | Node::Scan { .. } => "update and delete changes",
+        Node::Join { .. } | Node::MultiJoin { .. } | Node::Scan { .. } => "update and delete changes",
         _ => "update changes",
     }
 }

@@ -53,6 +53,16 @@ impl Plan {
             Node::Union { inputs } => {
                 (0..width).map(|at| (0..inputs.len()).map(|input| input * width + at).collect()).collect()
             }
+            Node::MultiJoin { inputs, key, references, .. } => {
+                let mut end = inputs[0].schema.len();
+                let mut copied = Vec::from_iter(0..end);
+                for (input, reference) in inputs[1..].iter().zip(references) {
+                    let first_added = end + key.len() + reference.len();
+                    end += input.schema.len();
+                    copied.extend(first_added..end);
+                }
+                copied.into_iter().map(|at| vec![at]).collect()
+            }
             // The columns of the operands come first; a semi join has none of the right.
             Node::WindowTvf { .. }
             | Node::RowNumber { .. }
@@ -78,7 +88,7 @@ impl Plan {
     }
 
     /// The operand that an output column is copied from, and its position there. For a union, that is the first.
-    pub(crate) fn origin(&self, column: usize) -> Option<(usize, usize)> {
+    pub fn origin(&self, column: usize) -> Option<(usize, usize)> {
         let mut position = *self.origins()[column].first()?;
         for (index, operand) in self.node.operands().into_iter().enumerate() {
             if position < operand.schema.len() {
@@ -195,7 +205,7 @@ impl Node {
             Self::TemporalFilter { condition, .. } => vec![ColumnUse::Column(0, &mut condition.column)],
             Self::Unnest { collection, .. } => vec![ColumnUse::Expression(collection)],
             Self::Predict { text, .. } => vec![ColumnUse::Column(0, text)],
-            Self::ChangeCodes { .. } | Self::Shared { .. } => vec![ColumnUse::All],
+            Self::ChangeCodes { .. } | Self::Shared { .. } | Self::MultiJoin { .. } => vec![ColumnUse::All],
             Self::ExactRetractions { identity, .. } => columns(identity.columns.iter_mut()),
             Self::Sort { order, .. } => columns(sort_columns(order)),
         }
@@ -227,7 +237,9 @@ impl Node {
             | Self::WindowRank { partition: keys, .. }
             | Self::Match { partition: keys, .. } => RowDependency::Group(keys),
             Self::ExactRetractions { identity, .. } => RowDependency::Group(&identity.columns),
-            Self::Join { .. } | Self::TemporalJoin { .. } | Self::Sort { .. } => RowDependency::Any,
+            Self::Join { .. } | Self::MultiJoin { .. } | Self::TemporalJoin { .. } | Self::Sort { .. } => {
+                RowDependency::Any
+            }
         }
     }
 

@@ -220,6 +220,9 @@ pub fn describe(plan: &Plan) -> String {
         Node::ExactRetractions { identity, .. } => {
             format!("ExactRetractions(by=[{}])", at(&plan.schema, &identity.columns))
         }
+        Node::MultiJoin { key, .. } => {
+            format!("MultiJoin(key=[{}], select=[{}])", at(&plan.schema, key), names(&plan.schema))
+        }
         Node::Shared { .. } => format!("Shared(fields=[{}])", names(&plan.schema)),
         Node::Union { .. } => format!("Union(all=[true], union=[{}])", names(&plan.schema)),
     }

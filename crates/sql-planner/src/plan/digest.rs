@@ -143,6 +143,10 @@ fn node_text(node: &Node) -> String {
             )
         }
         Node::ExactRetractions { identity, .. } => format!("ExactRetractions {}", columns(&identity.columns)),
+        Node::MultiJoin { key, references, ttl, .. } => {
+            let references = list(references.iter().map(|reference| columns(reference)));
+            format!("MultiJoin {} {references}{}", columns(key), ttl_text(&[*ttl]))
+        }
         Node::Shared { .. } => "Shared".to_owned(),
         Node::Union { .. } => "Union".to_owned(),
         Node::Sort { order, offset, fetch, .. } => format!("Sort {} {offset} {fetch:?}", sort_keys(order)),

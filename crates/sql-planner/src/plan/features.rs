@@ -75,6 +75,7 @@ features! {
 
     BatchHashJoin since 3 as "hash-join": "hash joins of bounded inputs, which store only one input",
     RuntimeFilters since 3 as "runtime-filters": "filters of a hash join's input by the keys of the other",
+    StarJoins since 3 as "star-joins": "chains of joins that store their wide rows once",
     JoinRangeIndex since 3 as "range-index": "indexes for the inequalities of streaming joins",
 
     LocalAggregation since 3 as "local-aggregation": "partial aggregation before a shuffle",

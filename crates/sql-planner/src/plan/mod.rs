@@ -24,6 +24,8 @@ pub mod keys;
 pub mod replay;
 pub mod retractions;
 pub mod sink;
+#[doc(hidden)]
+pub mod star_join;
 pub mod table;
 pub mod temporal_filter;
 pub mod truncation;
@@ -286,6 +288,10 @@ pub enum Node {
     /// The rows of the input, with each retraction replaced by the stored row that it retracts. It is added
     /// after optimization, by [`retractions::rewrite`].
     ExactRetractions { input: PlanRef, identity: RowIdentity },
+    /// Completes each row of the first input with its match from each of the others, in a [`star_join`]. `key` is
+    /// an upsert key of the first input. The rows of another input have that key, then the columns of the first
+    /// input that `references` lists for it, and then the columns to append.
+    MultiJoin { inputs: Vec<PlanRef>, key: Vec<usize>, references: Vec<Vec<usize>>, ttl: Option<Duration> },
     /// All rows of all inputs.
     Union { inputs: Vec<PlanRef> },
     /// ORDER BY, OFFSET and FETCH over the final rows. With an empty `order`, rows stay in order of arrival.
@@ -478,7 +484,7 @@ macro_rules! operands {
             Node::Join { left, right, .. }
             | Node::TemporalJoin { left, right, .. }
             | Node::LookupJoin { input: left, table: right, .. } => vec![left, right],
-            Node::Union { inputs } => Vec::from_iter(inputs),
+            Node::Union { inputs } | Node::MultiJoin { inputs, .. } => Vec::from_iter(inputs),
         }
     };
 }

@@ -91,8 +91,17 @@ fn copies_verified_column(plan: &Plan, column: usize) -> bool {
                 && !has_namesake(plan, column)
                 && copies_verified_column(input, input_column)
         }
+        Node::MultiJoin { .. } => is_carried_by_multi_join(plan, column) && !has_namesake(plan, column),
         _ => false,
     }
+}
+
+/// Whether a multi-way join copies a verified source column that is neither its key nor a reference.
+fn is_carried_by_multi_join(plan: &Plan, column: usize) -> bool {
+    let Node::MultiJoin { inputs, key, references, .. } = &plan.node else { return false };
+    let Some((input, input_column)) = plan.origin(column) else { return false };
+    let is_used = key.iter().chain(references.iter().flatten()).any(|used| *used == column);
+    !is_used && copies_verified_column(&inputs[input], input_column)
 }
 
 fn is_used_by(condition: &[ScalarExpr], column: usize) -> bool {
@@ -141,6 +150,13 @@ impl Builder<'_> {
                 .migrates_from
                 .insert(uid.to_owned(), meaning::of_narrower_joins(plan, kind, &layouts));
         }
+    }
+
+    /// Declares the layouts from which a multi-way join can restore its state.
+    pub(super) fn declare_narrower_multi_joins(&mut self, uid: &str, plan: &Plan, kind: &str) {
+        let may_be_new = Vec::from_iter((0..plan.schema.len()).map(|at| is_carried_by_multi_join(plan, at)));
+        let ids = meaning::of_narrower_multi_joins(plan, kind, &narrower_layouts(&may_be_new));
+        self.plan_info.migrates_from.insert(uid.to_owned(), ids);
     }
 
     pub(super) fn declare_narrower_materializers(

@@ -84,6 +84,7 @@ fn demand_on_inputs(plan: &Plan, demand: Demand) -> Demand {
         Node::Union { .. } | Node::ExactRetractions { .. } => demand,
         Node::Shared { .. } | Node::LookupJoin { .. } => demand.max(Demand::CurrentRows),
         Node::Join { condition, .. } if is_regular_join(plan) => of_stateful.max(of_expressions(condition)),
+        Node::MultiJoin { .. } => of_stateful,
         Node::Aggregate { calls, .. } => calls.iter().map(of_call).fold(of_stateful, Demand::max),
         Node::Rank { order, newest_first: false, .. } if !order.is_empty() => of_stateful,
         Node::Sort { order, .. } if order.is_empty() && demand == Demand::OrderedChanges => demand,

@@ -37,6 +37,10 @@ pub(crate) fn distribution(plan: &Plan) -> Option<Vec<Vec<usize>>> {
             let join = classify(plan)?;
             Some(join_partitioning(join.strategy, [&join.left_keys, &join.right_keys]).into())
         }
+        Node::MultiJoin { key, references, .. } => {
+            let of_matches = references.iter().map(|_| Vec::from_iter(0..key.len()));
+            Some(std::iter::once(key.clone()).chain(of_matches).collect())
+        }
         Node::TemporalJoin { left, condition, .. } => {
             let (equal, _) = equalities(condition, left.schema.len());
             let (left, right) = equal.into_iter().unzip();

@@ -252,6 +252,7 @@ fn visit<'p>(
         }
         Node::Sort { .. }
         | Node::Aggregate { .. }
+        | Node::MultiJoin { .. }
         | Node::RowNumber { .. }
         | Node::Over { .. }
         | Node::Rank { .. }

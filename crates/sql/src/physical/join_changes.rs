@@ -39,6 +39,11 @@ impl JoinConsumers {
                 self.has_ttl_hints |= ttl.iter().flatten().any(|ttl| !ttl.is_zero());
             }
             Node::Aggregate { ttl, .. } => self.has_ttl_hints |= ttl.is_some_and(|ttl| !ttl.is_zero()),
+            // Its narrow joins must not pass on the changes that leave a row's references as they are.
+            Node::MultiJoin { inputs, .. } => {
+                self.visit(&inputs[0], is_visible, visited);
+                return inputs[1..].iter().for_each(|input| self.visit(input, false, visited));
+            }
             Node::ChangeCodes { .. } => is_visible = true,
             Node::Sort { .. } => is_visible = false,
             _ => {}

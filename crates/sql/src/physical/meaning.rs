@@ -164,6 +164,20 @@ pub(super) fn of_narrower_joins(
     ids
 }
 
+/// The most specific id of [`of_operator`] for a multi-way join, in each of the layouts of its result.
+pub(super) fn of_narrower_multi_joins(
+    plan: &Plan,
+    operator: &str,
+    layouts: &[NarrowerLayout],
+) -> BTreeSet<String> {
+    let relation = relation(plan);
+    let columns = stored_columns(plan, &relation);
+    let id = |layout: &NarrowerLayout| {
+        hash(operator, &[list(layout.select(&columns).cloned()), relation.exact.clone()])
+    };
+    layouts.iter().map(id).collect()
+}
+
 /// The semantics of the rows that a materializer stores for each primary key of its sink.
 ///
 /// They mirror the sink's contents, so they outlive a changed filter, and a changed expression in any column that
@@ -409,6 +423,7 @@ fn state_text(plan: &Plan, inputs: &[Relation]) -> Option<String> {
         Node::ExactRetractions { input, identity } => {
             Some(format!("{} {}", stored_rows_text(input, &inputs[0]), positions(&identity.columns)))
         }
+        Node::MultiJoin { .. } => Some(stored_rows_text(plan, &derive_relation(plan, inputs))),
         Node::Predict { how, .. } => Some(quoted(&how.model.name)),
         _ => None,
     }
@@ -570,6 +585,14 @@ fn derive_relation(plan: &Plan, inputs: &[Relation]) -> Relation {
             let coarse = if changelog::is_changelog(plan) { exact.clone() } else { kind };
             (exact, coarse)
         }
+        Node::MultiJoin { key, references, .. } => {
+            let lineage = |indices: &Vec<usize>| list(indices.iter().map(|at| columns[*at].clone()));
+            let keys = list([key].into_iter().chain(references).map(lineage));
+            for (input, reference) in inputs[1..].iter().zip(references) {
+                columns.extend_from_slice(&input.columns[key.len() + reference.len()..]);
+            }
+            (keys.clone(), keys)
+        }
         Node::LookupJoin { table, kind, condition, .. } => {
             let table = relation(table);
             columns.extend(table.columns.iter().map(|column| hash("Right", std::slice::from_ref(column))));
@@ -633,6 +656,7 @@ fn kind(node: &Node) -> &'static str {
         Node::Rank { .. } => "Rank",
         Node::WindowRank { .. } => "WindowRank",
         Node::Join { .. } => "Join",
+        Node::MultiJoin { .. } => "MultiJoin",
         Node::TemporalJoin { .. } => "TemporalJoin",
         Node::LookupJoin { .. } => "LookupJoin",
         Node::Deduplicate { .. } => "Deduplicate",

@@ -36,6 +36,7 @@ mod runtime_filters;
 mod share;
 mod sink;
 mod sort;
+mod star_join;
 mod state_ttl;
 mod stream;
 mod temporal;
@@ -76,6 +77,7 @@ pub(crate) use self::sink::{SinkSettings, UpsertMaterialize};
 pub(crate) use self::sort::{
     input_paths, reads_only_files, reads_only_table_snapshots, unbounded_limits_to_top_n,
 };
+pub(crate) use self::star_join::decide_on_chains;
 use self::stream::{ChainHead, HashPartitioning, Stream};
 pub(crate) use self::unbounded::AggregatePhases;
 pub(crate) use self::write_ahead::{WriteAheadMode, WriteAheadSettings};
@@ -221,6 +223,7 @@ pub(crate) fn prepare_sinks(
         sinks.iter_mut().try_for_each(|sink| delivery::make_retractions_match(sink, config))?;
     }
     share::widen_scans(&mut sinks.iter_mut().map(|sink| &mut sink.plan).collect::<Vec<_>>());
+    star_join::rewrite_chains(&mut sinks, config);
     sinks.into_iter().map(|sink| Delivery::of(&sink, config).map(|delivery| (sink, delivery))).collect()
 }
 

@@ -118,6 +118,9 @@ impl Builder<'_> {
             }
             Node::Join { algorithm: JoinAlgorithm::Hash, .. } => self.hash_join(plan),
             Node::Join { left, right, kind, ttl, .. } => self.join(plan, left, right, *kind, *ttl),
+            Node::MultiJoin { inputs, key, references, ttl } => {
+                self.multi_join(plan, inputs, key, references, *ttl)
+            }
             Node::TemporalJoin { .. } => self.temporal_join(plan, need_before),
             Node::LookupJoin { .. } => self.lookup_join(plan),
             Node::Rank { input, partition, order, newest_first, rank_start, rank_end, output_rank } => {

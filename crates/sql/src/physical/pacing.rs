@@ -74,6 +74,7 @@ impl Builder<'_> {
                 scans(table, is_remote) || condition.iter().any(calls_udf)
             }
             (Node::Join { condition, .. }, "Join") => condition.iter().any(calls_udf),
+            (Node::MultiJoin { .. }, "MultiJoin") => false,
             (Node::Aggregate { calls, .. }, "GroupAggregate")
                 if calls.iter().any(|call| call.of_user.is_some()) =>
             {
@@ -83,7 +84,8 @@ impl Builder<'_> {
         };
         self.pacing.may_be_slow |= may_be_slow;
 
-        let is_stateful = matches!(plan.node, Node::Join { .. } | Node::Aggregate { .. });
+        let is_stateful =
+            matches!(plan.node, Node::Join { .. } | Node::MultiJoin { .. } | Node::Aggregate { .. });
         match (is_stateful, is_changelog(plan)) {
             (true, true) => operator.min_rows = MIN_NETTED_ROWS,
             (false, false) => self.pacing.order_insensitive.extend([uid.to_owned()]),

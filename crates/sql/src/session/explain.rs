@@ -11,11 +11,12 @@ use streamkeeper_dataflow::max_parallelism;
 use streamkeeper_dataflow::plan::PlanInfo;
 
 use super::optimize::Statistics;
-use super::{Result, Session, StatementResult, unsupported};
+use super::dispatch::unsupported;
+use super::{Result, Session, StatementResult};
 use crate::error::{ErrorKind, SqlError};
 use crate::explain::{ExplainedPlan, explain, keys_section, tasks};
 use crate::parser::{ExplainDetail, Statement};
-use crate::physical::prepare_sinks;
+use crate::physical::{PhysicalConfig, prepare_sinks};
 use crate::plan::sink::SinkPlan;
 use crate::plan::{Node, Plan};
 
@@ -34,13 +35,13 @@ impl Session {
         let sinks = self.bind_explained(statement)?;
         let mut graph = JobGraph::new(max_parallelism::for_planning(&self.config));
         let (optimized, record) = self.optimized_sinks(sinks.clone(), Statistics::Read);
+        let physical = PhysicalConfig { plan_record: record.clone(), ..self.physical_config() };
         if let Err(error) = self.plan_optimized(optimized.clone(), record, &mut graph) {
             graph = query.and_then(|query| self.select_from_files(query)).ok_or(error)?.graph;
         }
 
         // This fails only for a query that has fallen back to batch mode, where nothing is updated.
-        let keys =
-            keys_section(&prepare_sinks(optimized.clone(), &self.physical_config()).unwrap_or_default());
+        let keys = keys_section(&prepare_sinks(optimized.clone(), &physical).unwrap_or_default());
 
         let plans = sinks.iter().zip(&optimized).map(|(bound, optimized)| ExplainedPlan {
             sink: query.is_none().then_some(&*bound.table),

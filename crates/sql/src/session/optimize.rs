@@ -6,7 +6,7 @@ use streamkeeper_dataflow::plan::PlanRecord;
 use super::Session;
 use crate::config;
 use crate::optimizer::{Optimizer, rank_by_variable_bounds};
-use crate::physical::{descriptor, read_by_key, unbounded_limits_to_top_n};
+use crate::physical::{decide_on_chains, descriptor, read_by_key, unbounded_limits_to_top_n};
 use crate::plan::batch::{finalize, limit_sorts, scan_snapshots};
 use crate::plan::features::Feature;
 use crate::plan::sink::SinkPlan;
@@ -29,12 +29,13 @@ impl Session {
         statistics: Statistics,
     ) -> (Vec<SinkPlan>, PlanRecord) {
         let plans = sinks.iter_mut().map(|sink| std::mem::replace(&mut sink.plan, Plan::placeholder()));
-        let (plans, record) =
+        let (plans, mut record) =
             self.apply_rules(plans.map(|plan| self.with_batch_options(plan)).collect(), statistics);
 
         for (sink, plan) in sinks.iter_mut().zip(plans) {
             sink.plan = self.for_runtime_mode(plan);
         }
+        decide_on_chains(&mut record, &sinks, &self.physical_config());
         (sinks, record)
     }
 

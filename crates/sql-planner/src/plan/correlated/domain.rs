@@ -129,6 +129,9 @@ fn shared_copy(plan: &mut Plan, depth: usize) -> Plan {
 
 /// Whether two evaluations of a plan in one job have the same rows. A job reads each table only once.
 fn is_repeatable(plan: &Plan) -> bool {
+    #[derive(Clone)]
+    struct IsRepeatable(bool);
+
     let ignores_order = |call: &AggregateCall| match call.function {
         AggregateFunction::Count | AggregateFunction::Min | AggregateFunction::Max => true,
         AggregateFunction::Sum => !is_approximate(&call.data_type.kind),
@@ -146,5 +149,6 @@ fn is_repeatable(plan: &Plan) -> bool {
         Node::Join { condition, .. } => condition.iter().all(ScalarExpr::is_deterministic),
         _ => false,
     };
-    is_own_repeatable && plan.inputs().into_iter().all(is_repeatable)
+    let of_input = |input: &PlanRef| input.property(|input| IsRepeatable(is_repeatable(input))).0;
+    is_own_repeatable && plan.input_refs().into_iter().all(of_input)
 }

@@ -49,6 +49,7 @@ pub(super) fn node_keys(plan: &Plan, operands: Vec<Keys>) -> Keys {
         Node::Join { .. } | Node::TemporalJoin { .. } | Node::LookupJoin { .. } => {
             join::join_keys(plan, &operands[0], &operands[1])
         }
+        Node::MultiJoin { key, .. } => forwarded().unordered().with_upsert_key(key.iter().copied()),
         Node::ExactRetractions { identity, .. } => forwarded().exchanged(&identity.columns),
         Node::TemporalFilter { .. } => forwarded().unordered(),
         Node::Unnest { with_ordinality: true, .. } => forwarded().expanded(&[width - 1]),

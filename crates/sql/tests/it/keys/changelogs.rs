@@ -30,7 +30,7 @@ const SOURCES: &[&str] = &[
     "SELECT n AS x, MOD(id, 3) AS y, 1 AS z FROM b",
 ];
 
-fn choose<'a>(random: &mut Random, choices: &[&'a str]) -> &'a str {
+pub(super) fn choose<'a>(random: &mut Random, choices: &[&'a str]) -> &'a str {
     choices[random.below(choices.len() as u64) as usize]
 }
 
@@ -51,7 +51,7 @@ fn claimed_keys(scripts: &mut Scripts, query: &str) -> Vec<Vec<usize>> {
     keys.split('[').skip(1).map(|key| key.chars().filter_map(|name| "xyz".find(name)).collect()).collect()
 }
 
-fn alternates(changes: &[String], key: &[usize]) -> bool {
+pub(super) fn alternates(changes: &[String], key: &[usize]) -> bool {
     let mut present = BTreeSet::new();
     changes.iter().all(|change| {
         let values: Vec<&str> = change[3..change.len() - 1].split(", ").collect();

@@ -2,6 +2,7 @@
 
 mod changelogs;
 mod plans;
+mod stars;
 
 use std::collections::BTreeMap;
 

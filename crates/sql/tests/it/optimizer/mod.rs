@@ -29,7 +29,7 @@ fn star() -> Scripts {
 
 /// Plans the last statement of a script, without running it.
 #[track_caller]
-fn job(scripts: &mut Scripts, script: &str) -> PlannedJob {
+pub(crate) fn job(scripts: &mut Scripts, script: &str) -> PlannedJob {
     let mut job = None;
     for statement in parse_script(script).unwrap() {
         let result = scripts.session.execute(&statement.node);

@@ -1,0 +1,146 @@
+//! Star joins: which chains become one, and whether they have the rows of the same query over the final tables.
+
+use std::fmt::Write as _;
+
+use streamkeeper_dataflow::graph::JobGraph;
+
+use super::changelogs::{alternates, choose};
+use super::{COLUMNS, cdc_table, explain_keys, random_table};
+use crate::join_support::Random;
+use crate::optimizer::job;
+use crate::script_support::Scripts;
+
+/// Relations with the key `id`, and the columns `p`, `q` and `r`.
+const FACTS: &[&str] = &[
+    "SELECT id, n AS p, NULLIF(n + id, 4) AS q, CAST(MOD(id, 5) AS BIGINT) AS r FROM a",
+    "SELECT id, n AS p, id - n AS q, CAST(NULLIF(n, 0) AS BIGINT) AS r FROM a WHERE n <> 3",
+    "SELECT MOD(id, 7) AS id, MAX(n) AS p, MIN(n) AS q, COUNT(*) AS r FROM a GROUP BY MOD(id, 7)",
+    "SELECT id, n AS p, CAST(origin AS INT) AS q, CAST(n AS BIGINT) AS r FROM a",
+];
+
+/// Relations with the columns `id` and `n`. The last has several rows for an `id`.
+const DIMENSIONS: &[&str] = &[
+    "b",
+    "c",
+    "a",
+    "(SELECT id, CAST(origin AS INT) AS n FROM c)",
+    "(SELECT n AS id, SUM(id) AS n FROM b GROUP BY n)",
+    "(SELECT id, n FROM c WHERE n > 1)",
+    "(SELECT n AS id, id AS n FROM b WHERE id < 3)",
+];
+
+const CONDITIONS: &[&str] = &[
+    "$D.id = f.p",
+    "$D.id = f.q",
+    "$D.id = f.r",
+    "$D.id = f.id",
+    "$D.id = f.p + 1",
+    "$D.id = f.p AND $D.n <> f.q",
+    "$D.id IS NOT DISTINCT FROM f.q",
+];
+
+/// Favours the first two choices, since one join that does not qualify can prevent the rewrite.
+fn choose_plain_or_any<'a>(random: &mut Random, choices: &[&'a str]) -> &'a str {
+    let count = if random.below(2) == 0 { 2 } else { choices.len() };
+    choose(random, &choices[..count])
+}
+
+fn random_star(random: &mut Random) -> String {
+    let mut columns = "f.id, f.p".to_owned();
+    let mut from = format!("({}) f", choose(random, FACTS));
+    for index in 0..4 + random.below(4) {
+        let name = format!("d{index}");
+        let kind = choose(random, &["LEFT", "LEFT", "LEFT", "INNER"]);
+        let is_snowflake = index > 0 && random.below(16) == 0;
+        let condition = if is_snowflake { "$D.id = d0.n" } else { choose_plain_or_any(random, CONDITIONS) };
+        let dimension = choose_plain_or_any(random, DIMENSIONS);
+        write!(from, " {kind} JOIN {dimension} {name} ON {}", condition.replace("$D", &name)).unwrap();
+
+        for column in ["id", "n"] {
+            if random.below(3) > 0 {
+                write!(columns, ", {name}.{column} AS {name}{column}").unwrap();
+            }
+        }
+    }
+    let filter = choose(random, &["", "", " WHERE d1.n IS NULL OR d2.n > f.p"]);
+    format!("SELECT {columns} FROM {from}{filter}")
+}
+
+fn has_multi_join(graph: &JobGraph) -> bool {
+    graph.vertices.iter().flat_map(|vertex| &vertex.chain).any(|operator| operator.name == "MultiJoin")
+}
+
+#[test]
+fn random_stars_have_the_rows_of_their_final_tables() {
+    let seeds = streamkeeper_test_rounds::seeds(12, 1000);
+    let mut rewritten = 0;
+    for seed in seeds.clone() {
+        let mut random = Random(seed);
+        let mut settled = Scripts::new("SET 'execution.runtime-mode' = 'batch'");
+        let mut changing =
+            Scripts::new(&format!("SET 'parallelism.default' = '{}'", choose(&mut random, &["1", "3"])));
+        for name in ["a", "b", "c"] {
+            random_table(&mut random, name, &mut changing, &mut settled);
+        }
+        let query = random_star(&mut random);
+
+        // A changelog shows the metadata of each change, unless it is aggregated.
+        let columns = query["SELECT ".len()..query.find(" FROM").unwrap()].split(", ");
+        let names: Vec<&str> = columns.map(|column| column.rsplit([' ', '.']).next().unwrap()).collect();
+        let counted = format!("SELECT {0}, COUNT(*) FROM ({query}) GROUP BY {0}", names.join(", "));
+        assert_eq!(changing.rows(&counted), settled.rows(&counted), "seed {seed}: {query}");
+
+        let keys = explain_keys(&mut changing, &query);
+        rewritten += u64::from(keys.contains("MultiJoin"));
+        if keys.lines().next().unwrap().contains("upsertKeys=[[id]") {
+            assert!(alternates(&changing.changes(&query), &[0]), "seed {seed}: {query}");
+        }
+    }
+    assert!(rewritten * 4 >= seeds.end - seeds.start, "only {rewritten} queries had a star join");
+}
+
+/// A session with the changelogs `a` and `b`, and the insert-only table `inserts`.
+fn tables() -> Scripts {
+    let mut scripts = Scripts::new("");
+    cdc_table(&mut scripts, "a", &[&[[None, Some((1, 1))]]]);
+    cdc_table(&mut scripts, "b", &[&[[None, Some((1, 1))]]]);
+    scripts.table("inserts", COLUMNS, "csv", "1,1\n1,2\n");
+    scripts
+}
+
+fn chain(fact: &str, join: &str, count: usize) -> String {
+    let joins: Vec<String> = (0..count).map(|at| format!("{join} d{at} ON d{at}.id = f.n + {at}")).collect();
+    format!("SELECT f.id, d0.n FROM {fact} f {}", joins.join(" "))
+}
+
+#[test]
+fn only_long_chains_of_lookups_by_enforced_keys_become_star_joins() {
+    let mut scripts = tables();
+    for (fact, join, count, expected) in [
+        ("a", "LEFT JOIN b", 4, true),
+        ("a", "JOIN b", 40, true),
+        ("a", "LEFT JOIN b", 3, false),
+        ("a", "JOIN (SELECT * FROM b WHERE n > 1)", 4, false),
+        ("a", "LEFT JOIN (SELECT n AS id, id AS n FROM b)", 4, false),
+        ("a", "LEFT JOIN inserts", 4, false),
+        ("inserts", "LEFT JOIN b", 4, false),
+    ] {
+        let query = chain(fact, join, count);
+        assert_eq!(has_multi_join(&job(&mut scripts, &query).graph), expected, "{query}");
+    }
+}
+
+#[test]
+fn job_keeps_its_form_of_joins_when_its_ttl_changes() {
+    for [first_ttl, later_ttl] in [["0 s", "1 h"], ["1 h", "0 s"]] {
+        let mut scripts = tables();
+        let with_ttl =
+            |ttl: &str| format!("SET 'table.exec.state.ttl' = '{ttl}'; {}", chain("a", "LEFT JOIN b", 4));
+        let first = job(&mut scripts, &with_ttl(first_ttl)).graph;
+        assert_eq!(has_multi_join(&first), first_ttl == "0 s");
+
+        scripts.session.fix_plan(first.plan_info().unwrap().record.clone()).unwrap();
+        assert_eq!(has_multi_join(&job(&mut scripts, &with_ttl(later_ttl)).graph), has_multi_join(&first));
+        assert_eq!(scripts.rows(&with_ttl(later_ttl)), ["1, 1"]);
+    }
+}
