@@ -1,24 +1,21 @@
 //! The state of one input of a regular join: its rows by key, with an index by content for retractions.
 //!
-//! Invariants: the rows of a key form a list in arrival order. Equal rows form a stack, and the index points
-//! to its top. Rows are identified by a 128-bit hash of all their columns, or of
-//! [some](KeyedRows::identify_by); the seeds are random per process, so input cannot be crafted to collide.
+//! Rows count as equal if they agree in all columns, or in [some](KeyedRows::identify_by).
+//!
+//! Invariant: the rows of a key form a list in arrival order.
 
-use std::hash::BuildHasher;
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int32Array, RecordBatch};
 use arrow::datatypes::SchemaRef;
-use arrow::row::{RowConverter, SortField};
-use foldhash::quality::RandomState;
-use hashbrown::HashTable;
-use streamkeeper_dataflow::read_ahead::{self, read_ahead};
+use streamkeeper_dataflow::read_ahead::{self, PREFETCH_ROWS, read_ahead};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
+use super::content_index::ContentIndex;
 use super::output::{OUTPUT_ROWS, key_types, take_rows};
 use super::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
 use super::state::fingerprint;
@@ -62,17 +59,6 @@ pub(crate) struct LoadedRows {
     pub(crate) numbers: Vec<i32>,
 }
 
-/// Finds rows by content.
-struct ContentIndex {
-    converter: RowConverter,
-    seeds: [RandomState; 2],
-    tops: HashTable<u32>,
-    /// The content hash of each row, indexed by slot.
-    hashes: Vec<u128>,
-    /// The row below in the stack of equal rows, by slot.
-    below: Vec<u32>,
-}
-
 impl KeyedRows {
     /// Creates an empty store. If `counts` is set, a match count or sequence number is stored with each row.
     pub(crate) fn new(
@@ -114,18 +100,10 @@ impl KeyedRows {
     /// Creates the content index, if the input has retractions.
     pub(crate) fn open(&mut self) -> OperatorResult<()> {
         if self.changelog {
-            let types = key_types(&self.columns, &self.identity);
-            let fields = types.into_iter().map(SortField::new).collect();
-            let converter = RowConverter::new(fields).map_err(|e| {
+            let index = ContentIndex::new(key_types(&self.columns, &self.identity)).map_err(|e| {
                 OperatorError::fatal(format!("rows of the {} input cannot be compared: {e}", self.name))
             })?;
-            self.index = Some(ContentIndex {
-                converter,
-                seeds: [RandomState::default(), RandomState::default()],
-                tops: HashTable::new(),
-                hashes: Vec::new(),
-                below: Vec::new(),
-            });
+            self.index = Some(index);
         }
         Ok(())
     }
@@ -259,11 +237,7 @@ impl KeyedRows {
 
     /// The approximate memory of the rows and their indexes, in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        let index = self.index.as_ref().map_or(0, |index| {
-            vector_bytes(&index.hashes, index.hashes.len())
-                + vector_bytes(&index.below, index.below.len())
-                + index.tops.allocation_size()
-        });
+        let index = self.index.as_ref().map_or(0, ContentIndex::bytes);
         let key_bytes = vector_bytes(&self.ends, self.ends.len());
         let link_bytes = vector_bytes(&self.links, self.links.len())
             + vector_bytes(&self.associations, self.associations.len());
@@ -287,12 +261,7 @@ impl KeyedRows {
         }
         let columns = self.identity.iter().map(|column| in_order(batch.column(*column)));
         let columns = columns.collect::<Result<Vec<_>, _>>()?;
-        let rows = index.converter.convert_columns(&columns)?;
-        let hash = |bytes: &[u8]| {
-            let [high, low] = index.seeds.each_ref().map(|seed| u128::from(seed.hash_one(bytes)));
-            high << 64 | low
-        };
-        Ok(rows.iter().map(|row| hash(row.data())).collect())
+        Ok(index.hash_rows(&columns)?)
     }
 
     /// Makes room for keys below `capacity`.
@@ -305,6 +274,21 @@ impl KeyedRows {
         read_ahead(&self.ends, read_ahead::places(keys));
         let last = |key: usize| self.ends.get(key).map_or(NO_ROW, |ends| ends.1) as usize;
         read_ahead(&self.links, read_ahead::places(keys).map(last));
+    }
+
+    /// In a loop over `contents`, prefetches the lookups of the rows from `row` on, once every [`PREFETCH_ROWS`].
+    #[inline]
+    pub(crate) fn read_ahead_contents(&self, contents: &[u128], row: usize) {
+        if row.is_multiple_of(PREFETCH_ROWS)
+            && let Some(index) = &self.index
+        {
+            index.read_ahead(&contents[row..]);
+        }
+    }
+
+    /// Whether these contents differ from each other, and from those of all rows in memory.
+    pub(super) fn are_new(&self, contents: &[u128]) -> bool {
+        self.index.as_ref().is_some_and(|index| index.are_new(contents))
     }
 
     pub(crate) fn has_rows(&self, key: u32) -> bool {
@@ -329,7 +313,7 @@ impl KeyedRows {
 
     /// The content hash of a linked row.
     pub(crate) fn content_of(&self, slot: u32) -> Option<u128> {
-        self.index.as_ref()?.hashes.get(slot as usize).copied()
+        self.index.as_ref()?.content_of(slot)
     }
 
     /// Stores the rows of `batch`. Lookups find them only after they are linked.
@@ -424,14 +408,12 @@ impl KeyedRows {
 
     /// The slot of the row that a retraction with this content would remove.
     pub(super) fn find(&self, content: u128) -> Option<u32> {
-        let index = self.index.as_ref()?;
-        index.tops.find(content as u64, |top| index.hashes[*top as usize] == content).copied()
+        self.index.as_ref()?.find(content)
     }
 
     /// The slot of the equal row that would be removed after the one in `slot`.
     pub(super) fn find_next(&self, slot: u32) -> Option<u32> {
-        let below = self.index.as_ref()?.below[slot as usize];
-        (below != NO_ROW).then_some(below)
+        self.index.as_ref()?.below(slot)
     }
 
     /// Removes a row of this key and content, and returns the slot that it had. A miss is counted.
@@ -488,7 +470,7 @@ impl KeyedRows {
             // Equal rows share a key, so all of them are popped. Detached rows were indexed earlier, and are
             // lower in the stack.
             if let Some(index) = &mut self.index {
-                index.pop(index.hashes[slot as usize]);
+                index.pop_equal(slot);
             }
             self.rows.remove(slot);
         }
@@ -524,95 +506,5 @@ impl KeyedRows {
 
     pub(crate) fn add_association(&mut self, slot: u32, change: i32) {
         self.associations[slot as usize] += change;
-    }
-}
-
-impl ContentIndex {
-    fn reserve_slots(&mut self, capacity: usize) {
-        self.hashes.resize(capacity, 0);
-        self.below.resize(capacity, NO_ROW);
-    }
-
-    fn insert(&mut self, slot: u32, content: u128) {
-        self.hashes[slot as usize] = content;
-        self.below[slot as usize] = NO_ROW;
-        let hashes = &self.hashes;
-        let found = self.tops.find_mut(content as u64, |top| hashes[*top as usize] == content);
-        match found {
-            Some(top) => {
-                self.below[slot as usize] = *top;
-                *top = slot;
-            }
-            None => {
-                self.tops.insert_unique(content as u64, slot, |top| hashes[*top as usize] as u64);
-            }
-        }
-    }
-
-    /// Registers a row that was just inserted with the write times of `rows`, if it has a duplicate.
-    fn register_duplicate(&self, slot: u32, rows: &mut RowStore) {
-        let Some(times) = &mut rows.write_times else { return };
-        let below = self.below[slot as usize];
-        if below != NO_ROW {
-            times.index(below, self.hashes[slot as usize]);
-            times.index(slot, self.hashes[slot as usize]);
-        }
-    }
-
-    /// Removes `slots`, which are the rows for which `is_removed` holds. Each stack is rebuilt once.
-    fn remove_all(&mut self, slots: &[u32], is_removed: impl Fn(u32) -> bool) {
-        let mut contents: Vec<u128> = slots.iter().map(|slot| self.hashes[*slot as usize]).collect();
-        contents.sort_unstable();
-        contents.dedup();
-
-        let mut survivors = Vec::new();
-        for content in contents {
-            survivors.extend(std::iter::from_fn(|| self.pop(content)).filter(|slot| !is_removed(*slot)));
-            survivors.drain(..).rev().for_each(|slot| self.insert(slot, content));
-        }
-    }
-
-    /// Moves the row that was just pushed below the equal rows with higher sequence numbers.
-    fn sift_down(&mut self, slot: u32, content: u128, numbers: &[i32]) {
-        let number = |slot: u32| numbers[slot as usize];
-        let top = self.below[slot as usize];
-        if top == NO_ROW || number(top) <= number(slot) {
-            return;
-        }
-
-        let mut above = top;
-        while self.below[above as usize] != NO_ROW && number(self.below[above as usize]) > number(slot) {
-            above = self.below[above as usize];
-        }
-        self.below[slot as usize] = std::mem::replace(&mut self.below[above as usize], slot);
-        let hashes = &self.hashes;
-        if let Some(found) = self.tops.find_mut(content as u64, |top| hashes[*top as usize] == content) {
-            *found = top;
-        }
-    }
-
-    /// Applies new slot numbers. Equal rows share a key, so a stack is retained or dropped as a whole.
-    fn renumber(&mut self, slots: &Renumbering) {
-        slots.apply(&mut self.hashes);
-        slots.apply(&mut self.below);
-        self.below.iter_mut().for_each(|below| *below = slots.get(*below).unwrap_or(NO_ROW));
-        self.tops.retain(|top| slots.get(*top).map(|new| *top = new).is_some());
-        if self.tops.len() < self.tops.capacity() / 2 {
-            let hashes = &self.hashes;
-            self.tops.shrink_to_fit(|top| hashes[*top as usize] as u64);
-        }
-    }
-
-    fn pop(&mut self, content: u128) -> Option<u32> {
-        let hashes = &self.hashes;
-        let mut found = self.tops.find_entry(content as u64, |top| hashes[*top as usize] == content).ok()?;
-        let slot = *found.get();
-        match self.below[slot as usize] {
-            NO_ROW => {
-                found.remove();
-            }
-            below => *found.get_mut() = below,
-        }
-        Some(slot)
     }
 }

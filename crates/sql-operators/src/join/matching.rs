@@ -76,6 +76,7 @@ impl RetractionMatching {
         let mut changes = ChangeBuffer::default();
         let mut dropped = 0;
         for (row, (&kind, &identity)) in kinds.iter().zip(identities).enumerate() {
+            stored.read_ahead_contents(identities, row);
             let input = RowLocation::Input(row);
             // Rows with a NULL key are never stored.
             if null_keys.as_ref().is_some_and(|is_null| is_null[row]) {

@@ -176,12 +176,18 @@ impl RegularJoinState {
         Ok(keys)
     }
 
-    /// Replaces the retractions of a changelog batch by the [rows that they retract](super::matching).
-    fn match_retractions(&mut self, input: usize, batch: RecordBatch) -> OperatorResult<RecordBatch> {
-        let Some(matching) = self.handling.matching(input) else { return Ok(batch) };
+    /// Replaces the retractions of a changelog batch by the [rows that they retract](super::matching). A batch
+    /// that only adds new rows is returned as it is, with their contents if those had to be computed.
+    fn match_retractions(
+        &mut self,
+        input: usize,
+        batch: RecordBatch,
+    ) -> OperatorResult<(RecordBatch, Option<Vec<u128>>)> {
+        let Some(matching) = self.handling.matching(input) else { return Ok((batch, None)) };
         let (rows, kinds) = split_kinds(&batch, "a join")?;
-        if !matching.is_unique && !kinds.iter().any(|kind| is_retraction(*kind)) {
-            return Ok(batch);
+        let has_retractions = kinds.iter().any(|kind| is_retraction(*kind));
+        if !matching.is_unique && !has_retractions {
+            return Ok((batch, None));
         }
 
         let side = &mut self.sides[input];
@@ -195,9 +201,14 @@ impl RegularJoinState {
             self.wide[input].reload_rows(side, rows_to_match.map(|row| (keys[row], identities[row])))?;
         }
 
+        if !has_retractions && side.are_new(&identities) {
+            return Ok((batch, Some(identities)));
+        }
+
         let matched = matching.apply(side, &rows, kinds, &identities)?;
         side.unmatched_retractions += matched.dropped as u64;
-        matched.changes.into_batch(changelog_schema(&side.columns, true), &rows, &side.rows)
+        let batch = matched.changes.into_batch(changelog_schema(&side.columns, true), &rows, &side.rows)?;
+        Ok((batch, None))
     }
 
     /// Splits off the row kinds, and adds the inserted rows to the row store without linking them.
@@ -205,6 +216,7 @@ impl RegularJoinState {
         &mut self,
         input: usize,
         batch: RecordBatch,
+        known_content: Option<Vec<u128>>,
         access: &mut LastAccess,
     ) -> OperatorResult<InputChanges> {
         let (rows, kinds) = if self.sides[input].changelog {
@@ -220,7 +232,10 @@ impl RegularJoinState {
         let keys = self.keys_of(input, &rows)?;
         access.touch(input, &keys);
         let side = &mut self.sides[input];
-        let content = side.content(&rows)?;
+        let content = match known_content {
+            Some(content) => content,
+            None => side.content(&rows)?,
+        };
         if let Some(kinds) = &kinds
             && !self.wide[input].spilled.is_empty()
         {
@@ -351,6 +366,7 @@ impl RegularJoinState {
         let [left, right] = &mut self.sides;
         let mut pending = PendingJoinOutput::default();
         for (row, slot) in changes.slots.iter().enumerate() {
+            left.read_ahead_contents(&changes.content, row);
             let change = changes.change(row);
             let Some(counts) = self.counts.get_mut(change.key as usize) else {
                 self.rules.finish_change(&change, left, 0, &mut pending);
@@ -376,6 +392,7 @@ impl RegularJoinState {
         let mut pending = PendingJoinOutput::default();
         let mut has_reloaded = false;
         for row in (0..changes.keys.len()).filter(|row| changes.keys[*row] != NO_GROUP) {
+            self.sides[1].read_ahead_contents(&changes.content, row);
             let change = changes.change(row);
             let stored = self.sides[1].rows.len();
             let key = change.key;
@@ -449,6 +466,7 @@ impl RegularJoinState {
             for (index, end) in matches.ends.iter().enumerate() {
                 if let Some(keys) = from_here(&changes.keys, row) {
                     own.read_ahead(keys);
+                    own.read_ahead_contents(&changes.content, row);
                 }
                 let change = changes.change(row);
                 let mut row_matches = &matches.slots[start..*end];
@@ -685,14 +703,15 @@ impl KeyedLogic for RegularJoinState {
         access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
+        let mut content = None;
         if self.sides[input].changelog {
-            batch = self.match_retractions(input, batch)?;
-            if let Some(netting) = self.handling.netting {
+            (batch, content) = self.match_retractions(input, batch)?;
+            if let (Some(netting), None) = (self.handling.netting, &content) {
                 batch = netting.apply(batch, &self.sides[input].keys)?;
             }
         }
 
-        let changes = self.prepare_changes(input, batch, access)?;
+        let changes = self.prepare_changes(input, batch, content, access)?;
         match (self.rules.only_counts_matches(), input) {
             (true, 0) => self.count_left(&changes, out)?,
             (true, _) => self.count_right(&changes, out)?,

@@ -348,6 +348,9 @@ impl PendingJoinOutput {
     }
 
     fn push_pairs(&mut self, kind: i8, own: u32, others: &[u32]) {
+        if let [other] = others {
+            return self.push(kind, own, *other);
+        }
         let length = self.kinds.len() + others.len();
         self.kinds.resize(length, kind);
         self.own.resize(length, own);

@@ -78,7 +78,7 @@ fn slot_of(values: &[u32; SLOTS], value: u32) -> usize {
 
 /// A hash table from 32-bit key hashes to ids.
 #[derive(Debug)]
-pub(super) struct Index {
+pub(crate) struct Index {
     /// The number of buckets is a power of two.
     buckets: Vec<Bucket>,
     len: usize,
@@ -86,19 +86,19 @@ pub(super) struct Index {
 
 impl Index {
     /// Creates an index that holds `entries` entries without growing.
-    pub(super) fn with_capacity(entries: usize) -> Self {
+    pub(crate) fn with_capacity(entries: usize) -> Self {
         Self {
             buckets: vec![Bucket::EMPTY; entries.div_ceil(MAX_LOAD_PER_BUCKET).next_power_of_two()],
             len: 0,
         }
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.len
     }
 
     /// The memory usage after adding `more` entries.
-    pub(super) fn bytes(&self, more: usize) -> usize {
+    pub(crate) fn bytes(&self, more: usize) -> usize {
         table_bytes(size_of_val(&self.buckets[..]), self.buckets.len() * MAX_LOAD_PER_BUCKET, self.len + more)
     }
 
@@ -114,13 +114,13 @@ impl Index {
     }
 
     /// Whether the index is large enough to benefit from prefetching.
-    pub(super) fn is_large(&self) -> bool {
+    pub(crate) fn is_large(&self) -> bool {
         is_large(&self.buckets)
     }
 
     /// Prefetches the home bucket of each hash, and the next bucket if it is full.
     #[inline]
-    pub(super) fn read_ahead(&self, hashes: &[u32]) {
+    pub(crate) fn read_ahead(&self, hashes: &[u32]) {
         let homes = || hashes.iter().map(|hash| self.home(*hash));
         read_ahead_by(&self.buckets, homes(), Bucket::is_full);
         let overflow = homes().map(|home| home + usize::from(self.buckets[home].is_full()));
@@ -130,7 +130,7 @@ impl Index {
     /// Returns a candidate id for a hash, which the caller must verify. Returns [`NO_GROUP`] only if no entry
     /// has the hash.
     #[inline]
-    pub(super) fn guess(&self, hash: u32) -> u32 {
+    pub(crate) fn guess(&self, hash: u32) -> u32 {
         let Bucket { hashes, ids } = &self.buckets[self.home(hash)];
         // Without a match, this returns the id in the last slot, which is free unless the bucket is full.
         let first = |id, slot: usize| select_unpredictable(hashes[slot] == hash, ids[slot], id);
@@ -139,7 +139,7 @@ impl Index {
 
     /// The id with this hash that `is_match` accepts, or [`NO_GROUP`].
     #[inline]
-    pub(super) fn find(&self, hash: u32, is_match: impl Fn(u32) -> bool) -> u32 {
+    pub(crate) fn find(&self, hash: u32, is_match: impl Fn(u32) -> bool) -> u32 {
         let mut at = self.home(hash);
         loop {
             let bucket = &self.buckets[at];
@@ -159,7 +159,7 @@ impl Index {
     }
 
     #[inline]
-    pub(super) fn insert(&mut self, hash: u32, id: u32) {
+    pub(crate) fn insert(&mut self, hash: u32, id: u32) {
         if self.len == self.buckets.len() * MAX_LOAD_PER_BUCKET {
             self.rebuild(self.len + 1, Some);
         }
@@ -177,7 +177,7 @@ impl Index {
     }
 
     /// Removes an id if it is present.
-    pub(super) fn remove(&mut self, hash: u32, id: u32) {
+    pub(crate) fn remove(&mut self, hash: u32, id: u32) {
         let mut at = self.home(hash);
         loop {
             let bucket = &mut self.buckets[at];
@@ -218,7 +218,7 @@ impl Index {
     }
 
     /// Renumbers the surviving ids, and drops the others.
-    pub(super) fn renumber(&mut self, ids: &Renumbering) {
+    pub(crate) fn renumber(&mut self, ids: &Renumbering) {
         self.rebuild(ids.len(), |id| ids.get(id));
     }
 

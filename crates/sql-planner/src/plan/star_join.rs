@@ -166,11 +166,7 @@ impl Star {
         }
 
         let index = self.dimensions.len();
-        self.dimensions.push(Dimension {
-            narrow_join,
-            reference: reference.into_iter().collect(),
-            is_inner,
-        });
+        self.dimensions.push(Dimension { narrow_join, reference: reference.into_iter().collect(), is_inner });
         self.columns.extend((0..right.schema.len()).map(|column| Origin::Dimension { index, column }));
         Some(self)
     }

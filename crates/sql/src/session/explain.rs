@@ -10,8 +10,8 @@ use streamkeeper_dataflow::job::fit;
 use streamkeeper_dataflow::max_parallelism;
 use streamkeeper_dataflow::plan::PlanInfo;
 
-use super::optimize::Statistics;
 use super::dispatch::unsupported;
+use super::optimize::Statistics;
 use super::{Result, Session, StatementResult};
 use crate::error::{ErrorKind, SqlError};
 use crate::explain::{ExplainedPlan, explain, keys_section, tasks};
