@@ -3,6 +3,10 @@
 //! The rows of a key that has many of them form a treap, ordered by one value (`lo`). Each node also knows the
 //! maximum of a second value (`hi`) in its subtree, as in an interval tree.
 //!
+//! In a semi or anti join whose right input is insert-only, a match is final. The left tree then omits the rows that
+//! have one, and a left row looks at only a few candidates if one of them matches. `EXISTS` would otherwise visit
+//! all matching pairs.
+//!
 //! The index is a cache. It only narrows the candidates that the join's condition tests, it is in no checkpoint,
 //! and it is rebuilt from the stored rows after anything but a batch has changed them.
 
@@ -51,6 +55,7 @@ pub(super) struct RangeQuery {
 struct Node {
     entry: RangeEntry,
     max_reach: Ordinal,
+    /// 0 if the row is in no tree.
     arrival: u64,
     left: u32,
     right: u32,
@@ -65,17 +70,19 @@ pub(super) struct RangeTrees {
     /// The node of each indexed row, by slot.
     nodes: Vec<Node>,
     arrivals: u64,
+    /// Whether the rows with a match count above zero are left out.
+    omits_matched_rows: bool,
 }
 
 impl RangeTrees {
-    pub(super) fn new(spec: IndexedRanges) -> Self {
-        Self { spec, ..Self::default() }
+    pub(super) fn new(spec: IndexedRanges, omits_matched_rows: bool) -> Self {
+        Self { spec, omits_matched_rows, ..Self::default() }
     }
 
     /// Drops all trees.
     pub(super) fn clear(&mut self) {
-        if !self.nodes.is_empty() {
-            *self = Self::new(std::mem::take(&mut self.spec));
+        if !self.nodes.is_empty() || !self.roots.is_empty() {
+            *self = Self::new(std::mem::take(&mut self.spec), self.omits_matched_rows);
         }
     }
 
@@ -113,7 +120,9 @@ impl RangeTrees {
         let read: Vec<usize> = (0..side.columns.len()).filter(is_read).collect();
 
         self.roots.insert(key, NO_ROW);
-        for slots in side.of_key(key).collect::<Vec<_>>().chunks(OUTPUT_ROWS) {
+        let is_indexed = |slot: &u32| !self.omits_matched_rows || side.associations(*slot) == 0;
+        let indexed: Vec<u32> = side.of_key(key).filter(is_indexed).collect();
+        for slots in indexed.chunks(OUTPUT_ROWS) {
             let mut columns = vec![None; side.columns.len()];
             for (at, column) in read.iter().zip(side.rows.gather_columns(&read, slots)?) {
                 columns[*at] = Some(column);
@@ -178,18 +187,24 @@ impl RangeTrees {
         Ok(queries)
     }
 
-    /// Appends the slots of the rows of `key` that may match, in arrival order. Returns false, and appends nothing,
-    /// if the key is not indexed.
-    pub(super) fn candidates(&self, key: u32, query: &RangeQuery, slots: &mut Vec<u32>) -> bool {
+    /// Appends the slots of up to `limit` rows of `key` that may match, in arrival order. Returns false, and appends
+    /// nothing, if the key is not indexed.
+    pub(super) fn candidates(
+        &self,
+        key: u32,
+        query: &RangeQuery,
+        limit: usize,
+        slots: &mut Vec<u32>,
+    ) -> bool {
         let Some(root) = self.roots.get(&key) else { return false };
         let start = slots.len();
-        self.collect(*root, query, slots);
+        self.collect(*root, query, start.saturating_add(limit), slots);
         crate::work::count(slots.len() - start);
         slots[start..].sort_unstable_by_key(|slot| self.nodes[*slot as usize].arrival);
         true
     }
 
-    fn collect(&self, mut tree: u32, query: &RangeQuery, slots: &mut Vec<u32>) {
+    fn collect(&self, mut tree: u32, query: &RangeQuery, max_len: usize, slots: &mut Vec<u32>) {
         while let Some(node) = self.nodes.get(tree as usize).filter(|node| node.max_reach >= query.min_reach)
         {
             if node.entry.value > query.high {
@@ -198,7 +213,10 @@ impl RangeTrees {
             }
 
             if node.entry.value >= query.low {
-                self.collect(node.left, query, slots);
+                self.collect(node.left, query, max_len, slots);
+                if slots.len() >= max_len {
+                    return;
+                }
                 slots.extend((node.entry.reach >= query.min_reach).then_some(tree));
             }
             tree = node.right;
@@ -217,13 +235,21 @@ impl RangeTrees {
         self.roots.insert(key, root);
     }
 
-    /// Removes a row of a key, if the key is indexed.
+    /// Removes a row of a key, if it is indexed.
     pub(super) fn remove(&mut self, key: u32, slot: u32) {
         let Some(&root) = self.roots.get(&key) else { return };
-        match self.without_node(root, slot) {
-            NO_ROW => self.roots.remove(&key),
-            root => self.roots.insert(key, root),
-        };
+        if self.nodes.get(slot as usize).is_none_or(|node| node.arrival == 0) {
+            return;
+        }
+
+        let root = self.without_node(root, slot);
+        self.nodes[slot as usize].arrival = 0;
+        // A key whose rows all have a match must not be indexed again.
+        if root == NO_ROW && !self.omits_matched_rows {
+            self.roots.remove(&key);
+        } else {
+            self.roots.insert(key, root);
+        }
     }
 
     fn sort_key(&self, slot: u32) -> (Ordinal, u64) {
@@ -329,7 +355,7 @@ mod tests {
         ScalarExpr::Column { index, name: String::new(), data_type: TypeKind::Int.into() }
     }
 
-    fn join(kind: JoinKind, comparisons: &[Comparison]) -> RegularJoin {
+    fn join(kind: JoinKind, comparisons: &[Comparison], right_changelog: bool) -> RegularJoin {
         let compare =
             |&(left, operator, right): &Comparison| call(operator, vec![column(left), column(3 + right)]);
         let condition = and_all(comparisons.iter().map(|comparison| compare(comparison).unwrap()).collect());
@@ -346,7 +372,7 @@ mod tests {
         RegularJoin::new(RegularJoinSpec {
             join,
             left_changelog: true,
-            right_changelog: true,
+            right_changelog,
             output_changelog: true,
         })
     }
@@ -370,7 +396,7 @@ mod tests {
         })
     }
 
-    fn changelog(steps: &[Step], make: impl Fn() -> RegularJoin) -> Vec<String> {
+    fn changelog(steps: &[Step], right_changelog: bool, make: impl Fn() -> RegularJoin) -> Vec<String> {
         let mut join = Harness::open(make()).unwrap();
         let mut live = [Vec::<String>::new(), Vec::new()];
         let mut output = Vec::new();
@@ -380,7 +406,7 @@ mod tests {
             for (key, values, change) in changes {
                 let [a, b] = values.map(|value| value.map_or("null".to_owned(), |value| value.to_string()));
                 let row = format!("{key}|{a}|{b}");
-                let has_old_row = *change < 2 && !live.is_empty();
+                let has_old_row = *change < 2 && !live.is_empty() && (*input == 0 || right_changelog);
                 let old = has_old_row.then(|| live.remove(usize::from(values[1].unwrap_or(0)) % live.len()));
                 match (old, change) {
                     (Some(old), 0) => lines.push(format!("-D|{old}")),
@@ -390,8 +416,10 @@ mod tests {
                 live.extend((!has_old_row || *change == 1).then_some(row));
             }
 
-            let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
-            join.push(*input, batch(&fields(), true, &lines).unwrap()).unwrap();
+            let has_kinds = *input == 0 || right_changelog;
+            let lines: Vec<&str> =
+                lines.iter().map(|line| if has_kinds { line } else { &line[3..] }).collect();
+            join.push(*input, batch(&fields(), has_kinds, &lines).unwrap()).unwrap();
             output.extend(join.take());
             if *restores {
                 join = Harness::restore(make(), &join.snapshot().unwrap(), 0, 1).unwrap();
@@ -424,28 +452,31 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(32))]
+        #![proptest_config(ProptestConfig::with_cases(streamkeeper_test_rounds::count(64, 2000) as u32))]
 
         #[test]
         fn index_emits_the_same_changelog_as_a_nested_loop(
             steps in steps(),
             comparisons in prop::collection::vec(comparison(), 1..4),
             kind in prop::sample::select(&[JoinKind::Inner, JoinKind::Full, JoinKind::Semi, JoinKind::Anti][..]),
+            right_changelog: bool,
+            indexed_count in 1..4usize,
         ) {
-            let indexed = || join(kind, &comparisons).with_range_indexes(indexes(&comparisons));
-            prop_assert_eq!(changelog(&steps, indexed), changelog(&steps, || join(kind, &comparisons)));
+            let plain = || join(kind, &comparisons, right_changelog);
+            let indexed = || plain().with_range_indexes(indexes(&comparisons[..indexed_count.min(comparisons.len())]));
+            prop_assert_eq!(changelog(&steps, right_changelog, indexed), changelog(&steps, right_changelog, plain));
         }
 
         #[test]
         fn skipping_unchanged_matches_leaves_the_same_left_rows(steps in steps(), comparison in comparison()) {
-            let plain = || join(JoinKind::Inner, &[comparison]);
+            let plain = || join(JoinKind::Inner, &[comparison], true);
             let skipping = || {
                 let mut indexes = indexes(&[comparison]);
                 indexes[0].skips_unchanged_matches = true;
                 let handling = ChangeHandling { netting: Some(Netting::All), ..ChangeHandling::default() };
                 plain().with_range_indexes(indexes).with_change_handling(handling)
             };
-            prop_assert_eq!(left_rows(changelog(&steps, skipping)), left_rows(changelog(&steps, plain)));
+            prop_assert_eq!(left_rows(changelog(&steps, true, skipping)), left_rows(changelog(&steps, true, plain)));
         }
     }
 }

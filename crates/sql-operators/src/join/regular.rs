@@ -52,6 +52,12 @@ use crate::spec::{JoinKind, RegularJoinSpec};
 /// Number of matching rows that are looked up before they are processed.
 const MATCH_CHUNK_ROWS: usize = 1 << 16;
 
+/// The same for the right rows of a join with final matches. The rows of a chunk can find the same left rows again.
+const FINAL_MATCH_CHUNK_ROWS: usize = 1 << 10;
+
+/// Number of candidates that are tried first, if any one match is enough.
+const SAMPLED_CANDIDATES: usize = 4;
+
 /// Operator that joins two changelogs without a time bound.
 pub type RegularJoin = KeyedOperator<RegularJoinState>;
 
@@ -123,7 +129,9 @@ impl RegularJoin {
     /// fail, because the index changes which pairs it is evaluated for. The stored state is the same.
     #[doc(hidden)]
     pub fn with_range_indexes(mut self, ranges: [IndexedRanges; 2]) -> Self {
-        self.tiers.state.ranges = ranges.map(RangeTrees::new);
+        let state = &mut self.tiers.state;
+        let [left, right] = ranges;
+        state.ranges = [RangeTrees::new(left, state.has_final_matches()), RangeTrees::new(right, false)];
         self
     }
 
@@ -294,16 +302,48 @@ impl RegularJoinState {
         self.ranges.iter_mut().for_each(RangeTrees::clear);
     }
 
+    /// Whether this is a semi or anti join in which no match is ever retracted. Its match counts then only tell
+    /// whether a row has a match.
+    fn has_final_matches(&self) -> bool {
+        self.rules.is_left_only() && !self.sides[1].changelog
+    }
+
     /// Finds the matches of the changes from row `first` on. It stops after about [`MATCH_CHUNK_ROWS`]
     /// matches, or before a row whose matches are spilled.
     fn find_matches(
         &self,
-        input: usize,
         changes: &InputChanges,
         values: &[ValueHash],
         queries: &[RangeQuery],
         first: usize,
     ) -> OperatorResult<JoinMatches> {
+        let other = &self.sides[1 - changes.input];
+        if changes.input == 0 && self.has_final_matches() && !queries.is_empty() {
+            let mut sample = self.find_candidates(changes, values, queries, first, SAMPLED_CANDIDATES);
+            let may_have_more: Vec<bool> = sample.counts().map(|count| count == SAMPLED_CANDIDATES).collect();
+            self.rules.apply_condition(changes, other, first, &mut sample)?;
+            if sample.counts().zip(may_have_more).all(|(count, may_have_more)| count > 0 || !may_have_more) {
+                return Ok(sample);
+            }
+        }
+
+        let mut matches = self.find_candidates(changes, values, queries, first, usize::MAX);
+        self.rules.apply_condition(changes, other, first, &mut matches)?;
+        Ok(matches)
+    }
+
+    /// The rows that the condition must test, with at most `limit` from a range index for each change.
+    fn find_candidates(
+        &self,
+        changes: &InputChanges,
+        values: &[ValueHash],
+        queries: &[RangeQuery],
+        first: usize,
+        limit: usize,
+    ) -> JoinMatches {
+        let input = changes.input;
+        let is_final = input == 1 && self.has_final_matches() && !queries.is_empty();
+        let chunk_rows = if is_final { FINAL_MATCH_CHUNK_ROWS } else { MATCH_CHUNK_ROWS };
         let other = &self.sides[1 - input];
         let wide = &self.wide[1 - input].spilled;
         let mut matches = JoinMatches::default();
@@ -314,19 +354,18 @@ impl RegularJoinState {
             if let (Some(indexes), Some(Some(value))) = (&self.not_in, values.get(row)) {
                 indexes[1 - input].candidates(*value, &mut matches.slots);
             } else if *key != NO_GROUP
-                && !queries
-                    .get(row)
-                    .is_some_and(|query| self.ranges[1 - input].candidates(*key, query, &mut matches.slots))
+                && !queries.get(row).is_some_and(|query| {
+                    self.ranges[1 - input].candidates(*key, query, limit, &mut matches.slots)
+                })
             {
                 matches.slots.extend(other.of_key(*key));
             }
             matches.ends.push(matches.slots.len());
-            if matches.slots.len() >= MATCH_CHUNK_ROWS && !changes.begins_update(row) {
+            if matches.slots.len() >= chunk_rows && !changes.begins_update(row) {
                 break;
             }
         }
-        self.rules.apply_condition(changes, other, first, &mut matches)?;
-        Ok(matches)
+        matches
     }
 
     /// Joins a change whose matches are spilled, one page of them at a time.
@@ -449,12 +488,13 @@ impl RegularJoinState {
         let values = self.not_in_values(changes)?;
         let queries = self.range_queries(changes)?;
         let entries = self.ranges[input].entries(&changes.rows)?;
+        let has_final_matches = self.has_final_matches();
         let mut row = 0;
         let mut update = UpdateMatches::default();
         while row < changes.keys.len() {
             // A semi or anti join can visit many partners without emitting.
             interrupt::check()?;
-            let matches = self.find_matches(input, changes, &values, &queries, row)?;
+            let matches = self.find_matches(changes, &values, &queries, row)?;
             if matches.ends.is_empty() {
                 self.join_wide(changes, row, &mut pending, out)?;
                 row += 1;
@@ -489,7 +529,11 @@ impl RegularJoinState {
                 match (entries.get(row), retracted, changes.slots[row]) {
                     (None, ..) | (_, None, NO_ROW) => {}
                     (Some(_), Some(slot), _) => self.ranges[input].remove(change.key, slot),
+                    (Some(_), None, _) if has_final_matches && input == 0 && *end > start => {}
                     (Some(entry), None, slot) => self.ranges[input].insert(change.key, slot, *entry),
+                }
+                if has_final_matches && input == 1 && !queries.is_empty() {
+                    row_matches.iter().for_each(|slot| self.ranges[0].remove(change.key, *slot));
                 }
                 start = *end;
                 row += 1;

@@ -77,6 +77,14 @@ pub(super) struct UpdateMatches {
     sorted_new: Vec<u32>,
 }
 
+impl JoinMatches {
+    /// The number of matches of each row.
+    pub(super) fn counts(&self) -> impl Iterator<Item = usize> {
+        let starts = std::iter::once(&0).chain(&self.ends);
+        self.ends.iter().zip(starts).map(|(end, start)| end - start)
+    }
+}
+
 impl UpdateMatches {
     /// Divides the matches of the old and of the new row, which are slots of `other`.
     pub(super) fn divide(&mut self, old: &[u32], new: &[u32], other: &KeyedRows) {
@@ -131,7 +139,7 @@ impl JoinChangelogRules {
         }
     }
 
-    fn is_left_only(&self) -> bool {
+    pub(super) fn is_left_only(&self) -> bool {
         matches!(self.kind, JoinKind::Semi | JoinKind::Anti)
     }
 

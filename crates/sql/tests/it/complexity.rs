@@ -54,13 +54,15 @@ const QUERIES: &[&str] = &[
      PATTERN (A B) DEFINE B AS B.k > A.k)",
 ];
 
-/// These repeat their outer rows once per batch of the subquery. The steps depend on which input of each join
+/// These may repeat their outer rows once per batch of the subquery. The steps depend on which input of each join
 /// arrives first, so they are compared with a bound, and not with another run.
 const COALESCED_QUERIES: &[&str] = &[
     "SELECT id, id IN (SELECT k FROM t) v FROM t",
     "SELECT id, EXISTS (SELECT 1 FROM t b WHERE b.few = a.few) v FROM t a",
     "SELECT id, (SELECT COUNT(*) FROM t b WHERE b.few = a.few) v FROM t a",
     "SELECT id FROM t WHERE k >= ALL (SELECT k FROM t)",
+    "SELECT id FROM t a WHERE EXISTS (SELECT 1 FROM t b WHERE b.id > a.id)",
+    "SELECT id FROM updates a WHERE NOT EXISTS (SELECT 1 FROM t b WHERE b.few = a.few AND b.k < a.k)",
 ];
 /// Repeating the outer rows for each row of the subquery would take thousands of steps per row.
 const MAX_COALESCED_STEPS_PER_ROW: u64 = 300;
