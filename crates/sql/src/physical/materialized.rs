@@ -142,7 +142,7 @@ impl Builder<'_> {
         if table.is_changelog() {
             read.extend(shape.kept_by().into_iter().filter(|key| !columns.contains(key)));
             self.merging.has_unbounded_table = true;
-            self.unbounded_tables.insert(super::table_text(table));
+            self.unbounded_tables.insert(super::digest::table_text(table));
         }
         let fields: Vec<_> = read.iter().map(|at| shape.columns[*at].clone()).collect();
         let mut reader = reader(table, &shape, &read);

@@ -7,6 +7,7 @@
 
 mod added_columns;
 mod coalesce;
+mod config;
 mod deferred_errors;
 mod delivery;
 mod demand;
@@ -36,6 +37,7 @@ mod runtime_filters;
 mod share;
 mod sink;
 mod sort;
+mod source;
 mod star_join;
 mod state_ttl;
 mod stream;
@@ -50,35 +52,30 @@ mod window_aggregate;
 mod write_ahead;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::table::{ChangelogSupport, ScanRequest, TableDescriptor};
-use streamkeeper_dataflow::graph::{JobGraph, Port, Vertex};
-use streamkeeper_dataflow::pacing::{PacingPlan, PacingSettings};
-use streamkeeper_dataflow::plan::{PlanInfo, PlanRecord};
-use streamkeeper_dataflow::source::WatermarkStrategy;
-use streamkeeper_formats::warnings::Warnings;
+use streamkeeper_connectors::table::{ChangelogSupport, TableDescriptor};
+use streamkeeper_dataflow::graph::{JobGraph, Port};
+use streamkeeper_dataflow::pacing::PacingPlan;
+use streamkeeper_dataflow::plan::PlanInfo;
 use streamkeeper_types::filter::Filter;
-use streamkeeper_types::predicate::Predicate;
 use streamkeeper_types::pushdown::Pushdown;
-use streamkeeper_types::schema::{Field, MetadataColumn};
+use streamkeeper_types::schema::MetadataColumn;
 
+pub(crate) use self::config::{PhysicalConfig, RefreshJobSources};
 pub(crate) use self::delivery::Delivery;
 use self::event_time::EventTimeUse;
 use self::in_order::MergingOperators;
 pub(crate) use self::materialized::key_reads::read_by_key;
-use self::node::BatchNode;
 pub(crate) use self::over::prefers_batch_over;
 pub(crate) use self::sink::{SinkSettings, UpsertMaterialize};
 pub(crate) use self::sort::{
     input_paths, reads_only_files, reads_only_table_snapshots, unbounded_limits_to_top_n,
 };
 pub(crate) use self::star_join::decide_on_chains;
-use self::stream::{ChainHead, HashPartitioning, Stream};
+use self::stream::{ChainHead, Stream};
 pub(crate) use self::unbounded::AggregatePhases;
 pub(crate) use self::write_ahead::{WriteAheadMode, WriteAheadSettings};
 use crate::error::{ErrorKind, SqlError};
@@ -86,17 +83,13 @@ use crate::expr::live_config::documents;
 use crate::expr::subset::ExprWithColumns;
 use crate::expr::watermark::reads_watermark;
 use crate::expr::{EvalContext, ExprRef, ScalarExpr, compile};
-use crate::operators::account::SqlOperator;
 use crate::operators::join::StoredKeys;
-use crate::operators::normalize::Normalize;
-use crate::operators::project::Project;
 use crate::plan::batch::final_rows;
 use crate::plan::describe::describe;
-use crate::plan::digest::{self, canonical_text, digest, fingerprint, table_text};
-use crate::plan::features::{Feature, PlanFeatures};
-use crate::plan::retractions::RetractionAnalysis;
+use crate::plan::digest::{self, canonical_text, digest, fingerprint};
+use crate::plan::features::Feature;
 use crate::plan::sink::{ResultDestination, SinkPlan};
-use crate::plan::table::{Metadata, StreamInput};
+use crate::plan::table::Metadata;
 use crate::plan::{Plan, Table, changelog};
 
 /// The uid of a larger plan derives from its digest, because its canonical text can be exponentially long.
@@ -111,82 +104,6 @@ pub(crate) struct PlannedSinks {
     pub(crate) bounded: bool,
     /// The rows of the first sink are updated or deleted.
     pub(crate) changelog: bool,
-}
-
-/// The configuration options that the physical planner uses.
-#[derive(Debug, Clone)]
-pub(crate) struct PhysicalConfig {
-    pub(crate) parallelism: usize,
-    pub(crate) idle_timeout: Option<Duration>,
-    /// `execution.checkpointing.interval`, if the session sets it.
-    pub(crate) checkpoint_interval: Option<Duration>,
-    /// A watermark is emitted after a row that advances it by more than this.
-    pub(crate) watermark_interval: Duration,
-    pub(crate) sinks: SinkSettings,
-    pub(crate) write_ahead: WriteAheadSettings,
-    pub(crate) pacing: PacingSettings,
-    /// `table.exec.source.cdc-events-duplicate`.
-    pub(crate) duplicate_cdc_events: bool,
-    /// `table.exec.mini-batch.enabled`, if the session sets it.
-    pub(crate) mini_batch: Option<bool>,
-    pub(crate) aggregate_phases: AggregatePhases,
-    /// `table.exec.deferred-errors.timeout`.
-    pub(crate) deferred_errors_timeout: Duration,
-    /// Early or late firing is enabled, which only some windows support.
-    pub(crate) fires_early_or_late: bool,
-    /// The directory against which relative table paths are resolved.
-    pub(crate) base_dir: PathBuf,
-    /// Batch mode: results are emitted after all input has been read.
-    pub(crate) batch: bool,
-    /// `table.exec.state.ttl`. Operators take theirs from [`PhysicalConfig::ttl`].
-    pub(crate) state_ttl: Duration,
-    /// The enabled planner features. Any change to the graph or state of a query that a release could plan
-    /// must be gated by a feature.
-    pub(crate) features: PlanFeatures,
-    /// The version of `features`, and the decisions to replay.
-    pub(crate) plan_record: PlanRecord,
-    /// Collects the planner's warnings for the user.
-    pub(crate) warnings: Warnings,
-    /// The default quorum of `zookeeper` tables. It does not affect any uid.
-    pub(crate) zookeeper_quorum: Option<String>,
-    /// `execution.resnapshot`.
-    pub(crate) resnapshot: bool,
-    /// Set for the refresh job of a materialized table.
-    pub(crate) refresh_job: Option<RefreshJobSources>,
-}
-
-/// The sources of a materialized table's refresh job.
-#[derive(Debug, Clone)]
-pub(crate) struct RefreshJobSources {
-    pub(crate) slot_suffix: Option<String>,
-    /// Receives the options of each planned source.
-    pub(crate) planned: Arc<std::sync::Mutex<BTreeSet<BTreeMap<String, String>>>>,
-}
-
-impl RefreshJobSources {
-    /// Whether a planned source reads a replication slot that belongs to the job.
-    fn has_own_slot(&self) -> bool {
-        let planned = self.planned.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        planned.iter().any(|options| options.contains_key("slot.suffix"))
-    }
-
-    /// Adapts the options of a source to the job. Its uid is derived from the declared options, and stays the same.
-    fn adapt(&self, options: &mut BTreeMap<String, String>) {
-        streamkeeper_connectors::change_logs::adapt_to_refresh_job(options, self.slot_suffix.as_deref());
-        self.planned.lock().unwrap_or_else(std::sync::PoisonError::into_inner).insert(options.clone());
-    }
-}
-
-impl PhysicalConfig {
-    /// The state TTL of an operator, given its `STATE_TTL` hint. Zero disables it: as in Flink, nothing
-    /// expires in batch mode.
-    fn ttl(&self, hint: Option<Duration>) -> Duration {
-        if self.batch { Duration::ZERO } else { hint.unwrap_or(self.state_ttl) }
-    }
-
-    fn retraction_analysis(&self) -> RetractionAnalysis {
-        RetractionAnalysis { normalizes_sources: self.duplicate_cdc_events }
-    }
 }
 
 /// Adapts optimized plans to their sinks and to each other, and decides how each sink receives its rows.
@@ -561,233 +478,6 @@ impl Builder<'_> {
     /// Whether the subplan with this digest has a single consumer.
     fn is_used_once(&self, digest: &str) -> bool {
         self.uses.get(digest).is_none_or(|uses| *uses < 2)
-    }
-
-    fn source(&mut self, plan: &Plan, table: &Table, columns: &[usize]) -> Result<Stream, SqlError> {
-        if let Some(stream) = table.stream {
-            self.merging.has_unbounded_table = true;
-            return self.stream(plan, table, columns, stream);
-        }
-        if table.is_materialized() {
-            return Ok(self.scan_materialized_table(plan, table, columns));
-        }
-
-        let event_time_use = self.event_time.get(&table_text(table)).copied().unwrap_or(EventTimeUse::ANY);
-        let mut descriptor = TableDescriptor {
-            in_order: table.watermark.is_some() && event_time_use != EventTimeUse::None,
-            ..self.descriptor(table)
-        };
-        if let Some(job) = &self.config.refresh_job {
-            job.adapt(&mut descriptor.options);
-        }
-
-        // Normalization needs the primary key.
-        let upserts = table.gives_upserts() || self.has_duplicate_events(table);
-        let mut read = columns.to_vec();
-        read.extend(descriptor.primary_key.iter().filter(|key| upserts && !columns.contains(key)));
-        // Filters are not pushed down if the rows that they drop could advance a watermark that is used.
-        let ignores_watermarks =
-            table.watermark.is_none() || self.config.batch || event_time_use == EventTimeUse::None;
-        let filters = if ignores_watermarks && !upserts {
-            std::mem::take(&mut self.pushed_filters)
-        } else {
-            Vec::new()
-        };
-        let request = ScanRequest { projection: read.clone(), filters, limit: self.limit.take() };
-        let has_pushdown = self.config.features.has(Feature::SourcePredicates) && !upserts;
-        let mut pushdown = self.scan_pushdowns.remove(&digest(plan)).filter(|_| has_pushdown);
-        if let Some(pushdown) = pushdown.as_mut().filter(|_| !ignores_watermarks) {
-            pushdown.predicate = Predicate::TRUE;
-        }
-
-        // A connector JAR reads in one subtask. The order of a changelog's splits matters, so it is not spread.
-        let parallelism = if table.jar.is_some() || self.reads_files_in_sequence(plan, table) {
-            1
-        } else {
-            self.config.parallelism
-        };
-        let spreads = parallelism < self.config.parallelism && !table.is_changelog();
-        let scan = match &table.jar {
-            Some(jar) => jar.create_source(&descriptor, &read, self.config.parallelism, spreads),
-            None => self.built_in_source(&descriptor, &request, pushdown.as_ref()),
-        };
-        let scan = scan.map_err(|e| SqlError::new(ErrorKind::Configuration, e.to_string()))?;
-        self.merging.has_unbounded_table |= !scan.source.is_bounded();
-        if !scan.source.is_bounded() {
-            self.unbounded_tables.insert(table_text(table));
-        }
-
-        let watermarks: Option<Arc<dyn WatermarkStrategy<RecordBatch>>> = match &table.watermark {
-            None => {
-                watermark_options::warn_of_ignored_options(table, &self.config.warnings);
-                None
-            }
-            // No row is late in batch mode, where only the final watermark is emitted.
-            Some(_) if self.config.batch => None,
-            Some(watermark) => {
-                let at = |physical: usize| read.iter().position(|c| *c == physical).unwrap_or(0);
-                let expression = self.compile(&watermark.expression.remap_columns(&at))?;
-                let time = &table.columns[watermark.column].value;
-                let is_read = time.columns().iter().all(|column| columns.contains(column));
-                let time = is_read.then(|| self.compile(&time.remap_columns(&at))).transpose()?;
-                let options = watermark_options::read(table, &self.config.warnings)?;
-                self.merging.has_idle_timeout |= options.idle_timeout.is_some();
-                let column = self.watermark_columns.field(plan);
-                Some(Arc::new(watermark::ExpressionWatermark {
-                    expression,
-                    time,
-                    row_kind: table.is_changelog().then_some(read.len()),
-                    event_time_use: match column {
-                        Some(_) => self.watermark_columns.remaining_use(table),
-                        None => event_time_use,
-                    },
-                    column,
-                    is_waited_for: self.waits_for_watermarks || event_time_use != EventTimeUse::None,
-                    // An unbounded table may go idle, so a small advance cannot be deferred until its next
-                    // row.
-                    interval: if scan.source.is_bounded() && !options.on_event {
-                        self.config.watermark_interval
-                    } else {
-                        Duration::ZERO
-                    },
-                    idle_timeout: options.idle_timeout.or(self.config.idle_timeout),
-                    alignment: options.alignment,
-                }))
-            }
-        };
-
-        self.plan_info.has_cdc_source |= added_columns::is_cdc(table);
-        let uid = self.plan_uid("Source", plan, &[]);
-        self.graph.meanings.insert(uid.clone(), meaning::of_source(table));
-        self.graph.descriptions.insert(uid.clone(), meaning::description(plan));
-        let name = format!("{}[Source]", table.path[2]);
-        let head = ChainHead::Source { name, uid: uid.clone(), source: scan.source, watermarks };
-        let stream = Stream { head, rest: vec![], parallelism, uid };
-        if spreads {
-            return Ok(self.spread_by_split(stream, read.len()));
-        }
-        if !upserts {
-            return Ok(stream);
-        }
-        let keys = descriptor.primary_key.iter();
-        let keys: Vec<usize> = keys.filter_map(|key| read.iter().position(|column| column == key)).collect();
-        self.normalize(plan, table, stream, (&read, columns.len()), keys)
-    }
-
-    /// Whether one subtask reads all files of the table. The changes of a row can be in any of them.
-    fn reads_files_in_sequence(&mut self, scan: &Plan, table: &Table) -> bool {
-        if table.connector() != "filesystem" || !table.is_changelog() {
-            return false;
-        }
-        if self.config.features.has(Feature::OrderedChangeFiles) {
-            return true;
-        }
-
-        let is_one_file = input_paths(scan, &self.config.base_dir).iter().all(|path| path.is_file());
-        if self.config.parallelism > 1 && !is_one_file {
-            self.report_lossy_plan(format!(
-                "Table '{}' can lose changes: its files are read in parallel, so the changes of a row can arrive \
-                 out of order",
-                table.name()
-            ));
-        }
-        false
-    }
-
-    /// Distributes a source's rows by the split column after their `width` columns, which keeps each split in
-    /// order. The stream keeps its uid, so that state does not depend on the parallelism.
-    fn spread_by_split(&mut self, stream: Stream, width: usize) -> Stream {
-        let source_uid = stream.uid.clone();
-        let uid = self.uid("Splits", "", &[&stream.uid]);
-        let make = move || -> Box<dyn SqlOperator> { Box::new(Project { columns: (0..width).collect() }) };
-        let node = BatchNode::new(uid, "Splits", make);
-        Stream { uid: source_uid, ..self.connect(vec![(stream, HashPartitioning(vec![width]))], node) }
-    }
-
-    /// Whether the table is a full changelog whose repeated events are to be removed.
-    fn has_duplicate_events(&self, table: &Table) -> bool {
-        let has_duplicates = self.config.duplicate_cdc_events && table.is_changelog();
-        if has_duplicates && table.primary_key.is_empty() {
-            self.config.warnings.add(format!(
-                "the events of `{}` are not deduplicated: 'table.exec.source.cdc-events-duplicate' requires the \
-                 changelog sources to define a PRIMARY KEY",
-table.name()));
-            return false;
-        }
-        has_duplicates
-    }
-
-    /// The full changelog of a source of upserts or of duplicate events, with the first `width` of the columns
-    /// that were read.
-    fn normalize(
-        &mut self,
-        plan: &Plan,
-        table: &Table,
-        stream: Stream,
-        (read, width): (&[usize], usize),
-        keys: Vec<usize>,
-    ) -> Result<Stream, SqlError> {
-        let scanned: Vec<Field> = table.scanned().cloned().collect();
-        let fields: Vec<Field> = read.iter().map(|column| scanned[*column].clone()).collect();
-        let ttl = self.config.ttl(None);
-        let count = read.len();
-        let uid = self.plan_uid("ChangelogNormalize", plan, &[&stream.uid]);
-        self.merging.register("ChangelogNormalize", &uid);
-        self.graph.meanings.insert(uid.clone(), meaning::of_normalized_source(table, &fields, &keys));
-        self.declare_narrower_normalizers(&uid, table, read, &fields, &keys);
-
-        let make = {
-            let keys = keys.clone();
-            let deduplicates = !table.gives_upserts();
-            let has_placeholders = table.resumes_without_old_rows();
-            let has_early_writes = self.write_ahead.has_early_writes();
-            move || -> Box<dyn SqlOperator> {
-                // A placeholder only serves to delete a row that was written before its checkpoint.
-                let normalize = Normalize::new(fields.clone(), keys.clone(), ttl)
-                    .skipping_placeholders(has_placeholders && !has_early_writes());
-                Box::new(if deduplicates { normalize.deduplicating(ttl.is_zero()) } else { normalize })
-            }
-        };
-        let node = BatchNode::new(uid, "ChangelogNormalize", make);
-        let stream = self.connect(vec![(stream, HashPartitioning(keys))], node);
-        if count == width {
-            return Ok(stream);
-        }
-
-        let columns: Vec<usize> = (0..width).chain([count]).collect();
-        let uid = self.plan_uid("Project", plan, &[&stream.uid]);
-        let make = move || -> Box<dyn SqlOperator> { Box::new(Project { columns: columns.clone() }) };
-        Ok(self.chain(stream, BatchNode::new(uid, "Project", make)))
-    }
-
-    /// Reads `columns` of a registered DataStream, which is already in the graph.
-    fn stream(
-        &mut self,
-        plan: &Plan,
-        table: &Table,
-        columns: &[usize],
-        stream: StreamInput,
-    ) -> Result<Stream, SqlError> {
-        let vertex = self.graph.vertices.get(stream.port.vertex());
-        let is_same = |v: &&Vertex| table.options.get("stream").is_some_and(|uid| v.operators.contains(uid));
-        let Some(Vertex { parallelism, .. }) = vertex.filter(is_same) else {
-            return Err(SqlError::catalog(format!(
-                "the stream of table `{}` belongs to another job, which has already started; drop \
-                 the table and register a stream of this job",
-                table.name()
-            )));
-        };
-        let parallelism = *parallelism;
-        self.unbounded_tables.insert(table_text(table));
-        let uid = self.uid("Stream", &table_text(table), &[]);
-        let input = Stream { head: ChainHead::Port(stream.port), rest: vec![], parallelism, uid };
-        if columns.iter().copied().eq(0..table.physical.len()) {
-            return Ok(input);
-        }
-        let mut projection = columns.to_vec();
-        projection.extend(stream.changelog.then_some(table.physical.len()));
-        let node = self.node(plan, "Project", move || Box::new(Project { columns: projection.clone() }));
-        Ok(self.chain(input, node))
     }
 
     fn compile(&self, expr: &ScalarExpr) -> Result<ExprRef, SqlError> {
