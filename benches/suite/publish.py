@@ -10,7 +10,22 @@ import re
 import statistics
 from pathlib import Path
 
-from . import backpressure, chart, dbsp, everyday, flink_heap, functions, kafka, markdown, network, nexmark, nexmark_parallel, tpch, tpch_changelog, unbounded
+from . import (
+    backpressure,
+    chart,
+    dbsp,
+    everyday,
+    flink_heap,
+    functions,
+    kafka,
+    markdown,
+    network,
+    nexmark,
+    nexmark_parallel,
+    tpch,
+    tpch_changelog,
+    unbounded,
+)
 from .results import Part
 from .settings import HERE, ROOT
 
