@@ -96,6 +96,15 @@ impl ParseWarnings {
             self.new.push((warning, RecordError { offset, end, reason: reason() }));
         }
     }
+
+    /// Undoes all but the first `count` pending warnings, and returns whether there were more.
+    #[inline]
+    pub(crate) fn discard_after(&mut self, count: usize) -> bool {
+        let excess = self.new.len() - count;
+        self.new.truncate(count);
+        self.known.truncate(self.known.len() - excess);
+        excess > 0
+    }
 }
 
 /// The kinds of [`ParseWarning`] that have been reported. Each is reported once.
@@ -141,6 +150,13 @@ pub trait Decoder: Send {
         stop_at: usize,
         max_rows: usize,
     ) -> Result<usize, RecordError>;
+
+    /// Appends the rows of a standalone document, if a fast path accepts it without a warning. Otherwise it
+    /// appends nothing and returns false, and the caller must use [`Decoder::decode`].
+    fn decode_regular_document(&mut self, document: &[u8]) -> bool {
+        let _ = document;
+        false
+    }
 
     /// Rows collected since the last `finish`.
     fn rows(&self) -> usize;

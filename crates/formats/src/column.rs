@@ -113,21 +113,8 @@ impl Bytes {
     /// Appends the value `bytes[from..to]`.
     #[inline(always)]
     pub(crate) fn push_range(&mut self, bytes: &[u8], from: usize, to: usize) {
-        self.append_range(bytes, from, to);
+        simd::append_range(&mut self.values, bytes, from, to);
         self.close();
-    }
-
-    /// Appends a part of a value. A short one is copied as a whole block, which needs no call to `memcpy`.
-    #[inline(always)]
-    pub(crate) fn append_range(&mut self, bytes: &[u8], from: usize, to: usize) {
-        match simd::block(bytes, from) {
-            Some(block) if to - from <= BLOCK_BYTES => {
-                let end = self.values.len() + to - from;
-                self.values.extend_from_slice(block);
-                self.values.truncate(end);
-            }
-            _ => self.values.extend_from_slice(&bytes[from..to]),
-        }
     }
 
     /// Ends a value whose bytes were appended to `values`.

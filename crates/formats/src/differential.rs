@@ -4,30 +4,39 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
+use arrow::array::{ArrayRef, RecordBatch};
+use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
+use crate::documents::DocumentDecoder;
+use crate::fast_paths::{self, FastPaths};
 use crate::format::Format;
 use crate::options::Options;
-use crate::print::print_batch;
 
 thread_local! {
-    static IS_DISABLED: Cell<bool> = const { Cell::new(false) };
+    static REGULAR_RECORDS: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Whether this thread's decoders must use only their general parsers.
-pub(crate) fn is_fast_path_disabled() -> bool {
-    IS_DISABLED.get()
+/// Counts the records that a fast path has decoded, which shows that the comparison covers it.
+pub(crate) fn count_regular_records(count: usize) {
+    REGULAR_RECORDS.set(REGULAR_RECORDS.get() + count);
 }
 
 struct Generator {
     state: u64,
     /// One in `rarity` random choices is an unusual case.
     rarity: usize,
+    /// One in so many objects has its fields changed.
+    shuffle_rarity: usize,
 }
 
 impl Generator {
     fn new(seed: u64) -> Self {
-        Self { state: seed, rarity: [10, 60, 1_000][seed as usize % 3] }
+        Self {
+            state: seed,
+            rarity: [10, 60, 1_000][seed as usize % 3],
+            shuffle_rarity: [4, 30][seed as usize % 2],
+        }
     }
 
     /// SplitMix64.
@@ -75,6 +84,9 @@ impl Generator {
         let digits = self.pick(&[3, 3, 9 + extra]);
         let fraction =
             if self.random_below(3) == 0 { String::new() } else { format!(".{}", self.digits(digits)) };
+        if self.random_below(2) == 0 {
+            return format!("2024-02-29{separator}23:59:{second:02}{fraction}{zone}");
+        }
         format!("{}{separator}{hour:02}:{minute:02}:{second:02}{fraction}{zone}", self.date())
     }
 
@@ -165,7 +177,18 @@ impl Generator {
             TypeKind::Varchar(_) => {
                 format!(
                     "\"{}\"",
-                    self.text(&["\\\"", "\\\\", "\\n", "\\u00e9", "\\ud83d\\ude00", "{", "}", ","])
+                    self.text(&[
+                        "\\\"",
+                        "\\\\",
+                        "\\n",
+                        "\\t\\r\\/",
+                        "\\b",
+                        "\\u00e9",
+                        "\\ud83d\\ude00",
+                        "{",
+                        "}",
+                        ","
+                    ])
                 )
             }
             _ => match self.scalar(kind, style.separator) {
@@ -177,7 +200,7 @@ impl Generator {
 
     fn object(&mut self, fields: &[Field], style: JsonStyle) -> String {
         let mut fields = fields.to_vec();
-        while !fields.is_empty() && self.random_below(4) == 0 {
+        while !fields.is_empty() && self.random_below(self.shuffle_rarity) == 0 {
             let a = self.random_below(fields.len());
             let b = self.random_below(fields.len());
             match self.random_below(4) {
@@ -187,6 +210,7 @@ impl Generator {
                 _ => fields.insert(a, Field::new(self.pick(&["x", "y", "n\\u0030"]), self.kind(1).into())),
             }
         }
+        fields.retain(|field| !field.name.ends_with('2') || self.random_below(3) > 0);
         let mut members = Vec::new();
         for field in &fields {
             let first = if members.is_empty() { "" } else { style.space };
@@ -203,12 +227,13 @@ impl Generator {
     fn csv_field(&mut self, kind: &TypeKind) -> String {
         match kind {
             TypeKind::Varchar(_) if self.random_below(2) == 0 => {
-                format!("\"{}\"{}", self.text(&["\"\"", "\"\"", ",", ";", "\n"]), self.space(""))
+                format!("\"{}\"{}", self.text(&["\"\"", "\"\"", ",", ";", "\n", "\r\n"]), self.space(""))
             }
             TypeKind::Varchar(_) if self.is_unusual() => {
-                self.pick(&["NA", "\"NA\"", "a\"b", "\"\""]).to_owned()
+                self.pick(&["NA", "\"NA\"", "a\"b", "a\"\"b\"", "\"\"", " \"a,b\"", "a\\,b"]).to_owned()
             }
             TypeKind::Varchar(_) => self.text(&["x"]),
+            _ if self.random_below(20) == 0 => format!("\"{}\"", self.scalar(kind, ' ').0),
             _ => self.scalar(kind, ' ').0 + self.space(""),
         }
     }
@@ -218,8 +243,10 @@ impl Generator {
         while !record.is_empty() && self.random_below(self.rarity.div_ceil(3)) == 0 {
             let at = self.random_below(record.len());
             if record.as_bytes()[at].is_ascii() {
-                let with = self
-                    .pick(&["", "\"", "\\", ",", ":", "{", "}", "[", "]", "0", ".", "-", "e", "\0", "\n"]);
+                let with = self.pick(&[
+                    "", "\"", "\\", ",", ":", "{", "}", "[", "]", "0", ".", "-", "e", "\0", "\n", "\r", "#",
+                    " ", "\u{feff}",
+                ]);
                 let end = if self.random_below(5) == 0 { record.len() } else { at + 1 };
                 record.replace_range(at..end, with);
             }
@@ -227,8 +254,14 @@ impl Generator {
         record
     }
 
-    /// A format with some of the `optional` settings, and a projection of `columns`.
-    fn table(&mut self, name: &str, optional: &[(&str, &str)], columns: usize) -> (Format, Vec<usize>) {
+    /// A format with the `required` and some of the `optional` settings, and a projection of `columns`.
+    fn table(
+        &mut self,
+        name: &str,
+        required: &[(&str, &str)],
+        optional: &[(&str, &str)],
+        columns: usize,
+    ) -> (Format, Vec<usize>) {
         let mut given = BTreeMap::from([("format".to_owned(), name.to_owned())]);
         let ignore = (self.random_below(2) == 0).then_some(("ignore-parse-errors", "true"));
         for (key, value) in optional.iter().copied().filter(|_| self.random_below(6) == 0).chain(ignore) {
@@ -237,6 +270,7 @@ impl Generator {
         if ignore.is_some() {
             given.remove("json.fail-on-missing-field");
         }
+        given.extend(required.iter().map(|(key, value)| (format!("{name}.{key}"), (*value).to_owned())));
         let format = Format::from_options(&Options::new("t", "filesystem", &given)).unwrap();
         let format = if self.random_below(4) == 0 { format.exact(self.random_below(2) == 0) } else { format };
         let reads_all = self.random_below(2) == 0;
@@ -250,95 +284,240 @@ struct JsonStyle {
     separator: char,
 }
 
-/// Everything that a decoder reports for `text`, of which it receives `step` more bytes at a time.
-fn transcript(
-    format: &Format,
-    columns: &[Field],
-    projection: &[usize],
-    text: &[u8],
-    step: usize,
-) -> Vec<String> {
-    let mut decoder = format.decoder(columns, projection);
-    let mut events = Vec::new();
-    let mut at = 0;
-    let mut end = step.min(text.len());
-    while at < text.len() {
-        let decoded = decoder.decode(&text[at..end], end == text.len(), usize::MAX, usize::MAX);
-        events.push(format!("{decoded:?} {:?} {}", decoder.take_doubts(), decoder.take_skipped()));
-        match decoded {
-            Ok(_) if end == text.len() => break,
-            Ok(used) => at += used,
-            Err(error) => at = end.min(at + error.end + 1),
-        }
-        end = text.len().min(end + step);
-    }
-    match decoder.finish() {
-        Ok(batch) => {
-            let mut printed = Vec::new();
-            print_batch(&batch, projection.len(), b"", &mut printed).unwrap();
-            events.extend(String::from_utf8(printed).unwrap().lines().map(str::to_owned));
-        }
-        Err(error) => events.push(error.to_string()),
-    }
-    events
+/// A table and its input.
+struct Case {
+    format: Format,
+    columns: Vec<Field>,
+    projection: Vec<usize>,
+    /// The records with their line ends.
+    records: Vec<Vec<u8>>,
 }
 
-/// Compares the two paths on the inputs that `generate` returns, with their format, projection and columns.
-fn compare(generate: impl Fn(&mut Generator) -> ((Format, Vec<usize>), Vec<Field>, String)) {
-    let seeds = streamkeeper_test_rounds::seeds(100, 1000);
-    let mut rows = 0;
-    for seed in seeds.clone() {
-        let mut generator = Generator::new(seed);
-        let ((format, projection), columns, text) = generate(&mut generator);
-        let step = generator.pick(&[37, 500, 1 << 20]);
-        let [fast, general] = [false, true].map(|is_disabled| {
-            IS_DISABLED.set(is_disabled);
-            transcript(&format, &columns, &projection, text.as_bytes(), step)
-        });
-        IS_DISABLED.set(false);
-        let difference = fast.iter().zip(&general).find(|(fast, general)| fast != general);
-        assert!(fast == general, "seed {seed}: {difference:#?}\n{format:?}\n{columns:?}\n{text}");
-        rows += fast.iter().filter(|event| event.contains("I[") || event.contains("U[")).count() as u64;
+/// How a reader passes a file to its decoder.
+#[derive(Debug, Clone, Copy)]
+struct Reading {
+    /// The number of further bytes in each call.
+    step: usize,
+    /// The offset at which the split ends.
+    split_end: usize,
+    max_rows: usize,
+}
+
+impl Case {
+    fn new(
+        generator: &mut Generator,
+        table: (Format, Vec<usize>),
+        columns: Vec<Field>,
+        records: Vec<String>,
+    ) -> Self {
+        let mut records: Vec<Vec<u8>> = records.into_iter().map(String::into_bytes).collect();
+        if generator.random_below(10) == 0 {
+            records[0].splice(0..0, "\u{feff}".bytes());
+        }
+        if generator.random_below(10) == 0 {
+            let record = generator.random_below(records.len());
+            let at = generator.random_below(records[record].len() + 1);
+            records[record].insert(at, generator.pick(&[0x80, 0xc3, 0xff]));
+        }
+        Self { format: table.0, columns, projection: table.1, records }
     }
-    assert!(rows > 5 * (seeds.end - seeds.start), "only {rows} rows were valid");
+
+    /// Everything that a decoder reports for the records as one file.
+    fn file_transcript(&self, reading: Reading) -> Transcript {
+        let text = self.records.concat();
+        let mut decoder = self.format.decoder(&self.columns, &self.projection);
+        decoder.start_file();
+        let mut transcript = Transcript::default();
+        let mut at = 0;
+        let mut end = reading.step.min(text.len());
+        while at < text.len() {
+            let stop_at = reading.split_end.saturating_sub(at);
+            let decoded = decoder.decode(&text[at..end], end == text.len(), stop_at, reading.max_rows);
+            let counts = (decoder.rows(), decoder.take_skipped(), decoder.at_line_start());
+            transcript.events.push(format!("{decoded:?} {:?} {counts:?}", decoder.take_doubts()));
+
+            let is_full = decoder.rows() >= reading.max_rows;
+            match decoded {
+                Ok(_) if end == text.len() && !is_full => break,
+                Ok(used) => at += used,
+                Err(error) => at = end.min(at + error.end + 1),
+            }
+            if is_full {
+                transcript.add_batch(decoder.finish());
+            }
+            end = text.len().min(end + reading.step);
+        }
+        transcript.add_batch(decoder.finish());
+        transcript
+    }
+
+    /// Everything that a decoder reports for the records as messages, of which most lack their line end.
+    fn message_transcript(&self) -> Transcript {
+        let mut decoder = DocumentDecoder::new(&self.format, &self.columns, &self.projection);
+        let mut transcript = Transcript::default();
+        for (index, record) in self.records.iter().enumerate() {
+            let pushed = decoder.push(if index.is_multiple_of(4) { record } else { record.trim_ascii_end() });
+            transcript.events.push(format!(
+                "{pushed:?} {:?} {}",
+                decoder.take_doubts(),
+                decoder.take_skipped()
+            ));
+        }
+        match decoder.finish() {
+            Ok(columns) => transcript.columns.extend(columns),
+            Err(error) => transcript.events.push(error.to_string()),
+        }
+        transcript
+    }
+}
+
+#[derive(Default)]
+struct Transcript {
+    events: Vec<String>,
+    /// The columns of all batches.
+    columns: Vec<ArrayRef>,
+}
+
+impl Transcript {
+    fn add_batch(&mut self, batch: OperatorResult<RecordBatch>) {
+        match batch {
+            Ok(batch) => self.columns.extend_from_slice(batch.columns()),
+            Err(error) => self.events.push(error.to_string()),
+        }
+    }
+
+    fn difference(&self, other: &Self) -> Option<String> {
+        if self.events != other.events {
+            return Some(format!("{:#?}", self.events.iter().zip(&other.events).find(|(a, b)| a != b)));
+        }
+        let columns = self.columns.iter().zip(&other.columns).find(|(a, b)| a != b);
+        columns.map(|columns| format!("{columns:?}"))
+    }
+}
+
+/// Compares all fast paths with the general parser on the cases that `generate` returns.
+fn compare(generate: impl Fn(&mut Generator) -> Case) {
+    let mut record_count = 0;
+    for seed in streamkeeper_test_rounds::seeds(200, 5_000) {
+        let mut generator = Generator::new(seed);
+        let case = generate(&mut generator);
+        let reading = Reading {
+            step: generator.pick(&[37, 500, 1 << 20, 1 << 20]),
+            split_end: generator.pick(&[1_000, usize::MAX, usize::MAX, usize::MAX]),
+            max_rows: generator.pick(&[1, 13, usize::MAX, usize::MAX]),
+        };
+        let transcripts =
+            |paths| fast_paths::with(paths, || [case.file_transcript(reading), case.message_transcript()]);
+
+        let expected = transcripts(FastPaths::Disabled);
+        for paths in [FastPaths::All, FastPaths::Baseline] {
+            for (found, expected) in transcripts(paths).iter().zip(&expected) {
+                if let Some(difference) = found.difference(expected) {
+                    let text = String::from_utf8_lossy(&case.records.concat()).into_owned();
+                    let Case { format, columns, projection, .. } = &case;
+                    panic!(
+                        "seed {seed}, {paths:?}: {difference}\n{reading:?}\n{format:?}\n{columns:?} \
+                         {projection:?}\n{text}"
+                    );
+                }
+            }
+            record_count += case.records.len();
+        }
+    }
+    let regular_count = REGULAR_RECORDS.take();
+    assert!(
+        regular_count > record_count / 10,
+        "the fast paths decoded only {regular_count} of {record_count} records"
+    );
 }
 
 #[test]
 fn json_is_decoded_as_by_the_general_parser() {
     compare(|g| {
-        let columns = g.columns(2);
+        let depth = g.random_below(3);
+        let columns = g.columns(depth);
+        let mut fields = columns.clone();
+        for index in 0..g.pick(&[0, 0, 1, 4]) {
+            let at = g.pick(&[0, fields.len(), fields.len()]);
+            fields.insert(at, Field::new(format!("unknown{index}"), g.kind(depth).into()));
+        }
         let style = JsonStyle { space: g.pick(&["", " "]), separator: g.pick(&[' ', ' ', ' ', 'T']) };
+        let line_end = g.pick(&["\n", "\n", "\r\n"]);
+
+        let mut records = Vec::new();
+        for index in 0..30 {
+            let record = g.object(&fields, style);
+            let end =
+                if g.is_unusual() { g.pick(&["", " ", ",", "\r\n", "\n\n", "\n[", "]\n"]) } else { line_end };
+            records.push(g.corrupt(record) + if index < 29 { end } else { "" });
+        }
+
         let standard = ("timestamp-format.standard", g.pick(&["ISO-8601", "ANY"]));
         let optional = [standard, standard, ("multi-line", "true"), ("fail-on-missing-field", "true")];
-        let mut text = String::new();
-        for _ in 0..30 {
-            let record = g.object(&columns, style);
-            text += &g.corrupt(record);
-            text += if g.is_unusual() { g.pick(&["", " ", ",", "\r\n", "\n\n", "\n[", "]\n"]) } else { "\n" };
-        }
-        text.truncate(text.trim_end().len());
-        (g.table("json", &optional, columns.len()), columns, text)
+        let table = g.table("json", &[], &optional, columns.len());
+        Case::new(g, table, columns, records)
     });
+}
+
+/// A Kafka Connect schema that gives all columns one logical type.
+fn connect_schema(columns: &[Field], logical_type: &str) -> String {
+    let field =
+        |column: &Field| format!(r#"{{"field":"{}","name":"io.debezium.time.{logical_type}"}}"#, column.name);
+    let fields: Vec<String> = columns.iter().map(field).collect();
+    format!(r#"{{"fields":[{{"field":"after","fields":[{}]}}]}}"#, fields.join(","))
 }
 
 #[test]
 fn changelogs_are_decoded_as_by_the_general_parser() {
     compare(|g| {
         let columns = g.columns(1);
-        let source = g.columns(2);
+        let source = g.columns(1);
         let style = JsonStyle { space: g.pick(&["", " "]), separator: g.pick(&[' ', 'T']) };
         let (name, [before, after, op], ops) = g.pick(&[
-            ("debezium-json", ["before", "after", "op"], ["c", "u"]),
-            ("maxwell-json", ["old", "data", "type"], ["insert", "update"]),
+            ("debezium-json", ["before", "after", "op"], ["c", "u", "d"]),
+            ("debezium-json", ["before", "after", "op"], ["r", "u", "d"]),
+            ("ogg-json", ["before", "after", "op_type"], ["I", "U", "D"]),
+            ("maxwell-json", ["old", "data", "type"], ["insert", "update", "delete"]),
         ]);
-        let mut text = String::new();
-        for _ in 0..12 {
-            let [old, new, source] = [&columns, &columns, &source].map(|fields| g.object(fields, style));
-            let kind = g.pick(&ops);
-            let record = format!(r#"{{"{before}":{old},"{after}":{new},"source":{source},"{op}":"{kind}"}}"#);
-            text += &(g.corrupt(record) + "\n");
+        let has_schema = name == "debezium-json" && g.random_below(3) == 0;
+        let rotation = g.pick(&[0, 0, 1, 3]);
+
+        let mut records = Vec::new();
+        for _ in 0..16 {
+            let change = g.random_below(3);
+            let [old, new] = [0, 2].map(|without| {
+                if (change == without) != g.is_unusual() {
+                    "null".to_owned()
+                } else {
+                    g.object(&columns, style)
+                }
+            });
+            let mut members = vec![
+                format!(r#""{before}":{old}"#),
+                format!(r#""{after}":{new}"#),
+                format!(r#""source":{}"#, g.object(&source, style)),
+                format!(
+                    r#""{op}":"{}""#,
+                    if g.is_unusual() { g.pick(&["T", "x", "\\"]) } else { ops[change] }
+                ),
+            ];
+            members.rotate_left(rotation);
+            if g.is_unusual() {
+                members.push(g.pick(&members));
+            }
+
+            let mut record = format!("{{{}}}", members.join(","));
+            if has_schema {
+                let schema =
+                    connect_schema(&columns, if g.random_below(8) == 0 { "Timestamp" } else { "Date" });
+                record = format!(r#"{{"schema":{schema},"payload":{record}}}"#);
+            }
+            records.push(g.corrupt(record) + "\n");
         }
-        (g.table(name, &[], columns.len()), columns, text)
+
+        let required = if has_schema { vec![("schema-include", "true")] } else { Vec::new() };
+        let table = g.table(name, &required, &[], columns.len());
+        Case::new(g, table, columns, records)
     });
 }
 
@@ -346,24 +525,41 @@ fn changelogs_are_decoded_as_by_the_general_parser() {
 fn csv_is_decoded_as_by_the_general_parser() {
     compare(|g| {
         let columns = g.columns(0);
+        let terminators = ["\n", "\r\n", ",\n", ",\r\n", "\r", "\n\n", "\n#,a\n", "\n , \n"];
+        let terminator = g.pick(&["\n", "\n", "\n", "\r\n", "\r\n", ",\n", ",\r\n"]);
+
+        let mut records = Vec::new();
+        let mut required = Vec::new();
+        let mut stored = columns.clone();
+        if g.random_below(5) == 0 {
+            stored.rotate_left(1);
+            stored.truncate(columns.len().saturating_sub(g.random_below(2)).max(1));
+            let names: Vec<&str> = stored.iter().map(|column| column.name.as_str()).collect();
+            records.push(names.join(",") + "\n");
+            required.push(("columns-by-name", "true"));
+        }
+        for _ in 0..60 {
+            let fields: Vec<String> =
+                stored.iter().map(|column| g.csv_field(&column.data_type.kind)).collect();
+            let terminator = if g.is_unusual() { g.pick(&terminators) } else { terminator };
+            records.push(g.corrupt(fields.join(",")) + terminator);
+        }
+        records.push(g.pick(&["", "", "Source: a survey\n"]).to_owned());
+
         let optional = [
             ("null-literal", g.pick(&["NA", "", "-1", "true"])),
             ("missing-values", g.pick(&["NA", "NA;-1", "false"])),
+            ("trim-blanks", "true"),
             g.pick(&[
-                ("trim-blanks", "true"),
                 ("escape-character", "\\"),
                 ("disable-quote-character", "true"),
+                ("quote-character", "7"),
             ]),
+            ("allow-comments", "true"),
             ("decimal-separator", g.pick(&[",", "."])),
             ("date-order", g.pick(&["DMY", "MDY"])),
         ];
-        let mut text = String::new();
-        for _ in 0..30 {
-            let fields: Vec<String> =
-                columns.iter().map(|column| g.csv_field(&column.data_type.kind)).collect();
-            text += &g.corrupt(fields.join(","));
-            text += g.pick(&["\n", "\n", "\r\n"]);
-        }
-        (g.table("csv", &optional, columns.len()), columns, text)
+        let table = g.table("csv", &required, &optional, columns.len());
+        Case::new(g, table, columns, records)
     });
 }

@@ -81,8 +81,12 @@ impl DocumentDecoder {
                     let at = error.valid_up_to();
                     return Err(DocumentError::Malformed(format!("byte {at} is not UTF-8")));
                 }
-                decoder.prepare(document)?;
                 let before = decoder.rows();
+                if decoder.decode_regular_document(document) {
+                    return Ok(decoder.rows() - before);
+                }
+
+                decoder.prepare(document)?;
                 let has_lines = self.joins_lines && memchr::memchr2(b'\n', b'\r', document).is_some();
                 let document = if has_lines {
                     self.scratch.clear();

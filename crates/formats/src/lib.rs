@@ -41,6 +41,8 @@ mod differential;
 pub mod documents;
 pub mod encode;
 #[doc(hidden)]
+pub mod fast_paths;
+#[doc(hidden)]
 pub mod file;
 #[doc(hidden)]
 pub mod format;

@@ -7,6 +7,8 @@
 //!
 //! Invariant: a value equals that of the general parser, and an inferred column holds it without loss.
 
+use crate::simd::{self, MAX_DIGITS, Simd};
+
 const EACH_BYTE: u64 = u64::from_le_bytes([1; 8]);
 const HIGH_BITS: u64 = EACH_BYTE * 0x80;
 /// The number of digits that always fit an `i64`.
@@ -40,11 +42,8 @@ fn append_digits(bytes: &[u8], mut at: usize, mut value: u64) -> Option<(u64, us
         if count == 0 {
             return Some((value, at));
         }
-        // Pads with leading zeros, then merges neighbours three times.
-        let digits = digits << (64 - 8 * count);
-        let pairs = (digits * 10 + (digits >> 8)) & 0x00FF_00FF_00FF_00FF;
-        let fours = (pairs * 100 + (pairs >> 16)) & 0x0000_FFFF_0000_FFFF;
-        let eight = (fours & 0xFFFF) * 10_000 + (fours >> 32);
+        // The shift pads with leading zeros.
+        let eight = simd::merge_digits(digits << (64 - 8 * count));
         value = value.wrapping_mul(POWERS_OF_TEN[count]).wrapping_add(eight);
         at += count;
         if count < 8 {
@@ -114,6 +113,36 @@ pub(crate) fn number_end(bytes: &[u8], at: usize) -> Option<usize> {
 pub(crate) fn integer<T: TryFrom<i64>>(bytes: &[u8], at: usize) -> Option<(T, usize)> {
     let number = Number::integer_part(bytes, at)?;
     Some((T::try_from(number.unscaled()?).ok()?, number.end))
+}
+
+/// The integer `bytes[start..end]`, if it fits `T`. Knowing its end saves all branches on its length.
+#[inline(always)]
+pub(crate) fn integer_between<T: TryFrom<i64>>(
+    simd: impl Simd,
+    bytes: &[u8],
+    start: usize,
+    end: usize,
+) -> Option<T> {
+    let is_negative = *bytes.get(start)? == b'-';
+    let count = end.wrapping_sub(start + usize::from(is_negative));
+    let text = bytes.get(end.wrapping_sub(MAX_DIGITS)..end).and_then(<[u8]>::first_chunk);
+    let (Some(text), 1..=MAX_DIGITS) = (text, count) else {
+        return T::try_from(long_integer_between(bytes, start, end)?).ok();
+    };
+
+    let magnitude = simd.parse_digits(text, count)?;
+    // Only zero itself starts with a zero.
+    if magnitude < POWERS_OF_TEN[count - 1] && end - start > 1 {
+        return None;
+    }
+    T::try_from(if is_negative { -(magnitude as i64) } else { magnitude as i64 }).ok()
+}
+
+/// Like [`integer_between`], for an integer that is long, or close to the start of the bytes.
+#[inline(never)]
+fn long_integer_between(bytes: &[u8], start: usize, end: usize) -> Option<i64> {
+    let (value, parsed_end) = integer(bytes, start)?;
+    (parsed_end == end).then_some(value)
 }
 
 /// The unscaled value of a decimal that needs no rounding.
@@ -253,6 +282,17 @@ impl TimestampSyntax {
 
     #[inline(always)]
     fn fraction(self, bytes: &[u8], at: usize, per_second: i64) -> Option<(i64, usize)> {
+        // Milliseconds are by far the most common fraction.
+        if per_second == 1_000
+            && let Some(&[a @ b'0'..=b'9', b @ b'0'..=b'9', c @ b'0'..=b'9', next]) = bytes.get(at..at + 4)
+            && !next.is_ascii_digit()
+        {
+            return Some((
+                i64::from(a - b'0') * 100 + i64::from(b - b'0') * 10 + i64::from(c - b'0'),
+                at + 3,
+            ));
+        }
+
         let (fraction, end) = append_digits(bytes, at, 0)?;
         let column_digits = 3 + 3 * usize::from(per_second > 1_000) + 3 * usize::from(per_second > 1_000_000);
         let ticks = match end - at {

@@ -1,7 +1,7 @@
 //! Fuzz targets for the CSV, JSON, Avro and protobuf decoders. An input's first byte selects the options.
 //!
 //! Besides not panicking, a file must decode to the same rows however its bytes arrive, and a malformed
-//! message must leave no trace in the rows of the others.
+//! message must leave no trace in the rows of the others. The fast paths must agree with the general parsers.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -10,6 +10,7 @@ use arrow::array::{ArrayRef, RecordBatch};
 use streamkeeper_formats::avro::{AvroRows, container};
 use streamkeeper_formats::codec::projected_schema;
 use streamkeeper_formats::documents::DocumentDecoder;
+use streamkeeper_formats::fast_paths::{self, FastPaths};
 use streamkeeper_formats::format::Format;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::schema::{Field, TypeKind};
@@ -65,6 +66,27 @@ impl Table {
         columns
     }
 
+    /// The rows, errors, warnings and counts of a file, and of the same bytes as messages.
+    fn decode_with_reports(&self, projection: &[usize], data: &[u8]) -> (Vec<String>, Vec<Vec<ArrayRef>>) {
+        let mut reports = Vec::new();
+        let mut batches = Vec::new();
+        // The fast paths leave the end of a file to the general parsers, and learn from its first records.
+        let file = data.repeat(3);
+        let mut decoder = self.format.decoder(&self.columns, projection);
+        decoder.start_file();
+        let decoded = decoder.decode(&file, true, file.len(), usize::MAX);
+        reports.push(format!("{decoded:?} {:?} {}", decoder.take_doubts(), decoder.take_skipped()));
+        batches.extend(decoder.finish().map(|batch| batch.columns().to_vec()));
+
+        let mut decoder = DocumentDecoder::new(&self.format, &self.columns, projection).checked();
+        for message in split_messages(data).repeat(2) {
+            let pushed = decoder.push(message);
+            reports.push(format!("{pushed:?} {:?} {}", decoder.take_doubts(), decoder.take_skipped()));
+        }
+        batches.extend(decoder.finish());
+        (reports, batches)
+    }
+
     /// Encodes decoded rows. An error is acceptable, because not every value has a representation.
     fn encode_rows(&self, projection: &[usize], columns: &[ArrayRef]) {
         // A changelog has an additional column of row kinds.
@@ -83,6 +105,17 @@ impl Table {
 fn select_table(tables: &[Table], selector: u8) -> (&Table, Vec<usize>) {
     let table = &tables[usize::from(selector & 0x7f) % tables.len()];
     (table, (0..table.columns.len()).step_by(1 + usize::from(selector >> 7)).collect())
+}
+
+/// Checks that the fast paths agree with the general parser. The input follows `header_bytes` bytes.
+fn check_fast_paths(tables: &[Table], data: &[u8], header_bytes: usize) {
+    let Some(([selector, ..], input)) = data.split_at_checked(header_bytes) else { return };
+    let (table, projection) = select_table(tables, *selector);
+    let decode = |paths| fast_paths::with(paths, || table.decode_with_reports(&projection, input));
+    let expected = decode(FastPaths::Disabled);
+    for paths in [FastPaths::All, FastPaths::Baseline] {
+        assert_eq!(decode(paths), expected, "{paths:?}");
+    }
 }
 
 /// Checks that a file decodes to the same rows at once and in chunks. The second input byte is the chunk
@@ -125,6 +158,7 @@ pub(crate) fn csv(data: &[u8]) {
             strings(&[("disable-quote-character", "true"), ("field-delimiter", "\t")]),
         ]
     });
+    check_fast_paths(&*TABLES, data, 2);
     check_file(&*TABLES, data);
 }
 
@@ -139,6 +173,7 @@ pub(crate) fn json(data: &[u8]) {
             table(&[("fail-on-missing-field", "true")]),
         ]
     });
+    check_fast_paths(&*TABLES, data, 2);
     check_file(&*TABLES, data);
 }
 
@@ -156,6 +191,7 @@ pub(crate) fn json_changelog(data: &[u8]) {
             table("ogg-json", &[]),
         ]
     });
+    check_fast_paths(&*TABLES, data, 1);
     check_messages(&*TABLES, data);
 }
 

@@ -2,16 +2,16 @@
 //!
 //! A field is quoted if its first byte is the quote character; a quote inside an unquoted field is literal. A
 //! record ends with `\n`, `\r\n` or `\r`. A record with fewer or more fields than columns is an error.
+mod canonical;
 mod decode;
 mod encode;
-mod ends;
-mod fast;
 mod header;
 mod hints;
 mod missing;
 mod notes;
 mod records;
 mod scan;
+mod separators;
 mod sums;
 mod units;
 mod values;

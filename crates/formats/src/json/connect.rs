@@ -51,7 +51,7 @@ impl ConnectType {
 #[derive(Debug, Default)]
 pub(super) struct ConnectColumnTypes {
     /// The cached schema text. The next record usually has the same one.
-    schema: Vec<u8>,
+    pub(super) schema: Vec<u8>,
     pub(super) columns: Vec<Option<ConnectType>>,
 }
 

@@ -1,5 +1,6 @@
 //! Decodes JSON lines into columns in a single pass. It builds no tree, and skips the fields that are not
-//! projected.
+//! projected. A [template](super::template) decodes runs of regular records, and the general parser all
+//! others.
 //!
 //! Invariant: a record is accepted only if it is complete, however few of its fields are projected.
 
@@ -11,9 +12,11 @@ use streamkeeper_types::schema::Field;
 use super::fast::FastPath;
 use super::layout::Layout;
 use super::parser::Parser;
+use super::template::{Matcher, Template, TemplateDecoder, after_line_end, padded_document};
 use super::{JsonOptions, advice};
 use crate::codec::{Decoder, ParseWarning, ParseWarnings, RecordError, projected_schema, shorten};
 use crate::column::Column;
+use crate::simd::with_simd;
 
 /// The position in a line at which the next record is expected.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -59,6 +62,10 @@ pub(crate) struct JsonDecoder {
     line_position: JsonLinePosition,
     parse_warnings: ParseWarnings,
     layout: Layout,
+    /// The input is documents, which have been tried against the template before they are decoded as lines.
+    reads_documents: bool,
+    /// `None` if templates are disabled.
+    regular: Option<TemplateDecoder>,
 }
 
 impl JsonDecoder {
@@ -67,10 +74,14 @@ impl JsonDecoder {
         let mut read_columns = projection.to_vec();
         read_columns.sort_unstable();
         read_columns.dedup();
+        let names: Vec<String> = read_columns.iter().map(|i| columns[*i].name.clone()).collect();
+        let builders: Vec<Column> =
+            read_columns.iter().map(|i| Column::new(&columns[*i].data_type)).collect();
         Self {
+            regular: TemplateDecoder::new(&options, Template::of_columns(&names, &builders)),
             options: JsonOptions { reads_all_columns: read_columns.len() == columns.len(), ..options },
-            names: read_columns.iter().map(|i| columns[*i].name.clone()).collect(),
-            columns: read_columns.iter().map(|i| Column::new(&columns[*i].data_type)).collect(),
+            names,
+            columns: builders,
             projection: projection.iter().filter_map(|i| read_columns.binary_search(i).ok()).collect(),
             schema: projected_schema(columns, projection),
             rows: 0,
@@ -80,7 +91,40 @@ impl JsonDecoder {
             line_position: JsonLinePosition::Start,
             parse_warnings: ParseWarnings::default(),
             layout: Layout::default(),
+            reads_documents: false,
         }
+    }
+
+    /// Appends the lines from `at` on that match the template, and returns the offset after the last one.
+    fn regular_lines(&mut self, bytes: &[u8], at: usize, stop_at: usize, max_rows: usize) -> usize {
+        let Some(regular) = &mut self.regular else { return at };
+        if !regular.backoff.should_attempt() {
+            return at;
+        }
+        let stop_at = stop_at.min(bytes.len());
+        let mut matcher = Matcher::new(bytes, &self.options, &mut self.scratch, &mut self.parse_warnings);
+        let template = &mut regular.template;
+        let columns = self.columns.as_mut_slice();
+        let (end, rows) = with_simd!(regular.instruction_set, |simd| {
+            let mut at = at;
+            let mut row = self.rows;
+            while row < max_rows && at < stop_at {
+                let end = matcher.object(simd, template, columns, at, row, 1);
+                let Some(next) = end.and_then(|end| after_line_end(bytes, end)) else { break };
+                self.skipped += std::mem::take(&mut matcher.skipped);
+                at = next;
+                row += 1;
+            }
+            (at, row)
+        });
+
+        regular.backoff.record_successes(rows - self.rows);
+        self.rows = rows;
+        if rows < max_rows && end < stop_at {
+            regular.learn_from_mismatch(&bytes[end..], &self.options, &self.parse_warnings);
+            self.take_back(rows);
+        }
+        end
     }
 
     /// Appends the rows of the line `bytes[from..to]`, up to a total of `max_rows`. Returns the number of
@@ -257,6 +301,13 @@ impl Decoder for JsonDecoder {
             {
                 break;
             }
+            if at_start && !self.reads_documents {
+                at = self.regular_lines(bytes, at, stop_at, max_rows);
+                if self.rows >= max_rows || at >= stop_at.min(bytes.len()) {
+                    break;
+                }
+            }
+
             let line_end = match self.options.multi_line {
                 true => None,
                 false => memchr::memchr(b'\n', &bytes[at..]).map(|n| at + n),
@@ -276,6 +327,29 @@ impl Decoder for JsonDecoder {
             self.line_position = JsonLinePosition::Start;
         }
         Ok(at)
+    }
+
+    fn decode_regular_document(&mut self, document: &[u8]) -> bool {
+        self.reads_documents = true;
+        let Some(regular) = &mut self.regular else { return false };
+        if self.line_position != JsonLinePosition::Start || !regular.backoff.should_attempt() {
+            return false;
+        }
+        let Some((bytes, length)) = padded_document(document, &mut self.padded) else { return false };
+        let mut matcher = Matcher::new(bytes, &self.options, &mut self.scratch, &mut self.parse_warnings);
+        let end = with_simd!(regular.instruction_set, |simd| {
+            matcher.object(simd, &mut regular.template, &mut self.columns, 0, self.rows, 1)
+        });
+
+        if end != Some(length) {
+            regular.learn_from_mismatch(bytes, &self.options, &self.parse_warnings);
+            self.take_back(self.rows);
+            return false;
+        }
+        regular.backoff.record_successes(1);
+        self.skipped += matcher.skipped;
+        self.rows += 1;
+        true
     }
 
     fn at_line_start(&self) -> bool {

@@ -14,6 +14,7 @@ use streamkeeper_types::text::number::{
 };
 use streamkeeper_types::text::time::{write_date, write_time, write_timestamp};
 
+use super::object_writer::{ObjectWriter, PaddedText};
 use super::{JsonOptions, MapNullKey};
 use crate::cells::{Column, TypedArray};
 use crate::codec::Encoder;
@@ -21,10 +22,10 @@ use crate::codec::Encoder;
 /// Encodes rows of a fixed list of columns.
 pub struct JsonEncoder {
     options: JsonOptions,
-    /// `"name":` of each column.
-    keys: Vec<Vec<u8>>,
+    keys: Vec<PaddedText>,
 }
 
+/// A field's quoted name and its colon.
 pub(super) fn key(name: &str) -> Vec<u8> {
     let mut key = Vec::new();
     write_string(name.as_bytes(), &mut key);
@@ -35,7 +36,7 @@ pub(super) fn key(name: &str) -> Vec<u8> {
 impl JsonEncoder {
     /// An encoder of rows with `columns`.
     pub fn new(options: JsonOptions, columns: &[Field]) -> Self {
-        Self { options, keys: columns.iter().map(|c| key(&c.name)).collect() }
+        Self { options, keys: PaddedText::keys(columns) }
     }
 }
 
@@ -46,14 +47,9 @@ impl Encoder for JsonEncoder {
         out: &mut Vec<u8>,
         ends: &mut Vec<usize>,
     ) -> OperatorResult<()> {
-        let columns = batch
-            .columns()
-            .iter()
-            .take(self.keys.len())
-            .map(|array| Column::new(array.as_ref()))
-            .collect::<OperatorResult<Vec<_>>>()?;
+        let mut writer = ObjectWriter::new(&self.options, &self.keys, batch)?;
         for row in 0..batch.num_rows() {
-            write_object(&self.options, columns.iter().zip(&self.keys), row, out)?;
+            writer.write(row, out)?;
             ends.push(out.len());
             out.push(b'\n');
         }
@@ -61,26 +57,16 @@ impl Encoder for JsonEncoder {
     }
 }
 
-pub(super) fn write_object<'a>(
+/// Appends a nested row as an object.
+fn write_members<'a>(
     options: &JsonOptions,
-    fields: impl Iterator<Item = (&'a Column<'a>, &'a Vec<u8>)>,
-    row: usize,
-    out: &mut Vec<u8>,
-) -> OperatorResult<()> {
-    write_members(options, fields, |key, out| out.extend_from_slice(key), row, out)
-}
-
-/// Appends an object. `write_key` appends a member's name and colon.
-fn write_members<'a, K>(
-    options: &JsonOptions,
-    fields: impl Iterator<Item = (&'a Column<'a>, K)>,
-    write_key: impl Fn(K, &mut Vec<u8>),
+    fields: impl Iterator<Item = (&'a Column<'a>, &'a FieldRef)>,
     row: usize,
     out: &mut Vec<u8>,
 ) -> OperatorResult<()> {
     out.push(b'{');
     let mut first = true;
-    for (column, key) in fields {
+    for (column, field) in fields {
         let null = column.is_null(row);
         if null && options.ignore_null_fields {
             continue;
@@ -88,7 +74,8 @@ fn write_members<'a, K>(
         if !std::mem::take(&mut first) {
             out.push(b',');
         }
-        write_key(key, out);
+        write_string(field.name().as_bytes(), out);
+        out.push(b':');
         if null {
             out.extend_from_slice(b"null");
         } else {
@@ -128,7 +115,7 @@ fn write_number(out: &mut Vec<u8>, finite: bool, write: impl FnOnce(&mut Vec<u8>
     if finite { write(out) } else { quoted(out, write) }
 }
 
-fn write_value(
+pub(super) fn write_value(
     options: &JsonOptions,
     cells: &TypedArray<'_>,
     row: usize,
@@ -202,11 +189,7 @@ fn write_value(
             out.push(b'}');
         }
         TypedArray::Row(array, fields) => {
-            let write_key = |field: &FieldRef, out: &mut Vec<u8>| {
-                write_string(field.name().as_bytes(), out);
-                out.push(b':');
-            };
-            write_members(options, fields.iter().zip(array.fields()), write_key, row, out)?;
+            write_members(options, fields.iter().zip(array.fields()), row, out)?;
         }
         TypedArray::Null => out.extend_from_slice(b"null"),
     }
@@ -252,7 +235,7 @@ pub fn write_string(mut text: &[u8], out: &mut Vec<u8>) {
 }
 
 /// The length of the prefix that needs no escaping.
-fn plain_length(text: &[u8]) -> usize {
+pub(super) fn plain_length(text: &[u8]) -> usize {
     let escaped = |byte: &u8| (*byte < b' ') | (*byte == b'"') | (*byte == b'\\');
     // A whole chunk is tested at once.
     let is_plain = |chunk: &[u8; 16]| !chunk.iter().fold(false, |found, byte| found | escaped(byte));

@@ -1,4 +1,5 @@
-//! The JSON fast path: reads fields in their predicted order, and values in their canonical form.
+//! Accelerates the general JSON parser: reads fields in their predicted order, and values in their canonical
+//! form. It serves what no [template](super::template) describes, such as arrays, maps and reordered fields.
 //!
 //! Invariant: it does exactly what the general parser would. At anything else it stops without a change, and
 //! the general parser takes that one step. It never reports an error.
@@ -6,9 +7,9 @@
 use super::JsonOptions;
 use super::layout::{Layout, SlotId};
 use crate::column::{Column, Fixed};
+use crate::fast_paths;
 use crate::scalars::{self, TimestampSyntax};
 use crate::simd::{self, BLOCK_BYTES};
-use streamkeeper_types::text::time::TimestampFormat;
 
 /// The nesting up to which [`FastPath::skip`] follows a value.
 pub(super) const MAX_SKIPPED_DEPTH: usize = u64::BITS as usize;
@@ -18,7 +19,7 @@ const MAX_PADDED_LINE_BYTES: usize = 64 << 10;
 /// A line, as the fast path reads it.
 #[derive(Clone, Copy)]
 pub(super) struct FastPath<'a> {
-    /// The line, then either nothing, or zeros, or a line feed and anything. Reads may reach beyond the line,
+    /// The line, then either nothing, or zeros, or a line end and anything. Reads may reach beyond the line,
     /// but only a string could continue there.
     bytes: &'a [u8],
     line_end: usize,
@@ -66,24 +67,22 @@ impl<'a> FastPath<'a> {
         line_end: usize,
         padded: &'a mut Vec<u8>,
     ) -> Self {
-        #[cfg(test)]
-        if crate::differential::is_fast_path_disabled() {
-            return Self::DISABLED;
-        }
         if bytes.len() - line_end < BLOCK_BYTES && line_end <= MAX_PADDED_LINE_BYTES {
             padded.clear();
             padded.extend_from_slice(&bytes[..line_end]);
             padded.extend_from_slice(&[0; BLOCK_BYTES]);
             bytes = padded;
         }
-        let separators = match options.timestamps {
-            _ if options.accepts_any_time_notation => *b" T",
-            TimestampFormat::Sql if options.accepts_iso_times => *b" T",
-            TimestampFormat::Sql => *b"  ",
-            TimestampFormat::Iso8601 => *b"TT",
-        };
-        let timestamps = TimestampSyntax { separators, may_truncate: options.cuts_times || !options.exact };
-        Self { bytes, line_end, timestamps, may_round: !options.exact }
+        Self::unpadded(options, bytes, line_end)
+    }
+
+    /// Like [`FastPath::new`], but leaves the last values of the bytes to the general parser.
+    #[inline]
+    pub(super) fn unpadded(options: &JsonOptions, bytes: &'a [u8], line_end: usize) -> Self {
+        if !fast_paths::are_enabled() {
+            return Self::DISABLED;
+        }
+        Self { bytes, line_end, timestamps: options.timestamp_syntax(), may_round: !options.exact }
     }
 
     /// Reads fields from the name at `at` on, as row `row` of their columns. It skips the fields of columns

@@ -5,11 +5,11 @@
 
 use foldhash::HashMap;
 
-use crate::simd::{self, BLOCK_BYTES, Block};
+use crate::simd::{self, BLOCK_BYTES, Baseline, Block, Simd};
 
 /// Maximum number of fields that one object type remembers. The next constant limits the length of their names.
 const MAX_SLOTS: usize = 1024;
-const MAX_PREFIX_BYTES: usize = 128;
+pub(super) const MAX_PREFIX_BYTES: usize = 128;
 
 /// The position of a [`Slot`] in its [`Layout`].
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -30,13 +30,35 @@ pub(super) struct Layout {
     nested: Vec<Layout>,
 }
 
-/// A field, identified by its *prefix*: its name and colon, with all white space before the value.
-pub(super) struct Slot {
-    /// The first block of the prefix, and the bits of the bytes that belong to it.
+/// The constant text before a value, prepared for comparison.
+pub(super) struct Prefix {
+    /// The first block of the text, and the bits of the bytes that belong to it.
     head: Block,
     head_mask: u32,
     tail: Box<[u8]>,
-    len: usize,
+    pub(super) len: usize,
+}
+
+impl Prefix {
+    pub(super) fn new(text: &[u8]) -> Self {
+        let (start, tail) = text.split_at(text.len().min(BLOCK_BYTES));
+        let mut head = [0; BLOCK_BYTES];
+        head[..start.len()].copy_from_slice(start);
+        let head_mask = ((1u64 << start.len()) - 1) as u32;
+        Self { head, head_mask, tail: tail.into(), len: text.len() }
+    }
+
+    /// Whether the text is at the offset `at`, where `block` starts.
+    #[inline(always)]
+    pub(super) fn is_at(&self, simd: impl Simd, block: &Block, bytes: &[u8], at: usize) -> bool {
+        !simd.equal(block, &self.head) & self.head_mask == 0
+            && (self.len <= BLOCK_BYTES || bytes[at + BLOCK_BYTES..].starts_with(&self.tail))
+    }
+}
+
+/// A field, identified by its prefix: its name and colon, with all white space before the value.
+pub(super) struct Slot {
+    prefix: Prefix,
     column: Option<usize>,
     /// The fields that followed this one, the most recent first.
     successors: [SlotId; 2],
@@ -44,17 +66,13 @@ pub(super) struct Slot {
 
 impl Slot {
     fn new(prefix: &[u8], column: Option<usize>) -> Self {
-        let (start, tail) = prefix.split_at(prefix.len().min(BLOCK_BYTES));
-        let mut head = [0; BLOCK_BYTES];
-        head[..start.len()].copy_from_slice(start);
-        let head_mask = ((1u64 << start.len()) - 1) as u32;
-        Self { head, head_mask, tail: tail.into(), len: prefix.len(), column, successors: [SlotId::START; 2] }
+        Self { prefix: Prefix::new(prefix), column, successors: [SlotId::START; 2] }
     }
 
     /// The length of the prefix.
     #[inline(always)]
     pub(super) fn len(&self) -> usize {
-        self.len
+        self.prefix.len
     }
 
     /// The field's column; `None` if it is not read.
@@ -82,9 +100,7 @@ impl Layout {
         let block = simd::block(bytes, at)?;
         for id in self.slots.get(usize::from(previous.0)).map_or(self.first, |slot| slot.successors) {
             let slot = self.slots.get(usize::from(id.0))?;
-            if !simd::equal(block, &slot.head) & slot.head_mask == 0
-                && (slot.tail.is_empty() || bytes[at + BLOCK_BYTES..].starts_with(&slot.tail))
-            {
+            if slot.prefix.is_at(Baseline, block, bytes, at) {
                 return Some((id, slot));
             }
         }

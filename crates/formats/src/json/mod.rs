@@ -9,9 +9,11 @@ mod decode;
 mod encode;
 mod fast;
 mod layout;
+mod object_writer;
 mod origin;
 mod parser;
 mod shape;
+mod template;
 mod values;
 
 use streamkeeper_types::ConnectorError;
@@ -20,6 +22,7 @@ use streamkeeper_types::text::time::TimestampFormat;
 
 use crate::declared::{OptionSpec, choice, flag, text};
 use crate::options::Options;
+use crate::scalars::TimestampSyntax;
 pub(crate) use changes::{
     CANAL_OPTIONS, ChangeDecoder, ChangeEncoder, ChangeOptions, DEBEZIUM_OPTIONS, NAMES as CHANGE_LOGS,
 };
@@ -151,6 +154,24 @@ impl JsonOptions {
             accepts_iso_times: false,
             name: format!("{}{format}", options.prefix()),
         })
+    }
+
+    /// The timestamps that the fast paths may parse.
+    #[inline]
+    fn timestamp_syntax(&self) -> TimestampSyntax {
+        let separators = match self.timestamps {
+            _ if self.accepts_any_time_notation => *b" T",
+            TimestampFormat::Sql if self.accepts_iso_times => *b" T",
+            TimestampFormat::Sql => *b"  ",
+            TimestampFormat::Iso8601 => *b"TT",
+        };
+        TimestampSyntax { separators, may_truncate: self.cuts_times || !self.exact }
+    }
+
+    /// Whether a field without a column causes a warning, in an object at this depth. A record has depth 1.
+    #[inline]
+    fn reports_unknown_fields(&self, depth: usize) -> bool {
+        self.exact && (depth > 1 || self.reads_all_columns)
     }
 }
 

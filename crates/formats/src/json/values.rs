@@ -1,5 +1,5 @@
 //! Parses a JSON object or value into columns, with Flink's conversions. This is the general parser: it takes
-//! over wherever the [fast path](super::fast) stops.
+//! over wherever a [template](super::template) or the [prediction of fields](super::fast) stops.
 
 use std::collections::HashMap;
 
@@ -28,7 +28,7 @@ impl Parser<'_> {
     ) -> Result<(), String> {
         let mut more = self.open(b'{', depth)?;
         let mut cursor = ObjectCursor { previous: SlotId::START, missing: columns.len() };
-        let reports_unknown = self.options.exact && (depth > 1 || self.options.reads_all_columns);
+        let reports_unknown = self.options.reports_unknown_fields(depth);
         let mut may_skip_rest = depth == 1 && !reports_unknown;
         // Fields mostly come in the order of the columns.
         let mut next = 0;

@@ -3,6 +3,8 @@
 //!
 //! Invariant: the rows of a record are decoded atomically and in order; an update's before image comes first.
 
+mod envelope;
+
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, AsArray, Int8Array, RecordBatch, RecordBatchOptions};
@@ -15,16 +17,19 @@ use streamkeeper_types::schema::Field;
 
 use super::JsonOptions;
 use super::connect::{ConnectColumnTypes, ConnectType};
-use super::encode::{key, write_object};
 use super::fast::{FastPath, ObjectCursor, Stop};
 use super::layout::{Layout, SlotId};
+use super::object_writer::{ObjectWriter, PaddedText};
 use super::origin::{ChangelogMetadataColumn, keys};
 use super::parser::Parser;
-use crate::cells;
+use super::template::{TemplateDecoder, after_line_end, padded_document};
 use crate::codec::{Decoder, Encoder, ParseWarning, ParseWarnings, RecordError, projected_schema};
 use crate::column::Column;
 use crate::declared::{OptionSpec, flag, text};
 use crate::options::Options;
+
+/// The nesting depth that is assumed for a before or after image. A record has depth 1.
+pub(super) const IMAGE_DEPTH: usize = 3;
 
 /// The tool that produced the changelog.
 #[derive(Debug, Clone)]
@@ -126,23 +131,23 @@ enum Change {
 }
 
 impl Change {
-    fn from_name(dialect: &Dialect, name: &str) -> Option<Self> {
+    fn from_name(dialect: &Dialect, name: &[u8]) -> Option<Self> {
         Some(match (dialect, name) {
-            (Dialect::Debezium { .. }, "c" | "r")
-            | (Dialect::Canal { .. }, "INSERT")
-            | (Dialect::Maxwell, "insert" | "bootstrap-insert")
-            | (Dialect::Ogg, "I") => Self::Insert,
-            (Dialect::Debezium { .. }, "u")
-            | (Dialect::Canal { .. }, "UPDATE")
-            | (Dialect::Maxwell, "update")
-            | (Dialect::Ogg, "U") => Self::Update,
-            (Dialect::Debezium { .. }, "d")
-            | (Dialect::Canal { .. }, "DELETE")
-            | (Dialect::Maxwell, "delete")
-            | (Dialect::Ogg, "D") => Self::Delete,
-            (Dialect::Canal { .. }, "CREATE")
-            | (Dialect::Maxwell, "bootstrap-start" | "bootstrap-complete")
-            | (Dialect::Ogg, "T") => Self::Nothing,
+            (Dialect::Debezium { .. }, b"c" | b"r")
+            | (Dialect::Canal { .. }, b"INSERT")
+            | (Dialect::Maxwell, b"insert" | b"bootstrap-insert")
+            | (Dialect::Ogg, b"I") => Self::Insert,
+            (Dialect::Debezium { .. }, b"u")
+            | (Dialect::Canal { .. }, b"UPDATE")
+            | (Dialect::Maxwell, b"update")
+            | (Dialect::Ogg, b"U") => Self::Update,
+            (Dialect::Debezium { .. }, b"d")
+            | (Dialect::Canal { .. }, b"DELETE")
+            | (Dialect::Maxwell, b"delete")
+            | (Dialect::Ogg, b"D") => Self::Delete,
+            (Dialect::Canal { .. }, b"CREATE")
+            | (Dialect::Maxwell, b"bootstrap-start" | b"bootstrap-complete")
+            | (Dialect::Ogg, b"T") => Self::Nothing,
             _ => return None,
         })
     }
@@ -181,6 +186,10 @@ pub(crate) struct ChangeDecoder {
     scratch: Vec<u8>,
     padded: Vec<u8>,
     layout: Layout,
+    /// The input is documents, which have been tried against the template before they are decoded as lines.
+    reads_documents: bool,
+    /// `None` if templates are disabled.
+    regular: Option<TemplateDecoder>,
     parse_warnings: ParseWarnings,
 }
 
@@ -205,8 +214,11 @@ impl ChangeDecoder {
             _ => vec![None; rows],
         };
 
+        let names: Vec<String> = read_columns[..rows].iter().map(|i| columns[*i].name.clone()).collect();
         Self {
-            names: read_columns[..rows].iter().map(|i| columns[*i].name.clone()).collect(),
+            regular: envelope::template(&options, &names, &values),
+            reads_documents: false,
+            names,
             columns: values,
             metadata_offsets: vec![None; origins.len()],
             origins,
@@ -347,7 +359,7 @@ impl Parser<'_> {
                 (Some(2), Some(b'"')) => {
                     let text = self.string()?;
                     let text = String::from_utf8_lossy(self.text(&text));
-                    let known = Change::from_name(&options.dialect, &text);
+                    let known = Change::from_name(&options.dialect, text.as_bytes());
                     record.change = Some(known.ok_or_else(|| format!("unknown `{change}` value '{text}'"))?);
                 }
                 (Some(index @ (4 | 5)), Some(b'"')) => {
@@ -406,7 +418,7 @@ impl Parser<'_> {
     ) -> Result<(), String> {
         for at in objects.into_iter().flatten() {
             self.at = at;
-            let mut more = self.open(b'{', 3)?;
+            let mut more = self.open(b'{', IMAGE_DEPTH)?;
             // Columns are not counted, since every field is read.
             let mut cursor = ObjectCursor { previous: SlotId::START, missing: usize::MAX };
             while more {
@@ -454,6 +466,13 @@ impl Decoder for ChangeDecoder {
     ) -> Result<usize, RecordError> {
         let mut at = 0;
         while self.kinds.len() < max_rows && at < stop_at && at < bytes.len() {
+            if !self.reads_documents
+                && let Some(next) = self.regular_record((bytes, at), |end| after_line_end(bytes, end))
+            {
+                at = next;
+                continue;
+            }
+
             let end = match memchr::memchr(b'\n', &bytes[at..]) {
                 Some(length) => at + length,
                 None if eof => bytes.len(),
@@ -475,6 +494,19 @@ impl Decoder for ChangeDecoder {
             at = (end + 1).min(bytes.len());
         }
         Ok(at)
+    }
+
+    fn decode_regular_document(&mut self, document: &[u8]) -> bool {
+        self.reads_documents = true;
+        if self.regular.is_none() {
+            return false;
+        }
+        let mut padded = std::mem::take(&mut self.padded);
+        let end = padded_document(document, &mut padded).and_then(|(bytes, length)| {
+            self.regular_record((bytes, 0), |end| (end == length).then_some(end))
+        });
+        self.padded = padded;
+        end.is_some()
     }
 
     fn rows(&self) -> usize {
@@ -515,12 +547,12 @@ impl Decoder for ChangeDecoder {
 /// Encodes changes as Flink does: an update is a deletion and an insertion.
 pub(crate) struct ChangeEncoder {
     options: ChangeOptions,
-    keys: Vec<Vec<u8>>,
+    keys: Vec<PaddedText>,
 }
 
 impl ChangeEncoder {
     pub(crate) fn new(options: ChangeOptions, columns: &[Field]) -> Self {
-        Self { options, keys: columns.iter().map(|column| key(&column.name)).collect() }
+        Self { options, keys: PaddedText::keys(columns) }
     }
 }
 
@@ -532,9 +564,7 @@ impl Encoder for ChangeEncoder {
         ends: &mut Vec<usize>,
     ) -> OperatorResult<()> {
         let kinds = batch.column_by_name(ROW_KIND_COLUMN).map(|kinds| kinds.as_primitive::<Int8Type>());
-        let columns = batch.columns().iter().take(self.keys.len());
-        let columns =
-            columns.map(|array| cells::Column::new(array.as_ref())).collect::<OperatorResult<Vec<_>>>()?;
+        let mut writer = ObjectWriter::new(&self.options.json, &self.keys, batch)?;
         for row in 0..batch.num_rows() {
             let is_addition = kinds.is_none_or(|kinds| matches!(kinds.value(row), 0 | 2));
             let (before, after): (&str, &str) = match (&self.options.dialect, is_addition) {
@@ -548,7 +578,7 @@ impl Encoder for ChangeEncoder {
                 (Dialect::Maxwell, false) => (r#"{"data":"#, r#","type":"delete"}"#),
             };
             out.extend_from_slice(before.as_bytes());
-            write_object(&self.options.json, columns.iter().zip(&self.keys), row, out)?;
+            writer.write(row, out)?;
             out.extend_from_slice(after.as_bytes());
             ends.push(out.len());
             out.push(b'\n');

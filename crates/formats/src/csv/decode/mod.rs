@@ -1,7 +1,9 @@
-//! Decodes CSV into columns in a single pass.
+//! Decodes CSV into columns.
 //!
-//! The [fast path](super::fast) parses values in their usual form. Anything else (escapes, null literals,
-//! whitespace around numbers) takes the slow path for that field only.
+//! The [fast path](runs) decodes runs of regular records, one column at a time. The general parser in this
+//! file decodes all other records, one field at a time, and reports all errors and warnings.
+
+mod runs;
 
 use arrow::array::{ArrayRef, RecordBatch, RecordBatchOptions};
 use arrow::datatypes::SchemaRef;
@@ -9,7 +11,8 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_text::Charset;
 use streamkeeper_types::schema::{DataType, Field};
 
-use super::fast::CsvFastPath;
+use self::runs::Runs;
+use super::canonical::CanonicalParser;
 use super::hints::{self, advice, is_header, null_hint};
 use super::notes::{Coverage, TAIL_BYTES, footer, is_blank};
 use super::scan::{Scan, scan_field};
@@ -32,7 +35,8 @@ pub struct CsvDecoder {
     skipped: u64,
     /// The current field's value, without quotes and escapes.
     scratch: Vec<u8>,
-    fast: CsvFastPath,
+    canonical: CanonicalParser,
+    runs: Runs,
     /// A buffer for a localized number in its normalized form.
     normalized: Vec<u8>,
     /// The last record decoded ended with `\n`.
@@ -89,7 +93,8 @@ impl CsvDecoder {
                 .collect(),
             projection: projection.to_vec(),
             schema: projected_schema(columns, projection),
-            fast: CsvFastPath::new(&options),
+            canonical: CanonicalParser::new(&options),
+            runs: Runs::new(&options),
             options,
             rows: 0,
             skipped: 0,
@@ -199,11 +204,7 @@ impl CsvDecoder {
         let count = self.width;
         let mut index = 0;
         while index < count {
-            let columns = &mut self.columns[index..count];
-            let null_literal = self.options.null_literal.as_deref();
-            let (before, begin, fast) = self.fast.fields(columns, bytes, at, null_literal);
-            (index, at) = (index + before, begin);
-            let end = match fast {
+            let end = match self.plain_field(bytes, at, index, eof) {
                 Some(end) => end,
                 None => match self.field(bytes, start, at, index, eof)? {
                     Scan::Field(end) => end,
@@ -436,6 +437,7 @@ impl CsvDecoder {
             .map_err(|(end, reason)| error(end, format!("column `{name}`: {reason}")))?;
         let Scan::Field(end) = scan else { return Ok(Scan::Incomplete) };
         let Some(column) = &mut columns[index] else { return Ok(scan) };
+        let row = column.len();
         let mut value = if unescaped { scratch.as_slice() } else { &bytes[at..end] };
         if options.trims {
             value = value.trim_ascii();
@@ -478,7 +480,7 @@ impl CsvDecoder {
             parse_warnings
                 .add(ParseWarning::Ignored, start, end, || format!("{}; it becomes NULL", reason()));
             self.skipped += 1;
-            column.truncate(self.rows);
+            column.truncate(row);
             column.push_null();
         }
         Ok(scan)
@@ -494,13 +496,13 @@ impl Decoder for CsvDecoder {
         max_rows: usize,
     ) -> Result<usize, RecordError> {
         let mut at = 0;
-        self.fast.restart();
         if self.file == CsvFilePosition::Start {
             let Some(first) = self.first_line(bytes, eof)? else { return Ok(0) };
             at = first;
         }
-        while self.rows < max_rows && at < bytes.len() {
-            if at >= stop_at && self.at_line_start {
+        loop {
+            at = self.decode_runs((bytes, at), eof, stop_at, max_rows);
+            if self.rows >= max_rows || at >= bytes.len() || at >= stop_at && self.at_line_start {
                 break;
             }
             let was_at_line_start = self.at_line_start;

@@ -1,0 +1,109 @@
+//! Controls when the decoders of CSV and JSON use their fast paths.
+//!
+//! A fast path accepts only regular records, and leaves all others to the general parser. `Backoff` limits
+//! the cost of failed attempts. Tests and fuzz targets use [`with`] to compare the paths.
+//!
+//! Invariant: the choice of a path changes no row, error, warning or count.
+
+use std::cell::Cell;
+
+/// The fast paths that decoders may use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FastPaths {
+    /// All, with the best instruction set of the processor.
+    All,
+    /// All, with the instructions that every processor of the build's target has.
+    Baseline,
+    /// None: the general parsers decode everything.
+    Disabled,
+}
+
+thread_local! {
+    static CURRENT: Cell<FastPaths> = const { Cell::new(FastPaths::All) };
+}
+
+/// Runs `decode`, which must both create and use its decoders, with these fast paths.
+pub fn with<T>(paths: FastPaths, decode: impl FnOnce() -> T) -> T {
+    let previous = CURRENT.replace(paths);
+    let result = decode();
+    CURRENT.set(previous);
+    result
+}
+
+#[inline]
+pub(crate) fn current() -> FastPaths {
+    CURRENT.get()
+}
+
+#[inline]
+pub(crate) fn are_enabled() -> bool {
+    current() != FastPaths::Disabled
+}
+
+/// Pauses a fast path whose failed attempts cost more than its successes save.
+pub(crate) struct Backoff {
+    /// The number of decoded records that make up for one failure.
+    failure_cost: usize,
+    /// The cost of the failures that successes have not made up for.
+    debt: usize,
+    /// The number of records that the general parser decodes before the next attempt.
+    pause: usize,
+}
+
+impl Backoff {
+    /// The number of consecutive failures that cause no pause, which lets a fast path learn its input.
+    const FREE_FAILURES: usize = 16;
+    /// Maximum length of a pause, in multiples of a failure's cost.
+    const MAX_PAUSE: usize = 64;
+
+    pub(crate) fn new(failure_cost: usize) -> Self {
+        Self { failure_cost, debt: 0, pause: 0 }
+    }
+
+    /// Whether to attempt the fast path for the next record.
+    #[inline]
+    pub(crate) fn should_attempt(&mut self) -> bool {
+        let is_due = self.pause == 0;
+        self.pause = self.pause.saturating_sub(1);
+        is_due
+    }
+
+    #[inline]
+    pub(crate) fn record_successes(&mut self, record_count: usize) {
+        #[cfg(test)]
+        crate::differential::count_regular_records(record_count);
+        self.debt = self.debt.saturating_sub(record_count);
+    }
+
+    pub(crate) fn record_failure(&mut self) {
+        let max_debt = (Self::FREE_FAILURES + Self::MAX_PAUSE) * self.failure_cost;
+        self.debt = max_debt.min(self.debt + self.failure_cost);
+        self.pause = self.debt.saturating_sub(Self::FREE_FAILURES * self.failure_cost);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn attempts(backoff: &mut Backoff, fails: impl Fn(usize) -> bool) -> usize {
+        let mut count = 0;
+        for record in 0..100_000 {
+            if !backoff.should_attempt() {
+                continue;
+            }
+            count += 1;
+            if fails(record) { backoff.record_failure() } else { backoff.record_successes(1) }
+        }
+        count
+    }
+
+    #[test]
+    fn attempts_become_rare_while_they_fail_and_resume_afterwards() {
+        let mut backoff = Backoff::new(16);
+        assert!(attempts(&mut backoff, |_| true) < 200);
+        let rarely_fails = |record: usize| record.is_multiple_of(100);
+        attempts(&mut backoff, rarely_fails);
+        assert_eq!(attempts(&mut backoff, rarely_fails), 100_000);
+    }
+}

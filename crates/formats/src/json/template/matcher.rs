@@ -1,0 +1,341 @@
+//! Matches JSON objects against a [`Template`], and appends their values to columns.
+//!
+//! It parses canonical scalars itself, and passes every other value to the general parser. If that causes an
+//! error or a new warning, the record does not match, so that the general parser reports it in its context.
+//!
+//! Invariant: a match appends exactly what the general parser would, and contains no line end. After a
+//! mismatch, the caller must truncate the columns.
+
+use super::{Step, Template, after_object};
+use crate::codec::ParseWarnings;
+use crate::column::{Bytes, Column, Fixed};
+use crate::json::JsonOptions;
+use crate::json::changes::IMAGE_DEPTH;
+use crate::json::connect::ConnectType;
+use crate::json::fast::FastPath;
+use crate::json::parser::Parser;
+use crate::scalars::{self, TimestampSyntax};
+use crate::simd::{self, BLOCK_BYTES, Baseline, Simd};
+
+/// Matches the records of one buffer, from front to back.
+pub(in crate::json) struct Matcher<'a> {
+    pub(in crate::json) bytes: &'a [u8],
+    /// The logical types of the columns in the images of a changelog.
+    pub(in crate::json) connect_types: &'a [Option<ConnectType>],
+    /// The number of malformed fields that became NULL.
+    pub(in crate::json) skipped: u64,
+    options: &'a JsonOptions,
+    timestamps: TimestampSyntax,
+    scratch: &'a mut Vec<u8>,
+    parse_warnings: &'a mut ParseWarnings,
+    /// The end of the last line that the general parser was needed for.
+    line_end: usize,
+}
+
+impl<'a> Matcher<'a> {
+    #[inline]
+    pub(in crate::json) fn new(
+        bytes: &'a [u8],
+        options: &'a JsonOptions,
+        scratch: &'a mut Vec<u8>,
+        parse_warnings: &'a mut ParseWarnings,
+    ) -> Self {
+        let timestamps = options.timestamp_syntax();
+        Self {
+            bytes,
+            connect_types: &[],
+            skipped: 0,
+            options,
+            timestamps,
+            scratch,
+            parse_warnings,
+            line_end: 0,
+        }
+    }
+
+    /// Appends the object at `start` as row `row` of the columns, and returns the offset after it.
+    #[inline(always)]
+    pub(in crate::json) fn object(
+        &mut self,
+        simd: impl Simd,
+        template: &mut Template,
+        columns: &mut [Column],
+        start: usize,
+        row: usize,
+        depth: usize,
+    ) -> Option<usize> {
+        let bytes = self.bytes;
+        let mut at = start;
+        // Like the general parser, try to skip the rest only once, and only if every column has a value.
+        let mut may_skip_rest = true;
+        for step in &mut template.steps {
+            match (step.find_value(simd, bytes, start, at), columns.get_mut(step.column)) {
+                (Some(value), Some(column)) => at = self.value(simd, step, column, value, row, depth)?,
+                (Some(value), None) => {
+                    if step.may_skip_rest
+                        && std::mem::take(&mut may_skip_rest)
+                        && let Some(end) = flat_record_end(simd, bytes, at + 1)
+                    {
+                        return Some(end);
+                    }
+                    at = self.skip(simd, step, value, depth)?;
+                }
+                (None, Some(_)) if self.options.fail_on_missing_field => return None,
+                (None, Some(column)) => {
+                    column.push_null();
+                    may_skip_rest = false;
+                }
+                (None, None) => {}
+            }
+        }
+        after_object(bytes, start, at)
+    }
+
+    /// Like [`Matcher::object`], as a separate function, which recursion needs.
+    #[inline(never)]
+    pub(in crate::json) fn nested_object(
+        &mut self,
+        simd: impl Simd,
+        template: &mut Template,
+        columns: &mut [Column],
+        start: usize,
+        row: usize,
+        depth: usize,
+    ) -> Option<usize> {
+        simd.run(
+            #[inline(always)]
+            move || self.object(simd, template, columns, start, row, depth),
+        )
+    }
+
+    /// Appends the value at `at` of an object at `depth`, and returns the offset after it.
+    #[inline(always)]
+    fn value(
+        &mut self,
+        simd: impl Simd,
+        step: &mut Step,
+        column: &mut Column,
+        at: usize,
+        row: usize,
+        depth: usize,
+    ) -> Option<usize> {
+        let bytes = self.bytes;
+        let first = *bytes.get(at)?;
+        let end = match column {
+            Column::Text(c) if first == b'"' => push_string(simd, c, bytes, at + 1),
+            Column::BigInt(c) => push_integer(simd, c, bytes, at),
+            Column::Int(c) => push_integer(simd, c, bytes, at),
+            Column::SmallInt(c) => push_integer(simd, c, bytes, at),
+            Column::TinyInt(c) => push_integer(simd, c, bytes, at),
+            Column::Double(c) => push_unquoted(c, bytes, scalars::double(bytes, at, !self.options.exact)),
+            Column::Decimal { values, precision, scale } => {
+                push_unquoted(values, bytes, scalars::decimal(bytes, at, *precision, *scale))
+            }
+            Column::Boolean(c) => push_unquoted(c, bytes, scalars::boolean(bytes, at)),
+            Column::Date(c) if first == b'"' => push_quoted(c, bytes, scalars::date(bytes, at + 1)),
+            Column::Timestamp { values, per_second, zoned } if first == b'"' => {
+                let parsed =
+                    self.timestamps.parse_next(&mut step.latest_minute, (bytes, at + 1), *per_second, *zoned);
+                push_quoted(values, bytes, parsed)
+            }
+            Column::Row { fields, .. } if first == b'{' => {
+                let end = self.nested_object(simd, step.object.as_mut()?, fields, at, row, depth + 1)?;
+                column.close_row();
+                Some(end)
+            }
+            _ => None,
+        };
+
+        if end.is_some() {
+            return end;
+        }
+        if bytes[at..].starts_with(b"null") {
+            column.push_null();
+            return Some(at + 4);
+        }
+        self.general_value(step, Some(column), at, row, depth)
+    }
+
+    /// Validates the value at `at` of an object at `depth`, and returns the offset after it.
+    #[inline(always)]
+    pub(in crate::json) fn skip(
+        &mut self,
+        simd: impl Simd,
+        step: &mut Step,
+        at: usize,
+        depth: usize,
+    ) -> Option<usize> {
+        let bytes = self.bytes;
+        let end = match *bytes.get(at)? {
+            b'"' => {
+                let end = string_stop(simd, bytes, at + 1)?;
+                if bytes[end] == b'"' {
+                    return Some(end + 1);
+                }
+                None
+            }
+            b'{' => match &mut step.object {
+                Some(object) if !object.is_sparse => {
+                    return self.nested_object(simd, object, &mut [], at, 0, depth + 1);
+                }
+                _ => None,
+            },
+            b'n' => bytes[at..].starts_with(b"null").then_some(at + 4),
+            b't' | b'f' => scalars::boolean(bytes, at).map(|(_, end)| end),
+            _ => scalars::number_end(bytes, at),
+        };
+        match end {
+            Some(end) if ends_value(bytes, end) => Some(end),
+            _ => self.general_value(step, None, at, 0, depth),
+        }
+    }
+
+    /// Appends or skips a value with the general parser.
+    #[inline(never)]
+    fn general_value(
+        &mut self,
+        step: &mut Step,
+        column: Option<&mut Column>,
+        at: usize,
+        row: usize,
+        depth: usize,
+    ) -> Option<usize> {
+        if at >= self.line_end {
+            self.line_end = at + memchr::memchr2(b'\n', b'\r', &self.bytes[at..])?;
+        }
+        let warning_count = self.parse_warnings.new.len();
+        let mut parser = Parser {
+            bytes: &self.bytes[..self.line_end],
+            fast: FastPath::unpadded(self.options, self.bytes, self.line_end),
+            at,
+            options: self.options,
+            scratch: self.scratch,
+            skipped: &mut self.skipped,
+            is_line_complete: true,
+            is_truncated: false,
+            parse_warnings: self.parse_warnings,
+            line: 0,
+        };
+
+        // White space may precede the value.
+        parser.peek();
+        // The column's name would appear only in messages, which are discarded.
+        let parsed = match (column, self.connect_types.get(step.column)) {
+            (None, _) => parser.skip(depth + 1),
+            (Some(column), Some(Some(form))) if depth == IMAGE_DEPTH => {
+                parser.logical_field(column, "", row, *form)
+            }
+            (Some(column), _) => parser.field_with(column, "", Some(&mut step.layout), row, depth + 1),
+        };
+        let end = parser.at;
+        let has_warned = self.parse_warnings.discard_after(warning_count);
+        (parsed.is_ok() && !has_warned).then_some(end)
+    }
+}
+
+#[inline(always)]
+fn ends_value(bytes: &[u8], at: usize) -> bool {
+    matches!(bytes.get(at), Some(b',' | b'}'))
+}
+
+/// Appends a parsed value if it is complete, and returns the offset after it.
+#[inline(always)]
+fn push_unquoted<T>(column: &mut Fixed<T>, bytes: &[u8], parsed: Option<(T, usize)>) -> Option<usize> {
+    let (value, end) = parsed?;
+    if !ends_value(bytes, end) {
+        return None;
+    }
+    column.values.push(value);
+    Some(end)
+}
+
+/// Appends a parsed value if its closing quote follows, and returns the offset after the quote.
+#[inline(always)]
+fn push_quoted<T>(column: &mut Fixed<T>, bytes: &[u8], parsed: Option<(T, usize)>) -> Option<usize> {
+    let (value, end) = parsed?;
+    if bytes.get(end) != Some(&b'"') {
+        return None;
+    }
+    column.values.push(value);
+    Some(end + 1)
+}
+
+#[inline(always)]
+fn push_integer<T: TryFrom<i64>>(
+    simd: impl Simd,
+    column: &mut Fixed<T>,
+    bytes: &[u8],
+    at: usize,
+) -> Option<usize> {
+    // Without a terminator, the block is too long for an integer.
+    let end = at + simd.any_of(simd::block(bytes, at)?, *b",}").trailing_zeros() as usize;
+    column.values.push(scalars::integer_between(simd, bytes, at, end)?);
+    Some(end)
+}
+
+/// The first quote, backslash or line end from `at` on.
+#[inline(always)]
+fn string_stop(simd: impl Simd, bytes: &[u8], mut at: usize) -> Option<usize> {
+    loop {
+        let found = simd.any_of(simd::block(bytes, at)?, *b"\"\\\n\r");
+        if found != 0 {
+            return Some(at + found.trailing_zeros() as usize);
+        }
+        at += BLOCK_BYTES;
+    }
+}
+
+/// Appends the string whose first character is at `at`, and returns the offset after its closing quote.
+#[inline(always)]
+fn push_string(simd: impl Simd, column: &mut Bytes, bytes: &[u8], at: usize) -> Option<usize> {
+    let end = string_stop(simd, bytes, at)?;
+    if bytes[end] != b'"' {
+        return push_escaped_string(column, bytes, at, end);
+    }
+    column.push_range(bytes, at, end);
+    Some(end + 1)
+}
+
+/// Like [`push_string`], for a string that stops at `stop`. It leaves `\u` to the general parser.
+#[inline(never)]
+fn push_escaped_string(column: &mut Bytes, bytes: &[u8], mut at: usize, mut stop: usize) -> Option<usize> {
+    let old_length = column.values.len();
+    loop {
+        simd::append_range(&mut column.values, bytes, at, stop);
+        let unescaped = match bytes[stop..] {
+            [b'"', ..] => {
+                column.close();
+                return Some(stop + 1);
+            }
+            [b'\\', byte @ (b'"' | b'\\' | b'/'), ..] => byte,
+            [b'\\', b'n', ..] => b'\n',
+            [b'\\', b'r', ..] => b'\r',
+            [b'\\', b't', ..] => b'\t',
+            _ => break,
+        };
+        column.values.push(unescaped);
+        at = stop + 2;
+        let Some(next) = string_stop(Baseline, bytes, at) else { break };
+        stop = next;
+    }
+    column.values.truncate(old_length);
+    None
+}
+
+/// The end of the line, if its fields from `at` on pass the test of [`Parser::skip_flat`].
+#[inline(always)]
+fn flat_record_end(simd: impl Simd, bytes: &[u8], mut at: usize) -> Option<usize> {
+    let mut quotes = 0;
+    loop {
+        let block = simd::block(bytes, at)?;
+        let stops = simd.any_of(block, *b"{\\\n\r");
+        let before_stop = stops.wrapping_sub(1) & !stops;
+        quotes ^= simd.any_of(block, *b"\"") & before_stop;
+        if stops != 0 {
+            let end = at + stops.trailing_zeros() as usize;
+            let is_line_end = matches!(bytes[end - 1..], [b'}', b'\n', ..] | [b'}', b'\r', b'\n', ..]);
+            return (is_line_end && quotes.count_ones().is_multiple_of(2)).then_some(end);
+        }
+        at += BLOCK_BYTES;
+    }
+}
