@@ -14,12 +14,13 @@ use parquet::errors::{ParquetError, Result};
 use parquet::file::metadata::ColumnChunkMetaData;
 use parquet::file::properties::{EnabledStatistics, WriterProperties};
 use parquet::file::writer::SerializedFileWriter;
-use parquet::schema::types::{ColumnDescriptor, SchemaDescriptor};
+use parquet::schema::types::{ColumnDescriptor, SchemaDescriptor, TypePtr};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::map_entries::reject_null_keys;
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::ParquetOptions;
+use super::dictionary::without_useless_dictionaries;
 use super::local::LocalClock;
 use super::stored::{stored, stored_type};
 use super::types::{Timestamps, file_schema};
@@ -34,10 +35,11 @@ pub struct ParquetEncoder {
 struct OpenFile {
     written: SharedOutputBuffer,
     writer: SerializedFileWriter<SharedOutputBuffer>,
-    /// Makes the writers of a row group's columns.
-    factory: ArrowRowGroupWriterFactory,
+    /// The file's schema as the column writers see it, without INT96.
+    writer_type: TypePtr,
     schema: SchemaRef,
     file_type: SchemaDescriptor,
+    /// The writers of the current row group; empty before its first row.
     columns: Vec<ArrowColumnWriter>,
     rows: usize,
     timestamps: Timestamps,
@@ -129,15 +131,37 @@ impl OpenFile {
         let file_type = file_schema(columns, timestamps)?;
         let described = SchemaDescriptor::new(file_type.clone());
         let properties = Arc::new(properties(options, &described));
-        let writer = SerializedFileWriter::new(written.clone(), file_type, properties.clone())?;
-        // Only its schema is used.
-        let plain = SerializedFileWriter::new(io::sink(), file_schema(columns, given)?, properties)?;
-        let factory = ArrowRowGroupWriterFactory::new(&plain, schema.clone());
-        let columns = factory.create_column_writers(0)?;
-        Ok(Self { written, writer, factory, schema, file_type: described, columns, rows: 0, timestamps })
+        let writer = SerializedFileWriter::new(written.clone(), file_type, properties)?;
+        let writer_type = file_schema(columns, given)?;
+        Ok(Self {
+            written,
+            writer,
+            writer_type,
+            schema,
+            file_type: described,
+            columns: Vec::new(),
+            rows: 0,
+            timestamps,
+        })
+    }
+
+    /// Creates the column writers of a row group that begins with `batch`.
+    fn start_row_group(&mut self, batch: &RecordBatch) -> Result<()> {
+        let names = self.schema.fields().iter().map(|field| field.name().as_str());
+        let properties =
+            without_useless_dictionaries(self.writer.properties(), names, std::slice::from_ref(batch));
+        // Only its schema and properties are used.
+        let template = SerializedFileWriter::new(io::sink(), self.writer_type.clone(), Arc::new(properties))?;
+        let factory = ArrowRowGroupWriterFactory::new(&template, self.schema.clone());
+        self.columns = factory.create_column_writers(self.writer.flushed_row_groups().len())?;
+        Ok(())
     }
 
     fn add(&mut self, batch: &RecordBatch, options: &ParquetOptions) -> Result<()> {
+        if self.rows == 0 {
+            self.start_row_group(batch)?;
+        }
+
         let mut clock = (!options.utc).then(LocalClock::to_instants);
         let mut writers = self.columns.iter_mut();
         for (field, column) in self.schema.fields().iter().zip(batch.columns()) {
@@ -159,9 +183,8 @@ impl OpenFile {
         if std::mem::take(&mut self.rows) == 0 {
             return Ok(());
         }
-        let next = self.factory.create_column_writers(self.writer.flushed_row_groups().len() + 1)?;
         let mut row_group = self.writer.next_row_group()?;
-        for (leaf, column) in std::mem::replace(&mut self.columns, next).into_iter().enumerate() {
+        for (leaf, column) in std::mem::take(&mut self.columns).into_iter().enumerate() {
             let mut chunk = column.close()?;
             let descriptor = self.file_type.column(leaf);
             if chunk.close().metadata.column_descr() != descriptor.as_ref() {

@@ -7,12 +7,14 @@
 //! - [`chunk`]: reads a column chunk; [`brotli`]: decompresses Brotli pages
 //! - [`coerce`]: converts decoded columns to the table's types
 //! - [`encode`]: writes a file; [`stored`]: converts columns to their storage types
+//! - [`dictionary`]: decides which columns get a dictionary
 //! - [`statistics`]: the footer's bounds and counts; [`skip`]: row group pruning
 //! - [`int96`]: the unit and range of INT96 timestamps; [`local`]: their time zone
 
 mod brotli;
 mod chunk;
 mod coerce;
+mod dictionary;
 mod encode;
 mod file;
 mod flat;
@@ -36,6 +38,8 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind};
 use crate::declared::{OptionSpec, choice, flag, ignored, text};
 use crate::options::Options;
 pub use coerce::held;
+#[doc(hidden)]
+pub use dictionary::without_useless_dictionaries;
 pub(crate) use encode::ParquetEncoder;
 pub use file::{ParquetFile, ParquetScanConfig};
 pub use rows::ParquetRows;

@@ -118,6 +118,30 @@ fn rows_round_trip_through_a_file() {
 }
 
 #[test]
+fn only_repetitive_columns_get_a_dictionary() {
+    let names = ["id", "category", "url", "city"];
+    let types = [TypeKind::BigInt.into(), TypeKind::BigInt.into(), DataType::string(), DataType::string()];
+    let columns: Vec<Field> = names.into_iter().zip(types).map(|(name, of)| Field::new(name, of)).collect();
+    let line = |i: usize| {
+        let url = if i.is_multiple_of(2) { format!("\"https://{i}\"") } else { "null".to_owned() };
+        format!("{{\"id\":{i},\"category\":{},\"url\":{url},\"city\":\"{:0>900}\"}}\n", i % 1_500, i % 7)
+    };
+    let batch = rows(&columns, &(0..2_000).map(line).collect::<String>());
+
+    let (_directory, path) = file();
+    let options = ParquetOptions { block_bytes: 1, ..ParquetOptions::default() };
+    write(&path, &options, &columns, &[batch.clone(), batch.slice(0, 0), batch.slice(5, 10)]);
+    let metadata = ParquetFile::open(&path).unwrap().metadata;
+    let has_dictionary = |group: usize| {
+        let chunks = metadata.row_group(group).columns().iter();
+        chunks.map(|chunk| chunk.dictionary_page_offset().is_some()).collect::<Vec<_>>()
+    };
+    assert_eq!(has_dictionary(0), [false, true, false, true]);
+    assert_eq!(has_dictionary(1), [true; 4], "ten rows are no evidence");
+    assert_eq!(read(&path, &scan_config(&columns, Vec::new())).unwrap(), [batch.clone(), batch.slice(5, 10)]);
+}
+
+#[test]
 fn columns_are_matched_by_name_and_widened() {
     let (_directory, path) = file();
     let written = [

@@ -16,6 +16,7 @@ use parquet::file::properties::WriterProperties;
 use parquet::file::statistics::Statistics;
 use parquet::schema::types::SchemaDescriptor;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::parquet::without_useless_dictionaries;
 
 use super::super::format::literal::{Literal, of_bound};
 use super::super::format::manifest::{Content, ContentFile};
@@ -111,8 +112,9 @@ impl OpenFile {
 
     /// Creates the Parquet writer, and writes the buffered rows to it.
     fn start_writer(&mut self) -> OperatorResult<ArrowWriter<Vec<u8>>> {
+        let names = self.layout.parquet.root_schema().get_fields().iter().map(|field| field.name());
         let options = ArrowWriterOptions::new()
-            .with_properties(self.layout.properties.clone())
+            .with_properties(without_useless_dictionaries(&self.layout.properties, names, &self.buffered))
             .with_parquet_schema(self.layout.parquet.clone())
             .with_skip_arrow_metadata(true);
         let writer = ArrowWriter::try_new_with_options(Vec::new(), self.layout.arrow.clone(), options);
