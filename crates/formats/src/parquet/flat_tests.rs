@@ -24,21 +24,21 @@ use super::projection::{ColumnSource, FileProjection};
 use super::{ParquetFile, ParquetOptions, ParquetRows, ParquetScanConfig, columns_of};
 use crate::codec::BATCH_ROWS;
 
-struct Random(u64);
+pub(super) struct Random(pub(super) u64);
 
 impl Random {
-    fn below(&mut self, limit: usize) -> usize {
+    pub(super) fn below(&mut self, limit: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ self.0 >> 31).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         (mixed >> 32) as usize % limit
     }
 
-    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+    pub(super) fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.below(choices.len())]
     }
 }
 
-fn random_column(random: &mut Random, kind: usize, row_count: usize) -> (ArrayRef, bool) {
+pub(super) fn random_column(random: &mut Random, kind: usize, row_count: usize) -> (ArrayRef, bool) {
     let distinct_count = random.pick(&[1, 2, 7, 300, 1_000_000]);
     let null_percent = random.pick(&[0, 0, 1, 50, 100]);
     let run_length = random.pick(&[1, 1, 20]);
@@ -80,7 +80,7 @@ fn write(path: &Path, batch: &RecordBatch, properties: Option<WriterProperties>)
     writer.close().unwrap();
 }
 
-fn random_properties(random: &mut Random) -> WriterProperties {
+pub(super) fn random_properties(random: &mut Random) -> WriterProperties {
     // Version 2 falls back from a dictionary to delta encodings, which the flat reader does not support.
     WriterProperties::builder()
         .set_writer_version(random.pick(&[WriterVersion::PARQUET_1_0, WriterVersion::PARQUET_2_0]))

@@ -197,6 +197,8 @@ fn is_supported(data_type: &DataType) -> bool {
 }
 
 #[cfg(test)]
+mod corruption_tests;
+#[cfg(test)]
 mod flat_tests;
 #[cfg(test)]
 mod tests;
