@@ -479,12 +479,14 @@ impl Decoder for ChangeDecoder {
                 None => break,
             };
             let rows = self.kinds.len();
+            let warning_count = self.parse_warnings.new.len();
             let line = &bytes[at..end];
             if !line.trim_ascii().is_empty()
                 && let Err(reason) = self.record(bytes, at, end)
             {
                 self.take_back(rows);
                 if !self.options.json.ignore_parse_errors {
+                    self.parse_warnings.discard_after(warning_count);
                     return Err(RecordError { offset: at, end, reason });
                 }
                 self.parse_warnings
