@@ -125,7 +125,8 @@ impl MainThread {
                 Err(RecvTimeoutError::Timeout) => self.handle_event_or_tick(None),
             }
         }
-        self.step_down("the process is shutting down");
+        // An orderly shutdown is no loss of leadership, which would be logged as a warning.
+        self.abandon_leadership();
         self.record(JournalEntry::new(Kind::JobmanagerStopped).subject(&self.setup.id));
     }
 
@@ -341,13 +342,19 @@ impl MainThread {
     }
 
     fn step_down(&mut self, why: &str) {
+        if let Some(leader) = &self.leader {
+            let reason = format!("{why}; tasks keep running");
+            let epoch = format!("epoch {}", leader.epoch());
+            self.record(JournalEntry::new(Kind::LeadershipLost).subject(epoch).reason(reason));
+        }
+        self.abandon_leadership();
+    }
+
+    fn abandon_leadership(&mut self) {
         *lock(&self.leading) = None;
         self.pending_leadership = None;
         self.standbys.clear();
         if let Some(leader) = self.leader.take() {
-            let reason = format!("{why}; tasks keep running");
-            let epoch = format!("epoch {}", leader.epoch());
-            self.record(JournalEntry::new(Kind::LeadershipLost).subject(epoch).reason(reason));
             self.setup.journal.set_epoch(0);
             leader.abandon();
         }

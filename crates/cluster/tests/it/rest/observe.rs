@@ -111,7 +111,6 @@ fn a_journal_outlives_its_process() {
     let expected = [
         "jobmanager-started",
         "leadership-granted",
-        "leadership-lost",
         "jobmanager-stopped",
         "journal-damaged",
         "jobmanager-started",
