@@ -20,6 +20,7 @@
 
   <modules>
     <module>connector-host</module>
+    <module>flink</module>
     <module>planner</module>
   </modules>
 

@@ -1,0 +1,155 @@
+package io.streamkeeper.flink;
+
+import java.util.List;
+import java.util.concurrent.CompletableFuture;
+import org.apache.flink.api.common.typeinfo.TypeInformation;
+import org.apache.flink.api.connector.source.Boundedness;
+import org.apache.flink.api.connector.source.ReaderOutput;
+import org.apache.flink.api.connector.source.Source;
+import org.apache.flink.api.connector.source.SourceReader;
+import org.apache.flink.api.connector.source.SourceReaderContext;
+import org.apache.flink.api.connector.source.SplitEnumerator;
+import org.apache.flink.api.connector.source.SplitEnumeratorContext;
+import org.apache.flink.api.java.typeutils.ResultTypeQueryable;
+import org.apache.flink.core.io.InputStatus;
+import org.apache.flink.core.io.SimpleVersionedSerializer;
+
+/**
+ * Emits the existing znodes, and then their changes, with the modification time as the timestamp. Rapid changes may
+ * be coalesced. After a lost connection, an expired session or a restore, it emits exactly the differences.
+ * One subtask reads, whatever the parallelism.
+ */
+public final class ZnodeSource<T> implements Source<T, ZnodeSplit, List<ZnodeSplit>>, ResultTypeQueryable<T> {
+    private static final long serialVersionUID = 1;
+
+    private final ZooKeeperSettings settings;
+    private final ZnodeSelection selection;
+    private final ZnodeDecoder<T> decoder;
+    private final Boundedness boundedness;
+
+    /** A bounded source reads the znodes once. */
+    public ZnodeSource(
+            ZooKeeperSettings settings, ZnodeSelection selection, ZnodeDecoder<T> decoder, Boundedness boundedness) {
+        this.settings = settings;
+        this.selection = selection;
+        this.decoder = decoder;
+        this.boundedness = boundedness;
+    }
+
+    /** Watches the znode at this path, which need not exist yet. */
+    public static ZnodeSource<Znode> node(ZooKeeperSettings settings, String path) {
+        return watching(settings, new ZnodeSelection(path, ZnodeSelection.Mode.NODE));
+    }
+
+    /** Watches the children of this path. */
+    public static ZnodeSource<Znode> children(ZooKeeperSettings settings, String path) {
+        return watching(settings, new ZnodeSelection(path, ZnodeSelection.Mode.CHILDREN));
+    }
+
+    /** Watches all descendants of this path. */
+    public static ZnodeSource<Znode> tree(ZooKeeperSettings settings, String path) {
+        return watching(settings, new ZnodeSelection(path, ZnodeSelection.Mode.TREE));
+    }
+
+    private static ZnodeSource<Znode> watching(ZooKeeperSettings settings, ZnodeSelection selection) {
+        return new ZnodeSource<>(settings, selection, new ZnodeDecoder.States(), Boundedness.CONTINUOUS_UNBOUNDED);
+    }
+
+    @Override
+    public Boundedness getBoundedness() {
+        return boundedness;
+    }
+
+    @Override
+    public TypeInformation<T> getProducedType() {
+        return decoder.getProducedType();
+    }
+
+    @Override
+    public SourceReader<T, ZnodeSplit> createReader(SourceReaderContext context) throws Exception {
+        decoder.open(new FormatContext(context.metricGroup()));
+        return new Reader();
+    }
+
+    @Override
+    public SplitEnumerator<ZnodeSplit, List<ZnodeSplit>> createEnumerator(SplitEnumeratorContext<ZnodeSplit> context) {
+        return new SingleSplitEnumerator(context, List.of(new ZnodeSplit(List.of())));
+    }
+
+    @Override
+    public SplitEnumerator<ZnodeSplit, List<ZnodeSplit>> restoreEnumerator(
+            SplitEnumeratorContext<ZnodeSplit> context, List<ZnodeSplit> unassigned) {
+        return new SingleSplitEnumerator(context, unassigned);
+    }
+
+    @Override
+    public SimpleVersionedSerializer<ZnodeSplit> getSplitSerializer() {
+        return new ZnodeSplit.Serializer();
+    }
+
+    @Override
+    public SimpleVersionedSerializer<List<ZnodeSplit>> getEnumeratorCheckpointSerializer() {
+        return new SingleSplitEnumerator.Serializer();
+    }
+
+    private final class Reader implements SourceReader<T, ZnodeSplit> {
+        /** Completes when the reader has the split, or knows that it gets none. */
+        private final CompletableFuture<Void> assigned = new CompletableFuture<>();
+        private ZnodeWatch watch;
+
+        @Override
+        public void start() {}
+
+        @Override
+        public void addSplits(List<ZnodeSplit> splits) {
+            for (ZnodeSplit split : splits) {
+                watch = ZnodeWatch.start(settings, selection, split.emitted, boundedness);
+                assigned.complete(null);
+            }
+        }
+
+        @Override
+        public void notifyNoMoreSplits() {
+            assigned.complete(null);
+        }
+
+        @Override
+        public InputStatus pollNext(ReaderOutput<T> output) throws Exception {
+            if (watch == null) {
+                return assigned.isDone() ? InputStatus.END_OF_INPUT : InputStatus.NOTHING_AVAILABLE;
+            }
+            if (boundedness == Boundedness.BOUNDED) {
+                watch.awaitLoaded();
+            }
+
+            ZnodeChange change = watch.poll();
+            if (change == null) {
+                return boundedness == Boundedness.BOUNDED ? InputStatus.END_OF_INPUT : InputStatus.NOTHING_AVAILABLE;
+            }
+            if (boundedness == Boundedness.BOUNDED && change.before != null) {
+                // The znode has changed since a restored attempt emitted it. A snapshot has each znode once.
+                return InputStatus.MORE_AVAILABLE;
+            }
+            long timestamp = (change.after == null ? change.before : change.after).mtime;
+            decoder.decode(change, record -> output.collect(record, timestamp));
+            return InputStatus.MORE_AVAILABLE;
+        }
+
+        @Override
+        public CompletableFuture<Void> isAvailable() {
+            return watch == null || boundedness == Boundedness.BOUNDED ? assigned : watch.availability();
+        }
+
+        @Override
+        public List<ZnodeSplit> snapshotState(long checkpoint) {
+            return watch == null ? List.of() : List.of(new ZnodeSplit(watch.consumed()));
+        }
+
+        @Override
+        public void close() throws InterruptedException {
+            if (watch != null) {
+                watch.close();
+            }
+        }
+    }
+}
