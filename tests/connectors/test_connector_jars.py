@@ -115,7 +115,6 @@ def test_projection_metadata_formats_and_errors(binary: str, directory: str, fli
     sql.rows(words + "SELECT COUNT(*) FROM words;", ["2"], "-p", "3")
     sql.fails(words.replace("file.size", "size") + "SELECT word FROM words;", "Invalid metadata key 'size'", "file.size")
     sql.fails(table("t", "n INT", "mongo") + "SELECT * FROM t;", "Could not find any factory for identifier 'mongo'", "ledger", "ADD JAR")
-    sql.fails("SET 'java.connectors' = 'datagen';" + table("t", "n INT", "datagen") + "SELECT * FROM t;", "not a FLIP-27 source", "SourceFunctionProvider")
     done = sql.run(table("t", "n BIGINT", "ledger", path=directory, password="hunter2") + "INSERT INTO t VALUES (1);")
     assert "access denied for ******" in done.stderr and "hunter2" not in done.stderr + done.stdout, done.stderr
 
@@ -304,6 +303,41 @@ def test_a_job_carries_its_connector_to_a_cluster(binary: str, directory: str, c
     cluster.until("more rows are committed", lambda: len(committed()) > before + 300, 300)
     cluster.stop_all()
     assert_each_once(committed(), len(committed()))
+
+
+@pytest.mark.nightly
+@EACH_FLINK
+@pytest.mark.parametrize("connector", ["lines", "datagen"], ids=["InputFormat", "SourceFunction"])
+def test_legacy_sources_resume_exactly(binary: str, directory: str, flink: Path, connector: str, cleanup: contextlib.ExitStack) -> None:
+    count, numbers, out = 3000, Path(directory, "numbers"), Path(directory, "out")
+    numbers.write_text("".join(f"{n}\n" for n in range(count)))
+    sequence = {"rows_per_second": 150, "fields__n__kind": "sequence", "fields__n__start": 0, "fields__n__end": count - 1}
+    script = settings(compile_ledger(Path(directory), flink), flink=flink, forced="datagen") + KEYS.format(directory=directory)
+    script += table("numbers", "n BIGINT", connector, **({"path": numbers} if connector == "lines" else sequence))
+    job = Job(binary, script + files("copies", "n BIGINT", out, "csv") + "INSERT INTO copies SELECT n FROM numbers;", directory)
+    cleanup.callback(job.kill)
+
+    def committed() -> list[int]:
+        return [int(line) for file in out.glob("part-*") for line in file.read_text().split()]
+
+    job.command += ["-p", "1"]
+    job.start()
+    wait_for(lambda: bool(committed()), "rows are committed", job)
+    job.kill()
+    assert len(committed()) < count
+
+    if connector == "lines":
+        original = numbers.read_text()
+        numbers.write_text("-1" + original[1:])
+        job.start()
+        wait_for(lambda: "differ from those before the checkpoint" in Path(job.log).read_text(), "the change is detected", job)
+        job.kill()
+        numbers.write_text(original)
+
+    job.command[-1] = "2"
+    job.start()
+    assert job.process is not None and job.process.wait(600) == 0, Path(job.log).read_text()
+    assert sorted(committed()) == list(range(count))
 
 
 @pytest.mark.nightly

@@ -30,7 +30,8 @@ def compile_ledger(directory: Path, flink: Path = FLINK) -> Path:
     source.write_text(text if flink == FLINK else text.replace(".legacy.", "."))
     subprocess.run(["javac", "-J-XX:TieredStopAtLevel=1", "-proc:none", "-cp", f"{flink}/lib/*", "-d", classes, source], check=True, capture_output=True)
     with zipfile.ZipFile(jar, "w") as archive:
-        archive.writestr("META-INF/services/org.apache.flink.table.factories.Factory", "com.acme.Ledger\ncom.acme.Ledger$Reversed\ncom.acme.Ledger$Unshared\n")
+        factories = "".join(f"com.acme.Ledger{nested}\n" for nested in ("", "$Reversed", "$Unshared", "$Lines"))
+        archive.writestr("META-INF/services/org.apache.flink.table.factories.Factory", factories)
         for file in classes.rglob("*.class"):
             archive.write(file, file.relative_to(classes))
     return jar

@@ -4,6 +4,7 @@ import java.io.IOException;
 import java.nio.charset.StandardCharsets;
 import java.nio.file.*;
 import java.util.*;
+import org.apache.flink.api.common.io.GenericInputFormat;
 import org.apache.flink.api.common.serialization.*;
 import org.apache.flink.api.common.typeinfo.TypeInformation;
 import org.apache.flink.api.common.typeutils.base.*;
@@ -11,12 +12,14 @@ import org.apache.flink.api.connector.source.SourceReaderContext;
 import org.apache.flink.configuration.*;
 import org.apache.flink.connector.datagen.source.DataGeneratorSource;
 import org.apache.flink.connector.datagen.source.GeneratorFunction;
+import org.apache.flink.core.io.GenericInputSplit;
 import org.apache.flink.streaming.api.functions.sink.legacy.TwoPhaseCommitSinkFunction;
 import org.apache.flink.table.connector.ChangelogMode;
 import org.apache.flink.table.connector.format.DecodingFormat;
 import org.apache.flink.table.connector.sink.DynamicTableSink;
 import org.apache.flink.table.connector.sink.legacy.SinkFunctionProvider;
 import org.apache.flink.table.connector.source.DynamicTableSource;
+import org.apache.flink.table.connector.source.InputFormatProvider;
 import org.apache.flink.table.connector.source.LookupTableSource;
 import org.apache.flink.table.connector.source.ScanTableSource;
 import org.apache.flink.table.connector.source.SourceProvider;
@@ -110,6 +113,43 @@ public class Ledger implements DynamicTableSinkFactory {
         }
 
         public RowData map(Long index) { return GenericRowData.of(index + 1); }
+    }
+
+    /** The connector 'lines': an input format that slowly reads the numbers in the file 'path', as three splits. */
+    public static class Lines implements DynamicTableSourceFactory, ScanTableSource {
+        String path;
+
+        public String factoryIdentifier() { return "lines"; }
+        public Set<ConfigOption<?>> requiredOptions() { return Set.of(); }
+        public Set<ConfigOption<?>> optionalOptions() { return Set.of(); }
+        public ChangelogMode getChangelogMode() { return ChangelogMode.insertOnly(); }
+        public ScanRuntimeProvider getScanRuntimeProvider(ScanContext context) { return InputFormatProvider.of(new LineFormat(path)); }
+        public DynamicTableSource copy() { return this; }
+        public String asSummaryString() { return "lines"; }
+
+        public DynamicTableSource createDynamicTableSource(DynamicTableFactory.Context context) {
+            path = context.getCatalogTable().getOptions().get("path");
+            return this;
+        }
+    }
+
+    static class LineFormat extends GenericInputFormat<RowData> {
+        final String path;
+        transient List<String> lines;
+        int position;
+
+        LineFormat(String path) { this.path = path; }
+
+        public GenericInputSplit[] createInputSplits(int minimum) throws IOException { return super.createInputSplits(3); }
+        public void openInputFormat() throws IOException { lines = Files.readAllLines(Path.of(path)); }
+        public void open(GenericInputSplit split) { position = split.getSplitNumber(); }
+        public boolean reachedEnd() { return position >= lines.size(); }
+
+        public RowData nextRecord(RowData reused) {
+            java.util.concurrent.locks.LockSupport.parkNanos(10_000_000);
+            position += 3;
+            return GenericRowData.of(Long.parseLong(lines.get(position - 3)));
+        }
     }
 
     /** The format 'reversed': one string column with the message's text backwards. */

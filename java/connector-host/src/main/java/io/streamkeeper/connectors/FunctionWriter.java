@@ -29,6 +29,11 @@ final class FunctionWriter implements RowWriter {
         rowContext = Proxy.newProxyInstance(contextClass.getClassLoader(), new Class<?>[] {contextClass},
                 (proxy, method, args) -> contextValue(method.getName()));
         state = new OperatorLists(context, restored);
+        open(function, context, state);
+    }
+
+    /** Initializes a legacy sink or source function. */
+    static void open(Object function, TaskContext context, OperatorLists state) throws Exception {
         if (function instanceof RichFunction) {
             ((RichFunction) function).setRuntimeContext(context.runtimeContext());
         }

@@ -19,7 +19,7 @@ import org.apache.flink.core.memory.DataInputDeserializer;
 import org.apache.flink.core.memory.DataOutputSerializer;
 import org.apache.flink.runtime.state.FunctionInitializationContext;
 
-/** The operator state of a legacy sink function: named lists, which a restore splits among subtasks or unites. */
+/** The operator state of a legacy function: named lists, which a restore splits among subtasks or unites. */
 final class OperatorLists implements FunctionInitializationContext {
     private final TaskContext context;
     /** The serialized items by list name, for each subtask of the restored checkpoint. */
@@ -70,13 +70,13 @@ final class OperatorLists implements FunctionInitializationContext {
             if (args != null && args[0] instanceof ListStateDescriptor) {
                 return list((ListStateDescriptor<?>) args[0], m.getName().equals("getUnionListState"));
             }
-            throw Errors.needsRuntime("its sink function calls OperatorStateStore." + m.getName());
+            throw Errors.needsRuntime("its function calls OperatorStateStore." + m.getName());
         });
     }
 
     @Override
     public KeyedStateStore getKeyedStateStore() {
-        throw Errors.needsRuntime("its sink function has keyed state");
+        throw Errors.needsRuntime("its function has keyed state");
     }
 
     private static final class StoredList<T> implements ListState<T> {

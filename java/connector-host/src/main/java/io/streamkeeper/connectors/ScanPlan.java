@@ -1,5 +1,6 @@
 package io.streamkeeper.connectors;
 
+import java.util.List;
 import java.util.Optional;
 import org.apache.flink.api.connector.source.Source;
 import org.apache.flink.api.connector.source.SourceSplit;
@@ -8,14 +9,21 @@ import org.apache.flink.table.api.ValidationException;
 import org.apache.flink.table.connector.ParallelismProvider;
 import org.apache.flink.table.connector.source.DataStreamScanProvider;
 import org.apache.flink.table.connector.source.DynamicTableSource;
+import org.apache.flink.table.connector.source.InputFormatProvider;
 import org.apache.flink.table.connector.source.ScanTableSource;
 import org.apache.flink.table.connector.source.SourceProvider;
 import org.apache.flink.table.data.RowData;
 import org.apache.flink.table.runtime.connector.source.ScanRuntimeProviderContext;
+import org.apache.flink.table.types.logical.RowType;
 import org.apache.flink.types.RowKind;
 
 /** The FLIP-27 source of a table, for the columns that a query reads. */
 final class ScanPlan {
+    /** The provider of a source function, in Flink 2 and in Flink 1. */
+    private static final List<String> FUNCTION_PROVIDERS = List.of(
+            "org.apache.flink.legacy.table.connector.source.SourceFunctionProvider",
+            "org.apache.flink.table.connector.source.SourceFunctionProvider");
+
     final Source<RowData, SourceSplit, Object> source;
     final Projection projection;
     final Configuration configuration;
@@ -38,19 +46,38 @@ final class ScanPlan {
         }
         projection = new Projection(table, scan, in.indices());
         projection.newWriter();
-        Object provider = scan.getScanRuntimeProvider(ScanRuntimeProviderContext.INSTANCE);
+        ScanTableSource.ScanRuntimeProvider provider = scan.getScanRuntimeProvider(ScanRuntimeProviderContext.INSTANCE);
         parallelism = provider instanceof ParallelismProvider
                 ? ((ParallelismProvider) provider).getParallelism() : Optional.empty();
         source = (Source<RowData, SourceSplit, Object>) Copies.deployed(sourceOf(provider));
     }
 
-    private Source<?, ?, ?> sourceOf(Object provider) {
+    private Source<?, ?, ?> sourceOf(ScanTableSource.ScanRuntimeProvider provider) {
         if (provider instanceof SourceProvider) {
             return ((SourceProvider) provider).createSource();
         }
         if (provider instanceof DataStreamScanProvider) {
             return new Topology(configuration).sourceOf((DataStreamScanProvider) provider);
         }
-        throw Errors.needsRuntime("its source is not a FLIP-27 source, but has a " + Topology.kindOf(provider));
+
+        RowType rowType = (RowType) TableDefinition.rowOf(projection.produced).getLogicalType();
+        if (provider instanceof InputFormatProvider) {
+            InputFormatProvider formats = (InputFormatProvider) provider;
+            return new InputFormatSource(formats.createInputFormat(), rowType, formats.isBounded());
+        }
+        for (String name : FUNCTION_PROVIDERS) {
+            try {
+                Class<?> functions = Class.forName(name);
+                if (functions.isInstance(provider)) {
+                    Object function = functions.getMethod("createSourceFunction").invoke(provider);
+                    return new FunctionSource(function, rowType, provider.isBounded());
+                }
+            } catch (ClassNotFoundException otherFlink) {
+                continue;
+            } catch (ReflectiveOperationException e) {
+                throw new ValidationException("cannot create the connector's source function", e);
+            }
+        }
+        throw Errors.needsRuntime("its source has a " + Topology.kindOf(provider));
     }
 }
