@@ -19,7 +19,7 @@ import pytest
 from harness.checks import check, fail
 from harness.java_udfs import compile_udfs
 from harness.paths import FOREIGN, PROGRAMS, ROOT
-from server import free_port
+from server import Server, free_port
 
 FLINK = FOREIGN / "flink"
 OPENS = ["java.util", "java.lang", "java.nio", "java.time", "java.net", "java.util.concurrent"]
@@ -47,7 +47,7 @@ class Flink:
         for _ in range(3000):
             try:
                 return self.get(self.url, "/v2/info")
-            except urllib.error.URLError:
+            except (urllib.error.URLError, TimeoutError):
                 check(self.process.poll() is None, "Flink has ended")
                 time.sleep(0.1)
         fail("Flink does not start")
@@ -133,11 +133,26 @@ def test_errors(runner):
     check("+I[1]" in done.stdout, "what stands before an error is done")
     dropped = ENDLESS.replace("'rows", "'seed' = '1', 'number-of-rows' = '2', 'rows")
     runner.says("run", f"{dropped} SELECT COUNT(*) FROM endless", 0, "the option 'seed' is omitted", "+U[2]")
-    refused = "SELECT 1; SELECT CONFIG('a', 'b')"
-    done = runner.says("run", refused, 2, "<stdin>:1:18: Flink has no function CONFIG")
+    runner.says("run", "SELECT CONFIG('a', 'b')", 1, "Copy streamkeeper-flink.jar")
+    znode = "CREATE TABLE z (v STRING) WITH ('connector' = 'zookeeper', 'path' = '/z', 'format' = 'raw'); SELECT * FROM z"
+    runner.says("run", znode, 1, "Copy streamkeeper-flink.jar")
+    done = runner.says("run", "SELECT 1; DESCRIBE 'header.csv'", 2, "<stdin>:1:20: Flink cannot query files by path")
     check(done.stdout == "", "nothing is submitted of a script that is refused")
     runner.says("run", "SELECT * FROM 'orders/1.csv'", 0, "+I[2, b, 2.5]")
     runner.says("run", "SELECT * FROM 'header.csv'", 2, "Flink would read the header of a CSV file as a row")
+
+
+@pytest.mark.nightly
+@pytest.mark.needs("java-modules")
+def test_znodes_and_live_configuration(runner):
+    library = f"ADD JAR '{ROOT}/java/flink/target/streamkeeper-flink.jar';\n"
+    table = "CREATE TABLE z (k STRING PRIMARY KEY NOT ENFORCED, v STRING) WITH ('connector' = 'zookeeper', 'path' = '/z', 'mode' = 'children', 'format' = 'raw');\n"
+    with Server(f"keeper:{runner.binary}") as keeper:
+        subprocess.run([runner.binary, "config", "set", "rules", "limits.max=7", "--zookeeper", keeper.address], check=True)
+        quorum = ["--set", f"high-availability.zookeeper.quorum={keeper.address}"]
+        runner.says("run", library + table + "INSERT INTO z VALUES ('a', 'x'), ('b', '')", 0, options=quorum)
+        select = "SET 'execution.runtime-mode' = 'batch'; SELECT k, v, CONFIG('rules', 'limits.max'), CONFIG_REVISION('absent') FROM z"
+        runner.says("run", library + table + select, 0, "a,x,7,\n", ",7,\n", options=[*quorum, "--format", "csv"])
 
 
 def test_interrupt(runner):

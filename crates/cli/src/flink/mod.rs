@@ -24,4 +24,5 @@ mod session;
 mod submit;
 
 pub(crate) use self::compare::{CompareArgs, compare};
+pub(crate) use self::options::{LIBRARY_CLUSTER_PATH, LIBRARY_QUORUM};
 pub(crate) use self::submit::{Submission, submit};

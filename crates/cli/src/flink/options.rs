@@ -37,6 +37,12 @@ const STREAMKEEPER_ONLY_KEYS: [&str; 8] = [
     "security.ssl.internal.key",
 ];
 
+/// The key with which the library in `java/flink` finds ZooKeeper.
+pub(crate) const LIBRARY_QUORUM: &str = "streamkeeper.zookeeper.quorum";
+
+/// The key with which the library finds the cluster's configuration documents.
+pub(crate) const LIBRARY_CLUSTER_PATH: &str = "streamkeeper.cluster-path";
+
 /// Keys whose values are directories, which Flink requires as URIs.
 const DIRECTORY_KEYS: [&str; 5] = [
     "execution.checkpointing.dir",
@@ -56,9 +62,6 @@ pub(super) fn translate_option(
 ) -> OptionTranslation {
     let is_filesystem = connector.is_none_or(|connector| connector == "filesystem");
     match key {
-        "connector" if value == "zookeeper" => {
-            OptionTranslation::Rejected("Flink has no ZooKeeper connector".into())
-        }
         "csv.ignore-first-line" if value.eq_ignore_ascii_case("true") => OptionTranslation::Rejected(
             "Flink would read the header of a CSV file as a row: use files without a header, and \
              remove this option"
@@ -140,7 +143,12 @@ pub(super) fn translate_setting(key: &str, value: &str, directory: &Path) -> Opt
     let change = |resolved: String| {
         if resolved == value { OptionTranslation::Unchanged } else { OptionTranslation::Changed(resolved) }
     };
-    if key.starts_with("streamkeeper.") || key.starts_with("java.") || STREAMKEEPER_ONLY_KEYS.contains(&key) {
+    if key.starts_with("streamkeeper.zookeeper.") || key == LIBRARY_CLUSTER_PATH {
+        OptionTranslation::Unchanged
+    } else if key.starts_with("streamkeeper.")
+        || key.starts_with("java.")
+        || STREAMKEEPER_ONLY_KEYS.contains(&key)
+    {
         OptionTranslation::Dropped
     } else if DIRECTORY_KEYS.contains(&key) && !value.contains("://") && !value.starts_with("file:") {
         change(format!("file://{}", absolute_path(value, directory)))
@@ -193,7 +201,7 @@ mod tests {
         assert_eq!(translate("csv.ignore-first-line", "false"), OptionTranslation::Dropped);
         assert!(matches!(translate("csv.ignore-first-line", "TRUE"), OptionTranslation::Rejected(_)));
         assert!(matches!(translate("csv.decimal-separator", ","), OptionTranslation::Rejected(_)));
-        assert!(matches!(translate("connector", "zookeeper"), OptionTranslation::Rejected(_)));
+        assert_eq!(translate("connector", "zookeeper"), OptionTranslation::Unchanged);
         assert_eq!(translate("csv.null-literal", ""), OptionTranslation::Unchanged);
         assert_eq!(
             translate_setting("streamkeeper.data-plane-grace", "1 s", working_dir),

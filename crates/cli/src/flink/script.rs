@@ -16,13 +16,16 @@ use streamkeeper_sql::session::file_stem;
 
 use super::options::{self, OptionTranslation};
 
-/// The functions that read the live configuration, which Flink lacks.
-const CONFIG_FUNCTIONS: [&str; 2] = ["CONFIG", "CONFIG_REVISION"];
+/// The functions that read the live configuration, and their classes in the library from `java/flink`.
+const CONFIG_FUNCTIONS: [(&str, &str); 2] = [
+    ("CONFIG", "io.streamkeeper.flink.table.ConfigFunction"),
+    ("CONFIG_REVISION", "io.streamkeeper.flink.table.ConfigRevisionFunction"),
+];
 
 /// A statement, translated for Flink.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct TranslatedStatement {
-    /// The statements to run first, which declare tables for the referenced files.
+    /// The statements to run first, which declare the referenced files and configuration functions.
     pub(super) prerequisites: Vec<String>,
     /// The translated text, or `None` if there is nothing to send.
     pub(super) text: Option<String>,
@@ -58,7 +61,6 @@ pub(super) fn translate(
     }
 
     let tokens: Vec<InputToken<'_>> = code_tokens(source).collect();
-    edits.reject_config_functions(&tokens)?;
     edits.translate_option_lists(&tokens, 0, directory)?;
     if matches!(statement.node, Statement::AddJar(_) | Statement::RemoveJar(_) | Statement::CreateFunction(_))
     {
@@ -69,7 +71,8 @@ pub(super) fn translate(
         edits.translate_option_lists(&inner, hint.start, directory)?;
     }
 
-    let prerequisites = edits.replace_file_references(&statement.node, &tokens, declare)?;
+    let mut prerequisites = edits.replace_file_references(&statement.node, &tokens, declare)?;
+    prerequisites.extend(declare_config_functions(&tokens));
     if let [begin, statement_word, set, semicolon, ..] = tokens.as_slice()
         && begin.is("BEGIN")
         && statement_word.is("STATEMENT")
@@ -80,6 +83,20 @@ pub(super) fn translate(
         edits.changes.push((begin.start..semicolon.end(), "EXECUTE STATEMENT SET BEGIN".into()));
     }
     Ok(edits.finish(prerequisites))
+}
+
+/// The statements that register the configuration functions that these tokens call.
+fn declare_config_functions(tokens: &[InputToken<'_>]) -> Vec<String> {
+    let is_called = |name: &str| {
+        // In `TABLE config (…)` and `INTO config (…)`, the name is a table's.
+        let names_table =
+            |token: &InputToken<'_>| ["TABLE", "VIEW", "INTO", "EXISTS"].iter().any(|word| token.is(word));
+        tokens.windows(3).any(|call| !names_table(&call[0]) && call[1].is(name) && call[2].text == "(")
+    };
+    let called = CONFIG_FUNCTIONS.iter().filter(|(name, _)| is_called(name));
+    called
+        .map(|(name, class)| format!("CREATE TEMPORARY SYSTEM FUNCTION IF NOT EXISTS {name} AS '{class}'"))
+        .collect()
 }
 
 /// The text's tokens, without comments.
@@ -168,20 +185,6 @@ impl StatementEdits<'_> {
         };
         SqlError::new(ErrorKind::Unsupported, reason.to_string())
             .at(Span::new(location(from), location(from + length)))
-    }
-
-    fn reject_config_functions(&self, tokens: &[InputToken<'_>]) -> Result<(), SqlError> {
-        for pair in tokens.windows(2) {
-            if CONFIG_FUNCTIONS.iter().any(|function| pair[0].is(function)) && pair[1].text == "(" {
-                let name = pair[0].text;
-                return Err(self.unsupported_at(
-                    format!("Flink has no function {name}, which reads Streamkeeper's live configuration"),
-                    pair[0].start,
-                    name.len(),
-                ));
-            }
-        }
-        Ok(())
     }
 
     /// Translates the option lists in the part of the statement that starts at `offset`.
@@ -452,10 +455,16 @@ mod tests {
     }
 
     #[test]
+    fn config_functions_are_declared_before_their_first_call() {
+        let prerequisites = |script: &str| translated(script).expect("for Flink").remove(0).prerequisites;
+        let declared = prerequisites("SELECT config ('a', 'b'), CONFIG('a', 'c'), 'CONFIG_REVISION('");
+        assert!(declared.len() == 1 && declared[0].ends_with("ConfigFunction'"), "{declared:?}");
+        assert_eq!(prerequisites("INSERT INTO config (a) VALUES (1)"), [""; 0]);
+    }
+
+    #[test]
     fn unsupported_features_are_rejected_with_their_location() {
         let error_for = |script: &str| translated(script).expect_err("not for Flink");
-        let function = error_for("SELECT 1;\n SELECT config ('a', 'b')");
-        assert!(function.starts_with("2:9: Flink has no function config"), "{function}");
         let header = error_for(
             "CREATE TABLE t (a INT) WITH ('connector'='filesystem',\n'csv.ignore-first-line'='true')",
         );

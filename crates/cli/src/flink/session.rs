@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use sqlparser::ast::{Ident, ObjectName};
+use streamkeeper_coordination::layout::{DEFAULT_CLUSTER_ID, DEFAULT_ROOT, Layout};
+use streamkeeper_dataflow::config::{CLUSTER_ID, ZOOKEEPER_QUORUM, ZOOKEEPER_ROOT};
 use streamkeeper_sql::config::{Config, RUNTIME_MODE};
 use streamkeeper_sql::error::{ErrorKind, SqlError};
 use streamkeeper_sql::parser::{Name, Spanned, Statement, parse_script, parse_statement, quote};
@@ -37,6 +39,10 @@ const PROCESS_KEY_PREFIXES: [&str; 9] = [
 
 /// Flink's error for an ORDER BY that it supports only in batch mode.
 const STREAMING_SORT_ERROR: &str = "Sort on a non-time-attribute field is not supported";
+
+/// Parts of Flink's errors for a script that needs the library from `java/flink`, if that is not installed.
+const MISSING_LIBRARY_ERRORS: [&str; 2] =
+    ["any factory for identifier 'zookeeper'", "io.streamkeeper.flink.table.Config"];
 
 /// A parsed script.
 pub(super) struct Script {
@@ -122,6 +128,16 @@ impl Script {
                 .split_once('=')
                 .ok_or_else(|| Failure::usage(format!("--set {pair}: expected --set key=value")))?;
             properties.insert(key.trim().into(), value.trim().into());
+        }
+
+        // The library gets the address of the cluster's ZooKeeper, but not its credentials.
+        let value = |key: &str| properties.get(key).map(String::as_str).or(config.get(key));
+        if let Some(quorum) = value(ZOOKEEPER_QUORUM).map(str::to_owned) {
+            let root = value(ZOOKEEPER_ROOT).unwrap_or(DEFAULT_ROOT);
+            let layout = Layout::new(root, value(CLUSTER_ID).unwrap_or(DEFAULT_CLUSTER_ID));
+            let cluster_path = layout.map_err(Failure::usage)?.base().to_owned();
+            properties.entry(options::LIBRARY_QUORUM.into()).or_insert(quorum);
+            properties.entry(options::LIBRARY_CLUSTER_PATH.into()).or_insert(cluster_path);
         }
 
         // The time zone is sent with each statement instead.
@@ -242,7 +258,10 @@ impl FlinkSession {
     ) -> Failure {
         let Error::Rejected(cause) = error else { return error.into() };
         let RootCause { message, location } = &cause;
-        let message = format!("Flink: {message}");
+        let mut message = format!("Flink: {message}");
+        if MISSING_LIBRARY_ERRORS.iter().any(|error| message.contains(error)) {
+            message += "\nCopy streamkeeper-flink.jar into the `lib` directory of Flink and its SQL Gateway.";
+        }
 
         let (line, column) = match *location {
             Some((line, column)) if translated.is_unchanged => {
