@@ -115,7 +115,8 @@ def cancel(binary, cluster, job):
 
 def test_a_program_runs_in_an_embedded_cluster(binary, directory):
     checks = ["changelog", "register and read", "statement set"]
-    out, _ = finish(start(binary, directory, "--embedded", "-c", "Checks", compile_jar("Checks", directory), *checks))
+    out, err = finish(start(binary, directory, "--embedded", "-c", "Checks", compile_jar("Checks", directory), *checks))
+    assert "leadership" not in err
     assert sorted(check_lines(out)) == [
         "check changelog: [+I[ann, 3], +I[bo, 5], -U[ann, 3], +U[ann, 10], +I[cy, 2], -U[bo, 5], +U[bo, 14]]",
         "check register and read: [[32]]",
@@ -177,7 +178,7 @@ def test_the_datastream_api_is_rejected_by_name(binary, directory, lifecycle):
     calls = ["StreamTableEnvironment.toDataStream()", "StreamTableEnvironment.fromDataStream()", "StreamStatementSet.attachAsDataStream()"]
     assert re.findall(r"rejected: (\S+) needs the DataStream API", out) == calls
     assert "JobID" not in out
-    assert ".print() needs the DataStream API" in err and "keep this job on Flink" in err
+    assert ".print() needs the DataStream API" in err and "--engine flink" in err
 
 
 @nightly

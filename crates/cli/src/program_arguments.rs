@@ -18,7 +18,8 @@ const ALIASES: [(&str, &str); 5] = [
 const PROGRAM_OPTIONS: [&str; 3] = ["-j", "--jarfile", "--python"];
 
 /// The other options with a value that apply to programs. They may also follow the program.
-const VALUE_OPTIONS: [&str; 13] = [
+const VALUE_OPTIONS: [&str; 14] = [
+    "--engine",
     "-c",
     "--class",
     "-m",
@@ -90,6 +91,7 @@ mod tests {
             ("run a.jar", "run --jarfile a.jar"),
             ("run -c Main a.jar --file x -p 3", "run -c Main --jarfile a.jar -- --file x -p 3"),
             ("run a.jar -c Main --class=B -d b.jar", "run --jarfile a.jar -c Main --class=B -d -- b.jar"),
+            ("run --engine flink a.jar x", "run --engine flink --jarfile a.jar -- x"),
             ("run a.jar -- -c x", "run --jarfile a.jar -- -c x"),
             ("run a.jar --help", "run --jarfile a.jar -- --help"),
             (

@@ -304,7 +304,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 fn wait_for_end(client: &Client, id: &str) -> Result<String, Failure> {
     let mut printed = BTreeSet::new();
     loop {
-        let job = client.get(&format!("/v1/streamkeeper/jobs/{id}"))?;
+        let job = match client.find(&format!("/v1/streamkeeper/jobs/{id}"))? {
+            Some(job) => job,
+            // Flink's JobManager has only the standard route.
+            None => client.get(&format!("/jobs/{id}"))?,
+        };
         let state = str_field(&job, "state");
         if is_terminal_state(state) {
             return Ok(state.to_owned());

@@ -13,7 +13,8 @@ use clap::Args;
 use serde_json::{Value, json};
 use streamkeeper_cluster::JobId;
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::config::CHECKPOINT_INTERVAL;
+use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, Config};
+use streamkeeper_flink_client::EntryPoint;
 use streamkeeper_node::sql::job_files::set_script_directory;
 use streamkeeper_node::sql::job_spec;
 use streamkeeper_sql::error::SqlError;
@@ -58,7 +59,10 @@ omitted with a warning, or rejected.
 
 A Flink Table API program runs on this host, with Java and Flink's JARs, and submits its jobs:
   streamkeeper run app.jar [-c CLASS] [ARGS]...
-  streamkeeper run -py job.py [ARGS]...")]
+  streamkeeper run -py job.py [ARGS]...
+
+A program that uses the DataStream API needs Flink's runtime. This command then supervises Flink's JVMs:
+  streamkeeper run --engine flink app.jar [ARGS]...")]
 pub(crate) struct RunArgs {
     /// Read SQL from a file, or from standard input with `-`.
     #[arg(short, long, value_name = "FILE", conflicts_with = "execute")]
@@ -101,17 +105,14 @@ pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
         return run_in_flink(args, gateway);
     }
 
-    let mut config = configuration(&args.target.set)?;
-    if let Some(parallelism) = args.parallelism {
-        config.set("parallelism.default", &parallelism.to_string()).map_err(Failure::usage)?;
-    }
-    args.recovery.apply(&mut config)?;
-    if let Some(path) = &args.from_savepoint {
-        config
-            .set("execution.state-recovery.path", &absolute_path(path)?.display().to_string())
-            .map_err(Failure::usage)?;
+    if let Some(entry_point) = args.program.entry_point()
+        && args.program.runs_on_flink()
+    {
+        return run_program_on_flink(args, &entry_point);
     }
 
+    let mut config = configuration(&args.target.set)?;
+    apply_job_options(args, &mut config)?;
     if let Some(entry_point) = args.program.entry_point() {
         return program::run(entry_point, &args.program, &args.target, config, args.detached);
     }
@@ -165,6 +166,38 @@ pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
         return Ok(());
     }
     jobs.iter().try_for_each(|job| wait_for_job(&client, job, args.target.json))
+}
+
+/// Sets the keys that the options for parallelism and recovery stand for.
+fn apply_job_options(args: &RunArgs, config: &mut Config) -> Result<(), Failure> {
+    if let Some(parallelism) = args.parallelism {
+        config.set("parallelism.default", &parallelism.to_string()).map_err(Failure::usage)?;
+    }
+    args.recovery.apply(config)?;
+    if let Some(path) = &args.from_savepoint {
+        config
+            .set("execution.state-recovery.path", &absolute_path(path)?.display().to_string())
+            .map_err(Failure::usage)?;
+    }
+    Ok(())
+}
+
+fn run_program_on_flink(args: &RunArgs, entry_point: &EntryPoint) -> Result<(), Failure> {
+    if args.detached {
+        return Err(Failure::usage(
+            "--engine flink cannot be --detached, because this command supervises Flink's JVMs: run it in \
+             the background, or under a service manager",
+        ));
+    }
+
+    let mut options = streamkeeper_sql::config::new();
+    apply_job_options(args, &mut options)?;
+    if options.entries().contains_key(streamkeeper_sql::config::RESNAPSHOT) {
+        return Err(Failure::usage(
+            "--engine flink does not support --resnapshot: start without a savepoint",
+        ));
+    }
+    program::flink_engine::run(entry_point, &args.program, &args.target, options.entries())
 }
 
 fn run_in_flink(args: &RunArgs, gateway: &str) -> Result<(), Failure> {

@@ -2,8 +2,10 @@
 //!
 //! - `jobs`: submits and watches the program's jobs
 //! - `embedded`: the cluster in this process, for when there is no other
+//! - `flink_engine`: runs the program on Flink instead, with `--engine flink`
 
 mod embedded;
+pub(super) mod flink_engine;
 mod jobs;
 
 use std::ffi::OsString;
@@ -12,7 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_flink_client::{EntryPoint, Launch};
 use streamkeeper_node::signals;
@@ -29,6 +31,13 @@ const LEADER_PATH: &str = "/v1/streamkeeper/leader";
 
 /// The signal that has interrupted this process, or 0.
 static RECEIVED_SIGNAL: AtomicI32 = AtomicI32::new(0);
+
+/// What executes a program's jobs.
+#[derive(ValueEnum, Debug, Clone, Copy, PartialEq, Eq)]
+enum Engine {
+    Streamkeeper,
+    Flink,
+}
 
 /// The options of `streamkeeper run` for a Flink program.
 #[derive(Args, Debug)]
@@ -58,6 +67,10 @@ pub(crate) struct ProgramArgs {
     /// localhost:8081].
     #[arg(long, requires = "program", conflicts_with_all = ["jobmanager", "detached"])]
     embedded: bool,
+    /// What executes the jobs. With `flink`, any program runs on the Flink in FLINK_HOME, on this host, with
+    /// high availability on the cluster's ZooKeeper [default: streamkeeper].
+    #[arg(long, value_name = "ENGINE", requires = "program")]
+    engine: Option<Engine>,
     /// The program's arguments. The `--` is needed only if the first one is also an option of this command.
     #[arg(last = true, value_name = "ARGS", requires = "program")]
     arguments: Vec<OsString>,
@@ -70,6 +83,16 @@ impl ProgramArgs {
         let interpreter = self.python_client_executable.clone();
         jar.or(self.python.clone().map(|path| EntryPoint::Python { path, interpreter }))
     }
+
+    pub(super) fn runs_on_flink(&self) -> bool {
+        self.engine == Some(Engine::Flink)
+    }
+
+    /// The settings that the Python options stand for.
+    fn python_settings(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        let options = [("python.files", &self.python_files), ("python.executable", &self.python_executable)];
+        options.into_iter().filter_map(|(key, value)| Some((key, value.as_deref()?)))
+    }
 }
 
 /// Runs a program, and then waits for its jobs unless `is_detached`.
@@ -80,11 +103,8 @@ pub(super) fn run(
     mut config: Config,
     is_detached: bool,
 ) -> Result<(), Failure> {
-    for (key, value) in [("python.files", &args.python_files), ("python.executable", &args.python_executable)]
-    {
-        if let Some(value) = value {
-            config.set(key, value).map_err(Failure::usage)?;
-        }
+    for (key, value) in args.python_settings() {
+        config.set(key, value).map_err(Failure::usage)?;
     }
 
     let launch = Launch::new(entry_point, args.arguments.clone(), config).map_err(Failure::usage)?;
@@ -122,15 +142,18 @@ fn run_and_wait(
     let waited = if status.success() && !is_detached { jobs.wait(is_interrupted) } else { Ok(()) };
     let failure = |message: String, code: i32| Err(Failure::new(message, u8::try_from(code).unwrap_or(1)));
     match (status.code(), status.signal()) {
-        _ if is_interrupted() => {
-            failure("Interrupted.".into(), 128 + RECEIVED_SIGNAL.load(Ordering::Relaxed))
-        }
+        _ if is_interrupted() => Err(interrupted_failure()),
         (Some(0), _) => waited,
         (Some(code), _) => failure(format!("error: the program exited with code {code}"), code),
         (None, signal) => {
             failure(format!("error: the program ended with {status}"), 128 + signal.unwrap_or(0))
         }
     }
+}
+
+fn interrupted_failure() -> Failure {
+    let code = 128 + RECEIVED_SIGNAL.load(Ordering::Relaxed);
+    Failure::new("Interrupted.".into(), u8::try_from(code).unwrap_or(1))
 }
 
 /// Returns a flag that the first signal sets. A second signal ends the process at once.

@@ -11,7 +11,7 @@ public final class DataStreamError {
         return new TableException(call + " needs the DataStream API, but Streamkeeper runs only Table API and SQL"
                 + " programs. Read with from(), fromValues() or CREATE TABLE, transform with SQL and user-defined"
                 + " functions, and write with executeInsert() or execute().collect(). Otherwise, keep this job on"
-                + " Flink, or port it to Streamkeeper's Rust DataStream API.");
+                + " Flink with `streamkeeper run --engine flink`, or port it to Streamkeeper's Rust DataStream API.");
     }
 
     /** The error for the method of Flink's API that the program is calling now. */

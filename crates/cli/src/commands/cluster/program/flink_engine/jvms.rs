@@ -1,0 +1,258 @@
+//! Starts the JVMs of a run as Flink's own scripts would, and ends them.
+//!
+//! Invariant: no JVM outlives the supervisor. Each has its own process group, which is killed with it. Each
+//! also holds a pipe from the supervisor as its standard input, and halts when that closes.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process_group};
+use streamkeeper_files::private;
+use streamkeeper_jvm::{Flink, OPEN_PACKAGES};
+
+use super::settings::{self, Settings};
+use super::supervisor::Role;
+use crate::Failure;
+
+/// The main class of all JVMs. It watches standard input, and runs the class that is its first argument.
+const SUPERVISED_MAIN: &str = "io.streamkeeper.flink.launch.Supervised";
+
+/// The tool with which Flink's scripts derive a JVM's options from its memory settings.
+const MEMORY_TOOL: &str = "org.apache.flink.runtime.util.bash.BashJavaUtils";
+const MEMORY_RESULT_PREFIX: &str = "BASH_JAVA_UTILS_EXEC_RESULT:";
+
+/// For the JVMs that process no records, a quick start matters more than peak speed.
+const QUICK_START: &str = "-XX:TieredStopAtLevel=1";
+
+/// Each JVM writes at most three log files of 50 MB.
+const LOG_CONFIGURATION: &str = "rootLogger.level = INFO\nrootLogger.appenderRef.file.ref = file\n\
+    appender.file.name = file\nappender.file.type = RollingFile\nappender.file.fileName = ${sys:log.file}\n\
+    appender.file.filePattern = ${sys:log.file}.%i\nappender.file.layout.type = PatternLayout\n\
+    appender.file.layout.pattern = %d %-5p %c - %m%n\nappender.file.policies.type = Policies\n\
+    appender.file.policies.size.type = SizeBasedTriggeringPolicy\nappender.file.policies.size.size = 50MB\n\
+    appender.file.strategy.type = DefaultRolloverStrategy\nappender.file.strategy.max = 2\n";
+
+/// What all JVMs of a run have in common.
+pub(super) struct JvmEnvironment {
+    pub(super) java: PathBuf,
+    pub(super) flink: Flink,
+    /// The JAR from `java/flink`.
+    pub(super) library: PathBuf,
+    /// The run's private directory.
+    pub(super) directory: PathBuf,
+    pub(super) logs: PathBuf,
+    /// The environment variables that hold the cluster's credentials.
+    pub(super) secret_variables: Vec<OsString>,
+}
+
+/// The directory that contains Flink's `lib`.
+pub(super) fn flink_home(flink: &Flink) -> &Path {
+    flink.lib().parent().unwrap_or(flink.lib())
+}
+
+/// The JAR with the memory tool. Only a complete installation has it.
+pub(super) fn memory_tool_jar(flink: &Flink) -> PathBuf {
+    flink_home(flink).join("bin/bash-java-utils.jar")
+}
+
+impl JvmEnvironment {
+    pub(super) fn log_file(&self, role: Role) -> PathBuf {
+        self.logs.join(format!("{}.log", role.key()))
+    }
+
+    /// Writes a JVM's configuration, and returns its command. The client's still lacks its arguments.
+    pub(super) fn prepare(&self, role: Role, settings: &Settings) -> Result<Command, Failure> {
+        let configuration = self.directory.join(role.key());
+        let log_configuration = configuration.join("log4j.properties");
+        private::create_dir_all(&configuration)
+            .and_then(|()| private::create_dir_all(&self.logs))
+            .and_then(|()| std::fs::write(&log_configuration, LOG_CONFIGURATION))
+            .and_then(|()| std::fs::write(configuration.join("config.yaml"), settings::to_yaml(settings)))
+            .map_err(|error| Failure::job(format!("cannot prepare the {role}'s files and log: {error}")))?;
+
+        let class_path = self.class_path().map_err(|error| {
+            Failure::job(format!("cannot list the JARs in {}: {error}", self.flink.lib().display()))
+        })?;
+        let java = |class_path: &OsString| {
+            let mut command = self.java_command(&configuration);
+            command.arg(format!("-Dlog.file={}", self.log_file(role).display()));
+            command.arg(format!("-Dlog4j.configurationFile={}", log_configuration.display()));
+            command.arg("-cp").arg(class_path);
+            command
+        };
+        let mut tool_class_path = class_path.clone();
+        tool_class_path.push(":");
+        tool_class_path.push(memory_tool_jar(&self.flink));
+        let memory = |request| MemoryOptions::derive(java(&tool_class_path), request, &configuration);
+        let (main_class, memory) = match role {
+            Role::JobManager => (
+                "org.apache.flink.runtime.entrypoint.StandaloneSessionClusterEntrypoint",
+                memory("GET_JM_RESOURCE_PARAMS")?,
+            ),
+            Role::TaskManager => {
+                ("org.apache.flink.runtime.taskexecutor.TaskManagerRunner", memory("GET_TM_RESOURCE_PARAMS")?)
+            }
+            Role::Client => ("org.apache.flink.client.cli.CliFrontend", MemoryOptions::default()),
+        };
+
+        let mut command = java(&class_path);
+        command.args(OPEN_PACKAGES).args(memory.jvm_options);
+        if role != Role::TaskManager {
+            command.arg(QUICK_START);
+        }
+        command.args(user_options(role, settings)).args([SUPERVISED_MAIN, main_class]);
+        if role != Role::Client {
+            command.arg("--configDir").arg(&configuration).args(memory.arguments);
+        }
+        command.stdin(Stdio::piped()).process_group(0);
+        Ok(command)
+    }
+
+    fn java_command(&self, configuration: &Path) -> Command {
+        let home = flink_home(&self.flink);
+        let mut command = Command::new(&self.java);
+        command.env("FLINK_HOME", home).env("FLINK_CONF_DIR", configuration);
+        command.env("FLINK_LIB_DIR", self.flink.lib()).env("FLINK_LOG_DIR", &self.logs);
+        for (variable, name) in
+            [("FLINK_BIN_DIR", "bin"), ("FLINK_OPT_DIR", "opt"), ("FLINK_PLUGINS_DIR", "plugins")]
+        {
+            command.env(variable, std::env::var_os(variable).unwrap_or_else(|| home.join(name).into()));
+        }
+        for variable in &self.secret_variables {
+            command.env_remove(variable);
+        }
+        command
+    }
+
+    /// The library, all of Flink's JARs with `flink-dist` last, and Hadoop's.
+    fn class_path(&self) -> io::Result<OsString> {
+        let mut jars = Vec::new();
+        for entry in std::fs::read_dir(self.flink.lib())? {
+            let path = entry?.path();
+            if path.extension().is_some_and(|extension| extension == "jar") {
+                jars.push(path);
+            }
+        }
+        jars.sort();
+        jars.sort_by_key(|jar| {
+            jar.file_name().is_some_and(|name| name.to_string_lossy().starts_with("flink-dist"))
+        });
+        jars.insert(0, self.library.clone());
+
+        for entries in ["HADOOP_CLASSPATH", "HADOOP_CONF_DIR"].into_iter().filter_map(std::env::var_os) {
+            jars.extend(std::env::split_paths(&entries).filter(|entry| !entry.as_os_str().is_empty()));
+        }
+        std::env::join_paths(jars).map_err(io::Error::other)
+    }
+}
+
+/// The JVM options in Flink's `env.java.*` keys and in `JVM_ARGS`.
+fn user_options(role: Role, settings: &Settings) -> Vec<String> {
+    let keys = [
+        "env.java.default-opts.all".to_owned(),
+        "env.java.opts".to_owned(),
+        "env.java.opts.all".to_owned(),
+        format!("env.java.default-opts.{}", role.key()),
+        format!("env.java.opts.{}", role.key()),
+    ];
+    let configured = keys.iter().filter_map(|key| settings.get(key).cloned());
+    configured.chain(std::env::var("JVM_ARGS")).flat_map(|options| words(&options)).collect()
+}
+
+fn words(text: &str) -> Vec<String> {
+    text.split_whitespace().map(str::to_owned).collect()
+}
+
+/// The sizes of a process's memory areas, in the form that the JVM and Flink take them.
+#[derive(Default)]
+struct MemoryOptions {
+    jvm_options: Vec<String>,
+    arguments: Vec<String>,
+}
+
+impl MemoryOptions {
+    /// Runs Flink's tool, which also rejects an invalid configuration before anything has started.
+    fn derive(mut java: Command, request: &str, configuration: &Path) -> Result<Self, Failure> {
+        java.args([QUICK_START, MEMORY_TOOL, request, "--configDir"]).arg(configuration);
+        let output = java.stdin(Stdio::null()).output().map_err(|error| start_error(&java, &error))?;
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        let results: Vec<&str> =
+            stdout.lines().filter_map(|line| line.strip_prefix(MEMORY_RESULT_PREFIX)).collect();
+        if let [jvm_options, arguments] = results[..] {
+            return Ok(Self { jvm_options: words(jvm_options), arguments: words(arguments) });
+        }
+
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let causes: Vec<&str> = stderr.lines().filter(|line| !line.starts_with('\t')).collect();
+        Err(Failure::usage(format!(
+            "Flink rejects its configuration ({}):\n{}",
+            output.status,
+            causes.join("\n")
+        )))
+    }
+}
+
+fn start_error(command: &Command, error: &io::Error) -> Failure {
+    Failure::usage(format!(
+        "cannot start `{}`: {error}; install Java 11 or later, or set JAVA_HOME or 'java.executable'",
+        command.get_program().display()
+    ))
+}
+
+/// The JVMs of a run. Dropping it kills them.
+pub(super) struct Jvms {
+    commands: BTreeMap<Role, Command>,
+    running: BTreeMap<Role, Child>,
+}
+
+impl Jvms {
+    pub(super) fn new(commands: BTreeMap<Role, Command>) -> Self {
+        Self { commands, running: BTreeMap::new() }
+    }
+
+    pub(super) fn start(&mut self, role: Role) -> Result<(), Failure> {
+        let command = self.commands.get_mut(&role).expect("every role has a command");
+        let child = command.spawn().map_err(|error| start_error(command, &error))?;
+        self.running.insert(role, child);
+        Ok(())
+    }
+
+    /// Returns the JVMs that have exited since the last call, with their exit codes.
+    pub(super) fn take_exits(&mut self) -> Result<Vec<(Role, i32)>, Failure> {
+        let mut exits = Vec::new();
+        for (role, child) in &mut self.running {
+            let status = child.try_wait();
+            let status =
+                status.map_err(|error| Failure::job(format!("cannot wait for the {role}: {error}")))?;
+            if let Some(status) = status {
+                kill_group(child);
+                exits.push((*role, status.code().unwrap_or(128 + status.signal().unwrap_or(0))));
+            }
+        }
+        for (role, _) in &exits {
+            self.running.remove(role);
+        }
+        Ok(exits)
+    }
+}
+
+impl Drop for Jvms {
+    fn drop(&mut self) {
+        self.running.values().for_each(kill_group);
+        for (role, child) in &mut self.running {
+            if let Err(error) = child.wait() {
+                tracing::warn!("cannot wait for the {role}: {error}");
+            }
+        }
+    }
+}
+
+/// Kills a JVM and the processes that it has started, such as Python workers.
+fn kill_group(child: &Child) {
+    // This fails only if all of them have exited.
+    let _ = kill_process_group(Pid::from_child(child), Signal::KILL);
+}

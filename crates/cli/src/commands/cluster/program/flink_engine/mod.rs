@@ -1,0 +1,328 @@
+//! `streamkeeper run --engine flink`: runs any Flink program on the user's Flink, on this host.
+//!
+//! The command starts a session cluster of one JobManager and one TaskManager, with high availability on the
+//! keeper, and runs the program in Flink's own client. It supervises these JVMs until the program and its
+//! jobs have ended.
+//!
+//! - `supervisor`: when JVMs start, and when the run ends (no I/O)
+//! - `settings`: Flink's configuration (no I/O)
+//! - `jvms`: the command lines and processes
+//! - `zookeeper`: the run's ZooKeeper and znodes
+
+mod jvms;
+mod settings;
+mod supervisor;
+mod zookeeper;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs::Permissions;
+use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use streamkeeper_cluster::JobId;
+use streamkeeper_dataflow::config::{CLUSTER_ID, Config, ZOOKEEPER_QUORUM, ZOOKEEPER_ROOT, file};
+use streamkeeper_flink_client::EntryPoint;
+use streamkeeper_jvm::{Flink, bundled_jar, java_executable};
+use streamkeeper_net::blocking::{Body, Client, Request};
+use streamkeeper_net::client::{ClientSettings, trusting};
+
+use self::jvms::{JvmEnvironment, Jvms, flink_home, memory_tool_jar};
+use self::settings::{LOOPBACK, RunIdentity, Settings};
+use self::supervisor::{Effect, Event, JobState, MAX_RESTARTS, Outcome, RESTART_WINDOW, Role, Supervisor};
+use self::zookeeper::HaZooKeeper;
+use super::{ProgramArgs, embedded, interrupted_failure, watch_signals};
+use crate::Failure;
+use crate::commands::cluster::jobs::{array_field, str_field};
+use crate::commands::cluster::{ClusterTarget, configuration};
+use crate::output::screen::print_message;
+
+/// How often the JVMs and the jobs are polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+const POLL_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_JOB_LIST_BYTES: usize = 64 << 20;
+
+/// The prefixes of the command line's keys that configure this command. All others configure Flink.
+const OWN_KEY_PREFIXES: [&str; 5] = [ZOOKEEPER_QUORUM, ZOOKEEPER_ROOT, CLUSTER_ID, "java.", "security.rest."];
+
+/// Runs a program until it and its jobs have ended. `job_settings` are those that options stand for.
+pub(crate) fn run(
+    entry_point: &EntryPoint,
+    args: &ProgramArgs,
+    target: &ClusterTarget,
+    job_settings: &Settings,
+) -> Result<(), Failure> {
+    let (own_pairs, mut overrides) = split_settings(&target.set)?;
+    overrides.extend(job_settings.clone());
+    overrides.extend(args.python_settings().map(|(key, value)| (key.to_owned(), value.to_owned())));
+    let config = configuration(&own_pairs)?;
+    let flink = find_flink(entry_point, &config, &mut overrides)?;
+    let library = bundled_jar("flink").map_err(Failure::usage)?;
+    let flink_file = read_flink_configuration(&flink)?;
+    let rest_port = choose_rest_port(&overrides)?;
+
+    let is_interrupted = watch_signals()?;
+    let directory = tempfile::Builder::new()
+        .prefix("streamkeeper-flink-")
+        .permissions(Permissions::from_mode(0o700))
+        .tempdir()
+        .map_err(|error| Failure::job(format!("cannot create a temporary directory: {error}")))?;
+    let zookeeper = if args.embedded || embedded::is_needed(target, &config) {
+        HaZooKeeper::embedded(&config, directory.path())?
+    } else {
+        HaZooKeeper::of_cluster(target, &config)?
+    };
+    zookeeper.prepare()?;
+
+    let identity = RunIdentity {
+        id: JobId::random().to_string(),
+        digest: format!("flink:{}", generate_password()?),
+        quorum: zookeeper.quorum.clone(),
+        cluster_path: zookeeper.cluster_path.clone(),
+        rest_port,
+    };
+    let merged = settings::merge(flink_file, &overrides, directory.path());
+    let logs = merged.get("env.log.dir").map_or_else(|| directory.path().join("log"), PathBuf::from);
+    let environment = JvmEnvironment {
+        java: java_executable(config.entries().get("java.executable").map(String::as_str)),
+        flink,
+        library,
+        directory: directory.path().to_owned(),
+        logs,
+        secret_variables: secret_variables(&config),
+    };
+
+    let mut commands = BTreeMap::new();
+    for role in [Role::JobManager, Role::TaskManager, Role::Client] {
+        let settings = settings::for_role(role, &merged, &identity, directory.path());
+        let mut command = environment.prepare(role, &settings)?;
+        if role == Role::Client {
+            command.args(client_arguments(entry_point, &merged)).args(&args.arguments);
+        }
+        commands.insert(role, command);
+    }
+
+    print_message(&format!(
+        "Starting Flink {}, with high availability on {}. Its logs are in {}.\nFor its web UI, open \
+         http://{LOOPBACK}:{rest_port}. For list, savepoint, stop and cancel, add -m {LOOPBACK}:{rest_port}.",
+        environment.flink.version(),
+        identity.quorum,
+        environment.logs.display(),
+    ));
+    let outcome = supervise(Jvms::new(commands), rest_port, &is_interrupted);
+    zookeeper.release(&identity);
+
+    let result = to_result(outcome?, &environment);
+    if result.is_err() {
+        // The error names the logs, and the checkpoints may still be needed.
+        let _retained = directory.keep();
+    }
+    result
+}
+
+/// Separates the KEY=VALUE pairs for this command from the settings for Flink.
+fn split_settings(pairs: &[String]) -> Result<(Vec<String>, Settings), Failure> {
+    let mut own_pairs = Vec::new();
+    let mut overrides = Settings::new();
+    for pair in pairs {
+        let Some((key, value)) = pair.split_once('=') else {
+            return Err(Failure::usage(format!("--set {pair}: expected --set key=value")));
+        };
+        let key = key.trim();
+        if OWN_KEY_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) {
+            own_pairs.push(pair.clone());
+        } else if settings::is_managed(key) {
+            return Err(Failure::usage(format!(
+                "cannot set '{key}' with --engine flink, which binds Flink to {LOOPBACK} and configures its \
+                 high availability and ZooKeeper credentials: remove the setting"
+            )));
+        } else {
+            overrides.insert(key.to_owned(), value.trim().to_owned());
+        }
+    }
+    Ok((own_pairs, overrides))
+}
+
+/// Checks that the program exists, and finds the Flink for it. Adds a Python program's interpreters.
+fn find_flink(entry_point: &EntryPoint, config: &Config, overrides: &mut Settings) -> Result<Flink, Failure> {
+    let (EntryPoint::Jar { path, .. } | EntryPoint::Python { path, .. }) = entry_point;
+    std::fs::File::open(path)
+        .map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))?;
+
+    let configured = config.entries().get("java.flink-jars").map(Path::new);
+    let flink = match entry_point {
+        EntryPoint::Jar { .. } => Flink::find(configured).map_err(Failure::usage)?,
+        EntryPoint::Python { interpreter, .. } => {
+            let for_udfs = overrides.get("python.executable").map(String::as_str);
+            let python = interpreter.as_deref().or(for_udfs).or(config.get("python.executable"));
+            let python = python.unwrap_or("python3").to_owned();
+            for key in ["python.executable", "python.client.executable"] {
+                overrides.entry(key.to_owned()).or_insert_with(|| python.clone());
+            }
+            let named = Flink::named(configured).map_err(Failure::usage)?;
+            named.or_else(|| Flink::of_python(python.as_ref())).ok_or_else(|| {
+                Failure::usage(format!(
+                    "cannot find PyFlink with `{python}`: run `pip install apache-flink`, or name another \
+                     interpreter with -pyclientexec"
+                ))
+            })?
+        }
+    };
+    if !flink.is_at_least(1, 20) {
+        return Err(Failure::usage(format!(
+            "{} has Flink {}, but --engine flink needs 1.20 or later: set FLINK_HOME to a newer installation",
+            flink.lib().display(),
+            flink.version()
+        )));
+    }
+    if !memory_tool_jar(&flink).is_file() {
+        return Err(Failure::usage(format!(
+            "{} is missing, but --engine flink needs a complete Flink: set FLINK_HOME to a distribution, or run \
+             `pip install apache-flink`",
+            memory_tool_jar(&flink).display()
+        )));
+    }
+    Ok(flink)
+}
+
+/// Reads the installation's configuration file. As in Flink 1.20, the legacy file takes precedence.
+fn read_flink_configuration(flink: &Flink) -> Result<Vec<(String, String)>, Failure> {
+    let directory = std::env::var_os("FLINK_CONF_DIR");
+    let directory = directory.map_or_else(|| flink_home(flink).join("conf"), PathBuf::from);
+    let mut files = ["flink-conf.yaml", "config.yaml"].into_iter().map(|name| directory.join(name));
+    match files.find(|path| path.exists()) {
+        Some(path) => file::read(&path).map_err(Failure::usage),
+        None => Ok(Vec::new()),
+    }
+}
+
+/// The command line's `rest.port`, or a free port. Every JobManager of the run listens on it.
+fn choose_rest_port(overrides: &Settings) -> Result<u16, Failure> {
+    let requested = overrides.get("rest.port").map_or("0", String::as_str);
+    let address = TcpListener::bind(format!("{LOOPBACK}:{requested}")).and_then(|socket| socket.local_addr());
+    address.map(|address| address.port()).map_err(|error| {
+        Failure::usage(format!("cannot listen on 'rest.port' {requested}: {error}; choose another port"))
+    })
+}
+
+fn generate_password() -> Result<String, Failure> {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes)
+        .map_err(|error| Failure::job(format!("cannot generate a password: {error}")))?;
+    Ok(format!("{:032x}", u128::from_le_bytes(bytes)))
+}
+
+/// Streamkeeper's own environment variables, and those that its configuration refers to as `env:NAME`.
+fn secret_variables(config: &Config) -> Vec<OsString> {
+    let referenced = config.entries().values().filter_map(|value| value.trim().strip_prefix("env:"));
+    let names = std::env::vars_os().map(|(name, _)| name);
+    let own = names.filter(|name| name.to_string_lossy().starts_with("STREAMKEEPER_"));
+    own.chain(referenced.map(OsString::from)).collect()
+}
+
+/// The arguments of `flink` that precede the program's own.
+fn client_arguments(entry_point: &EntryPoint, settings: &Settings) -> Vec<OsString> {
+    let mut arguments: Vec<OsString> = vec!["run".into()];
+    // The client overwrites the configured recovery settings with those of its options.
+    if let Some(path) = settings.get("execution.state-recovery.path") {
+        arguments.extend(["--fromSavepoint".into(), path.into()]);
+        if let Some(mode) = settings.get("execution.state-recovery.claim-mode") {
+            arguments.extend(["--claimMode".into(), mode.into()]);
+        }
+        if settings.get("execution.state-recovery.ignore-unclaimed-state").is_some_and(|flag| flag == "true")
+        {
+            arguments.push("--allowNonRestoredState".into());
+        }
+    }
+
+    match entry_point {
+        EntryPoint::Jar { path, class } => {
+            if let Some(class) = class {
+                arguments.extend(["--class".into(), class.into()]);
+            }
+            arguments.push(path.into());
+        }
+        EntryPoint::Python { path, .. } => arguments.extend(["--python".into(), path.into(), "--".into()]),
+    }
+    arguments
+}
+
+/// Executes the supervisor's effects until the run ends. All JVMs have exited when it returns.
+fn supervise(mut jvms: Jvms, rest_port: u16, is_interrupted: &AtomicBool) -> Result<Outcome, Failure> {
+    let http =
+        ClientSettings { patience: POLL_TIMEOUT, idleness: POLL_TIMEOUT, tls: trusting(None), proxy: None };
+    let http = Client::new(http, MAX_JOB_LIST_BYTES);
+    let started = Instant::now();
+    let (mut supervisor, mut effects) = Supervisor::start();
+    loop {
+        for effect in effects.drain(..) {
+            match effect {
+                Effect::Start(role) => jvms.start(role)?,
+                Effect::ReportRestart(role, code) => {
+                    print_message(&format!("Flink's {role} exited with code {code}, and is restarted."));
+                }
+                Effect::ReportRemainingJobs(code) => {
+                    print_message(&format!("The program exited with code {code}. Waiting for its jobs."));
+                }
+                Effect::End(outcome) => return Ok(outcome),
+            }
+        }
+
+        std::thread::sleep(POLL_INTERVAL);
+        if is_interrupted.load(Ordering::Relaxed) {
+            return Err(interrupted_failure());
+        }
+        // Exits come first: only a job list from after the program's exit contains all of its jobs.
+        for (role, code) in jvms.take_exits()? {
+            effects.extend(supervisor.step(started.elapsed(), Event::Exited(role, code)));
+        }
+        let event = list_jobs(&http, rest_port).map_or(Event::Unreachable, Event::Listed);
+        effects.extend(supervisor.step(started.elapsed(), event));
+    }
+}
+
+/// The JobManager's jobs, or `None` while it is starting, down or not the leader.
+fn list_jobs(http: &Client, rest_port: u16) -> Option<Vec<(String, JobState)>> {
+    let request = Request::get(format!("http://{LOOPBACK}:{rest_port}/jobs"));
+    let response = http.ask(request.body(Body::from(String::new())).ok()?).ok()?;
+    if !response.status.is_success() {
+        return None;
+    }
+
+    let listing: Value = serde_json::from_slice(&response.body).ok()?;
+    let state = |job: &Value| match str_field(job, "status") {
+        "FINISHED" | "CANCELED" => JobState::Ended,
+        "FAILED" => JobState::Failed,
+        _ => JobState::Unfinished,
+    };
+    Some(array_field(&listing, "jobs").map(|job| (str_field(job, "id").to_owned(), state(job))).collect())
+}
+
+fn to_result(outcome: Outcome, environment: &JvmEnvironment) -> Result<(), Failure> {
+    let (problem, role, code) = match outcome {
+        Outcome::Succeeded => return Ok(()),
+        Outcome::ProgramFailed(code) => (format!("the program exited with code {code}"), Role::Client, code),
+        Outcome::JobFailed(job) => (format!("job {job} failed"), Role::JobManager, 1),
+        Outcome::JobMissing(job) => (
+            format!("job {job} ended during a JobManager failure, with an unknown result"),
+            Role::JobManager,
+            1,
+        ),
+        Outcome::StartupFailed => ("Flink's JobManager did not start".to_owned(), Role::JobManager, 1),
+        Outcome::RestartLimitReached(role) => {
+            let minutes = RESTART_WINDOW.as_secs() / 60;
+            (
+                format!("Flink's {role} exited again after {MAX_RESTARTS} restarts in {minutes} minutes"),
+                role,
+                1,
+            )
+        }
+    };
+    let message = format!("error: {problem}; see {}", environment.log_file(role).display());
+    Err(Failure::new(message, u8::try_from(code).unwrap_or(1)))
+}

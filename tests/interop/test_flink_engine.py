@@ -1,0 +1,282 @@
+"""`streamkeeper run --engine flink` supervises real Flink JVMs, whose jobs use the library in `java/flink`."""
+
+import collections
+import json
+import os
+import random
+import re
+import signal
+import subprocess
+import sys
+import time
+import urllib.request
+import zipfile
+from pathlib import Path
+
+import pytest
+from kazoo.client import KazooClient
+from kazoo.exceptions import NoAuthError, NoNodeError
+from kazoo.retry import KazooRetry
+
+from harness.checks import until
+from harness.install import FLINK_VERSION, OLD_FLINK_VERSION
+from harness.paths import FOREIGN, PROGRAMS, ROOT
+from server import Server, free_port
+
+HOMES = {FLINK_VERSION: FOREIGN / "flink/pyflink", OLD_FLINK_VERSION: FOREIGN / f"pyflink-{OLD_FLINK_VERSION}/pyflink"}
+VERSIONS = [FLINK_VERSION, pytest.param(OLD_FLINK_VERSION, marks=pytest.mark.needs("old-pyflink"))]
+LIBRARY = ROOT / "java/flink/target/streamkeeper-flink.jar"
+MAIN_CLASSES = {"JobManager": "StandaloneSessionClusterEntrypoint", "TaskManager": "TaskManagerRunner", "client": "CliFrontend"}
+# IPv4 and IPv4-mapped 127.0.0.1, as /proc/net/tcp and tcp6 write them.
+LOOPBACK = {"0100007F", "0000000000000000FFFF00000100007F"}
+SESSION_TIMEOUT_S = 15
+TIMEOUT_S = 800
+
+pytestmark = pytest.mark.needs("flink", "java-modules")
+nightly = pytest.mark.nightly
+
+
+def compile_jar(source, directory, version):
+    classes = Path(directory, source.stem)
+    options = ["-J-XX:TieredStopAtLevel=1", "-J-XX:+UseSerialGC", "-proc:none", "-nowarn", "-cp", f"{HOMES[version]}/lib/*:{LIBRARY}"]
+    subprocess.run(["javac", *options, "-d", classes, source], check=True)
+    with zipfile.ZipFile(classes.with_suffix(".jar"), "w") as archive:
+        for path in classes.glob("*.class"):
+            archive.write(path, path.name)
+    return classes.with_suffix(".jar")
+
+
+class Run:
+    """A supervisor. Its temporary directory is below `directory`, which identifies its JVMs."""
+
+    def __init__(self, binary, directory, cleanup, *arguments, version=FLINK_VERSION, **variables):
+        self.directory = Path(directory)
+        (self.directory / "tmp").mkdir(exist_ok=True)
+        environment = os.environ | variables | {
+            "FLINK_HOME": str(HOMES[version]),
+            "JVM_ARGS": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -Dpekko.remote.classic.startup-timeout=120s",
+            "PYTHONPATH": os.pathsep.join(map(str, [HOMES[version].parent, FOREIGN / "pyflink-dependencies"])),
+            "TMPDIR": str(self.directory / "tmp"),
+        }
+        # On a busy machine, a JVM can need more than Flink's 10 s to start its RPC service, or to respond.
+        timeouts = ["-Dpekko.ask.timeout=120s", "-Dpekko.lookup.timeout=120s", "-Dheartbeat.timeout=120s"]
+        command = [binary, "run", "--engine", "flink", *timeouts, *map(str, arguments)]
+        with open(self.directory / "run.log", "w") as log:
+            self.process = subprocess.Popen(command, cwd=directory, env=environment, stdout=log, stderr=log)
+        cleanup.callback(self.process.wait)
+        cleanup.callback(self.process.kill)
+
+    def output(self):
+        return (self.directory / "run.log").read_text()
+
+    def until(self, what, condition):
+        def is_met():
+            assert self.process.poll() is None, self.output()
+            time.sleep(0.5)
+            return condition()
+
+        until(what, is_met, TIMEOUT_S)
+
+    def finish(self, code):
+        assert self.process.wait(TIMEOUT_S) == code, self.output()
+        assert not self.jvms()
+        return self.output()
+
+    def jvms(self):
+        found = {}
+        for path in Path("/proc").glob("[0-9]*/cmdline"):
+            try:
+                command = path.read_text(errors="replace")
+            except OSError:
+                continue
+            if f"{self.directory}/tmp/streamkeeper-flink-" in command:
+                found |= {role: int(path.parent.name) for role, name in MAIN_CLASSES.items() if name in command}
+        return found
+
+    def listening_hosts(self):
+        sockets = {os.path.realpath(fd).rsplit("/", 1)[-1] for pid in self.jvms().values() for fd in Path(f"/proc/{pid}/fd").iterdir()}
+        rows = [line.split() for name in ("tcp", "tcp6") for path in Path("/proc/net").glob(name) for line in path.read_text().splitlines()[1:]]
+        return {row[1].split(":")[0] for row in rows if row[3] == "0A" and f"socket:[{row[9]}]" in sockets}
+
+
+def test_invalid_options_are_usage_errors(binary, directory, cleanup):
+    Path(directory, "app.jar").touch()
+    for arguments, message in [
+        (["missing.jar"], "cannot read missing.jar"),
+        (["app.jar", "-Drest.bind-address=0.0.0.0"], "cannot set 'rest.bind-address'"),
+        (["app.jar", "-Dhigh-availability.zookeeper.client.authorization=digest:a"], "cannot set 'high-availability"),
+        (["app.jar", "-Djava.executable=/no/java"], "cannot start `/no/java`"),
+    ]:
+        assert message in Run(binary, directory, cleanup, "--embedded", *arguments).finish(2)
+    assert "cannot be --detached" in Run(binary, directory, cleanup, "-d", "app.jar").finish(2)
+
+
+def test_flink_never_gets_the_clusters_credentials(binary, directory, cleanup):
+    """A script stands in for Java. It records what it is given, and exits, so the JobManager fails to start."""
+    java = Path(directory, "java")
+    java.write_text('#!/bin/sh\n(env; cat "$FLINK_CONF_DIR/config.yaml") >> seen\necho BASH_JAVA_UTILS_EXEC_RESULT:\necho BASH_JAVA_UTILS_EXEC_RESULT:\n')
+    java.chmod(0o755)
+    Path(directory, "app.jar").touch()
+    Path(directory, "streamkeeper.yaml").write_text("high-availability.zookeeper.client.digest: env:LOGIN\n")
+    Path(directory, "config.yaml").write_text("high-availability.zookeeper.client.authorization: digest:hunter2\nown.key: 1\n")
+    variables = {"LOGIN": "cluster:hunter2", "STREAMKEEPER_LOGIN": "ann:hunter2", "FLINK_CONF_DIR": directory}
+
+    run = Run(binary, directory, cleanup, "--embedded", f"-Djava.executable={java}", "app.jar", **variables)
+    assert "JobManager did not start; see " in run.finish(1)
+    seen = Path(directory, "seen").read_text()
+    assert "own.key" in seen and "hunter2" not in seen
+
+
+@nightly
+def test_no_jvm_outlives_a_killed_supervisor(binary, directory, cleanup):
+    Path(directory, "app.jar").touch()
+    run = Run(binary, directory, cleanup, "--embedded", "app.jar")
+    run.until("the cluster's JVMs run", lambda: len(run.jvms()) == 2)
+    run.process.kill()
+    until("the JVMs have exited", lambda: not run.jvms())
+
+
+@nightly
+@pytest.mark.needs("pyflink-dependencies")
+def test_a_python_program_runs_to_its_end(binary, directory, cleanup):
+    Path(directory, "job.py").write_text(
+        "import sys\n"
+        "from pyflink.datastream import StreamExecutionEnvironment\n"
+        "from pyflink.common import Types\n"
+        "env = StreamExecutionEnvironment.get_execution_environment()\n"
+        "env.from_collection(sys.argv[1:], Types.STRING()).print()\n"
+        "env.execute()\n"
+    )
+    run = Run(binary, directory, cleanup, "--embedded", "-pyexec", sys.executable, "-py", "job.py", "--", "--detached", "last")
+    assert {"--detached", "last"} <= set(run.finish(0).splitlines())
+    assert not list(Path(directory, "tmp").glob("streamkeeper-flink-*"))
+
+
+@nightly
+def test_the_java_example_prints_a_znode(binary, directory, cleanup):
+    keeper = cleanup.enter_context(Server(f"keeper:{binary}"))
+    subprocess.run([binary, "zk", "-server", keeper.address, "create", "/flink-demo", "hello"], check=True)
+    jar = compile_jar(ROOT / "examples/zookeeper/Watch.java", directory, FLINK_VERSION)
+    run = Run(binary, directory, cleanup, f"-Dhigh-availability.zookeeper.quorum={keeper.address}", "-c", "Watch", jar)
+    run.until("the value is printed", lambda: "hello" in run.output().splitlines())
+    run.process.terminate()
+    run.finish(143)
+
+
+class Workload:
+    """Changes the configuration and the znodes that Counter.java reads, and waits for all of its outputs."""
+
+    def __init__(self, binary, keeper, directory, cleanup):
+        self.binary, self.keeper, self.out = binary, keeper, Path(directory, "out")
+        self.revision, self.parts, self.random = 0, {}, random.Random(1)
+        self.client = KazooClient(keeper.address, connection_retry=KazooRetry(max_tries=-1, max_delay=1))
+        self.client.start(60)
+        cleanup.callback(self.client.stop)
+        self.client.create("/parts/empty", makepath=True)
+
+    def call(self, method, *arguments):
+        return KazooRetry(max_tries=100, max_delay=1)(getattr(self.client, method), *arguments)
+
+    def change(self):
+        self.revision += 1
+        command = [self.binary, "config", "set", "rules", f"label=step{self.revision}", "--zookeeper", self.keeper.address]
+        subprocess.run(command, check=True, capture_output=True)
+        for name in ["fixed", *self.random.sample("abcd", 3)]:
+            if name != "fixed" and name in self.parts and self.random.random() < 0.5:
+                del self.parts[name]
+                self.call("delete", f"/parts/{name}")
+                continue
+            part = {"region": self.random.choice("xyz"), "n": self.random.randrange(1000)}
+            self.call("set" if name in self.parts else "create", f"/parts/{name}", json.dumps(part).encode())
+            self.parts[name] = part
+
+    def read(self, path):
+        return json.loads(self.call("get", path)[0] or "null")
+
+    def read_children(self, path):
+        return {name: self.read(f"{path}/{name}") for name in self.call("get_children", path)}
+
+    def rows(self):
+        return [line.split(",") for file in self.out.rglob("part-*") for line in file.read_text().split()]
+
+    def is_applied(self):
+        label = f"step{self.revision}"
+        totals = collections.Counter()
+        for part in self.parts.values():
+            totals[part["region"]] += part["n"]
+        latest = {"label": label, "revision": self.revision, "n": self.parts["fixed"]["n"], "version": self.revision - 1}
+        try:
+            return (
+                self.read("/latest") == latest
+                and self.read_children("/new/sums") == {region: {"total": total} for region, total in totals.items()}
+                and self.read_children("/copy/parts") == self.parts | {"empty": None}
+                and any(row[2] == label for row in self.rows())
+            )
+        except NoNodeError:
+            return False
+
+
+@nightly
+@pytest.mark.timeout(3000)
+@pytest.mark.parametrize("version", VERSIONS)
+def test_jobs_are_exact_through_kills_of_each_jvm_and_the_keeper(binary, directory, cleanup, version):
+    keeper = cleanup.enter_context(Server(f"keeper:{binary}", {"tickTime": 500, "maxSessionTimeout": SESSION_TIMEOUT_S * 1000}))
+    workload = Workload(binary, keeper, directory, cleanup)
+    workload.change()
+    address = f"127.0.0.1:{free_port()}"
+    settings = [
+        f"-Dhigh-availability.zookeeper.quorum={keeper.address}",
+        f"-Drest.port={address.split(':')[1]}",
+        "-Dexecution.checkpointing.interval=3s",
+        "-Drestart-strategy.exponential-delay.max-backoff=3s",
+    ]
+    jar = compile_jar(PROGRAMS / "flink_engine/Counter.java", directory, version)
+    run = Run(binary, directory, cleanup, *settings, "-p", 2, "-c", "Counter", jar, workload.out, version=version)
+    run.until("the jobs have started", workload.is_applied)
+
+    assert run.listening_hosts() and run.listening_hosts() <= LOOPBACK
+    (run_id,) = workload.call("get_children", "/streamkeeper-flink")
+    with pytest.raises(NoAuthError):
+        workload.call("get_children", f"/streamkeeper-flink/{run_id}/leader")
+
+    def progress(what):
+        workload.change()
+        run.until(what, workload.is_applied)
+        print(time.strftime("%X"), what, flush=True)
+
+    progress("a change is applied")
+    for role in MAIN_CLASSES:
+        os.kill(run.jvms()[role], signal.SIGKILL)
+        progress(f"the jobs survive a kill of the {role}")
+
+    keeper.stop(signal.SIGKILL)
+    keeper.start()
+    progress("the jobs survive a kill of the keeper")
+
+    task_manager = run.jvms()["TaskManager"]
+    os.kill(task_manager, signal.SIGSTOP)
+    time.sleep(SESSION_TIMEOUT_S + 3)
+    workload.change()
+    os.kill(task_manager, signal.SIGCONT)
+    run.until("the jobs survive expired sessions", workload.is_applied)
+
+    def command(*arguments):
+        done = subprocess.run([binary, *arguments, "-m", address], cwd=directory, check=False, capture_output=True, text=True)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    jobs = {name: job for job, name in re.findall(r"(\w{32})  RUNNING .*  (\w+)$", command("list"), re.MULTILINE)}
+    assert set(jobs) == {"tables", "counter"}
+    assert "Savepoint completed" in command("savepoint", jobs["counter"][:8], "savepoints")
+    assert "Cancelled job" in command("cancel", jobs["tables"])
+    with urllib.request.urlopen(f"http://{address}/jobs/{jobs['counter']}/checkpoints", timeout=60) as response:
+        assert json.load(response)["counts"]["restored"] > 0
+    assert "has finished" in command("stop", jobs["counter"], "-p", "savepoints")
+
+    output = run.finish(128 + signal.SIGKILL)
+    assert output.count("the bounded job ran") == 1
+    assert workload.call("get_children", "/streamkeeper-flink") == []
+    rows = sorted((int(n), int(count)) for n, count, _ in workload.rows())
+    assert rows == [(n, n // 10 + 1) for n in range(len(rows))]
+    assert "null" not in {label for *_, label in workload.rows()}
+    print(f"{len(rows)} rows are exact")
