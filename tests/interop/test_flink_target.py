@@ -133,9 +133,6 @@ def test_errors(runner):
     check("+I[1]" in done.stdout, "what stands before an error is done")
     dropped = ENDLESS.replace("'rows", "'seed' = '1', 'number-of-rows' = '2', 'rows")
     runner.says("run", f"{dropped} SELECT COUNT(*) FROM endless", 0, "the option 'seed' is omitted", "+U[2]")
-    runner.says("run", "SELECT CONFIG('a', 'b')", 1, "Copy streamkeeper-flink.jar")
-    znode = "CREATE TABLE z (v STRING) WITH ('connector' = 'zookeeper', 'path' = '/z', 'format' = 'raw'); SELECT * FROM z"
-    runner.says("run", znode, 1, "Copy streamkeeper-flink.jar")
     done = runner.says("run", "SELECT 1; DESCRIBE 'header.csv'", 2, "<stdin>:1:20: Flink cannot query files by path")
     check(done.stdout == "", "nothing is submitted of a script that is refused")
     runner.says("run", "SELECT * FROM 'orders/1.csv'", 0, "+I[2, b, 2.5]")
@@ -153,6 +150,13 @@ def test_znodes_and_live_configuration(runner):
         runner.says("run", library + table + "INSERT INTO z VALUES ('a', 'x'), ('b', '')", 0, options=quorum)
         select = "SET 'execution.runtime-mode' = 'batch'; SELECT k, v, CONFIG('rules', 'limits.max'), CONFIG_REVISION('absent') FROM z"
         runner.says("run", library + table + select, 0, "a,x,7,\n", ",7,\n", options=[*quorum, "--format", "csv"])
+
+
+@pytest.mark.nightly
+def test_a_missing_library_is_named(runner):
+    runner.says("run", "SELECT CONFIG('a', 'b')", 1, "Copy streamkeeper-flink.jar")
+    znode = "CREATE TABLE z (v STRING) WITH ('connector' = 'zookeeper', 'path' = '/z', 'format' = 'raw'); SELECT * FROM z"
+    runner.says("run", znode, 1, "Copy streamkeeper-flink.jar")
 
 
 def test_interrupt(runner):
