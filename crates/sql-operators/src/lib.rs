@@ -40,6 +40,7 @@ pub mod normalize;
 pub mod one_split;
 mod open_windows;
 pub mod over;
+mod packed_rows;
 mod parts;
 #[doc(hidden)]
 pub mod predict;

@@ -7,43 +7,51 @@
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_types::row_kind::{DELETE, INSERT};
 
-use super::{PendingRankOutput, RankState};
+use super::output::RankOutput;
+use super::partitions::Partitions;
+use super::position::Position;
+use super::stored::StoredRows;
 
-impl RankState {
+impl<P: Position> Partitions<P> {
     /// Drops the rows of a partition that were written before `cutoff`.
-    pub(super) fn expire_rows(&mut self, key: u32, cutoff: Timestamp, pending: &mut PendingRankOutput) {
-        let last_rank = self.last_rank(key);
-        let exposes_ranks = self.exposes_ranks();
-        let is_live = |slot: u32| !self.stored.rows.is_expired(slot, cutoff);
-        let partition = &mut self.partitions[key as usize];
+    pub(super) fn expire_rows(
+        &mut self,
+        key: u32,
+        cutoff: Timestamp,
+        stored: &StoredRows,
+        output: &mut RankOutput<'_>,
+    ) {
+        let Some(write_times) = &stored.packed.write_times else { return };
+        let is_live = |slot: u32| write_times.get(slot) >= cutoff;
 
-        let dead_before = pending.dead.len();
-        pending.dead.extend(partition.values().map(|entry| entry.slot).filter(|slot| !is_live(*slot)));
-        if pending.dead.len() == dead_before {
+        let dead_before = output.dead.len();
+        output.dead.extend(self.rows_of(key).map(|(_, slot)| slot).filter(|slot| !is_live(*slot)));
+        if output.dead.len() == dead_before {
             return;
         }
 
-        let old_slots: Vec<u32> = partition.top.values().map(|entry| entry.slot).collect();
-        partition.top.retain(is_live);
-        if let Some(rest) = &mut partition.rest {
+        let top = &mut self.tops[key as usize];
+        let old_slots: Vec<u32> = top.slots().collect();
+        top.retain(is_live);
+        let survivors = top.len();
+        if let Some(rest) = self.rests.get_mut(key as usize) {
             rest.retain(is_live);
         }
-        let survivors = partition.top.len();
-        partition.rebalance(last_rank);
+        self.rebalance(key, &stored.contents);
         if !self.spec.output_changelog {
             return;
         }
 
-        let mut new_slots = partition.top.values().map(|entry| entry.slot);
-        if !exposes_ranks {
-            new_slots.skip(survivors).for_each(|slot| pending.push(INSERT, slot, 1));
+        let mut new_slots = self.tops[key as usize].slots();
+        if !self.exposes_ranks() {
+            new_slots.skip(survivors).for_each(|slot| output.push(INSERT, slot, 1));
             return;
         }
         for (rank, old) in (1..).zip(old_slots) {
             match (is_live(old), new_slots.next()) {
-                (true, Some(new)) if new != old => pending.update(old, new, rank),
-                (true, None) => pending.push(DELETE, old, rank),
-                (false, Some(new)) => pending.push(INSERT, new, rank),
+                (true, Some(new)) if new != old => output.update(old, new, rank),
+                (true, None) => output.push(DELETE, old, rank),
+                (false, Some(new)) => output.push(INSERT, new, rank),
                 _ => {}
             }
         }

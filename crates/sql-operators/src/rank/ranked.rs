@@ -1,33 +1,22 @@
 //! The sorted rows of one Top-N partition. Most partitions have a single row, which is stored inline, without
 //! an allocation. A few rows are a sorted vector, and only more are a tree.
+//!
+//! Retractions find rows by their content hash. Methods take these hashes as `contents`, indexed by slot,
+//! which is empty for insert-only input.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::keys::EncodedSortKey;
+use super::position::{MIN_NUMBER, Position};
 
-/// A row's position: its sort key, and a sequence number that breaks ties.
-pub(super) type RankPosition = (EncodedSortKey, i64);
-
-/// A stored row: its slot and its content hash.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct RankEntry {
+/// A stored row: its position and its slot.
+#[derive(Debug, Clone)]
+pub(super) struct RankEntry<P> {
+    pub(super) position: P,
     pub(super) slot: u32,
-    /// A hash of all columns, if the input has retractions.
-    pub(super) content: ContentHash,
 }
 
-/// A 128-bit content hash, without the alignment of `u128`, which would enlarge each partition.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ContentHash([u64; 2]);
-
-impl From<u128> for ContentHash {
-    fn from(hash: u128) -> Self {
-        Self([(hash >> 64) as u64, hash as u64])
-    }
-}
-
-/// Approximate size of a row's tree entry.
-pub(super) const TREE_BYTES: usize = size_of::<(RankPosition, RankEntry)>() * 3 / 2;
+/// A 128-bit hash of all columns, without the alignment of `u128`, which would enlarge index entries.
+pub(super) type ContentHash = [u64; 2];
 
 /// Approximate size of a row's entry in the index by content.
 pub(super) const INDEX_BYTES: usize = size_of::<(ContentHash, i64)>() * 3 / 2;
@@ -39,73 +28,79 @@ const MAX_SCANNED_TIES: usize = 16;
 const MAX_FEW_ROWS: usize = 16;
 
 /// Several rows, ordered by their position. Every operation takes logarithmic amortized time.
-#[derive(Debug, Default)]
-pub(super) struct RankTree {
-    rows: BTreeMap<RankPosition, RankEntry>,
+#[derive(Debug)]
+pub(super) struct RankTree<P> {
+    slots: BTreeMap<P, u32>,
     /// The content and the sequence number of every row, once a retraction has met many ties.
     by_content: Option<BTreeSet<(ContentHash, i64)>>,
 }
 
-impl RankTree {
-    fn insert(&mut self, position: RankPosition, entry: RankEntry) {
+impl<P: Position> RankTree<P> {
+    fn insert(&mut self, entry: RankEntry<P>, contents: &[ContentHash]) {
         if let Some(index) = &mut self.by_content {
-            index.insert((entry.content, position.1));
+            index.insert((contents[entry.slot as usize], entry.position.number()));
         }
-        self.rows.insert(position, entry);
+        self.slots.insert(entry.position, entry.slot);
     }
 
-    /// Completes the removal of a row from `rows`.
-    fn unindex(&mut self, removed: Option<(RankPosition, RankEntry)>) -> Option<(RankPosition, RankEntry)> {
-        if let (Some(index), Some(((_, number), entry))) = (&mut self.by_content, &removed) {
-            index.remove(&(entry.content, *number));
+    /// Completes the removal of a row from `slots`.
+    fn unindex(&mut self, removed: Option<(P, u32)>, contents: &[ContentHash]) -> Option<RankEntry<P>> {
+        let (position, slot) = removed?;
+        if let Some(index) = &mut self.by_content {
+            index.remove(&(contents[slot as usize], position.number()));
         }
-        removed
+        Some(RankEntry { position, slot })
     }
 
-    fn remove(&mut self, order: &[u8], content: ContentHash) -> Option<(RankPosition, RankEntry)> {
-        let number = self.first_number(order, content)?;
-        let removed = self.rows.remove_entry(&(order.into(), number));
-        self.unindex(removed)
-    }
-
-    /// The sequence number of the first row with this sort key and content.
-    fn first_number(&mut self, order: &[u8], content: ContentHash) -> Option<i64> {
+    /// The sequence number of the first row with this content. `first_tie` precedes the rows with its sort key.
+    fn first_number(&mut self, first_tie: &P, content: ContentHash, contents: &[ContentHash]) -> Option<i64> {
         if self.by_content.is_none() {
             let mut ties =
-                self.rows.range((order.into(), i64::MIN)..).take_while(|(position, _)| *position.0 == *order);
+                self.slots.range(first_tie..).take_while(|(position, _)| position.ties_with(first_tie));
             let mut scanned = ties.by_ref().take(MAX_SCANNED_TIES).inspect(|_| crate::work::count(1));
-            if let Some((position, _)) = scanned.find(|(_, entry)| entry.content == content) {
-                return Some(position.1);
+            if let Some((position, _)) = scanned.find(|(_, slot)| contents[**slot as usize] == content) {
+                return Some(position.number());
             }
             ties.next()?;
-            crate::work::count(self.rows.len());
-            self.by_content =
-                Some(self.rows.iter().map(|(position, entry)| (entry.content, position.1)).collect());
+
+            crate::work::count(self.slots.len());
+            let entries =
+                self.slots.iter().map(|(position, slot)| (contents[*slot as usize], position.number()));
+            self.by_content = Some(entries.collect());
         }
         // The content includes the sort key.
-        let equal = self.by_content.as_ref()?.range((content, i64::MIN)..).next();
+        let equal = self.by_content.as_ref()?.range((content, MIN_NUMBER)..).next();
         equal.filter(|(other, _)| *other == content).map(|(_, number)| *number)
     }
 }
 
 /// Rows ordered by their position.
 #[derive(Debug, Default)]
-pub(super) enum RankedRows {
+pub(super) enum RankedRows<P> {
     #[default]
     Empty,
-    One(RankPosition, RankEntry),
+    One(RankEntry<P>),
     /// A sorted vector. This variant and `Tree` may have fewer rows after some were removed.
-    Few(Vec<(RankPosition, RankEntry)>),
-    Tree(RankTree),
+    Few(Vec<RankEntry<P>>),
+    Tree(Box<RankTree<P>>),
 }
 
-impl RankedRows {
+impl<P: Position> RankedRows<P> {
+    /// The rows, unless they are in a tree.
+    #[inline]
+    fn flat(&self) -> &[RankEntry<P>] {
+        match self {
+            Self::One(entry) => std::slice::from_ref(entry),
+            Self::Few(entries) => entries,
+            Self::Empty | Self::Tree(_) => &[],
+        }
+    }
+
+    #[inline]
     pub(super) fn len(&self) -> usize {
         match self {
-            RankedRows::Empty => 0,
-            RankedRows::One(..) => 1,
-            RankedRows::Few(rows) => rows.len(),
-            RankedRows::Tree(tree) => tree.rows.len(),
+            Self::Tree(tree) => tree.slots.len(),
+            _ => self.flat().len(),
         }
     }
 
@@ -113,57 +108,65 @@ impl RankedRows {
         self.len() == 0
     }
 
-    pub(super) fn insert(&mut self, position: RankPosition, entry: RankEntry) {
+    #[inline]
+    pub(super) fn insert(&mut self, entry: RankEntry<P>, contents: &[ContentHash]) {
         match self {
-            RankedRows::Empty => *self = RankedRows::One(position, entry),
-            RankedRows::One(..) => {
-                let mut rows = Vec::with_capacity(2);
-                rows.extend(self.take_one());
-                *self = RankedRows::Few(rows);
-                self.insert(position, entry);
+            Self::Empty => *self = Self::One(entry),
+            _ => self.insert_among_others(entry, contents),
+        }
+    }
+
+    fn insert_among_others(&mut self, entry: RankEntry<P>, contents: &[ContentHash]) {
+        match self {
+            Self::Empty | Self::One(_) => {
+                let mut entries = Vec::with_capacity(2);
+                entries.extend(self.take_one());
+                *self = Self::Few(entries);
+                self.insert_among_others(entry, contents);
             }
-            RankedRows::Few(rows) if rows.len() < MAX_FEW_ROWS => {
-                if rows.len() == rows.capacity() {
-                    rows.reserve_exact(rows.len().div_ceil(2));
+            Self::Few(entries) if entries.len() < MAX_FEW_ROWS => {
+                if entries.len() == entries.capacity() {
+                    entries.reserve_exact(entries.len().min(MAX_FEW_ROWS / 4));
                 }
-                rows.insert(rows.partition_point(|(other, _)| *other < position), (position, entry));
+                entries.insert(count_before(entries, &entry.position), entry);
             }
-            RankedRows::Few(rows) => {
-                let rows = rows.drain(..).chain([(position, entry)]).collect();
-                *self = RankedRows::Tree(RankTree { rows, by_content: None });
+            Self::Few(entries) => {
+                let slots =
+                    entries.drain(..).chain([entry]).map(|entry| (entry.position, entry.slot)).collect();
+                *self = Self::Tree(Box::new(RankTree { slots, by_content: None }));
             }
-            RankedRows::Tree(tree) => tree.insert(position, entry),
+            Self::Tree(tree) => tree.insert(entry, contents),
         }
     }
 
     /// The position of the last row.
-    pub(super) fn last(&self) -> Option<&RankPosition> {
+    #[inline]
+    pub(super) fn last(&self) -> Option<&P> {
         match self {
-            RankedRows::Empty => None,
-            RankedRows::One(position, _) => Some(position),
-            RankedRows::Few(rows) => rows.last().map(|(position, _)| position),
-            RankedRows::Tree(tree) => tree.rows.last_key_value().map(|(position, _)| position),
+            Self::Tree(tree) => tree.slots.last_key_value().map(|(position, _)| position),
+            _ => self.flat().last().map(|entry| &entry.position),
         }
     }
 
-    pub(super) fn pop_first(&mut self) -> Option<(RankPosition, RankEntry)> {
+    pub(super) fn pop_first(&mut self, contents: &[ContentHash]) -> Option<RankEntry<P>> {
         match self {
-            RankedRows::Tree(tree) => {
-                let first = tree.rows.pop_first();
-                tree.unindex(first)
+            Self::Tree(tree) => {
+                let first = tree.slots.pop_first();
+                tree.unindex(first, contents)
             }
-            RankedRows::Few(rows) => (!rows.is_empty()).then(|| rows.remove(0)),
+            Self::Few(entries) => (!entries.is_empty()).then(|| entries.remove(0)),
             _ => self.take_one(),
         }
     }
 
-    pub(super) fn pop_last(&mut self) -> Option<(RankPosition, RankEntry)> {
+    #[inline]
+    pub(super) fn pop_last(&mut self, contents: &[ContentHash]) -> Option<RankEntry<P>> {
         match self {
-            RankedRows::Tree(tree) => {
-                let last = tree.rows.pop_last();
-                tree.unindex(last)
+            Self::Tree(tree) => {
+                let last = tree.slots.pop_last();
+                tree.unindex(last, contents)
             }
-            RankedRows::Few(rows) => rows.pop(),
+            Self::Few(entries) => entries.pop(),
             _ => self.take_one(),
         }
     }
@@ -171,98 +174,105 @@ impl RankedRows {
     /// Retains the rows for whose slot `keep` holds.
     pub(super) fn retain(&mut self, keep: impl Fn(u32) -> bool) {
         match self {
-            RankedRows::One(_, entry) if !keep(entry.slot) => *self = RankedRows::Empty,
-            RankedRows::Empty | RankedRows::One(..) => {}
-            RankedRows::Few(rows) => rows.retain(|(_, entry)| keep(entry.slot)),
-            RankedRows::Tree(tree) => {
-                tree.rows.retain(|_, entry| keep(entry.slot));
+            Self::One(entry) if !keep(entry.slot) => *self = Self::Empty,
+            Self::Empty | Self::One(_) => {}
+            Self::Few(entries) => entries.retain(|entry| keep(entry.slot)),
+            Self::Tree(tree) => {
+                tree.slots.retain(|_, slot| keep(*slot));
                 tree.by_content = None;
             }
         }
     }
 
-    fn take_one(&mut self) -> Option<(RankPosition, RankEntry)> {
-        match std::mem::take(self) {
-            RankedRows::One(position, entry) => Some((position, entry)),
+    #[inline]
+    fn take_one(&mut self) -> Option<RankEntry<P>> {
+        match std::mem::replace(self, Self::Empty) {
+            Self::One(entry) => Some(entry),
             _ => None,
         }
     }
 
     /// Replaces `slots` by those of the rows from a position on.
-    pub(super) fn slots_from(&self, position: &RankPosition, slots: &mut Vec<u32>) {
+    #[inline]
+    pub(super) fn slots_from(&self, position: &P, slots: &mut Vec<u32>) {
         slots.clear();
+        if let Self::Tree(tree) = self {
+            return slots.extend(tree.slots.range(position..).map(|(_, slot)| *slot));
+        }
+        let entries = self.flat();
+        slots.extend(entries[count_before(entries, position)..].iter().map(|entry| entry.slot));
+    }
+
+    /// Removes the first row with this content. `first_tie` has its sort key and [`MIN_NUMBER`].
+    pub(super) fn remove(
+        &mut self,
+        first_tie: &P,
+        content: ContentHash,
+        contents: &[ContentHash],
+    ) -> Option<RankEntry<P>> {
+        if let Self::Tree(tree) = self {
+            let number = tree.first_number(first_tie, content, contents)?;
+            let removed = tree.slots.remove_entry(&first_tie.with_number(number));
+            return tree.unindex(removed, contents);
+        }
+
+        let is_equal = |entry: &RankEntry<P>| {
+            entry.position.ties_with(first_tie) && contents[entry.slot as usize] == content
+        };
+        let index = self.flat().iter().position(is_equal)?;
         match self {
-            RankedRows::Tree(tree) => slots.extend(tree.rows.range(position..).map(|(_, entry)| entry.slot)),
-            _ => slots
-                .extend(self.iter().skip_while(|(other, _)| *other < position).map(|(_, entry)| entry.slot)),
+            Self::Few(entries) => Some(entries.remove(index)),
+            _ => self.take_one(),
         }
     }
 
-    /// Removes the first row with this sort key and content.
-    pub(super) fn remove(&mut self, order: &[u8], content: ContentHash) -> Option<(RankPosition, RankEntry)> {
-        match self {
-            RankedRows::Empty => None,
-            RankedRows::One(position, entry) => {
-                if &position.0[..] == order && entry.content == content {
-                    self.take_one()
-                } else {
-                    None
-                }
-            }
-            RankedRows::Few(rows) => {
-                let at = rows
-                    .iter()
-                    .position(|(position, entry)| entry.content == content && *position.0 == *order)?;
-                Some(rows.remove(at))
-            }
-            RankedRows::Tree(tree) => tree.remove(order, content),
-        }
-    }
-
-    fn iter(&self) -> impl Iterator<Item = (&RankPosition, &RankEntry)> + Clone {
-        let (one, few, more) = match self {
-            RankedRows::Empty => (None, &[][..], None),
-            RankedRows::One(position, entry) => (Some((position, entry)), &[][..], None),
-            RankedRows::Few(rows) => (None, &rows[..], None),
-            RankedRows::Tree(tree) => (None, &[][..], Some(tree.rows.iter())),
+    /// The position and the slot of each row, in order.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&P, u32)> {
+        let tree = match self {
+            Self::Tree(tree) => Some(tree.slots.iter().map(|(position, slot)| (position, *slot))),
+            _ => None,
         };
-        one.into_iter()
-            .chain(few.iter().map(|(position, entry)| (position, entry)))
-            .chain(more.into_iter().flatten())
+        self.flat().iter().map(|entry| (&entry.position, entry.slot)).chain(tree.into_iter().flatten())
     }
 
-    pub(super) fn values(&self) -> impl Iterator<Item = &RankEntry> {
-        self.iter().map(|(_, entry)| entry)
+    pub(super) fn slots(&self) -> impl Iterator<Item = u32> {
+        self.iter().map(|(_, slot)| slot)
     }
 
-    pub(super) fn positions(&self) -> impl Iterator<Item = &RankPosition> + Clone {
-        self.iter().map(|(position, _)| position)
-    }
-
-    pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut RankEntry> {
-        let (one, few, more) = match self {
-            RankedRows::Empty => (None, &mut [][..], None),
-            RankedRows::One(_, entry) => (Some(entry), &mut [][..], None),
-            RankedRows::Few(rows) => (None, &mut rows[..], None),
-            RankedRows::Tree(tree) => (None, &mut [][..], Some(tree.rows.values_mut())),
+    pub(super) fn slots_mut(&mut self) -> impl Iterator<Item = &mut u32> {
+        let (flat, tree) = match self {
+            Self::Empty => (&mut [][..], None),
+            Self::One(entry) => (std::slice::from_mut(entry), None),
+            Self::Few(entries) => (&mut entries[..], None),
+            Self::Tree(tree) => (&mut [][..], Some(tree.slots.values_mut())),
         };
-        one.into_iter().chain(few.iter_mut().map(|(_, entry)| entry)).chain(more.into_iter().flatten())
+        flat.iter_mut().map(|entry| &mut entry.slot).chain(tree.into_iter().flatten())
     }
+}
+
+/// The number of sorted entries that precede a position.
+#[inline]
+fn count_before<P: Position>(entries: &[RankEntry<P>], position: &P) -> usize {
+    entries.partition_point(|entry| entry.position < *position)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use arrow::array::{ArrayRef, RecordBatch, StringArray};
     use proptest::prelude::*;
 
+    use super::super::position::{EncodedPosition, IntegerPosition};
     use super::*;
-
-    /// A position, with its row's slot and content.
-    type Entry = ((Vec<u8>, i64), (u32, u8));
+    use crate::keys::EncodedSortKey;
+    use crate::spec::SortKey;
 
     #[test]
     fn a_partition_of_one_row_is_small() {
         assert_eq!(size_of::<EncodedSortKey>(), 24);
-        assert!(size_of::<RankedRows>() <= 64);
+        assert_eq!(size_of::<RankedRows<IntegerPosition<2>>>(), 32);
+        assert_eq!(size_of::<RankedRows<EncodedPosition>>(), 40);
     }
 
     proptest! {
@@ -278,40 +288,42 @@ mod tests {
         }
 
         #[test]
-        fn ranked_rows_behave_like_a_btree_map(steps in prop::collection::vec((0u8..9, 0u8..24, any::<bool>()), 0..160)) {
-            let (mut ranked, mut tree) = (RankedRows::default(), BTreeMap::<(Vec<u8>, i64), (u32, u8)>::new());
-            let plain = |found: Option<(RankPosition, RankEntry)>| found.map(|((order, number), entry)| ((order.to_vec(), number), entry.slot));
-            let of_tree = |found: Option<Entry>| found.map(|(position, (slot, _))| (position, slot));
-            for (slot, (action, value, is_long)) in (0u32..).zip(steps) {
-                // Two sort keys, one inline and one boxed, each with many ties. The content determines the
-                // key.
-                let (order, value) = if is_long { (vec![1; 30], value + 100) } else { (vec![2], value) };
-                let number = i64::from(slot);
+        fn ranked_rows_behave_like_a_btree_map(steps in prop::collection::vec((0u8..9, 0u64..24, any::<bool>()), 0..160)) {
+            // Two sort keys, one boxed and one inline, each with many ties. The content determines the key.
+            let texts: ArrayRef = Arc::new(StringArray::from(vec!["a".repeat(30), "b".into()]));
+            let order = [SortKey { column: 0, descending: false, nulls_first: false }];
+            let keys = EncodedPosition::sort_keys(&order, &RecordBatch::try_from_iter([("key", texts)]).unwrap()).unwrap();
+            let contents: Vec<ContentHash> = steps.iter().map(|(_, value, is_short)| [*value, u64::from(*is_short)]).collect();
+
+            let mut ranked = RankedRows::Empty;
+            let mut tree = BTreeMap::new();
+            let plain = |found: Option<RankEntry<EncodedPosition>>| found.map(|entry| (entry.position, entry.slot));
+            for (slot, (action, _, is_short)) in (0u32..).zip(steps) {
+                let position = EncodedPosition::new(&keys, usize::from(is_short), i64::from(slot));
                 match action {
                     0 | 1 | 4..=6 => {
-                        let content = ContentHash::from(u128::from(value));
-                        ranked.insert((order[..].into(), number), RankEntry { slot, content });
-                        tree.insert((order, number), (slot, value));
+                        tree.insert(position.clone(), slot);
+                        ranked.insert(RankEntry { position, slot }, &contents);
                     }
-                    2 => prop_assert_eq!(plain(ranked.pop_first()), of_tree(tree.pop_first())),
-                    3 => prop_assert_eq!(plain(ranked.pop_last()), of_tree(tree.pop_last())),
+                    2 => prop_assert_eq!(plain(ranked.pop_first(&contents)), tree.pop_first()),
+                    3 => prop_assert_eq!(plain(ranked.pop_last(&contents)), tree.pop_last()),
                     _ => {
                         // Rows that compare equal may differ.
-                        let is_target = |(position, row): &(&(Vec<u8>, i64), &(u32, u8))| position.0 == order && row.1 == value;
-                        let position = tree.iter().find(is_target).map(|(position, _)| position.clone());
-                        let expected = of_tree(position.and_then(|position| tree.remove_entry(&position)));
-                        prop_assert_eq!(plain(ranked.remove(&order, ContentHash::from(u128::from(value)))), expected);
+                        let content = contents[slot as usize];
+                        let target = tree.iter().find(|(_, slot)| contents[**slot as usize] == content);
+                        let expected = target.map(|(position, _)| position.clone()).and_then(|position| tree.remove_entry(&position));
+                        prop_assert_eq!(plain(ranked.remove(&position.with_number(MIN_NUMBER), content, &contents)), expected);
                     }
                 }
                 prop_assert_eq!(ranked.len(), tree.len());
                 prop_assert_eq!(ranked.is_empty(), tree.is_empty());
-                prop_assert_eq!(ranked.values().map(|entry| entry.slot).collect::<Vec<_>>(), tree.values().map(|(slot, _)| *slot).collect::<Vec<_>>());
-                prop_assert_eq!(ranked.last().map(|(order, number)| (order.to_vec(), *number)), tree.last_key_value().map(|(position, _)| position.clone()));
-                let middle = (vec![1u8; 9], 0);
-                let expected_slots: Vec<u32> = tree.range(middle..).map(|(_, (slot, _))| *slot).collect();
+                prop_assert!(ranked.slots().eq(tree.values().copied()));
+                prop_assert_eq!(ranked.last(), tree.keys().next_back());
+
+                let middle = EncodedPosition::new(&keys, 0, 40);
                 let mut slots = vec![0];
-                ranked.slots_from(&([1u8; 9][..].into(), 0), &mut slots);
-                prop_assert_eq!(slots, expected_slots);
+                ranked.slots_from(&middle, &mut slots);
+                prop_assert!(slots.iter().eq(tree.range(middle..).map(|(_, slot)| slot)));
             }
         }
     }

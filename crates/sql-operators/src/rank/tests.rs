@@ -1,10 +1,13 @@
-//! Pushing a rank limit into an operator does not change the rows that pass the consumer's filter.
+//! Tests of rank limits that are pushed into an operator, of row expiry, and of the memory per row.
 
 use std::collections::BTreeMap;
 
+use arrow::array::{Int64Array, StringArray};
 use proptest::prelude::*;
-use streamkeeper_dataflow::operator::Operator;
-use streamkeeper_types::schema::TypeKind;
+use streamkeeper_dataflow::operator::{Operator, OperatorContext};
+use streamkeeper_dataflow::spill::memory::StateMemory;
+use streamkeeper_dataflow::time::ManualClock;
+use streamkeeper_types::schema::{DataType, TypeKind, to_arrow_schema};
 
 use super::*;
 use crate::harness::{Harness, batch};
@@ -117,5 +120,84 @@ proptest! {
             run(make, &batches, changelog).into_iter().map(apply).collect::<Vec<_>>()
         });
         prop_assert_eq!(limited, plain);
+    }
+}
+
+/// A Top-N over a key and a value, without a rank column.
+fn top(rank_end: u64, input_changelog: bool) -> RankSpec {
+    RankSpec {
+        input: columns(2),
+        partition: vec![0],
+        order: vec![ORDER],
+        newest_first: false,
+        rank_start: 1,
+        rank_end,
+        output_rank: false,
+        input_changelog,
+        emit_update_before: true,
+        output: columns(2),
+        output_changelog: true,
+    }
+}
+
+/// The output for batches that arrive at the given times, with a TTL of 80 ms and a restore before each.
+fn run_with_ttl(spec: &RankSpec, batches: &[(Timestamp, &[&str])]) -> Vec<Vec<String>> {
+    let mut state = Vec::new();
+    let mut outputs = Vec::new();
+    for (time, lines) in batches {
+        let rank = Rank::new(spec.clone()).with_ttl(Duration::from_millis(80));
+        let clock = Arc::new(ManualClock::new(*time));
+        let mut rank =
+            Harness::restore_with_clock(clock, StateMemory::of_process(), rank, &state, 0, 1).unwrap();
+        rank.push(0, batch(&spec.input, spec.input_changelog, lines).unwrap()).unwrap();
+        outputs.push(rank.take());
+        state = rank.snapshot().unwrap();
+    }
+    outputs
+}
+
+#[test]
+fn restored_rows_expire_by_their_write_times() {
+    let changes: [(Timestamp, &[&str]); 3] =
+        [(0, &["+I|1|9"]), (60, &["+I|1|5", "+I|1|3"]), (100, &["+I|1|1", "-D|1|9", "-D|1|5"])];
+    assert_eq!(run_with_ttl(&top(2, true), &changes)[2], ["+I[1, 3]", "-D[1, 5]", "+I[1, 1]"]);
+
+    let inserts: [(Timestamp, &[&str]); 3] = [(0, &["1|9"]), (60, &["1|5"]), (100, &["1|3"])];
+    assert_eq!(run_with_ttl(&top(2, false), &inserts)[1..], [["+I[1, 5]"], ["+I[1, 3]"]]);
+    // The discarded row does not renew its key.
+    assert_eq!(run_with_ttl(&top(1, false), &inserts)[1..], [vec![], vec!["+I[1, 3]"]]);
+}
+
+#[test]
+fn replaced_rows_take_at_most_twice_their_size() {
+    const KEYS: usize = 15_000;
+    const BATCH_ROWS: usize = 1000;
+    const TEXT_BYTES: usize = 120;
+    let mut input = columns(2);
+    input.push(Field::new("text", DataType::string()));
+    let texts: ArrayRef = Arc::new(StringArray::from_iter_values(vec!["x".repeat(TEXT_BYTES); BATCH_ROWS]));
+
+    for rank_end in [1, 10] {
+        let mut rank =
+            Rank::new(RankSpec { input: input.clone(), output: input.clone(), ..top(rank_end, false) });
+        rank.open(&OperatorContext::detached("rank", 0, 1)).unwrap();
+        for first in (0..3 * KEYS as i64).step_by(BATCH_ROWS) {
+            let values = first..first + BATCH_ROWS as i64;
+            let keys = Int64Array::from_iter_values(
+                values.clone().map(|value| value % (KEYS as i64 / rank_end as i64)),
+            );
+            let columns: Vec<ArrayRef> =
+                vec![Arc::new(keys), Arc::new(Int64Array::from_iter_values(values)), texts.clone()];
+            rank.on_batch(
+                0,
+                RecordBatch::try_new(to_arrow_schema(&input), columns).unwrap(),
+                &mut Vec::new(),
+            )
+            .unwrap();
+        }
+
+        let row_bytes = rank.tiers.state.bytes(0) / KEYS;
+        assert_eq!(rank.tiers.state.rows_kept(), KEYS);
+        assert!((16 + TEXT_BYTES..2 * (16 + TEXT_BYTES)).contains(&row_bytes), "{row_bytes} bytes per row");
     }
 }

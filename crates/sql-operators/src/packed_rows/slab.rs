@@ -1,0 +1,181 @@
+//! An allocator for byte strings that are replaced often. Short strings share pages, and a free list per size
+//! lets a new string take the hole of a removed one. A long string has its own page.
+//!
+//! Invariant: a string moves only in [`Slab::compact`].
+
+use streamkeeper_dataflow::spill::memory::vector_bytes;
+
+/// Offsets and sizes in shared pages are multiples of this.
+const UNIT_BYTES: usize = 8;
+
+/// Shared pages grow with the slab, within these bounds.
+const MIN_PAGE_BYTES: usize = 2 << 10;
+const MAX_PAGE_BYTES: usize = 64 << 10;
+
+/// Where the row of a slot is.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Location {
+    /// The slot has no row.
+    Free,
+    /// The row is still in its input batch.
+    Staged {
+        row: u32,
+    },
+    /// `offset` and `units` count [`UNIT_BYTES`].
+    Shared {
+        page: u32,
+        offset: u16,
+        units: u8,
+    },
+    Own {
+        page: u32,
+    },
+}
+
+type Page = Box<[u8]>;
+
+/// The bytes at a location, which may end with padding.
+#[inline]
+fn bytes_at(pages: &[Page], location: Location) -> &[u8] {
+    match location {
+        Location::Shared { page, offset, units } => &pages[page as usize][byte_range(offset, units)],
+        Location::Own { page } => &pages[page as usize],
+        Location::Free | Location::Staged { .. } => unreachable!("only packed rows are read from the slab"),
+    }
+}
+
+#[inline]
+fn byte_range(offset: u16, units: u8) -> std::ops::Range<usize> {
+    let start = usize::from(offset) * UNIT_BYTES;
+    start..start + usize::from(units) * UNIT_BYTES
+}
+
+/// Pages of byte strings, and the holes in them.
+#[derive(Default)]
+pub(super) struct Slab {
+    pages: Vec<Page>,
+    /// The indices of released pages.
+    free_pages: Vec<u32>,
+    /// The shared page that is being filled, and its unused units.
+    open_page: u32,
+    unused: std::ops::Range<u16>,
+    /// The holes of each size, in units.
+    holes: Vec<Vec<Location>>,
+    hole_count: usize,
+    hole_bytes: usize,
+    page_bytes: usize,
+}
+
+impl Slab {
+    /// The approximate memory of the slab, in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        let free_lists = vector_bytes(&self.holes, 0) + self.hole_count * size_of::<Location>();
+        self.page_bytes + vector_bytes(&self.pages, 0) + free_lists
+    }
+
+    /// The total size of the holes, which [`Slab::compact`] would free.
+    pub(super) fn hole_bytes(&self) -> usize {
+        self.hole_bytes
+    }
+
+    #[inline]
+    pub(super) fn get(&self, location: Location) -> &[u8] {
+        bytes_at(&self.pages, location)
+    }
+
+    /// Allocates at least `length` bytes, whose content is arbitrary.
+    #[inline]
+    pub(super) fn allocate(&mut self, length: usize) -> (Location, &mut [u8]) {
+        let Ok(units) = u8::try_from(length.div_ceil(UNIT_BYTES).max(1)) else {
+            let page = self.add_page(zeroed_page(length));
+            return (Location::Own { page }, &mut self.pages[page as usize]);
+        };
+
+        let (page, offset) = match self.holes.get_mut(usize::from(units)).and_then(Vec::pop) {
+            Some(Location::Shared { page, offset, .. }) => {
+                self.hole_count -= 1;
+                self.hole_bytes -= usize::from(units) * UNIT_BYTES;
+                (page, offset)
+            }
+            _ => self.take_unused(units),
+        };
+        (Location::Shared { page, offset, units }, &mut self.pages[page as usize][byte_range(offset, units)])
+    }
+
+    /// Allocates from the open page. Returns the page and the offset.
+    #[inline]
+    fn take_unused(&mut self, units: u8) -> (u32, u16) {
+        if self.unused.len() < usize::from(units) {
+            let page_units =
+                (self.page_bytes / 8).clamp(MIN_PAGE_BYTES, MAX_PAGE_BYTES).next_power_of_two() / UNIT_BYTES;
+            self.open_page = self.add_page(zeroed_page(page_units * UNIT_BYTES));
+            self.unused = 0..page_units as u16;
+        }
+
+        let offset = self.unused.start;
+        self.unused.start += u16::from(units);
+        (self.open_page, offset)
+    }
+
+    fn add_page(&mut self, page: Page) -> u32 {
+        self.page_bytes += page.len();
+        if let Some(index) = self.free_pages.pop() {
+            self.pages[index as usize] = page;
+            return index;
+        }
+        self.pages.push(page);
+        (self.pages.len() - 1) as u32
+    }
+
+    /// Frees the bytes at a location, if it has any.
+    #[inline]
+    pub(super) fn release(&mut self, location: Location) {
+        match location {
+            Location::Shared { units, .. } => {
+                let units = usize::from(units);
+                if self.holes.len() <= units {
+                    self.holes.resize_with(units + 1, Vec::new);
+                }
+                self.holes[units].push(location);
+                self.hole_count += 1;
+                self.hole_bytes += units * UNIT_BYTES;
+            }
+            Location::Own { page } => {
+                self.page_bytes -= std::mem::take(&mut self.pages[page as usize]).len();
+                self.free_pages.push(page);
+            }
+            Location::Free | Location::Staged { .. } => {}
+        }
+    }
+
+    /// Moves the strings at `locations` into pages without holes, and drops all others. Each old page is
+    /// freed before the next is copied.
+    pub(super) fn compact(&mut self, locations: &mut [Location]) {
+        let mut old_pages = std::mem::take(self).pages;
+        let mut shared = Vec::new();
+        for (slot, location) in (0u32..).zip(&mut *locations) {
+            match location {
+                Location::Shared { page, .. } => shared.push((*page, slot)),
+                Location::Own { page } => {
+                    *page = self.add_page(std::mem::take(&mut old_pages[*page as usize]))
+                }
+                Location::Free | Location::Staged { .. } => {}
+            }
+        }
+        shared.sort_unstable();
+
+        for strings in shared.chunk_by(|a, b| a.0 == b.0) {
+            for (_, slot) in strings {
+                let bytes = bytes_at(&old_pages, locations[*slot as usize]);
+                let (location, target) = self.allocate(bytes.len());
+                target.copy_from_slice(bytes);
+                locations[*slot as usize] = location;
+            }
+            old_pages[strings[0].0 as usize] = Page::default();
+        }
+    }
+}
+
+fn zeroed_page(length: usize) -> Page {
+    std::iter::repeat_n(0, length).collect()
+}

@@ -1,0 +1,501 @@
+//! Orders the rows of each Top-N partition, and computes the changes that a new or retracted row causes.
+//!
+//! The code is compiled for each kind of [`Position`], and [`Ranking`] selects one per operator.
+//!
+//! Invariant: a partition's top holds its first rows, up to the last rank, and its rest holds the others.
+
+use arrow::array::{Array, RecordBatch};
+use streamkeeper_dataflow::read_ahead::{from_here, places, read_ahead_by};
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::row_kind::{DELETE, INSERT};
+
+use super::RankSpec;
+use super::output::RankOutput;
+use super::position::{EncodedPosition, IntegerPosition, MIN_NUMBER, Position, sorts_as_integer};
+use super::ranked::{ContentHash, INDEX_BYTES, RankEntry, RankedRows};
+use super::stored::{LoadedRows, StoredRows};
+use crate::change_buffer::is_retraction;
+use crate::integer_columns::widen;
+
+/// First sequence number for newly arriving rows. Restored rows are numbered from 0.
+const FIRST_ARRIVAL: i64 = 1 << 32;
+
+/// An input batch, with the key id of each row.
+pub(super) struct RankInput<'a> {
+    pub(super) rows: &'a RecordBatch,
+    pub(super) keys: &'a [u32],
+    /// `None` for insert-only input.
+    pub(super) kinds: Option<&'a [i8]>,
+}
+
+/// The rows of some partitions, in order.
+#[derive(Default)]
+pub(super) struct ListedRows {
+    pub(super) slots: Vec<u32>,
+    /// These preserve the order of ties across a restore.
+    pub(super) sequence_numbers: Vec<i32>,
+}
+
+/// The partitions of an operator, indexed by key id.
+pub(super) trait Ranking: Send + Sync {
+    /// Makes room for the key ids below `capacity`.
+    fn reserve_keys(&mut self, capacity: usize);
+
+    /// The approximate memory with this key capacity, if `extra_rows` are not the first of their partition.
+    fn bytes(&self, key_capacity: usize, extra_rows: usize) -> usize;
+
+    /// Applies a batch, and emits the changes. Returns the indices of the rows that were not discarded at once.
+    fn apply(
+        &mut self,
+        input: &RankInput<'_>,
+        stored: &mut StoredRows,
+        output: &mut RankOutput<'_>,
+    ) -> OperatorResult<Vec<u32>>;
+
+    /// Adds restored or reloaded rows, which have these keys.
+    fn restore(&mut self, loaded: &LoadedRows, keys: &[u32], contents: &[ContentHash]) -> OperatorResult<()>;
+
+    /// The rows of these keys. For each row, `owners` receives the index of its key in `keys`.
+    fn list(&self, keys: &[u32], owners: &mut Vec<u32>) -> ListedRows;
+
+    fn has_rows(&self, key: u32) -> bool;
+
+    /// Empties these partitions, and returns the slots of their rows.
+    fn clear_keys(&mut self, keys: &[u32]) -> Vec<u32>;
+
+    /// Drops the rows of a partition that were written before `cutoff`.
+    fn expire(&mut self, key: u32, cutoff: Timestamp, stored: &StoredRows, output: &mut RankOutput<'_>);
+
+    /// Moves the remaining partitions to their new ids, and drops the others with their rows.
+    fn renumber(&mut self, keys: &Renumbering, stored: &mut StoredRows);
+}
+
+/// Creates empty partitions with the smallest positions that fit the sort key.
+pub(super) fn new_ranking(spec: &RankSpec, limit_column: Option<usize>) -> Box<dyn Ranking> {
+    let are_integers =
+        spec.order.iter().all(|key| sorts_as_integer(&spec.input[key.column].data_type.to_arrow()));
+    match spec.order.len() {
+        0 | 1 if are_integers => Box::new(Partitions::<IntegerPosition<2>>::new(spec, limit_column)),
+        2 if are_integers => Box::new(Partitions::<IntegerPosition<3>>::new(spec, limit_column)),
+        _ => Box::new(Partitions::<EncodedPosition>::new(spec, limit_column)),
+    }
+}
+
+/// A [`Ranking`] whose rows have positions of type `P`.
+pub(super) struct Partitions<P> {
+    pub(super) spec: RankSpec,
+    rank_end: usize,
+    /// The column with each row's rank limit; see [`Rank::with_limit_column`](super::Rank::with_limit_column).
+    limit_column: Option<usize>,
+    /// By key, with a limit column: its maximum in the partition so far, which serves as the last rank.
+    limits: Vec<usize>,
+    /// By key: the rows up to the last rank.
+    pub(super) tops: Vec<RankedRows<P>>,
+    /// By key: the rows beyond the last rank, which may be promoted. It grows only when there are such rows.
+    pub(super) rests: Vec<RankedRows<P>>,
+    arrivals: i64,
+    /// A buffer for the slots of the rows whose rank changes.
+    shifted: Vec<u32>,
+}
+
+impl<P: Position> Partitions<P> {
+    fn new(spec: &RankSpec, limit_column: Option<usize>) -> Self {
+        Self {
+            spec: spec.clone(),
+            rank_end: usize::try_from(spec.rank_end).unwrap_or(usize::MAX),
+            limit_column,
+            limits: Vec::new(),
+            tops: Vec::new(),
+            rests: Vec::new(),
+            arrivals: FIRST_ARRIVAL,
+            shifted: Vec::new(),
+        }
+    }
+
+    /// Whether the output depends on exact ranks, so that every rank whose row shifts needs an update.
+    pub(super) fn exposes_ranks(&self) -> bool {
+        self.spec.output_rank || self.spec.rank_start > 1
+    }
+
+    /// Whether a row beyond the last rank can be needed later.
+    fn keeps_rest(&self) -> bool {
+        self.spec.input_changelog || self.limit_column.is_some()
+    }
+
+    fn last_rank(&self, key: u32) -> usize {
+        self.limits.get(key as usize).copied().unwrap_or(self.rank_end)
+    }
+
+    /// The sequence number that breaks ties for a row of the current batch.
+    fn sequence_number(&self, row: usize) -> i64 {
+        let arrival = self.arrivals + row as i64;
+        if self.spec.newest_first { -arrival } else { arrival }
+    }
+
+    /// The position and the slot of all rows of a partition, in order.
+    pub(super) fn rows_of(&self, key: u32) -> impl Iterator<Item = (&P, u32)> {
+        self.tops[key as usize]
+            .iter()
+            .chain(self.rests.get(key as usize).into_iter().flat_map(RankedRows::iter))
+    }
+
+    fn add_to_rest(&mut self, key: u32, entry: RankEntry<P>, contents: &[ContentHash]) {
+        if self.rests.len() <= key as usize {
+            self.rests.resize_with(self.tops.len(), || RankedRows::Empty);
+        }
+        self.rests[key as usize].insert(entry, contents);
+    }
+
+    /// Removes a row from a partition's rest, and frees the rest if it becomes empty.
+    fn take_from_rest(
+        &mut self,
+        key: u32,
+        take: impl FnOnce(&mut RankedRows<P>) -> Option<RankEntry<P>>,
+    ) -> Option<RankEntry<P>> {
+        let rest = self.rests.get_mut(key as usize)?;
+        let taken = take(rest);
+        if rest.is_empty() {
+            *rest = RankedRows::Empty;
+        }
+        taken
+    }
+
+    /// Moves rows between the top and the rest until the top holds the best-ranked rows.
+    pub(super) fn rebalance(&mut self, key: u32, contents: &[ContentHash]) {
+        let last_rank = self.last_rank(key);
+        while let Some(entry) = self.take_from_rest(key, |rest| rest.pop_first(contents)) {
+            let top = &mut self.tops[key as usize];
+            let is_full = top.len() >= last_rank;
+            if is_full && top.last().is_none_or(|last| *last < entry.position) {
+                return self.add_to_rest(key, entry, contents);
+            }
+            if is_full && let Some(displaced) = top.pop_last(contents) {
+                self.add_to_rest(key, displaced, contents);
+            }
+            self.tops[key as usize].insert(entry, contents);
+        }
+    }
+
+    /// Raises the last rank of partitions to the limits of their new rows. The rows that this promotes are
+    /// beyond their own limits, so they are not emitted.
+    fn raise_limits(
+        &mut self,
+        rows: &RecordBatch,
+        keys: &[u32],
+        contents: &[ContentHash],
+    ) -> OperatorResult<()> {
+        let Some(column) = self.limit_column.map(|column| rows.column(column)) else { return Ok(()) };
+        let limits =
+            widen(column).ok_or_else(|| OperatorError::fatal("the N of a Top-N is not an integer"))?;
+        self.limits.resize(self.tops.len(), 0);
+        for (row, (key, limit)) in keys.iter().zip(limits.iter()).enumerate() {
+            let limit = usize::try_from(*limit).unwrap_or(0);
+            if column.is_valid(row) && limit > self.limits[*key as usize] {
+                self.limits[*key as usize] = limit;
+                self.rebalance(*key, contents);
+            }
+        }
+        Ok(())
+    }
+
+    /// For a loop over rows with these keys: prefetches the partitions of the next rows.
+    #[inline]
+    fn prefetch(&self, keys: &[u32], row: usize) {
+        if let Some(keys) = from_here(keys, row) {
+            read_ahead_by(&self.tops, places(keys), std::mem::discriminant);
+            read_ahead_by(&self.rests, places(keys), std::mem::discriminant);
+            if self.rank_end > 1 {
+                read_ahead_by(&self.tops, places(keys), |top| top.last().map(P::number));
+            }
+        }
+    }
+
+    /// Whether a row of the current batch would be in the top N.
+    #[inline]
+    fn enters_top(&self, key: u32, sort_keys: &P::SortKeys, row: usize) -> bool {
+        let top = &self.tops[key as usize];
+        top.len() < self.last_rank(key)
+            || top.last().is_some_and(|last| last.follows(sort_keys, row, self.sequence_number(row)))
+    }
+
+    /// The indices of the rows that may have to be stored.
+    fn candidates(&self, input: &RankInput<'_>, sort_keys: &P::SortKeys) -> Vec<u32> {
+        let mut rows: Vec<u32> = (0..input.keys.len() as u32).collect();
+        if let Some(kinds) = input.kinds {
+            rows.retain(|row| !is_retraction(kinds[*row as usize]));
+        } else if !self.keeps_rest() {
+            // Without retractions, a row that misses the top N now can never enter it later.
+            crate::gather::retain_branchless(&mut rows, |row| {
+                self.prefetch(input.keys, row as usize);
+                self.enters_top(input.keys[row as usize], sort_keys, row as usize)
+            });
+        }
+        rows
+    }
+
+    /// Handles a row that is beyond the last rank.
+    #[inline]
+    fn demote(
+        &mut self,
+        key: u32,
+        entry: RankEntry<P>,
+        contents: &[ContentHash],
+        output: &mut RankOutput<'_>,
+    ) {
+        if self.keeps_rest() {
+            self.add_to_rest(key, entry, contents);
+        } else {
+            output.dead.push(entry.slot);
+        }
+    }
+
+    #[inline]
+    fn insert(
+        &mut self,
+        key: u32,
+        entry: RankEntry<P>,
+        contents: &[ContentHash],
+        output: &mut RankOutput<'_>,
+    ) {
+        let exposes_ranks = self.exposes_ranks();
+        let last_rank = self.last_rank(key);
+        // A partition's only row is updated. With several rows and no rank column, an update would not
+        // identify the row that it replaces.
+        let emits_update = last_rank == 1 && !self.keeps_rest();
+
+        let top = &mut self.tops[key as usize];
+        let is_full = top.len() >= last_rank;
+        if is_full && top.last().is_none_or(|last| *last < entry.position) {
+            return self.demote(key, entry, contents, output);
+        }
+
+        let displaced = if is_full { top.pop_last(contents) } else { None };
+        let displaced_slot = displaced.as_ref().map(|displaced| displaced.slot);
+        match displaced_slot {
+            _ if exposes_ranks => {
+                top.slots_from(&entry.position, &mut self.shifted);
+                let mut rank = top.len() - self.shifted.len() + 1;
+                let mut moving = entry.slot;
+                self.shifted.extend(displaced_slot);
+                for old in &self.shifted {
+                    output.update(*old, moving, rank);
+                    moving = *old;
+                    rank += 1;
+                }
+                if displaced_slot.is_none() {
+                    output.push(INSERT, moving, rank);
+                }
+            }
+            Some(old) if emits_update => output.update(old, entry.slot, 1),
+            Some(old) => {
+                output.push(DELETE, old, 1);
+                output.push(INSERT, entry.slot, 1);
+            }
+            None => output.push(INSERT, entry.slot, 1),
+        }
+
+        top.insert(entry, contents);
+        if let Some(displaced) = displaced {
+            self.demote(key, displaced, contents, output);
+        }
+    }
+
+    /// Removes the first row with this content, and returns its slot. `first_tie` has its sort key.
+    fn remove(
+        &mut self,
+        key: u32,
+        first_tie: &P,
+        content: ContentHash,
+        contents: &[ContentHash],
+        output: &mut RankOutput<'_>,
+    ) -> Option<u32> {
+        if let Some(removed) = self.take_from_rest(key, |rest| rest.remove(first_tie, content, contents)) {
+            return Some(removed.slot);
+        }
+        let removed = self.tops[key as usize].remove(first_tie, content, contents)?;
+        let promoted = self.take_from_rest(key, |rest| rest.pop_first(contents));
+        let promoted_slot = promoted.as_ref().map(|promoted| promoted.slot);
+
+        if self.exposes_ranks() {
+            let top = &self.tops[key as usize];
+            top.slots_from(&removed.position, &mut self.shifted);
+            let mut rank = top.len() - self.shifted.len() + 1;
+            let mut leaving = removed.slot;
+            self.shifted.extend(promoted_slot);
+            for next in &self.shifted {
+                output.update(leaving, *next, rank);
+                leaving = *next;
+                rank += 1;
+            }
+            if promoted_slot.is_none() {
+                output.push(DELETE, leaving, rank);
+            }
+        } else {
+            output.push(DELETE, removed.slot, 1);
+            if let Some(slot) = promoted_slot {
+                output.push(INSERT, slot, 1);
+            }
+        }
+
+        if let Some(promoted) = promoted {
+            self.tops[key as usize].insert(promoted, contents);
+        }
+        Some(removed.slot)
+    }
+
+    /// Applies a batch of a changelog, whose additions have these slots.
+    fn apply_changes(
+        &mut self,
+        input: &RankInput<'_>,
+        sort_keys: &P::SortKeys,
+        mut additions: impl Iterator<Item = (u32, u32)>,
+        stored: &mut StoredRows,
+        output: &mut RankOutput<'_>,
+    ) -> OperatorResult<()> {
+        let mut next_addition = additions.next();
+        for (row, (key, content)) in input.keys.iter().zip(stored.content_hashes(input.rows)?).enumerate() {
+            self.prefetch(input.keys, row);
+            if let Some((_, slot)) = next_addition.filter(|(added_row, _)| *added_row as usize == row) {
+                next_addition = additions.next();
+                stored.set_content(slot, content);
+                let position = P::new(sort_keys, row, self.sequence_number(row));
+                self.insert(*key, RankEntry { position, slot }, &stored.contents, output);
+            } else if let Some(slot) =
+                self.remove(*key, &P::new(sort_keys, row, MIN_NUMBER), content, &stored.contents, output)
+            {
+                if let Some(times) = &mut stored.packed.write_times {
+                    times.retract(slot);
+                }
+                output.dead.push(slot);
+            } else {
+                stored.unmatched_retractions += 1;
+            }
+            output.flush_if_full(&mut stored.packed)?;
+        }
+        Ok(())
+    }
+}
+
+impl<P: Position> Ranking for Partitions<P> {
+    fn reserve_keys(&mut self, capacity: usize) {
+        self.tops.resize_with(capacity.max(self.tops.len()), || RankedRows::Empty);
+    }
+
+    fn bytes(&self, key_capacity: usize, extra_rows: usize) -> usize {
+        let by_key = vector_bytes(&self.tops, key_capacity)
+            + vector_bytes(&self.rests, key_capacity)
+            + vector_bytes(&self.limits, 0);
+        let index_bytes = if self.spec.input_changelog { INDEX_BYTES } else { 0 };
+        by_key + extra_rows * (size_of::<RankEntry<P>>() * 3 / 2 + index_bytes)
+    }
+
+    fn apply(
+        &mut self,
+        input: &RankInput<'_>,
+        stored: &mut StoredRows,
+        output: &mut RankOutput<'_>,
+    ) -> OperatorResult<Vec<u32>> {
+        let sort_keys = P::sort_keys(&self.spec.order, input.rows)?;
+        self.raise_limits(input.rows, input.keys, &stored.contents)?;
+
+        let candidates = self.candidates(input, &sort_keys);
+        let slots = stored.packed.stage(input.rows.columns(), &candidates)?;
+        let additions = candidates.iter().copied().zip(slots);
+        if input.kinds.is_some() {
+            self.apply_changes(input, &sort_keys, additions, stored, output)?;
+        } else {
+            for (row, slot) in additions {
+                let row = row as usize;
+                if self.keeps_rest() {
+                    self.prefetch(input.keys, row);
+                }
+                let position = P::new(&sort_keys, row, self.sequence_number(row));
+                self.insert(input.keys[row], RankEntry { position, slot }, &[], output);
+                output.flush_if_full(&mut stored.packed)?;
+            }
+        }
+        self.arrivals += input.keys.len() as i64;
+
+        // Dead rows are freed first, so that the survivors take their place.
+        output.flush(&mut stored.packed)?;
+        stored.packed.commit()?;
+        Ok(candidates)
+    }
+
+    fn restore(&mut self, loaded: &LoadedRows, keys: &[u32], contents: &[ContentHash]) -> OperatorResult<()> {
+        let sort_keys = P::sort_keys(&self.spec.order, &loaded.rows)?;
+        self.raise_limits(&loaded.rows, keys, contents)?;
+
+        for (row, key) in keys.iter().enumerate() {
+            self.prefetch(keys, row);
+            let position = P::new(&sort_keys, row, i64::from(loaded.sequence_numbers[row]));
+            let entry = RankEntry { position, slot: loaded.slots[row] };
+            let has_rest = self.rests.get(*key as usize).is_some_and(|rest| !rest.is_empty());
+            if has_rest || self.tops[*key as usize].len() >= self.last_rank(*key) {
+                self.add_to_rest(*key, entry, contents);
+            } else {
+                self.tops[*key as usize].insert(entry, contents);
+            }
+        }
+        keys.iter().for_each(|key| self.rebalance(*key, contents));
+        Ok(())
+    }
+
+    fn list(&self, keys: &[u32], owners: &mut Vec<u32>) -> ListedRows {
+        let mut listed = ListedRows::default();
+        for (owner, key) in keys.iter().enumerate() {
+            self.prefetch(keys, owner);
+            let start = listed.slots.len();
+            let mut are_restored = true;
+            self.rows_of(*key).for_each(|(position, slot)| {
+                are_restored &= (0..=i64::from(i32::MAX)).contains(&position.number());
+                listed.slots.push(slot);
+                listed.sequence_numbers.push(position.number() as i32);
+            });
+
+            // Restored rows retain their numbers, because more rows of the same key may still be restored.
+            if !are_restored {
+                listed.sequence_numbers[start..]
+                    .iter_mut()
+                    .zip(0..)
+                    .for_each(|(number, index)| *number = index);
+            }
+            owners.resize(listed.slots.len(), owner as u32);
+        }
+        listed
+    }
+
+    fn has_rows(&self, key: u32) -> bool {
+        !self.tops[key as usize].is_empty()
+            || self.rests.get(key as usize).is_some_and(|rest| !rest.is_empty())
+    }
+
+    fn clear_keys(&mut self, keys: &[u32]) -> Vec<u32> {
+        let mut slots = Vec::with_capacity(keys.len());
+        for key in keys {
+            self.rows_of(*key).for_each(|(_, slot)| slots.push(slot));
+            self.tops[*key as usize] = RankedRows::Empty;
+            if let Some(rest) = self.rests.get_mut(*key as usize) {
+                *rest = RankedRows::Empty;
+            }
+            if let Some(limit) = self.limits.get_mut(*key as usize) {
+                *limit = 0;
+            }
+        }
+        slots
+    }
+
+    fn expire(&mut self, key: u32, cutoff: Timestamp, stored: &StoredRows, output: &mut RankOutput<'_>) {
+        self.expire_rows(key, cutoff, stored, output);
+    }
+
+    fn renumber(&mut self, keys: &Renumbering, stored: &mut StoredRows) {
+        keys.apply(&mut self.tops);
+        keys.apply(&mut self.rests);
+        keys.apply(&mut self.limits);
+        stored.retain(self.tops.iter_mut().chain(&mut self.rests).flat_map(RankedRows::slots_mut).collect());
+    }
+}

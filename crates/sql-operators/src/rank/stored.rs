@@ -1,0 +1,139 @@
+//! The rows that a Top-N stores, with the content hashes by which retractions find them, and their format in
+//! checkpoints and spill files: the input columns, a sequence number, and the write time if rows expire.
+//!
+//! Invariant: insert-only input has no content hashes. The seeds are random, so input cannot be crafted to
+//! collide.
+
+use std::hash::BuildHasher;
+use std::sync::Arc;
+
+use arrow::array::{ArrayRef, Int32Array, RecordBatch};
+use arrow::row::{RowConverter, SortField};
+use foldhash::quality::RandomState;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_types::schema::to_arrow_schema;
+
+use super::RankSpec;
+use super::ranked::ContentHash;
+use crate::expr::equality::in_order;
+use crate::join::fingerprint;
+use crate::join::row_store::{RowStore, split_extra};
+use crate::keyed::KeyedStateDescriptor;
+use crate::packed_rows::PackedRows;
+use crate::write_times::{WriteTimes, stored_write_times, timed_fingerprint, timed_schema};
+
+const STATE_NAME: &str = "rank";
+
+/// The rows of all partitions.
+pub(super) struct StoredRows {
+    pub(super) packed: PackedRows,
+    /// The content hash of each row, by slot.
+    pub(super) contents: Vec<ContentHash>,
+    /// Set if the input has retractions.
+    seeds: Option<[RandomState; 2]>,
+    /// The number of retractions that found no row, until the operator reports them.
+    pub(super) unmatched_retractions: u64,
+}
+
+/// Rows from a checkpoint or a spill file that were added to [`StoredRows`].
+pub(super) struct LoadedRows {
+    pub(super) rows: RecordBatch,
+    pub(super) slots: Vec<u32>,
+    pub(super) sequence_numbers: Vec<i32>,
+}
+
+impl StoredRows {
+    pub(super) fn new(spec: &RankSpec) -> Self {
+        Self {
+            packed: PackedRows::new(&spec.input),
+            contents: Vec::new(),
+            seeds: spec.input_changelog.then(Default::default),
+            unmatched_retractions: 0,
+        }
+    }
+
+    /// Removes all rows, and frees their memory.
+    pub(super) fn clear(&mut self, spec: &RankSpec) {
+        let write_times = self.packed.write_times.as_ref().map(WriteTimes::cleared);
+        self.packed = PackedRows::new(&spec.input);
+        self.packed.write_times = write_times;
+        self.contents = Vec::new();
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.packed.bytes() + vector_bytes(&self.contents, 0)
+    }
+
+    pub(super) fn descriptor(&self, spec: &RankSpec) -> KeyedStateDescriptor {
+        let mut fingerprint = fingerprint(&spec.input, &spec.partition);
+        let mut schema = RowStore::stored_schema(&to_arrow_schema(&spec.input));
+        if self.packed.write_times.is_some() {
+            fingerprint = timed_fingerprint(&fingerprint);
+            schema = timed_schema(&schema);
+        }
+        KeyedStateDescriptor {
+            name: STATE_NAME,
+            fingerprint,
+            keys: spec.partition.clone(),
+            schema,
+            layout: None,
+        }
+    }
+
+    /// The content hash of each row. The result is empty for insert-only input.
+    pub(super) fn content_hashes(&self, rows: &RecordBatch) -> OperatorResult<Vec<ContentHash>> {
+        let Some(seeds) = &self.seeds else { return Ok(Vec::new()) };
+        if rows.num_columns() == 0 {
+            return Ok(vec![ContentHash::default(); rows.num_rows()]);
+        }
+
+        let columns = rows.columns().iter().map(in_order).collect::<Result<Vec<_>, _>>()?;
+        let fields = columns.iter().map(|column| SortField::new(column.data_type().clone())).collect();
+        let encoded = RowConverter::new(fields)?.convert_columns(&columns)?;
+        Ok(encoded.iter().map(|row| seeds.each_ref().map(|seed| seed.hash_one(row.data()))).collect())
+    }
+
+    /// Registers a row of a changelog, so that a retraction can find it, or renew it if it is a duplicate.
+    pub(super) fn set_content(&mut self, slot: u32, content: ContentHash) {
+        self.contents.resize(self.packed.capacity(), ContentHash::default());
+        self.contents[slot as usize] = content;
+        if let Some(times) = &mut self.packed.write_times {
+            times.index(slot, u128::from(content[0]));
+        }
+    }
+
+    /// The rows in these slots, in the stored format.
+    pub(super) fn export(&self, slots: &[u32], sequence_numbers: Vec<i32>) -> OperatorResult<Vec<ArrayRef>> {
+        let mut columns = self.packed.gather(slots)?;
+        columns.push(Arc::new(Int32Array::from(sequence_numbers)));
+        if let Some(times) = &self.packed.write_times {
+            columns.push(Arc::new(times.column(slots)));
+        }
+        Ok(columns)
+    }
+
+    /// Adds rows in the stored format. `width` is the number of input columns.
+    pub(super) fn load(&mut self, mut stored: RecordBatch, width: usize) -> OperatorResult<LoadedRows> {
+        let stored_times = stored_write_times(&stored, width).cloned();
+        if stored_times.is_some() {
+            stored.remove_column(stored.num_columns() - 1);
+        }
+        let (rows, sequence_numbers) = split_extra(&stored)?;
+
+        let slots = self.packed.stage(rows.columns(), &Vec::from_iter(0..rows.num_rows() as u32))?;
+        self.packed.commit()?;
+        if let (Some(times), Some(stored_times)) = (&mut self.packed.write_times, stored_times) {
+            slots.iter().zip(stored_times.values()).for_each(|(slot, time)| times.set(*slot, *time));
+        }
+        for (slot, content) in slots.iter().zip(self.content_hashes(&rows)?) {
+            self.set_content(*slot, content);
+        }
+        Ok(LoadedRows { rows, slots, sequence_numbers })
+    }
+
+    /// Retains only the rows in `slots`, and renumbers these in place.
+    pub(super) fn retain(&mut self, slots: Vec<&mut u32>) {
+        self.packed.retain(slots).apply(&mut self.contents);
+    }
+}
