@@ -19,6 +19,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use super::byte_keys::ByteKeys;
 use super::hash_columns;
 use super::interner::{IdAllocator, KeyInterner, KeyStorage};
+use super::packed::{KeyPacker, PackedKey};
 use super::repeats::Repeats;
 use crate::expr::equality::{holds_maps, in_order};
 use crate::integer_columns::{is_integer_like, narrow, widen};
@@ -26,7 +27,7 @@ use crate::integer_columns::{is_integer_like, narrow, widen};
 /// The id that [`GroupTable::lookup`] returns for an unknown key.
 pub const NO_GROUP: u32 = u32::MAX;
 
-/// Number of keys that are hashed at a time.
+/// Number of keys that are hashed or converted at a time.
 const HASH_CHUNK_KEYS: usize = 1 << 16;
 
 /// Maps distinct keys to dense ids starting at 0, and ids back to keys.
@@ -61,9 +62,15 @@ enum Store {
     },
     /// One text or binary column.
     Bytes { numbered: KeyInterner<ByteKeys>, null: Option<u32> },
+    /// A few integer-like, text or binary columns. The first string that is too long converts it to `Rows`.
+    Packed { packer: KeyPacker, numbered: KeyInterner<Vec<PackedKey>> },
     /// Any other key, in Arrow's row format. MAP values are compared with their entries sorted, and `given`
     /// preserves their original order.
     Rows { converter: RowConverter, numbered: KeyInterner<ByteKeys>, given: Option<ByteKeys> },
+}
+
+fn row_converter(types: &[ArrowType]) -> OperatorResult<RowConverter> {
+    Ok(RowConverter::new(types.iter().cloned().map(SortField::new).collect())?)
 }
 
 impl GroupTable {
@@ -83,11 +90,13 @@ impl GroupTable {
             [ArrowType::Utf8 | ArrowType::Binary] => {
                 Store::Bytes { numbered: KeyInterner::default(), null: None }
             }
-            many => {
-                let fields = many.iter().map(|t| SortField::new(t.clone())).collect();
-                let given = many.iter().any(holds_maps).then(ByteKeys::default);
-                Store::Rows { converter: RowConverter::new(fields)?, numbered: KeyInterner::default(), given }
-            }
+            many => match KeyPacker::new(many) {
+                Some(packer) => Store::Packed { packer, numbered: KeyInterner::default() },
+                None => {
+                    let given = many.iter().any(holds_maps).then(ByteKeys::default);
+                    Store::Rows { converter: row_converter(many)?, numbered: KeyInterner::default(), given }
+                }
+            },
         };
         Ok(Self {
             types: types.to_vec(),
@@ -164,6 +173,7 @@ impl GroupTable {
                 numbered.bytes(more, ids) + nulls.allocation_size() + with_null.allocation_size()
             }
             Store::Bytes { numbered, .. } => numbered.bytes(more, ids),
+            Store::Packed { numbered, .. } => numbered.bytes(more, ids),
             Store::Rows { numbered, given, .. } => {
                 numbered.bytes(more, ids)
                     + given.as_ref().map_or(0, |given| given.bytes(self.len(), more, ids))
@@ -255,6 +265,14 @@ impl GroupTable {
                     ids,
                 );
             }
+            Store::Packed { packer, numbered } => {
+                let packed = packer.pack(keys, rows);
+                if !packed.is_complete {
+                    self.convert_to_rows()?;
+                    return self.intern_each(keys, rows, ids);
+                }
+                numbered.intern(|row| Some(packed.keys[row]), |_, _, _| NO_GROUP, next, ids);
+            }
             Store::Rows { converter, numbered, given } => {
                 let encoded = converter.convert_columns(&sort_map_entries(keys)?)?;
                 numbered.intern(|row| Some(encoded.row(row).data()), |_, _, _| NO_GROUP, next, ids);
@@ -267,6 +285,23 @@ impl GroupTable {
                 }
             }
         }
+        Ok(())
+    }
+
+    /// Moves all keys and tombstones to a [`Store::Rows`], under the same ids.
+    fn convert_to_rows(&mut self) -> OperatorResult<()> {
+        let converter = row_converter(&self.types)?;
+        let mut numbered = KeyInterner::<ByteKeys>::default();
+        for ids in self.ids().chunks(HASH_CHUNK_KEYS) {
+            let encoded = converter.convert_columns(&self.key_columns(ids)?)?;
+            ids.iter().zip(&encoded).for_each(|(id, key)| numbered.insert(*id, key.data()));
+        }
+        for ids in self.tombstones().chunks(HASH_CHUNK_KEYS) {
+            let encoded = converter.convert_columns(&self.key_columns(ids)?)?;
+            ids.iter().zip(&encoded).for_each(|(id, key)| numbered.keys.set(*id, key.data()));
+        }
+
+        self.store = Store::Rows { converter, numbered, given: None };
         Ok(())
     }
 
@@ -292,6 +327,10 @@ impl GroupTable {
                 let column = as_bytes(&keys[0]);
                 numbered.lookup(|row| column.is_valid(row).then(|| column.value(row)), |_| *null, ids);
             }
+            Store::Packed { packer, numbered } => {
+                let packed = packer.pack(keys, rows);
+                numbered.lookup(|row| Some(packed.keys[row]), |_| None, ids);
+            }
             Store::Rows { converter, numbered, .. } => {
                 let encoded = converter.convert_columns(&sort_map_entries(keys)?)?;
                 numbered.lookup(|row| Some(encoded.row(row).data()), |_| None, ids);
@@ -306,6 +345,7 @@ impl GroupTable {
             Store::Unit { .. } => {}
             Store::One { numbered, .. } => numbered.hide(id),
             Store::Two { numbered, .. } => numbered.hide(id),
+            Store::Packed { numbered, .. } => numbered.hide(id),
             Store::Bytes { numbered, .. } | Store::Rows { numbered, .. } => numbered.hide(id),
         }
         self.remove_hidden(id);
@@ -317,6 +357,7 @@ impl GroupTable {
             Store::Unit { .. } => {}
             Store::One { numbered, .. } => numbered.hide_all(ids),
             Store::Two { numbered, .. } => numbered.hide_all(ids),
+            Store::Packed { numbered, .. } => numbered.hide_all(ids),
             Store::Bytes { numbered, .. } | Store::Rows { numbered, .. } => numbered.hide_all(ids),
         }
         ids.iter().for_each(|id| self.remove_hidden(*id));
@@ -334,7 +375,7 @@ impl GroupTable {
                     nulls.remove(key);
                 }
             }
-            Store::Rows { .. } => {}
+            Store::Packed { .. } | Store::Rows { .. } => {}
         }
 
         match &mut self.tombstones {
@@ -352,7 +393,7 @@ impl GroupTable {
     /// Frees the id and the storage of a key that is no longer indexed.
     fn release(&mut self, id: u32) {
         match &mut self.store {
-            Store::Unit { .. } | Store::One { .. } => {}
+            Store::Unit { .. } | Store::One { .. } | Store::Packed { .. } => {}
             Store::Two { with_null, .. } => {
                 with_null.remove(&id);
             }
@@ -406,6 +447,7 @@ impl GroupTable {
                 numbered.renumber(&ids);
                 renumber_null(null);
             }
+            Store::Packed { numbered, .. } => numbered.renumber(&ids),
             Store::Rows { numbered, given, .. } => {
                 numbered.renumber(&ids);
                 given.iter_mut().for_each(|given| given.renumber(&ids));
@@ -454,6 +496,10 @@ impl GroupTable {
                 } else {
                     vec![Arc::new(StringArray::try_from_binary(values)?)]
                 }
+            }
+            Store::Packed { packer, numbered } => {
+                let keys: Vec<PackedKey> = ids.iter().map(|id| numbered.keys[*id as usize]).collect();
+                return packer.unpack(first, &keys);
             }
             Store::Rows { converter, .. } if ids.is_empty() => {
                 drop(converter.parser());
@@ -512,7 +558,7 @@ fn integers(column: &ArrayRef) -> impl Fn(usize) -> Option<i64> {
     move |row| nulls.is_none_or(|nulls| nulls.is_valid(row)).then(|| values[row])
 }
 
-fn as_bytes(column: &ArrayRef) -> BinaryArray {
+pub(super) fn as_bytes(column: &ArrayRef) -> BinaryArray {
     match column.as_string_opt::<i32>() {
         Some(texts) => texts.clone().into(),
         None => column.as_binary().clone(),

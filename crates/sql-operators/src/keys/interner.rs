@@ -168,6 +168,12 @@ impl<K: KeyStorage> KeyInterner<K> {
         id
     }
 
+    /// Adds a key that is absent, under an id that is already allocated.
+    pub(super) fn insert(&mut self, id: u32, key: K::Key<'_>) {
+        self.keys.set(id, key);
+        self.index.insert(self.hash(key), id);
+    }
+
     /// Fills in the id of each row, or [`NO_GROUP`] if its key is absent.
     pub(super) fn lookup<'a>(
         &self,

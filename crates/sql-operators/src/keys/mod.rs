@@ -8,6 +8,7 @@ mod byte_keys;
 mod group_table;
 mod index;
 mod interner;
+mod packed;
 mod repeats;
 mod sort_key;
 
