@@ -19,6 +19,7 @@ mod compression;
 mod connection;
 pub mod consumer;
 pub mod error;
+mod gssapi;
 mod messages;
 #[cfg(test)]
 mod mock;

@@ -1,14 +1,15 @@
-//! SASL authentication to a broker: PLAIN, SCRAM, OAUTHBEARER and AWS_MSK_IAM.
+//! SASL authentication to a broker: PLAIN, SCRAM, GSSAPI, OAUTHBEARER and AWS_MSK_IAM.
 
 use ring::rand::{SecureRandom, SystemRandom};
 use streamkeeper_net::scram::{self, Mechanism};
 
 use crate::Error;
+use crate::gssapi::{self, Gssapi};
 use crate::msk::{self, Iam};
 use crate::oauth::Tokens;
 use crate::settings::{Properties, invalid};
 
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(crate) struct Sasl {
     pub(crate) mechanism: String,
     user: String,
@@ -18,19 +19,28 @@ pub(crate) struct Sasl {
     /// The encoded SASL extensions that are sent with the token.
     extensions: String,
     pub(crate) iam: Option<Iam>,
+    gssapi: Option<Gssapi>,
 }
 
 impl Sasl {
     /// `None`: there is no `sasl.jaas.config`.
     pub(crate) fn from_properties(p: &mut Properties<'_>) -> Result<Option<Self>, Error> {
-        let mechanism = p.get("sasl.mechanism").unwrap_or("PLAIN").to_owned();
-        let known = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER", msk::MECHANISM];
+        let default = if Gssapi::is_implied(p) { gssapi::MECHANISM } else { "PLAIN" };
+        let mechanism = p.get("sasl.mechanism").unwrap_or(default).to_owned();
+        let known =
+            ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", gssapi::MECHANISM, "OAUTHBEARER", msk::MECHANISM];
         if !known.contains(&mechanism.as_str()) {
             return Err(invalid("sasl.mechanism", &mechanism, &format!("one of {}", known.join(", "))));
         }
+        if mechanism == gssapi::MECHANISM {
+            return Ok(Some(Self {
+                mechanism,
+                gssapi: Some(Gssapi::from_properties(p)?),
+                ..Self::default()
+            }));
+        }
         if let iam @ Some(_) = Iam::from_properties(p, &mechanism)? {
-            let (user, password, extensions) = Default::default();
-            return Ok(Some(Self { mechanism, user, password, tokens: None, extensions, iam }));
+            return Ok(Some(Self { mechanism, iam, ..Self::default() }));
         }
 
         let jaas = p.get("sasl.jaas.config");
@@ -61,7 +71,7 @@ impl Sasl {
             password,
             tokens: if is_oauth { tokens } else { None },
             extensions,
-            iam: None,
+            ..Self::default()
         }))
     }
 
@@ -71,6 +81,10 @@ impl Sasl {
         address: &str,
         mut exchange: impl FnMut(&[u8]) -> Result<Vec<u8>, Error>,
     ) -> Result<(), Error> {
+        if let Some(gssapi) = &self.gssapi {
+            return gssapi.run(address, exchange);
+        }
+
         let token = match &self.iam {
             Some(iam) if self.mechanism == msk::MECHANISM => {
                 return exchange(&iam.message(address)?).map(drop);

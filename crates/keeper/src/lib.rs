@@ -56,6 +56,7 @@ pub mod core;
 pub mod ensemble;
 pub mod four_letter;
 pub mod metrics;
+mod sasl_exchange;
 pub mod server;
 pub mod session;
 pub mod shell;

@@ -5,7 +5,7 @@
 //!
 //! - [`jute`]: the binary encoding; [`proto`]: requests, responses and error codes
 //! - [`acl`]: access control lists; [`path`]: znode path validation
-//! - [`sasl`]: both sides of SASL DIGEST-MD5
+//! - [`sasl`]: both sides of SASL DIGEST-MD5; `kerberos`: the settings of SASL GSSAPI
 //! - [`client`]: one session over one connection, with TLS and SASL
 //! - [`config`]: client settings, and the file formats that they share with `zoo.cfg`
 
@@ -13,6 +13,8 @@ pub mod acl;
 pub mod client;
 pub mod config;
 pub mod jute;
+#[doc(hidden)]
+pub mod kerberos;
 pub mod path;
 pub mod proto;
 pub mod sasl;

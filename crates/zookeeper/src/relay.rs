@@ -59,6 +59,9 @@ struct Upstream {
     failure: Mutex<Option<String>>,
 }
 
+/// A SASL exchange, and its first frame.
+type StartedExchange = (Exchange<'static>, Vec<u8>);
+
 /// A connection to a server, encrypted or not.
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
@@ -226,6 +229,8 @@ impl Upstream {
         xid: i32,
     ) -> Result<(Box<dyn Stream>, Vec<u8>), String> {
         let describe = |error: io::Error| explained(error).to_string();
+        // Without a Kerberos ticket, no session is opened, and the client retries as after a refused connection.
+        let exchange = self.begin_sasl(server).await?;
         let socket = TcpStream::connect(server).await.map_err(|error| error.to_string())?;
         socket.set_nodelay(true).map_err(describe)?;
         let mut stream: Box<dyn Stream> = match &self.security.tls {
@@ -249,7 +254,7 @@ impl Upstream {
 
         // An expired session gets no further response.
         if response.timeout_ms > 0 {
-            let rejection = self.authenticate(&mut stream).await.map_err(describe)?;
+            let rejection = self.authenticate(&mut stream, exchange).await.map_err(describe)?;
             let mut reply = Vec::new();
             let err = if rejection.is_some() { Code::AuthFailed as i32 } else { 0 };
             ReplyHeader { xid, zxid: 0, err }.write(&mut reply);
@@ -259,11 +264,22 @@ impl Upstream {
         Ok((stream, answer))
     }
 
+    /// Starts the SASL exchange, if there are credentials. Kerberos may block on the KDC.
+    async fn begin_sasl(&self, server: &str) -> Result<Option<StartedExchange>, String> {
+        let Some(login) = self.security.sasl.clone() else { return Ok(None) };
+        let server = server.to_owned();
+        let started = tokio::task::spawn_blocking(move || Exchange::begin_with_server(&login, &server)).await;
+        started.map_err(|error| error.to_string())?.map(Some).map_err(|error| error.to_string())
+    }
+
     /// Authenticates with SASL and `digest`, as configured. Returns the reason if the server rejects the
     /// user.
-    async fn authenticate(&self, stream: &mut Box<dyn Stream>) -> io::Result<Option<String>> {
-        if let Some(login) = &self.security.sasl {
-            let (mut exchange, first) = Exchange::begin(login);
+    async fn authenticate(
+        &self,
+        stream: &mut Box<dyn Stream>,
+        sasl: Option<StartedExchange>,
+    ) -> io::Result<Option<String>> {
+        if let Some((mut exchange, first)) = sasl {
             let mut next = Some(first);
             while let Some(frame) = next {
                 next = match exchange.answer(&round_trip(stream, &frame).await?) {

@@ -337,9 +337,14 @@ pub(super) const ENSEMBLES: &[KeyDeclaration] = &[
     ),
     key("ssl.quorum.*", NO_DEFAULT, "the other keys of `ssl.*`, for the ports between members"),
     key("sslQuorumReloadCertFiles", Flag(true), "reload changed `ssl.quorum.*` files for new connections"),
-    key("quorum.auth.enableSasl", Flag(false), "members may authenticate with SASL DIGEST-MD5"),
+    key("quorum.auth.enableSasl", Flag(false), "members may authenticate with SASL DIGEST-MD5 or Kerberos"),
     key("quorum.auth.learnerRequireSasl", Flag(false), "this member authenticates to other members"),
     key("quorum.auth.serverRequireSasl", Flag(false), "other members must authenticate"),
+    key(
+        "quorum.auth.kerberos.servicePrincipal",
+        Other("`zkquorum/localhost`"),
+        "the Kerberos principal of the other members; `_HOST` stands for the host in their `server.` line",
+    ),
     key(
         "quorum.auth.server.saslLoginContext",
         Other("`QuorumServer`"),
@@ -388,7 +393,18 @@ const SECURITY: &[KeyDeclaration] = &[
     ),
     key("enforce.auth.enabled", Flag(false), "clients must authenticate with one of `enforce.auth.schemes`"),
     key("enforce.auth.schemes", NO_DEFAULT, "such as `sasl,digest`. An unavailable scheme is rejected"),
-    key("java.security.auth.login.config", NO_DEFAULT, "a JAAS file with the DIGEST-MD5 users"),
+    key(
+        "java.security.auth.login.config",
+        NO_DEFAULT,
+        "a JAAS file with the DIGEST-MD5 users, or a Kerberos keytab",
+    ),
+    key("java.security.krb5.conf", Other("`KRB5_CONFIG`, else `/etc/krb5.conf`"), "the path of `krb5.conf`"),
+    key("kerberos.removeHostFromPrincipal", Flag(false), "the identity of `name/host@REALM` omits the host"),
+    key(
+        "kerberos.removeRealmFromPrincipal",
+        Flag(false),
+        "the identity of a principal omits the server's own realm",
+    ),
     key("sasl.jaas.config", NO_DEFAULT, "the JAAS configuration, inline"),
     key("sasl.serverconfig", Other("`Server`"), "the section of the JAAS file with the users"),
     key(

@@ -232,7 +232,7 @@ impl Ensemble {
             observer_delay,
             oracle: oracle.map(|path| path.value.into()),
             tls: QuorumTls::take(s)?,
-            sasl: QuorumSasl::take(s, login)?,
+            sasl: QuorumSasl::take(s, login, &members)?,
             members,
             listen_on_all,
             multi_address,

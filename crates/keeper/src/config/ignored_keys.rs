@@ -89,7 +89,6 @@ pub const IGNORED_KEYS: &[(&[&str], &str)] = &[
     ),
     (
         &[
-            "quorum.auth.kerberos.*",
             "kerberos.*",
             "kinit",
             "requireKerberosConfig",
@@ -98,7 +97,7 @@ pub const IGNORED_KEYS: &[(&[&str], &str)] = &[
             "server.realm",
             "java.security.krb5.*",
         ],
-        "configures Kerberos, which this server does not support",
+        "configures Java's Kerberos client; this server uses the system's library and krb5.conf",
     ),
     (
         &["messageTracker.*"],

@@ -2,9 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use streamkeeper_zk_client::kerberos::{Kerberos, Role};
+
 use super::security::{self, JaasConfig};
 use super::settings::Settings;
-use super::{ConfigError, Result, Secret, TlsSettings};
+use super::{ConfigError, Result, Secret, TlsSettings, jaas};
+use crate::ensemble::Members;
 
 /// The key that enables reloading of changed certificate files.
 pub(super) const RELOAD_CERTS_KEY: &str = "sslQuorumReloadCertFiles";
@@ -24,7 +27,7 @@ pub struct QuorumTls {
     pub verify_clients: bool,
 }
 
-/// SASL DIGEST-MD5 between servers.
+/// SASL between servers. Kerberos settings take the place of a password, as an opaque reference.
 #[derive(Debug, Clone)]
 pub struct QuorumSasl {
     /// The users that may connect, with their passwords.
@@ -69,13 +72,18 @@ const LEARNER_REQUIRE_SASL_KEY: &str = "quorum.auth.learnerRequireSasl";
 
 impl QuorumSasl {
     /// Consumes the quorum SASL settings. Returns `None` if SASL is disabled.
-    pub(super) fn take(s: &mut Settings, login: Option<&JaasConfig>) -> Result<Option<QuorumSasl>> {
+    pub(super) fn take(
+        s: &mut Settings,
+        login: Option<&JaasConfig>,
+        members: &Members,
+    ) -> Result<Option<QuorumSasl>> {
         let enabled = s.flag(ENABLE_SASL_KEY)?;
         let required = s.flag(SERVER_REQUIRE_SASL_KEY)?;
         let authenticates = s.flag(LEARNER_REQUIRE_SASL_KEY)?;
         let section = |setting: Option<String>, default: &str| setting.unwrap_or_else(|| default.to_owned());
         let server = section(s.text("quorum.auth.server.saslLoginContext"), "QuorumServer");
         let learner = section(s.text("quorum.auth.learner.saslLoginContext"), "QuorumLearner");
+        let server_principal = section(s.text("quorum.auth.kerberos.servicePrincipal"), "zkquorum/localhost");
 
         for (on, key, has_prerequisite, prerequisite_key) in [
             (required, SERVER_REQUIRE_SASL_KEY, enabled, ENABLE_SASL_KEY),
@@ -94,17 +102,32 @@ impl QuorumSasl {
             key: "java.security.auth.login.config",
             need: "quorum.auth.enableSasl=true needs a JAAS file with the sections QuorumServer and QuorumLearner",
         })?;
-        let users = login.digest(&server)?.users();
+        let addresses = members.iter().flat_map(|(_, member)| &member.addresses);
+        let role = Role::QuorumServer { hosts: addresses.map(|address| address.host.clone()).collect() };
+        let users = match security::kerberos_service(login, &server, role)? {
+            Some(reference) => {
+                let modules = login.modules(&server).map_or(&[][..], Vec::as_slice);
+                jaas::users(modules).into_iter().chain([reference]).collect()
+            }
+            None => login.digest(&server)?.users(),
+        };
         if users.is_empty() {
             return Err(login.wrong(&server, "has no user: it needs user_<name>=\"<password>\""));
         }
 
         let login = match authenticates {
             false => None,
-            true => Some(login.digest(&learner)?.login().ok_or_else(|| {
-                login.wrong(&learner, "needs username=\"<name>\" and password=\"<password>\"")
-            })?),
+            true => Some(learner_login(login, &learner, server_principal)?),
         };
         Ok(Some(QuorumSasl { users, required, login }))
     }
+}
+
+/// The credentials with which this server authenticates to others.
+fn learner_login(jaas: &JaasConfig, section: &str, server_principal: String) -> Result<(String, Secret)> {
+    if let Some(login) = jaas.kerberos(section)? {
+        return Kerberos { login, role: Role::Client { server_principal } }.into_reference();
+    }
+    let login = jaas.digest(section)?.login();
+    login.ok_or_else(|| jaas.wrong(section, "needs username=\"<name>\" and password=\"<password>\""))
 }

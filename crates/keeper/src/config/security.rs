@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use streamkeeper_tls::Settings as TlsSettings;
 pub(super) use streamkeeper_zk_client::config::security::JaasConfig;
+use streamkeeper_zk_client::kerberos::{Kerberos, Role};
 
 use super::settings::Settings;
 use super::{ConfigError, Result, Secret, jaas};
@@ -27,7 +28,7 @@ pub struct Security {
     /// Whether ACLs may use the `sasl` scheme: with SASL users, or
     /// `authProvider.…=…SASLAuthenticationProvider`.
     pub sasl_acls: bool,
-    /// The SASL DIGEST-MD5 users, or `None` if SASL is disabled.
+    /// The SASL users, or `None` if SASL is disabled.
     pub sasl_users: Option<BTreeMap<String, Secret>>,
     /// `superUser`, `superUser.…`.
     pub sasl_super_users: Vec<String>,
@@ -171,6 +172,12 @@ fn sasl_users(
     let section = s.take("sasl.serverconfig");
     let name = section.as_ref().map_or("Server", |section| section.value.as_str());
     let super_password = s.text("SASLAuthenticationProvider.superPassword");
+    let role = Role::Server {
+        removes_host: s.flag("kerberos.removeHostFromPrincipal")?,
+        removes_realm: s.flag("kerberos.removeRealmFromPrincipal")?,
+    };
+    // The command applies it, through the environment.
+    s.take("java.security.krb5.conf");
 
     let Some(login) = login else { return Ok(None) };
     let setting = &login.setting;
@@ -185,10 +192,12 @@ fn sasl_users(
         return Ok(None);
     };
 
-    if let Some(module) = modules.iter().find(|module| !module.class.ends_with("DigestLoginModule")) {
+    let is_supported =
+        |module: &jaas::Module| module.class.ends_with("DigestLoginModule") || module.is_kerberos();
+    if let Some(module) = modules.iter().find(|module| !is_supported(module)) {
         s.warn(
             setting,
-            format!("{} is not supported; DIGEST-MD5 is the only supported SASL mechanism", module.class),
+            format!("{} is not supported; use DigestLoginModule or Krb5LoginModule", module.class),
         );
         if modules.len() == 1 {
             return Ok(None);
@@ -199,7 +208,27 @@ fn sasl_users(
     if let (Some(password), Some(user)) = (super_password, users.get_mut("super")) {
         *user = Secret(password);
     }
+
+    if let Some(reference) = kerberos_service(login, name, role)? {
+        if let Some(rules) = s.take("security.auth_to_local").filter(|rules| rules.value != "DEFAULT") {
+            let problem = "rules are not supported; shorten principals with kerberos.removeHostFromPrincipal \
+                           and kerberos.removeRealmFromPrincipal";
+            return Err(rules.wrong(problem, "DEFAULT"));
+        }
+        users.extend([reference]);
+    }
     Ok(Some(users))
+}
+
+/// Checks the keytab of a section's Kerberos module, and returns the entry that refers to it in a list of users.
+pub(super) fn kerberos_service(
+    jaas: &JaasConfig,
+    section: &str,
+    role: Role,
+) -> Result<Option<(String, Secret)>> {
+    let Some(login) = jaas.kerberos(section)? else { return Ok(None) };
+    login.verify_service().map_err(|error| jaas.wrong(section, &format!("cannot be used: {error}")))?;
+    Kerberos { login, role }.into_reference().map(Some)
 }
 
 /// Reads the TLS settings whose keys start with `prefix`. The key `reload` enables reloading of changed

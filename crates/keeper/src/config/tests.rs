@@ -220,7 +220,7 @@ fn ignored_keys_warn_with_their_effect_in_apache() {
         (
             "zookeeper.kinit",
             "x",
-            "has no effect here: it configures Kerberos, which this server does not support",
+            "has no effect here: it configures Java's Kerberos client; this server uses the system's library and krb5.conf",
         ),
         (
             "ssl.quorum.keyStore.location",
@@ -458,7 +458,7 @@ fn quorum_tls_and_sasl_settings_are_read_and_validated() {
         (&format!("{login}quorum.auth.server.saslLoginContext=X\n"), "section `X` is missing"),
         (
             &format!("{login}quorum.auth.server.saslLoginContext=Kerberos\n"),
-            "DIGEST-MD5 is the only supported SASL mechanism",
+            "Krb5LoginModule needs useKeyTab=true",
         ),
         (&format!("{login}quorum.auth.server.saslLoginContext=QuorumLearner\n"), "has no user"),
     ] {

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use crate::access::ip_identity;
 use crate::acl::Id;
 use crate::proto::Code;
-use crate::sasl::SaslServer;
+use crate::sasl_exchange::SaslExchange;
 
 /// A request that is waiting for its response. Requests are queued in arrival order.
 #[derive(Debug)]
@@ -92,7 +92,7 @@ pub struct Connection {
     /// Whether the client knows the read-only flag of the connect packets.
     pub(super) knows_read_only: bool,
     /// The state of the SASL exchange, if the client has started one.
-    pub(super) sasl: Option<SaslServer>,
+    pub(super) sasl: Option<SaslExchange>,
     pub(super) queue: VecDeque<QueuedRequest>,
     pub(super) queued_bytes: usize,
     /// Bytes of notifications since `out` was empty.

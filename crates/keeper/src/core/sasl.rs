@@ -4,6 +4,7 @@ use super::Core;
 use crate::acl::Id;
 use crate::jute::Write;
 use crate::proto::{Code, RequestHeader};
+use crate::sasl::Service;
 use crate::watch::ConnectionId;
 
 impl Core {
@@ -22,7 +23,7 @@ impl Core {
         };
 
         let mut exchange = connection.sasl.take().unwrap_or_default();
-        let result = exchange.step(token, &settings.users, || authentication.nonce(id));
+        let result = exchange.step(Service::CLIENTS, token, &settings.users, || authentication.nonce(id));
         connection.sasl = Some(exchange);
         match result {
             Ok(reply) => {
@@ -33,7 +34,7 @@ impl Core {
                     }
                     tracing::info!(peer = %connection.peer, user, "a client authenticated with SASL");
                 }
-                self.respond_to_sasl(id, header, 0, Some(&reply.token));
+                self.respond_to_sasl(id, header, 0, reply.token.as_deref());
             }
             Err(error) => {
                 tracing::warn!(peer = %connection.peer, %error, "SASL authentication of a client failed");

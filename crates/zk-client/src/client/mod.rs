@@ -361,7 +361,7 @@ fn open(servers: &Servers, options: &Options) -> Result<(Wire, NegotiatedSession
     for server in servers.hosts() {
         match Wire::connect_by(server, options.connect_timeout, options.security.tls.as_ref()) {
             Ok(mut wire) => match greet(&mut wire, options).and_then(|granted| {
-                authenticate(&mut wire, options)?;
+                authenticate(&mut wire, server, options)?;
                 Ok(granted)
             }) {
                 Ok(granted) => return Ok((wire, granted)),
@@ -390,9 +390,9 @@ fn suggests_tls_port(error: &Error) -> bool {
 }
 
 /// Authenticates with SASL, if the options have credentials.
-fn authenticate(wire: &mut Wire, options: &Options) -> Result<()> {
+fn authenticate(wire: &mut Wire, server: &str, options: &Options) -> Result<()> {
     let Some(login) = &options.security.sasl else { return Ok(()) };
-    let (mut exchange, first) = Exchange::begin(login);
+    let (mut exchange, first) = Exchange::begin_with_server(login, server)?;
     let mut next = Some(first);
     let within = options.connect_timeout;
     while let Some(frame) = next {

@@ -1,12 +1,14 @@
-//! Client-side connection security: TLS, and SASL DIGEST-MD5 authentication.
+//! Client-side connection security: TLS, and SASL authentication with DIGEST-MD5 or Kerberos.
 
 use std::io::{self, ErrorKind};
+use std::marker::PhantomData;
 use std::net::TcpStream;
 use std::sync::Arc;
 
 use ring::rand::{SecureRandom, SystemRandom};
 use rustls::pki_types::ServerName;
 use rustls::{CertificateError, ClientConfig};
+use streamkeeper_kerberos::sasl::Client as GssapiClient;
 use streamkeeper_net::stream::Stream;
 use streamkeeper_tls::SettingNames;
 use streamkeeper_tls::reload::Reloadable;
@@ -14,6 +16,7 @@ use streamkeeper_tls::reload::Reloadable;
 use super::{Error, Result};
 use crate::config::{ClientSettings, Secret, TlsSettings};
 use crate::jute::{Reader, Write};
+use crate::kerberos::Kerberos;
 use crate::proto::{Code, ReplyHeader, Request, op};
 use crate::sasl::SaslClient;
 
@@ -21,6 +24,9 @@ use crate::sasl::SaslClient;
 /// response.
 const PLAINTEXT_PORT_ERROR: &str = "this port does not use TLS: connect to the TLS port (secureClientPort), or set \
  zookeeper.client.secure=false";
+
+const KERBEROS_REJECTION: &str = "the server did not accept the Kerberos ticket: its JAAS section Server needs a \
+ keytab with the current keys of its principal";
 
 /// The names of a client's TLS settings, which are written with their full prefix.
 const CLIENT_SIDE_NAMES: SettingNames = SettingNames {
@@ -59,7 +65,7 @@ impl Security {
     }
 }
 
-/// The credentials for SASL DIGEST-MD5.
+/// The credentials for SASL DIGEST-MD5, or an opaque reference to a Kerberos login from [`ClientSettings`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Login {
     /// The user.
@@ -153,16 +159,43 @@ pub fn explained(error: io::Error) -> io::Error {
 /// One SASL authentication exchange, which computes the next request from each response. No other request may
 /// be in flight.
 pub struct Exchange<'a> {
-    login: &'a Login,
-    client: SaslClient,
+    user: String,
+    mechanism: Mechanism,
     responses_received: i32,
+    lifetime: PhantomData<&'a Login>,
+}
+
+enum Mechanism {
+    DigestMd5(SaslClient),
+    Gssapi(GssapiClient),
 }
 
 impl<'a> Exchange<'a> {
-    /// Starts an exchange, and returns it with the first frame to send.
+    /// Starts a DIGEST-MD5 exchange, and returns it with the first frame to send.
     pub fn begin(login: &'a Login) -> (Exchange<'a>, Vec<u8>) {
+        Self::digest_md5(login)
+    }
+
+    /// Like [`Self::begin`], for either mechanism and the server at `host:port`. Kerberos may block on the KDC.
+    ///
+    /// # Errors
+    /// [`Error::Login`], if there is no Kerberos ticket for the server.
+    #[doc(hidden)]
+    pub fn begin_with_server(login: &Login, server: &str) -> Result<(Self, Vec<u8>)> {
+        let Some(kerberos) = Kerberos::resolve(&login.password) else { return Ok(Self::digest_md5(login)) };
+        let (client, token) = kerberos
+            .start_client(host(server))
+            .map_err(|error| Error::Login { user: login.user.clone(), problem: error.to_string() })?;
+        Ok((Self::new(login, Mechanism::Gssapi(client)), frame(1, &token)))
+    }
+
+    fn digest_md5(login: &Login) -> (Self, Vec<u8>) {
         let client = SaslClient::new(&login.user, &login.password.0);
-        (Exchange { login, client, responses_received: 0 }, frame(1, b""))
+        (Self::new(login, Mechanism::DigestMd5(client)), frame(1, b""))
+    }
+
+    fn new(login: &Login, mechanism: Mechanism) -> Self {
+        Self { user: login.user.clone(), mechanism, responses_received: 0, lifetime: PhantomData }
     }
 
     /// Handles a response. Returns the next frame to send, or `None` once both sides are authenticated.
@@ -172,25 +205,39 @@ impl<'a> Exchange<'a> {
     pub fn answer(&mut self, answer: &[u8]) -> Result<Option<Vec<u8>>> {
         let mut reader = Reader::new(answer);
         let header = ReplyHeader::read(&mut reader)?;
-        let auth_error = |problem: String| Error::Login { user: self.login.user.clone(), problem };
+        let auth_error = |problem: String| Error::Login { user: self.user.clone(), problem };
         if header.err != 0 {
             return Err(auth_error(match Code::from_int(header.err) {
-                Some(Code::AuthFailed | Code::SessionClosedRequireSaslAuth) => {
-                    "the user is unknown, or the password is wrong".to_owned()
-                }
+                Some(Code::AuthFailed | Code::SessionClosedRequireSaslAuth) => match self.mechanism {
+                    Mechanism::DigestMd5(_) => "the user is unknown, or the password is wrong".to_owned(),
+                    Mechanism::Gssapi(_) => KERBEROS_REJECTION.to_owned(),
+                },
                 _ => format!("error {}", header.err),
             }));
         }
 
         let token = reader.buffer()?.unwrap_or_default();
+        self.responses_received += 1;
+        let client = match &mut self.mechanism {
+            Mechanism::DigestMd5(client) => client,
+            Mechanism::Gssapi(client) if client.is_complete() => return Ok(None),
+            Mechanism::Gssapi(_) if token.is_empty() => {
+                return Err(auth_error(KERBEROS_REJECTION.to_owned()));
+            }
+            Mechanism::Gssapi(client) => {
+                let response = client.respond(token).map_err(|error| {
+                    auth_error(format!("the server's response is not valid for Kerberos: {error}"))
+                })?;
+                return Ok(Some(frame(self.responses_received + 1, &response)));
+            }
+        };
         if token.is_empty() {
             return Err(auth_error("the server has no SASL DIGEST-MD5 users".to_owned()));
         }
 
-        self.responses_received += 1;
         let from_sasl_error = |error: crate::sasl::SaslError| auth_error(error.to_string());
         if self.responses_received > 1 {
-            return self.client.finish(token).map(|()| None).map_err(from_sasl_error);
+            return client.finish(token).map(|()| None).map_err(from_sasl_error);
         }
 
         let mut random = [0; 16];
@@ -198,7 +245,7 @@ impl<'a> Exchange<'a> {
             .fill(&mut random)
             .map_err(|_| io::Error::other("the system random number generator failed"))?;
         let nonce = hex::encode(random);
-        let response = self.client.respond(token, &nonce).map_err(from_sasl_error)?;
+        let response = client.respond(token, &nonce).map_err(from_sasl_error)?;
         Ok(Some(frame(2, &response)))
     }
 }

@@ -3,11 +3,13 @@
 
 use std::path::Path;
 
+use streamkeeper_kerberos::settings::Settings as KerberosSettings;
 use streamkeeper_tls::{HostCheck, Settings as TlsSettings};
 
 use super::security::{JaasConfig, tls};
 use super::settings::{Origin, Setting, Settings};
-use super::{Result, Secret, read_file};
+use super::{ConfigError, Result, Secret, read_file};
+use crate::kerberos::{Kerberos, Role};
 
 /// The default JAAS section for clients.
 const DEFAULT_JAAS_SECTION: &str = "Client";
@@ -19,7 +21,7 @@ pub struct ClientSettings {
     pub tls: TlsSettings,
     /// Whether sessions are encrypted (`zookeeper.client.secure`).
     pub secure: bool,
-    /// The user name and password for SASL DIGEST-MD5.
+    /// The user name and password for SASL DIGEST-MD5, or an opaque reference to a Kerberos login.
     pub login: Option<(String, Secret)>,
 }
 
@@ -72,23 +74,45 @@ fn parse_client_settings(settings: &mut Settings) -> Result<ClientSettings> {
     Ok(ClientSettings { tls, secure: settings.flag_or("client.secure", false)?, login: login(settings)? })
 }
 
-/// Reads the credentials from the JAAS file. A file without a client section has none.
+/// Reads the credentials from the JAAS file's client section, or else from Flink's Kerberos keys.
 fn login(settings: &mut Settings) -> Result<Option<(String, Secret)>> {
     // Accept the keys of Apache's client, and Flink's equivalents.
     let is_enabled = settings.flag_or("sasl.client", true)? && !settings.flag_or("sasl.disable", false)?;
     let configured_section =
         settings.text("sasl.clientconfig").or_else(|| settings.text("sasl.login-context-name"));
-    let Some(login) = JaasConfig::take(settings)? else { return Ok(None) };
+    let jaas = JaasConfig::take(settings)?;
     if !is_enabled {
         return Ok(None);
     }
 
     let section = configured_section.as_deref().unwrap_or(DEFAULT_JAAS_SECTION);
-    if configured_section.is_none() && !login.has(section) {
-        return Ok(None);
+    let flink_keys = KerberosSettings::new(settings.iter().map(|setting| (&*setting.key, &*setting.value)));
+    let from_flink =
+        flink_keys.context_login(section).map_err(|error| ConfigError::Refused(error.to_string()))?;
+    let is_required = configured_section.is_some() && from_flink.is_none();
+    let kerberos = match jaas.filter(|jaas| jaas.has(section) || is_required) {
+        None => from_flink,
+        Some(jaas) => match jaas.kerberos(section)? {
+            Some(login) => Some(login),
+            None => {
+                let found = jaas.digest(section)?.login();
+                return found.map(Some).ok_or_else(|| jaas.wrong(section, "has no username and password"));
+            }
+        },
+    };
+
+    let role = Role::Client { server_principal: server_principal(settings) };
+    kerberos.map(|login| Kerberos { login, role }.into_reference()).transpose()
+}
+
+/// The servers' Kerberos principal, in which `_HOST` stands for the host name.
+fn server_principal(settings: &mut Settings) -> String {
+    if let Some(principal) = settings.text("server.principal") {
+        return principal;
     }
-    let found = login.digest(section)?.login();
-    found.map(Some).ok_or_else(|| login.wrong(section, "has no username and password"))
+    let service = settings.text("sasl.client.username").or_else(|| settings.text("sasl.service-name"));
+    let realm = settings.text("server.realm").map(|realm| format!("@{realm}")).unwrap_or_default();
+    format!("{}/_HOST{realm}", service.as_deref().unwrap_or("zookeeper"))
 }
 
 #[cfg(test)]
@@ -125,6 +149,19 @@ mod tests {
             let error = read(&[wrong]).unwrap_err().to_string();
             assert!(error.contains(wrong.0) && error.contains("allowed"), "{error}");
         }
+    }
+
+    #[test]
+    fn flink_keytab_is_used_only_for_a_listed_context() {
+        let keytab = [("security.kerberos.login.keytab", "/k"), ("security.kerberos.login.principal", "a@R")];
+        let login = |more: &[(&str, &str)]| read(&[&keytab, more].concat()).unwrap().login;
+        let listed = ("security.kerberos.login.contexts", "Client,KafkaClient");
+        assert_eq!(login(&[]), None);
+        assert_eq!(login(&[listed, ("zookeeper.sasl.disable", "true")]), None);
+
+        let (user, reference) = login(&[listed, ("zookeeper.sasl.service-name", "zk")]).unwrap();
+        let role = Role::Client { server_principal: "zk/_HOST".into() };
+        assert_eq!((&*user, &Kerberos::resolve(&reference).unwrap().role), ("a@R", &role));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use streamkeeper_kerberos::Login as KerberosLogin;
 use streamkeeper_tls::{ClientAuth, Settings as TlsSettings, Store, StoreKind};
 
 use super::settings::{Setting, Settings};
@@ -80,6 +81,13 @@ impl JaasConfig {
         ConfigError::Refused(format!("{}: section `{section}` {problem}", self.path.display()))
     }
 
+    /// The login of a section's Kerberos module, if it has one.
+    pub fn kerberos(&self, section: &str) -> Result<Option<KerberosLogin>> {
+        let modules = self.modules(section).map_or(&[][..], Vec::as_slice);
+        KerberosLogin::from_modules(modules)
+            .map_err(|error| self.wrong(section, &format!("is invalid: {error}")))
+    }
+
     /// The DIGEST-MD5 modules of a section. Fails if the section is missing or has none.
     pub fn digest(&self, section: &str) -> Result<DigestModules> {
         let modules = self.modules(section).ok_or_else(|| self.wrong(section, "is missing"))?;
@@ -88,8 +96,8 @@ impl JaasConfig {
         match digest.is_empty() {
             true => Err(self.wrong(
                 section,
-                "has no org.apache.zookeeper.server.auth.DigestLoginModule: DIGEST-MD5 is the only \
-                 supported SASL mechanism",
+                "has neither org.apache.zookeeper.server.auth.DigestLoginModule nor \
+                 com.sun.security.auth.module.Krb5LoginModule",
             )),
             false => Ok(DigestModules(digest)),
         }

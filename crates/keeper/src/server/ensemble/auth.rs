@@ -1,4 +1,4 @@
-//! Quorum authentication: SASL DIGEST-MD5 between servers at the start of a connection, in the packets of
+//! Quorum authentication: SASL DIGEST-MD5 or Kerberos between servers at the start of a connection, in the packets of
 //! ZooKeeper's `QuorumAuth`.
 //!
 //! The connecting server authenticates if `quorum.auth.learnerRequireSasl` is set. The accepting server
@@ -10,23 +10,32 @@ use std::io::{self, Read, Write};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ring::rand::{SecureRandom, SystemRandom};
+use streamkeeper_kerberos::sasl::MAX_TOKEN_BYTES;
+use streamkeeper_zk_client::kerberos::Kerberos;
 
 use super::stream::Stream;
 use crate::config::QuorumSasl;
 use crate::jute::Write as _;
-use crate::sasl::{SaslClient, SaslServer, Service};
+use crate::sasl::{SaslClient, Service};
+use crate::sasl_exchange::SaslExchange;
 
 /// The magic number of each authentication packet. No other message between servers starts with it.
 const MAGIC: i64 = (0xa0db_cafe_cafe_1234_u64 as i64).wrapping_neg();
 const IN_PROGRESS: i32 = 0;
 const SUCCESS: i32 = 1;
 const ERROR: i32 = -1;
-/// Maximum size of a DIGEST-MD5 token (RFC 2831).
-const MAX_TOKEN_BYTES: i32 = 4096;
 
-/// Authenticates this server to its peer, if it has credentials.
-pub(super) fn authenticate_to_peer(stream: &mut Stream, sasl: Option<&QuorumSasl>) -> io::Result<()> {
+/// Authenticates this server to its peer on `host`, if it has credentials.
+pub(super) fn authenticate_to_peer(
+    stream: &mut Stream,
+    host: &str,
+    sasl: Option<&QuorumSasl>,
+) -> io::Result<()> {
     let Some((user, password)) = sasl.and_then(|sasl| sasl.login.as_ref()) else { return Ok(()) };
+    if let Some(kerberos) = Kerberos::resolve(password) {
+        return authenticate_with_kerberos(stream, host, &kerberos);
+    }
+
     let mut client = SaslClient::of(Service::QUORUM, user, &password.0);
     send(stream, IN_PROGRESS, b"")?;
     let challenge = match receive(stream)? {
@@ -38,6 +47,24 @@ pub(super) fn authenticate_to_peer(stream: &mut Stream, sasl: Option<&QuorumSasl
     match receive(stream)? {
         (SUCCESS, token) => client.finish(&token).map_err(io::Error::other),
         _ => Err(rejected_error(user)),
+    }
+}
+
+fn authenticate_with_kerberos(stream: &mut Stream, host: &str, kerberos: &Kerberos) -> io::Result<()> {
+    let (mut client, mut token) = kerberos.start_client(host)?;
+    loop {
+        send(stream, IN_PROGRESS, &token)?;
+        match receive(stream)? {
+            (IN_PROGRESS, challenge) => token = client.respond(&challenge)?,
+            (SUCCESS, _) if client.is_complete() => return Ok(()),
+            _ => {
+                return Err(io::Error::other(format!(
+                    "the server rejected {}: its JAAS section QuorumServer needs a keytab for \
+                     quorum.auth.kerberos.servicePrincipal, and this principal must name a member's host",
+                    kerberos.login
+                )));
+            }
+        }
     }
 }
 
@@ -81,16 +108,15 @@ pub(super) fn authenticate_peer(stream: &mut Stream, sasl: Option<&QuorumSasl>) 
 
 /// Runs the server side of the SASL exchange, and returns the authenticated user.
 fn run_server_exchange(stream: &mut Stream, sasl: &QuorumSasl) -> io::Result<String> {
-    let mut server = SaslServer::default();
+    let mut server = SaslExchange::default();
     let nonce = nonce()?;
     loop {
         let (_, token) = receive(stream)?;
-        let answer = server
-            .step_for(Service::QUORUM, &token, &sasl.users, || nonce.clone())
-            .map_err(io::Error::other)?;
+        let answer = server.step(Service::QUORUM, &token, &sasl.users, || nonce.clone())?;
+        let response = answer.token.unwrap_or_default();
         match answer.user {
-            Some(user) => return send(stream, SUCCESS, &answer.token).map(|()| user),
-            None => send(stream, IN_PROGRESS, &answer.token)?,
+            Some(user) => return send(stream, SUCCESS, &response).map(|()| user),
+            None => send(stream, IN_PROGRESS, &response)?,
         }
     }
 }
@@ -108,13 +134,14 @@ fn receive(stream: &mut Stream) -> io::Result<(i32, Vec<u8>)> {
     stream.read_exact(&mut header)?;
     let [a, b, c, d, e, f, g, h, status @ .., i, j, k, l] = header;
     let magic = i64::from_be_bytes([a, b, c, d, e, f, g, h]);
-    let length = i32::from_be_bytes([i, j, k, l]);
+    // An absent token has the length -1.
+    let length = usize::try_from(i32::from_be_bytes([i, j, k, l])).unwrap_or(0);
     if magic != MAGIC || length > MAX_TOKEN_BYTES {
         return Err(io::Error::other(
             "the other server does not use SASL: set quorum.auth.enableSasl=true there",
         ));
     }
-    let mut token = vec![0; usize::try_from(length).unwrap_or(0)];
+    let mut token = vec![0; length];
     stream.read_exact(&mut token)?;
     Ok((i32::from_be_bytes(status), token))
 }

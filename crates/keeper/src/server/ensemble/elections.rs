@@ -157,7 +157,7 @@ impl ElectionConnections {
         let mut bytes = Vec::new();
         greeting.write(*multi_address, &mut bytes);
         stream.write_all(&bytes)?;
-        auth::authenticate_to_peer(&mut stream, security.sasl.as_deref())?;
+        auth::authenticate_to_peer(&mut stream, super::first_host(addresses), security.sasl.as_deref())?;
         if to < *id {
             return Ok(Some(stream));
         }

@@ -298,7 +298,11 @@ impl Network {
         let links = self.links.clone();
         let spawned = spawn("keeper-link-dial", move || {
             let opened = dial(&addresses, port, &links.security, timeout).and_then(|mut stream| {
-                auth::authenticate_to_peer(&mut stream, links.security.sasl.as_deref())?;
+                auth::authenticate_to_peer(
+                    &mut stream,
+                    first_host(&addresses),
+                    links.security.sasl.as_deref(),
+                )?;
                 links.start_link(stream, |link| Some(Event::Dialled(to, Some(link))))
             });
             if let Err(error) = opened {
@@ -372,6 +376,11 @@ fn merged_members(current: &Members, next: Option<&Members>) -> Members {
         }
     }
     merged_members
+}
+
+/// The host name in a member's Kerberos principal.
+fn first_host(addresses: &[Address]) -> &str {
+    addresses.first().map_or("", |address| &address.host)
 }
 
 /// Connects to the first of a server's addresses that responds before the timeout.

@@ -33,7 +33,7 @@ fn connect(from: Side, to: Side) -> (std::io::Result<Stream>, std::io::Result<St
     let dialled = TcpStream::connect(address)
         .and_then(|socket| Stream::dialled(socket, "127.0.0.1", from.tls.as_ref(), TIMEOUT))
         .and_then(|mut stream| {
-            auth::authenticate_to_peer(&mut stream, from.sasl.as_ref())?;
+            auth::authenticate_to_peer(&mut stream, "127.0.0.1", from.sasl.as_ref())?;
             // The accepting side may block until it receives the first bytes.
             stream.write_all(b"first words")?;
             Ok(stream)
