@@ -19,8 +19,10 @@ pub(crate) use streamkeeper_net::blocking::begin;
 
 use crate::azure;
 use crate::credentials::{self, Source, TemporaryCredentials};
+use crate::disk::PathMetadata;
 use crate::error_codes::{Rejection, error_message};
 use crate::gcs::GcsBucket;
+use crate::hdfs::HdfsStore;
 use crate::logins::{self, AwsKeys, AwsRole, CredentialVendor};
 use crate::path::{Service, parse, service};
 use crate::requests::{Connector, Signer};
@@ -46,6 +48,7 @@ pub(crate) enum Bucket {
     S3(Arc<AmazonS3>),
     Gcs(Arc<GcsBucket>),
     Azure(Arc<MicrosoftAzure>),
+    Hdfs(HdfsStore),
 }
 
 impl Bucket {
@@ -54,6 +57,7 @@ impl Bucket {
             Self::S3(store) => store.clone(),
             Self::Gcs(bucket) => bucket.store.clone(),
             Self::Azure(store) => store.clone(),
+            Self::Hdfs(store) => store.objects(None),
         }
     }
 
@@ -62,6 +66,7 @@ impl Bucket {
             Self::S3(store) => store.clone(),
             Self::Gcs(bucket) => bucket.store.clone(),
             Self::Azure(store) => store.clone(),
+            Self::Hdfs(store) => store.uploads(),
         }
     }
 }
@@ -82,12 +87,44 @@ pub fn store(path: &Path) -> io::Result<(Arc<dyn ObjectStore>, Key)> {
     Ok((bucket.store(), key))
 }
 
+/// Like [`store`], for a directory whose content the caller owns. In HDFS, its subdirectories are removed when
+/// they become empty.
+///
+/// # Errors
+/// As [`store`].
+pub fn owned_store(directory: &Path) -> io::Result<(Arc<dyn ObjectStore>, Key)> {
+    match bucket(directory)? {
+        (Bucket::Hdfs(store), key) => Ok((store.objects(Some(key.clone())), key)),
+        (bucket, key) => Ok((bucket.store(), key)),
+    }
+}
+
+/// The metadata of a remote path, or `None` if its store has no directories.
+pub(crate) fn native_metadata(path: &Path) -> io::Result<Option<PathMetadata>> {
+    match bucket(path)? {
+        (Bucket::Hdfs(store), key) => store.metadata(&key).map(Some),
+        _ => Ok(None),
+    }
+}
+
+/// Removes a remote directory. Returns false if its store has no directories.
+pub(crate) fn remove_native_directory(path: &Path, is_recursive: bool) -> io::Result<bool> {
+    match bucket(path)? {
+        (Bucket::Hdfs(store), key) => store.remove_directory(&key, is_recursive).map(|()| true),
+        _ => Ok(false),
+    }
+}
+
 pub(crate) fn bucket(path: &Path) -> io::Result<(Bucket, Key)> {
     let (authority, key) = parse(path)?;
     let service = service(path).unwrap_or(Service::S3);
     let bucket = cached(service, authority).map_err(|error| {
-        let name = if service == Service::S3 { logins::of(authority).1 } else { authority };
-        io::Error::new(error.kind(), format!("bucket `{name}`: {error}"))
+        let name = match service {
+            Service::S3 => format!("bucket `{}`", logins::of(authority).1),
+            Service::Gcs | Service::Azure => format!("bucket `{authority}`"),
+            Service::Hdfs => format!("hdfs://{authority}"),
+        };
+        io::Error::new(error.kind(), format!("{name}: {error}"))
     })?;
     Ok((bucket, key))
 }
@@ -111,6 +148,7 @@ fn cached(service: Service, authority: &str) -> io::Result<Bucket> {
         Service::S3 => Bucket::S3(Arc::new(new_s3_bucket(authority, &settings)?)),
         Service::Gcs => Bucket::Gcs(Arc::new(GcsBucket::new(authority, &settings, &environment)?)),
         Service::Azure => Bucket::Azure(Arc::new(azure::container(authority, &settings, &environment)?)),
+        Service::Hdfs => Bucket::Hdfs(HdfsStore::new(authority, &settings)?),
     };
     buckets.insert(id, bucket.clone());
     Ok(bucket)

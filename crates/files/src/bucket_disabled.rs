@@ -8,6 +8,7 @@ use std::sync::{Arc, mpsc};
 use object_store::ObjectStore;
 use object_store::path::Path as Key;
 
+use crate::disk::PathMetadata;
 use crate::logins::{AwsKeys, AwsRole};
 use crate::path::parse;
 
@@ -26,6 +27,22 @@ fn unsupported() -> io::Error {
 /// Always, because this build has no S3 support.
 pub fn store(path: &Path) -> io::Result<(Arc<dyn ObjectStore>, Key)> {
     s3_bucket(path)
+}
+
+/// Like [`store`], for a directory whose content the caller owns.
+///
+/// # Errors
+/// As [`store`].
+pub fn owned_store(directory: &Path) -> io::Result<(Arc<dyn ObjectStore>, Key)> {
+    store(directory)
+}
+
+pub(crate) fn native_metadata(_path: &Path) -> io::Result<Option<PathMetadata>> {
+    Err(unsupported())
+}
+
+pub(crate) fn remove_native_directory(_path: &Path, _is_recursive: bool) -> io::Result<bool> {
+    Err(unsupported())
 }
 
 /// The message of an object store's error: that of the I/O error that caused it, if there is one.

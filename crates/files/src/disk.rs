@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use futures_util::TryStreamExt;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutMode};
 
-use crate::bucket::{store, wait};
+use crate::bucket::{native_metadata, remove_native_directory, store, wait};
 use crate::path::{Service, is_remote, service, sibling_path};
 
 /// The metadata of a file, directory or object.
@@ -50,7 +50,7 @@ impl PathMetadata {
         Self { length: about.size, modified, kind: Kind::File, tag }
     }
 
-    const DIRECTORY: Self = Self { length: 0, modified: None, kind: Kind::Directory, tag: None };
+    pub(crate) const DIRECTORY: Self = Self { length: 0, modified: None, kind: Kind::Directory, tag: None };
 }
 
 /// Returns the metadata of a path.
@@ -61,6 +61,10 @@ pub fn about(path: &Path) -> io::Result<PathMetadata> {
     if !is_remote(path) {
         return Ok(PathMetadata::local(&std::fs::metadata(path)?));
     }
+    if let Some(metadata) = native_metadata(path)? {
+        return Ok(metadata);
+    }
+
     let (store, key) = store(path)?;
     if !key.is_root() {
         let store = store.clone();
@@ -125,6 +129,12 @@ pub fn enforces_write_conditions(probe: &Path) -> io::Result<bool> {
 /// # Errors
 /// When the bucket does not exist, or the server is unreachable or rejects the request.
 pub fn check_remote(directory: &Path) -> io::Result<()> {
+    match native_metadata(directory) {
+        Ok(None) => {}
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+        Ok(Some(_)) | Err(_) => return Ok(()),
+    }
+
     let (store, key) = store(directory)?;
     wait(async move { store.list(Some(&key)).try_next().await }).map(drop)
 }
@@ -242,13 +252,24 @@ pub async fn delete_objects(
     }
 }
 
-/// Removes an empty directory. This is a no-op in an object store, where a prefix disappears with its
-/// objects.
+/// Removes an empty directory. This is a no-op in a bucket, where a prefix disappears with its objects.
 ///
 /// # Errors
 /// When it is not empty, or cannot be removed.
 pub fn remove_directory(path: &Path) -> io::Result<()> {
-    if is_remote(path) { Ok(()) } else { std::fs::remove_dir(path) }
+    if is_remote(path) { remove_native_directory(path, false).map(drop) } else { std::fs::remove_dir(path) }
+}
+
+/// Removes a remote directory with everything below it. A missing one counts as removed.
+///
+/// # Errors
+/// When a request fails.
+#[doc(hidden)]
+pub fn remove_remote_tree(directory: &Path) -> io::Result<()> {
+    if remove_native_directory(directory, true)? {
+        return Ok(());
+    }
+    all_below(directory)?.iter().try_for_each(|(object, _)| remove_file(object))
 }
 
 /// Lists a directory's entries by name.

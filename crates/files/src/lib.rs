@@ -1,11 +1,12 @@
-//! One interface for local files and object stores. A path that starts with `s3://`, `gs://` or `abfs://` names
-//! an object or a prefix. Any other path is local, and behaves as in the standard library.
+//! One interface for local files and object stores. A path that starts with `s3://`, `gs://`, `abfs://` or
+//! `hdfs://` names an object or a prefix. Any other path is local, and behaves as in the standard library.
 //!
 //! - [`path`]: recognizes and parses object store paths
 //! - [`settings`]: object store configuration, per process or per bucket
 //! - [`logins`]: settings that apply only to certain paths
 //! - `credentials`: credentials from the configuration, the environment, files or a container endpoint
 //! - `bucket`: bucket clients, with `gcs` and `azure` for those clouds
+//! - `hdfs`: HDFS as an object store
 //! - `requests`: the HTTP layer; `error_codes`: which errors can be retried
 //! - [`disk`]: metadata, reading and removal
 //! - [`object`]: reads an object like a file
@@ -14,7 +15,8 @@
 //!   directory as an object store
 //! - `simulated`: an object store with faults, for tests
 //!
-//! All object stores need the `s3` feature, which is on by default. Without it, opening such a path is an error.
+//! All object stores need the `s3` feature, and HDFS also `hdfs`. Both are on by default. Without
+//! them, opening such a path is an error.
 
 #[cfg(feature = "s3")]
 mod azure;
@@ -27,6 +29,9 @@ pub mod disk;
 mod error_codes;
 #[cfg(feature = "s3")]
 mod gcs;
+#[cfg(feature = "s3")]
+#[cfg_attr(not(feature = "hdfs"), path = "hdfs_disabled.rs")]
+mod hdfs;
 pub mod logins;
 #[cfg(all(test, feature = "s3"))]
 mod mock;
@@ -44,5 +49,7 @@ pub mod upload;
 #[cfg(feature = "s3")]
 mod xml;
 
+#[doc(hidden)]
+pub use bucket::owned_store;
 pub use bucket::{explain, store};
 pub use own_directory::{lazy_own_directory, own_directory};

@@ -11,9 +11,10 @@ pub(crate) enum Service {
     S3,
     Gcs,
     Azure,
+    Hdfs,
 }
 
-const SCHEMES: [(&str, Service); 8] = [
+const SCHEMES: [(&str, Service); 10] = [
     ("s3://", Service::S3),
     ("s3a://", Service::S3),
     ("s3p://", Service::S3),
@@ -22,6 +23,9 @@ const SCHEMES: [(&str, Service); 8] = [
     ("abfss://", Service::Azure),
     ("wasb://", Service::Azure),
     ("wasbs://", Service::Azure),
+    ("hdfs://", Service::Hdfs),
+    // Flink prints `hdfs:///path` in this form.
+    ("hdfs:/", Service::Hdfs),
 ];
 
 /// The service that stores a path; `None` for a local path.
@@ -46,6 +50,9 @@ fn split(path: &Path) -> Option<(&str, &str, &str)> {
     let text = path.to_str()?;
     let (scheme, _) = SCHEMES.into_iter().find(|(scheme, _)| text.starts_with(scheme))?;
     let rest = &text[scheme.len()..];
+    if !scheme.ends_with("//") {
+        return Some((scheme.trim_end_matches('/'), "", rest));
+    }
     let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
     Some((&text[..scheme.len()], bucket, key))
 }
@@ -54,7 +61,7 @@ fn split(path: &Path) -> Option<(&str, &str, &str)> {
 pub(crate) fn parse(path: &Path) -> io::Result<(&str, Key)> {
     let wrong = |why: &str| io::Error::new(ErrorKind::InvalidInput, format!("{}: {why}", path.display()));
     let (_, bucket, key) = split(path).ok_or_else(|| wrong("it is not an object store path"))?;
-    if bucket.is_empty() {
+    if bucket.is_empty() && service(path) != Some(Service::Hdfs) {
         return Err(wrong("a bucket must follow the scheme, as in s3://bucket/path"));
     }
     let key = Key::parse(key).map_err(|_| wrong("a name between two `/` must not be empty, `.` or `..`"))?;
@@ -107,6 +114,11 @@ mod tests {
         assert!(parsed("s3://b/c/../d").unwrap_err().contains("`..`"));
         assert!(!is_remote("/s3://b") && !is_remote("s3/b") && !is_remote("file:///b"));
         assert_eq!(parsed("abfss://c@a.dfs.core.windows.net/d").unwrap(), "c@a.dfs.core.windows.net|d");
+        assert_eq!(parsed("hdfs://host:1/a").unwrap(), "host:1|a");
+        for in_default_hdfs in ["hdfs:///a/b", "hdfs:/a/b"] {
+            assert_eq!(parsed(in_default_hdfs).unwrap(), "|a/b");
+            assert_eq!(sibling_path(Path::new(in_default_hdfs), "a/b").to_str(), Some(in_default_hdfs));
+        }
         assert!(!is_same_bucket(Path::new("gs://b/c"), Path::new("s3://b/c")));
         let joined = Path::new("s3://b/c").join("d");
         assert_eq!((joined.to_str(), joined.parent()), (Some("s3://b/c/d"), Some(Path::new("s3://b/c"))));

@@ -1,12 +1,22 @@
 //! Object store configuration with Flink's keys: `s3.endpoint`, also spelled `s3a.endpoint` or
 //! `fs.s3a.endpoint`, and per bucket `s3.bucket.<name>.endpoint`; `gs.auth.type`, also with the prefix `fs.`; and
-//! `fs.azure.account.key`, per account `fs.azure.account.key.<account>.dfs.core.windows.net`.
+//! `fs.azure.account.key`, per account `fs.azure.account.key.<account>.dfs.core.windows.net`. HDFS has
+//! Hadoop's configuration directory, `flink.hadoop.*`, and the Kerberos keys.
 //!
 //! Invariant: as in Flink, it is local to the process. It contains secrets, and is never sent to other
 //! processes or displayed.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
+
+use streamkeeper_kerberos::settings as kerberos;
+
+/// The keys of the directory with Hadoop's `core-site.xml` and `hdfs-site.xml`.
+#[doc(hidden)]
+pub const HADOOP_CONF_DIR: [&str; 2] = ["env.hadoop.conf.dir", "fs.hdfs.hadoopconf"];
+
+/// The prefix of keys that override a property of Hadoop's configuration.
+pub(crate) const HADOOP_PREFIX: &str = "flink.hadoop.";
 
 const PREFIXES: [&str; 3] = ["s3.", "s3a.", "fs.s3a."];
 
@@ -182,9 +192,16 @@ fn gcs_or_azure_setting(key: &str) -> Option<(Option<&str>, &'static S3Setting)>
     })
 }
 
-/// Whether a key configures an object store. Every key with an S3 prefix does, even an unknown one.
+fn is_hdfs_setting(key: &str) -> bool {
+    HADOOP_CONF_DIR.contains(&key) || key.starts_with(HADOOP_PREFIX) || kerberos::is_setting(key)
+}
+
+/// Whether a key configures an object store, HDFS or Kerberos. Every key with an S3 prefix does, even an unknown
+/// one.
 pub fn is_setting(key: &str) -> bool {
-    PREFIXES.iter().any(|prefix| key.starts_with(prefix)) || gcs_or_azure_setting(key).is_some()
+    PREFIXES.iter().any(|prefix| key.starts_with(prefix))
+        || gcs_or_azure_setting(key).is_some()
+        || is_hdfs_setting(key)
 }
 
 /// Validates a setting. Returns `None` for an unknown key.
@@ -192,6 +209,9 @@ pub fn is_setting(key: &str) -> bool {
 /// # Errors
 /// When the value is invalid. The message states what is accepted, and omits the value.
 pub fn check(key: &str, value: &str) -> Option<Result<(), String>> {
+    if key.starts_with(HADOOP_PREFIX) {
+        return Some(Ok(()));
+    }
     let of_s3 = split_key(key).and_then(|(_, name)| S3_SETTINGS.iter().find(|known| known.name == name));
     let S3Setting { accepted, .. } = of_s3.or_else(|| Some(gcs_or_azure_setting(key)?.1))?;
     let fits = accepted.is_empty() || accepted.iter().any(|known| known.eq_ignore_ascii_case(value.trim()));
@@ -204,9 +224,12 @@ pub(crate) struct Settings(BTreeMap<(Option<String>, String), String>);
 
 static CURRENT: RwLock<Option<Arc<Settings>>> = RwLock::new(None);
 
-/// Applies a configuration's object store settings to this process, and ignores its other keys.
+/// Applies a configuration's object store and Kerberos settings to this process, and ignores its other keys.
 pub fn configure<'a>(entries: impl IntoIterator<Item = (&'a String, &'a String)>) {
-    let settings = Settings::of(entries.into_iter().map(|(key, value)| (key.as_str(), value.as_str())));
+    let entries: Vec<_> = entries.into_iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
+    kerberos::Settings::new(entries.iter().copied()).install();
+
+    let settings = Settings::of(entries.into_iter());
     let mut current = CURRENT.write().unwrap_or_else(PoisonError::into_inner);
     if current.as_deref() != Some(&settings) {
         *current = Some(Arc::new(settings));
@@ -223,7 +246,8 @@ impl Settings {
     fn of<'a>(entries: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
         let values = entries.filter_map(|(key, value)| {
             let other = gcs_or_azure_setting(key).map(|(account, setting)| (account, setting.name));
-            let (bucket, name) = other.or_else(|| split_key(key))?;
+            let (bucket, name) =
+                if is_hdfs_setting(key) { (None, key) } else { other.or_else(|| split_key(key))? };
             Some(((bucket.map(str::to_owned), name.to_owned()), value.trim().to_owned()))
         });
         Self(values.filter(|(_, value)| !value.is_empty()).collect())
@@ -253,6 +277,14 @@ impl Settings {
     pub(crate) fn get(&self, bucket: &str, name: &str) -> Option<&str> {
         let of = |bucket: Option<&str>| self.0.get(&(bucket.map(str::to_owned), name.to_owned()));
         of(Some(bucket)).or_else(|| of(None)).map(String::as_str)
+    }
+
+    /// The global settings whose names have a prefix, without that prefix.
+    #[cfg(feature = "hdfs")]
+    pub(crate) fn with_prefix(&self, prefix: &str) -> impl Iterator<Item = (String, String)> {
+        self.0.iter().filter_map(move |((_, name), value)| {
+            Some((name.strip_prefix(prefix)?.to_owned(), value.clone()))
+        })
     }
 
     pub(crate) fn is(&self, bucket: &str, name: &str) -> Option<bool> {

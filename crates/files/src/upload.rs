@@ -20,6 +20,7 @@ use streamkeeper_net::form::encode_component;
 use crate::bucket::{Bucket, ask, await_result, bucket, wait};
 use crate::error_codes::Rejection;
 use crate::gcs::GcsBucket;
+use crate::hdfs::HdfsStore;
 use crate::path::sibling_path;
 use crate::xml::{elements, text};
 
@@ -31,7 +32,7 @@ const LARGE_PART_BYTES: usize = 202 << 20;
 
 /// An object that is being written.
 pub struct Upload {
-    store: Arc<dyn MultipartStore>,
+    bucket: Bucket,
     key: Key,
     pending: PendingUpload,
     buffer: Vec<u8>,
@@ -60,12 +61,12 @@ impl Upload {
     /// # Errors
     /// When the request fails.
     pub fn begin(path: &Path) -> io::Result<Self> {
-        let (store, key) = uploads(path)?;
-        let owned_store = store.clone();
+        let (bucket, key) = bucket(path)?;
+        let store = bucket.uploads();
         let owned_key = key.clone();
-        let upload = wait(async move { owned_store.create_multipart(&owned_key).await })?;
+        let upload = wait(async move { store.create_multipart(&owned_key).await })?;
         let pending = PendingUpload { path: path.to_owned(), bytes: 0, upload, parts: Vec::new() };
-        Ok(Self { store, key, pending, buffer: Vec::new(), sent: None })
+        Ok(Self { bucket, key, pending, buffer: Vec::new(), sent: None })
     }
 
     /// Appends bytes. One part is uploaded while the next is filled.
@@ -89,7 +90,7 @@ impl Upload {
 
     fn send(&mut self) -> io::Result<()> {
         self.await_part()?;
-        let store = self.store.clone();
+        let store = self.bucket.uploads();
         let key = self.key.clone();
         let upload = self.pending.upload.clone();
         let part = std::mem::take(&mut self.buffer);
@@ -114,6 +115,10 @@ impl Upload {
             self.send()?;
         }
         self.await_part()?;
+        if let Bucket::Hdfs(store) = &self.bucket {
+            store.close_upload(&self.pending.upload)?;
+        }
+
         let path = self.pending.path.clone();
         Ok(std::mem::replace(
             &mut self.pending,
@@ -151,7 +156,7 @@ pub fn complete(all: &[&PendingUpload]) -> Vec<io::Result<bool>> {
 /// Aborts an unfinished upload.
 impl Drop for Upload {
     fn drop(&mut self) {
-        let store = self.store.clone();
+        let store = self.bucket.uploads();
         let key = self.key.clone();
         let upload = std::mem::take(&mut self.pending.upload);
         if !upload.is_empty() {
@@ -203,6 +208,7 @@ pub fn unfinished(directory: &Path) -> io::Result<Vec<UnfinishedUpload>> {
             Bucket::S3(store) => list_in_s3(store, &prefix, &query),
             Bucket::Gcs(bucket) => list_in_gcs(bucket, &query),
             Bucket::Azure(_) => return Ok(found),
+            Bucket::Hdfs(store) => return list_in_hdfs(store, directory, &key),
         };
         // Only a job that has run lists its uploads, so any failure is worth a restart.
         let page = page.map_err(io::Error::other)?;
@@ -222,6 +228,14 @@ pub fn unfinished(directory: &Path) -> io::Result<Vec<UnfinishedUpload>> {
             return Ok(found);
         }
     }
+}
+
+fn list_in_hdfs(store: &HdfsStore, directory: &Path, key: &Key) -> io::Result<Vec<UnfinishedUpload>> {
+    let to_upload = |(target, upload): (Key, String)| UnfinishedUpload {
+        path: sibling_path(directory, target.as_ref()),
+        upload,
+    };
+    Ok(store.unfinished_uploads(key)?.into_iter().map(to_upload).collect())
 }
 
 /// Returns one page of a `ListMultipartUploads` response.

@@ -67,8 +67,7 @@ impl Storage {
             return Ok(local.into());
         }
         Err(OperatorError::fatal(format!(
-            "cannot access {location}: only local files, s3://, gs:// and abfs:// are supported; HDFS and \
-             other stores are not supported"
+            "cannot access {location}: only local files, s3://, gs://, abfs:// and hdfs:// are supported"
         )))
     }
 
@@ -137,7 +136,7 @@ impl Storage {
     /// Removes a directory recursively.
     pub(super) fn remove_all(&self, location: &str) -> OperatorResult<()> {
         self.with_path("remove", location, |path| match is_remote(path) {
-            true => disk::all_below(path)?.iter().try_for_each(|(object, _)| disk::remove_file(object)),
+            true => disk::remove_remote_tree(path),
             false => none_if_missing(std::fs::remove_dir_all(path)).map(drop),
         })
     }

@@ -107,7 +107,7 @@ impl CheckpointStorage {
         }
 
         let fail = |reason| Error::CheckpointDirectory { location: location.clone(), reason };
-        let (store, root) = streamkeeper_files::store(directory).map_err(fail)?;
+        let (store, root) = streamkeeper_files::owned_store(directory).map_err(fail)?;
         let storage = Self::new(store, location, lineage, true)?;
         Ok(Self { root, is_remote: true, ..storage })
     }

@@ -29,7 +29,7 @@ pub fn local_path(text: &str, base_dir: &Path) -> Result<PathBuf, ConnectorError
     if let Some(scheme) = foreign_scheme(text) {
         return Err(ConnectorError::invalid(format!(
             "Could not find a file system implementation for scheme '{scheme}' (path '{text}'). Use a \
-             local path, or a file://, s3://, gs:// or abfs:// URI"
+             local path, or a file://, s3://, gs://, abfs:// or hdfs:// URI"
         )));
     }
     Ok(base_dir.join(without_scheme(text)))
@@ -311,6 +311,6 @@ mod tests {
         assert_eq!(local_path("/a", base).unwrap(), Path::new("/a"));
         assert_eq!(local_path("file://localhost/a%20b", base).unwrap(), Path::new("/a%20b"));
         assert_eq!(local_path("s3://bucket/a", base).unwrap(), Path::new("s3://bucket/a"));
-        assert!(local_path("hdfs://server/a", base).unwrap_err().to_string().contains("'hdfs'"));
+        assert!(local_path("oss://server/a", base).unwrap_err().to_string().contains("'oss'"));
     }
 }

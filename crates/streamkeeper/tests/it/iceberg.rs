@@ -173,8 +173,8 @@ fn unsupported_operations_are_rejected_with_a_remedy() {
         ("CREATE CATALOG h WITH ('type' = 'hive')", "'connector' = 'filesystem'"),
         ("CREATE CATALOG h WITH ('type' = 'iceberg')", "Use 'catalog-type' = 'rest'"),
         (
-            "CREATE CATALOG h WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = 'hdfs://h/w')",
-            "HDFS",
+            "CREATE CATALOG h WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = 'oss://h/w')",
+            "only local files",
         ),
         ("CREATE TABLE u (n INT) WITH ('write.format.default' = 'orc')", "ORC files"),
         ("CREATE TABLE u (n INT) WITH ('format-version' = '3')", "written in version 2"),

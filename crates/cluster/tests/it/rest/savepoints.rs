@@ -237,7 +237,7 @@ fn invalid_savepoint_requests_are_rejected() {
     assert_eq!((status, error.contains("savepoint-dir] is not set")), (400, true), "{error}");
     let (status, error) = refused(&savepoints, json!({ "target-directory": "relative" }));
     assert_eq!((status, error.contains("absolute")), (400, true), "{error}");
-    let (status, error) = refused(&savepoints, json!({ "target-directory": "hdfs://host/x" }));
+    let (status, error) = refused(&savepoints, json!({ "target-directory": "oss://host/x" }));
     assert_eq!((status, error.contains("local")), (400, true), "{error}");
     assert_eq!(refused(&savepoints, json!({ "target-directory": 3 })).0, 400);
     assert_eq!(refused(&savepoints, json!({ "target-directory": "/x", "triggerId": "y" })).0, 400);

@@ -56,7 +56,7 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     text(
         "warehouse",
         "required for `hadoop`",
-        "the directory that contains the databases: a path or a `file`, `s3`, `gs` or `abfs` URI. For a \
+        "the directory that contains the databases: a path or a `file`, `s3`, `gs`, `abfs` or `hdfs` URI. For a \
          REST catalog, the name of the warehouse",
     ),
     text(

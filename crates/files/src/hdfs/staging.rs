@@ -1,0 +1,148 @@
+//! Atomic and conditional writes. A file is written under a unique hidden name beside its target, and then renamed.
+//!
+//! HDFS can rename on the condition that the target is missing, but not that it has a certain version. A
+//! compare-and-swap therefore stages its file, *revokes* all other staged files of the target by deleting them,
+//! checks the version, and renames. It holds no lock, so a killed or paused writer blocks no other.
+//!
+//! Invariant: no other swap succeeds between a successful swap's check and its rename. Of two such swaps, the one
+//! that was staged later would have listed and deleted the other's file before its own check.
+
+use std::io::{self, ErrorKind};
+
+use hdfs_native::client::FileStatus;
+use hdfs_native::file::FileWriter;
+use hdfs_native::{Client, HdfsError, WriteOptions};
+use object_store::{PutMode, PutPayload};
+
+use super::connection::random;
+use super::error::to_io;
+
+const SUFFIX: &str = "staged";
+const ID_DIGITS: usize = 16;
+
+/// A file's version. A rename does not change it. The client's listings use the same format.
+pub(super) fn version(status: &FileStatus) -> String {
+    format!("{:x}-{:x}", status.modification_time, status.length)
+}
+
+/// A new id for a hidden file.
+pub(super) fn unique_id() -> String {
+    format!("{:0ID_DIGITS$x}", random())
+}
+
+/// The path `DIRECTORY/.NAME.ID.SUFFIX` of a hidden file that is going to replace `DIRECTORY/NAME`.
+pub(super) fn hidden_path(target: &str, id: &str, suffix: &str) -> String {
+    let (directory, name) = target.rsplit_once('/').unwrap_or(("", target));
+    format!("{directory}/.{name}.{id}.{suffix}")
+}
+
+/// The inverse of [`hidden_path`]: returns the target and the id.
+pub(super) fn parse_hidden_path<'a>(path: &'a str, suffix: &str) -> Option<(String, &'a str)> {
+    let (directory, name) = path.rsplit_once('/')?;
+    let (name, id) = name.strip_prefix('.')?.strip_suffix(suffix)?.strip_suffix('.')?.rsplit_once('.')?;
+    (id.len() == ID_DIGITS).then(|| (format!("{directory}/{name}"), id))
+}
+
+pub(super) async fn append(writer: &mut FileWriter, payload: PutPayload) -> io::Result<()> {
+    for bytes in payload {
+        writer.write_bytes(bytes).await.map_err(to_io)?;
+    }
+    Ok(())
+}
+
+/// Closes a file after the DataNodes have synced its last block. Erasure-coded files cannot be synced.
+pub(super) async fn close(writer: &mut FileWriter) -> io::Result<()> {
+    match writer.hsync().await {
+        Ok(()) | Err(HdfsError::UnsupportedFeature(_)) => writer.close().await.map_err(to_io),
+        Err(error) => Err(to_io(error)),
+    }
+}
+
+/// Writes a whole file, and returns its version. A violated condition has the kind `AlreadyExists`.
+pub(super) async fn put(
+    client: &Client,
+    target: &str,
+    payload: PutPayload,
+    mode: &PutMode,
+) -> io::Result<String> {
+    let staged = hidden_path(target, &unique_id(), SUFFIX);
+    let error = match stage_and_rename(client, &staged, target, payload, mode).await {
+        Ok(version) => return Ok(version),
+        Err(error) => error,
+    };
+
+    if let Err(error) = client.delete(&staged, false).await {
+        tracing::debug!("cannot delete {staged}: {error}");
+    }
+    match error.kind() {
+        // The staged file was revoked, so the write is retried.
+        ErrorKind::NotFound => Err(io::Error::other(format!("{target} was written concurrently"))),
+        _ => Err(error),
+    }
+}
+
+async fn stage_and_rename(
+    client: &Client,
+    staged: &str,
+    target: &str,
+    payload: PutPayload,
+    mode: &PutMode,
+) -> io::Result<String> {
+    if let PutMode::Update(expected) = mode {
+        // A writer with an outdated version must not revoke the files of others.
+        check_version(client, target, expected.e_tag.as_deref()).await?;
+    }
+
+    let mut writer = client.create(staged, WriteOptions::default()).await.map_err(to_io)?;
+    append(&mut writer, payload).await?;
+    close(&mut writer).await?;
+    let new_version = version(&client.get_file_info(staged).await.map_err(to_io)?);
+
+    if let PutMode::Update(expected) = mode {
+        if expected.e_tag.as_ref() == Some(&new_version) {
+            return Err(io::Error::other("the NameNode's clock has not advanced since the last write"));
+        }
+        revoke_others(client, staged, target).await?;
+        check_version(client, target, expected.e_tag.as_deref()).await?;
+    }
+    client.rename(staged, target, *mode != PutMode::Create).await.map_err(to_io)?;
+    Ok(new_version)
+}
+
+async fn revoke_others(client: &Client, staged: &str, target: &str) -> io::Result<()> {
+    let directory = &target[..=target.rfind('/').unwrap_or_default()];
+    for file in client.list_status(directory, false).await.map_err(to_io)? {
+        let is_competing = parse_hidden_path(&file.path, SUFFIX).is_some_and(|(other, _)| other == target);
+        if is_competing && file.path != staged {
+            client.delete(&file.path, false).await.map_err(to_io)?;
+        }
+    }
+    Ok(())
+}
+
+async fn check_version(client: &Client, target: &str, expected: Option<&str>) -> io::Result<()> {
+    match client.get_file_info(target).await {
+        Ok(status) if Some(version(&status).as_str()) == expected => Ok(()),
+        Ok(_) | Err(HdfsError::FileNotFound(_)) => Err(io::Error::new(
+            ErrorKind::AlreadyExists,
+            format!("{target} does not have the expected version"),
+        )),
+        Err(error) => Err(to_io(error)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hidden_path_identifies_its_target() {
+        let id = unique_id();
+        for target in ["/a", "/a/b.c", "/a/.b"] {
+            let hidden = hidden_path(target, &id, SUFFIX);
+            assert_eq!(parse_hidden_path(&hidden, SUFFIX), Some((target.to_owned(), id.as_str())));
+            assert_eq!(parse_hidden_path(&hidden, "other"), None);
+        }
+        assert_eq!(parse_hidden_path("/a/.b.1.staged", SUFFIX), None);
+    }
+}

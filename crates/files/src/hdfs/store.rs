@@ -1,0 +1,279 @@
+//! The object store interface of one HDFS.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::io::{self, ErrorKind};
+use std::sync::{Arc, Mutex};
+
+use async_trait::async_trait;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt, TryStreamExt};
+use hdfs_native::Client;
+use hdfs_native::client::FileStatus;
+use hdfs_native::file::{FileReader, FileWriter};
+use hdfs_native_object_store::HdfsObjectStore;
+use object_store::multipart::MultipartStore;
+use object_store::path::Path as Key;
+use object_store::{
+    CopyOptions, GetOptions, GetResult, GetResultPayload, ListResult, MultipartUpload, ObjectMeta,
+    ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
+};
+
+use super::connection::Connection;
+use super::error::{from_store, to_io, to_store};
+use super::staging::{self, version};
+use crate::bucket::wait;
+use crate::disk::PathMetadata;
+use crate::settings::Settings;
+
+/// Maximum size of one read request. A failed request is repeated as a whole.
+const MAX_READ_BYTES: usize = 8 << 20;
+const MAX_CONCURRENT_DELETIONS: usize = 8;
+
+/// The client for one HDFS. Clones share their connection.
+#[derive(Clone)]
+pub(crate) struct HdfsStore {
+    pub(super) connection: Arc<Connection>,
+    /// The files of the uploads that this process is writing, by upload id. A write takes its file out,
+    /// and returns it only if it succeeds.
+    pub(super) open_uploads: Arc<Mutex<HashMap<String, Option<FileWriter>>>>,
+    /// Directories below this one are removed with their last file. Others may carry permissions and quotas.
+    owned_directory: Option<Key>,
+}
+
+/// The absolute path of a key.
+pub(super) fn absolute(key: &Key) -> String {
+    format!("/{key}")
+}
+
+pub(super) fn put_result(e_tag: Option<String>) -> PutResult {
+    PutResult { e_tag, version: None, extensions: Default::default() }
+}
+
+fn object_meta(key: &Key, status: &FileStatus) -> ObjectMeta {
+    ObjectMeta {
+        location: key.clone(),
+        last_modified: chrono::DateTime::from_timestamp_millis(status.modification_time as i64)
+            .unwrap_or_default(),
+        size: status.length as u64,
+        e_tag: Some(version(status)),
+        version: None,
+    }
+}
+
+async fn file_status(client: &Client, path: &str) -> io::Result<FileStatus> {
+    let status = client.get_file_info(path).await.map_err(to_io)?;
+    if status.isdir {
+        Err(io::Error::new(ErrorKind::NotFound, format!("{path} is a directory")))
+    } else {
+        Ok(status)
+    }
+}
+
+/// Opens a file, and returns the status of the version that was opened.
+async fn open(client: Client, path: String) -> io::Result<(FileStatus, FileReader)> {
+    let status = file_status(&client, &path).await?;
+    let reader = client.read(&path).await.map_err(to_io)?;
+    if version(&file_status(&client, &path).await?) != version(&status)
+        || reader.file_length() < status.length
+    {
+        return Err(io::Error::other(format!("{path} changed while it was opened")));
+    }
+    Ok((status, reader))
+}
+
+impl HdfsStore {
+    pub(crate) fn new(authority: &str, settings: &Settings) -> io::Result<Self> {
+        let connection = Arc::new(Connection::new(authority, settings)?);
+        Ok(Self { connection, open_uploads: Arc::default(), owned_directory: None })
+    }
+
+    /// This HDFS as an object store, which removes empty directories below `owned_directory`.
+    pub(crate) fn objects(&self, owned_directory: Option<Key>) -> Arc<dyn ObjectStore> {
+        Arc::new(Self { owned_directory, ..self.clone() })
+    }
+
+    pub(crate) fn uploads(&self) -> Arc<dyn MultipartStore> {
+        Arc::new(self.clone())
+    }
+
+    /// Runs an idempotent request for the absolute path of a key.
+    pub(super) async fn request<T, F>(
+        &self,
+        key: &Key,
+        request: impl Fn(Client, String) -> F + Send + 'static,
+    ) -> Result<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = io::Result<T>> + Send,
+    {
+        let path = absolute(key);
+        let result = self.connection.retry(move |client| request(client, path.clone())).await;
+        result.map_err(|error| to_store(key.as_ref(), error))
+    }
+
+    async fn status(&self, key: &Key) -> Result<FileStatus> {
+        self.request(key, |client, path| async move { client.get_file_info(&path).await.map_err(to_io) })
+            .await
+    }
+
+    /// Deletes a file or a directory. A missing one counts as deleted.
+    pub(super) async fn remove(&self, key: &Key, is_recursive: bool) -> Result<()> {
+        let delete = move |client: Client, path: String| async move {
+            client.delete(&path, is_recursive).await.map(drop).map_err(to_io)
+        };
+        self.request(key, delete).await
+    }
+
+    /// The metadata of a file or a directory, which may be empty.
+    pub(crate) fn metadata(&self, key: &Key) -> io::Result<PathMetadata> {
+        let store = self.clone();
+        let owned_key = key.clone();
+        let status = wait(async move { store.status(&owned_key).await })?;
+        Ok(if status.isdir {
+            PathMetadata::DIRECTORY
+        } else {
+            PathMetadata::remote(&object_meta(key, &status))
+        })
+    }
+
+    pub(crate) fn remove_directory(&self, key: &Key, is_recursive: bool) -> io::Result<()> {
+        let store = self.clone();
+        let key = key.clone();
+        wait(async move { store.remove(&key, is_recursive).await })
+    }
+
+    /// Deletes a file, and then its empty ancestors below the owned directory.
+    async fn remove_file(self, key: Key) -> Result<Key> {
+        self.remove(&key, false).await?;
+
+        let Some(owned) = &self.owned_directory else { return Ok(key) };
+        let mut ancestor = key.parent();
+        while let Some(directory) =
+            ancestor.filter(|directory| directory != owned && directory.prefix_matches(owned))
+        {
+            // HDFS rejects this atomically if the directory has an entry. After any other error it stays, empty.
+            if self.remove(&directory, false).await.is_err() {
+                break;
+            }
+            ancestor = directory.parent();
+        }
+        Ok(key)
+    }
+
+    /// All files below a directory, in the order of their keys. Each directory is a separate request.
+    pub(super) async fn list_recursively(&self, directory: Key) -> Result<Vec<ObjectMeta>> {
+        let mut files = Vec::new();
+        let mut directories = vec![directory];
+        while let Some(directory) = directories.pop() {
+            let listing = self.list_with_delimiter(Some(&directory)).await?;
+            files.extend(listing.objects);
+            directories.extend(listing.common_prefixes);
+        }
+        files.sort_unstable_by(|a, b| a.location.cmp(&b.location));
+        Ok(files)
+    }
+
+    /// Reads a range of an open file, in requests of limited size.
+    fn read(&self, key: &Key, reader: FileReader, range: std::ops::Range<usize>) -> GetResultPayload {
+        let store = self.clone();
+        let key = key.clone();
+        let reader = Arc::new(reader);
+        let end = range.end;
+        let read_chunk = move |start: usize| {
+            let store = store.clone();
+            let key = key.clone();
+            let reader = reader.clone();
+            let request = move |_, _| {
+                let reader = reader.clone();
+                async move { reader.read_range(start, MAX_READ_BYTES.min(end - start)).await.map_err(to_io) }
+            };
+            async move { store.request(&key, request).await }
+        };
+        GetResultPayload::Stream(stream::iter(range.step_by(MAX_READ_BYTES)).then(read_chunk).boxed())
+    }
+}
+
+#[async_trait]
+impl ObjectStore for HdfsStore {
+    async fn put_opts(&self, key: &Key, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
+        let put = move |client: Client, path: String| {
+            let payload = payload.clone();
+            let mode = options.mode.clone();
+            async move { staging::put(&client, &path, payload, &mode).await }
+        };
+        Ok(put_result(Some(self.request(key, put).await?)))
+    }
+
+    async fn put_multipart_opts(
+        &self,
+        key: &Key,
+        _: PutMultipartOptions,
+    ) -> Result<Box<dyn MultipartUpload>> {
+        Ok(Box::new(self.start_multipart_upload(key).await?))
+    }
+
+    async fn get_opts(&self, key: &Key, options: GetOptions) -> Result<GetResult> {
+        let (status, reader) = if options.head {
+            (self.request(key, |client, path| async move { file_status(&client, &path).await }).await?, None)
+        } else {
+            self.request(key, open).await.map(|(status, reader)| (status, Some(reader)))?
+        };
+        let meta = object_meta(key, &status);
+        options.check_preconditions(&meta)?;
+
+        let range = options.range.map_or(Ok(0..meta.size), |range| range.as_range(meta.size));
+        let range =
+            range.map_err(|error| to_store(key.as_ref(), io::Error::new(ErrorKind::UnexpectedEof, error)))?;
+        let payload = match reader {
+            Some(reader) => self.read(key, reader, range.start as usize..range.end as usize),
+            None => GetResultPayload::Stream(stream::empty().boxed()),
+        };
+        Ok(GetResult { payload, meta, range, attributes: Default::default(), extensions: Default::default() })
+    }
+
+    fn delete_stream(&self, keys: BoxStream<'static, Result<Key>>) -> BoxStream<'static, Result<Key>> {
+        let store = self.clone();
+        let remove = move |key: Result<Key>| {
+            let store = store.clone();
+            async move { store.remove_file(key?).await }
+        };
+        keys.map(remove).buffered(MAX_CONCURRENT_DELETIONS).boxed()
+    }
+
+    fn list(&self, prefix: Option<&Key>) -> BoxStream<'static, Result<ObjectMeta>> {
+        let store = self.clone();
+        let directory = prefix.cloned().unwrap_or_default();
+        let files = stream::once(async move { store.list_recursively(directory).await });
+        files.map_ok(|files| stream::iter(files).map(Ok)).try_flatten().boxed()
+    }
+
+    async fn list_with_delimiter(&self, prefix: Option<&Key>) -> Result<ListResult> {
+        let directory = prefix.cloned().unwrap_or_default();
+        let key = directory.clone();
+        let list = move |client: Client, _| {
+            let directory = directory.clone();
+            async move {
+                HdfsObjectStore::new(client).list_with_delimiter(Some(&directory)).await.map_err(from_store)
+            }
+        };
+        self.request(&key, list).await
+    }
+
+    /// HDFS cannot copy a file on the server, so callers stream the content themselves.
+    async fn copy_opts(&self, _from: &Key, _to: &Key, _options: CopyOptions) -> Result<()> {
+        Err(object_store::Error::NotImplemented { operation: "copy".into(), implementer: self.to_string() })
+    }
+}
+
+impl fmt::Display for HdfsStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "hdfs://{}", self.connection.authority())
+    }
+}
+
+impl fmt::Debug for HdfsStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
