@@ -2,9 +2,10 @@
 
 use streamkeeper_cluster::config::is_of_processes;
 use streamkeeper_dataflow::config::file;
+use streamkeeper_kerberos::settings::Settings as KerberosSettings;
 use streamkeeper_sql::config::{self, Config};
 
-use crate::Failure;
+use crate::{Failure, krb5_conf};
 
 /// Loads the configuration file, then applies the KEY=VALUE pairs of `--set`.
 pub(crate) fn load_configuration(pairs: &[String]) -> Result<Config, Failure> {
@@ -25,6 +26,9 @@ pub fn load_configuration_into(mut config: Config, pairs: &[String]) -> Result<C
         set(&mut config, key.trim(), value.trim())?;
     }
     streamkeeper_files::settings::configure(config.entries());
+    if let Some(path) = KerberosSettings::current().krb5_conf() {
+        krb5_conf::apply(path)?;
+    }
     Ok(config)
 }
 

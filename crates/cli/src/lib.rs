@@ -13,6 +13,7 @@ mod doctor;
 mod failure;
 mod flink;
 mod help;
+mod krb5_conf;
 pub mod output;
 mod program_arguments;
 pub mod rest_client;

@@ -5,7 +5,6 @@
 mod placement;
 mod security;
 
-use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -13,8 +12,8 @@ use streamkeeper_coordination::config::secret::Secret;
 use streamkeeper_coordination::layout::Layout;
 use streamkeeper_dataflow::config::{
     CLUSTER_ID, Config, Kind, Setting, ZOOKEEPER_ACL, ZOOKEEPER_CONNECTION_TIMEOUT, ZOOKEEPER_DIGEST,
-    ZOOKEEPER_QUORUM, ZOOKEEPER_ROOT, ZOOKEEPER_SASL, ZOOKEEPER_SESSION_TIMEOUT, is_of_zookeeper_client,
-    setting, without_scheme,
+    ZOOKEEPER_QUORUM, ZOOKEEPER_ROOT, ZOOKEEPER_SASL, ZOOKEEPER_SESSION_TIMEOUT, parse_ports, setting,
+    without_scheme,
 };
 use streamkeeper_zookeeper::{
     Access, ClientSettings, Login as ZooKeeperLogin, Options, Secret as Password, Security,
@@ -38,6 +37,11 @@ const SHUTDOWN_WITH_APPLICATION_KEY: &str = "execution.shutdown-on-application-f
 pub const HA_TYPE: &str = "high-availability.type";
 
 const PORT: Kind = Kind::Integer(0, 65_535);
+const PORTS: Kind = Kind::Checked(|ports| parse_ports(ports).map(drop));
+
+const HA_RPC_PORT_KEY: &str = "high-availability.jobmanager.port";
+const DATA_PORT_KEY: &str = "taskmanager.data.port";
+const DATA_BIND_PORT_KEY: &str = "taskmanager.data.bind-port";
 
 /// The settings of JobManagers and TaskManagers.
 pub const KEYS: &[&[Setting]] = &[PROCESSES, placement::SETTINGS, security::SETTINGS];
@@ -54,17 +58,18 @@ pub const PROCESSES: &[Setting] = &[
         Kind::OneOf(&["zookeeper", "none"]),
         "",
         "`none`: `standalone` starts its own keeper, and clients use `rest.address`, whatever the quorum says",
-    )
-    .or_by(&["high-availability"])
+    ).or_by(&["high-availability", "recovery.mode"])
     .otherwise("`zookeeper`"),
     setting(
         "high-availability.storageDir",
         Kind::Directory,
         "",
         "checkpoint directory, if `execution.checkpointing.dir` is not set. `standalone` uses its data directory",
-    ),
+    ).or_by(&["high-availability.zookeeper.storageDir", "recovery.zookeeper.storageDir"]),
     setting("jobmanager.rpc.address", Kind::Text, "localhost", "the host name that other processes use to reach a JobManager"),
     setting("jobmanager.rpc.port", PORT, "6123", "the JobManager's RPC port"),
+    setting(HA_RPC_PORT_KEY, PORTS, "", "the JobManager's RPC port, or a range of them; overrides `jobmanager.rpc.port`")
+        .or_by(&["recovery.jobmanager.port"]),
     setting("jobmanager.bind-host", Kind::Text, "127.0.0.1", "the address on which a JobManager listens"),
     setting(
         "rest.address",
@@ -74,11 +79,11 @@ pub const PROCESSES: &[Setting] = &[
          leader in ZooKeeper instead",
     )
     .otherwise("`jobmanager.rpc.address`"),
-    setting("rest.port", PORT, "8081", "the port of the REST API"),
-    setting("rest.bind-address", Kind::Text, "127.0.0.1", "the address on which the REST API listens"),
+    setting("rest.port", PORT, "8081", "the port of the REST API").or_by(&["web.port", "jobmanager.web.port"]),
+    setting("rest.bind-address", Kind::Text, "127.0.0.1", "the address on which the REST API listens").or_by(&["web.address", "jobmanager.web.address"]),
     setting(
         "rest.bind-port",
-        Kind::Checked(|ports| parse_ports(ports).map(drop)),
+        PORTS,
         "",
         "the port on which the REST API listens. With a range such as `8080-8090`, the first free \
          port is used",
@@ -93,7 +98,8 @@ pub const PROCESSES: &[Setting] = &[
     setting("sql.postgres.max-connections", Kind::Integer(1, 100_000), "1024", "maximum number of concurrent PostgreSQL connections"),
     setting("sql.postgres.max-queries", Kind::Integer(1, 10_000), "32", "maximum number of concurrent PostgreSQL queries, not counting key lookups; further queries wait"),
     setting("taskmanager.host", Kind::Text, "localhost", "the host name that other processes use to reach a TaskManager"),
-    setting("taskmanager.data.port", PORT, "0", "the TaskManager's data exchange port; 0: any free port"),
+    setting(DATA_PORT_KEY, PORTS, "0", "the TaskManager's data exchange port, or a range of them; 0: any free port"),
+    setting(DATA_BIND_PORT_KEY, PORTS, "", "the same, if `taskmanager.data.port` is 0"),
     setting("taskmanager.bind-host", Kind::Text, "127.0.0.1", "the address on which a TaskManager listens"),
     setting(
         "taskmanager.numberOfTaskSlots",
@@ -174,6 +180,11 @@ impl ClusterConfig {
         u16::try_from(self.0.integer(key)).unwrap_or_default()
     }
 
+    /// The ports that a key allows, if it is set. Values are validated when they are set.
+    fn ports(&self, key: &str) -> Option<Vec<u16>> {
+        parse_ports(self.0.get(key)?).ok()
+    }
+
     /// The cluster's znode layout.
     ///
     /// # Errors
@@ -213,9 +224,10 @@ impl ClusterConfig {
         }
     }
 
-    /// Where the JobManager listens for TaskManagers.
+    /// Where the JobManager listens for TaskManagers. The port may be a range.
     pub fn rpc_bind(&self) -> String {
-        format!("{}:{}", self.text("jobmanager.bind-host"), self.port("jobmanager.rpc.port"))
+        let ports = self.0.get(HA_RPC_PORT_KEY).unwrap_or_else(|| self.text("jobmanager.rpc.port"));
+        format!("{}:{}", self.text("jobmanager.bind-host"), ports.trim())
     }
 
     /// The host at which a JobManager is reached.
@@ -255,10 +267,18 @@ impl ClusterConfig {
 
     /// Where the REST API listens: at the first of these addresses that is free.
     pub fn rest_bind(&self) -> Vec<String> {
-        // Values are validated when they are set.
-        let ports = self.0.get("rest.bind-port").and_then(|ports| parse_ports(ports).ok());
-        let ports = ports.unwrap_or_else(|| vec![self.port("rest.port")..=self.port("rest.port")]);
-        ports.into_iter().flatten().map(|port| format!("{}:{port}", self.text("rest.bind-address"))).collect()
+        self.rest_addresses(&self.ports("rest.bind-port").unwrap_or_else(|| vec![self.port("rest.port")]))
+    }
+
+    /// For each Prometheus reporter, the addresses of which it uses the first that is free.
+    #[doc(hidden)]
+    pub fn prometheus_binds(&self) -> Vec<Vec<String>> {
+        let reporters = self.0.prometheus_ports().into_iter().filter_map(|ports| parse_ports(ports).ok());
+        reporters.map(|ports| self.rest_addresses(&ports)).collect()
+    }
+
+    fn rest_addresses(&self, ports: &[u16]) -> Vec<String> {
+        ports.iter().map(|port| format!("{}:{port}", self.text("rest.bind-address"))).collect()
     }
 
     /// The host at which the REST API is reached.
@@ -275,10 +295,21 @@ impl ClusterConfig {
         is_configured.then(|| format!("{}:{port}", host.unwrap_or("localhost")))
     }
 
-    /// The bind host, port and advertised host of a TaskManager's data exchange.
+    /// The bind host, first port and advertised host of a TaskManager's data exchange.
     pub fn exchange(&self) -> (String, u16, String) {
         let host = |key: &str| self.text(key).to_owned();
-        (host("taskmanager.bind-host"), self.port("taskmanager.data.port"), host("taskmanager.host"))
+        (
+            host("taskmanager.bind-host"),
+            self.exchange_ports().first().copied().unwrap_or_default(),
+            host("taskmanager.host"),
+        )
+    }
+
+    /// The ports of which a TaskManager's data exchange uses the first that is free.
+    #[doc(hidden)]
+    pub fn exchange_ports(&self) -> Vec<u16> {
+        let fixed = self.ports(DATA_PORT_KEY).filter(|ports| *ports != [0]);
+        fixed.or_else(|| self.ports(DATA_BIND_PORT_KEY)).unwrap_or_else(|| vec![0])
     }
 
     /// `taskmanager.numberOfTaskSlots`; as many as the machine has cores unless it is set.
@@ -345,9 +376,7 @@ pub fn zookeeper(config: &Config, quorum: &str) -> Result<Options> {
         .get(ZOOKEEPER_DIGEST)
         .map(|location| read_credentials(ZOOKEEPER_DIGEST, location))
         .transpose()?;
-    let client_entries = config.entries().iter().filter(|(key, _)| is_of_zookeeper_client(key));
-    let client_entries = client_entries.map(|(key, value)| (key.as_str(), value.as_str()));
-    let settings = ClientSettings::read(client_entries, None, [])
+    let settings = ClientSettings::read(config.zookeeper_client_entries(), None, [])
         .map_err(|error| Error::ZooKeeperClient(error.to_string()))?;
     let mut security = Security::of(&settings).map_err(|error| Error::ZooKeeperClient(error.to_string()))?;
     security.sasl = sasl(config)?.or(security.sasl);
@@ -400,18 +429,6 @@ fn read_credentials(key: &'static str, location: &str) -> Result<(String, String
         }
         _ => Err(fail(format!("{location} does not contain user:password"))),
     }
-}
-
-/// Parses Flink's port syntax: a comma-separated list of ports (`8081`) and ranges (`8080-8090`).
-fn parse_ports(text: &str) -> std::result::Result<Vec<RangeInclusive<u16>>, String> {
-    let fail = || "expected a port, a range such as 8080-8090, or a comma-separated list of them".to_owned();
-    let port = |text: &str| text.trim().parse::<u16>().map_err(|_| fail());
-    let ports = text.split(',').map(|part| {
-        let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let ports = port(first)?..=port(last)?;
-        if ports.is_empty() { Err(fail()) } else { Ok(ports) }
-    });
-    ports.collect()
 }
 
 #[deprecated(note = "renamed to `RestCredentials`")]

@@ -42,6 +42,7 @@ mod lineage_owner;
 mod peer;
 mod plan_version;
 mod planner;
+mod ports;
 pub mod rest;
 mod rpc;
 mod sealed;

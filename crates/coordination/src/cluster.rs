@@ -86,6 +86,10 @@ impl Cluster {
                 return Ok(());
             }
 
+            if found.last().is_some_and(Option::is_none) {
+                self.check_not_used_by_flink().await?;
+            }
+
             // Even `/` is missing if the connect string names a chroot that does not exist.
             let parent = self.layout.base().rsplit_once('/').map_or("/", |(parent, _)| parent);
             let parent = if parent.is_empty() { "/" } else { parent };

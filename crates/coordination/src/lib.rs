@@ -26,6 +26,7 @@ pub mod document;
 pub mod drains;
 pub mod election;
 pub mod error;
+mod flink_znodes;
 mod follow;
 mod guard;
 pub mod jobs;

@@ -22,6 +22,8 @@ pub mod application;
 #[cfg(feature = "cluster")]
 mod exposure_warnings;
 #[cfg(feature = "cluster")]
+mod flink_neighbor;
+#[cfg(feature = "cluster")]
 mod host_keeper;
 #[cfg(feature = "cluster")]
 pub mod hosts;

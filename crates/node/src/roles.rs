@@ -1,11 +1,13 @@
 //! Starts a cluster process: a JobManager, a TaskManager, or both with an embedded ZooKeeper server. The
 //! caller supplies the planner for its jobs.
 
+use std::io::ErrorKind;
 use std::io::Write;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
+use streamkeeper_cluster::Error as ClusterError;
 use streamkeeper_cluster::access::Authenticator;
 use streamkeeper_cluster::alerts::{AlertOptions, Alerts};
 use streamkeeper_cluster::config::{ClusterConfig, HA_TYPE, hosts_secret};
@@ -23,8 +25,10 @@ use streamkeeper_dataflow::print;
 use streamkeeper_files::private;
 use streamkeeper_keeper::metrics::{self, prometheus};
 use streamkeeper_keeper::server::Keeper;
+use streamkeeper_kerberos::settings::Settings as KerberosSettings;
 
 use crate::exposure_warnings::{self, InternalPort};
+use crate::flink_neighbor::FlinkNeighborCheck;
 use crate::host_keeper::{self, EnsembleCredentials, HostKeeper};
 use crate::hosts::Hosts;
 use crate::znode_acls::{self, ZnodeOwner};
@@ -68,10 +72,37 @@ pub type PlannerFactory<'a> = &'a dyn Fn(&Config, bool) -> Arc<dyn Planner>;
 pub struct ClusterProcess {
     config: Config,
     announcement: String,
-    job_manager: Option<(JobManager, RestServer)>,
+    job_manager: Option<Coordinator>,
     worker: Option<Worker>,
     keeper: Option<HostKeeper>,
     _logs: LogDestination,
+}
+
+/// A JobManager, with its REST API.
+struct Coordinator {
+    job_manager: JobManager,
+    rest: RestServer,
+    flink_check: FlinkNeighborCheck,
+}
+
+/// Logs in with the configured keytab, so that a wrong one stops the process at once.
+fn verify_kerberos_login(config: &Config) -> Result<(), Error> {
+    let settings = KerberosSettings::new(config.zookeeper_client_entries());
+    if let Some(path) = settings.krb5_conf()
+        && !std::env::var("KRB5_CONFIG").is_ok_and(|current| current == path)
+    {
+        tracing::warn!(
+            "the Kerberos library does not use {path}: start this program with KRB5_CONFIG={path}"
+        );
+    }
+
+    let login = settings.login().map_err(Error::configuration)?;
+    match login.filter(|login| login.keytab.is_some()).map(|login| login.verify_client()) {
+        Some(Err(error)) if error.is_transient() => tracing::warn!("{error}"),
+        Some(Err(error)) => return Err(Error::configuration(error)),
+        Some(Ok(())) | None => {}
+    }
+    Ok(())
 }
 
 /// Logs once which JVM settings are ignored.
@@ -91,11 +122,16 @@ impl ClusterProcess {
     pub fn job_manager(config: &Config, planner: PlannerFactory<'_>) -> Result<Self, Error> {
         let logs = LogDestination::open(config, "jobmanager", Path::new(LOG_DIRECTORY))?;
         warn_about_jvm_options(config);
+        verify_kerberos_login(config)?;
         let warning = secret_key::init_from_config(config)?;
         exposure_warnings::log_and_join([logs.permissions_warning(config, None)]);
-        let (job_manager, rest) = start_job_manager(config, None, None, &logs, warning, planner)?;
-        let announcement = format!("jobmanager {}; REST API on {}", job_manager.handle().id(), rest.url());
-        let job_manager = Some((job_manager, rest));
+        let coordinator = start_job_manager(config, None, None, &logs, warning, planner)?;
+        let announcement = format!(
+            "jobmanager {}; REST API on {}",
+            coordinator.job_manager.handle().id(),
+            coordinator.rest.url()
+        );
+        let job_manager = Some(coordinator);
         Ok(Self {
             config: config.clone(),
             announcement,
@@ -113,6 +149,7 @@ impl ClusterProcess {
     pub fn task_manager(config: &Config, planner: PlannerFactory<'_>) -> Result<Self, Error> {
         let logs = LogDestination::open(config, "taskmanager", Path::new(LOG_DIRECTORY))?;
         warn_about_jvm_options(config);
+        verify_kerberos_login(config)?;
         let warning = secret_key::init_from_config(config)?;
         let worker = start_task_manager(config, None, &logs, warning, planner)?;
         let announcement = format!(
@@ -172,6 +209,7 @@ impl ClusterProcess {
             .map_err(|e| Error::configuration(format!("--data-dir {}: {e}", directory.display())))?;
         let logs = LogDestination::open(&config, "standalone", &directory.join("log"))?;
         warn_about_jvm_options(&config);
+        verify_kerberos_login(&config)?;
 
         let mut keeper_note = String::new();
         let warning;
@@ -235,7 +273,7 @@ impl ClusterProcess {
 
         // Other hosts could not read checkpoints in this host's data directory.
         let own_directory = hosts.is_none().then_some(&*directory);
-        let (job_manager, rest) = start_job_manager(
+        let coordinator = start_job_manager(
             &config,
             own_directory,
             keeper.as_ref().map(|host_keeper| &host_keeper.keeper),
@@ -248,10 +286,10 @@ impl ClusterProcess {
         let announcement = format!(
             "standalone: data in {}; REST API on {}{keeper_note}; {} slots",
             directory.display(),
-            rest.url(),
+            coordinator.rest.url(),
             worker.slots
         );
-        let job_manager = Some((job_manager, rest));
+        let job_manager = Some(coordinator);
         Ok(Self { config, announcement, job_manager, worker: Some(worker), keeper, _logs: logs })
     }
 
@@ -268,23 +306,23 @@ impl ClusterProcess {
     /// The URL of a JobManager's REST API.
     #[doc(hidden)]
     pub fn rest_url(&self) -> Option<String> {
-        self.job_manager.as_ref().map(|(_, rest)| rest.url())
+        self.job_manager.as_ref().map(|coordinator| coordinator.rest.url())
     }
 
     /// The client handle, if this process is a JobManager.
     pub fn handle(&self) -> Option<JobManagerHandle> {
-        self.job_manager.as_ref().map(|(job_manager, _)| job_manager.handle())
+        self.job_manager.as_ref().map(|coordinator| coordinator.job_manager.handle())
     }
 
     /// The REST API's security context, if this process is a JobManager.
     pub fn security(&self) -> Option<&SecurityContext> {
-        self.job_manager.as_ref().map(|(_, rest)| rest.security())
+        self.job_manager.as_ref().map(|coordinator| coordinator.rest.security())
     }
 
     /// Leaves the cluster. After SIGTERM, its TaskManager is drained first.
     ///
     /// # Errors
-    /// When the keeper cannot persist its data.
+    /// When the keeper cannot persist its data, or the process has stopped because Flink uses its ZooKeeper path.
     pub fn stop(self) -> Result<(), Error> {
         let timeout = ClusterConfig::new(self.config).drain_timeout();
         if let Some(worker) = &self.worker
@@ -296,16 +334,21 @@ impl ClusterProcess {
 
         // Stop the JobManager first. If it saw its own TaskManager leave, it would fail the jobs that have no
         // restart strategy.
-        if let Some((job_manager, rest)) = self.job_manager {
+        let mut conflict = None;
+        if let Some(Coordinator { job_manager, rest, flink_check }) = self.job_manager {
+            conflict = flink_check.conflict();
+            drop(flink_check);
             drop(rest);
             job_manager.stop();
         }
         if let Some(worker) = self.worker {
             worker.task_manager.stop();
         }
-        let Some(HostKeeper { keeper, liveness_token, .. }) = self.keeper else { return Ok(()) };
-        drop(liveness_token);
-        keeper.stop().map_err(Error::failed)
+        if let Some(HostKeeper { keeper, liveness_token, .. }) = self.keeper {
+            drop(liveness_token);
+            keeper.stop().map_err(Error::failed)?;
+        }
+        conflict.map_or(Ok(()), |message| Err(Error::configuration(message)))
     }
 }
 
@@ -362,7 +405,7 @@ fn start_job_manager(
     logs: &LogDestination,
     warning: Option<String>,
     planner: PlannerFactory<'_>,
-) -> Result<(JobManager, RestServer), Error> {
+) -> Result<Coordinator, Error> {
     let cluster = ClusterConfig::new(config.clone());
     let checkpoints = cluster.checkpoint_directory().or_else(|| Some(data_dir?.join("checkpoints")));
     let Some(checkpoints) = checkpoints else {
@@ -378,7 +421,10 @@ fn start_job_manager(
     let rest_tls = cluster.rest_server_tls().map_err(Error::configuration)?;
     let tls = rest_tls.as_ref().map(RestTls::new).transpose().map_err(Error::configuration)?;
     let access = Authenticator::new(cluster.access()).map_err(Error::configuration)?.map(Arc::new);
-    let rest = RestListener::bind_first(&cluster.rest_bind()).map_err(Error::failed)?;
+    let mut rest = RestListener::bind_first(&cluster.rest_bind()).map_err(Error::failed)?;
+    for addresses in cluster.prometheus_binds() {
+        rest.add_prometheus_reporter(&addresses);
+    }
     let internal_tls = cluster.tls().map_err(Error::configuration)?;
     let rpc_host = config.get("jobmanager.bind-host").unwrap_or_default();
     let zookeeper = cluster.zookeeper().map_err(Error::configuration)?;
@@ -446,7 +492,9 @@ fn start_job_manager(
         ..RestOptions::default()
     };
     let rest = rest.serve(job_manager.handle(), rest_options).map_err(Error::failed)?;
-    Ok((job_manager, rest))
+    let flink_check =
+        FlinkNeighborCheck::start(job_manager.handle().cluster().clone()).map_err(Error::failed)?;
+    Ok(Coordinator { job_manager, rest, flink_check })
 }
 
 /// Where the process writes its log, besides standard error. The output of jobs goes there too.
@@ -542,7 +590,7 @@ fn start_task_manager(
         .map_err(|e| Error::failed(format!("cannot start the data exchange: {e}")))?;
     let settings =
         NetworkSettings { bind_host, port, host, connect_timeout: CONNECT_TIMEOUT, tls: tls.clone() };
-    let exchange = Arc::new(runtime.block_on(NetworkEnvironment::start(&settings)).map_err(Error::failed)?);
+    let exchange = Arc::new(runtime.block_on(start_exchange(settings, &cluster.exchange_ports()))?);
 
     let layout = cluster.layout().map_err(Error::configuration)?;
     let zookeeper = cluster.zookeeper().map_err(Error::configuration)?;
@@ -564,6 +612,19 @@ fn start_task_manager(
     task_manager.monitor(&exchange);
     task_manager.serve_tables(&exchange);
     Ok(Worker { task_manager, slots, exchange, _runtime: runtime })
+}
+
+/// Starts the data exchange on the first of these ports that is free.
+async fn start_exchange(mut settings: NetworkSettings, ports: &[u16]) -> Result<NetworkEnvironment, Error> {
+    let mut ports = ports.iter().skip(1);
+    loop {
+        let started = NetworkEnvironment::start(&settings).await;
+        let is_in_use = matches!(&started, Err(ClusterError::Listen { source, .. }) if source.kind() == ErrorKind::AddrInUse);
+        match ports.next() {
+            Some(port) if is_in_use => settings.port = *port,
+            _ => return started.map_err(Error::failed),
+        }
+    }
 }
 
 /// Returns a channel that receives a message on each termination signal.

@@ -39,6 +39,14 @@ pub fn on_end_if_unseen(handler: impl FnMut(i32) + Send + 'static) -> io::Result
     if signals.is_empty() { Ok(()) } else { spawn_signal_thread(&signals, handler) }
 }
 
+/// Shuts the process down as Ctrl-C does.
+#[cfg(feature = "cluster")]
+pub(crate) fn request_shutdown() {
+    if let Err(error) = signal_hook::low_level::raise(SIGINT) {
+        tracing::error!("cannot shut down: {error}");
+    }
+}
+
 fn spawn_signal_thread(signals: &[i32], mut handler: impl FnMut(i32) + Send + 'static) -> io::Result<()> {
     let mut signals = Signals::new(signals)?;
     let watch = move || signals.forever().for_each(&mut handler);

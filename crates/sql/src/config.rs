@@ -378,6 +378,12 @@ pub(crate) fn was_unchecked(key: &str) -> bool {
         SORT_DEFAULT_LIMIT,
         TYPE_LENGTH_ENFORCER,
         UPSERT_MATERIALIZE,
+        "execution.savepoint-restore-mode",
+        "savepoints.state.backend.fs.dir",
+        "state.backend.fs.checkpointdir",
+        "state.checkpoints.num-retained",
+        "task.cancellation-interval",
+        "taskmanager.memory.size",
     ];
 
     KEYS.contains(&key) || PREFIXES.iter().any(|prefix| key.starts_with(prefix))

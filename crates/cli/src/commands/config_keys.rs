@@ -40,6 +40,7 @@ fn streamkeeper_settings() -> Vec<SettingGroup> {
         ("tasks", dataflow::TASKS),
         ("memory", dataflow::MEMORY),
         ("security", cluster::SECURITY),
+        ("hadoop", dataflow::HADOOP),
     ];
     let rows_of = |list: &[dataflow::Setting]| list.iter().filter_map(row).collect();
     let mut lists: Vec<SettingGroup> =

@@ -57,6 +57,9 @@ pub(crate) fn run(args: &KeeperArgs) -> Result<(), Failure> {
         write_server_id(id, directory)?;
     }
     let (config, warnings) = Config::from_sources(args.config.as_deref(), pairs).map_err(Failure::usage)?;
+    if let Some(path) = config.written.get("java.security.krb5.conf") {
+        crate::krb5_conf::apply(path)?;
+    }
     for warning in &warnings {
         tracing::warn!("{warning}");
     }

@@ -4,7 +4,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use streamkeeper_dataflow::config::{ZOOKEEPER_QUORUM, is_of_zookeeper_client};
+use streamkeeper_dataflow::config::ZOOKEEPER_QUORUM;
 use streamkeeper_keeper::shell::{Options, Shell};
 use streamkeeper_zk_client::client::Servers;
 
@@ -68,8 +68,8 @@ fn apply_cluster_defaults(options: &mut Options) -> Result<(), Failure> {
     if let Some((config, quorum)) = config.as_ref().zip(quorum)
         && all_in_quorum(&options.servers, quorum)
     {
-        let settings = config.entries().iter().filter(|(key, _)| is_of_zookeeper_client(key));
-        options.defaults = settings.map(|(key, value)| (key.clone(), value.clone())).collect();
+        let settings = config.zookeeper_client_entries();
+        options.defaults = settings.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
         options.login = streamkeeper_cluster::config::sasl(config).map_err(Failure::usage)?;
     }
     Ok(())

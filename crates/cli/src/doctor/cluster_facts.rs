@@ -123,8 +123,12 @@ pub(super) fn query_job_managers(rest: &RestClient, facts: &mut Facts) {
 impl ClusterFacts {
     /// The cluster's checkpoint directory, if configured.
     pub(super) fn checkpoint_directory(&self) -> Option<&str> {
-        let keys = ["execution.checkpointing.dir", "state.checkpoints.dir", "high-availability.storageDir"];
-        keys.iter().find_map(|key| self.configuration.get(*key)).map(String::as_str)
+        let declared = Config::with_keys(streamkeeper_cluster::config::KEYS);
+        let named = |name| declared.settings().find(|setting| setting.name == name);
+        let settings =
+            ["execution.checkpointing.dir", "high-availability.storageDir"].into_iter().filter_map(named);
+        let mut keys = settings.flat_map(|setting| std::iter::once(&setting.name).chain(setting.older));
+        keys.find_map(|key| self.configuration.get(*key)).map(String::as_str)
     }
 }
 

@@ -44,10 +44,12 @@ pub(crate) const LIBRARY_QUORUM: &str = "streamkeeper.zookeeper.quorum";
 pub(crate) const LIBRARY_CLUSTER_PATH: &str = "streamkeeper.cluster-path";
 
 /// Keys whose values are directories, which Flink requires as URIs.
-const DIRECTORY_KEYS: [&str; 5] = [
+const DIRECTORY_KEYS: [&str; 7] = [
     "execution.checkpointing.dir",
     "execution.checkpointing.savepoint-dir",
     "execution.state-recovery.path",
+    "savepoints.state.backend.fs.dir",
+    "state.backend.fs.checkpointdir",
     "state.checkpoints.dir",
     "state.savepoints.dir",
 ];

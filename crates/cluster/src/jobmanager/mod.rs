@@ -92,6 +92,7 @@ use crate::network::TlsSettings;
 use crate::network::tls::InternalTls;
 use crate::placement::options::PlacementOptions;
 use crate::planner::Planner;
+use crate::ports::listen_on_first_free;
 use crate::process::incarnation;
 use crate::rpc::Heartbeat;
 use crate::rpc::server::Server;
@@ -117,6 +118,7 @@ pub struct JobManagerOptions {
     /// The ZooKeeper client options.
     pub zookeeper: Options,
     /// Where to listen for TaskManagers and standbys: `jobmanager.bind-host` and `jobmanager.rpc.port`.
+    /// The port may be a range.
     pub bind: String,
     /// The advertised RPC host: `jobmanager.rpc.address`.
     pub host: String,
@@ -204,12 +206,16 @@ impl JobManager {
         let zookeeper = ZooKeeper::open(options.zookeeper.clone())?;
         let cluster = Cluster::at(zookeeper.clone(), options.layout.clone());
 
-        let key = options.has_login.then(|| ClusterKey::new(cluster.clone()));
-        let on_hello = event::on_hello(leading.clone(), events.clone(), key);
-        let server =
-            Server::start(&options.bind, options.layout.base(), tls.clone(), on_hello).map_err(|reason| {
-                Error::Bind { key: "jobmanager.rpc.port", address: options.bind.clone(), reason }
-            })?;
+        let listen = |address: &str| {
+            let key = options.has_login.then(|| ClusterKey::new(cluster.clone()));
+            let on_hello = event::on_hello(leading.clone(), events.clone(), key);
+            Server::start(address, options.layout.base(), tls.clone(), on_hello)
+        };
+        let server = listen_on_first_free(&options.bind, listen).map_err(|reason| Error::Bind {
+            key: "jobmanager.rpc.port",
+            address: options.bind.clone(),
+            reason,
+        })?;
 
         let rpc_address = format!("{}:{}", options.host, server.address().port());
         let candidate = CandidateInfo {

@@ -102,6 +102,8 @@ const MAX_AUXILIARY_THREADS: usize = 4;
 pub struct RestListener {
     listener: TcpListener,
     address: SocketAddr,
+    /// The ports of Prometheus reporters, which serve only the metrics.
+    metrics_listeners: Vec<TcpListener>,
 }
 
 impl RestListener {
@@ -114,7 +116,7 @@ impl RestListener {
         let listener = TcpListener::bind(address).map_err(failed)?;
         listener.set_nonblocking(true).map_err(failed)?;
         let address = listener.local_addr().map_err(failed)?;
-        Ok(Self { listener, address })
+        Ok(Self { listener, address, metrics_listeners: Vec::new() })
     }
 
     /// As [`Self::bind`], at the first of these addresses whose port is free.
@@ -131,6 +133,24 @@ impl RestListener {
             }
         }
         outcome
+    }
+
+    /// Also serves the metrics on the first of these addresses whose port is free, with the REST API's TLS and
+    /// authentication. As in Flink, a reporter that cannot listen does not stop the process.
+    #[doc(hidden)]
+    pub fn add_prometheus_reporter(&mut self, addresses: &[String]) {
+        match Self::bind_first(addresses) {
+            Ok(bound) => {
+                tracing::info!("serving Prometheus metrics on {}", bound.address);
+                self.metrics_listeners.push(bound.listener);
+            }
+            Err(Error::Bind { address, reason, .. }) => {
+                tracing::warn!(
+                    "the Prometheus reporter cannot listen on {address}: {reason}; change its `port`"
+                );
+            }
+            Err(error) => tracing::warn!("the Prometheus reporter cannot listen: {error}"),
+        }
     }
 
     /// The bound address.
@@ -163,9 +183,14 @@ impl RestListener {
         let security = SecurityContext { access, tls, audit: api.audit.clone() };
         let router = routes::router(api.clone());
         let (stop, stopped) = oneshot::channel::<()>();
-        let Self { listener, address } = self;
+        let Self { listener, address, metrics_listeners } = self;
         let serve = move || {
             let served: std::io::Result<()> = runtime.block_on(async {
+                for listener in metrics_listeners {
+                    let listener = tokio::net::TcpListener::from_std(listener)?;
+                    let router = prometheus::only_metrics(router.clone());
+                    tokio::spawn(http::serve(listener, router, limits, listener_tls.clone()));
+                }
                 let listener = tokio::net::TcpListener::from_std(listener)?;
                 tokio::select! {
                     never = http::serve(listener, router, limits, listener_tls) => match never {},

@@ -12,7 +12,11 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
+use axum::Router;
 use axum::body::Body;
+use axum::extract::Request;
+use axum::http::Uri;
+use axum::middleware::map_request;
 use serde_json::{Value, json};
 use streamkeeper_zookeeper::{Metrics as ZooKeeperMetrics, State, Status};
 
@@ -37,6 +41,14 @@ const MAX_LABEL_CHARS: usize = 500;
 
 /// Maximum total size of all samples.
 const MAX_BYTES: usize = 16 << 20;
+
+/// Restricts the REST API to this endpoint, which then responds on every path, as Flink's reporter does.
+pub(super) fn only_metrics(api: Router) -> Router {
+    Router::new().fallback_service(api).layer(map_request(async |mut request: Request| {
+        *request.uri_mut() = Uri::from_static(PATH);
+        request
+    }))
+}
 
 /// `GET /metrics`.
 pub(super) fn metrics(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {

@@ -2,12 +2,21 @@
 //! ZooKeeper's for ZooKeeper client options.
 
 use super::setting::{Kind, Setting, ignored, setting};
-use super::{memory, *};
+use super::{hadoop, memory, *};
 use crate::key_group::MAX_MAX_PARALLELISM;
 
 /// All settings that this module declares.
-pub(super) const ALL: &[&[Setting]] =
-    &[JOBS, RESTARTS, ZOOKEEPER, ZOOKEEPER_CLIENT, TASKS, memory::SETTINGS, SCHEDULER, AUTOSCALER];
+pub(super) const ALL: &[&[Setting]] = &[
+    JOBS,
+    RESTARTS,
+    ZOOKEEPER,
+    ZOOKEEPER_CLIENT,
+    TASKS,
+    memory::SETTINGS,
+    hadoop::SETTINGS,
+    SCHEDULER,
+    AUTOSCALER,
+];
 
 const MAX_PARALLELISM_VALUE: i64 = MAX_MAX_PARALLELISM as i64;
 
@@ -53,9 +62,8 @@ pub const JOBS: &[Setting] = &[
         Kind::Directory,
         "",
         "where checkpoints are stored, to survive a crash. In a cluster: a directory shared by all \
-         processes, or one in [S3](#s3)",
-    )
-    .or_by(&["state.checkpoints.dir"]),
+         processes, or one in [S3](#s3) or [HDFS](../operations/hdfs.md)",
+    ).or_by(&["state.checkpoints.dir", "state.backend.fs.checkpointdir"]),
     setting(
         "execution.checkpointing.timeout",
         Kind::Duration,
@@ -80,7 +88,7 @@ pub const JOBS: &[Setting] = &[
         "1",
         "number of completed checkpoints to retain; jobs that write to Kafka exactly once retain at \
          least 2 ([kafka.md](../connectors/kafka.md#exactly-once))",
-    ),
+    ).or_by(&["state.checkpoints.num-retained"]),
     setting(
         INCREMENTAL,
         Kind::Boolean,
@@ -154,9 +162,8 @@ pub const JOBS: &[Setting] = &[
         "",
         "no effect: debloating is automatic",
     ),
-    setting("execution.checkpointing.mode", Kind::OneOf(&["EXACTLY_ONCE"]), "EXACTLY_ONCE", ""),
-    setting("execution.checkpointing.savepoint-dir", Kind::Directory, "", "default directory for savepoints")
-        .or_by(&["state.savepoints.dir"])
+    setting("execution.checkpointing.mode", Kind::OneOf(&["EXACTLY_ONCE", "AT_LEAST_ONCE"]), "EXACTLY_ONCE", "checkpoints are exactly-once in both modes"),
+    setting("execution.checkpointing.savepoint-dir", Kind::Directory, "", "default directory for savepoints").or_by(&["state.savepoints.dir", "savepoints.state.backend.fs.dir"])
         .otherwise("none; `savepoints` in the data directory of `standalone`"),
     setting("execution.state-recovery.path", Kind::Directory, "", "checkpoint or savepoint to start from")
         .or_by(&["execution.savepoint.path"]),
@@ -165,7 +172,7 @@ pub const JOBS: &[Setting] = &[
         Kind::OneOf(&["NO_CLAIM", "CLAIM"]),
         "NO_CLAIM",
         "`CLAIM`: the job owns the savepoint or checkpoint, and deletes it when it is no longer needed",
-    ),
+    ).or_by(&["execution.savepoint-restore-mode"]),
     setting(
         "execution.state-recovery.ignore-unclaimed-state",
         Kind::Boolean,
@@ -258,7 +265,8 @@ pub const TASKS: &[Setting] = &[
         Kind::Duration,
         "30 s",
         "how often a cancelled task that has not stopped is logged",
-    ),
+    )
+    .or_by(&["task.cancellation-interval"]),
     setting(
         "client.heartbeat.timeout",
         Kind::Duration,
@@ -275,16 +283,21 @@ pub const ZOOKEEPER: &[Setting] = &[
         "",
         "the servers, as `host:port,host:port` or `host:port/chroot`; a missing chroot is created. \
          `standalone` starts an embedded keeper unless this is set",
-    ),
+    )
+    .or_by(&["recovery.zookeeper.quorum"]),
     setting(
         ZOOKEEPER_ROOT,
         Kind::Text,
         "/streamkeeper",
         "root znode of all clusters; several clusters can share one ZooKeeper",
-    ),
-    setting(CLUSTER_ID, Kind::Text, "/default", "this cluster's znode below the root"),
-    setting(ZOOKEEPER_SESSION_TIMEOUT, Kind::Duration, "10 s", "ZooKeeper session timeout"),
-    setting(ZOOKEEPER_CONNECTION_TIMEOUT, Kind::Duration, "15 s", "how long to wait for a connection"),
+    )
+    .or_by(&["recovery.zookeeper.path.root"]),
+    setting(CLUSTER_ID, Kind::Text, "/default", "this cluster's znode below the root")
+        .or_by(&["high-availability.zookeeper.path.namespace", "recovery.zookeeper.path.namespace"]),
+    setting(ZOOKEEPER_SESSION_TIMEOUT, Kind::Duration, "10 s", "ZooKeeper session timeout")
+        .or_by(&["recovery.zookeeper.client.session-timeout"]),
+    setting(ZOOKEEPER_CONNECTION_TIMEOUT, Kind::Duration, "15 s", "how long to wait for a connection")
+        .or_by(&["recovery.zookeeper.client.connection-timeout"]),
     setting(
         ZOOKEEPER_ACL,
         Kind::OneOf(&["open", "creator"]),
@@ -394,5 +407,14 @@ pub const ZOOKEEPER_CLIENT: &[Setting] = &[
         "false",
         "`true` also ignores the JAAS file; this is Flink's key for it",
     ),
-    ignored("zookeeper.sasl.service-name"),
+    setting(
+        "zookeeper.sasl.service-name",
+        Kind::Text,
+        "zookeeper",
+        "the first component of the servers' Kerberos principals",
+    )
+    .or_by(&["zookeeper.sasl.client.username"]),
+    setting("zookeeper.server.realm", Kind::Text, "", "the realm of the servers' principals")
+        .otherwise("from `krb5.conf`"),
+    setting("zookeeper.server.principal", Kind::Text, "", "the principal, if all servers share one"),
 ];

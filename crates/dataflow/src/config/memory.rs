@@ -20,7 +20,7 @@ pub const SETTINGS: &[Setting] = &[
         "",
         "memory budget for [state](../operations/operations.md#state-and-memory), such as `512m`; `0`: unlimited. \
          This and the next three also apply to `streamkeeper sql`, from its first job on",
-    ),
+    ).or_by(&["taskmanager.memory.size"]),
     setting(
         FRACTION,
         Kind::Checked(|text| fraction(text).map(drop)),
@@ -32,9 +32,9 @@ pub const SETTINGS: &[Setting] = &[
         Kind::Text,
         "",
         "directory to which state is spilled; if several are listed, the first is used",
-    )
+    ).or_by(&["taskmanager.tmp.dirs"])
     .otherwise("the data directory of `standalone`, else `/var/tmp`"),
-    setting(BACKEND, Kind::Text, "", "`hashmap`: all state stays in memory"),
+    setting(BACKEND, Kind::Text, "", "`hashmap`: all state stays in memory").or_by(&["state.backend"]),
 ];
 
 /// A note for a user who has configured one of Flink's state backends.

@@ -7,7 +7,10 @@ mod declared;
 mod deprecated;
 mod duration;
 pub mod file;
+mod hadoop;
 mod memory;
+mod ports;
+mod reporters;
 mod scaling;
 pub mod secret;
 mod setting;
@@ -24,7 +27,11 @@ pub use self::declared::{JOBS, RESTARTS, TASKS, ZOOKEEPER, ZOOKEEPER_CLIENT};
 #[doc(hidden)]
 pub use self::deprecated::Key;
 pub use self::duration::parse_duration;
+#[doc(hidden)]
+pub use self::hadoop::SETTINGS as HADOOP;
 pub use self::memory::{SETTINGS as MEMORY, parse_memory_size, state_memory};
+#[doc(hidden)]
+pub use self::ports::parse_ports;
 #[doc(hidden)]
 pub use self::scaling::{AUTOSCALER, SCHEDULER};
 pub use self::setting::{Kind, Setting, ignored, setting};
@@ -147,9 +154,9 @@ impl Config {
             }
             Some(setting) => {
                 setting.check(key, value)?;
-                memory::note(key, value)
+                memory::note(setting.name, value)
             }
-            None if is_of_jvm(key) => None,
+            None if is_of_jvm(key) || reporters::is_supported(key, value) => None,
             None => match settings::check(key, value) {
                 Some(checked) => {
                     checked.map_err(|reason| format!("Invalid value for '{key}': {reason}"))?;
@@ -181,6 +188,18 @@ impl Config {
     /// cluster's embedded keeper has no TLS and no users.
     pub fn reset_zookeeper_client(&mut self) {
         self.entries.retain(|key, _| key == ZOOKEEPER_DIGEST || !is_of_zookeeper_client(key));
+        if self.entries.contains_key(streamkeeper_kerberos::settings::CONTEXTS) {
+            self.entries.insert("zookeeper.sasl.disable".to_owned(), "true".to_owned());
+        }
+    }
+
+    /// The entries that a ZooKeeper client reads: its own, and the process's Kerberos credentials.
+    #[doc(hidden)]
+    pub fn zookeeper_client_entries(&self) -> impl Iterator<Item = (&str, &str)> {
+        let entries = self.entries.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+        entries.filter(|(key, _)| {
+            is_of_zookeeper_client(key) || streamkeeper_kerberos::settings::is_setting(key)
+        })
     }
 
     /// Returns the explicitly set values, by key.
@@ -386,8 +405,8 @@ pub fn parse_directory(text: &str) -> Result<PathBuf, String> {
     let path = without_scheme(text.trim());
     if foreign_scheme(text.trim()).is_some() && !is_remote(path) {
         return Err(
-            "only local directories (`file:///path` or a plain path) and `s3://`, `gs://` and `abfs://` paths \
-             are supported"
+            "only local directories (`file:///path` or a plain path) and `s3://`, `gs://`, `abfs://` and \
+             `hdfs://` paths are supported"
                 .into(),
         );
     }
@@ -405,7 +424,7 @@ mod tests {
             ("parallelism.default", "0"),
             ("execution.checkpointing.interval", "soon"),
             ("execution.runtime-mode", "batch"),
-            ("execution.checkpointing.dir", "hdfs://server/x"),
+            ("execution.checkpointing.dir", "oss://server/x"),
             ("restart-strategy.type", "sometimes"),
         ] {
             let error = config.set(key, value).expect_err(key);

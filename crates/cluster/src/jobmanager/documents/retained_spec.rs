@@ -16,6 +16,7 @@ const MAX_BYTES: usize = 64 << 10;
 /// The configuration key of the checkpoint or savepoint from which a job starts.
 pub(crate) const PATH: &str = "execution.state-recovery.path";
 const CLAIM: &str = "execution.state-recovery.claim-mode";
+const DEPRECATED_CLAIM: &str = "execution.savepoint-restore-mode";
 
 /// Stores the spec in a result's details, if the job can be rerun.
 pub(crate) fn store(details: &mut Value, spec: &JobSpec, state: JobState) {
@@ -44,6 +45,7 @@ pub(crate) fn for_rerun(spec: JobSpec, from: Option<&str>) -> JobSpec {
     if let Some(from) = from {
         next.configuration.insert(PATH.to_owned(), from.to_owned());
         next.configuration.remove(CLAIM);
+        next.configuration.remove(DEPRECATED_CLAIM);
     }
     next
 }

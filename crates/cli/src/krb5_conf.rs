@@ -1,0 +1,24 @@
+//! Applies a configured path of `krb5.conf`. The Kerberos library reads it only from the environment, which a
+//! process with threads cannot change safely. The command therefore replaces itself with one that has the variable.
+
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+use crate::Failure;
+
+const VARIABLE: &str = "KRB5_CONFIG";
+
+/// Returns only if the variable already has this value, or on failure. Call it before the command has any effect.
+pub(crate) fn apply(path: &str) -> Result<(), Failure> {
+    if std::env::var(VARIABLE).is_ok_and(|current| current == path) {
+        return Ok(());
+    }
+    std::fs::File::open(path)
+        .map_err(|error| Failure::usage(format!("cannot read the Kerberos configuration {path}: {error}")))?;
+
+    let error = match std::env::current_exe() {
+        Ok(program) => Command::new(program).args(std::env::args_os().skip(1)).env(VARIABLE, path).exec(),
+        Err(error) => error,
+    };
+    Err(Failure::job(format!("cannot restart with {VARIABLE}={path}: {error}; set the variable yourself")))
+}
