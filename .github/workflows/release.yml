@@ -30,7 +30,7 @@ jobs:
           fetch-depth: 0
       - name: Install the build tools
         run: |
-          rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --target x86_64-unknown-linux-musl,aarch64-unknown-linux-musl
+          rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --target x86_64-unknown-linux-musl,aarch64-unknown-linux-musl,aarch64-unknown-linux-gnu
           python3 -m venv "$RUNNER_TEMP/zig" && "$RUNNER_TEMP/zig/bin/pip" install ziglang==0.17.1 cargo-zigbuild==0.24.1
           echo "$RUNNER_TEMP/zig/bin" >> "$GITHUB_PATH"
           sudo apt-get update -qq
@@ -42,7 +42,7 @@ jobs:
       - run: dist/build --machine x86_64
       # It mounts file systems and creates network namespaces.
       - run: sudo dist/try
-      - run: dist/build --machine aarch64 archive wheel deb rpm image
+      - run: dist/build --machine aarch64 archive wheel deb rpm image glibc
       - name: Publish
         env:
           GH_TOKEN: ${{ github.token }}

@@ -15,6 +15,9 @@ ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT / "python"))
 from build_wheel import machine_of
 
+# The version of RHEL 7, which many Hadoop hosts still run.
+OLDEST_GLIBC = "2.17"
+
 
 @dataclass
 class Release:
@@ -46,10 +49,18 @@ class Release:
 
 def compile_static(machine: str) -> Path:
     """Compiles a statically linked binary, and returns its path."""
-    target = f"{machine}-unknown-linux-musl"
+    return _compile(f"{machine}-unknown-linux-musl")
+
+
+def compile_for_glibc(machine: str) -> Path:
+    """Compiles a dynamically linked binary, which can load the Kerberos library, and returns its path."""
+    return _compile(f"{machine}-unknown-linux-gnu", f".{OLDEST_GLIBC}")
+
+
+def _compile(target: str, version_suffix: str = "") -> Path:
     commit = subprocess.run(["git", "rev-parse", "--short=8", "HEAD"], cwd=ROOT, capture_output=True, text=True, check=False).stdout.strip()
     environment = {**os.environ, "STREAMKEEPER_COMMIT": commit, "CARGO_INCREMENTAL": "0"}
-    command = ["cargo", "zigbuild", "--locked", "--profile", "dist", "-p", "streamkeeper", "--bin", "streamkeeper", "--target", target]
+    command = ["cargo", "zigbuild", "--locked", "--profile", "dist", "-p", "streamkeeper", "--bin", "streamkeeper", "--target", target + version_suffix]
     subprocess.run(command, cwd=ROOT, env=environment, check=True)
     return Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target"), target, "dist/streamkeeper")
 

@@ -21,9 +21,9 @@ DEBIAN = {"x86_64": "amd64", "aarch64": "arm64"}
 SYSTEMD = DIST / "systemd"
 
 
-def archive(release: Release) -> list[Path]:
+def archive(release: Release, suffix: str = "") -> list[Path]:
     """Builds the relocatable archive, which install.sh downloads."""
-    name = f"streamkeeper-{release.version}-{release.machine}-linux"
+    name = f"streamkeeper-{release.version}-{release.machine}-linux{suffix}"
     path = release.out / f"{name}.tar.gz"
     path.write_bytes(release.gzip(tar_archive({f"{name}/{path}": file for path, file in files(release).items()})))
     return [path]
