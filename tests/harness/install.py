@@ -134,6 +134,12 @@ def iceberg() -> None:
     )
 
 
+def hdfs() -> None:
+    jdk()
+    hadoop = [f"org.apache.hadoop:hadoop-client-{module}:3.4.1" for module in ("api", "runtime", "minicluster")]
+    maven_classpath(FOREIGN / "hdfs/complete-3.4.1", FOREIGN / "hdfs/lib", *hadoop, "junit:junit:4.13.2", "org.mockito:mockito-core:4.11.0")
+
+
 def flink() -> None:
     jdk()
     run(REST_SCRIPTS / "setup.sh", "flink", attempts=1)
@@ -289,6 +295,7 @@ COMPONENTS: dict[str, Callable[[], None]] = {
     "flink": flink,
     "flink-gateway": flink_gateway,
     "flink-jdbc": flink_jdbc,
+    "hdfs": hdfs,
     "http-jar": lambda: connector_jar("http", "com.getindata:flink-http-connector:0.25.0"),
     "iceberg": iceberg,
     "jdbc-jar": lambda: connector_jar("jdbc", "org.apache.flink:flink-connector-jdbc-postgres:4.1.0-2.2"),
@@ -296,6 +303,7 @@ COMPONENTS: dict[str, Callable[[], None]] = {
     "java-modules": java_modules,
     "jdk": jdk,
     "kafka": kafka,
+    "kdc": lambda: debian("/usr/sbin/kadmin.local", "krb5-kdc", "krb5-admin-server"),
     "kubectl": kubectl,
     "mariadb": mariadb,
     "mdbook": lambda: conda("mdbook", "mdbook=0.5.2"),
