@@ -20,12 +20,16 @@ use crate::time::Timestamp;
 pub const VERSION: u32 = 1;
 /// The manifest version of an [incremental](super::increment) checkpoint.
 const INCREMENTAL_VERSION: u32 = 2;
+/// The manifest version of an incremental checkpoint whose deltas may hold parts of keys.
+const ENTRY_DELTAS_VERSION: u32 = 3;
+/// SQL jobs write such deltas from this plan version on.
+const ENTRY_DELTAS_PLAN_VERSION: u32 = 3;
 
 /// A checkpoint's metadata and the list of its state entries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The format version: [`VERSION`], or 2 if there are deltas, which older builds would misread as full
-    /// state.
+    /// The format version: [`VERSION`], or a later one if there are deltas, which older builds would
+    /// misread.
     pub v: u32,
     /// Identifies the run that the checkpoint belongs to, across restores.
     pub lineage: String,
@@ -117,7 +121,13 @@ const FLINK_METADATA_MAGIC: [u8; 4] = 0x4960_672d_u32.to_be_bytes();
 impl Manifest {
     /// The lowest format version that can represent this manifest.
     pub(crate) fn least_version(&self) -> u32 {
-        if self.states.iter().any(|state| state.layer > 0) { INCREMENTAL_VERSION } else { VERSION }
+        if self.states.iter().all(|state| state.layer == 0) {
+            return VERSION;
+        }
+        match super::plan::recorded(self) {
+            Some(plan) if plan.version >= ENTRY_DELTAS_PLAN_VERSION => ENTRY_DELTAS_VERSION,
+            _ => INCREMENTAL_VERSION,
+        }
     }
 
     /// The text of the manifest's object.
@@ -156,10 +166,10 @@ impl Manifest {
 
         let version = serde_json::from_str::<serde_json::Value>(json).map_err(|e| e.to_string())?;
         match version.get("v").and_then(serde_json::Value::as_u64) {
-            Some(v) if (u64::from(VERSION)..=u64::from(INCREMENTAL_VERSION)).contains(&v) => {}
+            Some(v) if (u64::from(VERSION)..=u64::from(ENTRY_DELTAS_VERSION)).contains(&v) => {}
             v => {
                 return Err(format!(
-                    "the manifest has version {v:?}; this build reads versions {VERSION} to {INCREMENTAL_VERSION}"
+                    "the manifest has version {v:?}; this build reads versions {VERSION} to {ENTRY_DELTAS_VERSION}"
                 ));
             }
         }
