@@ -63,6 +63,10 @@ pub trait SqlOperator: Operator<RecordBatch, RecordBatch> {
     fn set_ttl_options(&mut self, options: TtlOptions) {
         let _ = options;
     }
+
+    /// Restricts incremental checkpoints to the deltas that plan version 2 can restore: whole keys, of the
+    /// operators that had deltas then. Called before the operator is opened. A wrapper must forward it.
+    fn restrict_deltas(&mut self) {}
 }
 
 /// Runs an operator, charges its [`Footprint`], and monitors its deferred errors.

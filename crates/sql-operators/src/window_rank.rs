@@ -9,6 +9,7 @@ use arrow::array::{Array, ArrayRef, Int64Array, RecordBatch, UInt32Array};
 use arrow::compute::{SortOptions, concat_batches, take_record_batch};
 use arrow::datatypes::SchemaRef;
 use arrow::row::{RowConverter, SortField};
+use streamkeeper_dataflow::checkpoint::increment::IncrementHistory;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::metrics::TaskMetrics;
@@ -21,6 +22,7 @@ use streamkeeper_types::schema::to_arrow_schema;
 
 use super::account::{Footprint, SqlOperator};
 use super::join::fingerprint;
+use super::keyed::AppendedRows;
 use super::keys::{GroupTable, key_columns};
 use super::open_windows::OpenWindows;
 use super::window_rows::{Input, WindowRows, WindowSpillContext, not_open, rows_of};
@@ -36,6 +38,7 @@ pub struct WindowRank {
     time_zone: Option<String>,
     last_of_equals: bool,
     windows: OpenWindows<WindowRows>,
+    appended: AppendedRows,
     /// The spill format and memory budget. Set when the operator is opened.
     spill_context: Option<WindowSpillContext>,
     share: KeyedShare,
@@ -51,6 +54,7 @@ impl WindowRank {
             time_zone: None,
             last_of_equals: false,
             windows: OpenWindows::default(),
+            appended: AppendedRows::default(),
             spill_context: None,
             share: KeyedShare::default(),
             metrics: Arc::default(),
@@ -82,6 +86,7 @@ impl WindowRank {
             batch,
             || spill_context.window(),
             |window, batch| {
+                self.appended.push(0, &batch);
                 window.add(spill_context, 0, batch)?;
                 if rows_of(window.in_memory(0)) > 2 * window.needed + OUTPUT_ROWS {
                     let (rows, order, _) = rank(spec, last_of_equals, window.in_memory(0))?;
@@ -199,7 +204,7 @@ impl KeyedStore for WindowRank {
 
     fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
         let fingerprint = fingerprint(&self.spec.input, &Self::state_keys(&self.spec));
-        restored.rows(STATE, &fingerprint)?.try_for_each(|batch| self.add(batch?).map(drop))
+        AppendedRows::restore(restored, STATE, &fingerprint, |batch| self.add(batch).map(drop))
     }
 
     fn retain(&mut self, output_rows: &KeptKeyGroups) -> OperatorResult<()> {
@@ -210,7 +215,11 @@ impl KeyedStore for WindowRank {
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
         let spill_context = self.spill_context.as_ref().ok_or_else(not_open)?;
         self.windows.make_room(spill_context)?;
-        Ok(spill_context.captured(self.windows.iter()))
+        Ok(spill_context.captured(self.windows.iter(), &self.appended))
+    }
+
+    fn history(&mut self) -> Option<IncrementHistory> {
+        self.appended.history()
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {
@@ -221,6 +230,10 @@ impl KeyedStore for WindowRank {
 impl SqlOperator for WindowRank {
     fn footprint(&self) -> Footprint<'_> {
         Footprint::managed(self.spill_context.as_ref().map(WindowSpillContext::share))
+    }
+
+    fn restrict_deltas(&mut self) {
+        self.appended.disable();
     }
 }
 
@@ -244,6 +257,7 @@ impl Operator<RecordBatch, RecordBatch> for WindowRank {
 
     fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.metrics = Arc::clone(&context.metrics);
+        self.appended.force_full_checkpoint();
         KeyedShare::reassign(self, context)
     }
 
@@ -267,13 +281,20 @@ impl Operator<RecordBatch, RecordBatch> for WindowRank {
     ) -> OperatorResult<Timestamp> {
         self.windows.advance(watermark);
         while let Some(window) = self.windows.next_closed() {
+            self.appended.force_full_checkpoint();
             let spill_context = self.spill_context.as_ref().ok_or_else(not_open)?;
             window.close(spill_context, |rows| self.fire(&rows[0], out))?;
         }
         Ok(watermark)
     }
 
-    fn snapshot(&mut self, _checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+    fn builds_on(&mut self, checkpoint: CheckpointId) {
+        self.appended.builds_on(checkpoint);
+    }
+
+    fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        let share = self.spill_context.as_ref().ok_or_else(not_open)?.share();
+        self.appended.begin(checkpoint, share, self.windows.iter().map(WindowRows::data_bytes).sum());
         KeyedShare::snapshot(self)
     }
 }

@@ -22,7 +22,7 @@ use streamkeeper_dataflow::store::{
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::join::{captured, retain_rows};
-use super::keyed::warn_about_spilling;
+use super::keyed::{AppendedRows, warn_about_spilling};
 use super::keys::HashKeys;
 use super::parts::{SMALL_SPILL_BYTES, coalesced};
 
@@ -98,12 +98,21 @@ impl WindowSpillContext {
         self.share.memory().used() > self.share.memory().limit()
     }
 
-    /// All rows, for a checkpoint.
+    /// The rows for a checkpoint: all of them, or the `appended` ones if it is a delta.
     pub(crate) fn captured<'a>(
         &self,
         windows: impl Iterator<Item = &'a WindowRows> + Clone,
+        appended: &AppendedRows,
     ) -> Vec<CapturedState> {
         let inputs = || self.format.0.iter().map(|(input, _)| input);
+        let delta = |(at, input): (usize, &Input)| {
+            let keys = HashKeys::new(input.keys.clone());
+            Some(captured_parts(input.state, input.fingerprint.clone(), keys, appended.delta(at)?))
+        };
+        if let Some(deltas) = inputs().enumerate().map(delta).collect() {
+            return deltas;
+        }
+
         let names: Vec<_> = inputs().map(|input| (input.state, input.fingerprint.clone())).collect();
 
         // Spilled rows are older, so they are written first.
@@ -202,6 +211,11 @@ pub(crate) fn rows_of(batches: &[RecordBatch]) -> usize {
 }
 
 impl WindowRows {
+    /// The size of all rows, including the spilled ones.
+    pub(crate) fn data_bytes(&self) -> usize {
+        self.bytes + self.disk.spilled.disk_bytes() as usize
+    }
+
     /// The in-memory rows of an input.
     pub(crate) fn in_memory(&self, input: usize) -> &[RecordBatch] {
         &self.batches[input]

@@ -57,6 +57,10 @@ impl SqlOperator for FinalVersionJoin {
     fn footprint(&self) -> Footprint<'_> {
         self.join.footprint()
     }
+
+    fn restrict_deltas(&mut self) {
+        self.join.restrict_deltas();
+    }
 }
 
 impl Operator<RecordBatch, RecordBatch> for FinalVersionJoin {

@@ -25,7 +25,7 @@ use super::output::any_null;
 use super::state::fingerprint;
 use crate::calc::failed;
 use crate::expr::ExprRef;
-use crate::keyed::DELETED_KEYS_STATE;
+use crate::keyed::{DELETED_KEYS_STATE, EDITS_STATE, EditedKeys};
 use crate::keys::{GroupTable, NO_GROUP, hash_columns, key_columns};
 use crate::spec::JoinSpec;
 use crate::write_times::{WRITE_TIME_COLUMN, untimed_fingerprint};
@@ -49,6 +49,15 @@ struct StoredSide {
     schema: SchemaRef,
     keys: Vec<usize>,
     computed: Vec<ExprRef>,
+}
+
+/// What the deltas of a join's incremental checkpoints hold.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DeltaKind {
+    /// All rows of the keys that changed, or their edits.
+    ChangedKeys,
+    /// Only the rows that were added.
+    AppendedRows,
 }
 
 /// A callback that receives the restored rows of an input.
@@ -100,7 +109,8 @@ impl StoredKeys {
 
     /// Whether every subtask may need this part of a checkpoint, whatever its key groups are.
     pub fn is_needed_by_all(&self, entry: &StateEntry) -> bool {
-        entry.name == DELETED_KEYS_STATE || self.other_keys(&entry.name, &entry.fingerprint).is_some()
+        [DELETED_KEYS_STATE, EDITS_STATE].contains(&entry.name.as_str())
+            || self.other_keys(&entry.name, &entry.fingerprint).is_some()
     }
 
     /// Whether the operator's checkpoint has other keys, so that it needs [`StoredKeys::rekey`].
@@ -110,20 +120,33 @@ impl StoredKeys {
     }
 
     /// Passes the subtask's rows to `add`, with their new keys. Returns the restored watermark.
-    pub(crate) fn rekey(&self, context: &OperatorContext, add: RowConsumer<'_>) -> OperatorResult<Timestamp> {
+    pub(crate) fn rekey(
+        &self,
+        context: &OperatorContext,
+        deltas: DeltaKind,
+        add: RowConsumer<'_>,
+    ) -> OperatorResult<Timestamp> {
         let own = context.segments.iter().filter(|segment| segment.uid == context.uid);
         let all = RestoredState::share(own, 0, 1, |_| true)?;
+        let mut add_share = |input: usize, rows: RecordBatch| {
+            let rows = self.share_of(input, &rows, context)?;
+            if rows.num_rows() > 0 { add(input, rows) } else { Ok(()) }
+        };
+
+        let edited = EditedKeys::find(&all)?;
+        edited.for_each_slice(&all, context.memory.limit(), |_, rows| {
+            self.each_batch(rows, |input, _, rows| add_share(input, rows))
+        })?;
+
         let layers: Vec<&RestoredState> = std::iter::once(&all).chain(all.layers()).collect();
         // A delta replaces or deletes whole keys, so the newest delta that names a key has all its rows.
         let mut superseded = KeySet::default();
         for (at, layer) in layers.into_iter().enumerate().rev() {
             self.each_batch(layer, |input, keys, rows| {
-                let rows = superseded.exclude(keys, rows)?;
-                let rows = self.share_of(input, &rows, context)?;
-                if rows.num_rows() > 0 { add(input, rows) } else { Ok(()) }
+                add_share(input, superseded.exclude(keys, edited.exclude(keys, rows)?)?)
             })?;
-            if at == 0 {
-                break;
+            if at == 0 || deltas == DeltaKind::AppendedRows {
+                continue;
             }
             self.each_batch(layer, |_, keys, rows| {
                 superseded.add(&key_columns(&rows, keys)?, rows.num_rows())

@@ -43,7 +43,7 @@ const MERGE_STEP_BATCHES: usize = 16;
 /// A selection of less than 1/N of a batch is copied before it is written to a checkpoint.
 const SPARSE_SELECTION_DIVISOR: usize = 8;
 /// Name of the extra integer column that a checkpoint stores with each row.
-pub(super) const EXTRA_COLUMN: &str = "$associations";
+pub(crate) const EXTRA_COLUMN: &str = "$associations";
 
 #[derive(Debug)]
 struct Chunk {

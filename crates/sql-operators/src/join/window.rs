@@ -8,6 +8,7 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, RecordBatch};
 use arrow::compute::concat_batches;
 use arrow::datatypes::SchemaRef;
+use streamkeeper_dataflow::checkpoint::increment::IncrementHistory;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::metrics::TaskMetrics;
@@ -19,10 +20,11 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::output::{JoinOutputBuilder, OUTPUT_ROWS, RowSource, any_null, key_types, take_rows};
-use super::rekey::StoredKeys;
+use super::rekey::{DeltaKind, StoredKeys};
 use super::row_store::NO_ROW;
 use super::state::fingerprint;
 use crate::account::{Footprint, SqlOperator};
+use crate::keyed::AppendedRows;
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::open_windows::OpenWindows;
 use crate::spec::{JoinKind, WindowJoinSpec};
@@ -35,6 +37,7 @@ pub struct WindowJoin {
     sides: [Side; 2],
     time_zone: Option<String>,
     windows: OpenWindows<WindowRows>,
+    appended: AppendedRows,
     /// The spill format and memory budget. Set when the operator is opened.
     spill_context: Option<WindowSpillContext>,
     share: KeyedShare,
@@ -85,6 +88,7 @@ impl WindowJoin {
             ],
             time_zone: None,
             windows: OpenWindows::default(),
+            appended: AppendedRows::default(),
             spill_context: None,
             share: KeyedShare::default(),
             metrics: Arc::default(),
@@ -121,6 +125,7 @@ impl WindowJoin {
             batch,
             || spill_context.window(),
             |window, batch| {
+                self.appended.push(input, &batch);
                 window.add(spill_context, input, batch)?;
                 window.make_room(spill_context)
             },
@@ -315,9 +320,8 @@ impl KeyedStore for WindowJoin {
         for input in 0..2 {
             let side = &mut self.sides[input];
             side.watermark = MIN_WATERMARK;
-            for batch in restored.rows(side.name, &side.input().fingerprint)? {
-                self.add(input, batch?)?;
-            }
+            let Input { state, fingerprint, .. } = side.input();
+            AppendedRows::restore(restored, state, &fingerprint, |batch| self.add(input, batch).map(drop))?;
         }
         Ok(())
     }
@@ -330,7 +334,11 @@ impl KeyedStore for WindowJoin {
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
         let spill_context = self.spill_context.as_ref().ok_or_else(not_open)?;
         self.windows.make_room(spill_context)?;
-        Ok(spill_context.captured(self.windows.iter()))
+        Ok(spill_context.captured(self.windows.iter(), &self.appended))
+    }
+
+    fn history(&mut self) -> Option<IncrementHistory> {
+        self.appended.history()
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {
@@ -341,6 +349,10 @@ impl KeyedStore for WindowJoin {
 impl SqlOperator for WindowJoin {
     fn footprint(&self) -> Footprint<'_> {
         Footprint::managed(self.spill_context.as_ref().map(WindowSpillContext::share))
+    }
+
+    fn restrict_deltas(&mut self) {
+        self.appended.disable();
     }
 }
 
@@ -354,7 +366,8 @@ impl Operator<RecordBatch, RecordBatch> for WindowJoin {
             return KeyedShare::open(self, context);
         };
         KeyedShare::open(self, &context.without_state())?;
-        self.windows.watermark = keys.rekey(context, &mut |input, rows| self.add(input, rows).map(drop))?;
+        self.windows.watermark =
+            keys.rekey(context, DeltaKind::AppendedRows, &mut |input, rows| self.add(input, rows).map(drop))?;
         Ok(())
     }
 
@@ -364,6 +377,7 @@ impl Operator<RecordBatch, RecordBatch> for WindowJoin {
 
     fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.metrics = Arc::clone(&context.metrics);
+        self.appended.force_full_checkpoint();
         KeyedShare::reassign(self, context)
     }
 
@@ -393,13 +407,20 @@ impl Operator<RecordBatch, RecordBatch> for WindowJoin {
     ) -> OperatorResult<Timestamp> {
         self.windows.advance(watermark);
         while let Some(window) = self.windows.next_closed() {
+            self.appended.force_full_checkpoint();
             let spill_context = self.spill_context.as_ref().ok_or_else(not_open)?;
             window.close(spill_context, |rows| self.fire(rows, out))?;
         }
         Ok(watermark)
     }
 
-    fn snapshot(&mut self, _checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+    fn builds_on(&mut self, checkpoint: CheckpointId) {
+        self.appended.builds_on(checkpoint);
+    }
+
+    fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        let share = self.spill_context.as_ref().ok_or_else(not_open)?.share();
+        self.appended.begin(checkpoint, share, self.windows.iter().map(WindowRows::data_bytes).sum());
         KeyedShare::snapshot(self)
     }
 }

@@ -6,7 +6,7 @@
 //! so none expires early. The access time is stored instead of the expiry time, so that a changed TTL also
 //! applies to restored keys.
 //!
-//! Invariant: the access time of a key is in the same delta of an incremental checkpoint as its rows.
+//! Invariant: the access time of a key is in the same delta of an incremental checkpoint as its rows or edits.
 
 use arrow::array::ArrayRef;
 use streamkeeper_dataflow::spill::{key_group_of, place};
@@ -167,6 +167,20 @@ impl AccessTimes {
             }
         }
         Ok(read)
+    }
+
+    /// Reads the access times of a checkpoint's base and of all its deltas, of which the latest applies.
+    pub(super) fn read_with_deltas(
+        tiers: &TieredState<impl KeyedLogic>,
+        restored: &RestoredState,
+    ) -> OperatorResult<Self> {
+        let mut all = Self::read(tiers, restored)?;
+        for delta in restored.layers() {
+            for (times, later) in all.times.iter_mut().zip(Self::read(tiers, delta)?.times) {
+                times.extend(later);
+            }
+        }
+        Ok(all)
     }
 
     /// Sets the access times of the `keys` of restored rows of a state. `ids` are the ids of these keys.

@@ -13,6 +13,7 @@
 //!
 //! Restoring checkpoint 3 reads checkpoint 1 and applies the delta, which results in a=2, c=1, d=1. A
 //! checkpoint is full instead when the state is small, or when the deltas have become too many or too large.
+//! A changed key with many entries is written as an [edit](super::edits).
 
 use streamkeeper_dataflow::checkpoint::increment::{
     CheckpointParts, DeltaScope, IncrementHistory, IncrementTracker,
@@ -25,14 +26,16 @@ pub(super) struct IncrementalTracker {
     /// The base for the next checkpoint. `None`: that checkpoint is self-contained.
     builds_on: Option<CheckpointId>,
     in_progress: Option<CheckpointInProgress>,
+    /// Whether deltas are [restricted](crate::account::SqlOperator::restrict_deltas) to the released kinds.
+    pub(super) is_restricted: bool,
 }
 
 /// The checkpoint whose state is being captured.
 #[derive(Clone, Copy)]
-struct CheckpointInProgress {
-    checkpoint: CheckpointId,
-    base: CheckpointId,
-    scope: DeltaScope,
+pub(super) struct CheckpointInProgress {
+    pub(super) checkpoint: CheckpointId,
+    pub(super) base: CheckpointId,
+    pub(super) scope: DeltaScope,
 }
 
 impl IncrementalTracker {
@@ -46,8 +49,17 @@ impl IncrementalTracker {
         self.builds_on = Some(checkpoint);
     }
 
+    /// The base that was set for the next checkpoint.
+    pub(super) fn base(&self) -> Option<CheckpointId> {
+        self.builds_on
+    }
+
     /// Starts a checkpoint. Returns `None` if it is self-contained and cannot be the base of another.
-    pub(super) fn begin(&mut self, checkpoint: CheckpointId, is_incremental: bool) -> Option<DeltaScope> {
+    pub(super) fn begin(
+        &mut self,
+        checkpoint: CheckpointId,
+        is_incremental: bool,
+    ) -> Option<CheckpointInProgress> {
         let base = self.builds_on.take()?;
         if !is_incremental {
             return None;
@@ -55,7 +67,12 @@ impl IncrementalTracker {
 
         let scope = self.increments.begin(checkpoint, base);
         self.in_progress = Some(CheckpointInProgress { checkpoint, base, scope });
-        Some(scope)
+        self.in_progress
+    }
+
+    /// The checkpoint in progress, if it may write edits or become the base of some.
+    pub(super) fn editing(&self) -> Option<CheckpointInProgress> {
+        if self.is_restricted { None } else { self.in_progress }
     }
 
     /// The turn that current changes are stamped with.

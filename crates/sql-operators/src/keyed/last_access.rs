@@ -30,6 +30,8 @@ pub struct LastAccess {
     turns: Vec<u32>,
     /// Tombstones: a turn, and the columns of the keys that were deleted in it.
     tombstones: Vec<(u32, Vec<ArrayRef>)>,
+    /// The memory of the [images](super::edits) of large keys, measured at the last checkpoint.
+    pub(super) image_bytes: usize,
 }
 
 /// The access metadata of a key that is reloaded into the table.
@@ -56,6 +58,7 @@ impl LastAccess {
             turn: 0,
             turns: Vec::new(),
             tombstones: Vec::new(),
+            image_bytes: 0,
         }
     }
 
@@ -82,7 +85,7 @@ impl LastAccess {
 
     /// The memory of the metadata, in bytes.
     pub(super) fn bytes(&self) -> usize {
-        self.ttls.bytes() + self.heat.capacity() + self.turns.capacity() * size_of::<u32>()
+        self.ttls.bytes() + self.heat.capacity() + self.turns.capacity() * size_of::<u32>() + self.image_bytes
     }
 
     /// The turn of a key's last access.

@@ -6,13 +6,16 @@
 //!
 //! - [`tiered`]: the memory and disk tiers; [`cold`]: spilling; [`spilled_timers`]: timers of spilled keys
 //! - [`last_access`]: last access per key; [`incremental`]: incremental checkpoints; [`lazy_restore`]: lazy restore
+//! - [`edits`]: deltas within large keys; [`appended`]: deltas of operators that only buffer rows
 //! - [`restore`]: restoring within the memory budget; [`added_columns`]: restoring narrower rows
 //! - [`ttl`]: state TTL; [`access_times`]: what checkpoints store for it
 //! - [`panes`]: short-lived state that is dropped as a whole
 
 mod access_times;
 mod added_columns;
+mod appended;
 mod cold;
+mod edits;
 mod footprint;
 mod incremental;
 mod last_access;
@@ -43,7 +46,11 @@ use streamkeeper_dataflow::store::{CapturedState, ChunkReader, KeyedShare, Keyed
 use streamkeeper_dataflow::time::{Clock, MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 
 use self::added_columns::AddedColumns;
+pub(crate) use self::appended::AppendedRows;
 pub(crate) use self::cold::warn_about_spilling;
+use self::edits::EditFormat;
+#[doc(hidden)]
+pub use self::edits::{EDITS_STATE, EditedKeys};
 use self::incremental::IncrementalTracker;
 pub use self::last_access::LastAccess;
 use self::lazy_restore::LazyRestore;
@@ -410,9 +417,9 @@ impl<S: KeyedLogic> KeyedOperator<S> {
         self
     }
 
-    /// Whether checkpoints can be incremental. State without a key is small.
+    /// Whether checkpoints can be incremental. State without a key has no deltas other than edits.
     fn is_incremental(&self) -> bool {
-        self.tiers.has_keys()
+        self.tiers.has_keys() || !self.incremental.is_restricted
     }
 
     /// Makes the next checkpoint a full one.
@@ -443,6 +450,9 @@ impl<S: KeyedLogic> KeyedOperator<S> {
     /// Makes the restored checkpoint the base of the next one, if its state format and keys are unchanged.
     fn build_on(&mut self, restored: &RestoredState) {
         let is_unchanged = |entry: &StateEntry| {
+            if entry.name == EDITS_STATE {
+                return !self.incremental.is_restricted;
+            }
             let descriptor = self.tiers.states.iter().find(|descriptor| descriptor.name == entry.name);
             descriptor.is_none_or(|it| it.fingerprint == entry.fingerprint && it.keys == entry.keys)
         };
@@ -500,7 +510,7 @@ impl<S: KeyedLogic> KeyedStore for KeyedOperator<S> {
     }
 
     fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
-        if self.tiers.state.is_passive() && self.is_incremental() {
+        if self.tiers.state.is_passive() && self.tiers.has_keys() {
             self.lazy_restore = LazyRestore::new(restored, self.share.max_parallelism(), self.tiers.memory());
         }
         match self.lazy_restore {
@@ -515,15 +525,12 @@ impl<S: KeyedLogic> KeyedStore for KeyedOperator<S> {
     }
 
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
-        // Other operators may need the memory, even if this one receives no rows.
-        self.tiers.make_room(0)?;
-
-        let tiers = &self.tiers;
+        let tiers = &mut self.tiers;
         let since = self.incremental.since();
         let mut all = Vec::new();
-        for (state_index, descriptor) in tiers.states.iter().enumerate() {
-            let rows = tiers.rows(state_index, since)?;
-            all.push(captured(descriptor.name, descriptor.fingerprint.clone(), &descriptor.keys, rows));
+        for state_index in 0..tiers.states.len() {
+            let export = tiers.export(state_index, &self.incremental)?;
+            all.push(EditFormat::new(&tiers.states, state_index, 0).captured(export));
         }
         all.extend(tiers.rows_on_disk(since)?);
         all.extend(access_times::capture(tiers, since)?);
@@ -546,7 +553,9 @@ impl<S: KeyedLogic> KeyedStore for KeyedOperator<S> {
     fn history(&mut self) -> Option<IncrementHistory> {
         let states = &self.tiers.states;
         let mut keys: Vec<_> = states.iter().map(|state| (state.name, state.keys.clone())).collect();
-        keys.push((DELETED_KEYS_STATE, (0..states[0].keys.len()).collect()));
+        keys.extend(
+            [DELETED_KEYS_STATE, EDITS_STATE].map(|name| (name, (0..states[0].keys.len()).collect())),
+        );
         self.incremental.history(keys)
     }
 }
@@ -690,13 +699,21 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
     fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
         self.restore_slices(|lazy_restore| Ok(std::iter::from_fn(|| lazy_restore.take_next()).collect()))?;
 
+        // Other operators may need the memory, even if this one receives no rows.
+        self.tiers.make_room(0)?;
+        if !self.tiers.has_keys()
+            && self.incremental.base().is_some_and(|base| !self.tiers.can_edit_only_key(base))
+        {
+            self.force_full_checkpoint();
+        }
+
         let is_incremental = self.is_incremental();
-        let scope = self.incremental.begin(checkpoint, is_incremental);
-        if let Some(scope) = scope {
-            self.tiers.begin(scope)?;
+        let in_progress = self.incremental.begin(checkpoint, is_incremental);
+        if let Some(in_progress) = &in_progress {
+            self.tiers.begin(in_progress)?;
         }
         let captured = KeyedShare::snapshot(self)?;
-        if scope.is_some() {
+        if in_progress.is_some() {
             self.tiers.start_turn(self.incremental.turn());
         }
         Ok(captured)

@@ -13,6 +13,7 @@ use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::store::{CapturedState, captured_parts};
 
+use super::edits::{EDITS_STATE, EditFormat, StateExport};
 use super::incremental::IncrementalTracker;
 use super::{KeyedLogic, KeyedStateDescriptor, TieredState};
 use crate::keys::HashKeys;
@@ -115,17 +116,41 @@ impl<S: KeyedLogic> Panes<S> {
         self.incremental.builds_on(checkpoint);
     }
 
-    /// Starts a checkpoint, which is self-contained unless `is_incremental` is set.
-    pub(crate) fn begin(&mut self, checkpoint: CheckpointId, is_incremental: bool) -> OperatorResult<()> {
+    /// See [`SqlOperator::restrict_deltas`](crate::account::SqlOperator::restrict_deltas).
+    pub(crate) fn restrict_deltas(&mut self) {
+        self.incremental.is_restricted = true;
+    }
+
+    pub(crate) fn force_full_checkpoint(&mut self) {
+        self.incremental.end();
+    }
+
+    /// Starts a checkpoint. `has_released_deltas`: whether it can be incremental even if deltas are restricted.
+    pub(crate) fn begin(
+        &mut self,
+        checkpoint: CheckpointId,
+        has_released_deltas: bool,
+    ) -> OperatorResult<()> {
+        let is_incremental = has_released_deltas || !self.incremental.is_restricted;
         match self.incremental.begin(checkpoint, is_incremental) {
-            Some(scope) => self.all.values_mut().try_for_each(|pane| pane.begin(scope)),
+            Some(in_progress) => self.all.values_mut().try_for_each(|pane| pane.begin(&in_progress)),
             None => Ok(()),
         }
     }
 
     /// The checkpoint in progress contains the changes after this turn. `None`: it is a full checkpoint.
-    pub(crate) fn since(&self) -> Option<u32> {
+    fn since(&self) -> Option<u32> {
         self.incremental.since()
+    }
+
+    /// Captures the in-memory rows for the checkpoint in progress. A row starts with its [`PaneId`].
+    pub(crate) fn rows_in_memory(&mut self) -> OperatorResult<Option<CapturedState>> {
+        let mut export = StateExport::default();
+        for pane in self.all.values_mut() {
+            export.extend(pane.export(0, &self.incremental)?);
+        }
+        let first = self.all.first_key_value();
+        Ok(first.map(|(id, pane)| EditFormat::new(&pane.states, 0, id.len()).captured(export)))
     }
 
     /// Captures the spilled rows for the checkpoint in progress. Panes have one state, and no TTL.
@@ -156,7 +181,7 @@ impl<S: KeyedLogic> Panes<S> {
 
     /// Ends the capture of a checkpoint, and starts the next turn. `keys` are the key columns of `state`.
     pub(crate) fn end(&mut self, state: &'static str, keys: Vec<usize>) -> Option<IncrementHistory> {
-        let history = self.incremental.history(vec![(state, keys)])?;
+        let history = self.incremental.history(vec![(state, keys.clone()), (EDITS_STATE, keys)])?;
         self.all.values_mut().for_each(|pane| pane.start_turn(self.incremental.turn()));
         Some(history)
     }

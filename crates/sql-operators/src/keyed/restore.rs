@@ -16,8 +16,9 @@ use streamkeeper_dataflow::state::RestoredState;
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::access_times::AccessTimes;
+use super::edits::EditedKeys;
 use super::{DELETED_KEYS_STATE, KeyedLogic, KeyedStateDescriptor, TieredState, tombstone_fingerprint};
-use crate::join::StoredKeys;
+use crate::join::{DeltaKind, StoredKeys};
 use crate::keys::key_columns;
 
 /// The checkpoint parts at both ends of a slice are read twice, so slices much smaller than this are slow.
@@ -38,11 +39,18 @@ impl<S: KeyedLogic> TieredState<S> {
             cold.expire(Timestamp::MIN);
         }
 
-        self.for_each_slice(restored, |tiers, slice| tiers.import_rows(&states, slice))?;
+        let edited = EditedKeys::find(restored)?;
+        self.for_each_slice(restored, |tiers, slice| {
+            tiers.import_rows(&states, slice, &edited, &AccessTimes::read(tiers, slice)?)
+        })?;
         for delta in restored.layers() {
-            self.for_each_slice(delta, |tiers, slice| tiers.apply_delta(&states, slice))?;
+            self.for_each_slice(delta, |tiers, slice| tiers.apply_delta(&states, slice, &edited))?;
         }
-        Ok(())
+
+        edited.for_each_slice(restored, self.memory(), |slice, rows| {
+            let access_times = AccessTimes::read_with_deltas(self, slice)?;
+            self.import_rows(&states, rows, &EditedKeys::default(), &access_times)
+        })
     }
 
     fn for_each_slice(
@@ -53,7 +61,7 @@ impl<S: KeyedLogic> TieredState<S> {
         if self.state.is_passive() && !self.access.ttls.is_enabled() {
             return each(self, restored);
         }
-        let slices = slices(&restored.pieces(), slice_bytes(self.memory()));
+        let slices = key_group_slices(restored, self.memory());
         if slices.len() <= 1 {
             return each(self, restored);
         }
@@ -61,28 +69,39 @@ impl<S: KeyedLogic> TieredState<S> {
     }
 
     /// Replaces the state of each key that a delta contains, and drops the keys that it lists as deleted.
-    fn apply_delta(&mut self, states: &[KeyedStateDescriptor], delta: &RestoredState) -> OperatorResult<()> {
+    fn apply_delta(
+        &mut self,
+        states: &[KeyedStateDescriptor],
+        delta: &RestoredState,
+        edited: &EditedKeys,
+    ) -> OperatorResult<()> {
         for keys in delta.rows::<RecordBatch>(DELETED_KEYS_STATE, &tombstone_fingerprint(states))? {
-            self.forget(keys?.columns())?;
+            let keys = keys?;
+            self.forget(keys.columns(), keys.num_rows())?;
         }
         for descriptor in states {
             for rows in descriptor.read(delta)? {
-                self.forget(&key_columns(&rows?, &descriptor.keys)?)?;
+                let rows = rows?;
+                self.forget(&key_columns(&rows, &descriptor.keys)?, rows.num_rows())?;
             }
         }
-        self.import_rows(states, delta)
+        self.import_rows(states, delta, edited, &AccessTimes::read(self, delta)?)
     }
 
-    /// Adds the rows of a checkpoint's base, or those of one delta.
+    /// Adds the rows of a checkpoint's base, or those of one delta, except for the `edited` keys.
     fn import_rows(
         &mut self,
         states: &[KeyedStateDescriptor],
         restored: &RestoredState,
+        edited: &EditedKeys,
+        access_times: &AccessTimes,
     ) -> OperatorResult<()> {
-        let access_times = AccessTimes::read(self, restored)?;
         for (state_index, descriptor) in states.iter().enumerate() {
             for rows in descriptor.read(restored)? {
-                self.add_restored(state_index, rows?, &access_times)?;
+                let rows = edited.exclude(&descriptor.keys, rows?)?;
+                if rows.num_rows() > 0 {
+                    self.add_restored(state_index, rows, access_times)?;
+                }
             }
         }
         self.state.settle()
@@ -95,8 +114,9 @@ impl<S: KeyedLogic> TieredState<S> {
         context: &OperatorContext,
     ) -> OperatorResult<()> {
         let access_times = AccessTimes::read(self, &RestoredState::default())?;
-        let restored = keys
-            .rekey(context, &mut |state_index, rows| self.add_restored(state_index, rows, &access_times))?;
+        let restored = keys.rekey(context, DeltaKind::ChangedKeys, &mut |state_index, rows| {
+            self.add_restored(state_index, rows, &access_times)
+        })?;
         if let Some(watermark) = self.state.watermark() {
             *watermark = restored;
         }
@@ -125,6 +145,11 @@ impl<S: KeyedLogic> TieredState<S> {
         }
         Ok(())
     }
+}
+
+/// The ranges of key groups in which to restore a state under a memory budget.
+pub(super) fn key_group_slices(restored: &RestoredState, budget: usize) -> Vec<Range<u16>> {
+    slices(&restored.pieces(), slice_bytes(budget))
 }
 
 /// The size of a slice under a memory budget.

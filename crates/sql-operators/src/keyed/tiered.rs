@@ -3,9 +3,8 @@
 //! Invariant: each key is either in the operator's in-memory table or on disk. A very large ("wide") key
 //! stays in the table, even if some of its entries are spilled.
 
-use arrow::array::{Array, ArrayRef, RecordBatch};
+use arrow::array::{ArrayRef, RecordBatch};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::checkpoint::increment::DeltaScope;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::operator::{OperatorContext, Output};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
@@ -13,6 +12,8 @@ use streamkeeper_dataflow::store::{CapturedState, ChunkReader, captured_parts};
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::cold::{self, ColdState};
+use super::edits::KeyImages;
+use super::incremental::CheckpointInProgress;
 use super::{KeyedLogic, KeyedStateDescriptor, LastAccess};
 use crate::gather::retain_branchless;
 use crate::join::row_store::CapturedChunk;
@@ -25,12 +26,20 @@ pub(crate) struct TieredState<S> {
     pub(super) access: LastAccess,
     /// The disk tier. `None`: all keys stay in memory.
     pub(super) cold: Option<ColdState>,
+    pub(super) images: KeyImages,
     pub(super) max_parallelism: u16,
 }
 
 impl<S: KeyedLogic> TieredState<S> {
     pub(super) fn new(state: S) -> Self {
-        Self { state, states: Vec::new(), access: LastAccess::default(), cold: None, max_parallelism: 1 }
+        Self {
+            state,
+            states: Vec::new(),
+            access: LastAccess::default(),
+            cold: None,
+            images: KeyImages::default(),
+            max_parallelism: 1,
+        }
     }
 
     /// Initializes empty state, which is charged to `share` and can spill.
@@ -102,8 +111,10 @@ impl<S: KeyedLogic> TieredState<S> {
 
     /// Removes keys from both tiers, to apply a restored delta. The next checkpoint gets no tombstones for
     /// them.
-    pub(crate) fn forget(&mut self, keys: &[ArrayRef]) -> OperatorResult<()> {
-        let Some(rows) = keys.first().map(|column| column.len()) else { return Ok(()) };
+    pub(crate) fn forget(&mut self, keys: &[ArrayRef], rows: usize) -> OperatorResult<()> {
+        if rows == 0 {
+            return Ok(());
+        }
         self.reload_keys(keys, rows)?;
         self.state.settle()?;
 
@@ -185,7 +196,11 @@ impl<S: KeyedLogic> TieredState<S> {
     }
 
     /// Starts a checkpoint that is a delta, or may become the base of one.
-    pub(super) fn begin(&mut self, scope: DeltaScope) -> OperatorResult<()> {
+    pub(super) fn begin(&mut self, checkpoint: &CheckpointInProgress) -> OperatorResult<()> {
+        self.access.image_bytes = self.images.bytes();
+        self.images.begin(checkpoint);
+
+        let scope = checkpoint.scope;
         self.access.collect_tombstones(self.state.table_mut())?;
         self.access.prune_tombstones(scope.done);
         if let Some(cold) = &mut self.cold {
@@ -222,13 +237,17 @@ impl<S: KeyedLogic> TieredState<S> {
             return Ok(rows);
         }
 
-        if let Some(cold) = &self.cold {
-            cold.check_room(self.state.bytes(0) / 2 / self.state.table().len().max(1) * ids.len())?;
-        }
+        self.check_room_to_export(ids.len())?;
         let pieces = ids.chunks(cold::keys_per_chunk(&self.state));
         let rows =
             |ids| Ok(super::rows_of(&self.state, state_index, &self.states[state_index], ids)?.0.into());
         pieces.map(rows).collect()
+    }
+
+    /// Fails if there is no memory for a copy of the rows of this many keys.
+    pub(super) fn check_room_to_export(&self, keys: usize) -> OperatorResult<()> {
+        let Some(cold) = &self.cold else { return Ok(()) };
+        cold.check_room(self.state.bytes(0) / 2 / self.state.table().len().max(1) * keys)
     }
 
     /// Like [`TieredState::rows`], for the spilled rows of all states.

@@ -125,7 +125,8 @@ impl GroupTable {
     /// Sets whether removed keys leave tombstones for [`GroupTable::take_tombstones`]. Enabling this again
     /// preserves existing tombstones, and disabling it frees them.
     pub(crate) fn track_tombstones(&mut self, remember: bool) {
-        if remember {
+        // The only key of a table without columns must get its id back.
+        if remember && !matches!(self.store, Store::Unit { .. }) {
             self.tombstones.get_or_insert_default();
         } else if let Some(tombstones) = self.tombstones.take() {
             tombstones.into_iter().for_each(|id| self.release(id));

@@ -27,6 +27,7 @@ pub struct WindowAggregate {
     /// Appends the windows to each row, for a HOP that cannot be sliced by its slide.
     assigner: Option<WindowTableFunction>,
     windows: Option<Windows>,
+    has_restricted_deltas: bool,
 }
 
 /// Passes rows on to the aggregation, which emits only at watermarks.
@@ -57,7 +58,14 @@ fn unsliced(spec: &WindowAggregateSpec) -> (WindowTableFunction, WindowAggregate
 impl WindowAggregate {
     /// Creates a single-phase window aggregation.
     pub fn new(spec: WindowAggregateSpec) -> Self {
-        Self { spec, of_groups: false, time_zone: None, assigner: None, windows: None }
+        Self {
+            spec,
+            of_groups: false,
+            time_zone: None,
+            assigner: None,
+            windows: None,
+            has_restricted_deltas: false,
+        }
     }
 
     /// Creates the global phase, which merges the output of
@@ -83,11 +91,15 @@ impl SqlOperator for WindowAggregate {
     fn footprint(&self) -> Footprint<'_> {
         self.windows.as_ref().map_or(Footprint::Resident(0), |windows| windows.footprint())
     }
+
+    fn restrict_deltas(&mut self) {
+        self.has_restricted_deltas = true;
+    }
 }
 
 impl Operator<RecordBatch, RecordBatch> for WindowAggregate {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
-        let windows: Windows = match &self.spec.window {
+        let mut windows: Windows = match &self.spec.window {
             WindowInput::TimeColumn { column, time_zone, kind: WindowKind::Session { gap_ms } } => {
                 let sessions =
                     SessionAggregateState::new(&self.spec, *column, time_zone.as_deref(), *gap_ms)?;
@@ -106,6 +118,9 @@ impl Operator<RecordBatch, RecordBatch> for WindowAggregate {
                 Box::new(SlicedAggregate::new(&self.spec)?.with_attached_clock(clock))
             }
         };
+        if self.has_restricted_deltas {
+            windows.restrict_deltas();
+        }
         self.windows.insert(windows).open(context)
     }
 

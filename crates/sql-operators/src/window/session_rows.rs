@@ -169,7 +169,11 @@ impl KeyedLogic for SessionRows {
         let mut all = SessionMembers::default();
         for (owner, id) in (0u32..).zip(ids) {
             for session in self.open.of_key(*id) {
-                all.extend(&self.members[session.slot as usize], session.start, session.end);
+                // Only the last row has the session's end, so that a new row leaves the others unchanged for
+                // incremental checkpoints. Restoring merges the intervals.
+                let Some((last, others)) = self.members[session.slot as usize].split_last() else { continue };
+                all.extend(others, session.start, session.end.min(session.start.saturating_add(self.gap_ms)));
+                all.extend(&[*last], session.start, session.end);
             }
             owners.resize(all.slots.len(), owner);
         }

@@ -47,8 +47,7 @@ use super::pane::{GROUPS, OUTPUT_ROWS, Pane, PaneConfig, ROWS, STATE, holds_part
 use super::sliding::{MIN_SLIDING_SLICES, SlidingWindow, is_cacheable};
 use crate::account::{Footprint, SqlOperator};
 use crate::integer_columns::widen;
-use crate::join::captured;
-use crate::keyed::{KeyedLogic, PaneId, Panes, TieredState};
+use crate::keyed::{EditedKeys, KeyedLogic, PaneId, Panes, TieredState};
 use crate::keys::{HashKeys, key_columns};
 use crate::spec::{WindowAggregateSpec, WindowInput};
 
@@ -208,7 +207,7 @@ impl SlicedAggregate {
     fn remove_groups(&mut self, rows: &RecordBatch) -> OperatorResult<()> {
         for (name, rows) in split_by_pane(rows) {
             if let Some(pane) = self.panes.all.get_mut(&name) {
-                pane.forget(&key_columns(&rows, &self.config.state_keys)?)?;
+                pane.forget(&key_columns(&rows, &self.config.state_keys)?, rows.num_rows())?;
             }
         }
         Ok(())
@@ -428,6 +427,8 @@ impl SlicedAggregate {
                 break;
             }
 
+            // A delta cannot express that panes were merged and renamed.
+            self.panes.force_full_checkpoint();
             let name = [RUNNING, start, end];
             let mut pane = match self.panes.all.remove(&[RUNNING, start, end - slices.step_ms]) {
                 Some(mut running) if running.is_in_memory() => {
@@ -486,6 +487,8 @@ impl KeyedStore for SlicedAggregate {
         let config = self.config.clone();
         let is_incremental = restored.layers().next().is_some();
         let watermarks = if is_incremental { watermarks(restored)? } else { BTreeMap::new() };
+        let edited = EditedKeys::find(restored)?;
+        let identity: Vec<usize> = (0..config.state_columns().start).collect();
 
         for (at, layer) in std::iter::once(restored).chain(restored.layers()).enumerate() {
             // A delta's rows for a group, of which there can be several, replace all its earlier state.
@@ -493,10 +496,14 @@ impl KeyedStore for SlicedAggregate {
                 config.layout.read(layer, STATE)?.try_for_each(|rows| self.remove_groups(&rows?))?;
             }
             for rows in config.layout.read(layer, STATE)? {
-                self.restore_groups(&rows?, &watermarks)?;
+                self.restore_groups(&edited.exclude(&identity, rows?)?, &watermarks)?;
             }
         }
-        Ok(())
+
+        let memory = self.panes.share().map_or(usize::MAX, |share| share.memory().limit());
+        edited.for_each_slice(restored, memory, |_, rows| {
+            config.layout.read(rows, STATE)?.try_for_each(|rows| self.restore_groups(&rows?, &watermarks))
+        })
     }
 
     fn retain(&mut self, kept: &KeptKeyGroups) -> OperatorResult<()> {
@@ -507,15 +514,8 @@ impl KeyedStore for SlicedAggregate {
 
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
         self.make_room()?;
-        let since = self.panes.since();
-        let mut rows = Vec::new();
-        for pane in self.panes.all.values() {
-            rows.extend(pane.rows(0, since)?);
-        }
-
-        let in_memory =
-            captured(STATE, self.config.layout.fingerprint.clone(), &self.config.state_keys, rows);
-        Ok([in_memory].into_iter().chain(self.panes.rows_on_disk()?).collect())
+        let in_memory = self.panes.rows_in_memory()?;
+        Ok(in_memory.into_iter().chain(self.panes.rows_on_disk()?).collect())
     }
 
     fn history(&mut self) -> Option<IncrementHistory> {
@@ -530,6 +530,10 @@ impl KeyedStore for SlicedAggregate {
 impl SqlOperator for SlicedAggregate {
     fn footprint(&self) -> Footprint<'_> {
         Footprint::managed(self.panes.share())
+    }
+
+    fn restrict_deltas(&mut self) {
+        self.panes.restrict_deltas();
     }
 }
 
@@ -595,8 +599,6 @@ impl Operator<RecordBatch, RecordBatch> for SlicedAggregate {
     }
 
     fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        // CUMULATE needs full snapshots, because its pane id changes with each window. State without a key is
-        // too small to benefit from deltas.
         let cumulates = matches!(&self.assigner, Assigner::Time { slices, .. } if slices.cumulate);
         self.panes.begin(checkpoint, !cumulates && !self.config.keys.is_empty())?;
         KeyedShare::snapshot(self)

@@ -24,6 +24,7 @@ use crate::window_rows::not_open;
 pub struct WindowTableFunction {
     spec: WindowTableFunctionSpec,
     windows: Option<Windows>,
+    has_restricted_deltas: bool,
 }
 
 enum Windows {
@@ -34,7 +35,7 @@ enum Windows {
 impl WindowTableFunction {
     /// Creates the operator for a window table function.
     pub fn new(spec: WindowTableFunctionSpec) -> Self {
-        Self { spec, windows: None }
+        Self { spec, windows: None, has_restricted_deltas: false }
     }
 
     fn sessions(&mut self) -> OperatorResult<Option<&mut KeyedOperator<SessionRows>>> {
@@ -103,9 +104,12 @@ impl SqlOperator for WindowTableFunction {
             _ => Footprint::Stateless,
         }
     }
+
+    fn restrict_deltas(&mut self) {
+        self.has_restricted_deltas = true;
+    }
 }
 
-// `builds_on` is not forwarded: earlier releases would ignore the deltas of an incremental checkpoint here.
 impl Operator<RecordBatch, RecordBatch> for WindowTableFunction {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         let WindowInput::TimeColumn { column, time_zone, kind } = &self.spec.window else {
@@ -147,6 +151,13 @@ impl Operator<RecordBatch, RecordBatch> for WindowTableFunction {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<Timestamp> {
         self.sessions()?.map_or(Ok(watermark), |sessions| sessions.on_watermark(watermark, out))
+    }
+
+    fn builds_on(&mut self, checkpoint: CheckpointId) {
+        // Earlier releases would ignore the deltas here.
+        if let (Some(Windows::Session(sessions)), false) = (&mut self.windows, self.has_restricted_deltas) {
+            sessions.builds_on(checkpoint);
+        }
     }
 
     fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {

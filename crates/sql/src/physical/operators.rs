@@ -275,7 +275,7 @@ impl Builder<'_> {
             uid,
             kind,
             self.error_timeout(plan),
-            self.config.with_ttl_options(plan, make),
+            self.config.with_state_options(plan, make),
         )
     }
 

@@ -148,7 +148,7 @@ impl Builder<'_> {
                     .with_options(options.clone()),
             )
         };
-        let node = BatchNode::new(uid, "SinkMaterializer", self.config.with_ttl_options(&sink.plan, make));
+        let node = BatchNode::new(uid, "SinkMaterializer", self.config.with_state_options(&sink.plan, make));
         self.connect(vec![(stream, HashPartitioning(delivery.key.clone()))], node)
     }
 

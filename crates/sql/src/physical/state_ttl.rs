@@ -1,4 +1,4 @@
-//! Derives the [`TtlOptions`] of operators from the plan.
+//! Derives the state options of operators from the plan: their [`TtlOptions`], and their kinds of deltas.
 
 use super::PhysicalConfig;
 use crate::operators::account::{SqlOperator, TtlOptions};
@@ -6,8 +6,8 @@ use crate::plan::features::Feature;
 use crate::plan::{Node, Plan};
 
 impl PhysicalConfig {
-    /// Passes the [`TtlOptions`] to each operator that `make` creates to compute or consume `plan`.
-    pub(super) fn with_ttl_options<F>(
+    /// Passes the state options to each operator that `make` creates to compute or consume `plan`.
+    pub(super) fn with_state_options<F>(
         &self,
         plan: &Plan,
         make: F,
@@ -16,9 +16,13 @@ impl PhysicalConfig {
         F: Fn() -> Box<dyn SqlOperator>,
     {
         let options = self.ttl_options(plan);
+        let has_entry_deltas = self.features.has(Feature::EntryDeltas);
         move || {
             let mut operator = make();
             operator.set_ttl_options(options);
+            if !has_entry_deltas {
+                operator.restrict_deltas();
+            }
             operator
         }
     }

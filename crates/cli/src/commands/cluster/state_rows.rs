@@ -11,11 +11,13 @@ use arrow::compute::filter_record_batch;
 use arrow::datatypes::{Schema, SchemaRef};
 use arrow::error::ArrowError;
 use arrow::row::{RowConverter, SortField};
+use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::batch::Batch;
 use streamkeeper_dataflow::checkpoint::manifest::{Manifest, StateEntry};
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::state::{Frame, StateKind, StateSegment};
+use streamkeeper_dataflow::state::{Frame, RestoredState, StateKind, StateSegment};
 use streamkeeper_formats::encode::{RowEncoder, TextForm, columns_of};
+use streamkeeper_sql::operators::keyed::{EDITS_STATE, EditedKeys};
 
 use crate::Failure;
 use crate::output::print_verbatim;
@@ -61,6 +63,17 @@ pub(super) fn print_rows(
         );
     }
 
+    let mut edited = EditedKeys::default();
+    if entries.iter().any(|entry| entry.name == EDITS_STATE) {
+        let parts = storage.parts(manifest, |entry| belongs_to_operator(&entry));
+        let parts = parts.collect::<Result<Vec<_>, _>>().map_err(Failure::usage)?;
+        let restored = RestoredState::share(&parts, 0, 1, |_| true).map_err(|e| fail(&e))?;
+        edited = EditedKeys::find(&restored).map_err(|e| fail(&e))?;
+        for rows in edited_rows(&edited, &restored, name).map_err(|e| fail(&e))? {
+            print_batch(&rows, &mut output, form)?;
+        }
+    }
+
     let mut superseded = SupersededKeys::default();
     for layer in layers.iter().rev() {
         let mut layer_keys = Vec::new();
@@ -74,6 +87,7 @@ pub(super) fn print_rows(
             for part in storage.parts(manifest, |candidate| std::ptr::eq(candidate, *entry)) {
                 for (_, bytes) in part.map_err(Failure::usage)?.frames {
                     let mut rows = RecordBatch::decode(&bytes).map_err(|e| fail(&e))?;
+                    rows = edited.exclude(&entry.keys, rows).map_err(|e| fail(&e))?;
                     if !entry.keys.is_empty() && layers.len() > 1 {
                         let keys = superseded.encode_keys(&rows, &entry.keys).map_err(|e| fail(&e))?;
                         let is_current: BooleanArray =
@@ -92,6 +106,22 @@ pub(super) fn print_rows(
         superseded.keys.extend(layer_keys);
     }
     Ok(())
+}
+
+/// The current rows that the edited keys have in a state.
+fn edited_rows(
+    edited: &EditedKeys,
+    restored: &RestoredState,
+    name: &str,
+) -> OperatorResult<Vec<RecordBatch>> {
+    let mut all = Vec::new();
+    edited.for_each_slice(restored, usize::MAX, |_, current| {
+        for rows in current.rows(name, current.written_as(name, StateKind::Keyed).unwrap_or_default())? {
+            all.push(rows?);
+        }
+        Ok(())
+    })?;
+    Ok(all)
 }
 
 /// The keys that later deltas of an incremental checkpoint contain.
@@ -148,7 +178,7 @@ fn states_with_rows<'a>(
     let mut seen = BTreeSet::new();
     let mut operators = OperatorStates::new();
     for first in manifest.states.iter().filter(|candidate| candidate.kind == StateKind::Keyed) {
-        if !seen.insert((&first.uid, &first.name)) {
+        if first.name == EDITS_STATE || !seen.insert((&first.uid, &first.name)) {
             continue;
         }
         for part in storage.parts(manifest, |entry| std::ptr::eq(entry, first)) {

@@ -5,10 +5,14 @@
 //! rows at a barrier, so the first one writes them and all restore them. Any subtask can join a probe row, so
 //! each writes its own under one of its key groups.
 //!
+//! A delta holds the [rows that were buffered](AppendedRows) since its base. The checkpoint is full after
+//! buffered probe rows were joined, or match flags have changed.
+//!
 //! Invariant: the layout depends neither on the parallelism nor on what was spilled.
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::key_group::KeySelector;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
@@ -17,6 +21,7 @@ use streamkeeper_dataflow::store::{CapturedState, ChunkReader, captured_parts};
 use super::buffer::RowBuffer;
 use super::joiner::{JoinInput, Joiner};
 use super::{BuildRows, JoinState};
+use crate::keyed::AppendedRows;
 use crate::keys::HashKeys;
 use crate::parts::coalesced;
 
@@ -42,6 +47,10 @@ impl StateOwner {
         }
     }
 
+    pub(super) fn writes_build_rows(&self, joiner: &Joiner) -> bool {
+        !joiner.spec.is_broadcast || self.first_key_group == 0
+    }
+
     /// Whether the subtask must retain the build rows after its own input has ended.
     pub(super) fn checkpoints_for_others(&self, joiner: &Joiner) -> bool {
         joiner.spec.is_broadcast && self.first_key_group == 0 && self.parallelism > 1
@@ -59,7 +68,23 @@ impl KeySelector<RecordBatch> for FixedKeyGroup {
     }
 }
 
-pub(super) fn snapshot(joiner: &Joiner, state: &JoinState) -> OperatorResult<SnapshotFn> {
+pub(super) fn snapshot(
+    joiner: &Joiner,
+    state: &mut JoinState,
+    checkpoint: CheckpointId,
+) -> OperatorResult<SnapshotFn> {
+    let mut buffered_bytes = state.probe.data_bytes();
+    match &state.build {
+        BuildRows::Buffered(rows) => buffered_bytes += rows.data_bytes(),
+        BuildRows::Indexed(table) => {
+            let matches = table.matched_count();
+            if std::mem::replace(&mut state.checkpointed_matches, matches) != matches {
+                state.appended.force_full_checkpoint();
+            }
+        }
+    }
+    state.appended.begin(checkpoint, &state.share, buffered_bytes);
+
     let StateOwner { first_key_group, max_parallelism, .. } = state.owner;
     let capture = |name, input: &JoinInput, rows: ChunkReader<RecordBatch>| -> CapturedState {
         let rows = coalesced(vec![rows]);
@@ -70,15 +95,22 @@ pub(super) fn snapshot(joiner: &Joiner, state: &JoinState) -> OperatorResult<Sna
         }
     };
 
-    let mut states = vec![capture(PROBE_STATE, &joiner.probe, state.probe.reader())];
-    if !joiner.spec.is_broadcast || first_key_group == 0 {
-        let rows = match &state.build {
-            BuildRows::Buffered(rows) => rows.reader(),
-            BuildRows::Indexed(table) => table.reader(joiner)?,
+    let probe_rows = state.appended.delta(joiner.probe.input).unwrap_or_else(|| state.probe.reader());
+    let mut states = vec![capture(PROBE_STATE, &joiner.probe, probe_rows)];
+    if state.owner.writes_build_rows(joiner) {
+        let rows = match (state.appended.delta(joiner.build.input), &state.build) {
+            (Some(delta), _) => delta,
+            (None, BuildRows::Buffered(rows)) => rows.reader(),
+            (None, BuildRows::Indexed(table)) => table.reader(joiner)?,
         };
         states.push(capture(BUILD_STATE, &joiner.build, rows));
     }
-    Ok(Box::new(move |writer| states.into_iter().try_for_each(|write| write(writer, max_parallelism))))
+
+    let history = state.appended.history();
+    Ok(Box::new(move |writer| {
+        history.into_iter().for_each(|history| writer.builds_on(history));
+        states.into_iter().try_for_each(|write| write(writer, max_parallelism))
+    }))
 }
 
 pub(super) fn restore(
@@ -87,15 +119,18 @@ pub(super) fn restore(
     build: &mut RowBuffer,
     probe: &mut RowBuffer,
 ) -> OperatorResult<()> {
-    // Requesting the subtask's own share also marks the state as used.
-    let mut own_rows = context.restored.rows(BUILD_STATE, &joiner.build.fingerprint)?;
+    let fingerprint = &joiner.build.fingerprint;
     if joiner.spec.is_broadcast {
+        // Requesting the subtask's own share marks the state as used.
+        drop(context.restored.keyed(BUILD_STATE, fingerprint)?);
         let segments = context.segments.iter().filter(|segment| segment.uid == context.uid);
         let all = RestoredState::share(segments, 0, 1, |_| true)?;
-        all.rows(BUILD_STATE, &joiner.build.fingerprint)?.try_for_each(|batch| build.push(batch?))?;
+        AppendedRows::restore(&all, BUILD_STATE, fingerprint, |batch| build.push(batch))?;
     } else {
-        own_rows.try_for_each(|batch| build.push(batch?))?;
+        AppendedRows::restore(&context.restored, BUILD_STATE, fingerprint, |batch| build.push(batch))?;
     }
 
-    context.restored.rows(PROBE_STATE, &joiner.probe.fingerprint)?.try_for_each(|batch| probe.push(batch?))
+    AppendedRows::restore(&context.restored, PROBE_STATE, &joiner.probe.fingerprint, |batch| {
+        probe.push(batch)
+    })
 }

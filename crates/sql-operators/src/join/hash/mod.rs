@@ -44,6 +44,7 @@ use self::table::BuildTable;
 use super::range::RangeCondition;
 use crate::account::{Footprint, SqlOperator};
 use crate::expr::ExprRef;
+use crate::keyed::AppendedRows;
 use crate::spec::{JoinSide, JoinSpec};
 
 /// Specification of a [`HashJoin`].
@@ -101,6 +102,9 @@ struct JoinState {
     build: BuildRows,
     /// The probe rows that have not been joined yet.
     probe: RowBuffer,
+    appended: AppendedRows,
+    /// The number of matched build rows at the last checkpoint.
+    checkpointed_matches: usize,
 }
 
 enum BuildRows {
@@ -130,6 +134,9 @@ impl JoinState {
 
         let mut table = BuildTable::new(joiner, rows.take_batches()?, self.share.beside())?;
         self.publish_keys(joiner, &table);
+        if self.probe.row_count() > 0 {
+            self.appended.force_full_checkpoint();
+        }
         self.probe.drain(&mut |batch| table.probe_once(joiner, &batch, out))?;
         self.build = BuildRows::Indexed(Box::new(table));
         Ok(())
@@ -165,6 +172,8 @@ impl Operator<RecordBatch, RecordBatch> for HashJoin {
             published_keys: Vec::new(),
             build: BuildRows::Buffered(build),
             probe,
+            appended: AppendedRows::default(),
+            checkpointed_matches: 0,
         });
         Ok(())
     }
@@ -179,8 +188,18 @@ impl Operator<RecordBatch, RecordBatch> for HashJoin {
         let state = opened(&mut self.state)?;
         match (&mut state.build, input == joiner.build.input) {
             (BuildRows::Indexed(table), false) => table.probe_once(joiner, &batch, out),
-            (BuildRows::Buffered(_), false) => state.probe.push(joiner.probe.to_stored(&batch)?),
-            (BuildRows::Buffered(rows), true) => rows.push(joiner.build.to_stored(&batch)?),
+            (BuildRows::Buffered(_), false) => {
+                let stored = joiner.probe.to_stored(&batch)?;
+                state.appended.push(input, &stored);
+                state.probe.push(stored)
+            }
+            (BuildRows::Buffered(rows), true) => {
+                let stored = joiner.build.to_stored(&batch)?;
+                if state.owner.writes_build_rows(joiner) {
+                    state.appended.push(input, &stored);
+                }
+                rows.push(stored)
+            }
             (BuildRows::Indexed(_), true) => {
                 Err(OperatorError::fatal("the hash join received a build row after the end of that input"))
             }
@@ -198,13 +217,20 @@ impl Operator<RecordBatch, RecordBatch> for HashJoin {
         Ok(MIN_WATERMARK)
     }
 
-    fn snapshot(&mut self, _: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        Ok(Some(checkpoint::snapshot(&self.joiner, opened(&mut self.state)?)?))
+    fn builds_on(&mut self, checkpoint: CheckpointId) {
+        if let Some(state) = &mut self.state {
+            state.appended.builds_on(checkpoint);
+        }
+    }
+
+    fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        Ok(Some(checkpoint::snapshot(&self.joiner, opened(&mut self.state)?, checkpoint)?))
     }
 
     fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         let joiner = &self.joiner;
         let state = opened(&mut self.state)?;
+        state.appended.force_full_checkpoint();
         state.end_build(joiner, out)?;
 
         match &mut state.build {

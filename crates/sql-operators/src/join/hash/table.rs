@@ -199,6 +199,11 @@ impl BuildTable {
         }))
     }
 
+    /// The number of build rows that are flagged as matched. It never decreases.
+    pub(super) fn matched_count(&self) -> usize {
+        self.matched.iter().filter(|is_matched| **is_matched).count()
+    }
+
     /// Joins probe rows that meet no other table.
     pub(super) fn probe_once(
         &mut self,

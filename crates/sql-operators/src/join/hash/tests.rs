@@ -226,11 +226,11 @@ struct Job<'a> {
 }
 
 impl Job<'_> {
-    /// Takes a checkpoint, and restores it at a random parallelism.
+    /// Takes an incremental checkpoint, and restores it at a random parallelism.
     fn rescale(&mut self, random: &mut Random) {
         let mut segments: Vec<StateSegment> = Vec::new();
         for mut subtask in self.subtasks.drain(..) {
-            segments.extend(subtask.snapshot().unwrap());
+            segments.extend(subtask.checkpoint(true).unwrap());
             self.output.extend(subtask.take());
         }
 
@@ -280,6 +280,9 @@ fn run(case: &Case, inputs: &[Vec<Row>; 2], random: &mut Random) -> Vec<String> 
         job.push(input, remaining[input].split_off(..length).unwrap(), random);
         if random.below(20) == 0 {
             job.rescale(random);
+        } else if random.below(3) == 0 {
+            let completes = random.below(4) > 0;
+            job.subtasks.iter_mut().for_each(|subtask| drop(subtask.checkpoint(completes).unwrap()));
         }
         if remaining[build].is_empty() {
             job.subtasks.iter_mut().for_each(|subtask| subtask.end_input(build).unwrap());

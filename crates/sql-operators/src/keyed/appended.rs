@@ -1,0 +1,120 @@
+//! Incremental checkpoints for operators that only buffer their input, such as window joins and hash joins.
+//!
+//! Such a buffer is not organized by key, and grows until it is emitted. A delta holds the rows that arrived
+//! after its base, and a restore adds the base and all deltas in order.
+//!
+//! Invariant: since every usable base, the state has changed only by the logged rows. The operator must call
+//! [`AppendedRows::force_full_checkpoint`] after any other change.
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::batch::Rows;
+use streamkeeper_dataflow::checkpoint::increment::IncrementHistory;
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::spill::memory::MemoryShare;
+use streamkeeper_dataflow::state::RestoredState;
+use streamkeeper_dataflow::store::ChunkReader;
+
+use super::incremental::IncrementalTracker;
+use crate::parts::{coalesced, in_memory};
+
+/// The log may take this fraction (1/n) of the memory for state, because it retains rows that were spilled.
+const MEMORY_DIVISOR: usize = 8;
+
+/// The memory of an array apart from its values.
+const ARRAY_OVERHEAD_BYTES: usize = 128;
+
+/// The rows that an operator has buffered since the base of its next checkpoint.
+#[derive(Default)]
+pub(crate) struct AppendedRows {
+    incremental: IncrementalTracker,
+    batches: Vec<LoggedBatch>,
+    bytes: usize,
+    /// `None` while the next checkpoint is a full one, so that nothing is logged.
+    budget: Option<Budget>,
+}
+
+struct Budget {
+    share: MemoryShare,
+    max_bytes: usize,
+}
+
+struct LoggedBatch {
+    turn: u32,
+    input: usize,
+    rows: RecordBatch,
+}
+
+impl LoggedBatch {
+    fn bytes(&self) -> usize {
+        self.rows.num_bytes() + self.rows.num_columns() * ARRAY_OVERHEAD_BYTES
+    }
+}
+
+impl AppendedRows {
+    /// Logs rows that were added to the buffer of an input.
+    pub(crate) fn push(&mut self, input: usize, rows: &RecordBatch) {
+        let Some(budget) = &mut self.budget else { return };
+        let batch = LoggedBatch { turn: self.incremental.turn(), input, rows: rows.clone() };
+        self.bytes += batch.bytes();
+        self.batches.push(batch);
+        if budget.share.is_too_large(self.bytes) || self.bytes > budget.max_bytes {
+            self.force_full_checkpoint();
+        }
+    }
+
+    pub(crate) fn force_full_checkpoint(&mut self) {
+        self.incremental.end();
+        self.batches = Vec::new();
+        self.bytes = 0;
+        self.budget = None;
+    }
+
+    /// Makes all checkpoints full ones.
+    pub(crate) fn disable(&mut self) {
+        self.incremental.is_restricted = true;
+    }
+
+    /// Sets the base of the next checkpoint.
+    pub(crate) fn builds_on(&mut self, checkpoint: CheckpointId) {
+        self.incremental.builds_on(checkpoint);
+    }
+
+    /// Starts a checkpoint. The log is charged as a part of `holder`, and is dropped once it exceeds the
+    /// `state_bytes` that a full checkpoint would write.
+    pub(crate) fn begin(&mut self, checkpoint: CheckpointId, holder: &MemoryShare, state_bytes: usize) {
+        let is_enabled = !self.incremental.is_restricted;
+        let Some(in_progress) = self.incremental.begin(checkpoint, is_enabled) else { return };
+        self.batches.retain(|batch| batch.turn > in_progress.scope.done);
+        self.bytes = self.batches.iter().map(LoggedBatch::bytes).sum();
+
+        let max_bytes = state_bytes.min(holder.memory().limit() / MEMORY_DIVISOR);
+        let budget = self.budget.insert(Budget { share: holder.beside(), max_bytes });
+        budget.share.is_too_large(self.bytes);
+    }
+
+    /// The rows of an input for the checkpoint in progress, or `None` if it is a full one.
+    pub(crate) fn delta(&self, input: usize) -> Option<ChunkReader<RecordBatch>> {
+        let since = self.incremental.since()?;
+        let batches = self.batches.iter().filter(|batch| batch.turn > since && batch.input == input);
+        Some(coalesced(vec![in_memory(batches.map(|batch| batch.rows.clone()).collect())]))
+    }
+
+    /// Ends the capture of a checkpoint. No state has key columns, since a delta replaces nothing.
+    pub(crate) fn history(&mut self) -> Option<IncrementHistory> {
+        self.incremental.history(Vec::new())
+    }
+
+    /// Passes the rows of a state to `add`, in the order in which they arrived.
+    pub(crate) fn restore(
+        restored: &RestoredState,
+        name: &str,
+        fingerprint: &str,
+        mut add: impl FnMut(RecordBatch) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        for layer in std::iter::once(restored).chain(restored.layers()) {
+            layer.rows(name, fingerprint)?.try_for_each(|rows| add(rows?))?;
+        }
+        Ok(())
+    }
+}

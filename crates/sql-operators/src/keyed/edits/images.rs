@@ -1,0 +1,183 @@
+//! The images of large keys in recent checkpoints, and the export of a state that updates them.
+//!
+//! Each checkpoint has its own set of images, which it derives from that of its base. A failed checkpoint thus
+//! needs no cleanup. Keys are identified by value, so ids may change in between.
+//!
+//! Invariant: an image describes all rows of its key and state in that checkpoint. A key therefore loses its
+//! images when it is spilled, wholly or in part, because its rows are then written from spill files.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+
+use arrow::array::{ArrayRef, RecordBatch};
+use foldhash::HashMap;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::element::CheckpointId;
+
+use super::pages::Pages;
+use super::sequences::EntryCounter;
+use super::write::{ExportedChunk, LargeKey, StateExport};
+use crate::keyed::incremental::{CheckpointInProgress, IncrementalTracker};
+use crate::keyed::{KeyedLogic, TieredState, cold, rows_of};
+use crate::keys::{GroupTable, NO_GROUP};
+
+/// A key with fewer entries in a state is written whole, which costs about as much as an edit.
+const MIN_LARGE_KEY_ENTRIES: usize = 64;
+
+/// A full checkpoint takes images if large keys have at least this fraction (1/n) of the rows. Otherwise it is
+/// captured without a copy, and each large key is written whole once more.
+const LARGE_KEY_ROWS_DIVISOR: usize = 8;
+
+/// Besides those of the base, the images of this many unconfirmed checkpoints are retained.
+const MAX_PENDING_CHECKPOINTS: usize = 2;
+
+/// The pages of each sequence of a key. The checkpoint's writer sets them.
+pub(super) type Image = Arc<OnceLock<Vec<Pages>>>;
+
+#[derive(Clone)]
+struct ImagedKey {
+    image: Image,
+    rows: usize,
+}
+
+/// The large keys of one state in one checkpoint.
+#[derive(Default)]
+struct StateImages {
+    key_columns: Vec<ArrayRef>,
+    keys: Vec<ImagedKey>,
+}
+
+impl StateImages {
+    /// The keys that are in the table and not among the sorted `wide_keys`, by their current ids.
+    fn by_id(&self, table: &GroupTable, wide_keys: &[u32]) -> OperatorResult<HashMap<u32, ImagedKey>> {
+        let mut ids = Vec::new();
+        if !self.keys.is_empty() {
+            table.lookup(&self.key_columns, self.keys.len(), &mut ids)?;
+        }
+        let keys = ids.into_iter().zip(self.keys.iter().cloned());
+        Ok(keys.filter(|(id, _)| *id != NO_GROUP && wide_keys.binary_search(id).is_err()).collect())
+    }
+}
+
+/// The images of an operator or a pane, by checkpoint and by state.
+#[derive(Default)]
+pub(in crate::keyed) struct KeyImages(BTreeMap<CheckpointId, BTreeMap<usize, StateImages>>);
+
+impl KeyImages {
+    /// Starts a checkpoint, and drops the images that no later one can build on.
+    pub(in crate::keyed) fn begin(&mut self, checkpoint: &CheckpointInProgress) {
+        let pending = self.0.range(checkpoint.base + 1..).rev().map(|(id, _)| *id);
+        let pending: Vec<CheckpointId> = pending.take(MAX_PENDING_CHECKPOINTS).collect();
+        self.0.retain(|id, _| *id == checkpoint.base || pending.contains(id));
+        self.0.insert(checkpoint.checkpoint, BTreeMap::new());
+    }
+
+    /// The largest sum of `measure` over the keys of one checkpoint.
+    fn max_sum(&self, measure: impl Fn(&ImagedKey) -> usize) -> usize {
+        let sum = |states: &BTreeMap<usize, StateImages>| {
+            states.values().flat_map(|state| &state.keys).map(&measure).sum::<usize>()
+        };
+        self.0.values().map(sum).max().unwrap_or(0)
+    }
+
+    /// The approximate memory of all images. Unchanged keys share theirs between checkpoints.
+    pub(in crate::keyed) fn bytes(&self) -> usize {
+        self.0.len() * self.max_sum(|key| key.image.get().into_iter().flatten().map(Pages::bytes).sum())
+    }
+}
+
+impl<S: KeyedLogic> TieredState<S> {
+    /// Whether the only key of a state without key columns would be written as an edit of `base`.
+    pub(in crate::keyed) fn can_edit_only_key(&self, base: CheckpointId) -> bool {
+        let states = self.images.0.get(&base).into_iter().flat_map(BTreeMap::values);
+        let has_image = states.flat_map(|state| &state.keys).any(|key| key.image.get().is_some());
+        has_image && !self.state.table().is_empty() && self.state.wide_keys().is_empty()
+    }
+
+    /// Whether a full checkpoint should take images, for which it must copy the rows.
+    fn is_worth_imaging(&self) -> bool {
+        let rows = self.state.rows_kept();
+        let has_large_keys = rows >= self.state.table().len().max(1) * MIN_LARGE_KEY_ENTRIES
+            || self.images.max_sum(|key| key.rows) > rows / LARGE_KEY_ROWS_DIVISOR;
+        has_large_keys && self.check_room_to_export(self.state.table().len()).is_ok()
+    }
+
+    /// Captures the in-memory rows of a state that belong into a checkpoint, and registers its large keys.
+    pub(in crate::keyed) fn export(
+        &mut self,
+        state_index: usize,
+        incremental: &IncrementalTracker,
+    ) -> OperatorResult<StateExport> {
+        let since = incremental.since();
+        let Some(checkpoint) = incremental.editing() else {
+            return Ok(self.rows(state_index, since)?.into());
+        };
+        if since.is_none()
+            && !self.is_worth_imaging()
+            && let Some(rows) = self.state.captured(state_index)
+        {
+            return Ok(rows.into());
+        }
+
+        let ids = self.ids_since(since);
+        if let Some(rows) = self.state.captured_keys(state_index, &ids) {
+            return Ok(rows.into());
+        }
+        self.check_room_to_export(ids.len())?;
+
+        let wide_keys = cold::wide_keys(&self.state);
+        let base = self.images.0.get(&checkpoint.base).and_then(|states| states.get(&state_index));
+        let mut previous = HashMap::default();
+        let mut imaged = Vec::new();
+        if let (Some(since), Some(base)) = (since, base) {
+            previous = base.by_id(self.state.table(), &wide_keys)?;
+            imaged.extend(previous.extract_if(|id, _| !self.access.is_accessed_after(since, *id)));
+        }
+
+        let mut export = StateExport::default();
+        for ids in ids.chunks(cold::keys_per_chunk(&self.state)) {
+            let (rows, owners) = rows_of(&self.state, state_index, &self.states[state_index], ids)?;
+            let ranges =
+                if self.has_keys() { large_ranges(&rows, &owners) } else { vec![(0, 0..owners.len())] };
+
+            let mut large_keys = Vec::new();
+            for (owner, rows) in ranges {
+                let id = ids[owner];
+                if wide_keys.binary_search(&id).is_ok() {
+                    continue;
+                }
+                let image = Image::default();
+                if !rows.is_empty() {
+                    imaged.push((id, ImagedKey { image: Arc::clone(&image), rows: rows.len() }));
+                }
+                large_keys.push(LargeKey {
+                    rows,
+                    previous: previous.remove(&id).map(|key| key.image),
+                    image,
+                });
+            }
+            export.push(ExportedChunk { rows, large_keys });
+        }
+
+        let (ids, keys): (Vec<u32>, Vec<ImagedKey>) = imaged.into_iter().unzip();
+        let images = StateImages { key_columns: self.state.table().key_columns(&ids)?, keys };
+        self.images.0.entry(checkpoint.checkpoint).or_default().insert(state_index, images);
+        Ok(export)
+    }
+}
+
+/// The owner and the rows of each key that has many entries.
+fn large_ranges(rows: &RecordBatch, owners: &[u32]) -> Vec<(usize, Range<usize>)> {
+    let entries = EntryCounter::new(rows);
+    let mut ranges = Vec::new();
+    let mut start = 0;
+    for run in owners.chunk_by(|one, other| one == other) {
+        let range = start..start + run.len();
+        start = range.end;
+        if entries.count(&range) >= MIN_LARGE_KEY_ENTRIES {
+            ranges.push((run[0] as usize, range));
+        }
+    }
+    ranges
+}

@@ -1,0 +1,76 @@
+//! Edits: deltas that hold only the changed entries of a large key.
+//!
+//! A delta normally holds all state of each changed key, which is wasteful for a key with many entries, such
+//! as a `COUNT(DISTINCT)` group or the many side of a join. Such a key is written as an *edit* of its previous
+//! version instead: a script that copies ranges of the old entries, and inserts the new ones.
+//!
+//! ```text
+//! checkpoint   entries of the key   written
+//! 1            a b c d e            a b c d e
+//! 2            a b c d e f          copy 0..5, insert f
+//! 3 (fails)    a b d e f            copy 0..2, copy 3..6
+//! 4            b d e f g            copy 1..2, copy 3..6, insert g
+//! ```
+//!
+//! Operators do not report their changes. The checkpoint's writer finds them, by comparing the exported rows
+//! with an *image*: the hashes of the version in the base checkpoint. So no change can be missed, and every
+//! [`KeyedLogic`](super::KeyedLogic) has edits. The price is that a changed key is still exported and hashed.
+//!
+//! - [`sequences`]: views a key's rows and collections as sequences of entries
+//! - [`pages`]: hashes a sequence, and compares two versions; [`script`]: the encoding of the result
+//! - [`images`]: the images of recent checkpoints; [`write`]: writes edits; [`read`]: applies them
+//!
+//! Invariants: applying an edit yields exactly the rows that the operator exported, in their order. An edit
+//! refers to the key's rows in the latest earlier delta that names the key, or else in the base.
+
+mod images;
+mod pages;
+mod read;
+mod script;
+mod sequences;
+mod write;
+
+use streamkeeper_dataflow::OperatorError;
+
+pub(super) use self::images::KeyImages;
+pub use self::read::EditedKeys;
+pub(super) use self::write::{EditFormat, StateExport};
+
+/// The name of the state that holds the edits of all other states. A row has the columns that identify the
+/// key, the name of the edited state, the [`script`], and a list of inserted values for each column of each
+/// [sequence](sequences).
+pub const EDITS_STATE: &str = "key-edits";
+
+/// Starts the fingerprint of [`EDITS_STATE`]. The states follow, as in `left=0,1 right=2,0`.
+const FINGERPRINT_PREFIX: &str = "edits of ";
+
+/// A state of an operator, and the columns that identify the key of its rows.
+#[derive(Clone)]
+struct EditedState {
+    name: String,
+    identity: Vec<usize>,
+}
+
+/// Describes all states of an operator, so that edits can be applied without the operator that wrote them.
+fn fingerprint(states: &[EditedState]) -> String {
+    let describe = |state: &EditedState| {
+        let columns: Vec<String> = state.identity.iter().map(usize::to_string).collect();
+        format!("{}={}", state.name, columns.join(","))
+    };
+    format!("{FINGERPRINT_PREFIX}{}", states.iter().map(describe).collect::<Vec<_>>().join(" "))
+}
+
+fn parse_fingerprint(fingerprint: &str) -> Option<Vec<EditedState>> {
+    let parse = |text: &str| {
+        let (name, columns) = text.split_once('=')?;
+        let identity = columns.split_terminator(',').map(|column| column.parse().ok());
+        Some(EditedState { name: name.to_owned(), identity: identity.collect::<Option<_>>()? })
+    };
+    fingerprint.strip_prefix(FINGERPRINT_PREFIX)?.split(' ').map(parse).collect()
+}
+
+fn corrupt(cause: &str) -> OperatorError {
+    OperatorError::fatal(format!(
+        "cannot restore state `{EDITS_STATE}`: it is corrupt, {cause}; restore another checkpoint"
+    ))
+}
