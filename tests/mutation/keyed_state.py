@@ -14,6 +14,9 @@ MUTATIONS = [
     ("the entries of a busy key never expire", "ttl.rs", "self.is_scanned.clear();", "self.is_scanned.shrink_to_fit();"),
     ("a key with pending rows expires", "ttl.rs", "if !state.has_pending_rows(id) {", "if true {"),
     ("all state is restored before any is spilled", "restore.rs", "if slices.len() <= 1 {", "if slices.len() <= 999 {"),
+    ("an edit does not shift the numbers of copied rows", "edits/read.rs", "piece.shift.wrapping_add(shift)", "piece.shift.wrapping_add(shift.min(0).max(0))"),
+    ("an edited key also gets its old rows", "edits/read.rs", "Some(*id == NO_GROUP)", "Some(*id <= NO_GROUP)"),
+    ("a delta lacks buffered rows", "appended.rs", "batch.turn > in_progress.scope.done", "batch.turn > in_progress.scope.done + 1"),
 ]
 
-main("crates/sql-operators/src/keyed", MUTATIONS, ["-p", "streamkeeper-sql", "-p", "streamkeeper-sql-operators", "--lib", "--test", "it"], ["--", "reassign", "keyed", "ttl", "restore_memory"], timeout_s=300, STREAMKEEPER_SEEDS="0..4")
+main("crates/sql-operators/src/keyed", MUTATIONS, ["-p", "streamkeeper-sql", "-p", "streamkeeper-sql-operators", "--lib", "--test", "it"], ["--", "reassign", "deltas", "keyed", "ttl", "restore_memory"], timeout_s=300, STREAMKEEPER_SEEDS="0..4")

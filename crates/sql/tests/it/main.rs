@@ -10,6 +10,7 @@ mod catalog;
 mod catalogs;
 mod complexity;
 mod deferred_errors;
+mod deltas;
 mod expanding_queries;
 mod fast_paths;
 mod files;

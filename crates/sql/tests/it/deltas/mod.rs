@@ -1,0 +1,276 @@
+//! Incremental checkpoints of operators that hold many entries under few keys: their bytes follow the change,
+//! and a chain of them restores the state of an uninterrupted run.
+
+mod cases;
+mod input;
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::batch::Batch;
+use streamkeeper_dataflow::key_group::{DEFAULT_MAX_PARALLELISM, KeySelector, key_group, subtask_of};
+use streamkeeper_dataflow::spill::memory::StateMemory;
+use streamkeeper_dataflow::state::StateSegment;
+use streamkeeper_dataflow::time::{MAX_WATERMARK, ManualClock};
+use streamkeeper_sql::operators::account::AccountedOperator;
+use streamkeeper_sql::operators::harness::{self, Harness};
+use streamkeeper_sql::operators::keyed::EDITS_STATE;
+use streamkeeper_sql::operators::keys::HashKeys;
+
+use self::cases::{Case, Inputs, Retention, cases, rekeyable_joins};
+use self::input::{FIRST_ALWAYS_NEVER, Generator, KEY};
+use crate::join_support::{Random, sorted};
+
+/// The subtasks of an operator.
+struct Job<'a> {
+    case: &'a Case,
+    retention: Retention,
+    has_restricted_deltas: bool,
+    clock: Arc<ManualClock>,
+    tasks: Vec<Harness>,
+    has_build_ended: bool,
+}
+
+impl<'a> Job<'a> {
+    fn new(case: &'a Case, retention: Retention, has_restricted_deltas: bool) -> Self {
+        let clock = Arc::new(ManualClock::new(0));
+        let mut job =
+            Self { case, retention, has_restricted_deltas, clock, tasks: Vec::new(), has_build_ended: false };
+        job.restart(&[], 1, usize::MAX);
+        job
+    }
+
+    fn restart(&mut self, state: &[StateSegment], parallelism: usize, memory: usize) {
+        let memory = Arc::new(StateMemory::new(memory, std::env::temp_dir()));
+        self.tasks.clear();
+        for subtask in 0..parallelism {
+            let mut operator = (self.case.make)(self.retention);
+            if self.has_restricted_deltas {
+                operator.restrict_deltas();
+            }
+            let operator = AccountedOperator::new(operator);
+            let clock = self.clock.clone();
+            let task =
+                Harness::restore_with_clock(clock, memory.clone(), operator, state, subtask, parallelism);
+            self.tasks.push(task.unwrap_or_else(|error| panic!("{}: {error}", self.case.name)));
+        }
+        if self.has_build_ended {
+            self.end_build();
+        }
+    }
+
+    fn end_build(&mut self) {
+        self.has_build_ended = true;
+        self.tasks.iter_mut().for_each(|task| task.end_input(0).unwrap());
+    }
+
+    /// Processes a batch for each input, and then advances both clocks to `now`.
+    fn step(&mut self, batches: &[Option<RecordBatch>; 2], now: i64) {
+        self.clock.set(now);
+        for (input, batch) in batches.iter().enumerate() {
+            let Some(batch) = batch else { continue };
+            let mut hashes = Vec::new();
+            HashKeys::new(self.case.keys.clone()).hash(batch, &mut hashes).unwrap();
+
+            let parallelism = self.tasks.len();
+            let groups = hashes.iter().map(|hash| key_group(*hash, DEFAULT_MAX_PARALLELISM));
+            let targets: Vec<u32> =
+                groups.map(|group| subtask_of(group, parallelism, DEFAULT_MAX_PARALLELISM) as u32).collect();
+            for (task, rows) in self.tasks.iter_mut().zip(batch.clone().partition(&targets, parallelism)) {
+                rows.into_iter().for_each(|rows| task.push(input, rows).unwrap());
+            }
+        }
+
+        for task in &mut self.tasks {
+            task.watermark(now - if self.case.lags { self.retention.span_ms } else { 1 }).unwrap();
+            if task.next_processing_time().is_some_and(|due| due <= now) {
+                task.processing_time(now).unwrap();
+            }
+        }
+    }
+
+    fn finish(&mut self) {
+        for task in &mut self.tasks {
+            task.watermark(MAX_WATERMARK).unwrap();
+            task.finish().unwrap();
+        }
+    }
+
+    fn output(&mut self) -> Vec<RecordBatch> {
+        self.tasks.iter_mut().flat_map(Harness::take_batches).collect()
+    }
+
+    fn checkpoint(&mut self, completes: bool) -> Vec<StateSegment> {
+        self.tasks.iter_mut().flat_map(|task| task.checkpoint(completes).unwrap()).collect()
+    }
+}
+
+/// Checks each case with its number, and names all that fail.
+fn for_each_case(mut check: impl FnMut(u64, &Case)) {
+    let mut failed = Vec::new();
+    for (number, case) in (0..).zip(cases()) {
+        if catch_unwind(AssertUnwindSafe(|| check(number, &case))).is_err() {
+            failed.push(case.name);
+        }
+    }
+    assert!(failed.is_empty(), "{failed:?}");
+}
+
+fn bytes(state: &[StateSegment]) -> usize {
+    state.iter().flat_map(|segment| &segment.frames).map(|(_, frame)| frame.len()).sum()
+}
+
+/// The size of the first checkpoint, and the most that one of the next wrote after a few more rows.
+fn checkpoint_bytes(case: &Case) -> (usize, usize) {
+    const ROWS: usize = 12_000;
+    let retention = Retention { span_ms: ROWS as i64, ttl: Duration::ZERO };
+    let mut input = Generator::new(case, retention, 2, 0);
+    let mut job = Job::new(case, retention, false);
+    for step in 0..13 {
+        // The first match of a stored row changes it, so the matches belong before the first checkpoint.
+        let right_rows = if step % 12 == 0 && case.inputs == Inputs::Two { 4 } else { 0 };
+        job.step(&input.batches([ROWS / 12, right_rows], 0), input.now);
+    }
+    if case.inputs == Inputs::BuildThenProbe {
+        input.end_build();
+        job.end_build();
+    }
+
+    let mut state = job.checkpoint(true);
+    let full = bytes(&state);
+    let mut largest = 0;
+    for checkpoint in 2..5 {
+        job.step(&input.batches([4, 1], 50), input.now);
+        job.output();
+        let next = job.checkpoint(true);
+        let mut entries = next.iter().flat_map(|segment| &segment.read_from).flat_map(|parts| &parts.entries);
+        let is_delta = entries.any(|entry| !entry.is_written_for(checkpoint));
+        let inherited = if is_delta { bytes(&state) } else { 0 };
+        largest = largest.max(bytes(&next) - inherited);
+        state = next;
+    }
+    (full, largest)
+}
+
+#[test]
+fn checkpoint_bytes_follow_the_change_in_operators_with_few_keys() {
+    // Most of this is the fixed cost of a frame for each key and state.
+    const MAX_DELTA_BYTES: usize = 25_000;
+    const MIN_STATE_BYTES: usize = 4 * MAX_DELTA_BYTES;
+
+    for_each_case(|_, case| {
+        let (full, delta) = checkpoint_bytes(case);
+        println!("{:40} {full:>9} bytes in full, {delta:>9} after 5 changes", case.name);
+        assert!(full >= MIN_STATE_BYTES, "the state has only {full} bytes");
+        assert_eq!(delta <= MAX_DELTA_BYTES, case.has_small_deltas, "{delta} of {full} bytes");
+    });
+}
+
+/// Compares a job that is checkpointed, restarted and rescaled with one that is not. Returns the restored
+/// checkpoints.
+fn run_with_restarts(case: &Case, seed: u64) -> Vec<Vec<StateSegment>> {
+    let mut random = Random(seed);
+    let ttl = Duration::from_millis([0, 0, 500][seed as usize % 3]);
+    let retention = Retention { span_ms: 400, ttl };
+    let mut input = Generator::new(case, retention, 3, seed);
+    let mut job = Job::new(case, retention, false);
+    let mut reference = Job::new(case, retention, false);
+
+    let mut restored = Vec::new();
+    for step in 0..=40 {
+        let rows = if step == 0 { 400 } else { [1, 5, 20, 100][random.below(4) as usize] };
+        let batches = input.batches([rows, random.below(3) as usize / 2], if step == 0 { 0 } else { 30 });
+        for job in [&mut job, &mut reference] {
+            job.step(&batches, input.now);
+            if step == 10 && case.inputs == Inputs::BuildThenProbe {
+                input.end_build();
+                job.end_build();
+            }
+            if step == 40 {
+                job.finish();
+            }
+        }
+        let [actual, expected] =
+            [job.output(), reference.output()].map(|output| sorted(harness::rows(&output)));
+        assert!(actual == expected, "{}, seed {seed}, step {step}:\n{actual:?}\n{expected:?}", case.name);
+
+        match random.below(12) {
+            0 => input.pause_a_key(),
+            1 => drop(job.checkpoint(false)),
+            2 | 3 => {
+                let state = job.checkpoint(true);
+                let parallelism = if case.keys.is_empty() { 1 } else { 1 + random.below(3) as usize };
+                let memory = [usize::MAX, usize::MAX, 32 << 10, 1][random.below(4) as usize];
+                job.restart(&state, parallelism, memory);
+                restored.push(state);
+            }
+            _ => drop(job.checkpoint(true)),
+        }
+    }
+    restored
+}
+
+#[test]
+fn chains_of_deltas_restore_the_state_of_an_uninterrupted_run() {
+    let seeds = streamkeeper_test_rounds::seeds(1, 30);
+    let mut with_edits = 0;
+    for_each_case(|number, case| {
+        for seed in seeds.clone() {
+            let restored = run_with_restarts(case, 1_000 * seed + number);
+            with_edits += u64::from(restored.iter().flatten().any(|segment| segment.name == EDITS_STATE));
+        }
+    });
+    assert!(with_edits >= 20 * (seeds.end - seeds.start), "{with_edits} runs restored edits");
+}
+
+#[test]
+fn deltas_of_a_join_are_restored_under_other_keys() {
+    let retention = Retention { span_ms: 1_000, ttl: Duration::ZERO };
+    let rekeyed = rekeyable_joins(&[KEY, FIRST_ALWAYS_NEVER[1]]);
+    for (old, new) in rekeyable_joins(&[KEY]).iter().zip(&rekeyed) {
+        let mut input = Generator::new(old, retention, 2, 0);
+        let mut original = Job::new(old, retention, false);
+        let mut state = Vec::new();
+        for rows in [400, 3, 3] {
+            original.step(&input.batches([rows, 1], 0), input.now);
+            state = original.checkpoint(true);
+        }
+        assert!(state.iter().any(|segment| segment.layer > 0));
+        original.output();
+
+        let mut restored = Job::new(new, retention, false);
+        restored.restart(&state, 2, usize::MAX);
+        let batches = input.batches([3, 6], 0);
+        let [actual, expected] = [restored, original].map(|mut job| {
+            job.step(&batches, input.now);
+            job.finish();
+            sorted(harness::rows(&job.output()))
+        });
+        assert!(actual.len() > 400 && actual == expected, "{}", old.name);
+    }
+}
+
+#[test]
+fn older_plan_versions_write_only_the_released_kinds_of_deltas() {
+    for_each_case(|_, case| {
+        // These plan versions have no hash joins.
+        if case.name.starts_with("hash join") {
+            return;
+        }
+
+        let retention = Retention { span_ms: 400, ttl: Duration::ZERO };
+        let mut input = Generator::new(case, retention, 2, 0);
+        let mut job = Job::new(case, retention, true);
+        let mut state = Vec::new();
+        for rows in [400, 3, 3] {
+            job.step(&input.batches([rows, 1], 0), input.now);
+            state = job.checkpoint(true);
+        }
+
+        assert!(state.iter().all(|segment| segment.name != EDITS_STATE), "{}", case.name);
+        let has_deltas = state.iter().any(|segment| segment.layer > 0);
+        assert_eq!(has_deltas, case.has_released_deltas, "{}", case.name);
+    });
+}
