@@ -279,7 +279,7 @@ impl<B: Rows> Gate<B> {
             return Ok(self.take(channel, element));
         }
         let limit = self.limit();
-        let only_input = self.first_input.filter(|_| self.begun);
+        let only_input = if self.begun { self.first_input } else { None };
         match self.read_up_to(limit, only_input)? {
             GateEvent::Empty if (limit < MAX_WATERMARK || only_input.is_some()) && self.expects_barrier() => {
                 self.read_up_to(MAX_WATERMARK, None)

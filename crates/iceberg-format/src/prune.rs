@@ -96,7 +96,7 @@ impl ReadColumn {
         });
         let null_count = file.nulls.iter().find(|(id, _)| *id == self.column.id).map(|(_, count)| *count);
         // The counts of a nested column are those of its elements.
-        let null_count = null_count.filter(|_| !self.read_type.is_nested());
+        let null_count = if self.read_type.is_nested() { None } else { null_count };
         Bounds {
             min,
             max,

@@ -35,8 +35,11 @@ impl Filter {
     /// is unknown. Always true for floats, because bounds do not cover NaN.
     #[doc(hidden)]
     pub fn may_hold(&self, min: &ArrayRef, max: &ArrayRef) -> bool {
-        let is_comparable = [min, max].iter().all(|bound| bound.data_type() == self.value.data_type());
-        let domain = Domain::compared(self.comparison, &self.value).filter(|_| is_comparable);
+        if [min, max].iter().any(|bound| bound.data_type() != self.value.data_type()) {
+            return true;
+        }
+
+        let domain = Domain::compared(self.comparison, &self.value);
         domain.is_none_or(|domain| domain.may_overlap(&Bounds::between(min, max)))
     }
 }

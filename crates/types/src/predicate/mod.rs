@@ -55,10 +55,10 @@ impl Predicate {
     /// The conjunction of filters on these columns. A filter with a value of another type is left out.
     pub fn of_filters(filters: &[Filter], columns: &[Field]) -> Self {
         let convert = |filter: &Filter| {
-            let has_column_type =
-                columns.get(filter.column)?.data_type.to_arrow() == *filter.value.data_type();
-            let domain = Domain::compared(filter.comparison, &filter.value).filter(|_| has_column_type)?;
-            Some(Self::column(filter.column, domain))
+            if columns.get(filter.column)?.data_type.to_arrow() != *filter.value.data_type() {
+                return None;
+            }
+            Some(Self::column(filter.column, Domain::compared(filter.comparison, &filter.value)?))
         };
         Self::all(filters.iter().filter_map(convert))
     }
