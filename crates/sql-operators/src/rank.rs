@@ -15,6 +15,7 @@ use arrow::datatypes::{Int8Type, SchemaRef};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::store::ChunkReader;
 use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_types::schema::Field;
 
@@ -164,6 +165,18 @@ impl KeyedLogic for RankState {
     fn rows(&self, _state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
         let listed = self.partitions.list(ids, owners);
         self.stored.export(&listed.slots, listed.sequence_numbers)
+    }
+
+    fn captured_reader(
+        &self,
+        _state: usize,
+        ids: &dyn Fn() -> Vec<u32>,
+        max_parallelism: u16,
+    ) -> Option<ChunkReader<RecordBatch>> {
+        let listed = self.partitions.list(&ids(), &mut Vec::new());
+        let extra_columns = self.stored.extra_columns(&listed.slots, listed.sequence_numbers);
+        let descriptor = self.stored.descriptor(&self.spec);
+        Some(self.stored.packed.snapshot(&listed.slots, extra_columns, &descriptor, max_parallelism))
     }
 
     fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {

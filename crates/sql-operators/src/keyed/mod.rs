@@ -42,7 +42,7 @@ use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::spill::wide::WideKeyBudget;
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn, StateKind};
-use streamkeeper_dataflow::store::{CapturedState, ChunkReader, KeyedShare, KeyedStore};
+use streamkeeper_dataflow::store::{CapturedState, ChunkReader, KeyedShare, KeyedStore, captured_parts};
 use streamkeeper_dataflow::time::{Clock, MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 
 use self::added_columns::AddedColumns;
@@ -61,7 +61,7 @@ use super::aggregate::{Batches, Layout};
 use super::deferred_errors::DeferredErrors;
 use super::join::row_store::CapturedChunk;
 use super::join::{StoredKeys, captured};
-use super::keys::{GroupTable, key_columns};
+use super::keys::{GroupTable, HashKeys, key_columns};
 use super::unmatched::UnmatchedRetractions;
 use super::write_times::untimed_fingerprint;
 
@@ -170,6 +170,19 @@ pub trait KeyedLogic {
     /// Like [`KeyedLogic::captured`], but only for the given keys, as an incremental checkpoint needs them.
     fn captured_keys(&self, state: usize, ids: &[u32]) -> Option<Vec<CapturedChunk>> {
         let _ = (state, ids);
+        None
+    }
+
+    /// Captures the rows of the keys that `ids` returns, as a reader that another thread runs, if the operator
+    /// can. The reader should yield the rows in the order of their key groups.
+    #[doc(hidden)]
+    fn captured_reader(
+        &self,
+        state: usize,
+        ids: &dyn Fn() -> Vec<u32>,
+        max_parallelism: u16,
+    ) -> Option<ChunkReader<RecordBatch>> {
+        let _ = (state, ids, max_parallelism);
         None
     }
 
@@ -529,6 +542,12 @@ impl<S: KeyedLogic> KeyedStore for KeyedOperator<S> {
         let since = self.incremental.since();
         let mut all = Vec::new();
         for state_index in 0..tiers.states.len() {
+            if let Some(reader) = tiers.export_reader(state_index, &self.incremental) {
+                let KeyedStateDescriptor { name, fingerprint, keys, .. } = &tiers.states[state_index];
+                all.push(captured_parts(name, fingerprint.clone(), HashKeys::new(keys.clone()), reader));
+                continue;
+            }
+
             let export = tiers.export(state_index, &self.incremental)?;
             all.push(EditFormat::new(&tiers.states, state_index, 0).captured(export));
         }

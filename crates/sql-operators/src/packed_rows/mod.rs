@@ -12,6 +12,7 @@
 
 mod layout;
 mod slab;
+mod snapshot;
 #[cfg(test)]
 pub(crate) mod tests;
 

@@ -3,6 +3,8 @@
 //!
 //! Invariant: a string moves only in [`Slab::compact`].
 
+use std::sync::Arc;
+
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 
 /// Offsets and sizes in shared pages are multiples of this.
@@ -32,11 +34,12 @@ pub(super) enum Location {
     },
 }
 
-type Page = Box<[u8]>;
+/// A page is copied on write while a [snapshot](super::snapshot) shares it.
+pub(super) type Page = Arc<[u8]>;
 
 /// The bytes at a location, which may end with padding.
 #[inline]
-fn bytes_at(pages: &[Page], location: Location) -> &[u8] {
+pub(super) fn bytes_at(pages: &[Page], location: Location) -> &[u8] {
     match location {
         Location::Shared { page, offset, units } => &pages[page as usize][byte_range(offset, units)],
         Location::Own { page } => &pages[page as usize],
@@ -83,12 +86,16 @@ impl Slab {
         bytes_at(&self.pages, location)
     }
 
+    pub(super) fn share_pages(&self) -> Vec<Page> {
+        self.pages.clone()
+    }
+
     /// Allocates at least `length` bytes, whose content is arbitrary.
     #[inline]
     pub(super) fn allocate(&mut self, length: usize) -> (Location, &mut [u8]) {
         let Ok(units) = u8::try_from(length.div_ceil(UNIT_BYTES).max(1)) else {
             let page = self.add_page(zeroed_page(length));
-            return (Location::Own { page }, &mut self.pages[page as usize]);
+            return (Location::Own { page }, Arc::make_mut(&mut self.pages[page as usize]));
         };
 
         let (page, offset) = match self.holes.get_mut(usize::from(units)).and_then(Vec::pop) {
@@ -99,7 +106,8 @@ impl Slab {
             }
             _ => self.take_unused(units),
         };
-        (Location::Shared { page, offset, units }, &mut self.pages[page as usize][byte_range(offset, units)])
+        let bytes = Arc::make_mut(&mut self.pages[page as usize]);
+        (Location::Shared { page, offset, units }, &mut bytes[byte_range(offset, units)])
     }
 
     /// Allocates from the open page. Returns the page and the offset.

@@ -106,11 +106,17 @@ impl StoredRows {
     /// The rows in these slots, in the stored format.
     pub(super) fn export(&self, slots: &[u32], sequence_numbers: Vec<i32>) -> OperatorResult<Vec<ArrayRef>> {
         let mut columns = self.packed.gather(slots)?;
-        columns.push(Arc::new(Int32Array::from(sequence_numbers)));
+        columns.extend(self.extra_columns(slots, sequence_numbers));
+        Ok(columns)
+    }
+
+    /// The stored columns that follow those of the input.
+    pub(super) fn extra_columns(&self, slots: &[u32], sequence_numbers: Vec<i32>) -> Vec<ArrayRef> {
+        let mut columns: Vec<ArrayRef> = vec![Arc::new(Int32Array::from(sequence_numbers))];
         if let Some(times) = &self.packed.write_times {
             columns.push(Arc::new(times.column(slots)));
         }
-        Ok(columns)
+        columns
     }
 
     /// Adds rows in the stored format. `width` is the number of input columns.

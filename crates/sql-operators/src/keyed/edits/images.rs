@@ -14,6 +14,7 @@ use arrow::array::{ArrayRef, RecordBatch};
 use foldhash::HashMap;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::store::ChunkReader;
 
 use super::pages::Pages;
 use super::sequences::EntryCounter;
@@ -101,6 +102,18 @@ impl<S: KeyedLogic> TieredState<S> {
         let has_large_keys = rows >= self.state.table().len().max(1) * MIN_LARGE_KEY_ENTRIES
             || self.images.max_sum(|key| key.rows) > rows / LARGE_KEY_ROWS_DIVISOR;
         has_large_keys && self.check_room_to_export(self.state.table().len()).is_ok()
+    }
+
+    /// The same rows as [`Self::export`], if the operator can capture them without a copy, and no key needs an edit.
+    pub(in crate::keyed) fn export_reader(
+        &self,
+        state_index: usize,
+        incremental: &IncrementalTracker,
+    ) -> Option<ChunkReader<RecordBatch>> {
+        if incremental.editing().is_some() && (self.is_worth_imaging() || !self.has_keys()) {
+            return None;
+        }
+        self.state.captured_reader(state_index, &|| self.ids_since(incremental.since()), self.max_parallelism)
     }
 
     /// Captures the in-memory rows of a state that belong into a checkpoint, and registers its large keys.
