@@ -6,6 +6,7 @@ from decimal import Decimal
 
 from pyflink.common import Row
 from pyflink.table import DataTypes, TableEnvironment  # noqa: F401
+from pyflink.table.data_view import ListView, MapView
 from pyflink.table.udf import (
     AggregateFunction,
     ScalarFunction,
@@ -74,6 +75,24 @@ class WeightedAvg(AggregateFunction):
 
 
 weighted = udaf(WeightedAvg())
+
+
+class Repeats(AggregateFunction):
+    def create_accumulator(self):
+        return Row(counts=MapView(), repeated=ListView(), total=0)
+
+    def accumulate(self, accumulator, value):
+        if accumulator.counts.contains(value):
+            accumulator["repeated"].add(value)
+        accumulator[0].put(value, (accumulator.counts[value] or 0) + 1)
+        accumulator.total += 1
+
+    def get_value(self, accumulator):
+        return f"{sorted(accumulator.counts.items())} {list(accumulator.repeated.get())} {accumulator[2]}"
+
+
+VIEWS = [("counts", DataTypes.MAP_VIEW(DataTypes.INT(), DataTypes.INT())), ("repeated", DataTypes.LIST_VIEW(DataTypes.INT())), ("total", DataTypes.INT())]
+repeats = udaf(Repeats(), result_type=DataTypes.STRING(), accumulator_type=DataTypes.ROW([DataTypes.FIELD(*field) for field in VIEWS]))
 
 
 @udaf(result_type=DataTypes.DOUBLE(), func_type="pandas")

@@ -9,7 +9,7 @@ from harness.checks import check, until
 from harness.paths import PROGRAMS
 from processes import Cluster
 
-FUNCTIONS = ["plus", "hash_code", "price", "half", "shout", "split", "upto", "weighted", "mean", "nested", "kinds", "typed", "divides", "dies", "hangs"]
+FUNCTIONS = ["plus", "hash_code", "price", "half", "shout", "split", "upto", "weighted", "repeats", "mean", "nested", "kinds", "typed", "divides", "dies", "hangs"]
 MODULE = PROGRAMS / "shop.py"
 
 # Queries, and their rows in the end.
@@ -21,6 +21,7 @@ QUERIES = [
     ("SELECT a, n FROM (VALUES (0), (2)) AS t (a) LEFT JOIN LATERAL TABLE(upto(a)) AS u (n) ON TRUE", ["0, null", "2, 0", "2, 1"]),
     ("SELECT k, weighted(v, w), mean(v) FROM (VALUES ('a', 1, 2), ('a', 4, 1), ('b', 7, 3)) AS t (k, v, w) GROUP BY k",
      ["a, 2.0, 2.5", "b, 7.0, 7.0"]),
+    ("SELECT repeats(v) FROM (VALUES (1), (4), (1)) AS t (v)", ["[(1, 2), (4, 1)] [1] 3"]),
     ("SELECT nested(CAST(ROW(a) AS ROW<x INT>), MAP['k', a]) FROM (VALUES (1)) AS t (a)", ["+I[2, [k=1]]"]),
     ("SELECT kinds(a, CAST(1.5 AS DECIMAL(5, 2)), DATE '2020-01-01', TIMESTAMP '2020-01-01 00:00:00', TIME '10:00:00') FROM (VALUES (1)) AS t (a)",
      ["int Decimal date datetime time"]),

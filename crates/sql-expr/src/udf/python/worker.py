@@ -69,6 +69,62 @@ class Row(tuple):
         return dict(zip(self.names, self))
 
 
+class AccumulatorRow(list):
+    """A row in an accumulator, whose fields can be assigned by position, by name and as attributes."""
+
+    names: tuple[str, ...] = ()
+
+    def __init__(self, row: Row) -> None:
+        super().__init__(map(mutable, row))
+        self.__dict__["names"] = row.names
+
+    def __getitem__(self, key: Any) -> Any:
+        return super().__getitem__(self.names.index(key) if isinstance(key, str) else key)
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        super().__setitem__(self.names.index(key) if isinstance(key, str) else key, value)
+
+    def __getattr__(self, name: str) -> object:
+        if name in self.names:
+            return self[name]
+        raise AttributeError(name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        self[name] = value
+
+    def as_dict(self) -> dict[str, object]:
+        return dict(zip(self.names, self))
+
+
+def mutable(value: object) -> object:
+    return AccumulatorRow(value) if isinstance(value, Row) else value
+
+
+class ListView(list):
+    """PyFlink's list in an accumulator. An accumulator is computed from its group's rows, so a view needs no state backend."""
+
+    add = list.append
+    add_all = list.extend
+
+    def get(self) -> ListView:
+        return self
+
+
+class MapView(dict):
+    """PyFlink's map in an accumulator, in which a missing key has the value None."""
+
+    put = dict.__setitem__
+    put_all = dict.update
+    remove = dict.__delitem__
+    contains = dict.__contains__
+
+    def __missing__(self, key: object) -> None:
+        return None
+
+    def is_empty(self) -> bool:
+        return not self
+
+
 class DataType(str):
     """A type as SQL writes it."""
 
@@ -113,6 +169,8 @@ class DataTypes:
     @staticmethod
     def MAP(key: str, value: str, nullable: bool = True) -> DataType:
         return DataType(f"MAP<{key}, {value}>" + ("" if nullable else " NOT NULL"))
+
+    LIST_VIEW, MAP_VIEW = ARRAY, MAP
 
     @staticmethod
     def FIELD(name: str, data_type: str, description: str | None = None) -> tuple[str, str]:
@@ -252,7 +310,7 @@ def udaf(
 
 _NAMES = {
     each.__name__: each
-    for each in (Row, DataTypes, FunctionContext, ScalarFunction, TableFunction, AggregateFunction, udf, udtf, udaf)
+    for each in (Row, ListView, MapView, DataTypes, FunctionContext, ScalarFunction, TableFunction, AggregateFunction, udf, udtf, udaf)
 }
 
 
@@ -435,7 +493,7 @@ def aggregated(function: Function, group: pyarrow.ListScalar) -> object:
     rows = group.values if group.is_valid else None
     if function.pandas:
         return None if rows is None else _item(function.call(*(column.to_pandas() for column in rows.flatten())))
-    accumulator = function.f.create_accumulator()
+    accumulator = mutable(function.f.create_accumulator())
     for row in [] if rows is None else tracked_rows(rows.flatten(), len(rows)):
         function.f.accumulate(accumulator, *row)
     return function.f.get_value(accumulator)
