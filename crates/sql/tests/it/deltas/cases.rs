@@ -1,7 +1,7 @@
 //! Every stateful operator that can hold many entries under one key.
 //!
-//! The others store one row per key: changelog normalization, deduplication, the temporal filter and
-//! materialized tables. The write-ahead buffer of a sink holds only the changes since the last checkpoint.
+//! The others store one row per key: changelog normalization, deduplication, the temporal filter, the multi-way
+//! join and materialized tables. The write-ahead buffer of a sink holds only the changes since the last checkpoint.
 
 use std::sync::Arc;
 use std::time::Duration;
