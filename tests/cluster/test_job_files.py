@@ -98,6 +98,23 @@ def test_modules_survive_restarts_leader_changes_and_upgrades(cluster, directory
     until("the deletion of the job's files", lambda: not chunks(cluster))
 
 
+def test_archives_are_unpacked_in_the_working_directory(cluster, directory):
+    laptop = Path(directory, "laptop")
+    (laptop / "weights").mkdir(parents=True)
+    for form, weight in [("zip", "6"), ("gztar", "7")]:
+        (laptop / "weights/w").write_text(weight)
+        shutil.make_archive(str(laptop / "m"), form, laptop / "weights")
+    (laptop / "shop.py").write_text("def scale(n: int) -> int:\n    return int(open('model/w').read()) * int(open('m.tar.gz/w').read())\n")
+    archives = f"SET 'python.archives' = '{laptop}/m.zip#model, file://{laptop}/m.tar.gz';"
+    (laptop / "job.sql").write_text(archives + FUNCTION + JOB.format(out=f"{directory}/out", call="scale(n)"))
+
+    job = json.loads(succeed(cluster, "run", "--detached", "--json", "-f", str(laptop / "job.sql")))["jobid"]
+    shutil.rmtree(laptop)
+    restart(cluster, "tm0")
+    wait_for_new_output(directory, "42")
+    succeed(cluster, "cancel", job)
+
+
 @pytest.mark.nightly
 def test_queries_and_materialized_tables_carry_their_modules(cluster, directory):
     table = "CREATE MATERIALIZED TABLE scaled AS SELECT scale(n) AS n FROM (VALUES (CAST(2 AS BIGINT))) AS t (n);"

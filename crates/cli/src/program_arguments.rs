@@ -6,10 +6,12 @@
 use std::ffi::OsString;
 
 /// Flink's spellings of options.
-const ALIASES: [(&str, &str); 5] = [
+const ALIASES: [(&str, &str); 7] = [
     ("-py", "--python"),
     ("-pyfs", "--python-files"),
     ("--pyFiles", "--python-files"),
+    ("-pyarch", "--python-archives"),
+    ("--pyArchives", "--python-archives"),
     ("-pyexec", "--python-executable"),
     ("-pyclientexec", "--python-client-executable"),
 ];
@@ -18,7 +20,7 @@ const ALIASES: [(&str, &str); 5] = [
 const PROGRAM_OPTIONS: [&str; 3] = ["-j", "--jarfile", "--python"];
 
 /// The other options with a value that apply to programs. They may also follow the program.
-const VALUE_OPTIONS: [&str; 14] = [
+const VALUE_OPTIONS: [&str; 15] = [
     "--engine",
     "-c",
     "--class",
@@ -31,6 +33,7 @@ const VALUE_OPTIONS: [&str; 14] = [
     "-D",
     "--set",
     "--python-files",
+    "--python-archives",
     "--python-executable",
     "--python-client-executable",
 ];

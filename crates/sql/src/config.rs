@@ -27,6 +27,7 @@ const AGGREGATE_PHASES: &str = "table.optimizer.agg-phase-strategy";
 const STATE_TTL: &str = "table.exec.state.ttl";
 const PYTHON_EXECUTABLE: &str = "python.executable";
 const PYTHON_FILES: &str = "python.files";
+const PYTHON_ARCHIVES: &str = "python.archives";
 const PYTHON_TIMEOUT: &str = "python.fn-execution.timeout";
 const JAVA_EXECUTABLE: &str = "java.executable";
 const JAVA_OPTIONS: &str = "java.options";
@@ -263,6 +264,12 @@ pub const SETTINGS: &[Setting] = &[
         "",
         "comma-separated files, directories and archives that contain the modules of Python UDFs",
     ),
+    setting(
+        PYTHON_ARCHIVES,
+        Kind::Text,
+        "",
+        "comma-separated ZIP or tar files, as `FILE` or `FILE#DIRECTORY`, to unpack in the working directory of Python UDFs",
+    ),
     setting(PYTHON_TIMEOUT, Kind::Duration, "5 min", "timeout of one call of a Python UDF"),
     setting(JAVA_EXECUTABLE, Kind::Text, "", "JVM executable for [Java UDFs](../sql/functions.md#java)")
         .otherwise("from `JAVA_HOME`, or `java`"),
@@ -485,6 +492,11 @@ pub(crate) fn python(config: &Config, base_dir: &Path) -> python::Settings {
         timeout: config.duration(PYTHON_TIMEOUT).max(Duration::from_millis(1)),
         parameters: job_parameters(config),
     }
+}
+
+/// The entries of `python.archives`.
+pub(crate) fn python_archives(config: &Config, base_dir: &Path) -> Vec<python::Archive> {
+    python::Archive::parse_list(config.get(PYTHON_ARCHIVES).unwrap_or_default(), base_dir)
 }
 
 /// The entries of `pipeline.global-job-parameters`, as alternating keys and values.

@@ -154,7 +154,7 @@ pub(super) fn translate_setting(key: &str, value: &str, directory: &Path) -> Opt
         OptionTranslation::Dropped
     } else if DIRECTORY_KEYS.contains(&key) && !value.contains("://") && !value.starts_with("file:") {
         change(format!("file://{}", absolute_path(value, directory)))
-    } else if key == "python.files" {
+    } else if key == "python.files" || key == "python.archives" {
         let file = |file: &str| match file.trim() {
             file if file.is_empty() || file.contains("://") => file.to_owned(),
             file => absolute_path(file, directory),

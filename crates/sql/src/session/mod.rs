@@ -309,10 +309,11 @@ impl Session {
     fn languages(&self) -> LanguageRuntimes {
         let mut python = config::python(&self.config, &self.base_dir);
         python.paths.extend(self.script_dir.clone());
+        let archives = config::python_archives(&self.config, &self.base_dir);
         let java = config::java(&self.config, &self.base_dir);
         let mut languages = self.languages.lock().unwrap_or_else(PoisonError::into_inner);
-        if languages.python.settings != python {
-            languages.python = Arc::new(PythonRuntime::new(python));
+        if languages.python.settings != python || languages.python.archives() != archives {
+            languages.python = Arc::new(PythonRuntime::with_archives(python, archives));
         }
         if languages.java.settings != java {
             languages.java = Arc::new(JavaRuntime::new(java));

@@ -1,6 +1,6 @@
 //! Finds the files that a job's UDFs need on this host, and reads them.
 //!
-//! Jars, and the directories and archives in `python.files`, are read whole. Of the working directory and the
+//! Jars, `python.archives` and the entries of `python.files` are read whole. Of the working directory and the
 //! script's directory, only the modules and packages that the UDFs import are read. A file that does not exist
 //! here is left out: it may exist on the cluster's hosts. Invariant: no more than the size limit is read.
 
@@ -14,7 +14,7 @@ use streamkeeper_sql::parser::{Statement, parse_script};
 use streamkeeper_sql::planning::bounded;
 
 use super::imports::{imported_modules, is_module_name};
-use super::{PYTHON_FILES, configured_jars, resolve_path};
+use super::{PYTHON_FILES, configured_archives, configured_jars, resolve_path};
 
 /// Each file and directory counts as at least this size, which bounds their number.
 const MIN_ENTRY_BYTES: u64 = 1 << 10;
@@ -100,6 +100,11 @@ pub fn collect(spec: &JobSpec, max_bytes: u64) -> Result<Vec<PackedFile>, String
     }
 
     if !python_modules.is_empty() {
+        for archive in configured_archives(spec).into_iter().filter(|archive| archive.path.is_file()) {
+            let content = reader.read(&archive.path)?;
+            files.push(PackedFile::new(FileKind::PythonArchive, archive.path, content));
+        }
+
         let mut modules = ModulePath { entries: Vec::new(), pending_imports: python_modules, reader };
         modules.load(spec)?;
         for entry in modules.entries {

@@ -18,7 +18,7 @@ use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_sql::parser::Statement;
 use tempfile::TempDir;
 
-use super::{JARS, PYTHON_FILES, configured_jars, resolve_path};
+use super::{JARS, PYTHON_ARCHIVES, PYTHON_FILES, configured_archives, configured_jars, resolve_path};
 
 const DIRECTORY_PREFIX: &str = "streamkeeper-job-files-";
 
@@ -121,13 +121,22 @@ impl LocalCopies {
         files_of(spec)?.into_iter().map(copy).collect::<Result<_, _>>().map(Self)
     }
 
-    /// Puts the copies first on Python's module path, and in place of the configured jars.
+    /// Puts the copies first on Python's module path, and in place of the configured archives and jars.
     pub(in crate::sql) fn configure(&self, spec: &JobSpec, config: &mut Config) -> Result<(), String> {
         if self.0.is_empty() {
             return Ok(());
         }
-        let python = self.0.iter().filter(|copy| copy.file.kind != FileKind::Jar);
-        let python = python.map(|copy| copy.path.to_string_lossy().into_owned());
+
+        let mut python: Vec<_> = self.0.iter().filter(|copy| copy.file.kind != FileKind::Jar).collect();
+        let mut archives = Vec::new();
+        for archive in configured_archives(spec) {
+            let position = python.iter().position(|copy| copy.file.path == archive.path);
+            let path = position.map_or(archive.path, |position| python.remove(position).path.clone());
+            archives.push(format!("{}#{}", path.display(), archive.target));
+        }
+        config.set(PYTHON_ARCHIVES, &archives.join(","))?;
+
+        let python = python.iter().map(|copy| copy.path.to_string_lossy().into_owned());
         let python: Vec<String> = python.chain(spec.configuration.get(PYTHON_FILES).cloned()).collect();
         config.set(PYTHON_FILES, &python.join(","))?;
 

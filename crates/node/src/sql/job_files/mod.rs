@@ -10,12 +10,14 @@ mod imports;
 use std::path::{Path, PathBuf};
 
 use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_sql::udf::python::Archive;
 
 pub use self::collect::{collect, set_script_directory, uses_files};
 pub(super) use self::copies::LocalCopies;
 use super::job_spec::DIRECTORY;
 
 const PYTHON_FILES: &str = "python.files";
+const PYTHON_ARCHIVES: &str = "python.archives";
 const JARS: &str = "pipeline.jars";
 
 /// The directory to which the paths in a spec are relative.
@@ -28,6 +30,18 @@ fn resolve_path(name: &str, spec: &JobSpec) -> PathBuf {
     let file = name.strip_prefix("file://").or(name.strip_prefix("file:")).unwrap_or(name);
     let path = base_directory(spec).join(file);
     std::path::absolute(&path).unwrap_or(path)
+}
+
+/// The entries of `python.archives`, with absolute paths.
+fn configured_archives(spec: &JobSpec) -> Vec<Archive> {
+    let list = spec.configuration.get(PYTHON_ARCHIVES).map_or("", String::as_str);
+    let mut archives = Archive::parse_list(list, base_directory(spec));
+    for Archive { path, .. } in &mut archives {
+        if let Ok(absolute) = std::path::absolute(&path) {
+            *path = absolute;
+        }
+    }
+    archives
 }
 
 /// The entries of `pipeline.jars`.

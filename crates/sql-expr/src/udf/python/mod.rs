@@ -1,5 +1,7 @@
 //! Python UDFs, which run in [worker processes](super::worker) that execute `worker.py`.
 
+mod archives;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Command;
@@ -13,6 +15,9 @@ use streamkeeper_dataflow::arrow_codec::ArrowCodec;
 use streamkeeper_dataflow::batch::BatchCodec;
 use streamkeeper_types::schema::DataType;
 
+#[doc(hidden)]
+pub use self::archives::Archive;
+use self::archives::WorkingDirectory;
 use super::worker::{Language, RequestPurpose, Worker, WorkerPool, length, locked};
 use super::{Evaluate, Signature, UdfKind, UserFunction, task, type_of};
 use crate::expr::EvalError;
@@ -49,6 +54,8 @@ impl Default for Settings {
 pub struct PythonRuntime {
     pub settings: Settings,
     workers: WorkerPool,
+    /// Declared after the workers, so that they end before it is deleted.
+    working_directory: WorkingDirectory,
     known: Mutex<BTreeMap<String, PythonUdfMetadata>>,
 }
 
@@ -64,6 +71,17 @@ struct PythonUdfMetadata {
 impl PythonRuntime {
     pub fn new(settings: Settings) -> Self {
         Self { settings, ..Self::default() }
+    }
+
+    /// A runtime whose workers find these archives unpacked in their working directory.
+    #[doc(hidden)]
+    pub fn with_archives(settings: Settings, archives: Vec<Archive>) -> Self {
+        Self { working_directory: WorkingDirectory::new(archives), ..Self::new(settings) }
+    }
+
+    #[doc(hidden)]
+    pub fn archives(&self) -> &[Archive] {
+        self.working_directory.archives()
     }
 
     /// Whether a statement has loaded this function.
@@ -122,6 +140,10 @@ impl PythonRuntime {
         })?;
         if !parameters.is_empty() {
             let sent = worker.request(RequestPurpose::Planning, b'P', &[parameters.join("\0").as_bytes()]);
+            sent.map_err(|failure| EvalError::from(failure).0)?;
+        }
+        if let Some(request) = self.working_directory.request()? {
+            let sent = worker.request(RequestPurpose::Planning, b'A', &[request.as_bytes()]);
             sent.map_err(|failure| EvalError::from(failure).0)?;
         }
         Ok(worker)

@@ -4,6 +4,7 @@
 length in four bytes, and the content.
 
 - `P`, the keys and values of the job parameters, separated by NUL
+- `A`, a working directory, and the path and the target of each archive to unpack there, separated by NUL
 - `L`, the name of a function: answered with lines that describe it
 - `T`: a task begins to use this worker
 - `C`, a batch of arguments (see `Instances`): answered with a batch of one column
@@ -21,6 +22,7 @@ import decimal
 import importlib
 import importlib.machinery
 import inspect
+import itertools
 import operator
 import os
 import signal
@@ -44,6 +46,7 @@ if TYPE_CHECKING:
 
 HERE = "<streamkeeper>"
 JOB_PARAMETERS: dict[str, str] = {}
+MAX_LINKED_FILES = 1000
 
 
 class Row(tuple):
@@ -545,6 +548,50 @@ def failure() -> str:
     return "".join(traceback.format_exception(kind, error, trace)).strip()
 
 
+def unpack(archive: str, target: str) -> None:
+    """Other workers may do the same, so the directory appears only when it is complete."""
+    import tarfile
+    import tempfile
+    import zipfile
+
+    os.makedirs(os.path.dirname(target), exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=os.path.dirname(target)) as scratch:
+        unpacked = os.path.join(scratch, "files")
+        os.mkdir(unpacked)
+        if zipfile.is_zipfile(archive):
+            with zipfile.ZipFile(archive) as zipped:
+                zipped.extractall(unpacked)
+        elif tarfile.is_tarfile(archive):
+            with tarfile.open(archive) as tar:
+                # Python has had this filter since its maintenance releases of 2023.
+                tar.extraction_filter = getattr(tarfile, "data_filter", None)
+                tar.extractall(unpacked)
+        else:
+            raise ValueError(f"cannot unpack {archive}, which 'python.archives' names: it is neither a ZIP nor a tar file")
+
+        try:
+            os.rename(unpacked, target)
+        except OSError:
+            if not os.path.isdir(target):
+                raise
+
+
+def enter_working_directory(directory: str, *archives: str) -> None:
+    for archive, name in zip(archives[::2], archives[1::2]):
+        target = os.path.join(directory, name)
+        if not os.path.isfile(archive):
+            print(f"WARN {archive}, which 'python.archives' names, is not a local file and is ignored", file=sys.stderr)
+        elif not os.path.exists(target):
+            unpack(archive, target)
+
+    # Relative paths of modules and of other files keep working.
+    sys.path[:] = map(os.path.abspath, sys.path)
+    for name in itertools.islice(os.listdir(), MAX_LINKED_FILES):
+        with contextlib.suppress(FileExistsError):
+            os.symlink(os.path.abspath(name), os.path.join(directory, name))
+    os.chdir(directory)
+
+
 def respond(letter: bytes, content: bytes, instances: Instances) -> bytes:
     if letter == b"C":
         return instances.call(content)
@@ -553,6 +600,8 @@ def respond(letter: bytes, content: bytes, instances: Instances) -> bytes:
     if letter == b"P":
         texts = content.decode().split("\0")
         JOB_PARAMETERS.update(zip(texts[::2], texts[1::2]))
+    elif letter == b"A":
+        enter_working_directory(*content.decode().split("\0"))
     elif letter == b"X":
         instances.close()
     return b""

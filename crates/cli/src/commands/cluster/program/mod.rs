@@ -57,6 +57,9 @@ pub(crate) struct ProgramArgs {
     /// The modules that the program and its UDFs import. Also -pyfs. Short for --set python.files=FILES.
     #[arg(long, value_name = "FILE,FILE", requires = "program")]
     python_files: Option<String>,
+    /// The archives to unpack for UDFs. Also -pyarch. Short for --set python.archives=FILES.
+    #[arg(long, value_name = "FILE,FILE", requires = "program")]
+    python_archives: Option<String>,
     /// The interpreter for UDFs. Also -pyexec. Short for --set python.executable=PATH.
     #[arg(long, value_name = "PATH", requires = "program")]
     python_executable: Option<String>,
@@ -90,7 +93,11 @@ impl ProgramArgs {
 
     /// The settings that the Python options stand for.
     fn python_settings(&self) -> impl Iterator<Item = (&'static str, &str)> {
-        let options = [("python.files", &self.python_files), ("python.executable", &self.python_executable)];
+        let options = [
+            ("python.files", &self.python_files),
+            ("python.archives", &self.python_archives),
+            ("python.executable", &self.python_executable),
+        ];
         options.into_iter().filter_map(|(key, value)| Some((key, value.as_deref()?)))
     }
 }
