@@ -16,6 +16,9 @@
 //! Invariant: at any point, the emitted changelog materializes to the join of the stored rows.
 //! [`JoinChangelogRules`] determines the changes to emit.
 
+mod candidates;
+mod counting;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,9 +38,9 @@ use streamkeeper_types::row_kind::INSERT;
 use super::keyed_rows::KeyedRows;
 use super::match_counts::MatchCounts;
 use super::matching::ChangeHandling;
-use super::not_in::{NotInIndex, ValueHash, value_hashes};
+use super::not_in::NotInIndex;
 use super::output::{OUTPUT_ROWS, any_null, key_types, no_keys};
-use super::range_trees::{IndexedRanges, RangeQuery, RangeTrees};
+use super::range_trees::{IndexedRanges, RangeTrees};
 use super::rekey::StoredKeys;
 use super::row_store::{CapturedChunk, NO_ROW};
 use super::rules::{InputChanges, JoinChangelogRules, JoinMatches, PendingJoinOutput, UpdateMatches};
@@ -48,15 +51,6 @@ use crate::deferred_errors::DeferredErrors;
 use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::spec::{JoinKind, RegularJoinSpec};
-
-/// Number of matching rows that are looked up before they are processed.
-const MATCH_CHUNK_ROWS: usize = 1 << 16;
-
-/// The same for the right rows of a join with final matches. The rows of a chunk can find the same left rows again.
-const FINAL_MATCH_CHUNK_ROWS: usize = 1 << 10;
-
-/// Number of candidates that are tried first, if any one match is enough.
-const SAMPLED_CANDIDATES: usize = 4;
 
 /// Operator that joins two changelogs without a time bound.
 pub type RegularJoin = KeyedOperator<RegularJoinState>;
@@ -269,105 +263,6 @@ impl RegularJoinState {
         Ok(InputChanges { input, rows, kinds, keys, content, slots })
     }
 
-    /// Builds the [NOT IN index](super::not_in) if necessary, and returns the value hash of each change. The
-    /// result is empty if the index is not used.
-    fn not_in_values(&mut self, changes: &InputChanges) -> OperatorResult<Vec<ValueHash>> {
-        let (Some(columns), Some(key)) = (self.not_in_columns, changes.keys.first()) else {
-            return Ok(Vec::new());
-        };
-        if self.wide.iter().any(|wide| wide.spilled.has(*key)) {
-            self.drop_indexes();
-            return Ok(Vec::new());
-        }
-        if self.not_in.is_none() {
-            let build = |side: usize| NotInIndex::build(&self.sides[side], *key, columns[side]);
-            self.not_in = Some([build(0)?, build(1)?]);
-        }
-        value_hashes(changes.rows.column(columns[changes.input]))
-    }
-
-    /// Prepares the other side's [range index](super::range_trees), and returns the query of each change. The
-    /// result is empty if the index is not used.
-    fn range_queries(&mut self, changes: &InputChanges) -> OperatorResult<Vec<RangeQuery>> {
-        if self.wide.iter().any(|wide| !wide.spilled.is_empty()) {
-            return Ok(Vec::new());
-        }
-        let other = 1 - changes.input;
-        self.ranges[other].prepare(&self.sides[other], changes)
-    }
-
-    /// Drops the indexes that only batches keep up to date.
-    fn drop_indexes(&mut self) {
-        self.not_in = None;
-        self.ranges.iter_mut().for_each(RangeTrees::clear);
-    }
-
-    /// Whether this is a semi or anti join in which no match is ever retracted. Its match counts then only tell
-    /// whether a row has a match.
-    fn has_final_matches(&self) -> bool {
-        self.rules.is_left_only() && !self.sides[1].changelog
-    }
-
-    /// Finds the matches of the changes from row `first` on. It stops after about [`MATCH_CHUNK_ROWS`]
-    /// matches, or before a row whose matches are spilled.
-    fn find_matches(
-        &self,
-        changes: &InputChanges,
-        values: &[ValueHash],
-        queries: &[RangeQuery],
-        first: usize,
-    ) -> OperatorResult<JoinMatches> {
-        let other = &self.sides[1 - changes.input];
-        if changes.input == 0 && self.has_final_matches() && !queries.is_empty() {
-            let mut sample = self.find_candidates(changes, values, queries, first, SAMPLED_CANDIDATES);
-            let may_have_more: Vec<bool> = sample.counts().map(|count| count == SAMPLED_CANDIDATES).collect();
-            self.rules.apply_condition(changes, other, first, &mut sample)?;
-            if sample.counts().zip(may_have_more).all(|(count, may_have_more)| count > 0 || !may_have_more) {
-                return Ok(sample);
-            }
-        }
-
-        let mut matches = self.find_candidates(changes, values, queries, first, usize::MAX);
-        self.rules.apply_condition(changes, other, first, &mut matches)?;
-        Ok(matches)
-    }
-
-    /// The rows that the condition must test, with at most `limit` from a range index for each change.
-    fn find_candidates(
-        &self,
-        changes: &InputChanges,
-        values: &[ValueHash],
-        queries: &[RangeQuery],
-        first: usize,
-        limit: usize,
-    ) -> JoinMatches {
-        let input = changes.input;
-        let is_final = input == 1 && self.has_final_matches() && !queries.is_empty();
-        let chunk_rows = if is_final { FINAL_MATCH_CHUNK_ROWS } else { MATCH_CHUNK_ROWS };
-        let other = &self.sides[1 - input];
-        let wide = &self.wide[1 - input].spilled;
-        let mut matches = JoinMatches::default();
-        for (row, key) in (first..).zip(&changes.keys[first..]).take_while(|(_, key)| !wide.has(**key)) {
-            if let Some(keys) = from_here(&changes.keys, row) {
-                other.read_ahead(keys);
-            }
-            if let (Some(indexes), Some(Some(value))) = (&self.not_in, values.get(row)) {
-                indexes[1 - input].candidates(*value, &mut matches.slots);
-            } else if *key != NO_GROUP
-                && !queries.get(row).is_some_and(|query| {
-                    self.ranges[1 - input].candidates(*key, query, limit, &mut matches.slots)
-                })
-            {
-                matches.slots.extend(other.of_key(*key));
-            }
-            matches.ends.push(matches.slots.len());
-            if matches.slots.len() >= chunk_rows && !changes.begins_update(row) {
-                break;
-            }
-        }
-        matches
-    }
-
     /// Joins a change whose matches are spilled, one page of them at a time.
     fn join_wide(
         &mut self,
@@ -394,87 +289,6 @@ impl RegularJoinState {
         })?;
         rules.finish_change(&change, own, count, pending);
         Ok(())
-    }
-
-    /// Processes left changes by the [number of right rows](super::match_counts) of their keys.
-    fn count_left(
-        &mut self,
-        changes: &InputChanges,
-        out: &mut dyn Output<RecordBatch>,
-    ) -> OperatorResult<()> {
-        let [left, right] = &mut self.sides;
-        let mut pending = PendingJoinOutput::default();
-        for (row, slot) in changes.slots.iter().enumerate() {
-            left.read_ahead_contents(&changes.content, row);
-            let change = changes.change(row);
-            let Some(counts) = self.counts.get_mut(change.key as usize) else {
-                self.rules.finish_change(&change, left, 0, &mut pending);
-                continue;
-            };
-            let count = || (right.of_key(change.key).count() + self.wide[1].spilled.count(change.key)) as u32;
-            let matches = *counts.right_rows.get_or_insert_with(count);
-            self.rules.finish_change(&change, left, matches as usize, &mut pending);
-            if *slot != NO_ROW {
-                counts.add_left(left, *slot);
-            }
-        }
-        self.rules.emit(changes, right, &mut pending, out)
-    }
-
-    /// Processes right changes, and visits the left rows only if the output may change.
-    fn count_right(
-        &mut self,
-        changes: &InputChanges,
-        out: &mut dyn Output<RecordBatch>,
-    ) -> OperatorResult<()> {
-        // Left rows that were reloaded may be spilled again at any time in this batch.
-        let mut pending = PendingJoinOutput::default();
-        let mut has_reloaded = false;
-        for row in (0..changes.keys.len()).filter(|row| changes.keys[*row] != NO_GROUP) {
-            self.sides[1].read_ahead_contents(&changes.content, row);
-            let change = changes.change(row);
-            let stored = self.sides[1].rows.len();
-            let key = change.key;
-            let retracts = is_retraction(change.kind);
-            if self.wide[0].spilled.has(key) {
-                has_reloaded = true;
-                self.join_wide(changes, row, &mut pending, out)?;
-            } else {
-                let [left, right] = &mut self.sides;
-                let counts = &mut self.counts[key as usize];
-                if !counts.defer(retracts) {
-                    interrupt::check()?;
-                    counts.flush(left, key);
-                    let slots: Vec<u32> = left.of_key(key).collect();
-                    self.rules.join_matches(&change, false, left, &slots, &mut pending);
-                    if !has_reloaded {
-                        counts.floor =
-                            slots.iter().map(|slot| left.associations(*slot)).min().unwrap_or(i32::MAX);
-                    }
-                }
-                self.rules.finish_change(&change, right, 0, &mut pending);
-            }
-
-            if let Some(count) = &mut self.counts[key as usize].right_rows {
-                // A retraction may not find its row.
-                *count =
-                    if retracts { *count - u32::from(self.sides[1].rows.len() < stored) } else { *count + 1 };
-            }
-            if pending.len() >= OUTPUT_ROWS {
-                self.rules.emit(changes, &self.sides[0], &mut pending, out)?;
-            }
-        }
-        self.rules.emit(changes, &self.sides[0], &mut pending, out)
-    }
-
-    /// Prepares the counts of some keys for rows that are spilled or restored.
-    fn reset_counts(&mut self, keys: &[u32]) {
-        for key in keys {
-            if let Some(counts) = self.counts.get_mut(*key as usize) {
-                counts.flush(&mut self.sides[0], *key);
-                counts.right_rows = None;
-            }
-        }
     }
 
     /// Joins each change with all its matches.
