@@ -24,7 +24,18 @@ fn crates_built_with(features: &str) -> Vec<String> {
 fn streams_need_neither_sql_nor_connectors_nor_the_keeper() {
     assert_eq!(
         crates_built_with(""),
-        ["arrow", "dataflow", "datastream", "derive", "files", "flink-savepoint", "net", "node", "text"]
+        [
+            "arrow",
+            "dataflow",
+            "datastream",
+            "derive",
+            "files",
+            "flink-savepoint",
+            "kerberos",
+            "net",
+            "node",
+            "text"
+        ]
     );
     let cluster = crates_built_with("cluster");
     assert!(cluster.iter().any(|name| name == "keeper") && !cluster.iter().any(|name| name == "sql"));
