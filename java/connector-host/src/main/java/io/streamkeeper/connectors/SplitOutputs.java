@@ -82,7 +82,8 @@ final class SplitOutputs implements ReaderOutput<RowData> {
         }
         if (kinds != null) {
             kinds.octet(row.getRowKind().toByteValue());
-        } else if (row.getRowKind() != RowKind.INSERT) {
+        } else if (row.getRowKind() != RowKind.INSERT && row.getRowKind() != RowKind.UPDATE_AFTER) {
+            // A snapshot's rows may keep the kind with which they were written, as Paimon's do. Flink adds both kinds.
             throw new IllegalStateException("an insert-only source emitted a row of kind " + row.getRowKind());
         }
         if (batch.append(row)) {

@@ -1,11 +1,13 @@
 package io.streamkeeper.connectors;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertThrows;
 
 import java.io.ByteArrayOutputStream;
 import java.util.ArrayList;
 import java.util.List;
 import org.apache.flink.table.data.GenericRowData;
+import org.apache.flink.types.RowKind;
 import org.junit.jupiter.api.Test;
 
 class SplitOutputsTest {
@@ -36,6 +38,13 @@ class SplitOutputsTest {
         outputs.add("c");
         outputs.finish();
         assertEquals(List.of("Z b", "Z c"), frames());
+    }
+
+    @Test
+    void anInsertOnlySourceMayNotRetract() {
+        outputs.collect(GenericRowData.ofKind(RowKind.UPDATE_AFTER));
+        assertThrows(IllegalStateException.class, () -> outputs.collect(GenericRowData.ofKind(RowKind.UPDATE_BEFORE)));
+        assertThrows(IllegalStateException.class, () -> outputs.collect(GenericRowData.ofKind(RowKind.DELETE)));
     }
 
     @Test
