@@ -25,13 +25,22 @@ def downloaded(connector: str) -> list[Path]:
 
 def compile_ledger(directory: Path, flink: Path = FLINK) -> Path:
     """Builds the JAR of `programs/Ledger.java` against a Flink installation."""
-    source, classes, jar = directory / "Ledger.java", directory / "classes", directory / "ledger.jar"
+    source = directory / "Ledger.java"
     text = (PROGRAMS / "Ledger.java").read_text()
     source.write_text(text if flink == FLINK else text.replace(".legacy.", "."))
+    return compile_jar(source, directory / "ledger.jar", flink, [f"com.acme.Ledger{nested}" for nested in ("", "$Reversed", "$Unshared", "$Lines")])
+
+
+def compile_shelf(directory: Path) -> Path:
+    """Builds the JAR of `programs/Shelf.java`, which runs on each version of Flink."""
+    return compile_jar(PROGRAMS / "Shelf.java", directory / "shelf.jar", FLINK, ["com.acme.Shelf"])
+
+
+def compile_jar(source: Path, jar: Path, flink: Path, factories: list[str]) -> Path:
+    classes = jar.with_suffix(".classes")
     subprocess.run(["javac", "-J-XX:TieredStopAtLevel=1", "-proc:none", "-cp", f"{flink}/lib/*", "-d", classes, source], check=True, capture_output=True)
     with zipfile.ZipFile(jar, "w") as archive:
-        factories = "".join(f"com.acme.Ledger{nested}\n" for nested in ("", "$Reversed", "$Unshared", "$Lines"))
-        archive.writestr("META-INF/services/org.apache.flink.table.factories.Factory", factories)
+        archive.writestr("META-INF/services/org.apache.flink.table.factories.Factory", "\n".join(factories))
         for file in classes.rglob("*.class"):
             archive.write(file, file.relative_to(classes))
     return jar

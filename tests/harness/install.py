@@ -223,6 +223,13 @@ def released_connector(name: str, artifact: str) -> None:
         maven_jar(CONNECTOR_JARS / name, artifact)
 
 
+def paimon_jars() -> None:
+    """Paimon for Flink 1.20, and the Hadoop classes that it needs even for a local warehouse."""
+    hadoop = [f"org.apache.hadoop:hadoop-client-{module}:3.4.1" for module in ("api", "runtime")]
+    for artifact in ("org.apache.paimon:paimon-flink-1.20:1.2.0", *hadoop, "commons-logging:commons-logging:1.2"):
+        maven_jar(CONNECTOR_JARS / "paimon", artifact)
+
+
 def dbt() -> None:
     venv = FOREIGN / "dbt-venv"
     if (venv / "complete-1.3.11").exists():
@@ -317,6 +324,7 @@ COMPONENTS: dict[str, Callable[[], None]] = {
     "old-flink-kafka": old_flink_kafka,
     "old-pyflink": old_pyflink,
     "opensearch": lambda: conda("opensearch", "opensearch=3.5"),
+    "paimon-jar": paimon_jars,
     "pgbouncer": lambda: debian("pgbouncer", "pgbouncer"),
     "pgjdbc": pgjdbc,
     "postgres": lambda: debian("/usr/lib/postgresql/*/bin/initdb", "postgresql"),

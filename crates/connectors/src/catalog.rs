@@ -1,4 +1,4 @@
-//! External catalogs: opens the catalog that the option `'type'` of `CREATE CATALOG` names.
+//! External catalogs: opens the catalog that the option `'type'` of `CREATE CATALOG` names, if it is built in.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,6 +14,20 @@ use crate::api::connector::OptionMap;
 
 /// The type of a session's own in-memory catalog.
 pub const IN_MEMORY: &str = "generic_in_memory";
+
+/// Whether the options describe a catalog that only one of Flink's JARs can provide.
+#[doc(hidden)]
+pub fn needs_jar(options: &OptionMap) -> bool {
+    match options.get("type").map(|kind| kind.to_ascii_lowercase()).as_deref() {
+        None | Some(IN_MEMORY | "iceberg") => false,
+        Some("jdbc") => {
+            let dialect =
+                options.get("base-url").and_then(|url| url.strip_prefix("jdbc:")?.split(':').next());
+            dialect.is_some_and(|dialect| !matches!(dialect, "postgresql" | "mysql" | "mariadb"))
+        }
+        Some(_) => true,
+    }
+}
 
 /// Opens the catalog that the options describe, or returns `None` for an [in-memory](IN_MEMORY) catalog.
 /// Relative paths are resolved against `base_dir`.
@@ -44,15 +58,16 @@ pub fn open(
         #[cfg(feature = "db")]
         Some("jdbc") => crate::db::jdbc::open_catalog(options).map(Some),
         Some("hive") => invalid(
-            "'type' = 'hive' is not supported: there is no Hive metastore client. A cluster persists \
+            "'type' = 'hive' is not built in: add Flink's Hive JARs with ADD JAR. Without them, a cluster persists \
              non-TEMPORARY tables in `default_catalog`; read a Hive table's files with 'connector' = \
              'filesystem'; read Iceberg tables with 'type' = 'iceberg' and a REST catalog, which a \
              metastore serves since Hive 4.1"
                 .to_owned(),
         ),
-        Some(other) => {
-            invalid(format!("unknown catalog 'type' = '{other}'; the supported types are {types}"))
-        }
+        Some(other) => invalid(format!(
+            "unknown catalog 'type' = '{other}'; the supported types are {types}. For another one, add Flink's \
+             JAR of the catalog with ADD JAR"
+        )),
         None => invalid(format!("the option 'type' is missing; the supported types are {types}")),
     }
 }

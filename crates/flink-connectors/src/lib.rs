@@ -1,15 +1,18 @@
-//! Runs Flink's connector and format JARs in JVM workers, as sources, sinks and lookup tables. The worker's
-//! program is the Maven module `java/connector-host`. This crate is internal to Streamkeeper.
+//! Runs Flink's connector and format JARs in JVM workers, as sources, sinks, lookup tables and catalogs.
+//! The worker's program is the Maven module `java/connector-host`. This crate is internal to Streamkeeper.
 //!
 //! - `runtime`: selects the tables that need a JAR, and starts JVMs
 //! - `table`: the planner's view of such a table
 //! - `source`, `sink`, `lookup`: the operators' side of each worker
+//! - `catalog`: a catalog from a JAR; `catalog_table`: a table that is stored in one
 //! - `worker`: one JVM process; `protocol`: its frames; [`wire`]: the column encoding
 //! - `secrets`: redacts a JVM's output; `stored`: the header of everything that goes into a checkpoint
 //!
-//! Invariants: no JVM is started unless a statement uses such a table. Table options reach a JVM only through
-//! its socket. A JVM exits when its socket closes, so none outlives this process.
+//! Invariants: no JVM is started unless a statement uses such a table or catalog. Options reach a JVM only
+//! through its socket. A JVM exits when its socket closes, so none outlives this process.
 
+mod catalog;
+mod catalog_table;
 mod lookup;
 mod protocol;
 mod runtime;
@@ -23,6 +26,10 @@ mod table;
 pub use streamkeeper_jvm::wire;
 mod worker;
 
+#[doc(hidden)]
+pub use self::catalog::{CATALOG_OPTION_PREFIX, JarCatalog, JarChange, ObjectKind, StoredObject};
+#[doc(hidden)]
+pub use self::catalog_table::{NewColumn, NewColumnSource, NewDistribution, NewTable};
 #[doc(hidden)]
 pub use self::runtime::{JarConnectors, JarSettings, is_built_in};
 #[doc(hidden)]

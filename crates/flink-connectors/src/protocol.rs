@@ -7,6 +7,7 @@ use arrow::array::{RecordBatch, RecordBatchOptions};
 use arrow::datatypes::SchemaRef;
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::Field;
 
 use crate::wire;
 
@@ -24,6 +25,8 @@ pub(crate) mod tag {
     pub(crate) const OPEN_WRITER: u8 = b'w';
     pub(crate) const OPEN_COMMITTER: u8 = b'm';
     pub(crate) const OPEN_LOOKUP: u8 = b'l';
+    pub(crate) const OPEN_CATALOG: u8 = b'g';
+    pub(crate) const CATALOG_REQUEST: u8 = b'q';
     pub(crate) const SNAPSHOT: u8 = b'p';
     pub(crate) const COMMIT: u8 = b'c';
     pub(crate) const CLOSE: u8 = b'x';
@@ -107,6 +110,23 @@ impl Payload {
     pub(crate) fn list<T>(self, items: impl ExactSizeIterator<Item = T>, add: fn(Self, T) -> Self) -> Self {
         let counted = self.count(items.len());
         items.fold(counted, add)
+    }
+
+    pub(crate) fn map<'a>(self, entries: impl ExactSizeIterator<Item = (&'a String, &'a String)>) -> Self {
+        self.list(entries, |payload, (key, value)| payload.bytes(key).bytes(value))
+    }
+
+    /// Appends a flag, and then the string if there is one.
+    pub(crate) fn optional(self, text: Option<&str>) -> Self {
+        match text {
+            Some(text) => self.flag(true).bytes(text),
+            None => self.flag(false),
+        }
+    }
+
+    /// Appends a column's name and SQL type.
+    pub(crate) fn field(self, field: &Field) -> Self {
+        self.bytes(&field.name).bytes(field.data_type.to_string())
     }
 
     pub(crate) fn batch(self, batch: &RecordBatch) -> Self {

@@ -1,6 +1,7 @@
 //! Decides which tables need Flink's JARs, and starts their JVMs.
 //!
-//! Invariant: a built-in connector is used unless the user forces the JAR, or the table's format is not built in.
+//! Invariant: a built-in connector is used unless the user forces the JAR, the table's format is not built in,
+//! or its catalog creates the connector.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;
@@ -16,7 +17,8 @@ use streamkeeper_dataflow::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_jvm::{Flink, OPEN_PACKAGES, bundled_jar, java_executable};
 
-use crate::protocol::{Frame, Payload, tag};
+use crate::catalog::CATALOG_OPTION_PREFIX;
+use crate::protocol::{Frame, Payload};
 use crate::worker::{Worker, locked};
 
 const MAIN_CLASS: &str = "io.streamkeeper.connectors.Main";
@@ -32,7 +34,7 @@ const JVM_OPTIONS: [&str; 6] = [
 ];
 /// A JVM that only plans or commits runs too little code to repay the optimizing compiler.
 const SHORT_LIVED_OPTION: &str = "-XX:TieredStopAtLevel=1";
-/// The timeout of each request to a planning or committing JVM, including its startup.
+/// The timeout of each request to a planning, committing or catalog JVM, including its startup.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(180);
 /// The planning JVM exits after being idle for this long.
 const PLANNER_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -101,15 +103,22 @@ impl JarConnectors {
         self.is_used.load(Ordering::Relaxed)
     }
 
+    /// Whether any JARs are configured, in which a connector, format or catalog could be found.
+    pub fn has_jars(&self) -> bool {
+        let has_home = || std::env::var_os("FLINK_HOME").is_some_and(|home| !home.is_empty());
+        !self.settings.jars.is_empty() || self.settings.flink_jars.is_some() || has_home()
+    }
+
     /// Why a table with these options runs in a JVM; `None` if it does not.
     pub fn reason(&self, options: &BTreeMap<String, String>) -> Option<String> {
-        let JarSettings { jars, flink_jars, forced, .. } = &self.settings;
+        if let Some(kind) = options.get(&format!("{CATALOG_OPTION_PREFIX}type")) {
+            return Some(format!("its '{kind}' catalog creates the connector"));
+        }
         let connector = options.get("connector")?;
-        if forced.contains(connector) {
+        if self.settings.forced.contains(connector) {
             return Some(format!("connector '{connector}' is listed in 'java.connectors'"));
         }
-        let has_home = || std::env::var_os("FLINK_HOME").is_some_and(|home| !home.is_empty());
-        if jars.is_empty() && flink_jars.is_none() && !has_home() {
+        if !self.has_jars() {
             return None;
         }
         let (connectors, formats) = all_names();
@@ -145,15 +154,7 @@ impl JarConnectors {
             }
         };
         worker.secrets.add(options);
-        worker.send(tag, payload)?;
-        let response = worker.receive()?;
-        let result = match response.tag {
-            tag::DONE => Ok(response),
-            tag::REJECTED => {
-                Err(OperatorError::fatal(worker.secrets.redact(&String::from_utf8_lossy(&response.payload))))
-            }
-            _ => return Err(response.unexpected()),
-        };
+        let result = worker.request(tag, payload)?;
         planner.worker = Some((worker, Instant::now()));
         if planner.responses.len() >= MAX_CACHED_RESPONSES {
             planner.responses.clear();

@@ -44,10 +44,9 @@ pub struct TableDefinition {
 impl TableDefinition {
     /// Encodes it for `TableDefinition.java`.
     fn encode(&self, configuration: &BTreeMap<String, String>) -> Payload {
-        let entry = |payload: Payload, (key, value): (&String, &String)| payload.bytes(key).bytes(value);
         Payload::default()
             .list(self.path.iter(), Payload::bytes)
-            .list(self.columns.iter(), |out, field| out.bytes(&field.name).bytes(field.data_type.to_string()))
+            .list(self.columns.iter(), Payload::field)
             .list(self.metadata.iter(), |out, (column, is_virtual)| {
                 out.bytes(&column.name)
                     .bytes(column.data_type.to_string())
@@ -56,8 +55,8 @@ impl TableDefinition {
             })
             .list(self.primary_key.iter(), Payload::bytes)
             .list(self.partition_keys.iter(), Payload::bytes)
-            .list(self.options.iter(), entry)
-            .list(configuration.iter(), entry)
+            .map(self.options.iter())
+            .map(configuration.iter())
     }
 }
 
@@ -128,17 +127,34 @@ impl std::fmt::Debug for JarTable {
 }
 
 impl JarTable {
-    /// Asks Flink's factories about a table; `None` if it needs no JVM.
+    /// Like [`Self::describe_in_mode`], for streaming mode.
     ///
     /// # Errors
-    /// When Java or Flink is missing, or no JAR has the connector.
+    /// As [`Self::describe_in_mode`].
+    #[deprecated(note = "use `describe_in_mode`")]
     pub fn describe(
         connectors: &Arc<JarConnectors>,
         definition: TableDefinition,
     ) -> Result<Option<Self>, ConnectorError> {
+        Self::describe_in_mode(connectors, definition, false)
+    }
+
+    /// Asks Flink's factories about a table; `None` if it needs no JVM. Some connectors, such as Paimon's, are
+    /// bounded only in batch mode.
+    ///
+    /// # Errors
+    /// When Java or Flink is missing, or no JAR has the connector.
+    pub fn describe_in_mode(
+        connectors: &Arc<JarConnectors>,
+        definition: TableDefinition,
+        is_batch: bool,
+    ) -> Result<Option<Self>, ConnectorError> {
         let Some(reason) = connectors.reason(&definition.options) else { return Ok(None) };
         let subject = format!("table `{}` from Flink's JARs ({reason})", definition.path.join("."));
-        let request = definition.encode(&connectors.settings().configuration);
+        let mut configuration = connectors.settings().configuration.clone();
+        let mode = if is_batch { "BATCH" } else { "STREAMING" };
+        configuration.insert("execution.runtime-mode".to_owned(), mode.to_owned());
+        let request = definition.encode(&configuration);
         let spec = ConnectorSpec { connectors: connectors.clone(), options: definition.options, request };
         let describe = || {
             let response = spec.plan(tag::DESCRIBE)?;

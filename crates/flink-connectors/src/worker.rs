@@ -134,6 +134,20 @@ impl Worker {
         if frame.tag == tag::DONE { Ok(frame) } else { Err(frame.unexpected()) }
     }
 
+    /// Sends a request that the JVM may reject. The inner error is the rejection, after which the worker
+    /// can be used again.
+    pub(crate) fn request(&mut self, tag: u8, payload: &Payload) -> OperatorResult<OperatorResult<Frame>> {
+        self.send(tag, payload)?;
+        let response = self.receive()?;
+        match response.tag {
+            tag::DONE => Ok(Ok(response)),
+            tag::REJECTED => Ok(Err(OperatorError::fatal(
+                self.secrets.redact(&String::from_utf8_lossy(&response.payload)),
+            ))),
+            _ => Err(response.unexpected()),
+        }
+    }
+
     fn receive_within(&mut self, timeout: Duration) -> OperatorResult<Option<Frame>> {
         match self.frames.recv_timeout(timeout) {
             Ok(Frame { tag: tag::FAILED, payload }) => {

@@ -33,6 +33,7 @@ const JAVA_EXECUTABLE: &str = "java.executable";
 const JAVA_OPTIONS: &str = "java.options";
 const JAVA_FLINK_JARS: &str = "java.flink-jars";
 const JAVA_CONNECTORS: &str = "java.connectors";
+const JAVA_CATALOGS: &str = "java.catalogs";
 const JAVA_TIMEOUT: &str = "java.fn-execution.timeout";
 const ASYNC_CONCURRENCY: &str = "table.exec.async-scalar.max-concurrent-operations";
 const ASYNC_TIMEOUT: &str = "table.exec.async-scalar.timeout";
@@ -287,6 +288,12 @@ pub const SETTINGS: &[Setting] = &[
         "",
         "connectors that run from [Flink's JARs](../connectors/flink-connectors.md) although they are built in, separated by `;`",
     ),
+    setting(
+        JAVA_CATALOGS,
+        Kind::Text,
+        "",
+        "catalog types that run from [Flink's JARs](../connectors/flink-catalogs.md) although they are built in, separated by `;`",
+    ),
     setting(JAVA_TIMEOUT, Kind::Duration, "5 min", "timeout of one call of a Java UDF"),
     setting(
         ASYNC_CONCURRENCY,
@@ -324,7 +331,7 @@ pub const SETTINGS: &[Setting] = &[
         JARS,
         Kind::Text,
         "",
-        "jars that contain UDFs, connectors or formats, as with `ADD JAR`, separated by `;`",
+        "jars that contain UDFs, connectors, formats or catalogs, as with `ADD JAR`, separated by `;`",
     ),
     setting(
         JOB_PARAMETERS,
@@ -552,6 +559,11 @@ pub(crate) fn jar_connectors(config: &Config, java: &java::Settings, added: &[St
         forced: separated(config.get(JAVA_CONNECTORS).unwrap_or_default(), ';'),
         configuration: visible.collect(),
     }
+}
+
+/// The catalog types for which a JAR replaces the built-in catalog.
+pub(crate) fn jar_catalog_types(config: &Config) -> Vec<String> {
+    separated(config.get(JAVA_CATALOGS).unwrap_or_default(), ';')
 }
 
 /// The concurrency and timeout of ML_PREDICT requests.

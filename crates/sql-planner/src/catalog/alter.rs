@@ -5,7 +5,7 @@ use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::Field;
 
 use super::table::{CatalogTable, Column, set_options};
-use super::{Catalog, CatalogObject, Result};
+use super::{Catalog, CatalogObject, ObjectPath, Result};
 use crate::error::SqlError;
 use crate::parser::{AlterTable, AlterView, ColumnPosition, TableElements, to_sql, walk};
 
@@ -16,7 +16,7 @@ impl Catalog {
     /// When the table does not exist, or the change would make it invalid. The table is then unchanged.
     pub fn alter_table(&mut self, name: &ObjectName, if_exists: bool, operation: &AlterTable) -> Result<()> {
         let path = self.path(name)?;
-        if let Some(external) = self.external(&path.catalog)
+        if let Some(external) = self.built_in(&path.catalog)
             && !self.is_temporary(&path)
             && external.alter_table(self.external_changes, &path, operation, name)?
         {
@@ -67,6 +67,9 @@ impl Catalog {
         let path = self.path(name)?;
         let database = self.current.clone();
         let is_temporary = self.is_temporary(&path);
+        if self.is_from_jar(&path.catalog) && !is_temporary {
+            return Err(SqlError::unsupported("ALTER VIEW in a catalog from a JAR", name.span()));
+        }
         let Some(CatalogObject::View(view)) = self.object_mut(&path) else {
             return Err(SqlError::catalog(
                 SqlState::UndefinedTable.tag(format!("view `{path}` does not exist")),
@@ -90,9 +93,8 @@ impl Catalog {
         }
     }
 
-    /// Renames a permanent object within its database.
-    fn rename(&mut self, name: &ObjectName, new: &ObjectName) -> Result<()> {
-        let path = self.path(name)?;
+    /// The path of an object after `RENAME TO new`, which must be in the same database.
+    pub(super) fn renamed_path(&self, path: &ObjectPath, new: &ObjectName) -> Result<ObjectPath> {
         let mut new_path = self.path(new)?;
         if new.0.len() == 1 {
             new_path = path.parent().object(new_path.object);
@@ -101,6 +103,13 @@ impl Catalog {
             let message = format!("`{path}` cannot be moved to another database");
             return Err(SqlError::catalog(message).at(new.span()));
         }
+        Ok(new_path)
+    }
+
+    /// Renames a permanent object within its database.
+    fn rename(&mut self, name: &ObjectName, new: &ObjectName) -> Result<()> {
+        let path = self.path(name)?;
+        let new_path = self.renamed_path(&path, new)?;
         let Some(database) = self.database_mut(&path.parent()) else { return Ok(()) };
         if database.objects.contains_key(&new_path.object) {
             return Err(SqlError::catalog(

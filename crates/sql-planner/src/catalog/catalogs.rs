@@ -4,13 +4,15 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 
 use sqlparser::ast::{Ident, ObjectName, Spanned as _};
 use sqlparser::tokenizer::Span;
 use streamkeeper_connectors::catalog::{self, IN_MEMORY};
 use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_flink_connectors::{JarCatalog, JarConnectors};
 
-use super::external::CachedExternalCatalog;
+use super::external::{Backend, CachedExternalCatalog};
 use super::table::set_options;
 use super::{Catalog, DEFAULT_CATALOG, DEFAULT_DATABASE, Database, ObjectPath, Result, parts, show};
 use crate::error::SqlError;
@@ -80,6 +82,42 @@ impl ObjectPath {
     }
 }
 
+/// Where the implementation and the files of a new catalog are found.
+#[derive(Debug, Clone, Copy)]
+#[doc(hidden)]
+pub struct CatalogSources<'a> {
+    /// The directory against which a built-in catalog resolves relative paths.
+    pub base_dir: &'a Path,
+    /// The session's JARs. Without them, only the built-in types exist.
+    pub jars: Option<&'a Arc<JarConnectors>>,
+    /// The types for which a JAR replaces the built-in catalog (`java.catalogs`).
+    pub forced_types: &'a [String],
+}
+
+impl<'a> CatalogSources<'a> {
+    fn built_in(base_dir: &'a Path) -> Self {
+        Self { base_dir, jars: None, forced_types: &[] }
+    }
+
+    /// Opens an external catalog. Returns `None` for an in-memory one.
+    fn open(
+        self,
+        name: &str,
+        options: &BTreeMap<String, String>,
+    ) -> std::result::Result<Option<Backend>, String> {
+        let is_forced = options.get("type").is_some_and(|kind| self.forced_types.contains(kind));
+        if let Some(jars) = self.jars
+            && (is_forced || jars.has_jars() && catalog::needs_jar(options))
+        {
+            let opened = JarCatalog::open(jars, name, options.clone()).map_err(|error| error.to_string())?;
+            return Ok(Some(Backend::Jar(Arc::new(opened))));
+        }
+
+        let opened = catalog::open(name, options, self.base_dir).map_err(|error| error.to_string())?;
+        Ok(opened.map(Backend::BuiltIn))
+    }
+}
+
 /// A registered catalog.
 #[derive(Debug, Clone, PartialEq)]
 #[doc(hidden)]
@@ -108,10 +146,10 @@ impl CatalogEntry {
         name: &Ident,
         comment: Option<String>,
         options: Vec<(String, String)>,
-        base_dir: &Path,
+        sources: CatalogSources<'_>,
     ) -> Result<Self> {
         let given = options.iter().cloned().collect();
-        let opened = catalog::open(&name.value, &given, base_dir);
+        let opened = sources.open(&name.value, &given);
         let opened =
             opened.map_err(|e| SqlError::catalog(format!("catalog `{}`: {e}", name.value)).at(name.span))?;
         Ok(match opened {
@@ -120,13 +158,17 @@ impl CatalogEntry {
                 options,
                 given.get("default-database").map_or("default", String::as_str),
             ),
-            Some(external) => Self {
-                comment,
-                options,
-                databases: BTreeMap::new(),
-                default_database: external.default_database().to_owned(),
-                external: Some(CachedExternalCatalog::new(&name.value, external)),
-            },
+            Some(backend) => {
+                let external = CachedExternalCatalog::new(&name.value, backend);
+                let default_database = external.default_database().to_owned();
+                Self {
+                    comment,
+                    options,
+                    databases: BTreeMap::new(),
+                    default_database,
+                    external: Some(external),
+                }
+            }
         })
     }
 }
@@ -179,15 +221,27 @@ impl Catalog {
     /// When it exists and `if_not_exists` is false, its options are wrong, or it cannot be reached.
     pub fn create_catalog(
         &mut self,
-        (name, if_not_exists): (&Ident, bool),
+        name: (&Ident, bool),
         comment: Option<&String>,
         options: &[(String, String)],
         base_dir: &Path,
     ) -> Result<()> {
+        self.create_catalog_from(name, comment, options, CatalogSources::built_in(base_dir))
+    }
+
+    /// Like [`Self::create_catalog`], but the catalog may come from a JAR.
+    #[doc(hidden)]
+    pub fn create_catalog_from(
+        &mut self,
+        (name, if_not_exists): (&Ident, bool),
+        comment: Option<&String>,
+        options: &[(String, String)],
+        sources: CatalogSources<'_>,
+    ) -> Result<()> {
         if !self.catalogs.contains_key(&name.value) {
             self.catalogs.insert(
                 name.value.clone(),
-                CatalogEntry::open(name, comment.cloned(), options.to_vec(), base_dir)?,
+                CatalogEntry::open(name, comment.cloned(), options.to_vec(), sources)?,
             );
         } else if !if_not_exists {
             let message = SqlState::DuplicateTable
@@ -202,6 +256,17 @@ impl Catalog {
     /// # Errors
     /// As [`Self::create_catalog`]. The catalog is then unchanged.
     pub fn alter_catalog(&mut self, name: &Ident, operation: &AlterCatalog, base_dir: &Path) -> Result<()> {
+        self.alter_catalog_from(name, operation, CatalogSources::built_in(base_dir))
+    }
+
+    /// Like [`Self::alter_catalog`], but the catalog may come from a JAR.
+    #[doc(hidden)]
+    pub fn alter_catalog_from(
+        &mut self,
+        name: &Ident,
+        operation: &AlterCatalog,
+        sources: CatalogSources<'_>,
+    ) -> Result<()> {
         let old = self.entry(&name.value, name.span)?;
         let mut comment = old.comment.clone();
         let mut options = old.options.clone();
@@ -215,7 +280,7 @@ impl Catalog {
             let message = format!("cannot alter `{DEFAULT_CATALOG}`, or change the 'type' of a catalog");
             return Err(SqlError::catalog(message).at(name.span));
         }
-        let mut new = CatalogEntry::open(name, comment, options, base_dir)?;
+        let mut new = CatalogEntry::open(name, comment, options, sources)?;
         new.databases.extend(old.databases.clone());
         self.catalogs.insert(name.value.clone(), new);
         Ok(())

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use sqlparser::ast::{ObjectName, Spanned as _};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::catalog::Change;
 use streamkeeper_dataflow::sql_state::SqlState;
 
 use super::lazy_entry::LazyEntry;
@@ -45,7 +44,7 @@ impl Catalog {
     pub fn all_databases(&self, catalog: &str, span: Span) -> Result<Vec<String>> {
         let entry = self.entry(catalog, span)?;
         let mut names = match &entry.external {
-            Some(external) => external.request(span, |catalog| catalog.databases())?,
+            Some(external) => external.databases(span)?,
             None => entry.databases.keys().cloned().collect(),
         };
         names.sort_unstable();
@@ -82,9 +81,7 @@ impl Catalog {
             return if if_not_exists { Ok(()) } else { Err(SqlError::catalog(message).at(span)) };
         }
         if let Some(external) = self.external(&path.catalog) {
-            let change =
-                Change::CreateDatabase { comment: database.comment.as_deref(), options: &database.options };
-            return external.change(self.external_changes, &path.database, change, span);
+            return external.create_database(self.external_changes, &path.database, &database, span);
         }
         if let Some(entry) = self.catalogs.get_mut(&path.catalog) {
             entry.databases.insert(path.database, database);
@@ -120,7 +117,7 @@ impl Catalog {
 
     fn has_database(&self, path: &DatabasePath, span: Span) -> Result<bool> {
         match self.external(&path.catalog) {
-            Some(external) => external.request(span, |catalog| catalog.has_database(&path.database)),
+            Some(external) => external.has_database(&path.database, span),
             None => Ok(self.database(path).is_some()),
         }
     }
@@ -147,11 +144,12 @@ impl Catalog {
             return reject("is the current database; switch to another with USE before dropping it");
         }
         if let Some(external) = self.external(&path.catalog) {
-            // As in Flink, CASCADE deletes no table's files.
-            if !external.request(span, |catalog| catalog.tables(&path.database))?.is_empty() {
+            // As in Flink, CASCADE deletes no table's files in a built-in catalog.
+            let may_cascade = drop.cascade && external.jar_backed().is_some();
+            if !may_cascade && !external.tables(&path.database, span)?.is_empty() {
                 return reject("is not empty; drop its tables first");
             }
-            return external.change(self.external_changes, &path.database, Change::DropDatabase, span);
+            return external.drop_database(self.external_changes, &path.database, drop.cascade, span);
         }
         if self.database(&path).is_some_and(|database| !database.objects.is_empty()) && !drop.cascade {
             return reject("is not empty; drop its tables first, or use CASCADE");

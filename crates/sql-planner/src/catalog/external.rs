@@ -6,20 +6,16 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::catalog::{
-    Change, ColumnChange, ExternalCatalog, ExternalTable, ProcedureArguments, ProcedureResult,
-};
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_connectors::catalog::{Change, ExternalCatalog, ProcedureArguments, ProcedureResult};
+use streamkeeper_flink_connectors::{JarCatalog, JarChange};
 use streamkeeper_types::ConnectorError;
-use streamkeeper_types::schema::Field;
 
-use super::{
-    Catalog, CatalogObject, CatalogTable, Column, ColumnSource, CreateOutcome, ObjectPath, Result, UniqueKey,
-};
+use super::built_in::{BuiltIn, from_external};
+use super::jar::JarBacked;
+use super::{Catalog, CatalogObject, CreateOutcome, Database, ObjectPath, Result};
 use crate::error::SqlError;
-use crate::parser::AlterTable;
+use crate::parser::DropKind;
 
 /// How a session handles DDL statements that modify an external catalog.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -34,13 +30,20 @@ pub enum ExternalChanges {
     Skipped,
 }
 
-type TableCache = BTreeMap<ObjectPath, Option<CatalogTable>>;
+type TableCache = BTreeMap<ObjectPath, Option<CatalogObject>>;
+
+/// The implementation of an external catalog.
+#[derive(Clone)]
+pub(super) enum Backend {
+    BuiltIn(Arc<dyn ExternalCatalog>),
+    Jar(Arc<JarCatalog>),
+}
 
 /// An external catalog, with the tables that the current statement has read from it.
 #[derive(Clone)]
 pub(super) struct CachedExternalCatalog {
     name: String,
-    catalog: Arc<dyn ExternalCatalog>,
+    backend: Backend,
     /// The tables that the current statement has looked up.
     table_cache: Arc<Mutex<TableCache>>,
 }
@@ -53,68 +56,178 @@ impl fmt::Debug for CachedExternalCatalog {
 
 impl PartialEq for CachedExternalCatalog {
     fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.catalog, &other.catalog)
+        Arc::ptr_eq(&self.table_cache, &other.table_cache)
     }
 }
 
 impl CachedExternalCatalog {
-    pub(super) fn new(name: &str, catalog: Arc<dyn ExternalCatalog>) -> Self {
-        Self { name: name.to_owned(), catalog, table_cache: Arc::default() }
+    pub(super) fn new(name: &str, backend: Backend) -> Self {
+        Self { name: name.to_owned(), backend, table_cache: Arc::default() }
+    }
+
+    pub(super) fn built_in(&self) -> Option<BuiltIn<'_>> {
+        match &self.backend {
+            Backend::BuiltIn(catalog) => Some(BuiltIn { external: self, catalog: &**catalog }),
+            Backend::Jar(_) => None,
+        }
+    }
+
+    pub(super) fn jar_backed(&self) -> Option<JarBacked<'_>> {
+        match &self.backend {
+            Backend::BuiltIn(_) => None,
+            Backend::Jar(catalog) => Some(JarBacked { external: self, catalog }),
+        }
     }
 
     fn table_cache(&self) -> MutexGuard<'_, TableCache> {
         self.table_cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends a request to the external catalog, and adds the catalog's name to any error.
-    pub(super) fn request<T>(
+    /// Adds the catalog's name to the error of a request.
+    pub(super) fn checked<T>(
         &self,
+        result: std::result::Result<T, impl fmt::Display>,
         span: Span,
-        send: impl FnOnce(&dyn ExternalCatalog) -> std::result::Result<T, ConnectorError>,
     ) -> Result<T> {
-        send(&*self.catalog).map_err(|error| self.error(error, span))
+        result.map_err(|error| self.error(error, span))
     }
 
-    fn error(&self, why: impl fmt::Display, span: Span) -> SqlError {
+    pub(super) fn error(&self, why: impl fmt::Display, span: Span) -> SqlError {
         SqlError::catalog(format!("catalog `{}`: {why}", self.name)).at(span)
     }
 
-    pub(super) fn table(&self, path: &ObjectPath, span: Span) -> Result<Option<CatalogTable>> {
+    pub(super) fn default_database(&self) -> &str {
+        match &self.backend {
+            Backend::BuiltIn(catalog) => catalog.default_database(),
+            Backend::Jar(catalog) => catalog.default_database(),
+        }
+    }
+
+    pub(super) fn databases(&self, span: Span) -> Result<Vec<String>> {
+        match &self.backend {
+            Backend::BuiltIn(catalog) => self.checked(catalog.databases(), span),
+            Backend::Jar(catalog) => self.checked(catalog.databases(), span),
+        }
+    }
+
+    pub(super) fn has_database(&self, database: &str, span: Span) -> Result<bool> {
+        match &self.backend {
+            Backend::BuiltIn(catalog) => self.checked(catalog.has_database(database), span),
+            Backend::Jar(catalog) => self.checked(catalog.has_database(database), span),
+        }
+    }
+
+    pub(super) fn tables(&self, database: &str, span: Span) -> Result<Vec<String>> {
+        match &self.backend {
+            Backend::BuiltIn(catalog) => self.checked(catalog.tables(database), span),
+            Backend::Jar(catalog) => self.checked(catalog.tables(database), span),
+        }
+    }
+
+    pub(super) fn views(&self, database: &str, span: Span) -> Result<Vec<String>> {
+        match &self.backend {
+            Backend::BuiltIn(_) => Ok(Vec::new()),
+            Backend::Jar(catalog) => self.checked(catalog.views(database), span),
+        }
+    }
+
+    /// Looks up a table or view.
+    pub(super) fn object(&self, path: &ObjectPath, span: Span) -> Result<Option<CatalogObject>> {
         if let Some(cached) = self.table_cache().get(path) {
             return Ok(cached.clone());
         }
-        let table =
-            self.request(span, |catalog| catalog.table(&path.database, &path.object))?.map(from_external);
-        self.table_cache().insert(path.clone(), table.clone());
-        Ok(table)
+
+        let object = match &self.backend {
+            Backend::BuiltIn(catalog) => {
+                let table = self.checked(catalog.table(&path.database, &path.object), span)?;
+                table.map(from_external).map(CatalogObject::Table)
+            }
+            Backend::Jar(catalog) => JarBacked { external: self, catalog }.load(path, span)?,
+        };
+        self.table_cache().insert(path.clone(), object.clone());
+        Ok(object)
     }
 
-    /// Whether the table exists, even if it cannot be loaded.
-    fn has_table(&self, path: &ObjectPath, span: Span) -> Result<bool> {
-        self.table(path, span).map(|table| table.is_some()).or_else(|_| {
-            Ok(self.request(span, |catalog| catalog.tables(&path.database))?.contains(&path.object))
-        })
-    }
-
-    pub(super) fn change(
+    pub(super) fn create_database(
         &self,
         mode: ExternalChanges,
-        database: &str,
-        change: Change<'_>,
+        name: &str,
+        database: &Database,
         span: Span,
     ) -> Result<()> {
-        self.modify(mode, span, |catalog| catalog.change(database, change))
+        let comment = database.comment.as_deref();
+        let options = &database.options;
+        match &self.backend {
+            Backend::BuiltIn(catalog) => {
+                self.modify(mode, span, || catalog.change(name, Change::CreateDatabase { comment, options }))
+            }
+            Backend::Jar(catalog) => self
+                .modify(mode, span, || catalog.change(name, JarChange::CreateDatabase { comment, options })),
+        }
     }
 
-    fn modify(
+    pub(super) fn drop_database(
+        &self,
+        mode: ExternalChanges,
+        name: &str,
+        cascade: bool,
+        span: Span,
+    ) -> Result<()> {
+        match &self.backend {
+            Backend::BuiltIn(catalog) => {
+                self.modify(mode, span, || catalog.change(name, Change::DropDatabase))
+            }
+            Backend::Jar(catalog) => {
+                self.modify(mode, span, || catalog.change(name, JarChange::DropDatabase { cascade }))
+            }
+        }
+    }
+
+    /// Creates a table or view.
+    pub(super) fn add(
+        &self,
+        mode: ExternalChanges,
+        target: (&ObjectPath, bool),
+        object: &CatalogObject,
+        span: Span,
+    ) -> Result<CreateOutcome> {
+        match &self.backend {
+            Backend::BuiltIn(catalog) => {
+                BuiltIn { external: self, catalog: &**catalog }.add(mode, target, object, span)
+            }
+            Backend::Jar(catalog) => JarBacked { external: self, catalog }.add(mode, target, object, span),
+        }
+    }
+
+    /// Drops a table or view. Returns false if there is none of this kind.
+    pub(super) fn drop_object(
+        &self,
+        mode: ExternalChanges,
+        path: &ObjectPath,
+        kind: DropKind,
+        span: Span,
+    ) -> Result<bool> {
+        match &self.backend {
+            Backend::BuiltIn(_) if kind != DropKind::Table => Ok(false),
+            Backend::BuiltIn(catalog) => {
+                BuiltIn { external: self, catalog: &**catalog }.drop_table(mode, path, span)
+            }
+            Backend::Jar(catalog) => {
+                JarBacked { external: self, catalog }.drop_object(mode, path, kind, span)
+            }
+        }
+    }
+
+    /// Applies a change, unless the mode skips or rejects it.
+    pub(super) fn modify<E: fmt::Display>(
         &self,
         mode: ExternalChanges,
         span: Span,
-        apply: impl FnOnce(&dyn ExternalCatalog) -> std::result::Result<(), ConnectorError>,
+        apply: impl FnOnce() -> std::result::Result<(), E>,
     ) -> Result<()> {
         self.table_cache().clear();
         match mode {
-            ExternalChanges::Made => self.request(span, apply),
+            ExternalChanges::Made => self.checked(apply(), span),
             ExternalChanges::Skipped => Ok(()),
             ExternalChanges::Refused => Err(self.error(
                 "this statement would modify the catalog immediately, but the script is only being \
@@ -122,93 +235,6 @@ impl CachedExternalCatalog {
                 span,
             )),
         }
-    }
-
-    pub(super) fn add(
-        &self,
-        mode: ExternalChanges,
-        (path, if_not_exists): (&ObjectPath, bool),
-        object: &CatalogObject,
-        span: Span,
-    ) -> Result<CreateOutcome> {
-        let CatalogObject::Table(table) = object else {
-            return Err(self.error("views are not supported: use CREATE TEMPORARY VIEW", span));
-        };
-        if mode != ExternalChanges::Skipped && self.has_table(path, span)? {
-            let message = SqlState::DuplicateTable
-                .tag(format!("the table `{path}` already exists; drop it first, or use IF NOT EXISTS"));
-            return if if_not_exists {
-                Ok(CreateOutcome::Before)
-            } else {
-                Err(SqlError::catalog(message).at(span))
-            };
-        }
-
-        let table = to_external(table).ok_or_else(|| {
-            let why = "watermarks, buckets, computed columns and metadata columns cannot be stored: create the \
-             table without them, and add them with CREATE TEMPORARY TABLE … (…) LIKE that table";
-            self.error(why, span)
-        })?;
-        self.change(mode, &path.database, Change::CreateTable { name: &path.object, table: &table }, span)?;
-        Ok(CreateOutcome::Now)
-    }
-
-    /// Drops a table. Returns false if it does not exist.
-    pub(super) fn drop_table(&self, mode: ExternalChanges, path: &ObjectPath, span: Span) -> Result<bool> {
-        if mode != ExternalChanges::Skipped && !self.has_table(path, span)? {
-            return Ok(false);
-        }
-        self.change(mode, &path.database, Change::DropTable { name: &path.object }, span).map(|()| true)
-    }
-
-    /// Alters a table. Returns false if it does not exist.
-    pub(super) fn alter_table(
-        &self,
-        mode: ExternalChanges,
-        path: &ObjectPath,
-        operation: &AlterTable,
-        written_name: &ObjectName,
-    ) -> Result<bool> {
-        let span = written_name.span();
-        if mode == ExternalChanges::Skipped {
-            return Ok(true);
-        }
-        if !self.has_table(path, span)? {
-            return Ok(false);
-        }
-
-        let name = &path.object;
-        let alter_options =
-            |set, reset| self.change(mode, &path.database, Change::AlterOptions { name, set, reset }, span);
-        let alter_columns = |change: ColumnChange<'_>| {
-            self.modify(mode, span, |catalog| catalog.alter_columns(&path.database, name, change))
-        };
-        let unsupported = || {
-            let why = "ALTER TABLE can change only options and physical columns: use another tool for the \
-                       table's name, key and partitions";
-            self.error(why, span)
-        };
-        match operation {
-            AlterTable::Set(set) => alter_options(set, &[])?,
-            AlterTable::Reset(reset) => alter_options(&[], reset)?,
-            AlterTable::RenameColumn { from, to } => {
-                alter_columns(ColumnChange::Rename { from: &from.value, to: &to.value })?
-            }
-            AlterTable::Add(_) | AlterTable::Modify(_) | AlterTable::DropColumns(_) => {
-                let Some(mut table) = self.table(path, span)? else { return Ok(false) };
-                let before = to_external(&table).ok_or_else(unsupported)?;
-                super::alter::apply_operation(&mut table, operation, written_name)?;
-
-                let after = to_external(&table).filter(|after| after.primary_key == before.primary_key);
-                let mut after = after.ok_or_else(unsupported)?;
-                for (field, _) in &mut after.columns {
-                    field.data_type.nullable &= !before.primary_key.contains(&field.name);
-                }
-                alter_columns(ColumnChange::Redefine { before: &before, after: &after })?;
-            }
-            _ => return Err(unsupported()),
-        }
-        Ok(true)
     }
 }
 
@@ -231,7 +257,7 @@ impl Catalog {
         catalog: &str,
         namespace: &str,
     ) -> &'static [(&'static str, &'static [&'static str])] {
-        self.external(catalog).map_or(&[], |external| external.catalog.procedures(namespace))
+        self.built_in(catalog).map_or(&[], |built_in| built_in.catalog.procedures(namespace))
     }
 
     /// Runs one of the [procedures](Self::procedures).
@@ -243,8 +269,8 @@ impl Catalog {
         span: Span,
     ) -> Result<ProcedureResult> {
         let mut result = ProcedureResult::new();
-        if let Some(external) = self.external(&path.catalog) {
-            external.modify(self.external_changes, span, |catalog| {
+        if let Some(BuiltIn { external, catalog }) = self.built_in(&path.catalog) {
+            external.modify::<ConnectorError>(self.external_changes, span, || {
                 let is_current = self.current.catalog == path.catalog;
                 let database = if is_current { &self.current.database } else { catalog.default_database() };
                 result = catalog.call(&path.object, arguments, database)?;
@@ -256,6 +282,10 @@ impl Catalog {
 
     pub(super) fn external(&self, catalog: &str) -> Option<&CachedExternalCatalog> {
         self.catalogs.get(catalog)?.external.as_ref()
+    }
+
+    pub(super) fn built_in(&self, catalog: &str) -> Option<BuiltIn<'_>> {
+        self.external(catalog)?.built_in()
     }
 
     /// Whether the catalog is stored in an external system.
@@ -272,41 +302,4 @@ impl Catalog {
             .filter_map(|entry| entry.external.as_ref())
             .for_each(|external| external.table_cache().clear());
     }
-}
-
-fn from_external(table: ExternalTable) -> CatalogTable {
-    let key = table.primary_key;
-    let column = |(Field { name, data_type }, comment): (Field, _)| {
-        let data_type = if key.contains(&name) { data_type.not_null() } else { data_type };
-        Column { name, data_type: Some(data_type), source: ColumnSource::Physical, comment }
-    };
-    CatalogTable {
-        columns: table.columns.into_iter().map(column).collect(),
-        primary_key: (!key.is_empty())
-            .then(|| UniqueKey { name: format!("PK_{}", key.join("_")), columns: key }),
-        partition_keys: table.partition_keys.into_iter().map(Ident::new).collect(),
-        options: table.options.into_iter().collect(),
-        comment: table.comment,
-        ..CatalogTable::default()
-    }
-}
-
-/// Converts a table for an external catalog. Returns `None` if it has a watermark, a distribution or
-/// non-physical columns, which cannot be stored there.
-fn to_external(table: &CatalogTable) -> Option<ExternalTable> {
-    let column = |column: &Column| {
-        if column.source != ColumnSource::Physical {
-            return None;
-        }
-        let data_type = column.data_type.clone()?;
-        Some((Field::new(&column.name, data_type), column.comment.clone()))
-    };
-    let external = ExternalTable {
-        columns: table.columns.iter().map(column).collect::<Option<_>>()?,
-        primary_key: table.primary_key.iter().flat_map(|key| key.columns.clone()).collect(),
-        partition_keys: table.partition_keys.iter().map(|key| key.value.clone()).collect(),
-        comment: table.comment.clone(),
-        options: table.options.iter().cloned().collect(),
-    };
-    (table.watermark.is_none() && table.distribution.is_none()).then_some(external)
 }

@@ -1,7 +1,8 @@
 //! The catalogs of a session, with their databases, tables and views, and the session's temporary objects.
 //!
 //! - `mod`: resolves, creates and drops tables and views;
-//! - `catalogs`, `databases`: catalogs and databases; `external`: external catalogs;
+//! - `catalogs`, `databases`: catalogs and databases; `external`: external catalogs, which are `built_in` or
+//!   come from a `jar`;
 //! - `table`: table definitions and their validation;
 //! - `like`: `CREATE TABLE … LIKE`; `materialized`: materialized tables;
 //! - `alter`: `ALTER TABLE` and `ALTER VIEW`; `partitions`: the partition statements and `ANALYZE TABLE`;
@@ -15,9 +16,11 @@
 //! ([`CatalogTable::set_type`]), calls [`CatalogTable::check_watermark`] and adds the table with
 //! [`Catalog::add_table`].
 mod alter;
+mod built_in;
 mod catalogs;
 mod databases;
 mod external;
+mod jar;
 mod lazy_entry;
 mod like;
 #[doc(hidden)]
@@ -29,7 +32,7 @@ mod table;
 mod temporary;
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use sqlparser::ast::{ObjectName, Query, Spanned as _};
@@ -39,7 +42,7 @@ use streamkeeper_types::schema::Field;
 
 use self::catalogs::CatalogEntry;
 #[doc(hidden)]
-pub use self::catalogs::stand_in;
+pub use self::catalogs::{CatalogSources, stand_in};
 pub use self::catalogs::{DatabasePath, ToDatabasePath};
 pub use self::databases::Database;
 pub use self::external::ExternalChanges;
@@ -259,11 +262,8 @@ impl Catalog {
             ))
             .at(span));
         }
-        let table = self.external(&path.catalog).map(|external| external.table(path, span)).transpose()?;
-        table
-            .flatten()
-            .map(|table| Cow::Owned(CatalogObject::Table(table)))
-            .ok_or_else(|| self.not_found(path, span))
+        let object = self.external(&path.catalog).map(|external| external.object(path, span)).transpose()?;
+        object.flatten().map(Cow::Owned).ok_or_else(|| self.not_found(path, span))
     }
 
     /// Advice for a missing table whose name differs only in case from another, or looks like a file name.
@@ -308,10 +308,20 @@ impl Catalog {
     pub fn all_names(&self, database: &DatabasePath, span: Span) -> Result<Vec<(String, bool)>> {
         let mut names = BTreeMap::new();
         if let Some(external) = self.external(&database.catalog) {
-            let tables = external.request(span, |catalog| catalog.tables(&database.database))?;
-            names.extend(tables.into_iter().map(|name| (name, false)));
+            names.extend(external.tables(&database.database, span)?.into_iter().map(|name| (name, false)));
         }
         names.extend(self.names(database));
+        Ok(names.into_iter().collect())
+    }
+
+    /// The sorted names of a database's views, including those of an external catalog.
+    #[doc(hidden)]
+    pub fn view_names(&self, database: &DatabasePath, span: Span) -> Result<Vec<String>> {
+        let own_views = self.names(database).into_iter().filter(|(_, is_view)| *is_view);
+        let mut names: BTreeSet<String> = own_views.map(|(name, _)| name).collect();
+        if let Some(external) = self.external(&database.catalog) {
+            names.extend(external.views(&database.database, span)?);
+        }
         Ok(names.into_iter().collect())
     }
 
@@ -329,7 +339,9 @@ impl Catalog {
                     let message = format!("LIKE needs a table; `{}` is a view", like.table);
                     return Err(SqlError::validation(message, like.table.span()));
                 };
-                like::merge(base, create, &like.options)?
+                let mut base = base.clone();
+                base.remove_catalog_options();
+                like::merge(&base, create, &like.options)?
             }
         };
         table.check()?;
@@ -366,6 +378,10 @@ impl Catalog {
     pub fn add_view(&mut self, create: &CreateView, view: CatalogView) -> Result<CreateOutcome> {
         if create.or_replace {
             let path = self.path(&create.name)?;
+            if !create.temporary && self.is_from_jar(&path.catalog) {
+                let construct = "CREATE OR REPLACE VIEW in a catalog from a JAR";
+                return Err(SqlError::unsupported(construct, create.name.span()));
+            }
             if create.temporary && matches!(self.temporary.get(&path), Some(CatalogObject::View(_))) {
                 self.temporary.remove(&path);
             } else if !create.temporary && self.permanent_entry(&path).is_some_and(LazyEntry::is_view) {
@@ -452,7 +468,7 @@ impl Catalog {
                 format!("`{path}` is a temporary {kind}; use DROP TEMPORARY {}", kind.to_uppercase());
             return Err(SqlError::catalog(message).at(span));
         } else if let Some(external) = self.external(&path.catalog) {
-            if drop.kind == DropKind::Table && external.drop_table(self.external_changes, &path, span)? {
+            if external.drop_object(self.external_changes, &path, drop.kind, span)? {
                 return Ok(());
             }
         } else if self

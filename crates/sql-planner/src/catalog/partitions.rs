@@ -1,7 +1,8 @@
 //! Executes `ALTER TABLE … ADD | DROP PARTITION` and `SHOW PARTITIONS`, and validates `ANALYZE TABLE`.
 //!
 //! Invariant: as in Flink's in-memory catalog, partitions are only metadata of the session. No statement here
-//! reads, creates or deletes data, and scans do not depend on it.
+//! reads, creates or deletes data, and scans do not depend on it. A catalog from a JAR lists its own
+//! partitions.
 
 use sqlparser::ast::{Expr, ObjectName, Spanned as _};
 
@@ -86,9 +87,20 @@ impl Catalog {
     #[doc(hidden)]
     pub fn partitions(&self, name: &ObjectName, given: &[PartitionValue]) -> Result<Vec<String>> {
         let spec = self.partition_spec(name, given)?;
+        if let Some(jar) = self.jar_backed(&spec.table.catalog)
+            && !self.is_temporary(&spec.table)
+        {
+            let stored = jar.catalog.partitions(&spec.table.database, &spec.table.object);
+            let mut stored = jar.external.checked(stored, name.span())?;
+            stored.retain(|partition| spec.matches(partition));
+            stored.sort_unstable();
+            return Ok(stored.iter().map(|partition| spec.name_of(partition)).collect());
+        }
+
         let Some(entry) = self.permanent_entry(&spec.table).filter(|_| !self.is_temporary(&spec.table))
         else {
-            let construct = "SHOW PARTITIONS of a temporary table, or of a table in an external catalog,";
+            let construct =
+                "SHOW PARTITIONS of a temporary table, or of a table in a built-in external catalog,";
             return Err(SqlError::unsupported(construct, name.span()));
         };
         let found = entry.partitions.iter().filter(|partition| spec.matches(partition));

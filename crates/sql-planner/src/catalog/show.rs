@@ -41,7 +41,7 @@ fn quoted_names<'a>(columns: impl IntoIterator<Item = &'a str>) -> String {
 }
 
 /// An expression with all of its columns in backquotes.
-fn quoted_expression(expr: &Expr) -> String {
+pub(super) fn quoted_expression(expr: &Expr) -> String {
     struct IdentifierQuoter;
     impl VisitorMut for IdentifierQuoter {
         type Break = ();

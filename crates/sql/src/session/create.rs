@@ -36,6 +36,7 @@ impl Session {
         let ctx = self.context();
         let names = self.resolver(&ctx);
         let fields = view_fields(create, &names, &ctx)?;
+        self.check_stored_view(create, &names)?;
         let view = CatalogView::new(create, self.catalog.current(), Some(fields));
         let view = CatalogView { needs_session: self.depends_on_session_catalog(), ..view };
         let created = self.catalog.add_view(create, view)?;

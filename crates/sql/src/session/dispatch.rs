@@ -95,7 +95,7 @@ impl Session {
                 self.drop_with_dependents(drop).and_then(|()| done())
             }
             Statement::AlterTable { if_exists, name, operation } => {
-                self.catalog.alter_table(name, *if_exists, operation).and_then(|()| done())
+                self.alter_table(name, *if_exists, operation).and_then(|()| done())
             }
             Statement::AlterView { name, operation } => {
                 self.alter_view(name, operation).and_then(|()| done())
@@ -104,16 +104,10 @@ impl Session {
                 self.catalog.alter_database(name, options).and_then(|()| done())
             }
             Statement::CreateCatalog { if_not_exists, name, comment, options } => {
-                self.catalog.create_catalog(
-                    (name, *if_not_exists),
-                    comment.as_ref(),
-                    options,
-                    &self.base_dir,
-                )?;
-                done()
+                self.create_catalog((name, *if_not_exists), comment.as_ref(), options).and_then(|()| done())
             }
             Statement::AlterCatalog { name, operation } => {
-                self.catalog.alter_catalog(name, operation, &self.base_dir).and_then(|()| done())
+                self.alter_catalog(name, operation).and_then(|()| done())
             }
             Statement::Describe { object: DescribeObject::Catalog, extended, name } => {
                 show::describe_catalog(&self.catalog, name, *extended)
@@ -146,15 +140,17 @@ impl Session {
             }
             Statement::Show(show) => match self.with_files(show.name.as_ref())? {
                 Some((catalog, name)) => show::show_files(show, &catalog, &name),
-                None if show.kind == ShowKind::Columns => {
-                    Ok(self.with_time_attributes(show::show(show, &self.catalog)?, show.name.as_ref()))
-                }
-                None => show::show(show, &self.catalog),
+                None => match &show.name {
+                    Some(name) if show.kind == ShowKind::Columns => {
+                        Ok(show::matching_columns(show, self.describe_object(name)?))
+                    }
+                    _ => show::show(show, &self.catalog),
+                },
             },
             Statement::Describe { object: DescribeObject::Table, name, .. } => {
                 match self.with_files(Some(name))? {
                     Some((catalog, _)) => show::describe(&catalog, name),
-                    None => Ok(self.with_time_attributes(show::describe(&self.catalog, name)?, Some(name))),
+                    None => self.describe_object(name),
                 }
             }
             Statement::Describe { object: DescribeObject::Function, extended, name } => {

@@ -6,6 +6,7 @@
 //! - `dispatch`: selects the code for a statement; `job`: plans bound statements into a job
 //! - `definitions`: the catalog as DDL statements, for persistence and for jobs that are planned in other
 //!   processes
+//! - `catalogs`: the statements that may concern a catalog from a JAR
 //! - `change_logs`: the CDC sources of materialized tables
 //! - `compiled`: COMPILE PLAN and EXECUTE PLAN
 //! - `explain`: EXPLAIN; `modules`: LOAD, UNLOAD, USE and SHOW of modules
@@ -18,6 +19,7 @@
 //! - `streams`: conversions between streams and tables in a shared job graph
 
 mod call;
+mod catalogs;
 mod change_logs;
 mod compiled;
 mod create;

@@ -115,10 +115,7 @@ pub(super) fn show(show: &Show, catalog: &Catalog) -> Result<StatementResult> {
             let (path, table, _) = catalog.materialized(name)?;
             Ok(StatementResult::Text(hidden(&table.show_create(&path, false)).into_owned()))
         }
-        ShowKind::Views => {
-            let views = catalog.names(&database()?).into_iter().filter(|(_, is_view)| *is_view);
-            list("view name", views.map(|(name, _)| name).collect())
-        }
+        ShowKind::Views => list("view name", catalog.view_names(&database()?, span)?),
         ShowKind::Jobs => Ok(table(&["job id", "job name", "status", "start time"], Vec::new())),
         ShowKind::Procedures => {
             let named = show.name.as_ref().map(|name| catalog.database_path(name)).transpose()?;
@@ -156,21 +153,24 @@ pub(super) fn show(show: &Show, catalog: &Catalog) -> Result<StatementResult> {
         }
         ShowKind::Columns => {
             let Some(name) = &show.name else { return Err(unsupported(show)) };
-            let StatementResult::Table { columns, mut rows } = describe(catalog, name)? else {
-                return Err(unsupported(show));
-            };
-            rows.retain(|row| {
-                show.like.as_ref().is_none_or(|like| row.first().is_some_and(|n| matches(like, n)))
-            });
-            Ok(StatementResult::Table { columns, rows })
+            Ok(matching_columns(show, describe(catalog, name)?))
         }
         _ => Err(unsupported(show)),
     }
 }
 
+/// Applies the pattern of `SHOW COLUMNS` to the result of `DESCRIBE`.
+pub(super) fn matching_columns(show: &Show, mut described: StatementResult) -> StatementResult {
+    if let (Some(like), StatementResult::Table { rows, .. }) = (&show.like, &mut described) {
+        rows.retain(|row| row.first().is_some_and(|name| matches(like, name)));
+    }
+    described
+}
+
 /// Copies a table with its secrets redacted, since users who can see a table must not learn its passwords.
 fn without_secrets(table: &CatalogTable) -> CatalogTable {
     let mut table = table.clone();
+    table.remove_catalog_options();
     let connector = table.option("connector").unwrap_or_default().to_owned();
     for (name, value) in &mut table.options {
         *value = if connectors::is_secret(&connector, name) { HIDDEN.to_owned() } else { shown(name, value) };
@@ -195,9 +195,14 @@ fn unsupported(show: &Show) -> SqlError {
     SqlError::unsupported(format!("`{show}`"), span)
 }
 
-/// `DESCRIBE name`. There is a column for comments if any column of the table has one.
+/// `DESCRIBE name`.
 pub(super) fn describe(catalog: &Catalog, name: &ObjectName) -> Result<StatementResult> {
-    let described = match &*catalog.resolve(name)?.1 {
+    Ok(describe_object(&catalog.resolve(name)?.1))
+}
+
+/// The result of `DESCRIBE`. There is a column for comments if any column of the table has one.
+pub(super) fn describe_object(object: &CatalogObject) -> StatementResult {
+    let described = match object {
         CatalogObject::Table(table) => table.describe(),
         CatalogObject::View(view) => view.describe(),
     };
@@ -212,7 +217,7 @@ pub(super) fn describe(catalog: &Catalog, name: &ObjectName) -> Result<Statement
         cells.extend(has_comments.then(|| text(row.comment)));
         cells
     };
-    Ok(table(&columns, described.into_iter().map(row).collect()))
+    table(&columns, described.into_iter().map(row).collect())
 }
 
 impl Session {

@@ -214,21 +214,26 @@ pub(super) fn table_of(
     jars: &Arc<JarConnectors>,
 ) -> Result<CatalogTable, SqlError> {
     let mut table = catalog.resolve_table(create)?;
-    set_computed_types(&mut table, ctx, jars)?;
+    let options = table.options.iter().cloned().collect();
+    let connector = table.option("connector");
+    // Creating a table starts no JVM, and its JAR may be added later. A catalog from a JAR may supply the
+    // connector.
+    let is_deferred = jars.reason(&options).is_some()
+        || connector.is_some_and(needs_jar)
+        || !create.temporary
+            && catalog.path(&create.name).is_ok_and(|path| catalog.is_from_jar(&path.catalog));
+    set_computed_types(&mut table, ctx, is_deferred)?;
     table.check_watermark()?;
     Ok(table)
 }
 
-/// Binds the computed columns of a new table, for their types, and its watermark, for its errors.
-fn set_computed_types(
+/// Binds the computed columns of a new table, for their types, and its watermark, for its errors. If
+/// `is_deferred`, the connector validates the metadata columns later.
+pub(super) fn set_computed_types(
     table: &mut CatalogTable,
     ctx: &EvalContext,
-    jars: &JarConnectors,
+    is_deferred: bool,
 ) -> Result<(), SqlError> {
-    let options = table.options.iter().cloned().collect();
-    let connector = table.option("connector");
-    // Creating a table starts no JVM, and its JAR may be added later.
-    let is_deferred = jars.reason(&options).is_some() || connector.is_some_and(needs_jar);
     let metadata =
         resolve_metadata(table, if is_deferred { MetadataTypes::Declared } else { MetadataTypes::BuiltIn })?;
     let columns = columns(table, &metadata, ctx)?;
@@ -247,7 +252,7 @@ pub(super) fn resolve(
 ) -> Result<Table, SqlError> {
     let mut options: BTreeMap<String, String> = table.options.iter().cloned().collect();
     options.extend(hints.iter().map(|(k, v)| (k.clone(), v.clone())));
-    let jar = jar_table(path, table, &options, jars)?;
+    let jar = jar_table(path, table, &options, ctx, jars)?;
     let types = match &jar {
         Some(jar) => jar.readable_metadata().map_or(MetadataTypes::Declared, MetadataTypes::Jar),
         // Planning reports the missing connector.
@@ -289,6 +294,7 @@ fn jar_table(
     path: &ObjectPath,
     table: &CatalogTable,
     options: &BTreeMap<String, String>,
+    ctx: &EvalContext,
     connectors: &Arc<JarConnectors>,
 ) -> Result<Option<JarTable>, SqlError> {
     let is_internal = table.stream.is_some() || table.option("connector") == Some(CONNECTOR);
@@ -309,7 +315,7 @@ fn jar_table(
         partition_keys: table.partition_keys.iter().map(|key| key.value.clone()).collect(),
         options: options.clone(),
     };
-    JarTable::describe(connectors, definition)
+    JarTable::describe_in_mode(connectors, definition, !ctx.streaming)
         .map_err(|error| SqlError::new(ErrorKind::Configuration, error.to_string()))
 }
 

@@ -12,9 +12,9 @@ import org.apache.flink.table.api.ValidationException;
 final class Errors {
     private static final int MAX_CAUSES = 10;
     private static final int MAX_FRAMES = 8;
-    /** Flink's factories wrap each error in one that lists all options of the table. */
-    private static final String OPTION_LISTING = "Table options are:";
-    /** Flink's message for a missing connector or format. */
+    /** Flink's factories wrap each error in one that lists all options of the table or catalog. */
+    private static final String OPTION_LISTING = " options are:";
+    /** Flink's message for a missing connector, format or catalog. */
     private static final Pattern MISSING_FACTORY = Pattern.compile("Could not find any (format )?factory for");
 
     private Errors() {}

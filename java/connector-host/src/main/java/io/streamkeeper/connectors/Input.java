@@ -39,6 +39,11 @@ final class Input {
         return new String(bytes(), StandardCharsets.UTF_8);
     }
 
+    /** A string that follows a flag, or null. */
+    String optionalText() {
+        return flag() ? text() : null;
+    }
+
     /** Skips bytes, and returns where they begin. */
     int skip(int length) {
         int start = buffer.position();

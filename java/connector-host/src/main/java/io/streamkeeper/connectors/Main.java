@@ -14,7 +14,7 @@ import org.apache.flink.configuration.Configuration;
 import org.apache.flink.util.FlinkUserCodeClassLoaders;
 
 /**
- * A JVM worker: runs one of Flink's connectors for one task, or answers the planner's questions.
+ * A JVM worker: runs one of Flink's connectors for one task, or a catalog, or answers the planner's questions.
  *
  * <p>Standard input is a socket to the task, and the arguments are the user's JARs. A dedicated thread always reads
  * the socket, and halts the JVM when it closes: the process cannot outlive its task, whatever the connector does.
@@ -84,6 +84,9 @@ public final class Main {
             role = new SinkHost(payload, tag == Tag.OPEN_WRITER, channel, mailbox);
         } else if (tag == Tag.OPEN_LOOKUP) {
             role = new LookupHost(payload, channel);
+        } else if (tag == Tag.OPEN_CATALOG) {
+            role = new CatalogHost(channel);
+            role.handle(tag, payload);
         } else {
             plan(tag, payload);
         }
@@ -94,6 +97,8 @@ public final class Main {
             channel.send(Tag.DONE, Planning.respond(tag, payload));
         } catch (Exception | LinkageError rejection) {
             channel.sendError(Tag.REJECTED, Errors.summary(rejection));
+        } finally {
+            Catalogs.closeAll();
         }
     }
 
@@ -104,6 +109,7 @@ public final class Main {
             if (role != null) {
                 role.close();
             }
+            Catalogs.closeAll();
         } catch (Exception e) {
             System.err.println("cannot close the connector: " + Errors.summary(e));
         } finally {

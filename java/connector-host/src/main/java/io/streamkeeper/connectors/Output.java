@@ -8,6 +8,9 @@ import java.nio.ByteOrder;
 import java.nio.charset.StandardCharsets;
 import java.util.Arrays;
 import java.util.Collection;
+import java.util.LinkedHashMap;
+import java.util.Map;
+import java.util.Objects;
 
 /** Builds a payload or an Arrow buffer, in the encoding that {@link Input} reads. */
 final class Output {
@@ -90,6 +93,21 @@ final class Output {
     Output list(Collection<byte[]> items) {
         count(items.size());
         items.forEach(this::bytes);
+        return this;
+    }
+
+    Output texts(Collection<String> items) {
+        count(items.size());
+        items.forEach(this::text);
+        return this;
+    }
+
+    /** Appends the entries that have a value. */
+    Output map(Map<String, String> map) {
+        Map<String, String> entries = new LinkedHashMap<>(map);
+        entries.values().removeIf(Objects::isNull);
+        count(entries.size());
+        entries.forEach((key, value) -> text(key).text(value));
         return this;
     }
 

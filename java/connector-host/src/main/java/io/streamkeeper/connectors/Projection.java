@@ -22,8 +22,9 @@ final class Projection {
     final int[] positions;
 
     /** The requested columns are indices into the physical columns, followed by the metadata columns. */
-    Projection(TableDefinition table, DynamicTableSource source, int[] requested) {
-        int width = table.physical.size();
+    Projection(TableDefinition table, DynamicTableSource source, int[] declared) {
+        int[] requested = Arrays.stream(declared).map(table::sourceIndex).toArray();
+        int width = table.sourceColumns().size();
         Map<Integer, Integer> positionOf = new HashMap<>();
         int[] read = IntStream.range(0, width).toArray();
         if (source instanceof SupportsProjectionPushDown && width > 0) {
@@ -33,7 +34,7 @@ final class Projection {
         }
         for (int column : read) {
             positionOf.put(column, produced.size());
-            produced.add(TableDefinition.field(table.physical.get(column)));
+            produced.add(TableDefinition.field(table.sourceColumns().get(column)));
         }
         if (read.length < width) {
             int[][] paths = Arrays.stream(read).mapToObj(column -> new int[] {column}).toArray(int[][]::new);
@@ -53,7 +54,7 @@ final class Projection {
         List<String> keys = new ArrayList<>();
         source.listReadableMetadata().forEach((key, type) -> {
             for (int i = 0; i < table.metadata.size(); i++) {
-                int column = table.physical.size() + i;
+                int column = table.sourceColumns().size() + i;
                 boolean isRead = !source.supportsMetadataProjection()
                         || Arrays.stream(requested).anyMatch(index -> index == column);
                 if (isRead && TableDefinition.keyOf(table.metadata.get(i)).equals(key)) {

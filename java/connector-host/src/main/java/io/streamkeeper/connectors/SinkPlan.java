@@ -51,7 +51,7 @@ final class SinkPlan {
         } else if (overwrites) {
             throw new ValidationException("INSERT OVERWRITE requires a connector that implements SupportsOverwrite");
         }
-        if (table.table.isPartitioned() && !(sink instanceof SupportsPartitioning)) {
+        if (table.isPartitioned() && !(sink instanceof SupportsPartitioning)) {
             throw new ValidationException("PARTITIONED BY requires a connector that implements SupportsPartitioning");
         }
         rows = new SinkRows(table, isChangelog, mode);

@@ -4,6 +4,7 @@ import java.time.ZoneId;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
 import org.apache.flink.configuration.Configuration;
 import org.apache.flink.table.api.DataTypes;
 import org.apache.flink.table.api.Schema;
@@ -17,6 +18,8 @@ import org.apache.flink.table.catalog.UniqueConstraint;
 import org.apache.flink.table.connector.sink.DynamicTableSink;
 import org.apache.flink.table.connector.source.DynamicTableSource;
 import org.apache.flink.table.factories.DynamicTableFactory;
+import org.apache.flink.table.factories.DynamicTableSinkFactory;
+import org.apache.flink.table.factories.DynamicTableSourceFactory;
 import org.apache.flink.table.factories.FactoryUtil;
 import org.apache.flink.table.types.DataType;
 import org.apache.flink.table.types.logical.utils.LogicalTypeParser;
@@ -27,23 +30,57 @@ final class TableDefinition {
     final List<Column> physical;
     final List<Column.MetadataColumn> metadata;
     final Configuration configuration;
-    final ResolvedCatalogTable table;
     private final ObjectIdentifier identifier;
+    private final List<String> key;
+    private final List<String> partitionKeys;
+    private final CatalogOrigin origin;
+    /** The columns that the table's catalog has now, if the catalog creates the connector. */
+    private final Optional<StoredColumns> stored;
 
     TableDefinition(Input in) {
         List<String> path = in.list(Input::text);
         identifier = ObjectIdentifier.of(path.get(0), path.get(1), path.get(2));
         physical = in.list(column -> Column.physical(column.text(), type(column.text())));
         metadata = in.list(column -> Column.metadata(column.text(), type(column.text()), column.text(), column.flag()));
-        List<String> key = in.list(Input::text);
-        List<Column> columns = new ArrayList<>(physical);
+        key = in.list(Input::text);
+        partitionKeys = in.list(Input::text);
+        Map<String, String> options = in.map();
+        configuration = Configuration.fromMap(in.map());
+
+        origin = new CatalogOrigin(identifier, options, configuration);
+        stored = origin.table.map(StoredColumns::new);
+        stored.ifPresent(columns -> physical.replaceAll(columns::storedForm));
+    }
+
+    /** The physical columns of the source. A catalog's factory expects those that the table has now. */
+    List<Column> sourceColumns() {
+        return stored.map(now -> now.columns).orElse(physical);
+    }
+
+    /** Maps an index into the physical and metadata columns to one into {@link #sourceColumns} and the latter. */
+    int sourceIndex(int declared) {
+        if (declared >= physical.size()) {
+            return declared - physical.size() + sourceColumns().size();
+        }
+        Column column = physical.get(declared);
+        int index = stored.map(now -> now.indexOf(column)).orElse(declared);
+        if (index < 0) {
+            throw new ValidationException(String.format("the catalog's table no longer has the column `%s` %s: "
+                    + "submit the job again, so that it uses the new columns", column.getName(), column.getDataType()));
+        }
+        return index;
+    }
+
+    private ResolvedCatalogTable resolve(List<Column> physicalColumns) {
+        List<Column> columns = new ArrayList<>(physicalColumns);
         columns.addAll(metadata);
         UniqueConstraint constraint = key.isEmpty() ? null : UniqueConstraint.primaryKey("PK", key);
         ResolvedSchema schema = new ResolvedSchema(columns, List.of(), constraint);
-        CatalogTable declared = CatalogTable.newBuilder().schema(Schema.newBuilder().fromResolvedSchema(schema).build())
-                .partitionKeys(in.list(Input::text)).options(in.map()).build();
-        table = new ResolvedCatalogTable(declared, schema);
-        configuration = Configuration.fromMap(in.map());
+        CatalogTable table = origin.table.orElseGet(() -> CatalogTable.newBuilder()
+                .schema(Schema.newBuilder().fromResolvedSchema(schema).build())
+                .partitionKeys(partitionKeys).options(origin.options).build());
+        boolean isResolved = table instanceof ResolvedCatalogTable;
+        return new ResolvedCatalogTable(isResolved ? ((ResolvedCatalogTable) table).getOrigin() : table, schema);
     }
 
     static ClassLoader classLoader() {
@@ -75,24 +112,30 @@ final class TableDefinition {
         }
     }
 
-    /** Fails unless a JAR has the connector. */
+    /** Fails unless the table's catalog or a JAR has the connector. */
     void checkConnector() {
-        String name = table.getOptions().get(FactoryUtil.CONNECTOR.key());
-        FactoryUtil.discoverFactory(classLoader(), DynamicTableFactory.class, name);
+        if (origin.factory.isEmpty()) {
+            String name = origin.options.get(FactoryUtil.CONNECTOR.key());
+            FactoryUtil.discoverFactory(classLoader(), DynamicTableFactory.class, name);
+        }
     }
 
     DynamicTableSource createSource() {
-        return FactoryUtil.createDynamicTableSource(
-                null, identifier, table, Map.of(), configuration, classLoader(), false);
+        return FactoryUtil.createDynamicTableSource(origin.factoryOf(DynamicTableSourceFactory.class),
+                identifier, resolve(sourceColumns()), Map.of(), configuration, classLoader(), false);
     }
 
     DynamicTableSink createSink() {
-        return FactoryUtil.createDynamicTableSink(
-                null, identifier, table, Map.of(), configuration, classLoader(), false);
+        return FactoryUtil.createDynamicTableSink(origin.factoryOf(DynamicTableSinkFactory.class),
+                identifier, resolve(physical), Map.of(), configuration, classLoader(), false);
     }
 
     int[] primaryKey() {
-        return table.getResolvedSchema().getPrimaryKeyIndexes();
+        return resolve(physical).getResolvedSchema().getPrimaryKeyIndexes();
+    }
+
+    boolean isPartitioned() {
+        return !partitionKeys.isEmpty();
     }
 
     ZoneId timeZone() {

@@ -22,6 +22,10 @@ final class Tag {
     static final byte OPEN_COMMITTER = 'm';
     /** A lookup plan. It has no response. */
     static final byte OPEN_LOOKUP = 'l';
+    /** A catalog's name, its options and the configuration. Response: its default database. */
+    static final byte OPEN_CATALOG = 'g';
+    /** To a catalog: an operation of {@link CatalogHost}, a database, a table or an empty name, and arguments. */
+    static final byte CATALOG_REQUEST = 'q';
     /**
      * To a source: empty, and answered by {@link #STATE}. To a writer: the watermark, the checkpoint id, and whether
      * the input has ended; the response has the committables and the writer's state.
@@ -37,7 +41,7 @@ final class Tag {
 
     /** The response to a request. */
     static final byte DONE = 'O';
-    /** The reason why a table is invalid. The process continues. */
+    /** The reason why a table or a request to a catalog is invalid. The process continues. */
     static final byte REJECTED = 'R';
     /** The error with which the process ends. */
     static final byte FAILED = 'E';

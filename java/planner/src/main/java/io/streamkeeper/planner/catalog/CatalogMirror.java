@@ -227,11 +227,15 @@ public final class CatalogMirror implements NameResolver {
             use(quote(manager.getCurrentCatalog(), manager.getCurrentDatabase()));
         }
         functions.flush();
+        configure();
+        return session;
+    }
+
+    private void configure() {
         Map<String, String> all = settings.get();
         FunctionFiles.pythonDirectory()
                 .ifPresent(files -> all.merge("python.files", files.toString(), (own, ours) -> own + "," + ours));
         session.configure(all);
-        return session;
     }
 
     private void use(String database) {
@@ -255,6 +259,10 @@ public final class CatalogMirror implements NameResolver {
                             .orElseThrow(() -> unsupportedCatalog(name, catalog))
                             .getConfiguration()
                             .toMap();
+            if (!isInMemory) {
+                // The catalog's factory may be in one of the program's JARs.
+                configure();
+            }
             if (!name.equals(DEFAULT_CATALOG)) {
                 session.execute("CREATE CATALOG " + Sql.name(name) + Sql.options(options));
             }
@@ -270,7 +278,7 @@ public final class CatalogMirror implements NameResolver {
     private static TableException unsupportedCatalog(String name, Catalog catalog) {
         return new TableException(String.format(
                 "The catalog `%s` is a %s, which Streamkeeper cannot use. Create it with CREATE CATALOG instead:"
-                        + " the types generic_in_memory, jdbc and iceberg are built in.",
+                        + " the types generic_in_memory, jdbc and iceberg are built in, and a JAR can add others.",
                 name, catalog.getClass().getName()));
     }
 

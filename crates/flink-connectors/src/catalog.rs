@@ -1,0 +1,255 @@
+//! A catalog from a JAR. It runs in a JVM of its own for as long as a session has it, because it may hold its
+//! contents in memory. `CatalogHost.java` is the other side.
+//!
+//! Invariants: a job needs no session. If the catalog creates the connectors of its tables, each table is
+//! returned with the catalog's options, from which the job's JVMs open the catalog again. A JVM that crashes
+//! or times out fails one request, and the next request starts another.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::Field;
+
+use crate::catalog_table::NewTable;
+use crate::protocol::{Fields, Frame, Payload, tag};
+use crate::runtime::JarConnectors;
+use crate::worker::{Worker, locked};
+
+/// The prefix with which a table has the options of its catalog.
+pub const CATALOG_OPTION_PREFIX: &str = "flink-catalog.";
+/// Maximum number of catalogs that the sessions of one process have open, since each needs a JVM.
+const MAX_OPEN_CATALOGS: usize = 32;
+
+static OPEN_CATALOGS: AtomicUsize = AtomicUsize::new(0);
+
+/// One of the [`MAX_OPEN_CATALOGS`] permits, which is returned when it is dropped.
+struct Permit;
+
+impl Permit {
+    fn acquire() -> OperatorResult<Self> {
+        let already_open = OPEN_CATALOGS.fetch_add(1, Ordering::Relaxed);
+        let permit = Self;
+        if already_open >= MAX_OPEN_CATALOGS {
+            return Err(OperatorError::fatal(format!(
+                "this process already has {MAX_OPEN_CATALOGS} catalogs from JARs open, each in a JVM: drop one \
+                 with DROP CATALOG, or close a session"
+            )));
+        }
+        Ok(permit)
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        OPEN_CATALOGS.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Whether an object of a catalog is a table or a view.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ObjectKind {
+    /// A table, including one of Flink's materialized tables.
+    Table,
+    /// A view.
+    View,
+}
+
+/// A table or view, as its catalog describes it.
+pub struct StoredObject {
+    /// A CREATE TABLE or CREATE VIEW statement, with a placeholder name and without options.
+    pub statement: String,
+    /// A table's options, including those with the [`CATALOG_OPTION_PREFIX`].
+    pub options: Vec<(String, String)>,
+    /// The SQL types of a view's columns.
+    pub view_types: Vec<String>,
+}
+
+/// A DDL operation on a catalog's database, or on an object in it.
+#[derive(Clone, Copy)]
+#[allow(missing_docs, reason = "the statements of these names")]
+pub enum JarChange<'a> {
+    CreateDatabase { comment: Option<&'a str>, options: &'a [(String, String)] },
+    DropDatabase { cascade: bool },
+    CreateTable { name: &'a str, table: &'a NewTable },
+    CreateView { name: &'a str, columns: &'a [Field], query: &'a str, comment: Option<&'a str> },
+    AlterOptions { name: &'a str, table: &'a NewTable },
+    Rename { name: &'a str, to: &'a str },
+    Drop { name: &'a str },
+}
+
+/// A catalog that a `CatalogFactory` has created. Each method fails if the catalog rejects the request, or if
+/// its JVM exits or times out.
+pub struct JarCatalog {
+    connectors: Arc<JarConnectors>,
+    name: String,
+    options: BTreeMap<String, String>,
+    default_database: String,
+    /// `None` after the JVM has failed.
+    worker: Mutex<Option<Worker>>,
+    _permit: Permit,
+}
+
+#[allow(clippy::missing_errors_doc, reason = "see the type")]
+impl JarCatalog {
+    /// Starts a JVM, and opens the catalog whose factory the option `type` names.
+    pub fn open(
+        connectors: &Arc<JarConnectors>,
+        name: &str,
+        options: BTreeMap<String, String>,
+    ) -> OperatorResult<Self> {
+        let mut catalog = Self {
+            connectors: Arc::clone(connectors),
+            name: name.to_owned(),
+            options,
+            default_database: String::new(),
+            worker: Mutex::default(),
+            _permit: Permit::acquire()?,
+        };
+        let (worker, default_database) = catalog.start()?;
+        catalog.default_database = default_database;
+        catalog.worker = Mutex::new(Some(worker));
+        Ok(catalog)
+    }
+
+    /// Returns a JVM with the open catalog, and the default database.
+    fn start(&self) -> OperatorResult<(Worker, String)> {
+        let mut worker = self.connectors.start_short_lived()?;
+        worker.secrets.add(&self.options);
+
+        let configuration = &self.connectors.settings().configuration;
+        let request = Payload::default().bytes(&self.name).map(self.options.iter()).map(configuration.iter());
+        let response = worker.request(tag::OPEN_CATALOG, &request)??;
+        Ok((worker, response.fields().text()?))
+    }
+
+    /// Sends a request. The secrets among `options` are redacted from then on.
+    fn send(&self, request: &Payload, options: &[(String, String)]) -> OperatorResult<Frame> {
+        let mut running = locked(&self.worker);
+        let mut worker = match running.take() {
+            Some(worker) if !worker.has_failed() => worker,
+            _ => {
+                tracing::warn!(
+                    "the JVM of catalog `{}` has failed, so the catalog is opened again",
+                    self.name
+                );
+                self.start()?.0
+            }
+        };
+        worker.secrets.add(&options.iter().cloned().collect());
+
+        // After a failure, a late response could be taken for that of the next request, so the JVM is dropped.
+        let response = worker.request(tag::CATALOG_REQUEST, request)?;
+        *running = Some(worker);
+        response
+    }
+
+    fn query(&self, operation: &str, database: &str, name: &str) -> OperatorResult<Frame> {
+        self.send(&request(operation, database, name), &[])
+    }
+
+    /// The database that `USE CATALOG` selects.
+    pub fn default_database(&self) -> &str {
+        &self.default_database
+    }
+
+    /// Lists the databases.
+    pub fn databases(&self) -> OperatorResult<Vec<String>> {
+        self.query("listDatabases", "", "")?.fields().list(Fields::text)
+    }
+
+    /// Whether a database exists.
+    pub fn has_database(&self, database: &str) -> OperatorResult<bool> {
+        self.query("databaseExists", database, "")?.fields().flag()
+    }
+
+    /// Lists the tables of a database. Most catalogs include the views.
+    pub fn tables(&self, database: &str) -> OperatorResult<Vec<String>> {
+        self.query("listTables", database, "")?.fields().list(Fields::text)
+    }
+
+    /// Lists the views of a database.
+    pub fn views(&self, database: &str) -> OperatorResult<Vec<String>> {
+        self.query("listViews", database, "")?.fields().list(Fields::text)
+    }
+
+    /// Lists the partitions of a table, each as the values of the partition keys.
+    pub fn partitions(&self, database: &str, name: &str) -> OperatorResult<Vec<Vec<String>>> {
+        self.query("listPartitions", database, name)?.fields().list(|fields| fields.list(Fields::text))
+    }
+
+    /// The kind of an object, even if its definition cannot be used. `None` if it does not exist.
+    pub fn kind(&self, database: &str, name: &str) -> OperatorResult<Option<ObjectKind>> {
+        Ok(match self.query("getKind", database, name)?.fields().text()?.as_str() {
+            "" => None,
+            "VIEW" => Some(ObjectKind::View),
+            _ => Some(ObjectKind::Table),
+        })
+    }
+
+    /// The current definition of a table or view. `None` if it does not exist.
+    pub fn object(&self, database: &str, name: &str) -> OperatorResult<Option<StoredObject>> {
+        let response = self.query("getTable", database, name)?;
+        let mut fields = response.fields();
+        if !fields.flag()? {
+            return Ok(None);
+        }
+
+        let statement = fields.text()?;
+        let mut options = fields.list(|fields| Ok((fields.text()?, fields.text()?)))?;
+        options.sort_unstable();
+
+        let creates_connectors = fields.flag()?;
+        if creates_connectors {
+            let prefixed =
+                |(key, value): (&String, &String)| (format!("{CATALOG_OPTION_PREFIX}{key}"), value.clone());
+            options.extend(self.options.iter().map(prefixed));
+        }
+        Ok(Some(StoredObject { statement, options, view_types: fields.list(Fields::text)? }))
+    }
+
+    /// Applies a DDL operation immediately.
+    pub fn change(&self, database: &str, change: JarChange<'_>) -> OperatorResult<()> {
+        let start = |operation, name| request(operation, database, name);
+        let (request, options): (_, &[_]) = match change {
+            JarChange::CreateDatabase { comment, options } => {
+                let entries = options.iter().map(|(key, value)| (key, value));
+                (start("createDatabase", "").map(entries).optional(comment), options)
+            }
+            JarChange::DropDatabase { cascade } => (start("dropDatabase", "").flag(cascade), &[]),
+            JarChange::CreateTable { name, table } => {
+                (table.encode(start("createTable", name)), &table.options)
+            }
+            JarChange::CreateView { name, columns, query, comment } => {
+                let payload = start("createView", name).list(columns.iter(), Payload::field);
+                (payload.bytes(query).optional(comment), &[])
+            }
+            JarChange::AlterOptions { name, table } => {
+                (table.encode(start("alterTable", name)), &table.options)
+            }
+            JarChange::Rename { name, to } => (start("renameTable", name).bytes(to), &[]),
+            JarChange::Drop { name } => (start("dropTable", name), &[]),
+        };
+        self.send(&request, options).map(drop)
+    }
+}
+
+/// The start of a request. `name` is empty if the operation concerns no table.
+fn request(operation: &str, database: &str, name: &str) -> Payload {
+    Payload::default().bytes(operation).bytes(database).bytes(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_number_of_open_catalogs_is_bounded() {
+        let mut permits: Vec<Permit> = (0..MAX_OPEN_CATALOGS).map(|_| Permit::acquire().unwrap()).collect();
+        assert!(Permit::acquire().is_err_and(|error| error.to_string().contains("DROP CATALOG")));
+
+        permits.pop();
+        assert!(Permit::acquire().is_ok());
+    }
+}

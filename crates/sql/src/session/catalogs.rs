@@ -1,0 +1,88 @@
+//! Executes the catalog statements that need more of the session than its catalogs: a catalog may come from
+//! the session's JARs, and only the binder knows the types of the computed columns that it stores.
+
+use std::sync::{Arc, Mutex};
+
+use sqlparser::ast::{Ident, ObjectName, Spanned};
+
+use super::tables::{self, CatalogResolver};
+use super::{Result, Session, StatementResult, lock_lookups, show};
+use crate::binder::Binder;
+use crate::catalog::{CatalogObject, CatalogSources, CatalogTable};
+use crate::config;
+use crate::error::SqlError;
+use crate::parser::{AlterCatalog, AlterTable, CreateView};
+
+impl Session {
+    pub(super) fn create_catalog(
+        &mut self,
+        name: (&Ident, bool),
+        comment: Option<&String>,
+        options: &[(String, String)],
+    ) -> Result<()> {
+        let jars = self.jar_connectors();
+        let forced_types = &config::jar_catalog_types(&self.config);
+        let sources = CatalogSources { base_dir: &self.base_dir, jars: Some(&jars), forced_types };
+        self.catalog.create_catalog_from(name, comment, options, sources)
+    }
+
+    pub(super) fn alter_catalog(&mut self, name: &Ident, operation: &AlterCatalog) -> Result<()> {
+        let jars = self.jar_connectors();
+        let forced_types = &config::jar_catalog_types(&self.config);
+        let sources = CatalogSources { base_dir: &self.base_dir, jars: Some(&jars), forced_types };
+        self.catalog.alter_catalog_from(name, operation, sources)
+    }
+
+    pub(super) fn alter_table(
+        &mut self,
+        name: &ObjectName,
+        if_exists: bool,
+        operation: &AlterTable,
+    ) -> Result<()> {
+        if self.catalog.alter_jar_table(name, operation, |table| self.set_stored_types(table))? {
+            return Ok(());
+        }
+        self.catalog.alter_table(name, if_exists, operation)
+    }
+
+    /// Executes `DESCRIBE` for a table or view.
+    pub(super) fn describe_object(&self, name: &ObjectName) -> Result<StatementResult> {
+        let (path, mut object) = self.catalog.resolve(name)?;
+        if self.catalog.is_from_jar(&path.catalog)
+            && !self.catalog.is_temporary(&path)
+            && let CatalogObject::Table(table) = object.to_mut()
+        {
+            self.set_stored_types(table)?;
+        }
+        Ok(self.with_time_attributes(show::describe_object(&object), Some(name)))
+    }
+
+    /// Derives the types of the computed columns of a table in a catalog from a JAR.
+    fn set_stored_types(&self, table: &mut CatalogTable) -> Result<()> {
+        tables::set_computed_types(table, &self.context(), true)
+    }
+
+    /// Rejects a view for a catalog from a JAR if its names depend on the current database. The catalog stores
+    /// only the query, whose names are later resolved in the view's own database.
+    pub(super) fn check_stored_view(&self, create: &CreateView, names: &CatalogResolver<'_>) -> Result<()> {
+        let database = self.catalog.path(&create.name)?.parent();
+        if create.temporary || !self.catalog.is_from_jar(&database.catalog) {
+            return Ok(());
+        }
+
+        let lookups = Mutex::default();
+        let jars = Arc::clone(&names.jars);
+        let relocated = CatalogResolver { base_database: Some(&database), lookups: &lookups, jars, ..*names };
+        let is_valid = Binder::new(&relocated, names.ctx).query(&create.query).is_ok();
+        if is_valid && lock_lookups(&lookups).object_paths == lock_lookups(&self.lookups).object_paths {
+            return Ok(());
+        }
+
+        let message = format!(
+            "the query of this view would read other tables in {}: qualify their names with catalog and \
+             database, or USE that database first",
+            database.quoted()
+        );
+        Err(SqlError::validation(message, create.name.span()))
+    }
+}
