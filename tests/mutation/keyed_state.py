@@ -4,11 +4,11 @@ from mutate import main
 
 # name, file, text, text in its place
 MUTATIONS = [
-    ("rows do not wait for the state of their keys", "mod.rs", "        if self.lazy_restore.is_some() {\n            let keys", "        if self.lazy_restore.is_some() && input > 9 {\n            let keys"),
-    ("a checkpoint lacks what was not read yet", "mod.rs", "std::iter::from_fn(|| lazy_restore.take_next()).collect()", "Vec::from_iter(lazy_restore.take_next())"),
+    ("rows do not wait for the state of their keys", "operator.rs", "        if self.lazy_restore.is_some() {\n            let keys", "        if self.lazy_restore.is_some() && input > 9 {\n            let keys"),
+    ("a checkpoint lacks what was not read yet", "operator.rs", "std::iter::from_fn(|| lazy_restore.take_next()).collect()", "Vec::from_iter(lazy_restore.take_next())"),
     ("a key that a delta replaces counts as deleted", "tiered.rs", "self.access.evict(&mut self.state, &ids)", "Ok(self.state.forget(&ids))"),
     ("a spilled key counts as deleted", "cold.rs", "1.0);\n            access.evict(state, &ids)?;", "1.0);\n            state.forget(&ids);"),
-    ("a delta lacks its tombstones", "mod.rs", "tiers.access.tombstones_since(since);", "tiers.access.tombstones_since(since).take(0);"),
+    ("a delta lacks its tombstones", "operator.rs", "tiers.access.tombstones_since(since);", "tiers.access.tombstones_since(since).take(0);"),
     ("a key is taken for another with its hash", "cold.rs", "collisions.retain(|spill_key| is_found(*spill_key));", "collisions.retain(|spill_key| is_found(*spill_key) && rows == 0);"),
     ("a restore renews the TTL", "ttl.rs", "let time = time.unwrap_or(now);", "let time = time.map_or(now, |_| now);"),
     ("the entries of a busy key never expire", "ttl.rs", "self.is_scanned.clear();", "self.is_scanned.shrink_to_fit();"),

@@ -1,0 +1,358 @@
+//! The contract between an operator with keyed state and the framework that stores this state.
+//!
+//! Invariant: importing the rows that were exported for a key recreates its state. Checkpoints and spill files
+//! hold these rows.
+
+use std::sync::Arc;
+
+use arrow::array::{ArrayRef, RecordBatch};
+use arrow::datatypes::SchemaRef;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::operator::{OperatorContext, Output};
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::wide::WideKeyBudget;
+use streamkeeper_dataflow::state::{RestoredState, StateKind};
+use streamkeeper_dataflow::store::{ChunkReader, KeyedShare};
+use streamkeeper_dataflow::time::{Clock, Timestamp};
+
+use super::LastAccess;
+use super::added_columns::AddedColumns;
+use crate::aggregate::{Batches, Layout};
+use crate::deferred_errors::DeferredErrors;
+use crate::join::row_store::CapturedChunk;
+use crate::keys::GroupTable;
+use crate::write_times::untimed_fingerprint;
+
+/// Describes one of the states that an operator writes to checkpoints.
+pub struct KeyedStateDescriptor {
+    /// The state's name in checkpoints.
+    #[doc(hidden)]
+    pub name: &'static str,
+    /// Describes the row format. A restore rejects rows that were written with another fingerprint.
+    #[doc(hidden)]
+    pub fingerprint: String,
+    /// The indices of the key columns.
+    #[doc(hidden)]
+    pub keys: Vec<usize>,
+    #[doc(hidden)]
+    pub schema: SchemaRef,
+    /// Migrates state that was written with a different list of aggregate functions.
+    #[doc(hidden)]
+    pub layout: Option<Layout>,
+}
+
+impl KeyedStateDescriptor {
+    pub(super) fn read<'a>(&'a self, restored: &'a RestoredState) -> OperatorResult<Batches<'a>> {
+        if let Some(layout) = &self.layout {
+            return layout.read(restored, self.name);
+        }
+
+        let written = restored.written_as(self.name, StateKind::Keyed);
+        if let Some(written) = written
+            && let Some(added) = AddedColumns::new(self, written)
+        {
+            let batches = restored.rows::<RecordBatch>(self.name, written)?;
+            return Ok(Box::new(batches.map(move |rows| added.insert_into(&rows?))));
+        }
+        let fingerprint = match written {
+            Some(written) if untimed_fingerprint(written) == untimed_fingerprint(&self.fingerprint) => {
+                written
+            }
+            _ => &self.fingerprint,
+        };
+        Ok(Box::new(restored.rows(self.name, fingerprint)?))
+    }
+}
+
+/// The state and logic of a keyed operator, indexed by the ids of a [`GroupTable`].
+pub trait KeyedLogic {
+    /// Describes the states, in the order in which they are restored. If each state has its own TTL, it is
+    /// written by the input with the same index.
+    ///
+    /// # Errors
+    /// When a column type cannot be stored.
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>>;
+
+    /// Resets the state to empty, and frees its memory.
+    ///
+    /// # Errors
+    /// When a type cannot be a key.
+    fn clear(&mut self) -> OperatorResult<()>;
+
+    /// Allows the operator to record the errors of rows in `errors` instead of failing.
+    #[doc(hidden)]
+    fn defer_errors(&mut self, errors: DeferredErrors) {
+        let _ = errors;
+    }
+
+    /// The table that maps the keys in memory to their ids.
+    fn table(&self) -> &GroupTable;
+
+    /// Mutable access to [`KeyedLogic::table`].
+    fn table_mut(&mut self) -> &mut GroupTable;
+
+    /// The indices of an input's key columns.
+    fn key_columns(&self, input: usize) -> &[usize];
+
+    /// The number of rows in memory.
+    fn rows_kept(&self) -> usize {
+        self.table().len()
+    }
+
+    /// Estimates the state's memory in bytes after `more` new keys are added.
+    fn bytes(&self, more: usize) -> usize;
+
+    /// Exports a state's rows for the keys `ids`, grouped by key in that order. For each row, `owners`
+    /// receives the index of its key in `ids`.
+    ///
+    /// # Errors
+    /// When the rows are too large for one batch.
+    fn rows(&self, state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>>;
+
+    /// Captures all rows of a state without copying them, if the operator can. Another thread gathers them.
+    fn captured(&self, state: usize) -> Option<Vec<CapturedChunk>> {
+        let _ = state;
+        None
+    }
+
+    /// Like [`KeyedLogic::captured`], but only for the given keys, as an incremental checkpoint needs them.
+    fn captured_keys(&self, state: usize, ids: &[u32]) -> Option<Vec<CapturedChunk>> {
+        let _ = (state, ids);
+        None
+    }
+
+    /// Captures the rows of the keys that `ids` returns, as a reader that another thread runs, if the operator
+    /// can. The reader should yield the rows in the order of their key groups.
+    #[doc(hidden)]
+    fn captured_reader(
+        &self,
+        state: usize,
+        ids: &dyn Fn() -> Vec<u32>,
+        max_parallelism: u16,
+    ) -> Option<ChunkReader<RecordBatch>> {
+        let _ = (state, ids, max_parallelism);
+        None
+    }
+
+    /// Imports rows into a state, after the existing rows of their keys.
+    ///
+    /// # Errors
+    /// When the rows are corrupt.
+    fn add(&mut self, state: usize, rows: RecordBatch) -> OperatorResult<()>;
+
+    /// Puts the [added](KeyedLogic::add) rows in order. It is called once their keys have all their rows.
+    ///
+    /// # Errors
+    /// When the rows are corrupt.
+    fn settle(&mut self) -> OperatorResult<()> {
+        Ok(())
+    }
+
+    /// Whether no added row waits for [`KeyedLogic::settle`]. Nothing is spilled while one does.
+    fn is_settled(&self) -> bool {
+        true
+    }
+
+    /// Removes these keys and all their state.
+    fn forget(&mut self, ids: &[u32]);
+
+    /// Frees the memory that the rows of removed keys still occupy.
+    ///
+    /// # Errors
+    /// When a row cannot be moved.
+    fn compact(&mut self) -> OperatorResult<()> {
+        Ok(())
+    }
+
+    /// Drops a state of these keys, whose TTL has passed. `state` is 0 if one TTL applies to all states.
+    fn expire(&mut self, state: usize, ids: &[u32]) {
+        let _ = state;
+        self.forget(ids);
+    }
+
+    /// Asks the operator to store a write time with each entry (a row or a value) of a state that has a TTL.
+    /// Returns whether it does. It is called before [`KeyedLogic::clear`] and [`KeyedLogic::states`].
+    fn track_write_times(&mut self, state: usize, clock: &Arc<dyn Clock>) -> bool {
+        let _ = (state, clock);
+        false
+    }
+
+    /// Drops the entries of these keys that were written before `cutoff`. The keys stay in the table: the
+    /// next batch has rows for them.
+    ///
+    /// # Errors
+    /// When spilled entries cannot be read, or output cannot be emitted.
+    fn expire_entries(
+        &mut self,
+        state: usize,
+        ids: &[u32],
+        cutoff: Timestamp,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let _ = (state, ids, cutoff, out);
+        Ok(())
+    }
+
+    /// Returns the number of retractions since the last call that matched no stored row.
+    fn take_unmatched_retractions(&mut self) -> u64 {
+        0
+    }
+
+    /// Whether a key has rows that still wait to be processed. Its state does not expire while it has, and
+    /// processing them must renew its TTL. Such a key must be [due](KeyedLogic::due) or
+    /// [bound](KeyedLogic::is_bound).
+    fn has_pending_rows(&self, id: u32) -> bool {
+        let _ = id;
+        false
+    }
+
+    /// Whether a key's state is only needed when a row for it arrives. This allows a lazy restore.
+    fn is_passive(&self) -> bool {
+        false
+    }
+
+    /// Whether the key is pinned in memory, because pending work refers to it.
+    fn is_bound(&self, id: u32) -> bool {
+        let _ = id;
+        false
+    }
+
+    /// Spills the entries of [wide keys](streamkeeper_dataflow::spill::wide) if they are a significant part
+    /// of the state. Returns whether it did.
+    ///
+    /// # Errors
+    /// When the spill file cannot be written.
+    fn split(&mut self, room: &WideKeyBudget<'_>) -> OperatorResult<bool> {
+        let _ = room;
+        Ok(false)
+    }
+
+    /// The keys whose entries [`KeyedLogic::split`] has spilled, in any order and possibly repeated. These
+    /// keys stay in the table, and [`KeyedLogic::rows`] exports only their in-memory entries.
+    fn wide_keys(&self) -> Vec<u32> {
+        Vec::new()
+    }
+
+    /// Exports the spilled entries of these wide keys, as additional rows of a state.
+    ///
+    /// # Errors
+    /// When a key cannot be read.
+    fn wide_rows(&self, state: usize, ids: &[u32]) -> OperatorResult<Vec<ChunkReader<RecordBatch>>> {
+        let _ = (state, ids);
+        Ok(Vec::new())
+    }
+
+    /// The time of a key's next event-time timer. A spilled key is reloaded when the watermark reaches it.
+    fn due(&self, id: u32) -> Timestamp {
+        let _ = id;
+        Timestamp::MAX
+    }
+
+    /// Moves the state of the remaining keys to their new ids, and drops that of the others.
+    ///
+    /// # Errors
+    /// When a row cannot be moved.
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()>;
+
+    /// Processes an input batch, whose keys' state is in memory. The operator must report these keys to
+    /// `access`.
+    ///
+    /// # Errors
+    /// When the batch cannot be processed.
+    fn on_batch(
+        &mut self,
+        input: usize,
+        batch: RecordBatch,
+        access: &mut LastAccess,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()>;
+
+    /// Emits the results that are due at this watermark, and reports the changed keys to `access`. It is
+    /// called again with the same watermark after spilled keys with due timers are reloaded.
+    ///
+    /// # Errors
+    /// When the results cannot be emitted.
+    fn on_watermark(
+        &mut self,
+        watermark: Timestamp,
+        access: &mut LastAccess,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let _ = (watermark, access, out);
+        Ok(())
+    }
+
+    /// The watermark to forward downstream. It is held back if results with earlier times may still follow.
+    fn forwards(&self, watermark: Timestamp) -> Timestamp {
+        watermark
+    }
+
+    /// Notifies the operator of one input's watermark. The other inputs may lag behind it.
+    fn on_input_watermark(&mut self, input: usize, watermark: Timestamp) {
+        let _ = (input, watermark);
+    }
+
+    /// The last watermark that the operator has processed, or `None` if it does not depend on event time.
+    fn watermark(&mut self) -> Option<&mut Timestamp> {
+        None
+    }
+
+    /// Called when the subtask starts, and when it is reassigned in a rescale.
+    fn adopt(&mut self, context: &OperatorContext) {
+        let _ = context;
+    }
+
+    /// The time of the next processing-time timer.
+    fn next_processing_time(&self) -> Option<Timestamp> {
+        None
+    }
+
+    /// Emits the results that are due at this processing time, and reports the changed keys to `access`.
+    ///
+    /// # Errors
+    /// When the results cannot be emitted.
+    fn on_processing_time(
+        &mut self,
+        now: Timestamp,
+        access: &mut LastAccess,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let _ = (now, access, out);
+        Ok(())
+    }
+
+    /// Called at the end of the input.
+    ///
+    /// # Errors
+    /// When buffered results cannot be emitted.
+    fn finish(&mut self, access: &mut LastAccess, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let _ = (access, out);
+        Ok(())
+    }
+
+    /// Whether the operator emits only at the end of the input, through [`KeyedLogic::give`].
+    fn waits_for_end(&self) -> bool {
+        false
+    }
+
+    /// Emits the final results of all keys in memory. `share` describes the key groups that the subtask owns.
+    ///
+    /// # Errors
+    /// When a result cannot be computed.
+    fn give(&mut self, share: &KeyedShare, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let _ = (share, out);
+        Ok(())
+    }
+}
+
+/// Exports a state's rows for these keys, and for each row the index of its key in `ids`.
+pub(super) fn rows_of(
+    state: &impl KeyedLogic,
+    state_index: usize,
+    descriptor: &KeyedStateDescriptor,
+    ids: &[u32],
+) -> OperatorResult<(RecordBatch, Vec<u32>)> {
+    let mut owners = Vec::with_capacity(ids.len());
+    let columns = state.rows(state_index, ids, &mut owners)?;
+    Ok((RecordBatch::try_new(descriptor.schema.clone(), columns)?, owners))
+}
