@@ -4,8 +4,11 @@
 //! and not on positions (content-defined chunking), so an inserted or removed entry changes only the pages
 //! around it.
 //!
-//! Invariant: pages with the same 128-bit hash have the same entries, apart from a shift of their numbers. The
-//! seeds are random and never stored, so input cannot be crafted to collide.
+//! The [numbers](super::sequences::number_column) of the entries are retained and not hashed, because one new
+//! row can change many that are far apart, such as the match flags of a join. A changed number costs no page.
+//!
+//! Invariant: pages with the same 128-bit hash have the same entries, apart from their numbers. The seeds are
+//! random and never stored, so input cannot be crafted to collide.
 
 use std::hash::{BuildHasher, Hasher};
 use std::sync::LazyLock;
@@ -34,37 +37,47 @@ static SEEDS: LazyLock<[RandomState; 2]> = LazyLock::new(Default::default);
 struct Page {
     hash: [u64; 2],
     len: u32,
-    /// The number of the first entry. The hash covers the numbers relative to it.
-    first_number: i32,
 }
 
 /// The pages of one version of a sequence.
-pub(super) struct Pages(Box<[Page]>);
+pub(super) struct Pages {
+    pages: Box<[Page]>,
+    /// The number of each entry. Empty if all are zero.
+    numbers: Box<[i32]>,
+}
 
 impl Pages {
     pub(super) fn bytes(&self) -> usize {
-        size_of::<Self>() + size_of_val(&*self.0)
+        size_of::<Self>() + size_of_val(&*self.pages) + size_of_val(&*self.numbers)
     }
 
     pub(super) fn entry_count(&self) -> usize {
-        self.0.iter().map(|page| page.len as usize).sum()
+        self.pages.iter().map(|page| page.len as usize).sum()
+    }
+
+    fn number(&self, position: u32) -> i32 {
+        self.numbers.get(position as usize).copied().unwrap_or(0)
     }
 
     /// The script that builds this version from `previous`.
     pub(super) fn script_from(&self, previous: &Self) -> Script {
         let mut script = Script { previous_len: 0, steps: Vec::new() };
-        let mut starts = Vec::with_capacity(previous.0.len());
-        for page in &previous.0 {
+        let mut starts = Vec::with_capacity(previous.pages.len());
+        for page in &previous.pages {
             starts.push(script.previous_len);
             script.previous_len += page.len;
         }
 
-        let index = || previous.0.iter().enumerate().rev().map(|(at, page)| (page.hash, at)).collect();
+        let index = || previous.pages.iter().enumerate().rev().map(|(at, page)| (page.hash, at)).collect();
         let mut by_hash: Option<HashMap<[u64; 2], usize>> = None;
         let mut expected = 0;
-        for page in &self.0 {
+        let mut end = 0;
+        for page in &self.pages {
+            let position = end;
+            end += page.len;
+
             // Among equal pages, prefer the one that continues the last copy.
-            let found = match previous.0.get(expected) {
+            let found = match previous.pages.get(expected) {
                 Some(next) if next.hash == page.hash => Some(expected),
                 _ => by_hash.get_or_insert_with(index).get(&page.hash).copied(),
             };
@@ -73,8 +86,11 @@ impl Pages {
                 continue;
             };
 
-            let shift = page.first_number.wrapping_sub(previous.0[found].first_number);
-            script.push(Step::Copy { start: starts[found], len: page.len, shift });
+            // The script merges adjacent entries that have the same shift.
+            for (position, start) in (position..end).zip(starts[found]..) {
+                let shift = self.number(position).wrapping_sub(previous.number(start));
+                script.push(Step::Copy { start, len: 1, shift });
+            }
             expected = found + 1;
         }
         script
@@ -124,33 +140,27 @@ impl Pager {
 
     pub(super) fn pages(&self, sequence: &[ArrayRef]) -> OperatorResult<Pages> {
         let len = sequence.first().map_or(0, |column| column.len());
-        let numbers = self.number_column.map(|column| sequence[column].as_primitive::<Int32Type>().values());
         let new_hashers = || SEEDS.each_ref().map(BuildHasher::build_hasher);
 
         let mut pages = Vec::new();
         let mut cutter = Cutter::default();
         let mut hashers = new_hashers();
-        let mut page = Page { hash: [0; 2], len: 0, first_number: 0 };
+        let mut page = Page { hash: [0; 2], len: 0 };
         for start in (0..len).step_by(ENCODED_ENTRIES) {
             let count = ENCODED_ENTRIES.min(len - start);
             let columns = values(sequence, self.number_column).map(|column| column.slice(start, count));
             let entries = self.converter.convert_columns(&columns.collect::<Vec<_>>())?;
 
-            for (position, entry) in (start..).zip(&entries) {
+            for entry in &entries {
                 if cutter.starts_page(entry.data()) && page.len > 0 {
                     pages.push(Page { hash: hashers.each_ref().map(Hasher::finish), ..page });
                     hashers = new_hashers();
                     page.len = 0;
                 }
 
-                let number = numbers.map_or(0, |numbers| numbers[position]);
-                if page.len == 0 {
-                    page.first_number = number;
-                }
                 page.len += 1;
                 for hasher in &mut hashers {
                     hasher.write(entry.data());
-                    hasher.write_i32(number.wrapping_sub(page.first_number));
                     hasher.write_u32(page.len);
                 }
             }
@@ -159,7 +169,13 @@ impl Pager {
         if page.len > 0 {
             pages.push(Page { hash: hashers.each_ref().map(Hasher::finish), ..page });
         }
-        Ok(Pages(pages.into()))
+        Ok(Pages { pages: pages.into(), numbers: self.numbers(sequence) })
+    }
+
+    fn numbers(&self, sequence: &[ArrayRef]) -> Box<[i32]> {
+        let Some(column) = self.number_column else { return Box::default() };
+        let numbers = &sequence[column].as_primitive::<Int32Type>().values()[..];
+        if numbers.iter().all(|number| *number == 0) { Box::default() } else { numbers.into() }
     }
 }
 
