@@ -115,7 +115,8 @@ fn values(data_type: &ArrowType, rows: usize, is_nullable: bool, random: &mut Ra
         }
         integer => {
             let width = integer.primitive_width().unwrap();
-            let max = (i128::MAX >> (128 - 8 * width)).min(10_i128.pow(37));
+            let digits = if let ArrowType::Decimal128(precision, _) = integer { *precision } else { 38 };
+            let max = (i128::MAX >> (128 - 8 * width)).min(10_i128.pow(digits.into()) - 2);
             let bytes = (0..rows).flat_map(|_| {
                 random.pick(&[-max - 1, -1, 0, 1, 2, 3, max]).to_le_bytes().into_iter().take(width)
             });

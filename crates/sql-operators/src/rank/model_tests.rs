@@ -97,7 +97,9 @@ fn random_spec(random: &mut Random) -> RankSpec {
             descending: random.below(2) == 0,
             nulls_first: random.below(2) == 0,
         });
-        let types = [TypeKind::BigInt.into(), TypeKind::Double.into(), random_type(0, random)];
+        let decimal = TypeKind::Decimal { precision: random.pick(&[10, 18, 19, 38]), scale: 2 };
+        let types =
+            [TypeKind::BigInt.into(), TypeKind::Double.into(), decimal.into(), random_type(0, random)];
         input.push(Field::new("sorted", random.pick(&types)));
     }
     input.extend((0..random.below(6)).map(|_| Field::new("payload", random_type(2, random))));

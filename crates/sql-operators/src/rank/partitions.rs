@@ -14,7 +14,7 @@ use streamkeeper_types::row_kind::{DELETE, INSERT};
 
 use super::RankSpec;
 use super::output::RankOutput;
-use super::position::{EncodedPosition, IntegerPosition, MIN_NUMBER, Position, sorts_as_integer};
+use super::position::{EncodedPosition, IntegerPosition, MIN_NUMBER, Position, integer_count};
 use super::ranked::{ContentHash, INDEX_BYTES, RankEntry, RankedRows};
 use super::stored::{LoadedRows, StoredRows};
 use crate::change_buffer::is_retraction;
@@ -75,11 +75,10 @@ pub(super) trait Ranking: Send + Sync {
 
 /// Creates empty partitions with the smallest positions that fit the sort key.
 pub(super) fn new_ranking(spec: &RankSpec, limit_column: Option<usize>) -> Box<dyn Ranking> {
-    let are_integers =
-        spec.order.iter().all(|key| sorts_as_integer(&spec.input[key.column].data_type.to_arrow()));
-    match spec.order.len() {
-        0 | 1 if are_integers => Box::new(Partitions::<IntegerPosition<2>>::new(spec, limit_column)),
-        2 if are_integers => Box::new(Partitions::<IntegerPosition<3>>::new(spec, limit_column)),
+    let counts = spec.order.iter().map(|key| integer_count(&spec.input[key.column].data_type.to_arrow()));
+    match counts.sum::<Option<usize>>() {
+        Some(0 | 1) => Box::new(Partitions::<IntegerPosition<2>>::new(spec, limit_column)),
+        Some(2) => Box::new(Partitions::<IntegerPosition<3>>::new(spec, limit_column)),
         _ => Box::new(Partitions::<EncodedPosition>::new(spec, limit_column)),
     }
 }

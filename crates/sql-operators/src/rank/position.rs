@@ -1,7 +1,8 @@
 //! The position of a row in its Top-N partition: its sort key, and a sequence number that breaks ties.
 //!
-//! Up to two integers, timestamps or doubles are packed with the number into an [`IntegerPosition`]. Other
-//! sort keys use Arrow's row format.
+//! Up to two integers, timestamps, doubles or decimals are packed with the number into an
+//! [`IntegerPosition`]; a decimal with more than 18 digits counts as two. Other sort keys use Arrow's row
+//! format.
 //!
 //! Invariant: both kinds of position order rows in the same way.
 
@@ -10,7 +11,7 @@ use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
 use arrow::compute::SortOptions;
-use arrow::datatypes::{DataType as ArrowType, Float64Type};
+use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Float64Type};
 use arrow::row::{RowConverter, Rows, SortField};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
@@ -23,6 +24,9 @@ const NUMBER_MASK: u64 = (1 << NUMBER_BITS) - 1;
 
 /// The lowest sequence number.
 pub(super) const MIN_NUMBER: i64 = -(1 << (NUMBER_BITS - 1));
+
+/// Every decimal of up to this precision fits into an `i64`.
+const MAX_NARROW_PRECISION: u8 = 18;
 
 /// A sort key with a sequence number. Positions are ordered by the key first.
 pub(super) trait Position: Ord + Clone + Send + Sync + 'static {
@@ -47,17 +51,44 @@ pub(super) trait Position: Ord + Clone + Send + Sync + 'static {
     fn ties_with(&self, other: &Self) -> bool;
 }
 
-/// A position as one big-endian integer, for at most `WORDS - 1` sort columns. Each column takes 65 bits, of
-/// which the first orders NULLs. The last [`NUMBER_BITS`] are the sequence number.
+/// A position as one big-endian integer, for a sort key of at most `WORDS - 1` integers. Each takes 65 bits,
+/// of which the first orders NULLs. The last [`NUMBER_BITS`] are the sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct IntegerPosition<const WORDS: usize>([u64; WORDS]);
 
-/// Whether a sort column of this type fits into an [`IntegerPosition`].
-pub(super) fn sorts_as_integer(data_type: &ArrowType) -> bool {
-    is_integer_like(data_type) || *data_type == ArrowType::Float64
+/// The number of integers that a sort column takes in an [`IntegerPosition`], if its type fits into one.
+pub(super) fn integer_count(data_type: &ArrowType) -> Option<usize> {
+    match data_type {
+        ArrowType::Decimal128(precision, _) if *precision > MAX_NARROW_PRECISION => Some(2),
+        ArrowType::Decimal128(..) | ArrowType::Float64 => Some(1),
+        other => is_integer_like(other).then_some(1),
+    }
 }
 
-/// Integers that are ordered as the values of a column are.
+/// The [`integer_count`] columns of integers that are ordered as the values of `column` are.
+fn integer_columns(column: &ArrayRef) -> OperatorResult<Vec<Cow<'_, [i64]>>> {
+    let Some(decimals) = column.as_primitive_opt::<Decimal128Type>() else {
+        return Ok(vec![ordered_integers(column)?]);
+    };
+
+    let values = decimals.values();
+    if decimals.precision() > MAX_NARROW_PRECISION {
+        let high = values.iter().map(|value| (value >> 64) as i64).collect();
+        let low = values.iter().map(|value| *value as i64 ^ i64::MIN).collect();
+        return Ok(vec![high, low]);
+    }
+
+    if decimals.iter().flatten().any(|value| i64::try_from(value).is_err()) {
+        return Err(OperatorError::fatal(format!(
+            "a Top-N cannot sort a DECIMAL that has more than its declared {} digits; declare a higher \
+             precision",
+            decimals.precision()
+        )));
+    }
+    Ok(vec![values.iter().map(|value| *value as i64).collect()])
+}
+
+/// Integers that are ordered as the values of a column are. Its type must not be DECIMAL.
 fn ordered_integers(column: &ArrayRef) -> OperatorResult<Cow<'_, [i64]>> {
     if let Some(doubles) = column.as_primitive_opt::<Float64Type>() {
         // IEEE 754's total order: the magnitude of a negative value is inverted.
@@ -73,18 +104,20 @@ impl<const WORDS: usize> Position for IntegerPosition<WORDS> {
     type SortKeys = Vec<Self>;
 
     fn sort_keys(order: &[SortKey], rows: &RecordBatch) -> OperatorResult<Vec<Self>> {
-        debug_assert!(order.len() < WORDS && order.len() <= (u64::BITS - NUMBER_BITS) as usize);
+        let mut columns = Vec::new();
+        for key in order {
+            columns.extend(integer_columns(rows.column(key.column))?.into_iter().map(|values| (key, values)));
+        }
+        debug_assert!(columns.len() < WORDS && columns.len() <= (u64::BITS - NUMBER_BITS) as usize);
+
         let mut keys = vec![Self([0; WORDS]); rows.num_rows()];
-        for (index, key) in order.iter().enumerate() {
-            let column = rows.column(key.column);
-            let nulls = column.nulls();
+        for (index, (key, values)) in columns.into_iter().enumerate() {
+            let nulls = rows.column(key.column).nulls();
             let flipped_bits = if key.descending { i64::MAX } else { i64::MIN };
             let null_code = u128::from(!key.nulls_first) << 64;
             let value_flag = u128::from(key.nulls_first) << 64;
 
-            for (row, (Self(words), value)) in
-                keys.iter_mut().zip(ordered_integers(column)?.iter()).enumerate()
-            {
+            for (row, (Self(words), value)) in keys.iter_mut().zip(values.iter()).enumerate() {
                 let is_null = nulls.is_some_and(|nulls| nulls.is_null(row));
                 let code =
                     if is_null { null_code } else { value_flag | u128::from((value ^ flipped_bits) as u64) };
