@@ -60,6 +60,7 @@ impl SqlOperator for ProcessingTimeAdapter {
 
     fn restrict_deltas(&mut self) {
         self.has_restricted_deltas = true;
+        self.inner.restrict_deltas();
     }
 }
 

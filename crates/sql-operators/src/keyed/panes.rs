@@ -121,6 +121,10 @@ impl<S: KeyedLogic> Panes<S> {
         self.incremental.is_restricted = true;
     }
 
+    pub(crate) fn has_restricted_deltas(&self) -> bool {
+        self.incremental.is_restricted
+    }
+
     pub(crate) fn force_full_checkpoint(&mut self) {
         self.incremental.end();
     }

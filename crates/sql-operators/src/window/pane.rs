@@ -174,6 +174,7 @@ pub(crate) fn property_column(
 /// The groups of one slice or window.
 pub(crate) struct Pane {
     config: Arc<PaneConfig>,
+    /// The first columns of the pane's state rows.
     pub(super) name: PaneId,
     table: GroupTable,
     aggregates: Aggregates,

@@ -23,22 +23,25 @@
 //!
 //! Invariant: a slice is retained until its last window has fired. No window fires twice: the fired windows
 //! are exactly those whose last millisecond, `end - 1`, the watermark has reached.
+//!
+//! - [`cumulate`]: fires CUMULATE windows; [`restore`]: restores panes from a checkpoint
 
-use std::collections::BTreeMap;
+mod cumulate;
+mod restore;
+
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, AsArray, RecordBatch};
-use arrow::compute::filter_record_batch;
 use arrow::datatypes::Int64Type;
 use hashbrown::HashMap;
 use streamkeeper_dataflow::batch::Batch;
 use streamkeeper_dataflow::checkpoint::increment::IncrementHistory;
 use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::key_group::{KeptKeyGroups, KeySelector, key_group};
+use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore, watermarks};
+use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore};
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
@@ -47,8 +50,7 @@ use super::pane::{GROUPS, OUTPUT_ROWS, Pane, PaneConfig, ROWS, STATE, holds_part
 use super::sliding::{MIN_SLIDING_SLICES, SlidingWindow, is_cacheable};
 use crate::account::{Footprint, SqlOperator};
 use crate::integer_columns::widen;
-use crate::keyed::{EditedKeys, KeyedLogic, PaneId, Panes, TieredState};
-use crate::keys::{HashKeys, key_columns};
+use crate::keyed::{KeyedLogic, PaneId, Panes, TieredState};
 use crate::spec::{WindowAggregateSpec, WindowInput};
 
 /// The pane kind of a slice. Its id is `[SLICE, start, 0]`.
@@ -164,53 +166,12 @@ impl SlicedAggregate {
             sliding.invalidate(name[1]);
         }
         // A pane emits nothing while it accumulates.
+        let stored_name = self.stored_name(name, self.watermark);
         self.panes.update(
             name,
-            || Pane::new(&self.config, name),
+            || Pane::new(&self.config, stored_name),
             |pane| pane.on_batch(input, rows, &mut Vec::new()),
         )
-    }
-
-    /// Restores groups from a checkpoint. `watermarks` holds the checkpoint's watermark per key group, or is
-    /// empty. Groups whose last window had fired by that watermark are skipped.
-    fn restore_groups(
-        &mut self,
-        rows: &RecordBatch,
-        watermarks: &BTreeMap<u16, Timestamp>,
-    ) -> OperatorResult<()> {
-        for (name, mut rows) in split_by_pane(rows) {
-            if !(SLICE..=WINDOW).contains(&name[0]) {
-                let kind = name[0];
-                return Err(OperatorError::fatal(format!("corrupt window state: unknown pane kind {kind}")));
-            }
-
-            let fires_at =
-                if watermarks.is_empty() { Timestamp::MAX } else { self.fires_at(self.last_end(name)) };
-            if watermarks.values().any(|watermark| fires_at <= *watermark) {
-                let mut hashes = Vec::new();
-                HashKeys::new(self.config.state_keys.clone()).hash(&rows, &mut hashes)?;
-                let is_open = |hash: &u64| {
-                    let group_watermark = watermarks.get(&key_group(*hash, self.share.max_parallelism()));
-                    Some(group_watermark.is_none_or(|watermark| fires_at > *watermark))
-                };
-                rows = filter_record_batch(&rows, &hashes.iter().map(is_open).collect())?;
-            }
-
-            if rows.num_rows() > 0 {
-                self.panes.update(name, || Pane::new(&self.config, name), |pane| pane.add(0, rows))?;
-            }
-        }
-        self.panes.make_room()
-    }
-
-    /// Removes the groups that these state rows belong to.
-    fn remove_groups(&mut self, rows: &RecordBatch) -> OperatorResult<()> {
-        for (name, rows) in split_by_pane(rows) {
-            if let Some(pane) = self.panes.all.get_mut(&name) {
-                pane.forget(&key_columns(&rows, &self.config.state_keys)?, rows.num_rows())?;
-            }
-        }
-        Ok(())
     }
 
     pub(super) fn add(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
@@ -403,58 +364,6 @@ impl SlicedAggregate {
         self.sliding.take_if(|window| !window.fits());
         self.panes.make_room()
     }
-
-    fn fire_cumulate(
-        &mut self,
-        slices: Slices,
-        clock: LocalClock,
-        watermark: Timestamp,
-        out: &mut dyn Output<RecordBatch>,
-    ) -> OperatorResult<()> {
-        loop {
-            let next_from_slices = self.first(SLICE).map(|[_, first, _]| {
-                let mut end = slices.first_end(first);
-                while clock.fires_at(end) <= self.watermark {
-                    end += slices.step_ms;
-                }
-                (slices.window_start(end), end)
-            });
-            let next_from_running = self.first(RUNNING).map(|[_, start, end]| (start, end + slices.step_ms));
-            let Some((start, end)) = [next_from_slices, next_from_running].into_iter().flatten().min() else {
-                break;
-            };
-            if clock.fires_at(end) > watermark {
-                break;
-            }
-
-            // A delta cannot express that panes were merged and renamed.
-            self.panes.force_full_checkpoint();
-            let name = [RUNNING, start, end];
-            let mut pane = match self.panes.all.remove(&[RUNNING, start, end - slices.step_ms]) {
-                Some(mut running) if running.is_in_memory() => {
-                    running.state.name = name;
-                    running
-                }
-                running => {
-                    let mut pane = self.panes.new_pane(Pane::new(&self.config, name))?;
-                    running.iter().try_for_each(|running| merge(&mut pane, running))?;
-                    pane
-                }
-            };
-            while let Some(slice) = self.first(SLICE).filter(|[_, slice, _]| *slice < end) {
-                self.panes.all.remove(&slice).iter().try_for_each(|slice| merge(&mut pane, slice))?;
-            }
-
-            self.emit_window(&pane, (start, end), clock, out)?;
-            if end < start + slices.size_ms {
-                // The pane may already exist after restoring from subtasks with different watermarks.
-                if let Some(others) = self.panes.all.insert(name, pane) {
-                    self.panes.update(name, || Pane::new(&self.config, name), |pane| merge(pane, &others))?;
-                }
-            }
-        }
-        Ok(())
-    }
 }
 
 /// Merges the groups of `other` into `pane`.
@@ -484,26 +393,7 @@ impl KeyedStore for SlicedAggregate {
 
     fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
         (self.sliding, self.last_fired_end) = (None, i64::MIN);
-        let config = self.config.clone();
-        let is_incremental = restored.layers().next().is_some();
-        let watermarks = if is_incremental { watermarks(restored)? } else { BTreeMap::new() };
-        let edited = EditedKeys::find(restored)?;
-        let identity: Vec<usize> = (0..config.state_columns().start).collect();
-
-        for (at, layer) in std::iter::once(restored).chain(restored.layers()).enumerate() {
-            // A delta's rows for a group, of which there can be several, replace all its earlier state.
-            if at > 0 {
-                config.layout.read(layer, STATE)?.try_for_each(|rows| self.remove_groups(&rows?))?;
-            }
-            for rows in config.layout.read(layer, STATE)? {
-                self.restore_groups(&edited.exclude(&identity, rows?)?, &watermarks)?;
-            }
-        }
-
-        let memory = self.panes.share().map_or(usize::MAX, |share| share.memory().limit());
-        edited.for_each_slice(restored, memory, |_, rows| {
-            config.layout.read(rows, STATE)?.try_for_each(|rows| self.restore_groups(&rows?, &watermarks))
-        })
+        self.restore_panes(restored)
     }
 
     fn retain(&mut self, kept: &KeptKeyGroups) -> OperatorResult<()> {
@@ -547,7 +437,8 @@ impl Operator<RecordBatch, RecordBatch> for SlicedAggregate {
     fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.metrics = Some(Arc::clone(&context.metrics));
         self.panes.adopt(context);
-        KeyedShare::reassign(self, context)
+        KeyedShare::reassign(self, context)?;
+        self.rename_outdated_panes()
     }
 
     fn on_batch(
@@ -576,17 +467,10 @@ impl Operator<RecordBatch, RecordBatch> for SlicedAggregate {
             return Ok(watermark);
         }
 
-        match &self.assigner {
-            Assigner::Attached(clock) => self.fire_attached(*clock, watermark, out)?,
-            Assigner::Time { slices, clock, .. } => {
-                let slices = *slices;
-                let clock = *clock;
-                if slices.cumulate {
-                    self.fire_cumulate(slices, clock, watermark, out)?;
-                } else {
-                    self.fire_hop(slices, clock, watermark, out)?;
-                }
-            }
+        match (self.steps(), &self.assigner) {
+            (Some(steps), _) => self.fire_cumulate(steps, watermark, out)?,
+            (None, Assigner::Time { slices, clock, .. }) => self.fire_hop(*slices, *clock, watermark, out)?,
+            (None, Assigner::Attached(clock)) => self.fire_attached(*clock, watermark, out)?,
         }
 
         self.watermark = watermark;
@@ -599,8 +483,7 @@ impl Operator<RecordBatch, RecordBatch> for SlicedAggregate {
     }
 
     fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        let cumulates = matches!(&self.assigner, Assigner::Time { slices, .. } if slices.cumulate);
-        self.panes.begin(checkpoint, !cumulates && !self.config.keys.is_empty())?;
+        self.panes.begin(checkpoint, self.steps().is_none() && !self.config.keys.is_empty())?;
         KeyedShare::snapshot(self)
     }
 }
