@@ -65,6 +65,11 @@ impl ChangelogSort {
         &self.share
     }
 
+    /// The approximate size of all rows, including the spilled ones.
+    pub(super) fn data_bytes(&self) -> usize {
+        self.indexed.as_ref().map_or_else(|| self.changes.data_bytes(), MaterializedChangelog::bytes)
+    }
+
     fn width(&self) -> usize {
         self.schema.fields().len() - 1
     }
@@ -87,6 +92,11 @@ impl ChangelogSort {
     }
 
     fn push_changes(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
+        self.changes.push(self.to_changes(batch)?)
+    }
+
+    /// Converts a batch, with or without row kinds, to insertions and deletions that all have one schema.
+    pub(super) fn to_changes(&self, batch: &RecordBatch) -> OperatorResult<RecordBatch> {
         let (columns, kinds) = batch.columns().split_at(self.width());
         let kinds: Int8Array = match kinds.first().and_then(|kinds| kinds.as_primitive_opt::<Int8Type>()) {
             Some(kinds) => {
@@ -95,7 +105,7 @@ impl ChangelogSort {
             None => Int8Array::from_value(INSERT, batch.num_rows()),
         };
         let columns = [columns, &[Arc::new(kinds) as ArrayRef]].concat();
-        self.changes.push(RecordBatch::try_new(self.schema.clone(), columns)?)
+        Ok(RecordBatch::try_new(self.schema.clone(), columns)?)
     }
 
     /// Removes all rows, and passes them to `emit` in sorted order, without row kinds.

@@ -2,19 +2,20 @@
 //!
 //! Invariants: the output is insert-only, so rows that could still change, or be preceded by later arrivals,
 //! are buffered until the end of the input, and the watermark is held back with them. Buffered rows spill
-//! when memory is short.
+//! when memory is short, and an incremental checkpoint holds the [new ones](AppendedRows).
 
 use std::sync::Arc;
 
 use arrow::array::{BooleanArray, RecordBatch};
 use arrow::compute::filter_record_batch;
+use streamkeeper_dataflow::checkpoint::increment::IncrementHistory;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::key_group::key_group;
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore, captured_parts};
+use streamkeeper_dataflow::store::{CapturedState, ChunkReader, KeyedShare, KeyedStore, captured_parts};
 use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::Field;
@@ -23,6 +24,7 @@ use super::account::{Footprint, SqlOperator};
 use super::changelog_sort::ChangelogSort;
 use super::external_sort::{ExternalSort, event_times};
 use super::join::fingerprint;
+use super::keyed::AppendedRows;
 use super::keys::HashKeys;
 use crate::spec::SortKey;
 
@@ -70,6 +72,16 @@ impl SortSpec {
         }
         Ok(())
     }
+
+    /// The rows whose event time, the first sort key, is after the watermark.
+    fn rows_after(&self, batch: &RecordBatch, watermark: Timestamp) -> OperatorResult<RecordBatch> {
+        let times = event_times(batch, self.order.first().map_or(0, |key| key.column))?;
+        let is_after: BooleanArray = times.into_iter().map(|time| Some(time > watermark)).collect();
+        if is_after.false_count() == 0 {
+            return Ok(batch.clone());
+        }
+        Ok(filter_record_batch(batch, &is_after)?)
+    }
 }
 
 /// The sort operator.
@@ -77,6 +89,7 @@ pub struct Sort {
     spec: SortSpec,
     /// `None` for an insert-only input without ORDER BY, which needs no buffering.
     buffer: Option<Buffer>,
+    appended: AppendedRows,
     /// The number of input rows so far. Counted only if there is no buffer.
     passed: u64,
     watermark: Timestamp,
@@ -112,6 +125,35 @@ impl Buffer {
             Self::Changes(changes) => changes.push(&batch),
         }
     }
+
+    /// Converts an input batch to the form in which a delta stores it.
+    fn to_stored(&self, batch: &RecordBatch) -> OperatorResult<RecordBatch> {
+        match self {
+            Self::Rows(_) => Ok(batch.clone()),
+            Self::Changes(changes) => changes.to_changes(batch),
+        }
+    }
+
+    fn share(&self) -> &MemoryShare {
+        match self {
+            Self::Rows(rows) => rows.share(),
+            Self::Changes(changes) => changes.share(),
+        }
+    }
+
+    fn data_bytes(&self) -> usize {
+        match self {
+            Self::Rows(rows) => rows.data_bytes(),
+            Self::Changes(changes) => changes.data_bytes(),
+        }
+    }
+
+    fn snapshot(&self) -> ChunkReader<RecordBatch> {
+        match self {
+            Self::Rows(rows) => rows.snapshot(),
+            Self::Changes(changes) => changes.snapshot(),
+        }
+    }
 }
 
 impl Sort {
@@ -120,6 +162,7 @@ impl Sort {
         Self {
             spec,
             buffer: None,
+            appended: AppendedRows::default(),
             passed: 0,
             watermark: MIN_WATERMARK,
             share: KeyedShare::default(),
@@ -129,6 +172,10 @@ impl Sort {
 
     /// Emits all buffered rows or, when sorting by event time, those up to `watermark`.
     fn emit(&mut self, watermark: Timestamp, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        if watermark == MAX_WATERMARK {
+            self.appended.force_full_checkpoint();
+        }
+
         let mut passed = 0;
         let mut emit = |batch: RecordBatch| self.spec.emit_selected(&batch, &mut passed, out);
         match &mut self.buffer {
@@ -139,15 +186,10 @@ impl Sort {
     }
 
     /// Drops and counts the rows at or before the watermark.
-    fn drop_late(&self, batch: RecordBatch) -> OperatorResult<RecordBatch> {
-        let times = event_times(&batch, self.spec.order.first().map_or(0, |key| key.column))?;
-        let is_in_time: BooleanArray = times.into_iter().map(|time| Some(time > self.watermark)).collect();
-        if is_in_time.false_count() == 0 {
-            return Ok(batch);
-        }
-
-        self.metrics.num_late_records_dropped.add(is_in_time.false_count() as u64);
-        Ok(filter_record_batch(&batch, &is_in_time)?)
+    fn drop_late(&self, batch: &RecordBatch) -> OperatorResult<RecordBatch> {
+        let on_time = self.spec.rows_after(batch, self.watermark)?;
+        self.metrics.num_late_records_dropped.add((batch.num_rows() - on_time.num_rows()) as u64);
+        Ok(on_time)
     }
 }
 
@@ -157,10 +199,17 @@ impl KeyedStore for Sort {
     }
 
     fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
-        let mut batches = restored.rows(ROWS, &fingerprint(&self.spec.input, &[]))?;
-        if let Some(buffer) = &mut self.buffer {
-            batches.try_for_each(|batch| buffer.push(batch?))?;
-        }
+        AppendedRows::restore(
+            restored,
+            ROWS,
+            &fingerprint(&self.spec.input, &[]),
+            |mut batch, watermark| {
+                if watermark > MIN_WATERMARK {
+                    batch = self.spec.rows_after(&batch, watermark)?;
+                }
+                self.buffer.as_mut().map_or(Ok(()), |buffer| buffer.push(batch))
+            },
+        )?;
 
         for frame in restored.keyed(PASSED.0, PASSED.1)? {
             let (_, bytes) = &frame?;
@@ -175,10 +224,7 @@ impl KeyedStore for Sort {
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
         let fingerprint = fingerprint(&self.spec.input, &[]);
         let passed = self.passed;
-        let rows = self.buffer.as_ref().map(|buffer| match buffer {
-            Buffer::Rows(rows) => rows.snapshot(),
-            Buffer::Changes(changes) => changes.snapshot(),
-        });
+        let rows = self.appended.delta(0).or_else(|| self.buffer.as_ref().map(Buffer::snapshot));
         let rows = rows.map(|rows| captured_parts(ROWS, fingerprint, HashKeys::new(Vec::new()), rows));
 
         let count: CapturedState = Box::new(move |writer, max_parallelism| {
@@ -192,6 +238,10 @@ impl KeyedStore for Sort {
         Ok(rows.into_iter().chain([count]).collect())
     }
 
+    fn history(&mut self) -> Option<IncrementHistory> {
+        self.appended.history()
+    }
+
     fn watermark(&mut self) -> Option<&mut Timestamp> {
         self.spec.by_time.then_some(&mut self.watermark)
     }
@@ -199,10 +249,11 @@ impl KeyedStore for Sort {
 
 impl SqlOperator for Sort {
     fn footprint(&self) -> Footprint<'_> {
-        Footprint::managed(self.buffer.as_ref().map(|buffer| match buffer {
-            Buffer::Rows(rows) => rows.share(),
-            Buffer::Changes(changes) => changes.share(),
-        }))
+        Footprint::managed(self.buffer.as_ref().map(Buffer::share))
+    }
+
+    fn restrict_deltas(&mut self) {
+        self.appended.disable();
     }
 }
 
@@ -219,9 +270,14 @@ impl Operator<RecordBatch, RecordBatch> for Sort {
         batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let batch = if self.spec.by_time { self.drop_late(batch)? } else { batch };
+        let batch = if self.spec.by_time { self.drop_late(&batch)? } else { batch };
         match &mut self.buffer {
-            Some(buffer) => buffer.push(batch),
+            Some(buffer) => {
+                if self.appended.is_logging() {
+                    self.appended.push(0, &buffer.to_stored(&batch)?);
+                }
+                buffer.push(batch)
+            }
             None => self.spec.emit_selected(&batch, &mut self.passed, out),
         }
     }
@@ -233,7 +289,8 @@ impl Operator<RecordBatch, RecordBatch> for Sort {
     ) -> OperatorResult<Timestamp> {
         let is_limit = self.spec.offset > 0 || self.spec.fetch.is_some();
         if self.spec.by_time {
-            self.watermark = watermark;
+            // After a restore, the input's watermark can be behind the rows that were emitted.
+            self.watermark = self.watermark.max(watermark);
             self.emit(watermark, out)?;
         } else if self.buffer.is_some() || !is_limit {
             if watermark < MAX_WATERMARK {
@@ -248,7 +305,14 @@ impl Operator<RecordBatch, RecordBatch> for Sort {
         self.emit(MAX_WATERMARK, out)
     }
 
-    fn snapshot(&mut self, _checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+    fn builds_on(&mut self, checkpoint: CheckpointId) {
+        self.appended.builds_on(checkpoint);
+    }
+
+    fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        if let Some(buffer) = &self.buffer {
+            self.appended.begin(checkpoint, buffer.share(), buffer.data_bytes());
+        }
         KeyedShare::snapshot(self)
     }
 }

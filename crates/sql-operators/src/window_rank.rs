@@ -75,14 +75,15 @@ impl WindowRank {
         self
     }
 
-    /// Adds rows to their windows. Returns the number of late rows, which are dropped.
-    fn add(&mut self, batch: RecordBatch) -> OperatorResult<u64> {
+    /// Adds rows to their windows. Returns the number of rows that are dropped as late, by the operator's
+    /// watermark or by `watermark`.
+    fn add(&mut self, batch: RecordBatch, watermark: Timestamp) -> OperatorResult<u64> {
         let spec = &self.spec;
         let last_of_equals = self.last_of_equals;
         let spill_context = self.spill_context.as_ref().ok_or_else(not_open)?;
         self.windows.add(
             spec.window_end,
-            MIN_WATERMARK,
+            watermark,
             batch,
             || spill_context.window(),
             |window, batch| {
@@ -204,7 +205,9 @@ impl KeyedStore for WindowRank {
 
     fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
         let fingerprint = fingerprint(&self.spec.input, &Self::state_keys(&self.spec));
-        AppendedRows::restore(restored, STATE, &fingerprint, |batch| self.add(batch).map(drop))
+        AppendedRows::restore(restored, STATE, &fingerprint, |batch, watermark| {
+            self.add(batch, watermark).map(drop)
+        })
     }
 
     fn retain(&mut self, output_rows: &KeptKeyGroups) -> OperatorResult<()> {
@@ -267,7 +270,7 @@ impl Operator<RecordBatch, RecordBatch> for WindowRank {
         batch: RecordBatch,
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let late = self.add(batch)?;
+        let late = self.add(batch, MIN_WATERMARK)?;
         if late > 0 {
             self.metrics.num_late_records_dropped.add(late);
         }
@@ -281,7 +284,6 @@ impl Operator<RecordBatch, RecordBatch> for WindowRank {
     ) -> OperatorResult<Timestamp> {
         self.windows.advance(watermark);
         while let Some(window) = self.windows.next_closed() {
-            self.appended.force_full_checkpoint();
             let spill_context = self.spill_context.as_ref().ok_or_else(not_open)?;
             window.close(spill_context, |rows| self.fire(&rows[0], out))?;
         }

@@ -24,7 +24,9 @@ use crate::spill::{RowBytes, Snapshot, key_group_of};
 use crate::state::{RestoredState, SnapshotFn, StateKind, StateWriter};
 use crate::time::{MIN_WATERMARK, Timestamp};
 
-const WATERMARK: &str = "watermark";
+/// The name of the state that holds the watermark of each key group.
+#[doc(hidden)]
+pub const WATERMARK_STATE: &str = "watermark";
 /// The two accepted type names of the watermark state. The first is written.
 const WATERMARK_TYPES: [&str; 2] = ["i64", "BIGINT"];
 
@@ -292,7 +294,7 @@ impl KeyedShare {
             if let Some(watermark) = watermark {
                 for group in share.key_groups.clone() {
                     let bytes = share.watermark_of_group(group, watermark).to_le_bytes().to_vec();
-                    writer.keyed_rows(WATERMARK, WATERMARK_TYPES[0], group, 0, bytes);
+                    writer.keyed_rows(WATERMARK_STATE, WATERMARK_TYPES[0], group, 0, bytes);
                 }
             }
             Ok(())
@@ -308,9 +310,9 @@ pub fn watermarks(restored: &RestoredState) -> OperatorResult<BTreeMap<u16, Time
     // For each key group, the latest delta wins.
     let mut by_group = BTreeMap::new();
     for layer in std::iter::once(restored).chain(restored.layers()) {
-        let written = layer.written_as(WATERMARK, StateKind::Keyed);
+        let written = layer.written_as(WATERMARK_STATE, StateKind::Keyed);
         let known = WATERMARK_TYPES.into_iter().find(|known| Some(*known) == written);
-        for frame in layer.keyed(WATERMARK, known.unwrap_or(WATERMARK_TYPES[0]))? {
+        for frame in layer.keyed(WATERMARK_STATE, known.unwrap_or(WATERMARK_TYPES[0]))? {
             let (group, bytes) = frame?;
             let bytes = <[u8; 8]>::try_from(bytes.as_ref())
                 .map_err(|_| OperatorError::fatal("corrupt watermark in the checkpoint: expected 8 bytes"))?;

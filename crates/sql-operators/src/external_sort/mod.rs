@@ -121,6 +121,11 @@ impl ExternalSort {
         &self.share
     }
 
+    /// The approximate size of all rows, including the spilled ones.
+    pub(crate) fn data_bytes(&self) -> usize {
+        self.buffer.bytes + self.runs.iter().map(Run::disk_bytes).sum::<usize>()
+    }
+
     /// Adds rows, and spills if memory is short.
     pub(crate) fn push(&mut self, mut batch: RecordBatch) -> OperatorResult<()> {
         if let Some(cutoff) = &self.cutoff {

@@ -82,6 +82,14 @@ impl Run {
         }
     }
 
+    /// The size of the run's file, including the records that were read.
+    pub(super) fn disk_bytes(&self) -> usize {
+        match &self.source {
+            Source::Memory { .. } => 0,
+            Source::Disk { pages, .. } => pages.disk_bytes() as usize,
+        }
+    }
+
     /// The unread records of a run on disk, for another thread.
     pub(super) fn snapshot(&self) -> Option<RunSnapshot> {
         let Source::Disk { pages, .. } = &self.source else { return None };

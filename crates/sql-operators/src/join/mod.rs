@@ -57,9 +57,9 @@ pub(crate) use output::{key_types, no_keys};
 #[doc(hidden)]
 pub use range_trees::IndexedRanges;
 pub use regular::RegularJoin;
-pub use rekey::StoredKeys;
 #[doc(hidden)]
-pub(crate) use rekey::{DeltaKind, STATES};
+pub(crate) use rekey::STATES;
+pub use rekey::StoredKeys;
 #[doc(hidden)]
 pub use state::{EventTime, captured, fingerprint, millis, retain_rows};
 pub use temporal::TemporalJoin;

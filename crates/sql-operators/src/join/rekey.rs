@@ -16,7 +16,7 @@ use streamkeeper_dataflow::checkpoint::manifest::StateEntry;
 use streamkeeper_dataflow::key_group::key_group;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::state::{RestoredState, StateKind};
-use streamkeeper_dataflow::store::watermarks;
+use streamkeeper_dataflow::store::{WATERMARK_STATE, watermarks};
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
@@ -25,7 +25,7 @@ use super::output::any_null;
 use super::state::fingerprint;
 use crate::calc::failed;
 use crate::expr::ExprRef;
-use crate::keyed::{DELETED_KEYS_STATE, EDITS_STATE, EditedKeys};
+use crate::keyed::{AppendedRows, DELETED_KEYS_STATE, EDITS_STATE, EditedKeys};
 use crate::keys::{GroupTable, NO_GROUP, hash_columns, key_columns};
 use crate::spec::JoinSpec;
 use crate::write_times::{WRITE_TIME_COLUMN, untimed_fingerprint};
@@ -49,15 +49,6 @@ struct StoredSide {
     schema: SchemaRef,
     keys: Vec<usize>,
     computed: Vec<ExprRef>,
-}
-
-/// What the deltas of a join's incremental checkpoints hold.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum DeltaKind {
-    /// All rows of the keys that changed, or their edits.
-    ChangedKeys,
-    /// Only the rows that were added.
-    AppendedRows,
 }
 
 /// A callback that receives the restored rows of an input.
@@ -110,6 +101,7 @@ impl StoredKeys {
     /// Whether every subtask may need this part of a checkpoint, whatever its key groups are.
     pub fn is_needed_by_all(&self, entry: &StateEntry) -> bool {
         [DELETED_KEYS_STATE, EDITS_STATE].contains(&entry.name.as_str())
+            || (entry.name == WATERMARK_STATE && entry.layer > 0)
             || self.other_keys(&entry.name, &entry.fingerprint).is_some()
     }
 
@@ -120,14 +112,8 @@ impl StoredKeys {
     }
 
     /// Passes the subtask's rows to `add`, with their new keys. Returns the restored watermark.
-    pub(crate) fn rekey(
-        &self,
-        context: &OperatorContext,
-        deltas: DeltaKind,
-        add: RowConsumer<'_>,
-    ) -> OperatorResult<Timestamp> {
-        let own = context.segments.iter().filter(|segment| segment.uid == context.uid);
-        let all = RestoredState::share(own, 0, 1, |_| true)?;
+    pub(crate) fn rekey(&self, context: &OperatorContext, add: RowConsumer<'_>) -> OperatorResult<Timestamp> {
+        let all = state_of_all_subtasks(context)?;
         let mut add_share = |input: usize, rows: RecordBatch| {
             let rows = self.share_of(input, &rows, context)?;
             if rows.num_rows() > 0 { add(input, rows) } else { Ok(()) }
@@ -145,7 +131,7 @@ impl StoredKeys {
             self.each_batch(layer, |input, keys, rows| {
                 add_share(input, superseded.exclude(keys, edited.exclude(keys, rows)?)?)
             })?;
-            if at == 0 || deltas == DeltaKind::AppendedRows {
+            if at == 0 {
                 continue;
             }
             self.each_batch(layer, |_, keys, rows| {
@@ -158,7 +144,32 @@ impl StoredKeys {
                 }
             }
         }
-        Ok(watermarks(&context.restored)?.into_values().min().unwrap_or(MIN_WATERMARK))
+        restored_watermark(context)
+    }
+
+    /// Like [`StoredKeys::rekey`], for a join whose deltas hold [`AppendedRows`]. Each batch comes with the
+    /// watermark of its previous key group.
+    pub(crate) fn rekey_appended(
+        &self,
+        context: &OperatorContext,
+        mut add: impl FnMut(usize, RecordBatch, Timestamp) -> OperatorResult<()>,
+    ) -> OperatorResult<Timestamp> {
+        let all = state_of_all_subtasks(context)?;
+        for (input, state) in STATES.into_iter().enumerate() {
+            let mut layers = std::iter::once(&all).chain(all.layers());
+            let written = layers.find_map(|layer| layer.written_as(state, StateKind::Keyed));
+            // The restore rejects any other layout.
+            let fingerprint = match written {
+                Some(written) if self.other_keys(state, written).is_some() => written,
+                _ => &self.sides[input].fingerprint,
+            };
+            AppendedRows::restore(&all, state, fingerprint, |rows, watermark| {
+                interrupt::check()?;
+                let rows = self.share_of(input, &rows, context)?;
+                if rows.num_rows() > 0 { add(input, rows, watermark) } else { Ok(()) }
+            })?;
+        }
+        restored_watermark(context)
     }
 
     /// Visits the rows of the base or of one delta, with their input and their stored key columns.
@@ -220,6 +231,15 @@ impl StoredKeys {
         };
         Ok(filter_record_batch(&rows, &hashes.iter().enumerate().map(is_owned).collect())?)
     }
+}
+
+fn state_of_all_subtasks(context: &OperatorContext) -> OperatorResult<RestoredState> {
+    let segments = context.segments.iter().filter(|segment| segment.uid == context.uid);
+    RestoredState::share(segments, 0, 1, |_| true)
+}
+
+fn restored_watermark(context: &OperatorContext) -> OperatorResult<Timestamp> {
+    Ok(watermarks(&context.restored)?.into_values().min().unwrap_or(MIN_WATERMARK))
 }
 
 /// A set of stored keys, whose types are known once the first is added.

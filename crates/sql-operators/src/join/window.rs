@@ -20,7 +20,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::output::{JoinOutputBuilder, OUTPUT_ROWS, RowSource, any_null, key_types, take_rows};
-use super::rekey::{DeltaKind, StoredKeys};
+use super::rekey::StoredKeys;
 use super::row_store::NO_ROW;
 use super::state::fingerprint;
 use crate::account::{Footprint, SqlOperator};
@@ -113,12 +113,11 @@ impl WindowJoin {
         self
     }
 
-    /// Adds rows to their windows. Returns the number of late rows.
-    fn add(&mut self, input: usize, batch: RecordBatch) -> OperatorResult<u64> {
-        let side = &self.sides[input];
+    /// Adds rows to their windows. Returns the number of rows that are dropped as late, by the operator's
+    /// watermark or by `watermark`.
+    fn add(&mut self, input: usize, batch: RecordBatch, watermark: Timestamp) -> OperatorResult<u64> {
         let spill_context = self.spill_context.as_ref().ok_or_else(not_open)?;
-        let end = side.window.1;
-        let watermark = side.watermark;
+        let end = self.sides[input].window.1;
         self.windows.add(
             end,
             watermark,
@@ -321,7 +320,9 @@ impl KeyedStore for WindowJoin {
             let side = &mut self.sides[input];
             side.watermark = MIN_WATERMARK;
             let Input { state, fingerprint, .. } = side.input();
-            AppendedRows::restore(restored, state, &fingerprint, |batch| self.add(input, batch).map(drop))?;
+            AppendedRows::restore(restored, state, &fingerprint, |batch, watermark| {
+                self.add(input, batch, watermark).map(drop)
+            })?;
         }
         Ok(())
     }
@@ -366,8 +367,8 @@ impl Operator<RecordBatch, RecordBatch> for WindowJoin {
             return KeyedShare::open(self, context);
         };
         KeyedShare::open(self, &context.without_state())?;
-        self.windows.watermark =
-            keys.rekey(context, DeltaKind::AppendedRows, &mut |input, rows| self.add(input, rows).map(drop))?;
+        self.windows.watermark = keys
+            .rekey_appended(context, |input, rows, watermark| self.add(input, rows, watermark).map(drop))?;
         Ok(())
     }
 
@@ -387,7 +388,7 @@ impl Operator<RecordBatch, RecordBatch> for WindowJoin {
         batch: RecordBatch,
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let late = self.add(input, batch)?;
+        let late = self.add(input, batch, self.sides[input].watermark)?;
         if late > 0 {
             self.metrics.num_late_records_dropped.add(late);
         }
@@ -407,7 +408,6 @@ impl Operator<RecordBatch, RecordBatch> for WindowJoin {
     ) -> OperatorResult<Timestamp> {
         self.windows.advance(watermark);
         while let Some(window) = self.windows.next_closed() {
-            self.appended.force_full_checkpoint();
             let spill_context = self.spill_context.as_ref().ok_or_else(not_open)?;
             window.close(spill_context, |rows| self.fire(rows, out))?;
         }

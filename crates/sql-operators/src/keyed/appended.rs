@@ -1,25 +1,33 @@
-//! Incremental checkpoints for operators that only buffer their input, such as window joins and hash joins.
+//! Incremental checkpoints for operators that only buffer their input, such as sorts and window joins.
 //!
 //! Such a buffer is not organized by key, and grows until it is emitted. A delta holds the rows that arrived
-//! after its base, and a restore adds the base and all deltas in order.
+//! after its base, and a restore adds the base and all deltas in order. Rows that a watermark has released
+//! need no tombstones: the restored watermark identifies them.
 //!
-//! Invariant: since every usable base, the state has changed only by the logged rows. The operator must call
-//! [`AppendedRows::force_full_checkpoint`] after any other change.
+//! Invariant: adding the logged rows to any usable base, and dropping those that the watermark has released,
+//! yields the current state. The operator must call [`AppendedRows::force_full_checkpoint`] after any other
+//! change.
+
+use std::collections::BTreeMap;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::batch::Rows;
+use streamkeeper_dataflow::batch::{Batch, Rows};
 use streamkeeper_dataflow::checkpoint::increment::IncrementHistory;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::state::RestoredState;
-use streamkeeper_dataflow::store::ChunkReader;
+use streamkeeper_dataflow::store::{ChunkReader, watermarks};
+use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 
 use super::incremental::IncrementalTracker;
 use crate::parts::{coalesced, in_memory};
 
 /// The log may take this fraction (1/n) of the memory for state, because it retains rows that were spilled.
 const MEMORY_DIVISOR: usize = 8;
+
+/// A checkpoint is full if its base and deltas would hold more than this multiple of the buffered rows.
+const MAX_CHAIN_FACTOR: usize = 2;
 
 /// The memory of an array apart from its values.
 const ARRAY_OVERHEAD_BYTES: usize = 128;
@@ -30,6 +38,8 @@ pub(crate) struct AppendedRows {
     incremental: IncrementalTracker,
     batches: Vec<LoggedBatch>,
     bytes: usize,
+    /// The size of the rows in the last full checkpoint, and of all that were logged since.
+    chain_bytes: usize,
     /// `None` while the next checkpoint is a full one, so that nothing is logged.
     budget: Option<Budget>,
 }
@@ -57,10 +67,16 @@ impl AppendedRows {
         let Some(budget) = &mut self.budget else { return };
         let batch = LoggedBatch { turn: self.incremental.turn(), input, rows: rows.clone() };
         self.bytes += batch.bytes();
+        self.chain_bytes += rows.num_bytes();
         self.batches.push(batch);
         if budget.share.is_too_large(self.bytes) || self.bytes > budget.max_bytes {
             self.force_full_checkpoint();
         }
+    }
+
+    /// Whether [`AppendedRows::push`] has any effect until the next checkpoint.
+    pub(crate) fn is_logging(&self) -> bool {
+        self.budget.is_some()
     }
 
     pub(crate) fn force_full_checkpoint(&mut self) {
@@ -83,8 +99,15 @@ impl AppendedRows {
     /// Starts a checkpoint. The log is charged as a part of `holder`, and is dropped once it exceeds the
     /// `state_bytes` that a full checkpoint would write.
     pub(crate) fn begin(&mut self, checkpoint: CheckpointId, holder: &MemoryShare, state_bytes: usize) {
+        if self.chain_bytes > MAX_CHAIN_FACTOR * state_bytes {
+            self.force_full_checkpoint();
+        }
+
         let is_enabled = !self.incremental.is_restricted;
         let Some(in_progress) = self.incremental.begin(checkpoint, is_enabled) else { return };
+        if in_progress.scope.since.is_none() {
+            self.chain_bytes = state_bytes;
+        }
         self.batches.retain(|batch| batch.turn > in_progress.scope.done);
         self.bytes = self.batches.iter().map(LoggedBatch::bytes).sum();
 
@@ -105,15 +128,24 @@ impl AppendedRows {
         self.incremental.history(Vec::new())
     }
 
-    /// Passes the rows of a state to `add`, in the order in which they arrived.
+    /// Passes the rows of a state to `add`, in the order in which they arrived. Each batch comes with the
+    /// watermark of its key group, and the operator must drop the rows that this watermark has released.
     pub(crate) fn restore(
         restored: &RestoredState,
         name: &str,
         fingerprint: &str,
-        mut add: impl FnMut(RecordBatch) -> OperatorResult<()>,
+        mut add: impl FnMut(RecordBatch, Timestamp) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
+        // A full checkpoint has no released rows.
+        let has_deltas = restored.layers().next().is_some();
+        let watermarks = if has_deltas { watermarks(restored)? } else { BTreeMap::new() };
+
         for layer in std::iter::once(restored).chain(restored.layers()) {
-            layer.rows(name, fingerprint)?.try_for_each(|rows| add(rows?))?;
+            for frame in layer.keyed(name, fingerprint)? {
+                let (key_group, bytes) = frame?;
+                let watermark = watermarks.get(&key_group).copied().unwrap_or(MIN_WATERMARK);
+                add(RecordBatch::decode(&bytes)?, watermark)?;
+            }
         }
         Ok(())
     }

@@ -18,7 +18,7 @@ use streamkeeper_dataflow::time::Timestamp;
 use super::access_times::AccessTimes;
 use super::edits::EditedKeys;
 use super::{DELETED_KEYS_STATE, KeyedLogic, KeyedStateDescriptor, TieredState, tombstone_fingerprint};
-use crate::join::{DeltaKind, StoredKeys};
+use crate::join::StoredKeys;
 use crate::keys::key_columns;
 
 /// The checkpoint parts at both ends of a slice are read twice, so slices much smaller than this are slow.
@@ -114,9 +114,8 @@ impl<S: KeyedLogic> TieredState<S> {
         context: &OperatorContext,
     ) -> OperatorResult<()> {
         let access_times = AccessTimes::read(self, &RestoredState::default())?;
-        let restored = keys.rekey(context, DeltaKind::ChangedKeys, &mut |state_index, rows| {
-            self.add_restored(state_index, rows, &access_times)
-        })?;
+        let restored = keys
+            .rekey(context, &mut |state_index, rows| self.add_restored(state_index, rows, &access_times))?;
         if let Some(watermark) = self.state.watermark() {
             *watermark = restored;
         }

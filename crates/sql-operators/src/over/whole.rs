@@ -9,6 +9,7 @@
 use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::batch::Rows;
+use streamkeeper_dataflow::checkpoint::increment::IncrementHistory;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
@@ -23,6 +24,7 @@ use super::partitions::SortedPartitions;
 use crate::account::{Footprint, SqlOperator};
 use crate::external_sort::{ExternalSort, encode_keys, grouped_by};
 use crate::join::fingerprint;
+use crate::keyed::AppendedRows;
 use crate::keys::HashKeys;
 use crate::spec::SortKey;
 use crate::window_rows::not_open;
@@ -44,6 +46,7 @@ pub struct BatchOver {
     schema: SchemaRef,
     /// The sort that buffers the input. Set when the operator is opened.
     sort: Option<ExternalSort>,
+    appended: AppendedRows,
     share: KeyedShare,
 }
 
@@ -51,7 +54,15 @@ impl BatchOver {
     /// Creates the operator, which sorts each partition by `order`.
     pub fn new(spec: OverSpec, order: Vec<SortKey>) -> Self {
         let schema = to_arrow_schema(&spec.output);
-        Self { spec, order, frame_scale: 0, schema, sort: None, share: KeyedShare::default() }
+        Self {
+            spec,
+            order,
+            frame_scale: 0,
+            schema,
+            sort: None,
+            appended: AppendedRows::default(),
+            share: KeyedShare::default(),
+        }
     }
 
     /// Sets the number of decimal places in the offsets of a RANGE frame.
@@ -66,6 +77,7 @@ impl BatchOver {
     }
 
     fn emit(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        self.appended.force_full_checkpoint();
         let sort = self.sort.as_mut().ok_or_else(not_open)?;
         let mut evaluator = Evaluator {
             spec: &self.spec,
@@ -179,19 +191,30 @@ impl KeyedStore for BatchOver {
     fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
         let fingerprint = fingerprint(&self.spec.input, &self.spec.partition);
         let sort = self.sort()?;
-        restored.rows(ROWS, &fingerprint)?.try_for_each(|batch| sort.push(batch?))
+        AppendedRows::restore(restored, ROWS, &fingerprint, |batch, _| sort.push(batch))
     }
 
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
-        let rows = self.sort()?.snapshot();
+        let rows = match self.appended.delta(0) {
+            Some(delta) => delta,
+            None => self.sort()?.snapshot(),
+        };
         let OverSpec { input, partition, .. } = &self.spec;
         Ok(vec![captured_parts(ROWS, fingerprint(input, partition), HashKeys::new(partition.clone()), rows)])
+    }
+
+    fn history(&mut self) -> Option<IncrementHistory> {
+        self.appended.history()
     }
 }
 
 impl SqlOperator for BatchOver {
     fn footprint(&self) -> Footprint<'_> {
         Footprint::managed(self.sort.as_ref().map(ExternalSort::share))
+    }
+
+    fn restrict_deltas(&mut self) {
+        self.appended.disable();
     }
 }
 
@@ -208,6 +231,7 @@ impl Operator<RecordBatch, RecordBatch> for BatchOver {
         batch: RecordBatch,
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
+        self.appended.push(0, &batch);
         self.sort()?.push(batch)
     }
 
@@ -228,7 +252,13 @@ impl Operator<RecordBatch, RecordBatch> for BatchOver {
         self.emit(out)
     }
 
-    fn snapshot(&mut self, _checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+    fn builds_on(&mut self, checkpoint: CheckpointId) {
+        self.appended.builds_on(checkpoint);
+    }
+
+    fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        let sort = self.sort.as_ref().ok_or_else(not_open)?;
+        self.appended.begin(checkpoint, sort.share(), sort.data_bytes());
         KeyedShare::snapshot(self)
     }
 }

@@ -56,15 +56,17 @@ pub(super) fn print_rows(
     let entries: Vec<&StateEntry> = manifest.states.iter().filter(belongs_to_operator).collect();
     // A key's rows in a later delta replace its earlier rows.
     let layers: BTreeSet<u64> = entries.iter().map(|entry| entry.layer).collect();
-    if name == WINDOW_STATE && layers.len() > 1 {
+    let has_edits = entries.iter().any(|entry| entry.name == EDITS_STATE);
+    let is_appended = !has_edits && entries.iter().all(|entry| entry.keys.is_empty());
+    if (name == WINDOW_STATE || is_appended) && layers.len() > 1 {
         eprintln!(
             "note: this checkpoint is incremental, so the rows may include windows that ended \
-             recently. A savepoint contains only open windows"
+             recently, and rows that were emitted or retracted. A savepoint contains only the current rows"
         );
     }
 
     let mut edited = EditedKeys::default();
-    if entries.iter().any(|entry| entry.name == EDITS_STATE) {
+    if has_edits {
         let parts = storage.parts(manifest, |entry| belongs_to_operator(&entry));
         let parts = parts.collect::<Result<Vec<_>, _>>().map_err(Failure::usage)?;
         let restored = RestoredState::share(&parts, 0, 1, |_| true).map_err(|e| fail(&e))?;

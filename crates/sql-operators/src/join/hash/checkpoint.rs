@@ -5,8 +5,8 @@
 //! rows at a barrier, so the first one writes them and all restore them. Any subtask can join a probe row, so
 //! each writes its own under one of its key groups.
 //!
-//! A delta holds the [rows that were buffered](AppendedRows) since its base. The checkpoint is full after
-//! buffered probe rows were joined, or match flags have changed.
+//! A delta holds the [rows that were buffered](AppendedRows) since its base, and the
+//! [new matches](super::match_log). The checkpoint is full after buffered probe rows were joined.
 //!
 //! Invariant: the layout depends neither on the parallelism nor on what was spilled.
 
@@ -15,11 +15,13 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::key_group::KeySelector;
 use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
 use streamkeeper_dataflow::store::{CapturedState, ChunkReader, captured_parts};
 
 use super::buffer::RowBuffer;
 use super::joiner::{JoinInput, Joiner};
+use super::match_log::{MATCHES_INPUT, MATCHES_STATE, RestoredMatches, log_new_matches};
 use super::{BuildRows, JoinState};
 use crate::keyed::AppendedRows;
 use crate::keys::HashKeys;
@@ -74,13 +76,11 @@ pub(super) fn snapshot(
     checkpoint: CheckpointId,
 ) -> OperatorResult<SnapshotFn> {
     let mut buffered_bytes = state.probe.data_bytes();
-    match &state.build {
+    match &mut state.build {
         BuildRows::Buffered(rows) => buffered_bytes += rows.data_bytes(),
         BuildRows::Indexed(table) => {
-            let matches = table.matched_count();
-            if std::mem::replace(&mut state.checkpointed_matches, matches) != matches {
-                state.appended.force_full_checkpoint();
-            }
+            buffered_bytes += table.data_bytes();
+            log_new_matches(&joiner.build, table, &mut state.appended)?;
         }
     }
     state.appended.begin(checkpoint, &state.share, buffered_bytes);
@@ -105,6 +105,9 @@ pub(super) fn snapshot(
         };
         states.push(capture(BUILD_STATE, &joiner.build, rows));
     }
+    if let Some(matches) = state.appended.delta(MATCHES_INPUT) {
+        states.push(capture(MATCHES_STATE, &joiner.build, matches));
+    }
 
     let history = state.appended.history();
     Ok(Box::new(move |writer| {
@@ -116,6 +119,7 @@ pub(super) fn snapshot(
 pub(super) fn restore(
     joiner: &Joiner,
     context: &OperatorContext,
+    share: &MemoryShare,
     build: &mut RowBuffer,
     probe: &mut RowBuffer,
 ) -> OperatorResult<()> {
@@ -125,12 +129,16 @@ pub(super) fn restore(
         drop(context.restored.keyed(BUILD_STATE, fingerprint)?);
         let segments = context.segments.iter().filter(|segment| segment.uid == context.uid);
         let all = RestoredState::share(segments, 0, 1, |_| true)?;
-        AppendedRows::restore(&all, BUILD_STATE, fingerprint, |batch| build.push(batch))?;
+        AppendedRows::restore(&all, BUILD_STATE, fingerprint, |batch, _| build.push(batch))?;
     } else {
-        AppendedRows::restore(&context.restored, BUILD_STATE, fingerprint, |batch| build.push(batch))?;
+        let mut matches = RestoredMatches::read(&joiner.build, &context.restored, share.beside())?;
+        AppendedRows::restore(&context.restored, BUILD_STATE, fingerprint, |batch, _| {
+            build.push(matches.flag(batch)?)
+        })?;
+        matches.finish()?;
     }
 
-    AppendedRows::restore(&context.restored, PROBE_STATE, &joiner.probe.fingerprint, |batch| {
+    AppendedRows::restore(&context.restored, PROBE_STATE, &joiner.probe.fingerprint, |batch, _| {
         probe.push(batch)
     })
 }

@@ -7,6 +7,7 @@
 //!
 //! - [`table`]: joins probe rows with build rows in memory, by a [`key_index`] and a [`range_index`]
 //! - [`joiner`]: the rows that each join kind emits; [`checkpoint`]: snapshots and restores
+//! - [`match_log`]: match flags in incremental checkpoints
 //! - [`runtime_filter`]: drops probe rows before they reach the join
 //!
 //! Invariants: the output is insert-only, and does not depend on how the inputs interleave. The watermark is held
@@ -16,6 +17,7 @@ mod buffer;
 mod checkpoint;
 mod joiner;
 mod key_index;
+mod match_log;
 mod partitioned;
 mod range_index;
 mod runtime_filter;
@@ -103,8 +105,6 @@ struct JoinState {
     /// The probe rows that have not been joined yet.
     probe: RowBuffer,
     appended: AppendedRows,
-    /// The number of matched build rows at the last checkpoint.
-    checkpointed_matches: usize,
 }
 
 enum BuildRows {
@@ -163,7 +163,7 @@ impl Operator<RecordBatch, RecordBatch> for HashJoin {
         let share = MemoryShare::new(context.memory.clone());
         let mut build = RowBuffer::new(&share);
         let mut probe = RowBuffer::new(&share);
-        checkpoint::restore(&self.joiner, context, &mut build, &mut probe)?;
+        checkpoint::restore(&self.joiner, context, &share, &mut build, &mut probe)?;
 
         self.state = Some(JoinState {
             share,
@@ -173,7 +173,6 @@ impl Operator<RecordBatch, RecordBatch> for HashJoin {
             build: BuildRows::Buffered(build),
             probe,
             appended: AppendedRows::default(),
-            checkpointed_matches: 0,
         });
         Ok(())
     }

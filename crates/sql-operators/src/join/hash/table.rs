@@ -8,8 +8,9 @@
 
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch};
-use arrow::compute::concat;
+use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch, UInt32Array};
+use arrow::buffer::BooleanBuffer;
+use arrow::compute::{concat, take_record_batch};
 use streamkeeper_dataflow::batch::{MAX_BATCH_BYTES, Rows};
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
@@ -96,6 +97,8 @@ pub(super) struct BuildTable {
     positions: Vec<u32>,
     /// Whether each row has matched. Empty unless the join emits single build rows.
     matched: Vec<bool>,
+    /// The flags at the last call of [`BuildTable::take_new_matches`].
+    reported_matches: BooleanBuffer,
     _share: MemoryShare,
 }
 
@@ -171,6 +174,7 @@ impl BuildTable {
             sorted_values,
             tree,
             positions,
+            reported_matches: matched[..].into(),
             matched,
             _share: share,
         })
@@ -190,8 +194,7 @@ impl BuildTable {
         }
 
         let batch = new_batch(&joiner.build.stored_schema, columns, row_count)?;
-        let row_bytes = batch.num_bytes() / row_count.max(1) + 1;
-        let step = (MAX_BATCH_BYTES / row_bytes).clamp(1, OUTPUT_ROWS);
+        let step = self.rows_per_batch();
         Ok(Box::new(move |emit| {
             (0..row_count)
                 .step_by(step)
@@ -199,9 +202,26 @@ impl BuildTable {
         }))
     }
 
-    /// The number of build rows that are flagged as matched. It never decreases.
-    pub(super) fn matched_count(&self) -> usize {
-        self.matched.iter().filter(|is_matched| **is_matched).count()
+    /// The size of the stored rows.
+    pub(super) fn data_bytes(&self) -> usize {
+        self.rows.batch.num_bytes()
+    }
+
+    /// The number of average rows that fill a batch.
+    pub(super) fn rows_per_batch(&self) -> usize {
+        let row_bytes = self.data_bytes() / self.rows.batch.num_rows().max(1) + 1;
+        (MAX_BATCH_BYTES / row_bytes).clamp(1, OUTPUT_ROWS)
+    }
+
+    /// The rows that have first matched since the last call.
+    pub(super) fn take_new_matches(&mut self) -> Vec<u32> {
+        let previous = std::mem::replace(&mut self.reported_matches, self.matched[..].into());
+        (&self.reported_matches ^ &previous).set_indices().map(|row| row as u32).collect()
+    }
+
+    /// Copies rows, with the match flags that they had when the table was built.
+    pub(super) fn stored_rows(&self, rows: &[u32]) -> OperatorResult<RecordBatch> {
+        Ok(take_record_batch(&self.rows.batch, &UInt32Array::from(rows.to_vec()))?)
     }
 
     /// Joins probe rows that meet no other table.

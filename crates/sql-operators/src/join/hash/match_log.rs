@@ -1,0 +1,120 @@
+//! The match flags of build rows in incremental checkpoints.
+//!
+//! A delta cannot refer to a build row by position, because a rescale redistributes the rows. It holds a copy
+//! of each row at its first match instead, and a restore flags one equal build row for each copy.
+//!
+//! Invariant: a copy is the row as it was restored or buffered, with its flag still unset.
+
+use std::hash::BuildHasher;
+use std::sync::Arc;
+
+use arrow::array::{AsArray, BooleanArray, RecordBatch};
+use arrow::row::{RowConverter, SortField};
+use foldhash::HashMap;
+use foldhash::quality::RandomState;
+use streamkeeper_dataflow::spill::memory::MemoryShare;
+use streamkeeper_dataflow::state::RestoredState;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::joiner::{JoinInput, new_batch};
+use super::table::BuildTable;
+use crate::keyed::AppendedRows;
+
+/// The name of the state with the copies. Only deltas have it.
+pub(super) const MATCHES_STATE: &str = "hash-join-matches";
+
+/// The copies are logged as a third input.
+pub(super) const MATCHES_INPUT: usize = 2;
+
+/// A 128-bit hash of a stored row. Its seeds are random, so input cannot be crafted to collide.
+type RowHash = [u64; 2];
+
+fn sort_fields(build: &JoinInput) -> Vec<SortField> {
+    build.stored_schema.fields().iter().map(|field| SortField::new(field.data_type().clone())).collect()
+}
+
+/// Logs the build rows that have first matched since the last call.
+pub(super) fn log_new_matches(
+    build: &JoinInput,
+    table: &mut BuildTable,
+    appended: &mut AppendedRows,
+) -> OperatorResult<()> {
+    let rows = table.take_new_matches();
+    if !rows.is_empty() && !RowConverter::supports_fields(&sort_fields(build)) {
+        appended.force_full_checkpoint();
+    }
+
+    for rows in rows.chunks(table.rows_per_batch()) {
+        if !appended.is_logging() {
+            break;
+        }
+        appended.push(MATCHES_INPUT, &table.stored_rows(rows)?);
+    }
+    Ok(())
+}
+
+/// The copies in a checkpoint that have not flagged a build row yet.
+pub(super) struct RestoredMatches<'a> {
+    build: &'a JoinInput,
+    seeds: [RandomState; 2],
+    counts: HashMap<RowHash, u32>,
+    share: MemoryShare,
+}
+
+impl<'a> RestoredMatches<'a> {
+    /// Reads the copies of all deltas, and charges their hashes to `share`.
+    pub(super) fn read(
+        build: &'a JoinInput,
+        restored: &RestoredState,
+        share: MemoryShare,
+    ) -> OperatorResult<Self> {
+        let mut matches = Self { build, seeds: Default::default(), counts: HashMap::default(), share };
+        AppendedRows::restore(restored, MATCHES_STATE, &build.fingerprint, |rows, _| {
+            for hash in matches.hashes(&rows)? {
+                *matches.counts.entry(hash).or_default() += 1;
+            }
+            matches.share.is_too_large(matches.counts.capacity() * size_of::<(RowHash, u32)>());
+            matches.share.check_growth(0)
+        })?;
+        Ok(matches)
+    }
+
+    fn hashes(&self, rows: &RecordBatch) -> OperatorResult<Vec<RowHash>> {
+        let encoded = RowConverter::new(sort_fields(self.build))?.convert_columns(rows.columns())?;
+        Ok(encoded.iter().map(|row| self.seeds.each_ref().map(|seed| seed.hash_one(row.data()))).collect())
+    }
+
+    /// Sets the flags of the restored build rows that have a copy.
+    pub(super) fn flag(&mut self, rows: RecordBatch) -> OperatorResult<RecordBatch> {
+        if self.counts.is_empty() {
+            return Ok(rows);
+        }
+
+        let mut columns = rows.columns().to_vec();
+        let stored_flags = columns.pop();
+        let stored_flags =
+            stored_flags.as_ref().and_then(|flags| flags.as_boolean_opt()).ok_or_else(corrupt)?;
+        let mut flags: Vec<bool> = stored_flags.values().iter().collect();
+        for (flag, hash) in flags.iter_mut().zip(self.hashes(&rows)?) {
+            if let Some(count @ 1..) = self.counts.get_mut(&hash) {
+                *count -= 1;
+                *flag = true;
+            }
+        }
+
+        columns.push(Arc::new(BooleanArray::from(flags)));
+        new_batch(&self.build.stored_schema, columns, rows.num_rows())
+    }
+
+    /// Fails unless each copy has flagged a build row.
+    pub(super) fn finish(self) -> OperatorResult<()> {
+        if self.counts.values().any(|count| *count > 0) { Err(corrupt()) } else { Ok(()) }
+    }
+}
+
+fn corrupt() -> OperatorError {
+    OperatorError::fatal(format!(
+        "cannot restore state `{MATCHES_STATE}`: it is corrupt, a match has no build row; restore another \
+         checkpoint"
+    ))
+}
