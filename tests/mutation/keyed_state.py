@@ -17,6 +17,10 @@ MUTATIONS = [
     ("an edit does not shift the numbers of copied rows", "edits/read.rs", "piece.shift.wrapping_add(shift)", "piece.shift.wrapping_add(shift.min(0).max(0))"),
     ("an edited key also gets its old rows", "edits/read.rs", "Some(*id == NO_GROUP)", "Some(*id <= NO_GROUP)"),
     ("a delta lacks buffered rows", "appended.rs", "batch.turn > in_progress.scope.done", "batch.turn > in_progress.scope.done + 1"),
+    ("released rows are restored", "appended.rs", "if has_deltas {", "if has_deltas && name.is_empty() {"),
+    ("a merged slice is restored", "../window/sliced/cumulate.rs", "self.clock.fires_at(end) > watermark)", "self.clock.fires_at(end) >= watermark)"),
+    ("a rescale leaves outdated pane names", "../window/sliced/cumulate.rs", "self.rename(pane, self.restored_name(id, self.watermark))?;", "{ pane };"),
+    ("a restore loses the matches of a hash join", "../join/hash/match_log.rs", "*flag = true;", "*flag |= false;"),
 ]
 
 main("crates/sql-operators/src/keyed", MUTATIONS, ["-p", "streamkeeper-sql", "-p", "streamkeeper-sql-operators", "--lib", "--test", "it"], ["--", "reassign", "deltas", "keyed", "ttl", "restore_memory"], timeout_s=300, STREAMKEEPER_SEEDS="0..4")

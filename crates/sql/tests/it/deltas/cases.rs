@@ -39,6 +39,8 @@ use super::input::{
 use crate::join_support::{Less, bigint, timestamp};
 use crate::match_recognize;
 
+pub(super) const SHORT_WINDOW_MS: i64 = 10;
+
 /// How long an operator retains rows.
 #[derive(Clone, Copy)]
 pub(super) struct Retention {
@@ -72,7 +74,10 @@ pub(super) struct Case {
     pub(super) lags: bool,
     /// Whether plan version 2 has incremental checkpoints for the operator.
     pub(super) has_released_deltas: bool,
-    pub(super) has_small_deltas: bool,
+    /// Whether windows or steps last [`SHORT_WINDOW_MS`], so that some fire between any two checkpoints.
+    pub(super) fires_often: bool,
+    /// Whether the operator promises the order of its output.
+    pub(super) is_sorted: bool,
 }
 
 impl Case {
@@ -88,7 +93,8 @@ impl Case {
             keys: vec![KEY],
             lags: false,
             has_released_deltas: true,
-            has_small_deltas: true,
+            fires_often: false,
+            is_sorted: false,
         }
     }
 
@@ -104,9 +110,8 @@ impl Case {
         Self { has_released_deltas: false, ..self }
     }
 
-    /// Marks a known limit: the operator writes all its state in each checkpoint.
-    fn always_written_in_full(self) -> Self {
-        Self { has_released_deltas: false, has_small_deltas: false, ..self }
+    fn firing_often(self) -> Self {
+        Self { fires_often: true, ..self.without_released_deltas() }
     }
 }
 
@@ -198,10 +203,12 @@ fn windows() -> Vec<Case> {
     let tumble = |size_ms| WindowKind::Tumble { size_ms, offset_ms: 0 };
     let hop = |slide_ms| WindowKind::Hop { slide_ms, size_ms: 2 * slide_ms, offset_ms: 0 };
     let cumulate = |step_ms| WindowKind::Cumulate { step_ms, max_size_ms: 2 * step_ms, offset_ms: 0 };
+    let short_steps =
+        |max_size_ms| WindowKind::Cumulate { step_ms: SHORT_WINDOW_MS, max_size_ms, offset_ms: 0 };
     let session = |_| WindowKind::Session { gap_ms: 100 };
 
-    let in_processing_time = move |retention: Retention| {
-        let inner = WindowAggregate::new(window_spec(by_time(tumble(retention.window_ms())), &[KEY]));
+    let in_processing_time = |kind: fn(i64) -> WindowKind, retention: Retention| {
+        let inner = WindowAggregate::new(window_spec(by_time(kind(retention.window_ms())), &[KEY]));
         ProcessingTimeAdapter::new(Box::new(inner), vec![Some(TIME)])
     };
     let firing = |_| {
@@ -238,10 +245,16 @@ fn windows() -> Vec<Case> {
         window("HOP", &[KEY], hop),
         window("CUMULATE", &[KEY], cumulate).without_released_deltas(),
         window("SESSION", &[KEY], session),
-        Case::new("TUMBLE in processing time", in_processing_time).without_released_deltas(),
+        Case::new("TUMBLE in processing time", move |it| in_processing_time(tumble, it))
+            .without_released_deltas(),
         Case::new("window with allowed lateness", firing).by(&[KEY, WINDOW.0, WINDOW.1]),
         Case::new("SESSION table function", session_rows).without_released_deltas(),
         Case::new("window Top-N", top_n).without_released_deltas(),
+        Case { lags: true, ..Case::new("window Top-N that fires", top_n).firing_often() },
+        window("CUMULATE that fires", &[KEY], short_steps).firing_often(),
+        window("CUMULATE without keys", &[], short_steps).firing_often(),
+        Case::new("CUMULATE in processing time", move |it| in_processing_time(short_steps, it))
+            .firing_often(),
     ]
 }
 
@@ -264,6 +277,10 @@ fn selective_join(keys: &[usize]) -> JoinSpec {
         condition: Some(Arc::new(Less::new(VALUE, fields().len() + ID))),
         ..join(JoinKind::Inner, keys)
     }
+}
+
+fn selective_full_join() -> JoinSpec {
+    JoinSpec { kind: JoinKind::Full, ..selective_join(&[KEY]) }
 }
 
 fn regular_join(name: &str, join: JoinSpec, is_changelog: bool) -> Case {
@@ -292,8 +309,7 @@ fn hash_join(name: &str, join: JoinSpec, inputs: Inputs) -> Case {
 }
 
 fn joins() -> Vec<Case> {
-    let interval = |retention: Retention| {
-        let join = selective_join(&[KEY]);
+    let interval = |join, retention: Retention| {
         let lower_ms = -retention.span_ms;
         IntervalJoin::new(IntervalJoinSpec { join, left_time: TIME, right_time: TIME, lower_ms, upper_ms: 0 })
     };
@@ -310,7 +326,7 @@ fn joins() -> Vec<Case> {
     };
     let window = |_| {
         WindowJoin::new(WindowJoinSpec {
-            join: selective_join(&[KEY]),
+            join: selective_full_join(),
             left_window: WINDOW,
             right_window: WINDOW,
         })
@@ -323,14 +339,20 @@ fn joins() -> Vec<Case> {
         regular_join("join without keys", selective_join(&[]), true),
         regular_join("left join", join(JoinKind::Left, &[KEY]), true),
         regular_join("semi join", join(JoinKind::Semi, &[KEY]), true),
-        two_inputs(Case::new("interval join", interval)),
+        regular_join("full join with few matches", selective_full_join(), true),
+        two_inputs(Case::new("interval join", move |it| interval(selective_join(&[KEY]), it))),
+        two_inputs(Case::new("outer interval join", move |it| interval(selective_full_join(), it))),
         two_inputs(Case { lags: true, ..Case::new("temporal join", temporal) }),
         two_inputs(Case::new("window join", window).without_released_deltas()),
+        two_inputs(Case { lags: true, ..Case::new("window join that fires", window).firing_often() }),
         hash_join("hash join that builds", selective_join(&[KEY]), Inputs::Two),
         hash_join("hash join that probes", selective_join(&[KEY]), Inputs::BuildThenProbe),
-        // Each checkpoint after a build row's first match is a full one.
-        hash_join("hash join that flags build rows", join(JoinKind::Left, &[KEY]), Inputs::BuildThenProbe)
-            .always_written_in_full(),
+        hash_join("hash join that flags build rows", selective_full_join(), Inputs::BuildThenProbe),
+        hash_join(
+            "hash anti join",
+            JoinSpec { condition: selective_join(&[KEY]).condition, ..join(JoinKind::Anti, &[KEY]) },
+            Inputs::BuildThenProbe,
+        ),
     ]
 }
 
@@ -351,7 +373,7 @@ pub(super) fn rekeyable_joins(keys: &[usize]) -> [Case; 2] {
         Case::new("regular join", move |_| RegularJoin::new(regular.clone()).with_stored_keys(&stored)),
         Case::new("window join", move |_| WindowJoin::new(window.clone()).with_stored_keys(&window_keys)),
     ];
-    cases.map(|case| Case { inputs: Inputs::Two, ..case.by(keys) })
+    cases.map(|case| Case { inputs: Inputs::Two, lags: true, ..case.by(keys).firing_often() })
 }
 
 fn over(order: Option<SortKey>, rows: bool, start: Bound, aggregates: Vec<AggregateCall>) -> OverSpec {
@@ -382,6 +404,11 @@ fn top_n(order: Vec<SortKey>, newest_first: bool, retention: Retention) -> Rank 
     Rank::new(spec).with_ttl(retention.ttl)
 }
 
+fn sort(name: &str, spec: SortSpec) -> Case {
+    let is_changelog = spec.changelog;
+    Case { is_changelog, is_sorted: true, ..Case::new(name, move |_| Sort::new(spec.clone())).by(&[]) }
+}
+
 fn ordered() -> Vec<Case> {
     let sums = || vec![call(F::Sum, &[VALUE], false)];
     let in_time = Some(ascending(TIME));
@@ -407,16 +434,13 @@ fn ordered() -> Vec<Case> {
             ..match_recognize::spec()
         })
     };
-    let sort = |_| {
-        let order = vec![ascending(ID)];
-        Sort::new(SortSpec {
-            input: fields(),
-            changelog: false,
-            order,
-            offset: 0,
-            fetch: None,
-            by_time: false,
-        })
+    let by = |column| SortSpec {
+        input: fields(),
+        changelog: false,
+        order: vec![ascending(column)],
+        offset: 0,
+        fetch: None,
+        by_time: false,
     };
     let materializer = |retention: Retention| {
         ConflictResolver::new(&fields(), &[KEY], OnConflict::Deduplicate).with_ttl(retention.ttl)
@@ -438,7 +462,10 @@ fn ordered() -> Vec<Case> {
         Case::new("MATCH_RECOGNIZE", patterns),
         retracting(Case::new("sink materializer", materializer)),
         retracting(Case::new("exact retractions", retractions)),
-        Case::new("OVER in batch mode", whole).always_written_in_full(),
-        Case::new("ORDER BY", sort).by(&[]).always_written_in_full(),
+        Case::new("OVER in batch mode", whole).without_released_deltas(),
+        sort("ORDER BY", by(VALUE)),
+        sort("ORDER BY with LIMIT", SortSpec { offset: 3, fetch: Some(50), ..by(VALUE) }),
+        sort("ORDER BY with retractions", SortSpec { changelog: true, ..by(ID) }),
+        Case { lags: true, ..sort("ORDER BY time", SortSpec { by_time: true, ..by(TIME) }).firing_often() },
     ]
 }

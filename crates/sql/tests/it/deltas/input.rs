@@ -10,7 +10,7 @@ use streamkeeper_sql::operators::harness::batch;
 use streamkeeper_types::row_kind::{DELETE, INSERT};
 use streamkeeper_types::schema::{Field, TypeKind};
 
-use super::cases::{Case, Inputs, Retention};
+use super::cases::{Case, Inputs, Retention, SHORT_WINDOW_MS};
 use crate::join_support::{Random, bigint, string, timestamp};
 
 pub(super) const KEY: usize = 0;
@@ -39,6 +39,7 @@ pub(super) fn fields() -> Vec<Field> {
 #[derive(Clone, Copy)]
 struct Row {
     key: u64,
+    id: i64,
     time: i64,
     value: Option<i64>,
     is_first: bool,
@@ -48,6 +49,8 @@ pub(super) struct Generator {
     inputs: Inputs,
     is_changelog: bool,
     window_ms: i64,
+    /// One row in ten is delayed by up to this time.
+    max_delay_ms: u64,
     key_count: u64,
     random: Random,
     /// The rows of each input that can be retracted.
@@ -65,7 +68,8 @@ impl Generator {
         Self {
             inputs: case.inputs,
             is_changelog: case.is_changelog,
-            window_ms: retention.window_ms(),
+            window_ms: if case.fires_often { SHORT_WINDOW_MS } else { retention.window_ms() },
+            max_delay_ms: if case.fires_often { 600 } else { 0 },
             key_count,
             random: Random(!seed),
             live: Default::default(),
@@ -119,7 +123,12 @@ impl Generator {
         let window = self.now / self.window_ms;
         let is_first = self.last_windows[key as usize].replace(window) != Some(window);
 
-        let row = Row { key, time: self.now, value, is_first };
+        let mut time = self.now;
+        if self.max_delay_ms > 0 && self.random.below(10) == 0 {
+            time = (time - self.random.below(self.max_delay_ms) as i64).max(0);
+        }
+
+        let row = Row { key, id: self.now, time, value, is_first };
         live.push(row);
         (INSERT, row)
     }
@@ -134,7 +143,7 @@ impl Generator {
             Arc::new(StringArray::from_iter_values(rows().map(|row| format!("k{}", row.key)))),
             times(&|time| time),
             Arc::new(rows().map(|row| row.value).collect::<Int64Array>()),
-            Arc::new(Int64Array::from_iter_values(rows().map(|row| row.time))),
+            Arc::new(Int64Array::from_iter_values(rows().map(|row| row.id))),
             Arc::new(rows().map(|row| Some(row.value?.to_string())).collect::<StringArray>()),
             times(&window_start),
             times(&|time| window_start(time) + self.window_ms),

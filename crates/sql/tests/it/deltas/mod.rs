@@ -8,7 +8,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use arrow::array::RecordBatch;
+use arrow::array::{AsArray, RecordBatch};
+use arrow::datatypes::Int64Type;
 use streamkeeper_dataflow::batch::Batch;
 use streamkeeper_dataflow::key_group::{DEFAULT_MAX_PARALLELISM, KeySelector, key_group, subtask_of};
 use streamkeeper_dataflow::spill::memory::StateMemory;
@@ -19,7 +20,7 @@ use streamkeeper_sql::operators::harness::{self, Harness};
 use streamkeeper_sql::operators::keyed::EDITS_STATE;
 use streamkeeper_sql::operators::keys::HashKeys;
 
-use self::cases::{Case, Inputs, Retention, cases, rekeyable_joins};
+use self::cases::{Case, Inputs, Retention, SHORT_WINDOW_MS, cases, rekeyable_joins};
 use self::input::{FIRST_ALWAYS_NEVER, Generator, KEY};
 use crate::join_support::{Random, sorted};
 
@@ -31,13 +32,22 @@ struct Job<'a> {
     clock: Arc<ManualClock>,
     tasks: Vec<Harness>,
     has_build_ended: bool,
+    /// How far the watermark of each subtask is behind that of the previous one.
+    skew_ms: i64,
 }
 
 impl<'a> Job<'a> {
     fn new(case: &'a Case, retention: Retention, has_restricted_deltas: bool) -> Self {
         let clock = Arc::new(ManualClock::new(0));
-        let mut job =
-            Self { case, retention, has_restricted_deltas, clock, tasks: Vec::new(), has_build_ended: false };
+        let mut job = Self {
+            case,
+            retention,
+            has_restricted_deltas,
+            clock,
+            tasks: Vec::new(),
+            has_build_ended: false,
+            skew_ms: 0,
+        };
         job.restart(&[], 1, usize::MAX);
         job
     }
@@ -58,6 +68,15 @@ impl<'a> Job<'a> {
         }
         if self.has_build_ended {
             self.end_build();
+        }
+    }
+
+    /// Removes the last subtask, while the others continue to run.
+    fn scale_down(&mut self, state: &[StateSegment]) {
+        self.tasks.pop();
+        let parallelism = self.tasks.len();
+        for (subtask, task) in self.tasks.iter_mut().enumerate() {
+            task.reassign(state, subtask, parallelism).unwrap();
         }
     }
 
@@ -83,9 +102,11 @@ impl<'a> Job<'a> {
             }
         }
 
-        for task in &mut self.tasks {
-            task.watermark(now - if self.case.lags { self.retention.span_ms } else { 1 }).unwrap();
-            if task.next_processing_time().is_some_and(|due| due <= now) {
+        let watermark = now - if self.case.lags { self.retention.span_ms } else { 1 };
+        for (subtask, task) in (0..).zip(&mut self.tasks) {
+            task.watermark(watermark - subtask * self.skew_ms).unwrap();
+            // A restart shifts the ticks of processing-time windows, so these tick in every step.
+            if self.case.fires_often || task.next_processing_time().is_some_and(|due| due <= now) {
                 task.processing_time(now).unwrap();
             }
         }
@@ -100,6 +121,12 @@ impl<'a> Job<'a> {
 
     fn output(&mut self) -> Vec<RecordBatch> {
         self.tasks.iter_mut().flat_map(Harness::take_batches).collect()
+    }
+
+    /// The output as text, in an order that does not depend on the parallelism.
+    fn output_rows(&mut self) -> Vec<String> {
+        let rows = harness::rows(&self.output());
+        if self.case.is_sorted { rows } else { sorted(rows) }
     }
 
     fn checkpoint(&mut self, completes: bool) -> Vec<StateSegment> {
@@ -128,22 +155,27 @@ fn checkpoint_bytes(case: &Case) -> (usize, usize) {
     let retention = Retention { span_ms: ROWS as i64, ttl: Duration::ZERO };
     let mut input = Generator::new(case, retention, 2, 0);
     let mut job = Job::new(case, retention, false);
-    for step in 0..13 {
-        // The first match of a stored row changes it, so the matches belong before the first checkpoint.
-        let right_rows = if step % 12 == 0 && case.inputs == Inputs::Two { 4 } else { 0 };
+    for step in 0..12 {
+        let right_rows = if step == 0 && case.inputs == Inputs::Two { 4 } else { 0 };
         job.step(&input.batches([ROWS / 12, right_rows], 0), input.now);
+    }
+    if case.fires_often {
+        // In processing time, the last batch is one slice. Merging it is a change of that size.
+        job.step(&input.batches([SHORT_WINDOW_MS as usize, 0], 0), input.now);
     }
     if case.inputs == Inputs::BuildThenProbe {
         input.end_build();
         job.end_build();
     }
 
+    job.output();
     let mut state = job.checkpoint(true);
     let full = bytes(&state);
     let mut largest = 0;
-    for checkpoint in 2..5 {
+    let mut has_output = false;
+    for checkpoint in 2..6 {
         job.step(&input.batches([4, 1], 50), input.now);
-        job.output();
+        has_output |= !job.output().is_empty();
         let next = job.checkpoint(true);
         let mut entries = next.iter().flat_map(|segment| &segment.read_from).flat_map(|parts| &parts.entries);
         let is_delta = entries.any(|entry| !entry.is_written_for(checkpoint));
@@ -151,20 +183,21 @@ fn checkpoint_bytes(case: &Case) -> (usize, usize) {
         largest = largest.max(bytes(&next) - inherited);
         state = next;
     }
+    assert!(has_output || !case.fires_often, "no window has fired");
     (full, largest)
 }
 
 #[test]
 fn checkpoint_bytes_follow_the_change_in_operators_with_few_keys() {
     // Most of this is the fixed cost of a frame for each key and state.
-    const MAX_DELTA_BYTES: usize = 25_000;
+    const MAX_DELTA_BYTES: usize = 20_000;
     const MIN_STATE_BYTES: usize = 4 * MAX_DELTA_BYTES;
 
     for_each_case(|_, case| {
         let (full, delta) = checkpoint_bytes(case);
         println!("{:40} {full:>9} bytes in full, {delta:>9} after 5 changes", case.name);
         assert!(full >= MIN_STATE_BYTES, "the state has only {full} bytes");
-        assert_eq!(delta <= MAX_DELTA_BYTES, case.has_small_deltas, "{delta} of {full} bytes");
+        assert!(delta <= MAX_DELTA_BYTES, "{delta} of {full} bytes");
     });
 }
 
@@ -192,8 +225,7 @@ fn run_with_restarts(case: &Case, seed: u64) -> Vec<Vec<StateSegment>> {
                 job.finish();
             }
         }
-        let [actual, expected] =
-            [job.output(), reference.output()].map(|output| sorted(harness::rows(&output)));
+        let [actual, expected] = [job.output_rows(), reference.output_rows()];
         assert!(actual == expected, "{}, seed {seed}, step {step}:\n{actual:?}\n{expected:?}", case.name);
 
         match random.below(12) {
@@ -225,6 +257,54 @@ fn chains_of_deltas_restore_the_state_of_an_uninterrupted_run() {
     assert!(with_edits >= 20 * (seeds.end - seeds.start), "{with_edits} runs restored edits");
 }
 
+/// In an unaligned checkpoint, the subtasks can be at different watermarks. A rescale then sets some key
+/// groups back, so the reference is a job with the same rescales and with full checkpoints.
+fn run_with_skewed_watermarks(case: &Case, seed: u64) {
+    let mut random = Random(seed);
+    let retention = Retention { span_ms: 400, ttl: Duration::ZERO };
+    let mut input = Generator::new(case, retention, 12, seed);
+    let mut jobs =
+        [false, true].map(|has_restricted_deltas| Job::new(case, retention, has_restricted_deltas));
+    jobs.iter_mut().for_each(|job| job.restart(&[], 3, usize::MAX));
+
+    for step in 0..=50 {
+        let rows = if step == 0 { 600 } else { [1, 5, 20, 40][random.below(4) as usize] };
+        let batches = input.batches([rows, 1], 0);
+        let skew_ms = random.below(40) as i64;
+        let action = random.below(10);
+        let parallelism = 1 + random.below(3) as usize;
+        let memory = [usize::MAX, 1][random.below(2) as usize];
+
+        let [actual, expected] = jobs.each_mut().map(|job| {
+            job.skew_ms = skew_ms;
+            job.step(&batches, input.now);
+            if step == 50 {
+                job.finish();
+            }
+            let output = job.output_rows();
+            let state = job.checkpoint(action > 0);
+            match action {
+                1 | 2 => job.restart(&state, parallelism, memory),
+                3 | 4 if job.tasks.len() > 1 => job.scale_down(&state),
+                _ => {}
+            }
+            output
+        });
+        assert!(actual == expected, "{}, seed {seed}, step {step}:\n{actual:?}\n{expected:?}", case.name);
+    }
+}
+
+#[test]
+fn deltas_of_subtasks_at_different_watermarks_restore_as_full_checkpoints_do() {
+    for_each_case(|number, case| {
+        if case.fires_often && !case.keys.is_empty() {
+            for seed in streamkeeper_test_rounds::seeds(1, 40) {
+                run_with_skewed_watermarks(case, 1_000 * seed + number);
+            }
+        }
+    });
+}
+
 #[test]
 fn deltas_of_a_join_are_restored_under_other_keys() {
     let retention = Retention { span_ms: 1_000, ttl: Duration::ZERO };
@@ -233,8 +313,8 @@ fn deltas_of_a_join_are_restored_under_other_keys() {
         let mut input = Generator::new(old, retention, 2, 0);
         let mut original = Job::new(old, retention, false);
         let mut state = Vec::new();
-        for rows in [400, 3, 3] {
-            original.step(&input.batches([rows, 1], 0), input.now);
+        for rows in [[1_000, 200], [20, 5], [20, 5]] {
+            original.step(&input.batches(rows, 0), input.now);
             state = original.checkpoint(true);
         }
         assert!(state.iter().any(|segment| segment.layer > 0));
@@ -246,9 +326,9 @@ fn deltas_of_a_join_are_restored_under_other_keys() {
         let [actual, expected] = [restored, original].map(|mut job| {
             job.step(&batches, input.now);
             job.finish();
-            sorted(harness::rows(&job.output()))
+            job.output_rows()
         });
-        assert!(actual.len() > 400 && actual == expected, "{}", old.name);
+        assert!(actual.len() > 100 && actual == expected, "{}", old.name);
     }
 }
 
@@ -256,7 +336,7 @@ fn deltas_of_a_join_are_restored_under_other_keys() {
 fn older_plan_versions_write_only_the_released_kinds_of_deltas() {
     for_each_case(|_, case| {
         // These plan versions have no hash joins.
-        if case.name.starts_with("hash join") {
+        if case.name.starts_with("hash ") {
             return;
         }
 
@@ -270,6 +350,11 @@ fn older_plan_versions_write_only_the_released_kinds_of_deltas() {
         }
 
         assert!(state.iter().all(|segment| segment.name != EDITS_STATE), "{}", case.name);
+        for (_, frame) in state.iter().filter(|it| it.name == "window-aggs").flat_map(|it| &it.frames) {
+            let rows = RecordBatch::decode(frame).unwrap();
+            let pane_kinds = rows.column_by_name("$kind").map(|kinds| kinds.as_primitive::<Int64Type>());
+            assert!(pane_kinds.into_iter().flatten().all(|kind| kind <= Some(2)), "{}", case.name);
+        }
         let has_deltas = state.iter().any(|segment| segment.layer > 0);
         assert_eq!(has_deltas, case.has_released_deltas, "{}", case.name);
     });
