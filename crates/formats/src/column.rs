@@ -177,6 +177,8 @@ impl Repeated {
 }
 
 /// A column builder for one type.
+// An explicit tag is cheaper to match on, which decoders do for each value.
+#[repr(u8)]
 pub enum Column {
     Boolean(Fixed<bool>),
     TinyInt(Fixed<i8>),

@@ -11,6 +11,7 @@ use crate::simd::{self, MAX_DIGITS, Simd};
 
 const EACH_BYTE: u64 = u64::from_le_bytes([1; 8]);
 const HIGH_BITS: u64 = EACH_BYTE * 0x80;
+const ZEROS: u64 = EACH_BYTE * b'0' as u64;
 /// The number of digits that always fit an `i64`.
 const MAX_INTEGER_DIGITS: usize = 18;
 /// The number of digits that always fit the mantissa of a double.
@@ -31,14 +32,20 @@ fn word(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
+/// The number of bytes from 0 to 9 before the first other byte.
+#[inline(always)]
+fn leading_digits(digits: u64) -> usize {
+    // The high bit of each byte above 9. A carry can only affect bytes after the first of them.
+    let others = (digits.wrapping_add(EACH_BYTE * 0x76) | digits) & HIGH_BITS;
+    others.trailing_zeros() as usize / 8
+}
+
 /// Appends the digits at `at`, if any, to `value`, which wraps around.
 #[inline(always)]
 fn append_digits(bytes: &[u8], mut at: usize, mut value: u64) -> Option<(u64, usize)> {
     loop {
-        let digits = word(bytes, at)? ^ (EACH_BYTE * u64::from(b'0'));
-        // The high bit of each byte above 9. A carry can only affect bytes after the first of them.
-        let others = (digits.wrapping_add(EACH_BYTE * 0x76) | digits) & HIGH_BITS;
-        let count = others.trailing_zeros() as usize / 8;
+        let digits = word(bytes, at)? ^ ZEROS;
+        let count = leading_digits(digits);
         if count == 0 {
             return Some((value, at));
         }
@@ -80,9 +87,33 @@ impl Number {
         })
     }
 
+    /// A number with a point, no sign and fewer than eight digits, which fit one word.
+    #[inline(always)]
+    fn short_fraction(bytes: &[u8], at: usize) -> Option<Self> {
+        let text: &[u8; 9] = bytes.get(at..)?.first_chunk()?;
+        let front = word(text, 0)? ^ ZEROS;
+        let point = leading_digits(front);
+        if !(1..7).contains(&point) || text[point] != b'.' || (point > 1) & (text[0] == b'0') {
+            return None;
+        }
+
+        let before_point = (1 << (8 * point)) - 1;
+        let joined = front & before_point | (word(text, 1)? ^ ZEROS) & !before_point;
+        let digits = leading_digits(joined);
+        if digits == point || digits == 8 {
+            return None;
+        }
+        let mantissa = simd::merge_digits(joined << (64 - 8 * digits));
+        Some(Self { is_negative: false, mantissa, digits, scale: digits - point, end: at + digits + 1 })
+    }
+
     /// Parses the sign, the integer part and an optional fraction.
     #[inline(always)]
     fn parse(bytes: &[u8], at: usize) -> Option<Self> {
+        if let Some(number) = Self::short_fraction(bytes, at) {
+            return Some(number);
+        }
+
         let whole = Self::integer_part(bytes, at)?;
         if *bytes.get(whole.end)? != b'.' {
             return Some(whole);

@@ -72,6 +72,17 @@ pub(crate) trait Simd: Copy {
     /// The positions at which two blocks have the same byte.
     fn equal(self, a: &Block, b: &Block) -> u32;
 
+    /// The bytes that are ASCII digits.
+    #[inline(always)]
+    fn digits(self, block: &Block) -> u32 {
+        // This loop is auto-vectorized.
+        let mut excess = *block;
+        for byte in &mut excess {
+            *byte = byte.wrapping_sub(b'0').saturating_sub(9);
+        }
+        self.any_of(&excess, [0])
+    }
+
     /// The value of the last `count` bytes, if they are all digits. `count` is from 1 to [`MAX_DIGITS`].
     fn parse_digits(self, text: &[u8; MAX_DIGITS], count: usize) -> Option<u64>;
 }
@@ -401,6 +412,16 @@ mod tests {
             assert_eq!((portable::any_of(&a, needles), portable::equal(&a, &b)), expected);
             for set in instruction_sets() {
                 assert_eq!(with_simd!(set, |simd| (simd.any_of(&a, needles), simd.equal(&a, &b))), expected);
+            }
+        }
+    }
+
+    #[test]
+    fn digits_are_found_among_all_bytes() {
+        for first in (0..=u8::MAX).step_by(BLOCK_BYTES) {
+            let block: Block = std::array::from_fn(|i| first + i as u8);
+            for set in instruction_sets() {
+                assert_eq!(with_simd!(set, |simd| simd.digits(&block)), bits(|i| block[i].is_ascii_digit()));
             }
         }
     }

@@ -51,8 +51,14 @@ impl Prefix {
     /// Whether the text is at the offset `at`, where `block` starts.
     #[inline(always)]
     pub(super) fn is_at(&self, simd: impl Simd, block: &Block, bytes: &[u8], at: usize) -> bool {
-        !simd.equal(block, &self.head) & self.head_mask == 0
+        self.begins(simd, block)
             && (self.len <= BLOCK_BYTES || bytes[at + BLOCK_BYTES..].starts_with(&self.tail))
+    }
+
+    /// Whether the block starts with as much of the text as it can hold.
+    #[inline(always)]
+    pub(super) fn begins(&self, simd: impl Simd, block: &Block) -> bool {
+        !simd.equal(block, &self.head) & self.head_mask == 0
     }
 }
 

@@ -31,42 +31,55 @@ pub(super) fn template(
 }
 
 impl ChangeDecoder {
-    /// Appends the rows of the record at `at` if it matches the template, and `next_record` accepts its end.
-    /// Returns the result of that function.
-    pub(super) fn regular_record(
+    /// Appends the rows of the records from `at` on, as long as they match the template. Returns the offset of
+    /// the first record that it did not decode.
+    ///
+    /// `next_record` maps the end of a record to the start of the next, or rejects it. `wants_more` receives
+    /// that start and the number of rows.
+    pub(super) fn regular_records(
         &mut self,
-        (bytes, at): (&[u8], usize),
-        next_record: impl FnOnce(usize) -> Option<usize>,
-    ) -> Option<usize> {
-        let regular = self.regular.as_mut()?;
+        (bytes, mut at): (&[u8], usize),
+        next_record: impl Fn(usize) -> Option<usize>,
+        wants_more: impl Fn(usize, usize) -> bool,
+    ) -> usize {
+        let Some(regular) = &mut self.regular else { return at };
         let has_schema = matches!(self.options.dialect, Dialect::Debezium { with_schema: true });
-        let start = if has_schema { after_schema(bytes, at, &self.connect_types.schema)? } else { at };
+        let schema = &self.connect_types.schema;
+        let envelope_start = |at: usize| if has_schema { after_schema(bytes, at, schema) } else { Some(at) };
+        let Some(mut start) = envelope_start(at) else { return at };
         if !regular.backoff.should_attempt() {
-            return None;
+            return at;
         }
 
-        let row = self.kinds.len();
         let mut matcher =
             Matcher::new(bytes, &self.options.json, &mut self.scratch, &mut self.parse_warnings);
         matcher.connect_types = &self.connect_types.columns;
-        let found = with_simd!(regular.instruction_set, |simd| {
-            let template = &mut regular.template;
-            match_envelope(simd, &mut matcher, template, &self.options.dialect, &mut self.columns, start, row)
-        });
-        let found = found.and_then(|(kinds, end)| {
-            let end = if has_schema { after_object(bytes, at, end)? } else { end };
-            Some((kinds, next_record(end)?))
+        let template = &mut regular.template;
+        let dialect = &self.options.dialect;
+        let mut record_count = 0;
+        let stop = with_simd!(regular.instruction_set, |simd| loop {
+            let row = self.kinds.len();
+            let (kinds, end) =
+                match_envelope(simd, &mut matcher, template, dialect, &mut self.columns, start, row)?;
+            at = next_record(if has_schema { after_object(bytes, at, end)? } else { end })?;
+            kinds.iter().for_each(|kind| self.kinds.push(*kind));
+            self.skipped += std::mem::take(&mut matcher.skipped);
+            record_count += 1;
+
+            if !wants_more(at, self.kinds.len()) {
+                break Some(());
+            }
+            let Some(next) = envelope_start(at) else { break Some(()) };
+            start = next;
         });
 
-        let Some((kinds, next)) = found else {
+        regular.backoff.record_successes(record_count);
+        let has_mismatch = stop.is_none();
+        if has_mismatch {
             regular.learn_from_mismatch(&bytes[start..], &self.options.json, &self.parse_warnings);
-            self.take_back(row);
-            return None;
-        };
-        regular.backoff.record_successes(1);
-        self.skipped += matcher.skipped;
-        self.kinds.extend_from_slice(kinds);
-        Some(next)
+            self.take_back(self.kinds.len());
+        }
+        at
     }
 }
 
@@ -103,8 +116,7 @@ fn match_envelope(
             (BEFORE | AFTER, [b'n', b'u', b'l', b'l', ..]) => value + 4,
             (BEFORE | AFTER, _) => {
                 let image = step.object.as_mut()?;
-                let end =
-                    matcher.nested_object(simd, image, columns, value, row + image_count, IMAGE_DEPTH)?;
+                let end = matcher.object(simd, image, columns, value, row + image_count, IMAGE_DEPTH)?;
                 images[image_count] = Some(step.column);
                 image_count += 1;
                 end

@@ -131,6 +131,7 @@ enum Change {
 }
 
 impl Change {
+    #[inline]
     fn from_name(dialect: &Dialect, name: &[u8]) -> Option<Self> {
         Some(match (dialect, name) {
             (Dialect::Debezium { .. }, b"c" | b"r")
@@ -465,12 +466,13 @@ impl Decoder for ChangeDecoder {
         max_rows: usize,
     ) -> Result<usize, RecordError> {
         let mut at = 0;
-        while self.kinds.len() < max_rows && at < stop_at && at < bytes.len() {
-            if !self.reads_documents
-                && let Some(next) = self.regular_record((bytes, at), |end| after_line_end(bytes, end))
-            {
-                at = next;
-                continue;
+        let wants_more = |at: usize, rows: usize| rows < max_rows && at < stop_at && at < bytes.len();
+        while wants_more(at, self.kinds.len()) {
+            if !self.reads_documents {
+                at = self.regular_records((bytes, at), |end| after_line_end(bytes, end), wants_more);
+                if !wants_more(at, self.kinds.len()) {
+                    break;
+                }
             }
 
             let end = match memchr::memchr(b'\n', &bytes[at..]) {
@@ -504,11 +506,11 @@ impl Decoder for ChangeDecoder {
             return false;
         }
         let mut padded = std::mem::take(&mut self.padded);
-        let end = padded_document(document, &mut padded).and_then(|(bytes, length)| {
-            self.regular_record((bytes, 0), |end| (end == length).then_some(end))
+        let is_decoded = padded_document(document, &mut padded).is_some_and(|(bytes, length)| {
+            self.regular_records((bytes, 0), |end| (end == length).then_some(end), |_, _| false) > 0
         });
         self.padded = padded;
-        end.is_some()
+        is_decoded
     }
 
     fn rows(&self) -> usize {

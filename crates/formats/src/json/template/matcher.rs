@@ -6,7 +6,7 @@
 //! Invariant: a match appends exactly what the general parser would, and contains no line end. After a
 //! mismatch, the caller must truncate the columns.
 
-use super::{Step, Template, after_object};
+use super::{Step, Template, after_object, skip};
 use crate::codec::ParseWarnings;
 use crate::column::{Bytes, Column, Fixed};
 use crate::json::JsonOptions;
@@ -68,7 +68,13 @@ impl<'a> Matcher<'a> {
         let mut at = start;
         // Like the general parser, try to skip the rest only once, and only if every column has a value.
         let mut may_skip_rest = true;
-        for step in &mut template.steps {
+        let mut steps = template.steps.as_mut_slice();
+        loop {
+            if at != start {
+                (steps, at) = skip::short_fields(simd, steps, bytes, at);
+            }
+            let Some(step) = steps.split_off_first_mut() else { break };
+
             match (step.find_value(simd, bytes, start, at), columns.get_mut(step.column)) {
                 (Some(value), Some(column)) => at = self.value(simd, step, column, value, row, depth)?,
                 (Some(value), None) => {
@@ -93,7 +99,7 @@ impl<'a> Matcher<'a> {
 
     /// Like [`Matcher::object`], as a separate function, which recursion needs.
     #[inline(never)]
-    pub(in crate::json) fn nested_object(
+    fn nested_object(
         &mut self,
         simd: impl Simd,
         template: &mut Template,

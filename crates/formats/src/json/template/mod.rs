@@ -7,10 +7,13 @@
 //!
 //! Invariant: a template has exactly one step for each column. Nothing else that it learns affects results.
 
+mod length;
 mod matcher;
+mod skip;
 
 pub(super) use matcher::Matcher;
 
+use self::length::LengthPredictor;
 use super::JsonOptions;
 use super::encode::key;
 use super::fast::FastPath;
@@ -107,6 +110,9 @@ pub(super) struct Step {
     pub(super) object: Option<Box<Template>>,
     /// No column follows, so the rest of a flat record needs no validation.
     may_skip_rest: bool,
+    /// The field has no column, and [`skip::short_fields`] tries it first.
+    is_short_skip: bool,
+    length: LengthPredictor,
     latest_minute: LatestMinute,
     /// The quoted name and the colon, with the white space before the value.
     key: Vec<u8>,
@@ -123,6 +129,8 @@ impl Step {
             column,
             object,
             may_skip_rest: false,
+            is_short_skip: false,
+            length: LengthPredictor::default(),
             latest_minute: None,
             key,
             layout: Layout::default(),
@@ -174,6 +182,8 @@ impl Template {
             && self.steps.len() - rest >= MIN_FLAT_FIELDS;
         for (index, step) in self.steps.iter_mut().enumerate() {
             step.may_skip_rest = may_skip_rest && index >= rest;
+            step.is_short_skip =
+                step.column == NO_COLUMN && !step.may_skip_rest && step.after_comma.len <= BLOCK_BYTES;
         }
         field_count.map(drop)
     }

@@ -1,0 +1,33 @@
+//! Lets the processor start on a field before it has found the end of the previous value.
+//!
+//! Finding that end takes a chain of about 25 dependent cycles, and each field waits for the one before. But many
+//! fields, such as dates, codes and ids, keep their length. Their end is computed from that length, and the search
+//! then only feeds a branch, which the processor predicts.
+
+use std::hint::black_box;
+
+/// A length is predicted after this many repetitions.
+const MIN_REPETITIONS: u32 = 8;
+
+/// Predicts the length of one field's values.
+#[derive(Default)]
+pub(super) struct LengthPredictor {
+    length: usize,
+    repetitions: u32,
+}
+
+impl LengthPredictor {
+    /// Returns `length`, without depending on it while it repeats.
+    #[inline(always)]
+    pub(super) fn predicted(&mut self, length: usize) -> usize {
+        let previous = self.length;
+        // If the compiler saw that the two are equal, it could return `length` in both cases.
+        if self.repetitions >= MIN_REPETITIONS && black_box(previous) == length {
+            return previous;
+        }
+
+        self.repetitions = (self.repetitions + 1) * u32::from(previous == length);
+        self.length = length;
+        length
+    }
+}

@@ -1,0 +1,80 @@
+//! Skips runs of fields that are not read, which are most fields of a wide table.
+//!
+//! The loop handles only short names with short strings and numbers. That needs one bounds check for each field,
+//! and so little state that it stays in registers. The [`Matcher`](super::Matcher) handles all other fields.
+//!
+//! Invariant: it skips only what the matcher would skip in the same way.
+
+use super::Step;
+use crate::simd::{self, BLOCK_BYTES, Simd};
+
+/// Holds a name of one block, a value of two blocks, and the byte after them.
+type Window = [u8; 3 * BLOCK_BYTES + 2];
+/// The part of a [`Window`] from the value on.
+type ValueWindow = [u8; 2 * BLOCK_BYTES + 2];
+
+/// Skips the fields of the first `steps`, of which the first begins with the comma at `at`. Returns the remaining
+/// steps, and the offset of their text.
+#[inline(always)]
+pub(super) fn short_fields<'a>(
+    simd: impl Simd,
+    steps: &'a mut [Step],
+    bytes: &[u8],
+    mut at: usize,
+) -> (&'a mut [Step], usize) {
+    let mut count = 0;
+    for step in steps.iter_mut() {
+        let Some(length) = field_length(simd, step, bytes, at) else { break };
+        at += step.length.predicted(length);
+        count += 1;
+    }
+    (&mut steps[count..], at)
+}
+
+#[inline(always)]
+fn field_length(simd: impl Simd, step: &Step, bytes: &[u8], at: usize) -> Option<usize> {
+    if !step.is_short_skip {
+        return None;
+    }
+    let window: &Window = bytes.get(at..)?.first_chunk()?;
+    if !step.after_comma.begins(simd, window.first_chunk()?) {
+        return None;
+    }
+
+    let name_length = step.after_comma.len.min(BLOCK_BYTES);
+    let value: &ValueWindow = window[name_length..].first_chunk()?;
+    let length = if value[0] == b'"' { string_length(simd, value)? } else { number_length(simd, value)? };
+    Some(name_length + length)
+}
+
+/// The length of a string without escapes, including its quotes.
+#[inline(always)]
+fn string_length(simd: impl Simd, value: &ValueWindow) -> Option<usize> {
+    const STOPS: [u8; 4] = *b"\"\\\n\r";
+
+    let mut stop = 1 + simd.any_of(simd::block(value, 1)?, STOPS).trailing_zeros() as usize;
+    if stop > BLOCK_BYTES {
+        stop += simd.any_of(simd::block(value, 1 + BLOCK_BYTES)?, STOPS).trailing_zeros() as usize;
+    }
+    (value.get(stop) == Some(&b'"')).then_some(stop + 1)
+}
+
+/// The length of a number without a sign or an exponent.
+#[inline(always)]
+fn number_length(simd: impl Simd, value: &ValueWindow) -> Option<usize> {
+    let others = !simd.digits(value.first_chunk()?);
+    let mut end = others.trailing_zeros() as usize;
+    // Only zero itself starts with a zero.
+    if end == 0 || (end > 1) & (value[0] == b'0') {
+        return None;
+    }
+
+    if value[end] == b'.' {
+        let point = end;
+        end = (others & others.wrapping_sub(1)).trailing_zeros() as usize;
+        if end <= point + 1 {
+            return None;
+        }
+    }
+    matches!(value[end], b',' | b'}').then_some(end)
+}
