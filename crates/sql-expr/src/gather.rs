@@ -33,7 +33,10 @@ pub fn take_rows(columns: &[ArrayRef], rows: &[u32]) -> OperatorResult<Vec<Array
 /// memory.
 pub fn gather_from(arrays: &[&ArrayRef], places: &[(usize, usize)]) -> OperatorResult<ArrayRef> {
     let arrays: Vec<&dyn Array> = arrays.iter().map(|array| array.as_ref()).collect();
-    let bytes = places.iter().map(|(array, row)| range_bytes(arrays[*array], *row..row + 1)).sum();
+    let bytes = match arrays.first().and_then(|array| array.data_type().primitive_width()) {
+        Some(width) => width * places.len(),
+        None => places.iter().map(|(array, row)| range_bytes(arrays[*array], *row..row + 1)).sum(),
+    };
     let _reservation = batch_size::reserve(bytes, WIDE_ROWS)?;
     Ok(interleave(&arrays, places)?)
 }
