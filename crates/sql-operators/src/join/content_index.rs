@@ -1,18 +1,14 @@
-//! Finds stored rows by their content, so that a retraction costs the same however many rows its key has.
+//! Finds stored rows by their [content](super::content), so that a retraction costs the same however many rows
+//! its key has.
 //!
-//! A row's *content* is a 128-bit hash of its columns. The seeds are random per process, so input cannot be
-//! crafted to collide.
+//! A hash table of all rows would cost a cache miss for each, although most keys have only a few rows. So a key
+//! begins with a small Bloom filter of its contents, and its rows are scanned when that matches. Once a scan
+//! finds many rows or a duplicate, the key is *indexed*: its rows move to the hash table.
 //!
-//! Invariant: equal rows form a stack, and the hash table has its top.
+//! Invariants: the rows of a key that is not indexed all differ. Equal rows of an indexed key form a stack, and
+//! the hash table has its top.
 
-use std::hash::BuildHasher;
-
-use arrow::array::ArrayRef;
-use arrow::datatypes::DataType as ArrowType;
-use arrow::error::ArrowError;
-use arrow::row::{RowConverter, SortField};
-use foldhash::quality::RandomState;
-use streamkeeper_dataflow::read_ahead::{PREFETCH_ROWS, read_ahead};
+use streamkeeper_dataflow::read_ahead::{self, PREFETCH_ROWS, read_ahead};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 
@@ -21,9 +17,36 @@ use crate::keys::{Index, NO_GROUP};
 
 const _: () = assert!(NO_ROW == NO_GROUP, "the hash table returns NO_GROUP for a missing row");
 
+/// A key is indexed when the scan for a new row meets this many rows. Each row that is added without a scan sets
+/// a bit of the filter, so no scan is longer than this plus the number of bits.
+const MAX_SCANNED_ROWS: usize = 8;
+
+/// A Bloom filter of the contents of one key's rows. It may still match rows that were removed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct KeyFilter(u32);
+
+impl KeyFilter {
+    const EMPTY: Self = Self(0);
+    /// Marks an indexed key. No content sets the highest bit.
+    const INDEXED: Self = Self(u32::MAX);
+
+    #[inline]
+    fn with(self, content: u128) -> Self {
+        let random = (content >> 64) as u32;
+        let bits: u32 = 1 << (random % 32) | 1 << (random / 32 % 32);
+        Self(self.0 | bits >> 1)
+    }
+
+    #[inline]
+    fn may_contain(self, content: u128) -> bool {
+        self.with(content) == self
+    }
+}
+
+/// The methods that take `key_rows` need the slots of the key's rows, in their order.
 pub(super) struct ContentIndex {
-    converter: RowConverter,
-    seeds: [RandomState; 2],
+    /// By key.
+    filters: Vec<KeyFilter>,
     tops: Index,
     /// The content of each row, by slot.
     contents: Vec<u128>,
@@ -37,29 +60,18 @@ fn short_hash(content: u128) -> u32 {
 }
 
 impl ContentIndex {
-    pub(super) fn new(types: Vec<ArrowType>) -> Result<Self, ArrowError> {
-        Ok(Self {
-            converter: RowConverter::new(types.into_iter().map(SortField::new).collect())?,
-            seeds: [RandomState::default(), RandomState::default()],
-            tops: Index::with_capacity(0),
-            contents: Vec::new(),
-            below: Vec::new(),
-        })
+    pub(super) fn new() -> Self {
+        Self { filters: Vec::new(), tops: Index::with_capacity(0), contents: Vec::new(), below: Vec::new() }
     }
 
     pub(super) fn bytes(&self) -> usize {
         let slot_count = self.contents.len();
-        vector_bytes(&self.contents, slot_count) + vector_bytes(&self.below, slot_count) + self.tops.bytes(0)
+        let slot_bytes = vector_bytes(&self.contents, slot_count) + vector_bytes(&self.below, slot_count);
+        slot_bytes + vector_bytes(&self.filters, self.filters.len()) + self.tops.bytes(0)
     }
 
-    /// The content of each row of these columns.
-    pub(super) fn hash_rows(&self, columns: &[ArrayRef]) -> Result<Vec<u128>, ArrowError> {
-        let rows = self.converter.convert_columns(columns)?;
-        let hash = |bytes: &[u8]| {
-            let [high, low] = self.seeds.each_ref().map(|seed| u128::from(seed.hash_one(bytes)));
-            high << 64 | low
-        };
-        Ok(rows.iter().map(|row| hash(row.data())).collect())
+    pub(super) fn reserve_keys(&mut self, capacity: usize) {
+        self.filters.resize(capacity, KeyFilter::EMPTY);
     }
 
     pub(super) fn reserve_slots(&mut self, capacity: usize) {
@@ -71,9 +83,31 @@ impl ContentIndex {
         self.contents.get(slot as usize).copied()
     }
 
-    /// The top of a stack.
     #[inline]
-    pub(super) fn find(&self, content: u128) -> Option<u32> {
+    fn is_indexed(&self, key: u32) -> bool {
+        self.filters.get(key as usize) == Some(&KeyFilter::INDEXED)
+    }
+
+    /// The latest row with this content. `key` may be [`NO_GROUP`].
+    #[inline]
+    pub(super) fn find(
+        &self,
+        key: u32,
+        content: u128,
+        mut key_rows: impl Iterator<Item = u32>,
+    ) -> Option<u32> {
+        let filter = *self.filters.get(key as usize)?;
+        if filter == KeyFilter::INDEXED {
+            return self.top(content);
+        }
+        if !filter.may_contain(content) {
+            return None;
+        }
+        key_rows.find(|slot| self.contents[*slot as usize] == content)
+    }
+
+    #[inline]
+    fn top(&self, content: u128) -> Option<u32> {
         let top = self.tops.find(short_hash(content), |top| self.contents[top as usize] == content);
         (top != NO_ROW).then_some(top)
     }
@@ -83,59 +117,126 @@ impl ContentIndex {
         (below != NO_ROW).then_some(below)
     }
 
-    /// Prefetches what the lookups of the first [`PREFETCH_ROWS`] contents read.
-    pub(super) fn read_ahead(&self, contents: &[u128]) {
+    /// Prefetches what the lookups of at most [`PREFETCH_ROWS`] rows read. `first_row` returns the slot of a key's
+    /// first row.
+    pub(super) fn read_ahead(&self, keys: &[u32], contents: &[u128], first_row: impl Fn(u32) -> u32) {
+        read_ahead(&self.filters, read_ahead::places(keys));
+
+        let mut hashes = [0; PREFETCH_ROWS];
+        let mut hash_count = 0;
+        let mut scanned_keys = [0; PREFETCH_ROWS];
+        let mut scan_count = 0;
+        for (&key, &content) in keys.iter().zip(contents) {
+            let filter = self.filters.get(key as usize).copied().unwrap_or(KeyFilter::EMPTY);
+            let is_indexed = filter == KeyFilter::INDEXED;
+            hashes[hash_count] = short_hash(content);
+            hash_count += usize::from(is_indexed);
+            scanned_keys[scan_count] = key;
+            scan_count += usize::from(!is_indexed & filter.may_contain(content));
+        }
+        read_ahead(&self.contents, scanned_keys[..scan_count].iter().map(|key| first_row(*key) as usize));
+
+        self.read_ahead_tops(&hashes[..hash_count]);
+    }
+
+    fn read_ahead_tops(&self, hashes: &[u32]) {
         if !self.tops.is_large() {
             return;
         }
-
-        let mut buffer = [0; PREFETCH_ROWS];
-        let hashes = &mut buffer[..contents.len().min(PREFETCH_ROWS)];
-        for (hash, content) in hashes.iter_mut().zip(contents) {
-            *hash = short_hash(*content);
-        }
         self.tops.read_ahead(hashes);
 
-        let tops = hashes.iter().map(|hash| self.tops.guess(*hash) as usize);
-        read_ahead(&self.contents, tops.clone());
-        read_ahead(&self.below, tops);
-    }
-
-    /// Whether these contents differ from each other, and from those of all indexed rows.
-    pub(super) fn are_new(&self, contents: &[u128]) -> bool {
-        let mut earlier = Index::with_capacity(contents.len());
-        for (row, &content) in contents.iter().enumerate() {
-            if row.is_multiple_of(PREFETCH_ROWS) {
-                self.read_ahead(&contents[row..]);
-            }
-
-            let is_repeated =
-                earlier.find(short_hash(content), |other| contents[other as usize] == content) != NO_ROW;
-            if is_repeated || self.find(content).is_some() {
-                return false;
-            }
-            earlier.insert(short_hash(content), row as u32);
+        let mut tops = [0; PREFETCH_ROWS];
+        let mut top_count = 0;
+        for hash in hashes {
+            tops[top_count] = self.tops.find(*hash, |_| true);
+            top_count += usize::from(tops[top_count] != NO_ROW);
         }
-        true
+        read_ahead(&self.contents, read_ahead::places(&tops[..top_count]));
+        read_ahead(&self.below, read_ahead::places(&tops[..top_count]));
     }
 
-    /// Pushes a row onto the stack of its content.
-    pub(super) fn insert(&mut self, slot: u32, content: u128) {
-        let top = self.find(content).unwrap_or(NO_ROW);
+    /// Adds a row that is not yet among `key_rows`.
+    #[inline]
+    pub(super) fn insert(
+        &mut self,
+        key: u32,
+        slot: u32,
+        content: u128,
+        key_rows: impl Iterator<Item = u32> + Clone,
+    ) {
+        let mut filter = self.filters[key as usize];
+        if filter != KeyFilter::INDEXED && filter.may_contain(content) {
+            filter = self.scan(content, key_rows.clone());
+            if filter == KeyFilter::INDEXED {
+                self.index_key(key, key_rows);
+            }
+        }
+
+        if filter == KeyFilter::INDEXED {
+            return self.push(slot, content);
+        }
+        self.filters[key as usize] = filter.with(content);
+        self.contents[slot as usize] = content;
+        self.below[slot as usize] = NO_ROW;
+    }
+
+    /// A new filter of a key's rows, or [`KeyFilter::INDEXED`] if they must be indexed before `added` joins them.
+    fn scan(&self, added: u128, key_rows: impl Iterator<Item = u32>) -> KeyFilter {
+        let mut filter = KeyFilter::EMPTY;
+        for (count, slot) in (1..).zip(key_rows) {
+            let content = self.contents[slot as usize];
+            if content == added || count == MAX_SCANNED_ROWS {
+                return KeyFilter::INDEXED;
+            }
+            filter = filter.with(content);
+        }
+        filter
+    }
+
+    /// Moves the rows of a key to the hash table, unless they are there.
+    pub(super) fn index_key(&mut self, key: u32, key_rows: impl Iterator<Item = u32>) {
+        if std::mem::replace(&mut self.filters[key as usize], KeyFilter::INDEXED) == KeyFilter::INDEXED {
+            return;
+        }
+        for slot in key_rows {
+            self.tops.insert(short_hash(self.contents[slot as usize]), slot);
+        }
+    }
+
+    /// Lets a key that has no rows begin again without the hash table.
+    pub(super) fn reset_key(&mut self, key: u32) {
+        self.filters[key as usize] = KeyFilter::EMPTY;
+    }
+
+    /// Pushes a row of an indexed key onto the stack of its content.
+    pub(super) fn push(&mut self, slot: u32, content: u128) {
+        let top = self.top(content).unwrap_or(NO_ROW);
         self.contents[slot as usize] = content;
         self.below[slot as usize] = top;
         self.replace_top(content, top, slot);
     }
 
-    pub(super) fn pop(&mut self, content: u128) -> Option<u32> {
-        let top = self.find(content)?;
+    /// Removes the row that [`Self::find`] returns.
+    pub(super) fn take(
+        &mut self,
+        key: u32,
+        content: u128,
+        key_rows: impl Iterator<Item = u32>,
+    ) -> Option<u32> {
+        if self.is_indexed(key) { self.pop(content) } else { self.find(key, content, key_rows) }
+    }
+
+    fn pop(&mut self, content: u128) -> Option<u32> {
+        let top = self.top(content)?;
         self.replace_top(content, top, self.below[top as usize]);
         Some(top)
     }
 
-    /// Pops the top of the stack that the row in `slot` is in.
-    pub(super) fn pop_equal(&mut self, slot: u32) {
-        self.pop(self.contents[slot as usize]);
+    /// Removes the latest row that equals the one in `slot`.
+    pub(super) fn pop_equal(&mut self, key: u32, slot: u32) {
+        if self.is_indexed(key) {
+            self.pop(self.contents[slot as usize]);
+        }
     }
 
     /// [`NO_ROW`] stands for an empty stack.
@@ -157,8 +258,12 @@ impl ContentIndex {
         }
     }
 
-    /// Removes `slots`, which are the rows for which `is_removed` holds. Each stack is rebuilt once.
-    pub(super) fn remove_all(&mut self, slots: &[u32], is_removed: impl Fn(u32) -> bool) {
+    /// Removes `slots`, which are the rows of a key for which `is_removed` holds. Each stack is rebuilt once.
+    pub(super) fn remove_all(&mut self, key: u32, slots: &[u32], is_removed: impl Fn(u32) -> bool) {
+        if !self.is_indexed(key) {
+            return;
+        }
+
         let mut contents: Vec<u128> = slots.iter().map(|slot| self.contents[*slot as usize]).collect();
         contents.sort_unstable();
         contents.dedup();
@@ -166,7 +271,7 @@ impl ContentIndex {
         let mut survivors = Vec::new();
         for content in contents {
             survivors.extend(std::iter::from_fn(|| self.pop(content)).filter(|slot| !is_removed(*slot)));
-            survivors.drain(..).rev().for_each(|slot| self.insert(slot, content));
+            survivors.drain(..).rev().for_each(|slot| self.push(slot, content));
         }
     }
 
@@ -186,8 +291,9 @@ impl ContentIndex {
         self.replace_top(content, slot, top);
     }
 
-    /// Applies new slot numbers. Equal rows share a key, so a stack is retained or dropped as a whole.
-    pub(super) fn renumber(&mut self, slots: &Renumbering) {
+    /// Applies new key and slot numbers. Equal rows share a key, so a stack is retained or dropped as a whole.
+    pub(super) fn renumber(&mut self, keys: &Renumbering, slots: &Renumbering) {
+        keys.apply(&mut self.filters);
         slots.apply(&mut self.contents);
         slots.apply(&mut self.below);
         self.below.iter_mut().for_each(|below| *below = slots.get(*below).unwrap_or(NO_ROW));

@@ -6,15 +6,16 @@
 
 use std::sync::Arc;
 
-use arrow::array::{ArrayRef, Int32Array, RecordBatch};
+use arrow::array::{ArrayRef, Int32Array, RecordBatch, new_empty_array};
 use arrow::datatypes::SchemaRef;
-use streamkeeper_dataflow::read_ahead::{self, PREFETCH_ROWS, read_ahead};
+use streamkeeper_dataflow::read_ahead::{self, from_here, read_ahead};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
+use super::content::{ContentHasher, first_equal};
 use super::content_index::ContentIndex;
 use super::output::{OUTPUT_ROWS, key_types, take_rows};
 use super::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
@@ -48,7 +49,31 @@ pub(crate) struct KeyedRows {
     pub(super) counts: bool,
     /// The columns whose hash identifies a row.
     identity: Vec<usize>,
+    hasher: ContentHasher,
     index: Option<ContentIndex>,
+    /// The key whose list is [detached](KeyedRows::detach).
+    detached_key: Option<u32>,
+}
+
+/// The slots of a key's list. `key` may be unknown.
+#[inline]
+fn list<'a>(
+    ends: &'a [(u32, u32)],
+    links: &'a [(u32, u32)],
+    key: u32,
+) -> impl Iterator<Item = u32> + Clone + 'a {
+    let mut current = None;
+    std::iter::from_fn(move || {
+        let next = match current {
+            None => ends.get(key as usize)?.0,
+            Some(slot) => links[slot as usize].1,
+        };
+        if next == NO_ROW {
+            return None;
+        }
+        current = Some(next);
+        current
+    })
 }
 
 /// Rows from a checkpoint or a spill file that were added to the row store.
@@ -83,7 +108,9 @@ impl KeyedRows {
             associations: Vec::new(),
             counts,
             identity: (0..columns.len()).collect(),
+            hasher: ContentHasher::new(),
             index: None,
+            detached_key: None,
         }
     }
 
@@ -99,12 +126,16 @@ impl KeyedRows {
 
     /// Creates the content index, if the input has retractions.
     pub(crate) fn open(&mut self) -> OperatorResult<()> {
-        if self.changelog {
-            let index = ContentIndex::new(key_types(&self.columns, &self.identity)).map_err(|e| {
-                OperatorError::fatal(format!("rows of the {} input cannot be compared: {e}", self.name))
-            })?;
-            self.index = Some(index);
+        if !self.changelog {
+            return Ok(());
         }
+
+        let types = key_types(&self.columns, &self.identity);
+        let columns: Vec<ArrayRef> = types.iter().map(new_empty_array).collect();
+        self.hasher.hash_rows(&columns, 0).map_err(|e| {
+            OperatorError::fatal(format!("rows of the {} input cannot be compared: {e}", self.name))
+        })?;
+        self.index.insert(ContentIndex::new()).reserve_keys(self.ends.len());
         Ok(())
     }
 
@@ -116,13 +147,18 @@ impl KeyedRows {
         }
 
         self.open()?;
-        let linked: Vec<u32> = (0..self.ends.len() as u32).flat_map(|key| self.of_key(key)).collect();
+        let keys = 0..self.ends.len() as u32;
+        if let Some(index) = &mut self.index {
+            keys.clone().for_each(|key| index.index_key(key, std::iter::empty()));
+        }
+
+        let linked: Vec<u32> = keys.flat_map(|key| self.of_key(key)).collect();
         let schema = to_arrow_schema(&self.columns);
         for slots in linked.chunks(OUTPUT_ROWS) {
             let content = self.content(&RecordBatch::try_new(schema.clone(), self.rows.gather(slots)?)?)?;
             let Some(index) = &mut self.index else { break };
             index.reserve_slots(self.rows.capacity());
-            slots.iter().zip(content).for_each(|(slot, content)| index.insert(*slot, content));
+            slots.iter().zip(content).for_each(|(slot, content)| index.push(*slot, content));
         }
         Ok(())
     }
@@ -166,11 +202,17 @@ impl KeyedRows {
     /// Detaches a key's list, so that other rows can be linked before it. Pass the result to
     /// [`KeyedRows::attach`].
     pub(crate) fn detach(&mut self, key: u32) -> (u32, u32) {
+        // No scan can find the detached rows.
+        if let Some(index) = &mut self.index {
+            index.index_key(key, list(&self.ends, &self.links, key));
+        }
+        self.detached_key = Some(key);
         std::mem::replace(&mut self.ends[key as usize], (NO_ROW, NO_ROW))
     }
 
     /// Appends a detached list to the key's current rows, and returns the slots of the appended rows.
     pub(crate) fn attach(&mut self, key: u32, ends: (u32, u32)) -> Vec<u32> {
+        self.detached_key = None;
         if ends.0 == NO_ROW {
             return Vec::new();
         }
@@ -255,18 +297,20 @@ impl KeyedRows {
 
     /// The content hash of each row of `batch`. The result is empty if there is no content index.
     pub(crate) fn content(&self, batch: &RecordBatch) -> OperatorResult<Vec<u128>> {
-        let Some(index) = &self.index else { return Ok(Vec::new()) };
-        if self.identity.is_empty() {
-            return Ok(vec![0; batch.num_rows()]);
+        if self.index.is_none() {
+            return Ok(Vec::new());
         }
         let columns = self.identity.iter().map(|column| in_order(batch.column(*column)));
         let columns = columns.collect::<Result<Vec<_>, _>>()?;
-        Ok(index.hash_rows(&columns)?)
+        Ok(self.hasher.hash_rows(&columns, batch.num_rows())?)
     }
 
     /// Makes room for keys below `capacity`.
     pub(crate) fn reserve_keys(&mut self, capacity: usize) {
         self.ends.resize(capacity.max(self.ends.len()), (NO_ROW, NO_ROW));
+        if let Some(index) = &mut self.index {
+            index.reserve_keys(self.ends.len());
+        }
     }
 
     /// Prefetches the list tails of these keys.
@@ -276,19 +320,26 @@ impl KeyedRows {
         read_ahead(&self.links, read_ahead::places(keys).map(last));
     }
 
-    /// In a loop over `contents`, prefetches the lookups of the rows from `row` on, once every [`PREFETCH_ROWS`].
+    /// In a loop over a batch, prefetches the lookups of the rows from `row` on, at regular intervals.
     #[inline]
-    pub(crate) fn read_ahead_contents(&self, contents: &[u128], row: usize) {
-        if row.is_multiple_of(PREFETCH_ROWS)
+    pub(crate) fn read_ahead_contents(&self, keys: &[u32], contents: &[u128], row: usize) {
+        if let Some(keys) = from_here(keys, row)
             && let Some(index) = &self.index
         {
-            index.read_ahead(&contents[row..]);
+            let first_row = |key: u32| self.ends.get(key as usize).map_or(NO_ROW, |ends| ends.0);
+            index.read_ahead(keys, &contents[row..], first_row);
         }
     }
 
-    /// Whether these contents differ from each other, and from those of all rows in memory.
-    pub(super) fn are_new(&self, contents: &[u128]) -> bool {
-        self.index.as_ref().is_some_and(|index| index.are_new(contents))
+    /// Whether these rows differ from each other, and from all rows in memory.
+    pub(super) fn are_new(&self, keys: &[u32], contents: &[u128]) -> bool {
+        for (row, (&key, &content)) in keys.iter().zip(contents).enumerate() {
+            self.read_ahead_contents(keys, contents, row);
+            if self.find(key, content).is_some() {
+                return false;
+            }
+        }
+        first_equal(contents).into_iter().eq(0..contents.len())
     }
 
     pub(crate) fn has_rows(&self, key: u32) -> bool {
@@ -350,6 +401,11 @@ impl KeyedRows {
 
     /// Appends a row to its key's list, and adds it to the content index.
     pub(crate) fn link(&mut self, slot: u32, key: u32, content: Option<u128>, associations: i32) {
+        if let (Some(index), Some(content)) = (&mut self.index, content) {
+            index.insert(key, slot, content, list(&self.ends, &self.links, key));
+            index.register_duplicate(slot, &mut self.rows);
+        }
+
         let (first, last) = &mut self.ends[key as usize];
         self.links[slot as usize] = (*last, NO_ROW);
         if *first == NO_ROW {
@@ -362,15 +418,17 @@ impl KeyedRows {
         if self.counts {
             self.associations[slot as usize] = associations;
         }
-        if let (Some(index), Some(content)) = (&mut self.index, content) {
-            index.insert(slot, content);
-            index.register_duplicate(slot, &mut self.rows);
-        }
     }
 
     /// Like [`KeyedRows::link`], for a list that is sorted by sequence number.
     pub(crate) fn link_in_order(&mut self, slot: u32, key: u32, content: u128, number: i32) {
         self.associations[slot as usize] = number;
+        if let Some(index) = &mut self.index {
+            index.insert(key, slot, content, list(&self.ends, &self.links, key));
+            index.register_duplicate(slot, &mut self.rows);
+            index.sift_down(slot, content, &self.associations);
+        }
+
         let mut before = self.ends[key as usize].1;
         while before != NO_ROW && self.associations[before as usize] > number {
             before = self.links[before as usize].0;
@@ -386,12 +444,6 @@ impl KeyedRows {
             NO_ROW => self.ends[key as usize].1 = slot,
             _ => self.links[after as usize].0 = slot,
         }
-
-        if let Some(index) = &mut self.index {
-            index.insert(slot, content);
-            index.register_duplicate(slot, &mut self.rows);
-            index.sift_down(slot, content, &self.associations);
-        }
     }
 
     /// The sequence number for a new last row of a key. On overflow, the key's rows are renumbered.
@@ -406,9 +458,10 @@ impl KeyedRows {
         slots.len() as i32
     }
 
-    /// The slot of the row that a retraction with this content would remove.
-    pub(super) fn find(&self, content: u128) -> Option<u32> {
-        self.index.as_ref()?.find(content)
+    /// The slot of the row that a retraction with this key and content would remove.
+    #[inline]
+    pub(super) fn find(&self, key: u32, content: u128) -> Option<u32> {
+        self.index.as_ref()?.find(key, content, list(&self.ends, &self.links, key))
     }
 
     /// The slot of the equal row that would be removed after the one in `slot`.
@@ -428,7 +481,7 @@ impl KeyedRows {
 
     /// Unlinks a row of this key and content. It stays in the row store, until the caller removes it.
     pub(crate) fn take(&mut self, key: u32, content: u128) -> Option<u32> {
-        let slot = self.index.as_mut()?.pop(content)?;
+        let slot = self.index.as_mut()?.take(key, content, list(&self.ends, &self.links, key))?;
         if let Some(times) = &mut self.rows.write_times {
             times.retract(slot);
         }
@@ -441,7 +494,7 @@ impl KeyedRows {
         let is_expired = |slot: u32| self.rows.is_expired(slot, cutoff);
         let expired: Vec<u32> = self.of_key(key).filter(|slot| is_expired(*slot)).collect();
         if let Some(index) = &mut self.index {
-            index.remove_all(&expired, is_expired);
+            index.remove_all(key, &expired, is_expired);
         }
         for &slot in &expired {
             self.unlink(key, slot);
@@ -461,6 +514,18 @@ impl KeyedRows {
             NO_ROW => self.ends[key as usize].1 = previous,
             _ => self.links[next as usize].0 = previous,
         }
+        if previous == NO_ROW && next == NO_ROW {
+            self.reset_key(key);
+        }
+    }
+
+    /// Prepares a key whose list is empty for new rows.
+    fn reset_key(&mut self, key: u32) {
+        if let Some(index) = &mut self.index
+            && self.detached_key != Some(key)
+        {
+            index.reset_key(key);
+        }
     }
 
     /// Removes all rows of a key.
@@ -470,11 +535,12 @@ impl KeyedRows {
             // Equal rows share a key, so all of them are popped. Detached rows were indexed earlier, and are
             // lower in the stack.
             if let Some(index) = &mut self.index {
-                index.pop_equal(slot);
+                index.pop_equal(key, slot);
             }
             self.rows.remove(slot);
         }
         self.ends[key as usize] = (NO_ROW, NO_ROW);
+        self.reset_key(key);
     }
 
     /// Moves the rows of the remaining keys to their new ids, and drops the others.
@@ -495,7 +561,7 @@ impl KeyedRows {
         self.links.iter_mut().for_each(renumber);
         slots.apply(&mut self.associations);
         if let Some(index) = &mut self.index {
-            index.renumber(&slots);
+            index.renumber(keys, &slots);
         }
         Ok(())
     }
@@ -508,3 +574,6 @@ impl KeyedRows {
         self.associations[slot as usize] += change;
     }
 }
+
+#[cfg(test)]
+mod tests;

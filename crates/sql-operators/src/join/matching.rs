@@ -6,10 +6,10 @@
 //! Invariant: this only reads the state. The rewritten batch is then processed like any other.
 
 use arrow::array::RecordBatch;
-use foldhash::{HashMap, HashMapExt};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_types::row_kind::{UPDATE_AFTER, UPDATE_BEFORE};
 
+use super::content::first_equal;
 use super::keyed_rows::KeyedRows;
 use super::netting::Netting;
 use super::output::any_null;
@@ -59,24 +59,27 @@ pub(super) struct MatchedChanges {
 }
 
 impl RetractionMatching {
-    /// Matches the retractions of a batch. `identities` has the [`KeyedRows::content`] of each row. Stored
-    /// rows with these hashes must be in memory.
+    /// Matches the retractions of a batch. `keys` has the id of each row's key, if it has one, and
+    /// `identities` its [`KeyedRows::content`]. Stored rows with these hashes must be in memory.
     pub(super) fn apply(
         self,
         stored: &KeyedRows,
         rows: &RecordBatch,
         kinds: &[i8],
+        keys: &[u32],
         identities: &[u128],
     ) -> OperatorResult<MatchedChanges> {
         let null_keys = any_null(&key_columns(rows, &stored.keys)?, kinds.len());
 
-        // The rows of an identity form a stack: those of this batch, on top of the stored ones.
-        let mut tops: HashMap<u128, Option<RowLocation>> = HashMap::with_capacity(kinds.len());
+        // The rows of an identity form a stack: those of this batch, on top of the stored ones. Its top is
+        // at the index of the identity's first row.
+        let first_rows = first_equal(identities);
+        let mut tops: Vec<Option<RowLocation>> = vec![None; kinds.len()];
         let mut below: Vec<Option<RowLocation>> = vec![None; kinds.len()];
         let mut changes = ChangeBuffer::default();
         let mut dropped = 0;
         for (row, (&kind, &identity)) in kinds.iter().zip(identities).enumerate() {
-            stored.read_ahead_contents(identities, row);
+            stored.read_ahead_contents(keys, identities, row);
             let input = RowLocation::Input(row);
             // Rows with a NULL key are never stored.
             if null_keys.as_ref().is_some_and(|is_null| is_null[row]) {
@@ -84,7 +87,10 @@ impl RetractionMatching {
                 continue;
             }
 
-            let top = tops.entry(identity).or_insert_with(|| stored.find(identity).map(RowLocation::Stored));
+            let top = &mut tops[first_rows[row]];
+            if first_rows[row] == row {
+                *top = stored.find(keys[row], identity).map(RowLocation::Stored);
+            }
             let retracted = if is_retraction(kind) || self.is_unique { *top } else { None };
             match retracted {
                 Some(RowLocation::Input(row)) => *top = below[row],

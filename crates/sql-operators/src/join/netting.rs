@@ -12,11 +12,10 @@
 use std::sync::Arc;
 
 use arrow::array::{Int8Array, RecordBatch};
-use arrow::row::{RowConverter, SortField};
-use foldhash::{HashMap, HashMapExt};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
+use super::content::{ContentHasher, first_equal};
 use super::output::any_null;
 use crate::change_buffer::{is_retraction, split_kinds};
 use crate::gather::take_rows;
@@ -44,10 +43,13 @@ impl Netting {
         let null_keys = any_null(&keys, kinds.len());
         let mut key_hashes = Vec::new();
         hash_columns(&keys, kinds.len(), &mut key_hashes)?;
-        let survivors = self.survivors(kinds, &first_equal_rows(&rows)?, null_keys.as_deref());
+        let contents = ContentHasher::new().hash_rows(rows.columns(), kinds.len())?;
+        let survivors = self.survivors(kinds, &first_equal(&contents), null_keys.as_deref());
         let (picked, kinds): (Vec<u32>, Vec<i8>) = survivors.paired(kinds, &key_hashes).into_iter().unzip();
 
-        let mut columns = take_rows(rows.columns(), &picked)?;
+        let is_unchanged = picked.iter().copied().eq(0..rows.num_rows() as u32);
+        let mut columns =
+            if is_unchanged { rows.columns().to_vec() } else { take_rows(rows.columns(), &picked)? };
         columns.push(Arc::new(Int8Array::from(kinds)));
         Ok(RecordBatch::try_new(batch.schema(), columns)?)
     }
@@ -108,10 +110,11 @@ impl Survivors {
     /// of their join key lies between them.
     fn paired(&self, kinds: &[i8], key_hashes: &[u64]) -> Vec<(u32, i8)> {
         let surviving = || (0..kinds.len()).filter(|row| self.survives[*row]);
-        let mut latest_of_key = HashMap::with_capacity(kinds.len());
+        let keys = first_equal(key_hashes);
+        let mut latest_of_key = vec![None; kinds.len()];
         let mut is_paired = vec![false; kinds.len()];
         for row in surviving() {
-            let previous = latest_of_key.insert(key_hashes[row], row);
+            let previous = latest_of_key[keys[row]].replace(row);
             if let Some(origin) = self.origins[row]
                 && previous == Some(origin)
             {
@@ -130,20 +133,4 @@ impl Survivors {
         }
         changes
     }
-}
-
-/// For each row, the index of the first row that equals it.
-fn first_equal_rows(rows: &RecordBatch) -> OperatorResult<Vec<usize>> {
-    if rows.num_columns() == 0 {
-        return Ok(vec![0; rows.num_rows()]);
-    }
-    let fields = rows.columns().iter().map(|column| SortField::new(column.data_type().clone()));
-    let encoded = RowConverter::new(fields.collect())?.convert_columns(rows.columns())?;
-
-    let mut first_rows = HashMap::with_capacity(rows.num_rows());
-    Ok(encoded
-        .iter()
-        .enumerate()
-        .map(|(index, row)| *first_rows.entry(row.data()).or_insert(index))
-        .collect())
 }

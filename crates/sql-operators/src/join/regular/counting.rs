@@ -21,7 +21,7 @@ impl RegularJoinState {
         let [left, right] = &mut self.sides;
         let mut pending = PendingJoinOutput::default();
         for (row, slot) in changes.slots.iter().enumerate() {
-            left.read_ahead_contents(&changes.content, row);
+            left.read_ahead_contents(&changes.keys, &changes.content, row);
             let change = changes.change(row);
             let Some(counts) = self.counts.get_mut(change.key as usize) else {
                 self.rules.finish_change(&change, left, 0, &mut pending);
@@ -47,7 +47,7 @@ impl RegularJoinState {
         let mut pending = PendingJoinOutput::default();
         let mut has_reloaded = false;
         for row in (0..changes.keys.len()).filter(|row| changes.keys[*row] != NO_GROUP) {
-            self.sides[1].read_ahead_contents(&changes.content, row);
+            self.sides[1].read_ahead_contents(&changes.keys, &changes.content, row);
             let change = changes.change(row);
             let stored = self.sides[1].rows.len();
             let key = change.key;

@@ -74,6 +74,12 @@ pub struct RegularJoinState {
     ranges: [RangeTrees; 2],
 }
 
+/// The key id and the content of each row of a batch.
+struct RowIdentities {
+    keys: Vec<u32>,
+    content: Vec<u128>,
+}
+
 impl RegularJoin {
     /// A join of two changelogs.
     pub fn new(spec: RegularJoinSpec) -> Self {
@@ -179,12 +185,12 @@ impl RegularJoinState {
     }
 
     /// Replaces the retractions of a changelog batch by the [rows that they retract](super::matching). A batch
-    /// that only adds new rows is returned as it is, with their contents if those had to be computed.
+    /// that only adds new rows is returned as it is, with their identities if those had to be computed.
     fn match_retractions(
         &mut self,
         input: usize,
         batch: RecordBatch,
-    ) -> OperatorResult<(RecordBatch, Option<Vec<u128>>)> {
+    ) -> OperatorResult<(RecordBatch, Option<RowIdentities>)> {
         let Some(matching) = self.handling.matching(input) else { return Ok((batch, None)) };
         let (rows, kinds) = split_kinds(&batch, "a join")?;
         let has_retractions = kinds.iter().any(|kind| is_retraction(*kind));
@@ -192,22 +198,28 @@ impl RegularJoinState {
             return Ok((batch, None));
         }
 
+        // A key is interned only if it will have a row.
+        let mut keys = Vec::new();
+        if has_retractions {
+            self.keys.lookup(&key_columns(&rows, &self.sides[input].keys)?, kinds.len(), &mut keys)?;
+        } else {
+            keys = self.keys_of(input, &rows)?;
+        }
+
         let side = &mut self.sides[input];
         let identities = side.content(&rows)?;
         if !self.wide[input].spilled.is_empty() {
-            let mut keys = Vec::new();
-            self.keys.lookup(&key_columns(&rows, &side.keys)?, kinds.len(), &mut keys)?;
             let rows_to_match =
                 (0..kinds.len()).filter(|row| matching.is_unique || is_retraction(kinds[*row]));
             self.not_in = None;
             self.wide[input].reload_rows(side, rows_to_match.map(|row| (keys[row], identities[row])))?;
         }
 
-        if !has_retractions && side.are_new(&identities) {
-            return Ok((batch, Some(identities)));
+        if !has_retractions && side.are_new(&keys, &identities) {
+            return Ok((batch, Some(RowIdentities { keys, content: identities })));
         }
 
-        let matched = matching.apply(side, &rows, kinds, &identities)?;
+        let matched = matching.apply(side, &rows, kinds, &keys, &identities)?;
         side.unmatched_retractions += matched.dropped as u64;
         let batch = matched.changes.into_batch(changelog_schema(&side.columns, true), &rows, &side.rows)?;
         Ok((batch, None))
@@ -218,7 +230,7 @@ impl RegularJoinState {
         &mut self,
         input: usize,
         batch: RecordBatch,
-        known_content: Option<Vec<u128>>,
+        known: Option<RowIdentities>,
         access: &mut LastAccess,
     ) -> OperatorResult<InputChanges> {
         let (rows, kinds) = if self.sides[input].changelog {
@@ -231,13 +243,15 @@ impl RegularJoinState {
             (batch, None)
         };
 
-        let keys = self.keys_of(input, &rows)?;
+        let RowIdentities { keys, content } = match known {
+            Some(known) => known,
+            None => RowIdentities {
+                keys: self.keys_of(input, &rows)?,
+                content: self.sides[input].content(&rows)?,
+            },
+        };
         access.touch(input, &keys);
         let side = &mut self.sides[input];
-        let content = match known_content {
-            Some(content) => content,
-            None => side.content(&rows)?,
-        };
         if let Some(kinds) = &kinds
             && !self.wide[input].spilled.is_empty()
         {
@@ -320,7 +334,7 @@ impl RegularJoinState {
             for (index, end) in matches.ends.iter().enumerate() {
                 if let Some(keys) = from_here(&changes.keys, row) {
                     own.read_ahead(keys);
-                    own.read_ahead_contents(&changes.content, row);
+                    own.read_ahead_contents(&changes.keys, &changes.content, row);
                 }
                 let change = changes.change(row);
                 let mut row_matches = &matches.slots[start..*end];
@@ -561,15 +575,15 @@ impl KeyedLogic for RegularJoinState {
         access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let mut content = None;
+        let mut identities = None;
         if self.sides[input].changelog {
-            (batch, content) = self.match_retractions(input, batch)?;
-            if let (Some(netting), None) = (self.handling.netting, &content) {
+            (batch, identities) = self.match_retractions(input, batch)?;
+            if let (Some(netting), None) = (self.handling.netting, &identities) {
                 batch = netting.apply(batch, &self.sides[input].keys)?;
             }
         }
 
-        let changes = self.prepare_changes(input, batch, content, access)?;
+        let changes = self.prepare_changes(input, batch, identities, access)?;
         match (self.rules.only_counts_matches(), input) {
             (true, 0) => self.count_left(&changes, out)?,
             (true, _) => self.count_right(&changes, out)?,

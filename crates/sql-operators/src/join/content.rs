@@ -1,0 +1,176 @@
+//! Compares rows by their *content*: a 128-bit hash of their columns.
+//!
+//! The hash has two independent 64-bit lanes, and is computed one column at a time. Its seeds are random, so
+//! input cannot be crafted to collide.
+//!
+//! Invariant: rows with identical values and NULLs have the same content. Floats are compared by their bits.
+
+use std::hash::{BuildHasher, Hash};
+
+use arrow::array::{Array, ArrayRef, AsArray};
+use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Float64Type};
+use arrow::error::ArrowError;
+use arrow::row::{RowConverter, SortField};
+use foldhash::quality::RandomState;
+
+use crate::integer_columns::widen;
+
+/// Computes the contents of rows. Only those from the same hasher can be compared.
+pub(super) struct ContentHasher {
+    lanes: [Lane; 2],
+}
+
+/// The seeds of one half of a content.
+struct Lane {
+    initial: u64,
+    multiplier: u64,
+    /// The word that stands for NULL.
+    null: u64,
+    bytes: RandomState,
+}
+
+impl Lane {
+    fn new() -> Self {
+        let bytes = RandomState::default();
+        Self { initial: bytes.hash_one(0), multiplier: bytes.hash_one(1) | 1, null: bytes.hash_one(2), bytes }
+    }
+
+    #[inline]
+    fn mix(&self, hash: u64, word: u64) -> u64 {
+        let product = u128::from(hash ^ word) * u128::from(self.multiplier);
+        product as u64 ^ (product >> 64) as u64
+    }
+}
+
+impl ContentHasher {
+    pub(super) fn new() -> Self {
+        Self { lanes: [Lane::new(), Lane::new()] }
+    }
+
+    /// The content of each row of these columns.
+    pub(super) fn hash_rows(&self, columns: &[ArrayRef], row_count: usize) -> Result<Vec<u128>, ArrowError> {
+        let [high, low] = &self.lanes;
+        let mut hashes = vec![[high.initial, low.initial]; row_count];
+        for column in columns {
+            self.mix_column(column, &mut hashes)?;
+        }
+
+        // Without a last round, consecutive integers would cluster in a hash table.
+        let finish = |[first, second]: [u64; 2]| {
+            u128::from(high.mix(first, high.initial)) << 64 | u128::from(low.mix(second, low.initial))
+        };
+        Ok(hashes.into_iter().map(finish).collect())
+    }
+
+    fn mix_column(&self, column: &ArrayRef, hashes: &mut [[u64; 2]]) -> Result<(), ArrowError> {
+        if let Some(values) = widen(column) {
+            let values = &*values;
+            self.mix_words(column, hashes, |_, row| values[row] as u64);
+            return Ok(());
+        }
+
+        match column.data_type() {
+            ArrowType::Decimal128(..) => {
+                let values = &**column.as_primitive::<Decimal128Type>().values();
+                self.mix_words(column, hashes, |_, row| values[row] as u64);
+                self.mix_words(column, hashes, |_, row| (values[row] >> 64) as u64);
+            }
+            ArrowType::Float64 => {
+                let values = &**column.as_primitive::<Float64Type>().values();
+                self.mix_words(column, hashes, |_, row| values[row].to_bits());
+            }
+            ArrowType::Utf8 => {
+                let values = column.as_string::<i32>();
+                self.mix_words(column, hashes, |lane, row| lane.bytes.hash_one(values.value(row).as_bytes()));
+            }
+            other => {
+                let converter = RowConverter::new(vec![SortField::new(other.clone())])?;
+                let encoded = converter.convert_columns(std::slice::from_ref(column))?;
+                self.mix_words(column, hashes, |lane, row| lane.bytes.hash_one(encoded.row(row).data()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Mixes one word of each row into both lanes of its hash.
+    #[inline]
+    fn mix_words(&self, column: &ArrayRef, hashes: &mut [[u64; 2]], word: impl Fn(&Lane, usize) -> u64) {
+        let nulls = column.nulls();
+        for (row, hash) in hashes.iter_mut().enumerate() {
+            let is_null = nulls.is_some_and(|nulls| nulls.is_null(row));
+            for (half, lane) in hash.iter_mut().zip(&self.lanes) {
+                *half = lane.mix(*half, if is_null { lane.null } else { word(lane, row) });
+            }
+        }
+    }
+}
+
+/// For each value of a batch, the index of the first value that equals it.
+pub(super) fn first_equal<T: Eq + Hash>(values: &[T]) -> Vec<usize> {
+    const FREE: u32 = u32::MAX;
+    // Most probes of a sparse table find a free slot, so that their branches are predictable.
+    const SLOTS_PER_VALUE: usize = 4;
+
+    let hasher = RandomState::default();
+    let mut table = vec![FREE; (values.len() * SLOTS_PER_VALUE).next_power_of_two()];
+    let mask = table.len() - 1;
+
+    let mut firsts = Vec::with_capacity(values.len());
+    for (index, value) in values.iter().enumerate() {
+        let mut at = hasher.hash_one(value) as usize & mask;
+        while table[at] != FREE && values[table[at] as usize] != *value {
+            at = (at + 1) & mask;
+        }
+        if table[at] == FREE {
+            table[at] = index as u32;
+        }
+        firsts.push(table[at] as usize);
+    }
+    firsts
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use arrow::array::{
+        BinaryArray, BooleanArray, Decimal128Array, Float64Array, Int32Array, StringArray, UInt32Array,
+    };
+    use arrow::compute::take;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Four values of each way in which a column is hashed, which a careless hash would confuse.
+    fn samples() -> [ArrayRef; 6] {
+        [
+            Arc::new(Int32Array::from(vec![None, Some(0), Some(1), Some(-1)])),
+            Arc::new(BooleanArray::from(vec![None, Some(false), Some(true), None])),
+            Arc::new(Decimal128Array::from(vec![None, Some(0), Some(1), Some(1 << 64)])),
+            Arc::new(Float64Array::from(vec![None, Some(0.0), Some(-0.0), Some(f64::NAN)])),
+            Arc::new(StringArray::from(vec![None, Some(""), Some("\0"), Some("\0\0")])),
+            Arc::new(BinaryArray::from(vec![None, Some(&b""[..]), Some(b"\0"), Some(b"a")])),
+        ]
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(streamkeeper_test_rounds::count(64, 2000) as u32))]
+
+        #[test]
+        fn contents_are_equal_exactly_when_the_row_encodings_are(
+            draws in prop::collection::vec((0..6usize, prop::collection::vec(0..4u32, 100)), 1..5),
+        ) {
+            let draw = |(kind, rows): (usize, Vec<u32>)| {
+                take(&samples()[kind], &UInt32Array::from(rows), None).unwrap().slice(3, 97)
+            };
+            let columns: Vec<ArrayRef> = draws.into_iter().map(draw).collect();
+            let fields = columns.iter().map(|column| SortField::new(column.data_type().clone()));
+            let encoded = RowConverter::new(fields.collect()).unwrap().convert_columns(&columns).unwrap();
+            let first = |row| encoded.iter().position(|other| other == row).unwrap();
+            let expected: Vec<usize> = encoded.iter().map(first).collect();
+
+            let contents = ContentHasher::new().hash_rows(&columns, 97).unwrap();
+            prop_assert_eq!(first_equal(&contents), expected);
+        }
+    }
+}

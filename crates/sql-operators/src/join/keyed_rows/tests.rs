@@ -1,0 +1,120 @@
+//! Compares lookups by content with a list of rows for each key, while keys grow, shrink and are indexed.
+
+use arrow::array::Int64Array;
+use proptest::prelude::*;
+use streamkeeper_types::schema::TypeKind;
+
+use super::*;
+
+const KEYS: u32 = 3;
+
+#[derive(Debug, Clone)]
+enum Step {
+    Insert(i64),
+    Retract(i64),
+    Clear,
+    /// Links a row before the others, and optionally drops it again, as the paging of spilled rows does.
+    Page(i64, bool),
+}
+
+/// Few values give duplicates, and many give keys that are indexed because of their size.
+fn steps() -> impl Strategy<Value = Vec<(u32, Step)>> {
+    prop_oneof![Just(3i64), Just(20), Just(200)].prop_flat_map(|values| {
+        let step = prop_oneof![
+            40 => (0..values).prop_map(Step::Insert),
+            40 => (0..values).prop_map(Step::Retract),
+            1 => Just(Step::Clear),
+            2 => (0..values, any::<bool>()).prop_map(|(value, is_dropped)| Step::Page(value, is_dropped)),
+        ];
+        prop::collection::vec((0..KEYS, step), 0..300)
+    })
+}
+
+/// The store, and the value and slot of each key's rows in the order in which they were added.
+struct Checked {
+    store: KeyedRows,
+    model: [Vec<(i64, u32)>; KEYS as usize],
+}
+
+impl Checked {
+    fn new() -> Self {
+        let columns = ["key", "value"].map(|name| Field::new(name, TypeKind::BigInt.into()));
+        let mut store = KeyedRows::new("left", &columns, &[0], false, true, false);
+        store.open().unwrap();
+        store.reserve_keys(KEYS as usize);
+        Self { store, model: Default::default() }
+    }
+
+    fn row(&self, key: u32, value: i64) -> RecordBatch {
+        let columns =
+            [i64::from(key), value].map(|number| Arc::new(Int64Array::from(vec![number])) as ArrayRef);
+        RecordBatch::try_new(to_arrow_schema(&self.store.columns), columns.to_vec()).unwrap()
+    }
+
+    fn content(&self, key: u32, value: i64) -> u128 {
+        self.store.content(&self.row(key, value)).unwrap()[0]
+    }
+
+    fn link(&mut self, key: u32, value: i64) -> (i64, u32) {
+        (value, self.store.restore(self.row(key, value), |_| key).unwrap()[0])
+    }
+
+    fn apply(&mut self, key: u32, step: &Step) {
+        match *step {
+            Step::Insert(value) => {
+                let row = self.link(key, value);
+                self.model[key as usize].push(row);
+            }
+            Step::Retract(value) => {
+                let retracted = self.store.retract(key, self.content(key, value));
+                let rows = &mut self.model[key as usize];
+                let latest = rows.iter().rposition(|row| row.0 == value);
+                assert_eq!(retracted, latest.map(|index| rows.remove(index).1));
+            }
+            Step::Clear => {
+                self.store.clear_key(key);
+                self.model[key as usize].clear();
+            }
+            Step::Page(value, is_dropped) => {
+                let detached = self.store.detach(key);
+                let row = self.link(key, value);
+                if is_dropped {
+                    self.store.clear_key(key);
+                } else {
+                    self.model[key as usize].push(row);
+                }
+                self.store.attach(key, detached);
+            }
+        }
+    }
+
+    fn check(&self, key: u32, value: i64) {
+        let content = self.content(key, value);
+        let found = std::iter::successors(self.store.find(key, content), |slot| self.store.find_next(*slot));
+        let equal_rows = self.model[key as usize].iter().rev().filter(|row| row.0 == value);
+        let expected: Vec<u32> = equal_rows.map(|row| row.1).collect();
+
+        assert_eq!(found.collect::<Vec<_>>(), expected);
+        assert_eq!(self.store.are_new(&[key], &[content]), expected.is_empty());
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(streamkeeper_test_rounds::count(40, 2000) as u32))]
+
+    #[test]
+    fn equal_rows_are_found_from_the_latest_to_the_earliest(steps in steps()) {
+        let mut checked = Checked::new();
+        for (key, step) in &steps {
+            checked.apply(*key, step);
+            if let Step::Insert(value) | Step::Retract(value) | Step::Page(value, _) = step {
+                checked.check(*key, *value);
+            }
+        }
+
+        for (key, rows) in (0..).zip(&checked.model) {
+            rows.iter().for_each(|(value, _)| checked.check(key, *value));
+            prop_assert_eq!(checked.store.of_key(key).count(), rows.len());
+        }
+    }
+}
