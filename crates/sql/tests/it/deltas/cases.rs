@@ -308,6 +308,13 @@ fn hash_join(name: &str, join: JoinSpec, inputs: Inputs) -> Case {
     Case { inputs, ..Case::new(name, move |_| HashJoin::new(spec.clone())) }
 }
 
+/// Hash joins by a nearly unique key, whose output depends on the match flags of the build rows.
+pub(super) fn flagging_hash_joins() -> [Case; 3] {
+    [JoinKind::Full, JoinKind::Semi, JoinKind::Anti].map(|kind| {
+        hash_join(&format!("{kind:?} hash join"), join(kind, &[VALUE]), Inputs::BuildThenProbe).by(&[VALUE])
+    })
+}
+
 fn joins() -> Vec<Case> {
     let interval = |join, retention: Retention| {
         let lower_ms = -retention.span_ms;
@@ -366,7 +373,11 @@ pub(super) fn rekeyable_joins(keys: &[usize]) -> [Case; 2] {
         right_changelog: false,
         output_changelog: true,
     };
-    let window = WindowJoinSpec { join, left_window: WINDOW, right_window: WINDOW };
+    let window = WindowJoinSpec {
+        join: JoinSpec { kind: JoinKind::Full, ..join },
+        left_window: WINDOW,
+        right_window: WINDOW,
+    };
 
     let window_keys = Arc::clone(&stored);
     let cases = [

@@ -20,7 +20,7 @@ use streamkeeper_sql::operators::harness::{self, Harness};
 use streamkeeper_sql::operators::keyed::EDITS_STATE;
 use streamkeeper_sql::operators::keys::HashKeys;
 
-use self::cases::{Case, Inputs, Retention, SHORT_WINDOW_MS, cases, rekeyable_joins};
+use self::cases::{Case, Inputs, Retention, SHORT_WINDOW_MS, cases, flagging_hash_joins, rekeyable_joins};
 use self::input::{FIRST_ALWAYS_NEVER, Generator, KEY};
 use crate::join_support::{Random, sorted};
 
@@ -303,6 +303,48 @@ fn deltas_of_subtasks_at_different_watermarks_restore_as_full_checkpoints_do() {
             }
         }
     });
+}
+
+/// Each build row has a duplicate. Few rows match twice, so a lost flag is not set again.
+fn run_with_rare_matches(case: &Case, seed: u64) {
+    let mut random = Random(seed);
+    let retention = Retention { span_ms: 400, ttl: Duration::ZERO };
+    let build = Generator::new(case, retention, 3, seed).batches([300, 0], 0);
+    let mut jobs = [(); 2].map(|()| Job::new(case, retention, false));
+    for job in &mut jobs {
+        job.step(&build, 0);
+        job.step(&build, 0);
+        job.end_build();
+    }
+
+    let [job, reference] = &mut jobs;
+    let mut has_restored_matches = false;
+    for step in 1..=20 {
+        let probe = [None, build[0].as_ref().map(|rows| rows.slice(random.below(290) as usize, 5))];
+        job.step(&probe, 0);
+        reference.step(&probe, 0);
+        assert_eq!(job.output_rows(), reference.output_rows(), "{}, seed {seed}", case.name);
+
+        let state = job.checkpoint(random.below(4) > 0);
+        if step % 5 == 0 {
+            has_restored_matches |= state.iter().any(|segment| segment.name == "hash-join-matches");
+            job.restart(&state, 1 + random.below(3) as usize, usize::MAX);
+        }
+    }
+
+    job.finish();
+    reference.finish();
+    assert!(job.output_rows() == reference.output_rows(), "{}, seed {seed}", case.name);
+    assert!(has_restored_matches, "{}, seed {seed}", case.name);
+}
+
+#[test]
+fn deltas_restore_the_match_flags_of_a_hash_join() {
+    for case in flagging_hash_joins() {
+        for seed in streamkeeper_test_rounds::seeds(1, 20) {
+            run_with_rare_matches(&case, seed);
+        }
+    }
 }
 
 #[test]
