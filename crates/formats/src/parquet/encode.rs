@@ -5,7 +5,7 @@
 //! the file.
 
 use std::io::{self, Write};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arrow::array::RecordBatch;
 use arrow::datatypes::{Field as ArrowField, Schema, SchemaRef};
@@ -24,6 +24,9 @@ use super::dictionary::without_useless_dictionaries;
 use super::local::LocalClock;
 use super::stored::{stored, stored_type};
 use super::types::{Timestamps, file_schema};
+
+/// A footer with its page indexes is usually smaller than this fraction (1/n) of a row group.
+const FOOTER_DIVISOR: usize = 32;
 
 /// Writes files of rows with the same columns, one after the other.
 pub struct ParquetEncoder {
@@ -50,14 +53,24 @@ struct OpenFile {
 struct SharedOutputBuffer(Arc<Mutex<Vec<u8>>>);
 
 impl SharedOutputBuffer {
+    fn bytes(&self) -> MutexGuard<'_, Vec<u8>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Appends the output to `out`. A row group is large, so it is moved there if possible.
     fn take_into(&self, out: &mut Vec<u8>) {
-        out.append(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let bytes = std::mem::take(&mut *self.bytes());
+        if out.is_empty() && bytes.len() > out.capacity() {
+            *out = bytes;
+        } else {
+            out.extend_from_slice(&bytes);
+        }
     }
 }
 
 impl Write for SharedOutputBuffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(bytes);
+        self.bytes().extend_from_slice(bytes);
         Ok(bytes.len())
     }
 
@@ -175,14 +188,22 @@ impl OpenFile {
             }
         }
         self.rows += batch.num_rows();
-        let bytes: usize = self.columns.iter().map(ArrowColumnWriter::get_estimated_total_bytes).sum();
-        if bytes >= options.block_bytes { self.end_row_group() } else { Ok(()) }
+        if self.estimated_bytes() >= options.block_bytes { self.end_row_group() } else { Ok(()) }
+    }
+
+    /// The encoded size of the current row group.
+    fn estimated_bytes(&self) -> usize {
+        self.columns.iter().map(ArrowColumnWriter::get_estimated_total_bytes).sum()
     }
 
     fn end_row_group(&mut self) -> Result<()> {
         if std::mem::take(&mut self.rows) == 0 {
             return Ok(());
         }
+        // One allocation, with room for a footer, saves the copies of a growing vector.
+        let bytes = self.estimated_bytes();
+        self.written.bytes().reserve(bytes + bytes / FOOTER_DIVISOR);
+
         let mut row_group = self.writer.next_row_group()?;
         for (leaf, column) in std::mem::take(&mut self.columns).into_iter().enumerate() {
             let mut chunk = column.close()?;
