@@ -80,19 +80,28 @@ impl ChangelogSort {
         indexed.apply(batch)?;
         // The rows are copied when they are sorted or checkpointed.
         let is_too_large = self.share.is_too_large(2 * indexed.bytes());
-        // The index stores only the hash of an early retraction, so it cannot move that retraction to the
-        // external sort.
-        let Some(indexed) = self.indexed.take_if(|indexed| is_too_large && !indexed.has_early_retractions())
-        else {
-            return self.share.check_growth(0);
-        };
+        if is_too_large { self.spill() } else { self.share.check_growth(0) }
+    }
+
+    /// Moves the indexed rows to the external sort.
+    fn spill(&mut self) -> OperatorResult<()> {
+        let Some(indexed) = self.indexed.take() else { return Ok(()) };
         batches(&indexed, &mut |rows| self.push_changes(&rows))?;
+        for deletions in self.early_deletions(&indexed)? {
+            self.changes.push(deletions)?;
+        }
         self.share.is_too_large(0);
         Ok(())
     }
 
     fn push_changes(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
         self.changes.push(self.to_changes(batch)?)
+    }
+
+    /// The retractions that have arrived before their rows, as changes.
+    fn early_deletions(&self, indexed: &MaterializedChangelog) -> OperatorResult<Vec<RecordBatch>> {
+        let batches = indexed.early_retractions(rows_per_batch(indexed.bytes(), indexed.len()))?;
+        batches.iter().map(|rows| with_kind(&self.schema, rows, DELETE)).collect()
     }
 
     /// Converts a batch, with or without row kinds, to insertions and deletions that all have one schema.
@@ -159,15 +168,30 @@ impl ChangelogSort {
         })
     }
 
-    /// All rows for a checkpoint. They have row kinds if they come from the external sort;
-    /// [`ChangelogSort::push`] takes both forms, as did all earlier releases.
+    /// All rows for a checkpoint. They have row kinds if they come from the external sort or include
+    /// retractions; [`ChangelogSort::push`] takes both forms, as did all earlier releases.
     pub(super) fn snapshot(&self) -> ChunkReader<RecordBatch> {
         let Some(indexed) = &self.indexed else { return self.changes.snapshot() };
         let chunks = indexed.capture();
+        let deletions = self.early_deletions(indexed);
+        let schema = self.schema.clone();
+
         coalesced(vec![Box::new(move |emit| {
-            chunks.into_iter().try_for_each(|chunk| emit(chunk.into_batch()?))
+            let deletions = deletions?;
+            for chunk in chunks {
+                let rows = chunk.into_batch()?;
+                emit(if deletions.is_empty() { rows } else { with_kind(&schema, &rows, INSERT)? })?;
+            }
+            deletions.into_iter().try_for_each(emit)
         })])
     }
+}
+
+/// Appends a column with one row kind to rows that have none.
+fn with_kind(schema: &SchemaRef, rows: &RecordBatch, kind: i8) -> OperatorResult<RecordBatch> {
+    let mut columns = rows.columns().to_vec();
+    columns.push(Arc::new(Int8Array::from_value(kind, rows.num_rows())));
+    Ok(RecordBatch::try_new(schema.clone(), columns)?)
 }
 
 /// Passes all rows to `emit`, in the order of their first appearance.

@@ -19,6 +19,7 @@ mod changelog_sort;
 pub mod conflict;
 #[doc(hidden)]
 pub mod deferred_errors;
+mod early_retractions;
 #[doc(hidden)]
 pub mod exact_retractions;
 mod external_sort;

@@ -4,7 +4,7 @@
 //! arrive from upstream subtasks. Rows are ordered by first appearance, and an updated row keeps the position
 //! of its previous version.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 
 use arrow::array::{AsArray, BooleanArray, RecordBatch};
 use arrow::compute::filter_record_batch;
@@ -12,6 +12,7 @@ use arrow::datatypes::{Int8Type, SchemaRef};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
+use super::early_retractions::EarlyRetractions;
 use super::join::keyed_rows::KeyedRows;
 use super::join::row_store::CapturedChunk;
 
@@ -24,8 +25,7 @@ pub struct MaterializedChangelog {
     next: u64,
     /// The positions that UPDATE_BEFORE rows have vacated for their UPDATE_AFTER rows.
     vacant: VecDeque<u64>,
-    /// The number of retractions that arrived before their rows, by content hash.
-    early_retractions: HashMap<u128, usize>,
+    early_retractions: EarlyRetractions,
     rows: usize,
 }
 
@@ -45,11 +45,11 @@ impl MaterializedChangelog {
         let schema = to_arrow_schema(&columns.iter().map(nullable).collect::<Vec<_>>());
         Ok(Self {
             store,
+            early_retractions: EarlyRetractions::new(&schema),
             schema,
             positions: Vec::new(),
             next: 0,
             vacant: VecDeque::new(),
-            early_retractions: HashMap::new(),
             rows: 0,
         })
     }
@@ -68,12 +68,12 @@ impl MaterializedChangelog {
     #[doc(hidden)]
     pub fn bytes(&self) -> usize {
         let position_bytes = (self.positions.capacity() + self.vacant.capacity()) * size_of::<u64>();
-        self.store.bytes() + position_bytes + self.early_retractions.capacity() * size_of::<(u128, usize)>()
+        self.store.bytes() + position_bytes + self.early_retractions.bytes()
     }
 
-    /// Whether a retraction is waiting for the row that it cancels.
-    pub(crate) fn has_early_retractions(&self) -> bool {
-        !self.early_retractions.is_empty()
+    /// The rows of the retractions that are waiting for the rows that they cancel, in batches of this size.
+    pub(crate) fn early_retractions(&self, batch_rows: usize) -> OperatorResult<Vec<RecordBatch>> {
+        self.early_retractions.batches(batch_rows)
     }
 
     /// Applies a changelog batch. Without a row kind column, all rows are inserts.
@@ -89,7 +89,7 @@ impl MaterializedChangelog {
         let is_new = |row: usize| matches!(kind(row), 0 | 2);
 
         let added = match kinds {
-            None => rows,
+            None => rows.clone(),
             Some(_) => {
                 let added: BooleanArray = (0..rows.num_rows()).map(|row| Some(is_new(row))).collect();
                 filter_record_batch(&rows, &added)?
@@ -105,7 +105,7 @@ impl MaterializedChangelog {
             }
             if !is_new(row) {
                 match self.store.retract(0, content) {
-                    None => *self.early_retractions.entry(content).or_default() += 1,
+                    None => self.early_retractions.add(content, row),
                     Some(slot) => {
                         self.rows -= 1;
                         if kind(row) == 1 {
@@ -117,11 +117,7 @@ impl MaterializedChangelog {
             }
 
             let Some(slot) = slots.next() else { break };
-            if let Some(early_retractions) = self.early_retractions.get_mut(&content) {
-                *early_retractions -= 1;
-                if *early_retractions == 0 {
-                    self.early_retractions.remove(&content);
-                }
+            if self.early_retractions.cancel(content) {
                 self.store.rows.remove(slot);
                 continue;
             }
@@ -134,7 +130,7 @@ impl MaterializedChangelog {
             self.store.link(slot, 0, Some(content), 0);
             self.rows += 1;
         }
-        Ok(())
+        self.early_retractions.store_rows(&rows)
     }
 
     /// The slots of all rows in order, for [`MaterializedChangelog::gather`].

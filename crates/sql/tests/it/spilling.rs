@@ -139,6 +139,10 @@ fn changelog_sort_emits_the_same_rows_when_spilled() {
             }
             for changes in changes.chunks(150) {
                 sort.push(0, batch(&spec.input, true, &lines(changes)).unwrap()).unwrap();
+                // An unaligned checkpoint can fall between a retraction and the row that it has overtaken.
+                if round == 0 || round == 14 {
+                    restart(&mut sort, &memory, Sort::new(spec.clone()));
+                }
             }
             assert!(budget != BUDGET || memory.used() <= BUDGET, "seed {seed}: {} bytes", memory.used());
             if round == 30 {
