@@ -171,6 +171,12 @@ def pyflink_dependencies() -> None:
     pip_target("pyflink-dependencies", *pinned, "avro", "python-dateutil", "pytz", "ruamel.yaml", "six", "typing_extensions", "tzdata")
 
 
+def beam(flink_version: str, *pinned: str) -> None:
+    """Installs Apache Beam, in which a release of Flink runs Python UDFs. It adds to `pyflink_dependencies`."""
+    common = ["crcmod", "dill==0.3.1.1", "fastavro", "fasteners", "grpcio", "httplib2==0.22.0", "objsize==0.6.1", "pyparsing", "regex", "zstandard"]
+    pip_target(f"beam-{flink_version}", *pinned, *common, "proto-plus==1.27.1", "sortedcontainers")
+
+
 def scala() -> None:
     jdk()
     artifacts = ["org.scala-lang:scala-compiler:2.12.20", f"org.apache.flink:flink-table-api-scala_2.12:{FLINK_VERSION}"]
@@ -296,6 +302,8 @@ def netns() -> None:
 
 COMPONENTS: dict[str, Callable[[], None]] = {
     "azurite": azurite,
+    "beam": lambda: beam(FLINK_VERSION, "apache-beam==2.61.0", "protobuf==5.29.5"),
+    "bouncy-castle": lambda: maven_jar(FOREIGN / "hdfs/crypto", "org.bouncycastle:bcprov-jdk18on:1.78.1"),
     "busybox": lambda: debian("busybox", "busybox"),
     "chromium": lambda: run(REST_SCRIPTS / "setup.sh", "chromium", attempts=1),
     "dbt": dbt,
@@ -320,6 +328,7 @@ COMPONENTS: dict[str, Callable[[], None]] = {
     "nft": lambda: debian("nft", "nftables"),
     "netns": netns,
     "node-postgres": node_postgres,
+    "old-beam": lambda: beam(OLD_FLINK_VERSION, "apache-beam==2.48.0", "protobuf==4.23.4"),
     "old-flink": old_flink,
     "old-flink-kafka": old_flink_kafka,
     "old-pyflink": old_pyflink,

@@ -19,12 +19,11 @@ from kazoo.exceptions import NoAuthError, NoNodeError
 from kazoo.retry import KazooRetry
 
 from harness.checks import until
-from harness.install import FLINK_VERSION, OLD_FLINK_VERSION
-from harness.paths import FOREIGN, PROGRAMS, ROOT
+from harness.flink import HOMES, JVM_OPTIONS, LONG_TIMEOUTS, VERSIONS, environment
+from harness.install import FLINK_VERSION
+from harness.paths import PROGRAMS, ROOT
 from server import Server, free_port
 
-HOMES = {FLINK_VERSION: FOREIGN / "flink/pyflink", OLD_FLINK_VERSION: FOREIGN / f"pyflink-{OLD_FLINK_VERSION}/pyflink"}
-VERSIONS = [FLINK_VERSION, pytest.param(OLD_FLINK_VERSION, marks=pytest.mark.needs("old-pyflink"))]
 LIBRARY = ROOT / "java/flink/target/streamkeeper-flink.jar"
 MAIN_CLASSES = {"JobManager": "StandaloneSessionClusterEntrypoint", "TaskManager": "TaskManagerRunner", "client": "CliFrontend"}
 # IPv4 and IPv4-mapped 127.0.0.1, as /proc/net/tcp and tcp6 write them.
@@ -52,17 +51,10 @@ class Run:
     def __init__(self, binary, directory, cleanup, *arguments, version=FLINK_VERSION, **variables):
         self.directory = Path(directory)
         (self.directory / "tmp").mkdir(exist_ok=True)
-        environment = os.environ | variables | {
-            "FLINK_HOME": str(HOMES[version]),
-            "JVM_ARGS": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -Dpekko.remote.classic.startup-timeout=120s",
-            "PYTHONPATH": os.pathsep.join(map(str, [HOMES[version].parent, FOREIGN / "pyflink-dependencies"])),
-            "TMPDIR": str(self.directory / "tmp"),
-        }
-        # On a busy machine, a JVM can need more than Flink's 10 s to start its RPC service, or to respond.
-        timeouts = ["-Dpekko.ask.timeout=120s", "-Dpekko.lookup.timeout=120s", "-Dheartbeat.timeout=120s"]
-        command = [binary, "run", "--engine", "flink", *timeouts, *map(str, arguments)]
+        variables = environment(version) | variables | {"JVM_ARGS": " ".join(JVM_OPTIONS), "TMPDIR": str(self.directory / "tmp")}
+        command = [binary, "run", "--engine", "flink", *LONG_TIMEOUTS, *map(str, arguments)]
         with open(self.directory / "run.log", "w") as log:
-            self.process = subprocess.Popen(command, cwd=directory, env=environment, stdout=log, stderr=log)
+            self.process = subprocess.Popen(command, cwd=directory, env=variables, stdout=log, stderr=log)
         cleanup.callback(self.process.wait)
         cleanup.callback(self.process.kill)
 

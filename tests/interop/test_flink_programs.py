@@ -1,7 +1,7 @@
 """`streamkeeper run` runs Flink's Table API programs unchanged.
 
-The `.expected` files beside the programs hold what the programs print in Flink itself. To record them, install Apache Beam
-for PyFlink, and run `pytest --manual -k record`.
+The `.expected` files beside the programs hold what the programs print in Flink itself. To record them, run
+`pytest --manual -k record`.
 """
 
 import http.server
@@ -20,13 +20,12 @@ from pathlib import Path
 import pytest
 
 from harness.checks import until
-from harness.install import FLINK_VERSION, OLD_FLINK_VERSION
+from harness.flink import HOMES, VERSIONS, VERSIONS_WITH_BEAM, environment
+from harness.install import FLINK_VERSION
 from harness.paths import FOREIGN, PROGRAMS
 from processes import Cluster
 
 SOURCES = PROGRAMS / "table_api"
-HOMES = {FLINK_VERSION: FOREIGN / "flink/pyflink", OLD_FLINK_VERSION: FOREIGN / f"pyflink-{OLD_FLINK_VERSION}/pyflink"}
-VERSIONS = [FLINK_VERSION, pytest.param(OLD_FLINK_VERSION, marks=pytest.mark.needs("old-pyflink"))]
 TIMEOUT_S = 800
 
 pytestmark = pytest.mark.needs("flink", "java-modules")
@@ -47,11 +46,6 @@ def compile_jar(name, directory, version=FLINK_VERSION):
     options = ["-J-XX:TieredStopAtLevel=1", "-J-XX:+UseSerialGC", "-proc:none", "-nowarn", "-cp", f"{HOMES[version]}/lib/*"]
     subprocess.run(["javac", *options, "-d", classes, SOURCES / f"{name}.java"], check=True)
     return pack(classes, name)
-
-
-def environment(version):
-    python_path = os.pathsep.join(map(str, [HOMES[version].parent, FOREIGN / "pyflink-dependencies"]))
-    return os.environ | {"FLINK_HOME": str(HOMES[version]), "PYTHONPATH": python_path}
 
 
 def start(binary, directory, *arguments, version=FLINK_VERSION):
@@ -143,12 +137,12 @@ def test_python_checks_give_flinks_rows(binary, directory, version):
 
 @pytest.mark.manual
 @pytest.mark.needs("pyflink-dependencies")
-@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("version", VERSIONS_WITH_BEAM)
 def test_record_flinks_rows(directory, version):
     opens = [f"--add-opens=java.base/java.{package}=ALL-UNNAMED" for package in ("lang", "util", "time", "nio", "net", "io")]
     java = ["java", *opens, "-cp", f"{HOMES[version]}/lib/*:{compile_jar('Checks', directory, version)}", "Checks"]
     for program, command in [("Checks", java), ("checks.py", [sys.executable, SOURCES / "checks.py"])]:
-        out = subprocess.run(command, cwd=directory, env=environment(version), check=True, stdout=subprocess.PIPE, text=True).stdout
+        out = subprocess.run(command, cwd=directory, env=environment(version, has_beam=True), check=True, stdout=subprocess.PIPE, text=True).stdout
         assert "FAILED" not in out
         expected_file(program, version).write_text("".join(f"{line}\n" for line in check_lines(out)))
 
