@@ -1,7 +1,9 @@
 """PyFlink-style UDFs in one process and on a cluster: their results, and the errors when one raises, dies or hangs."""
 
+import os
 import subprocess
 import sys
+import zipfile
 
 import pytest
 
@@ -129,6 +131,37 @@ def test_timeout_applies_to_each_call(binary, python, tmp_path, function, query)
         CREATE TEMPORARY FUNCTION f AS 'slow.{function}' LANGUAGE PYTHON;
         CREATE TABLE t (n BIGINT) WITH ('connector' = 'filesystem', 'path' = '{tmp_path}/t.csv', 'format' = 'csv'); {query}"""
     check_queries(binary, python, [(script, ["80"])], [])
+
+
+def test_archives_of_a_killed_process_are_removed_by_the_next_one(binary, python, tmp_path, cleanup):
+    with zipfile.ZipFile(tmp_path / "model.zip", "w") as archive:
+        archive.writestr("weights", "7")
+    (tmp_path / "model.py").write_text("def f(n: int) -> int:\n    return int(open('model.zip/weights').read())\n")
+    (tmp_path / "pandas.py").write_text("raise ImportError\n")
+    script = """CREATE TEMPORARY FUNCTION f AS 'model.f' LANGUAGE PYTHON;
+        CREATE TABLE t (n BIGINT) WITH ('connector' = 'datagen', 'rows-per-second' = '1'); SELECT f(n) FROM t"""
+    keys = [f"--set=python.executable={python}", "--set=python.archives=model.zip", f"--set=io.tmp.dirs={tmp_path}/tmp"]
+
+    def unpacked():
+        return {path.parent for path in tmp_path.glob("tmp/streamkeeper-python-*/model.zip")}
+
+    def start():
+        before = unpacked()
+        for path in before:
+            os.utime(path, (0, 0))
+        process = subprocess.Popen([binary, "sql", "-e", script, *keys], cwd=tmp_path, stdout=subprocess.PIPE, text=True)
+        cleanup.callback(process.wait)
+        cleanup.callback(process.kill)
+        assert process.stdout.readline() == "+I[7]\n"
+        return process, unpacked() - before
+
+    killed, _ = start()
+    _, of_survivor = start()
+    killed.kill()
+    killed.wait()
+    assert len(unpacked()) == 2
+    _, of_successor = start()
+    assert unpacked() == of_survivor | of_successor and (tmp_path / "model.py").exists()
 
 
 @pytest.mark.nightly

@@ -3,10 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, Kind, Setting, ignored, setting};
+use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, Kind, Setting, ignored, setting, state_memory};
 pub use streamkeeper_dataflow::config::{Config, JobSettings, ZOOKEEPER_QUORUM};
 use streamkeeper_dataflow::key_group::MAX_MAX_PARALLELISM;
 use streamkeeper_dataflow::plan::LATEST_VERSION;
+use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_flink_connectors::JarSettings;
 
 use crate::binder::settings::{EmitStrategy, FirePhase, QuerySettings};
@@ -504,6 +505,15 @@ pub(crate) fn python(config: &Config, base_dir: &Path) -> python::Settings {
 /// The entries of `python.archives`.
 pub(crate) fn python_archives(config: &Config, base_dir: &Path) -> Vec<python::Archive> {
     python::Archive::parse_list(config.get(PYTHON_ARCHIVES).unwrap_or_default(), base_dir)
+}
+
+/// The directory for temporary files. It leaves the process's memory settings open until the first job.
+pub(crate) fn temporary_directory(config: &Config) -> PathBuf {
+    if StateMemory::is_configured() {
+        StateMemory::of_process().directory().to_owned()
+    } else {
+        state_memory(config, None).directory().to_owned()
+    }
 }
 
 /// The entries of `pipeline.global-job-parameters`, as alternating keys and values.

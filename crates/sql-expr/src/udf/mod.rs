@@ -5,6 +5,7 @@
 //! - `python`, `java`: UDFs in those languages, which run in separate processes (`worker`)
 //! - `task`: the life cycle of their instances within a task
 //! - `registry`: CREATE FUNCTION and ADD JAR
+//! - `scratch`: temporary directories for their files
 //!
 //! A table function returns an array of rows, which FROM unnests. An aggregate function takes an array of
 //! rows: the binder rewrites `f(x)` to `f(ARRAY_AGG(ROW(x)))`. It may also provide accumulators
@@ -16,6 +17,7 @@ pub mod java;
 #[doc(hidden)]
 pub mod python;
 mod registry;
+mod scratch;
 mod task;
 mod worker;
 
@@ -31,6 +33,8 @@ pub use self::java::write_java_column;
 #[doc(hidden)]
 pub use self::registry::LanguageRuntimes;
 pub use self::registry::UserFunctions;
+#[doc(hidden)]
+pub use self::scratch::ScratchDirectory;
 #[doc(hidden)]
 pub use self::task::{TaskWorkers, task_failure};
 use crate::expr::{EvalError, FunctionError, ScalarExpr, cast, common_type};

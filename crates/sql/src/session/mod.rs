@@ -315,7 +315,11 @@ impl Session {
         let java = config::java(&self.config, &self.base_dir);
         let mut languages = self.languages.lock().unwrap_or_else(PoisonError::into_inner);
         if languages.python.settings != python || languages.python.archives() != archives {
-            languages.python = Arc::new(PythonRuntime::with_archives(python, archives));
+            languages.python = Arc::new(if archives.is_empty() {
+                PythonRuntime::new(python)
+            } else {
+                PythonRuntime::with_archives(python, archives, config::temporary_directory(&self.config))
+            });
         }
         if languages.java.settings != java {
             languages.java = Arc::new(JavaRuntime::new(java));

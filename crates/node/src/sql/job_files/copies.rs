@@ -4,11 +4,9 @@
 //! locked meanwhile, so the next process removes what a killed one has left.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, Once, PoisonError, Weak};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use streamkeeper_cluster::PlanError;
 use streamkeeper_cluster::job_files::{FileKind, JobFile, files_of, store_of};
@@ -16,14 +14,11 @@ use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_sql::parser::Statement;
-use tempfile::TempDir;
+use streamkeeper_sql::udf::ScratchDirectory;
 
 use super::{JARS, PYTHON_ARCHIVES, PYTHON_FILES, configured_archives, configured_jars, resolve_path};
 
 const DIRECTORY_PREFIX: &str = "streamkeeper-job-files-";
-
-/// A younger directory may be about to be locked by its owner.
-const MIN_ABANDONED_AGE: Duration = Duration::from_secs(5);
 
 /// Maximum number of entries of the original directory that are linked into a copy.
 const MAX_LINKS: usize = 1_000;
@@ -34,8 +29,7 @@ static COPIES: Mutex<BTreeMap<JobFile, Weak<LocalCopy>>> = Mutex::new(BTreeMap::
 struct LocalCopy {
     file: JobFile,
     path: PathBuf,
-    _directory: TempDir,
-    _lock: File,
+    _directory: ScratchDirectory,
 }
 
 impl LocalCopy {
@@ -52,15 +46,7 @@ impl LocalCopy {
     }
 
     fn extract(file: JobFile, store: &Path) -> io::Result<Self> {
-        static CLEAN_UP: Once = Once::new();
-        let parent = std::path::absolute(StateMemory::of_process().directory())?;
-        std::fs::create_dir_all(&parent)?;
-        CLEAN_UP.call_once(|| remove_abandoned(&parent));
-
-        let directory = tempfile::Builder::new().prefix(DIRECTORY_PREFIX).tempdir_in(parent)?;
-        let lock = File::open(directory.path())?;
-        // On a file system without locks, no other process gets the lock either, so it removes nothing.
-        let _ = lock.try_lock();
+        let directory = ScratchDirectory::create(StateMemory::of_process().directory(), DIRECTORY_PREFIX)?;
 
         // The directory has the default permissions, but the files are the submitter's.
         let private = directory.path().join("files");
@@ -69,23 +55,7 @@ impl LocalCopy {
         if file.kind == FileKind::PythonModules {
             link_data_files(&file.path, &path)?;
         }
-        Ok(Self { file, path, _directory: directory, _lock: lock })
-    }
-}
-
-fn remove_abandoned(parent: &Path) {
-    for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
-        let age = entry
-            .metadata()
-            .ok()
-            .filter(|metadata| metadata.is_dir())
-            .and_then(|metadata| metadata.modified().ok());
-        let is_abandoned = entry.file_name().to_string_lossy().starts_with(DIRECTORY_PREFIX)
-            && age.and_then(|at| at.elapsed().ok()).is_some_and(|age| age > MIN_ABANDONED_AGE)
-            && File::open(entry.path()).is_ok_and(|directory| directory.try_lock().is_ok());
-        if is_abandoned && let Err(error) = std::fs::remove_dir_all(entry.path()) {
-            tracing::warn!("cannot remove {}: {error}", entry.path().display());
-        }
+        Ok(Self { file, path, _directory: directory })
     }
 }
 

@@ -5,9 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-use streamkeeper_dataflow::spill::memory::StateMemory;
-use tempfile::TempDir;
-
+use crate::udf::ScratchDirectory;
 use crate::udf::worker::locked;
 
 /// An entry of `python.archives`.
@@ -36,12 +34,13 @@ impl Archive {
 #[derive(Debug, Default)]
 pub(super) struct WorkingDirectory {
     archives: Vec<Archive>,
-    directory: Mutex<Option<TempDir>>,
+    parent: PathBuf,
+    directory: Mutex<Option<ScratchDirectory>>,
 }
 
 impl WorkingDirectory {
-    pub(super) fn new(archives: Vec<Archive>) -> Self {
-        Self { archives, directory: Mutex::default() }
+    pub(super) fn new(archives: Vec<Archive>, parent: PathBuf) -> Self {
+        Self { archives, parent, directory: Mutex::default() }
     }
 
     pub(super) fn archives(&self) -> &[Archive] {
@@ -57,7 +56,7 @@ impl WorkingDirectory {
         let mut directory = locked(&self.directory);
         let directory = match &mut *directory {
             Some(directory) => directory,
-            absent => absent.insert(create_directory()?),
+            absent => absent.insert(create_directory(&self.parent)?),
         };
 
         let mut fields = vec![directory.path().to_string_lossy()];
@@ -68,14 +67,8 @@ impl WorkingDirectory {
     }
 }
 
-fn create_directory() -> Result<TempDir, String> {
-    let memory = StateMemory::of_process();
-    let parent = memory.directory();
-    let create = || {
-        std::fs::create_dir_all(parent)?;
-        tempfile::Builder::new().prefix("streamkeeper-python-").tempdir_in(std::path::absolute(parent)?)
-    };
-    create().map_err(|error| {
+fn create_directory(parent: &Path) -> Result<ScratchDirectory, String> {
+    ScratchDirectory::create(parent, "streamkeeper-python-").map_err(|error| {
         format!("cannot unpack 'python.archives' in {}: {error}. Set 'io.tmp.dirs'", parent.display())
     })
 }

@@ -73,10 +73,10 @@ impl PythonRuntime {
         Self { settings, ..Self::default() }
     }
 
-    /// A runtime whose workers find these archives unpacked in their working directory.
+    /// A runtime whose workers find these archives unpacked in their working directory, below `parent`.
     #[doc(hidden)]
-    pub fn with_archives(settings: Settings, archives: Vec<Archive>) -> Self {
-        Self { working_directory: WorkingDirectory::new(archives), ..Self::new(settings) }
+    pub fn with_archives(settings: Settings, archives: Vec<Archive>, parent: PathBuf) -> Self {
+        Self { working_directory: WorkingDirectory::new(archives, parent), ..Self::new(settings) }
     }
 
     #[doc(hidden)]

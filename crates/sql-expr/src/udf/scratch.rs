@@ -1,0 +1,66 @@
+//! Temporary directories for the files of UDFs, which a killed process cannot delete.
+//!
+//! Invariant: a directory is locked while its owner uses it. Creating one removes the unlocked directories
+//! with the same prefix, so repeated kills do not fill the disk.
+
+use std::fs::{DirEntry, File};
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use tempfile::TempDir;
+
+/// A younger directory may be about to be locked by its owner.
+const MIN_ABANDONED_AGE: Duration = Duration::from_secs(5);
+
+/// A temporary directory that is deleted when it is dropped, or by a later process if its owner is killed.
+#[derive(Debug)]
+pub struct ScratchDirectory {
+    directory: TempDir,
+    _lock: File,
+}
+
+impl ScratchDirectory {
+    /// Creates a directory in `parent` whose name starts with `prefix`.
+    pub fn create(parent: &Path, prefix: &str) -> io::Result<Self> {
+        let parent = std::path::absolute(parent)?;
+        std::fs::create_dir_all(&parent)?;
+        remove_abandoned(&parent, prefix);
+
+        let directory = tempfile::Builder::new().prefix(prefix).tempdir_in(parent)?;
+        let lock = File::open(directory.path())?;
+        // On a file system without locks, no other process gets the lock either, so it removes nothing.
+        let _ = lock.try_lock();
+        Ok(Self { directory, _lock: lock })
+    }
+
+    /// The absolute path of the directory.
+    pub fn path(&self) -> &Path {
+        self.directory.path()
+    }
+}
+
+fn remove_abandoned(parent: &Path, prefix: &str) {
+    for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
+        if !entry.file_name().to_string_lossy().starts_with(prefix) {
+            continue;
+        }
+        if let Some(_lock) = lock_if_abandoned(&entry)
+            && let Err(error) = std::fs::remove_dir_all(entry.path())
+        {
+            tracing::warn!("cannot remove {}: {error}", entry.path().display());
+        }
+    }
+}
+
+fn lock_if_abandoned(entry: &DirEntry) -> Option<File> {
+    let metadata = entry.metadata().ok()?;
+    let age = metadata.modified().ok()?.elapsed().ok()?;
+    if !metadata.is_dir() || age <= MIN_ABANDONED_AGE {
+        return None;
+    }
+
+    let lock = File::open(entry.path()).ok()?;
+    lock.try_lock().ok()?;
+    Some(lock)
+}
