@@ -16,7 +16,7 @@ public final class FlinkOptions {
             try (JarFile jar = new JarFile(path)) {
                 for (JarEntry entry : Collections.list(jar.entries())) {
                     String name = entry.getName();
-                    if (name.matches("org/apache/flink/(configuration|table/api/config)/\\w+Options(\\$\\w+)?\\.class")) {
+                    if (name.matches("org/apache/flink/(configuration|python|table/api/config)/\\w+Options(\\$\\w+)?\\.class")) {
                         addOptions(Class.forName(name.replace(".class", "").replace('/', '.')), lines);
                     }
                 }

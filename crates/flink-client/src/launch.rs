@@ -22,6 +22,7 @@ const MAIN_CLASS: &str = "io.streamkeeper.planner.launch.Launcher";
 const FLINK_JARS: &str = "java.flink-jars";
 const JAVA_EXECUTABLE: &str = "java.executable";
 const PYTHON_EXECUTABLE: &str = "python.executable";
+const PYTHON_CLIENT_EXECUTABLE: &str = "python.client.executable";
 
 /// A client JVM mostly waits, so a quick start matters more than peak speed.
 const JVM_OPTIONS: [&str; 2] = ["-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"];
@@ -48,7 +49,7 @@ pub enum EntryPoint {
     Python {
         /// The script.
         path: PathBuf,
-        /// The interpreter. The default is `python.executable`.
+        /// The interpreter. The default is `python.client.executable`, or else `python.executable`.
         interpreter: Option<String>,
     },
 }
@@ -242,7 +243,10 @@ fn is_set(value: &&str) -> bool {
 }
 
 fn python<'a>(interpreter: Option<&'a str>, config: &'a Config) -> &'a str {
-    interpreter.or(config.get(PYTHON_EXECUTABLE)).unwrap_or("python3")
+    interpreter
+        .or(config.get(PYTHON_CLIENT_EXECUTABLE))
+        .or(config.get(PYTHON_EXECUTABLE))
+        .unwrap_or("python3")
 }
 
 /// `JVM_ARGS`, which Flink's own scripts honour.

@@ -27,6 +27,8 @@ const MINI_BATCH: &str = "table.exec.mini-batch.enabled";
 const AGGREGATE_PHASES: &str = "table.optimizer.agg-phase-strategy";
 const STATE_TTL: &str = "table.exec.state.ttl";
 const PYTHON_EXECUTABLE: &str = "python.executable";
+const PYTHON_CLIENT_EXECUTABLE: &str = "python.client.executable";
+const PYTHON_PATH: &str = "python.pythonpath";
 const PYTHON_FILES: &str = "python.files";
 const PYTHON_ARCHIVES: &str = "python.archives";
 const PYTHON_TIMEOUT: &str = "python.fn-execution.timeout";
@@ -260,6 +262,14 @@ pub const SETTINGS: &[Setting] = &[
         "the [state TTL](../sql/sql.md#state-ttl): the state of a key expires this long after its last update; 0: never",
     ),
     setting(PYTHON_EXECUTABLE, Kind::Text, "python3", "interpreter for [Python UDFs](../sql/functions.md#python)"),
+    setting(PYTHON_CLIENT_EXECUTABLE, Kind::Text, "", "interpreter for a [PyFlink program](../guides/flink-programs.md)")
+        .otherwise("`python.executable`"),
+    setting(
+        PYTHON_PATH,
+        Kind::Text,
+        "",
+        "further module directories of Python UDFs, separated by `:`; unlike `python.files`, they are not uploaded",
+    ),
     setting(
         PYTHON_FILES,
         Kind::Text,
@@ -273,6 +283,22 @@ pub const SETTINGS: &[Setting] = &[
         "comma-separated ZIP or tar files, as `FILE` or `FILE#DIRECTORY`, to unpack in the working directory of Python UDFs",
     ),
     setting(PYTHON_TIMEOUT, Kind::Duration, "5 min", "timeout of one call of a Python UDF"),
+    ignored("python.execution-mode"),
+    ignored("python.fn-execution.arrow.batch.size"),
+    ignored("python.fn-execution.bundle.size"),
+    ignored("python.fn-execution.bundle.time"),
+    ignored("python.fn-execution.memory.managed"),
+    ignored("python.logging.default.level"),
+    ignored("python.logging.level.overrides"),
+    ignored("python.map-state.iterate-response-batch-size"),
+    ignored("python.map-state.read-cache-size"),
+    ignored("python.map-state.write-cache-size"),
+    ignored("python.metric.enabled"),
+    ignored("python.operator-chaining.enabled"),
+    ignored("python.profile.enabled"),
+    ignored("python.requirements"),
+    ignored("python.state.cache-size"),
+    ignored("python.systemenv.enabled"),
     setting(JAVA_EXECUTABLE, Kind::Text, "", "JVM executable for [Java UDFs](../sql/functions.md#java)")
         .otherwise("from `JAVA_HOME`, or `java`"),
     setting(
@@ -480,7 +506,7 @@ pub fn state_ttl(config: &Config) -> Duration {
 }
 
 /// The settings of Python UDFs. The module search path consists of the entries of `python.files` (for a `.py`
-/// file, its directory) and `base_dir`.
+/// file, its directory), `base_dir` and the entries of `python.pythonpath`.
 pub(crate) fn python(config: &Config, base_dir: &Path) -> python::Settings {
     let files = config.get(PYTHON_FILES).unwrap_or_default().split(',').map(str::trim);
     let search_path = |file: &str| {
@@ -492,6 +518,8 @@ pub(crate) fn python(config: &Config, base_dir: &Path) -> python::Settings {
     };
 
     let paths = files.filter(|file| !file.is_empty()).map(search_path).chain([base_dir.to_owned()]);
+    let installed = config.get(PYTHON_PATH).unwrap_or_default().split(':').filter(|entry| !entry.is_empty());
+    let paths = paths.chain(installed.map(|entry| base_dir.join(entry)));
     let or_current_dir = |path: PathBuf| if path.as_os_str().is_empty() { PathBuf::from(".") } else { path };
 
     python::Settings {

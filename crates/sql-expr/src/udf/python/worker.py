@@ -6,7 +6,7 @@ length in four bytes, and the content.
 - `P`, the keys and values of the job parameters, separated by NUL
 - `A`, a working directory, and the path and the target of each archive to unpack there, separated by NUL
 - `L`, the name of a function: answered with lines that describe it
-- `T`: a task begins to use this worker
+- `T`, a line each for the subtask, the parallelism, the maximum parallelism, the attempt and the name: a task begins to use this worker
 - `C`, a batch of arguments (see `Instances`): answered with a batch of one column
 - `X`: the task has ended, so its instances are closed
 - `E` answers any of them when something failed, with the error message
@@ -19,6 +19,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import decimal
+import enum
 import importlib
 import importlib.machinery
 import inspect
@@ -32,11 +33,11 @@ import threading
 import time
 import traceback
 from types import ModuleType
-from typing import TYPE_CHECKING, get_type_hints
+from typing import TYPE_CHECKING, NamedTuple, get_type_hints
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
-    from typing import Any, BinaryIO, Self
+    from typing import Any, BinaryIO, NoReturn, Self
 
     Convert = Callable[[Any], Any] | None
 
@@ -49,61 +50,138 @@ JOB_PARAMETERS: dict[str, str] = {}
 MAX_LINKED_FILES = 1000
 
 
+class RowKind(enum.Enum):
+    INSERT = 0
+    UPDATE_BEFORE = 1
+    UPDATE_AFTER = 2
+    DELETE = 3
+
+    def __str__(self) -> str:
+        return ("+I", "-U", "+U", "-D")[self.value]
+
+
 class Row(tuple):
-    """A row as PyFlink's: by position and, when its fields have names, by name."""
+    """PyFlink's row, whose fields can be read and assigned by position and, if they have names, by name.
 
-    names: tuple[str, ...] = ()
+    It is also a tuple, because earlier releases passed tuples. The current values are in a list.
+    """
 
-    def __new__(cls, *values: object, **fields: object) -> Self:
-        row = super().__new__(cls, values or tuple(fields.values()))
-        row.names = tuple(fields)
+    _values: list[Any]
+    _names: tuple[str, ...] = ()
+    _kind = RowKind.INSERT
+
+    def __new__(cls, /, *values: object, **fields: object) -> Self:
+        row = super().__new__(cls, values or fields.values())
+        row.__dict__.update(_values=list(values or fields.values()), _names=tuple(fields))
         return row
 
-    def __getattr__(self, name: str) -> object:
-        if name in self.names:
-            return self[self.names.index(name)]
-        raise AttributeError(name)
+    @staticmethod
+    def of_kind(row_kind: RowKind, *args: object, **kwargs: object) -> Row:
+        row = Row(*args, **kwargs)
+        row.set_row_kind(row_kind)
+        return row
+
+    @staticmethod
+    def _restore(names: Iterable[str], values: Iterable[object], kind: RowKind) -> Row:
+        row = Row.of_kind(kind, *values)
+        row.set_field_names(names)
+        return row
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Row._restore, (self._names, self._values, self._kind)
 
     def __call__(self, *values: object) -> Row:
         """`Person = Row("name", "age")` makes rows with these names: `Person("Ada", 36)`."""
-        return Row(**dict(zip(self, values)))
+        return Row._restore(self, values, self._kind)
 
-    def as_dict(self) -> dict[str, object]:
-        return dict(zip(self.names, self))
-
-
-class AccumulatorRow(list):
-    """A row in an accumulator, whose fields can be assigned by position, by name and as attributes."""
-
-    names: tuple[str, ...] = ()
-
-    def __init__(self, row: Row) -> None:
-        super().__init__(map(mutable, row))
-        self.__dict__["names"] = row.names
+    def _position(self, key: Any) -> Any:
+        if not isinstance(key, str):
+            return key
+        if key not in self._names:
+            raise ValueError(f"the row has no field {key!r}; its fields are {list(self._names)}")
+        return self._names.index(key)
 
     def __getitem__(self, key: Any) -> Any:
-        return super().__getitem__(self.names.index(key) if isinstance(key, str) else key)
+        return self._values[self._position(key)]
 
-    def __setitem__(self, key: Any, value: Any) -> None:
-        super().__setitem__(self.names.index(key) if isinstance(key, str) else key, value)
+    def __setitem__(self, key: Any, value: object) -> None:
+        self._values[self._position(key)] = value
 
-    def __getattr__(self, name: str) -> object:
-        if name in self.names:
-            return self[name]
-        raise AttributeError(name)
+    def __getattr__(self, name: str) -> Any:
+        if name not in self._names:
+            raise AttributeError(name)
+        return self[name]
 
     def __setattr__(self, name: str, value: object) -> None:
-        self[name] = value
+        if name in self._names:
+            self[name] = value
+        else:
+            self.__dict__[name] = value
 
-    def as_dict(self) -> dict[str, object]:
-        return dict(zip(self.names, self))
+    # Fields with these names take precedence over the tuple's methods.
+    @property
+    def count(self) -> Any:  # type: ignore[override]
+        return self["count"] if "count" in self._names else self._values.count
+
+    @property
+    def index(self) -> Any:  # type: ignore[override]
+        return self["index"] if "index" in self._names else self._values.index
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._values)
+
+    def __contains__(self, item: object) -> bool:
+        return item in (self._names or self._values)
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, Row):
+            return tuple(self) == other
+        if self._kind != other._kind or set(self._names) != set(other._names):
+            return False
+        return self._values == other.get_fields_by_names(self._names)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return hash(tuple(self))
+
+    def __repr__(self) -> str:
+        if self._names:
+            return f"Row({', '.join(f'{name}={value!r}' for name, value in zip(self._names, self))})"
+        return f"<Row({', '.join(map(repr, self))})>"
+
+    def as_dict(self, recursive: bool = False) -> dict[str, object]:
+        return dict(zip(self._names, map(_rows_to_dicts, self) if recursive else self))
+
+    def get_row_kind(self) -> RowKind:
+        return self._kind
+
+    def set_row_kind(self, row_kind: RowKind) -> None:
+        self._kind = row_kind
+
+    def set_field_names(self, field_names: Iterable[str]) -> None:
+        self._names = tuple(field_names)
+
+    def get_fields_by_names(self, names: Iterable[str]) -> list[Any]:
+        return [self[name] for name in names] if self._names else self._values
 
 
-def mutable(value: object) -> object:
-    return AccumulatorRow(value) if isinstance(value, Row) else value
+def _rows_to_dicts(value: object) -> object:
+    if isinstance(value, Row):
+        return value.as_dict(recursive=True)
+    if isinstance(value, list):
+        return [_rows_to_dicts(item) for item in value]
+    if isinstance(value, dict):
+        return {key: _rows_to_dicts(item) for key, item in value.items()}
+    return value
 
 
-class ListView(list):
+class DataView:
+    """The base of the collections in an accumulator."""
+
+
+class ListView(list, DataView):
     """PyFlink's list in an accumulator. An accumulator is computed from its group's rows, so a view needs no state backend."""
 
     add = list.append
@@ -118,11 +196,13 @@ class MapView(dict):
 
     put = dict.__setitem__
     put_all = dict.update
-    remove = dict.__delitem__
     contains = dict.__contains__
 
     def __missing__(self, key: object) -> None:
         return None
+
+    def remove(self, key: object) -> None:
+        self.pop(key, None)
 
     def is_empty(self) -> bool:
         return not self
@@ -142,11 +222,19 @@ def _plain(name: str) -> Callable[..., DataType]:
     return lambda nullable=True: DataType(name if nullable else name + " NOT NULL")
 
 
-def _sized(name: str, default: int | None = None) -> Callable[..., DataType]:
-    def sized(size: int | None = default, nullable: bool = True) -> DataType:
-        return DataType(f"{name}({size})" + ("" if nullable else " NOT NULL"))
+def _with_length(name: str) -> Callable[..., DataType]:
+    return lambda length, nullable=True: _plain(f"{name}({length})")(nullable)
 
-    return sized
+
+def _with_precision(name: str, default: int) -> Callable[..., DataType]:
+    return lambda precision=default, nullable=True: _plain(f"{name}({precision})")(nullable)
+
+
+def _unsupported(name: str) -> Callable[..., DataType]:
+    def reject(*_: object, **__: object) -> NoReturn:
+        raise TypeError(f"the type {name} is not supported in Python functions: CAST the value to another type")
+
+    return reject
 
 
 class DataTypes:
@@ -156,22 +244,24 @@ class DataTypes:
     TINYINT, SMALLINT = staticmethod(_plain("TINYINT")), staticmethod(_plain("SMALLINT"))
     INT, BIGINT = staticmethod(_plain("INT")), staticmethod(_plain("BIGINT"))
     FLOAT, DOUBLE = staticmethod(_plain("FLOAT")), staticmethod(_plain("DOUBLE"))
-    CHAR, VARCHAR = staticmethod(_sized("CHAR")), staticmethod(_sized("VARCHAR"))
-    BINARY, VARBINARY = staticmethod(_sized("BINARY")), staticmethod(_sized("VARBINARY"))
-    DATE, TIME, TIMESTAMP = staticmethod(_plain("DATE")), staticmethod(_sized("TIME", 0)), staticmethod(_sized("TIMESTAMP", 6))
-    TIMESTAMP_LTZ = TIMESTAMP_WITH_LOCAL_TIME_ZONE = staticmethod(_sized("TIMESTAMP_LTZ", 6))
+    CHAR, VARCHAR = staticmethod(_with_length("CHAR")), staticmethod(_with_length("VARCHAR"))
+    BINARY, VARBINARY = staticmethod(_with_length("BINARY")), staticmethod(_with_length("VARBINARY"))
+    DATE, TIME, TIMESTAMP = staticmethod(_plain("DATE")), staticmethod(_with_precision("TIME", 0)), staticmethod(_with_precision("TIMESTAMP", 6))
+    TIMESTAMP_LTZ = TIMESTAMP_WITH_LOCAL_TIME_ZONE = staticmethod(_with_precision("TIMESTAMP_LTZ", 6))
+    NULL, MULTISET = staticmethod(_unsupported("NULL")), staticmethod(_unsupported("MULTISET"))
+    INTERVAL = YEAR = MONTH = DAY = HOUR = MINUTE = SECOND = staticmethod(_unsupported("INTERVAL"))
 
     @staticmethod
     def DECIMAL(precision: int, scale: int, nullable: bool = True) -> DataType:
         return DataType(f"DECIMAL({precision}, {scale})" + ("" if nullable else " NOT NULL"))
 
     @staticmethod
-    def ARRAY(element: str, nullable: bool = True) -> DataType:
-        return DataType(f"ARRAY<{element}>" + ("" if nullable else " NOT NULL"))
+    def ARRAY(element_type: str, nullable: bool = True) -> DataType:
+        return DataType(f"ARRAY<{element_type}>" + ("" if nullable else " NOT NULL"))
 
     @staticmethod
-    def MAP(key: str, value: str, nullable: bool = True) -> DataType:
-        return DataType(f"MAP<{key}, {value}>" + ("" if nullable else " NOT NULL"))
+    def MAP(key_type: str, value_type: str, nullable: bool = True) -> DataType:
+        return DataType(f"MAP<{key_type}, {value_type}>" + ("" if nullable else " NOT NULL"))
 
     LIST_VIEW, MAP_VIEW = ARRAY, MAP
 
@@ -180,35 +270,89 @@ class DataTypes:
         return name, data_type
 
     @staticmethod
-    def ROW(fields: Iterable[tuple[str, str]] = (), nullable: bool = True) -> DataType:
-        text = ", ".join(f"`{name}` {data_type}" for name, data_type in fields)
+    def ROW(row_fields: Iterable[tuple[str, str]] = (), nullable: bool = True) -> DataType:
+        text = ", ".join(f"`{name}` {data_type}" for name, data_type in row_fields)
         return DataType(f"ROW<{text}>" + ("" if nullable else " NOT NULL"))
+
+
+class Subtask(NamedTuple):
+    """The subtask that uses this worker."""
+
+    position: int = 0
+    parallelism: int = 1
+    max_parallelism: int = 1
+    attempt: int = 0
+    task_name: str = ""
 
 
 class FunctionContext:
     """What `open` gets."""
 
-    def get_metric_group(self) -> _Metrics:
-        return _Metrics()
+    def __init__(self, subtask: Subtask) -> None:
+        self._subtask = subtask
+
+    def get_metric_group(self) -> MetricGroup:
+        return MetricGroup()
 
     def get_job_parameter(self, key: str, default_value: str) -> str:
         return JOB_PARAMETERS.get(key, default_value)
 
+    def get_task_name(self) -> str:
+        return self._subtask.task_name
 
-class _Metrics:
-    """Metrics that functions make are counted for themselves; nobody reads them."""
+    def get_task_name_with_subtasks(self) -> str:
+        subtask = self._subtask
+        return f"{subtask.task_name} ({subtask.position + 1}/{subtask.parallelism})#{subtask.attempt}"
+
+    def get_number_of_parallel_subtasks(self) -> int:
+        return self._subtask.parallelism
+
+    def get_max_number_of_parallel_subtasks(self) -> int:
+        return max(self._subtask.max_parallelism, self._subtask.parallelism)
+
+    def get_index_of_this_subtask(self) -> int:
+        return self._subtask.position
+
+    def get_attempt_number(self) -> int:
+        return self._subtask.attempt
+
+
+class MetricGroup:
+    """Creates metrics, which only the function itself can read: they are not reported."""
+
+    def add_group(self, name: str, extra: str | None = None) -> MetricGroup:
+        return self
+
+    def counter(self, name: str) -> Metric:
+        return Metric()
+
+    def gauge(self, name: str, obj: Callable[[], int]) -> None:
+        pass
+
+    def meter(self, name: str, time_span_in_seconds: int = 60) -> Metric:
+        return Metric()
+
+    def distribution(self, name: str) -> Metric:
+        return Metric()
+
+
+class Metric:
+    """A counter, meter or distribution."""
 
     def __init__(self) -> None:
         self.count = 0
 
-    def __getattr__(self, name: str) -> Callable[..., _Metrics]:
-        return lambda *_: _Metrics()
+    def inc(self, n: int = 1) -> None:
+        self.count += n
 
-    def inc(self, by: int = 1) -> None:
-        self.count += by
+    def dec(self, n: int = 1) -> None:
+        self.count -= n
 
-    def dec(self, by: int = 1) -> None:
-        self.count -= by
+    def mark_event(self, value: int = 1) -> None:
+        self.count += value
+
+    def update(self, value: int) -> None:
+        pass
 
     def get_count(self) -> int:
         return self.count
@@ -239,6 +383,14 @@ class AggregateFunction(UserDefinedFunction):
     """Gives a value for a group, by `create_accumulator`, `accumulate` and `get_value`."""
 
 
+class AsyncScalarFunction(UserDefinedFunction):
+    """A module can define one, but a query cannot call it."""
+
+
+class TableAggregateFunction(UserDefinedFunction):
+    """A module can define one, but a query cannot call it."""
+
+
 class Function:
     """A function with its types."""
 
@@ -261,9 +413,9 @@ class Function:
             f = copy.copy(self.f) if isinstance(self.f, UserDefinedFunction) else self.f
         return Function(self.kind, f, self.result, self.arguments, self.deterministic, self.pandas)
 
-    def open(self) -> None:
+    def open(self, subtask: Subtask) -> None:
         if isinstance(self.f, UserDefinedFunction):
-            self.f.open(FunctionContext())
+            self.f.open(FunctionContext(subtask))
 
     def close(self) -> None:
         if isinstance(self.f, UserDefinedFunction):
@@ -311,10 +463,14 @@ def udaf(
     return make if f is None else make(f)
 
 
-_NAMES = {
-    each.__name__: each
-    for each in (Row, ListView, MapView, DataTypes, FunctionContext, ScalarFunction, TableFunction, AggregateFunction, udf, udtf, udaf)
-}
+def udtaf(f: object = None, *_: object, **__: object) -> object:
+    make = lambda f: Function("table aggregate", f, None, None, None, False)
+    return make if f is None else make(f)
+
+
+_CLASSES = (Row, RowKind, DataView, ListView, MapView, DataTypes, FunctionContext, MetricGroup, UserDefinedFunction)
+_KINDS = (ScalarFunction, TableFunction, AggregateFunction, AsyncScalarFunction, TableAggregateFunction, udf, udtf, udaf, udtaf)
+_NAMES = {each.__name__: each for each in (*_CLASSES, *_KINDS)}
 
 
 class _Pyflink:
@@ -358,7 +514,23 @@ def load(target: str) -> Function:
     return udf(found, result_type=annotation)
 
 
+def validate(function: Function) -> None:
+    """Rejects during planning what would fail on the first row."""
+    if function.kind == "table aggregate":
+        raise TypeError("table aggregate functions (udtaf) are not supported: use udaf with an ARRAY result, and UNNEST")
+    if inspect.iscoroutinefunction(function.call):
+        raise TypeError("asynchronous Python functions are not supported: remove `async`, and raise the parallelism")
+
+    if function.kind == "aggregate" and not (function.pandas and callable(function.call)):
+        missing = [name for name in ("create_accumulator", "accumulate", "get_value") if not hasattr(function.f, name)]
+        if missing:
+            raise TypeError(f"the aggregate function must implement {', '.join(missing)}")
+    elif not callable(function.call):
+        raise TypeError("the function must be callable, or implement eval")
+
+
 def described(function: Function) -> str:
+    validate(function)
     result = function.result
     if result is None:
         raise TypeError("the function has no result type")
@@ -393,9 +565,15 @@ def to_arrow(data_type: pyarrow.DataType) -> Convert:
         return lambda value: decimal.Decimal(value).quantize(unit, decimal.ROUND_HALF_UP)
     if types.is_struct(data_type):
         names, parts = [field.name for field in data_type], [to_arrow(field.type) for field in data_type]
+        name_set = set(names)
 
         def structure(value: Any) -> tuple[object, ...]:
-            values = [value.get(name) for name in names] if isinstance(value, dict) else list(value)
+            if isinstance(value, dict):
+                values = [value.get(name) for name in names]
+            elif isinstance(value, Row) and set(value._names) == name_set:
+                values = value.get_fields_by_names(names)
+            else:
+                values = list(value)
             if len(values) != len(parts):
                 raise ValueError(f"a row of {len(values)} values, where {len(parts)} are declared: {value!r}")
             return tuple(map(_apply, parts, values))
@@ -471,6 +649,8 @@ def evaluate(function: Function, columns: list[pyarrow.Array], rows: int, result
         given = function.call(*(column.to_pandas() for column in columns))
         if len(given) != rows:
             raise ValueError(f"the function gave {len(given)} values for {rows} rows")
+        if hasattr(given, "itertuples"):
+            return pyarrow.array(list(given.itertuples(index=False, name=None)), type=result, from_pandas=True)
         return pyarrow.Array.from_pandas(given, type=result)
     else:
         given = [function.call(*row) for row in tracked_rows(columns, rows)]
@@ -486,7 +666,14 @@ def table_rows(given: Any, width: int) -> list[object]:
         return []
     if isinstance(given, (tuple, str, bytes)) or not hasattr(given, "__iter__"):
         given = [given]
-    return [row if isinstance(row, (tuple, dict)) or (width > 1 and isinstance(row, list)) else (row,) for row in given]
+    return [table_row(row, width) for row in given]
+
+
+def table_row(row: object, width: int) -> object:
+    """As in PyFlink, the columns of a table function are matched by position, even if the row has names."""
+    if isinstance(row, tuple) or (width > 1 and isinstance(row, list)):
+        return tuple(row)
+    return row if isinstance(row, dict) else (row,)
 
 
 def aggregated(function: Function, group: pyarrow.ListScalar) -> object:
@@ -495,16 +682,23 @@ def aggregated(function: Function, group: pyarrow.ListScalar) -> object:
     PROGRESS.track([])
     rows = group.values if group.is_valid else None
     if function.pandas:
-        return None if rows is None else _item(function.call(*(column.to_pandas() for column in rows.flatten())))
-    accumulator = mutable(function.f.create_accumulator())
-    for row in [] if rows is None else tracked_rows(rows.flatten(), len(rows)):
-        function.f.accumulate(accumulator, *row)
-    return function.f.get_value(accumulator)
+        if rows is None:
+            return None
+        series = [column.to_pandas() for column in rows.flatten()]
+        return _item(function.call(*series) if callable(function.call) else accumulated(function.f, [series]))
+    return accumulated(function.f, [] if rows is None else tracked_rows(rows.flatten(), len(rows)))
 
 
-def _item(value: object) -> object:
+def accumulated(aggregate: Any, calls: Iterable[Iterable[object]]) -> object:
+    accumulator = aggregate.create_accumulator()
+    for arguments in calls:
+        aggregate.accumulate(accumulator, *arguments)
+    return aggregate.get_value(accumulator)
+
+
+def _item(value: Any) -> object:
     """Python's number in place of NumPy's."""
-    return value.item() if hasattr(value, "item") else value
+    return value.item() if hasattr(type(value), "item") else value
 
 
 class Instances:
@@ -515,6 +709,11 @@ class Instances:
     def __init__(self) -> None:
         self.functions: dict[int, tuple[Function, pyarrow.Schema]] = {}
         self.open = contextlib.ExitStack()
+        self.subtask = Subtask()
+
+    def begin_task(self, description: str) -> None:
+        position, parallelism, max_parallelism, attempt, name = description.split("\n", 4)
+        self.subtask = Subtask(int(position), int(parallelism), int(max_parallelism), int(attempt), name)
 
     def close(self) -> None:
         """Closes all instances, even if one of them raises."""
@@ -529,7 +728,7 @@ class Instances:
             function = load(content[self.HEAD.size : name].decode()).instance()
             # As in Flink, `close` also follows an `open` that failed.
             self.open.callback(function.close)
-            function.open()
+            function.open(self.subtask)
             self.functions[site] = function, pyarrow.ipc.open_stream(content[name:schema]).schema
         function, result = self.functions[site]
         batch = pyarrow.ipc.open_stream(memoryview(content)[schema:]).read_next_batch()
@@ -602,6 +801,8 @@ def respond(letter: bytes, content: bytes, instances: Instances) -> bytes:
         JOB_PARAMETERS.update(zip(texts[::2], texts[1::2]))
     elif letter == b"A":
         enter_working_directory(*content.decode().split("\0"))
+    elif letter == b"T":
+        instances.begin_task(content.decode())
     elif letter == b"X":
         instances.close()
     return b""

@@ -158,8 +158,9 @@ fn find_flink(entry_point: &EntryPoint, config: &Config, overrides: &mut Setting
     let flink = match entry_point {
         EntryPoint::Jar { .. } => Flink::find(configured).map_err(Failure::usage)?,
         EntryPoint::Python { interpreter, .. } => {
-            let for_udfs = overrides.get("python.executable").map(String::as_str);
-            let python = interpreter.as_deref().or(for_udfs).or(config.get("python.executable"));
+            let setting = |key: &str| overrides.get(key).map(String::as_str).or(config.get(key));
+            let python = interpreter.as_deref().or(setting("python.client.executable"));
+            let python = python.or(setting("python.executable"));
             let python = python.unwrap_or("python3").to_owned();
             for key in ["python.executable", "python.client.executable"] {
                 overrides.entry(key.to_owned()).or_insert_with(|| python.clone());

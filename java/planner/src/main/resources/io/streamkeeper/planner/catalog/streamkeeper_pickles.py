@@ -13,11 +13,12 @@ import pickle
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from pyflink.common import Row as WorkerRow
 from pyflink.table.udf import AggregateFunction, ScalarFunction, udaf, udf, udtf
 
 
-class Row(list):  # type: ignore[type-arg]
-    """PyFlink's `Row`. It is mutable, because accumulators are often rows."""
+class MutableRow(list):  # type: ignore[type-arg]
+    """PyFlink's `Row` for a cluster of an earlier release, whose worker has immutable rows."""
 
     _fields: tuple[str, ...] = ()
 
@@ -36,11 +37,14 @@ class Row(list):  # type: ignore[type-arg]
             raise AttributeError(name)
         return self[name]
 
-    def __call__(self, *values: object) -> Row:
-        return Row(**dict(zip(self, values)))
+    def __call__(self, *values: object) -> MutableRow:
+        return MutableRow(**dict(zip(self, values)))
 
     def as_dict(self) -> dict[str, object]:
         return dict(zip(self._fields, self))
+
+
+Row: Any = WorkerRow if hasattr(WorkerRow, "__setitem__") else MutableRow
 
 
 class Delegate(ScalarFunction):  # type: ignore[misc]
@@ -58,9 +62,12 @@ class Unpickler(pickle.Unpickler):
         return replacement if replacement and module.split(".")[0] == "pyflink" else super().find_class(module, name)
 
 
-def create_row(fields: list[str] | None, values: list[object], _kind: object = None) -> Row:
+def create_row(fields: list[str] | None, values: list[object], kind: object = None) -> object:
     """Restores a row that the function has captured."""
-    return Row(**dict(zip(fields, values))) if fields else Row(*values)
+    row = Row(**dict(zip(fields, values))) if fields else Row(*values)
+    if kind is not None:
+        row.set_row_kind(kind)
+    return row
 
 
 class Adapter(AggregateFunction):  # type: ignore[misc]
