@@ -1,7 +1,9 @@
 """A Table API program for PyFlink 1.20 and 2. Each check prints its final rows, sorted. Arguments select checks."""
 
+import ast
 import datetime
 import decimal
+import functools
 import os
 import sys
 import tempfile
@@ -97,6 +99,57 @@ def listings():
     fresh.execute_sql("CREATE TABLE p (n INT) WITH ('connector' = 'blackhole')")
     fresh.create_temporary_view("v", fresh.from_elements([(1,)], ["n"]))
     return fresh.list_tables(), fresh.list_temporary_views(), fresh.from_path("p").get_schema().get_field_names()
+
+
+def registrations():
+    """The ways to create a table or view with a column `n`. They may read those before them."""
+    schema = Schema.new_builder().column("who", "STRING").column("what", "STRING").column("n", "BIGINT").column("ts", "STRING").build()
+    described = TableDescriptor.for_connector("filesystem").format("csv").option("path", f"{directory}/sales.csv").schema(schema).build()
+    columns = f"(who STRING, what STRING, n BIGINT, ts STRING) {files('sales.csv')}"
+    doubled = udf(lambda n: 2 * n, result_type="BIGINT")
+    tables = {
+        "query": t.sql_query("SELECT n + 1 AS n FROM sales"),
+        "operations": sales.filter(col("n") > 3).select(col("n")),
+        "aggregation": sales.group_by(col("who")).select(col("n").sum.alias("n")),
+        "function": sales.select(doubled(col("n")).alias("n")),
+        "elements": t.from_elements([(9,), (None,)], ["n"]),
+        "frame": t.from_pandas(pd.DataFrame({"n": [11, 12]})),
+        "anonymous": t.from_descriptor(described),
+    }
+    return {
+        **{f"view_of_{kind}": lambda name, table=table: t.create_temporary_view(name, table) for kind, table in tables.items()},
+        "view_of_view": lambda name: t.create_temporary_view(name, t.from_path("view_of_elements")),
+        "temporary_sql_view": lambda name: t.execute_sql(f"CREATE TEMPORARY VIEW {name} AS SELECT n FROM view_of_operations"),
+        "sql_view": lambda name: t.execute_sql(f"CREATE VIEW {name} AS SELECT n FROM sales WHERE n < 7"),
+        "temporary_descriptor": lambda name: t.create_temporary_table(name, described),
+        "permanent_descriptor": lambda name: t.create_table(name, described),
+        "temporary_ddl": lambda name: t.execute_sql(f"CREATE TEMPORARY TABLE {name} {columns}"),
+        "permanent_ddl": lambda name: t.execute_sql(f"CREATE TABLE {name} {columns}"),
+        "ddl_like": lambda name: t.execute_sql(f"CREATE TABLE {name} LIKE permanent_descriptor"),
+        "ddl_as": lambda name: t.execute_sql(f"CREATE TABLE {name} {files(name)} AS SELECT n FROM view_of_query").wait(),
+    }
+
+
+READS = {
+    "path": lambda name: t.from_path(name),
+    "full_path": lambda name: t.from_path(f"default_catalog.default_database.{name}"),
+    "query": lambda name: t.sql_query(f"SELECT * FROM {name}"),
+    "inlined_table": lambda name: t.sql_query(f"SELECT * FROM {t.from_path(name)}"),
+}
+
+
+@check
+def register_and_read():
+    """One job reads each kind of table in each way. The result has the rows of each pair."""
+    pairs = []
+    for name, register in registrations().items():
+        register(name)
+        pairs += [read(name).select(lit(f"{name}/{way}").cast(DataTypes.STRING()), col("n")) for way, read in READS.items()]
+
+    rows = {}
+    for pair, n in ast.literal_eval(final_rows(functools.reduce(Table.union_all, pairs))):
+        rows.setdefault(pair, []).append(n)
+    return rows
 
 
 @check
@@ -216,6 +269,20 @@ def pandas_aggregate_function():
 def map_rows():
     describe = udf(lambda row: Row(row.who + row["what"], row[2] + 1), result_type="ROW<text STRING, m BIGINT>")
     return sales.drop_columns(col("ts")).map(describe)
+
+
+@check
+def named_rows():
+    """A scalar function's row is matched by its field names, and a table function's by position."""
+    captured = Row(count=1, index="i")
+
+    def change(row):
+        row["n"] += captured.count
+        return Row(text=f"{row!r} {'who' in row}", n=row.n)
+
+    changed = sales.select(col("who"), col("n")).map(udf(change, result_type="ROW<n BIGINT, text STRING>"))
+    swap = udtf(lambda n: [Row(f1=n, f0=0)], result_types=["BIGINT", "BIGINT"])
+    return changed.join_lateral(swap(col("n")).alias("a", "b"))
 
 
 @check
