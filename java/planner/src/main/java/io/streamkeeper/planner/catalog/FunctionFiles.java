@@ -103,7 +103,8 @@ final class FunctionFiles {
     private static String python(String module, UserDefinedFunction function, List<String> rowFields,
             DataTypeFactory types) throws IOException {
         if (!List.of(FunctionKind.SCALAR, FunctionKind.TABLE, FunctionKind.AGGREGATE).contains(function.getKind())) {
-            throw new TableException("Python functions of the kind " + function.getKind() + " are not supported.");
+            throw new TableException("Python functions of the kind " + function.getKind() + " are not supported."
+                    + " Run the program on Flink with `streamkeeper run --engine flink`.");
         }
         if (pythonDirectory == null) {
             Path directory = Files.createDirectory(Connection.temporaryDirectory().resolve("functions"));

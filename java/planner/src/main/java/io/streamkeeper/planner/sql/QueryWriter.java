@@ -190,7 +190,8 @@ public final class QueryWriter {
         List<ResolvedExpression> items = new ArrayList<>(keys);
         items.addAll(aggregates);
         if (contains(items, part -> ApiExpressionUtils.isFunctionOfKind(part, FunctionKind.TABLE_AGGREGATE))) {
-            throw new TableException("flatAggregate() is not supported. For a top-N, use ROW_NUMBER() in SQL.");
+            throw new TableException("flatAggregate() is not supported. For a top-N, use ROW_NUMBER() in SQL. Or run"
+                    + " the program on Flink with `streamkeeper run --engine flink`.");
         }
         List<ResolvedExpression> used = new ArrayList<>(items);
         if (window != null) {
