@@ -54,11 +54,11 @@ kdc = FILE:{self.log}
             self.process.kill()
             self.process.wait()
 
-    def keytab(self, *principals: str, lifetime_s: int = 36_000) -> str:
+    def keytab(self, *principals: str) -> str:
         """Creates principals, and returns the path of a keytab with their keys."""
         path = str(self.directory / f"{principals[0].replace('/', '-')}.keytab")
         for principal in principals:
-            self.run("kadmin.local", "addprinc", "-randkey", "-maxlife", f"{lifetime_s}s", principal)
+            self.run("kadmin.local", "addprinc", "-randkey", principal)
             self.run("kadmin.local", "ktadd", "-k", path, principal)
         return path
 

@@ -1,26 +1,33 @@
 """Kerberos for the keeper, the ZooKeeper client, Kafka and HDFS, against MIT's KDC and Apache's Java programs."""
 
+import contextlib
 import json
 import os
+import re
 import subprocess
 import threading
 import time
 import urllib.request
+import zipfile
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import yaml
 
 from harness.checks import check, until
+from harness.connector_jars import FLINK, downloaded
+from harness.flink import JVM_OPTIONS
 from harness.hdfs import JAVA, Hdfs
 from harness.kafka import Broker
 from harness.kerberos import REALM, Kdc, jaas_section, login_module
-from harness.paths import FOREIGN, ROOT
+from harness.paths import FOREIGN, PROGRAMS, ROOT
 from server import free_port
 
 pytestmark = pytest.mark.nightly
 
 TICKET_LIFETIME_S = 30
+TIMEOUT_S = 600
 KEYS = 7
 
 
@@ -125,112 +132,235 @@ def test_quorum_accepts_only_the_principals_of_its_hosts(binary, directory, kdc,
 def kerberized_broker(directory, kdc):
     """Returns a broker whose listener `by_token` takes only Kerberos, and has clients re-authenticate often."""
     broker = Broker(directory)
+    # Java's client derives the broker's principal from the host name, also if it is given an address.
+    broker.by_token = broker.by_token.replace("127.0.0.1", "localhost")
     settings = {"sasl.enabled.mechanisms": "GSSAPI", "gssapi.connections.max.reauth.ms": 10_000,
-                "gssapi.sasl.jaas.config": login_module("kafka/127.0.0.1", kdc.keytab("kafka/127.0.0.1"))}
+                "gssapi.sasl.jaas.config": login_module("kafka/localhost", kdc.keytab("kafka/localhost"))}
     with open(broker.config, "a") as file:
         file.writelines(f"listener.name.tokens.{key}={value}\n" for key, value in settings.items())
-        file.write("sasl.kerberos.service.name=kafka\n")
+        file.write(f"sasl.kerberos.service.name=kafka\nadvertised.listeners=PLAINTEXT://{broker.address},TOKENS://{broker.by_token}\n")
     broker.start(["env", f"JAVA_TOOL_OPTIONS={kdc.java_option}"])
     return broker
 
 
-@pytest.mark.needs("hdfs", "kafka")
-def test_job_from_kafka_to_hdfs_is_exact_through_faults(directory, cleanup, kdc, keytabs, start):
-    hdfs = Hdfs(directory, kdc)
-    cleanup.callback(hdfs.stop)
-    broker = kerberized_broker(directory, kdc)
-    cleanup.callback(broker.stop)
-    port, rest_port = free_port(), free_port()
-    Path(directory, "config.yaml").write_text(f"""
+@pytest.fixture(scope="module")
+def site(module_directory, kdc):
+    """Kerberized HDFS and Kafka, and the one `config.yaml` with which both engines use them and a keeper."""
+    with contextlib.ExitStack() as stack:
+        hdfs = Hdfs(module_directory, kdc)
+        stack.callback(hdfs.stop)
+        broker = kerberized_broker(module_directory, kdc)
+        stack.callback(broker.stop)
+        keeper_port, rest_port = free_port(), free_port()
+        java_options = yaml.safe_load((FLINK / "conf/config.yaml").read_text())["env"]["java"]["opts"]["all"]
+        config = f"""
 high-availability:
   type: zookeeper
   storageDir: hdfs:///flink/ha
   zookeeper:
-    quorum: localhost:{port}
+    quorum: localhost:{keeper_port}
     client.acl: creator
 security.kerberos:
   krb5-conf.path: {kdc.config}
   login:
-    keytab: {kdc.keytab("flink", lifetime_s=TICKET_LIFETIME_S)}
+    keytab: {kdc.keytab("flink")}
     principal: flink@{REALM}
     contexts: Client,KafkaClient
 env.hadoop.conf.dir: {hdfs.config}
+env.java.opts.all: {java_options} {kdc.java_option}
 state.checkpoints.dir: hdfs:///flink/checkpoints
 state.savepoints.dir: hdfs://test/flink/savepoints
 execution.checkpointing.interval: 2 s
 restart-strategy.exponential-delay.max-backoff: 2 s
-taskmanager.numberOfTaskSlots: 2
+jobmanager:
+  bind-host: 127.0.0.1
+  rpc.address: 127.0.0.1
+  memory.process.size: 1600m
+taskmanager:
+  bind-host: 127.0.0.1
+  host: 127.0.0.1
+  memory.process.size: 1728m
+  numberOfTaskSlots: 2
 high-availability.jobmanager.port: 0
-rest.port: {rest_port}
-""")
-    Path(directory, "job.sql").write_text(f"""
-        CREATE TEMPORARY TABLE numbers (n BIGINT, t AS PROCTIME()) WITH ('connector' = 'kafka', 'topic' = 'numbers', 'format' = 'csv',
-            'scan.startup.mode' = 'earliest-offset', 'properties.bootstrap.servers' = '{broker.by_token}',
-            'properties.security.protocol' = 'SASL_PLAINTEXT', 'properties.sasl.kerberos.service.name' = 'kafka');
-        CREATE TEMPORARY TABLE counts (n BIGINT, c BIGINT) WITH ('connector' = 'filesystem', 'path' = 'hdfs:///counts', 'format' = 'csv');
-        INSERT INTO counts SELECT n, COUNT(*) OVER (PARTITION BY k ORDER BY t) FROM (SELECT n, t, MOD(n, {KEYS}) AS k FROM numbers);""")
-    jaas = jaas_section("Server", "zookeeper/localhost", keytabs.zookeeper)
-    commands = {"keeper": keeper_arguments(f"{directory}/keeper", kdc, jaas, port, {"sessionRequireClientSASLAuth": "true"}),
-                "jobmanager": ["jobmanager"], "taskmanager": ["taskmanager"]}
-    hdfs.wait()
-    broker.wait()
-    broker.create("numbers", partitions=1)
-    processes = {name: start(name, *command) for name, command in commands.items()}
+pekko.ask.timeout: 120 s
+pekko.lookup.timeout: 120 s
+rest:
+  address: 127.0.0.1
+  bind-address: 127.0.0.1
+  port: {rest_port}
+"""
+        hdfs.wait()
+        broker.wait()
+        yield SimpleNamespace(hdfs=hdfs, broker=broker, config=config, keeper_port=keeper_port, rest_port=rest_port)
 
-    sent, is_done = [], threading.Event()
-    cleanup.callback(is_done.set)
 
-    def feed():
-        producer = broker.producer()
-        while not is_done.wait(0.1):
-            producer.produce("numbers", str(len(sent)))
-            sent.append(len(sent))
+class Pipeline:
+    """Writes `config.yaml` and `job.sql`, feeds the job's topic, and reads its files."""
+
+    def __init__(self, site, name, directory, cleanup):
+        self.site, self.name, self.sent, self.is_done = site, name, [], threading.Event()
+        Path(directory, "config.yaml").write_text(site.config)
+        Path(directory, "job.sql").write_text(f"""
+            CREATE TEMPORARY TABLE numbers (n BIGINT, t AS PROCTIME()) WITH ('connector' = 'kafka', 'topic' = '{name}', 'format' = 'csv',
+                'scan.startup.mode' = 'earliest-offset', 'properties.bootstrap.servers' = '{site.broker.by_token}',
+                'properties.security.protocol' = 'SASL_PLAINTEXT', 'properties.sasl.kerberos.service.name' = 'kafka');
+            CREATE TEMPORARY TABLE counts (n BIGINT, c BIGINT) WITH ('connector' = 'filesystem', 'path' = 'hdfs:///counts/{name}',
+                'format' = 'csv', 'sink.rolling-policy.rollover-interval' = '2 s', 'sink.rolling-policy.check-interval' = '1 s');
+            INSERT INTO counts SELECT n, COUNT(*) OVER (PARTITION BY k ORDER BY t) FROM (SELECT n, t, MOD(n, {KEYS}) AS k FROM numbers);
+            """)
+        site.broker.create(name, partitions=1)
+        self.feeder = threading.Thread(target=self.feed, daemon=True)
+        self.feeder.start()
+        cleanup.callback(self.is_done.set)
+
+    def feed(self):
+        producer = self.site.broker.producer()
+        while not self.is_done.wait(0.1):
+            producer.produce(self.name, str(len(self.sent)))
+            self.sent.append(len(self.sent))
         producer.flush()
 
-    def has_slots():
+    def get(self, path):
+        """The response of the REST API, or nothing while there is no leader."""
         try:
-            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://127.0.0.1:{rest_port}/overview") as response:
-                return json.load(response)["slots-total"]
+            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://127.0.0.1:{self.site.rest_port}{path}") as response:
+                return json.load(response)
         except OSError:
-            return False
+            return {}
 
-    def wait_for_progress(what):
-        target = len(sent)
-        until(f"new rows after {what}", lambda: time.sleep(2) or len(hdfs.rows("/counts")) > target, 240)
+    def wait_for_slots(self, *processes):
+        def has_slots():
+            time.sleep(1)
+            assert [process.args for process in processes if process.poll() is not None] == []
+            return self.get("/overview").get("slots-total")
+
+        until("the cluster", has_slots, TIMEOUT_S)
+
+    def rows(self):
+        return self.site.hdfs.rows(f"/counts/{self.name}")
+
+    def wait_for_progress(self, what):
+        target = len(self.sent)
+        until(f"new rows after {what}", lambda: time.sleep(2) or len(self.rows()) > target, TIMEOUT_S)
         print(f"{target} rows after {what}", flush=True)
+
+    def check_all_rows(self):
+        self.is_done.set()
+        self.feeder.join()
+        until("all rows", lambda: time.sleep(2) or len(self.rows()) >= len(self.sent), TIMEOUT_S)
+        assert sorted(self.rows()) == sorted(f"{n},{n // KEYS + 1}" for n in self.sent)
+
+
+def kerberized_keeper(directory, kdc, keytabs, site):
+    jaas = jaas_section("Server", "zookeeper/localhost", keytabs.zookeeper)
+    return keeper_arguments(f"{directory}/keeper", kdc, jaas, site.keeper_port, {"sessionRequireClientSASLAuth": "true"})
+
+
+@pytest.mark.needs("flink", "hdfs", "kafka")
+def test_job_from_kafka_to_hdfs_is_exact_through_faults(directory, cleanup, kdc, keytabs, site, start):
+    kdc.run("kadmin.local", "modprinc", "-maxlife", f"{TICKET_LIFETIME_S}s", "flink")
+    cleanup.callback(kdc.run, "kadmin.local", "modprinc", "-maxlife", "10h", "flink")
+    pipeline = Pipeline(site, "streamkeeper", directory, cleanup)
+    commands = {"keeper": kerberized_keeper(directory, kdc, keytabs, site), "jobmanager": ["jobmanager"], "taskmanager": ["taskmanager"]}
+    processes = {name: start(name, *command) for name, command in commands.items()}
 
     def restart(name):
         processes[name].kill()
         processes[name].wait()
         processes[name] = start(name, *commands[name])
-        wait_for_progress(f"a kill of the {name}")
+        pipeline.wait_for_progress(f"a kill of the {name}")
 
     def run(*arguments):
-        check(start("client", *arguments).wait(240) == 0, Path(directory, "client.log").read_text())
+        check(start("client", *arguments).wait(TIMEOUT_S) == 0, Path(directory, "client.log").read_text())
 
-    feeder = threading.Thread(target=feed, daemon=True)
-    feeder.start()
-    until("the cluster", has_slots, 120)
+    pipeline.wait_for_slots(*processes.values())
     job = os.urandom(16).hex()
     run("run", "--detached", "--job-id", job, "-f", "job.sql")
-    wait_for_progress("the start")
+    pipeline.wait_for_progress("the start")
     restart("taskmanager")
     restart("jobmanager")
 
     # The running processes need new tickets for the next NameNode and for the keeper.
     logins = kdc.logins("flink")
     time.sleep(TICKET_LIFETIME_S + 1)
-    hdfs.fail_over()
-    wait_for_progress("a NameNode failover")
+    site.hdfs.fail_over()
+    pipeline.wait_for_progress("a NameNode failover")
     restart("keeper")
     assert kdc.logins("flink") > logins
 
     run("stop", job)
-    savepoint = next(path for path in hdfs.paths("/flink/savepoints") if path.endswith("/_metadata"))
+    savepoint = next(path for path in site.hdfs.paths("/flink/savepoints") if path.endswith("/_metadata"))
     run("run", "--detached", "-p", "2", "--from-savepoint", f"hdfs://{os.path.dirname(savepoint)}", "-f", "job.sql")
-    wait_for_progress("a restore from a savepoint")
+    pipeline.wait_for_progress("a restore from a savepoint")
+    pipeline.check_all_rows()
 
-    is_done.set()
-    feeder.join()
-    until("all rows", lambda: time.sleep(2) or len(hdfs.rows("/counts")) >= len(sent), 240)
-    assert sorted(hdfs.rows("/counts")) == sorted(f"{n},{n // KEYS + 1}" for n in sent)
+
+@pytest.fixture
+def start_flink(directory, cleanup):
+    """Starts one of Flink's own scripts with the directory's `config.yaml`, and with its output in SCRIPT.log."""
+    for file in FLINK.glob("conf/log4j*"):
+        Path(directory, file.name).symlink_to(file)
+    hadoop = [jar for name in ("hadoop-client-api", "hadoop-client-runtime", "commons-logging") for jar in FOREIGN.glob(f"hdfs/lib/{name}-*")]
+    hadoop += FOREIGN.glob("hdfs/crypto/*.jar")
+    environment = os.environ | dict.fromkeys(["FLINK_CONF_DIR", "FLINK_LOG_DIR", "FLINK_PID_DIR"], directory) | {
+        "HADOOP_CLASSPATH": os.pathsep.join(map(str, hadoop)),
+        "JVM_ARGS": " ".join([*JVM_OPTIONS, f"-Djava.io.tmpdir={directory}"]),
+    }
+
+    def start_script(script, *arguments):
+        with open(f"{directory}/{script}.log", "a") as log:
+            process = subprocess.Popen(["bash", FLINK / "bin" / script, *arguments], stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                                       env=environment, cwd=directory)
+        cleanup.callback(process.wait)
+        cleanup.callback(process.kill)
+        return process
+
+    return start_script
+
+
+@pytest.mark.timeout(2000)
+@pytest.mark.needs("bouncy-castle", "flink", "hdfs", "kafka", "kafka-jar")
+def test_flink_runs_the_same_configuration_and_job(directory, cleanup, kdc, keytabs, site, start, start_flink):
+    pipeline = Pipeline(site, "flink", directory, cleanup)
+    start("keeper", *kerberized_keeper(directory, kdc, keytabs, site))
+    job_manager = start_flink("jobmanager.sh", "start-foreground")
+    pipeline.wait_for_slots(job_manager, start_flink("taskmanager.sh", "start-foreground"))
+
+    (connector,) = downloaded("kafka")
+    subprocess.run(["javac", "-J-XX:TieredStopAtLevel=1", "-proc:none", "-cp", f"{FLINK}/lib/*", "-d", directory, PROGRAMS / "RunScript.java"], check=True)
+    with zipfile.ZipFile(f"{directory}/script.jar", "w") as jar:
+        jar.write(f"{directory}/RunScript.class", "RunScript.class")
+    client = start_flink("flink", "run", "--detached", "--classpath", connector.as_uri(), "--class", "RunScript", "script.jar", "job.sql")
+    check(client.wait(TIMEOUT_S) == 0, Path(directory, "flink.log").read_text())
+    (job,) = [job["id"] for job in pipeline.get("/jobs")["jobs"]]
+    pipeline.wait_for_progress("the start")
+
+    # The next JobManager finds the job and its checkpoint through the keeper.
+    job_manager.kill()
+    job_manager.wait()
+    start_flink("jobmanager.sh", "start-foreground")
+    until("a restore", lambda: time.sleep(2) or pipeline.get(f"/jobs/{job}/checkpoints").get("latest", {}).get("restored"), TIMEOUT_S)
+    assert pipeline.get(f"/jobs/{job}/checkpoints")["latest"]["restored"]["external_path"].startswith("hdfs:")
+    pipeline.wait_for_progress("a kill of the jobmanager")
+    pipeline.check_all_rows()
+
+
+STATIC_PROGRAM = """fn main() {
+    let login = streamkeeper_kerberos::Login { keytab: std::env::args().next(), ..Default::default() };
+    print!("{}", login.verify_client().unwrap_err());
+}"""
+
+
+def test_static_program_names_the_archive_that_supports_kerberos(tmp_path):
+    """Links the Kerberos crate statically, as a release does. `dist/try` checks the released binaries."""
+    cargo = ["cargo", "build", "--locked", "-p", "streamkeeper-kerberos", "--message-format=json"]
+    messages = map(json.loads, subprocess.check_output(cargo, text=True).splitlines())
+    (libc,) = {file for message in messages for file in message.get("filenames", []) if re.search(r"/liblibc-\w+\.rlib$", file)}
+
+    rustc = ["rustc", "--edition=2024", "-Ctarget-feature=+crt-static", f"-Ldependency={os.path.dirname(libc)}", "--out-dir", tmp_path]
+    subprocess.run([*rustc, "--crate-type=rlib", "--crate-name=streamkeeper_kerberos", f"--extern=libc={libc}", "crates/kerberos/src/lib.rs"], check=True)
+    (tmp_path / "login.rs").write_text(STATIC_PROGRAM)
+    subprocess.run([*rustc, f"--extern=streamkeeper_kerberos={tmp_path}/libstreamkeeper_kerberos.rlib", tmp_path / "login.rs"], check=True)
+
+    error = subprocess.check_output([tmp_path / "login"], text=True)
+    assert "statically linked" in error and error.endswith("the release archive whose name ends in `-glibc`")
