@@ -35,7 +35,7 @@ def artifacts(tmp_path_factory):
         jar = tmp_path_factory.mktemp("jars") / "streamkeeper-planner.jar"
         jar.touch()
         patch.setattr(importlib.import_module("release.command"), "compile_jars", lambda: [jar])
-        parts = ["archive", "installer", "kubernetes", *(["deb"] if shutil.which("dpkg-deb") else [])]
+        parts = ["archive", "glibc", "installer", "kubernetes", *(["deb"] if shutil.which("dpkg-deb") else [])]
         patch.setattr(sys, "argv", ["build", "--quick", "--binary", shutil.which("true"), "--out", str(out), *parts])
         runpy.run_path(str(DIST / "build"), run_name="__main__")
     return out
@@ -46,8 +46,9 @@ def dist_try():
     return runpy.run_path(str(DIST / "try"))
 
 
-def test_the_archive_has_the_jars_where_the_binary_looks_for_them(artifacts):
-    with tarfile.open(next(artifacts.glob("*-linux.tar.gz"))) as archive:
+@pytest.mark.parametrize("suffix", ["", "-glibc"])
+def test_the_archive_has_the_jars_where_the_binary_looks_for_them(artifacts, suffix):
+    with tarfile.open(next(artifacts.glob(f"*-linux{suffix}.tar.gz"))) as archive:
         paths = {name.partition("/")[2] for name in archive.getnames()}
     assert {"bin/streamkeeper", "lib/streamkeeper/streamkeeper-planner.jar"} <= paths
 
