@@ -10,7 +10,6 @@ use sqlparser::ast::{
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::scope::Scope;
-use super::window::property_column;
 use super::{Binder, implicit_cast};
 use crate::error::SqlError;
 use crate::expr::aggregate::{Aggregate, aggregate};
@@ -20,7 +19,7 @@ use crate::expr::{self, ScalarExpr, literal_string};
 use crate::parser::{self, walk};
 use crate::plan::features::{Feature, PlanFeatures};
 use crate::plan::spec::{AggregateCall, AggregateFunction as F, WindowProperty};
-use crate::plan::{Column, Node, Plan, PlanRef, WindowSource};
+use crate::plan::{Column, Node, Plan, PlanRef, WindowSource, property_column};
 
 /// Name of the approximate distinct count, which is computed as an exact `COUNT(DISTINCT …)`.
 const APPROX_COUNT_DISTINCT: &str = "APPROX_COUNT_DISTINCT";

@@ -11,9 +11,9 @@ use sqlparser::tokenizer::Span;
 
 use super::Binder;
 use super::scope::{Relation, Scope};
-use super::window::with_window;
+use super::window::{WindowSyntax, with_window};
 use crate::error::SqlError;
-use crate::expr::ScalarExpr;
+use crate::expr::{ScalarExpr, call};
 use crate::parser::{plain_call, walk};
 use crate::plan::Plan;
 use crate::plan::spec::WindowKind;
@@ -47,10 +47,10 @@ impl Binder<'_> {
             return Err(SqlError::unsupported("Grouping by multiple windows", other.span));
         }
 
-        let (time, kind) = self.bind_window_arguments(&window, &scope)?;
-        let mut keys = Vec::new();
         let mut plan = plan;
         let mut scope = scope;
+        let (time, kind) = self.bind_window_arguments(&window, &mut plan, &scope)?;
+        let mut keys = Vec::new();
         if matches!(kind, WindowKind::Session { .. }) {
             // Session windows are partitioned by the other grouping keys.
             let key_exprs =
@@ -60,13 +60,13 @@ impl Binder<'_> {
 
         let firing = match kind {
             WindowKind::Session { .. } => Ok(None),
-            _ => self.names.settings().emit.firing(scope.schema[time].proctime),
+            _ => self.names.settings().emit.firing(plan.schema[time].proctime),
         };
         let firing = firing.unwrap_or_else(|reason| {
             self.ctx.warn(format!("each window fires only once, because {reason}"));
             None
         });
-        let plan = with_window(plan, time, (kind, firing), keys);
+        let plan = with_window(plan, time, WindowSyntax::GroupWindow { firing }, kind, keys);
         let input_width = scope.schema.len();
         let len = 3;
         let start = plan.schema.len() - len;
@@ -89,10 +89,12 @@ impl Binder<'_> {
         Ok((plan, scope))
     }
 
-    /// Binds the arguments of a group window. Returns the time column and the window kind.
+    /// Binds the arguments of a group window. Returns the time column, which it may append to `plan`, and the
+    /// window kind.
     fn bind_window_arguments(
         &self,
         window: &GroupWindow,
+        plan: &mut Plan,
         scope: &Scope,
     ) -> Result<(usize, WindowKind), SqlError> {
         let function = window.function.as_str();
@@ -111,13 +113,22 @@ impl Binder<'_> {
                 ));
             }
         };
-        let ScalarExpr::Column { index, .. } = self.scalar(time, scope)? else {
+        let ScalarExpr::Column { mut index, .. } = self.scalar(time, scope)? else {
             return Err(SqlError::validation(
                 format!("The time argument of the group window {function} must be a column, not `{time}`"),
                 time.span(),
             ));
         };
-        self.check_time(scope, index, function, time.span())?;
+        if self.ctx.streaming && !scope.schema[index].proctime && copies_processing_time(plan, index) {
+            // As in Flink, the window reads the clock again after a join or an aggregation.
+            let clock = call("PROCTIME", Vec::new());
+            let clock = clock.map_err(|error| SqlError::validation(error.to_string(), time.span()))?;
+            index = plan.schema.len();
+            plan.replace(|plan| plan.with_columns(&[clock]).0);
+        } else {
+            self.check_time(scope, index, function, time.span())?;
+        }
+
         let kind = match (function, sizes) {
             ("HOP", [slide, size]) => WindowKind::Hop {
                 slide_ms: self.interval(slide, "SLIDE")?,
@@ -164,6 +175,14 @@ impl GroupWindow {
             ControlFlow::Continue(()) => Ok(reads_rowtime),
         }
     }
+}
+
+/// Whether a column is a copy of a processing-time attribute.
+fn copies_processing_time(plan: &Plan, column: usize) -> bool {
+    plan.schema[column].proctime
+        || plan
+            .origin(column)
+            .is_some_and(|(operand, column)| copies_processing_time(plan.node.operands()[operand], column))
 }
 
 fn comma_separated(args: &[Expr]) -> String {

@@ -13,7 +13,7 @@ use super::scope::Scope;
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
 use crate::plan::spec::{WindowKind, WindowProperty};
-use crate::plan::{Column, Firing, Node, Plan, PlanRef, Window};
+use crate::plan::{Column, Firing, Node, Plan, PlanRef, Window, property_column};
 
 impl Binder<'_> {
     /// Binds a table-valued function such as `TUMBLE(TABLE t, DESCRIPTOR(ts), size [, offset])`, with
@@ -87,7 +87,7 @@ impl Binder<'_> {
                 _ => return Err(SqlError::validation("PARTITION BY expects column names", key.span())),
             }
         }
-        Ok(with_window(input, time, (kind, None), keys))
+        Ok(with_window(input, time, WindowSyntax::TableFunction, kind, keys))
     }
 
     fn time_column(&self, arg: &ast::Expr, scope: &Scope, function: &str) -> Result<usize, SqlError> {
@@ -248,16 +248,29 @@ pub(super) fn is_timestamp(column: &Column) -> bool {
     matches!(column.data_type.kind, TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_))
 }
 
+/// How a query defines its windows.
+#[derive(Clone, Copy)]
+pub(crate) enum WindowSyntax {
+    TableFunction,
+    GroupWindow { firing: Option<Firing> },
+}
+
 /// Appends the window columns to `input`. Its time attributes become plain columns.
 pub(crate) fn with_window(
     input: Plan,
     time: usize,
-    (kind, firing): (WindowKind, Option<Firing>),
+    syntax: WindowSyntax,
+    kind: WindowKind,
     keys: Vec<usize>,
 ) -> Plan {
     let time_type = input.schema[time].data_type.clone();
     let ltz = matches!(time_type.kind, TypeKind::TimestampLtz(_));
-    let window = Window { kind, ltz, proctime: input.schema[time].proctime, firing };
+    let (is_group_window, firing) = match syntax {
+        WindowSyntax::TableFunction => (false, None),
+        WindowSyntax::GroupWindow { firing } => (true, firing),
+    };
+    let window = Window { kind, ltz, proctime: input.schema[time].proctime, firing, is_group_window };
+
     let mut schema = input.schema.clone();
     for column in &mut schema {
         column.window = None;
@@ -268,20 +281,4 @@ pub(crate) fn with_window(
         schema.push(property_column(property, window));
     }
     Plan { node: Node::WindowTvf { input: PlanRef::new(input), time, window, keys }, schema }
-}
-
-/// The column of a window property.
-pub(crate) fn property_column(property: WindowProperty, window: Window) -> Column {
-    let (name, kind) = match property {
-        WindowProperty::Start => ("window_start", TypeKind::Timestamp(3)),
-        WindowProperty::End => ("window_end", TypeKind::Timestamp(3)),
-        WindowProperty::Time if window.ltz => ("window_time", TypeKind::TimestampLtz(3)),
-        WindowProperty::Time => ("window_time", TypeKind::Timestamp(3)),
-    };
-    Column {
-        rowtime: property == WindowProperty::Time && !window.proctime,
-        proctime: property == WindowProperty::Time && window.proctime,
-        window: Some((property, window)),
-        ..Column::new(name, DataType::from(kind).not_null())
-    }
 }

@@ -65,6 +65,7 @@ features! {
     UpsertWriteAhead since 3: "write-ahead buffers, with which upsert sinks converge after a failure",
     WatermarkColumn since 3: "whole batches for queries that call CURRENT_WATERMARK",
     DeepViews since 3: "planning of deeply nested views in linear time",
+    WindowsAfterJoins since 3: "windows that include the rows which a regular join emits after their end",
 
     Disjunctions since 3 as "disjunctions": "join keys and filters that are extracted from an OR",
     OuterJoinSimplification since 3 as "outer-join-simplification": "inner joins in place of filtered outer joins",

@@ -29,6 +29,8 @@ pub mod star_join;
 pub mod table;
 pub mod temporal_filter;
 pub mod truncation;
+#[doc(hidden)]
+pub mod updating_forms;
 pub mod versions;
 
 use std::sync::Arc;
@@ -36,7 +38,7 @@ use std::time::Duration;
 
 pub use streamkeeper_sql_expr::spec::{Firing, OpMapping, count_call, number_call};
 pub use streamkeeper_sql_expr::{pattern, spec};
-use streamkeeper_types::schema::{DataType, Field};
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 pub use self::dag::PlanRef;
 use self::pattern::Pattern;
@@ -68,7 +70,7 @@ pub struct Column {
 }
 
 /// The window definition that produced a window column.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Eq)]
 pub struct Window {
     pub kind: WindowKind,
     /// The event time is a TIMESTAMP_LTZ.
@@ -78,6 +80,16 @@ pub struct Window {
     /// The early and late firing settings. With `None`, an aggregation emits each window once, when it
     /// closes.
     pub firing: Option<Firing>,
+    /// Whether the query writes it as `GROUP BY TUMBLE(…)`, which Flink accepts on more inputs.
+    pub is_group_window: bool,
+}
+
+/// Both spellings define the same windows.
+impl PartialEq for Window {
+    fn eq(&self, other: &Self) -> bool {
+        (self.kind, self.ltz, self.proctime, self.firing)
+            == (other.kind, other.ltz, other.proctime, other.firing)
+    }
 }
 
 impl Column {
@@ -114,6 +126,22 @@ impl Column {
 
     pub(crate) fn has_role(&self, role: WindowProperty) -> bool {
         self.window.is_some_and(|(r, _)| r == role)
+    }
+}
+
+/// The column of a window property.
+pub(crate) fn property_column(property: WindowProperty, window: Window) -> Column {
+    let (name, kind) = match property {
+        WindowProperty::Start => ("window_start", TypeKind::Timestamp(3)),
+        WindowProperty::End => ("window_end", TypeKind::Timestamp(3)),
+        WindowProperty::Time if window.ltz => ("window_time", TypeKind::TimestampLtz(3)),
+        WindowProperty::Time => ("window_time", TypeKind::Timestamp(3)),
+    };
+    Column {
+        rowtime: property == WindowProperty::Time && !window.proctime,
+        proctime: property == WindowProperty::Time && window.proctime,
+        window: Some((property, window)),
+        ..Column::new(name, DataType::from(kind).not_null())
     }
 }
 

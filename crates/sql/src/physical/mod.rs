@@ -119,14 +119,7 @@ pub(crate) fn prepare_sinks(
             sort::check_batch_sources(&sink.plan, &config.base_dir).map_err(|e| e.at(sink.span))?;
             continue;
         }
-        let materialized = times::materialize(sink.plan.clone(), false).or_else(|error| {
-            // With bounded input, the time attribute stays valid if the watermark is held back until the end.
-            if sort::has_bounded_input(&sink.plan, &config.base_dir)? {
-                times::materialize(sink.plan.clone(), true)
-            } else {
-                Err(error)
-            }
-        });
+        let materialized = times::materialize(&sink.plan, &|| !is_insert_only(sink, config), config);
         sink.plan = materialized.map_err(|e| e.at(sink.span))?.0;
         if receives_final_rows(sink, config) {
             let allows_hash_joins = config.features.has(Feature::BatchHashJoin) && config.state_ttl.is_zero();
@@ -222,10 +215,16 @@ fn receives_final_rows(sink: &SinkPlan, config: &PhysicalConfig) -> bool {
         Some(_) => return false,
         None => {}
     }
-    // An invalid table is reported later, when its sink is planned.
-    let accepts = sink_accepts(&sink.table, &descriptor(&sink.table, &config.base_dir));
-    matches!(accepts, Ok(ChangelogSupport::InsertOnly))
-        && sort::has_bounded_input(&sink.plan, &config.base_dir) == Ok(true)
+    is_insert_only(sink, config) && sort::has_bounded_input(&sink.plan, &config.base_dir) == Ok(true)
+}
+
+/// Whether the sink rejects updates. An invalid table is reported later, when its sink is planned.
+fn is_insert_only(sink: &SinkPlan, config: &PhysicalConfig) -> bool {
+    sink.collect.is_none()
+        && matches!(
+            sink_accepts(&sink.table, &descriptor(&sink.table, &config.base_dir)),
+            Ok(ChangelogSupport::InsertOnly)
+        )
 }
 
 /// The changes that a table's sink accepts.
@@ -263,7 +262,7 @@ pub(crate) fn plan_query(
     config: &PhysicalConfig,
     ctx: &EvalContext,
 ) -> Result<PlannedQuery, SqlError> {
-    let (mut plan, lost_times) = times::materialize(plan, false)?;
+    let (mut plan, lost_times) = times::materialize(&plan, &|| false, config)?;
     if config.features.has(Feature::UpsertKeys) {
         config.retraction_analysis().protect_operators(&mut plan);
     }

@@ -1,4 +1,4 @@
-//! Plans ORDER BY and LIMIT. Sorted input must be bounded, or be ordered by an event-time attribute.
+//! Plans ORDER BY and LIMIT. Sorted input must be bounded, or be ordered by a time attribute.
 
 use std::time::Duration;
 
@@ -170,6 +170,10 @@ impl Builder<'_> {
         let changelog = changelog::is_changelog(input);
         let unbounded_table =
             tables(input).into_iter().find(|table| self.unbounded_tables.contains(&table_text(table)));
+        let is_clock = |key: &SortKey| !key.descending && input.schema[key.column].proctime;
+        let is_arrival_order = matches!(order, [key] if is_clock(key));
+        let order = if unbounded_table.is_some() && is_arrival_order && !changelog { &[] } else { order };
+
         let first_is_time =
             order.first().is_some_and(|key| !key.descending && input.schema[key.column].rowtime);
         let by_time =

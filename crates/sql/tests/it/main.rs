@@ -49,6 +49,7 @@ mod sort;
 mod spilling;
 mod statements;
 mod time_queries;
+mod times_after_joins;
 mod ttl;
 mod upgrade;
 mod upsert_writer;

@@ -280,7 +280,7 @@ fn planning_errors_name_the_construct_and_its_location() {
     }
     for query in [
         "INSERT INTO files SELECT auction, COUNT(*) FROM bid GROUP BY auction",
-        "SELECT COUNT(*) FROM TABLE(TUMBLE((SELECT a.`dateTime` AS ts FROM clicks AS a JOIN clicks AS p ON a.id = p.id), DESCRIPTOR(ts), INTERVAL '1' SECOND)) GROUP BY window_start, window_end",
+        "SELECT COUNT(*) FROM TABLE(SESSION((SELECT a.`dateTime` AS ts FROM clicks AS a JOIN clicks AS p ON a.id = p.id), DESCRIPTOR(ts), INTERVAL '1' SECOND)) GROUP BY window_start, window_end",
         "SELECT *, ROW_NUMBER() OVER (PARTITION BY auction ORDER BY `dateTime`) AS rn FROM bid",
         "SELECT id FROM clicks ORDER BY id",
     ] {
@@ -401,8 +401,8 @@ fn planning_errors_name_the_construct_and_its_location() {
 
         1:1: A regular join of unbounded inputs does not preserve event-time (rowtime) attributes: apply windows before the join, or use an interval join
            |
-         1 | SELECT COUNT(*) FROM TABLE(TUMBLE((SELECT a.`dateTime` AS ts FROM clicks AS a JOIN clicks AS p ON a.id = p.id), DESCRIPTOR(ts), INTERVAL '1' SECOND)) GROUP BY window_start, window_end
-           | ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^
+         1 | SELECT COUNT(*) FROM TABLE(SESSION((SELECT a.`dateTime` AS ts FROM clicks AS a JOIN clicks AS p ON a.id = p.id), DESCRIPTOR(ts), INTERVAL '1' SECOND)) GROUP BY window_start, window_end
+           | ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^
 
         1:1: cannot read bid: No such file or directory (os error 2)
            |
@@ -592,8 +592,9 @@ fn top_and_user_are_valid_identifiers() {
 #[test]
 fn time_attribute_lost_in_a_regular_join_stays_lost_after_grouping() {
     let message = error_message(
-        "SELECT COUNT(*) FROM (SELECT DISTINCT a.id, a.`dateTime` FROM clicks AS a JOIN clicks AS b ON a.id = b.id)
-         GROUP BY TUMBLE(`dateTime`, INTERVAL '1' SECOND)",
+        "WITH grouped AS (SELECT DISTINCT a.id, a.`dateTime` FROM clicks AS a JOIN clicks AS b ON a.id = b.id)
+         SELECT COUNT(*) FROM TABLE(SESSION(TABLE grouped, DESCRIPTOR(`dateTime`), INTERVAL '1' SECOND))
+         GROUP BY window_start, window_end",
     );
     assert!(message.contains("A regular join of unbounded inputs"), "{message}");
 }

@@ -15,8 +15,9 @@ use streamkeeper_sql::session::{Session, StatementResult};
 
 use crate::session::try_job_on;
 
+/// Collects the changes of a query.
 #[derive(Default)]
-struct Changes(Mutex<Vec<String>>);
+pub(crate) struct Changes(pub(crate) Mutex<Vec<String>>);
 
 impl RowConsumer for Changes {
     fn rows(&self, batch: RecordBatch) -> OperatorResult<()> {
@@ -87,13 +88,7 @@ impl Scripts {
 
     #[track_caller]
     pub(crate) fn try_rows(&mut self, script: &str) -> Result<Vec<String>, String> {
-        let mut counts: BTreeMap<String, isize> = BTreeMap::new();
-        for change in self.run(script)? {
-            let count = counts.entry(change[3..change.len() - 1].to_owned()).or_default();
-            *count += if change.starts_with('+') { 1 } else { -1 };
-            assert!(*count >= 0, "{script}: {change} retracts a row that is not there");
-        }
-        Ok(counts.into_iter().flat_map(|(row, count)| vec![row; count.unsigned_abs()]).collect())
+        Ok(current_rows(&self.run(script)?, script))
     }
 
     /// Like [`Self::changes`], for a script that must cause this warning.
@@ -112,6 +107,18 @@ impl Scripts {
         let error = self.run(script).expect_err(script);
         assert!(error.contains(expected), "{script}: {error}");
     }
+}
+
+/// The rows that the changes of `script` add up to, sorted.
+#[track_caller]
+pub(crate) fn current_rows(changes: &[String], script: &str) -> Vec<String> {
+    let mut counts: BTreeMap<&str, isize> = BTreeMap::new();
+    for change in changes {
+        let count = counts.entry(&change[3..change.len() - 1]).or_default();
+        *count += if change.starts_with('+') { 1 } else { -1 };
+        assert!(*count >= 0, "{script}: {change} retracts a row that is not there");
+    }
+    counts.into_iter().flat_map(|(row, count)| vec![row.to_owned(); count.unsigned_abs()]).collect()
 }
 
 /// Debezium events for rows `(id, n)`, each as the row before and the row after.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use streamkeeper_dataflow::checkpoint::coordinator::CoordinatorConfig;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::job::{JobConfig, JobStatus, new_lineage, start};
+use streamkeeper_dataflow::job::{JobConfig, JobHandle, JobStatus, new_lineage, start};
 use streamkeeper_dataflow::restart::RestartStrategy;
 use streamkeeper_sql::config;
 use streamkeeper_sql::parser::parse_script;
@@ -26,6 +26,13 @@ pub(crate) fn run_job_on(job: PlannedJob, storage: CheckpointStorage, lineage: S
 
 /// Like [`run_job_on`], but returns the job's failure.
 pub(crate) fn try_job_on(job: PlannedJob, storage: CheckpointStorage, lineage: String) -> Result<(), String> {
+    let handle = start_job_on(job, storage, lineage);
+    assert_eq!(handle.wait().map_err(|error| error.to_string())?, JobStatus::Finished);
+    Ok(())
+}
+
+/// Starts a job, with its checkpoints in `storage`.
+pub(crate) fn start_job_on(job: PlannedJob, storage: CheckpointStorage, lineage: String) -> JobHandle {
     let config = JobConfig {
         name: job.name,
         lineage,
@@ -44,9 +51,7 @@ pub(crate) fn try_job_on(job: PlannedJob, storage: CheckpointStorage, lineage: S
         buffer_timeout: Duration::from_millis(10),
         cancellation: Default::default(),
     };
-    let handle = start(job.graph, config, storage, None).expect("the job starts");
-    assert_eq!(handle.wait().map_err(|error| error.to_string())?, JobStatus::Finished);
-    Ok(())
+    start(job.graph, config, storage, None).expect("the job starts")
 }
 
 /// Runs a script.
