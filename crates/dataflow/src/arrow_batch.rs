@@ -6,9 +6,11 @@ use std::sync::Arc;
 use arrow::array::{Array, ArrayRef, AsArray, RecordBatch, RecordBatchOptions, StringArray, UInt32Array};
 use arrow::buffer::OffsetBuffer;
 use arrow::compute::{concat_batches, interleave, take_record_batch};
-use arrow::datatypes::{DataType, Int8Type};
+use arrow::datatypes::{DataType, Int8Type, Schema, SchemaRef};
 use arrow::error::ArrowError;
-use arrow::ipc::{reader::StreamReader, writer::StreamWriter};
+use arrow::ipc::CompressionType;
+use arrow::ipc::reader::StreamReader;
+use arrow::ipc::writer::{IpcWriteOptions, StreamWriter};
 
 use crate::batch::{Batch, Rows, split_by_slicing};
 use crate::error::OperatorError;
@@ -19,6 +21,16 @@ const ROW_KIND_COLUMN: &str = "$row_kind";
 
 /// How many rows a slice is extended by at most, to reach the second halves of its updates.
 const MAX_UPDATE_LOOKAHEAD: usize = 512;
+
+/// The key in a schema's metadata that makes [`Batch::encode`] compress its batches.
+const COMPRESSED_KEY: &str = "compressed";
+
+/// Marks the schema of a state whose rows are written with LZ4.
+pub fn compressed_in_checkpoints(schema: &Schema) -> SchemaRef {
+    let mut schema = schema.clone();
+    schema.metadata.insert(COMPRESSED_KEY.to_owned(), String::new());
+    Arc::new(schema)
+}
 
 impl Rows for RecordBatch {
     fn num_rows(&self) -> usize {
@@ -94,7 +106,11 @@ impl Batch for RecordBatch {
     }
 
     fn encode(&self, into: &mut Vec<u8>) -> Result<(), OperatorError> {
-        let mut writer = StreamWriter::try_new(into, &self.schema())?;
+        let schema = self.schema_ref();
+        let compression = schema.metadata.contains_key(COMPRESSED_KEY).then_some(CompressionType::LZ4_FRAME);
+        let options = IpcWriteOptions::default().try_with_compression(compression)?;
+
+        let mut writer = StreamWriter::try_new_with_options(into, schema, options)?;
         writer.write(self)?;
         Ok(writer.finish()?)
     }

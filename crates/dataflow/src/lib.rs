@@ -18,7 +18,8 @@
 //! - [`spill`]: spilling state to disk; [`read_ahead`]: prefetching state into the CPU caches
 //! - [`store`]: the interface of keyed state stores; [`state`]: snapshotting and restoring operator state
 mod alarm;
-mod arrow_batch;
+#[doc(hidden)]
+pub mod arrow_batch;
 pub mod arrow_codec;
 pub mod batch;
 pub mod calls;

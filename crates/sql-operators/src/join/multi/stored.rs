@@ -9,10 +9,13 @@
 //! 7      1         9.50   Ann    true   true
 //! 7      2         NULL   Bob    false  true
 //! ```
+//!
+//! The values of a dimension repeat in many rows, so checkpoints compress this state.
 
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, AsArray, BooleanArray, RecordBatch};
+use streamkeeper_dataflow::arrow_batch::compressed_in_checkpoints;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
@@ -42,7 +45,7 @@ pub(super) fn descriptor(spec: &MultiJoinSpec) -> KeyedStateDescriptor {
         name: STATE,
         fingerprint,
         keys: spec.key.clone(),
-        schema: to_arrow_schema(&fields),
+        schema: compressed_in_checkpoints(&to_arrow_schema(&fields)),
         layout: None,
     }
 }
