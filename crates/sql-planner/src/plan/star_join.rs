@@ -10,6 +10,9 @@
 //!         +- (id, product) --- LEFT JOIN products -----+
 //! ```
 //!
+//! A retraction reaches the stored row of a narrow join only if it has the same reference. A source may send only
+//! the key of a deleted row, or repeat an insert, so the references of a source are stored by key as well.
+//!
 //! Broadcasting the dimensions would store less, but once in each subtask, and their size is unknown.
 //!
 //! Invariant: the fact has an upsert key, and each dimension has at most one match for a row at any time.
@@ -21,34 +24,43 @@ use super::changelog::is_changelog;
 use super::dag::Rewrites;
 use super::join::{JoinStrategy, classify};
 use super::keys::Keys;
-use super::retractions::RetractionAnalysis;
+use super::retractions::{Multiplicity, RetractionAnalysis, RowIdentity, has_unverified_retractions};
 use super::spec::JoinKind;
 use super::{Column, JoinAlgorithm, Node, Plan, PlanRef, Schema, all_columns, column, join_schema};
 use crate::expr::{ScalarExpr, call, literal_boolean};
 
-/// The plan decision that leaves a job's joins as chains. A job that starts with a state TTL has it: a chain can
-/// still join the retraction of an expired row.
+/// The plan decision that leaves a job's streaming joins as they are written. A job that starts with a state TTL
+/// has it: a chain can still join the retraction of an expired row.
 pub const CHAINS_DECISION: &str = "chains";
 
 /// A shorter chain stores little more than the narrow joins and their results would.
 const MIN_DIMENSIONS: usize = 4;
 
 /// Rewrites the star joins in a job's plans. `is_shared` tells whether a node has several consumers.
-pub fn rewrite<'p>(plans: impl Iterator<Item = &'p mut Plan>, is_shared: &dyn Fn(&Plan) -> bool) {
+pub fn rewrite<'p>(
+    plans: impl Iterator<Item = &'p mut Plan>,
+    is_shared: &dyn Fn(&Plan) -> bool,
+    analysis: RetractionAnalysis,
+) {
+    let rule = |plan: &Plan| as_star_join(plan, is_shared, analysis);
     let mut rewrites = Rewrites::default();
     for plan in plans {
-        plan.replace(|plan| rewrite_node(plan, is_shared, &mut rewrites));
+        plan.replace(|plan| rewrite_node(plan, &rule, &mut rewrites));
     }
 }
 
-fn rewrite_node(plan: Plan, is_shared: &dyn Fn(&Plan) -> bool, rewrites: &mut Rewrites<PlanRef>) -> Plan {
-    let plan = as_star_join(&plan, is_shared).unwrap_or(plan);
+fn rewrite_node(plan: Plan, rule: &dyn Fn(&Plan) -> Option<Plan>, rewrites: &mut Rewrites<PlanRef>) -> Plan {
+    let plan = rule(&plan).unwrap_or(plan);
     plan.map_input_refs(&mut |input| {
-        rewrites.of(input, |input, rewrites| PlanRef::new(rewrite_node(input, is_shared, rewrites)))
+        rewrites.of(input, |input, rewrites| PlanRef::new(rewrite_node(input, rule, rewrites)))
     })
 }
 
-fn as_star_join(plan: &Plan, is_shared: &dyn Fn(&Plan) -> bool) -> Option<Plan> {
+fn as_star_join(
+    plan: &Plan,
+    is_shared: &dyn Fn(&Plan) -> bool,
+    analysis: RetractionAnalysis,
+) -> Option<Plan> {
     let (join, filter, projection) = match &plan.node {
         Node::Calc { input, filter, projection } if !is_shared(input) => {
             (&**input, filter.clone(), projection.clone())
@@ -57,9 +69,12 @@ fn as_star_join(plan: &Plan, is_shared: &dyn Fn(&Plan) -> bool) -> Option<Plan> 
         _ => return None,
     };
 
-    let star = Star::ending_in(join, is_shared)?;
+    let mut star = Star::ending_in(join, is_shared)?;
     if star.dimensions.len() < MIN_DIMENSIONS {
         return None;
+    }
+    if has_unverified_retractions(&star.fact) && !analysis.normalizes_sources {
+        star.store_references();
     }
     star.build(filter, &projection, plan.schema.clone())
 }
@@ -147,7 +162,7 @@ impl Star {
             Some(origin) => stored.iter().take_while(|column| Origin::Fact(**column) != *origin).count(),
             None => read - width + stored.len(),
         };
-        let left = self.fact_columns(&stored);
+        let left = plain_columns(&self.fact, &stored);
         let is_inner = *kind == JoinKind::Inner;
         let table = if is_inner { with_marker(right) } else { right.clone() };
         let schema = join_schema(&left.schema, &table.schema, JoinKind::Left);
@@ -171,11 +186,28 @@ impl Star {
         Some(self)
     }
 
-    /// Some columns of the fact, as plain values: a time attribute could change the strategy of a join.
-    fn fact_columns(&self, columns: &[usize]) -> Plan {
-        let projection = columns.iter().map(|index| column(&self.fact.schema, *index)).collect();
-        let schema = columns.iter().map(|index| plain(&self.fact.schema[*index])).collect();
-        Plan { node: Node::Calc { input: self.fact.clone(), filter: None, projection }, schema }
+    /// Makes the narrow joins read the references from a node that retracts them as they were added.
+    fn store_references(&mut self) {
+        let references: BTreeSet<usize> =
+            self.dimensions.iter().flat_map(|dimension| &dimension.reference).copied().collect();
+        if references.is_empty() {
+            return;
+        }
+
+        let key_width = self.key.len();
+        let stored: Vec<usize> = self.key.iter().chain(&references).copied().collect();
+        let input = PlanRef::new(plain_columns(&self.fact, &stored));
+        let schema = input.schema.clone();
+        let identity = RowIdentity { columns: (0..key_width).collect(), multiplicity: Multiplicity::One };
+        let exact = PlanRef::new(Plan { node: Node::ExactRetractions { input, identity }, schema });
+
+        for dimension in &mut self.dimensions {
+            let positions =
+                dimension.reference.iter().map(|column| key_width + references.range(..*column).count());
+            if let Node::Join { left, .. } = &mut dimension.narrow_join.node {
+                *left = PlanRef::new(plain_columns(&exact, &Vec::from_iter((0..key_width).chain(positions))));
+            }
+        }
     }
 
     /// The star join, followed by a filter and a projection of the chain's columns.
@@ -235,6 +267,13 @@ fn select_matches(join: Plan, width: usize, added: &[usize], is_inner: bool) -> 
         projection.push(flag);
     }
     Some(Plan { node: Node::Calc { input: PlanRef::new(join), filter: None, projection }, schema })
+}
+
+/// Some columns of a plan, as plain values: a time attribute could change the strategy of a join.
+fn plain_columns(input: &PlanRef, columns: &[usize]) -> Plan {
+    let projection = columns.iter().map(|index| column(&input.schema, *index)).collect();
+    let schema = columns.iter().map(|index| plain(&input.schema[*index])).collect();
+    Plan { node: Node::Calc { input: input.clone(), filter: None, projection }, schema }
 }
 
 /// Appends a constant column.

@@ -174,6 +174,7 @@ pub(crate) fn plan_sinks(
         builder.join_consumers.add(&sink.plan, delivery.shows_intermediate_changes(sink));
         builder.demands.add(&sink.plan, demand::of_sink(sink, delivery, config));
     }
+    builder.exempt_star_joins_from_ttl(&sinks, &deliveries);
     for (sink, delivery) in sinks.iter().zip(&deliveries) {
         builder.sink(sink, delivery)?;
     }
@@ -382,6 +383,8 @@ pub(crate) struct Builder<'a> {
     /// See [`coalesce::amplified_aggregations`].
     amplified_aggregations: BTreeSet<String>,
     demands: demand::Demands,
+    /// The digests of the nodes whose state must not expire.
+    exempt_from_ttl: HashSet<String>,
 }
 
 impl<'a> Builder<'a> {
@@ -429,6 +432,7 @@ impl<'a> Builder<'a> {
             rank_limit: None,
             amplified_aggregations: BTreeSet::new(),
             demands: demand::Demands::default(),
+            exempt_from_ttl: HashSet::new(),
         }
     }
 }

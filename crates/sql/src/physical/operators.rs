@@ -182,7 +182,7 @@ impl Builder<'_> {
                 let stream = self.build(input, true)?;
                 let columns = fields(&plan.schema);
                 let identity = identity.clone();
-                let ttl = self.added_state_ttl();
+                let ttl = self.ttl_unless_exempt(plan, self.added_state_ttl());
                 let node = self.node(plan, "ExactRetractions", move || {
                     Box::new(ExactRetractions::new(&columns, &identity, ttl))
                 });

@@ -66,10 +66,7 @@ impl Retractions {
     /// How a consumer that is partitioned by `partition` matches the retractions of `plan`. `None`: by whole
     /// rows, which is right only if they are exact.
     pub fn identity(&self, plan: &Plan, partition: &[usize]) -> Option<RowIdentity> {
-        // A source may also repeat an insert, or send only the key of a deleted row.
-        let is_source =
-            projected_table(plan).is_some_and(|table| table.is_changelog() && !table.gives_upserts());
-        if (self.is_exact() && !is_source) || !self.is_exact_in(partition) {
+        if (self.is_exact() && !has_unverified_retractions(plan)) || !self.is_exact_in(partition) {
             return None;
         }
 
@@ -173,6 +170,12 @@ impl RetractionAnalysis {
             _ => Retractions::exact(width),
         }
     }
+}
+
+/// Whether a relation has the changes of a source as they arrive. A source may repeat an insert, or send only the
+/// key of a deleted row.
+pub(super) fn has_unverified_retractions(plan: &Plan) -> bool {
+    projected_table(plan).is_some_and(|table| table.is_changelog() && !table.gives_upserts())
 }
 
 fn scan_retractions(table: &Table, columns: &[usize]) -> Retractions {

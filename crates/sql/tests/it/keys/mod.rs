@@ -6,6 +6,7 @@ mod stars;
 
 use std::collections::BTreeMap;
 
+use self::changelogs::choose;
 use crate::join_support::Random;
 use crate::script_support::{Scripts, debezium};
 
@@ -43,6 +44,37 @@ fn random_table(random: &mut Random, name: &str, changing: &mut Scripts, settled
     cdc_table(changing, name, &Vec::from_iter(events.chunks(EVENTS_PER_FILE)));
     let lines: Vec<String> = rows.iter().map(|(id, (n, file))| format!("{file},{id},{n}\n")).collect();
     settled.table(name, &format!("origin STRING, {COLUMNS}"), "csv", &lines.concat());
+}
+
+/// Sessions with random histories of `a`, `b` and `c`, and with their final rows.
+fn random_sessions(random: &mut Random) -> [Scripts; 2] {
+    let mut settled = Scripts::new("SET 'execution.runtime-mode' = 'batch'");
+    let mut changing =
+        Scripts::new(&format!("SET 'parallelism.default' = '{}'", choose(random, &["1", "3"])));
+    for name in ["a", "b", "c"] {
+        random_table(random, name, &mut changing, &mut settled);
+    }
+    [changing, settled]
+}
+
+/// Rewrites the events of a CDC table: a delete has only the key, and every other update is a repeated insert.
+fn remove_old_rows(scripts: &Scripts, name: &str) {
+    for file in std::fs::read_dir(scripts.directory.path().join(name)).unwrap() {
+        let path = file.unwrap().path();
+        let mut text = String::new();
+        for (number, event) in std::fs::read_to_string(&path).unwrap().lines().enumerate() {
+            if event.starts_with(r#"{"op":"d""#) {
+                text += event.split(r#","n""#).next().unwrap();
+                text += r#"},"after":null}"#;
+            } else if number % 2 == 0 {
+                text += &event.replace(r#""op":"u""#, r#""op":"c""#);
+            } else {
+                text += event;
+            }
+            text.push('\n');
+        }
+        std::fs::write(path, text).unwrap();
+    }
 }
 
 /// The section of EXPLAIN that shows the keys.

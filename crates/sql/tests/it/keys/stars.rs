@@ -2,13 +2,18 @@
 
 use std::fmt::Write as _;
 
+use streamkeeper_dataflow::checkpoint::manifest::StateEntry;
+use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::graph::JobGraph;
+use streamkeeper_dataflow::job::{new_lineage, open};
+use streamkeeper_dataflow::state::StateKind;
 
 use super::changelogs::{alternates, choose};
-use super::{COLUMNS, cdc_table, explain_keys, random_table};
+use super::{COLUMNS, cdc_table, explain_keys, random_sessions, remove_old_rows};
 use crate::join_support::Random;
 use crate::optimizer::job;
-use crate::script_support::Scripts;
+use crate::script_support::{Scripts, current_rows, debezium};
+use crate::session::run_job_on;
 
 /// Relations with the key `id`, and the columns `p`, `q` and `r`.
 const FACTS: &[&str] = &[
@@ -76,12 +81,7 @@ fn random_stars_have_the_rows_of_their_final_tables() {
     let mut rewritten = 0;
     for seed in seeds.clone() {
         let mut random = Random(seed);
-        let mut settled = Scripts::new("SET 'execution.runtime-mode' = 'batch'");
-        let mut changing =
-            Scripts::new(&format!("SET 'parallelism.default' = '{}'", choose(&mut random, &["1", "3"])));
-        for name in ["a", "b", "c"] {
-            random_table(&mut random, name, &mut changing, &mut settled);
-        }
+        let [mut changing, mut settled] = random_sessions(&mut random);
         let query = random_star(&mut random);
 
         // A changelog shows the metadata of each change, unless it is aggregated.
@@ -97,6 +97,109 @@ fn random_stars_have_the_rows_of_their_final_tables() {
         }
     }
     assert!(rewritten * 4 >= seeds.end - seeds.start, "only {rewritten} queries had a star join");
+}
+
+/// A star of left joins that all qualify, over the columns of `a` without a filter. `{hint}` is left to fill in.
+fn random_plain_star(random: &mut Random) -> String {
+    let mut from = format!("({}) f", FACTS[0]);
+    for index in 0..4 + random.below(3) {
+        let condition = choose(random, &CONDITIONS[..4]).replace("$D", &format!("d{index}"));
+        write!(from, " LEFT JOIN {} d{index} ON {condition}", choose(random, &DIMENSIONS[..2])).unwrap();
+    }
+    format!("SELECT {{hint}} f.id, d0.n AS x, d1.n AS y, d2.n + d3.n AS z FROM {from}")
+}
+
+/// Adds a last file to a CDC table, which deletes its final rows.
+fn delete_all_rows(changing: &Scripts, settled: &mut Scripts, name: &str) {
+    let deletes = settled.rows(&format!("SELECT id, n FROM {name}")).into_iter().map(|row| {
+        let (id, n) = row.split_once(", ").unwrap();
+        [Some((id.parse().unwrap(), n.parse().unwrap())), None]
+    });
+    std::fs::write(changing.directory.path().join(name).join("99"), debezium(&Vec::from_iter(deletes)))
+        .unwrap();
+}
+
+/// Runs a job, and returns the keyed states of its final checkpoint that have rows.
+fn final_states(scripts: &mut Scripts, script: &str) -> Vec<String> {
+    let directory = tempfile::tempdir().unwrap();
+    let lineage = new_lineage();
+    let storage = CheckpointStorage::directory(directory.path(), &lineage).unwrap();
+    run_job_on(job(scripts, script), storage, lineage);
+
+    let has_rows = |state: &StateEntry| {
+        state.kind == StateKind::Keyed && state.name != "watermark" && state.rows != Some(0)
+    };
+    open(directory.path()).unwrap().1.states.into_iter().filter(has_rows).map(|state| state.name).collect()
+}
+
+#[test]
+fn random_stars_have_no_state_once_all_rows_are_deleted() {
+    for seed in streamkeeper_test_rounds::seeds(6, 300) {
+        let mut random = Random(seed);
+        let [mut changing, mut settled] = random_sessions(&mut random);
+        let has_old_rows = seed % 3 == 0;
+        let star = if has_old_rows { random_star(&mut random) } else { random_plain_star(&mut random) };
+        let query = star.replace("{hint}", "");
+        if !has_old_rows {
+            remove_old_rows(&changing, "a");
+            assert_eq!(changing.rows(&query), settled.rows(&query), "seed {seed}: {query}");
+        }
+
+        for name in ["a", "b", "c"] {
+            delete_all_rows(&changing, &mut settled, name);
+        }
+        if !has_old_rows {
+            remove_old_rows(&changing, "a");
+        }
+        assert_eq!(final_states(&mut changing, &query), [""; 0], "seed {seed}: {query}");
+    }
+}
+
+#[test]
+fn aggregation_of_joined_columns_is_retracted_exactly_after_a_ttl_is_added() {
+    for seed in streamkeeper_test_rounds::seeds(2, 100) {
+        let mut random = Random(seed);
+        let [mut changing, mut settled] = random_sessions(&mut random);
+        delete_all_rows(&changing, &mut settled, "a");
+        changing.changes("ALTER TABLE a SET ('source.max-rows-per-second' = '100')");
+
+        let query =
+            format!("SELECT x, y, SUM(id), SUM(z) FROM ({}) GROUP BY x, y", random_plain_star(&mut random));
+        let first = job(&mut changing, &query.replace("{hint}", "")).graph;
+        assert!(has_multi_join(&first), "seed {seed}: {query}");
+        changing.session.fix_plan(first.plan_info().unwrap().record.clone()).unwrap();
+
+        let with_ttl = query.replace("{hint}", "/*+ STATE_TTL('f' = '80ms') */");
+        let changes = changing.warns(&with_ttl, "star join do not expire");
+        assert!(!changes.is_empty());
+        assert_eq!(current_rows(&changes, &with_ttl), [""; 0], "seed {seed}: {with_ttl}");
+    }
+}
+
+#[test]
+fn star_join_applies_an_added_ttl_only_if_its_sink_retracts_by_the_columns_of_the_fact() {
+    let star = chain("a", "LEFT JOIN b", 4);
+    for (query, expires) in [
+        (star.clone(), true),
+        (chain("a", "JOIN b", 4), true),
+        (format!("{star} WHERE d1.n IS NULL OR d3.n > d2.n"), false),
+        (format!("SELECT COALESCE(n, 0), MAX(id) FROM ({star}) GROUP BY COALESCE(n, 0)"), false),
+    ] {
+        let mut scripts = tables();
+        let insert = format!("INSERT INTO keyed {query}");
+        scripts.changes(
+            "CREATE TABLE keyed (id INT, n INT, PRIMARY KEY (id) NOT ENFORCED) WITH ('connector' = 'upsert-kafka',
+             'topic' = 't', 'properties.bootstrap.servers' = '127.0.0.1:1', 'key.format' = 'csv', 'value.format' = 'csv')",
+        );
+        let first = job(&mut scripts, &insert).graph;
+        assert!(has_multi_join(&first), "{query}");
+        scripts.session.fix_plan(first.plan_info().unwrap().record.clone()).unwrap();
+
+        job(&mut scripts, &format!("SET 'table.exec.state.ttl' = '1 h'; {insert}"));
+        let warnings = scripts.session.take_warnings();
+        let retains_rows = warnings.iter().any(|warning| warning.contains("star join do not expire"));
+        assert_eq!(retains_rows, !expires, "{query}");
+    }
 }
 
 /// A session with the changelogs `a` and `b`, and the insert-only table `inserts`.
