@@ -30,8 +30,8 @@ use crate::keys::NO_GROUP;
 pub struct IndexedRanges {
     /// The bounds that the other input sets. The first two are indexed.
     pub ranges: Vec<RangeCondition>,
-    /// An update of the other input may skip the rows that match both its halves. This requires an inner join
-    /// with netting, whose condition is a single bound, and whose consumer ignores the other input's columns.
+    /// An update of the other input may skip the rows that match both its halves. This requires an inner, semi or
+    /// anti join with netting, whose condition is a single bound, and whose consumer ignores the other input's columns.
     pub skips_unchanged_matches: bool,
 }
 

@@ -79,6 +79,7 @@ features! {
     RuntimeFilters since 3 as "runtime-filters": "filters of a hash join's input by the keys of the other",
     StarJoins since 3 as "star-joins": "chains of joins that store their wide rows once",
     JoinRangeIndex since 3 as "range-index": "indexes for the inequalities of streaming joins",
+    ExistsExtremes since 3 as "exists-extremes": "EXISTS with an inequality by the extreme of an updating subquery",
 
     LocalAggregation since 3 as "local-aggregation": "partial aggregation before a shuffle",
     AutomaticMiniBatch since 3 as "mini-batch": "mini-batch where intermediate changes cannot be seen",

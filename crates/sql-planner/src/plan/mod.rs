@@ -13,6 +13,8 @@ pub mod correlated;
 pub mod dag;
 pub mod describe;
 pub mod digest;
+#[doc(hidden)]
+pub mod exists_extremes;
 pub mod features;
 #[doc(hidden)]
 pub mod hash_join;

@@ -1,7 +1,8 @@
 //! Decides how a regular join treats the changes on its inputs: how it matches retractions, and whether opposite
 //! changes within a batch cancel.
 //!
-//! Invariant: without mini-batch, a join whose changes can be seen emits the same ones as Flink.
+//! Invariant: without mini-batch, a join whose changes can be seen emits the same ones as Flink, unless it
+//! compares with [the extreme of a subquery](crate::plan::exists_extremes).
 
 use std::collections::BTreeMap;
 
@@ -10,6 +11,7 @@ use super::digest::digest;
 use crate::operators::join::{ChangeHandling, Netting};
 use crate::plan::changelog::is_changelog;
 use crate::plan::dag::Visited;
+use crate::plan::exists_extremes::compares_with_extreme;
 use crate::plan::features::Feature;
 use crate::plan::keys::partition_columns;
 use crate::plan::{Node, Plan};
@@ -68,7 +70,8 @@ impl Builder<'_> {
 
         let consumers = &self.join_consumers;
         handling.has_ttl = consumers.has_ttl_hints || !self.config.ttl(None).is_zero();
-        if self.config.mini_batch == Some(true) || consumers.is_visible.get(&digest(plan)) == Some(&false) {
+        let is_hidden = consumers.is_visible.get(&digest(plan)) == Some(&false);
+        if self.config.mini_batch == Some(true) || is_hidden || compares_with_extreme(plan) {
             handling.netting = Some(if handling.has_ttl { Netting::TransientRows } else { Netting::All });
         }
         handling

@@ -1,15 +1,26 @@
 //! Compiles the [range indexes](crate::plan::join_indexes) of joins, and records which of a join's columns are read.
 
-use super::Builder;
 use super::digest::digest;
+use super::star_join::has_started_with_ttl;
+use super::{Builder, PhysicalConfig};
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
 use crate::operators::join::range::{RangeBound, RangeCondition};
 use crate::operators::join::{ChangeHandling, IndexedRanges, Netting};
 use crate::plan::features::Feature;
 use crate::plan::join_indexes::{BoundedValue, ValueBound, residual_conditions, streaming_ranges};
+use crate::plan::sink::SinkPlan;
 use crate::plan::spec::JoinKind;
-use crate::plan::{Node, Plan};
+use crate::plan::{Node, Plan, exists_extremes};
+
+/// Applies [`exists_extremes`], except with a state TTL: an aggregation does not retract an extreme that expires.
+pub(super) fn reduce_subqueries_to_extremes(sinks: &mut [SinkPlan], config: &PhysicalConfig) {
+    if config.features.has(Feature::ExistsExtremes) && !has_started_with_ttl(config) {
+        for sink in sinks {
+            sink.plan.replace(|plan| exists_extremes::rewrite(plan, config.retraction_analysis()));
+        }
+    }
+}
 
 impl Builder<'_> {
     /// If `plan` is a Calc and the only consumer of a join, records the columns that it reads.
@@ -54,13 +65,18 @@ impl Builder<'_> {
             return Ok(indexes);
         }
 
-        let is_dynamic_filter = *kind == JoinKind::Inner
+        let is_left_only = matches!(kind, JoinKind::Semi | JoinKind::Anti);
+        let is_dynamic_filter = (*kind == JoinKind::Inner || is_left_only)
             && handling.netting == Some(Netting::All)
             && residual_conditions(plan).len() == 1;
         let read_columns = self.read_join_columns.get(&digest(plan));
         for (side, ranges) in streaming_ranges(plan).iter().enumerate() {
             let is_own = |column: &usize| (*column < left.schema.len()) == (side == 0);
-            let reads_only_this_side = read_columns.is_some_and(|columns| columns.iter().all(is_own));
+            let reads_only_this_side = if is_left_only {
+                side == 0
+            } else {
+                read_columns.is_some_and(|columns| columns.iter().all(is_own))
+            };
             indexes[side] = IndexedRanges {
                 ranges: self.range_conditions(ranges)?,
                 skips_unchanged_matches: is_dynamic_filter && reads_only_this_side,

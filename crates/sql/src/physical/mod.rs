@@ -128,6 +128,7 @@ pub(crate) fn prepare_sinks(
     }
     if !config.batch {
         demand::emit_final_results_once(&mut sinks, config);
+        join_indexes::reduce_subqueries_to_extremes(&mut sinks, config);
     }
     if config.features.has(Feature::UpsertKeys) {
         sinks.iter_mut().try_for_each(|sink| delivery::make_retractions_match(sink, config))?;

@@ -63,9 +63,17 @@ const COALESCED_QUERIES: &[&str] = &[
     "SELECT id FROM t WHERE k >= ALL (SELECT k FROM t)",
     "SELECT id FROM t a WHERE EXISTS (SELECT 1 FROM t b WHERE b.id > a.id)",
     "SELECT id FROM updates a WHERE NOT EXISTS (SELECT 1 FROM t b WHERE b.few = a.few AND b.k < a.k)",
+    "SELECT id FROM t a WHERE EXISTS (SELECT 1 FROM updates b WHERE b.id > a.id)",
+    "SELECT id FROM updates a WHERE NOT EXISTS (SELECT 1 FROM updates b WHERE b.few = a.few AND b.k < a.k)",
 ];
 /// Repeating the outer rows for each row of the subquery would take thousands of steps per row.
 const MAX_COALESCED_STEPS_PER_ROW: u64 = 300;
+
+/// The maximum of the subquery changes in every batch, so these run on many small ones, with the same bound.
+const MOVING_EXTREME_QUERIES: &[&str] = &[
+    "SELECT id FROM t a WHERE EXISTS (SELECT 1 FROM updates b WHERE b.id >= a.id)",
+    "SELECT id FROM t a WHERE NOT EXISTS (SELECT 1 FROM updates b WHERE b.few = a.few AND b.id * 0.5e0 > a.id)",
+];
 
 /// These run on many small batches, which exposes work that is repeated for each batch.
 const BATCHED_QUERIES: &[&str] = &[
@@ -140,6 +148,13 @@ fn check_all() {
     write_table(&path, rows, u64::MAX);
     for query in COALESCED_QUERIES {
         let steps = steps_of(&path, rows, query);
+        assert!(steps <= MAX_COALESCED_STEPS_PER_ROW * rows, "{steps} steps for {rows} rows: {query}");
+    }
+
+    let small_batches = directory.path().join("small");
+    write_table(&small_batches, rows, SMALL_BATCH_ROWS / 4);
+    for query in MOVING_EXTREME_QUERIES {
+        let steps = steps_of(&small_batches, rows, query);
         assert!(steps <= MAX_COALESCED_STEPS_PER_ROW * rows, "{steps} steps for {rows} rows: {query}");
     }
 

@@ -1,6 +1,7 @@
 //! Keys and retractions: what the planner derives, and whether the changelogs keep its promises.
 
 mod changelogs;
+mod extremes;
 mod plans;
 mod stars;
 
