@@ -12,7 +12,6 @@ import itertools
 import json
 import os
 import re
-import socket
 import subprocess
 import threading
 import urllib.parse
@@ -21,7 +20,7 @@ from xml.sax.saxutils import escape
 
 import pytest
 
-from harness.checks import check, until
+from harness.checks import check, is_listening, until
 from harness.paths import FOREIGN
 from server import free_port
 
@@ -147,12 +146,11 @@ def start_azure(directory, cleanup):
     cleanup.callback(server.wait)
     cleanup.callback(server.kill)
 
-    def is_listening():
+    def is_ready():
         check(server.poll() is None, "Azurite has ended")
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", port)) == 0
+        return is_listening(port)
 
-    until("Azurite", is_listening, 180)
+    until("Azurite", is_ready, 180)
     headers = {"x-ms-date": email.utils.formatdate(usegmt=True), "x-ms-version": "2021-08-06"}
     signed = "PUT" + "\n" * 12 + "".join(f"{name}:{value}\n" for name, value in headers.items()) + "/account/account/data\nrestype:container"
     headers["Authorization"] = f"SharedKey account:{base64.b64encode(hmac.digest(secret, signed.encode(), hashlib.sha256)).decode()}"

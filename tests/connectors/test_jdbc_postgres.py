@@ -2,14 +2,13 @@
 
 import os
 import pwd
-import socket
 import subprocess
 import tempfile
 import time
 
 import pytest
 
-from harness.checks import check, until
+from harness.checks import check, is_listening, until
 from harness.jdbc import ROWS, TYPES, JdbcRunner, changes, counted, lookup_script, survives_read_only, survives_restarts
 from server import free_port
 
@@ -158,12 +157,8 @@ def test_pgbouncer(runner):
     user = {"user": "postgres", "group": "postgres"} if os.getuid() == 0 else {}
     bouncer = subprocess.Popen(["pgbouncer", "-q", file.name], stderr=subprocess.DEVNULL, cwd="/", **user)
 
-    def is_listening():
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", port)) == 0
-
     try:
-        until("PgBouncer listens", is_listening)
+        until("PgBouncer listens", lambda: is_listening(port))
         url = f"jdbc:postgresql://127.0.0.1:{port}/postgres"
         database.ask("CREATE TABLE pooled (id int PRIMARY KEY, n int); CREATE TABLE added (id int)")
         keyed = runner.table("pooled", "id INT, n INT, PRIMARY KEY (id) NOT ENFORCED", url=url, sink__buffer_flush__max_rows="100")

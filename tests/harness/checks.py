@@ -5,6 +5,7 @@ expensive scenario reports every mismatch. The plugin fails the test afterwards.
 """
 
 import re
+import socket
 import time
 from collections.abc import Callable
 from typing import NoReturn, TypeVar
@@ -47,6 +48,12 @@ def expect(what: str, actual: object, expected: object) -> None:
     matches = expected.search(str(actual)) if isinstance(expected, re.Pattern) else actual == expected
     if not matches:
         expect_that(f"{what}: expected {expected!r}, found {str(actual)[:4000]}", False)
+
+
+def is_listening(port: int) -> bool:
+    """Whether a server accepts connections on this loopback port."""
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 def until(what: str, condition: Callable[[], T], seconds: float = 60) -> T:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.checks import until
+from harness.checks import is_listening, until
 from harness.paths import FOREIGN, ROOT
 from server import free_port
 
@@ -54,11 +54,6 @@ def start(binary, directory, cleanup):
     start_process("keeper", "--data-dir", "keeper", "--listen", "127.0.0.1", "--client-port", str(port))
     until("the keeper", lambda: is_listening(port))
     return start_process
-
-
-def is_listening(port):
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 def test_servers_take_the_first_free_port_of_a_range(start, directory, cleanup):
