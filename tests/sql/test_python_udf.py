@@ -96,6 +96,13 @@ def test_failures(binary, python):
     check_queries(binary, python, [], FAILURES)
 
 
+def test_row_has_the_names_attribute_of_earlier_releases(binary, python, tmp_path):
+    (tmp_path / "fields.py").write_text("def names(row) -> str:\n    return '+'.join(row.names)\n")
+    script = f"""SET 'python.files' = '{tmp_path}/fields.py'; CREATE TEMPORARY FUNCTION f AS 'fields.names' LANGUAGE PYTHON;
+        SELECT f(CAST(ROW(1, 2) AS ROW<a INT, b INT>))"""
+    check_queries(binary, python, [(script, ["a+b"])], [])
+
+
 SLOW_FUNCTIONS = """import time
 from pyflink.table.udf import AggregateFunction, udaf, udtf
 

@@ -108,9 +108,12 @@ class Row(tuple):
         self._values[self._position(key)] = value
 
     def __getattr__(self, name: str) -> Any:
-        if name not in self._names:
-            raise AttributeError(name)
-        return self[name]
+        if name in self._names:
+            return self[name]
+        # Earlier releases exposed the field names as this attribute.
+        if name == "names":
+            return self._names
+        raise AttributeError(name)
 
     def __setattr__(self, name: str, value: object) -> None:
         if name in self._names:
