@@ -267,3 +267,14 @@ def test_output_never_overwrites_input(binary: str, tmp_path: Path, sql: str) ->
     (tmp_path / "link.csv").symlink_to("data/a.csv")
     assert "would overwrite" in (query(binary, tmp_path, sql, "-o", "./data/a.csv").error or "")
     assert (tmp_path / "data/a.csv").read_text() == "k,n\na,1.50\n"
+
+
+@pytest.mark.parametrize("extension", ["arrow", "parquet"])
+def test_a_column_of_only_nulls_is_a_string_unless_another_file_has_its_type(binary: str, tmp_path: Path, extension: str) -> None:
+    write = pytest.importorskip("pyarrow.feather").write_feather if extension == "arrow" else pytest.importorskip("pyarrow.parquet").write_table
+    write(pa.table({"note": pa.nulls(1), "id": [1]}), tmp_path / f"a.{extension}")
+    result = query(binary, tmp_path, f"SELECT *, TYPEOF(note) AS kind FROM 'a.{extension}'")
+    assert (result.rows, result.warnings) == ([{"note": None, "id": 1, "kind": "STRING"}], [])
+
+    write(pa.table({"note": [7], "id": [2]}), tmp_path / f"b.{extension}")
+    assert query(binary, tmp_path, f"SELECT SUM(note) AS total FROM '*.{extension}' HAVING COUNT(*) = 2").rows == [{"total": 7}]

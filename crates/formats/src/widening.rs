@@ -46,6 +46,7 @@ pub(crate) fn common_type(first: &DataType, second: &DataType) -> Option<DataTyp
     let boxed = |a: &DataType, b: &DataType| common_type(a, b).map(Box::new);
     let kind = match (&first.kind, &second.kind) {
         (a, b) if a == b => a.clone(),
+        (T::Null, kind) | (kind, T::Null) => kind.clone(),
         (T::Timestamp(a), T::Timestamp(b) | T::TimestampLtz(b)) => T::Timestamp(*a.max(b)),
         (T::TimestampLtz(a), T::Timestamp(b) | T::TimestampLtz(b)) => T::TimestampLtz(*a.max(b)),
         (T::Time(a), T::Time(b)) => T::Time(*a.max(b)),

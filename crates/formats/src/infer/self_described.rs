@@ -1,7 +1,7 @@
 //! Merges the schemas of Parquet, Arrow and Avro files, which are self-describing.
 
 use streamkeeper_files::path::is_remote;
-use streamkeeper_types::schema::{Field, TypeKind};
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::scan::DEFAULT_SCAN_BYTES;
 use super::{InferredFormat, MAX_SAMPLED_FILES, MAX_SCANNED_FILES};
@@ -69,7 +69,7 @@ impl MergedSchema {
     }
 
     fn warnings(&self) -> Vec<String> {
-        // A column that is all NULL in one file has its type in another.
+        // A column that has no SQL type in one file can have one in another.
         let skipped = self.unsupported.iter().filter(|name| self.columns.iter().all(|c| c.name != **name));
         let skipped = skipped.map(|name| format!("column `{name}` is skipped: it has no SQL type"));
         let duplicated = self
@@ -117,6 +117,10 @@ pub(super) fn infer(
             Some(column) => format!("the only column, `{column}`, has no SQL type"),
             None => "there are no columns".to_owned(),
         });
+    }
+    // A column that is NULL in all files has no type of its own.
+    for column in schema.columns.iter_mut().filter(|column| column.data_type.kind == TypeKind::Null) {
+        column.data_type = DataType::string();
     }
     for column in schema.columns.iter_mut().filter(|column| schema.with_distant_dates.contains(&column.name))
     {

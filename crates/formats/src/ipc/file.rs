@@ -229,6 +229,7 @@ fn sql_columns(schema: &SchemaRef) -> (Vec<Field>, Vec<String>) {
     for field in schema.fields() {
         let kind = match field.data_type() {
             ArrowType::Duration(_) => Some(TypeKind::IntervalDayTime),
+            ArrowType::Null => Some(TypeKind::Null),
             other => empty_array(other).ok().and_then(|values| sql_type(values.data_type())),
         };
         match kind {
@@ -284,7 +285,8 @@ impl IpcRows {
 
     /// The file's own columns.
     pub fn stored_columns(&self) -> Vec<Field> {
-        self.messages.schema.iter().flat_map(|schema| sql_columns(schema).0).collect()
+        let columns = self.messages.schema.iter().flat_map(|schema| sql_columns(schema).0);
+        columns.filter(|column| column.data_type.kind != TypeKind::Null).collect()
     }
 
     /// The number of the file's rows that have been read.

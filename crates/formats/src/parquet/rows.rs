@@ -15,7 +15,7 @@ use parquet::errors::ParquetError;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_types::predicate::Predicate;
 use streamkeeper_types::pushdown::Pushdown;
-use streamkeeper_types::schema::{Field, to_arrow_schema};
+use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
 use super::file::{Group, ParquetFile, ParquetScanConfig, catch_panic, operator_error};
 use super::int96;
@@ -126,6 +126,7 @@ impl ParquetRows {
         let schema = self.file.schema();
         // The schema was converted before, when the file was opened.
         let (mut columns, _) = columns_of(schema).unwrap_or_default();
+        columns.retain(|column| column.data_type.kind != TypeKind::Null);
         for leaf in int96::leaves(schema) {
             let name = schema.get_column_root(leaf).name();
             for column in columns.iter_mut().filter(|column| column.name == name) {

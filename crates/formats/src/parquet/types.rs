@@ -121,6 +121,9 @@ pub(crate) fn columns_of(schema: &SchemaDescriptor) -> Result<(Vec<Field>, Vec<S
     for field in parquet_to_arrow_schema(schema, None)?.fields() {
         match sql_type(field.data_type()) {
             Some(kind) => columns.push(Field::new(field.name(), kind.into())),
+            None if field.data_type().is_null() => {
+                columns.push(Field::new(field.name(), TypeKind::Null.into()))
+            }
             None => unknown.push(field.name().clone()),
         }
     }
