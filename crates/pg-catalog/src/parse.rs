@@ -11,6 +11,9 @@ use sqlparser::tokenizer::{Token, Tokenizer};
 use crate::names::{fold, split};
 use crate::{Error, error, tables};
 
+/// The nesting limit of the SQL engine's parser, which must be the one that a query reaches first.
+const MAX_NESTING: usize = 60;
+
 /// Parses one query as PostgreSQL does.
 pub fn parse(text: &str) -> Result<Box<Query>, Error> {
     let dialect = PostgreSqlDialect {};
@@ -18,7 +21,8 @@ pub fn parse(text: &str) -> Result<Box<Query>, Error> {
         .tokenize()
         .map_err(|cause| error("42601", format!("syntax error: {}", cause.message)))?;
     tokens.retain(|token| !matches!(token, Token::Whitespace(_)));
-    let mut parser = Parser::new(&dialect).with_tokens(unqualify_operators(&tokens));
+    let mut parser =
+        Parser::new(&dialect).with_recursion_limit(MAX_NESTING).with_tokens(unqualify_operators(&tokens));
     let query = parser.parse_query().map_err(|cause| match cause {
         ParserError::RecursionLimitExceeded => error("54001", "the statement is nested too deeply"),
         ParserError::ParserError(message) | ParserError::TokenizerError(message) => message
