@@ -391,7 +391,14 @@ enum ParsedQuery {
 
 /// Decides whether the catalog's interpreter runs a query that PostgreSQL's grammar accepts.
 fn classify_query(text: &str, declared_types: &[Type]) -> Result<ParsedQuery> {
-    let query = catalog::parse(text)?;
+    let query = match catalog::parse(text) {
+        Ok(query) => query,
+        // Only the engine's parser has frame exclusions, nested grouping sets and aliases of USING.
+        Err(_) if parse_statement(&streamkeeper_sql::parser::canonical_query(text)).is_ok() => {
+            return Ok(ParsedQuery::Postgres);
+        }
+        Err(cause) => return Err(cause),
+    };
     let reads = catalog::reads(&query);
     if reads != ReferencedTables::Users {
         match catalog::prepare(&query, declared_types) {

@@ -9,6 +9,7 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind};
 pub use crate::expr::aggregate::AggregateFunction;
 use crate::expr::{EvalContext, ExprRef, ScalarExpr};
 use crate::udf::UserFunction;
+use crate::udf::built_in::BuiltInAggregate;
 
 /// How a row's windows follow from its event time. All sizes in milliseconds; windows are `[start, end)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,6 +106,12 @@ pub struct AggregateCall {
 }
 
 impl AggregateCall {
+    /// The function that [`Self::of_user`] stands for, if it is not a UDF.
+    #[doc(hidden)]
+    pub fn built_in(&self) -> Option<BuiltInAggregate> {
+        self.of_user.as_ref()?.evaluation.built_in()
+    }
+
     /// Identifies the function regardless of its registered name. For a UDF, this includes the accumulator
     /// layout.
     #[doc(hidden)]
@@ -172,6 +179,73 @@ pub struct Frame {
     pub start: Bound,
     /// The end of the frame.
     pub end: Bound,
+}
+
+/// A frame of the PostgreSQL dialect that [`Frame`] cannot describe. It is evaluated on whole partitions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[doc(hidden)]
+pub struct ExtendedFrame {
+    pub units: FrameUnits,
+    pub start: Bound,
+    pub end: Bound,
+    pub exclusion: FrameExclusion,
+}
+
+/// What the offsets of an [`ExtendedFrame`] count.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[doc(hidden)]
+pub enum FrameUnits {
+    Rows,
+    /// Peer groups.
+    Groups,
+    /// Distances, as in [`Frame`]. Any offset from a NULL reaches exactly its peers.
+    Range,
+    /// Distances that have no fixed length, such as months. The window has three more sort keys, which are
+    /// functions of the first and have one type: its value, and the values at the frame's start and end. An
+    /// offset has only its sign.
+    ComputedRange,
+}
+
+/// The rows that `EXCLUDE` removes from a frame.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[doc(hidden)]
+pub enum FrameExclusion {
+    NoOthers,
+    CurrentRow,
+    /// The current row and its peers.
+    Group,
+    /// The peers, but not the current row.
+    Ties,
+}
+
+impl ExtendedFrame {
+    /// The frame in SQL. It is part of operator uids.
+    pub fn text(self, scale: u8) -> String {
+        let units = match self.units {
+            FrameUnits::Rows => "ROWS",
+            FrameUnits::Groups => "GROUPS",
+            FrameUnits::Range | FrameUnits::ComputedRange => "RANGE",
+        };
+        let distance = |offset: i64| match (self.units, scale) {
+            (FrameUnits::ComputedRange, _) => "value".to_owned(),
+            (_, 0) => offset.unsigned_abs().to_string(),
+            _ => format!("{}e-{scale}", offset.unsigned_abs()),
+        };
+        let bound = |bound, unbounded: &str| match bound {
+            Bound::Unbounded => format!("UNBOUNDED {unbounded}"),
+            Bound::Offset(0) => "CURRENT ROW".to_owned(),
+            Bound::Offset(offset @ ..0) => format!("{} PRECEDING", distance(offset)),
+            Bound::Offset(offset) => format!("{} FOLLOWING", distance(offset)),
+        };
+        let exclusion = match self.exclusion {
+            FrameExclusion::NoOthers => "",
+            FrameExclusion::CurrentRow => " EXCLUDE CURRENT ROW",
+            FrameExclusion::Group => " EXCLUDE GROUP",
+            FrameExclusion::Ties => " EXCLUDE TIES",
+        };
+        let start = bound(self.start, "PRECEDING");
+        format!("{units} BETWEEN {start} AND {}{exclusion}", bound(self.end, "FOLLOWING"))
+    }
 }
 
 /// One column to sort by.

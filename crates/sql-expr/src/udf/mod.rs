@@ -1,7 +1,7 @@
 //! User-defined functions, registered through the API or with CREATE FUNCTION.
 //!
 //! - [`UserFunctions`]: a session's UDFs, by name; [`UserFunction`]: one UDF
-//! - [`closure`]: Rust closures as UDFs
+//! - [`closure`]: Rust closures as UDFs; `built_in`: PostgreSQL's aggregates that are planned as UDFs
 //! - `python`, `java`: UDFs in those languages, which run in separate processes (`worker`)
 //! - `task`: the life cycle of their instances within a task
 //! - `registry`: CREATE FUNCTION and ADD JAR
@@ -11,6 +11,8 @@
 //! rows: the binder rewrites `f(x)` to `f(ARRAY_AGG(ROW(x)))`. It may also provide accumulators
 //! (`Accumulate`).
 
+#[doc(hidden)]
+pub mod built_in;
 pub mod closure;
 #[doc(hidden)]
 pub mod java;
@@ -66,6 +68,11 @@ pub trait Evaluate: Send + Sync {
 
     /// The accumulator interface, if this is an aggregate function that can process a group incrementally.
     fn accumulation(&self) -> Option<&dyn Accumulate> {
+        None
+    }
+
+    /// The function that the engine computes itself, if this is one.
+    fn built_in(&self) -> Option<built_in::BuiltInAggregate> {
         None
     }
 

@@ -39,7 +39,12 @@ impl Scaled {
 
     /// The square of a double.
     pub(super) fn squared(self) -> Self {
-        Self { mantissa: self.mantissa * self.mantissa, exponent: 2 * self.exponent }
+        self.product(self)
+    }
+
+    /// The product of two doubles.
+    pub(super) fn product(self, other: Self) -> Self {
+        Self { mantissa: self.mantissa * other.mantissa, exponent: self.exponent + other.exponent }
     }
 
     /// The quotient, to at least 62 bits.
@@ -99,8 +104,12 @@ impl ExactNumber {
     }
 
     pub(super) fn subtract_square(&mut self, number: &Self) {
-        for (left_position, left) in number.positioned_digits() {
-            for (right_position, right) in number.positioned_digits() {
+        self.subtract_product(number, number);
+    }
+
+    pub(super) fn subtract_product(&mut self, first: &Self, second: &Self) {
+        for (left_position, left) in first.positioned_digits() {
+            for (right_position, right) in second.positioned_digits() {
                 self.add_at(left_position + right_position, -i128::from(left) * i128::from(right));
             }
         }

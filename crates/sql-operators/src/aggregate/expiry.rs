@@ -43,7 +43,9 @@ pub fn has_expiring_values(call: &AggregateCall, retract: bool) -> bool {
 /// Whether a call stores values that expire only with their group.
 #[doc(hidden)]
 pub fn retains_all_values(call: &AggregateCall, retract: bool) -> bool {
-    let stores_values = call.distinct || (call.of_user.is_none() && accumulates_values(call, retract));
+    let stores_values = call.distinct
+        || call.built_in().is_some_and(|function| function.stores_values())
+        || (call.of_user.is_none() && accumulates_values(call, retract));
     stores_values && !has_expiring_values(call, retract)
 }
 

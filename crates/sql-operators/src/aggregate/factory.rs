@@ -4,12 +4,16 @@ use arrow::datatypes::DataType as ArrowType;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::DataType;
 
+use super::bits::BitsAccumulator;
 use super::exact_float::{EXACT_ORIGIN_PREFIX, ExactFloatAccumulator};
+use super::ordered_set::{Choice, OrderedSetAccumulator};
+use super::regression::RegressionAccumulator;
 use super::sliding_min_max::SlidingMinMax;
 use super::{
     Accumulator, bitmap, lag, min_max, ordered, percentile, sum, value_counts as by_count, variance,
 };
 use crate::spec::{AggregateCall, AggregateFunction as F};
+use crate::udf::built_in::BuiltInAggregate;
 
 /// The parameters for creating an accumulator.
 struct AccumulatorArgs {
@@ -30,6 +34,9 @@ impl AccumulatorArgs {
 
 /// Creates the accumulator of a call. The caller deduplicates the input of DISTINCT calls.
 pub(super) fn accumulator(call: &AggregateCall, retract: bool) -> OperatorResult<Box<dyn Accumulator>> {
+    if let Some(function) = call.built_in() {
+        return built_in(function, &call.data_type.to_arrow());
+    }
     if let Some(function) = &call.of_user {
         return Ok(Box::new(super::user_defined::UdfAccumulator::new(
             function.clone(),
@@ -92,6 +99,19 @@ pub(super) fn accumulator(call: &AggregateCall, retract: bool) -> OperatorResult
         F::Lag => Ok(Box::new(lag::LagAccumulator::new(args.argument()?)?)),
         F::Lead | F::Ntile | F::PercentRank | F::CumeDist => whole_partition(args),
     }
+}
+
+fn built_in(function: BuiltInAggregate, result: &ArrowType) -> OperatorResult<Box<dyn Accumulator>> {
+    Ok(match function {
+        BuiltInAggregate::Regression(statistic) => Box::new(RegressionAccumulator::new(statistic)),
+        BuiltInAggregate::Bits(operation) => Box::new(BitsAccumulator::new(operation, result.clone())),
+        BuiltInAggregate::PercentileDisc { fraction, is_descending } => {
+            Box::new(OrderedSetAccumulator::new(result, Choice::Percentile(fraction), is_descending)?)
+        }
+        BuiltInAggregate::Mode { is_descending } => {
+            Box::new(OrderedSetAccumulator::new(result, Choice::Mode, is_descending)?)
+        }
+    })
 }
 
 /// A faster accumulator, if there is one, for rows that are retracted in the order in which they were added.

@@ -5,6 +5,7 @@
 //!   [`crate::expr::aggregate`]
 //! - [`sum`], [`min_max`], [`ordered`], [`value_counts`], [`variance`], [`percentile`], [`bitmap`]: the
 //!   accumulators; [`user_defined`]: aggregate UDFs
+//! - [`regression`], [`bits`], [`ordered_set`]: the accumulators that only the PostgreSQL dialect uses
 //! - [`distinct`]: deduplicates the input of DISTINCT calls; [`group_lists`]: lists the values of each group;
 //!   [`wide`]: spills the values of large groups
 //! - [`Aggregates`]: all calls of one operator, with their arguments and filters; [`selection`]: the rows
@@ -21,6 +22,7 @@
 //! slices all depend on this.
 
 mod bitmap;
+mod bits;
 mod counted_values;
 mod distinct;
 mod exact_float;
@@ -33,7 +35,9 @@ mod lag;
 mod layout;
 mod min_max;
 mod ordered;
+mod ordered_set;
 mod percentile;
+mod regression;
 mod result_size;
 mod rows;
 #[cfg(test)]

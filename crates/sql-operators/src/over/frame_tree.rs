@@ -1,8 +1,8 @@
-//! Floating-point aggregates over sliding frames, without subtraction.
+//! Aggregates over sliding frames, without subtraction.
 //!
 //! Retracting the rows that leave a frame is wrong for floating-point numbers: a large value absorbs its
 //! neighbors, and one infinity turns all later results into NaN. Instead, each frame merges the partial
-//! aggregates of the nodes of a segment tree that cover it.
+//! aggregates of the nodes of a segment tree that cover it. This also serves frames with holes.
 
 use std::ops::Range;
 
@@ -23,14 +23,15 @@ pub(super) fn is_floating_point(call: &AggregateCall) -> bool {
     !call.distinct && sums_floats(call)
 }
 
-/// The result of `call` for each of `frames`, which are ranges of `rows`.
+/// The result of `call` for each frame, which is `ranges_per_frame` consecutive `ranges` of `rows`.
 ///
 /// Frames of up to `sequential_rows` are aggregated row by row, so their rounding depends only on their
 /// values.
 pub(super) fn aggregate(
     call: &AggregateCall,
     rows: &RecordBatch,
-    frames: &[Range<usize>],
+    ranges: &[Range<usize>],
+    ranges_per_frame: usize,
     sequential_rows: usize,
 ) -> OperatorResult<ArrayRef> {
     let merged = |groups: &[u32], count: usize, states: &[ArrayRef]| {
@@ -44,7 +45,7 @@ pub(super) fn aggregate(
     leaves.update(count, &ids(count), rows)?;
     let mut levels = vec![leaves.state(&ids(count))?];
     let mut level_starts = vec![0];
-    let widest = frames.iter().map(Range::len).filter(|rows| *rows > sequential_rows).max().unwrap_or(0);
+    let widest = ranges.iter().map(Range::len).filter(|rows| *rows > sequential_rows).max().unwrap_or(0);
     for level in 0..widest.checked_ilog(FANOUT).unwrap_or(0) as usize {
         let parents: Vec<u32> = (0..count).map(|node| (node / FANOUT) as u32).collect();
         level_starts.push(level_starts[level] + count);
@@ -59,12 +60,14 @@ pub(super) fn aggregate(
     let mut nodes = Vec::new();
     let mut groups = Vec::new();
     let mut count = 0;
-    for (row, frame) in frames.iter().enumerate() {
-        let depth = if frame.len() > sequential_rows { level_starts.len() } else { 1 };
-        cover(frame.clone(), &level_starts[..depth], &mut nodes);
+    for (row, frame) in ranges.chunks(ranges_per_frame).enumerate() {
+        for range in frame {
+            let depth = if range.len() > sequential_rows { level_starts.len() } else { 1 };
+            cover(range.clone(), &level_starts[..depth], &mut nodes);
+        }
         groups.resize(nodes.len(), count as u32);
         count += 1;
-        if nodes.len() >= CHUNK_NODES || row + 1 == frames.len() {
+        if nodes.len() >= CHUNK_NODES || (row + 1) * ranges_per_frame == ranges.len() {
             results.extend(merged(&groups, count, &take_rows(&states, &nodes)?)?.evaluate(&ids(count))?);
             nodes.clear();
             groups.clear();

@@ -5,13 +5,14 @@
 //!   [`stored_peers`] and [`top_ranks`] find the affected rows, and [`changes`] derives the changelog
 //! - [`whole`]: batch mode, on complete partitions
 //! - [`partitions`]: the window functions of a complete partition; [`range_keys`]: their RANGE frames;
-//!   [`frame_tree`]: floating-point aggregates
+//!   [`extended_frames`]: GROUPS and EXCLUDE; [`frame_tree`]: aggregates without subtraction
 //!
 //! Where Flink runs them on a stream, RANK and DENSE_RANK count the rows up to the last peer, as they do
 //! there. Running ranks are therefore counts: over a ROWS frame for ROW_NUMBER, and over a RANGE frame for
 //! the others.
 
 mod changes;
+mod extended_frames;
 mod frame_tree;
 mod neighborhood;
 mod partitions;

@@ -11,13 +11,14 @@ use arrow::datatypes::{Field, Int32Type, Schema};
 use arrow::row::Rows;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
+use super::extended_frames::RANGES_PER_FRAME;
 use super::range_keys::RangeKeys;
 use super::{OverSpec, frame_tree};
 use crate::aggregate::Aggregates;
 use crate::external_sort::{encode_keys, grouped_by};
 use crate::gather::{gather_from, take_rows};
 use crate::integer_columns::widen;
-use crate::spec::{AggregateCall, AggregateFunction as F, Bound, SortKey};
+use crate::spec::{AggregateCall, AggregateFunction as F, Bound, ExtendedFrame, Frame, SortKey};
 
 /// By default, floating-point aggregates of frames up to this size are rounded as in Flink, row by row.
 const SEQUENTIAL_FRAME_ROWS: usize = 32;
@@ -25,15 +26,26 @@ const SEQUENTIAL_FRAME_ROWS: usize = 32;
 /// The rows per update of an accumulator. Memory and cancellation are checked between updates.
 const UPDATE_ROWS: usize = 8192;
 
+/// The distance between two NULLs in a RANGE frame.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum NullDistance {
+    /// As in Flink.
+    Zero,
+    /// As in PostgreSQL, where NULLs are within any bound of each other.
+    Any,
+}
+
 /// Consecutive complete partitions, each sorted.
 pub(super) struct SortedPartitions<'a> {
     spec: &'a OverSpec,
-    order: &'a [SortKey],
+    pub(super) order: &'a [SortKey],
     frame_scale: u8,
+    /// Replaces the frame of `spec`.
+    pub(super) extended_frame: Option<ExtendedFrame>,
     batches: &'a [RecordBatch],
-    partitions: Vec<Range<usize>>,
+    pub(super) partitions: Vec<Range<usize>>,
     /// By row: its peers in the order, itself included.
-    peers: Vec<Range<usize>>,
+    pub(super) peers: Vec<Range<usize>>,
     /// Frames up to this size are aggregated row by row; see [`frame_tree::aggregate`].
     pub(super) sequential_rows: usize,
 }
@@ -68,6 +80,7 @@ impl<'a> SortedPartitions<'a> {
             spec,
             order,
             frame_scale,
+            extended_frame: None,
             batches,
             partitions,
             peers,
@@ -75,16 +88,15 @@ impl<'a> SortedPartitions<'a> {
         })
     }
 
-    fn column(&self, column: usize) -> OperatorResult<ArrayRef> {
+    pub(super) fn column(&self, column: usize) -> OperatorResult<ArrayRef> {
         let arrays: Vec<&dyn Array> =
             self.batches.iter().map(|batch| batch.column(column).as_ref()).collect();
         Ok(concat(&arrays)?)
     }
 
     /// The frame of each row.
-    fn frames(&self) -> OperatorResult<Vec<Range<usize>>> {
-        let frame = self.spec.frame;
-        let keys = self.range_keys()?;
+    pub(super) fn frames(&self, frame: Frame, nulls: NullDistance) -> OperatorResult<Vec<Range<usize>>> {
+        let keys = self.range_keys(frame)?;
         let mut frames = Vec::with_capacity(self.peers.len());
         for partition in &self.partitions {
             let measurable = keys.as_ref().map_or(0..0, |keys| keys.measurable(partition.clone()));
@@ -99,8 +111,7 @@ impl<'a> SortedPartitions<'a> {
                 let start = match (frame.start, keys) {
                     (Bound::Unbounded, _) => partition.start,
                     (Bound::Offset(offset), _) if frame.rows => moved(offset),
-                    // As in Flink, a NULL is at distance 0 from other NULLs.
-                    (Bound::Offset(1..), None) => self.peers[row].end,
+                    (Bound::Offset(1..), None) if nulls == NullDistance::Zero => self.peers[row].end,
                     (Bound::Offset(0), _) | (_, None) => self.peers[row].start,
                     (Bound::Offset(offset), Some(keys)) => {
                         while first < measurable.end && keys.compare(row, first, offset).is_lt() {
@@ -112,7 +123,7 @@ impl<'a> SortedPartitions<'a> {
                 let end = match (frame.end, keys) {
                     (Bound::Unbounded, _) => partition.end,
                     (Bound::Offset(offset), _) if frame.rows => moved(offset.saturating_add(1)),
-                    (Bound::Offset(..0), None) => self.peers[row].start,
+                    (Bound::Offset(..0), None) if nulls == NullDistance::Zero => self.peers[row].start,
                     (Bound::Offset(0), _) | (_, None) => self.peers[row].end,
                     (Bound::Offset(offset), Some(keys)) => {
                         while last < measurable.end && keys.compare(row, last, offset).is_le() {
@@ -128,8 +139,7 @@ impl<'a> SortedPartitions<'a> {
     }
 
     /// The ORDER BY column, if the frame is a RANGE with an offset.
-    fn range_keys(&self) -> OperatorResult<Option<RangeKeys>> {
-        let frame = self.spec.frame;
+    fn range_keys(&self, frame: Frame) -> OperatorResult<Option<RangeKeys>> {
         let has_offset = |bound: &Bound| matches!(bound, Bound::Offset(offset) if *offset != 0);
         if frame.rows || ![frame.start, frame.end].iter().any(has_offset) {
             return Ok(None);
@@ -230,9 +240,17 @@ impl<'a> SortedPartitions<'a> {
     }
 
     fn aggregated(&self, call: &AggregateCall) -> OperatorResult<ArrayRef> {
-        let frames = self.frames()?;
         let args = call.args.iter().map(|column| self.column(*column)).collect::<OperatorResult<Vec<_>>>()?;
         let call = AggregateCall { args: (0..args.len()).collect(), ..call.clone() };
+        if let Some(frame) = self.extended_frame
+            && !self.peers.is_empty()
+        {
+            let args = batch_of(args, self.peers.len())?;
+            let ranges = self.extended_frames(frame)?;
+            return frame_tree::aggregate(&call, &args, &ranges, RANGES_PER_FRAME, self.sequential_rows);
+        }
+
+        let frames = self.frames(self.spec.frame, NullDistance::Zero)?;
         if self.spec.frame.start != Bound::Unbounded
             && frame_tree::is_floating_point(&call)
             && !frames.is_empty()
@@ -241,6 +259,7 @@ impl<'a> SortedPartitions<'a> {
                 &call,
                 &batch_of(args, frames.len())?,
                 &frames,
+                1,
                 self.sequential_rows,
             );
         }

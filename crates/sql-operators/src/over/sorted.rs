@@ -37,7 +37,7 @@ use crate::join::row_store::{CapturedChunk, numbers};
 use crate::join::{key_types, no_keys};
 use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
 use crate::keys::{EncodedSortKey, GroupTable, key_columns};
-use crate::spec::{AggregateCall, AggregateFunction, SortKey};
+use crate::spec::{AggregateCall, AggregateFunction, ExtendedFrame, SortKey};
 
 const ROWS: &str = "over-sorted";
 const OUTPUT_ROWS: usize = 8192;
@@ -80,6 +80,7 @@ pub struct SortedOverState {
 struct RecomputedWindow {
     spec: OverSpec,
     frame_scale: u8,
+    extended_frame: Option<ExtendedFrame>,
 }
 
 /// The encoded sort keys of a batch. Without ORDER BY, all are empty.
@@ -125,9 +126,20 @@ impl SortedOver {
     pub fn recomputing(spec: &OverSpec, order: &[SortKey], frame_scale: u8, changelog: bool) -> Self {
         Self::of(SortedOverState {
             calls: Vec::new(),
-            recomputed: Some(RecomputedWindow { spec: spec.clone(), frame_scale }),
+            recomputed: Some(RecomputedWindow { spec: spec.clone(), frame_scale, extended_frame: None }),
             ..SortedOverState::new(spec, order.to_vec(), changelog)
         })
+    }
+
+    /// Sets the frame of a [recomputing](Self::recomputing) operator whose specification has whole
+    /// partitions.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn with_extended_frame(mut self, frame: Option<ExtendedFrame>) -> Self {
+        if let Some(window) = &mut self.tiers.state.recomputed {
+            window.extended_frame = frame;
+        }
+        self
     }
 
     /// The reference for the recomputation of neighborhoods.
@@ -209,9 +221,10 @@ impl SortedOverState {
         let schema = streamkeeper_types::schema::to_arrow_schema(&self.store.columns);
         let batch = RecordBatch::try_new(schema, self.store.rows.gather(&slots)?)?;
         let mut ends: Vec<u32> = (0..slots.len() as u32).collect();
-        if let Some(RecomputedWindow { spec, frame_scale }) = &self.recomputed {
+        if let Some(RecomputedWindow { spec, frame_scale, extended_frame }) = &self.recomputed {
             let batches = [batch];
             let mut partitions = SortedPartitions::new(spec, &self.order, *frame_scale, &batches)?;
+            partitions.extended_frame = *extended_frame;
             if self.reach.is_some() {
                 partitions.sequential_rows = MAX_FLOATING_POINT_FRAME_ROWS;
             }

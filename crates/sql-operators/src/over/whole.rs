@@ -26,7 +26,7 @@ use crate::external_sort::{ExternalSort, encode_keys, grouped_by};
 use crate::join::fingerprint;
 use crate::keyed::AppendedRows;
 use crate::keys::HashKeys;
-use crate::spec::SortKey;
+use crate::spec::{ExtendedFrame, SortKey};
 use crate::window_rows::not_open;
 
 const ROWS: &str = "over-whole";
@@ -43,6 +43,7 @@ pub struct BatchOver {
     spec: OverSpec,
     order: Vec<SortKey>,
     frame_scale: u8,
+    extended_frame: Option<ExtendedFrame>,
     schema: SchemaRef,
     /// The sort that buffers the input. Set when the operator is opened.
     sort: Option<ExternalSort>,
@@ -58,6 +59,7 @@ impl BatchOver {
             spec,
             order,
             frame_scale: 0,
+            extended_frame: None,
             schema,
             sort: None,
             appended: AppendedRows::default(),
@@ -72,6 +74,13 @@ impl BatchOver {
         Self { frame_scale, ..self }
     }
 
+    /// Sets a frame that replaces the one of the specification.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn with_extended_frame(self, extended_frame: Option<ExtendedFrame>) -> Self {
+        Self { extended_frame, ..self }
+    }
+
     fn sort(&mut self) -> OperatorResult<&mut ExternalSort> {
         self.sort.as_mut().ok_or_else(not_open)
     }
@@ -83,6 +92,7 @@ impl BatchOver {
             spec: &self.spec,
             order: &self.order,
             frame_scale: self.frame_scale,
+            extended_frame: self.extended_frame,
             schema: &self.schema,
             share: sort.share().beside(),
             pending: PendingPartitions::default(),
@@ -98,6 +108,7 @@ struct Evaluator<'a> {
     spec: &'a OverSpec,
     order: &'a [SortKey],
     frame_scale: u8,
+    extended_frame: Option<ExtendedFrame>,
     schema: &'a SchemaRef,
     /// The account of `pending`.
     share: MemoryShare,
@@ -168,7 +179,8 @@ impl Evaluator<'_> {
             return Ok(());
         }
 
-        let partitions = SortedPartitions::new(self.spec, self.order, self.frame_scale, &batches)?;
+        let mut partitions = SortedPartitions::new(self.spec, self.order, self.frame_scale, &batches)?;
+        partitions.extended_frame = self.extended_frame;
         let results = self.spec.aggregates.iter().map(|call| partitions.results(call));
         let results = results.collect::<OperatorResult<Vec<_>>>()?;
 

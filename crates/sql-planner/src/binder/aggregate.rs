@@ -3,23 +3,29 @@
 //! Invariant: grouping by both `window_start` and `window_end` yields a window aggregation; any other
 //! grouping yields an unbounded aggregation.
 
+use std::sync::Arc;
+
 use sqlparser::ast::{
     self, DuplicateTreatment, FunctionArg, FunctionArgExpr, FunctionArgumentClause, FunctionArguments,
     NullTreatment, Spanned,
 };
+use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
+use super::postgres::built_in_name;
 use super::scope::Scope;
 use super::{Binder, implicit_cast};
 use crate::error::SqlError;
 use crate::expr::aggregate::{Aggregate, aggregate};
 use crate::expr::bind::is_json;
+use crate::expr::postgres::unify;
 use crate::expr::types::is_string;
-use crate::expr::{self, ScalarExpr, literal_string};
+use crate::expr::{self, ScalarExpr, literal_null, literal_string};
 use crate::parser::{self, walk};
 use crate::plan::features::{Feature, PlanFeatures};
 use crate::plan::spec::{AggregateCall, AggregateFunction as F, WindowProperty};
 use crate::plan::{Column, Node, Plan, PlanRef, WindowSource, property_column};
+use crate::udf::UserFunction;
 
 /// Name of the approximate distinct count, which is computed as an exact `COUNT(DISTINCT …)`.
 const APPROX_COUNT_DISTINCT: &str = "APPROX_COUNT_DISTINCT";
@@ -32,6 +38,8 @@ pub struct BoundAggregate {
     distinct: bool,
     filter: Option<ScalarExpr>,
     data_type: DataType,
+    /// The function that replaces ARRAY_AGG; see [`AggregateCall::built_in`].
+    built_in: Option<Arc<UserFunction>>,
 }
 
 impl PartialEq for BoundAggregate {
@@ -40,6 +48,7 @@ impl PartialEq for BoundAggregate {
             a.len() == b.len() && a.iter().zip(b).all(|(a, b)| crate::plan::same(a, b))
         };
         self.function == other.function
+            && self.built_in == other.built_in
             && self.distinct == other.distinct
             && same(&self.args, &other.args)
             && same(self.filter.as_slice(), other.filter.as_slice())
@@ -47,6 +56,16 @@ impl PartialEq for BoundAggregate {
 }
 
 impl BoundAggregate {
+    pub(super) fn built_in(
+        function: Arc<UserFunction>,
+        args: Vec<ScalarExpr>,
+        distinct: bool,
+        filter: Option<ScalarExpr>,
+        data_type: DataType,
+    ) -> Self {
+        Self { function: F::ArrayAgg, args, distinct, filter, data_type, built_in: Some(function) }
+    }
+
     /// The expressions that the call reads: its arguments and its filter.
     pub(super) fn reads(&self) -> impl Iterator<Item = &ScalarExpr> {
         self.args.iter().chain(&self.filter)
@@ -71,7 +90,7 @@ impl BoundAggregate {
             data_type: self.data_type.clone(),
             name,
             origin: String::new(),
-            of_user: None,
+            of_user: self.built_in.clone(),
         }
     }
 }
@@ -85,20 +104,29 @@ pub(super) fn count(arg: Option<ScalarExpr>) -> BoundAggregate {
         distinct: false,
         filter: None,
         data_type,
+        built_in: None,
     }
 }
 
 /// An aggregate that returns the value of its only row, and fails if there are several rows.
 pub(super) fn single_value(arg: ScalarExpr) -> BoundAggregate {
     let data_type = arg.data_type().clone().with_nullable(true);
-    BoundAggregate { function: F::SingleValue, args: vec![arg], distinct: false, filter: None, data_type }
+    BoundAggregate {
+        function: F::SingleValue,
+        args: vec![arg],
+        distinct: false,
+        filter: None,
+        data_type,
+        built_in: None,
+    }
 }
 
 /// Whether the function call is an aggregate call without OVER.
 pub(crate) fn is_aggregate(function: &ast::Function) -> bool {
     let name = function.name.to_string().to_ascii_uppercase();
-    function.over.is_none() && (name == APPROX_COUNT_DISTINCT || aggregate(&name).is_some())
-        || super::postgres::is_aggregate(function)
+    let is_known =
+        name == APPROX_COUNT_DISTINCT || aggregate(&name).is_some() || built_in_name(function).is_some();
+    function.over.is_none() && is_known || super::postgres::is_aggregate(function)
 }
 
 impl Binder<'_> {
@@ -110,6 +138,12 @@ impl Binder<'_> {
         scope: &Scope,
         grouped: bool,
     ) -> Result<BoundAggregate, SqlError> {
+        if let Some(name) = built_in_name(call)
+            && self.is_postgres
+        {
+            return self.built_in_aggregate(name, call, scope);
+        }
+
         let span = call.name.span();
         let name = call.name.to_string().to_ascii_uppercase();
         // The count is computed exactly. Flink supports the function only on bounded input.
@@ -215,6 +249,16 @@ impl Binder<'_> {
             args.clear();
         }
 
+        args = self.guarded_arguments(args, filter.as_ref(), span)?;
+        if let (F::Lag | F::Lead, [value, _, default]) = (function, &mut args[..])
+            && self.has_postgres_results()
+        {
+            let unified = unify(&name, vec![value.clone(), default.clone()], self.ctx);
+            for (arg, unified) in [value, default].into_iter().zip(unified.map_err(|error| error.at(span))?) {
+                *arg = unified;
+            }
+        }
+
         let types: Vec<DataType> = args.iter().map(|a| a.data_type().clone()).collect();
         let data_type = function.return_type(&types, distinct).map_err(|reason| {
             let is_text = types.first().is_some_and(|first| is_string(&first.kind));
@@ -259,7 +303,28 @@ impl Binder<'_> {
         }
         let nullable = function != F::Count && (!grouped || filter.is_some());
         let data_type = if nullable { data_type.with_nullable(true) } else { data_type };
-        Ok(BoundAggregate { function, args, distinct, filter, data_type })
+        Ok(BoundAggregate { function, args, distinct, filter, data_type, built_in: None })
+    }
+
+    /// Makes the arguments that can fail NULL in the rows that FILTER rejects, since PostgreSQL does not
+    /// evaluate them there. Flink does.
+    pub(super) fn guarded_arguments(
+        &self,
+        mut args: Vec<ScalarExpr>,
+        filter: Option<&ScalarExpr>,
+        span: Span,
+    ) -> Result<Vec<ScalarExpr>, SqlError> {
+        let Some(filter) = filter else { return Ok(args) };
+        if !self.has_postgres_results() {
+            return Ok(args);
+        }
+
+        for arg in args.iter_mut().filter(|arg| arg.can_fail() && !arg.is_constant()) {
+            let null = literal_null(arg.data_type().clone().with_nullable(true));
+            let guarded = expr::call("CASE", vec![filter.clone(), arg.clone(), null]);
+            *arg = guarded.map_err(|error| SqlError::validation(error.to_string(), span))?;
+        }
+        Ok(args)
     }
 }
 
@@ -294,7 +359,7 @@ impl Binder<'_> {
     }
 }
 
-fn reject_nested_aggregates(expr: &ast::Expr) -> Result<(), SqlError> {
+pub(super) fn reject_nested_aggregates(expr: &ast::Expr) -> Result<(), SqlError> {
     let nested = walk::expressions(expr, |e: &ast::Expr| match e {
         ast::Expr::Function(f) if is_aggregate(f) => std::ops::ControlFlow::Break(f.name.span()),
         _ => std::ops::ControlFlow::Continue(()),

@@ -14,6 +14,7 @@ use crate::plan::correlated::SUBQUERY_COLUMN;
 
 /// Prefix of the columns of subqueries that are computed before an aggregation.
 const INPUT_COLUMN: &str = "$input";
+const LIFTED_COLUMN: &str = "$input$lifted";
 
 /// A subquery in an expression.
 #[derive(Debug, Clone)]
@@ -97,6 +98,13 @@ pub(super) fn and_parts(expr: &Expr) -> Vec<&Expr> {
 pub(super) fn extract<'e>(exprs: impl IntoIterator<Item = &'e mut Expr>) -> Vec<ExtractedSubquery> {
     let mut extractor = Extractor { prefix: SUBQUERY_COLUMN, found: Vec::new(), replaced: None };
     exprs.into_iter().for_each(|expr| extractor.extract(expr));
+    extractor.found
+}
+
+/// Extracts the subqueries in the aggregate calls that [`super::outer_aggregates::lift`] has returned.
+pub(super) fn extract_lifted(calls: &mut [Expr]) -> Vec<ExtractedSubquery> {
+    let mut extractor = Extractor { prefix: LIFTED_COLUMN, found: Vec::new(), replaced: None };
+    calls.iter_mut().for_each(|call| extractor.extract(call));
     extractor.found
 }
 

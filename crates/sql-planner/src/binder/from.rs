@@ -13,11 +13,11 @@ use super::time_travel::{named_table, point_in_time};
 use super::{Binder, BoundView, ResolvedRelation, column_names, rename};
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, conjuncts, literal_boolean};
-use crate::parser::walk;
+use crate::parser::{using_alias, walk};
 use crate::plan::correlated::nested;
 use crate::plan::join::is_append_join;
 use crate::plan::spec::JoinKind;
-use crate::plan::{Column, JoinAlgorithm, Node, Plan, PlanRef, Schema, Table};
+use crate::plan::{Column, JoinAlgorithm, Node, Plan, PlanRef, Schema, Table, column};
 
 impl Binder<'_> {
     /// Binds the FROM clause as the cross product of its relations.
@@ -67,8 +67,15 @@ impl Binder<'_> {
                         Err(SqlError::validation(format!("USING expects a column name, not '{name}'"), span))
                     }
                 };
+                let alias = names.last().and_then(using_alias);
+                let names = &names[..names.len() - usize::from(alias.is_some())];
+                let merged = names.len();
                 let names = names.iter().map(name).collect::<Result<_, _>>()?;
-                return self.join_using(left, &join.relation, kind, Some(names), span);
+                let (plan, scope) = self.join_using(left, &join.relation, kind, Some(names), span)?;
+                return match alias {
+                    Some(alias) => self.with_using_alias(plan, scope, merged, alias),
+                    None => Ok((plan, scope)),
+                };
             }
             JoinConstraint::Natural => return self.join_using(left, &join.relation, kind, None, span),
         };
@@ -208,7 +215,29 @@ impl Binder<'_> {
         Ok((Plan { node, schema: scope.schema.clone() }.filter(filter), scope))
     }
 
+    fn aliased(
+        &self,
+        plan: Plan,
+        alias: Option<&ast::TableAlias>,
+        path: Vec<String>,
+    ) -> Result<(Plan, Scope), SqlError> {
+        let (plan, name) = match alias {
+            Some(alias) => {
+                let names = self.column_aliases(alias, &plan.schema);
+                (rename(plan, &names, alias.name.span)?, vec![alias.name.value.clone()])
+            }
+            None => (plan, path),
+        };
+        let scope = Scope::of(plan.schema.clone(), name);
+        Ok((plan, scope))
+    }
+
     pub(super) fn factor(&mut self, factor: &TableFactor) -> Result<(Plan, Scope), SqlError> {
+        let (plan, scope) = self.relation(factor)?;
+        self.with_whole_row(plan, scope)
+    }
+
+    fn relation(&mut self, factor: &TableFactor) -> Result<(Plan, Scope), SqlError> {
         if let Some(call) = self.user_function(factor)? {
             let single_row = Plan { node: Node::Values { rows: vec![vec![]] }, schema: Vec::new() };
             return self.table_function((single_row, &Scope::default()), call, JoinKind::Inner, None);
@@ -222,28 +251,29 @@ impl Binder<'_> {
                 };
                 let unexpanded =
                     named_table(&plan, &path).map(|table| self.names.settings().unexpanded_columns(table));
-                let (plan, scope) = aliased(self.sampled(plan, sample.as_ref())?, alias.as_ref(), path)?;
+                let (plan, scope) =
+                    self.aliased(self.sampled(plan, sample.as_ref())?, alias.as_ref(), path)?;
                 Ok((plan, Scope { unexpanded: unexpanded.unwrap_or_default(), ..scope }))
             }
             TableFactor::Table { name, alias, args: Some(args), version: None, sample, .. } => {
                 let plan = self.window_tvf(name, &args.args, factor.span())?;
-                aliased(self.sampled(plan, sample.as_ref())?, alias.as_ref(), Vec::new())
+                self.aliased(self.sampled(plan, sample.as_ref())?, alias.as_ref(), Vec::new())
             }
             TableFactor::Function { lateral: false, name, args, alias, .. } => {
                 let plan = self.window_tvf(name, args, factor.span())?;
-                aliased(plan, alias.as_ref(), Vec::new())
+                self.aliased(plan, alias.as_ref(), Vec::new())
             }
             TableFactor::TableFunction { expr: ast::Expr::Function(function), alias } => {
                 let ast::FunctionArguments::List(list) = &function.args else {
                     return Err(SqlError::unsupported(format!("TABLE({function})"), factor.span()));
                 };
                 let plan = self.window_tvf(&function.name, &list.args, factor.span())?;
-                aliased(plan, alias.as_ref(), Vec::new())
+                self.aliased(plan, alias.as_ref(), Vec::new())
             }
             TableFactor::Derived { subquery, alias, sample, .. } => {
                 let plan = self.query(subquery)?;
                 let (plan, scope) =
-                    aliased(self.sampled(plan, sample.as_ref())?, alias.as_ref(), Vec::new())?;
+                    self.aliased(self.sampled(plan, sample.as_ref())?, alias.as_ref(), Vec::new())?;
                 let is_values = matches!(*subquery.body, ast::SetExpr::Values(_));
                 let alias = if is_values { alias.as_ref() } else { None };
                 Ok((plan, name_column_after_alias(scope, alias, 0)))
@@ -251,13 +281,19 @@ impl Binder<'_> {
             TableFactor::NestedJoin { table_with_joins, alias: None } => {
                 self.table_with_joins(table_with_joins)
             }
+            TableFactor::NestedJoin { table_with_joins, alias: Some(alias) } if self.is_postgres => {
+                let (plan, scope) = self.table_with_joins(table_with_joins)?;
+                let projection = scope.star().map(|at| column(&plan.schema, at)).collect();
+                let names = scope.star().map(|at| scope.schema[at].name.clone()).collect();
+                self.aliased(plan.calc(None, projection, names), Some(alias), Vec::new())
+            }
             TableFactor::UNNEST { .. } => {
                 let single_row = Plan { node: Node::Values { rows: vec![vec![]] }, schema: Vec::new() };
                 self.unnest(single_row, &Scope::default(), factor, JoinKind::Inner, None)
             }
             TableFactor::MatchRecognize { alias, .. } => {
                 let plan = self.match_recognize(factor)?;
-                aliased(plan, alias.as_ref(), Vec::new())
+                self.aliased(plan, alias.as_ref(), Vec::new())
             }
             TableFactor::Function { lateral: true, args, .. } => Err(match args.as_slice() {
                 [ast::FunctionArg::Unnamed(ast::FunctionArgExpr::Expr(ast::Expr::Function(function)))] => {
@@ -418,22 +454,6 @@ pub(crate) fn scan(table: &Arc<Table>) -> Plan {
         plan.schema[watermark.column].rowtime = true;
     }
     plan
-}
-
-fn aliased(
-    plan: Plan,
-    alias: Option<&ast::TableAlias>,
-    path: Vec<String>,
-) -> Result<(Plan, Scope), SqlError> {
-    let (plan, name) = match alias {
-        Some(alias) => {
-            let names = column_names(&alias.columns);
-            (rename(plan, &names, alias.name.span)?, vec![alias.name.value.clone()])
-        }
-        None => (plan, path),
-    };
-    let scope = Scope::of(plan.schema.clone(), name);
-    Ok((plan, scope))
 }
 
 /// Names the only column of a relation after the relation's alias, if the alias has no column list. The last

@@ -1,6 +1,7 @@
 //! Binds GROUPING SETS, ROLLUP and CUBE. Each input row is expanded to one row per grouping set, with NULL
 //! for the keys outside that set, and the result is grouped by all keys.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use sqlparser::ast::{self, Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Ident, Spanned};
@@ -8,10 +9,11 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::Binder;
+use super::aggregate::{AggregationPlan, BoundAggregate, aggregate_plan};
 use super::scope::Scope;
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, literal_bigint, literal_null};
-use crate::parser::walk;
+use crate::parser::{clause_marker, walk};
 use crate::plan::{Column, Plan, Schema, all_columns, column, same};
 
 /// Maximum number of grouping sets, which a CUBE of ten columns reaches.
@@ -24,11 +26,15 @@ pub(super) struct Grouping {
     pub(super) keys: Vec<Expr>,
     /// The indexes into `keys` of each grouping set. `None` for a plain GROUP BY.
     pub(super) sets: Option<Vec<Vec<usize>>>,
+    /// Whether the clause is `GROUP BY DISTINCT`.
+    is_distinct: bool,
 }
 
 impl Grouping {
     /// Reads the elements of GROUP BY.
     pub(super) fn new(elements: &[Expr]) -> Result<Self, SqlError> {
+        let is_distinct = elements.first().and_then(clause_marker).is_some();
+        let elements = &elements[usize::from(is_distinct)..];
         let mut sets: Vec<Vec<Expr>> = vec![Vec::new()];
         let mut has_sets = false;
         for element in elements {
@@ -52,7 +58,23 @@ impl Grouping {
             })
         };
         let sets: Vec<Vec<usize>> = sets.iter().map(|set| set.iter().map(&mut key_index).collect()).collect();
-        Ok(Self { keys, sets: has_sets.then_some(sets) })
+        Ok(Self { keys, sets: has_sets.then_some(sets), is_distinct })
+    }
+
+    /// Makes the sets refer to the first of the `bound` keys that are spelled differently, such as `a` and
+    /// `t.a`.
+    pub(super) fn merge_equal_keys(&mut self, bound: &[ScalarExpr]) {
+        for key in self.sets.iter_mut().flatten().flatten() {
+            *key = bound.iter().position(|other| same(other, &bound[*key])).unwrap_or(*key);
+        }
+    }
+
+    /// Removes duplicate sets if the clause is `GROUP BY DISTINCT`.
+    pub(super) fn apply_distinct(&mut self) {
+        if let (true, Some(sets)) = (self.is_distinct, &mut self.sets) {
+            let mut seen = BTreeSet::new();
+            sets.retain(|set| seen.insert(BTreeSet::from_iter(set.iter().copied())));
+        }
     }
 }
 
@@ -208,17 +230,47 @@ impl Binder<'_> {
     }
 }
 
-/// Emits each input row once per grouping set.
+/// Adds the rows of the empty grouping sets to `groups`, which lacks them. They come from an aggregation
+/// without keys, which has a row even for empty input.
+///
+/// `groups` has the keys that [`expand`] returns, and then the aggregates, of which there is at least one.
+pub(super) fn with_empty_sets(
+    groups: Plan,
+    input: Plan,
+    aggregates: &[BoundAggregate],
+    sets: &[Vec<usize>],
+    function_values: &[Vec<i64>],
+) -> Plan {
+    let AggregationPlan { plan: total, aggregates: results, .. } = aggregate_plan(input, &[], aggregates);
+    let key_count = groups.schema.len() - results.len() - function_values.len() - 1;
+    let schema = groups.schema.clone();
+    let mut inputs = Vec::from_iter(sets.iter().any(|set| !set.is_empty()).then_some(groups));
+    for number in (0..sets.len()).filter(|number| sets[*number].is_empty()) {
+        let nulls = schema[..key_count].iter().map(|key| literal_null(key.data_type.clone()));
+        let mut projection: Vec<ScalarExpr> = nulls.collect();
+        projection.push(literal_bigint(number as i64));
+        projection.extend(function_values.iter().map(|values| literal_bigint(values[number])));
+        projection.extend(results.iter().map(|at| column(&total.schema, *at)));
+        let names = schema.iter().map(|column| column.name.clone()).collect();
+        inputs.push(total.clone().calc(None, projection, names));
+    }
+    Plan::union(inputs, schema)
+}
+
+/// Emits each input row once per grouping set. With `omits_empty_sets`, only for those that have keys, if any
+/// has.
 pub(super) fn expand(
     plan: Plan,
     keys: &[ScalarExpr],
     sets: &[Vec<usize>],
     function_values: &[Vec<i64>],
+    omits_empty_sets: bool,
 ) -> ExpandedGroupingSets {
     let width = plan.schema.len();
     let mut inputs: Vec<Plan> = Vec::new();
     let mut schema: Schema = Vec::new();
-    for (number, set) in sets.iter().enumerate() {
+    let omits_empty_sets = omits_empty_sets && sets.iter().any(|set| !set.is_empty());
+    for (number, set) in sets.iter().enumerate().filter(|(_, set)| !(omits_empty_sets && set.is_empty())) {
         let mut projection = all_columns(&plan.schema);
         let is_in_set = |key: usize| set.contains(&key);
         let key = |(at, key): (usize, &ScalarExpr)| match is_in_set(at) {

@@ -7,7 +7,7 @@ use sqlparser::tokenizer::Span;
 use super::from::join_plans;
 use super::scope::Scope;
 use super::subquery::{left_join, value_or_default};
-use super::{Binder, column_names, rename};
+use super::{Binder, rename};
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
 use crate::plan::correlated::{
@@ -34,7 +34,8 @@ impl Binder<'_> {
         }
         if let Some(alias) = alias {
             name = vec![alias.name.value.clone()];
-            right = rename(right, &column_names(&alias.columns), alias.name.span)?;
+            let names = self.column_aliases(alias, &right.schema);
+            right = rename(right, &names, alias.name.span)?;
         }
 
         let names: Vec<String> = right.schema.iter().map(|column| column.name.clone()).collect();

@@ -8,6 +8,7 @@
 //! - `from`: tables, joins and window table functions; `using`: USING and NATURAL joins
 //! - `select`: a single SELECT; `aggregate`: its aggregates; `over`: OVER windows; `qualify`: QUALIFY;
 //!   `state_ttl`: the `STATE_TTL` hint; `join_hints`: `BROADCAST` and its kin; `order`: ORDER BY and LIMIT
+//! - `named_windows`: the WINDOW clause; `extended_frame`: GROUPS, EXCLUDE and other frames of PostgreSQL
 //! - `extraction`, `subquery`, `outer_aggregates`: subqueries in expressions; `lateral`: in FROM and ON;
 //!   `sample`: TABLESAMPLE
 //! - `postgres`: the PostgreSQL dialect
@@ -17,6 +18,7 @@
 mod added_columns;
 mod aggregate;
 mod changelog_functions;
+mod extended_frame;
 mod extraction;
 mod from;
 mod group_window;
@@ -25,6 +27,7 @@ pub(crate) mod insert;
 mod join_hints;
 mod lateral;
 mod match_recognize;
+mod named_windows;
 mod order;
 mod outer_aggregates;
 mod over;
@@ -46,7 +49,7 @@ mod user_functions;
 mod using;
 mod window;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -61,6 +64,7 @@ use crate::catalog::DatabasePath;
 use crate::error::SqlError;
 use crate::expr::watermark::CURRENT_WATERMARK;
 use crate::expr::{EvalContext, ScalarExpr, cast, common_type};
+use crate::plan::features::Feature;
 use crate::plan::{Column, Node, Plan, Table, all_columns};
 use crate::planning::spend;
 
@@ -145,6 +149,8 @@ pub struct Binder<'a> {
     outer: Vec<Scope>,
     /// Whether the current query is in the PostgreSQL dialect.
     is_postgres: bool,
+    /// The names that the current query may use for the whole row of a relation.
+    whole_rows: BTreeSet<String>,
 }
 
 impl<'a> Binder<'a> {
@@ -159,7 +165,22 @@ impl<'a> Binder<'a> {
             keeps_order: true,
             outer: Vec::new(),
             is_postgres: false,
+            whole_rows: BTreeSet::new(),
         }
+    }
+
+    /// Whether the query is in the PostgreSQL dialect, and its plan version has [`Feature::PostgresResults`].
+    fn has_postgres_results(&self) -> bool {
+        self.is_postgres && self.names.settings().features.has(Feature::PostgresResults)
+    }
+
+    /// The names in `AS t (a, b)`. In the PostgreSQL dialect, any further columns retain their own.
+    fn column_aliases(&self, alias: &ast::TableAlias, schema: &[Column]) -> Vec<String> {
+        let mut names = column_names(&alias.columns);
+        if self.is_postgres && !names.is_empty() {
+            names.extend(schema.iter().skip(names.len()).map(|column| column.name.clone()));
+        }
+        names
     }
 
     fn find(
@@ -201,11 +222,12 @@ impl<'a> Binder<'a> {
             }
             for cte in &with.cte_tables {
                 let plan = self.query(&cte.query)?;
-                let plan = rename(plan, &column_names(&cte.alias.columns), cte.alias.name.span)?;
+                let names = self.column_aliases(&cte.alias, &plan.schema);
+                let plan = rename(plan, &names, cte.alias.name.span)?;
                 self.ctes.push((cte.alias.name.value.clone(), plan, self.outer.len()));
             }
         }
-        let ordering = OrderAndLimit::of(query, keeps_order)?;
+        let ordering = OrderAndLimit::of(query, keeps_order, self.is_postgres)?;
         if let ast::SetExpr::Select(select) = &*query.body {
             return self.select(select, &ordering).map_err(|error| select_advice::with_advice(error, select));
         }

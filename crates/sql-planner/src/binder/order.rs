@@ -14,8 +14,9 @@ use super::extraction::{Order, visit_own_expressions};
 use super::scope::Scope;
 use super::select::{SelectListExpr, SelectListItem};
 use crate::error::SqlError;
-use crate::plan::spec::SortKey;
-use crate::plan::{Node, Plan, PlanRef, column};
+use crate::expr::{call, literal_bigint};
+use crate::plan::spec::{AggregateFunction, Bound, Frame, SortKey};
+use crate::plan::{Column, Node, Plan, PlanRef, column, number_call};
 
 /// The ORDER BY, OFFSET and FETCH clauses of a query.
 #[derive(Debug, Default, Clone, Copy)]
@@ -23,11 +24,13 @@ pub(super) struct OrderAndLimit<'a> {
     pub(super) by: &'a [OrderByExpr],
     offset: u64,
     fetch: Option<u64>,
+    /// Whether the peers of the last fetched row are fetched too.
+    with_ties: bool,
 }
 
 impl<'a> OrderAndLimit<'a> {
     /// Reads the clauses of `query`. `keeps_order` means that its row order is observable.
-    pub(super) fn of(query: &'a ast::Query, keeps_order: bool) -> Result<Self, SqlError> {
+    pub(super) fn of(query: &'a ast::Query, keeps_order: bool, is_postgres: bool) -> Result<Self, SqlError> {
         let mut ordering = Self::default();
         if let Some(order_by) = &query.order_by {
             ordering.by = match &order_by.kind {
@@ -47,11 +50,16 @@ impl<'a> OrderAndLimit<'a> {
         }
         if let Some(fetch) = &query.fetch {
             let quantity = fetch.quantity.as_ref();
-            if fetch.with_ties || fetch.percent || ordering.fetch.is_some() {
+            if (fetch.with_ties && !is_postgres) || fetch.percent || ordering.fetch.is_some() {
                 let span = quantity.map_or(query.span(), Spanned::span);
                 return Err(SqlError::unsupported(format!("`{fetch}`"), span));
             }
             ordering.fetch = Some(quantity.map_or(Ok(1), |quantity| parse_row_count(quantity, "FETCH"))?);
+            if fetch.with_ties && ordering.by.is_empty() {
+                let message = "WITH TIES cannot be specified without ORDER BY clause";
+                return Err(SqlError::validation(message, query.span()));
+            }
+            ordering.with_ties = fetch.with_ties && ordering.fetch != Some(0);
         }
         if !keeps_order && ordering.offset == 0 && ordering.fetch.is_none() {
             ordering.by = &[];
@@ -60,7 +68,7 @@ impl<'a> OrderAndLimit<'a> {
     }
 
     pub(super) fn has_limit(&self) -> bool {
-        self.fetch.is_some()
+        self.fetch.is_some() && !self.with_ties
     }
 
     fn is_none(&self) -> bool {
@@ -86,8 +94,14 @@ impl<'a> OrderAndLimit<'a> {
             }
         }
 
+        let (plan, fetch) = match self.fetch {
+            Some(fetch) if self.with_ties => {
+                (top_ranks(plan, &order, self.offset.saturating_add(fetch))?, None)
+            }
+            fetch => (plan, fetch),
+        };
         let schema = plan.schema.clone();
-        let node = Node::Sort { input: PlanRef::new(plan), order, offset: self.offset, fetch: self.fetch };
+        let node = Node::Sort { input: PlanRef::new(plan), order, offset: self.offset, fetch };
         let plan = Plan { node, schema };
         if plan.schema.len() == width {
             return Ok(plan);
@@ -96,6 +110,27 @@ impl<'a> OrderAndLimit<'a> {
         let names = plan.schema[..width].iter().map(|column| column.name.clone()).collect();
         Ok(plan.calc(None, projection, names))
     }
+}
+
+/// The rows whose RANK is at most `last_rank`, with that rank as a further column.
+fn top_ranks(plan: Plan, order: &[SortKey], last_rank: u64) -> Result<Plan, SqlError> {
+    let rank = number_call(AggregateFunction::Rank);
+    let mut schema = plan.schema.clone();
+    schema.push(Column::new("$rank", rank.data_type.clone()));
+
+    let last_rank = literal_bigint(i64::try_from(last_rank).unwrap_or(i64::MAX));
+    let is_fetched = call("<=", vec![column(&schema, schema.len() - 1), last_rank]);
+    let is_fetched = is_fetched.map_err(|error| SqlError::validation(error.to_string(), Span::empty()))?;
+    let node = Node::Over {
+        input: PlanRef::new(plan),
+        partition: Vec::new(),
+        order: order.to_vec(),
+        frame: Frame { rows: false, start: Bound::Unbounded, end: Bound::Unbounded },
+        frame_scale: 0,
+        extended_frame: None,
+        calls: vec![rank],
+    };
+    Ok(Plan { node, schema }.filter(vec![is_fetched]))
 }
 
 impl Binder<'_> {

@@ -6,7 +6,7 @@
 
 use std::ops::ControlFlow;
 
-use sqlparser::ast::{Expr, Ident, Query, Spanned, TableFactor, Visitor};
+use sqlparser::ast::{Expr, Ident, Spanned, TableFactor, Visit, Visitor};
 
 use super::aggregate::is_aggregate;
 use super::extraction::{ExtractedSubquery, Subquery, has_subquery};
@@ -19,14 +19,16 @@ fn column_name(number: usize) -> String {
 }
 
 /// Replaces the calls that belong to the query of `scope` with internal column names, and returns them.
-pub(super) fn lift(subqueries: &mut [ExtractedSubquery], scope: &Scope) -> Vec<Expr> {
+/// `with_subqueries` includes the calls that have subqueries in their arguments.
+pub(super) fn lift(subqueries: &mut [ExtractedSubquery], scope: &Scope, with_subqueries: bool) -> Vec<Expr> {
     let mut calls = Vec::new();
     for extracted in subqueries {
         let (Subquery::Scalar(query) | Subquery::Exists(query) | Subquery::In(_, query)) =
             &mut extracted.subquery;
-        let inner = relation_names(query);
+        let inner = relation_names(&**query);
         let _: ControlFlow<()> = walk::expressions_mut(query, |expr| {
             if matches!(expr, Expr::Function(function) if is_aggregate(function))
+                && (with_subqueries || !has_subquery(expr))
                 && reads_only(expr, scope, &inner)
             {
                 let name = Expr::Identifier(Ident::with_span(expr.span(), column_name(calls.len())));
@@ -51,11 +53,15 @@ pub(super) fn expose(calls: &[Expr], groups: &Scope, visible: &mut Scope) {
 }
 
 /// Whether an expression reads columns, all of which are qualified by a relation of `scope` that is not
-/// hidden by one of the `inner` names.
+/// hidden by one of the `inner` names. The relations of its own subqueries do not count.
 fn reads_only(expr: &Expr, scope: &Scope, inner: &[String]) -> bool {
+    let own = relation_names(expr);
     let mut reads_any = false;
     let other = walk::expressions(expr, |part| match part {
         Expr::Identifier(_) => ControlFlow::Break(()),
+        Expr::CompoundIdentifier(parts) if parts.len() > 1 && own.contains(&parts[0].value) => {
+            ControlFlow::Continue(())
+        }
         Expr::CompoundIdentifier(parts) => {
             let is_qualified = scope.resolve(parts).is_ok_and(|(_, taken)| taken > 1);
             reads_any = true;
@@ -66,11 +72,11 @@ fn reads_only(expr: &Expr, scope: &Scope, inner: &[String]) -> bool {
         }
         _ => ControlFlow::Continue(()),
     });
-    reads_any && other.is_continue() && !has_subquery(expr)
+    reads_any && other.is_continue()
 }
 
-/// The names of the relations in a query and in its subqueries.
-fn relation_names(query: &Query) -> Vec<String> {
+/// The names of the relations in a query or an expression, and in its subqueries.
+fn relation_names(node: &impl Visit) -> Vec<String> {
     struct Names(Vec<String>);
     impl Visitor for Names {
         type Break = ();
@@ -100,6 +106,6 @@ fn relation_names(query: &Query) -> Vec<String> {
         }
     }
     let mut names = Names(Vec::new());
-    let _ = walk::visit(query, &mut names);
+    let _ = walk::visit(node, &mut names);
     names.0
 }

@@ -8,14 +8,15 @@ use std::ops::ControlFlow;
 use arrow::array::AsArray;
 use arrow::datatypes::Decimal128Type;
 use sqlparser::ast::{
-    self, Expr, Ident, NamedWindowDefinition, NamedWindowExpr, Spanned, WindowFrameBound, WindowFrameUnits,
-    WindowSpec, WindowType,
+    self, Expr, Ident, Spanned, WindowFrameBound, WindowFrameUnits, WindowSpec, WindowType,
 };
 use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::TypeKind;
 
 use super::Binder;
 use super::aggregate::BoundAggregate;
+use super::extended_frame::take_exclusion;
+use super::postgres::built_in_name;
 use super::scope::{Relation, Scope};
 use super::select::{SelectListExpr, SelectListItem};
 use super::user_functions::unknown_function;
@@ -24,7 +25,7 @@ use crate::expr::ScalarExpr;
 use crate::expr::aggregate::aggregate;
 use crate::expr::types::is_numeric;
 use crate::parser::walk;
-use crate::plan::spec::{AggregateFunction as F, Bound, Frame, SortKey};
+use crate::plan::spec::{AggregateFunction as F, Bound, ExtendedFrame, Frame, SortKey};
 use crate::plan::{Column, Node, Plan, PlanRef, same};
 
 /// A bound OVER window specification.
@@ -35,6 +36,7 @@ struct BoundOverWindow {
     frame: Frame,
     /// The number of decimal places in the offsets of `frame`.
     frame_scale: u8,
+    extended_frame: Option<ExtendedFrame>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,6 +55,7 @@ struct OverCall {
 impl PartialEq for BoundOverWindow {
     fn eq(&self, other: &Self) -> bool {
         (self.frame, self.frame_scale) == (other.frame, other.frame_scale)
+            && self.extended_frame == other.extended_frame
             && self.partition.len() == other.partition.len()
             && self.order.len() == other.order.len()
             && self.partition.iter().zip(&other.partition).all(|(a, b)| same(a, b))
@@ -71,7 +74,6 @@ impl Binder<'_> {
         mut plan: Plan,
         mut scope: Scope,
         items: &mut [SelectListItem],
-        windows: &[NamedWindowDefinition],
     ) -> Result<(Plan, Scope), SqlError> {
         let mut calls: Vec<OverCall> = Vec::new();
         for item in items {
@@ -79,7 +81,7 @@ impl Binder<'_> {
             let replaced = walk::expressions_mut(&mut **expr, |part: &mut Expr| {
                 let Expr::Function(function) = part else { return ControlFlow::Continue(()) };
                 let Some(over) = &function.over else { return ControlFlow::Continue(()) };
-                match self.over_call(function, over, &scope, windows) {
+                match self.over_call(function, over, &scope) {
                     Err(error) => ControlFlow::Break(error),
                     Ok(call) => {
                         let is_same_call =
@@ -132,22 +134,23 @@ impl Binder<'_> {
         function: &ast::Function,
         over: &WindowType,
         scope: &Scope,
-        windows: &[NamedWindowDefinition],
     ) -> Result<OverCall, SqlError> {
         let span = function.name.span();
         let name = function.name.to_string().to_ascii_uppercase();
-        if aggregate(&name).is_none() && !self.is_function(&function.name)? {
+        let is_aggregate = aggregate(&name).is_some() || built_in_name(function).is_some();
+        if !is_aggregate && !self.is_function(&function.name)? {
             return Err(unknown_function(&name, span));
         }
-        if aggregate(&name).is_none() || function.filter.is_some() {
+        if !is_aggregate || function.filter.is_some() {
             return Err(SqlError::validation("OVER must be applied to aggregate function", span));
         }
 
-        let spec = match over {
-            WindowType::WindowSpec(spec) => merge_with_base_window(spec, windows)?,
-            WindowType::NamedWindow(name) => named_window(name, windows)?,
+        let WindowType::WindowSpec(mut spec) = over.clone() else {
+            return Err(SqlError::validation(format!("Window '{over}' not found"), span));
         };
-        let aggregate = self.aggregate(function, scope, true)?;
+        let exclusion = take_exclusion(&mut spec);
+        let may_be_empty = spec.window_frame.is_some() && self.has_postgres_results();
+        let mut aggregate = self.aggregate(function, scope, !may_be_empty)?;
         let mut partition = Vec::new();
         for expr in &spec.partition_by {
             partition.push(self.scalar(expr, scope)?);
@@ -160,8 +163,20 @@ impl Binder<'_> {
             order.push((self.scalar(&by.expr, scope)?, Direction { descending, nulls_first }));
         }
         let frame_scale = self.frame_scale(&spec, &order)?;
-        let frame = self.frame(&name, aggregate.function(), &spec, &order, frame_scale, span)?;
-        Ok(OverCall { aggregate, window: BoundOverWindow { partition, order, frame, frame_scale }, span })
+        let extended = self.extended_frame(&spec, exclusion, frame_scale, scope, span)?;
+        let extended_frame = extended.as_ref().map(|extended| extended.frame);
+        let frame = match extended {
+            Some(extended) => {
+                aggregate = self.aggregate(function, scope, false)?;
+                if let Some(&(_, direction)) = order.first() {
+                    order.extend(extended.computed_keys.into_iter().map(|key| (key, direction)));
+                }
+                Frame { rows: false, start: Bound::Unbounded, end: Bound::Unbounded }
+            }
+            None => self.frame(&name, aggregate.function(), &spec, &order, frame_scale, span)?,
+        };
+        let window = BoundOverWindow { partition, order, frame, frame_scale, extended_frame };
+        Ok(OverCall { aggregate, window, span })
     }
 
     /// Binds the window frame, or returns the function's default frame.
@@ -250,7 +265,7 @@ impl Binder<'_> {
 
     /// An offset of a frame: a number of rows, milliseconds, or a number with `scale` decimal places,
     /// unscaled.
-    fn frame_offset(&self, expr: &Expr, rows: bool, scale: u8) -> Result<i64, SqlError> {
+    pub(super) fn frame_offset(&self, expr: &Expr, rows: bool, scale: u8) -> Result<i64, SqlError> {
         let bound = self.scalar(expr, &Scope::default())?;
         let unscaled = match &bound {
             ScalarExpr::Literal { value, data_type } if value.null_count() == 0 => match data_type.kind {
@@ -291,39 +306,6 @@ fn over_column_name(call: usize) -> String {
     format!("w0$o{call}")
 }
 
-/// Resolves a named window, which may reference the windows defined before it.
-fn named_window(name: &Ident, windows: &[NamedWindowDefinition]) -> Result<WindowSpec, SqlError> {
-    let at = windows
-        .iter()
-        .position(|window| window.0 == *name)
-        .ok_or_else(|| SqlError::validation(format!("Window '{}' not found", name.value), name.span))?;
-    match &windows[at].1 {
-        NamedWindowExpr::WindowSpec(spec) => merge_with_base_window(spec, &windows[..at]),
-        NamedWindowExpr::NamedWindow(other) => named_window(other, &windows[..at]),
-    }
-}
-
-/// Merges a specification such as `OVER (w ORDER BY …)` with the named window that it references.
-fn merge_with_base_window(
-    spec: &WindowSpec,
-    windows: &[NamedWindowDefinition],
-) -> Result<WindowSpec, SqlError> {
-    let Some(name) = &spec.window_name else { return Ok(spec.clone()) };
-    let base = named_window(name, windows)?;
-    if !spec.partition_by.is_empty() || (!spec.order_by.is_empty() && !base.order_by.is_empty()) {
-        return Err(SqlError::validation(
-            format!(
-                "A window that references window '{}' cannot specify PARTITION BY or override its ORDER BY",
-                name.value
-            ),
-            name.span,
-        ));
-    }
-    let order_by = if base.order_by.is_empty() { spec.order_by.clone() } else { base.order_by };
-    let window_frame = spec.window_frame.clone().or(base.window_frame);
-    Ok(WindowSpec { window_name: None, partition_by: base.partition_by, order_by, window_frame })
-}
-
 /// Appends the columns of calls with the same window.
 fn with_over(plan: Plan, mut scope: Scope, calls: Vec<(usize, OverCall)>, is_ranking: bool) -> (Plan, Scope) {
     let window = &calls[0].1.window;
@@ -356,6 +338,7 @@ fn with_over(plan: Plan, mut scope: Scope, calls: Vec<(usize, OverCall)>, is_ran
             order,
             frame: window.frame,
             frame_scale: window.frame_scale,
+            extended_frame: window.extended_frame,
             calls: aggregates,
         }
     };

@@ -11,10 +11,15 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::{Field, TypeKind};
 
-use super::aggregate::{AggregationPlan, BoundAggregate, aggregate_plan, grouping_input, is_aggregate};
-use super::extraction::{ExtractedSubquery, extract, extract_aggregated, is_subquery_column, mark_required};
+use super::aggregate::{
+    AggregationPlan, BoundAggregate, aggregate_plan, count, grouping_input, is_aggregate,
+};
+use super::extraction::{
+    ExtractedSubquery, extract, extract_aggregated, extract_lifted, is_subquery_column, mark_required,
+};
 use super::from::name_parts;
-use super::grouping::{Grouping, expand};
+use super::grouping::{Grouping, expand, with_empty_sets};
+use super::named_windows::inline_windows;
 use super::order::{self, OrderAndLimit};
 use super::scope::{Relation, Scope};
 use super::sets::distinct;
@@ -67,6 +72,7 @@ impl Binder<'_> {
             select.qualify.as_ref().map(|condition| qualify::item(condition, &items)).transpose()?;
         let mut keys = order::keys(&mut items, ordering.by)?;
         items.extend(qualify);
+        unbound_exprs(&mut items).try_for_each(|expr| inline_windows(expr, &select.named_window))?;
         let mut group_by = group_by_elements(&select.group_by)?;
         let mut having = select.having.clone();
         let aggregated_subqueries =
@@ -77,7 +83,8 @@ impl Binder<'_> {
         (plan, scope) = self.group_window(plan, scope, &mut group_by, exprs)?;
         let mut subqueries = extract(unbound_exprs(&mut items).chain(having.as_mut()));
         having.iter().for_each(|having| mark_required(having, &mut subqueries));
-        let mut lifted = outer_aggregates::lift(&mut subqueries, &scope);
+        let mut lifted = outer_aggregates::lift(&mut subqueries, &scope, self.has_postgres_results());
+        (plan, scope) = self.join_subqueries(plan, scope, &visible, extract_lifted(&mut lifted))?;
         let operands = subqueries.iter_mut().filter_map(ExtractedSubquery::operand);
         let others: Vec<&mut Expr> = having.iter_mut().chain(operands).chain(&mut lifted).collect();
         let aggregated = !group_by.is_empty()
@@ -97,7 +104,7 @@ impl Binder<'_> {
             (plan, scope) = self.join_subqueries(plan, scope, &visible, subqueries)?;
         }
         self.rewrite_postgres_windows(&mut items, &scope)?;
-        (plan, scope) = self.over(plan, scope, &mut items, &select.named_window)?;
+        (plan, scope) = self.over(plan, scope, &mut items)?;
         if select.qualify.is_some()
             && let Some(SelectListItem { expr: SelectListExpr::Text(condition), .. }) = items.pop()
         {
@@ -158,7 +165,10 @@ impl Binder<'_> {
                             let columns = columns.filter(|at| !scope.unexpanded.contains(at));
                             items.extend(columns.map(|i| star_item(scope, i, item.span())));
                         }
-                        Err(error) => items.extend(row_field_items(scope, name).ok_or(error)?),
+                        Err(error) => {
+                            let columns = row_field_items(scope, name).or_else(|| self.enclosing_items(name));
+                            items.extend(columns.ok_or(error)?);
+                        }
                     }
                 }
                 SelectItem::UnnamedExpr(expr) => {
@@ -186,6 +196,23 @@ impl Binder<'_> {
         Ok(items)
     }
 
+    /// Expands `t.*`, where `t` is a relation of an enclosing query.
+    fn enclosing_items(&self, name: &ast::ObjectName) -> Option<Vec<SelectListItem>> {
+        let parts = name_parts(name).ok()?;
+        let find = |scope: &Scope| scope.relation(&parts, name.span()).ok().cloned();
+        let (scope, relation) = self.outer.iter().rev().find_map(|scope| Some((scope, find(scope)?)))?;
+
+        let item = |at: usize| {
+            let column = &scope.schema[at].name;
+            let path =
+                parts.iter().chain([column]).map(|part| Ident::with_quote_and_span('"', name.span(), part));
+            let expr = SelectListExpr::Text(Box::new(Expr::CompoundIdentifier(path.collect())));
+            SelectListItem { expr, name: column.clone() }
+        };
+        let columns = relation.start..relation.start + relation.len;
+        Some(columns.filter(|at| !scope.unexpanded.contains(at)).map(item).collect())
+    }
+
     /// Builds the aggregation, and rewrites `items` and `others` to read its columns. The second returned
     /// scope has the grouping keys under their original names, for subqueries.
     fn bind_aggregation(
@@ -196,11 +223,19 @@ impl Binder<'_> {
         items: &mut [SelectListItem],
         mut others: Vec<&mut Expr>,
     ) -> Result<(Plan, Scope, Scope), SqlError> {
-        let grouping = Grouping::new(group_by)?;
+        let mut grouping = Grouping::new(group_by)?;
         let mut keys = Vec::new();
         for expr in &grouping.keys {
             keys.push(self.scalar(expr, scope)?);
         }
+
+        if self.has_postgres_results() && grouping.sets.is_some() {
+            grouping.merge_equal_keys(&keys);
+            substitute_constant_keys(items, &grouping.keys, &keys);
+        }
+        grouping.apply_distinct();
+        let has_empty_set = self.has_postgres_results() && grouping.sets.iter().flatten().any(Vec::is_empty);
+        let has_rows = !keys.is_empty() && !has_empty_set;
 
         let one_set = [(0..keys.len()).collect()];
         let sets = grouping.sets.as_deref().unwrap_or(&one_set);
@@ -210,7 +245,9 @@ impl Binder<'_> {
         let mut aggregates: Vec<BoundAggregate> = Vec::new();
         for item in items.iter_mut() {
             match &mut item.expr {
-                SelectListExpr::Text(expr) => self.substitute(expr, scope, &keys, &mut aggregates)?,
+                SelectListExpr::Text(expr) => {
+                    self.substitute(expr, scope, (&keys, has_rows), &mut aggregates)?
+                }
                 SelectListExpr::Bound(expr, span) => {
                     let Some(key) = keys.iter().position(|k| same(k, expr)) else {
                         return Err(not_grouped_error(&expr.to_string(), *span));
@@ -224,17 +261,32 @@ impl Binder<'_> {
         }
 
         for expr in others {
-            self.substitute(expr, scope, &keys, &mut aggregates)?;
+            self.substitute(expr, scope, (&keys, has_rows), &mut aggregates)?;
         }
+
+        // An aggregation without keys needs a column. Earlier releases run one without it only on streams.
+        let features = self.names.settings().features;
+        let is_global = keys.is_empty() && grouping.sets.is_none();
+        if aggregates.is_empty()
+            && (has_empty_set || is_global && (!self.ctx.streaming || self.has_postgres_results()))
+        {
+            aggregates.push(count(None));
+            if is_global && self.is_postgres {
+                // The result does not depend on the input, so PostgreSQL does not read it.
+                plan = self.from(&[])?.0;
+            }
+        }
+
+        let input = has_empty_set.then(|| plan.clone());
         let grouped_by = if grouping.sets.is_some() || !function_values.is_empty() {
-            let expanded = expand(plan, &keys, sets, &function_values);
+            let expanded = expand(plan, &keys, sets, &function_values, has_empty_set);
             plan = expanded.plan;
             expanded.keys
         } else {
             keys.clone()
         };
         let AggregationPlan { plan, keys: key_columns, aggregates: aggregate_columns } =
-            aggregate_plan(grouping_input(plan, self.names.settings().features), &grouped_by, &aggregates);
+            aggregate_plan(grouping_input(plan, features), &grouped_by, &aggregates);
         let mut names = Scope::default();
         for (kind, columns) in [("key", &key_columns), ("agg", &aggregate_columns)] {
             for (i, at) in columns.iter().enumerate() {
@@ -245,7 +297,11 @@ impl Binder<'_> {
         let columns: Vec<usize> = key_columns.into_iter().chain(aggregate_columns).collect();
         let projection = columns.iter().map(|i| column(&plan.schema, *i)).collect();
         let column_names = names.schema.iter().map(|c| c.name.clone()).collect();
-        let plan = plan.calc(None, projection, column_names);
+        let mut plan = plan.calc(None, projection, column_names);
+        if let Some(input) = input {
+            plan = with_empty_sets(plan, input, &aggregates, sets, &function_values);
+        }
+
         let mut former = Scope { schema: names.schema.clone(), ..Scope::default() };
         for (at, key) in keys.iter().enumerate() {
             let ScalarExpr::Column { index, name, .. } = key else { continue };
@@ -256,14 +312,16 @@ impl Binder<'_> {
         Ok((plan, Scope::of(names.schema, Vec::new()), former))
     }
 
+    /// `has_rows`: no group is empty.
     fn substitute(
         &self,
         expr: &mut Expr,
         scope: &Scope,
-        keys: &[ScalarExpr],
+        (keys, has_rows): (&[ScalarExpr], bool),
         aggregates: &mut Vec<BoundAggregate>,
     ) -> Result<(), SqlError> {
-        let mut substitution = Substitution { binder: self, scope, keys, aggregates, unknown: None };
+        let mut substitution =
+            Substitution { binder: self, scope, keys, has_rows, aggregates, unknown: None };
         match walk::visit_mut(expr, &mut substitution) {
             ControlFlow::Break(error) => Err(error),
             ControlFlow::Continue(()) => Ok(()),
@@ -276,6 +334,8 @@ struct Substitution<'a, 'b> {
     binder: &'a Binder<'b>,
     scope: &'a Scope,
     keys: &'a [ScalarExpr],
+    /// Whether no group is empty.
+    has_rows: bool,
     aggregates: &'a mut Vec<BoundAggregate>,
     /// The unknown function whose arguments are being visited. The user may have meant an aggregate function.
     unknown: Option<ast::ObjectName>,
@@ -300,7 +360,7 @@ impl ast::VisitorMut for Substitution<'_, '_> {
         }
         let name = match node {
             Expr::Function(function) if is_aggregate(function) => {
-                let bound = match self.binder.aggregate(function, self.scope, !self.keys.is_empty()) {
+                let bound = match self.binder.aggregate(function, self.scope, self.has_rows) {
                     Ok(bound) => bound,
                     Err(error) => return ControlFlow::Break(error),
                 };
@@ -359,6 +419,18 @@ impl ast::VisitorMut for Substitution<'_, '_> {
     fn post_visit_expr(&mut self, node: &mut Expr) -> ControlFlow<SqlError> {
         self.unknown.take_if(|name| matches!(node, Expr::Function(function) if function.name == *name));
         ControlFlow::Continue(())
+    }
+}
+
+/// Replaces each constant of the select list that GROUP BY refers to with its key, which is NULL outside its
+/// grouping sets. `written` and `bound` are the keys.
+fn substitute_constant_keys(items: &mut [SelectListItem], written: &[Expr], bound: &[ScalarExpr]) {
+    for expr in unbound_exprs(items) {
+        let is_copy = |key: &Expr| key == expr && key.span() == expr.span();
+        if let Some(key) = written.iter().position(is_copy).filter(|key| bound[*key].is_constant()) {
+            let key = bound.iter().position(|other| same(other, &bound[key])).unwrap_or(key);
+            *expr = Expr::Identifier(Ident::with_span(expr.span(), format!("$key{key}")));
+        }
     }
 }
 

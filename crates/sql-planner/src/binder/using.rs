@@ -3,7 +3,7 @@
 //! As in the SQL standard, `*` lists the merged columns first, and once. Each input's column remains
 //! accessible by its qualified name.
 
-use sqlparser::ast::TableFactor;
+use sqlparser::ast::{Ident, TableFactor};
 use sqlparser::tokenizer::Span;
 
 use super::Binder;
@@ -15,6 +15,26 @@ use crate::plan::spec::JoinKind;
 use crate::plan::{Plan, all_columns, column};
 
 impl Binder<'_> {
+    /// Binds `USING (…) AS alias`: a relation with copies of the join's `merged` columns, which `*` omits.
+    pub(super) fn with_using_alias(
+        &self,
+        plan: Plan,
+        mut scope: Scope,
+        merged: usize,
+        alias: &Ident,
+    ) -> Result<(Plan, Scope), SqlError> {
+        let start = plan.schema.len();
+        let sources: Vec<usize> = (0..start).chain(scope.star().take(merged)).collect();
+        let projection = sources.iter().map(|at| column(&plan.schema, *at)).collect();
+        let names = sources.iter().map(|at| scope.schema[*at].name.clone()).collect();
+        let plan = plan.calc(None, projection, names);
+
+        scope.schema.extend_from_slice(&plan.schema[start..]);
+        scope.hidden.extend(start..start + merged);
+        scope.relations.push(Relation { name: vec![alias.value.clone()], start, len: merged });
+        self.with_whole_row(plan, scope)
+    }
+
     /// Binds a join on the USING columns in `names`, or a NATURAL join if that is `None`.
     pub(super) fn join_using(
         &mut self,

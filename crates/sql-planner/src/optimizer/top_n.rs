@@ -120,6 +120,7 @@ fn ranking_over(
         order,
         frame,
         frame_scale: 0,
+        extended_frame: None,
         calls: vec![number_call(function)],
     }
 }

@@ -19,7 +19,8 @@ fn rank_node(mut plan: Plan) -> Plan {
     if let Node::RowNumber { input, function, partition, order } = plan.node {
         let frame = Frame { rows: false, start: Bound::Unbounded, end: Bound::Unbounded };
         let calls = vec![number_call(function)];
-        return Plan { node: Node::Over { input, partition, order, frame, frame_scale: 0, calls }, ..plan };
+        let node = Node::Over { input, partition, order, frame, frame_scale: 0, extended_frame: None, calls };
+        return Plan { node, ..plan };
     }
     if let Node::Calc { input, filter: Some(filter), .. } = &mut plan.node
         && let Some(number) = input.schema.len().checked_sub(1)

@@ -47,7 +47,15 @@ fn finalize_node(plan: Plan, features: PlanFeatures) -> Plan {
             let frame = Frame { rows, start: Bound::Unbounded, end: Bound::Offset(0) };
             let calls = vec![super::number_call(function)];
             buffered(Plan {
-                node: Node::Over { input, partition, order, frame, frame_scale: 0, calls },
+                node: Node::Over {
+                    input,
+                    partition,
+                    order,
+                    frame,
+                    frame_scale: 0,
+                    extended_frame: None,
+                    calls,
+                },
                 schema,
             })
         }

@@ -105,7 +105,7 @@ pub fn describe(plan: &Plan) -> String {
                 elements.join(" ")
             )
         }
-        Node::Over { partition, order, frame, frame_scale, calls, .. } => {
+        Node::Over { partition, order, frame, frame_scale, extended_frame, calls, .. } => {
             let by = if partition.is_empty() {
                 String::new()
             } else {
@@ -116,7 +116,8 @@ pub fn describe(plan: &Plan) -> String {
             format!(
                 "OverAggregate({by}orderBy=[{}], window=[ {}], select=[{}])",
                 sort_keys_text(input, order),
-                frame_text(*frame, *frame_scale),
+                extended_frame
+                    .map_or_else(|| frame_text(*frame, *frame_scale), |frame| frame.text(*frame_scale)),
                 select.join(", ")
             )
         }

@@ -88,11 +88,12 @@ fn node_text(node: &Node) -> String {
         Node::Match { partition, order, pattern, .. } => {
             format!("Match {} {} {}", columns(partition), sort_keys(order), pattern_text(pattern))
         }
-        Node::Over { partition, order, frame, frame_scale, calls, .. } => {
+        Node::Over { partition, order, frame, frame_scale, extended_frame, calls, .. } => {
             let partition = columns(partition);
             let order = sort_keys(order);
             let scale = if *frame_scale == 0 { String::new() } else { format!(" scale {frame_scale}") };
-            format!("Over {partition} {order} {}{scale} {}", frame_text(*frame), aggregates(calls))
+            let frame = extended_frame.map_or_else(|| frame_text(*frame), |frame| frame.text(0));
+            format!("Over {partition} {order} {frame}{scale} {}", aggregates(calls))
         }
         Node::Rank { partition, order, newest_first, rank_start, rank_end, output_rank, .. } => {
             let partition = columns(partition);

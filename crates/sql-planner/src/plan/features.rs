@@ -64,6 +64,7 @@ features! {
     UpsertKeys since 3: "upsert keys: materializers for keyed sinks, and retraction by key",
     UpsertWriteAhead since 3: "write-ahead buffers, with which upsert sinks converge after a failure",
     WatermarkColumn since 3: "whole batches for queries that call CURRENT_WATERMARK",
+    PostgresResults since 3: "PostgreSQL's results for empty input, FILTER, lag and percentiles in its dialect",
     DeepViews since 3: "planning of deeply nested views in linear time",
     WindowsAfterJoins since 3: "windows that include the rows which a regular join emits after their end",
 

@@ -236,6 +236,8 @@ pub enum Node {
         frame: Frame,
         /// The number of decimal places in the offsets of `frame`: `1.5 PRECEDING` is -15 with a scale of 1.
         frame_scale: u8,
+        /// Replaces `frame`, which then covers the whole partition.
+        extended_frame: Option<spec::ExtendedFrame>,
         calls: Vec<AggregateCall>,
     },
     /// A Top-N over all rows so far. `newest_first` breaks ties in favour of the latest row.

@@ -358,10 +358,10 @@ fn state_text(plan: &Plan, inputs: &[Relation]) -> Option<String> {
                 pattern_text(pattern)
             ))
         }
-        Node::Over { input, partition, order, frame, calls, .. } => {
+        Node::Over { input, partition, order, frame, extended_frame, calls, .. } => {
             let partition = positions(partition);
             let order = sort_keys(order);
-            let frame = frame_text(*frame);
+            let frame = extended_frame.map_or_else(|| frame_text(*frame), |frame| frame.text(0));
             let rows = stored_rows_text(input, &inputs[0]);
             let changelog = changelog::is_changelog(input);
             let calls = aggregates(&inputs[0].columns, calls);
@@ -552,13 +552,13 @@ fn derive_relation(plan: &Plan, inputs: &[Relation]) -> Relation {
             columns = key_lineage;
             (exact, coarse)
         }
-        Node::Over { partition, order, frame, calls, .. } => {
+        Node::Over { partition, order, frame, extended_frame, calls, .. } => {
             let key_lineage = list(partition.iter().map(|key| columns[*key].clone()));
             let order = order.iter().map(|key| format!("{} {}", columns[key.column], key.descending));
             let exact = format!(
                 "{key_lineage} {} {} {}",
                 list(order),
-                frame_text(*frame),
+                extended_frame.map_or_else(|| frame_text(*frame), |frame| frame.text(0)),
                 aggregates(&columns, calls)
             );
             columns.extend(

@@ -131,8 +131,8 @@ impl Builder<'_> {
             Node::Match { input, partition, order, pattern } => {
                 self.match_recognize(plan, input, (partition, order), pattern)
             }
-            Node::Over { input, partition, order, frame, frame_scale, calls } => {
-                self.over(plan, input, (partition, order, *frame, *frame_scale), calls)
+            Node::Over { input, partition, order, frame, frame_scale, extended_frame, calls } => {
+                self.over(plan, input, (partition, order, *frame, *frame_scale), *extended_frame, calls)
             }
             Node::Deduplicate { input, keys, time, .. } => {
                 let latest = SortKey { column: *time, descending: true, nulls_first: false };

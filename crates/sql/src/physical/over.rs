@@ -14,7 +14,7 @@ use crate::operators::over::timed::TimedOver;
 use crate::operators::over::whole::BatchOver;
 use crate::operators::over::{OverSpec, has_bounded_reach};
 use crate::plan::describe::describe;
-use crate::plan::spec::{AggregateCall, AggregateFunction as F, Bound, Frame, SortKey};
+use crate::plan::spec::{AggregateCall, AggregateFunction as F, Bound, ExtendedFrame, Frame, SortKey};
 use crate::plan::{Node, Plan, changelog, fields};
 
 /// The sort key of a window whose results depend only on earlier rows, or Flink's reason for rejecting another.
@@ -68,6 +68,7 @@ impl Builder<'_> {
         plan: &Plan,
         input: &Plan,
         (partition, order, frame, frame_scale): (&[usize], &[SortKey], Frame, u8),
+        extended_frame: Option<ExtendedFrame>,
         calls: &[AggregateCall],
     ) -> Result<Stream, SqlError> {
         let last_rank = match self.rank_limit.take() {
@@ -113,7 +114,9 @@ impl Builder<'_> {
             let over = if is_running {
                 SortedOver::running(&spec, &order, changelog)
             } else {
-                SortedOver::recomputing(&spec, &order, frame_scale, changelog).with_last_rank(last_rank)
+                SortedOver::recomputing(&spec, &order, frame_scale, changelog)
+                    .with_extended_frame(extended_frame)
+                    .with_last_rank(last_rank)
             };
             Box::new(over.with_ttl(ttl))
         });
@@ -126,6 +129,7 @@ impl Builder<'_> {
         plan: &Plan,
         input: &Plan,
         (partition, order, frame, frame_scale): (&[usize], &[SortKey], Frame, u8),
+        extended_frame: Option<ExtendedFrame>,
         calls: &[AggregateCall],
     ) -> Result<Stream, SqlError> {
         let stream = self.build(input, false)?;
@@ -141,7 +145,11 @@ impl Builder<'_> {
         let order: Vec<SortKey> =
             order.iter().take_while(|key| !input.schema[key.column].proctime).copied().collect();
         let node = self.node(plan, "OverAggregate", move || {
-            Box::new(BatchOver::new(spec.clone(), order.clone()).with_frame_scale(frame_scale))
+            Box::new(
+                BatchOver::new(spec.clone(), order.clone())
+                    .with_frame_scale(frame_scale)
+                    .with_extended_frame(extended_frame),
+            )
         });
         Ok(self.distribute(plan, vec![stream], node))
     }

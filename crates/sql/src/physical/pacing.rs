@@ -76,7 +76,7 @@ impl Builder<'_> {
             (Node::Join { condition, .. }, "Join") => condition.iter().any(calls_udf),
             (Node::MultiJoin { .. }, "MultiJoin") => false,
             (Node::Aggregate { calls, .. }, "GroupAggregate")
-                if calls.iter().any(|call| call.of_user.is_some()) =>
+                if calls.iter().any(|call| call.of_user.is_some() && call.built_in().is_none()) =>
             {
                 true
             }

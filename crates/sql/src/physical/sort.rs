@@ -144,10 +144,11 @@ impl Builder<'_> {
         if order.is_empty() && offset == 0 && fetch.is_none() {
             let expires = |ttl: &Option<Duration>| !self.config.ttl(*ttl).is_zero();
             match &input.node {
-                Node::Over { input: rows, partition, order, frame, frame_scale, calls }
+                Node::Over { input: rows, partition, order, frame, frame_scale, extended_frame, calls }
                     if self.config.batch =>
                 {
-                    return self.batch_over(input, rows, (partition, order, *frame, *frame_scale), calls);
+                    let window = (&partition[..], &order[..], *frame, *frame_scale);
+                    return self.batch_over(input, rows, window, *extended_frame, calls);
                 }
                 Node::Aggregate { input: rows, keys, calls, ttl }
                     if !changelog::is_changelog(rows) && !expires(ttl) =>

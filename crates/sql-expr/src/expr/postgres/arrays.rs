@@ -35,6 +35,7 @@ pub(super) const TABLE: &[Overload] = &[
     ),
     overload("array_to_string", "RS", TEXT, |a| join(a, false)),
     overload("$string_agg", "RS", TEXT, |a| join(a, true)),
+    overload("$string_agg_pairs", "R", TEXT, join_pairs),
     overload("$element", "RI", ELEMENT, |a| {
         let lists = ListArg::new(a, 0);
         let positions = super::kernel::Column::<i64>::read(a.values.get(1))?;
@@ -123,6 +124,28 @@ fn join(args: &Args<'_>, is_aggregate: bool) -> Result<ArrayRef> {
         )?;
         let elements: Vec<String> = elements.into_iter().flatten().collect();
         Ok((!is_aggregate || !elements.is_empty()).then(|| elements.join(separator)))
+    };
+    String::finish((0..args.rows).map(eval_row).collect::<Result<_>>()?, args.data_type)
+}
+
+/// `string_agg` of rows with a value and the separator that precedes it.
+fn join_pairs(args: &Args<'_>) -> Result<ArrayRef> {
+    let lists = ListArg::new(args, 0);
+    let Some([values, separators]) = lists.values().as_struct_opt().map(|rows| rows.columns()) else {
+        return fail("expected an array of pairs");
+    };
+    let values = <&str>::read(values)?;
+    let separators = <&str>::read(separators)?;
+
+    let eval_row = |row| {
+        let mut joined: Option<String> = None;
+        for at in lists.get(row).into_iter().flatten() {
+            let Some(value) = values[at] else { continue };
+            let separator = if joined.is_some() { separators[at].unwrap_or_default() } else { "" };
+            let joined = joined.get_or_insert_default();
+            granted(budget::push(joined, separator).and_then(|()| budget::push(joined, value)))?;
+        }
+        Ok(joined)
     };
     String::finish((0..args.rows).map(eval_row).collect::<Result<_>>()?, args.data_type)
 }

@@ -36,6 +36,9 @@ pub const ALL: &str = "$all";
 /// The function that returns the rows of `generate_series` as an array.
 pub const SERIES: &str = "$series";
 
+/// The hidden column that holds the whole row of a relation. `t.*` in an expression is `t.$row`.
+pub const WHOLE_ROW: &str = "$row";
+
 /// The parameters of `make_interval`.
 const INTERVAL_PARTS: [&str; 7] = ["years", "months", "weeks", "days", "hours", "mins", "secs"];
 
@@ -54,6 +57,10 @@ pub fn arguments(args: &[FunctionArg]) -> Option<Vec<&Ast>> {
 
 fn unsupported(what: impl std::fmt::Display) -> SqlError {
     SqlError::new(ErrorKind::Unsupported, format!("{what} is not supported"))
+}
+
+fn is_whole_row(expr: &Ast) -> bool {
+    matches!(expr, Ast::CompoundIdentifier(parts) if parts.last().is_some_and(|last| last.value == WHOLE_ROW))
 }
 
 fn negated_if(is_negated: bool, condition: Bound) -> Bound {
@@ -446,6 +453,10 @@ impl Expressions<'_> {
             return udf.call(args.collect()).map(Some).map_err(rejected);
         }
 
+        if name == "row" && args.iter().any(|arg| is_whole_row(arg)) {
+            return self.row(&args).map(Some);
+        }
+
         // Flink's binder reads the arguments of these in its own way.
         let upper = name.to_uppercase();
         if parser::is_json_function(&upper)
@@ -466,6 +477,23 @@ impl Expressions<'_> {
             })?,
             (_, args) => self.resolve_call(&name, args.to_vec())?,
         }))
+    }
+
+    /// `ROW(…)`, in which `t.*` stands for the columns of `t`.
+    fn row(&self, args: &[&Ast]) -> Bound {
+        let mut values = Vec::new();
+        for arg in args {
+            let value = self.bind(arg)?;
+            match kind_of(&value) {
+                TypeKind::Row(fields) if is_whole_row(arg) => {
+                    for field in fields {
+                        values.push(flink("FIELD", vec![value.clone(), literal_string(&field.name)])?);
+                    }
+                }
+                _ => values.push(value),
+            }
+        }
+        self.resolve_call("row", values)
     }
 
     /// `make_interval(days => 7)`.

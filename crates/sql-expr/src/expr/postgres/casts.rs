@@ -136,6 +136,11 @@ fn is_lossless(from: &TypeKind, to: &TypeKind) -> bool {
     }
 }
 
+fn empty_list(data_type: &DataType) -> Result<ArrayRef> {
+    let null = arrow::array::new_null_array(&data_type.to_arrow(), 1);
+    Ok(arrow::array::make_array(null.to_data().into_builder().nulls(None).build()?))
+}
+
 /// An explicit or implicit cast. A cast that only Flink has is Flink's.
 pub fn cast_to(expr: ScalarExpr, target: &Target, ctx: &EvalContext) -> Bound {
     let clock = literal_text(&expr).and_then(|text| match text {
@@ -159,6 +164,10 @@ pub fn cast_to(expr: ScalarExpr, target: &Target, ctx: &EvalContext) -> Bound {
         }
         _ if *kind_of(&expr) == to.kind => Ok(expr),
         _ if *kind_of(&expr) == TypeKind::Null => Ok(literal_null(to)),
+        // An empty array needs no cast of elements, which rows do not have.
+        _ if matches!(to.kind, TypeKind::Array(_)) && literal_text(&expr) == Some("{}") => {
+            Ok(literal(empty_list(&to).map_err(|error| invalid(error.0))?, to))
+        }
         _ if !can_cast(kind_of(&expr), &to.kind) => {
             let from = PgType::of_expr(&expr).name();
             let name = PgType::of(&to.kind).name();

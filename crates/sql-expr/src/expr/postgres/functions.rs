@@ -37,6 +37,13 @@ pub(super) fn bind(name: &str, args: Vec<ScalarExpr>, ctx: &EvalContext) -> Resu
         ("substring", [_, pattern]) if is_text(pattern) => call("$substring", args, ctx),
         ("date_part", [unit, value]) => date_part(unit, value, ctx),
         ("date", [value]) => cast_to_type(value.clone(), PgType::Date, ctx),
+        ("make_timestamptz", [_, _, _, _, _, _]) => {
+            call("make_timestamp", args, ctx).and_then(|local| cast_to_type(local, PgType::TimestampTz, ctx))
+        }
+        ("make_timestamptz", [parts @ .., zone]) if parts.len() == 6 => {
+            call("make_timestamp", parts.to_vec(), ctx)
+                .and_then(|local| call("timezone", vec![zone.clone(), local], ctx))
+        }
         ("age", [value]) => {
             flink("CURRENT_DATE", vec![]).and_then(|today| call(name, vec![today, value.clone()], ctx))
         }

@@ -32,7 +32,7 @@ mod strings;
 mod table;
 mod types;
 
-pub use self::bind::{ALL, ANY, Expressions, SERIES, arguments};
+pub use self::bind::{ALL, ANY, Expressions, SERIES, WHOLE_ROW, arguments};
 pub use self::casts::{assign, cast_to, evaluate, unify};
 pub use self::interval::{Interval, intervals, is_interval};
 pub(crate) use self::table::kernel;

@@ -11,7 +11,8 @@ use streamkeeper_dataflow::sql_state::SqlState;
 
 use super::kernel::{Result, fail, granted};
 use super::strings::{TEXTS, escape_character, length, split};
-use super::table::{BOOLEAN, INTEGER, Overload, TEXT, overload};
+use super::table::{BOOLEAN, INTEGER, Overload, ResultTypeRule, TEXT, overload};
+use super::types::{PgType, array_of};
 use crate::expr::functions::pattern::require_compilation;
 use crate::expr::{EvalError, budget};
 
@@ -46,6 +47,15 @@ pub(super) const TABLE: &[Overload] = &[
             compiled(pattern, reject_global_flag(flags)?)?
                 .captures(s)
                 .map(|found| groups(&found).collect::<Vec<_>>())
+        }),
+    )
+    .defaults(&[""]),
+    overload(
+        "$regexp_matches",
+        "SSS",
+        ResultTypeRule::Derived(|_| array_of(array_of(PgType::Text.kind()))),
+        strict!(|a, s: &str, pattern: &str, flags: &str| {
+            all_groups(s, &*compiled(pattern, flags)?, if flags.contains('g') { usize::MAX } else { 1 })?
         }),
     )
     .defaults(&[""]),
@@ -230,6 +240,19 @@ fn escape(c: char) -> Result<String> {
 /// The parenthesized groups of a match, or the whole match if the pattern has none.
 fn groups<'a, 's>(found: &'a Captures<'s>) -> impl Iterator<Item = Option<&'s str>> + 'a {
     found.iter().skip(usize::from(found.len() > 1)).map(|group| Some(group?.as_str()))
+}
+
+/// The [`groups`] of each match.
+fn all_groups<'s>(s: &'s str, regex: &Regex, max_matches: usize) -> Result<Vec<Vec<Option<&'s str>>>> {
+    let mut all = Vec::new();
+    let mut bytes = 0;
+    for found in matches(s, regex, 1).take(max_matches) {
+        let found: Vec<_> = groups(&found?).collect();
+        bytes += found.iter().map(|group| size_of_val(group) + group.map_or(0, str::len)).sum::<usize>();
+        budget::require(bytes)?;
+        all.push(found);
+    }
+    Ok(all)
 }
 
 /// The matches from the character position `start` on. Unlike in the `regex` crate, an empty match may

@@ -6,10 +6,12 @@
 //!
 //! - `lexer`: splits text into lexemes; `statement`: rewrites a statement to its canonical form; `script`:
 //!   does so for the statements of a script that `table.sql-dialect` applies to
+//! - `rewrite`: the syntax that `sqlparser` lacks
 //!
 //! Invariant: only the root of a query is marked, and the mark holds the text that the query was parsed from.
 
 mod lexer;
+mod rewrite;
 pub(super) mod script;
 mod statement;
 
@@ -19,6 +21,7 @@ use sqlparser::keywords::Keyword;
 use sqlparser::parser::Parser;
 use sqlparser::tokenizer::{Location, Span, Token, TokenWithSpan, Tokenizer};
 
+pub use self::rewrite::{clause_marker, using_alias};
 pub use self::statement::canonical_statement;
 use super::balance::balance;
 use super::cursor::Result;
@@ -90,7 +93,7 @@ pub(super) fn parse(text: &str, origin: Location) -> Result<Box<Query>> {
     check_table_names(&tokens)?;
     let mut parser = Parser::new(&dialect)
         .with_recursion_limit(MAX_NESTING)
-        .with_tokens_with_locations(with_short_operators(&tokens));
+        .with_tokens_with_locations(rewrite::rewritten(&with_short_operators(&tokens)));
     let mut query = parser.parse_query()?;
     let rest = parser.peek_token();
     if rest.token != Token::EOF {

@@ -13,8 +13,10 @@ use sqlparser::ast::{
 };
 use streamkeeper_dataflow::sql_state::SqlState;
 
-use super::{Result, binary, call, cast, number, sort_key, text, unnamed};
+use super::within_group::direction;
+use super::{Result, binary, built_in, call, cast, number, sort_key, text, unnamed};
 use crate::binder::Binder;
+use crate::binder::extended_frame::take_exclusion;
 use crate::binder::extraction::{Order, visit_own_expressions};
 use crate::binder::scope::Scope;
 use crate::binder::select::{SelectListExpr, SelectListItem, has_aggregate};
@@ -29,6 +31,12 @@ pub(super) const SCHEMA: &str = "pg_catalog";
 const SIMPLE_AGGREGATES: &str =
     "count sum avg min max bool_and bool_or every stddev stddev_pop stddev_samp variance var_pop var_samp";
 const ORDERED_AGGREGATES: &str = "array_agg string_agg percentile_cont percentile_disc mode";
+/// The aggregates of two numbers, which skip a row in which either is NULL.
+const REGRESSION_AGGREGATES: &str = "corr covar_pop covar_samp regr_avgx regr_avgy regr_count regr_intercept \
+    regr_r2 regr_slope regr_sxx regr_sxy regr_syy";
+const BITWISE_AGGREGATES: &str = "bit_and bit_or bit_xor";
+/// The window functions that are also aggregates, which rank a hypothetical row.
+const HYPOTHETICAL_AGGREGATES: &str = "rank dense_rank percent_rank cume_dist";
 /// The window functions that have no frame.
 const RANKING_FUNCTIONS: &str = "row_number rank dense_rank percent_rank cume_dist ntile lag lead";
 const POSITIONAL_FUNCTIONS: &str = "first_value last_value nth_value";
@@ -38,17 +46,28 @@ fn is_one_of(names: &str, name: &str) -> bool {
 }
 
 /// Whether this module implements a function.
-pub(super) fn is_known(name: &str, has_over: bool) -> bool {
-    is_one_of(SIMPLE_AGGREGATES, name)
+pub(super) fn is_known(name: &str, function: &Function) -> bool {
+    let is_window_function = is_one_of(RANKING_FUNCTIONS, name) || is_one_of(POSITIONAL_FUNCTIONS, name);
+    skips_nulls(name)
         || is_one_of(ORDERED_AGGREGATES, name)
-        || has_over && (is_one_of(RANKING_FUNCTIONS, name) || is_one_of(POSITIONAL_FUNCTIONS, name))
+        || function.over.is_some() && is_window_function
+        || is_hypothetical(name, function)
+}
+
+/// Whether an aggregate ignores the rows whose first argument is NULL.
+fn skips_nulls(name: &str) -> bool {
+    [SIMPLE_AGGREGATES, REGRESSION_AGGREGATES, BITWISE_AGGREGATES].iter().any(|names| is_one_of(names, name))
+}
+
+fn is_hypothetical(name: &str, function: &Function) -> bool {
+    function.over.is_none() && !function.within_group.is_empty() && is_one_of(HYPOTHETICAL_AGGREGATES, name)
 }
 
 /// The name of a call that is not rewritten yet.
 fn pending_name(function: &Function) -> Option<&str> {
     let [schema, name] = &function.name.0[..] else { return None };
     let name = &*name.as_ident()?.value;
-    (schema.as_ident()?.value == SCHEMA && is_known(name, function.over.is_some())).then_some(name)
+    (schema.as_ident()?.value == SCHEMA && is_known(name, function)).then_some(name)
 }
 
 /// Whether a call is one of PostgreSQL's aggregates that is not rewritten yet.
@@ -80,12 +99,13 @@ pub(super) fn inherit_order(expr: &mut Expr, order: &[OrderByExpr], is_aggregate
 }
 
 /// A call that is being rewritten.
-struct Call {
+#[derive(Clone)]
+pub(super) struct Call {
     /// The original call, which supplies the DISTINCT, FILTER and OVER clauses.
     template: Function,
-    args: Vec<Expr>,
+    pub(super) args: Vec<Expr>,
     /// ORDER BY among the arguments, or of WITHIN GROUP.
-    order: Vec<OrderByExpr>,
+    pub(super) order: Vec<OrderByExpr>,
     is_distinct: bool,
 }
 
@@ -94,7 +114,8 @@ impl Call {
         let mut template = function.clone();
         let FunctionArguments::List(list) = &mut template.args else { return None };
         let mut order = std::mem::take(&mut template.within_group);
-        if order.is_empty() == matches!(name, "percentile_cont" | "percentile_disc" | "mode") {
+        let is_ordered_set = matches!(name, "percentile_cont" | "percentile_disc" | "mode");
+        if order.is_empty() == (is_ordered_set || is_hypothetical(name, function)) {
             return None;
         }
         list.clauses.retain_mut(|clause| match clause {
@@ -110,13 +131,14 @@ impl Call {
             if is_star { vec![number(1)] } else { arguments(&list.args)?.into_iter().cloned().collect() };
         let is_distinct = list.duplicate_treatment == Some(DuplicateTreatment::Distinct);
         if let Some(over) = &mut template.over {
-            if let (true, Some(value)) = (is_one_of(SIMPLE_AGGREGATES, name), args.first_mut())
+            if let (true, Some(value)) = (skips_nulls(name) || name == "string_agg", args.first_mut())
                 && let Some(filter) = template.filter.take()
             {
                 *value = only_if(*filter, value.clone());
             }
             if let (true, WindowType::WindowSpec(spec)) = (is_one_of(RANKING_FUNCTIONS, name), over) {
                 spec.window_frame = None;
+                take_exclusion(spec);
                 if spec.order_by.is_empty() && spec.window_name.is_none() {
                     spec.order_by.push(sort_key(number(0), false, false));
                 }
@@ -126,7 +148,7 @@ impl Call {
     }
 
     /// The engine's function, with the clauses of this call.
-    fn flink_call(&self, name: &str, args: impl IntoIterator<Item = Expr>) -> Expr {
+    pub(super) fn flink_call(&self, name: &str, args: impl IntoIterator<Item = Expr>) -> Expr {
         let mut function = self.template.clone();
         function.name = ObjectName::from(vec![Ident::with_span(function.name.span(), name)]);
         if let FunctionArguments::List(list) = &mut function.args {
@@ -158,6 +180,29 @@ impl Call {
         }
     }
 
+    pub(super) fn built_in_call(&self, name: &str, args: impl IntoIterator<Item = Expr>) -> Expr {
+        self.flink_call(&format!("{}{name}", built_in::PREFIX), args)
+    }
+
+    /// Counts the rows for which `condition` is true, or their distinct values of the expression `distinct`.
+    pub(super) fn count_if(&self, condition: Expr, distinct: Option<Expr>) -> Expr {
+        let treatment = distinct.is_some().then_some(DuplicateTreatment::Distinct);
+        let mut count = self.flink_call("COUNT", [only_if(condition, distinct.unwrap_or_else(|| number(1)))]);
+        if let Expr::Function(Function { args: FunctionArguments::List(list), .. }) = &mut count {
+            list.duplicate_treatment = treatment;
+        }
+        count
+    }
+
+    fn regression(&self, name: &str, y: &Expr, x: &Expr) -> Expr {
+        let pair = [y, x].map(|value| cast(value.clone(), "float8"));
+        if name != "regr_count" {
+            return self.built_in_call(name, pair);
+        }
+        let [has_y, has_x] = pair.clone().map(|value| Expr::IsNotNull(Box::new(value)));
+        self.count_if(binary(has_y, BinaryOperator::And, has_x), self.is_distinct.then(|| call("row", pair)))
+    }
+
     fn sum(&self, value: &Expr, pg_type: PgType) -> Option<Expr> {
         let sum = |value| self.flink_call("SUM", [value]);
         Some(match pg_type {
@@ -174,11 +219,26 @@ impl Call {
 
     /// Rewrites the call for an aggregated value of type `pg_type`. Returns `None` if there is no such
     /// function.
-    fn rewritten(&self, name: &str, pg_type: PgType) -> Option<Expr> {
+    pub(super) fn rewritten(&self, name: &str, pg_type: PgType) -> Option<Expr> {
         let count = |value: &Expr| self.flink_call("COUNT", [value.clone()]);
         let first_field = |row| field_access(row, &Ident::new("EXPR$0"));
         let is_float = matches!(pg_type, PgType::Real | PgType::Double);
         Some(match (name, &self.args[..], &self.order[..]) {
+            _ if self.template.over.is_none() && is_one_of(HYPOTHETICAL_AGGREGATES, name) => {
+                self.hypothetical(name)?
+            }
+            (_, [y, x], _)
+                if is_one_of(REGRESSION_AGGREGATES, name)
+                    && (pg_type.is_number() || pg_type == PgType::Unknown) =>
+            {
+                self.regression(name, y, x)
+            }
+            (_, [value], _) if is_one_of(BITWISE_AGGREGATES, name) && pg_type.is_integer() => {
+                self.built_in_call(name, [value.clone()])
+            }
+            ("ntile", [buckets], _) if *buckets == Expr::value(ast::Value::Null) => {
+                cast(buckets.clone(), "integer")
+            }
             ("sum", [value], _) => self.sum(value, pg_type)?,
             ("avg", [value], _) if is_float => self.flink_call("AVG", [cast(value.clone(), "float8")]),
             ("avg", [value], _) if pg_type.is_number() => {
@@ -244,7 +304,7 @@ impl Call {
     }
 }
 
-fn only_if(condition: Expr, result: Expr) -> Expr {
+pub(super) fn only_if(condition: Expr, result: Expr) -> Expr {
     Expr::Case {
         case_token: AttachedToken::empty(),
         end_token: AttachedToken::empty(),
@@ -290,8 +350,31 @@ impl Binder<'_> {
                 span,
             )
         };
-        *expr = call.rewritten(name, pg_type).ok_or_else(missing)?;
+        *expr = self.rewritten_call(&call, name, pg_type, scope)?.ok_or_else(missing)?;
         Ok(())
+    }
+
+    /// As [`Call::rewritten`], with the forms that [`Binder::has_postgres_results`] enables.
+    fn rewritten_call(
+        &self,
+        original: &Call,
+        name: &str,
+        pg_type: PgType,
+        scope: &Scope,
+    ) -> Result<Option<Expr>> {
+        if !self.has_postgres_results() {
+            return Ok(original.rewritten(name, pg_type));
+        }
+
+        Ok(match (name, &original.args[..], &original.order[..]) {
+            ("mode", [], [key]) => Some(original.built_in_call(name, [key.expr.clone(), direction(key)])),
+            ("percentile_cont" | "percentile_disc", ..) => self.percentile(original, name, pg_type, scope)?,
+            ("string_agg", [value, separator], _) if !self.scalar(separator, scope)?.is_constant() => {
+                let pair = call("row", [value, separator].map(|text| cast(text.clone(), "text")));
+                Some(call("$string_agg_pairs", [original.collected(&pair)]))
+            }
+            _ => original.rewritten(name, pg_type),
+        })
     }
 
     /// Rewrites PostgreSQL's window functions in the select list.

@@ -4,22 +4,28 @@
 //! - `normalize`: rewrites the syntax that does not depend on names; `select`: GROUP BY, ORDER BY, DISTINCT
 //!   ON and set-returning functions; `aggregates`: aggregate and window functions; `order`: the order of
 //!   subqueries
+//! - `built_in`: the aggregates that Flink has no accumulator for; `within_group`: percentiles and
+//!   hypothetical ranks; `whole_rows`: a relation's row as a value
 //! - `names`: case-insensitive names; `differences`: where Flink SQL has other results than PostgreSQL
 //!
 //! Invariant: a view is bound in its own dialect, whatever the dialect of the query that reads it.
 
 mod aggregates;
+mod built_in;
 pub mod differences;
 mod names;
 mod normalize;
 mod order;
 mod select;
+mod whole_rows;
+mod within_group;
 
 use sqlparser::ast::{self, Expr, FunctionArg, FunctionArgExpr, Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 pub(super) use self::aggregates::is_aggregate;
+pub(super) use self::built_in::built_in_name;
 pub(super) use self::order::unordered;
 use super::scope::Scope;
 use super::{Binder, NestedScope};
@@ -27,6 +33,7 @@ use crate::error::SqlError;
 use crate::expr::postgres::{Expressions, PgType, Target, assign, cast_to, is_interval, unify};
 use crate::expr::{EvalContext, ScalarExpr, fold};
 use crate::parser::plain_call;
+use crate::plan::correlated::with_seed_rows;
 use crate::plan::{Column, Node, Plan, all_columns};
 
 type Result<T> = std::result::Result<T, SqlError>;
@@ -36,12 +43,7 @@ impl Binder<'_> {
     /// is inserted into, if any.
     pub(super) fn postgres_query(&mut self, query: &ast::Query, targets: &[TypeKind]) -> Result<Plan> {
         let before = std::mem::replace(&mut self.is_postgres, true);
-        let plan = self.normalized(query).and_then(|query| match &*query.body {
-            ast::SetExpr::Values(values) if !targets.is_empty() && query.limit_clause.is_none() => {
-                self.postgres_values(values, targets)
-            }
-            _ => self.query(&query),
-        });
+        let plan = self.normalized(query).and_then(|query| self.normalized_query(&query, targets));
         self.is_postgres = before;
         let plan = if targets.is_empty() { order::ordered_at_top(plan?) } else { unordered(plan?) };
         let converted = |(at, value): (usize, ScalarExpr)| match (targets.get(at), PgType::of_expr(&value)) {
@@ -51,6 +53,20 @@ impl Binder<'_> {
         };
         let values = values_of(&plan).into_iter().enumerate().map(converted).collect::<Result<_>>();
         Ok(projected(plan, values.map_err(|error| error.at(query.span()))?))
+    }
+
+    fn normalized_query(&mut self, query: &ast::Query, targets: &[TypeKind]) -> Result<Plan> {
+        if let ast::SetExpr::Values(values) = &*query.body
+            && !targets.is_empty()
+            && query.limit_clause.is_none()
+        {
+            return self.postgres_values(values, targets);
+        }
+
+        let enclosing = std::mem::replace(&mut self.whole_rows, whole_rows::candidates(query));
+        let plan = self.query(query);
+        self.whole_rows = enclosing;
+        if self.ctx.streaming && self.has_postgres_results() { plan.map(with_seed_rows) } else { plan }
     }
 
     fn with_expressions<T>(&self, scope: &Scope, bind: impl FnOnce(&Expressions<'_>) -> T) -> T {

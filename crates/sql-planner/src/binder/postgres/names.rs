@@ -8,6 +8,7 @@ use streamkeeper_types::schema::TypeKind;
 use super::Result;
 use crate::binder::scope::Scope;
 use crate::binder::{Binder, NestedScope};
+use crate::expr::postgres::WHOLE_ROW;
 use crate::expr::{ScalarExpr, bind};
 use crate::parser::field_name;
 
@@ -17,7 +18,19 @@ pub(super) struct CaseInsensitive<'a>(pub(super) NestedScope<'a>);
 impl bind::Scope for CaseInsensitive<'_> {
     fn resolve(&self, parts: &[Ident]) -> Result<(ScalarExpr, usize)> {
         let scopes = || std::iter::once(self.0.scope).chain(self.0.outer.iter().rev());
-        self.0.resolve(&parts.iter().map(|part| with_declared_case(part, scopes())).collect::<Vec<_>>())
+        let parts: Vec<Ident> = parts.iter().map(|part| with_declared_case(part, scopes())).collect();
+        match (self.0.resolve(&parts), &parts[..]) {
+            (Err(error), [relation]) if !scopes().any(|scope| has_column(scope, &relation.value)) => {
+                let whole_row = self.0.resolve(&[relation.clone(), Ident::new(WHOLE_ROW)]);
+                whole_row.map(|(row, _)| (row, 1)).map_err(|_| error)
+            }
+            // Only a row has fields, so the first part names a relation of an enclosing query.
+            (Ok((column, 1)), [_, _, ..]) if !matches!(column.data_type().kind, TypeKind::Row(_)) => {
+                let qualified = |scope: &Scope| scope.resolve(&parts).ok().filter(|(_, taken)| *taken > 1);
+                Ok(self.0.in_enclosing(qualified).unwrap_or((column, 1)))
+            }
+            (resolved, _) => resolved,
+        }
     }
 
     fn intercept(&self, expr: &Expr) -> Option<Result<ScalarExpr>> {
@@ -38,6 +51,10 @@ impl Binder<'_> {
         }
         Some(with_declared_case(name.as_ident()?, [scope]).value)
     }
+}
+
+fn has_column(scope: &Scope, name: &str) -> bool {
+    scope.schema.iter().any(|column| column.name == name)
 }
 
 fn field_names<'a>(kind: &'a TypeKind, names: &mut Vec<&'a str>) {

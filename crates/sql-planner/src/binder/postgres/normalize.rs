@@ -16,13 +16,18 @@ use streamkeeper_dataflow::sql_state::SqlState;
 
 use super::aggregates::{self, SCHEMA};
 use super::names::{column_name, folded};
+use super::whole_rows::normalize_wildcards;
 use super::{Result, call, cast, number, take, text};
 use crate::binder::Binder;
+use crate::binder::extraction::has_subquery;
 use crate::binder::scope::Scope;
 use crate::error::SqlError;
 use crate::expr::postgres::{ALL, ANY, PgType, SERIES, Target, arguments, cast_to, evaluate};
 use crate::integer_columns::widen;
 use crate::parser::{parse_query, walk};
+
+/// The types whose names are also functions that cast to them.
+const CAST_FUNCTIONS: [&str; 7] = ["bool", "float4", "float8", "int2", "int4", "int8", "text"];
 
 impl Binder<'_> {
     pub(super) fn normalized(&self, query: &Query) -> Result<Query> {
@@ -94,8 +99,7 @@ impl Normalizer<'_, '_> {
             return Err(SqlError::validation(format!("function {name} does not exist"), span));
         }
         function.name = ObjectName::from(parts.clone());
-        if aggregates::is_known(&name, function.over.is_some())
-            && self.binder.ctx.functions.find(&function.name)?.is_none()
+        if aggregates::is_known(&name, function) && self.binder.ctx.functions.find(&function.name)?.is_none()
         {
             parts.insert(0, Ident::with_span(span, SCHEMA));
             function.name = ObjectName::from(parts);
@@ -106,6 +110,13 @@ impl Normalizer<'_, '_> {
 
         match &mut function.args {
             FunctionArguments::Subquery(query) if name == "array" => *expr = array_of_query(query)?,
+            FunctionArguments::List(list) if CAST_FUNCTIONS.contains(&&*name) => {
+                if let Some([value]) = arguments(&list.args).as_deref()
+                    && self.binder.ctx.functions.find(&function.name)?.is_none()
+                {
+                    *expr = cast((*value).clone(), &name);
+                }
+            }
             FunctionArguments::List(list)
                 if ["tumble", "hop", "session"].iter().any(|window| name.starts_with(window)) =>
             {
@@ -138,6 +149,67 @@ fn normalize_frame(spec: &mut WindowSpec) {
             normalize_window_length(offset);
         }
     }
+}
+
+fn is_cast_to_char(expr: &Expr) -> bool {
+    matches!(expr, Expr::Cast { data_type: ast::DataType::Char(_) | ast::DataType::Character(_), .. })
+}
+
+/// Represents a `char(n)` without its trailing blanks, which comparisons, `length` and casts to text ignore.
+fn trim_cast(expr: &mut Expr) {
+    let mut outer = expr.clone();
+    if let Expr::Cast { expr: value, .. } = &mut outer {
+        **value = call("rtrim", [take(expr)]);
+    }
+    *expr = outer;
+}
+
+/// Removes the trailing blanks of a literal that is compared with a cast to `char(n)`, and so has that type.
+fn trim_compared_literal(expr: &mut Expr) {
+    use ast::BinaryOperator::{Eq, Gt, GtEq, Lt, LtEq, NotEq};
+    let Expr::BinaryOp { left, op: Eq | NotEq | Lt | LtEq | Gt | GtEq, right } = expr else { return };
+    if !is_cast_to_char(left) && !is_cast_to_char(right) {
+        return;
+    }
+    for operand in [left, right] {
+        if let Expr::Value(ast::ValueWithSpan { value: Value::SingleQuotedString(text), .. }) = &mut **operand
+        {
+            text.truncate(text.trim_end_matches(' ').len());
+        }
+    }
+}
+
+/// Rewrites VALUES with subqueries to a UNION ALL of its rows, in which they can be joined.
+fn values_as_union(body: &mut SetExpr) -> Result<()> {
+    let SetExpr::Values(values) = body else { return Ok(()) };
+    let rows: Vec<&[Expr]> = values.rows.iter().map(|row| &row.content[..]).collect();
+    if rows.iter().copied().flatten().any(has_subquery) {
+        *body = union_of_rows(&rows)?;
+    }
+    Ok(())
+}
+
+/// A balanced UNION ALL of one or more rows.
+fn union_of_rows(rows: &[&[Expr]]) -> Result<SetExpr> {
+    let [row] = rows else {
+        let (left, right) = rows.split_at(rows.len() / 2);
+        return Ok(SetExpr::SetOperation {
+            left: Box::new(union_of_rows(left)?),
+            op: ast::SetOperator::Union,
+            set_quantifier: ast::SetQuantifier::All,
+            right: Box::new(union_of_rows(right)?),
+        });
+    };
+
+    let item = |(number, expr): (usize, &Expr)| SelectItem::ExprWithAlias {
+        expr: expr.clone(),
+        alias: Ident::new(format!("column{number}")),
+    };
+    let mut body = *parse_query("SELECT 1")?.body;
+    if let SetExpr::Select(select) = &mut body {
+        select.projection = (1..).zip(*row).map(item).collect();
+    }
+    Ok(body)
 }
 
 /// `ARRAY(query)` as a scalar subquery.
@@ -194,7 +266,7 @@ impl VisitorMut for Normalizer<'_, '_> {
     }
 
     fn post_visit_query(&mut self, query: &mut Query) -> Flow {
-        flow(self.normalize_limits(query))
+        flow(values_as_union(&mut query.body).and_then(|()| self.normalize_limits(query)))
     }
 
     fn pre_visit_select(&mut self, select: &mut Select) -> Flow {
@@ -237,7 +309,19 @@ impl VisitorMut for Normalizer<'_, '_> {
         ControlFlow::Continue(())
     }
 
+    fn pre_visit_expr(&mut self, expr: &mut Expr) -> Flow {
+        if self.binder.has_postgres_results() {
+            trim_compared_literal(expr);
+        }
+        ControlFlow::Continue(())
+    }
+
     fn post_visit_expr(&mut self, expr: &mut Expr) -> Flow {
+        normalize_wildcards(expr);
+        if is_cast_to_char(expr) && self.binder.has_postgres_results() {
+            trim_cast(expr);
+        }
+
         let name = if matches!(expr, Expr::AllOp { .. }) { ALL } else { ANY };
         match expr {
             Expr::CompoundIdentifier(parts) if parts.len() > 2 && parts[0].value == "public" => {
@@ -254,8 +338,15 @@ impl VisitorMut for Normalizer<'_, '_> {
     }
 
     fn post_visit_order_by_expr(&mut self, key: &mut OrderByExpr) -> Flow {
-        if matches!(key.options.sort, Some(OrderBySort::Using(_))) {
-            return flow(Err(SqlError::unsupported("ORDER BY … USING", key.span())));
+        if let Some(OrderBySort::Using(operator)) = &key.options.sort {
+            key.options.sort = Some(match &*operator.to_string() {
+                "<" => OrderBySort::Asc,
+                ">" => OrderBySort::Desc,
+                other => {
+                    let message = format!("operator {other} is not a valid ordering operator; use < or >");
+                    return flow(Err(SqlError::validation(message, key.span())));
+                }
+            });
         }
         // NULL is larger than all values.
         key.options.nulls_first.get_or_insert(matches!(key.options.sort, Some(OrderBySort::Desc)));

@@ -7,9 +7,9 @@
 use std::ops::ControlFlow;
 
 use sqlparser::ast::{
-    BinaryOperator, Distinct, Expr, FunctionArguments, GroupByExpr, Ident, ObjectNamePart, OrderByExpr,
-    Select, SelectItem, SelectItemQualifiedWildcardKind, Spanned, TableAlias, TableAliasColumnDef, Value,
-    WindowSpec, WindowType,
+    BinaryOperator, Distinct, Expr, FunctionArg, FunctionArgExpr, FunctionArguments, GroupByExpr, Ident,
+    ObjectNamePart, OrderByExpr, Select, SelectItem, SelectItemQualifiedWildcardKind, Spanned, TableAlias,
+    TableAliasColumnDef, Value, WindowSpec, WindowType,
 };
 use streamkeeper_dataflow::sql_state::SqlState;
 
@@ -30,10 +30,15 @@ use crate::plan::Plan;
 use crate::plan::spec::JoinKind;
 use crate::planning::spend;
 
+/// The name of the column of a set-returning function. Each enclosing one appends a `$`.
+const ELEMENT_COLUMN: &str = "$element";
+
 /// The select list, as expressions over the input.
 struct ResultColumns<'a> {
     items: Vec<SelectListItem>,
     scope: &'a Scope,
+    /// Earlier plan versions group by a nested list as one row.
+    flattens_lists: bool,
 }
 
 impl ResultColumns<'_> {
@@ -93,11 +98,32 @@ impl ResultColumns<'_> {
     fn group_by(&self, key: &mut Expr) -> Result<()> {
         match key {
             Expr::Rollup(sets) | Expr::Cube(sets) | Expr::GroupingSets(sets) => {
-                sets.iter_mut().flatten().try_for_each(|key| self.group_by(key))
+                sets.iter_mut().try_for_each(|keys| self.group_by_list(keys))
             }
-            Expr::Tuple(keys) => keys.iter_mut().try_for_each(|key| self.group_by(key)),
+            Expr::Tuple(keys) => self.group_by_list(keys),
+            // Inside GROUPING SETS, ROLLUP and CUBE are parsed as calls.
+            Expr::Function(function) if matches!(&*function.name.to_string(), "rollup" | "cube") => {
+                let FunctionArguments::List(list) = &mut function.args else { return Ok(()) };
+                list.args.iter_mut().try_for_each(|arg| match arg {
+                    FunctionArg::Unnamed(FunctionArgExpr::Expr(key)) => self.group_by(key),
+                    _ => Ok(()),
+                })
+            }
             key => self.substitute(key, "GROUP BY", true),
         }
+    }
+
+    /// A parenthesized list among the keys is the same as its elements.
+    fn group_by_list(&self, keys: &mut Vec<Expr>) -> Result<()> {
+        for mut key in std::mem::take(keys) {
+            let is_list = matches!(key, Expr::Tuple(_));
+            self.group_by(&mut key)?;
+            match key {
+                Expr::Tuple(elements) if is_list && self.flattens_lists => keys.extend(elements),
+                key => keys.push(key),
+            }
+        }
+        Ok(())
     }
 
     /// Keeps the shared binder from reading input columns as result columns, which it does only for simple
@@ -170,11 +196,16 @@ impl Binder<'_> {
                     .iter()
                     .filter_map(ObjectNamePart::as_ident)
                     .skip(usize::from(name.to_string().starts_with("public.")));
-                *name = parts.map(|part| with_declared_case(part, [&*scope])).collect::<Vec<_>>().into();
+                let scopes = || std::iter::once(&*scope).chain(self.outer.iter().rev());
+                *name = parts.map(|part| with_declared_case(part, scopes())).collect::<Vec<_>>().into();
             }
         }
 
-        let columns = ResultColumns { items: self.items(&select, scope)?, scope };
+        let columns = ResultColumns {
+            items: self.items(&select, scope)?,
+            scope,
+            flattens_lists: self.has_postgres_results(),
+        };
         if let GroupByExpr::Expressions(keys, _) = &mut select.group_by {
             keys.iter_mut().try_for_each(|key| columns.group_by(key))?;
         }
@@ -192,25 +223,28 @@ impl Binder<'_> {
         Ok((select, order_by))
     }
 
-    /// Joins the rows of `generate_series` or `unnest` in the select list, and replaces the call with their
-    /// column.
+    /// Joins the rows of the set-returning functions in the select list, innermost first, and replaces each
+    /// call with their column.
     pub(in crate::binder) fn set_returning(
         &self,
         (plan, scope): (Plan, Scope),
         items: &mut [SelectListItem],
     ) -> Result<(Plan, Scope)> {
-        const COLUMN: &str = "$element";
         if !self.is_postgres {
             return Ok((plan, scope));
         }
 
+        let level = scope.schema.iter().filter(|column| column.name.starts_with(ELEMENT_COLUMN)).count();
+        let column = format!("{ELEMENT_COLUMN}{}", "$".repeat(level));
         let mut arrays: Vec<Expr> = Vec::new();
-        for item in items {
+        for item in items.iter_mut() {
             let SelectListExpr::Text(expr) = &mut item.expr else { continue };
-            let _ = visit_own_expressions(expr, Order::InnermostFirst, |part| {
-                if let Some(array) = returned_set(part) {
+            let _ = visit_own_expressions(expr, Order::OutermostFirst, |part| {
+                if let Some(mut array) = returned_set(part)
+                    && !returns_set(&mut array)
+                {
                     arrays.extend((!arrays.contains(&array)).then_some(array));
-                    *part = Expr::Identifier(Ident::new(COLUMN));
+                    *part = Expr::Identifier(Ident::new(&column));
                 }
                 ControlFlow::<()>::Continue(())
             });
@@ -226,8 +260,8 @@ impl Binder<'_> {
                 ));
             }
         };
-        let columns = vec![TableAliasColumnDef::from_name(COLUMN)];
-        let alias = TableAlias { explicit: true, name: Ident::new(COLUMN), columns, at: None };
+        let columns = vec![TableAliasColumnDef::from_name(&column)];
+        let alias = TableAlias { explicit: true, name: Ident::new(&column), columns, at: None };
         let collection = self.scalar(array, &scope)?;
         let elements = UnnestCall {
             function_name: "unnest",
@@ -237,7 +271,7 @@ impl Binder<'_> {
             span: array.span(),
         };
         let scope = Scope { schema: plan.schema.clone(), ..scope };
-        self.join_unnested((plan, &scope), elements, JoinKind::Inner, None)
+        self.set_returning(self.join_unnested((plan, &scope), elements, JoinKind::Inner, None)?, items)
     }
 }
 
@@ -248,12 +282,22 @@ fn own_expressions(projection: &mut [SelectItem]) -> impl Iterator<Item = &mut E
     })
 }
 
+/// Whether an expression calls a set-returning function.
+fn returns_set(expr: &mut Expr) -> bool {
+    let found = visit_own_expressions(expr, Order::OutermostFirst, |part| match returned_set(part) {
+        Some(_) => ControlFlow::Break(()),
+        None => ControlFlow::Continue(()),
+    });
+    found.is_break()
+}
+
 /// The array of the rows that a call returns.
 fn returned_set(expr: &Expr) -> Option<Expr> {
     let Expr::Function(function) = expr else { return None };
     let FunctionArguments::List(list) = &function.args else { return None };
     match (&*function.name.to_string(), &arguments(&list.args)?[..]) {
         ("generate_series", args) => Some(call(SERIES, args.iter().copied().cloned())),
+        ("regexp_matches", args) => Some(call("$regexp_matches", args.iter().copied().cloned())),
         ("unnest", [array]) => Some((*array).clone()),
         _ => None,
     }

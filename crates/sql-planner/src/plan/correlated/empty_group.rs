@@ -84,22 +84,64 @@ impl EmptyGroup {
 }
 
 /// Makes each aggregation without keys emit its row also while its input is empty. A streaming aggregation,
-/// as in Flink, has no row then.
+/// as in Flink, has no row then. Those that [`with_seed_rows`] has changed need nothing more.
 pub fn with_empty_group_rows(plan: Plan) -> Plan {
     plan.rewrite_up(&mut with_empty_group_row)
 }
 
-fn with_empty_group_row(plan: Plan) -> Plan {
-    let Node::Aggregate { keys, calls, .. } = &plan.node else { return plan };
+/// As [`with_empty_group_rows`], by adding a row to the input that no function reads. The group then always
+/// exists, and its updates do not pass through the result for empty input, as those of a join do.
+pub(crate) fn with_seed_rows(plan: Plan) -> Plan {
+    plan.rewrite_up(&mut with_seed_row)
+}
+
+/// The last input column of an aggregation with a seed row. It is NULL in that row, and otherwise TRUE.
+const SEED_COLUMN: &str = "$is_input";
+
+fn with_seed_row(mut plan: Plan) -> Plan {
+    if !lacks_empty_group_row(&plan) {
+        return plan;
+    }
+    let Node::Aggregate { input, calls, .. } = &mut plan.node else { return plan };
+
+    let marker = input.schema.len();
+    calls.iter_mut().for_each(|call| call.filter = call.filter.or(Some(marker)));
+    input.replace(|rows| {
+        let projection = all_columns(&rows.schema).into_iter().chain([literal_boolean(true)]).collect();
+        let names =
+            rows.schema.iter().map(|column| column.name.clone()).chain([SEED_COLUMN.to_owned()]).collect();
+        seeded(rows.calc(None, projection, names))
+    });
+    plan
+}
+
+/// The rows, and one in which all columns are NULL.
+fn seeded(rows: Plan) -> Plan {
+    let nullable =
+        |column: &Column| Column::new(column.name.clone(), column.data_type.clone().with_nullable(true));
+    let schema: Vec<Column> = rows.schema.iter().map(nullable).collect();
+    let nulls = schema.iter().map(|column| literal_null(column.data_type.clone())).collect();
+    let seed = Plan { node: Node::Values { rows: vec![nulls] }, schema: schema.clone() };
+    Plan::union(vec![rows, seed], schema)
+}
+
+/// Whether a node is an aggregation without keys that should have a row for empty input, and has none.
+fn lacks_empty_group_row(plan: &Plan) -> bool {
+    let Node::Aggregate { input, keys, calls, .. } = &plan.node else { return false };
     // The join of a scalar subquery supplies its NULL.
     let has_default = |call: &AggregateCall| match call.function {
         AggregateFunction::Count => true,
         AggregateFunction::SingleValue => false,
         _ => call.data_type.nullable,
     };
-    if !keys.is_empty() || calls.is_empty() || !calls.iter().all(has_default) {
+    let is_seeded = input.schema.last().is_some_and(|column| column.name == SEED_COLUMN);
+    keys.is_empty() && !calls.is_empty() && calls.iter().all(has_default) && !is_seeded
+}
+
+fn with_empty_group_row(plan: Plan) -> Plan {
+    let (Node::Aggregate { calls, .. }, true) = (&plan.node, lacks_empty_group_row(&plan)) else {
         return plan;
-    }
+    };
 
     let defaults: Vec<_> = calls.iter().map(empty_input_result).collect();
     let schema = plan.schema.clone();

@@ -24,6 +24,7 @@ use sqlparser::tokenizer::Span;
 
 use self::domain::Domain;
 pub(crate) use self::domain::SUBQUERY_COLUMN;
+pub(crate) use self::empty_group::with_seed_rows;
 pub use self::empty_group::{EmptyGroup, is_null_literal, with_empty_group_rows};
 pub(crate) use self::references::{
     as_correlated, attached, entered, is_correlated, is_correlated_plan, nested,
