@@ -58,6 +58,20 @@ LEAVES = {
     "iv": ["iv", "iv", *(f"interval {text}" for text in quoted("1 day/24 hours/1 month/5 minutes/-1 week/1-6/2 03:04:05/P1Y2M3DT4H/1.5 years/3 days ago/90s", "/")),
            "interval '2' hour", "interval '1.5' day"],
     "array": ["a", "a", "ARRAY[1, 2]", "'{5,42}'::int[]"],
+    "statistic": words("corr covar_pop covar_samp regr_avgx regr_avgy regr_intercept regr_r2 regr_slope regr_sxx regr_sxy regr_syy"),
+    "bitwise": words("bit_and bit_or bit_xor"),
+    "ranking": words("rank dense_rank percent_rank cume_dist"),
+    "fraction": words("0 0.25 0.5 0.99 1 NULL"),
+    "direction": ["", "DESC", "NULLS FIRST", "DESC NULLS LAST", "USING >"],
+    # Functions that do not depend on the order of peers.
+    "framed": ["count(*)", "sum(i4)", "min(s)", "max(n)", "avg(i2)", "bit_xor(id)", "regr_count(i4, i2)", "count(s) FILTER (WHERE b)"],
+    "positional": ["first_value(s)", "last_value(i4)", "nth_value(id, 2)", "array_agg(id)", "string_agg(id::text, s)", "string_agg(s, ',')"],
+    "bounds": [f"BETWEEN {start} AND {end}" for start in ("UNBOUNDED PRECEDING", "2 PRECEDING", "CURRENT ROW")
+               for end in ("CURRENT ROW", "1::int2 FOLLOWING", "UNBOUNDED FOLLOWING")]
+              + ["BETWEEN 1 FOLLOWING AND 1 + 2 FOLLOWING", "BETWEEN 3 PRECEDING AND 1 PRECEDING", "BETWEEN 1 PRECEDING AND 2 PRECEDING", "0 PRECEDING"],
+    "period": ["'1 month'::interval PRECEDING", "BETWEEN interval '1 year' PRECEDING AND '2 years 1 day'::interval FOLLOWING",
+               "BETWEEN '1 month'::interval FOLLOWING AND UNBOUNDED FOLLOWING", "BETWEEN '5 years'::interval PRECEDING AND '1 day'::interval PRECEDING"],
+    "exclusion": ["", "EXCLUDE CURRENT ROW", "EXCLUDE GROUP", "EXCLUDE TIES", "EXCLUDE NO OTHERS"],
     "op": words("= <> < <= > >="),
     "places": words("0 1 2 5 -1 -2"),
     "part": quoted("a/o/ /,/l/ll/ö/", "/"),
@@ -142,7 +156,9 @@ RULES = {name: alternatives(text) for name, text in {
 RESULTS = alternatives("""
     {num} / {num} ; {int} / 7.0 ; 100.0 * {big} / {num} ; coalesce({num}, {int}) ; CASE WHEN {bool} THEN {num} ELSE 0 END ; greatest({num}, {big}) ; nullif({int}, {num})
     {float}::numeric ; {num}::text::numeric ; ln({float}) ; log({float}) ; exp(f4 / 1e5) ; power({float}, {small}) ; {int} ^ 2 ; cbrt({float}) ; sin({float})
-    cos({float}) ; atan2({float}, {int}) ; degrees({float}) ; radians({int}) ; tanh({float}) ; {array}::bigint[] ; {text}::bytea""")
+    cos({float}) ; atan2({float}, {int}) ; degrees({float}) ; radians({int}) ; tanh({float}) ; {array}::bigint[] ; {text}::bytea
+    make_timestamptz(2026, 3, {small} + 27, 2, 30, 0) ; make_timestamptz(2026, 1, 2, 3, 4, 5, 'Asia/Tokyo') ; float8({int}) ; length({text}::char(4))
+    {text}::char(3) = 'a  ' ; trim(TRAILING FROM {text})""")
 
 AGGREGATES = alternatives("""
     count({text}) ; count(DISTINCT {int}) ; count(*) FILTER (WHERE {bool}) ; sum({int}) ; sum({big}) ; sum({num}) ; sum(abs({float})) ; sum({iv}) ; sum(DISTINCT {int})
@@ -150,13 +166,25 @@ AGGREGATES = alternatives("""
     extract(epoch FROM max({iv})) ; bool_and({bool}) ; bool_or({bool}) ; round(stddev(i4), 3) ; stddev_pop(f4)::real ; round(var_pop(i2), 3) ; string_agg({text}, ',' ORDER BY {ts} DESC, id)
     string_agg(DISTINCT {text}, '|') ; array_agg({int} ORDER BY {text} NULLS FIRST, id DESC) ; array_agg(DISTINCT {date})
     percentile_cont(0.25) WITHIN GROUP (ORDER BY abs({num})) ; percentile_cont(0.5) WITHIN GROUP (ORDER BY {ts} - ts) ; mode() WITHIN GROUP (ORDER BY {int})
-    percentile_disc(0.9) WITHIN GROUP (ORDER BY {text} DESC) ; 100.0 * sum({num}) / sum(abs(i8) + 1)""")
+    percentile_disc(0.9) WITHIN GROUP (ORDER BY {text} DESC) ; 100.0 * sum({num}) / sum(abs(i8) + 1)
+    sum(100 / i2) FILTER (WHERE i2 <> 0) ; array_agg(id / i4 ORDER BY id) FILTER (WHERE i4 <> 0) ; string_agg({text}, {text} ORDER BY id)
+    round({statistic}(id * id % 7, {small})::numeric, 6) ; round({statistic}(DISTINCT i2 % 10, id / 5)::numeric, 6) ; regr_count({num}, {int})
+    round(({statistic}(id, 12 / i2) FILTER (WHERE i2 <> 0))::numeric, 6) ; {bitwise}({int}) ; {bitwise}(DISTINCT {big})
+    percentile_disc({fraction}) WITHIN GROUP (ORDER BY {num} {direction}) ; percentile_cont({fraction}) WITHIN GROUP (ORDER BY id {direction})
+    percentile_disc(ARRAY[0.5, {fraction}]) WITHIN GROUP (ORDER BY {date}) ; mode() WITHIN GROUP (ORDER BY {text} {direction})
+    {ranking}({fraction}) WITHIN GROUP (ORDER BY n {direction}) ; {ranking}(true, 1) WITHIN GROUP (ORDER BY b {direction}, i4)""")
 
 WINDOWS = alternatives("""
     first_value(s) OVER (PARTITION BY g ORDER BY id) ; last_value(i4) OVER (ORDER BY {date}, id) ; nth_value(n, 2) OVER (PARTITION BY g ORDER BY id)
     rank() OVER (ORDER BY {int} DESC) ; dense_rank() OVER (PARTITION BY {bool} ORDER BY {text}) ; row_number() OVER (ORDER BY {ts}, id) ; ntile(3) OVER (ORDER BY id)
     lag(s) OVER (ORDER BY id) ; lead(i4, 2, 0) OVER (PARTITION BY g ORDER BY id) ; sum({int}) OVER (ORDER BY id ROWS 2 PRECEDING) ; avg({int}) OVER (PARTITION BY g)
-    count(*) FILTER (WHERE {bool}) OVER (ORDER BY {num}) ; percent_rank() OVER (ORDER BY {int}) ; count(*) OVER (ORDER BY ts RANGE interval '48 hours' PRECEDING)""")
+    count(*) FILTER (WHERE {bool}) OVER (ORDER BY {num}) ; percent_rank() OVER (ORDER BY {int}) ; count(*) OVER (ORDER BY ts RANGE interval '48 hours' PRECEDING)
+    lag(i4, 1, 0.5) OVER (ORDER BY id) ; lead(d, 3, ts) OVER (ORDER BY id) ; round({statistic}(id % 5, id) OVER (ORDER BY id ROWS 4 PRECEDING)::numeric, 6)
+    {framed} OVER (ORDER BY {small} {direction} GROUPS {bounds} {exclusion}) ; {framed} OVER (PARTITION BY g ORDER BY b, s GROUPS {bounds} {exclusion})
+    {framed} OVER (ORDER BY i2::int {direction} RANGE {bounds} {exclusion}) ; {framed} OVER (ORDER BY n {direction} RANGE {bounds} {exclusion})
+    {framed} OVER (ORDER BY id ROWS {bounds} {exclusion}) ; {positional} OVER (PARTITION BY g ORDER BY id {direction} ROWS {bounds} {exclusion})
+    {positional} OVER (ORDER BY id GROUPS {bounds} {exclusion}) ; {framed} OVER (ORDER BY f8 RANGE 2::float8 PRECEDING {exclusion})
+    {framed} OVER (ORDER BY d {direction} RANGE {period} {exclusion}) ; {framed} OVER (ORDER BY ts {direction} RANGE {period} {exclusion})""")
 
 
 class Generator:

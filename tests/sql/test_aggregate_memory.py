@@ -49,6 +49,7 @@ POSTGRES_ARGUMENTS = {
     "percentile_cont": "(0.5) WITHIN GROUP (ORDER BY x)",
     "percentile_disc": "(0.5) WITHIN GROUP (ORDER BY x)",
     "mode": "() WITHIN GROUP (ORDER BY x)",
+    **dict.fromkeys(["rank", "dense_rank", "percent_rank", "cume_dist"], "(5000000) WITHIN GROUP (ORDER BY x)"),
 }
 SHORT_ROUND = {("postgres_group", "array_agg(x)")}
 
@@ -60,7 +61,7 @@ def flink_calls():
 
 
 def postgres_calls():
-    row = re.search(r"\| aggregates \|.*", (ROOT / "docs/guides/postgres-dialect.md").read_text())[0]
+    row = "".join(re.findall(r"\| (?:aggregates|`WITHIN GROUP`) \|.*", (ROOT / "docs/guides/postgres-dialect.md").read_text()))
     return [name + POSTGRES_ARGUMENTS.get(name, "(x)") for name in re.findall(r"`([a-z_]+)`", row)]
 
 

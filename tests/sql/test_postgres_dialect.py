@@ -193,6 +193,11 @@ MAINTAINED = [
     "SELECT id, r FROM (SELECT id, dense_rank() OVER (ORDER BY g) AS r FROM t) AS ranked WHERE r <= 2 ORDER BY 1",
     "SELECT k, count(id) FROM generate_series(2, 4) k LEFT JOIN t ON g = k GROUP BY 1",
     "SELECT g, avg(i4), sum(i2) AS i2, date_trunc('month', max(tz)) FROM public.\"t\" GROUP BY g ORDER BY sum(i2)",
+    "SELECT g, count(*), sum(i4) FROM t WHERE id < 0 GROUP BY ROLLUP (g)",
+    "SELECT g, sum(count(*)) OVER w FROM t GROUP BY g WINDOW w AS (ORDER BY g GROUPS 1 PRECEDING EXCLUDE CURRENT ROW) ORDER BY 1",
+    "SELECT g FROM t ORDER BY g DESC FETCH FIRST 6 ROWS WITH TIES",
+    "SELECT a.id, count(b.*) FROM t a LEFT JOIN t b ON a.id = b.i4 GROUP BY 1 ORDER BY 1",
+    "SELECT 7 AS seven FROM t WHERE 1 / (id - id) = 1 HAVING 2 > 1",
 ]
 
 QUERIES = [
@@ -221,6 +226,21 @@ QUERIES = [
     "SELECT avg(i4) /*+ note */ FROM t",
     "SELECT 3000000000::int FROM t",
     "SELECT sum((id * 10000)::numeric(6, 2)) FROM t",
+    "SELECT g, b, grouping(g, b)::int, count(*) FROM t GROUP BY GROUPING SETS (g, GROUPING SETS ((t.g, (g, b)), CUBE (2), ())) ORDER BY 3, 1, 2",
+    "SELECT g, b, count(*) FROM t GROUP BY DISTINCT ROLLUP (g, b), ROLLUP (g) ORDER BY 1, 2, 3",
+    "SELECT 1 AS x, 1 AS y, g, count(*) FROM t GROUP BY GROUPING SETS (1, 3) ORDER BY 3",
+    "SELECT id, (SELECT count(*) FROM t AS u WHERE u.id = t.i4 GROUP BY GROUPING SETS (())) FROM t ORDER BY 1",
+    "SELECT (SELECT max((SELECT i.i2 FROM t AS i WHERE i.id = o.g))) FROM t AS o",
+    "SELECT g FROM t ORDER BY g USING > OFFSET 2 FETCH FIRST 5 ROWS WITH TIES",
+    "SELECT j.k, j.b FROM ((SELECT id, b FROM t) AS x JOIN (SELECT id, s FROM t) AS y USING (id)) AS j (k) ORDER BY 1",
+    "SELECT u.*, x.k FROM t AS x (k) FULL JOIN (SELECT id + 9 FROM t) AS y (k) USING (k) AS u ORDER BY 1",
+    "SELECT (q).id, q IS NULL, ROW(q.*, 1) = ROW(id, g, 1) FROM (SELECT id, g FROM t) AS q ORDER BY 1",
+    "SELECT l.* FROM (SELECT id, g FROM t) AS q, LATERAL (SELECT q.* FROM t WHERE t.id = q.g) AS l ORDER BY 1",
+    "SELECT id, unnest(regexp_matches(s, '(\\w)(l+)', 'g')) FROM t ORDER BY 1, 2",
+    "WITH w AS (SELECT id FROM t) (VALUES ((SELECT max(id) FROM t)), (1)) UNION ALL TABLE w ORDER BY 1",
+    "SELECT sum(id) OVER (ORDER BY d RANGE '-1 month'::interval PRECEDING) FROM t",
+    "SELECT sum(id) OVER (GROUPS 1 PRECEDING) FROM t",
+    "SELECT id FROM t FETCH FIRST 1 ROW WITH TIES",
     # Without a table.
     "SELECT date '2026-01-31' + 1, timestamp '2026-01-31' + interval '1 month', to_char(timestamptz '2026-07-01 12:00+00', 'HH24:MI')",
     "SELECT 7 / 2.0, round(2.5), 2.5::int, left('Köln', -1), initcap('köln'), substr('abc', 0, 3)",
@@ -254,6 +274,11 @@ def test_a_view_keeps_its_dialect(clients: tuple[Client, Client]) -> None:
     for statement in ("DROP VIEW mean", "DROP VIEW IF EXISTS public.truncated", "CREATE MATERIALIZED VIEW IF NOT EXISTS t AS SELECT 1"):
         ours.run(statement)
     assert "more than once" in ours.ask("CREATE MATERIALIZED VIEW v AS SELECT count(i4), count(i8) FROM t")
+
+
+def test_calls_nest_as_deeply_as_the_manual_says(clients: tuple[Client, Client]) -> None:
+    ours, _ = clients
+    assert ours.ask(f"SELECT {'abs(' * 55}id{')' * 55} FROM t WHERE g = 1 AND id < 2") == [(23, ["1"])]
 
 
 def test_the_shell_offers_the_dialect(binary: str) -> None:
