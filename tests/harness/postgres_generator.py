@@ -184,6 +184,8 @@ WINDOWS = alternatives("""
     {framed} OVER (ORDER BY i2::int {direction} RANGE {bounds} {exclusion}) ; {framed} OVER (ORDER BY n {direction} RANGE {bounds} {exclusion})
     {framed} OVER (ORDER BY id ROWS {bounds} {exclusion}) ; {positional} OVER (PARTITION BY g ORDER BY id {direction} ROWS {bounds} {exclusion})
     {positional} OVER (ORDER BY id GROUPS {bounds} {exclusion}) ; {framed} OVER (ORDER BY f8 RANGE 2::float8 PRECEDING {exclusion})
+    array_agg(g) OVER (ORDER BY g GROUPS {bounds} {exclusion}) ; first_value(g) OVER (ORDER BY g RANGE {bounds} {exclusion})
+    last_value(b) OVER (ORDER BY b {direction} GROUPS {bounds} {exclusion})
     {framed} OVER (ORDER BY d {direction} RANGE {period} {exclusion}) ; {framed} OVER (ORDER BY ts {direction} RANGE {period} {exclusion})""")
 
 
