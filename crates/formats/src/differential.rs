@@ -15,11 +15,17 @@ use crate::options::Options;
 
 thread_local! {
     static REGULAR_RECORDS: Cell<usize> = const { Cell::new(0) };
+    static GROUPED_RECORDS: Cell<usize> = const { Cell::new(0) };
 }
 
 /// Counts the records that a fast path has decoded, which shows that the comparison covers it.
 pub(crate) fn count_regular_records(count: usize) {
     REGULAR_RECORDS.set(REGULAR_RECORDS.get() + count);
+}
+
+/// Counts the changelog records that were decoded in groups.
+pub(crate) fn count_grouped_records(count: usize) {
+    GROUPED_RECORDS.set(GROUPED_RECORDS.get() + count);
 }
 
 struct Generator {
@@ -28,6 +34,8 @@ struct Generator {
     rarity: usize,
     /// One in so many objects has its fields changed.
     shuffle_rarity: usize,
+    /// In half of all strings, one in so many pieces is special.
+    special_rarity: usize,
 }
 
 impl Generator {
@@ -36,6 +44,7 @@ impl Generator {
             state: seed,
             rarity: [10, 60, 1_000][seed as usize % 3],
             shuffle_rarity: [4, 30][seed as usize % 2],
+            special_rarity: 2,
         }
     }
 
@@ -92,7 +101,7 @@ impl Generator {
 
     fn text(&mut self, special: &[&str]) -> String {
         let length = self.pick(&[3, 12, 40]);
-        let specials = self.pick(&[2, 100]);
+        let specials = self.pick(&[self.special_rarity, 100]);
         let piece = |this: &mut Self| match this.random_below(specials) {
             0 => this.pick(special).to_owned(),
             _ => this.pick(&["a", "bc", "é", " ", "7"]).to_owned(),
@@ -467,58 +476,74 @@ fn connect_schema(columns: &[Field], logical_type: &str) -> String {
     format!(r#"{{"fields":[{{"field":"after","fields":[{}]}}]}}"#, fields.join(","))
 }
 
-#[test]
-fn changelogs_are_decoded_as_by_the_general_parser() {
-    compare(|g| {
-        let columns = g.columns(1);
-        let source = g.columns(1);
-        let style = JsonStyle { space: g.pick(&["", " "]), separator: g.pick(&[' ', 'T']) };
-        let (name, [before, after, op], ops) = g.pick(&[
-            ("debezium-json", ["before", "after", "op"], ["c", "u", "d"]),
-            ("debezium-json", ["before", "after", "op"], ["r", "u", "d"]),
-            ("ogg-json", ["before", "after", "op_type"], ["I", "U", "D"]),
-            ("maxwell-json", ["old", "data", "type"], ["insert", "update", "delete"]),
-        ]);
-        let has_schema = name == "debezium-json" && g.random_below(3) == 0;
-        let rotation = g.pick(&[0, 0, 1, 3]);
+fn changelog_case(g: &mut Generator, record_count: usize) -> Case {
+    let columns = g.columns(1);
+    let source = g.columns(1);
+    let style = JsonStyle { space: g.pick(&["", " "]), separator: g.pick(&[' ', 'T']) };
+    let (name, [before, after, op], ops) = g.pick(&[
+        ("debezium-json", ["before", "after", "op"], ["c", "u", "d"]),
+        ("debezium-json", ["before", "after", "op"], ["r", "u", "d"]),
+        ("ogg-json", ["before", "after", "op_type"], ["I", "U", "D"]),
+        ("maxwell-json", ["old", "data", "type"], ["insert", "update", "delete"]),
+    ]);
+    let has_schema = name == "debezium-json" && g.random_below(3) == 0;
+    let rotation = g.pick(&[0, 0, 1, 3]);
+    let has_source = g.random_below(2) == 0;
+    let run_length = g.pick(&[1, 10]);
+    let mut change = 0;
 
-        let mut records = Vec::new();
-        for _ in 0..16 {
-            let change = g.random_below(3);
-            let [old, new] = [0, 2].map(|without| {
-                if (change == without) != g.is_unusual() {
-                    "null".to_owned()
-                } else {
-                    g.object(&columns, style)
-                }
-            });
-            let mut members = vec![
-                format!(r#""{before}":{old}"#),
-                format!(r#""{after}":{new}"#),
-                format!(r#""source":{}"#, g.object(&source, style)),
-                format!(
-                    r#""{op}":"{}""#,
-                    if g.is_unusual() { g.pick(&["T", "x", "\\"]) } else { ops[change] }
-                ),
-            ];
-            members.rotate_left(rotation);
-            if g.is_unusual() {
-                members.push(g.pick(&members));
-            }
-
-            let mut record = format!("{{{}}}", members.join(","));
-            if has_schema {
-                let schema =
-                    connect_schema(&columns, if g.random_below(8) == 0 { "Timestamp" } else { "Date" });
-                record = format!(r#"{{"schema":{schema},"payload":{record}}}"#);
-            }
-            records.push(g.corrupt(record) + "\n");
+    let mut records = Vec::new();
+    for _ in 0..record_count {
+        if g.random_below(run_length) == 0 {
+            change = g.random_below(3);
+        }
+        let [old, new] = [0, 2].map(|without| {
+            if (change == without) != g.is_unusual() { "null".to_owned() } else { g.object(&columns, style) }
+        });
+        let mut members = vec![
+            format!(r#""{before}":{old}"#),
+            format!(r#""{after}":{new}"#),
+            format!(r#""source":{}"#, g.object(&source, style)),
+            format!(r#""{op}":"{}""#, if g.is_unusual() { g.pick(&["T", "x", "\\"]) } else { ops[change] }),
+        ];
+        members.retain(|member| has_source || !member.starts_with("\"source"));
+        members.rotate_left(rotation);
+        if g.is_unusual() {
+            members.push(g.pick(&members));
         }
 
-        let required = if has_schema { vec![("schema-include", "true")] } else { Vec::new() };
-        let table = g.table(name, &required, &[], columns.len());
-        Case::new(g, table, columns, records)
+        let mut record = format!("{{{}}}", members.join(","));
+        if has_schema {
+            let schema = connect_schema(&columns, if g.random_below(8) == 0 { "Timestamp" } else { "Date" });
+            record = format!(r#"{{"schema":{schema},"payload":{record}}}"#);
+        }
+        records.push(g.corrupt(record) + "\n");
+    }
+
+    let required = if has_schema { vec![("schema-include", "true")] } else { Vec::new() };
+    let table = g.table(name, &required, &[], columns.len());
+    Case::new(g, table, columns, records)
+}
+
+#[test]
+fn changelogs_are_decoded_as_by_the_general_parser() {
+    compare(|g| changelog_case(g, 16));
+}
+
+#[test]
+fn long_regular_changelogs_are_decoded_in_groups_as_by_the_general_parser() {
+    const RECORD_COUNT: usize = 80;
+
+    let case_count = Cell::new(0);
+    compare(|g| {
+        case_count.set(case_count.get() + 1);
+        g.rarity *= 20;
+        g.shuffle_rarity *= 20;
+        g.special_rarity = 100;
+        changelog_case(g, RECORD_COUNT)
     });
+    let grouped_count = GROUPED_RECORDS.take();
+    assert!(grouped_count > case_count.get() * RECORD_COUNT / 4, "groups had only {grouped_count} records");
 }
 
 #[test]

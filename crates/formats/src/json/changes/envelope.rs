@@ -8,7 +8,7 @@
 use super::{Change, ChangeDecoder, ChangeOptions, Dialect, IMAGE_DEPTH};
 use crate::codec::Decoder;
 use crate::column::Column;
-use crate::json::template::{Matcher, Template, TemplateDecoder, after_object};
+use crate::json::template::{Matcher, Step, Template, TemplateDecoder, after_line_end, after_object};
 use crate::simd::{Simd, with_simd};
 
 /// The indices of the envelope's fields in [`ChangeOptions::fields`].
@@ -31,8 +31,30 @@ pub(super) fn template(
 }
 
 impl ChangeDecoder {
-    /// Appends the rows of the records from `at` on, as long as they match the template. Returns the offset of
-    /// the first record that it did not decode.
+    /// Appends the rows of the lines from `at` on that match the template, in [groups](super::groups) where
+    /// possible. Returns the offset of the first line that it did not decode.
+    pub(super) fn regular_lines(
+        &mut self,
+        bytes: &[u8],
+        mut at: usize,
+        wants_more: impl Fn(usize, usize) -> bool + Copy,
+    ) -> usize {
+        loop {
+            at = self.regular_groups(bytes, at, wants_more);
+            if !wants_more(at, self.kinds.len()) {
+                return at;
+            }
+
+            let stop = self.regular_records((bytes, at), |end| after_line_end(bytes, end), wants_more);
+            if !stop.is_group_due {
+                return stop.at;
+            }
+            at = stop.at;
+        }
+    }
+
+    /// Appends the rows of the records from `at` on, one at a time, as long as they match the template and
+    /// groups are paused.
     ///
     /// `next_record` maps the end of a record to the start of the next, or rejects it. `wants_more` receives
     /// that start and the number of rows.
@@ -41,14 +63,13 @@ impl ChangeDecoder {
         (bytes, mut at): (&[u8], usize),
         next_record: impl Fn(usize) -> Option<usize>,
         wants_more: impl Fn(usize, usize) -> bool,
-    ) -> usize {
-        let Some(regular) = &mut self.regular else { return at };
-        let has_schema = matches!(self.options.dialect, Dialect::Debezium { with_schema: true });
-        let schema = &self.connect_types.schema;
-        let envelope_start = |at: usize| if has_schema { after_schema(bytes, at, schema) } else { Some(at) };
-        let Some(mut start) = envelope_start(at) else { return at };
+    ) -> RecordsEnd {
+        let unchanged = RecordsEnd { at, is_group_due: false };
+        let Some(regular) = &mut self.regular else { return unchanged };
+        let framing = Framing::new(bytes, &self.options.dialect, &self.connect_types.schema);
+        let Some(mut start) = framing.envelope_start(at) else { return unchanged };
         if !regular.backoff.should_attempt() {
-            return at;
+            return unchanged;
         }
 
         let mut matcher =
@@ -57,11 +78,22 @@ impl ChangeDecoder {
         let template = &mut regular.template;
         let dialect = &self.options.dialect;
         let mut record_count = 0;
+        let mut is_group_due = false;
         let stop = with_simd!(regular.instruction_set, |simd| loop {
-            let row = self.kinds.len();
-            let (kinds, end) =
-                match_envelope(simd, &mut matcher, template, dialect, &mut self.columns, start, row)?;
-            at = next_record(if has_schema { after_object(bytes, at, end)? } else { end })?;
+            let mut row = self.kinds.len();
+            let (kinds, end) = match_envelope(
+                simd,
+                &mut matcher,
+                template,
+                dialect,
+                start,
+                #[inline(always)]
+                |matcher, step, at| {
+                    row += 1;
+                    matcher.object(simd, step.object.as_mut()?, &mut self.columns, at, row - 1, IMAGE_DEPTH)
+                },
+            )?;
+            at = next_record(framing.record_end(at, end)?)?;
             kinds.iter().for_each(|kind| self.kinds.push(*kind));
             self.skipped += std::mem::take(&mut matcher.skipped);
             record_count += 1;
@@ -69,7 +101,11 @@ impl ChangeDecoder {
             if !wants_more(at, self.kinds.len()) {
                 break Some(());
             }
-            let Some(next) = envelope_start(at) else { break Some(()) };
+            if regular.group_backoff.should_attempt() {
+                is_group_due = true;
+                break Some(());
+            }
+            let Some(next) = framing.envelope_start(at) else { break Some(()) };
             start = next;
         });
 
@@ -79,31 +115,60 @@ impl ChangeDecoder {
             regular.learn_from_mismatch(&bytes[start..], &self.options.json, &self.parse_warnings);
             self.take_back(self.kinds.len());
         }
-        at
+        RecordsEnd { at, is_group_due }
     }
 }
 
-/// The offset of a record's payload, if the record at `at` begins with the cached `schema`.
-fn after_schema(bytes: &[u8], at: usize, schema: &[u8]) -> Option<usize> {
-    if schema.is_empty() {
-        return None;
-    }
-    let rest =
-        bytes[at..].strip_prefix(b"{\"schema\":")?.strip_prefix(schema)?.strip_prefix(b",\"payload\":")?;
-    Some(bytes.len() - rest.len())
+/// Where [`ChangeDecoder::regular_records`] stopped.
+pub(super) struct RecordsEnd {
+    /// The offset of the first record that it did not decode.
+    pub(super) at: usize,
+    /// It stopped only because groups are no longer paused.
+    is_group_due: bool,
 }
 
-/// Appends the images of the envelope at `start`, from row `row` on. Returns their row kinds, and the offset
-/// after the envelope.
+/// Locates the envelope in a record, which may also have a schema.
+#[derive(Clone, Copy)]
+pub(super) struct Framing<'a> {
+    bytes: &'a [u8],
+    /// The cached schema, if records have one. It is empty until the general parser has read one.
+    schema: Option<&'a [u8]>,
+}
+
+impl<'a> Framing<'a> {
+    pub(super) fn new(bytes: &'a [u8], dialect: &Dialect, schema: &'a [u8]) -> Self {
+        Self { bytes, schema: matches!(dialect, Dialect::Debezium { with_schema: true }).then_some(schema) }
+    }
+
+    /// The offset of the envelope of the record at `at`. `None` if that does not begin with the cached
+    /// schema.
+    #[inline]
+    pub(super) fn envelope_start(self, at: usize) -> Option<usize> {
+        let Some(schema) = self.schema else { return Some(at) };
+        if schema.is_empty() {
+            return None;
+        }
+        let rest = self.bytes[at..].strip_prefix(b"{\"schema\":")?.strip_prefix(schema)?;
+        Some(self.bytes.len() - rest.strip_prefix(b",\"payload\":")?.len())
+    }
+
+    /// The offset after the record at `at`, whose envelope ends at `envelope_end`.
+    #[inline]
+    pub(super) fn record_end(self, at: usize, envelope_end: usize) -> Option<usize> {
+        if self.schema.is_some() { after_object(self.bytes, at, envelope_end) } else { Some(envelope_end) }
+    }
+}
+
+/// Matches the envelope at `start`, and returns the row kinds of its images and the offset after it.
+/// `image_end` receives the step and the offset of each image, and returns the offset after it.
 #[inline(always)]
-fn match_envelope(
+pub(super) fn match_envelope<'a>(
     simd: impl Simd,
-    matcher: &mut Matcher<'_>,
+    matcher: &mut Matcher<'a>,
     template: &mut Template,
     dialect: &Dialect,
-    columns: &mut [Column],
     start: usize,
-    row: usize,
+    mut image_end: impl FnMut(&mut Matcher<'a>, &mut Step, usize) -> Option<usize>,
 ) -> Option<(&'static [i8], usize)> {
     let bytes = matcher.bytes;
     let mut images = [None; 2];
@@ -115,8 +180,7 @@ fn match_envelope(
         at = match (step.column, &bytes[value..]) {
             (BEFORE | AFTER, [b'n', b'u', b'l', b'l', ..]) => value + 4,
             (BEFORE | AFTER, _) => {
-                let image = step.object.as_mut()?;
-                let end = matcher.object(simd, image, columns, value, row + image_count, IMAGE_DEPTH)?;
+                let end = image_end(matcher, step, value)?;
                 images[image_count] = Some(step.column);
                 image_count += 1;
                 end

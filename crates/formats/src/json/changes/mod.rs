@@ -4,6 +4,7 @@
 //! Invariant: the rows of a record are decoded atomically and in order; an update's before image comes first.
 
 mod envelope;
+mod groups;
 
 use std::sync::Arc;
 
@@ -15,6 +16,7 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
 use streamkeeper_types::schema::Field;
 
+use self::groups::RecordGroup;
 use super::JsonOptions;
 use super::connect::{ConnectColumnTypes, ConnectType};
 use super::fast::{FastPath, ObjectCursor, Stop};
@@ -22,7 +24,7 @@ use super::layout::{Layout, SlotId};
 use super::object_writer::{ObjectWriter, PaddedText};
 use super::origin::{ChangelogMetadataColumn, keys};
 use super::parser::Parser;
-use super::template::{TemplateDecoder, after_line_end, padded_document};
+use super::template::{TemplateDecoder, padded_document};
 use crate::codec::{Decoder, Encoder, ParseWarning, ParseWarnings, RecordError, projected_schema};
 use crate::column::Column;
 use crate::declared::{OptionSpec, flag, text};
@@ -191,6 +193,7 @@ pub(crate) struct ChangeDecoder {
     reads_documents: bool,
     /// `None` if templates are disabled.
     regular: Option<TemplateDecoder>,
+    group: RecordGroup,
     parse_warnings: ParseWarnings,
 }
 
@@ -218,6 +221,7 @@ impl ChangeDecoder {
         let names: Vec<String> = read_columns[..rows].iter().map(|i| columns[*i].name.clone()).collect();
         Self {
             regular: envelope::template(&options, &names, &values),
+            group: RecordGroup::default(),
             reads_documents: false,
             names,
             columns: values,
@@ -469,7 +473,7 @@ impl Decoder for ChangeDecoder {
         let wants_more = |at: usize, rows: usize| rows < max_rows && at < stop_at && at < bytes.len();
         while wants_more(at, self.kinds.len()) {
             if !self.reads_documents {
-                at = self.regular_records((bytes, at), |end| after_line_end(bytes, end), wants_more);
+                at = self.regular_lines(bytes, at, wants_more);
                 if !wants_more(at, self.kinds.len()) {
                     break;
                 }
@@ -507,7 +511,7 @@ impl Decoder for ChangeDecoder {
         }
         let mut padded = std::mem::take(&mut self.padded);
         let is_decoded = padded_document(document, &mut padded).is_some_and(|(bytes, length)| {
-            self.regular_records((bytes, 0), |end| (end == length).then_some(end), |_, _| false) > 0
+            self.regular_records((bytes, 0), |end| (end == length).then_some(end), |_, _| false).at > 0
         });
         self.padded = padded;
         is_decoded

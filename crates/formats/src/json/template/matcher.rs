@@ -24,12 +24,12 @@ pub(in crate::json) struct Matcher<'a> {
     pub(in crate::json) connect_types: &'a [Option<ConnectType>],
     /// The number of malformed fields that became NULL.
     pub(in crate::json) skipped: u64,
-    options: &'a JsonOptions,
-    timestamps: TimestampSyntax,
+    pub(super) options: &'a JsonOptions,
+    pub(super) timestamps: TimestampSyntax,
     scratch: &'a mut Vec<u8>,
     parse_warnings: &'a mut ParseWarnings,
     /// The end of the last line that the general parser was needed for.
-    line_end: usize,
+    pub(super) line_end: usize,
 }
 
 impl<'a> Matcher<'a> {
@@ -116,7 +116,7 @@ impl<'a> Matcher<'a> {
 
     /// Appends the value at `at` of an object at `depth`, and returns the offset after it.
     #[inline(always)]
-    fn value(
+    pub(super) fn value(
         &mut self,
         simd: impl Simd,
         step: &mut Step,
@@ -246,7 +246,11 @@ fn ends_value(bytes: &[u8], at: usize) -> bool {
 
 /// Appends a parsed value if it is complete, and returns the offset after it.
 #[inline(always)]
-fn push_unquoted<T>(column: &mut Fixed<T>, bytes: &[u8], parsed: Option<(T, usize)>) -> Option<usize> {
+pub(super) fn push_unquoted<T>(
+    column: &mut Fixed<T>,
+    bytes: &[u8],
+    parsed: Option<(T, usize)>,
+) -> Option<usize> {
     let (value, end) = parsed?;
     if !ends_value(bytes, end) {
         return None;
@@ -257,7 +261,11 @@ fn push_unquoted<T>(column: &mut Fixed<T>, bytes: &[u8], parsed: Option<(T, usiz
 
 /// Appends a parsed value if its closing quote follows, and returns the offset after the quote.
 #[inline(always)]
-fn push_quoted<T>(column: &mut Fixed<T>, bytes: &[u8], parsed: Option<(T, usize)>) -> Option<usize> {
+pub(super) fn push_quoted<T>(
+    column: &mut Fixed<T>,
+    bytes: &[u8],
+    parsed: Option<(T, usize)>,
+) -> Option<usize> {
     let (value, end) = parsed?;
     if bytes.get(end) != Some(&b'"') {
         return None;
@@ -267,7 +275,7 @@ fn push_quoted<T>(column: &mut Fixed<T>, bytes: &[u8], parsed: Option<(T, usize)
 }
 
 #[inline(always)]
-fn push_integer<T: TryFrom<i64>>(
+pub(super) fn push_integer<T: TryFrom<i64>>(
     simd: impl Simd,
     column: &mut Fixed<T>,
     bytes: &[u8],
@@ -293,7 +301,7 @@ fn string_stop(simd: impl Simd, bytes: &[u8], mut at: usize) -> Option<usize> {
 
 /// Appends the string whose first character is at `at`, and returns the offset after its closing quote.
 #[inline(always)]
-fn push_string(simd: impl Simd, column: &mut Bytes, bytes: &[u8], at: usize) -> Option<usize> {
+pub(super) fn push_string(simd: impl Simd, column: &mut Bytes, bytes: &[u8], at: usize) -> Option<usize> {
     let end = string_stop(simd, bytes, at)?;
     if bytes[end] != b'"' {
         return push_escaped_string(column, bytes, at, end);

@@ -7,13 +7,17 @@
 //!
 //! Invariant: a template has exactly one step for each column. Nothing else that it learns affects results.
 
+mod group;
 mod length;
 mod matcher;
+mod pattern;
 mod skip;
 
+pub(super) use group::{MAX_GROUP_BYTES, MAX_GROUP_OBJECTS, guess_object_end};
 pub(super) use matcher::Matcher;
 
 use self::length::LengthPredictor;
+use self::pattern::PatternLearner;
 use super::JsonOptions;
 use super::encode::key;
 use super::fast::FastPath;
@@ -43,6 +47,8 @@ pub(super) struct TemplateDecoder {
     pub(super) template: Template,
     pub(super) instruction_set: InstructionSet,
     pub(super) backoff: Backoff,
+    /// Pauses the matching of [groups](group) of records.
+    pub(super) group_backoff: Backoff,
 }
 
 impl TemplateDecoder {
@@ -55,6 +61,7 @@ impl TemplateDecoder {
             template,
             instruction_set: InstructionSet::detect(),
             backoff: Backoff::new(MISMATCH_COST),
+            group_backoff: Backoff::new(MAX_GROUP_OBJECTS),
         })
     }
 
@@ -113,6 +120,7 @@ pub(super) struct Step {
     /// The field has no column, and [`skip::short_fields`] tries it first.
     is_short_skip: bool,
     length: LengthPredictor,
+    pattern: PatternLearner,
     latest_minute: LatestMinute,
     /// The quoted name and the colon, with the white space before the value.
     key: Vec<u8>,
@@ -131,6 +139,7 @@ impl Step {
             may_skip_rest: false,
             is_short_skip: false,
             length: LengthPredictor::default(),
+            pattern: PatternLearner::default(),
             latest_minute: None,
             key,
             layout: Layout::default(),

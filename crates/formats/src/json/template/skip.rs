@@ -6,6 +6,7 @@
 //! Invariant: it skips only what the matcher would skip in the same way.
 
 use super::Step;
+use crate::json::layout::Prefix;
 use crate::simd::{self, BLOCK_BYTES, Simd};
 
 /// Holds a name of one block, a value of two blocks, and the byte after them.
@@ -24,24 +25,25 @@ pub(super) fn short_fields<'a>(
 ) -> (&'a mut [Step], usize) {
     let mut count = 0;
     for step in steps.iter_mut() {
-        let Some(length) = field_length(simd, step, bytes, at) else { break };
+        if !step.is_short_skip {
+            break;
+        }
+        let Some(length) = short_field_length(simd, &step.after_comma, bytes, at) else { break };
         at += step.length.predicted(length);
         count += 1;
     }
     (&mut steps[count..], at)
 }
 
+/// The length of the field at `at`, if it has a short value after this `prefix` of at most one block.
 #[inline(always)]
-fn field_length(simd: impl Simd, step: &Step, bytes: &[u8], at: usize) -> Option<usize> {
-    if !step.is_short_skip {
-        return None;
-    }
+pub(super) fn short_field_length(simd: impl Simd, prefix: &Prefix, bytes: &[u8], at: usize) -> Option<usize> {
     let window: &Window = bytes.get(at..)?.first_chunk()?;
-    if !step.after_comma.begins(simd, window.first_chunk()?) {
+    if !prefix.begins(simd, window.first_chunk()?) {
         return None;
     }
 
-    let name_length = step.after_comma.len.min(BLOCK_BYTES);
+    let name_length = prefix.len.min(BLOCK_BYTES);
     let value: &ValueWindow = window[name_length..].first_chunk()?;
     let length = if value[0] == b'"' { string_length(simd, value)? } else { number_length(simd, value)? };
     Some(name_length + length)

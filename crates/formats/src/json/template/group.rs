@@ -1,0 +1,237 @@
+//! Matches a *group* of JSON objects against a [`Template`], one field of all objects at a time.
+//!
+//! Within one object, each field starts where the previous value ends, so the processor waits for every value
+//! or mispredicts its length. The same field of different objects is independent work, and has the same name
+//! and type, so a short loop matches it at full speed. This needs the start of each object before the
+//! previous one is parsed: the caller [guesses](guess_object_end) the ends, and the match verifies them.
+//!
+//! Invariant: the objects that match append exactly what [`Matcher::object`] would, and skip no malformed
+//! field.
+
+use std::ops::Range;
+
+use super::matcher::{push_integer, push_quoted, push_string, push_unquoted};
+use super::pattern::PatternLearner;
+use super::{Matcher, Step, Template, after_object, skip};
+use crate::column::Column;
+use crate::json::layout::Prefix;
+use crate::scalars;
+use crate::simd::{self, BLOCK_BYTES, Baseline, Simd};
+
+/// Maximum number of objects in a group.
+pub(in crate::json) const MAX_GROUP_OBJECTS: usize = 64;
+/// A group ends after this many bytes, so that it stays in the L1 cache. A longer object is not grouped.
+pub(in crate::json) const MAX_GROUP_BYTES: usize = 16 << 10;
+
+/// The offset after the object at `start`, unless its strings contain unbalanced braces.
+#[inline(always)]
+pub(in crate::json) fn guess_object_end(simd: impl Simd, bytes: &[u8], start: usize) -> Option<usize> {
+    if bytes.get(start) != Some(&b'{') {
+        return None;
+    }
+
+    let bytes = &bytes[..bytes.len().min(start + MAX_GROUP_BYTES)];
+    let mut depth = 1;
+    let mut at = start + 1;
+    while depth > 0 {
+        let blocks: &[u8; 2 * BLOCK_BYTES] = bytes.get(at..)?.first_chunk()?;
+        let low = simd.any_of(blocks.first_chunk()?, *b"{}");
+        let high = simd.any_of(blocks.last_chunk()?, *b"{}");
+        if low | high == 0 {
+            at += blocks.len();
+            continue;
+        }
+
+        at += (u64::from(high) << BLOCK_BYTES | u64::from(low)).trailing_zeros() as usize + 1;
+        depth += if bytes[at - 1] == b'{' { 1 } else { -1 };
+    }
+    Some(at)
+}
+
+impl Matcher<'_> {
+    /// Appends the `objects` from row `first_row` on, and returns the number of those that match before the
+    /// first that does not. The caller must truncate the columns to them.
+    #[inline(always)]
+    pub(in crate::json) fn group(
+        &mut self,
+        simd: impl Simd,
+        template: &mut Template,
+        columns: &mut [Column],
+        objects: &[Range<usize>],
+        first_row: usize,
+        depth: usize,
+    ) -> usize {
+        // By object: the offset of its next field, and the end of its line once that is known.
+        let mut offsets = [0; MAX_GROUP_OBJECTS];
+        let mut line_ends = [0; MAX_GROUP_OBJECTS];
+        offsets.iter_mut().zip(objects).for_each(|(at, object)| *at = object.start);
+
+        let mut count = objects.len();
+        for (position, step) in template.steps.iter_mut().enumerate() {
+            let mut column = columns.get_mut(step.column);
+            let mut next = 0;
+            while next < count {
+                let remaining = &mut offsets[next..count];
+                next += self.canonical_fields(simd, step, position == 0, column.as_deref_mut(), remaining);
+                if next == count {
+                    break;
+                }
+
+                self.line_end = line_ends[next];
+                let read = objects[next].start..offsets[next];
+                match self.any_field(simd, step, column.as_deref_mut(), read, first_row + next, depth) {
+                    Some(end) if self.skipped == 0 => offsets[next] = end,
+                    _ => count = next,
+                }
+                line_ends[next] = std::mem::take(&mut self.line_end);
+                self.skipped = 0;
+                next += 1;
+            }
+        }
+
+        let ends_as_guessed = |(object, at): &(&Range<usize>, &usize)| {
+            after_object(self.bytes, object.start, **at) == Some(object.end)
+        };
+        objects[..count].iter().zip(&offsets).take_while(ends_as_guessed).count()
+    }
+
+    /// Matches the step's field at each of the `offsets` and advances them, as long as it is present and has
+    /// a canonical value. Returns their number.
+    #[inline(always)]
+    fn canonical_fields(
+        &self,
+        simd: impl Simd,
+        step: &mut Step,
+        is_first: bool,
+        column: Option<&mut Column>,
+        offsets: &mut [usize],
+    ) -> usize {
+        let bytes = self.bytes;
+        let prefix = if is_first { &step.after_brace } else { &step.after_comma };
+        let is_quoted = |at: usize| (bytes.get(at) == Some(&b'"')).then_some(at + 1);
+        // A macro gives each type of value its own loop, without a call.
+        macro_rules! each_value {
+            (|$at:ident| $end:expr) => {
+                advance(
+                    simd,
+                    offsets,
+                    #[inline(always)]
+                    |at| {
+                        let is_present = prefix.is_at(simd, simd::block(bytes, at)?, bytes, at);
+                        let $at = is_present.then_some(at + prefix.len)?;
+                        $end
+                    },
+                )
+            };
+        }
+
+        match column {
+            None if prefix.len <= BLOCK_BYTES => skip_fields(simd, prefix, &mut step.pattern, bytes, offsets),
+            Some(Column::Text(c)) => each_value!(|at| push_string(simd, c, bytes, is_quoted(at)?)),
+            Some(Column::BigInt(c)) => each_value!(|at| push_integer(simd, c, bytes, at)),
+            Some(Column::Int(c)) => each_value!(|at| push_integer(simd, c, bytes, at)),
+            Some(Column::Double(c)) => {
+                each_value!(|at| push_unquoted(c, bytes, scalars::double(bytes, at, !self.options.exact)))
+            }
+            Some(&mut Column::Decimal { ref mut values, precision, scale }) => {
+                each_value!(|at| push_unquoted(values, bytes, scalars::decimal(bytes, at, precision, scale)))
+            }
+            Some(Column::Date(c)) => {
+                each_value!(|at| push_quoted(c, bytes, scalars::date(bytes, is_quoted(at)?)))
+            }
+            Some(&mut Column::Timestamp { ref mut values, per_second, zoned }) => each_value!(|at| {
+                let text = (bytes, is_quoted(at)?);
+                push_quoted(
+                    values,
+                    bytes,
+                    self.timestamps.parse_next(&mut step.latest_minute, text, per_second, zoned),
+                )
+            }),
+            _ => 0,
+        }
+    }
+
+    /// Matches the step's field after the part of an object that has been `read`, whatever its value, and
+    /// also if it is absent. Returns the offset after it.
+    #[inline(never)]
+    fn any_field(
+        &mut self,
+        simd: impl Simd,
+        step: &mut Step,
+        column: Option<&mut Column>,
+        read: Range<usize>,
+        row: usize,
+        depth: usize,
+    ) -> Option<usize> {
+        simd.run(
+            #[inline(always)]
+            move || match (step.find_value(simd, self.bytes, read.start, read.end), column) {
+                (Some(value), Some(column)) => self.value(simd, step, column, value, row, depth),
+                (Some(value), None) => self.skip(simd, step, value, depth),
+                (None, Some(_)) if self.options.fail_on_missing_field => None,
+                (None, Some(column)) => {
+                    column.push_null();
+                    Some(read.end)
+                }
+                (None, None) => Some(read.end),
+            },
+        )
+    }
+}
+
+/// Skips the short fields with this `prefix` at the `offsets`, like [`Matcher::canonical_fields`].
+#[inline(always)]
+fn skip_fields(
+    simd: impl Simd,
+    prefix: &Prefix,
+    learner: &mut PatternLearner,
+    bytes: &[u8],
+    offsets: &mut [usize],
+) -> usize {
+    let example = || {
+        let at = *offsets.first()?;
+        Some((simd::block(bytes, at)?, prefix.len..skip::short_field_length(Baseline, prefix, bytes, at)?))
+    };
+    let mut count = 0;
+    if let Some(&pattern) = learner.next_pattern(example) {
+        count = advance(
+            simd,
+            offsets,
+            #[inline(always)]
+            move |at| pattern.field_end(simd, bytes, at),
+        );
+        if count == offsets.len() {
+            return count;
+        }
+        learner.reject();
+    }
+
+    count
+        + advance(
+            simd,
+            &mut offsets[count..],
+            #[inline(always)]
+            |at| Some(at + skip::short_field_length(simd, prefix, bytes, at)?),
+        )
+}
+
+/// Moves each offset to the end of its field, until `field_end` finds none. Returns the number of moved
+/// offsets.
+// As a separate function, each loop has all registers to itself.
+#[inline(never)]
+fn advance(
+    simd: impl Simd,
+    offsets: &mut [usize],
+    mut field_end: impl FnMut(usize) -> Option<usize>,
+) -> usize {
+    simd.run(
+        #[inline(always)]
+        move || {
+            for (count, at) in offsets.iter_mut().enumerate() {
+                let Some(end) = field_end(*at) else { return count };
+                *at = end;
+            }
+            offsets.len()
+        },
+    )
+}
