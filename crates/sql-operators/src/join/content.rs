@@ -37,7 +37,12 @@ impl Lane {
 
     #[inline]
     fn mix(&self, hash: u64, word: u64) -> u64 {
-        let product = u128::from(hash ^ word) * u128::from(self.multiplier);
+        self.mix_wide(hash, word.into())
+    }
+
+    #[inline]
+    fn mix_wide(&self, hash: u64, word: u128) -> u64 {
+        let product = u128::from(hash ^ word as u64) * u128::from(self.multiplier ^ (word >> 64) as u64);
         product as u64 ^ (product >> 64) as u64
     }
 }
@@ -65,28 +70,31 @@ impl ContentHasher {
     fn mix_column(&self, column: &ArrayRef, hashes: &mut [[u64; 2]]) -> Result<(), ArrowError> {
         if let Some(values) = widen(column) {
             let values = &*values;
-            self.mix_words(column, hashes, |_, row| values[row] as u64);
+            self.mix_words(column, hashes, |_, row| (values[row] as u64).into());
             return Ok(());
         }
 
         match column.data_type() {
             ArrowType::Decimal128(..) => {
                 let values = &**column.as_primitive::<Decimal128Type>().values();
-                self.mix_words(column, hashes, |_, row| values[row] as u64);
-                self.mix_words(column, hashes, |_, row| (values[row] >> 64) as u64);
+                self.mix_words(column, hashes, |_, row| values[row] as u128);
             }
             ArrowType::Float64 => {
                 let values = &**column.as_primitive::<Float64Type>().values();
-                self.mix_words(column, hashes, |_, row| values[row].to_bits());
+                self.mix_words(column, hashes, |_, row| values[row].to_bits().into());
             }
             ArrowType::Utf8 => {
                 let values = column.as_string::<i32>();
-                self.mix_words(column, hashes, |lane, row| lane.bytes.hash_one(values.value(row).as_bytes()));
+                self.mix_words(column, hashes, |lane, row| {
+                    lane.bytes.hash_one(values.value(row).as_bytes()).into()
+                });
             }
             other => {
                 let converter = RowConverter::new(vec![SortField::new(other.clone())])?;
                 let encoded = converter.convert_columns(std::slice::from_ref(column))?;
-                self.mix_words(column, hashes, |lane, row| lane.bytes.hash_one(encoded.row(row).data()));
+                self.mix_words(column, hashes, |lane, row| {
+                    lane.bytes.hash_one(encoded.row(row).data()).into()
+                });
             }
         }
         Ok(())
@@ -94,30 +102,49 @@ impl ContentHasher {
 
     /// Mixes one word of each row into both lanes of its hash.
     #[inline]
-    fn mix_words(&self, column: &ArrayRef, hashes: &mut [[u64; 2]], word: impl Fn(&Lane, usize) -> u64) {
-        let nulls = column.nulls();
-        for (row, hash) in hashes.iter_mut().enumerate() {
-            let is_null = nulls.is_some_and(|nulls| nulls.is_null(row));
-            for (half, lane) in hash.iter_mut().zip(&self.lanes) {
-                *half = lane.mix(*half, if is_null { lane.null } else { word(lane, row) });
+    fn mix_words(&self, column: &ArrayRef, hashes: &mut [[u64; 2]], word: impl Fn(&Lane, usize) -> u128) {
+        match column.nulls() {
+            None => self.mix_rows(hashes, word),
+            Some(nulls) => {
+                self.mix_rows(
+                    hashes,
+                    |lane, row| if nulls.is_null(row) { lane.null.into() } else { word(lane, row) },
+                );
             }
+        }
+    }
+
+    #[inline]
+    fn mix_rows(&self, hashes: &mut [[u64; 2]], word: impl Fn(&Lane, usize) -> u128) {
+        let [high, low] = &self.lanes;
+        for (row, hash) in hashes.iter_mut().enumerate() {
+            *hash = [high.mix_wide(hash[0], word(high, row)), low.mix_wide(hash[1], word(low, row))];
         }
     }
 }
 
 /// For each value of a batch, the index of the first value that equals it.
 pub(super) fn first_equal<T: Eq + Hash>(values: &[T]) -> Vec<usize> {
+    let hasher = RandomState::default();
+    first_equal_by(values, |value| hasher.hash_one(value))
+}
+
+/// [`first_equal`] for contents, which are hashes already.
+pub(super) fn first_equal_content(contents: &[u128]) -> Vec<usize> {
+    first_equal_by(contents, |content| *content as u64)
+}
+
+fn first_equal_by<T: Eq>(values: &[T], hash: impl Fn(&T) -> u64) -> Vec<usize> {
     const FREE: u32 = u32::MAX;
     // Most probes of a sparse table find a free slot, so that their branches are predictable.
     const SLOTS_PER_VALUE: usize = 4;
 
-    let hasher = RandomState::default();
     let mut table = vec![FREE; (values.len() * SLOTS_PER_VALUE).next_power_of_two()];
     let mask = table.len() - 1;
 
     let mut firsts = Vec::with_capacity(values.len());
     for (index, value) in values.iter().enumerate() {
-        let mut at = hasher.hash_one(value) as usize & mask;
+        let mut at = hash(value) as usize & mask;
         while table[at] != FREE && values[table[at] as usize] != *value {
             at = (at + 1) & mask;
         }
@@ -170,7 +197,8 @@ mod tests {
             let expected: Vec<usize> = encoded.iter().map(first).collect();
 
             let contents = ContentHasher::new().hash_rows(&columns, 97).unwrap();
-            prop_assert_eq!(first_equal(&contents), expected);
+            prop_assert_eq!(&first_equal(&contents), &expected);
+            prop_assert_eq!(first_equal_content(&contents), expected);
         }
     }
 }

@@ -3,16 +3,18 @@
 //!
 //! A hash table of all rows would cost a cache miss for each, although most keys have only a few rows. So a key
 //! begins with a small Bloom filter of its contents, and its rows are scanned when that matches. Once a scan
-//! finds many rows or a duplicate, the key is *indexed*: its rows move to the hash table.
+//! finds many rows, the key is *indexed*: its rows move to the hash table. A *uniform* key, whose rows are
+//! all equal, needs neither, however many it has.
 //!
-//! Invariants: the rows of a key that is not indexed all differ. Equal rows of an indexed key form a stack, and
-//! the hash table has its top.
+//! Invariants: equal rows form a stack. The hash table has its top if the key is indexed. Otherwise the stack
+//! has the order of the key's list.
 
 use streamkeeper_dataflow::read_ahead::{self, PREFETCH_ROWS, read_ahead};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 
 use super::row_store::{NO_ROW, RowStore};
+use super::segmented::SegmentedVec;
 use crate::keys::{Index, NO_GROUP};
 
 const _: () = assert!(NO_ROW == NO_GROUP, "the hash table returns NO_GROUP for a missing row");
@@ -27,14 +29,18 @@ struct KeyFilter(u32);
 
 impl KeyFilter {
     const EMPTY: Self = Self(0);
-    /// Marks an indexed key. No content sets the highest bit.
+    /// The bits that a content can set. The others mark the following kinds of keys.
+    const CONTENT_BITS: u32 = u32::MAX >> 2;
+    /// Marks an indexed key.
     const INDEXED: Self = Self(u32::MAX);
+    /// Marks a uniform key. Like [`Self::INDEXED`], it matches every content.
+    const UNIFORM: Self = Self(u32::MAX >> 1);
 
     #[inline]
     fn with(self, content: u128) -> Self {
         let random = (content >> 64) as u32;
         let bits: u32 = 1 << (random % 32) | 1 << (random / 32 % 32);
-        Self(self.0 | bits >> 1)
+        Self(self.0 | bits & Self::CONTENT_BITS)
     }
 
     #[inline]
@@ -43,15 +49,15 @@ impl KeyFilter {
     }
 }
 
-/// The methods that take `key_rows` need the slots of the key's rows, in their order.
+/// The methods that take `key_rows` need the slots of the key's rows, from the last to the first.
 pub(super) struct ContentIndex {
     /// By key.
     filters: Vec<KeyFilter>,
     tops: Index,
     /// The content of each row, by slot.
-    contents: Vec<u128>,
+    contents: SegmentedVec<u128>,
     /// The row below in the stack of equal rows, by slot.
-    below: Vec<u32>,
+    below: SegmentedVec<u32>,
 }
 
 /// The part of a content that the hash table stores.
@@ -61,12 +67,16 @@ fn short_hash(content: u128) -> u32 {
 
 impl ContentIndex {
     pub(super) fn new() -> Self {
-        Self { filters: Vec::new(), tops: Index::with_capacity(0), contents: Vec::new(), below: Vec::new() }
+        Self {
+            filters: Vec::new(),
+            tops: Index::with_capacity(0),
+            contents: SegmentedVec::default(),
+            below: SegmentedVec::default(),
+        }
     }
 
     pub(super) fn bytes(&self) -> usize {
-        let slot_count = self.contents.len();
-        let slot_bytes = vector_bytes(&self.contents, slot_count) + vector_bytes(&self.below, slot_count);
+        let slot_bytes = self.contents.bytes() + self.below.bytes();
         slot_bytes + vector_bytes(&self.filters, self.filters.len()) + self.tops.bytes(0)
     }
 
@@ -75,8 +85,8 @@ impl ContentIndex {
     }
 
     pub(super) fn reserve_slots(&mut self, capacity: usize) {
-        self.contents.resize(capacity, 0);
-        self.below.resize(capacity, NO_ROW);
+        self.contents.grow(capacity, 0);
+        self.below.grow(capacity, NO_ROW);
     }
 
     pub(super) fn content_of(&self, slot: u32) -> Option<u128> {
@@ -103,7 +113,9 @@ impl ContentIndex {
         if !filter.may_contain(content) {
             return None;
         }
-        key_rows.find(|slot| self.contents[*slot as usize] == content)
+
+        let is_equal = |slot: &u32| self.contents[*slot as usize] == content;
+        if filter == KeyFilter::UNIFORM { key_rows.next().filter(is_equal) } else { key_rows.find(is_equal) }
     }
 
     #[inline]
@@ -117,9 +129,9 @@ impl ContentIndex {
         (below != NO_ROW).then_some(below)
     }
 
-    /// Prefetches what the lookups of at most [`PREFETCH_ROWS`] rows read. `first_row` returns the slot of a key's
-    /// first row.
-    pub(super) fn read_ahead(&self, keys: &[u32], contents: &[u128], first_row: impl Fn(u32) -> u32) {
+    /// Prefetches what the lookups of at most [`PREFETCH_ROWS`] rows read. `last_row` returns the slot of a
+    /// key's last row.
+    pub(super) fn read_ahead(&self, keys: &[u32], contents: &[u128], last_row: impl Fn(u32) -> u32) {
         read_ahead(&self.filters, read_ahead::places(keys));
 
         let mut hashes = [0; PREFETCH_ROWS];
@@ -134,7 +146,7 @@ impl ContentIndex {
             scanned_keys[scan_count] = key;
             scan_count += usize::from(!is_indexed & filter.may_contain(content));
         }
-        read_ahead(&self.contents, scanned_keys[..scan_count].iter().map(|key| first_row(*key) as usize));
+        self.contents.read_ahead(scanned_keys[..scan_count].iter().map(|key| last_row(*key) as usize));
 
         self.read_ahead_tops(&hashes[..hash_count]);
     }
@@ -148,11 +160,11 @@ impl ContentIndex {
         let mut tops = [0; PREFETCH_ROWS];
         let mut top_count = 0;
         for hash in hashes {
-            tops[top_count] = self.tops.find(*hash, |_| true);
+            tops[top_count] = self.tops.guess(*hash);
             top_count += usize::from(tops[top_count] != NO_ROW);
         }
-        read_ahead(&self.contents, read_ahead::places(&tops[..top_count]));
-        read_ahead(&self.below, read_ahead::places(&tops[..top_count]));
+        self.contents.read_ahead(read_ahead::places(&tops[..top_count]));
+        self.below.read_ahead(read_ahead::places(&tops[..top_count]));
     }
 
     /// Adds a row that is not yet among `key_rows`.
@@ -165,8 +177,9 @@ impl ContentIndex {
         key_rows: impl Iterator<Item = u32> + Clone,
     ) {
         let mut filter = self.filters[key as usize];
+        let mut below = NO_ROW;
         if filter != KeyFilter::INDEXED && filter.may_contain(content) {
-            filter = self.scan(content, key_rows.clone());
+            (filter, below) = self.scan(filter, content, key_rows.clone());
             if filter == KeyFilter::INDEXED {
                 self.index_key(key, key_rows);
             }
@@ -177,20 +190,31 @@ impl ContentIndex {
         }
         self.filters[key as usize] = filter.with(content);
         self.contents[slot as usize] = content;
-        self.below[slot as usize] = NO_ROW;
+        self.below[slot as usize] = below;
     }
 
-    /// A new filter of a key's rows, or [`KeyFilter::INDEXED`] if they must be indexed before `added` joins them.
-    fn scan(&self, added: u128, key_rows: impl Iterator<Item = u32>) -> KeyFilter {
+    /// The filter that a key needs before `added` joins its rows, and the latest row that equals `added`.
+    #[inline]
+    fn scan(&self, old: KeyFilter, added: u128, key_rows: impl Iterator<Item = u32>) -> (KeyFilter, u32) {
         let mut filter = KeyFilter::EMPTY;
+        let mut latest_equal = NO_ROW;
+        let mut is_uniform = true;
         for (count, slot) in (1..).zip(key_rows) {
             let content = self.contents[slot as usize];
-            if content == added || count == MAX_SCANNED_ROWS {
-                return KeyFilter::INDEXED;
+            if content == added && old == KeyFilter::UNIFORM {
+                return (old, slot);
             }
+            if count == MAX_SCANNED_ROWS {
+                return (KeyFilter::INDEXED, NO_ROW);
+            }
+
+            if content == added && latest_equal == NO_ROW {
+                latest_equal = slot;
+            }
+            is_uniform &= content == added;
             filter = filter.with(content);
         }
-        filter
+        (if is_uniform && latest_equal != NO_ROW { KeyFilter::UNIFORM } else { filter }, latest_equal)
     }
 
     /// Moves the rows of a key to the hash table, unless they are there.
@@ -198,8 +222,14 @@ impl ContentIndex {
         if std::mem::replace(&mut self.filters[key as usize], KeyFilter::INDEXED) == KeyFilter::INDEXED {
             return;
         }
+
+        let mut has_duplicates = false;
         for slot in key_rows {
-            self.tops.insert(short_hash(self.contents[slot as usize]), slot);
+            let content = self.contents[slot as usize];
+            if !has_duplicates || self.top(content).is_none() {
+                self.tops.insert(short_hash(content), slot);
+            }
+            has_duplicates |= self.below[slot as usize] != NO_ROW;
         }
     }
 
@@ -250,6 +280,7 @@ impl ContentIndex {
     }
 
     /// Registers a row that was just inserted with the write times of `rows`, if it has a duplicate.
+    #[inline]
     pub(super) fn register_duplicate(&self, slot: u32, rows: &mut RowStore) {
         let Some(times) = &mut rows.write_times else { return };
         if let Some(below) = self.below(slot) {
@@ -259,6 +290,7 @@ impl ContentIndex {
     }
 
     /// Removes `slots`, which are the rows of a key for which `is_removed` holds. Each stack is rebuilt once.
+    /// A key with equal rows must be indexed.
     pub(super) fn remove_all(&mut self, key: u32, slots: &[u32], is_removed: impl Fn(u32) -> bool) {
         if !self.is_indexed(key) {
             return;
@@ -275,7 +307,8 @@ impl ContentIndex {
         }
     }
 
-    /// Moves the row that was just pushed below the equal rows with higher sequence numbers.
+    /// Moves the row that was just pushed below the equal rows with higher sequence numbers. If it has
+    /// equal rows, its key must be indexed.
     pub(super) fn sift_down(&mut self, slot: u32, content: u128, numbers: &[i32]) {
         let number = |slot: u32| numbers[slot as usize];
         let top = self.below[slot as usize];
@@ -294,8 +327,8 @@ impl ContentIndex {
     /// Applies new key and slot numbers. Equal rows share a key, so a stack is retained or dropped as a whole.
     pub(super) fn renumber(&mut self, keys: &Renumbering, slots: &Renumbering) {
         keys.apply(&mut self.filters);
-        slots.apply(&mut self.contents);
-        slots.apply(&mut self.below);
+        self.contents.renumber(slots);
+        self.below.renumber(slots);
         self.below.iter_mut().for_each(|below| *below = slots.get(*below).unwrap_or(NO_ROW));
         self.tops.renumber(slots);
     }

@@ -15,13 +15,14 @@ use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
-use super::content::{ContentHasher, first_equal};
+use super::content::{ContentHasher, first_equal_content};
 use super::content_index::ContentIndex;
 use super::output::{OUTPUT_ROWS, key_types, take_rows};
 use super::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
+use super::segmented::SegmentedVec;
 use super::state::fingerprint;
 use crate::change_buffer::is_retraction;
-use crate::expr::equality::in_order;
+use crate::expr::equality::{holds_maps, in_order};
 use crate::keyed::KeyedStateDescriptor;
 use crate::write_times::{WriteTimes, stored_write_times, timed_fingerprint, timed_schema};
 
@@ -42,7 +43,7 @@ pub(crate) struct KeyedRows {
     /// First and last row, by key.
     ends: Vec<(u32, u32)>,
     /// Previous and next row of the same key, by slot.
-    links: Vec<(u32, u32)>,
+    links: SegmentedVec<(u32, u32)>,
     /// By slot: the row's match count in a join, or its sequence number in other operators. It is empty
     /// unless `counts` is set.
     associations: Vec<i32>,
@@ -55,18 +56,18 @@ pub(crate) struct KeyedRows {
     detached_key: Option<u32>,
 }
 
-/// The slots of a key's list. `key` may be unknown.
+/// The slots of a key's list, from the last to the first. `key` may be unknown.
 #[inline]
-fn list<'a>(
+fn reversed_list<'a>(
     ends: &'a [(u32, u32)],
-    links: &'a [(u32, u32)],
+    links: &'a SegmentedVec<(u32, u32)>,
     key: u32,
 ) -> impl Iterator<Item = u32> + Clone + 'a {
     let mut current = None;
     std::iter::from_fn(move || {
         let next = match current {
-            None => ends.get(key as usize)?.0,
-            Some(slot) => links[slot as usize].1,
+            None => ends.get(key as usize)?.1,
+            Some(slot) => links[slot as usize].0,
         };
         if next == NO_ROW {
             return None;
@@ -104,7 +105,7 @@ impl KeyedRows {
             rows: RowStore::new(&to_arrow_schema(columns)),
             unmatched_retractions: 0,
             ends: Vec::new(),
-            links: Vec::new(),
+            links: SegmentedVec::default(),
             associations: Vec::new(),
             counts,
             identity: (0..columns.len()).collect(),
@@ -122,6 +123,12 @@ impl KeyedRows {
     /// Makes rows count as equal if they agree in their keys and in these columns. There must be no rows yet.
     pub(crate) fn identify_by(&mut self, columns: &[usize]) {
         self.identity.retain(|column| columns.contains(column) || self.keys.contains(column));
+    }
+
+    /// Whether rows with the same content are identical. The entries of equal maps can differ in their order.
+    pub(super) fn has_exact_contents(&self) -> bool {
+        self.identity.len() == self.columns.len()
+            && !self.columns.iter().any(|column| holds_maps(&column.data_type.to_arrow()))
     }
 
     /// Creates the content index, if the input has retractions.
@@ -204,7 +211,7 @@ impl KeyedRows {
     pub(crate) fn detach(&mut self, key: u32) -> (u32, u32) {
         // No scan can find the detached rows.
         if let Some(index) = &mut self.index {
-            index.index_key(key, list(&self.ends, &self.links, key));
+            index.index_key(key, reversed_list(&self.ends, &self.links, key));
         }
         self.detached_key = Some(key);
         std::mem::replace(&mut self.ends[key as usize], (NO_ROW, NO_ROW))
@@ -281,8 +288,7 @@ impl KeyedRows {
     pub(crate) fn bytes(&self) -> usize {
         let index = self.index.as_ref().map_or(0, ContentIndex::bytes);
         let key_bytes = vector_bytes(&self.ends, self.ends.len());
-        let link_bytes = vector_bytes(&self.links, self.links.len())
-            + vector_bytes(&self.associations, self.associations.len());
+        let link_bytes = self.links.bytes() + vector_bytes(&self.associations, self.associations.len());
         self.rows.bytes() + key_bytes + link_bytes + index
     }
 
@@ -291,7 +297,7 @@ impl KeyedRows {
         let write_times = self.rows.write_times.as_ref().map(WriteTimes::cleared);
         self.rows = RowStore::new(&to_arrow_schema(&self.columns));
         self.rows.write_times = write_times;
-        (self.ends, self.links, self.associations) = (Vec::new(), Vec::new(), Vec::new());
+        (self.ends, self.links, self.associations) = Default::default();
         self.open()
     }
 
@@ -317,7 +323,7 @@ impl KeyedRows {
     pub(crate) fn read_ahead(&self, keys: &[u32]) {
         read_ahead(&self.ends, read_ahead::places(keys));
         let last = |key: usize| self.ends.get(key).map_or(NO_ROW, |ends| ends.1) as usize;
-        read_ahead(&self.links, read_ahead::places(keys).map(last));
+        self.links.read_ahead(read_ahead::places(keys).map(last));
     }
 
     /// In a loop over a batch, prefetches the lookups of the rows from `row` on, at regular intervals.
@@ -326,8 +332,8 @@ impl KeyedRows {
         if let Some(keys) = from_here(keys, row)
             && let Some(index) = &self.index
         {
-            let first_row = |key: u32| self.ends.get(key as usize).map_or(NO_ROW, |ends| ends.0);
-            index.read_ahead(keys, &contents[row..], first_row);
+            let last_row = |key: u32| self.ends.get(key as usize).map_or(NO_ROW, |ends| ends.1);
+            index.read_ahead(keys, &contents[row..], last_row);
         }
     }
 
@@ -339,7 +345,7 @@ impl KeyedRows {
                 return false;
             }
         }
-        first_equal(contents).into_iter().eq(0..contents.len())
+        first_equal_content(contents).into_iter().eq(0..contents.len())
     }
 
     pub(crate) fn has_rows(&self, key: u32) -> bool {
@@ -390,7 +396,7 @@ impl KeyedRows {
     /// Makes room to link every row of the row store.
     pub(crate) fn reserve_slots(&mut self) {
         let capacity = self.rows.capacity();
-        self.links.resize(capacity, (NO_ROW, NO_ROW));
+        self.links.grow(capacity, (NO_ROW, NO_ROW));
         if self.counts {
             self.associations.resize(capacity, 0);
         }
@@ -400,9 +406,10 @@ impl KeyedRows {
     }
 
     /// Appends a row to its key's list, and adds it to the content index.
+    #[inline]
     pub(crate) fn link(&mut self, slot: u32, key: u32, content: Option<u128>, associations: i32) {
         if let (Some(index), Some(content)) = (&mut self.index, content) {
-            index.insert(key, slot, content, list(&self.ends, &self.links, key));
+            index.insert(key, slot, content, reversed_list(&self.ends, &self.links, key));
             index.register_duplicate(slot, &mut self.rows);
         }
 
@@ -424,7 +431,10 @@ impl KeyedRows {
     pub(crate) fn link_in_order(&mut self, slot: u32, key: u32, content: u128, number: i32) {
         self.associations[slot as usize] = number;
         if let Some(index) = &mut self.index {
-            index.insert(key, slot, content, list(&self.ends, &self.links, key));
+            if index.find(key, content, reversed_list(&self.ends, &self.links, key)).is_some() {
+                index.index_key(key, reversed_list(&self.ends, &self.links, key));
+            }
+            index.insert(key, slot, content, reversed_list(&self.ends, &self.links, key));
             index.register_duplicate(slot, &mut self.rows);
             index.sift_down(slot, content, &self.associations);
         }
@@ -461,7 +471,7 @@ impl KeyedRows {
     /// The slot of the row that a retraction with this key and content would remove.
     #[inline]
     pub(super) fn find(&self, key: u32, content: u128) -> Option<u32> {
-        self.index.as_ref()?.find(key, content, list(&self.ends, &self.links, key))
+        self.index.as_ref()?.find(key, content, reversed_list(&self.ends, &self.links, key))
     }
 
     /// The slot of the equal row that would be removed after the one in `slot`.
@@ -481,7 +491,7 @@ impl KeyedRows {
 
     /// Unlinks a row of this key and content. It stays in the row store, until the caller removes it.
     pub(crate) fn take(&mut self, key: u32, content: u128) -> Option<u32> {
-        let slot = self.index.as_mut()?.take(key, content, list(&self.ends, &self.links, key))?;
+        let slot = self.index.as_mut()?.take(key, content, reversed_list(&self.ends, &self.links, key))?;
         if let Some(times) = &mut self.rows.write_times {
             times.retract(slot);
         }
@@ -494,6 +504,10 @@ impl KeyedRows {
         let is_expired = |slot: u32| self.rows.is_expired(slot, cutoff);
         let expired: Vec<u32> = self.of_key(key).filter(|slot| is_expired(*slot)).collect();
         if let Some(index) = &mut self.index {
+            let key_rows = reversed_list(&self.ends, &self.links, key);
+            if !expired.is_empty() && key_rows.clone().any(|slot| index.below(slot).is_some()) {
+                index.index_key(key, key_rows);
+            }
             index.remove_all(key, &expired, is_expired);
         }
         for &slot in &expired {
@@ -557,7 +571,7 @@ impl KeyedRows {
         };
         keys.apply(&mut self.ends);
         self.ends.iter_mut().for_each(renumber);
-        slots.apply(&mut self.links);
+        self.links.renumber(&slots);
         self.links.iter_mut().for_each(renumber);
         slots.apply(&mut self.associations);
         if let Some(index) = &mut self.index {

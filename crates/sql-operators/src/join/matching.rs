@@ -9,7 +9,7 @@ use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_types::row_kind::{UPDATE_AFTER, UPDATE_BEFORE};
 
-use super::content::first_equal;
+use super::content::first_equal_content;
 use super::keyed_rows::KeyedRows;
 use super::netting::Netting;
 use super::output::any_null;
@@ -73,11 +73,12 @@ impl RetractionMatching {
 
         // The rows of an identity form a stack: those of this batch, on top of the stored ones. Its top is
         // at the index of the identity's first row.
-        let first_rows = first_equal(identities);
+        let first_rows = first_equal_content(identities);
         let mut tops: Vec<Option<RowLocation>> = vec![None; kinds.len()];
         let mut below: Vec<Option<RowLocation>> = vec![None; kinds.len()];
         let mut changes = ChangeBuffer::default();
         let mut dropped = 0;
+        let is_exact = stored.has_exact_contents();
         for (row, (&kind, &identity)) in kinds.iter().zip(identities).enumerate() {
             stored.read_ahead_contents(keys, identities, row);
             let input = RowLocation::Input(row);
@@ -99,6 +100,8 @@ impl RetractionMatching {
             }
 
             match (is_retraction(kind), retracted) {
+                // Copying a stored row costs cache misses.
+                (true, Some(_)) if is_exact => changes.push(kind, input),
                 (true, Some(old)) => changes.push(kind, old),
                 (true, None) if !self.forwards_unmatched => dropped += 1,
                 (false, Some(old)) => {

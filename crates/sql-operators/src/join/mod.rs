@@ -9,7 +9,8 @@
 //! - [`temporal`]: joins each row with the version that was valid at its event time; [`versions`]: the
 //!   versioned table
 //! - [`lookup`]: joins each row with the current contents of a table
-//! - [`row_store`]: row storage for one input; [`output`]: builds output batches
+//! - [`row_store`]: row storage for one input; [`segmented`]: vectors with a value per row
+//! - [`output`]: builds output batches
 //! - [`state`]: checkpointing of rows, and event times, including those of windows in local time
 //! - [`match_counts`]: hot keys in semi and anti joins; [`not_in`]: an index for NOT IN on nullable values
 //! - [`range`]: inequalities that can be indexed; [`range_trees`]: their index in the regular join
@@ -40,6 +41,7 @@ pub mod regular;
 mod rekey;
 pub(crate) mod row_store;
 mod rules;
+mod segmented;
 mod state;
 pub mod temporal;
 mod versions;

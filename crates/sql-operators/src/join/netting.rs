@@ -15,7 +15,7 @@ use arrow::array::{Int8Array, RecordBatch};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
-use super::content::{ContentHasher, first_equal};
+use super::content::{ContentHasher, first_equal, first_equal_content};
 use super::output::any_null;
 use crate::change_buffer::{is_retraction, split_kinds};
 use crate::gather::take_rows;
@@ -44,7 +44,7 @@ impl Netting {
         let mut key_hashes = Vec::new();
         hash_columns(&keys, kinds.len(), &mut key_hashes)?;
         let contents = ContentHasher::new().hash_rows(rows.columns(), kinds.len())?;
-        let survivors = self.survivors(kinds, &first_equal(&contents), null_keys.as_deref());
+        let survivors = self.survivors(kinds, &first_equal_content(&contents), null_keys.as_deref());
         let (picked, kinds): (Vec<u32>, Vec<i8>) = survivors.paired(kinds, &key_hashes).into_iter().unzip();
 
         let is_unchanged = picked.iter().copied().eq(0..rows.num_rows() as u32);

@@ -178,12 +178,10 @@ impl RowStore {
         }
 
         let mut slots = Vec::with_capacity(rows);
-        for _ in 0..rows {
-            slots.push(self.free_slots.pop().unwrap_or_else(|| {
-                self.positions.push((0, 0));
-                (self.positions.len() - 1) as u32
-            }));
-        }
+        slots.extend(self.free_slots.drain(self.free_slots.len().saturating_sub(rows)..).rev());
+        let first_new = self.positions.len();
+        self.positions.resize(first_new + rows - slots.len(), (0, 0));
+        slots.extend(first_new as u32..self.positions.len() as u32);
         if let Some(times) = &mut self.write_times {
             times.stamp(&slots, self.positions.len());
         }

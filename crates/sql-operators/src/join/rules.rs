@@ -277,6 +277,32 @@ impl JoinChangelogRules {
         }
     }
 
+    /// Whether a row of this input with so many matches has a null-padded, semi or anti result.
+    #[inline]
+    pub(super) fn emits_row_alone(&self, input: usize, own: &KeyedRows, match_count: usize) -> bool {
+        if self.is_left_only() {
+            return input == 0 && (match_count == 0) == (self.kind == JoinKind::Anti);
+        }
+        match_count == 0 && own.outer
+    }
+
+    /// Buffers the null-padded, semi or anti result of a change, if it has one.
+    #[inline]
+    pub(super) fn push_row_alone(
+        &self,
+        change: &InputChange,
+        own: &KeyedRows,
+        match_count: usize,
+        pending: &mut PendingJoinOutput,
+    ) {
+        if !self.emits_row_alone(change.input, own, match_count) {
+            return;
+        }
+
+        let padded_kind = if is_retraction(change.kind) { DELETE } else { INSERT };
+        pending.push(if self.is_left_only() { change.kind } else { padded_kind }, change.row, NO_ROW);
+    }
+
     /// Completes a change after all its matches were joined: buffers its null-padded, semi or anti result,
     /// and applies it to its own side. Returns the slot of the row that it retracted, if any.
     #[inline]
@@ -287,15 +313,9 @@ impl JoinChangelogRules {
         match_count: usize,
         pending: &mut PendingJoinOutput,
     ) -> Option<u32> {
-        let retracts = is_retraction(change.kind);
-        if self.is_left_only() {
-            if change.input == 0 && (match_count == 0) == (self.kind == JoinKind::Anti) {
-                pending.push(change.kind, change.row, NO_ROW);
-            }
-        } else if match_count == 0 && own.outer {
-            pending.push(if retracts { DELETE } else { INSERT }, change.row, NO_ROW);
-        }
+        self.push_row_alone(change, own, match_count, pending);
 
+        let retracts = is_retraction(change.kind);
         match change.content {
             Some(content) if retracts && change.key != NO_GROUP => return own.retract(change.key, content),
             _ if change.slot != NO_ROW => {
@@ -349,15 +369,19 @@ impl PendingJoinOutput {
         self.kinds.len()
     }
 
+    #[inline]
     fn push(&mut self, kind: i8, own: u32, other: u32) {
         self.kinds.push(kind);
         self.own.push(own);
         self.other.push(other);
     }
 
+    #[inline]
     fn push_pairs(&mut self, kind: i8, own: u32, others: &[u32]) {
-        if let [other] = others {
-            return self.push(kind, own, *other);
+        match others {
+            [] => return,
+            [other] => return self.push(kind, own, *other),
+            _ => {}
         }
         let length = self.kinds.len() + others.len();
         self.kinds.resize(length, kind);

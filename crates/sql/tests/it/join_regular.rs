@@ -245,6 +245,34 @@ fn regular_join_matches_the_batch_join_across_rescaling() {
 }
 
 #[test]
+fn batches_of_insertions_emit_the_same_changes_as_mixed_batches() {
+    let kinds =
+        [JoinKind::Inner, JoinKind::Left, JoinKind::Right, JoinKind::Full, JoinKind::Semi, JoinKind::Anti];
+    for seed in streamkeeper_test_rounds::seeds(12, 120) {
+        let mut random = Random(seed);
+        let spec = spec(kinds[seed as usize % 6], seed % 12 >= 6, [true; 3]);
+        let [mut plain, mut mixed] = [(); 2].map(|()| Harness::open(RegularJoin::new(spec.clone())).unwrap());
+        for _ in 0..12 {
+            let input = random.below(2) as usize;
+            let fields = [&spec.join.left, &spec.join.right][input];
+            let mut text = Vec::new();
+            for _ in 0..1 + random.below(20) {
+                let key = (random.below(10) > 0).then(|| random.below(30));
+                text.push(format!("+I|{}", show(Some(&(random.below(4), key, 0)), "|")));
+            }
+            plain.push(input, batch(fields, true, &lines(&text)).unwrap()).unwrap();
+
+            // This row has no match, and makes the batch take the general path.
+            text.extend(["+I|0|99|marker", "-D|0|99|marker"].map(str::to_owned));
+            mixed.push(input, batch(fields, true, &lines(&text)).unwrap()).unwrap();
+            let mut expected = mixed.take();
+            expected.retain(|row| !row.contains("marker"));
+            assert_eq!(plain.take(), expected, "seed {seed}");
+        }
+    }
+}
+
+#[test]
 fn insert_only_join_of_hot_keys_comes_in_bounded_batches() {
     let spec = spec(JoinKind::Inner, false, [false, false, false]);
     let mut join = Harness::open(RegularJoin::new(spec.clone())).unwrap();

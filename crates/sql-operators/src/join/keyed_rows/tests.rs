@@ -2,6 +2,7 @@
 
 use arrow::array::Int64Array;
 use proptest::prelude::*;
+use streamkeeper_dataflow::time::SystemClock;
 use streamkeeper_types::schema::TypeKind;
 
 use super::*;
@@ -13,17 +14,20 @@ enum Step {
     Insert(i64),
     Retract(i64),
     Clear,
+    /// Expires the key's rows at this position and before it.
+    Expire(usize),
     /// Links a row before the others, and optionally drops it again, as the paging of spilled rows does.
     Page(i64, bool),
 }
 
-/// Few values give duplicates, and many give keys that are indexed because of their size.
+/// Few values give duplicates and uniform keys, and many give keys that are indexed because of their size.
 fn steps() -> impl Strategy<Value = Vec<(u32, Step)>> {
-    prop_oneof![Just(3i64), Just(20), Just(200)].prop_flat_map(|values| {
+    prop_oneof![Just(1i64), Just(2), Just(3), Just(20), Just(200)].prop_flat_map(|values| {
         let step = prop_oneof![
             40 => (0..values).prop_map(Step::Insert),
             40 => (0..values).prop_map(Step::Retract),
             1 => Just(Step::Clear),
+            3 => (0..4usize).prop_map(Step::Expire),
             2 => (0..values, any::<bool>()).prop_map(|(value, is_dropped)| Step::Page(value, is_dropped)),
         ];
         prop::collection::vec((0..KEYS, step), 0..300)
@@ -40,6 +44,7 @@ impl Checked {
     fn new() -> Self {
         let columns = ["key", "value"].map(|name| Field::new(name, TypeKind::BigInt.into()));
         let mut store = KeyedRows::new("left", &columns, &[0], false, true, false);
+        store.track_write_times(&(Arc::new(SystemClock) as Arc<dyn Clock>));
         store.open().unwrap();
         store.reserve_keys(KEYS as usize);
         Self { store, model: Default::default() }
@@ -74,6 +79,12 @@ impl Checked {
             Step::Clear => {
                 self.store.clear_key(key);
                 self.model[key as usize].clear();
+            }
+            Step::Expire(position) => {
+                let rows = &mut self.model[key as usize];
+                let times = self.store.rows.write_times.as_mut().unwrap();
+                rows.drain(..rows.len().min(position + 1)).for_each(|(_, slot)| times.set(slot, 0));
+                self.store.expire(key, 1);
             }
             Step::Page(value, is_dropped) => {
                 let detached = self.store.detach(key);

@@ -18,6 +18,7 @@
 
 mod candidates;
 mod counting;
+mod insertions;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -260,6 +261,11 @@ impl RegularJoinState {
             self.wide[input].reload_rows(side, retracted.map(|row| (keys[row], content[row])))?;
         }
 
+        if kinds.is_none() && !keys.contains(&NO_GROUP) {
+            let slots = side.add(rows.clone())?;
+            return Ok(InputChanges { input, rows, kinds, keys, content, slots });
+        }
+
         let is_stored = |row: usize| {
             keys[row] != NO_GROUP && kinds.as_ref().is_none_or(|kinds| !is_retraction(kinds[row]))
         };
@@ -317,6 +323,7 @@ impl RegularJoinState {
         let queries = self.range_queries(changes)?;
         let entries = self.ranges[input].entries(&changes.rows)?;
         let has_final_matches = self.has_final_matches();
+        let has_index = self.not_in.is_some() || !queries.is_empty() || !entries.is_empty();
         let mut row = 0;
         let mut update = UpdateMatches::default();
         while row < changes.keys.len() {
@@ -326,6 +333,10 @@ impl RegularJoinState {
             if matches.ends.is_empty() {
                 self.join_wide(changes, row, &mut pending, out)?;
                 row += 1;
+            } else if changes.kinds.is_none() && !has_index {
+                self.join_insertions(changes, row, &matches, &mut pending, out)?;
+                row += matches.ends.len();
+                continue;
             }
 
             let [own, other] = own_and_other(&mut self.sides, input);

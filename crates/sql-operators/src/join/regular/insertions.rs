@@ -1,0 +1,57 @@
+//! The fast path of a regular join, for batches that only insert rows and need no secondary index.
+//!
+//! The matches of a row do not depend on its own side. So all rows are joined first, which skips those
+//! without a match, and are then linked in a loop of their own.
+//!
+//! Invariant: the output and the state are those of processing one change at a time.
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::operator::Output;
+use streamkeeper_dataflow::read_ahead::from_here;
+
+use super::{RegularJoinState, own_and_other};
+use crate::join::output::OUTPUT_ROWS;
+use crate::join::row_store::NO_ROW;
+use crate::join::rules::{InputChanges, JoinMatches, PendingJoinOutput};
+
+impl RegularJoinState {
+    /// Processes the insertions from row `first` on that `matches` covers.
+    pub(super) fn join_insertions(
+        &mut self,
+        changes: &InputChanges,
+        first: usize,
+        matches: &JoinMatches,
+        pending: &mut PendingJoinOutput,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let [own, other] = own_and_other(&mut self.sides, changes.input);
+        let emits_unmatched = self.rules.emits_row_alone(changes.input, own, 0);
+        let mut start = 0;
+        for (row, &end) in (first..).zip(&matches.ends) {
+            if end == start && !emits_unmatched {
+                continue;
+            }
+
+            let change = changes.change(row);
+            self.rules.join_matches(&change, own.outer, other, &matches.slots[start..end], pending);
+            self.rules.push_row_alone(&change, own, end - start, pending);
+            start = end;
+            if pending.len() >= OUTPUT_ROWS {
+                self.rules.emit(changes, other, pending, out)?;
+            }
+        }
+
+        for (row, match_count) in (first..).zip(matches.counts()) {
+            if let Some(keys) = from_here(&changes.keys, row) {
+                own.read_ahead(keys);
+                own.read_ahead_contents(&changes.keys, &changes.content, row);
+            }
+            let slot = changes.slots[row];
+            if slot != NO_ROW {
+                own.link(slot, changes.keys[row], changes.content.get(row).copied(), match_count as i32);
+            }
+        }
+        Ok(())
+    }
+}
