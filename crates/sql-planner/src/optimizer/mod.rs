@@ -3,7 +3,7 @@
 //! | step | rules |
 //! |---|---|
 //! | 1 | [`filters`] moves predicates to the sources, with [`disjunctions`], [`outer_joins`] and [`top_n`] |
-//! | 2 | [`transitive`] copies predicates across join keys |
+//! | 2 | [`transitive`] copies predicates across join keys; [`group_reduction`] reuses joins as filters |
 //! | 3 | [`windows`] merges window functions into aggregations; [`accumulators`] adapts aggregate UDFs |
 //! | 4 | [`columns`] prunes unused columns |
 //! | 5 | [`joins`] orders joins and chooses their build sides, from [`estimates`] or stored [`decisions`] |
@@ -22,6 +22,7 @@ mod decisions;
 mod disjunctions;
 mod estimates;
 mod filters;
+mod group_reduction;
 mod joins;
 mod outer_joins;
 mod sharing;
@@ -40,6 +41,7 @@ use self::columns::ColumnPruning;
 use self::decisions::Decisions;
 use self::estimates::Estimator;
 use self::filters::FilterPushdown;
+use self::group_reduction::reduce_groups;
 use self::sharing::TopDownRule;
 pub use self::top_n::rank_bounds;
 use self::transitive::TransitivePredicates;
@@ -77,6 +79,10 @@ impl<'a> Optimizer<'a> {
         let mut plans = self.apply(&FilterPushdown { features: self.features }, plans);
         if has_joins && self.features.has(Feature::TransitivePredicates) {
             plans = self.apply(&TransitivePredicates, plans);
+        }
+        if has_joins && self.features.has(Feature::GroupReduction) && self.features.has(Feature::SharedJoins)
+        {
+            plans = plans.into_iter().map(|plan| reduce_groups(plan, &mut self.decisions)).collect();
         }
         let fused = plans.into_iter().map(|plan| plan.rewrite_up(&mut windows::fuse));
         let fused = fused.map(|plan| plan.rewrite_up(&mut accumulators::accumulate));

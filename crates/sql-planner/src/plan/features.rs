@@ -72,6 +72,7 @@ features! {
     OuterJoinSimplification since 3 as "outer-join-simplification": "inner joins in place of filtered outer joins",
     TransitivePredicates since 3 as "transitive-predicates": "filters that are copied across join keys",
     SharedJoins since 3 as "shared-joins": "one join for all consumers of a view",
+    GroupReduction since 3 as "group-reduction": "aggregations of only the groups that a join can match",
     JoinReordering since 3 as "join-reordering": "join orders without cross products, or by cost",
 
     SourcePredicates since 3 as "source-predicates": "pushdown of IN, OR and other predicates into sources",

@@ -36,7 +36,7 @@ impl PhysicalConfig {
     }
 
     /// Whether the job has a TTL, or a hint sets one anywhere in `plan`.
-    fn has_ttl(&self, plan: &Plan) -> bool {
+    pub(crate) fn has_ttl(&self, plan: &Plan) -> bool {
         let hints = plan.nodes().into_iter().flat_map(|plan| match &plan.node {
             Node::Join { ttl, .. } => *ttl,
             Node::Aggregate { ttl, .. } => [*ttl; 2],

@@ -49,7 +49,15 @@ impl Session {
         let source =
             |table: &Table| if statistics == Statistics::Read { self.table_statistics(table) } else { None };
         let mut record = self.plan_record();
-        let mut optimizer = Optimizer::new(self.features(), record.decisions, &source);
+        let mut features = self.features();
+        // An aggregation must not depend on joined rows that expire. A job that has started repeats its
+        // decisions.
+        let config = self.physical_config();
+        if record.decisions.is_empty() && plans.iter().any(|plan| config.has_ttl(plan)) {
+            features = features.without(Feature::GroupReduction);
+        }
+
+        let mut optimizer = Optimizer::new(features, record.decisions, &source);
         let plans = optimizer.optimize(plans);
 
         record.decisions = optimizer.into_decisions();

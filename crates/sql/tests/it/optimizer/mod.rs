@@ -1,6 +1,7 @@
 //! Tests of the optimizer's rules: their plans, their results, and what a restored job keeps of them.
 
 mod generator;
+mod group_reduction;
 mod random_queries;
 mod restore;
 mod scale;
