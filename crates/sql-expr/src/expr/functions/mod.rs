@@ -25,6 +25,7 @@ mod printf;
 pub(super) mod regexp;
 #[doc(hidden)]
 pub mod signature;
+mod simple_pattern;
 pub(super) mod string;
 mod structured;
 mod temporal;

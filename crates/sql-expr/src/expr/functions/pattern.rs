@@ -1,12 +1,15 @@
-//! A per-thread cache of compiled regular expressions.
+//! A per-thread cache of compiled regular expressions. A search uses the [faster
+//! matcher](super::simple_pattern) where it applies.
 //!
 //! Invariant: patterns have the semantics of `java.util.regex`: `\d`, `\w` and `\s` match ASCII only.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
+use std::rc::Rc;
 
-use regex::{Regex, RegexBuilder};
+use regex::{CaptureLocations, Regex, RegexBuilder};
 
+use super::simple_pattern::{ByteClass, Match, SimplePattern, SimpleSearcher};
 use crate::expr::EvalError;
 use crate::expr::budget;
 
@@ -17,14 +20,74 @@ const MAX_CACHED_PATTERNS: usize = 256;
 const SIZE_LIMIT: usize = 8 << 20;
 
 thread_local! {
-    static COMPILED: RefCell<HashMap<String, Option<Regex>>> = RefCell::new(HashMap::new());
+    static COMPILED: RefCell<HashMap<String, Option<CompiledPattern>>> = RefCell::new(HashMap::new());
+}
+
+/// A regular expression, compiled for the `regex` crate and, if it is simple, for the faster matcher.
+#[derive(Clone)]
+pub(super) struct CompiledPattern {
+    pub(super) regex: Regex,
+    simple: Option<Rc<SimplePattern>>,
+    /// A buffer for the groups of a match.
+    groups: Option<CaptureLocations>,
+}
+
+impl CompiledPattern {
+    /// The ASCII characters that the pattern matches, if it is nothing but one character class.
+    pub(super) fn as_class(&self) -> Option<&ByteClass> {
+        self.simple.as_ref()?.as_class()
+    }
+
+    /// Searches `text`, and reports this group of each match. Group 0 is the whole match.
+    #[inline]
+    pub(super) fn searcher<'a>(&'a mut self, text: &'a str, group: usize) -> Searcher<'a> {
+        let simple =
+            if group > 0 { self.simple.as_ref().and_then(|simple| simple.searcher(text)) } else { None };
+        Searcher { regex: &self.regex, groups: &mut self.groups, text, group, simple }
+    }
+}
+
+/// Finds the matches of a pattern in one string.
+pub(super) struct Searcher<'a> {
+    regex: &'a Regex,
+    groups: &'a mut Option<CaptureLocations>,
+    text: &'a str,
+    group: usize,
+    simple: Option<SimpleSearcher<'a>>,
+}
+
+impl Searcher<'_> {
+    /// The first match that starts at or after the byte offset `from`.
+    #[inline]
+    pub(super) fn find(&mut self, mut from: usize) -> Option<Match> {
+        let group = self.group;
+        if group == 0 {
+            let whole = self.regex.find_at(self.text, from)?.range();
+            return Some(Match { group: Some(whole.clone()), whole });
+        }
+
+        if let Some(simple) = &mut self.simple {
+            if let Ok(found) = simple.find(from, group) {
+                return found;
+            }
+            from = self.regex.find_at(self.text, from)?.start();
+            if let Ok(found) = simple.match_at(from, group) {
+                return found;
+            }
+            self.simple = None;
+        }
+
+        let groups = self.groups.get_or_insert_with(|| self.regex.capture_locations());
+        let whole = self.regex.captures_read_at(groups, self.text, from)?.range();
+        Some(Match { whole, group: groups.get(group).map(|(start, end)| start..end) })
+    }
 }
 
 /// Caches the most recently used pattern for one call on one batch.
 #[derive(Default)]
 pub(crate) struct RegexCache {
     last: String,
-    compiled: Option<Option<Regex>>,
+    compiled: Option<Option<CompiledPattern>>,
 }
 
 impl RegexCache {
@@ -33,11 +96,16 @@ impl RegexCache {
     /// # Errors
     /// When it uses look-around or a back reference, which only `java.util.regex` has.
     pub(crate) fn get(&mut self, pattern: &str) -> Result<Option<&Regex>, EvalError> {
+        Ok(self.compiled(pattern)?.map(|compiled| &compiled.regex))
+    }
+
+    /// Like [`RegexCache::get`], for a caller that needs the positions of matches.
+    pub(super) fn compiled(&mut self, pattern: &str) -> Result<Option<&mut CompiledPattern>, EvalError> {
         if self.compiled.is_none() || self.last != pattern {
             pattern.clone_into(&mut self.last);
             self.compiled = Some(compile_cached(pattern)?);
         }
-        Ok(self.compiled.as_ref().and_then(Option::as_ref))
+        Ok(self.compiled.as_mut().and_then(Option::as_mut))
     }
 }
 
@@ -47,16 +115,18 @@ pub(crate) fn require_compilation(pattern: &str) -> Result<(), EvalError> {
     budget::require(pattern.len().saturating_mul(NODE_BYTES))
 }
 
-fn compile_cached(pattern: &str) -> Result<Option<Regex>, EvalError> {
+fn compile_cached(pattern: &str) -> Result<Option<CompiledPattern>, EvalError> {
     COMPILED.with_borrow_mut(|cache| {
         if let Some(regex) = cache.get(pattern) {
             return Ok(regex.clone());
         }
         require_compilation(pattern)?;
-        let compiled =
-            RegexBuilder::new(&translate_java_pattern(pattern)).crlf(true).size_limit(SIZE_LIMIT).build();
-        let regex = match compiled {
-            Ok(regex) => Some(regex),
+        let translated = translate_java_pattern(pattern);
+        let regex = match RegexBuilder::new(&translated).crlf(true).size_limit(SIZE_LIMIT).build() {
+            Ok(regex) => {
+                let simple = SimplePattern::new(&translated).map(Rc::new);
+                Some(CompiledPattern { regex, simple, groups: None })
+            }
             Err(error) => {
                 let text = error.to_string();
                 if text.contains("look-around") || text.contains("backreference") {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a malformed regular expression matches nothing and extracts NULL; it never fails a job.
 
-use std::ops::Range;
+use std::hint::select_unpredictable;
 use std::sync::Arc;
 
 use arrow::array::{
@@ -14,12 +14,15 @@ use regex::Regex;
 use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind};
 
 use super::hash_code::string_hash;
-use super::pattern::{RegexCache, similar};
+use super::pattern::{CompiledPattern, RegexCache, similar};
 use super::signature::ResultNullability::{Always, OfArguments};
 use super::signature::{Function, boolean, function, int, string, strings};
+use super::simple_pattern::{ByteClass, Match};
 use super::string::texts;
 use crate::expr::eval::{ArgColumn, Args};
 use crate::expr::{ColumnarValue, EvalError, ScalarExpr, budget, like};
+
+const REPLACED_CHUNK_BYTES: usize = 128;
 
 pub(crate) const TABLE: &[Function] = &[
     function(
@@ -35,7 +38,7 @@ pub(crate) const TABLE: &[Function] = &[
         },
     ),
     function("REGEXP_COUNT", "the number of matches of the regular expression", "SS", int, Always, |a| {
-        int_column(a, |regex, text| matches(regex, text).count() as i32)
+        int_column(a, |pattern, text| matches(pattern, text, 0).count() as i32)
     }),
     function(
         "REGEXP_EXTRACT",
@@ -60,8 +63,9 @@ pub(crate) const TABLE: &[Function] = &[
         int,
         Always,
         |a| {
-            int_column(a, |regex, text| {
-                regex.find(text).map_or(0, |found| text[..found.start()].chars().count() as i32 + 1)
+            int_column(a, |pattern, text| {
+                let found = pattern.searcher(text, 0).find(0);
+                found.map_or(0, |found| text[..found.whole.start].chars().count() as i32 + 1)
             })
         },
     ),
@@ -99,29 +103,21 @@ fn interruptible<T>(matches: impl Iterator<Item = T>, text: &str) -> impl Iterat
     matches.take_while(move |_| budget::poll(bytes).is_some())
 }
 
-/// Repeats `search`, which returns the next match from an offset and a value for it, as Java's `Matcher.find`
-/// does. Unlike in the `regex` crate, an empty match can directly follow another match.
-fn successive_matches<T>(
-    text: &str,
-    mut search: impl FnMut(usize) -> Option<(Range<usize>, T)>,
-) -> impl Iterator<Item = T> {
+/// All matches, with one of their groups, as Java's `Matcher.find` returns them. Unlike in the `regex` crate,
+/// an empty match can directly follow another match.
+fn matches<'a>(pattern: &'a mut CompiledPattern, text: &'a str, group: usize) -> impl Iterator<Item = Match> {
+    let mut searcher = pattern.searcher(text, group);
     let mut from = Some(0);
     let next = move || {
-        let (found, value) = search(from?)?;
-        from = match found.is_empty() {
-            true => text[found.end..].chars().next().map(|skipped| found.end + skipped.len_utf8()),
-            false => Some(found.end),
+        let found = searcher.find(from?)?;
+        let end = found.whole.end;
+        from = match found.whole.is_empty() {
+            true => text[end..].chars().next().map(|skipped| end + skipped.len_utf8()),
+            false => Some(end),
         };
-        Some(value)
+        Some(found)
     };
     interruptible(std::iter::from_fn(next), text)
-}
-
-/// The byte ranges of all matches.
-fn matches(regex: &Regex, text: &str) -> impl Iterator<Item = Range<usize>> {
-    successive_matches(text, move |from| {
-        regex.find_at(text, from).map(|found| (found.range(), found.range()))
-    })
 }
 
 fn boolean_column(
@@ -138,12 +134,15 @@ fn boolean_column(
     Ok(Arc::new(rows.collect::<Result<BooleanArray, EvalError>>()?))
 }
 
-fn int_column(args: &Args<'_>, eval_row: impl Fn(&Regex, &str) -> i32) -> Result<ArrayRef, EvalError> {
+fn int_column(
+    args: &Args<'_>,
+    eval_row: impl Fn(&mut CompiledPattern, &str) -> i32,
+) -> Result<ArrayRef, EvalError> {
     let text = args.str(0);
     let pattern = args.str(1);
     let mut patterns = RegexCache::default();
     let rows = (0..args.rows).map(|i| match (text.get(i), pattern.get(i)) {
-        (Some(text), Some(pattern)) => Ok(patterns.get(pattern)?.map(|regex| eval_row(regex, text))),
+        (Some(text), Some(pattern)) => Ok(patterns.compiled(pattern)?.map(|pattern| eval_row(pattern, text))),
         _ => Ok(None),
     });
     Ok(Arc::new(rows.collect::<Result<Int32Array, EvalError>>()?))
@@ -163,27 +162,15 @@ fn extract(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let mut patterns = RegexCache::default();
     let index = (args.len() > 2).then(|| args.prim::<Int32Type>(2));
     let mut result = StringBuilder::with_capacity(args.rows, args.rows * 8);
-    let mut groups = None;
     for row in 0..args.rows {
-        if !pattern.is_constant() {
-            groups = None;
-        }
         let (Some(text), Some(pattern), Some(index)) =
             (text.get(row), pattern.get(row), group_index(&index, row, 0))
         else {
             result.append_null();
             continue;
         };
-        let found = match (patterns.get(pattern)?, index) {
-            (Some(regex), 0) => regex.find(text).map(|found| found.as_str()),
-            (Some(regex), index) => {
-                let groups = groups.get_or_insert_with(|| regex.capture_locations());
-                let span = regex.captures_read(groups, text).and_then(|_| groups.get(index));
-                span.map(|(start, end)| &text[start..end])
-            }
-            (None, _) => None,
-        };
-        result.append_option(found);
+        let found = patterns.compiled(pattern)?.and_then(|pattern| pattern.searcher(text, index).find(0));
+        result.append_option(found.and_then(|found| found.group).map(|group| &text[group]));
     }
     Ok(Arc::new(result.finish()))
 }
@@ -201,16 +188,15 @@ fn extract_all(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
             lists.append_null();
             continue;
         };
-        let Some(regex) = patterns.get(pattern)?.filter(|regex| index < regex.captures_len()) else {
+        let Some(pattern) =
+            patterns.compiled(pattern)?.filter(|pattern| index < pattern.regex.captures_len())
+        else {
             lists.append_null();
             continue;
         };
-        let mut groups = regex.capture_locations();
-        let search = |from| {
-            let whole = regex.captures_read_at(&mut groups, text, from)?;
-            Some((whole.range(), groups.get(index).map(|(start, end)| &text[start..end])))
-        };
-        successive_matches(text, search).for_each(|group| lists.values().append_option(group));
+        for found in matches(pattern, text, index) {
+            lists.values().append_option(found.group.map(|group| &text[group]));
+        }
         lists.append(true);
     }
     Ok(Arc::new(lists.finish()))
@@ -226,23 +212,48 @@ fn replace(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let result = texts(args, |i, out| {
         let text = text.get(i)?;
         let replacement = replacement.get(i)?;
-        let regex = match patterns.get(pattern.get(i)?) {
-            Ok(regex) => regex?,
+        let pattern = match patterns.compiled(pattern.get(i)?) {
+            Ok(pattern) => pattern?,
             Err(error) => {
                 failed = Some(error);
                 return None;
             }
         };
+        if let Some(class) = pattern.as_class()
+            && replacement.len() <= 1
+            && text.is_ascii()
+        {
+            replace_class(text, class, replacement.bytes().next(), out);
+            return Some(());
+        }
+
         let mut done = 0;
-        for found in matches(regex, text) {
-            out.push_str(&text[done..found.start]);
+        for found in matches(pattern, text, 0) {
+            out.push_str(&text[done..found.whole.start]);
             budget::push(out, replacement)?;
-            done = found.end;
+            done = found.whole.end;
         }
         out.push_str(&text[done..]);
         Some(())
     });
     failed.map_or(result, Err)
+}
+
+/// Appends an ASCII string, and replaces or removes each character that is in `class`.
+fn replace_class(text: &str, class: &ByteClass, replacement: Option<u8>, out: &mut String) {
+    for chunk in text.as_bytes().chunks(REPLACED_CHUNK_BYTES) {
+        let mut replaced = [0; REPLACED_CHUNK_BYTES];
+        let mut length = 0;
+        for byte in chunk {
+            // Without a branch: a removed character is overwritten by the next.
+            let is_member = class[usize::from(*byte)];
+            replaced[length] = select_unpredictable(is_member, replacement.unwrap_or(0), *byte);
+            length += usize::from(!is_member | replacement.is_some());
+        }
+        out.push_str(
+            std::str::from_utf8(&replaced[..length]).expect("the text and the replacement are ASCII"),
+        );
+    }
 }
 
 /// The ESCAPE clause of LIKE or SIMILAR TO in a row: empty without the clause, `None` if it is NULL.
@@ -437,4 +448,34 @@ fn sort_like_java_hash_map(entries: &mut [(&str, Option<&str>)]) {
         let hash = string_hash(key).cast_unsigned();
         (hash ^ (hash >> 16)) & (buckets - 1)
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::sample::select;
+
+    use crate::expr::tests::run;
+    use crate::expr::{call, literal_string};
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(96))]
+
+        /// A flag group has no effect here, but makes a pattern take the general path.
+        #[test]
+        fn simple_patterns_give_the_same_results_as_the_general_path(
+            text in "[a1 ,\n]{0,300}|[a1ä]{0,9}|a{200}",
+            pattern in select(&[r"\d", r"[^\w,]", ".", r"(\d*)", r"(a|^)\s?", "(a*)a*a*1", "1(.*?),", "^(a+)"]),
+            replacement in select(&["", "#", "ä", "<>"]),
+        ) {
+            for function in ["REGEXP_REPLACE", "REGEXP_EXTRACT_ALL"] {
+                let result = |pattern: &str| {
+                    let mut args = vec![literal_string(&text), literal_string(pattern)];
+                    args.extend((function == "REGEXP_REPLACE").then(|| literal_string(replacement)));
+                    run(&call(function, args).unwrap())
+                };
+                prop_assert_eq!(result(pattern), result(&format!("(?-i){pattern}")), "{}", function);
+            }
+        }
+    }
 }
