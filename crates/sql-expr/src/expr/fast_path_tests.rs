@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, AsArray, Decimal128Array, Int32Array, RecordBatch, StringArray};
+use arrow::array::{
+    Array, ArrayRef, AsArray, Decimal128Array, Int32Array, RecordBatch, StringArray,
+    TimestampMillisecondArray,
+};
 use arrow::datatypes::Decimal128Type;
 use proptest::collection::vec;
 use proptest::option;
@@ -103,6 +106,7 @@ proptest! {
             assert_eq!(texts(&expr, &columns), expected, "{expr}");
         };
         check("UPPER", None, &str::to_uppercase);
+        check("CHAR_LENGTH", None, &|text| text.chars().count().to_string());
         check("LOWER", None, &str::to_lowercase);
         check("||", Some("x"), &|text| format!("{text}x"));
         check("LIKE", Some("a%b%"), &|text| (text.starts_with('a') && text.contains('b')).to_string().to_uppercase());
@@ -111,6 +115,20 @@ proptest! {
             streamkeeper_text::base64::append(text.as_bytes(), &mut encoded);
             encoded
         });
+    }
+
+    #[test]
+    fn date_format_of_a_column_agrees_with_single_values(
+        first_ms in -100_000i64..100_000,
+        distances in vec(option::weighted(0.95, prop_oneof![Just(0i64), 0i64..3, -900i64..900]), 2..6),
+        pattern in proptest::sample::select(&["yyyy-MM-dd", "HH:mm", "ss", "ss.SSS", "SSSSSS", ""]),
+    ) {
+        let times = distances.iter().map(|distance| Some(first_ms + (*distance)?));
+        let times: ArrayRef = Arc::new(times.collect::<TimestampMillisecondArray>());
+        let expr = call("DATE_FORMAT", vec![column(0, TypeKind::Timestamp(3)), literal_string(pattern)]).unwrap();
+        let expr = fold(&expr, &EvalContext::default());
+        let expected: Vec<_> = (1..times.len()).flat_map(|row| texts(&expr, &[times.slice(row - 1, 2)])).collect();
+        prop_assert_eq!(texts(&expr, &[times]), expected);
     }
 
     /// A leading zero in the year does not change the value, but takes the general parser.

@@ -21,8 +21,8 @@ const MIN_ROWS: usize = 256;
 const CHUNK_ROWS: usize = 512;
 
 /// The size of the hash table for packed keys, and the number of keys at which the search gives up.
-const SLOT_BITS: u32 = 11;
-const MAX_PACKED_KEYS: usize = 400;
+const SLOT_BITS: u32 = 12;
+const MAX_PACKED_KEYS: usize = 1000;
 
 /// The rows that stand for all rows of a batch.
 pub(super) struct Repeats {
@@ -71,10 +71,14 @@ impl Repeats {
     fn of_short_keys(keys: &[ArrayRef], rows: usize) -> Option<Self> {
         let mut columns = Vec::with_capacity(keys.len());
         let mut free_bits = u128::BITS;
-        for key in keys {
+        for key in keys.iter().filter(|key| !is_constant_string(key)) {
             let column = PackedColumn::new(key)?;
             free_bits = free_bits.checked_sub(column.bits)?;
             columns.push((column, free_bits));
+        }
+
+        if columns.is_empty() {
+            return Some(Self { representatives: vec![0], positions: vec![0; rows] });
         }
 
         let mut repeats = Self { representatives: Vec::new(), positions: vec![0; rows] };
@@ -95,6 +99,20 @@ impl Repeats {
         }
         (2 * repeats.representatives.len() <= rows).then_some(repeats)
     }
+}
+
+/// Whether all rows have the same string, as they mostly do for a formatted date.
+fn is_constant_string(column: &ArrayRef) -> bool {
+    let Some(strings) = column.as_string_opt::<i32>().filter(|strings| strings.null_count() == 0) else {
+        return false;
+    };
+    let offsets = strings.value_offsets();
+    let length = offsets[1] - offsets[0];
+    let data = &strings.value_data()[offsets[0] as usize..offsets[strings.len()] as usize];
+
+    // The bytes repeat with a period if shifting them by it changes nothing.
+    data[length as usize..] == data[..data.len() - length as usize]
+        && offsets.windows(2).all(|ends| ends[1] - ends[0] == length)
 }
 
 /// A small hash table that numbers packed keys.
@@ -203,7 +221,7 @@ mod tests {
     use super::super::GroupTable;
     use super::*;
 
-    const STRINGS: [Option<&str>; 6] = [None, Some(""), Some("\0"), Some("\u{1}"), Some("a"), Some("\0a")];
+    const STRINGS: [Option<&str>; 6] = [Some("a"), None, Some(""), Some("\0"), Some("\u{1}"), Some("\0a")];
     const INTEGERS: [Option<i64>; 6] = [Some(0), Some(-1), Some(1), Some(i64::MIN), Some(i64::MAX), None];
 
     /// A column of strings or integers, with runs of `run` rows and the first `distinct` of the sample values.
@@ -252,5 +270,13 @@ mod tests {
         assert_eq!(count(&[column(false, 3, 4, &draws)]), Some(150));
         assert_eq!(count(&[column(false, 3, 1, &draws)]), None);
         assert_eq!(count(&[column(true, 6, 1, &draws), column(false, 5, 1, &draws)]), Some(30));
+
+        let texts =
+            |texts: [&str; 2]| -> ArrayRef { Arc::new(StringArray::from_iter_values(texts.repeat(300))) };
+        let constant = texts(["a string that is too long to be packed"; 2]);
+        assert_eq!(count(std::slice::from_ref(&constant)), Some(1));
+        assert_eq!(count(&[constant, column(false, 5, 1, &draws)]), Some(5));
+        assert_eq!(count(&[texts(["a", "aa"])]), Some(2));
+        assert_eq!(count(&[texts(["ab", "ba"])]), Some(2));
     }
 }

@@ -35,13 +35,8 @@ pub(crate) const TABLE: &[Function] = &[
         |a| trim_with(a, true, true),
     )
     .total(),
-    function("CHAR_LENGTH", "the number of characters in the string", "S", int, OfArguments, |a| {
-        let text = a.str(0);
-        Ok(Arc::new(
-            (0..a.rows).map(|i| text.get(i).map(|s| s.chars().count() as i32)).collect::<Int32Array>(),
-        ))
-    })
-    .total(),
+    function("CHAR_LENGTH", "the number of characters in the string", "S", int, OfArguments, char_length)
+        .total(),
     rewritten_as("CHARACTER_LENGTH", "the number of characters in the string", "S", |args| {
         call("CHAR_LENGTH", args)
     }),
@@ -297,6 +292,16 @@ pub(crate) fn texts(
         result.append_value(&text);
     }
     Ok(Arc::new(result.finish()))
+}
+
+fn char_length(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let text = args.str(0);
+    if !text.is_constant() && text.array.is_ascii() {
+        let lengths = text.array.value_offsets().windows(2).map(|ends| ends[1] - ends[0]).collect();
+        return Ok(Arc::new(Int32Array::new(lengths, text.array.nulls().cloned())));
+    }
+    let lengths = (0..args.rows).map(|row| text.get(row).map(|text| text.chars().count() as i32));
+    Ok(Arc::new(lengths.collect::<Int32Array>()))
 }
 
 fn change_case(

@@ -6,7 +6,8 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use arrow::array::{ArrayRef, AsArray, Date32Array, Int64Array, StringArray};
+use arrow::array::{Array, ArrayRef, AsArray, Date32Array, Int64Array, StringArray};
+use arrow::buffer::OffsetBuffer;
 use arrow::compute::cast as arrow_cast;
 use arrow::datatypes::{DataType as ArrowType, Float64Type, Int32Type, Int64Type};
 use chrono::{DateTime, TimeDelta};
@@ -102,7 +103,26 @@ impl DatePatternCache<'_> {
         out.push_str(&self.text);
         Ok(Some(()))
     }
+
+    /// Formats a batch at once if all its rows have the same short text, as those of a stream often do.
+    fn format_as_one(&mut self, times_ms: &Int64Array, rows: usize) -> Result<Option<ArrayRef>, EvalError> {
+        if !self.constant || rows < 2 || times_ms.len() != rows || times_ms.null_count() > 0 {
+            return Ok(None);
+        }
+
+        let mut text = String::new();
+        if self.write(0, times_ms.value(0), 0, &mut text)?.is_none()
+            || text.len() > MAX_REPEATED_TEXT_BYTES
+            || !times_ms.values().iter().all(|ms| self.text_range_ms.contains(ms))
+        {
+            return Ok(None);
+        }
+        let offsets = OffsetBuffer::from_lengths(std::iter::repeat_n(text.len(), rows));
+        Ok(Some(Arc::new(StringArray::try_new(offsets, text.repeat(rows).into_bytes().into(), None)?)))
+    }
 }
+
+const MAX_REPEATED_TEXT_BYTES: usize = 64;
 
 const DEFAULT_PATTERN: &str = "yyyy-MM-dd HH:mm:ss";
 
@@ -166,6 +186,9 @@ pub(super) fn date_format(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let ms = a.col(0, &ms);
     let sub_ms_nanos = sub_ms_nanos.as_ref().map(|b| a.col(0, b));
     let mut patterns = DatePatternCache::new(a, 1, Style::Formatter, DEFAULT_PATTERN)?;
+    if let Some(texts) = patterns.format_as_one(ms.array, a.rows)? {
+        return Ok(texts);
+    }
     collect_strings(a.rows, |row, out| {
         let Some(value) = ms.get(row) else { return Ok(None) };
         patterns.write(
