@@ -24,6 +24,7 @@ use arrow::datatypes::SchemaRef;
 use arrow::row::{RowConverter, SortField};
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::{OperatorContext, Output};
+use streamkeeper_dataflow::read_ahead::{PREFETCH_ROWS, read_ahead_by};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::time::{Clock, MIN_WATERMARK, Timestamp};
@@ -122,11 +123,13 @@ struct Partition {
     search: NfaState,
     /// This partition's contribution to [`MatchRecognizeState::attempts`].
     counted: usize,
+    /// The latest of this partition's entries in [`MatchRecognizeState::deadlines`], while it is there.
+    deadline: Option<Timestamp>,
 }
 
 impl Partition {
     fn new(nfa: &Nfa) -> Self {
-        Self { events: Events::default(), search: NfaState::new(nfa), counted: 0 }
+        Self { events: Events::default(), search: NfaState::new(nfa), counted: 0, deadline: None }
     }
 }
 
@@ -280,6 +283,26 @@ impl MatchRecognizeState {
         Ok(())
     }
 
+    /// Drains `events` into their partitions, whose keys are added to `touched`.
+    fn search_all(&mut self, events: &mut Vec<(u32, Event)>, touched: &mut Vec<u32>) -> OperatorResult<()> {
+        for events in events.chunks(PREFETCH_ROWS) {
+            let keys = || events.iter().map(|(key, _)| *key as usize);
+            read_ahead_by(&self.partitions, keys(), |partition| {
+                (partition.events.first, partition.search.size())
+            });
+            read_ahead_by(&self.partitions, keys(), |Partition { events, search, .. }| {
+                (events.rows.front().map(|event| event.time), search.first_row())
+            });
+
+            for (key, event) in events {
+                self.search(*key, *event)?;
+                touched.push(*key);
+            }
+        }
+        events.clear();
+        Ok(())
+    }
+
     /// Fails if the target of AFTER MATCH SKIP TO is missing, or is the match's first row, which would find
     /// the same match again.
     fn check_skip_target(&self, complete_matches: &[PartialMatch]) -> OperatorResult<()> {
@@ -338,7 +361,12 @@ impl MatchRecognizeState {
             self.keys.remove(key);
             return;
         }
-        self.deadlines.extend(self.deadline(key).map(|deadline| (deadline, key)));
+
+        if let Some(deadline) = self.deadline(key)
+            && self.partitions[key as usize].deadline.replace(deadline) != Some(deadline)
+        {
+            self.deadlines.insert((deadline, key));
+        }
     }
 
     /// When the oldest partial match of a partition times out.
@@ -353,6 +381,7 @@ impl MatchRecognizeState {
     fn advance(&mut self, now: Timestamp) -> OperatorResult<Vec<u32>> {
         let mut touched = Vec::new();
         let mut events = Vec::new();
+        let mut due = Vec::new();
         while self.pending.pop_due(now, &mut events).is_some() {
             if let Some(converter) = &self.converter
                 && events.len() > 1
@@ -365,14 +394,16 @@ impl MatchRecognizeState {
                 events = indices.into_iter().map(|at| events[at]).collect();
             }
 
-            for (key, event) in events.drain(..) {
-                self.search(key, event)?;
-                touched.push(key);
+            due.append(&mut events);
+            if due.len() >= PREFETCH_ROWS {
+                self.search_all(&mut due, &mut touched)?;
             }
         }
+        self.search_all(&mut due, &mut touched)?;
 
         while let Some((_, key)) = self.deadlines.first().copied().filter(|(deadline, _)| *deadline <= now) {
             self.deadlines.pop_first();
+            self.partitions[key as usize].deadline = None;
             // The deadline of a partition without rows is stale, and its key id may have been freed.
             if !self.partitions[key as usize].events.rows.is_empty() {
                 touched.push(key);
