@@ -5,6 +5,7 @@
 //! stored.
 //!
 //! - [`partitions`]: the algorithm; [`ranked`]: the sorted rows of a partition; [`position`]: sort keys
+//! - [`rest`]: the rows beyond the last rank; [`mini_batch`]: net changes per batch
 //! - [`stored`]: the rows and their checkpoint format; [`output`]: the changelog; [`expiry`]: state TTL
 
 use std::sync::Arc;
@@ -31,12 +32,14 @@ use super::write_times::WriteTimes;
 use crate::spec::SortKey;
 
 mod expiry;
+mod mini_batch;
 #[cfg(test)]
 mod model_tests;
 mod output;
 mod partitions;
 mod position;
 mod ranked;
+mod rest;
 mod stored;
 #[cfg(test)]
 mod tests;
@@ -76,6 +79,8 @@ pub struct RankState {
     spec: RankSpec,
     /// The column with each row's rank limit; see [`Rank::with_limit_column`].
     limit_column: Option<usize>,
+    /// See [`Rank::with_mini_batch`].
+    is_mini_batch: bool,
     schema: SchemaRef,
     keys: GroupTable,
     stored: StoredRows,
@@ -87,6 +92,7 @@ impl Rank {
     pub fn new(spec: RankSpec) -> Self {
         Self::of(RankState {
             limit_column: None,
+            is_mini_batch: false,
             schema: changelog_schema(&spec.output, spec.output_changelog),
             keys: no_keys(),
             stored: StoredRows::new(&spec),
@@ -106,6 +112,15 @@ impl Rank {
     /// limit in their partition are then not emitted, so a change costs the limit, not the partition's size.
     pub fn with_limit_column(mut self, column: Option<usize>) -> Self {
         self.tiers.state.limit_column = column;
+        self
+    }
+
+    /// Sets whether a batch of insert-only input emits one net change per rank, if the output depends on
+    /// ranks.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_mini_batch(mut self, is_enabled: bool) -> Self {
+        self.tiers.state.is_mini_batch = is_enabled;
         self
     }
 }
@@ -168,12 +183,12 @@ impl KeyedLogic for RankState {
     }
 
     fn captured_reader(
-        &self,
+        &mut self,
         _state: usize,
-        ids: &dyn Fn() -> Vec<u32>,
+        ids: &dyn Fn(&GroupTable) -> Vec<u32>,
         max_parallelism: u16,
     ) -> Option<ChunkReader<RecordBatch>> {
-        let listed = self.partitions.list(&ids(), &mut Vec::new());
+        let listed = self.partitions.list(&ids(&self.keys), &mut Vec::new());
         let extra_columns = self.stored.extra_columns(&listed.slots, listed.sequence_numbers);
         let descriptor = self.stored.descriptor(&self.spec);
         Some(self.stored.packed.snapshot(&listed.slots, extra_columns, &descriptor, max_parallelism))
@@ -251,7 +266,7 @@ impl KeyedLogic for RankState {
         let keys = self.intern_keys(&rows)?;
         access.touch_without_renewal(&keys);
 
-        let input = RankInput { rows: &rows, keys: &keys, kinds };
+        let input = RankInput { rows: &rows, keys: &keys, kinds, is_mini_batch: self.is_mini_batch };
         let mut output = RankOutput::new(&self.spec, &self.schema, out);
         let added_rows = self.partitions.apply(&input, &mut self.stored, &mut output)?;
 

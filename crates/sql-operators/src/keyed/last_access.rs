@@ -10,6 +10,7 @@ use streamkeeper_dataflow::time::Timestamp;
 
 use super::KeyedLogic;
 use super::ttl::Ttls;
+use crate::gather::retain_branchless;
 use crate::keys::GroupTable;
 
 /// Heat that one access adds to a key. Heat decays by an eighth in each spill round, so a key with three
@@ -105,6 +106,15 @@ impl LastAccess {
 
     pub(super) fn is_accessed_after(&self, turn: u32, id: u32) -> bool {
         self.turn_of(id) > turn
+    }
+
+    /// The ids of the keys that were accessed after the turn `since`, or of all keys.
+    pub(super) fn ids_since(&self, table: &GroupTable, since: Option<u32>) -> Vec<u32> {
+        let mut ids = table.ids();
+        if let Some(since) = since {
+            retain_branchless(&mut ids, |id| self.is_accessed_after(since, id));
+        }
+        ids
     }
 
     /// Collects the table's deleted keys as tombstones. Call it before a rebuild or a checkpoint.

@@ -23,6 +23,9 @@ use crate::join::row_store::CapturedChunk;
 use crate::keys::GroupTable;
 use crate::write_times::untimed_fingerprint;
 
+/// Columns of a state that are built on the checkpoint's thread.
+pub(crate) type DeferredColumns = Box<dyn FnOnce() -> OperatorResult<Vec<ArrayRef>> + Send>;
+
 /// Describes one of the states that an operator writes to checkpoints.
 pub struct KeyedStateDescriptor {
     /// The state's name in checkpoints.
@@ -125,13 +128,24 @@ pub trait KeyedLogic {
     /// can. The reader should yield the rows in the order of their key groups.
     #[doc(hidden)]
     fn captured_reader(
-        &self,
+        &mut self,
         state: usize,
-        ids: &dyn Fn() -> Vec<u32>,
+        ids: &dyn Fn(&GroupTable) -> Vec<u32>,
         max_parallelism: u16,
     ) -> Option<ChunkReader<RecordBatch>> {
         let _ = (state, ids, max_parallelism);
         None
+    }
+
+    /// Like [`KeyedLogic::rows`], but leaves most of the work to another thread, if the operator can. Called
+    /// only after the end of the input, since a change of the state would have to copy it.
+    ///
+    /// # Errors
+    /// When a value cannot be read.
+    #[doc(hidden)]
+    fn deferred_rows(&self, state: usize, ids: &[u32]) -> OperatorResult<Option<DeferredColumns>> {
+        let _ = (state, ids);
+        Ok(None)
     }
 
     /// Imports rows into a state, after the existing rows of their keys.

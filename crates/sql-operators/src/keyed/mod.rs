@@ -35,6 +35,7 @@ pub(crate) use self::cold::warn_about_spilling;
 #[doc(hidden)]
 pub use self::edits::{EDITS_STATE, EditedKeys};
 pub use self::last_access::LastAccess;
+pub(crate) use self::logic::DeferredColumns;
 use self::logic::rows_of;
 pub use self::logic::{KeyedLogic, KeyedStateDescriptor};
 pub use self::operator::KeyedOperator;

@@ -35,6 +35,8 @@ pub struct KeyedOperator<S> {
     pub(crate) tiers: TieredState<S>,
     share: KeyedShare,
     has_ended: bool,
+    /// Whether [`Operator::finish`] was called, after which no row changes the state.
+    is_finished: bool,
     pub(super) incremental: IncrementalTracker,
     lazy_restore: Option<LazyRestore>,
     pub(super) unmatched: UnmatchedRetractions,
@@ -48,6 +50,7 @@ impl<S: KeyedLogic> KeyedOperator<S> {
             tiers: TieredState::new(state),
             share: KeyedShare::default(),
             has_ended: false,
+            is_finished: false,
             incremental: IncrementalTracker::default(),
             lazy_restore: None,
             unmatched: UnmatchedRetractions::default(),
@@ -173,8 +176,13 @@ impl<S: KeyedLogic> KeyedStore for KeyedOperator<S> {
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
         let tiers = &mut self.tiers;
         let since = self.incremental.since();
+        let is_last = self.is_finished && since.is_none() && self.incremental.editing().is_none();
         let mut all = Vec::new();
         for state_index in 0..tiers.states.len() {
+            if is_last && let Some(captured) = tiers.capture_deferred(state_index)? {
+                all.push(captured);
+                continue;
+            }
             if let Some(reader) = tiers.export_reader(state_index, &self.incremental) {
                 let KeyedStateDescriptor { name, fingerprint, keys, .. } = &tiers.states[state_index];
                 all.push(captured_parts(name, fingerprint.clone(), HashKeys::new(keys.clone()), reader));
@@ -328,6 +336,7 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
     }
 
     fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        self.is_finished = true;
         self.emit_final_results(out)?;
         self.tiers.state.finish(&mut self.tiers.access, out)
     }

@@ -8,14 +8,13 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::operator::{OperatorContext, Output};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::store::{CapturedState, ChunkReader, captured_parts};
+use streamkeeper_dataflow::store::{CapturedState, ChunkReader, captured, captured_parts};
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::cold::{self, ColdState};
 use super::edits::KeyImages;
 use super::incremental::CheckpointInProgress;
 use super::{KeyedLogic, KeyedStateDescriptor, LastAccess};
-use crate::gather::retain_branchless;
 use crate::join::row_store::CapturedChunk;
 use crate::keys::{HashKeys, NO_GROUP, key_columns};
 
@@ -217,11 +216,7 @@ impl<S: KeyedLogic> TieredState<S> {
 
     /// The keys in memory: all, or those that were accessed after turn `since`.
     pub(super) fn ids_since(&self, since: Option<u32>) -> Vec<u32> {
-        let mut ids = self.state.table().ids();
-        if let Some(since) = since {
-            retain_branchless(&mut ids, |id| self.access.is_accessed_after(since, id));
-        }
-        ids
+        self.access.ids_since(self.state.table(), since)
     }
 
     /// Captures a state's in-memory rows: all, or those of the keys that were accessed after turn `since`.
@@ -248,6 +243,26 @@ impl<S: KeyedLogic> TieredState<S> {
     pub(super) fn check_room_to_export(&self, keys: usize) -> OperatorResult<()> {
         let Some(cold) = &self.cold else { return Ok(()) };
         cold.check_room(self.state.bytes(0) / 2 / self.state.table().len().max(1) * keys)
+    }
+
+    /// Captures all rows in memory as [deferred rows](KeyedLogic::deferred_rows), if the operator can. The
+    /// last checkpoint of a job without a checkpoint directory omits keyed state, and then never builds them.
+    pub(super) fn capture_deferred(&self, state_index: usize) -> OperatorResult<Option<CapturedState>> {
+        let ids = self.state.table().ids();
+        if ids.is_empty() {
+            return Ok(None);
+        }
+
+        let chunks = ids.chunks(cold::keys_per_chunk(&self.state));
+        let chunks = chunks.map(|ids| self.state.deferred_rows(state_index, ids));
+        let Some(chunks) = chunks.collect::<OperatorResult<Option<Vec<_>>>>()? else { return Ok(None) };
+
+        let KeyedStateDescriptor { name, fingerprint, keys, schema, .. } = &self.states[state_index];
+        let schema = schema.clone();
+        let rows = move || {
+            chunks.into_iter().map(|columns| Ok(RecordBatch::try_new(schema.clone(), columns()?)?)).collect()
+        };
+        Ok(Some(captured(name, fingerprint.clone(), HashKeys::new(keys.clone()), rows)))
     }
 
     /// Like [`TieredState::rows`], for the spilled rows of all states.

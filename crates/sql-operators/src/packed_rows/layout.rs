@@ -19,6 +19,7 @@ use arrow::datatypes::{ArrowNativeType, DataType as ArrowType};
 use arrow::error::ArrowError;
 use arrow::row::{RowConverter, Rows, SortField};
 use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
+use streamkeeper_dataflow::read_ahead::PREFETCH_ROWS;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::slab::{Location, Slab};
@@ -153,16 +154,27 @@ impl RowLayout {
         let sources = self.sources(columns, rows)?;
         let null_bytes = self.width().div_ceil(8);
 
-        let mut locations = Vec::with_capacity(rows.len());
-        for (index, row) in rows.iter().map(|row| *row as usize).enumerate() {
-            let variable_bytes: usize =
-                sources.variable.iter().map(|source| source.value(index, row).len()).sum();
-            let length = self.header_bytes + variable_bytes;
-            if u32::try_from(length).is_err() {
-                return Err(OperatorError::fatal("cannot store a row of over 4 GiB; use shorter values"));
+        let mut lengths = vec![self.header_bytes; rows.len()];
+        for source in &sources.variable {
+            for (index, (length, row)) in lengths.iter_mut().zip(rows).enumerate() {
+                *length += source.value(index, *row as usize).len();
             }
-            let (location, target) = slab.allocate(length);
-            locations.push(location);
+        }
+        if lengths.iter().any(|length| u32::try_from(*length).is_err()) {
+            return Err(OperatorError::fatal("cannot store a row of over 4 GiB; use shorter values"));
+        }
+
+        let has_holes = slab.hole_bytes() > 0;
+        let locations: Vec<Location> = lengths.into_iter().map(|length| slab.allocate(length)).collect();
+        for (index, row) in rows.iter().map(|row| *row as usize).enumerate() {
+            // Holes are scattered over the slab.
+            if has_holes && index.is_multiple_of(PREFETCH_ROWS) {
+                locations[index..]
+                    .iter()
+                    .take(PREFETCH_ROWS)
+                    .for_each(|location| prefetch(slab.get(*location)));
+            }
+            let target = slab.get_mut(locations[index]);
 
             // The first word is cleared without a call. Values overwrite what is beyond the NULL bits.
             target[..8].fill(0);
@@ -214,16 +226,7 @@ impl RowLayout {
         let is_large = bytes > 2 * MAX_BATCH_BYTES;
         let _reservation = is_large.then(|| batch_size::reserve(bytes, WIDE_ROWS)).transpose()?;
 
-        // A loop that only loads lets the cache misses overlap.
-        for row in rows {
-            let last = row.len() - 1;
-            black_box((
-                row[0],
-                row[last.min(CACHE_LINE_BYTES)],
-                row[last.min(2 * CACHE_LINE_BYTES)],
-                row[last],
-            ));
-        }
+        rows.iter().for_each(|row| prefetch(row));
 
         let null_bits = |byte: usize| rows.iter().fold(0, |bits, row| bits | row[byte]);
         let has_nulls: Vec<u8> = (0..self.width().div_ceil(8)).map(null_bits).collect();
@@ -278,6 +281,13 @@ impl RowLayout {
             _ => Arc::new(BinaryArray::try_new(offsets, data.into(), nulls)?),
         })
     }
+}
+
+/// Loads the cache lines of a short row. In a loop that does nothing else, the cache misses overlap.
+#[inline]
+fn prefetch(row: &[u8]) {
+    let last = row.len() - 1;
+    black_box((row[0], row[last.min(CACHE_LINE_BYTES)], row[last.min(2 * CACHE_LINE_BYTES)], row[last]));
 }
 
 /// The values of a fixed-width column, with a byte for each boolean.

@@ -3,8 +3,9 @@
 //!
 //! Invariant: a string moves only in [`Slab::compact`].
 
-use std::sync::Arc;
+use std::ops::Deref;
 
+use arrow::buffer::Buffer;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 
 /// Offsets and sizes in shared pages are multiples of this.
@@ -34,8 +35,53 @@ pub(super) enum Location {
     },
 }
 
-/// A page is copied on write while a [snapshot](super::snapshot) shares it.
-pub(super) type Page = Arc<[u8]>;
+/// A page is copied on write while a [snapshot](super::snapshot) shares it. Only its first write after a
+/// snapshot checks that: an atomic operation per string would wait for the cache misses of the previous one.
+pub(super) enum Page {
+    Exclusive(Vec<u8>),
+    Shared(Buffer),
+}
+
+impl Default for Page {
+    fn default() -> Self {
+        Self::Exclusive(Vec::new())
+    }
+}
+
+impl Deref for Page {
+    type Target = [u8];
+
+    #[inline]
+    fn deref(&self) -> &[u8] {
+        match self {
+            Self::Exclusive(bytes) => bytes,
+            Self::Shared(bytes) => bytes,
+        }
+    }
+}
+
+impl Page {
+    fn share(&mut self) -> Self {
+        let bytes = match std::mem::take(self) {
+            Self::Exclusive(bytes) => Buffer::from_vec(bytes),
+            Self::Shared(bytes) => bytes,
+        };
+        *self = Self::Shared(bytes.clone());
+        Self::Shared(bytes)
+    }
+
+    #[inline]
+    fn make_mut(&mut self) -> &mut [u8] {
+        if let Self::Shared(bytes) = self {
+            *self =
+                Self::Exclusive(std::mem::take(bytes).into_vec().unwrap_or_else(|shared| shared.to_vec()));
+        }
+        match self {
+            Self::Exclusive(bytes) => bytes,
+            Self::Shared(_) => unreachable!("the page has just been made exclusive"),
+        }
+    }
+}
 
 /// The bytes at a location, which may end with padding.
 #[inline]
@@ -86,16 +132,28 @@ impl Slab {
         bytes_at(&self.pages, location)
     }
 
-    pub(super) fn share_pages(&self) -> Vec<Page> {
-        self.pages.clone()
+    #[inline]
+    pub(super) fn get_mut(&mut self, location: Location) -> &mut [u8] {
+        match location {
+            Location::Shared { page, offset, units } => {
+                &mut self.pages[page as usize].make_mut()[byte_range(offset, units)]
+            }
+            Location::Own { page } => self.pages[page as usize].make_mut(),
+            Location::Free | Location::Staged { .. } => {
+                unreachable!("only packed rows are written to the slab")
+            }
+        }
+    }
+
+    pub(super) fn share_pages(&mut self) -> Vec<Page> {
+        self.pages.iter_mut().map(Page::share).collect()
     }
 
     /// Allocates at least `length` bytes, whose content is arbitrary.
     #[inline]
-    pub(super) fn allocate(&mut self, length: usize) -> (Location, &mut [u8]) {
+    pub(super) fn allocate(&mut self, length: usize) -> Location {
         let Ok(units) = u8::try_from(length.div_ceil(UNIT_BYTES).max(1)) else {
-            let page = self.add_page(zeroed_page(length));
-            return (Location::Own { page }, Arc::make_mut(&mut self.pages[page as usize]));
+            return Location::Own { page: self.add_page(zeroed_page(length)) };
         };
 
         let (page, offset) = match self.holes.get_mut(usize::from(units)).and_then(Vec::pop) {
@@ -106,8 +164,7 @@ impl Slab {
             }
             _ => self.take_unused(units),
         };
-        let bytes = Arc::make_mut(&mut self.pages[page as usize]);
-        (Location::Shared { page, offset, units }, &mut bytes[byte_range(offset, units)])
+        Location::Shared { page, offset, units }
     }
 
     /// Allocates from the open page. Returns the page and the offset.
@@ -175,8 +232,8 @@ impl Slab {
         for strings in shared.chunk_by(|a, b| a.0 == b.0) {
             for (_, slot) in strings {
                 let bytes = bytes_at(&old_pages, locations[*slot as usize]);
-                let (location, target) = self.allocate(bytes.len());
-                target.copy_from_slice(bytes);
+                let location = self.allocate(bytes.len());
+                self.get_mut(location).copy_from_slice(bytes);
                 locations[*slot as usize] = location;
             }
             old_pages[strings[0].0 as usize] = Page::default();
@@ -185,5 +242,30 @@ impl Slab {
 }
 
 fn zeroed_page(length: usize) -> Page {
-    std::iter::repeat_n(0, length).collect()
+    Page::Exclusive(vec![0; length])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shared_pages_do_not_change_when_their_holes_are_reused() {
+        let mut slab = Slab::default();
+        let location = slab.allocate(8);
+        slab.get_mut(location).fill(0);
+
+        let mut snapshots = Vec::new();
+        for version in 1..4 {
+            snapshots.push(slab.share_pages());
+            drop(slab.share_pages());
+            slab.release(location);
+            let reused = slab.allocate(8);
+            slab.get_mut(reused).fill(version);
+            assert_eq!(slab.get(location), [version; 8]);
+        }
+        for (version, pages) in (0..).zip(snapshots) {
+            assert_eq!(bytes_at(&pages, location), [version; 8]);
+        }
+    }
 }

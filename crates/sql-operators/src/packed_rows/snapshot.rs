@@ -29,7 +29,7 @@ impl PackedRows {
     /// Captures the committed rows in `slots` as the state that `descriptor` describes. `extra_columns` follow
     /// the packed ones, and have a value for each of `slots`.
     pub(crate) fn snapshot(
-        &self,
+        &mut self,
         slots: &[u32],
         extra_columns: Vec<ArrayRef>,
         descriptor: &KeyedStateDescriptor,

@@ -25,7 +25,7 @@ impl<P: Position> Partitions<P> {
         let is_live = |slot: u32| write_times.get(slot) >= cutoff;
 
         let dead_before = output.dead.len();
-        output.dead.extend(self.rows_of(key).map(|(_, slot)| slot).filter(|slot| !is_live(*slot)));
+        output.dead.extend(self.slots_of(key).filter(|slot| !is_live(*slot)));
         if output.dead.len() == dead_before {
             return;
         }
@@ -35,7 +35,7 @@ impl<P: Position> Partitions<P> {
         top.retain(is_live);
         let survivors = top.len();
         if let Some(rest) = self.rests.get_mut(key as usize) {
-            rest.retain(is_live);
+            rest.retain(is_live, &stored.contents);
         }
         self.rebalance(key, &stored.contents);
         if !self.spec.output_changelog {

@@ -5,6 +5,7 @@ use std::cmp::Ordering;
 
 use arrow::array::{DynComparator, Int8Array, Int64Array, UInt32Array, make_comparator};
 use arrow::compute::{SortOptions, take};
+use arrow::datatypes::Int64Type;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::schema::TypeKind;
@@ -62,6 +63,18 @@ impl Model {
         let changes = self.difference(&before, &rows[..rows.len().min(last_rank)]);
         self.partitions[key] = rows;
         changes
+    }
+
+    /// The net changes of a batch, partition by partition.
+    fn apply_mini_batch(&mut self, input: &[Change]) -> Vec<Change> {
+        let top = |rows: &[(u32, usize)], last_rank: u64| rows[..rows.len().min(last_rank as usize)].to_vec();
+        let last_rank = self.spec.rank_end;
+        let before = self.partitions.clone();
+        input.iter().for_each(|(kind, row, _)| drop(self.apply(*kind, *row)));
+
+        let tops = before.iter().zip(&self.partitions);
+        tops.flat_map(|(before, after)| self.difference(&top(before, last_rank), &top(after, last_rank)))
+            .collect()
     }
 
     fn difference(&self, before: &[(u32, usize)], after: &[(u32, usize)]) -> Vec<Change> {
@@ -134,10 +147,23 @@ fn batch_of(pool: &[ArrayRef], fields: &[Field], is_changelog: bool, changes: &[
     RecordBatch::try_new(changelog_schema(fields, is_changelog), columns).unwrap()
 }
 
+/// Groups changes by partition, and preserves the order within each.
+fn sorted_by_key(changes: &RecordBatch) -> RecordBatch {
+    let keys: Vec<Option<i64>> = changes.column(KEY_COLUMN).as_primitive::<Int64Type>().iter().collect();
+    let mut rows: Vec<u32> = (0..keys.len() as u32).collect();
+    rows.sort_by_key(|row| keys[*row as usize]);
+    arrow::compute::take_record_batch(changes, &UInt32Array::from(rows)).unwrap()
+}
+
 /// Runs one random query within a memory budget. Returns the memory that it uses at the end.
-fn check(seed: u64, budget: usize) -> usize {
+fn check(seed: u64, budget: usize, is_mini_batch: bool) -> usize {
     let random = &mut Random::new(seed);
-    let spec = random_spec(random);
+    let mut spec = random_spec(random);
+    if is_mini_batch {
+        spec.input_changelog = false;
+        spec.rank_start = if spec.output_rank { spec.rank_start } else { 2 };
+        spec.rank_end = spec.rank_end.max(spec.rank_start);
+    }
     let key_count = random.pick(&[2, 12, 150]);
     let keys: Vec<i64> = (0..POOL_ROWS).map(|_| random.below(key_count) as i64).collect();
     let mut pool: Vec<ArrayRef> = spec
@@ -158,7 +184,8 @@ fn check(seed: u64, budget: usize) -> usize {
 
     let memory = Arc::new(StateMemory::new(budget, std::env::temp_dir()));
     let open = |segments: &[_]| {
-        Harness::restore_within(memory.clone(), Rank::new(spec.clone()), segments, 0, 1).unwrap()
+        let operator = Rank::new(spec.clone()).with_mini_batch(is_mini_batch);
+        Harness::restore_within(memory.clone(), operator, segments, 0, 1).unwrap()
     };
     let mut operator = open(&[]);
     let mut inserted = vec![0];
@@ -175,12 +202,18 @@ fn check(seed: u64, budget: usize) -> usize {
             }
         }
 
-        let expected: Vec<Change> =
-            input.iter().flat_map(|(kind, row, _)| model.apply(*kind, *row)).collect();
+        let expected: Vec<Change> = if is_mini_batch {
+            model.apply_mini_batch(&input)
+        } else {
+            input.iter().flat_map(|(kind, row, _)| model.apply(*kind, *row)).collect()
+        };
         operator.push(0, batch_of(&pool, &spec.input, spec.input_changelog, &input)).unwrap();
         let expected = batch_of(&pool, &spec.output, true, &expected);
-        let emitted =
+        let mut emitted =
             arrow::compute::concat_batches(expected.schema_ref(), &operator.take_batches()).unwrap();
+        if is_mini_batch {
+            emitted = sorted_by_key(&emitted);
+        }
         assert_eq!(emitted, expected, "seed {seed}: {spec:?}");
 
         match random.below(10) {
@@ -197,6 +230,13 @@ fn check(seed: u64, budget: usize) -> usize {
 fn changelog_equals_that_of_a_naive_model_through_spills_and_restores() {
     let seeds = streamkeeper_test_rounds::seeds(24, 3000);
     let seed_count = seeds.clone().count();
-    let spill_count = seeds.filter(|seed| check(*seed, 1) < check(*seed, usize::MAX)).count();
+    let spill_count = seeds.filter(|seed| check(*seed, 1, false) < check(*seed, usize::MAX, false)).count();
     assert!(spill_count >= seed_count / 10, "only {spill_count} of {seed_count} runs have spilled");
+}
+
+#[test]
+fn mini_batch_emits_the_net_changes_of_the_naive_model() {
+    for seed in streamkeeper_test_rounds::seeds(16, 3000) {
+        check(seed, [1, usize::MAX][seed as usize % 2], true);
+    }
 }

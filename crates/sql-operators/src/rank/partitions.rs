@@ -16,6 +16,7 @@ use super::RankSpec;
 use super::output::RankOutput;
 use super::position::{EncodedPosition, IntegerPosition, MIN_NUMBER, Position, integer_count};
 use super::ranked::{ContentHash, INDEX_BYTES, RankEntry, RankedRows};
+use super::rest::RestRows;
 use super::stored::{LoadedRows, StoredRows};
 use crate::change_buffer::is_retraction;
 use crate::integer_columns::widen;
@@ -29,6 +30,8 @@ pub(super) struct RankInput<'a> {
     pub(super) keys: &'a [u32],
     /// `None` for insert-only input.
     pub(super) kinds: Option<&'a [i8]>,
+    /// Whether the net changes of the batch suffice.
+    pub(super) is_mini_batch: bool,
 }
 
 /// The rows of some partitions, in order.
@@ -94,7 +97,7 @@ pub(super) struct Partitions<P> {
     /// By key: the rows up to the last rank.
     pub(super) tops: Vec<RankedRows<P>>,
     /// By key: the rows beyond the last rank, which may be promoted. It grows only when there are such rows.
-    pub(super) rests: Vec<RankedRows<P>>,
+    pub(super) rests: Vec<RestRows<P>>,
     arrivals: i64,
     /// A buffer for the slots of the rows whose rank changes.
     shifted: Vec<u32>,
@@ -124,7 +127,7 @@ impl<P: Position> Partitions<P> {
         self.spec.input_changelog || self.limit_column.is_some()
     }
 
-    fn last_rank(&self, key: u32) -> usize {
+    pub(super) fn last_rank(&self, key: u32) -> usize {
         self.limits.get(key as usize).copied().unwrap_or(self.rank_end)
     }
 
@@ -135,46 +138,40 @@ impl<P: Position> Partitions<P> {
     }
 
     /// The position and the slot of all rows of a partition, in order.
-    pub(super) fn rows_of(&self, key: u32) -> impl Iterator<Item = (&P, u32)> {
+    fn rows_of(&self, key: u32) -> impl Iterator<Item = (&P, u32)> {
         self.tops[key as usize]
             .iter()
-            .chain(self.rests.get(key as usize).into_iter().flat_map(RankedRows::iter))
+            .chain(self.rests.get(key as usize).into_iter().flat_map(RestRows::sorted))
+    }
+
+    /// The slots of all rows of a partition, in any order.
+    pub(super) fn slots_of(&self, key: u32) -> impl Iterator<Item = u32> {
+        self.tops[key as usize]
+            .slots()
+            .chain(self.rests.get(key as usize).into_iter().flat_map(RestRows::slots))
     }
 
     fn add_to_rest(&mut self, key: u32, entry: RankEntry<P>, contents: &[ContentHash]) {
         if self.rests.len() <= key as usize {
-            self.rests.resize_with(self.tops.len(), || RankedRows::Empty);
+            self.rests.resize_with(self.tops.len(), || RestRows::EMPTY);
         }
         self.rests[key as usize].insert(entry, contents);
-    }
-
-    /// Removes a row from a partition's rest, and frees the rest if it becomes empty.
-    fn take_from_rest(
-        &mut self,
-        key: u32,
-        take: impl FnOnce(&mut RankedRows<P>) -> Option<RankEntry<P>>,
-    ) -> Option<RankEntry<P>> {
-        let rest = self.rests.get_mut(key as usize)?;
-        let taken = take(rest);
-        if rest.is_empty() {
-            *rest = RankedRows::Empty;
-        }
-        taken
     }
 
     /// Moves rows between the top and the rest until the top holds the best-ranked rows.
     pub(super) fn rebalance(&mut self, key: u32, contents: &[ContentHash]) {
         let last_rank = self.last_rank(key);
-        while let Some(entry) = self.take_from_rest(key, |rest| rest.pop_first(contents)) {
-            let top = &mut self.tops[key as usize];
-            let is_full = top.len() >= last_rank;
-            if is_full && top.last().is_none_or(|last| *last < entry.position) {
-                return self.add_to_rest(key, entry, contents);
+        let top = &mut self.tops[key as usize];
+        let Some(rest) = self.rests.get_mut(key as usize) else { return };
+        while rest.first().is_some_and(|first| top.len() < last_rank || top.last() > Some(first))
+            && let Some(promoted) = rest.pop_first(contents)
+        {
+            if top.len() >= last_rank
+                && let Some(displaced) = top.pop_last(contents)
+            {
+                rest.insert(displaced, contents);
             }
-            if is_full && let Some(displaced) = top.pop_last(contents) {
-                self.add_to_rest(key, displaced, contents);
-            }
-            self.tops[key as usize].insert(entry, contents);
+            top.insert(promoted, contents);
         }
     }
 
@@ -212,6 +209,17 @@ impl<P: Position> Partitions<P> {
         }
     }
 
+    /// For a loop over the rows of a changelog: prefetches the index entries of the next rows.
+    #[inline]
+    fn prefetch_contents(&self, keys: &[u32], contents: &[ContentHash], row: usize) {
+        let Some(keys) = from_here(keys, row) else { return };
+        for (key, content) in keys.iter().zip(&contents[row..]) {
+            if let Some(rest) = self.rests.get(*key as usize) {
+                rest.prefetch(*content);
+            }
+        }
+    }
+
     /// Whether a row of the current batch would be in the top N.
     #[inline]
     fn enters_top(&self, key: u32, sort_keys: &P::SortKeys, row: usize) -> bool {
@@ -236,7 +244,7 @@ impl<P: Position> Partitions<P> {
     }
 
     /// Handles a row that is beyond the last rank.
-    #[inline]
+    #[inline(always)]
     fn demote(
         &mut self,
         key: u32,
@@ -251,7 +259,7 @@ impl<P: Position> Partitions<P> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn insert(
         &mut self,
         key: u32,
@@ -311,11 +319,12 @@ impl<P: Position> Partitions<P> {
         contents: &[ContentHash],
         output: &mut RankOutput<'_>,
     ) -> Option<u32> {
-        if let Some(removed) = self.take_from_rest(key, |rest| rest.remove(first_tie, content, contents)) {
-            return Some(removed.slot);
+        let mut rest = self.rests.get_mut(key as usize);
+        if let Some(slot) = rest.as_mut().and_then(|rest| rest.remove(first_tie, content, contents)) {
+            return Some(slot);
         }
         let removed = self.tops[key as usize].remove(first_tie, content, contents)?;
-        let promoted = self.take_from_rest(key, |rest| rest.pop_first(contents));
+        let promoted = rest.and_then(|rest| rest.pop_first(contents));
         let promoted_slot = promoted.as_ref().map(|promoted| promoted.slot);
 
         if self.exposes_ranks() {
@@ -355,8 +364,10 @@ impl<P: Position> Partitions<P> {
         output: &mut RankOutput<'_>,
     ) -> OperatorResult<()> {
         let mut next_addition = additions.next();
-        for (row, (key, content)) in input.keys.iter().zip(stored.content_hashes(input.rows)?).enumerate() {
+        let contents = stored.content_hashes(input.rows)?;
+        for (row, (key, content)) in input.keys.iter().zip(contents.iter().copied()).enumerate() {
             self.prefetch(input.keys, row);
+            self.prefetch_contents(input.keys, &contents, row);
             if let Some((_, slot)) = next_addition.filter(|(added_row, _)| *added_row as usize == row) {
                 next_addition = additions.next();
                 stored.set_content(slot, content);
@@ -402,18 +413,25 @@ impl<P: Position> Ranking for Partitions<P> {
 
         let candidates = self.candidates(input, &sort_keys);
         let slots = stored.packed.stage(input.rows.columns(), &candidates)?;
-        let additions = candidates.iter().copied().zip(slots);
         if input.kinds.is_some() {
-            self.apply_changes(input, &sort_keys, additions, stored, output)?;
+            self.apply_changes(input, &sort_keys, candidates.iter().copied().zip(slots), stored, output)?;
         } else {
-            for (row, slot) in additions {
-                let row = row as usize;
-                if self.keeps_rest() {
-                    self.prefetch(input.keys, row);
+            let keys: Vec<u32> = candidates.iter().map(|row| input.keys[*row as usize]).collect();
+            let entry_at = |partitions: &Self, index: usize| {
+                let row = candidates[index] as usize;
+                RankEntry {
+                    position: P::new(&sort_keys, row, partitions.sequence_number(row)),
+                    slot: slots[index],
                 }
-                let position = P::new(&sort_keys, row, self.sequence_number(row));
-                self.insert(input.keys[row], RankEntry { position, slot }, &[], output);
-                output.flush_if_full(&mut stored.packed)?;
+            };
+            if input.is_mini_batch && self.exposes_ranks() && !self.keeps_rest() {
+                self.insert_mini_batch(&keys, entry_at, &mut stored.packed, output)?;
+            } else {
+                for (index, key) in keys.iter().enumerate() {
+                    self.prefetch(&keys, index);
+                    self.insert(*key, entry_at(self, index), &[], output);
+                    output.flush_if_full(&mut stored.packed)?;
+                }
             }
         }
         self.arrivals += input.keys.len() as i64;
@@ -475,10 +493,10 @@ impl<P: Position> Ranking for Partitions<P> {
     fn clear_keys(&mut self, keys: &[u32]) -> Vec<u32> {
         let mut slots = Vec::with_capacity(keys.len());
         for key in keys {
-            self.rows_of(*key).for_each(|(_, slot)| slots.push(slot));
+            self.slots_of(*key).for_each(|slot| slots.push(slot));
             self.tops[*key as usize] = RankedRows::Empty;
             if let Some(rest) = self.rests.get_mut(*key as usize) {
-                *rest = RankedRows::Empty;
+                *rest = RestRows::EMPTY;
             }
             if let Some(limit) = self.limits.get_mut(*key as usize) {
                 *limit = 0;
@@ -495,6 +513,7 @@ impl<P: Position> Ranking for Partitions<P> {
         keys.apply(&mut self.tops);
         keys.apply(&mut self.rests);
         keys.apply(&mut self.limits);
-        stored.retain(self.tops.iter_mut().chain(&mut self.rests).flat_map(RankedRows::slots_mut).collect());
+        let top_slots = self.tops.iter_mut().flat_map(RankedRows::slots_mut);
+        stored.retain(top_slots.chain(self.rests.iter_mut().flat_map(RestRows::slots_mut)).collect());
     }
 }

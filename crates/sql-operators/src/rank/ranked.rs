@@ -18,14 +18,15 @@ pub(super) struct RankEntry<P> {
 /// A 128-bit hash of all columns, without the alignment of `u128`, which would enlarge index entries.
 pub(super) type ContentHash = [u64; 2];
 
-/// Approximate size of a row's entry in the index by content.
-pub(super) const INDEX_BYTES: usize = size_of::<(ContentHash, i64)>() * 3 / 2;
+/// Approximate size of a row's entry in an index by content, and of the position that its removal may leave
+/// in a [heap](super::rest).
+pub(super) const INDEX_BYTES: usize = 96;
 
 /// A retraction scans this many rows with its sort key. If there are more, the rows are indexed by content.
 const MAX_SCANNED_TIES: usize = 16;
 
 /// Maximum number of rows in a sorted vector.
-const MAX_FEW_ROWS: usize = 16;
+pub(super) const MAX_FEW_ROWS: usize = 16;
 
 /// Several rows, ordered by their position. Every operation takes logarithmic amortized time.
 #[derive(Debug)]
@@ -113,6 +114,13 @@ impl<P: Position> RankedRows<P> {
         match self {
             Self::Empty => *self = Self::One(entry),
             _ => self.insert_among_others(entry, contents),
+        }
+    }
+
+    /// Makes room for the first `count` rows in one allocation.
+    pub(super) fn reserve_if_empty(&mut self, count: usize) {
+        if count > 1 && matches!(self, Self::Empty) {
+            *self = Self::Few(Vec::with_capacity(count.min(MAX_FEW_ROWS)));
         }
     }
 

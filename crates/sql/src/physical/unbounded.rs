@@ -164,8 +164,10 @@ impl Builder<'_> {
             output_changelog: changelog::is_changelog(plan),
         };
         let ttl = self.config.ttl(None);
+        let mini_batch = self.config.mini_batch == Some(true);
         let node = self.node(plan, "Rank", move || {
-            Box::new(Rank::new(spec.clone()).with_limit_column(limit_column).with_ttl(ttl))
+            let operator = Rank::new(spec.clone()).with_limit_column(limit_column).with_ttl(ttl);
+            Box::new(operator.with_mini_batch(mini_batch))
         });
         Ok(self.distribute(plan, vec![stream], node))
     }

@@ -106,14 +106,15 @@ impl<S: KeyedLogic> TieredState<S> {
 
     /// The same rows as [`Self::export`], if the operator can capture them without a copy, and no key needs an edit.
     pub(in crate::keyed) fn export_reader(
-        &self,
+        &mut self,
         state_index: usize,
         incremental: &IncrementalTracker,
     ) -> Option<ChunkReader<RecordBatch>> {
         if incremental.editing().is_some() && (self.is_worth_imaging() || !self.has_keys()) {
             return None;
         }
-        self.state.captured_reader(state_index, &|| self.ids_since(incremental.since()), self.max_parallelism)
+        let ids = |table: &GroupTable| self.access.ids_since(table, incremental.since());
+        self.state.captured_reader(state_index, &ids, self.max_parallelism)
     }
 
     /// Captures the in-memory rows of a state that belong into a checkpoint, and registers its large keys.
