@@ -28,20 +28,29 @@ const RENUMBER_CHUNK_PAIRS: usize = 1 << 16;
 /// The distinct values of all groups, shared by one or more calls.
 pub(super) struct DistinctValues {
     args: Vec<ArrowType>,
+    /// Copied on write while a [snapshot](Self::snapshot) shares it.
+    table: Arc<PairTable>,
+    /// Set if values [expire](super::expiry).
+    clock: Option<Arc<dyn Clock>>,
+    /// The time of each pair's last occurrence. Empty unless values expire.
+    write_times: Vec<Timestamp>,
+    groups: usize,
+    /// The pair id of each row in the current batch.
+    rows: Vec<u32>,
+    /// Whether the current batch has brought a count to zero.
+    has_zero_counts: bool,
+    pub(super) wide: WideKeyStore,
+}
+
+/// The values in memory, with their counts.
+#[derive(Clone)]
+pub(super) struct PairTable {
     /// Pairs of a group and the values of the arguments.
     pairs: GroupTable,
     /// The occurrence counts, indexed by `pair * calls + call`.
     counts: Vec<i64>,
     calls: usize,
-    /// Set if values [expire](super::expiry).
-    clock: Option<Arc<dyn Clock>>,
-    /// The time of each pair's last occurrence. Empty unless values expire.
-    write_times: Vec<Timestamp>,
     by_group: GroupLists,
-    groups: usize,
-    /// The pair id of each row in the current batch.
-    rows: Vec<u32>,
-    pub(super) wide: WideKeyStore,
 }
 
 /// The distinct values of selected groups, stored group by group.
@@ -60,22 +69,25 @@ impl DistinctValues {
     pub(super) fn new(args: &[ArrowType]) -> OperatorResult<Self> {
         Ok(Self {
             args: args.to_vec(),
-            pairs: new_pair_table(args)?,
-            counts: Vec::new(),
-            calls: 0,
+            table: Arc::new(PairTable {
+                pairs: new_pair_table(args)?,
+                counts: Vec::new(),
+                calls: 0,
+                by_group: GroupLists::default(),
+            }),
             clock: None,
             write_times: Vec::new(),
-            by_group: GroupLists::default(),
             groups: 0,
             rows: Vec::new(),
+            has_zero_counts: false,
             wide: WideKeyStore::default(),
         })
     }
 
     /// Registers a call and returns its index. There must be no values yet.
     pub(super) fn add_call(&mut self) -> usize {
-        self.calls += 1;
-        self.calls - 1
+        Arc::make_mut(&mut self.table).calls += 1;
+        self.table.calls - 1
     }
 
     /// Records when each value last occurred. There must be no values yet.
@@ -94,11 +106,11 @@ impl DistinctValues {
 
     /// The memory usage with `groups` groups and `more` new values.
     fn bytes_with(&self, groups: usize, more: usize) -> usize {
-        let pairs = self.pairs.capacity_with(more);
-        self.pairs.bytes(more)
-            + vector_bytes(&self.counts, pairs * self.calls)
+        let pairs = self.table.pairs.capacity_with(more);
+        self.table.pairs.bytes(more)
+            + vector_bytes(&self.table.counts, pairs * self.table.calls)
             + vector_bytes(&self.write_times, self.write_times.len())
-            + self.by_group.bytes(groups, pairs)
+            + self.table.by_group.bytes(groups, pairs)
             + self.wide.bytes()
     }
 
@@ -112,7 +124,8 @@ impl DistinctValues {
         if !self.wide.is_empty() {
             let mut hashes = Vec::new();
             hash_columns(args, groups.len(), &mut hashes)?;
-            let is_new = |row: &usize| self.occurrences(self.rows[*row]).iter().all(|count| *count == 0);
+            let is_new =
+                |row: &usize| self.table.occurrences(self.rows[*row]).iter().all(|count| *count == 0);
             let wanted: Vec<_> =
                 (0..groups.len()).filter(is_new).map(|row| (groups[row], hashes[row])).collect();
             self.reload(wanted.into_iter())?;
@@ -143,9 +156,10 @@ impl DistinctValues {
         let format = self.format()?;
         let (args, counts) = format.read(&entries)?;
         self.intern(&owners, &args, &mut pairs)?;
-        for ((&pair, group), counts) in pairs.iter().zip(owners).zip(counts.chunks(self.calls)) {
-            self.counts[pair as usize * self.calls..][..self.calls].copy_from_slice(counts);
-            self.by_group.add(group, pair);
+        let table = Arc::make_mut(&mut self.table);
+        for ((&pair, group), counts) in pairs.iter().zip(owners).zip(counts.chunks(table.calls)) {
+            table.counts[pair as usize * table.calls..][..table.calls].copy_from_slice(counts);
+            table.by_group.add(group, pair);
         }
         if self.clock.is_some() {
             for (pair, entry) in pairs.iter().zip(entries.iter()) {
@@ -160,7 +174,7 @@ impl DistinctValues {
         if self.clock.is_none() {
             return Ok(());
         }
-        let expired = self.by_group.of(group).filter(|pair| self.write_times[*pair as usize] < cutoff);
+        let expired = self.table.by_group.of(group).filter(|pair| self.write_times[*pair as usize] < cutoff);
         self.drop_all(expired.collect());
 
         if !self.wide.has(group) {
@@ -180,35 +194,36 @@ impl DistinctValues {
 
     fn intern(&mut self, groups: &[u32], args: &[ArrayRef], pairs: &mut Vec<u32>) -> OperatorResult<()> {
         let mut keys: Vec<ArrayRef> =
-            vec![Arc::new(groups.iter().map(|group| i64::from(*group)).collect::<Int64Array>())];
+            vec![Arc::new(Int64Array::from_iter_values(groups.iter().map(|group| i64::from(*group))))];
         keys.extend_from_slice(args);
 
         let doubled = self.bytes_with(self.groups, groups.len()).saturating_sub(self.bytes(self.groups));
         let _reservation = growth::reserve_doubling(doubled)?;
-        self.pairs.intern(&keys, groups.len(), pairs)?;
-        self.counts.resize(self.pairs.capacity() * self.calls, 0);
+        let table = Arc::make_mut(&mut self.table);
+        table.pairs.intern(&keys, groups.len(), pairs)?;
+        table.counts.resize(table.pairs.capacity() * table.calls, 0);
         if self.clock.is_some() {
-            self.write_times.resize(self.pairs.capacity(), 0);
+            self.write_times.resize(table.pairs.capacity(), 0);
         }
-        read_ahead(&self.counts, pairs.iter().map(|pair| *pair as usize * self.calls));
-        self.by_group.grow(self.groups, self.pairs.capacity());
+        read_ahead(&table.counts, pairs.iter().map(|pair| *pair as usize * table.calls));
+        table.by_group.grow(self.groups, table.pairs.capacity());
         Ok(())
     }
 
     /// The encoding of spilled values.
     pub(super) fn format(&self) -> OperatorResult<SpilledValueFormat> {
-        SpilledValueFormat::new(&self.args, self.calls, self.clock.is_some())
+        SpilledValueFormat::new(&self.args, self.table.calls, self.clock.is_some())
     }
 
     /// Spills the values of wide groups if they are a significant share of the state. Spilling loses their
     /// order.
     pub(super) fn split(&mut self, budget: &WideKeyBudget<'_>) -> OperatorResult<bool> {
         let is_wide = |group: &u32| {
-            self.wide.has(*group) || self.by_group.of(*group).nth(budget.least_entries() - 1).is_some()
+            self.wide.has(*group) || self.table.by_group.of(*group).nth(budget.least_entries() - 1).is_some()
         };
         let groups = (0..self.groups as u32).filter(is_wide);
-        let mut pairs: Vec<u32> = groups.flat_map(|group| self.by_group.of(group)).collect();
-        if !is_good_part(pairs.len(), self.pairs.len() + self.groups) {
+        let mut pairs: Vec<u32> = groups.flat_map(|group| self.table.by_group.of(group)).collect();
+        if !is_good_part(pairs.len(), self.table.pairs.len() + self.groups) {
             return Ok(false);
         }
 
@@ -216,7 +231,7 @@ impl DistinctValues {
         let mut entries = Vec::with_capacity(pairs.len());
         let mut hashes = Vec::new();
         for pairs in pairs.chunks(RENUMBER_CHUNK_PAIRS) {
-            let keys = self.pairs.key_columns(pairs)?;
+            let keys = self.table.pairs.key_columns(pairs)?;
             hash_columns(&keys[1..], pairs.len(), &mut hashes)?;
             let groups = keys[0].as_primitive::<Int64Type>().values().iter();
             entries.extend(
@@ -225,14 +240,14 @@ impl DistinctValues {
         }
 
         let format = self.format()?;
-        let calls = self.calls;
+        let calls = self.table.calls;
         let mut header = Vec::new();
         self.wide.prepare(budget);
         self.wide.put(entries, |pairs, out| {
-            let values = format.converter.convert_columns(&self.pairs.key_columns_from(1, pairs)?)?;
+            let values = format.converter.convert_columns(&self.table.pairs.key_columns_from(1, pairs)?)?;
             for (pair, value) in pairs.iter().zip(&values) {
                 let time = self.write_times.get(*pair as usize).copied().unwrap_or_default();
-                format.write_header(&self.counts[*pair as usize * calls..][..calls], time, &mut header);
+                format.write_header(&self.table.counts[*pair as usize * calls..][..calls], time, &mut header);
                 out.push_both(&header, value.data());
             }
             Ok(())
@@ -251,52 +266,54 @@ impl DistinctValues {
         picked: Option<&[u32]>,
         times: impl Fn(usize) -> i64,
     ) -> Vec<i8> {
-        let pair = |row: usize| self.rows[picked.map_or(row, |picked| picked[row] as usize)];
-        let step = |(row, group): (usize, &u32)| {
-            let pair = pair(row);
-            let total = &mut self.counts[pair as usize * self.calls + call];
-            let before = *total;
-            *total += times(row);
-            if before == 0 {
-                self.by_group.add(*group, pair);
-            }
-            i8::from(*total > 0) - i8::from(before > 0)
-        };
-        groups.iter().enumerate().map(step).collect()
+        let PairTable { counts, calls, by_group, .. } = Arc::make_mut(&mut self.table);
+        let rows = &self.rows[..];
+        let pair = |row: usize| rows[picked.map_or(row, |picked| picked[row] as usize)];
+        let counts = &mut counts[..];
+        let calls = *calls;
+
+        // This loop has no branch on the counts, since new values are unpredictable.
+        let mut steps = vec![0; groups.len()];
+        let mut new_rows = vec![0; groups.len()];
+        let mut new_count = 0;
+        let mut has_zero_counts = false;
+        for (row, step) in steps.iter_mut().enumerate() {
+            let count = &mut counts[pair(row) as usize * calls + call];
+            let before = *count;
+            let after = before + times(row);
+            *count = after;
+            *step = i8::from(after > 0) - i8::from(before > 0);
+            has_zero_counts |= after == 0;
+            new_rows[new_count] = row as u32;
+            new_count += usize::from(before == 0);
+        }
+
+        for row in &new_rows[..new_count] {
+            by_group.add(groups[*row as usize], pair(*row as usize));
+        }
+        self.has_zero_counts |= has_zero_counts;
+        steps
     }
 
     /// Drops the values of the current batch whose counts are all zero.
     pub(super) fn drop_zero_counts(&mut self) {
-        let mut rows = std::mem::take(&mut self.rows);
-        self.drop_unused(&mut rows);
-        rows.clear();
-        self.rows = rows;
-    }
-
-    fn drop_unused(&mut self, pairs: &mut Vec<u32>) {
-        pairs.retain(|pair| self.occurrences(*pair).iter().all(|count| *count == 0));
-        pairs.sort_unstable();
-        pairs.dedup();
-        for pair in pairs {
-            self.by_group.remove(*pair);
-            self.pairs.remove(*pair);
+        if std::mem::take(&mut self.has_zero_counts) {
+            Arc::make_mut(&mut self.table).drop_unused(&mut self.rows);
         }
-    }
-
-    fn occurrences(&self, pair: u32) -> &[i64] {
-        &self.counts[pair as usize * self.calls..][..self.calls]
+        self.rows.clear();
     }
 
     pub(super) fn reset(&mut self, group: u32) {
         self.wide.forget(group);
-        self.drop_all(self.by_group.of(group).collect());
+        self.drop_all(self.table.by_group.of(group).collect());
     }
 
     fn drop_all(&mut self, mut pairs: Vec<u32>) {
+        let table = Arc::make_mut(&mut self.table);
         for pair in &pairs {
-            self.counts[*pair as usize * self.calls..][..self.calls].fill(0);
+            table.counts[*pair as usize * table.calls..][..table.calls].fill(0);
         }
-        self.drop_unused(&mut pairs);
+        table.drop_unused(&mut pairs);
     }
 
     pub(super) fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()> {
@@ -309,14 +326,16 @@ impl DistinctValues {
         let mut write_times = Vec::new();
 
         // Iterating group by group preserves the order of each group's values.
-        let ids = (0..self.groups as u32).flat_map(|group| self.by_group.of(group)).collect::<Vec<_>>();
+        let ids = (0..self.groups as u32).flat_map(|group| self.table.by_group.of(group)).collect::<Vec<_>>();
         for ids in ids.chunks(RENUMBER_CHUNK_PAIRS) {
-            let mut keys = self.pairs.key_columns(ids)?;
+            let mut keys = self.table.pairs.key_columns(ids)?;
             let owners = keys[0].as_primitive::<Int64Type>().values().iter();
             let owners = owners.map(|owner| groups.get(*owner as u32)).collect::<Vec<_>>();
             let retained = (0u32..).zip(&owners).filter(|(_, owner)| owner.is_some()).map(|(row, _)| row);
             let retained = retained.collect::<Vec<_>>();
-            retained.iter().for_each(|row| counts.extend_from_slice(self.occurrences(ids[*row as usize])));
+            retained
+                .iter()
+                .for_each(|row| counts.extend_from_slice(self.table.occurrences(ids[*row as usize])));
             if self.clock.is_some() {
                 write_times.extend(retained.iter().map(|row| self.write_times[ids[*row as usize] as usize]));
             }
@@ -333,7 +352,8 @@ impl DistinctValues {
         }
 
         self.write_times = write_times;
-        (self.pairs, self.counts, self.by_group, self.groups) = (pairs, counts, by_group, groups.len());
+        self.table = Arc::new(PairTable { pairs, counts, calls: self.table.calls, by_group });
+        self.groups = groups.len();
         Ok(())
     }
 
@@ -348,15 +368,45 @@ impl DistinctValues {
 
     /// Looks up the values of `groups` once, for use in the state of all calls.
     pub(super) fn grouped_values(&self, groups: &[u32]) -> OperatorResult<GroupedDistinctValues> {
+        self.table.grouped_values(groups, self.clock.is_some().then_some(&self.write_times))
+    }
+
+    /// The current values, for another thread. `None` if they have write times.
+    pub(super) fn snapshot(&self) -> Option<Arc<PairTable>> {
+        self.clock.is_none().then(|| Arc::clone(&self.table))
+    }
+}
+
+impl PairTable {
+    fn occurrences(&self, pair: u32) -> &[i64] {
+        &self.counts[pair as usize * self.calls..][..self.calls]
+    }
+
+    /// Drops those of `pairs` whose counts are all zero.
+    fn drop_unused(&mut self, pairs: &mut Vec<u32>) {
+        pairs.retain(|pair| self.occurrences(*pair).iter().all(|count| *count == 0));
+        pairs.sort_unstable();
+        pairs.dedup();
+        for pair in pairs {
+            self.by_group.remove(*pair);
+            self.pairs.remove(*pair);
+        }
+    }
+
+    /// The values of `groups`. `write_times` is indexed by pair.
+    pub(super) fn grouped_values(
+        &self,
+        groups: &[u32],
+        write_times: Option<&[Timestamp]>,
+    ) -> OperatorResult<GroupedDistinctValues> {
         let (pairs, ends) = self.by_group.of_all(groups);
         let average_bytes = self.pairs.bytes(0) / self.pairs.capacity().max(1);
         let _reservation = growth::reserve_copy(pairs.len(), pairs.len() * average_bytes)?;
 
         let mut counts = Vec::with_capacity(pairs.len() * self.calls);
         pairs.iter().for_each(|pair| counts.extend_from_slice(self.occurrences(*pair)));
-        let write_times = pairs.iter().map(|pair| self.write_times[*pair as usize]);
         Ok(GroupedDistinctValues {
-            write_times: self.clock.is_some().then(|| write_times.collect()),
+            write_times: write_times.map(|times| pairs.iter().map(|pair| times[*pair as usize]).collect()),
             ends,
             args: self.pairs.key_columns_from(1, &pairs)?,
             counts,

@@ -11,7 +11,7 @@ const NONE: u32 = u32::MAX;
 const CONCURRENT_LISTS: usize = 16;
 
 /// One doubly linked list of entries per group.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct GroupLists {
     /// The head and the tail of each group's list.
     ends: Vec<(u32, u32)>,

@@ -83,6 +83,17 @@ pub(crate) fn push_value<T>(values: &mut VecDeque<T>, value: T) -> OperatorResul
     Ok(())
 }
 
+/// Appends to the bytes of a group's values.
+#[inline]
+pub(super) fn push_bytes(data: &mut Vec<u8>, value: &[u8]) -> OperatorResult<()> {
+    let bytes = data.len() + value.len();
+    if bytes > data.capacity() && bytes >= MIN_CHECKED_BUFFER_BYTES {
+        double(bytes, || data.try_reserve(value.len()))?;
+    }
+    data.extend_from_slice(value);
+    Ok(())
+}
+
 /// Appends to a temporary vector, which may get an element for each value of a group.
 #[inline]
 pub(super) fn push_copy<T>(values: &mut Vec<T>, value: T) -> OperatorResult<()> {

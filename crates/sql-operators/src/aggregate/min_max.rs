@@ -13,7 +13,7 @@ use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::rows::RowCodec;
+use super::values::ValueCodec;
 use super::{Accumulator, BOX_OVERHEAD_BYTES, ResultSize};
 
 /// Creates the accumulator of MIN, or of MAX if `is_max` is set, for a column of type `argument`.
@@ -43,7 +43,7 @@ pub(super) fn extreme(argument: &ArrowType, is_max: bool) -> OperatorResult<Box<
             primitive::<TimestampNanosecondType>(argument, is_max)
         }
         other => {
-            let codec = RowCodec::new(other)?;
+            let codec = ValueCodec::new(other)?;
             Box::new(EncodedMinMaxAccumulator { codec, values: Vec::new(), heap_bytes: 0, is_max })
         }
     })
@@ -162,7 +162,7 @@ impl<T: ArrowPrimitiveType> Accumulator for MinMaxAccumulator<T> {
 
 /// MIN and MAX for strings and booleans, using an order-preserving encoding.
 struct EncodedMinMaxAccumulator {
-    codec: RowCodec,
+    codec: ValueCodec,
     /// Shared with the results after each row.
     values: Vec<Option<Arc<[u8]>>>,
     /// The heap memory of `values`.
@@ -195,7 +195,7 @@ impl Accumulator for EncodedMinMaxAccumulator {
         let rows = self.codec.encode(&args[0])?;
         for (row, group) in groups.iter().enumerate() {
             if args[0].is_valid(row) {
-                self.step(*group, rows.row(row).data());
+                self.step(*group, rows.get(row));
             }
         }
         Ok(())
@@ -261,7 +261,7 @@ impl Accumulator for EncodedMinMaxAccumulator {
         let mut results = Vec::with_capacity(groups.len());
         for (row, group) in groups.iter().enumerate() {
             if args[0].is_valid(row) && steps.is_none_or(|steps| steps[row] != 0) {
-                self.step(*group, rows.row(row).data());
+                self.step(*group, rows.get(row));
             }
             results.push(self.values[*group as usize].clone());
         }

@@ -12,6 +12,7 @@
 //!   that pass a call's FILTER
 //! - [`sliding_min_max`]: MIN and MAX over OVER frames; [`sliding`]: the aggregates of a HOP window
 //! - [`rows`], [`values`], [`counted_values`]: encode and store values of any type
+//! - [`deferred_state`]: builds the state of DISTINCT calls on a checkpoint's thread
 //! - [`result_size`]: estimates the size of results; [`expiry`]: state TTL for individual values
 //! - [`growth`]: reserves memory before state grows or is copied
 //! - [`exact_float`], [`exact_number`]: floating-point aggregates that survive retractions
@@ -24,6 +25,7 @@
 mod bitmap;
 mod bits;
 mod counted_values;
+mod deferred_state;
 mod distinct;
 mod exact_float;
 mod exact_number;
@@ -75,6 +77,7 @@ use self::selection::Selection;
 pub(crate) use self::selection::{ResultIndices, distinct_groups};
 pub(crate) use self::sliding::{SliceState, SlidingAggregates};
 use crate::batch_size::{array_bytes, is_variable};
+use crate::gather::retain_branchless;
 use crate::spec::{AggregateCall, AggregateFunction};
 
 /// Approximate heap overhead of a boxed value.
@@ -145,6 +148,12 @@ pub(crate) trait Accumulator: Send {
     /// Adds the approximate size of the result of `groups[i]` to `bytes[i]`, unless it is fixed.
     fn add_result_bytes(&self, groups: &[u32], bytes: &mut [usize]) {
         let _ = (groups, bytes);
+    }
+
+    /// Whether accumulating any of these values is certain to change the result.
+    fn changes_with_each(&self, values: &ArrayRef) -> bool {
+        let _ = values;
+        false
     }
 
     /// Types of the columns of [`Accumulator::state`].
@@ -427,13 +436,29 @@ impl Aggregates {
         let results =
             results.map(|((initial, running), call)| Ok((concat(&[initial, running])?, call.filter)));
         let result_indices = |selection| ResultIndices::new(selection, touched.len(), &positions);
-        let every_row =
-            |call: &Call| call.counts && call.args.is_empty() && self.filters[call.filter].is_none();
         Ok(RunningResults {
             results: results.collect::<OperatorResult<_>>()?,
             result_indices: selections.iter().map(result_indices).collect(),
-            counts_every_row: self.calls.iter().any(every_row),
+            counts_every_row: self.counts_every_row(),
         })
+    }
+
+    /// Whether accumulating any row of `batch` is certain to change a result.
+    pub(crate) fn changes_with_each_row(&self, batch: &RecordBatch) -> bool {
+        let changes = |call: &Call| {
+            call.accumulator.result_size() == ResultSize::AllValues
+                && call.distinct.is_none()
+                && self.filters[call.filter].is_none()
+                && call.args.first().is_some_and(|arg| call.accumulator.changes_with_each(batch.column(*arg)))
+        };
+        self.counts_every_row() || self.calls.iter().any(changes)
+    }
+
+    /// Whether there is an unfiltered `COUNT(*)`, so that every row changes a result.
+    fn counts_every_row(&self) -> bool {
+        self.calls
+            .iter()
+            .any(|call| call.counts && call.args.is_empty() && self.filters[call.filter].is_none())
     }
 
     /// Accumulates or retracts the rows in order, and returns the result after each row, in one column per
@@ -590,11 +615,11 @@ impl Call {
     /// Accumulates the rows whose step is 1, and retracts those whose step is -1.
     fn step(&mut self, groups: &[u32], args: &[ArrayRef], steps: &[i8]) -> OperatorResult<()> {
         for direction in [1, -1] {
-            let rows = (0u32..).zip(steps).filter(|(_, step)| **step == direction);
-            let rows = rows.map(|(row, _)| row).collect::<Vec<_>>();
-            if rows.is_empty() {
+            if !steps.contains(&direction) {
                 continue;
             }
+            let mut rows: Vec<u32> = (0..steps.len() as u32).collect();
+            retain_branchless(&mut rows, |row| steps[row as usize] == direction);
 
             let groups = rows.iter().map(|row| groups[*row as usize]).collect::<Vec<_>>();
             let args = take_all(args, rows)?;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, StringArray};
 use arrow::datatypes::DataType as ArrowType;
+use streamkeeper_dataflow::read_ahead::{from_here, places, read_ahead_by};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
@@ -194,6 +195,7 @@ impl OrderedAccumulator {
         let counts_nulls = matches!(self.result_kind, OrderedResult::Only { .. } | OrderedResult::All);
 
         for (row, group) in groups.iter().enumerate() {
+            self.prefetch(groups, row);
             let list = &mut self.groups[*group as usize];
             self.heap -= list.heap();
             match step(row) {
@@ -209,6 +211,14 @@ impl OrderedAccumulator {
             after(self, *group)?;
         }
         Ok(())
+    }
+
+    /// For a loop over these groups: prefetches the values of the next ones.
+    #[inline]
+    fn prefetch(&self, groups: &[u32], row: usize) {
+        if let Some(groups) = from_here(groups, row) {
+            read_ahead_by(&self.groups, places(groups), ValueList::ends);
+        }
     }
 
     /// The result of a group, unless the result is made of all values.
@@ -316,7 +326,10 @@ impl Accumulator for OrderedAccumulator {
 
     fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef> {
         let mut results = OrderedResults::default();
-        groups.iter().try_for_each(|group| self.write(*group, &mut results))?;
+        for (row, group) in groups.iter().enumerate() {
+            self.prefetch(groups, row);
+            self.write(*group, &mut results)?;
+        }
         self.finish(results)
     }
 
@@ -352,6 +365,18 @@ impl Accumulator for OrderedAccumulator {
             } else {
                 self.single_result(*group).map_or(0, <[u8]>::len)
             };
+        }
+    }
+
+    fn changes_with_each(&self, values: &ArrayRef) -> bool {
+        match self.result_kind {
+            OrderedResult::All => true,
+            // With an empty separator, an empty string changes nothing.
+            OrderedResult::Joined | OrderedResult::JsonArray => {
+                let has_text = |text: Option<&str>| text.is_some_and(|text| !text.is_empty());
+                values.as_string_opt::<i32>().is_some_and(|texts| texts.iter().all(has_text))
+            }
+            _ => false,
         }
     }
 

@@ -1,8 +1,10 @@
-//! Storage for accumulators that hold values of any type without comparing their order.
+//! Storage for accumulators that hold values of any type.
 //!
-//! Invariant: two values are equal exactly if their encodings are.
+//! Invariant: two values are equal exactly if their encodings are. Encodings of non-NULL values preserve
+//! their order.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, StringArray};
@@ -13,7 +15,7 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::key_group::hash_bytes;
 
 use super::rows::RowCodec;
-use super::{BOX_OVERHEAD_BYTES, GrowthGuard, RESULTS, growth};
+use super::{GrowthGuard, RESULTS, growth};
 use crate::{batch_size, work};
 
 /// Encodes a NULL string. It is not valid UTF-8.
@@ -25,6 +27,9 @@ const MAX_SCANNED_VALUES: usize = 32;
 
 /// Approximate size of a value's entry in the index, with the gap that its removal may leave.
 const INDEX_ENTRY_BYTES: usize = 48;
+
+/// Stands for a removed value in a [`ValueList`].
+const GAP: Range<usize> = usize::MAX..usize::MAX;
 
 /// Encodes strings as their own bytes, and other values in Arrow's row format.
 pub(super) struct ValueCodec {
@@ -151,8 +156,10 @@ impl ResultBuffer {
 /// The values of one group in arrival order. Removing one by value takes logarithmic amortized time.
 #[derive(Default)]
 pub(super) struct ValueList {
-    /// `None` is the gap of a removed value. There are gaps only with an index, and never at either end.
-    values: VecDeque<Option<Box<[u8]>>>,
+    /// The bytes of the values, and of some that were removed.
+    data: Vec<u8>,
+    /// The range of each value in `data`. There are [gaps](GAP) only with an index, and never at either end.
+    values: VecDeque<Range<usize>>,
     index: Option<Box<ValueIndex>>,
     /// The total length of the values.
     bytes: usize,
@@ -178,11 +185,17 @@ impl ValueList {
     /// Approximate memory on the heap.
     pub(super) fn heap(&self) -> usize {
         let indexed = if self.index.is_some() { INDEX_ENTRY_BYTES } else { 0 };
-        self.bytes + self.len() * (2 * BOX_OVERHEAD_BYTES + indexed)
+        self.data.capacity() + self.values.capacity() * size_of::<Range<usize>>() + self.len() * indexed
     }
 
     pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &[u8]> {
-        self.values.iter().flatten().map(AsRef::as_ref)
+        self.values.iter().filter_map(|range| self.data.get(range.clone()))
+    }
+
+    /// Values that are loaded to prefetch the list.
+    pub(super) fn ends(&self) -> [Option<usize>; 3] {
+        let byte = |byte: &u8| usize::from(*byte);
+        [self.values.back().map(|range| range.end), self.data.first().map(byte), self.data.last().map(byte)]
     }
 
     pub(super) fn push(&mut self, value: &[u8]) -> OperatorResult<()> {
@@ -190,14 +203,39 @@ impl ValueList {
             index.entries.insert((hash_bytes(value), index.first + self.values.len()));
         }
         self.bytes += value.len();
-        growth::push_value(&mut self.values, Some(value.into()))
+        let start = self.data.len();
+        growth::push_bytes(&mut self.data, value)?;
+        growth::push_value(&mut self.values, start..self.data.len())
     }
 
     /// Removes the earliest equal value, if there is one.
     pub(super) fn remove(&mut self, value: &[u8]) -> OperatorResult<()> {
-        let is_equal = |other: &Option<Box<[u8]>>| {
+        self.unlink(value)?;
+        if self.data.len() > 2 * self.bytes + self.values.len() {
+            self.compact();
+        }
+        Ok(())
+    }
+
+    /// Frees the bytes of removed values.
+    fn compact(&mut self) {
+        let mut end = 0;
+        for range in self.values.iter_mut().filter(|range| **range != GAP) {
+            self.data.copy_within(range.clone(), end);
+            *range = end..end + range.len();
+            end = range.end;
+        }
+        self.data.truncate(end);
+        self.data.shrink_to(4 * end);
+        self.values.shrink_to(4 * self.values.len());
+    }
+
+    /// Like [`ValueList::remove`], but leaves the bytes in `data`.
+    fn unlink(&mut self, value: &[u8]) -> OperatorResult<()> {
+        let data = &self.data;
+        let is_equal = |range: &Range<usize>| {
             work::count(1);
-            other.as_deref() == Some(value)
+            data.get(range.clone()) == Some(value)
         };
         if self.index.is_none() {
             if let Some(at) = self.values.iter().take(MAX_SCANNED_VALUES).position(is_equal) {
@@ -214,7 +252,7 @@ impl ValueList {
         let values = &mut self.values;
         let index = self.index.get_or_insert_with(|| {
             work::count(values.len());
-            let entries = values.iter().flatten().map(|value| hash_bytes(value)).zip(0..).collect();
+            let entries = values.iter().map(|range| hash_bytes(&data[range.clone()])).zip(0..).collect();
             Box::new(ValueIndex { first: 0, entries })
         });
 
@@ -225,19 +263,19 @@ impl ValueList {
         };
 
         index.entries.remove(&entry);
-        values[entry.1 - index.first] = None;
+        values[entry.1 - index.first] = GAP;
         self.bytes -= value.len();
 
-        while values.back().is_some_and(Option::is_none) {
+        while values.back() == Some(&GAP) {
             values.pop_back();
         }
-        while values.front().is_some_and(Option::is_none) {
+        while values.front() == Some(&GAP) {
             values.pop_front();
             index.first += 1;
         }
 
         if values.len() >= 2 * index.entries.len() {
-            values.retain(Option::is_some);
+            values.retain(|range| *range != GAP);
             self.index = None;
         }
         Ok(())

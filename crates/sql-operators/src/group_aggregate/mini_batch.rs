@@ -31,6 +31,12 @@ impl GroupAggregateState {
         }
 
         let existed: Vec<bool> = groups.iter().map(|group| self.has_rows(*group)).collect();
+        if self.emits_every_new_result(batch) {
+            self.accumulate(ids, batch)?;
+            let kinds = existed.iter().map(|existed| if *existed { UPDATE_AFTER } else { INSERT }).collect();
+            return self.emit(self.results(&groups)?, kinds, out);
+        }
+
         let before = self.aggregates.evaluate(&groups)?;
         self.accumulate(ids, batch)?;
         let after = self.aggregates.evaluate(&groups)?;
@@ -61,6 +67,13 @@ impl GroupAggregateState {
             columns.push(interleave(&[before.as_ref(), after.as_ref()], &positions)?);
         }
         self.emit(columns, kinds, out)
+    }
+
+    /// Whether a batch emits the new result of each of its groups, and no old one.
+    fn emits_every_new_result(&self, batch: &RecordBatch) -> bool {
+        !self.spec.input_changelog
+            && !self.spec.emit_update_before
+            && self.aggregates.changes_with_each_row(batch)
     }
 }
 

@@ -32,7 +32,7 @@ use super::calc::changelog_schema;
 use super::deferred_errors::DeferredErrors;
 use super::group_rows::{GroupChange, GroupRows, GroupSlots};
 use super::join::{key_types, no_keys};
-use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
+use super::keyed::{DeferredColumns, KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
 use super::keys::{GroupTable, key_columns};
 use crate::batch_size;
 use crate::spec::GroupAggregateSpec;
@@ -451,6 +451,12 @@ impl KeyedLogic for GroupAggregateState {
         let mut columns = self.key_and_count_columns(ids)?;
         columns.extend(self.aggregates.state(ids)?);
         Ok(columns)
+    }
+
+    fn deferred_rows(&self, _state: usize, ids: &[u32]) -> OperatorResult<Option<DeferredColumns>> {
+        let Some(state) = self.aggregates.deferred_state(ids)? else { return Ok(None) };
+        let columns = self.key_and_count_columns(ids)?;
+        Ok(Some(Box::new(move || Ok([columns, state()?].concat()))))
     }
 
     fn split(&mut self, budget: &WideKeyBudget<'_>) -> OperatorResult<bool> {

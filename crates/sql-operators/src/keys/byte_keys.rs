@@ -11,7 +11,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use super::interner::KeyStorage;
 
 /// Byte strings in one buffer, indexed by id.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct ByteKeys {
     ranges: Vec<(usize, usize)>,
     buffer: Vec<u8>,

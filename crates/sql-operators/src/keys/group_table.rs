@@ -31,7 +31,7 @@ pub const NO_GROUP: u32 = u32::MAX;
 const HASH_CHUNK_KEYS: usize = 1 << 16;
 
 /// Maps distinct keys to dense ids starting at 0, and ids back to keys.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct GroupTable {
     types: Vec<ArrowType>,
     store: Store,
@@ -48,7 +48,7 @@ pub struct GroupTable {
 /// A key of two columns, of which either may be NULL.
 type OptionalPair = (Option<i64>, Option<i64>);
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 enum Store {
     /// No key columns: one group.
     Unit { present: bool },
@@ -66,11 +66,11 @@ enum Store {
     Packed { packer: KeyPacker, numbered: KeyInterner<Vec<PackedKey>> },
     /// Any other key, in Arrow's row format. MAP values are compared with their entries sorted, and `given`
     /// preserves their original order.
-    Rows { converter: RowConverter, numbered: KeyInterner<ByteKeys>, given: Option<ByteKeys> },
+    Rows { converter: Arc<RowConverter>, numbered: KeyInterner<ByteKeys>, given: Option<ByteKeys> },
 }
 
-fn row_converter(types: &[ArrowType]) -> OperatorResult<RowConverter> {
-    Ok(RowConverter::new(types.iter().cloned().map(SortField::new).collect())?)
+fn row_converter(types: &[ArrowType]) -> OperatorResult<Arc<RowConverter>> {
+    Ok(Arc::new(RowConverter::new(types.iter().cloned().map(SortField::new).collect())?))
 }
 
 impl GroupTable {

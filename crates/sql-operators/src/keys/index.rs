@@ -77,7 +77,7 @@ fn slot_of(values: &[u32; SLOTS], value: u32) -> usize {
 }
 
 /// A hash table from 32-bit key hashes to ids.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Index {
     /// The number of buckets is a power of two.
     buckets: Vec<Bucket>,

@@ -85,7 +85,7 @@ impl IdAllocator<'_> {
 }
 
 /// Maps keys of one type to ids.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct KeyInterner<K> {
     /// All keys, including those that are not indexed: keys with a NULL, and hidden keys.
     pub(super) keys: K,

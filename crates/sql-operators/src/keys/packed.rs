@@ -49,7 +49,7 @@ pub(super) struct PackedBatch {
 }
 
 /// A key column, and its range in a packed key.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct PackedField {
     data_type: ArrowType,
     /// The offset of the marker.
@@ -59,7 +59,7 @@ struct PackedField {
 }
 
 /// Converts between key columns and packed keys.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct KeyPacker {
     fields: Vec<PackedField>,
 }

@@ -288,6 +288,69 @@ fn a_mini_batch_emits_the_net_change_of_each_group() {
     }
 }
 
+fn push_lines(operator: &mut Harness, changelog: bool, lines: &[String]) -> Vec<String> {
+    let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
+    operator.push(0, batch(&input(), changelog, &lines).unwrap()).unwrap();
+    operator.take()
+}
+
+/// `COUNT(*)`, and DISTINCT calls with shared and separate values.
+fn distinct_calls() -> Vec<AggregateCall> {
+    use AggregateFunction::{Count, ListAgg, Max};
+    let input = input();
+    vec![
+        call(&input, Count, &[], false),
+        AggregateCall { filter: Some(3), ..call(&input, Count, &[1], true) },
+        call(&input, Count, &[1], true),
+        call(&input, Max, &[2], false),
+        call(&input, ListAgg, &[2], true),
+    ]
+}
+
+#[test]
+fn mini_batch_without_update_before_emits_the_same_new_rows() {
+    let list = call(&input(), AggregateFunction::ListAgg, &[2], false);
+    let filtered_list = AggregateCall { filter: Some(3), ..list.clone() };
+    let call_sets = [distinct_calls(), distinct_calls().split_off(1), vec![list], vec![filtered_list]];
+    for seed in 0..16 {
+        let open = |emit_update_before| {
+            let calls = call_sets[seed as usize % call_sets.len()].clone();
+            let spec = GroupAggregateSpec { emit_update_before, ..spec(&[0], calls, false) };
+            Harness::open(GroupAggregate::new(spec).with_mini_batch(true)).unwrap()
+        };
+        let mut with_before = open(true);
+        let mut without_before = open(false);
+        for lines in random_rows(&mut Random(seed), false).chunks(1 + seed as usize) {
+            let mut expected = push_lines(&mut with_before, false, lines);
+            expected.retain(|change| !change.starts_with("-U"));
+            assert_eq!(push_lines(&mut without_before, false, lines), expected, "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn distinct_state_after_the_end_of_the_input_equals_that_before_it() {
+    for seed in 0..12 {
+        let changelog = seed % 2 == 0;
+        let keys = [&[0][..], &[]][seed as usize / 2 % 2];
+        let make = || GroupAggregate::new(spec(keys, distinct_calls(), changelog));
+        let rows = random_rows(&mut Random(seed), changelog);
+        let (first, second) = rows.split_at(rows.len() / 2);
+
+        let memory =
+            Arc::new(StateMemory::new([1, usize::MAX, usize::MAX][seed as usize % 3], std::env::temp_dir()));
+        let mut operator = Harness::restore_within(memory, make(), &[], 0, 1).unwrap();
+        first.chunks(10).for_each(|lines| drop(push_lines(&mut operator, changelog, lines)));
+        let before = operator.snapshot().unwrap();
+        operator.finish().unwrap();
+        let after = operator.snapshot().unwrap();
+
+        let resume =
+            |state| push_lines(&mut Harness::restore(make(), state, 0, 1).unwrap(), changelog, second);
+        assert_eq!(resume(&after), resume(&before), "seed {seed}");
+    }
+}
+
 /// What Flink 2.3.0 prints for an aggregation over `SELECT v, COUNT(*) AS c … GROUP BY v` of 1, 2, 1, 1, 2.
 #[test]
 fn an_aggregation_over_an_aggregation_agrees_with_flink() {
