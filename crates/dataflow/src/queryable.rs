@@ -9,6 +9,8 @@
 
 #[doc(hidden)]
 pub mod versions;
+#[doc(hidden)]
+pub mod writes;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,6 +20,7 @@ use arrow::array::RecordBatch;
 use serde::{Deserialize, Serialize};
 
 use self::versions::{JobProgress, Provenance, ShardDetails, TableVersion};
+use self::writes::{WriteId, WriteSession};
 use crate::channel::lock;
 use crate::element::CheckpointId;
 
@@ -143,6 +146,16 @@ pub trait Shard: Send + Sync {
     /// Receives the progress of the shard's job. Must not block.
     #[doc(hidden)]
     fn on_progress(&self, _progress: JobProgress) {}
+
+    /// Opens a session for a write to a plain table. `schema` lists all columns.
+    #[doc(hidden)]
+    fn open_write(
+        &self,
+        _id: WriteId,
+        _schema: &ExpectedSchema,
+    ) -> Result<Box<dyn WriteSession>, ShardError> {
+        Err(ShardError::Unfit("it is not a plain table".into()))
+    }
 }
 
 /// A shard's streaming response.
@@ -181,7 +194,7 @@ pub type OpenShardResponse = (ShardHeader, Box<dyn ShardResponse>);
 
 /// The shards of a table, and metadata that is cached while the table stays at this location.
 pub struct TableLocation {
-    /// The shards, indexed by subtask.
+    /// The shards, indexed by subtask. A plain table has none until its first write.
     pub shards: Vec<Arc<dyn Shard>>,
     /// The number of key groups, known after the first response.
     pub max_parallelism: OnceLock<u16>,

@@ -43,6 +43,8 @@ macro_rules! sql_states {
 sql_states! {
     FeatureNotSupported = "0A000",
     NotSupportedInBatchMode = "0AS01",
+    CardinalityViolation = "21000",
+    StringDataRightTruncation = "22001",
     NumericValueOutOfRange = "22003",
     InvalidDatetimeFormat = "22007",
     DatetimeFieldOverflow = "22008",
@@ -51,14 +53,20 @@ sql_states! {
     InvalidRowCountInLimitClause = "2201W",
     InvalidParameterValue = "22023",
     InvalidTextRepresentation = "22P02",
+    NotNullViolation = "23502",
+    UniqueViolation = "23505",
     DependentObjectsStillExist = "2BP01",
+    SerializationFailure = "40001",
+    StatementCompletionUnknown = "40003",
     InsufficientPrivilege = "42501",
+    SyntaxError = "42601",
     DuplicateColumn = "42701",
     AmbiguousColumn = "42702",
     UndefinedColumn = "42703",
     UndefinedObject = "42704",
     GroupingError = "42803",
     DatatypeMismatch = "42804",
+    WrongObjectType = "42809",
     CannotCoerce = "42846",
     UndefinedFunction = "42883",
     UndefinedTable = "42P01",
@@ -72,6 +80,8 @@ sql_states! {
     ProgramLimitExceeded = "54000",
     StatementTooComplex = "54001",
     ObjectNotInPrerequisiteState = "55000",
+    LockNotAvailable = "55P03",
+    QueryCanceled = "57014",
 }
 
 impl SqlState {

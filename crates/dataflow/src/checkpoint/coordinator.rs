@@ -142,8 +142,10 @@ const RESTORE_CHECKPOINT_DELAY_MS: i64 = 1_000;
 /// retains its log until a checkpoint confirms that position.
 const IDLE_CHECKPOINT_INTERVAL_MS: i64 = 300_000;
 
-/// The delay of the first checkpoint after an idle period, so that a burst of rows shares one checkpoint.
-const WAKE_UP_DELAY_MS: i64 = 50;
+/// The first checkpoint after an idle period waits for 1/N of the interval, up to this maximum, so that a
+/// burst of rows shares one checkpoint.
+const WAKE_UP_DIVISOR: i64 = 20;
+const MAX_WAKE_UP_DELAY_MS: i64 = 50;
 
 /// The bounds of the delay between checkpoint attempts while the job has no readable checkpoint.
 const MIN_RESCUE_DELAY_MS: i64 = 1_000;
@@ -266,7 +268,8 @@ impl CheckpointCoordinator {
     /// Records whether the job is idle. A task or checkpoint failure clears the idle state.
     pub(crate) fn set_idle(&mut self, is_idle: bool, now_ms: Timestamp) {
         if std::mem::replace(&mut self.is_idle, is_idle) && !is_idle {
-            self.next_trigger = self.next_trigger.map(|due| due.max(now_ms + WAKE_UP_DELAY_MS));
+            let delay_ms = (self.config.interval_ms.unwrap_or(0) / WAKE_UP_DIVISOR).min(MAX_WAKE_UP_DELAY_MS);
+            self.next_trigger = self.next_trigger.map(|due| due.max(now_ms + delay_ms));
         }
     }
 
@@ -554,7 +557,7 @@ mod tests {
         assert_eq!(c.next_tick(), Some(200 + IDLE_CHECKPOINT_INTERVAL_MS));
         assert_eq!(c.step(Event::Tick, 5_000), []);
         c.set_idle(false, 6_000);
-        assert_eq!(c.next_tick(), Some(6_000 + WAKE_UP_DELAY_MS));
+        assert_eq!(c.next_tick(), Some(6_000 + 100 / WAKE_UP_DIVISOR));
     }
 
     #[test]
