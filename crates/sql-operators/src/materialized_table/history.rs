@@ -34,8 +34,8 @@ const RETENTION: Duration = Duration::from_secs(30);
 /// How long a reader may take to request a version after it has listed them.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum number of retained versions.
-const MAX_VERSIONS: usize = 64;
+/// Maximum number of retained versions. A plain table can have hundreds per second.
+const MAX_VERSIONS: usize = 1024;
 
 /// For this long after a lookup, replaced rows are indexed as they arrive, so that lookups find no backlog.
 const EAGER_INDEX_PERIOD: Duration = Duration::from_secs(10);

@@ -7,12 +7,15 @@
 //!   [`follow`]: turns its output into a changelog
 //! - consistency across tables: [`alignment`] finds the version boundaries in a changelog, [`inputs`] records
 //!   them per checkpoint, and [`snapshot`] pins the versions of a query that [`agreement`] chooses
+//! - [`plain`]: tables that statements write
 
 mod agreement;
 mod alignment;
+mod change_counter;
 mod follow;
 mod history;
 mod inputs;
+mod plain;
 mod reader;
 mod replaced_index;
 mod rows;
@@ -27,6 +30,8 @@ pub use streamkeeper_sql_expr::shape::Shape;
 pub use self::follow::TableChangelogOperator;
 #[doc(hidden)]
 pub use self::inputs::FollowedTables;
+#[doc(hidden)]
+pub use self::plain::{CommitSource, KeySet, LocalTable, TableTransaction, Uncommitted};
 #[doc(hidden)]
 pub use self::reader::MaterializedLookupTable;
 pub use self::reader::Reader;

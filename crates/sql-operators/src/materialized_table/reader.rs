@@ -22,6 +22,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_net::backoff::Backoff;
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
+use super::plain::{LocalTable, Uncommitted};
 use super::snapshot::QuerySnapshot;
 use super::{BATCH_ROWS, Shape};
 use crate::batch_size::{self, row_bytes, widest_row};
@@ -44,6 +45,11 @@ pub struct Reader {
     expected_schema: ExpectedSchema,
     keys: SchemaRef,
     snapshot: Option<Arc<QuerySnapshot>>,
+    is_plain: bool,
+    /// The rows of a plain table that is not in the cluster.
+    local: Option<Arc<LocalTable>>,
+    /// The changes of the reader's transaction. All columns are then requested, and these positions emitted.
+    uncommitted: Option<(Uncommitted, Vec<usize>)>,
 }
 
 /// The responses, one per shard.
@@ -70,7 +76,81 @@ impl Reader {
     /// Creates a reader for the columns at these positions.
     pub fn new(name: TableName, shape: &Shape, columns: &[usize]) -> Self {
         let keys: Vec<Field> = shape.kept_by().into_iter().map(|at| shape.columns[at].clone()).collect();
-        Self { name, expected_schema: shape.wanted(columns), keys: to_arrow_schema(&keys), snapshot: None }
+        Self {
+            name,
+            expected_schema: shape.wanted(columns),
+            keys: to_arrow_schema(&keys),
+            snapshot: None,
+            is_plain: false,
+            local: None,
+            uncommitted: None,
+        }
+    }
+
+    /// Reads a plain table: the `local` one, or else the cluster's.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_plain_table(self, local: Option<Arc<LocalTable>>) -> Self {
+        Self { is_plain: true, local, ..self }
+    }
+
+    /// Makes scans and lookups see the changes of a transaction.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_uncommitted(self, shape: &Shape, changes: Uncommitted) -> Self {
+        let all = shape.wanted(&Vec::from_iter(0..shape.columns.len()));
+        let position = |name: &String| all.columns.iter().position(|column| column == name);
+        let count = all.columns.len();
+        let emitted = self.expected_schema.columns.iter().filter_map(position).chain([count]).collect();
+        Self { expected_schema: all, uncommitted: Some((changes, emitted)), ..self }
+    }
+
+    pub(super) fn is_plain(&self) -> bool {
+        self.is_plain
+    }
+
+    pub(super) fn expected_schema(&self) -> &ExpectedSchema {
+        &self.expected_schema
+    }
+
+    /// Locates the table. Set `is_doubted` if a cached location may be stale.
+    pub(super) fn locate(&self, is_doubted: bool) -> Result<Arc<TableLocation>, ShardError> {
+        if let Some(table) = &self.local {
+            return Ok(table.location());
+        }
+
+        let location = directory()?.find(&self.name, is_doubted)?;
+        if location.shards.is_empty() && !self.is_plain {
+            return Err(ShardError::Gone(SqlState::UndefinedTable.tag("it has been dropped")));
+        }
+        Ok(location)
+    }
+
+    /// Passes on the table's rows, which have counts, less those that the reader's transaction has replaced.
+    fn emit_stored(
+        &self,
+        rows: &RecordBatch,
+        each: &mut dyn FnMut(RecordBatch) -> bool,
+    ) -> OperatorResult<bool> {
+        match &self.uncommitted {
+            Some((changes, emitted)) => expand_counts(&changes.hide(rows)?.project(emitted)?, each),
+            None => expand_counts(rows, each),
+        }
+    }
+
+    /// Passes on the rows that the reader's transaction has written: all, or those of `keys`.
+    fn emit_uncommitted(
+        &self,
+        keys: Option<&RecordBatch>,
+        each: &mut dyn FnMut(RecordBatch) -> bool,
+    ) -> OperatorResult<()> {
+        let Some((changes, emitted)) = &self.uncommitted else { return Ok(()) };
+        for rows in changes.additions(keys)? {
+            if !expand_counts(&rows.project(emitted)?, each)? {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Makes the readers of one execution of a query read versions that agree.
@@ -124,7 +204,8 @@ impl Reader {
 
     /// Converts a shard error to an operator error that names the table.
     pub(super) fn failure(&self, trouble: &ShardError) -> OperatorError {
-        let mut message = format!("materialized table `{}` cannot be read: {trouble}", self.name);
+        let kind = if self.is_plain { "table" } else { "materialized table" };
+        let mut message = format!("{kind} `{}` cannot be read: {trouble}", self.name);
         if SqlState::of(&message).is_none() {
             message = SqlState::ObjectNotInPrerequisiteState.tag(message);
         }
@@ -142,12 +223,11 @@ impl Reader {
         should_continue: ShouldContinue<'_>,
         work: impl Fn(&Arc<TableLocation>) -> Result<T, ShardError>,
     ) -> Result<T, ShardError> {
-        let directory = directory()?;
         let started_at = Instant::now();
         let mut pause = Duration::ZERO;
         let mut backoff = BACKOFF;
         loop {
-            match directory.find(&self.name, !pause.is_zero()).and_then(|location| work(&location)) {
+            match self.locate(!pause.is_zero()).and_then(|location| work(&location)) {
                 Err(ShardError::Passing(_))
                     if started_at.elapsed() < UNAVAILABLE_TIMEOUT && should_continue() =>
                 {
@@ -201,12 +281,14 @@ impl Reader {
             Ok(found)
         });
         let mut rows = Vec::new();
+        let mut collect = |batch| {
+            rows.push(batch);
+            true
+        };
         for counted in found.map_err(|trouble| self.failure(&trouble))? {
-            expand_counts(&counted, &mut |batch| {
-                rows.push(batch);
-                true
-            })?;
+            self.emit_stored(&counted, &mut collect)?;
         }
+        self.emit_uncommitted(Some(&keys), &mut collect)?;
         Ok(rows)
     }
 
@@ -227,10 +309,11 @@ impl Reader {
             }
         });
         let give = |chunk: ReceivedChunk<'_>| match chunk.chunk {
-            ShardChunk::Rows(rows) => expand_counts(&rows, &mut |rows| each(rows)).map_err(unfit),
+            ShardChunk::Rows(rows) => self.emit_stored(&rows, &mut |rows| each(rows)).map_err(unfit),
             ShardChunk::Whole => Ok(true),
         };
-        answers.and_then(|answers| read_all(answers, &give)).map_err(|trouble| self.failure(&trouble))
+        answers.and_then(|answers| read_all(answers, &give)).map_err(|trouble| self.failure(&trouble))?;
+        self.emit_uncommitted(None, &mut |rows| each(rows))
     }
 
     /// Subscribes to the table's changes. Returns its location and the response of each shard.
@@ -302,8 +385,8 @@ fn distinct(keys: RecordBatch) -> OperatorResult<RecordBatch> {
 /// Partitions keys by the shard that owns them.
 fn by_shard(location: &TableLocation, keys: &RecordBatch) -> Result<Vec<Option<RecordBatch>>, ShardError> {
     let shards = location.shards.len();
-    if shards == 1 {
-        return Ok(vec![Some(keys.clone())]);
+    if shards <= 1 {
+        return Ok(vec![Some(keys.clone()); shards]);
     }
     let groups = match location.max_parallelism.get() {
         Some(groups) => *groups,

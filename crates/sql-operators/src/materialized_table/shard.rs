@@ -7,21 +7,27 @@
 //! the task fails.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use arrow::array::{Array, ArrayRef, BooleanArray, Int64Array, RecordBatch};
 use arrow::compute::{filter_record_batch, interleave};
 use streamkeeper_dataflow::channel::Signal;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::queryable::versions::{JobProgress, Provenance, ShardDetails, TableVersion};
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::operator::{Operator, OperatorContext};
+use streamkeeper_dataflow::queryable::versions::{
+    InputVersions, JobProgress, Provenance, ShardDetails, TableVersion,
+};
+use streamkeeper_dataflow::queryable::writes::{WriteId, WriteSession};
 use streamkeeper_dataflow::queryable::{
     self, ExpectedSchema, Request, ShardChunk, ShardError, ShardHeader, ShardQuery, Version,
 };
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
+use super::change_counter::ChangeCounter;
 use super::history::{Barrier, FollowerStep, History};
+use super::plain::{Committer, ShardWriteSession, WriteQueue};
 use super::rows::{Epoch, Snapshot, TableRows, counts_and_epochs};
 use super::{BATCH_ROWS, Shape};
 use crate::keyed::KeyedOperator;
@@ -35,14 +41,68 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// For this long after a lookup, the writer expects more of them.
 const LOOKUP_ACTIVITY_PERIOD: Duration = Duration::from_secs(10);
 
+/// The memory that a shard may use for earlier versions: 1/N of the state memory, within these bounds.
+const RETENTION_MEMORY_DIVISOR: usize = 16;
+const RETENTION_BYTES_BOUNDS: (usize, usize) = (8 << 20, 256 << 20);
+
 /// The state that the shard's lock protects.
 pub(super) struct ShardState {
     pub(super) rows: KeyedOperator<TableRows>,
     pub(super) history: History,
+    /// Empty unless this is a plain table.
+    pub(super) writes: WriteQueue,
+}
+
+impl ShardState {
+    /// Restores a subtask's rows. No version is visible yet.
+    pub(super) fn open(shape: &Shape, context: &OperatorContext) -> OperatorResult<Self> {
+        let rows = KeyedOperator::restored(&shape.columns, shape.kept_by(), shape.key.is_empty(), context)?;
+        let (min, max) = RETENTION_BYTES_BOUNDS;
+        let history = History::new((context.memory.limit() / RETENTION_MEMORY_DIVISOR).clamp(min, max));
+        Ok(Self { rows, history, writes: WriteQueue::default() })
+    }
+
+    /// Applies rows with their counts in the current epoch.
+    pub(super) fn apply(&mut self, rows: RecordBatch) -> OperatorResult<()> {
+        self.rows.on_batch(0, rows, &mut Vec::new())?;
+        let rows = &mut self.rows.tiers.state;
+        rows.changed.take().map_or(Ok(()), |changed| self.history.record_changes(rows.epoch, changed))
+    }
+
+    /// Ends the current epoch, which becomes visible when the checkpoint completes.
+    pub(super) fn end_epoch(
+        &mut self,
+        checkpoint: CheckpointId,
+        is_final: bool,
+        inputs: InputVersions,
+    ) -> OperatorResult<()> {
+        let rows = &mut self.rows.tiers.state;
+        let epoch = rows.epoch;
+        let total = u64::try_from(rows.total).unwrap_or(0);
+        rows.epoch += 1;
+        self.history.on_barrier(Barrier {
+            epoch,
+            checkpoint,
+            at: Instant::now(),
+            rows: total,
+            is_final,
+            inputs,
+        })
+    }
+
+    /// Makes the current epoch visible at once, as the version `checkpoint`.
+    pub(super) fn publish(&mut self, checkpoint: CheckpointId) -> OperatorResult<()> {
+        self.end_epoch(checkpoint, false, InputVersions::new())?;
+        self.history.complete(checkpoint);
+        Ok(())
+    }
 }
 
 /// One subtask's part of a materialized table.
 pub(super) struct Shard {
+    pub(super) shape: Shape,
+    /// Set if this is a plain table.
+    committer: Option<Committer>,
     /// All columns, as readers name them.
     columns: ExpectedSchema,
     key: Vec<usize>,
@@ -55,8 +115,10 @@ pub(super) struct Shard {
     turnstile: Mutex<()>,
     state: Mutex<OperatorResult<ShardState>>,
     task: Arc<Signal>,
-    /// The number of published versions, and the condition on which followers wait for the next.
-    published: (Mutex<u64>, Condvar),
+    /// Changes with the visible version.
+    followers: ChangeCounter,
+    /// Changes with the visible version, and with the queue of writes.
+    pub(super) writers: ChangeCounter,
     snapshots: AtomicUsize,
     last_lookup: Mutex<Option<Instant>>,
     /// The progress of the job's tasks in this process, and when they were last idle.
@@ -68,8 +130,15 @@ fn transient_error(error: OperatorError) -> ShardError {
 }
 
 impl Shard {
-    pub(super) fn new(shape: &Shape, state: ShardState, context: &OperatorContext) -> Self {
+    pub(super) fn new(
+        shape: &Shape,
+        state: ShardState,
+        committer: Option<Committer>,
+        context: &OperatorContext,
+    ) -> Self {
         Self {
+            shape: shape.clone(),
+            committer,
             columns: shape.wanted(&(0..shape.columns.len()).collect::<Vec<_>>()),
             key: shape.kept_by(),
             lineage: context.lineage.clone(),
@@ -79,7 +148,8 @@ impl Shard {
             turnstile: Mutex::default(),
             state: Mutex::new(Ok(state)),
             task: context.waker.clone(),
-            published: Default::default(),
+            followers: ChangeCounter::default(),
+            writers: ChangeCounter::default(),
             snapshots: AtomicUsize::new(0),
             last_lookup: Mutex::default(),
             progress: Mutex::default(),
@@ -115,14 +185,18 @@ impl Shard {
     pub(super) fn close(&self) {
         let closed = Err(OperatorError::recoverable("its job is restarting or has terminated"));
         let rows = std::mem::replace(&mut *self.state.lock().unwrap_or_else(PoisonError::into_inner), closed);
-        self.notify_followers();
+        self.notify_published();
         drop(rows);
     }
 
-    /// Wakes the followers after the published version has changed.
-    pub(super) fn notify_followers(&self) {
-        *self.published.0.lock().unwrap_or_else(PoisonError::into_inner) += 1;
-        self.published.1.notify_all();
+    /// Wakes the threads that wait for the visible version to change.
+    pub(super) fn notify_published(&self) {
+        self.followers.notify();
+        self.writers.notify();
+    }
+
+    pub(super) fn wake_task(&self) {
+        self.task.notify();
     }
 
     /// The positions of the requested columns, followed by those of count and epoch.
@@ -242,6 +316,18 @@ impl queryable::Shard for ShardHandle {
         self.ask_at(request, None)
     }
 
+    fn open_write(&self, id: WriteId, schema: &ExpectedSchema) -> Result<Box<dyn WriteSession>, ShardError> {
+        let shard = &self.0;
+        match shard.committer.clone() {
+            Some(committer) if *schema == shard.columns => {
+                Ok(Box::new(ShardWriteSession::open(shard.clone(), committer, id)?))
+            }
+            _ => Err(ShardError::Unfit(
+                "it has been replaced by another table: run the statement again".into(),
+            )),
+        }
+    }
+
     fn on_progress(&self, progress: JobProgress) {
         let mut known = self.0.progress.lock().unwrap_or_else(PoisonError::into_inner);
         *known = (progress, if known.0.is_idle { Some(Instant::now()) } else { known.1 });
@@ -270,7 +356,7 @@ impl queryable::Shard for ShardHandle {
                 .seen
                 .is_some_and(|seen| seen.attempt == shard.attempt && state.history.complete(seen.checkpoint))
             {
-                shard.notify_followers();
+                shard.notify_published();
             }
             let requested = state.history.versions().find(|barrier| Some(shard.version(barrier)) == version);
             let Some(selected) = requested.or(state.history.latest_version()).cloned() else {
@@ -403,22 +489,16 @@ impl Scan {
     /// Sends the changes of each later version, and a heartbeat while there are none.
     fn follow(&self, follower: u64, each: ChunkConsumer<'_>) -> OperatorResult<()> {
         let shard = &self.shard;
-        let (published, changed) = &self.shard.published;
         let mut reached = Some(shard.provenance(&self.barrier));
         each(ShardChunk::Whole, reached.as_ref())?;
         loop {
-            let before = *published.lock().unwrap_or_else(PoisonError::into_inner);
+            let before = shard.followers.current();
             match shard.with(|state| Ok(state.history.advance(follower)))? {
                 FollowerStep::Changes(barrier, keys) => {
                     reached = self.send_changes(&barrier, keys, each)?.then(|| shard.provenance(&barrier));
                 }
-                FollowerStep::UpToDate => {
-                    let now = published.lock().unwrap_or_else(PoisonError::into_inner);
-                    let waited = changed.wait_timeout_while(now, HEARTBEAT_INTERVAL, |now| *now == before);
-                    if !waited.is_ok_and(|(_, wait)| wait.timed_out()) {
-                        continue;
-                    }
-                }
+                FollowerStep::UpToDate if shard.followers.wait_past(before, HEARTBEAT_INTERVAL) => continue,
+                FollowerStep::UpToDate => {}
                 FollowerStep::Lost => {
                     let reason = "the reader has fallen behind the retained change history";
                     return Err(OperatorError::recoverable(reason));

@@ -1,7 +1,9 @@
 //! The versions at which one query reads its materialized tables.
 //!
-//! Invariant: the versions are chosen once, by the first reader that starts, and all readers use them.
+//! Invariants: the versions are chosen once, by the first reader that starts, and all readers use them. That of
+//! a plain table has all writes that were committed before the query began.
 
+use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -54,12 +56,20 @@ impl QuerySnapshot {
 
 fn await_agreement(readers: &[Reader], goes_on: ShouldContinue<'_>) -> OperatorResult<ChosenVersions> {
     let began = Instant::now();
+    let mut oldest_allowed = BTreeMap::new();
     loop {
         let mut tables = Vec::new();
         for (at, reader) in readers.iter().enumerate() {
-            if readers[..at].iter().all(|earlier| earlier.name() != reader.name()) {
-                tables.extend(reader.versions(goes_on)?.map(|details| (reader.name().clone(), details)));
+            if readers[..at].iter().any(|earlier| earlier.name() == reader.name()) {
+                continue;
             }
+            let Some(mut details) = reader.versions(goes_on)? else { continue };
+            if reader.is_plain() {
+                let latest = details.versions.first().map(|latest| latest.version);
+                let oldest = *oldest_allowed.entry(details.lineage.clone()).or_insert(latest);
+                details.versions.retain(|of| Some(of.version) >= oldest);
+            }
+            tables.push((reader.name().clone(), details));
         }
         let names = tables.iter().map(|(name, _)| name.clone());
         if let Some(versions) = choose(&tables) {

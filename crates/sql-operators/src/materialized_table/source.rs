@@ -17,7 +17,7 @@ use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::notice::{self, Notices};
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::queryable::versions::{InputVersions, Provenance, TableVersion};
-use streamkeeper_dataflow::queryable::{ShardChunk, ShardError, TableLocation, directory};
+use streamkeeper_dataflow::queryable::{ShardChunk, ShardError, TableLocation, Version};
 use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -155,11 +155,26 @@ impl BatchSender {
                 }
             };
             self.send(Message::Rows(begin.clone()));
-            if let Err(trouble) = self.read_changes(reader, &location, answers, &snapshot_end) {
+            if answers.is_empty() {
+                self.await_first_write(reader, &snapshot_end);
+            } else if let Err(trouble) = self.read_changes(reader, &location, answers, &snapshot_end) {
                 tracing::info!("{}; reading it again", reader.failure(&trouble));
             }
         }
         Ok(())
+    }
+
+    /// Reports a plain table that has no shard as empty, and waits until that changes.
+    fn await_first_write(&self, reader: &Reader, snapshot_end: &RecordBatch) {
+        let unwritten =
+            TableVersion { lineage: String::new(), version: Version { attempt: 0, checkpoint: 0 } };
+        self.send(Message::Rows(snapshot_end.clone()));
+        self.send(Message::Boundary(Some(vec![(reader.name().clone(), Some(unwritten))])));
+
+        while self.should_continue() && reader.locate(false).is_ok_and(|location| location.shards.is_empty())
+        {
+            std::thread::sleep(RETRY_DELAY);
+        }
     }
 
     /// Passes on the rows and version boundaries of all shards, until the table moves or the task ends.
@@ -194,7 +209,7 @@ impl BatchSender {
                 return Ok(false);
             }
             *checked_at = Instant::now();
-            Ok(!Arc::ptr_eq(&directory()?.find(reader.name(), false)?, location))
+            Ok(!Arc::ptr_eq(&reader.locate(false)?, location))
         };
         read_all(answers, &|received| match received.chunk {
             ShardChunk::Rows(rows) => Ok(self.send(Message::Rows(rows))),

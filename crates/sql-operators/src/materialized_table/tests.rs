@@ -2,7 +2,7 @@
 //! the latest complete checkpoint.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arrow::array::RecordBatch;
 use proptest::prelude::*;
@@ -17,6 +17,15 @@ use super::{Shape, ShardWriter, TableChangelogOperator};
 use crate::harness::{Harness, batch, rows};
 
 const KEYS: u16 = 300;
+
+/// The lineage under which every harness serves its shard.
+pub(super) const HARNESS_LINEAGE: &str = "00000000000000000000000000000000";
+
+/// Keeps other tests from serving a shard.
+pub(super) fn lock_harness_lineage() -> MutexGuard<'static, ()> {
+    static LOCK: Mutex<()> = Mutex::new(());
+    LOCK.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 #[derive(Debug, Clone)]
 enum Step {
@@ -78,7 +87,7 @@ fn change(model: &mut Model, changes: &[(u16, u8, bool)], has_key: bool) -> Vec<
 }
 
 fn ask(shape: &Shape, question: ShardQuery) -> Result<Box<dyn ShardResponse>, ShardError> {
-    served(&"0".repeat(32), 0)?.ask(&Request { wanted: &shape.wanted(&[0, 1]), seen: None, question })
+    served(HARNESS_LINEAGE, 0)?.ask(&Request { wanted: &shape.wanted(&[0, 1]), seen: None, question })
 }
 
 fn ask_at(shape: &Shape, question: ShardQuery, version: &TableVersion) -> Box<dyn ShardResponse> {
@@ -218,6 +227,7 @@ proptest! {
 
     #[test]
     fn readers_see_the_latest_complete_checkpoint(steps in steps(), has_key: bool, room in prop::sample::select(vec![usize::MAX, 1])) {
+        let _lineage = lock_harness_lineage();
         check(&steps, has_key, room);
     }
 }

@@ -8,7 +8,6 @@ use arrow::array::{AsArray, Int64Array, RecordBatch};
 use arrow::datatypes::{Int8Type, SchemaRef};
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::queryable::versions::InputVersions;
 use streamkeeper_dataflow::queryable::{ShardRegistration, serve};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::state::SnapshotFn;
@@ -18,17 +17,16 @@ use streamkeeper_types::row_kind::{INSERT, UPDATE_AFTER};
 use streamkeeper_types::schema::to_arrow_schema;
 
 use super::Shape;
-use super::history::{Barrier, History};
 use super::inputs::FollowedTables;
+use super::plain::{Committer, WriteQueue};
 use super::rows::counted;
 use super::shard::{Shard, ShardHandle, ShardState};
 use crate::account::{Footprint, SqlOperator, TtlOptions};
-use crate::keyed::KeyedOperator;
 use crate::unmatched::UnmatchedRetractions;
 
-/// The memory that a shard may use for earlier versions: 1/N of the state memory, within these bounds.
-const RETENTION_MEMORY_DIVISOR: usize = 16;
-const RETENTION_BYTES_BOUNDS: (usize, usize) = (8 << 20, 256 << 20);
+/// The state of a plain table that lists the writes which a client may retry.
+const WRITES: &str = "table-writes";
+const WRITES_FINGERPRINT: &str = "write ids v1";
 
 /// While clients look up keys, the writer releases the shard's lock after this many rows, which take about
 /// half a millisecond.
@@ -41,6 +39,8 @@ pub struct ShardWriter {
     /// The schema of rows with their counts.
     schema: SchemaRef,
     followed: Arc<FollowedTables>,
+    /// Set if this is a plain table.
+    committer: Option<Committer>,
     open: Option<OpenShard>,
     builds_on: Option<CheckpointId>,
     has_ended: bool,
@@ -67,11 +67,16 @@ impl ShardWriter {
             shape,
             schema,
             followed,
+            committer: None,
             open: None,
             builds_on: None,
             has_ended: false,
             unmatched: UnmatchedRetractions::default(),
         }
+    }
+
+    pub(super) fn plain(shape: Shape, committer: Committer) -> Self {
+        Self { committer: Some(committer), ..Self::new(shape, Arc::default()) }
     }
 
     fn with<T>(&mut self, work: impl FnOnce(&mut ShardState) -> OperatorResult<T>) -> OperatorResult<T> {
@@ -82,19 +87,6 @@ impl ShardWriter {
         open.memory.check_growth(0)?;
         Ok(done)
     }
-}
-
-fn end_epoch(
-    kept: &mut ShardState,
-    checkpoint: CheckpointId,
-    is_final: bool,
-    inputs: InputVersions,
-) -> OperatorResult<()> {
-    let rows = &mut kept.rows.tiers.state;
-    let epoch = rows.epoch;
-    let total = u64::try_from(rows.total).unwrap_or(0);
-    rows.epoch += 1;
-    kept.history.on_barrier(Barrier { epoch, checkpoint, at: Instant::now(), rows: total, is_final, inputs })
 }
 
 impl SqlOperator for ShardWriter {
@@ -110,20 +102,17 @@ impl SqlOperator for ShardWriter {
 impl Operator<RecordBatch, RecordBatch> for ShardWriter {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.unmatched.open(context);
-        let rows = KeyedOperator::restored(
-            &self.shape.columns,
-            self.shape.kept_by(),
-            self.shape.key.is_empty(),
-            context,
-        )?;
-        let (min, max) = RETENTION_BYTES_BOUNDS;
-        let history = History::new((context.memory.limit() / RETENTION_MEMORY_DIVISOR).clamp(min, max));
-        let mut kept = ShardState { rows, history };
+        let mut kept = ShardState::open(&self.shape, context)?;
+        if self.committer.is_some() {
+            let writes = context.restored.list(WRITES, WRITES_FINGERPRINT)?.next();
+            kept.writes = WriteQueue::restored(writes.unwrap_or_default(), Instant::now());
+        }
         if !context.restored.is_empty() {
-            end_epoch(&mut kept, 0, false, self.followed.at(0))?;
+            kept.end_epoch(0, false, self.followed.at(0))?;
             kept.history.complete(0);
         }
-        let shard = Arc::new(Shard::new(&self.shape, kept, context));
+
+        let shard = Arc::new(Shard::new(&self.shape, kept, self.committer.clone(), context));
         let served = serve(&context.lineage, context.subtask, Arc::new(ShardHandle(shard.clone())));
         self.open =
             Some(OpenShard { shard, memory: MemoryShare::new(context.memory.clone()), _served: served });
@@ -134,7 +123,7 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
         &mut self,
         _input: usize,
         batch: RecordBatch,
-        out: &mut dyn Output<RecordBatch>,
+        _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let (columns, kinds) = batch.columns().split_at(self.shape.columns.len());
         let gone = if self.shape.key.is_empty() { -1 } else { 0 };
@@ -147,11 +136,7 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
         let step = if has_lookups { ROWS_PER_LOCK } else { rows.num_rows().max(1) };
         for start in (0..rows.num_rows()).step_by(step) {
             let slice = rows.slice(start, step.min(rows.num_rows() - start));
-            self.with(|kept| {
-                kept.rows.on_batch(0, slice, out)?;
-                let rows = &mut kept.rows.tiers.state;
-                rows.changed.take().map_or(Ok(()), |changed| kept.history.record_changes(rows.epoch, changed))
-            })?;
+            self.with(|kept| kept.apply(slice))?;
         }
         Ok(())
     }
@@ -178,16 +163,24 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
         let builds_on = self.builds_on.take();
         let has_ended = self.has_ended;
         let inputs = self.followed.at(checkpoint);
-        self.with(|kept| {
+        let (rows, writes) = self.with(|kept| {
             builds_on.into_iter().for_each(|latest| kept.rows.builds_on(latest));
-            end_epoch(kept, checkpoint, has_ended, inputs)?;
-            kept.rows.snapshot(checkpoint)
-        })
+            kept.end_epoch(checkpoint, has_ended, inputs)?;
+            Ok((kept.rows.snapshot(checkpoint)?, kept.writes.snapshot()))
+        })?;
+        if self.committer.is_none() {
+            return Ok(rows);
+        }
+
+        Ok(Some(Box::new(move |state| {
+            state.list(WRITES, WRITES_FINGERPRINT, writes);
+            rows.map_or(Ok(()), |write_rows| write_rows(state))
+        })))
     }
 
     fn on_checkpoint_complete(&mut self, checkpoint: CheckpointId) -> OperatorResult<()> {
         if self.with(|kept| Ok(kept.history.complete(checkpoint)))? {
-            self.open.iter().for_each(|open| open.shard.notify_followers());
+            self.open.iter().for_each(|open| open.shard.notify_published());
         }
         Ok(())
     }

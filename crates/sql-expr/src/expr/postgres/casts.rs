@@ -192,7 +192,9 @@ pub fn assign(expr: ScalarExpr, column: &TypeKind, ctx: &EvalContext) -> Bound {
     let is_same_category = from.is_number() && to.is_number() || from.is_datetime() && to.is_datetime();
     match to {
         // The sink enforces the length.
-        PgType::Text if from == PgType::Unknown => cast_to(expr, &Target::Plain(to), ctx),
+        PgType::Text if !matches!(from, PgType::Text | PgType::Other) => {
+            cast_to(expr, &Target::Plain(to), ctx)
+        }
         _ if is_same_category || from == PgType::Unknown || from == to && to == PgType::Interval => {
             cast_to(expr, &Target::Exact(column.clone()), ctx)
         }

@@ -1,0 +1,30 @@
+//! Plain tables: materialized tables whose rows come from statements instead of a query.
+//!
+//! The rows are in one ordinary shard, so they are read, spilled and checkpointed as those of any materialized
+//! table. Only the way in differs. A client applies each write directly to the shard, under the lock that also
+//! separates checkpoints, so no checkpoint holds part of a write. The job's source emits no rows: it only makes
+//! the job take the checkpoint that commits them. A local table has no job, and commits at once.
+//!
+//! - the shard's side: [`queue`] orders the writes (no I/O), [`session`] applies one, and [`source`] requests
+//!   its checkpoint; [`local`]: a table without a job
+//! - the client's side: [`changes`] holds the uncommitted rows, and [`transaction`] commits them, through
+//!   failures; [`key_set`] finds repeated keys
+
+mod changes;
+mod key_set;
+mod local;
+mod queue;
+mod session;
+mod source;
+mod transaction;
+
+pub use self::changes::Uncommitted;
+pub use self::key_set::KeySet;
+pub use self::local::LocalTable;
+pub(super) use self::queue::WriteQueue;
+pub(super) use self::session::{Committer, ShardWriteSession};
+pub use self::source::CommitSource;
+pub use self::transaction::TableTransaction;
+
+#[cfg(test)]
+mod tests;

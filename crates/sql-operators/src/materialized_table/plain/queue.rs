@@ -1,0 +1,97 @@
+//! Orders the writes to one table, and remembers those whose clients may still ask for them. Performs no I/O.
+//!
+//! Invariants: the first session in the queue holds the lock. A session that leaves the queue never holds it
+//! again without asking anew. A checkpoint lists every write that it contains and that a client may retry.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use streamkeeper_dataflow::queryable::writes::WriteId;
+
+use crate::materialized_table::rows::Epoch;
+
+/// A session that has been silent for this long loses its position to the sessions behind it.
+pub(super) const LOCK_LEASE: Duration = Duration::from_secs(10);
+
+/// How long an applied write is remembered if its client does not close it. It must outlast the client's retries.
+const RETENTION: Duration = Duration::from_secs(600);
+
+/// Maximum number of writes that wait for the lock or are remembered.
+const MAX_WRITES: usize = 10_000;
+
+pub(super) type SessionId = u64;
+
+struct Waiter {
+    session: SessionId,
+    write: WriteId,
+    heard_at: Instant,
+}
+
+struct AppliedWrite {
+    epoch: Epoch,
+    at: Instant,
+}
+
+/// The lock of a plain table, and its recent writes.
+#[derive(Default)]
+pub(in crate::materialized_table) struct WriteQueue {
+    waiters: VecDeque<Waiter>,
+    last_session: SessionId,
+    applied: BTreeMap<WriteId, AppliedWrite>,
+    /// The epoch of the latest write.
+    pub(super) last_epoch: Epoch,
+}
+
+impl WriteQueue {
+    /// Restores the writes that [`WriteQueue::snapshot`] has listed.
+    pub(in crate::materialized_table) fn restored(snapshot: &[u8], now: Instant) -> Self {
+        let (ids, _) = snapshot.as_chunks();
+        let applied = ids.iter().map(|id| (WriteId(*id), AppliedWrite { epoch: 0, at: now })).collect();
+        Self { applied, ..Self::default() }
+    }
+
+    /// The ids of the remembered writes.
+    pub(in crate::materialized_table) fn snapshot(&self) -> Vec<u8> {
+        self.applied.keys().flat_map(|id| id.0).collect()
+    }
+
+    /// Adds a session to the queue, in place of any earlier session of the write. `None` if the queue is full.
+    pub(super) fn join(&mut self, write: WriteId, now: Instant) -> Option<SessionId> {
+        self.waiters.retain(|waiter| waiter.write != write);
+        self.applied.retain(|_, applied| now - applied.at < RETENTION);
+        if self.waiters.len() + self.applied.len() >= MAX_WRITES {
+            return None;
+        }
+
+        self.last_session += 1;
+        self.waiters.push_back(Waiter { session: self.last_session, write, heard_at: now });
+        Some(self.last_session)
+    }
+
+    /// Renews a session's lease. Returns whether it holds the lock, or `None` if it has left the queue.
+    pub(super) fn renew(&mut self, session: SessionId, now: Instant) -> Option<bool> {
+        self.waiters.iter_mut().find(|waiter| waiter.session == session)?.heard_at = now;
+        while self.waiters.front().is_some_and(|first| now - first.heard_at > LOCK_LEASE) {
+            self.waiters.pop_front();
+        }
+        self.waiters.front().map(|first| first.session == session)
+    }
+
+    pub(super) fn leave(&mut self, session: SessionId) {
+        self.waiters.retain(|waiter| waiter.session != session);
+    }
+
+    pub(super) fn record(&mut self, write: WriteId, epoch: Epoch, now: Instant) {
+        self.applied.insert(write, AppliedWrite { epoch, at: now });
+        self.last_epoch = epoch;
+    }
+
+    /// The epoch in which a write was applied, if it was.
+    pub(super) fn epoch_of(&self, write: WriteId) -> Option<Epoch> {
+        self.applied.get(&write).map(|applied| applied.epoch)
+    }
+
+    pub(super) fn forget(&mut self, write: WriteId) {
+        self.applied.remove(&write);
+    }
+}

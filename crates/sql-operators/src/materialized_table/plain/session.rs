@@ -1,0 +1,246 @@
+//! The shard's side of one write: see [`streamkeeper_dataflow::queryable::writes`] for the protocol.
+//!
+//! Invariant: no outcome is reported before a checkpoint holds all that it depends on. That includes a
+//! rejection, because the row that it conflicts with could still be rolled back.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use arrow::array::{Array, ArrayRef, AsArray, Int64Array, RecordBatch};
+use arrow::datatypes::{Int64Type, SchemaRef};
+use streamkeeper_dataflow::queryable::ShardError;
+use streamkeeper_dataflow::queryable::writes::{
+    StagedRows, WriteId, WriteRequest, WriteResponse, WriteSession,
+};
+use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::to_arrow_schema;
+
+use super::changes::{duplicate_key, size_limit_message};
+use super::queue::SessionId;
+use crate::keys::key_columns;
+use crate::materialized_table::rows::{Epoch, counted, counts_and_epochs};
+use crate::materialized_table::shard::{Shard, ShardState};
+
+/// How long a request waits before it returns `Pending`.
+const POLL_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// What makes applied writes durable and visible.
+#[derive(Clone)]
+pub(in crate::materialized_table) enum Committer {
+    /// The job's next checkpoint, which this flag requests from its source.
+    Checkpoint(Arc<AtomicBool>),
+    /// Nothing: the table lasts only as long as this process.
+    Immediate,
+}
+
+/// The outcome of a write, and the epoch that must be visible before the client learns of it.
+type Outcome = (Result<(), String>, Epoch);
+
+pub(in crate::materialized_table) struct ShardWriteSession {
+    shard: Arc<Shard>,
+    committer: Committer,
+    write: WriteId,
+    session: SessionId,
+    /// The schema of rows with their counts.
+    schema: SchemaRef,
+    staged: Vec<(StagedRows, RecordBatch)>,
+    outcome: Option<Outcome>,
+}
+
+fn transient(error: OperatorError) -> ShardError {
+    ShardError::Passing(error.to_string())
+}
+
+fn is_visible(state: &ShardState, epoch: Epoch) -> bool {
+    state.history.latest_version().is_some_and(|latest| latest.epoch >= epoch)
+}
+
+fn counts(rows: &RecordBatch) -> &[i64] {
+    rows.column(rows.num_columns() - 1).as_primitive::<Int64Type>().values()
+}
+
+impl ShardWriteSession {
+    pub(in crate::materialized_table) fn open(
+        shard: Arc<Shard>,
+        committer: Committer,
+        write: WriteId,
+    ) -> Result<Self, ShardError> {
+        let session = shard.with(|state| Ok(state.writes.join(write, Instant::now()))).map_err(transient)?;
+        let session = session.ok_or_else(|| ShardError::Passing("too many writes are in progress".into()))?;
+
+        // The new session may have displaced the one that held the lock.
+        shard.writers.notify();
+        let schema = to_arrow_schema(&counted(&shard.shape.columns));
+        Ok(Self { shard, committer, write, session, schema, staged: Vec::new(), outcome: None })
+    }
+
+    /// Calls `poll` whenever the queue or the visible version changes, until it responds or the time is up.
+    fn wait(
+        &mut self,
+        poll: impl Fn(&mut Self, &mut ShardState) -> WriteResponse,
+    ) -> OperatorResult<WriteResponse> {
+        let shard = self.shard.clone();
+        let deadline = Instant::now() + POLL_TIMEOUT;
+        loop {
+            let seen = shard.writers.current();
+            let response = shard.with(|state| Ok(poll(self, state)))?;
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if response != WriteResponse::Pending || !shard.writers.wait_past(seen, remaining) {
+                return Ok(response);
+            }
+        }
+    }
+
+    fn poll_lock(&mut self, state: &mut ShardState, reads: bool) -> WriteResponse {
+        if let Some(epoch) = state.writes.epoch_of(self.write) {
+            state.writes.leave(self.session);
+            self.shard.writers.notify();
+            self.outcome = Some((Ok(()), epoch));
+            return WriteResponse::Applied;
+        }
+
+        match state.writes.renew(self.session, Instant::now()) {
+            None => WriteResponse::LockLost,
+            Some(true) if !reads || is_visible(state, state.writes.last_epoch) => WriteResponse::Locked,
+            Some(_) => WriteResponse::Pending,
+        }
+    }
+
+    fn poll_outcome(&mut self, state: &mut ShardState) -> WriteResponse {
+        match &self.outcome {
+            Some((result, epoch)) if is_visible(state, *epoch) => WriteResponse::Finished(result.clone()),
+            Some(_) => WriteResponse::Pending,
+            None => WriteResponse::LockLost,
+        }
+    }
+
+    fn commit(&mut self, truncates: bool, max_table_bytes: u64) -> OperatorResult<()> {
+        let staged = std::mem::take(&mut self.staged);
+        let shard = self.shard.clone();
+        self.outcome = shard.with(|state| {
+            if state.writes.renew(self.session, Instant::now()) != Some(true) {
+                return Ok(None);
+            }
+            state.writes.leave(self.session);
+
+            if let Some(reason) = self.rejection(state, &staged, truncates, max_table_bytes)? {
+                return Ok(Some((Err(reason), state.writes.last_epoch)));
+            }
+            if truncates {
+                self.delete_all(state)?;
+            }
+            staged.into_iter().try_for_each(|(_, rows)| state.apply(rows))?;
+
+            let epoch = state.rows.tiers.state.epoch;
+            state.writes.record(self.write, epoch, Instant::now());
+            if matches!(self.committer, Committer::Immediate) {
+                state.publish(epoch as u64)?;
+            }
+            Ok(Some((Ok(()), epoch)))
+        })?;
+
+        match &self.committer {
+            Committer::Immediate => shard.notify_published(),
+            Committer::Checkpoint(is_requested) => {
+                is_requested.store(true, Ordering::Release);
+                shard.wake_task();
+                shard.writers.notify();
+            }
+        }
+        Ok(())
+    }
+
+    /// Why the staged rows must not be applied, if there is a reason.
+    fn rejection(
+        &self,
+        state: &mut ShardState,
+        staged: &[(StagedRows, RecordBatch)],
+        truncates: bool,
+        max_table_bytes: u64,
+    ) -> OperatorResult<Option<String>> {
+        let shape = &self.shard.shape;
+        let mut added_bytes = 0;
+        let mut added_rows = 0;
+        for (kind, rows) in staged {
+            let sum: i64 = counts(rows).iter().sum();
+            // A changed row of a table with a key replaces or deletes one.
+            let replaced =
+                if *kind == StagedRows::Changed && !shape.key.is_empty() { rows.num_rows() } else { 0 };
+            added_rows += sum - replaced as i64;
+            added_bytes += if sum > 0 { super::changes::data_bytes(rows) } else { 0 };
+
+            if *kind == StagedRows::New && !truncates {
+                let found = state.rows.find(&key_columns(rows, &shape.key)?, rows.num_rows())?;
+                let found = counts_and_epochs(&found).0;
+                if let Some(row) = (0..found.len()).find(|row| found.is_valid(*row)) {
+                    return Ok(Some(duplicate_key(shape, rows, row)));
+                }
+            }
+        }
+
+        // Rows that grow in place are charged too, since each write is limited, and the next one sees their size.
+        let stored_bytes = if truncates { 0 } else { state.rows.bytes() };
+        let is_too_large = match added_rows > 0 {
+            true => stored_bytes + added_bytes > max_table_bytes,
+            false => added_bytes > 0 && stored_bytes / 2 > max_table_bytes,
+        };
+        Ok(is_too_large
+            .then(|| SqlState::ProgramLimitExceeded.tag(size_limit_message("the table", max_table_bytes))))
+    }
+
+    fn delete_all(&self, state: &mut ShardState) -> OperatorResult<()> {
+        let width = self.shard.shape.columns.len();
+        let has_key = !self.shard.shape.key.is_empty();
+        let all = state.rows.snapshot_rows();
+        all.read(&Vec::from_iter(0..=width), &mut |rows| {
+            let deltas = counts(&rows).iter().map(|count| if has_key { 0 } else { -count });
+            let deltas: ArrayRef = Arc::new(Int64Array::from_iter_values(deltas));
+            let columns = [&rows.columns()[..width], &[deltas]].concat();
+            state.apply(RecordBatch::try_new(self.schema.clone(), columns)?)
+        })
+    }
+
+    fn execute(&mut self, request: WriteRequest) -> OperatorResult<WriteResponse> {
+        match request {
+            WriteRequest::Lock { reads } => self.wait(|session, state| session.poll_lock(state, reads)),
+            WriteRequest::Stage(_) => self.wait(|session, state| session.poll_lock(state, false)),
+            WriteRequest::Commit { truncates, max_table_bytes } => {
+                self.commit(truncates, max_table_bytes)?;
+                self.wait(Self::poll_outcome)
+            }
+            WriteRequest::Await => self.wait(Self::poll_outcome),
+            WriteRequest::Close => self.shard.with(|state| {
+                state.writes.forget(self.write);
+                Ok(WriteResponse::Finished(Ok(())))
+            }),
+        }
+    }
+}
+
+impl WriteSession for ShardWriteSession {
+    fn call(
+        &mut self,
+        request: WriteRequest,
+        rows: Option<&RecordBatch>,
+    ) -> Result<WriteResponse, ShardError> {
+        if let (WriteRequest::Stage(kind), Some(rows)) = (request, rows) {
+            // Invalid rows must be rejected here, because an error while they are applied fails the job.
+            let rows = RecordBatch::try_new(self.schema.clone(), rows.columns().to_vec());
+            self.staged.push((kind, rows.map_err(|error| ShardError::Unfit(error.to_string()))?));
+        }
+        self.execute(request).map_err(transient)
+    }
+}
+
+impl Drop for ShardWriteSession {
+    fn drop(&mut self) {
+        // A closed shard has no queue to leave.
+        let _ = self.shard.with(|state| {
+            state.writes.leave(self.session);
+            Ok(())
+        });
+        self.shard.writers.notify();
+    }
+}

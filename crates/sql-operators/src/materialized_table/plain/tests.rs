@@ -1,0 +1,116 @@
+//! The write protocol, interrupted after each of its steps, and the lease of the lock.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use streamkeeper_dataflow::queryable::writes::{
+    StagedRows, WriteId, WriteRequest, WriteResponse, WriteSession,
+};
+use streamkeeper_dataflow::queryable::{Request, ShardQuery, served};
+use streamkeeper_dataflow::state::StateSegment;
+use streamkeeper_types::schema::{Field, TypeKind};
+
+use super::queue::LOCK_LEASE;
+use super::{Committer, WriteQueue};
+use crate::harness::{Harness, batch};
+use crate::materialized_table::rows::counted;
+use crate::materialized_table::tests::{HARNESS_LINEAGE, lock_harness_lineage};
+use crate::materialized_table::{Shape, ShardWriter};
+
+const WRITE: WriteId = WriteId([1; 16]);
+
+/// Without a key, a repeated write would be visible as a second row.
+fn shape() -> Shape {
+    Shape { columns: vec![Field::new("n", TypeKind::Int.into())], key: Vec::new() }
+}
+
+fn start_task(state: &[StateSegment]) -> Harness {
+    let writer = ShardWriter::plain(shape(), Committer::Checkpoint(Arc::default()));
+    Harness::restore(writer, state, 0, 1).unwrap()
+}
+
+fn open_session() -> Box<dyn WriteSession> {
+    served(HARNESS_LINEAGE, 0).unwrap().open_write(WRITE, &shape().wanted(&[0])).unwrap()
+}
+
+fn visible_rows() -> u64 {
+    let request = Request { wanted: &shape().wanted(&[0]), seen: None, question: ShardQuery::Status };
+    served(HARNESS_LINEAGE, 0).unwrap().ask(&request).unwrap().head().unwrap().rows
+}
+
+fn stage(session: &mut dyn WriteSession) {
+    let rows = batch(&counted(&shape().columns), false, &["7|1"]).unwrap();
+    let response = session.call(WriteRequest::Stage(StagedRows::Changed), Some(&rows));
+    assert_eq!(response.unwrap(), WriteResponse::Locked);
+}
+
+fn commit(session: &mut dyn WriteSession) -> WriteResponse {
+    session.call(WriteRequest::Commit { truncates: false, max_table_bytes: u64::MAX }, None).unwrap()
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
+enum LastStep {
+    Stage,
+    Commit,
+    Checkpoint,
+}
+
+fn check_retry(last_step: LastStep, restarts: bool) {
+    let mut task = start_task(&[]);
+    let mut durable = task.checkpoint(true).unwrap();
+    task.complete().unwrap();
+
+    let mut first = open_session();
+    stage(&mut *first);
+    if last_step >= LastStep::Commit {
+        assert_eq!(commit(&mut *first), WriteResponse::Pending, "no checkpoint holds the write");
+    }
+    if last_step == LastStep::Checkpoint {
+        durable = task.checkpoint(true).unwrap();
+    }
+    assert_eq!(visible_rows(), 0);
+
+    if restarts {
+        drop(task);
+        task = start_task(&durable);
+    }
+    let mut second = open_session();
+    let is_applied = last_step >= if restarts { LastStep::Checkpoint } else { LastStep::Commit };
+    let response = second.call(WriteRequest::Lock { reads: false }, None).unwrap();
+    assert_eq!(response, if is_applied { WriteResponse::Applied } else { WriteResponse::Locked });
+
+    if !is_applied {
+        if !restarts {
+            assert_eq!(commit(&mut *first), WriteResponse::LockLost, "a delayed request is fenced");
+        }
+        stage(&mut *second);
+        commit(&mut *second);
+    }
+    task.checkpoint(true).unwrap();
+    task.complete().unwrap();
+    assert_eq!(second.call(WriteRequest::Await, None).unwrap(), WriteResponse::Finished(Ok(())));
+    assert_eq!(visible_rows(), 1, "after {last_step:?}, restarts: {restarts}");
+}
+
+#[test]
+fn a_retried_write_is_applied_once_wherever_it_was_interrupted() {
+    let _lineage = lock_harness_lineage();
+    for last_step in [LastStep::Stage, LastStep::Commit, LastStep::Checkpoint] {
+        check_retry(last_step, false);
+        check_retry(last_step, true);
+    }
+}
+
+#[test]
+fn a_silent_session_loses_the_lock_only_to_a_waiting_one() {
+    let start = Instant::now();
+    let expired = LOCK_LEASE + Duration::from_secs(1);
+    let mut queue = WriteQueue::default();
+    let first = queue.join(WRITE, start).unwrap();
+    assert_eq!(queue.renew(first, start + expired), Some(true));
+
+    let second = queue.join(WriteId([2; 16]), start + expired).unwrap();
+    assert_eq!(queue.renew(second, start + expired + LOCK_LEASE), Some(false));
+    assert_eq!(queue.renew(second, start + 2 * expired), Some(true));
+    assert_eq!(queue.renew(first, start + 2 * expired), None);
+}

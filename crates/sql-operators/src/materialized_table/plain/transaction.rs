@@ -1,0 +1,428 @@
+//! The client's side of a write to a plain table: collects the changes of one or more statements, and commits
+//! them exactly once.
+//!
+//! A transaction that only inserts takes the table's lock while it commits, so many of them share a checkpoint.
+//! One that depends on the table's rows holds the lock from before it reads them, which makes it serializable.
+//! If the table's job restarts, the first kind is sent again, and the second fails without effect.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use arrow::array::{Array, AsArray, RecordBatch, UInt32Array};
+use arrow::compute::{concat_batches, take_record_batch};
+use arrow::datatypes::SchemaRef;
+use streamkeeper_dataflow::queryable::writes::{
+    TableHost, WriteId, WriteRequest, WriteResponse, WriteSession,
+};
+use streamkeeper_dataflow::queryable::{ShardError, TableName};
+use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_net::backoff::Backoff;
+use streamkeeper_types::schema::{TypeKind, to_arrow_schema};
+
+use super::changes::{Reservation, SharedChanges, TableChanges, Uncommitted, duplicate_key, lock};
+use super::{KeySet, LocalTable, queue};
+use crate::keys::{NO_GROUP, key_columns};
+use crate::materialized_table::{Reader, Shape};
+
+/// How long a write waits for a table whose job is starting or restarting, and for its checkpoint.
+const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long a write waits for the transactions before it.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// How often a transaction renews the lease of its lock while a statement runs.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(queue::LOCK_LEASE.as_secs() / 10);
+
+const BACKOFF: Backoff = Backoff::from_millis(5, 200);
+
+/// Why an attempt has ended early.
+enum Interruption {
+    /// The shard was unreachable, or has taken the lock away.
+    Transient(String),
+    Final(OperatorError),
+}
+
+impl From<OperatorError> for Interruption {
+    fn from(error: OperatorError) -> Self {
+        Self::Final(error)
+    }
+}
+
+fn lock_lost() -> Interruption {
+    let lease = queue::LOCK_LEASE.as_secs();
+    Interruption::Transient(format!("the transaction was idle for over {lease} s while another one waited"))
+}
+
+/// The uncommitted changes to one table.
+#[doc(hidden)]
+pub struct TableTransaction {
+    /// Reads all columns, without the transaction's changes.
+    reader: Reader,
+    shape: Shape,
+    schema: SchemaRef,
+    id: WriteId,
+    changes: SharedChanges,
+    memory: Reservation,
+    max_bytes: u64,
+    /// The session that holds or awaits the lock, and the time of its last request.
+    session: Option<(Box<dyn WriteSession>, Instant)>,
+    /// The changes depend on rows that were read under the lock.
+    has_read: bool,
+    /// A `Commit` was sent, and its outcome is unknown.
+    is_in_doubt: bool,
+    /// An attempt has failed, so the table may have moved.
+    has_retried: bool,
+}
+
+impl TableTransaction {
+    /// Begins a transaction on a table of the cluster, or on a `local` one.
+    ///
+    /// # Errors
+    /// When the table's key has a type that cannot be compared.
+    pub fn new(
+        name: TableName,
+        shape: Shape,
+        local: Option<Arc<LocalTable>>,
+        max_bytes: u64,
+    ) -> OperatorResult<Self> {
+        let all = Vec::from_iter(0..shape.columns.len());
+        Ok(Self {
+            reader: Reader::new(name, &shape, &all).of_plain_table(local),
+            schema: to_arrow_schema(&shape.columns),
+            id: WriteId::random(),
+            changes: Arc::new(Mutex::new(TableChanges::new(shape.clone())?)),
+            memory: Reservation::default(),
+            max_bytes,
+            session: None,
+            has_read: false,
+            is_in_doubt: false,
+            has_retried: false,
+            shape,
+        })
+    }
+
+    /// The changes so far, for the transaction's next query.
+    pub fn uncommitted(&self) -> Uncommitted {
+        Uncommitted::of(&self.changes)
+    }
+
+    /// Increases with each change.
+    pub fn revision(&self) -> u64 {
+        lock(&self.changes).revision()
+    }
+
+    /// Accounts for rows that a statement has read or computed.
+    ///
+    /// # Errors
+    /// When the process holds too many uncommitted rows.
+    pub fn reserve(&mut self, rows: &RecordBatch) -> OperatorResult<()> {
+        self.memory.grow(rows, self.max_bytes)
+    }
+
+    /// Takes the table's lock, and waits until readers see all earlier writes.
+    ///
+    /// # Errors
+    /// When the table is unavailable, or the statement is cancelled.
+    pub fn lock_for_reading(&mut self, host: &dyn TableHost) -> OperatorResult<()> {
+        if self.has_read {
+            return self.heartbeat();
+        }
+        self.with_retries(host, |transaction| transaction.acquire(host, true).map(drop))?;
+        self.has_read = true;
+        Ok(())
+    }
+
+    /// Renews the lease of the lock, if the transaction holds it and that is due.
+    ///
+    /// # Errors
+    /// When the lock is lost.
+    pub fn heartbeat(&mut self) -> OperatorResult<()> {
+        if self.session.as_ref().is_none_or(|(_, heard_at)| heard_at.elapsed() < HEARTBEAT_INTERVAL) {
+            return Ok(());
+        }
+        match self.call(WriteRequest::Lock { reads: false }, None) {
+            Ok(_) => Ok(()),
+            Err(Interruption::Transient(reason)) => Err(self.serialization_failure(&reason)),
+            Err(Interruption::Final(error)) => Err(error),
+        }
+    }
+
+    /// Inserts rows, which have the table's columns.
+    ///
+    /// # Errors
+    /// When a row violates a constraint. If the revision has changed, the transaction must then be discarded.
+    pub fn insert(&mut self, rows: &RecordBatch) -> OperatorResult<()> {
+        let rows = RecordBatch::try_new(self.schema.clone(), rows.columns().to_vec())?;
+        self.check_constraints(&rows)?;
+        if rows.num_rows() == 0 {
+            return Ok(());
+        }
+        lock(&self.changes).insert(rows).map_err(|error| self.failure(&error.to_string()))
+    }
+
+    /// Deletes rows that were read under the lock.
+    ///
+    /// # Errors
+    /// When the rows do not have the table's columns.
+    pub fn delete(&mut self, rows: &RecordBatch) -> OperatorResult<()> {
+        if rows.num_rows() == 0 {
+            return Ok(());
+        }
+        lock(&self.changes).delete(RecordBatch::try_new(self.schema.clone(), rows.columns().to_vec())?)
+    }
+
+    /// Deletes all rows.
+    ///
+    /// # Errors
+    /// As [`TableTransaction::lock_for_reading`].
+    pub fn truncate(&mut self, host: &dyn TableHost) -> OperatorResult<()> {
+        self.lock_for_reading(host)?;
+        lock(&self.changes).truncate()
+    }
+
+    /// For each of these rows, the row with its key as the transaction sees it, or NULLs if there is none.
+    ///
+    /// # Errors
+    /// When the table cannot be read.
+    pub fn find(&self, rows: &RecordBatch) -> OperatorResult<RecordBatch> {
+        let keys = key_columns(rows, &self.shape.key)?;
+        let reader = self.reader.clone().with_uncommitted(&self.shape, self.uncommitted());
+        let found = concat_batches(&self.schema, &reader.look_up(keys.clone(), &|| true)?)?;
+
+        // The found rows have distinct keys, so each id stands for one of them.
+        let mut found_keys = KeySet::new(&self.shape)?;
+        let mut positions = vec![0; found.num_rows()];
+        (0..).zip(found_keys.intern(&found)?).for_each(|(position, id)| positions[id as usize] = position);
+
+        let mut ids = Vec::new();
+        found_keys.index.lookup(&keys, rows.num_rows(), &mut ids)?;
+        let position = |id: u32| if id == NO_GROUP { None } else { Some(positions[id as usize]) };
+        Ok(take_record_batch(&found, &UInt32Array::from_iter(ids.into_iter().map(position)))?)
+    }
+
+    /// An empty set of the table's keys. `None` if the table has no key.
+    ///
+    /// # Errors
+    /// When the key has a type that cannot be compared.
+    pub fn key_set(&self) -> OperatorResult<Option<KeySet>> {
+        (!self.shape.key.is_empty()).then(|| KeySet::new(&self.shape)).transpose()
+    }
+
+    /// The positions of the last row of each key among these rows.
+    ///
+    /// # Errors
+    /// When the rows do not have the table's columns.
+    pub fn last_row_of_each_key(&self, rows: &RecordBatch) -> OperatorResult<UInt32Array> {
+        let mut keys = KeySet::new(&self.shape)?;
+        let ids = keys.intern(rows)?;
+        let mut positions = vec![0; keys.index.len()];
+        (0..).zip(ids).for_each(|(position, id)| positions[id as usize] = position);
+        Ok(positions.into())
+    }
+
+    /// Fails if the table has the key of one of these rows. The commit checks that again.
+    ///
+    /// # Errors
+    /// When there is such a key, or the table cannot be read.
+    pub fn check_keys_are_new(&self, rows: &RecordBatch) -> OperatorResult<()> {
+        let Some(key) = self.shape.key.first() else { return Ok(()) };
+        let found = self.find(rows)?;
+        match (0..found.num_rows()).find(|row| found.column(*key).is_valid(*row)) {
+            Some(row) => Err(self.failure(&duplicate_key(&self.shape, rows, row))),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks NOT NULL and the lengths of strings.
+    ///
+    /// # Errors
+    /// When a row violates one of them.
+    pub fn check_constraints(&self, rows: &RecordBatch) -> OperatorResult<()> {
+        for (field, column) in self.shape.columns.iter().zip(rows.columns()) {
+            let name = &field.name;
+            if !field.data_type.nullable && column.logical_null_count() > 0 {
+                let message = format!("null value in column \"{name}\" violates not-null constraint");
+                return Err(self.failure(&SqlState::NotNullViolation.tag(message)));
+            }
+
+            let is_too_long = match &field.data_type.kind {
+                TypeKind::Char(length) | TypeKind::Varchar(length) => {
+                    let length = *length as usize;
+                    let mut texts = column.as_string::<i32>().iter().flatten();
+                    texts.any(|text| text.len() > length && text.chars().count() > length)
+                }
+                TypeKind::Binary(length) | TypeKind::Varbinary(length) => {
+                    column.as_binary::<i32>().iter().flatten().any(|bytes| bytes.len() > *length as usize)
+                }
+                _ => false,
+            };
+            if is_too_long {
+                let message =
+                    format!("value too long for column \"{name}\" of type {}", field.data_type.kind);
+                return Err(self.failure(&SqlState::StringDataRightTruncation.tag(message)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Commits the changes. They are durable and visible when it returns.
+    ///
+    /// # Errors
+    /// When the table has rejected the changes, or is unavailable. Only SQLSTATE 40003 leaves it open whether
+    /// they were applied.
+    pub fn commit(mut self, host: &dyn TableHost) -> OperatorResult<()> {
+        if lock(&self.changes).is_empty() {
+            return Ok(());
+        }
+
+        match self.with_retries(host, |transaction| transaction.attempt(host)) {
+            Ok(outcome) => {
+                // If this fails, the shard forgets the write later.
+                let _ = self.call(WriteRequest::Close, None);
+                outcome.map_err(|reason| self.failure(&reason))
+            }
+            Err(error) if self.is_in_doubt => {
+                let cause = error.to_string();
+                let message = format!("{}. The write may still take effect", SqlState::untagged(&cause));
+                Err(OperatorError::fatal(SqlState::StatementCompletionUnknown.tag(message)))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn attempt(&mut self, host: &dyn TableHost) -> Result<Result<(), String>, Interruption> {
+        let is_applied = self.session.is_none() && self.acquire_again(host)?;
+        let mut response = if is_applied { WriteResponse::Pending } else { self.send_changes()? };
+
+        let started_at = Instant::now();
+        loop {
+            if let WriteResponse::Finished(outcome) = response {
+                return Ok(outcome);
+            }
+            host.check_cancelled().map_err(OperatorError::fatal)?;
+            if started_at.elapsed() > UNAVAILABLE_TIMEOUT {
+                return Err(self.failure("its job does not complete a checkpoint").into());
+            }
+            response = self.call(WriteRequest::Await, None)?;
+        }
+    }
+
+    /// Takes the lock for a commit. Returns whether an earlier attempt has applied the changes.
+    fn acquire_again(&mut self, host: &dyn TableHost) -> Result<bool, Interruption> {
+        if self.acquire(host, false)? {
+            return Ok(true);
+        }
+
+        self.is_in_doubt = false;
+        if self.has_read {
+            return Err(self.serialization_failure("the transaction has lost the table's lock").into());
+        }
+        Ok(false)
+    }
+
+    fn send_changes(&mut self) -> Result<WriteResponse, Interruption> {
+        let changes = self.changes.clone();
+        let changes = lock(&changes);
+        let mut sent = Ok(());
+        changes.for_each_staged(&mut |kind, rows| {
+            sent = self.call(WriteRequest::Stage(kind), Some(&rows)).map(drop);
+            sent.is_ok()
+        })?;
+        sent?;
+
+        self.is_in_doubt = true;
+        self.call(
+            WriteRequest::Commit { truncates: changes.truncates, max_table_bytes: self.max_bytes },
+            None,
+        )
+    }
+
+    /// Opens a session, and waits for the lock. Returns `true` instead if the write is already applied.
+    fn acquire(&mut self, host: &dyn TableHost, reads: bool) -> Result<bool, Interruption> {
+        let location = self.reader.locate(self.has_retried).map_err(|error| self.interruption(error))?;
+        let Some(shard) = location.shards.first() else {
+            host.start_table(self.reader.name()).map_err(|reason| self.failure(&reason))?;
+            return Err(Interruption::Transient("its job has not been started".into()));
+        };
+        let session = shard.open_write(self.id, self.reader.expected_schema());
+        self.session = Some((session.map_err(|error| self.interruption(error))?, Instant::now()));
+
+        let started_at = Instant::now();
+        loop {
+            match self.call(WriteRequest::Lock { reads }, None)? {
+                WriteResponse::Pending => host.check_cancelled().map_err(OperatorError::fatal)?,
+                response => return Ok(response == WriteResponse::Applied),
+            }
+            if started_at.elapsed() > LOCK_TIMEOUT {
+                let message =
+                    format!("other transactions have held its lock for {} s", LOCK_TIMEOUT.as_secs());
+                return Err(self.failure(&SqlState::LockNotAvailable.tag(message)).into());
+            }
+        }
+    }
+
+    /// Sends a request. Any failure ends the session.
+    fn call(
+        &mut self,
+        request: WriteRequest,
+        rows: Option<&RecordBatch>,
+    ) -> Result<WriteResponse, Interruption> {
+        let (mut session, _) = self.session.take().ok_or_else(lock_lost)?;
+        let response = session.call(request, rows).map_err(|error| self.interruption(error))?;
+        if response == WriteResponse::LockLost {
+            return Err(lock_lost());
+        }
+
+        self.session = Some((session, Instant::now()));
+        Ok(response)
+    }
+
+    fn with_retries<T>(
+        &mut self,
+        host: &dyn TableHost,
+        attempt: impl Fn(&mut Self) -> Result<T, Interruption>,
+    ) -> OperatorResult<T> {
+        let mut failing_since = None;
+        let mut backoff = BACKOFF;
+        loop {
+            let reason = match attempt(self) {
+                Ok(result) => return Ok(result),
+                Err(Interruption::Transient(reason)) => reason,
+                Err(Interruption::Final(error)) => {
+                    self.session = None;
+                    return Err(error);
+                }
+            };
+
+            if failing_since.get_or_insert_with(Instant::now).elapsed() > UNAVAILABLE_TIMEOUT {
+                return Err(self.failure(&reason));
+            }
+            host.check_cancelled().map_err(OperatorError::fatal)?;
+            self.has_retried = true;
+            std::thread::sleep(backoff.next_delay());
+        }
+    }
+
+    fn interruption(&self, error: ShardError) -> Interruption {
+        match error {
+            ShardError::Passing(reason) => Interruption::Transient(reason),
+            ShardError::Gone(reason) | ShardError::Unfit(reason) => {
+                Interruption::Final(self.failure(&reason))
+            }
+        }
+    }
+
+    fn serialization_failure(&self, reason: &str) -> OperatorError {
+        let message = format!("{}; nothing was changed, so run it again", SqlState::untagged(reason));
+        self.failure(&SqlState::SerializationFailure.tag(message))
+    }
+
+    fn failure(&self, reason: &str) -> OperatorError {
+        let message = format!("cannot write to table `{}`: {reason}", self.reader.name());
+        match SqlState::of(&message) {
+            Some(_) => OperatorError::fatal(message),
+            None => OperatorError::fatal(SqlState::ObjectNotInPrerequisiteState.tag(message)),
+        }
+    }
+}
