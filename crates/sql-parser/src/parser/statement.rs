@@ -2,6 +2,7 @@
 
 use std::ops::ControlFlow;
 
+use sqlparser::ast::{Expr, Ident};
 use sqlparser::tokenizer::Token;
 use streamkeeper_dataflow::sql_state::SqlState;
 
@@ -9,6 +10,17 @@ use super::ast::*;
 use super::cursor::{Cursor, Result};
 use super::walk;
 use super::{alter, create};
+use crate::error::SqlError;
+
+const FLUSH: &str = "FLUSH";
+
+impl Statement {
+    /// Whether this is `FLUSH`, which is short for `CALL FLUSH`.
+    #[doc(hidden)]
+    pub fn is_flush(&self) -> bool {
+        matches!(self, Self::Call(Expr::Identifier(name)) if name.value == FLUSH)
+    }
+}
 
 /// Parses one whole statement.
 pub(crate) fn parse(cursor: &mut Cursor) -> Result<Statement> {
@@ -102,7 +114,16 @@ fn other_statement(cursor: &mut Cursor) -> Result<Statement> {
     if cursor.take(&["ANALYZE", "TABLE"]) {
         return analyze(cursor);
     }
-    if cursor.take(&["TRUNCATE", "TABLE"]) {
+    if cursor.take(&[FLUSH]) {
+        return Ok(Statement::Call(Expr::Identifier(Ident::new(FLUSH))));
+    }
+    if cursor.peek(&["COPY"]) {
+        let message =
+            "COPY needs a PostgreSQL client. Load a file with INSERT INTO t SELECT * FROM 'file.csv'";
+        return Err(SqlError::parse(message, cursor.span()));
+    }
+    if cursor.take(&["TRUNCATE"]) {
+        cursor.take(&["TABLE"]);
         return Ok(Statement::Truncate(cursor.name()?));
     }
     if cursor.take(&["DELETE", "FROM"]) {
@@ -148,7 +169,7 @@ fn other_statement(cursor: &mut Cursor) -> Result<Statement> {
     Err(cursor.expected("a statement (SELECT, INSERT, CREATE, …)"))
 }
 
-fn selection(cursor: &mut Cursor) -> Result<Option<sqlparser::ast::Expr>> {
+fn selection(cursor: &mut Cursor) -> Result<Option<Expr>> {
     if cursor.take(&["WHERE"]) { Ok(Some(cursor.expr()?)) } else { Ok(None) }
 }
 
@@ -282,7 +303,7 @@ fn describe(cursor: &mut Cursor) -> Result<Statement> {
         objects.into_iter().find(|(word, _)| cursor.take(&[word])).map_or(DescribeObject::Table, |(_, o)| o);
     let extended = cursor.take(&["EXTENDED"]);
     let name = if object == DescribeObject::Job {
-        sqlparser::ast::ObjectName::from(vec![sqlparser::ast::Ident::with_quote('\'', cursor.string()?)])
+        sqlparser::ast::ObjectName::from(vec![Ident::with_quote('\'', cursor.string()?)])
     } else {
         cursor.name()?
     };

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use sqlparser::ast::{Ident, Spanned};
 use sqlparser::tokenizer::Span;
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::added_columns::without_omitted_columns;
@@ -52,6 +53,14 @@ impl Binder<'_> {
                 format!("'{}' is a registered stream; INSERT needs a table with a connector", table.name()),
                 span,
             ));
+        }
+        if table.storage().is_some() {
+            let message = format!(
+                "Table '{}' has no connector, so only an INSERT of its own can write it, and not a job: a \
+                 statement set, a compiled plan or EXPLAIN",
+                table.name()
+            );
+            return Err(SqlError::validation(SqlState::FeatureNotSupported.tag(message), span));
         }
         if table.is_materialized() {
             let message = format!(
@@ -234,7 +243,7 @@ fn to_sink(
 }
 
 /// The type without NOT NULL at any level.
-fn nullable_throughout(data_type: &DataType) -> DataType {
+pub(super) fn nullable_throughout(data_type: &DataType) -> DataType {
     let boxed = |inner: &DataType| Box::new(nullable_throughout(inner));
     let field = |field: &Field| Field::new(field.name.clone(), nullable_throughout(&field.data_type));
     DataType::from(match &data_type.kind {

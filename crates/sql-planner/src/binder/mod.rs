@@ -48,6 +48,8 @@ mod time_travel;
 mod user_functions;
 mod using;
 mod window;
+#[doc(hidden)]
+pub mod write;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
@@ -55,6 +57,7 @@ use std::sync::Arc;
 
 use sqlparser::ast::{self, Spanned};
 use sqlparser::tokenizer::Span;
+use streamkeeper_types::schema::TypeKind;
 
 pub use self::from::file_stem;
 pub use self::from::quoted;
@@ -304,7 +307,6 @@ impl<'a> Binder<'a> {
         scope: &Scope,
         clause: &str,
     ) -> Result<ScalarExpr, SqlError> {
-        use streamkeeper_types::schema::TypeKind;
         let bound = match self.is_postgres {
             true => self.postgres_scalar(expr, scope, Some(crate::expr::postgres::PgType::Boolean))?,
             false => self.scalar(expr, scope)?,
@@ -348,6 +350,15 @@ impl NestedScope<'_> {
 impl crate::expr::bind::Scope for NestedScope<'_> {
     fn resolve(&self, parts: &[ast::Ident]) -> Result<(ScalarExpr, usize), SqlError> {
         let error = match self.scope.resolve(parts) {
+            // A column without fields does not hide an enclosing query's table of the same name.
+            Ok((column, used))
+                if used < parts.len()
+                    && !matches!(column.data_type().kind, TypeKind::Row(_) | TypeKind::Variant) =>
+            {
+                let enclosing =
+                    self.in_enclosing(|scope| scope.resolve(parts).ok().filter(|(_, all)| *all > used));
+                return Ok(enclosing.unwrap_or((column, used)));
+            }
             Ok(found) => return Ok(found),
             Err(error) => error,
         };

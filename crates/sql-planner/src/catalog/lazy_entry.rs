@@ -150,6 +150,15 @@ impl LazyEntry {
         matches!(object, Some(CatalogObject::Table(table)) if table.option("connector") == Some(connector))
     }
 
+    /// Whether this is a plain table, or a table that is not parsed yet.
+    pub(super) fn may_be_plain(&self) -> bool {
+        match self.defined.get() {
+            Some(Ok(ParsedDefinition { object: CatalogObject::Table(table), .. })) => table.is_plain(),
+            Some(_) => false,
+            None => !self.is_view(),
+        }
+    }
+
     /// Whether this is a view that this session created and that depends on one of its catalogs.
     pub(super) fn needs_session(&self) -> bool {
         let object = self.defined.get().and_then(|defined| Some(&defined.as_ref().ok()?.object));

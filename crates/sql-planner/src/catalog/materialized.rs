@@ -66,9 +66,11 @@ impl CatalogTable {
         table
     }
 
-    /// The stored columns and the key of a materialized table. `None` for other tables.
+    /// The stored columns and the key of a materialized or plain table. `None` for other tables.
     pub fn shape(&self) -> Option<Shape> {
-        self.materialized.as_ref()?;
+        if self.materialized.is_none() && !self.is_plain() {
+            return None;
+        }
         let physical = self.columns.iter().filter(|column| column.is_persisted());
         let field = |column: &super::Column| Some(super::Field::new(&column.name, column.data_type.clone()?));
         let columns: Vec<_> = physical.map(field).collect::<Option<_>>()?;

@@ -27,6 +27,8 @@ mod like;
 pub mod materialized;
 mod partitions;
 mod permanent;
+#[doc(hidden)]
+pub mod plain;
 mod show;
 mod table;
 mod temporary;

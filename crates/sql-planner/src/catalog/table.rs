@@ -170,7 +170,8 @@ impl CatalogTable {
     /// Validates and sets the primary key, and makes its columns NOT NULL.
     pub(super) fn set_primary_key(&mut self, key: &PrimaryKey) -> Result<()> {
         let span = key.columns.first().map_or(Span::empty(), |c| c.span);
-        if key.enforced {
+        // A table without options may be a plain one, which enforces its key.
+        if key.enforced && !self.options.is_empty() {
             let message = "a PRIMARY KEY must be NOT ENFORCED, because Streamkeeper does not own the data and \
              cannot check it; write PRIMARY KEY (…) NOT ENFORCED";
             return Err(SqlError::validation(message, span));

@@ -9,7 +9,7 @@ use streamkeeper_dataflow::graph::Port;
 use streamkeeper_flink_connectors::JarTable;
 use streamkeeper_types::schema::Field;
 
-use crate::catalog::materialized;
+use crate::catalog::{materialized, plain};
 use crate::expr::ScalarExpr;
 
 /// Option that selects how a materialized table is read: as a snapshot, or as a snapshot followed by its
@@ -169,6 +169,12 @@ impl Table {
     /// Whether this is a materialized table, whose rows are the state of a job.
     pub fn is_materialized(&self) -> bool {
         self.connector() == materialized::CONNECTOR
+    }
+
+    /// Where the rows are, if this is a plain table. Such a table is read as a materialized one.
+    #[doc(hidden)]
+    pub fn storage(&self) -> Option<plain::Storage> {
+        if self.is_materialized() { plain::Storage::named(self.options.get(plain::STORAGE)?) } else { None }
     }
 
     /// The value of the `connector` option.

@@ -7,9 +7,11 @@
 //! - `lexer`: splits text into lexemes; `statement`: rewrites a statement to its canonical form; `script`:
 //!   does so for the statements of a script that `table.sql-dialect` applies to
 //! - `rewrite`: the syntax that `sqlparser` lacks
+//! - `columns`: translates the types and constraints of `CREATE TABLE`
 //!
 //! Invariant: only the root of a query is marked, and the mark holds the text that the query was parsed from.
 
+mod columns;
 mod lexer;
 mod rewrite;
 pub(super) mod script;

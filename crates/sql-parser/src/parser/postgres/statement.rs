@@ -3,16 +3,18 @@
 //!
 //! The head of the statement gets Flink's quotes and keywords; a materialized view is a materialized table.
 //! The query stays Flink SQL if only Flink's grammar accepts it, or if it defines a `MATERIALIZED TABLE`.
+//! A write that Flink's grammar has no form for becomes `EXECUTE POSTGRES 'statement'`.
 
 use std::ops::Range;
 
 use sqlparser::tokenizer::Location;
 
+use super::columns::column_list;
 use super::lexer::{Kind, Lexeme, lexemes};
 use super::{canonical_query, parse};
 use crate::error::{ErrorKind, SqlError};
 use crate::parser::cursor::Result;
-use crate::parser::parse_query;
+use crate::parser::{parse_query, parse_statement};
 use crate::planning::bounded;
 
 /// Returns the spelling of an existing table or view for an unquoted name, which may differ in case.
@@ -47,6 +49,14 @@ pub(super) fn rewrite(text: &str, all: &[Lexeme<'_>], spelling: Spelling<'_>) ->
         return Ok(CanonicalStatement { head, query: None, tail: String::new() });
     }
 
+    if is_postgres_write(text, all) {
+        let query = Some((slice(text, all).to_owned(), all[0].start));
+        return Ok(CanonicalStatement { head: "EXECUTE ".to_owned(), query, tail: String::new() });
+    }
+    if let Some(head) = create_table(text, all, spelling)? {
+        return Ok(CanonicalStatement { head, query: None, tail: String::new() });
+    }
+
     let existing = existing_name(all);
     let Some(range) = query_range(all).filter(|range| is_postgres(text, &all[range.clone()])) else {
         return Ok(CanonicalStatement {
@@ -69,6 +79,54 @@ pub(super) fn rewrite(text: &str, all: &[Lexeme<'_>], spelling: Spelling<'_>) ->
         query: Some((source, query[0].start)),
         tail: flink_text(text, &all[range.end..], None, spelling),
     })
+}
+
+/// Whether the statement is an UPDATE, a DELETE, or an INSERT with clauses that Flink's lacks.
+fn is_postgres_write(text: &str, all: &[Lexeme<'_>]) -> bool {
+    let has = |words: &[&str]| top_level(all).any(|at| after(&all[at..], words).is_some());
+    let is_write = match all.first() {
+        Some(first) if first.is("update") || first.is("delete") => true,
+        Some(first) if first.is("insert") => {
+            let has_conflict_target = has(&["on", "conflict", "("]) || has(&["on", "conflict", "on"]);
+            has_conflict_target
+                || has(&["do", "update"])
+                || has(&["returning"])
+                || has(&["default", "values"])
+        }
+        Some(first) if first.is("with") => {
+            has(&["insert", "into"]) || has(&["delete", "from"]) || has(&["update"]) && has(&["set"])
+        }
+        _ => false,
+    };
+    // If neither grammar accepts it, PostgreSQL's error is reported.
+    let source = slice(text, all);
+    is_write
+        && all.iter().all(|lexeme| lexeme.kind != Kind::FlinkOnly)
+        && (parse(source, Location::new(1, 1)).is_ok() || parse_statement(source).is_err())
+}
+
+/// The Flink SQL of a `CREATE TABLE` with a column list and without a query.
+fn create_table(text: &str, all: &[Lexeme<'_>], spelling: Spelling<'_>) -> Result<Option<String>> {
+    let kinds: [&[&str]; 3] =
+        [&["create", "table"], &["create", "temp", "table"], &["create", "temporary", "table"]];
+    if kinds.iter().all(|words| after(all, words).is_none()) || query_range(all).is_some() {
+        return Ok(None);
+    }
+    let Some(open) = all.iter().position(|lexeme| lexeme.is("(")) else { return Ok(None) };
+    let end = top_level(all).find(|at| *at > open).unwrap_or(all.len());
+    if all[open - 1].is("with") || !all[end - 1].is(")") || end - 1 == open {
+        return Ok(None);
+    }
+
+    let requote = |lexemes: &[Lexeme<'_>]| flink_text(text, lexemes, None, spelling);
+    let is_plain = end == all.len();
+    let list = &all[open + 1..end - 1];
+    let columns = column_list(list, is_plain, &requote)?;
+
+    // A list that needs no translation keeps its layout, so that errors have the right location.
+    let is_translated =
+        !lexemes(&columns).iter().map(|of| of.text).eq(lexemes(&requote(list)).iter().map(|of| of.text));
+    Ok(is_translated.then(|| format!("{} ({columns}) {}", requote(&all[..open]), requote(&all[end..]))))
 }
 
 fn slice<'a>(text: &'a str, lexemes: &[Lexeme<'_>]) -> &'a str {
@@ -155,7 +213,8 @@ fn materialized_columns(head: &[Lexeme<'_>]) -> Option<Range<usize>> {
 
 /// The position of the name of an existing table or view that the statement acts on.
 fn existing_name(all: &[Lexeme<'_>]) -> Option<usize> {
-    const KEYWORDS: [&str; 13] = [
+    const KEYWORDS: [&str; 14] = [
+        "truncate",
         "drop",
         "alter",
         "insert",
@@ -171,7 +230,8 @@ fn existing_name(all: &[Lexeme<'_>]) -> Option<usize> {
         "describe",
     ];
     let keywords = all.iter().take_while(|lexeme| KEYWORDS.iter().any(|word| lexeme.is(word))).count();
-    let names_table = all[..keywords].iter().any(|word| ["into", "view", "table"].iter().any(|w| word.is(w)));
+    let names_table =
+        all[..keywords].iter().any(|word| ["into", "view", "table", "truncate"].iter().any(|w| word.is(w)));
     let replaces = after(all, &["create", "or", "replace", "view"]).map(|_| 4);
     names_table.then_some(keywords).or(replaces)
 }
@@ -244,6 +304,17 @@ mod tests {
             (
                 "INSERT INTO t (a) VALUES (1) ON CONFLICT DO NOTHING",
                 "INSERT INTO t (a) POSTGRES 'VALUES (1)' ON CONFLICT DO NOTHING",
+            ),
+            ("delete from t using u", "EXECUTE POSTGRES 'delete from t using u'"),
+            ("UPDATE t SET `a` = 1", "UPDATE t SET `a` = 1"),
+            ("TRUNCATE SALES", "TRUNCATE `Sales`"),
+            (
+                r#"CREATE TABLE t ("a b" int4 PRIMARY KEY NOT NULL, f float, n numeric[] NULL, m MAP<INT, INT>)"#,
+                "CREATE TABLE t (`a b` INT NOT NULL PRIMARY KEY, f DOUBLE, n ARRAY<DECIMAL(38, 16)>, m MAP<INT, INT>)",
+            ),
+            (
+                "CREATE TABLE t (f float, v text) WITH ('connector' = 'print')",
+                "CREATE TABLE t (f float, v STRING) WITH ('connector' = 'print')",
             ),
         ] {
             assert_eq!(canonical_statement(written, &spelling).as_deref(), Ok(canonical));

@@ -69,6 +69,16 @@ impl Binder<'_> {
         if self.ctx.streaming && self.has_postgres_results() { plan.map(with_seed_rows) } else { plan }
     }
 
+    /// Binds an expression that is not part of a query. A literal or parameter that stands alone has no type yet.
+    pub(super) fn lone_expression(&mut self, expr: Expr, scope: &Scope) -> Result<ScalarExpr> {
+        let before = std::mem::replace(&mut self.is_postgres, true);
+        let bound = self
+            .normalized_expression(expr)
+            .and_then(|expr| self.with_expressions(scope, |expressions| expressions.bind(&expr)));
+        self.is_postgres = before;
+        bound
+    }
+
     fn with_expressions<T>(&self, scope: &Scope, bind: impl FnOnce(&Expressions<'_>) -> T) -> T {
         let names = names::CaseInsensitive(NestedScope { scope, outer: &self.outer });
         bind(&Expressions { names: &names, ctx: self.ctx })

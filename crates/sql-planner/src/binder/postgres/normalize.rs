@@ -37,6 +37,13 @@ impl Binder<'_> {
             ControlFlow::Continue(()) => Ok(query),
         }
     }
+
+    pub(super) fn normalized_expression(&self, mut expr: Expr) -> Result<Expr> {
+        match walk::visit_mut(&mut expr, &mut Normalizer { binder: self, ctes: BTreeSet::new() }) {
+            ControlFlow::Break(error) => Err(*error),
+            ControlFlow::Continue(()) => Ok(expr),
+        }
+    }
 }
 
 struct Normalizer<'a, 'b> {

@@ -1,0 +1,340 @@
+//! Binds INSERT, UPDATE and DELETE on a plain table.
+//!
+//! Each becomes a query, and expressions that turn its rows into those to delete and to insert:
+//!
+//! ```text
+//! UPDATE t SET n = n + 1 WHERE id > 5
+//!     query    SELECT t.id, t.n, n + 1 FROM t WHERE id > 5
+//!     delete   $0, $1
+//!     insert   $0, $2
+//! ```
+//!
+//! Values are converted by PostgreSQL's assignment casts in both dialects, so one that does not fit is an error.
+//! `postgres` takes apart the statements that only that dialect has.
+
+mod postgres;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use sqlparser::ast::{self, Expr, Ident, ObjectName, Query, SelectItem, SetExpr, Spanned, TableWithJoins};
+use sqlparser::tokenizer::Span;
+use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
+
+pub use self::postgres::postgres_statement;
+use super::from::name_parts;
+use super::insert::{is_implicitly_castable, nullable_throughout};
+use super::{Binder, ResolvedRelation, implicit_cast};
+use crate::error::SqlError;
+use crate::expr::postgres::{PgType, Target, assign, cast_to};
+use crate::expr::{ScalarExpr, literal_null};
+use crate::parser::{Insert, OnConflict, parse_query, postgres_source};
+use crate::plan::{Column, Node, Plan, Table, all_columns};
+
+type Result<T> = std::result::Result<T, SqlError>;
+
+/// A bound statement that changes the rows of a plain table.
+#[derive(Debug, Clone)]
+pub struct BoundWrite {
+    pub table: Arc<Table>,
+    /// The query over whose rows the expressions are evaluated. `None` for TRUNCATE, and for COPY, whose client
+    /// sends them.
+    pub query: Option<Plan>,
+    /// All rows are deleted first.
+    pub truncates: bool,
+    /// The columns of the row that each row of the query deletes.
+    pub deleted: Option<Vec<ScalarExpr>>,
+    /// The columns of the row that each row of the query inserts.
+    pub inserted: Option<Vec<ScalarExpr>>,
+    pub on_conflict: ConflictAction,
+}
+
+/// What becomes of an inserted row whose key the table has.
+#[derive(Debug, Clone)]
+pub enum ConflictAction {
+    Fail,
+    Skip,
+    /// The last inserted row of each key wins.
+    Replace,
+    /// The expressions are over the existing row, followed by the inserted one.
+    Update {
+        columns: Vec<ScalarExpr>,
+        condition: Option<ScalarExpr>,
+    },
+}
+
+/// An UPDATE or DELETE, in either dialect.
+struct RowChange<'a> {
+    table: Arc<Table>,
+    /// The name by which expressions refer to the table.
+    alias: &'a Ident,
+    /// A query that lacks only its select list.
+    query: Query,
+    /// `None` for a DELETE.
+    assignments: Option<Vec<(&'a Ident, Expr)>>,
+}
+
+fn invalid(state: SqlState, message: impl AsRef<str>, span: Span) -> SqlError {
+    SqlError::validation(state.tag(message), span)
+}
+
+impl BoundWrite {
+    fn new(table: Arc<Table>, query: Option<Plan>) -> Self {
+        Self {
+            table,
+            query,
+            truncates: false,
+            deleted: None,
+            inserted: None,
+            on_conflict: ConflictAction::Fail,
+        }
+    }
+
+    /// `TRUNCATE`.
+    pub fn truncate(table: Arc<Table>) -> Self {
+        Self { truncates: true, ..Self::new(table, None) }
+    }
+}
+
+impl Binder<'_> {
+    /// The plain table of this name. `None` if the name is that of another kind of object.
+    ///
+    /// # Errors
+    /// When there is no such object.
+    pub fn plain_table(&self, name: &ObjectName) -> Result<Option<Arc<Table>>> {
+        Ok(match self.find(&name_parts(name)?, &BTreeMap::new(), name.span())? {
+            ResolvedRelation::Table(table) if table.storage().is_some() => Some(table),
+            _ => None,
+        })
+    }
+
+    /// Binds an INSERT into a plain table.
+    pub fn plain_insert(&mut self, table: Arc<Table>, insert: &Insert) -> Result<BoundWrite> {
+        let span = insert.table.span();
+        if !insert.partition.is_empty() {
+            return Err(SqlError::validation(format!("Table '{}' has no partitions", table.name()), span));
+        }
+
+        let on_conflict = match insert.on_conflict {
+            _ if table.primary_key.is_empty() => ConflictAction::Fail,
+            None | Some(OnConflict::Error) => ConflictAction::Fail,
+            Some(OnConflict::Nothing) => ConflictAction::Skip,
+            Some(OnConflict::Deduplicate) => ConflictAction::Replace,
+        };
+        let write = self.insert_query(table, &insert.columns, &insert.source, span)?;
+        Ok(BoundWrite { truncates: insert.overwrite, on_conflict, ..write })
+    }
+
+    fn insert_query(
+        &mut self,
+        table: Arc<Table>,
+        columns: &[Ident],
+        source: &Query,
+        span: Span,
+    ) -> Result<BoundWrite> {
+        let is_postgres = postgres_source(source).is_some();
+        let mut targets = target_columns(&table, columns, is_postgres)?;
+        let plan = match is_postgres {
+            true => self.postgres_query(&postgres::without_defaults(source), &kinds(&table, &targets))?,
+            false => self.query(source)?,
+        };
+
+        if is_postgres && columns.is_empty() {
+            targets.truncate(plan.schema.len());
+        }
+        if plan.schema.len() != targets.len() {
+            let message =
+                format!("INSERT has {} expressions for {} target columns", plan.schema.len(), targets.len());
+            return Err(invalid(SqlState::SyntaxError, message, span));
+        }
+
+        let parses_text = !is_postgres && matches!(*source.body, SetExpr::Values(_));
+        let values = targets.into_iter().zip(all_columns(&plan.schema));
+        let inserted = self.new_row(&table, nulls(&table), values, parses_text, span)?;
+        Ok(BoundWrite { inserted: Some(inserted), ..BoundWrite::new(table, Some(plan)) })
+    }
+
+    /// Binds a COPY, whose rows have one text column for each of `columns`. Also returns these columns.
+    pub fn plain_copy(&self, table: Arc<Table>, columns: &[Ident]) -> Result<(BoundWrite, Vec<Field>)> {
+        let targets = target_columns(&table, columns, true)?;
+        let fields: Vec<Field> = targets.iter().map(|at| table.physical[*at].clone()).collect();
+        let texts: Vec<Column> =
+            fields.iter().map(|field| Column::new(&field.name, DataType::string())).collect();
+
+        let values = targets.into_iter().zip(all_columns(&texts));
+        let inserted = self.new_row(&table, nulls(&table), values, true, Span::empty())?;
+        Ok((BoundWrite { inserted: Some(inserted), ..BoundWrite::new(table, None) }, fields))
+    }
+
+    /// Binds Flink's UPDATE of a plain table, or without `assignments` its DELETE.
+    pub fn plain_change(
+        &mut self,
+        table: Arc<Table>,
+        name: &ObjectName,
+        assignments: Option<&[(Ident, Expr)]>,
+        selection: Option<&Expr>,
+    ) -> Result<BoundWrite> {
+        let mut relation = template()?.from.remove(0);
+        if let ast::TableFactor::Table { name: placeholder, .. } = &mut relation.relation {
+            placeholder.clone_from(name);
+        }
+
+        let alias = Ident::with_quote('`', &table.path[2]);
+        let query = query_of(vec![relation], selection.cloned())?;
+        let assignments =
+            assignments.map(|all| all.iter().map(|(name, value)| (name, value.clone())).collect());
+        self.change(RowChange { table, alias: &alias, query, assignments })
+    }
+
+    fn change(
+        &mut self,
+        RowChange { table, alias, mut query, assignments }: RowChange<'_>,
+    ) -> Result<BoundWrite> {
+        let is_postgres = postgres_source(&query).is_some();
+        let is_update = assignments.is_some();
+        let (names, values): (Vec<&Ident>, Vec<Expr>) = assignments.into_iter().flatten().unzip();
+        let targets = positions(&table, names, is_postgres)?;
+
+        let quote = if is_postgres { '"' } else { '`' };
+        let old_value = |field: &Field| {
+            Expr::CompoundIdentifier(vec![alias.clone(), Ident::with_quote(quote, &field.name)])
+        };
+        if let SetExpr::Select(select) = &mut *query.body {
+            select.projection =
+                table.physical.iter().map(old_value).chain(values).map(SelectItem::UnnamedExpr).collect();
+        }
+
+        let width = table.physical.len();
+        let selected: Vec<usize> = (0..width).chain(targets.iter().copied()).collect();
+        let plan = if is_postgres {
+            self.postgres_query(&query, &kinds(&table, &selected))?
+        } else {
+            self.query(&query)?
+        };
+
+        let span = alias.span;
+        let mut old = all_columns(&plan.schema);
+        let new = old.split_off(width);
+        let old = self.new_row(&table, nulls(&table), old.into_iter().enumerate(), false, span)?;
+        let inserted = match is_update {
+            true => {
+                Some(self.new_row(&table, old.clone(), targets.into_iter().zip(new), !is_postgres, span)?)
+            }
+            false => None,
+        };
+        Ok(BoundWrite { deleted: Some(old), inserted, ..BoundWrite::new(table, Some(plan)) })
+    }
+
+    /// `row` with these values at their positions, converted to the columns' types. With `parses_text`, a string
+    /// converts to any type.
+    fn new_row(
+        &self,
+        table: &Table,
+        mut row: Vec<ScalarExpr>,
+        values: impl Iterator<Item = (usize, ScalarExpr)>,
+        parses_text: bool,
+        span: Span,
+    ) -> Result<Vec<ScalarExpr>> {
+        for (at, value) in values {
+            let field = &table.physical[at];
+            let target = unconstrained(&field.data_type);
+            let converted = match PgType::of_expr(&value) {
+                PgType::Text if parses_text => cast_to(value, &Target::Exact(target.kind.clone()), self.ctx),
+                _ => assign(value, &target.kind, self.ctx),
+            };
+            let value = converted.map_err(|error| error.at(span))?;
+
+            let kind = &value.data_type().kind;
+            if !is_implicitly_castable(kind, &target.kind) {
+                let Field { name, data_type, .. } = field;
+                let message = format!(
+                    "column \"{name}\" is of type {} but expression is of type {kind}",
+                    data_type.kind
+                );
+                return Err(invalid(SqlState::DatatypeMismatch, message, span));
+            }
+            row[at] = implicit_cast(value, &target, span)?;
+        }
+        Ok(row)
+    }
+}
+
+impl Plan {
+    /// The rows of a `VALUES` list whose values are all literals.
+    #[doc(hidden)]
+    pub fn literal_rows(&self) -> Option<&[Vec<ScalarExpr>]> {
+        let Node::Values { rows } = &self.node else { return None };
+        let is_literal = |value: &ScalarExpr| matches!(value, ScalarExpr::Literal { .. });
+        rows.iter().flatten().all(is_literal).then_some(rows)
+    }
+}
+
+/// A column's type without NOT NULL and without a maximum length. The write checks these, where a cast would
+/// truncate a value.
+fn unconstrained(data_type: &DataType) -> DataType {
+    match data_type.kind {
+        TypeKind::Char(_) | TypeKind::Varchar(_) => DataType::string(),
+        TypeKind::Binary(_) | TypeKind::Varbinary(_) => TypeKind::Varbinary(MAX_LENGTH).into(),
+        _ => nullable_throughout(data_type),
+    }
+}
+
+fn nulls(table: &Table) -> Vec<ScalarExpr> {
+    table.physical.iter().map(|field| literal_null(unconstrained(&field.data_type))).collect()
+}
+
+fn kinds(table: &Table, columns: &[usize]) -> Vec<TypeKind> {
+    columns.iter().map(|at| unconstrained(&table.physical[*at].data_type).kind).collect()
+}
+
+/// The positions of the listed columns. An empty list stands for all.
+fn target_columns(table: &Table, names: &[Ident], is_postgres: bool) -> Result<Vec<usize>> {
+    if names.is_empty() {
+        Ok((0..table.physical.len()).collect())
+    } else {
+        positions(table, names, is_postgres)
+    }
+}
+
+/// The positions of distinct columns. In the PostgreSQL dialect, an unquoted name matches in any case.
+fn positions<'a>(
+    table: &Table,
+    names: impl IntoIterator<Item = &'a Ident>,
+    is_postgres: bool,
+) -> Result<Vec<usize>> {
+    let mut positions = Vec::new();
+    for name in names {
+        let ignores_case = is_postgres && name.quote_style.is_none();
+        let exact = table.physical.iter().position(|field| field.name == name.value);
+        let in_any_case =
+            |field: &Field| ignores_case && field.name.to_lowercase() == name.value.to_lowercase();
+
+        let Some(at) = exact.or_else(|| table.physical.iter().position(in_any_case)) else {
+            let message = format!(
+                "column \"{}\" of table \"{}\" does not exist, or is computed",
+                name.value, table.path[2]
+            );
+            return Err(invalid(SqlState::UndefinedColumn, message, name.span));
+        };
+        if positions.contains(&at) {
+            let message = format!("column \"{}\" specified more than once", name.value);
+            return Err(invalid(SqlState::DuplicateColumn, message, name.span));
+        }
+        positions.push(at);
+    }
+    Ok(positions)
+}
+
+fn template() -> Result<ast::Select> {
+    match *parse_query("SELECT 1 FROM t")?.body {
+        SetExpr::Select(select) => Ok(*select),
+        _ => unreachable!("the text is a SELECT"),
+    }
+}
+
+/// `SELECT 1 FROM from WHERE selection`.
+fn query_of(from: Vec<TableWithJoins>, selection: Option<Expr>) -> Result<Query> {
+    let select = ast::Select { from, selection, ..template()? };
+    Ok(Query { body: Box::new(SetExpr::Select(Box::new(select))), ..*parse_query("SELECT 1")? })
+}

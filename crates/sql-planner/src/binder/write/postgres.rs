@@ -1,0 +1,278 @@
+//! Binds the writes that only the PostgreSQL dialect has: `UPDATE … FROM`, `DELETE … USING`,
+//! `INSERT … ON CONFLICT`, and any of them after `WITH`.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use sqlparser::ast::{
+    self, Assignment, AssignmentTarget, ConflictTarget, Expr, FromTable, Ident, ObjectName, OnConflictAction,
+    OnInsert, Query, SetExpr, Spanned, TableFactor, TableObject, TableWithJoins, UpdateTableFromKind,
+};
+use sqlparser::tokenizer::Span;
+use streamkeeper_dataflow::sql_state::SqlState;
+
+use super::{BoundWrite, ConflictAction, Result, RowChange, invalid, nulls, positions, query_of};
+use crate::binder::Binder;
+use crate::binder::scope::Scope;
+use crate::error::SqlError;
+use crate::expr::postgres::PgType;
+use crate::parser::{Statement, postgres_source, walk};
+use crate::plan::{Column, Table, all_columns};
+
+/// The query that holds an INSERT, UPDATE or DELETE of the PostgreSQL dialect, if the statement is one.
+pub fn postgres_statement(statement: &Statement) -> Option<&Query> {
+    let Statement::Execute(inner) = statement else { return None };
+    let Statement::Query(query) = &**inner else { return None };
+    let is_write = matches!(*query.body, SetExpr::Insert(_) | SetExpr::Update(_) | SetExpr::Delete(_));
+    (is_write && postgres_source(query).is_some()).then_some(query)
+}
+
+/// Replaces the keyword DEFAULT with NULL, the default of every column.
+fn without_default(value: &mut Expr) {
+    if matches!(value, Expr::Identifier(name) if name.quote_style.is_none() && name.value.eq_ignore_ascii_case("default"))
+    {
+        *value = Expr::value(ast::Value::Null);
+    }
+}
+
+pub(super) fn without_defaults(source: &Query) -> Query {
+    let mut source = source.clone();
+    if let SetExpr::Values(values) = &mut *source.body {
+        values.rows.iter_mut().flat_map(|row| &mut row.content).for_each(without_default);
+    }
+    source
+}
+
+fn last_part(name: &ObjectName) -> Result<&Ident> {
+    let last = name.0.last().and_then(|part| part.as_ident());
+    last.ok_or_else(|| SqlError::validation(format!("invalid name {name}"), name.span()))
+}
+
+/// The name of a statement's table, and the name by which its expressions refer to the table.
+fn target(relation: &TableWithJoins) -> Result<(&ObjectName, &Ident)> {
+    match &relation.relation {
+        TableFactor::Table { name, alias, args: None, .. } if relation.joins.is_empty() => {
+            Ok((name, alias.as_ref().map_or_else(|| last_part(name), |alias| Ok(&alias.name))?))
+        }
+        _ => Err(SqlError::validation("UPDATE and DELETE need the name of one table", relation.span())),
+    }
+}
+
+/// One value for each assigned column.
+fn assigned_values(assignments: &[Assignment]) -> Result<Vec<(&Ident, Expr)>> {
+    let mut assigned = Vec::new();
+    for Assignment { target, value } in assignments {
+        let (names, values) = match (target, value) {
+            (AssignmentTarget::ColumnName(name), _) => {
+                (std::slice::from_ref(name), std::slice::from_ref(value))
+            }
+            (AssignmentTarget::Tuple(names), Expr::Tuple(values)) if names.len() == values.len() => {
+                (&names[..], &values[..])
+            }
+            _ => {
+                return Err(SqlError::unsupported(
+                    "Assigning columns from anything but a list of as many values",
+                    value.span(),
+                ));
+            }
+        };
+        for (name, value) in names.iter().zip(values) {
+            let mut value = value.clone();
+            without_default(&mut value);
+            assigned.push((last_part(name)?, value));
+        }
+    }
+    Ok(assigned)
+}
+
+fn reject_returning(has_returning: bool, span: Span) -> Result<()> {
+    if has_returning { Err(SqlError::unsupported("RETURNING", span)) } else { Ok(()) }
+}
+
+/// `inner` in the dialect of `outer`, and with its `WITH` clause.
+fn within(outer: &Query, inner: Query) -> Result<Query> {
+    if outer.with.is_some() && inner.with.is_some() {
+        return Err(SqlError::unsupported("WITH both before and within an INSERT", outer.span()));
+    }
+    Ok(Query { with: inner.with.or_else(|| outer.with.clone()), settings: outer.settings.clone(), ..inner })
+}
+
+impl Binder<'_> {
+    /// Binds a statement that [`postgres_statement`] has returned.
+    pub fn postgres_write(&mut self, query: &Query) -> Result<BoundWrite> {
+        match &*query.body {
+            SetExpr::Insert(ast::Statement::Insert(insert)) => self.postgres_insert(query, insert),
+            SetExpr::Update(ast::Statement::Update(update)) => self.postgres_update(query, update),
+            SetExpr::Delete(ast::Statement::Delete(delete)) => self.postgres_delete(query, delete),
+            _ => Err(SqlError::unsupported("This statement", query.span())),
+        }
+    }
+
+    /// The plain table that a statement of the PostgreSQL dialect names. `construct` is the statement, for an error.
+    pub fn postgres_target(&self, name: &ObjectName, construct: &str) -> Result<Arc<Table>> {
+        let mut name = name.clone();
+        for part in &mut name.0 {
+            if let ast::ObjectNamePart::Identifier(part @ Ident { quote_style: None, .. }) = part {
+                part.value = part.value.to_lowercase();
+            }
+        }
+        self.names.respell(None, &mut name);
+
+        self.plain_table(&name)?.ok_or_else(|| {
+            let message = format!(
+                "{construct} is supported only for a table without a connector, and {name} is not one"
+            );
+            invalid(SqlState::FeatureNotSupported, message, name.span())
+        })
+    }
+
+    fn postgres_update(&mut self, statement: &Query, update: &ast::Update) -> Result<BoundWrite> {
+        let (name, alias) = target(&update.table)?;
+        let table = self.postgres_target(name, "UPDATE")?;
+        reject_returning(update.returning.is_some(), name.span())?;
+        if update.limit.is_some() || !update.order_by.is_empty() {
+            return Err(SqlError::unsupported("ORDER BY or LIMIT in an UPDATE", name.span()));
+        }
+
+        let mut from = vec![update.table.clone()];
+        if let Some(UpdateTableFromKind::BeforeSet(others) | UpdateTableFromKind::AfterSet(others)) =
+            &update.from
+        {
+            // A row that matches twice could not be told from two equal rows.
+            if table.primary_key.is_empty() {
+                return Err(SqlError::unsupported(
+                    "UPDATE … FROM on a table without a primary key",
+                    name.span(),
+                ));
+            }
+            from.extend(others.iter().cloned());
+        }
+
+        let query = within(statement, query_of(from, update.selection.clone())?)?;
+        self.change(RowChange {
+            table,
+            alias,
+            query,
+            assignments: Some(assigned_values(&update.assignments)?),
+        })
+    }
+
+    fn postgres_delete(&mut self, statement: &Query, delete: &ast::Delete) -> Result<BoundWrite> {
+        let (FromTable::WithFromKeyword(from) | FromTable::WithoutKeyword(from)) = &delete.from;
+        let ([relation], []) = (&from[..], &delete.tables[..]) else {
+            return Err(SqlError::validation("DELETE needs the name of one table", statement.span()));
+        };
+        let (name, alias) = target(relation)?;
+        let table = self.postgres_target(name, "DELETE")?;
+        reject_returning(delete.returning.is_some(), name.span())?;
+        if delete.limit.is_some() || !delete.order_by.is_empty() {
+            return Err(SqlError::unsupported("ORDER BY or LIMIT in a DELETE", name.span()));
+        }
+
+        let mut selection = delete.selection.clone();
+        if let Some(others) = &delete.using {
+            let subquery = Box::new(query_of(others.clone(), selection)?);
+            selection = Some(Expr::Exists { subquery, negated: false });
+        }
+        let query = within(statement, query_of(from.clone(), selection)?)?;
+        self.change(RowChange { table, alias, query, assignments: None })
+    }
+
+    fn postgres_insert(&mut self, statement: &Query, insert: &ast::Insert) -> Result<BoundWrite> {
+        let TableObject::TableName(name) = &insert.table else {
+            return Err(SqlError::validation("INSERT needs the name of a table", statement.span()));
+        };
+        let span = name.span();
+        let table = self.postgres_target(name, "This form of INSERT")?;
+        reject_returning(insert.returning.is_some(), span)?;
+        let Some(source) = &insert.source else { return Err(SqlError::unsupported("DEFAULT VALUES", span)) };
+
+        let alias = insert.table_alias.as_ref().map_or_else(|| last_part(name), |alias| Ok(&alias.alias))?;
+        let on_conflict = match &insert.on {
+            None => ConflictAction::Fail,
+            Some(OnInsert::OnConflict(clause)) => self.conflict_action(&table, alias, clause)?,
+            Some(_) => return Err(SqlError::unsupported("ON DUPLICATE KEY", span)),
+        };
+
+        let columns =
+            insert.columns.iter().map(|name| last_part(name).cloned()).collect::<Result<Vec<_>>>()?;
+        let write = self.insert_query(table, &columns, &within(statement, (**source).clone())?, span)?;
+        Ok(BoundWrite { on_conflict, ..write })
+    }
+
+    fn conflict_action(
+        &mut self,
+        table: &Table,
+        alias: &Ident,
+        clause: &ast::OnConflict,
+    ) -> Result<ConflictAction> {
+        let span = alias.span;
+        let mut key = table.scanned_key().unwrap_or_default();
+        key.sort_unstable();
+
+        let names_key = match (&clause.conflict_target, &clause.action) {
+            (None, OnConflictAction::DoNothing) if key.is_empty() => return Ok(ConflictAction::Fail),
+            (None, OnConflictAction::DoNothing) => true,
+            (None, OnConflictAction::DoUpdate(_)) => {
+                return Err(invalid(
+                    SqlState::SyntaxError,
+                    "ON CONFLICT DO UPDATE requires the key's columns",
+                    span,
+                ));
+            }
+            (Some(ConflictTarget::OnConstraint(_)), _) => !key.is_empty(),
+            (Some(ConflictTarget::Columns(names)), _) => {
+                let mut named = positions(table, names, true)?;
+                named.sort_unstable();
+                named == key
+            }
+        };
+        if !names_key {
+            let message = "there is no unique or exclusion constraint matching the ON CONFLICT specification";
+            return Err(invalid(SqlState::InvalidColumnReference, message, span));
+        }
+
+        match &clause.action {
+            OnConflictAction::DoNothing => Ok(ConflictAction::Skip),
+            OnConflictAction::DoUpdate(update) => self.conflict_update(table, alias, update),
+        }
+    }
+
+    fn conflict_update(
+        &mut self,
+        table: &Table,
+        alias: &Ident,
+        update: &ast::DoUpdate,
+    ) -> Result<ConflictAction> {
+        let span = alias.span;
+        let schema: Vec<Column> =
+            table.physical.iter().map(|field| Column::new(&field.name, field.data_type.clone())).collect();
+        let name = if alias.quote_style.is_some() { alias.value.clone() } else { alias.value.to_lowercase() };
+        let existing = Scope::of(schema.clone(), vec![name]);
+        let scope = existing.join(&Scope::of(schema, vec!["excluded".to_owned()]));
+
+        let (names, values): (Vec<_>, Vec<_>) = assigned_values(&update.assignments)?.into_iter().unzip();
+        let is_subquery = |expr: &Expr| match expr {
+            Expr::Subquery(_) | Expr::Exists { .. } | Expr::InSubquery { .. } => ControlFlow::Break(()),
+            _ => ControlFlow::Continue(()),
+        };
+        if values.iter().chain(&update.selection).any(|expr| walk::expressions(expr, is_subquery).is_break())
+        {
+            return Err(SqlError::unsupported("A subquery in ON CONFLICT DO UPDATE", span));
+        }
+
+        let mut assigned = Vec::new();
+        for (at, value) in positions(table, names, true)?.into_iter().zip(values) {
+            assigned.push((at, self.lone_expression(value, &scope)?));
+        }
+        let unchanged = all_columns(&existing.schema).into_iter().enumerate();
+        let columns = self.new_row(table, nulls(table), unchanged.chain(assigned), false, span)?;
+
+        let condition =
+            update.selection.clone().map(|condition| self.lone_expression(condition, &scope)).transpose()?;
+        if condition.as_ref().is_some_and(|condition| PgType::of_expr(condition) != PgType::Boolean) {
+            return Err(invalid(SqlState::DatatypeMismatch, "argument of WHERE must be type boolean", span));
+        }
+        Ok(ConflictAction::Update { columns, condition })
+    }
+}

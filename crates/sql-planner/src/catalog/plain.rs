@@ -1,0 +1,101 @@
+//! Plain tables: definitions without a connector, which store the rows that statements write.
+//!
+//! Jobs read a plain table through the connector of materialized tables, with the option [`STORAGE`].
+//!
+//! Invariant: whether a table is plain follows from its definition alone, so a definition that an earlier
+//! release stored as a template for `LIKE` is an empty plain table.
+
+use super::lazy_entry::LazyEntry;
+use super::materialized::CONNECTOR;
+use super::{Catalog, CatalogObject, CatalogTable, ColumnSource, ObjectPath};
+
+/// Option that marks a table as plain for its readers, and says where its rows are.
+pub const STORAGE: &str = "plain";
+
+/// Where the rows of a plain table are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Storage {
+    /// In the state of a job.
+    Cluster,
+    /// In a session without a cluster.
+    Session,
+    /// In the session that has created the temporary table.
+    Temporary,
+}
+
+impl Storage {
+    /// The value of [`STORAGE`].
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Cluster => "cluster",
+            Self::Session => "session",
+            Self::Temporary => "temporary",
+        }
+    }
+
+    /// Parses a value of [`STORAGE`].
+    pub fn named(name: &str) -> Option<Self> {
+        [Self::Cluster, Self::Session, Self::Temporary].into_iter().find(|storage| storage.name() == name)
+    }
+}
+
+impl CatalogTable {
+    /// Whether the definition has no options, and nothing else that only a connector could provide.
+    #[doc(hidden)]
+    pub fn is_plain(&self) -> bool {
+        let has_metadata =
+            self.columns.iter().any(|column| matches!(column.source, ColumnSource::Metadata { .. }));
+        self.options.is_empty()
+            && self.stream.is_none()
+            && self.materialized.is_none()
+            && self.watermark.is_none()
+            && self.partition_keys.is_empty()
+            && !has_metadata
+            && self.columns.iter().any(|column| column.source == ColumnSource::Physical)
+    }
+
+    /// A plain table as the jobs that read it see it.
+    #[doc(hidden)]
+    pub fn stored_in(&self, storage: Storage) -> Self {
+        let options = [("connector", CONNECTOR), (STORAGE, storage.name())];
+        Self {
+            options: options.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
+            ..self.clone()
+        }
+    }
+}
+
+impl Catalog {
+    /// Whether the catalog may have a plain table.
+    #[doc(hidden)]
+    pub fn may_have_plain(&self) -> bool {
+        let databases = self.catalogs.values().flat_map(|entry| entry.databases.values());
+        let is_plain =
+            |object: &CatalogObject| matches!(object, CatalogObject::Table(table) if table.is_plain());
+        self.temporary.values().any(is_plain)
+            || databases.flat_map(|database| database.objects.values()).any(LazyEntry::may_be_plain)
+    }
+
+    /// The paths of the objects that are not in an external catalog, each with whether it is temporary.
+    #[doc(hidden)]
+    pub fn own_objects(&self) -> Vec<(ObjectPath, bool)> {
+        let mut paths: Vec<_> = self.temporary.keys().map(|path| (path.clone(), true)).collect();
+        for (catalog, entry) in &self.catalogs {
+            for (database, content) in &entry.databases {
+                let path = |object: &String| ObjectPath {
+                    catalog: catalog.clone(),
+                    database: database.clone(),
+                    object: object.clone(),
+                };
+                paths.extend(content.objects.keys().map(|object| (path(object), false)));
+            }
+        }
+        paths
+    }
+
+    /// Removes a temporary table or view.
+    #[doc(hidden)]
+    pub fn forget_temporary(&mut self, path: &ObjectPath) {
+        self.temporary.remove(path);
+    }
+}
