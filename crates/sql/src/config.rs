@@ -3,7 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, Kind, Setting, ignored, setting, state_memory};
+use streamkeeper_dataflow::config::{
+    CHECKPOINT_INTERVAL, Kind, Setting, ignored, parse_memory_size, setting, state_memory,
+};
 pub use streamkeeper_dataflow::config::{Config, JobSettings, ZOOKEEPER_QUORUM};
 use streamkeeper_dataflow::key_group::MAX_MAX_PARALLELISM;
 use streamkeeper_dataflow::plan::LATEST_VERSION;
@@ -23,6 +25,7 @@ pub const RESULT_MODE: &str = "sql-client.execution.result-mode";
 /// STREAMING, BATCH or AUTOMATIC.
 pub const RUNTIME_MODE: &str = "execution.runtime-mode";
 const DEFERRED_ERRORS_TIMEOUT: &str = "table.exec.deferred-errors.timeout";
+const MAX_PLAIN_TABLE_SIZE: &str = "table.exec.plain-table.max-size";
 const MINI_BATCH: &str = "table.exec.mini-batch.enabled";
 const AGGREGATE_PHASES: &str = "table.optimizer.agg-phase-strategy";
 const STATE_TTL: &str = "table.exec.state.ttl";
@@ -250,6 +253,12 @@ pub const SETTINGS: &[Setting] = &[
         "how long a [failed row](../guides/deferred-errors.md) of updating input may wait for its retraction; 0: the job fails at once",
     ),
     setting(
+        MAX_PLAIN_TABLE_SIZE,
+        Kind::Checked(|size| parse_memory_size(size).map(drop)),
+        "1 gb",
+        "the maximum size of a [table without a connector](../guides/plain-tables.md), and of a process's uncommitted rows",
+    ),
+    setting(
         RUNTIME_MODE,
         Kind::OneOf(&["streaming", "batch", "automatic"]),
         "streaming",
@@ -468,6 +477,11 @@ pub fn is_batch(config: &Config) -> bool {
 /// How long a failed row may wait for its retraction (`table.exec.deferred-errors.timeout`).
 pub(crate) fn deferred_errors_timeout(config: &Config) -> Duration {
     config.duration(DEFERRED_ERRORS_TIMEOUT)
+}
+
+/// The value of `table.exec.plain-table.max-size`.
+pub(crate) fn max_plain_table_bytes(config: &Config) -> u64 {
+    config.get(MAX_PLAIN_TABLE_SIZE).and_then(|size| parse_memory_size(size).ok()).unwrap_or(0)
 }
 
 /// The value of `table.exec.mini-batch.enabled`, if it is set.

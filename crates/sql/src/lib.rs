@@ -5,6 +5,7 @@
 
 pub mod config;
 mod explain;
+mod local_tables;
 mod physical;
 pub mod session;
 

@@ -9,6 +9,7 @@ use streamkeeper_dataflow::pacing::PacingSettings;
 use streamkeeper_dataflow::plan::PlanRecord;
 use streamkeeper_formats::warnings::Warnings;
 
+use super::materialized::plain::SessionRows;
 use super::sink::SinkSettings;
 use super::unbounded::AggregatePhases;
 use super::write_ahead::WriteAheadSettings;
@@ -55,6 +56,7 @@ pub(crate) struct PhysicalConfig {
     pub(crate) resnapshot: bool,
     /// Set for the refresh job of a materialized table.
     pub(crate) refresh_job: Option<RefreshJobSources>,
+    pub(crate) session_rows: SessionRows,
 }
 
 /// The sources of a materialized table's refresh job.

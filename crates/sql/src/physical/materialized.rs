@@ -1,6 +1,7 @@
 //! Adds materialized tables to a job graph: as a sink, as a source, and in a lookup join.
 
 pub(super) mod key_reads;
+pub(super) mod plain;
 
 use std::sync::Arc;
 
@@ -9,6 +10,7 @@ use arrow::compute::{concat, take};
 use streamkeeper_dataflow::checkpoint::inherit::StateSemantics;
 use streamkeeper_dataflow::queryable::TableName;
 
+use self::plain::SessionRows;
 use super::digest::fields_text;
 use super::node::BatchNode;
 use super::pushdown::InListPredicate;
@@ -33,7 +35,7 @@ pub(super) struct TableReads {
     followed: Arc<FollowedTables>,
 }
 
-pub(super) fn shape(table: &Table) -> Shape {
+pub(crate) fn shape(table: &Table) -> Shape {
     let key = match table.options.get(KEY) {
         Some(key) if table.primary_key.is_empty() => {
             key_positions(key, table.physical.len()).unwrap_or_default()
@@ -48,8 +50,9 @@ pub(super) fn has_key(table: &Table) -> bool {
     !shape(table).key.is_empty()
 }
 
-fn reader(table: &Table, shape: &Shape, columns: &[usize]) -> Reader {
-    Reader::new(TableName { database: table.path[1].clone(), name: table.path[2].clone() }, shape, columns)
+fn reader(table: &Table, shape: &Shape, columns: &[usize], rows: &SessionRows) -> Result<Reader, SqlError> {
+    let name = TableName { database: table.path[1].clone(), name: table.path[2].clone() };
+    rows.adapt(Reader::new(name, shape, columns), table, shape)
 }
 
 /// Enumerates the keys that satisfy the IN-list predicates. Returns `None` if the whole table must be
@@ -87,7 +90,9 @@ impl Builder<'_> {
         shape: &Shape,
         make: impl Fn() -> O + Send + Sync + 'static,
     ) -> BatchNode {
-        let rows = format!("{} {} {:?}", table.name(), fields_text(&shape.columns), shape.key);
+        // The backup of a plain table can be restored under any name.
+        let owner = if kind == plain::OPERATOR { String::new() } else { table.name() };
+        let rows = format!("{owner} {} {:?}", fields_text(&shape.columns), shape.key);
         let uid = self.uid(kind, &rows, &[]);
         let what = format!("{kind}(table=[{}])", table.name());
         self.graph.descriptions.insert(uid.clone(), what.clone());
@@ -135,7 +140,7 @@ impl Builder<'_> {
         plan: &Plan,
         table: &Table,
         columns: &[usize],
-    ) -> Stream {
+    ) -> Result<Stream, SqlError> {
         let shape = shape(table);
         let in_lists = std::mem::take(&mut self.in_lists);
         let mut read = columns.to_vec();
@@ -145,7 +150,7 @@ impl Builder<'_> {
             self.unbounded_tables.insert(super::digest::table_text(table));
         }
         let fields: Vec<_> = read.iter().map(|at| shape.columns[*at].clone()).collect();
-        let mut reader = reader(table, &shape, &read);
+        let mut reader = reader(table, &shape, &read, &self.config.session_rows)?;
         let TableReads { snapshot, followed } = &self.table_reads;
         let reads = if table.is_changelog() {
             let followed = (followed.clone(), followed.add(reader.name().clone()));
@@ -171,7 +176,7 @@ impl Builder<'_> {
             uid,
         };
         if !table.is_changelog() {
-            return stream;
+            return Ok(stream);
         }
 
         let key = shape.kept_by().iter().filter_map(|key| read.iter().position(|at| at == key)).collect();
@@ -181,7 +186,7 @@ impl Builder<'_> {
         let node = self.table_state_node("Changes", table, &followed, move || {
             TableChangelogOperator::new(columns.clone(), key.clone(), output_width)
         });
-        self.chain(stream, node)
+        Ok(self.chain(stream, node))
     }
 }
 
@@ -192,12 +197,13 @@ pub(super) fn lookup_source(
     columns: &[usize],
     lookup_key: Option<&[usize]>,
     reads: &TableReads,
+    rows: &SessionRows,
 ) -> Result<MaterializedLookupTable, SqlError> {
     let shape = shape(table);
     let key_position = |key: &usize| lookup_key?.iter().position(|at| columns[*at] == *key);
     match shape.key.iter().map(key_position).collect::<Option<Vec<_>>>().filter(|key| !key.is_empty()) {
         Some(key) => {
-            let mut reader = reader(table, &shape, columns);
+            let mut reader = reader(table, &shape, columns, rows)?;
             // A lookup that stands in for a scan must agree with the query's other reads.
             if table.options.contains_key(key_reads::KEY_READ) {
                 reader.join_snapshot(&reads.snapshot);

@@ -69,6 +69,8 @@ pub(crate) use self::delivery::Delivery;
 use self::event_time::EventTimeUse;
 use self::in_order::MergingOperators;
 pub(crate) use self::materialized::key_reads::read_by_key;
+pub(crate) use self::materialized::plain::{SessionRows, plan_plain_table};
+pub(crate) use self::materialized::shape as table_shape;
 pub(crate) use self::over::prefers_batch_over;
 pub(crate) use self::sink::{SinkSettings, UpsertMaterialize};
 pub(crate) use self::sort::{

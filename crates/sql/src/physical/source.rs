@@ -36,7 +36,7 @@ impl Builder<'_> {
             return self.stream(plan, table, columns, stream);
         }
         if table.is_materialized() {
-            return Ok(self.scan_materialized_table(plan, table, columns));
+            return self.scan_materialized_table(plan, table, columns);
         }
 
         let event_time_use = self.event_time.get(&table_text(table)).copied().unwrap_or(EventTimeUse::ANY);

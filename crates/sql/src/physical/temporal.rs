@@ -189,9 +189,15 @@ impl Builder<'_> {
                 });
                 Ok(source)
             }
-            Node::Scan { table, columns } if table.is_materialized() => Ok(std::sync::Arc::new(
-                super::materialized::lookup_source(table, columns, asks_by, &self.table_reads)?,
-            )),
+            Node::Scan { table, columns } if table.is_materialized() => {
+                Ok(std::sync::Arc::new(super::materialized::lookup_source(
+                    table,
+                    columns,
+                    asks_by,
+                    &self.table_reads,
+                    &self.config.session_rows,
+                )?))
+            }
             Node::Scan { table, columns } => {
                 let request = ScanRequest { projection: columns.clone(), ..ScanRequest::default() };
                 let lookup = match &table.jar {

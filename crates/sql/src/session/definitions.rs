@@ -13,6 +13,7 @@ use sqlparser::ast::Spanned;
 use sqlparser::tokenizer::Span;
 use streamkeeper_flink_connectors::JarConnectors;
 
+use super::plain::PlainScope;
 use super::tables::CatalogResolver;
 use super::{Result, Session, materialized, tables};
 use crate::binder::settings::QuerySettings;
@@ -44,6 +45,7 @@ impl Session {
     pub fn forget_definitions(&mut self) {
         self.catalog.forget();
         self.table_jobs.clear();
+        self.plain.forget_cluster();
     }
 
     /// Creates a database, or replaces its comment and options.
@@ -134,7 +136,10 @@ impl Session {
             }
             let temporary = files.contains_key(path) || self.catalog.is_temporary(path);
             body.push(match &*object {
-                CatalogObject::Table(table) => table.for_readers().show_create(path, temporary),
+                CatalogObject::Table(table) => match lookups.plain_tables.get(path) {
+                    Some(storage) => table.stored_in(*storage).show_create(path, temporary),
+                    None => table.for_readers().show_create(path, temporary),
+                },
                 CatalogObject::View(view) => view.show_create(path, temporary),
             });
         }
@@ -256,6 +261,7 @@ impl DefinitionReader {
             base_database: Some(&base_database),
             reads_changelogs: false,
             is_confined: false,
+            plain: PlainScope::CLUSTER,
             settings: self.settings,
         };
         let (schema, unbound) = match super::create::view_fields(create, &names, ctx) {

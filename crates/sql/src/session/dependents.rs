@@ -168,7 +168,9 @@ impl Session {
         }
         // Dropping any other kind of object needs no warning, because a job has its own copy of the
         // definition.
-        if object_kind == Some(DependentKind::MaterializedTable) {
+        let is_plain =
+            matches!(self.catalog.object(path), Some(CatalogObject::Table(table)) if table.is_plain());
+        if object_kind == Some(DependentKind::MaterializedTable) || is_plain {
             self.warnings.push(format!(
                 "materialized tables that depend on `{}` become stale: {}. They keep their rows, but are not \
                  updated until they can read it again",

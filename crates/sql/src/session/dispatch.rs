@@ -10,6 +10,10 @@ use crate::parser::{DescribeObject, DropKind, ExplainDetail, ShowKind, Statement
 impl Session {
     pub(super) fn execute_on_current_thread(&mut self, statement: &Statement) -> Result<StatementResult> {
         self.reset_statement_state();
+        if let Some(write) = self.plan_write(statement)? {
+            return Ok(write);
+        }
+
         let done = || Ok(StatementResult::Ok("OK".to_owned()));
         match statement {
             Statement::Query(query) => Ok(StatementResult::Job(Box::new(self.query_job(query)?))),
@@ -92,8 +96,9 @@ impl Session {
             }
             Statement::Drop(drop) => {
                 self.note_replication_slots(drop);
-                self.drop_with_dependents(drop).and_then(|()| done())
+                self.dropping_rows(|session| session.drop_with_dependents(drop)).and_then(|()| done())
             }
+            Statement::AlterTable { name, operation, .. } if self.alter_plain(name, operation)? => done(),
             Statement::AlterTable { if_exists, name, operation } => {
                 self.alter_table(name, *if_exists, operation).and_then(|()| done())
             }
@@ -175,9 +180,12 @@ pub(super) fn unsupported(statement: &Statement) -> SqlError {
             ("DESCRIBE of an object other than a table, catalog, function or model", name.span())
         }
         Statement::Delete { table, .. } => {
-            return with_advice("DELETE", table.span(), "write the remaining rows with INSERT OVERWRITE");
+            let advice = "write the remaining rows with INSERT OVERWRITE";
+            return with_advice("DELETE from a table with a connector", table.span(), advice);
         }
-        Statement::Update { table, .. } => return with_advice("UPDATE", table.span(), rewrite),
+        Statement::Update { table, .. } => {
+            return with_advice("UPDATE of a table with a connector", table.span(), rewrite);
+        }
         Statement::StopJob { .. } => ("STOP JOB", Span::empty()),
         _ => ("This statement", Span::empty()),
     };

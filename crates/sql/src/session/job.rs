@@ -10,8 +10,10 @@ use streamkeeper_dataflow::plan::PlanRecord;
 use streamkeeper_types::schema::Field;
 
 use super::optimize::Statistics;
-use super::{Result, Session, StatementResult};
+use super::{PlannedWrite, Result, Session, StatementResult};
+use crate::catalog::plain::Storage;
 use crate::config::{self, ZOOKEEPER_QUORUM};
+use crate::local_tables::configure_memory;
 use crate::parser::Insert;
 use crate::physical::{PhysicalConfig, PlannedSinks, descriptor, plan_sinks};
 use crate::plan::sink::SinkPlan;
@@ -40,6 +42,8 @@ pub struct PlannedJob {
     /// Set for `EXPLAIN ANALYZE`: the job discards its rows, and is run only for its metrics.
     pub analyzes: bool,
     pub(super) changelog_sample: Option<u64>,
+    /// Set if the statement writes to a plain table. The graph is then empty.
+    pub(super) write: Option<PlannedWrite>,
 }
 
 /// Describes the result of a SELECT before it runs.
@@ -57,6 +61,36 @@ pub struct QueryRows {
 }
 
 impl PlannedJob {
+    /// A job without tasks.
+    pub(super) fn empty(name: String) -> Self {
+        Self {
+            name,
+            graph: JobGraph::new(1),
+            sinks: Vec::new(),
+            outputs: Vec::new(),
+            input_paths: Vec::new(),
+            config_documents: BTreeSet::new(),
+            definitions: Vec::new(),
+            statement: None,
+            query: None,
+            analyzes: false,
+            changelog_sample: None,
+            write: None,
+        }
+    }
+
+    /// The write to a plain table that is to be run in place of the graph, if this is one.
+    #[doc(hidden)]
+    pub fn write(&self) -> Option<&PlannedWrite> {
+        self.write.as_ref()
+    }
+
+    /// As [`PlannedJob::write`], for running it.
+    #[doc(hidden)]
+    pub fn take_write(&mut self) -> Option<PlannedWrite> {
+        self.write.take()
+    }
+
     /// Describes each sink that already has rows, in one line, to warn the user before the job starts without
     /// state.
     pub fn earlier_output(&self) -> BTreeSet<String> {
@@ -102,6 +136,14 @@ impl Session {
         let input_paths =
             sinks.iter().flat_map(|sink| crate::physical::input_paths(&sink.plan, &self.base_dir)).collect();
 
+        if super::lock_lookups(&self.lookups)
+            .plain_tables
+            .values()
+            .any(|storage| *storage != Storage::Cluster)
+        {
+            configure_memory(&self.config);
+        }
+
         let mut graph = JobGraph::new(max_parallelism::for_planning(&self.config));
         let planned = self.plan(sinks, &mut graph, Statistics::Read)?;
         max_parallelism::resolve(&mut graph, &self.config, None);
@@ -113,17 +155,13 @@ impl Session {
         self.warn_of_old_plan(&graph);
 
         let job = PlannedJob {
-            name,
             graph,
             sinks: names,
             outputs,
             input_paths,
             config_documents,
             definitions,
-            statement: None,
-            query: None,
-            analyzes: false,
-            changelog_sample: None,
+            ..PlannedJob::empty(name)
         };
         Ok((job, planned))
     }
@@ -180,6 +218,7 @@ impl Session {
             zookeeper_quorum: self.config.get(ZOOKEEPER_QUORUM).map(str::to_owned),
             resnapshot: config::is_resnapshot(&self.config),
             refresh_job: self.refresh_job.clone(),
+            session_rows: self.plain.rows.clone(),
         }
     }
 }

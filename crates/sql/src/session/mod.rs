@@ -11,7 +11,7 @@
 //! - `compiled`: COMPILE PLAN and EXECUTE PLAN
 //! - `explain`: EXPLAIN; `modules`: LOAD, UNLOAD, USE and SHOW of modules
 //! - `files`: files queried by path
-//! - `table_as`: CREATE TABLE … AS; `materialized`: materialized tables
+//! - `table_as`: CREATE TABLE … AS; `materialized`: materialized tables; `plain`: tables without a connector
 //! - `dependents`: what DROP and ALTER break, and which tables are stale
 //! - `queries`: SELECT and EXPLAIN ANALYZE
 //! - `plan_choice`: the plan version of each job
@@ -33,6 +33,7 @@ mod job;
 mod materialized;
 mod modules;
 mod optimize;
+mod plain;
 mod plan_choice;
 mod postgres;
 mod queries;
@@ -58,6 +59,9 @@ pub use self::dependents::materialized_inputs;
 pub use self::functions::function_names;
 pub use self::job::{PlannedJob, QueryRows};
 pub use self::materialized::{MaterializedTableMode, TableJob, TableJobAction};
+use self::plain::PlainTables;
+#[doc(hidden)]
+pub use self::plain::{CopyError, CreatedTable, PlannedWrite, RowsRequest, Transaction, write_summary};
 use self::plan_choice::PlanChoice;
 use self::streams::RegisteredStream;
 pub use self::streams::{BoundQuery, QueryStream, StreamTable};
@@ -65,6 +69,7 @@ use self::tables::CatalogResolver;
 pub use self::tables::DENIED;
 use crate::binder::Binder;
 pub use crate::binder::file_stem;
+use crate::catalog::plain::Storage;
 use crate::catalog::{Catalog, CatalogTable, ObjectPath};
 pub use crate::catalog::{Definition, ExternalChanges};
 use crate::config::{self, Config};
@@ -134,6 +139,7 @@ pub struct Session {
     /// Queries read materialized tables as changelogs.
     follows_tables: bool,
     plan_choice: PlanChoice,
+    plain: PlainTables,
 }
 
 /// The catalog objects and files that the binder has resolved for the current statement.
@@ -141,6 +147,8 @@ pub struct Session {
 struct StatementLookups {
     /// The paths of the resolved objects, in lookup order.
     object_paths: Vec<ObjectPath>,
+    /// The resolved plain tables, with where their rows are.
+    plain_tables: BTreeMap<ObjectPath, Storage>,
     /// The tables inferred from files, by their catalog path, each with its `OPTIONS` hint.
     files: BTreeMap<ObjectPath, (CatalogTable, BTreeMap<String, String>)>,
     /// The notes that have not been returned to the user yet.
@@ -181,6 +189,7 @@ impl Session {
             is_confined: false,
             follows_tables: false,
             plan_choice: PlanChoice::default(),
+            plain: PlainTables::default(),
         }
     }
 
@@ -262,12 +271,13 @@ impl Session {
         std::mem::take(&mut lock_lookups(&self.lookups).notes)
     }
 
-    /// Executes a statement.
+    /// Executes a statement. A write to a table without a connector is complete when this returns.
     ///
     /// # Errors
     /// When the statement is invalid or unsupported. The error has the source location.
     pub fn execute(&mut self, statement: &Statement) -> Result<StatementResult> {
-        bounded(|| self.execute_on_current_thread(statement))?
+        let result = bounded(|| self.execute_on_current_thread(statement))??;
+        self.run_local_write(result)
     }
 
     /// Clears the per-statement caches, so that each statement sees the current files and external tables.
@@ -275,6 +285,7 @@ impl Session {
         self.catalog.forget_seen();
         let mut lookups = lock_lookups(&self.lookups);
         lookups.object_paths.clear();
+        lookups.plain_tables.clear();
         lookups.files.clear();
         self.models.forget_used();
         self.plan_choice.reset();
@@ -357,6 +368,7 @@ impl Session {
             base_database: None,
             reads_changelogs: self.follows_tables,
             is_confined: self.is_confined,
+            plain: self.plain_scope(),
             settings: config::query_settings(&self.config, self.features()),
         }
     }

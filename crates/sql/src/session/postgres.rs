@@ -100,6 +100,9 @@ impl Session {
             let statement =
                 if let Statement::Explain { statement, .. } = statement { statement } else { statement };
             match (statement, stored_query(statement)) {
+                _ if self.writes_plain_table(statement) => {
+                    drop(super::plain::bind_write(&mut binder, statement)?)
+                }
                 (Statement::Insert(insert), _) => drop(binder.insert(insert)?),
                 (Statement::Query(query), _) => drop(binder.query(query)?),
                 (_, query) => drop(query.map(|query| binder.query(query)).transpose()?),

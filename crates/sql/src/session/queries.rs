@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sqlparser::ast::{Query, Spanned};
+use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::{DataType, Field};
 
 use super::{PlannedJob, QueryRows, Result, Session, StatementResult};
@@ -37,6 +38,47 @@ fn changelog_sample(plan: &Plan, limit: Option<u64>) -> Option<u64> {
             changelog_sample(input, Some(limit.map_or(*fetch, |limit| limit.min(*fetch))))
         }
         _ => None,
+    }
+}
+
+/// The sink that sends a query's rows to `collect`, or else prints them.
+pub(super) fn result_sink(plan: Plan, span: Span, collect: Option<ResultDestination>) -> SinkPlan {
+    // All result columns are nullable, so that a NULL is shown even if the source declares NOT NULL.
+    let mut physical = fields(&plan.schema);
+    physical.iter_mut().for_each(|column| column.data_type.nullable = true);
+    let columns = physical
+        .iter()
+        .enumerate()
+        .map(|(index, field)| TableColumn {
+            field: field.clone(),
+            value: ScalarExpr::Column { index, name: field.name.clone(), data_type: field.data_type.clone() },
+            is_physical: true,
+        })
+        .collect();
+
+    let table = Table {
+        path: ["default_catalog", "default_database", "collect"].map(str::to_owned),
+        columns,
+        physical,
+        metadata: Vec::new(),
+        watermark: None,
+        primary_key: Vec::new(),
+        partition_keys: Vec::new(),
+        options: BTreeMap::from([("connector".to_owned(), "print".to_owned())]),
+        inferred: false,
+        may_be_absent: false,
+        stream: None,
+        jar: None,
+    };
+    SinkPlan {
+        table: Arc::new(table),
+        plan,
+        may_be_null: false,
+        span,
+        on_conflict: None,
+        overwrites: false,
+        unnamed: Vec::new(),
+        collect,
     }
 }
 
@@ -83,7 +125,7 @@ impl Session {
         })
     }
 
-    fn in_batch_mode<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
+    pub(super) fn in_batch_mode<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
         let before = self.config.clone();
         self.config.set(RUNTIME_MODE, "batch").expect("it is a runtime mode");
         let result = work(self);
@@ -95,7 +137,7 @@ impl Session {
     /// runs in batch mode.
     pub(super) fn in_mode_of<T>(&mut self, query: &Query, work: impl FnOnce(&mut Self) -> T) -> T {
         let reads_snapshots = !config::is_batch(&self.config)
-            && self.catalog.has_materialized()
+            && (self.catalog.has_materialized() || self.catalog.may_have_plain())
             && self.in_batch_mode(|session| {
                 session.bind_query(query).is_ok_and(|plan| reads_only_table_snapshots(&plan))
             });
@@ -119,47 +161,7 @@ impl Session {
     /// Binds a query to a sink that sends its rows to the session's consumer, or else prints them.
     pub(super) fn collect(&self, query: &Query) -> Result<SinkPlan> {
         let plan = self.for_client(self.bind_query(query)?)?;
-        // All result columns are nullable, so that a NULL is shown even if the source declares NOT NULL.
-        let mut physical = fields(&plan.schema);
-        physical.iter_mut().for_each(|column| column.data_type.nullable = true);
-        let columns = physical
-            .iter()
-            .enumerate()
-            .map(|(index, field)| TableColumn {
-                field: field.clone(),
-                value: ScalarExpr::Column {
-                    index,
-                    name: field.name.clone(),
-                    data_type: field.data_type.clone(),
-                },
-                is_physical: true,
-            })
-            .collect();
-
-        let table = Table {
-            path: ["default_catalog", "default_database", "collect"].map(str::to_owned),
-            columns,
-            physical,
-            metadata: Vec::new(),
-            watermark: None,
-            primary_key: Vec::new(),
-            partition_keys: Vec::new(),
-            options: BTreeMap::from([("connector".to_owned(), "print".to_owned())]),
-            inferred: false,
-            may_be_absent: false,
-            stream: None,
-            jar: None,
-        };
-        Ok(SinkPlan {
-            table: Arc::new(table),
-            plan,
-            may_be_null: false,
-            span: query.span(),
-            on_conflict: None,
-            overwrites: false,
-            unnamed: Vec::new(),
-            collect: self.collect.clone(),
-        })
+        Ok(result_sink(plan, query.span(), self.collect.clone()))
     }
 
     /// Plans EXPLAIN ANALYZE: a job that runs a query and discards its rows. An INSERT writes nothing.

@@ -238,6 +238,7 @@ impl Session {
     /// As for [`Session::execute`]. The graph must then be discarded.
     pub fn add_inserts(&mut self, statement: &Statement, graph: &mut JobGraph) -> Result<bool> {
         let inserts: &[Insert] = match statement {
+            _ if self.writes_plain_table(statement) => return Ok(false),
             Statement::Insert(insert) => std::slice::from_ref(&**insert),
             Statement::StatementSet(inserts) => inserts,
             Statement::Execute(statement) => return self.add_inserts(statement, graph),

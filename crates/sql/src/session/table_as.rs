@@ -20,6 +20,10 @@ use crate::plan::{Column, Plan, fields};
 impl Session {
     /// Creates a table with the columns of a query, and plans the INSERT that populates it.
     pub(super) fn create_table_as(&mut self, create: &CreateTable, query: &Query) -> Result<StatementResult> {
+        if let Some(result) = self.create_plain_as(create, query)? {
+            return Ok(result);
+        }
+
         let plan = self.bind_query(query)?;
         let target = with_columns_of(create, &plan, query.span())?;
         if create.or_replace {
@@ -32,7 +36,7 @@ impl Session {
                 );
                 return Err(SqlError::validation(message, create.name.span()));
             }
-            self.catalog.drop(&drop_table_if_exists(&create.name))?;
+            self.dropping_rows(|session| session.catalog.drop(&drop_table_if_exists(&create.name)))?;
         }
 
         let exists = self.create_table(&target)? != CreateOutcome::Now;
@@ -125,7 +129,7 @@ fn order_columns(table: &mut CreateTable) -> Result<()> {
 }
 
 /// `DROP TABLE IF EXISTS name`.
-fn drop_table_if_exists(name: &ObjectName) -> DropObject {
+pub(super) fn drop_table_if_exists(name: &ObjectName) -> DropObject {
     DropObject {
         kind: DropKind::Table,
         temporary: false,

@@ -18,13 +18,17 @@ use crate::binder::scope::Scope;
 use crate::binder::settings::QuerySettings;
 use crate::binder::{Binder, RelationResolver, ResolvedRelation};
 use crate::catalog::materialized::CONNECTOR;
-use crate::catalog::{Catalog, CatalogObject, CatalogTable, ColumnSource, DatabasePath, ObjectPath};
+use crate::catalog::plain::{STORAGE, Storage};
+use crate::catalog::{
+    Catalog, CatalogObject, CatalogTable, ColumnSource, DEFAULT_CATALOG, DatabasePath, ObjectPath,
+};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::{EvalContext, ScalarExpr, cast};
 use crate::parser::CreateTable;
 use crate::plan::table::{Metadata, Table, TableColumn, Watermark};
 use crate::plan::{Column, column};
 use crate::session::materialized::scan_hints;
+use crate::session::plain::PlainScope;
 use crate::session::streams::RegisteredStream;
 use crate::session::{StatementLookups, files};
 
@@ -44,6 +48,7 @@ pub(super) struct CatalogResolver<'a> {
     pub(super) reads_changelogs: bool,
     /// Whether only materialized tables may be read.
     pub(super) is_confined: bool,
+    pub(super) plain: PlainScope,
     pub(super) settings: QuerySettings,
 }
 
@@ -85,6 +90,9 @@ impl RelationResolver for CatalogResolver<'_> {
         let object = self.catalog.find(&path, span).map_err(|error| self.with_suggestion(error, &path))?;
         super::lock_lookups(self.lookups).object_paths.push(path.clone());
         let names = [path.catalog.clone(), path.database.clone(), path.object.clone()];
+        if let Some(table) = self.find_plain(&path, &object, hints, span)? {
+            return Ok(ResolvedRelation::Table(Arc::new(table)));
+        }
         match &*object {
             CatalogObject::Table(table)
                 if table.materialized.is_some() || table.option("connector") == Some(CONNECTOR) =>
@@ -146,7 +154,46 @@ impl RelationResolver for CatalogResolver<'_> {
     }
 }
 
+/// Whether a job's statements declare this object as a plain table.
+pub(super) fn is_declared_plain(object: &CatalogObject) -> bool {
+    matches!(object, CatalogObject::Table(table) if table.option("connector") == Some(CONNECTOR) && table.option(STORAGE).is_some())
+}
+
 impl CatalogResolver<'_> {
+    /// Resolves an object if it is a plain table whose rows this session has access to.
+    fn find_plain(
+        &self,
+        path: &ObjectPath,
+        object: &CatalogObject,
+        hints: &BTreeMap<String, String>,
+        span: Span,
+    ) -> Result<Option<Table>, SqlError> {
+        let CatalogObject::Table(table) = object else { return Ok(None) };
+        if is_declared_plain(object) && table.option(STORAGE) != Some(Storage::Cluster.name()) {
+            let message = format!(
+                "the rows of `{}` exist only in the session that has created it, where a cluster's job cannot use \
+                 them: create it in {DEFAULT_CATALOG}, without TEMPORARY",
+                path.object
+            );
+            return Err(SqlError::validation(SqlState::FeatureNotSupported.tag(message), span));
+        }
+
+        // A hint may supply the connector.
+        if !table.is_plain() || hints.contains_key("connector") {
+            return Ok(None);
+        }
+        let Some(storage) = self.plain.storage(self.catalog, path, self.catalog.is_temporary(path)) else {
+            return Ok(None);
+        };
+        super::lock_lookups(self.lookups).plain_tables.insert(path.clone(), storage);
+
+        // A changelog of rows that nothing can change would only keep the job from ending.
+        let can_change = storage == Storage::Cluster || self.plain.follows_local_rows;
+        let hints =
+            scan_hints(path, hints, self.reads_changelogs && can_change).map_err(|error| error.at(span))?;
+        resolve(path, &table.stored_in(storage), &hints, self.ctx, &self.jars).map(Some)
+    }
+
     /// Extends the error for a missing table with the file or table that was probably meant.
     fn with_suggestion(&self, mut error: SqlError, path: &ObjectPath) -> SqlError {
         let name = &path.object;

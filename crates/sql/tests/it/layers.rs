@@ -29,6 +29,7 @@ const PLANNER: &[&str] =
 
 const SQL: &[&str] = &[
     "binder catalog error expr models operators optimizer parser plan planning udf zone",
+    "local_tables",
     "physical",
     "explain",
     "config",

@@ -1,0 +1,168 @@
+//! The rows of the plain tables that belong to one session.
+//!
+//! A session that spans several processes, as Python's does, also stores each table as an Arrow file, which is
+//! read when the table is first used, and replaced by each write.
+//!
+//! Invariant: a write replaces a file only if no other process has done so since this one read it.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, BufReader, BufWriter};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use arrow::ipc::reader::StreamReader;
+use arrow::ipc::writer::StreamWriter;
+use streamkeeper_dataflow::config::{Config, state_memory};
+use streamkeeper_dataflow::spill::memory::StateMemory;
+use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use crate::catalog::plain::Storage;
+use crate::operators::materialized_table::{LocalTable, Shape};
+use crate::plan::digest::fingerprint;
+
+/// Identifies a plain table: its path, and where its rows are.
+pub(crate) type TableKey = ([String; 3], Storage);
+
+#[derive(Debug)]
+struct OpenTable {
+    rows: Arc<LocalTable>,
+    /// The file that the rows match. It stays open, so that no later file gets its inode.
+    file: Option<File>,
+}
+
+/// The plain tables of a session.
+#[derive(Debug, Default)]
+pub(crate) struct LocalTables {
+    open: Mutex<BTreeMap<TableKey, OpenTable>>,
+    directory: OnceLock<PathBuf>,
+}
+
+/// Applies a session's memory settings, unless a job or a table has set those of the process before.
+pub(crate) fn configure_memory(config: &Config) {
+    if !StateMemory::is_configured() {
+        state_memory(config, None).configure();
+    }
+}
+
+fn open_if_exists(path: &Path) -> io::Result<Option<File>> {
+    match File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        opened => opened.map(Some),
+    }
+}
+
+fn inode(file: Option<&File>) -> io::Result<Option<u64>> {
+    file.map(|file| Ok(file.metadata()?.ino())).transpose()
+}
+
+impl LocalTables {
+    /// Stores the tables in this directory from now on.
+    pub(crate) fn store_in(&self, directory: PathBuf) {
+        self.directory.get_or_init(|| directory);
+        self.lock().clear();
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<TableKey, OpenTable>> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn path(&self, key: &TableKey) -> Option<PathBuf> {
+        let name = fingerprint(&format!("{:?} {}", key.0, key.1.name()));
+        Some(self.directory.get()?.join(format!("{name}.arrows")))
+    }
+
+    /// The rows of a table. `None` if they are in the cluster.
+    pub(crate) fn get(&self, key: &TableKey, shape: &Shape) -> OperatorResult<Option<Arc<LocalTable>>> {
+        if key.1 == Storage::Cluster {
+            return Ok(None);
+        }
+        let mut open = self.lock();
+        if let Some(table) = open.get(key).filter(|table| table.rows.shape() == shape) {
+            return Ok(Some(table.rows.clone()));
+        }
+
+        let file = match self.path(key) {
+            Some(path) => open_if_exists(&path).map_err(|error| OperatorError::io(path.display(), &error))?,
+            None => None,
+        };
+        let batches =
+            file.as_ref().map(|file| StreamReader::try_new(BufReader::new(file), None)).transpose()?;
+        let rows = Arc::new(LocalTable::new(shape, batches.into_iter().flatten().map(|batch| Ok(batch?)))?);
+        open.insert(key.clone(), OpenTable { rows: rows.clone(), file });
+        Ok(Some(rows))
+    }
+
+    pub(crate) fn has_rows(&self, key: &TableKey) -> bool {
+        match self.lock().get(key) {
+            Some(table) => !table.rows.is_empty(),
+            None => self.path(key).is_some_and(|path| path.exists()),
+        }
+    }
+
+    /// Whether any table may have rows.
+    pub(crate) fn is_used(&self) -> bool {
+        !self.lock().is_empty() || self.directory.get().is_some_and(|directory| directory.exists())
+    }
+
+    /// Deletes the rows of a table. A job that is reading them sees no further changes.
+    pub(crate) fn remove(&self, key: &TableKey) -> io::Result<()> {
+        self.lock().remove(key);
+        self.path(key).filter(|path| path.exists()).map_or(Ok(()), fs::remove_file)
+    }
+
+    /// Runs `commit`, which changes a table's rows, and then stores them.
+    pub(crate) fn commit(
+        &self,
+        key: &TableKey,
+        commit: impl FnOnce() -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        let (Some(directory), Some(path)) = (self.directory.get(), self.path(key)) else { return commit() };
+        let io_error = |error: io::Error| OperatorError::io(path.display(), &error);
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(io_error)?;
+        let exclusive = File::open(directory).map_err(io_error)?;
+        exclusive.lock().map_err(io_error)?;
+
+        // If anything fails, the table is read from its file again.
+        let table = self.lock().remove(key);
+        let current = open_if_exists(&path).and_then(|file| inode(file.as_ref())).map_err(io_error)?;
+        let Some(table) = table.filter(|table| inode(table.file.as_ref()).is_ok_and(|read| read == current))
+        else {
+            let message =
+                "another statement of the session has changed the table meanwhile; run this one again";
+            return Err(OperatorError::fatal(SqlState::SerializationFailure.tag(message)));
+        };
+        commit()?;
+
+        let file = write_file(&table.rows, &path)?;
+        self.lock().insert(key.clone(), OpenTable { rows: table.rows, file });
+        Ok(())
+    }
+}
+
+/// Replaces a table's file. An empty table has none.
+fn write_file(table: &LocalTable, path: &Path) -> OperatorResult<Option<File>> {
+    let io_error = |error: io::Error| OperatorError::io(path.display(), &error);
+    let unfinished = path.with_extension("new");
+    let mut writer = None;
+    table.export(&mut |rows| {
+        let writer = match &mut writer {
+            Some(writer) => writer,
+            None if rows.num_rows() == 0 => return Ok(()),
+            None => {
+                let file = BufWriter::new(File::create(&unfinished).map_err(io_error)?);
+                writer.insert(StreamWriter::try_new(file, &rows.schema())?)
+            }
+        };
+        Ok(writer.write(&rows)?)
+    })?;
+
+    let Some(writer) = writer else {
+        return if path.exists() { fs::remove_file(path).map(|()| None).map_err(io_error) } else { Ok(None) };
+    };
+    let file = writer.into_inner()?.into_inner().map_err(|error| io_error(error.into_error()))?;
+    fs::rename(&unfinished, path).map_err(io_error)?;
+    Ok(Some(file))
+}

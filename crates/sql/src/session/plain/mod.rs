@@ -1,0 +1,338 @@
+//! Plain tables in a session: where their rows are, and what DROP and ALTER do to them.
+//!
+//! - `planning`: turns INSERT, UPDATE, DELETE, TRUNCATE and COPY into a [`PlannedWrite`]; `table_as`: CREATE TABLE
+//!   … AS
+//! - `write`: runs one; `transaction`: commits one or more
+//!
+//! A session without a cluster runs each write itself. A cluster's session returns it as a [`PlannedJob`] without
+//! tasks, because only the cluster's processes can reach the rows.
+//!
+//! Invariant: rows are deleted only by a write, or with their table. A table that has rows cannot be altered.
+
+mod planning;
+mod table_as;
+mod transaction;
+mod write;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use sqlparser::ast::{ObjectName, Spanned};
+use sqlparser::tokenizer::Span;
+use streamkeeper_dataflow::graph::JobGraph;
+use streamkeeper_dataflow::max_parallelism;
+use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::queryable::writes::TableHost;
+use streamkeeper_dataflow::sql_state::SqlState;
+
+pub(super) use self::planning::bind_write;
+pub use self::table_as::CreatedTable;
+pub use self::transaction::Transaction;
+pub use self::write::{CopyError, PlannedWrite, write_summary};
+use super::{MaterializedTableMode, PlannedJob, Result, Session, StatementResult, tables};
+use crate::catalog::plain::Storage;
+use crate::catalog::{Catalog, CatalogObject, DEFAULT_CATALOG, ObjectPath, permanent_path};
+use crate::error::{ErrorKind, SqlError};
+use crate::local_tables::{TableKey, configure_memory};
+use crate::parser::AlterTable;
+use crate::physical::{SessionRows, plan_plain_table};
+
+/// The first plan version whose processes all know plain tables.
+const MIN_PLAN_VERSION: u32 = 3;
+
+const RESTORE_PATH: &str = "execution.state-recovery.path";
+
+/// What a statement requests for the rows of one of the cluster's plain tables, besides a change of its definition.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[doc(hidden)]
+pub enum RowsRequest {
+    /// The table was dropped, so one that now has its name is empty.
+    Discard,
+    /// The table gets the rows of this savepoint or checkpoint.
+    Restore(String),
+}
+
+/// A session's state that concerns plain tables.
+#[derive(Debug, Default)]
+pub(super) struct PlainTables {
+    pub(super) rows: SessionRows,
+    /// A definition without a connector is only a definition.
+    is_disabled: bool,
+    /// Writes are returned to the caller, although the session has no cluster catalog.
+    defers_writes: bool,
+    /// Cancels a write that the session runs.
+    interrupt: Arc<AtomicBool>,
+    /// The cluster's tables that have a job.
+    started: BTreeSet<TableName>,
+    /// The cluster's tables for which writes were planned since its catalog was loaded.
+    written: BTreeSet<TableName>,
+    requests: BTreeMap<(String, String), RowsRequest>,
+}
+
+impl PlainTables {
+    /// Forgets what is known of the cluster's catalog.
+    pub(super) fn forget_cluster(&mut self) {
+        self.started.clear();
+        self.written.clear();
+        self.requests.clear();
+    }
+}
+
+/// How the binder treats tables without a connector.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PlainScope {
+    is_enabled: bool,
+    has_cluster: bool,
+    /// A job can run while later statements change the session's own tables.
+    pub(super) follows_local_rows: bool,
+}
+
+impl PlainScope {
+    pub(super) const CLUSTER: Self = Self { is_enabled: true, has_cluster: true, follows_local_rows: false };
+
+    /// Where the rows of a plain table at this path are. `None` if none can be there.
+    pub(super) fn storage(self, catalog: &Catalog, path: &ObjectPath, is_temporary: bool) -> Option<Storage> {
+        if !self.is_enabled || !is_temporary && catalog.is_external(&path.catalog) {
+            None
+        } else if is_temporary {
+            Some(Storage::Temporary)
+        } else if self.has_cluster && path.catalog == DEFAULT_CATALOG {
+            Some(Storage::Cluster)
+        } else {
+            Some(Storage::Session)
+        }
+    }
+}
+
+/// The host of a session without a cluster.
+struct LocalHost(Arc<AtomicBool>);
+
+impl TableHost for LocalHost {
+    fn start_table(&self, _table: &TableName) -> std::result::Result<(), String> {
+        Err("this session has no cluster".into())
+    }
+
+    fn flush(&self) -> std::result::Result<(), String> {
+        Ok(())
+    }
+
+    fn check_cancelled(&self) -> std::result::Result<(), String> {
+        if self.0.load(Ordering::Relaxed) {
+            Err(SqlState::QueryCanceled.tag("the statement was cancelled"))
+        } else {
+            Ok(())
+        }
+    }
+}
+
+fn table_name(([_, database, name], _): &TableKey) -> TableName {
+    TableName { database: database.clone(), name: name.clone() }
+}
+
+fn object_path(([catalog, database, object], _): &TableKey) -> ObjectPath {
+    ObjectPath { catalog: catalog.clone(), database: database.clone(), object: object.clone() }
+}
+
+fn key_of(path: &ObjectPath, storage: Storage) -> TableKey {
+    ([path.catalog.clone(), path.database.clone(), path.object.clone()], storage)
+}
+
+fn failure(message: impl ToString) -> SqlError {
+    SqlError::new(ErrorKind::Validation, message.to_string())
+}
+
+impl Session {
+    /// Treats tables without a connector as mere definitions, for a session that stands in for another engine's.
+    #[doc(hidden)]
+    pub fn disable_plain_tables(&mut self) {
+        self.plain.is_disabled = true;
+    }
+
+    /// Makes [`Session::execute`] return writes to plain tables instead of running them.
+    #[doc(hidden)]
+    pub fn defer_writes(&mut self) {
+        self.plain.defers_writes = true;
+    }
+
+    /// Sets the flag that cancels a write to a plain table.
+    #[doc(hidden)]
+    pub fn set_interrupt(&mut self, interrupt: Arc<AtomicBool>) {
+        self.plain.interrupt = interrupt;
+    }
+
+    /// Stores the rows of the session's plain tables in a directory, for the processes that continue the session.
+    #[doc(hidden)]
+    pub fn store_rows_in(&mut self, directory: PathBuf) {
+        self.plain.rows.local.store_in(directory);
+    }
+
+    /// Names the cluster's tables that have a job.
+    #[doc(hidden)]
+    pub fn set_started_tables(&mut self, tables: BTreeSet<TableName>) {
+        self.plain.started = tables;
+    }
+
+    /// The requests since the definitions were last [cleared](Session::forget_definitions).
+    #[doc(hidden)]
+    pub fn rows_requests(&self) -> &BTreeMap<(String, String), RowsRequest> {
+        &self.plain.requests
+    }
+
+    /// Makes the following statements see the changes of a transaction, as they are now.
+    #[doc(hidden)]
+    pub fn read_within(&mut self, transaction: &Transaction) {
+        self.plain.rows.uncommitted = transaction.uncommitted();
+    }
+
+    /// Plans the job that holds the rows of a plain table.
+    ///
+    /// # Errors
+    /// When the session has no such table, or the plan version is too old.
+    #[doc(hidden)]
+    pub fn plain_table_job(&self, name: &TableName) -> Result<PlannedJob> {
+        if self.plan_record().version < MIN_PLAN_VERSION {
+            return Err(failure(
+                "a table without a connector cannot store rows while a process of an earlier release is in the \
+                 cluster: finish the upgrade first",
+            ));
+        }
+        let path = permanent_path(&name.database, &name.name);
+        let table = match &*self.catalog.find(&path, Span::empty())? {
+            CatalogObject::Table(table) if table.is_plain() => table.stored_in(Storage::Cluster),
+            _ => return Err(failure(format!("`{name}` is not a table without a connector"))),
+        };
+
+        let ctx = self.context();
+        let table = tables::resolve(&path, &table, &BTreeMap::new(), &ctx, &self.jar_connectors())?;
+        let mut graph = JobGraph::new(max_parallelism::for_planning(&self.config));
+        plan_plain_table(&table, &mut graph, &self.physical_config(), &ctx);
+        Ok(PlannedJob { graph, ..PlannedJob::empty(format!("table {name}")) })
+    }
+
+    pub(super) fn plain_scope(&self) -> PlainScope {
+        let runs_jobs_in_background = self.config.get("table.dml-sync").is_some_and(|value| value == "false");
+        PlainScope {
+            is_enabled: !self.plain.is_disabled,
+            has_cluster: self.materialized_table_mode == MaterializedTableMode::Kept,
+            follows_local_rows: self.follows_tables || runs_jobs_in_background,
+        }
+    }
+
+    /// The key of the plain table that statements find at this path, if they find one.
+    fn plain_key(&self, path: &ObjectPath) -> Option<TableKey> {
+        let Some(CatalogObject::Table(table)) = self.catalog.object(path) else { return None };
+        let storage = self.plain_scope().storage(&self.catalog, path, self.catalog.is_temporary(path))?;
+        table.is_plain().then(|| key_of(path, storage))
+    }
+
+    fn may_have_rows(&self, key: &TableKey) -> bool {
+        let name = table_name(key);
+        match key.1 {
+            Storage::Cluster => self.plain.started.contains(&name) || self.plain.written.contains(&name),
+            Storage::Session | Storage::Temporary => self.plain.rows.local.has_rows(key),
+        }
+    }
+
+    /// Runs the write that a statement has planned, unless the caller is to run it.
+    pub(super) fn run_local_write(&mut self, result: StatementResult) -> Result<StatementResult> {
+        let StatementResult::Job(mut job) = result else { return Ok(result) };
+        let is_deferred = self.plain.defers_writes || self.plain_scope().has_cluster;
+        let write = if is_deferred { None } else { job.write.take() };
+        let Some(write) = write else { return Ok(StatementResult::Job(job)) };
+
+        configure_memory(&self.config);
+        let created = write.created_table();
+        let verb = write.verb();
+        match write.run(&LocalHost(self.plain.interrupt.clone())) {
+            Ok(rows) => Ok(StatementResult::Ok(write_summary(verb, rows))),
+            Err(reason) => {
+                created.map_or(Ok(()), |table| self.drop_created(&table))?;
+                Err(failure(reason))
+            }
+        }
+    }
+
+    /// Runs a statement that drops objects, and deletes the rows of the plain tables among them.
+    pub(super) fn dropping_rows(&mut self, drop: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
+        let before = self.tables_with_rows();
+        drop(self)?;
+
+        for key in before {
+            let path = object_path(&key);
+            let remains = match key.1 {
+                Storage::Temporary => self.catalog.is_temporary(&path),
+                Storage::Cluster | Storage::Session => self.catalog.read(&path).is_some(),
+            };
+            if !remains {
+                self.discard_rows(&key)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The plain tables that may have rows, and the cluster's materialized tables.
+    fn tables_with_rows(&self) -> Vec<TableKey> {
+        let in_cluster = self
+            .plain
+            .started
+            .union(&self.plain.written)
+            .map(|name| permanent_path(&name.database, &name.name));
+        let in_cluster = in_cluster.filter(|path| !self.catalog.is_materialized(path));
+        let mut keys: Vec<TableKey> = in_cluster.map(|path| key_of(&path, Storage::Cluster)).collect();
+
+        if self.plain.rows.local.is_used() {
+            let key = |(path, is_temporary): (ObjectPath, bool)| {
+                let storage = self.plain_scope().storage(&self.catalog, &path, is_temporary)?;
+                (storage != Storage::Cluster).then(|| key_of(&path, storage))
+            };
+            keys.extend(self.catalog.own_objects().into_iter().filter_map(key));
+        }
+        keys
+    }
+
+    fn discard_rows(&mut self, key: &TableKey) -> Result<()> {
+        if key.1 != Storage::Cluster {
+            return self.plain.rows.local.remove(key).map_err(failure);
+        }
+
+        let name = table_name(key);
+        if self.plain.written.contains(&name) {
+            return Err(failure(format!(
+                "this script writes to `{name}`, and its changes of the catalog are applied first: drop the table \
+                 in a separate script"
+            )));
+        }
+        self.plain.started.remove(&name);
+        self.plain.requests.insert((name.database, name.name), RowsRequest::Discard);
+        Ok(())
+    }
+
+    /// Checks an ALTER TABLE against the table's rows. Returns `true` if it is a restore, which is then done.
+    pub(super) fn alter_plain(&mut self, name: &ObjectName, operation: &AlterTable) -> Result<bool> {
+        let path = self.catalog.path(name)?;
+        let Some(key) = self.plain_key(&path) else { return Ok(false) };
+        if self.may_have_rows(&key) {
+            let message = format!(
+                "ALTER TABLE is not supported once rows have been written to `{}`: copy them with CREATE TABLE … \
+                 AS SELECT, and drop this table",
+                path.object
+            );
+            return Err(SqlError::validation(SqlState::FeatureNotSupported.tag(message), name.span()));
+        }
+
+        match operation {
+            AlterTable::Set(options)
+                if key.1 == Storage::Cluster && matches!(&options[..], [(key, _)] if key == RESTORE_PATH) =>
+            {
+                self.plain.started.insert(table_name(&key));
+                self.plain
+                    .requests
+                    .insert((path.database, path.object), RowsRequest::Restore(options[0].1.clone()));
+                Ok(true)
+            }
+            _ => Ok(false),
+        }
+    }
+}

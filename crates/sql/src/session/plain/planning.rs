@@ -1,0 +1,238 @@
+//! Plans the statements that write to a plain table.
+
+use std::sync::Arc;
+use std::sync::mpsc::sync_channel;
+
+use arrow::array::{Array, RecordBatch};
+use arrow::compute::concat;
+use sqlparser::ast::{Ident, ObjectName};
+use sqlparser::tokenizer::Span;
+use streamkeeper_connectors::collect::CollectSink;
+use streamkeeper_dataflow::restart::RestartStrategy;
+use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_types::schema::{Field, to_arrow_schema};
+
+use super::write::{BatchSender, Change, Conflict, PlannedWrite, Projection, Query, Rows, Target};
+use super::{failure, table_name};
+use crate::binder::Binder;
+use crate::binder::write::{BoundWrite, ConflictAction, postgres_statement};
+use crate::catalog::plain::Storage;
+use crate::config;
+use crate::error::SqlError;
+use crate::expr::{EvalContext, ScalarExpr, compile};
+use crate::local_tables::configure_memory;
+use crate::parser::Statement;
+use crate::physical::table_shape;
+use crate::plan::sink::ResultDestination;
+use crate::plan::{Node, Plan, Table, fields};
+use crate::planning::bounded;
+use crate::session::queries::result_sink;
+use crate::session::{PlannedJob, Result, Session, StatementResult, tables};
+
+/// Maximum number of batches that wait between a write's query and the write.
+const MAX_QUEUED_BATCHES: usize = 4;
+
+/// Binds a statement if it writes to a plain table.
+pub(in crate::session) fn bind_write(
+    binder: &mut Binder<'_>,
+    statement: &Statement,
+) -> Result<Option<BoundWrite>> {
+    if let Some(query) = postgres_statement(statement) {
+        return binder.postgres_write(query).map(Some);
+    }
+
+    // An error in the name is reported by the code for other tables, which has more advice.
+    let plain_table = |name: &ObjectName| binder.plain_table(name).ok().flatten();
+    let write = match statement {
+        Statement::Insert(insert) if insert.hints.is_empty() => {
+            plain_table(&insert.table).map(|table| binder.plain_insert(table, insert))
+        }
+        Statement::Update { table: name, assignments, selection } => {
+            let table = binder.plain_table(name)?;
+            table.map(|table| binder.plain_change(table, name, Some(assignments), selection.as_ref()))
+        }
+        Statement::Delete { table: name, selection } => {
+            binder.plain_table(name)?.map(|table| binder.plain_change(table, name, None, selection.as_ref()))
+        }
+        Statement::Truncate(name) => plain_table(name).map(|table| Ok(BoundWrite::truncate(table))),
+        _ => None,
+    };
+    write.transpose()
+}
+
+fn projection(exprs: &[ScalarExpr], table: &Table, ctx: &EvalContext) -> Result<Projection> {
+    let exprs = exprs.iter().map(|expr| compile(expr, ctx).map_err(failure)).collect::<Result<_>>()?;
+    Ok(Projection { exprs, schema: to_arrow_schema(&table.physical) })
+}
+
+/// The rows of a list of literals, which need no job.
+fn literal_batch(plan: &Plan) -> Option<RecordBatch> {
+    let rows = plan.literal_rows()?;
+    let column = |at: usize| {
+        let values = rows.iter().filter_map(|row| match &row[at] {
+            ScalarExpr::Literal { value, .. } => Some(value.as_ref()),
+            _ => None,
+        });
+        concat(&values.collect::<Vec<&dyn Array>>()).ok()
+    };
+    let columns = (0..plan.schema.len()).map(column).collect::<Option<_>>()?;
+    RecordBatch::try_new(to_arrow_schema(&fields(&plan.schema)), columns).ok()
+}
+
+impl Session {
+    /// Plans a statement if it writes to a plain table, or is a FLUSH.
+    pub(in crate::session) fn plan_write(
+        &mut self,
+        statement: &Statement,
+    ) -> Result<Option<StatementResult>> {
+        if statement.is_flush() {
+            let job = PlannedJob {
+                write: Some(PlannedWrite::FLUSH),
+                ..PlannedJob::empty(PlannedWrite::FLUSH.summary())
+            };
+            return Ok(Some(StatementResult::Job(Box::new(job))));
+        }
+        if !self.writes_plain_table(statement) {
+            return Ok(None);
+        }
+
+        let job = self.preferring_batch_mode(|session| {
+            let ctx = session.context();
+            let bound = bind_write(&mut Binder::new(&session.resolver(&ctx), &ctx), statement)?;
+            bound.map(|bound| session.write_job(bound)).transpose()
+        })?;
+        Ok(job.map(|job| StatementResult::Job(Box::new(job))))
+    }
+
+    /// Whether a statement may write to a plain table.
+    pub(in crate::session) fn writes_plain_table(&self, statement: &Statement) -> bool {
+        let name = match statement {
+            Statement::Insert(insert) if insert.hints.is_empty() && self.open_statement_set.is_none() => {
+                &insert.table
+            }
+            Statement::Truncate(name) => name,
+            Statement::Update { .. } | Statement::Delete { .. } => return true,
+            _ => return postgres_statement(statement).is_some(),
+        };
+        let Ok(path) = self.catalog.path(name) else { return false };
+        self.plain_key(&path).is_some() || self.catalog.object(&path).is_some_and(tables::is_declared_plain)
+    }
+
+    /// Calls `work` in batch mode, which yields final rows. If that fails, it tries streaming mode, in which a
+    /// LIMIT can bound an unbounded source.
+    pub(super) fn preferring_batch_mode<T>(&mut self, work: impl Fn(&mut Self) -> Result<T>) -> Result<T> {
+        self.in_batch_mode(&work).or_else(|error| {
+            let is_about_the_mode = error.state() == Some(SqlState::NotSupportedInBatchMode);
+            work(self).map_err(|other| if is_about_the_mode { other } else { error })
+        })
+    }
+
+    /// Plans `COPY table (columns) FROM STDIN`. Also returns the columns, whose values the client sends as text.
+    ///
+    /// # Errors
+    /// When the table is not a plain one, or lacks a column.
+    #[doc(hidden)]
+    pub fn plan_copy(&mut self, table: &ObjectName, columns: &[Ident]) -> Result<(PlannedWrite, Vec<Field>)> {
+        bounded(|| {
+            self.reset_statement_state();
+            let ctx = self.context();
+            let names = self.resolver(&ctx);
+            let binder = Binder::new(&names, &ctx);
+            let (bound, fields) = binder.plain_copy(binder.postgres_target(table, "COPY FROM")?, columns)?;
+            Ok((self.planned_write(&bound, Rows::None)?, fields))
+        })?
+    }
+
+    fn write_job(&mut self, bound: BoundWrite) -> Result<PlannedJob> {
+        let rows = match &bound.query {
+            None => Rows::None,
+            Some(plan) => match literal_batch(plan) {
+                Some(rows) => Rows::Literal(rows),
+                None => Rows::Query(Box::new(self.query_of_write(plan.clone())?)),
+            },
+        };
+
+        let write = self.planned_write(&bound, rows)?;
+        if let Some(key) = write.table().filter(|key| key.1 == Storage::Cluster) {
+            self.plain.written.insert(table_name(key));
+        }
+        let job = PlannedJob::empty(write.summary());
+        Ok(PlannedJob { definitions: self.required_definitions(), write: Some(write), ..job })
+    }
+
+    fn query_of_write(&mut self, plan: Plan) -> Result<Query> {
+        let limit = plan.ends_after();
+        let (sender, batches) = sync_channel(MAX_QUEUED_BATCHES);
+        let destination =
+            ResultDestination::Consumer(CollectSink::new(Arc::new(BatchSender(sender.clone()))));
+        let (job, planned) = self.job(vec![result_sink(plan, Span::empty(), Some(destination))], "write")?;
+
+        let unsupported = |message: &str| Err(failure(SqlState::FeatureNotSupported.tag(message)));
+        if planned.changelog || !planned.bounded && limit.is_none() {
+            return unsupported(
+                "a table without a connector takes only the final rows of a bounded query: maintain this result \
+                 with CREATE MATERIALIZED TABLE, or add a LIMIT",
+            );
+        }
+        if !job.config_documents.is_empty() {
+            return unsupported("CONFIG cannot be used in a write to a table without a connector");
+        }
+
+        let mut settings = self.config.job();
+        settings.checkpoint_interval = None;
+        settings.checkpoint_directory = None;
+        settings.recovery_path = None;
+        settings.restart = RestartStrategy::None;
+        Ok(Query { graph: job.graph, settings, limit, sender, batches })
+    }
+
+    fn planned_write(&self, bound: &BoundWrite, rows: Rows) -> Result<PlannedWrite> {
+        let table = &*bound.table;
+        if self.is_confined {
+            return Err(tables::permission_denied(&table.path[2], Span::empty()));
+        }
+
+        let ctx = self.context();
+        let project = |exprs: &Vec<ScalarExpr>| projection(exprs, table, &ctx);
+        let on_conflict = match &bound.on_conflict {
+            ConflictAction::Fail => Conflict::Fail,
+            ConflictAction::Skip => Conflict::Skip,
+            ConflictAction::Replace => Conflict::Replace,
+            ConflictAction::Update { columns, condition } => Conflict::Update {
+                columns: project(columns)?,
+                condition: condition
+                    .as_ref()
+                    .map(|condition| compile(condition, &ctx))
+                    .transpose()
+                    .map_err(failure)?,
+            },
+        };
+
+        let scans_table =
+            |plan: &&Plan| matches!(&plan.node, Node::Scan { table: read, .. } if read.path == table.path);
+        let reads_table = bound.query.iter().any(|query| query.nodes_with_lookups().iter().any(scans_table));
+        Ok(PlannedWrite::new(Change {
+            target: self.target(table)?,
+            rows,
+            needs_lock: reads_table || !matches!(on_conflict, Conflict::Fail),
+            truncates: bound.truncates,
+            deleted: bound.deleted.as_ref().map(project).transpose()?,
+            inserted: bound.inserted.as_ref().map(project).transpose()?,
+            on_conflict,
+            creates_table: false,
+        }))
+    }
+
+    fn target(&self, table: &Table) -> std::result::Result<Target, SqlError> {
+        let storage =
+            table.storage().ok_or_else(|| failure(format!("'{}' has a connector", table.name())))?;
+        let key = (table.path.clone(), storage);
+        if storage != Storage::Cluster {
+            configure_memory(&self.config);
+        }
+        let shape = table_shape(table);
+        let store = self.plain.rows.local.clone();
+        let local = store.get(&key, &shape).map_err(failure)?;
+        Ok(Target { key, shape, local, store, max_bytes: config::max_plain_table_bytes(&self.config) })
+    }
+}

@@ -1,0 +1,135 @@
+//! Executes `CREATE TABLE … AS` for a plain table: creates it, and plans the write that fills it. If that write
+//! fails, whoever runs it drops the table.
+
+use sqlparser::ast::{Query, Spanned};
+use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_types::schema::{DataType, TypeKind};
+
+use super::{object_path, table_name};
+use crate::catalog::plain::Storage;
+use crate::catalog::{CatalogObject, CatalogTable};
+use crate::error::SqlError;
+use crate::local_tables::TableKey;
+use crate::parser::{CreateTable, Drop, Insert, Statement};
+use crate::plan::Plan;
+use crate::session::table_as::{drop_table_if_exists, insert_of, with_columns_of};
+use crate::session::{Result, Session, StatementResult, lock_lookups, tables};
+
+/// Widens the columns' types to what later rows may need: a query's literals are NOT NULL, and of fixed length.
+fn widen(plan: &mut Plan) {
+    for column in &mut plan.schema {
+        column.data_type = match &column.data_type.kind {
+            TypeKind::Char(_) | TypeKind::Varchar(_) | TypeKind::Null => DataType::string(),
+            kind => kind.clone().into(),
+        };
+    }
+}
+
+/// A table that is not filled yet.
+#[derive(Debug, Clone)]
+#[doc(hidden)]
+pub struct CreatedTable(pub(super) TableKey);
+
+impl CreatedTable {
+    /// Its name, if it is in the cluster's catalog.
+    pub fn in_cluster(&self) -> Option<TableName> {
+        (self.0.1 == Storage::Cluster).then(|| table_name(&self.0))
+    }
+}
+
+impl Session {
+    /// Returns `None` if the statement does not create a plain table.
+    pub(in crate::session) fn create_plain_as(
+        &mut self,
+        create: &CreateTable,
+        query: &Query,
+    ) -> Result<Option<StatementResult>> {
+        let path = self.catalog.path(&create.name)?;
+        let storage = self.plain_scope().storage(&self.catalog, &path, create.temporary);
+        if storage.is_none() || !create.options.is_empty() || self.open_statement_set.is_some() {
+            return Ok(None);
+        }
+
+        let mut plan = self.preferring_batch_mode(|session| session.bind_query(query))?;
+        widen(&mut plan);
+        let target = with_columns_of(create, &plan, query.span())?;
+        let table = tables::table_of(&self.catalog, &target, &self.context(), &self.jar_connectors())?;
+        if !table.is_plain() {
+            return Ok(None);
+        }
+
+        let exists = if create.temporary {
+            self.catalog.is_temporary(&path)
+        } else {
+            self.catalog.read(&path).is_some()
+        };
+        let insert = insert_of(&create.name, query, &plan);
+        let reject = |state: SqlState, message: String| {
+            Err(SqlError::catalog(state.tag(message)).at(create.name.span()))
+        };
+        if exists && create.if_not_exists {
+            return Ok(Some(StatementResult::Ok("OK".to_owned())));
+        }
+        if exists && !create.or_replace {
+            return reject(SqlState::DuplicateTable, format!("table or view `{path}` already exists"));
+        }
+        if !create.temporary && self.catalog.is_temporary(&path) {
+            return reject(
+                SqlState::DuplicateTable,
+                format!("the temporary table `{path}` would hide the new one"),
+            );
+        }
+
+        if self.plain_key(&path).is_some_and(|key| exists && self.may_have_rows(&key)) {
+            // Only an overwrite replaces the rows atomically.
+            let has_same_shape = |old: &CatalogTable| old.shape() == table.shape();
+            if !matches!(self.catalog.object(&path), Some(CatalogObject::Table(old)) if has_same_shape(old)) {
+                let message =
+                    format!("cannot replace the rows of `{path}` with other columns: DROP TABLE first");
+                return reject(SqlState::FeatureNotSupported, message);
+            }
+            return self.plan_filling(Insert { overwrite: true, ..insert }, false);
+        }
+        if lock_lookups(&self.lookups).object_paths.contains(&path) {
+            return reject(
+                SqlState::FeatureNotSupported,
+                format!("the query cannot read `{path}`, which it replaces"),
+            );
+        }
+
+        if create.or_replace {
+            self.catalog.drop(&drop_table_if_exists(&create.name))?;
+        }
+        self.create_table(&target)?;
+        self.plan_filling(insert, true).or_else(|error| {
+            self.catalog.drop(&Drop { temporary: create.temporary, ..drop_table_if_exists(&create.name) })?;
+            Err(error)
+        })
+    }
+
+    fn plan_filling(&mut self, insert: Insert, creates_table: bool) -> Result<Option<StatementResult>> {
+        let insert = Statement::Insert(Box::new(insert));
+        let mut result = self.plan_write(&insert)?;
+        if let Some(StatementResult::Job(job)) = &mut result {
+            job.statement = Some(insert.to_string());
+            job.write.iter_mut().for_each(|write| write.set_creates_table(creates_table));
+        }
+        Ok(result)
+    }
+
+    /// Drops a table whose `CREATE TABLE … AS` has failed, unless the cluster has it.
+    ///
+    /// # Errors
+    /// When its rows cannot be deleted.
+    #[doc(hidden)]
+    pub fn drop_created(&mut self, CreatedTable(key): &CreatedTable) -> Result<()> {
+        let path = object_path(key);
+        match key.1 {
+            Storage::Temporary => self.catalog.forget_temporary(&path),
+            Storage::Session => self.catalog.forget_object(&path),
+            Storage::Cluster => return Ok(()),
+        }
+        self.discard_rows(key)
+    }
+}

@@ -1,0 +1,387 @@
+//! Runs one statement against a plain table: computes its rows, and adds them to a transaction.
+//!
+//! Invariant: a statement changes its transaction only after its query has ended, so the query never sees the
+//! statement's own rows. All deletions precede all insertions, so an UPDATE may permute keys.
+
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
+use std::time::Duration;
+
+use arrow::array::{ArrayRef, AsArray, BooleanArray, RecordBatch};
+use arrow::compute::{concat_batches, filter_record_batch, is_not_null, not, take_record_batch};
+use arrow::datatypes::{Schema, SchemaRef};
+use streamkeeper_connectors::collect::RowConsumer;
+use streamkeeper_dataflow::config::JobSettings;
+use streamkeeper_dataflow::graph::JobGraph;
+use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch};
+use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_dataflow::{Error, OperatorError, OperatorResult};
+
+use super::{CreatedTable, TableHost, Transaction, table_name};
+use crate::expr::ExprRef;
+use crate::local_tables::{LocalTables, TableKey};
+use crate::operators::materialized_table::{LocalTable, Shape, TableTransaction};
+
+/// How often a write that waits for its query checks for cancellation.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The table that a statement writes.
+pub(super) struct Target {
+    pub(super) key: TableKey,
+    pub(super) shape: Shape,
+    pub(super) local: Option<Arc<LocalTable>>,
+    pub(super) store: Arc<LocalTables>,
+    pub(super) max_bytes: u64,
+}
+
+impl Target {
+    pub(super) fn begin(&self) -> OperatorResult<TableTransaction> {
+        TableTransaction::new(table_name(&self.key), self.shape.clone(), self.local.clone(), self.max_bytes)
+    }
+}
+
+/// Computes rows with the table's columns.
+pub(super) struct Projection {
+    pub(super) exprs: Vec<ExprRef>,
+    pub(super) schema: SchemaRef,
+}
+
+fn evaluate(expr: &ExprRef, rows: &RecordBatch) -> OperatorResult<ArrayRef> {
+    let value = expr.eval(rows).and_then(|value| value.into_array(rows.num_rows()));
+    value.map_err(|error| OperatorError::fatal(error.0))
+}
+
+impl Projection {
+    fn apply(&self, rows: &RecordBatch) -> OperatorResult<RecordBatch> {
+        let columns = self.exprs.iter().map(|expr| evaluate(expr, rows)).collect::<OperatorResult<_>>()?;
+        Ok(RecordBatch::try_new(self.schema.clone(), columns)?)
+    }
+}
+
+/// See [`ConflictAction`](crate::binder::write::ConflictAction).
+pub(super) enum Conflict {
+    Fail,
+    Skip,
+    Replace,
+    Update { columns: Projection, condition: Option<ExprRef> },
+}
+
+pub(super) enum QueryEvent {
+    Rows(RecordBatch),
+    End(Result<JobStatus, Error>),
+}
+
+pub(super) struct BatchSender(pub(super) SyncSender<QueryEvent>);
+
+impl RowConsumer for BatchSender {
+    fn rows(&self, batch: RecordBatch) -> OperatorResult<()> {
+        // The write needs no more rows, and is cancelling the job.
+        let _ = self.0.send(QueryEvent::Rows(batch));
+        Ok(())
+    }
+}
+
+/// The job that computes a statement's rows, in this process.
+pub(super) struct Query {
+    pub(super) graph: JobGraph,
+    pub(super) settings: JobSettings,
+    /// The number of rows after which an unbounded query is complete.
+    pub(super) limit: Option<u64>,
+    pub(super) sender: SyncSender<QueryEvent>,
+    pub(super) batches: Receiver<QueryEvent>,
+}
+
+impl Query {
+    fn run(
+        self,
+        transaction: &mut TableTransaction,
+        host: &dyn TableHost,
+    ) -> OperatorResult<Vec<RecordBatch>> {
+        let job = launch(self.graph, "write", &self.settings, None, Arc::default())
+            .map_err(OperatorError::fatal)?;
+        let cancel = job.canceller();
+        let sender = self.sender;
+        let report_end = move |job: JobHandle| drop(sender.send(QueryEvent::End(job.wait())));
+        let waiter = std::thread::Builder::new().name("table-write".into()).spawn(move || report_end(job));
+
+        let rows = match waiter {
+            Ok(_) => collect(&self.batches, self.limit.unwrap_or(u64::MAX), transaction, host),
+            Err(error) => Err(OperatorError::io("a thread for the statement's query", &error)),
+        };
+        cancel();
+        rows
+    }
+}
+
+fn collect(
+    batches: &Receiver<QueryEvent>,
+    mut remaining: u64,
+    transaction: &mut TableTransaction,
+    host: &dyn TableHost,
+) -> OperatorResult<Vec<RecordBatch>> {
+    let mut all = Vec::new();
+    while remaining > 0 {
+        host.check_cancelled().map_err(OperatorError::fatal)?;
+        transaction.heartbeat()?;
+        match batches.recv_timeout(POLL_INTERVAL) {
+            Ok(QueryEvent::Rows(rows)) => {
+                let count = remaining.min(rows.num_rows() as u64);
+                remaining -= count;
+                transaction.reserve(&rows)?;
+                all.push(rows.slice(0, count as usize));
+            }
+            Ok(QueryEvent::End(Ok(JobStatus::Finished))) => break,
+            Ok(QueryEvent::End(Err(Error::Task { source, .. }))) => return Err(source),
+            Ok(QueryEvent::End(Err(error))) => return Err(OperatorError::fatal(error)),
+            Ok(QueryEvent::End(Ok(_))) | Err(RecvTimeoutError::Disconnected) => {
+                return Err(OperatorError::fatal(SqlState::QueryCanceled.tag("the statement was cancelled")));
+            }
+            Err(RecvTimeoutError::Timeout) => {}
+        }
+    }
+    Ok(all)
+}
+
+/// The rows over which a statement's expressions are evaluated.
+pub(super) enum Rows {
+    None,
+    Literal(RecordBatch),
+    Query(Box<Query>),
+}
+
+/// A statement that changes a table.
+pub(super) struct Change {
+    pub(super) target: Target,
+    pub(super) rows: Rows,
+    /// The changes depend on the table's rows.
+    pub(super) needs_lock: bool,
+    pub(super) truncates: bool,
+    pub(super) deleted: Option<Projection>,
+    pub(super) inserted: Option<Projection>,
+    pub(super) on_conflict: Conflict,
+    pub(super) creates_table: bool,
+}
+
+impl Change {
+    /// Adds the statement's changes to a transaction, and returns the number of affected rows. With `checks_keys`,
+    /// a duplicate key is reported now, and not only by the commit.
+    pub(super) fn stage(
+        mut self,
+        transaction: &mut TableTransaction,
+        host: &dyn TableHost,
+        checks_keys: bool,
+    ) -> OperatorResult<u64> {
+        if self.needs_lock {
+            transaction.lock_for_reading(host)?;
+        }
+        let batches = match std::mem::replace(&mut self.rows, Rows::None) {
+            Rows::None => Vec::new(),
+            Rows::Literal(rows) => transaction.reserve(&rows).map(|()| vec![rows])?,
+            Rows::Query(query) => query.run(transaction, host)?,
+        };
+
+        if self.truncates {
+            transaction.truncate(host)?;
+        }
+        if !matches!(self.on_conflict, Conflict::Fail) {
+            return self.upsert(&batches, transaction);
+        }
+        let batches = self.delete(batches, transaction)?;
+
+        for rows in &batches {
+            transaction.heartbeat()?;
+            let Some(inserted) = &self.inserted else { break };
+            let inserted = inserted.apply(rows)?;
+            if checks_keys {
+                transaction.check_keys_are_new(&inserted)?;
+            }
+            transaction.insert(&inserted)?;
+        }
+        Ok(batches.iter().map(|rows| rows.num_rows() as u64).sum())
+    }
+
+    /// Deletes the old rows. Returns the query's rows, with one for each deleted row: a join may repeat them.
+    fn delete(
+        &self,
+        batches: Vec<RecordBatch>,
+        transaction: &mut TableTransaction,
+    ) -> OperatorResult<Vec<RecordBatch>> {
+        let Some(deleted) = &self.deleted else { return Ok(batches) };
+        let mut seen = transaction.key_set()?;
+        let mut distinct = Vec::new();
+        for mut rows in batches {
+            transaction.heartbeat()?;
+            let mut old = deleted.apply(&rows)?;
+            if let Some(seen) = &mut seen {
+                let is_first = seen.add(&old)?;
+                old = filter_record_batch(&old, &is_first)?;
+                rows = filter_record_batch(&rows, &is_first)?;
+            }
+            transaction.delete(&old)?;
+            distinct.push(rows);
+        }
+        Ok(distinct)
+    }
+
+    /// Inserts rows whose keys the table may have. Returns the number of inserted and updated rows.
+    fn upsert(&self, batches: &[RecordBatch], transaction: &mut TableTransaction) -> OperatorResult<u64> {
+        let (Some(inserted), Some(mut seen)) = (&self.inserted, transaction.key_set()?) else { return Ok(0) };
+        let mut count = 0;
+        for rows in batches {
+            transaction.heartbeat()?;
+            let mut new = inserted.apply(rows)?;
+            transaction.check_constraints(&new)?;
+
+            let is_first = seen.add(&new)?;
+            new = match self.on_conflict {
+                Conflict::Update { .. } if is_first.false_count() > 0 => {
+                    let message = "ON CONFLICT DO UPDATE command cannot affect row a second time";
+                    return Err(OperatorError::fatal(SqlState::CardinalityViolation.tag(message)));
+                }
+                Conflict::Replace => take_record_batch(&new, &transaction.last_row_of_each_key(&new)?)?,
+                _ => filter_record_batch(&new, &is_first)?,
+            };
+
+            let old = transaction.find(&new)?;
+            let has_conflict = is_not_null(old.column(self.target.shape.key[0]))?;
+            let conflicting =
+                [filter_record_batch(&old, &has_conflict)?, filter_record_batch(&new, &has_conflict)?];
+            let added = filter_record_batch(&new, &not(&has_conflict)?)?;
+            let [replaced, replacements] = self.resolve(conflicting)?;
+
+            transaction.delete(&replaced)?;
+            transaction.insert(&concat_batches(&inserted.schema, [&replacements, &added])?)?;
+            count += (replaced.num_rows() + added.num_rows()) as u64;
+        }
+        Ok(count)
+    }
+
+    /// For existing rows and the inserted rows that conflict with them: the rows to replace, and their replacements.
+    fn resolve(&self, [old, new]: [RecordBatch; 2]) -> OperatorResult<[RecordBatch; 2]> {
+        let (columns, condition) = match &self.on_conflict {
+            Conflict::Update { columns, condition } if old.num_rows() > 0 => (columns, condition),
+            Conflict::Replace => return Ok([old, new]),
+            _ => return Ok([old.slice(0, 0), new.slice(0, 0)]),
+        };
+
+        let fields = [old.schema(), new.schema()].map(|schema| schema.fields().to_vec()).concat();
+        let pairs =
+            RecordBatch::try_new(Arc::new(Schema::new(fields)), [old.columns(), new.columns()].concat())?;
+        let is_updated = match condition {
+            Some(condition) => evaluate(condition, &pairs)?.as_boolean().clone(),
+            None => BooleanArray::from(vec![true; pairs.num_rows()]),
+        };
+        Ok([
+            filter_record_batch(&old, &is_updated)?,
+            columns.apply(&filter_record_batch(&pairs, &is_updated)?)?,
+        ])
+    }
+
+    /// Inserts a batch of a COPY.
+    pub(super) fn copy(
+        &self,
+        texts: &RecordBatch,
+        transaction: &mut TableTransaction,
+    ) -> Result<(), CopyError> {
+        let Some(inserted) = &self.inserted else { return Ok(()) };
+        let convert = |count: usize| {
+            let rows = inserted.apply(&texts.slice(0, count))?;
+            transaction.check_constraints(&rows).map(|()| rows)
+        };
+
+        let rows = convert(texts.num_rows()).map_err(|error| {
+            let counts: Vec<usize> = (1..=texts.num_rows()).collect();
+            let row = counts.partition_point(|count| convert(*count).is_ok());
+            let error = convert(texts.num_rows().min(row + 1)).err().unwrap_or(error);
+            CopyError { row: Some(row), message: error.to_string() }
+        })?;
+        let inserted = transaction
+            .reserve(&rows)
+            .and_then(|()| transaction.heartbeat())
+            .and_then(|()| transaction.insert(&rows));
+        inserted.map_err(|error| CopyError { row: None, message: error.to_string() })
+    }
+}
+
+/// Why a batch of a COPY was rejected.
+#[derive(Debug)]
+#[doc(hidden)]
+pub struct CopyError {
+    /// The position of the first invalid row, if a single row is the cause.
+    pub row: Option<usize>,
+    pub message: String,
+}
+
+/// A planned statement that writes to a plain table, or a FLUSH.
+#[doc(hidden)]
+pub struct PlannedWrite(pub(super) Option<Box<Change>>);
+
+impl PlannedWrite {
+    pub(super) const FLUSH: Self = Self(None);
+
+    pub(super) fn new(change: Change) -> Self {
+        Self(Some(Box::new(change)))
+    }
+
+    /// `None` for a FLUSH.
+    pub(super) fn table(&self) -> Option<&TableKey> {
+        self.0.as_ref().map(|change| &change.target.key)
+    }
+
+    pub(super) fn set_creates_table(&mut self, creates_table: bool) {
+        self.0.iter_mut().for_each(|change| change.creates_table = creates_table);
+    }
+
+    /// The table of a `CREATE TABLE … AS`, which must be dropped if the write fails.
+    pub fn created_table(&self) -> Option<CreatedTable> {
+        let change = self.0.as_ref().filter(|change| change.creates_table)?;
+        Some(CreatedTable(change.target.key.clone()))
+    }
+
+    pub fn is_flush(&self) -> bool {
+        self.0.is_none()
+    }
+
+    /// Whether the write runs a job.
+    pub fn has_query(&self) -> bool {
+        self.0.as_ref().is_some_and(|change| matches!(change.rows, Rows::Query(_)))
+    }
+
+    /// `INSERT`, `UPDATE`, `DELETE`, `TRUNCATE` or `FLUSH`.
+    pub fn verb(&self) -> &'static str {
+        match self.0.as_ref().map(|change| (change.deleted.is_some(), change.inserted.is_some())) {
+            Some((false, true)) => "INSERT",
+            Some((true, true)) => "UPDATE",
+            Some((true, false)) => "DELETE",
+            Some((false, false)) => "TRUNCATE",
+            None => "FLUSH",
+        }
+    }
+
+    /// The verb and the table, such as `UPDATE shop.stock`.
+    pub fn summary(&self) -> String {
+        self.table().map_or(self.verb().to_owned(), |key| format!("{} {}", self.verb(), table_name(key)))
+    }
+
+    /// Runs the statement as a transaction of its own, and returns the number of affected rows.
+    ///
+    /// # Errors
+    /// When the statement fails. It has then changed nothing, unless the SQLSTATE is 40003.
+    pub fn run(self, host: &dyn TableHost) -> Result<u64, String> {
+        let mut transaction = Transaction::default();
+        let rows = transaction.execute(self, host, false)?;
+        transaction.commit(host).map(|()| rows)
+    }
+}
+
+/// The message for a completed write, such as `2 rows updated`.
+#[doc(hidden)]
+pub fn write_summary(verb: &str, rows: u64) -> String {
+    let participle = match verb {
+        "INSERT" => "inserted",
+        "UPDATE" => "updated",
+        "DELETE" => "deleted",
+        _ => return "OK".to_owned(),
+    };
+    format!("{rows} {} {participle}", if rows == 1 { "row" } else { "rows" })
+}
