@@ -17,11 +17,13 @@ use streamkeeper_coordination::catalog::{Catalog, ObjectName};
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::job::Reconfigurer;
 use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::queryable::writes::TableHost;
 
 use crate::job_files::PackedFile;
 use crate::journal::JobJournal;
 use crate::planner::{JobPlan, PlanError, Planner};
 use crate::sealed;
+use crate::tables::plain::WriteSummary;
 
 const STACK_BYTES: usize = 16 << 20;
 
@@ -126,6 +128,11 @@ impl Planner for IsolatedPlanner {
             tracing::error!(job = name, "cannot determine the tables that the job reads: {error}");
             Vec::new()
         })
+    }
+
+    /// A write may take long, so it runs on a thread of the caller's, which handles its panics.
+    fn write(&self, spec: &JobSpec, host: &dyn TableHost) -> Result<WriteSummary, String> {
+        self.planner.write(&sealed::open_job(spec)?, host)
     }
 
     fn follow(&self, spec: &JobSpec, job: Reconfigurer, journal: JobJournal) -> Option<Box<dyn Send + Sync>> {

@@ -13,10 +13,12 @@ use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::Reconfigurer;
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::queryable::writes::TableHost;
 
 use crate::console::SqlConsole;
 use crate::job_files::content::PackedFile;
 use crate::journal::JobJournal;
+use crate::tables::plain::WriteSummary;
 
 /// The key, in the details of a spec and of its result, that marks a SELECT whose rows a client fetches.
 /// Without it, the rows are printed.
@@ -121,6 +123,15 @@ pub trait Planner: Send + Sync {
     #[doc(hidden)]
     fn input_tables(&self, _spec: &JobSpec) -> Vec<TableName> {
         Vec::new()
+    }
+
+    /// Plans and runs a write to a plain table, or a FLUSH.
+    ///
+    /// # Errors
+    /// When the statement is invalid, or fails.
+    #[doc(hidden)]
+    fn write(&self, _spec: &JobSpec, _host: &dyn TableHost) -> Result<WriteSummary, String> {
+        Err("this cluster runs a compiled program, and has no tables".into())
     }
 
     /// The server-side SQL console; `None` if the cluster does not run SQL jobs.

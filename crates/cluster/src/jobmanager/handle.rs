@@ -18,6 +18,7 @@ use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::config::parse_directory;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::graph::JobGraph;
+use streamkeeper_dataflow::job::trigger::Trigger;
 use streamkeeper_dataflow::job::{check_next_version, check_restorable_from, fit_next_version};
 use streamkeeper_dataflow::results;
 use streamkeeper_zookeeper::block_on;
@@ -44,8 +45,8 @@ use crate::rpc::message::{LogReply, LogRequest};
 use crate::rpc::rejections::RejectedPeers;
 use crate::scaling::settings::ScalingSettings;
 use crate::sealed;
-use crate::tables::TableMarker;
 use crate::tables::directory::TableDirectory;
+use crate::tables::{TableMarker, plain};
 use crate::time::{monotonic_ms, now_ms};
 
 /// Maximum size of the old and of the new spec in an upgrade. The old one is stored in the assignment, which
@@ -206,8 +207,10 @@ impl JobManagerHandle {
     /// Requests a job's cancellation. Returns once the request is stored.
     ///
     /// # Errors
-    /// [`Error::Coordination`] if the job does not exist or has ended.
+    /// [`Error::Coordination`] if the job does not exist or has ended; [`Error::InvalidJob`] if it holds the
+    /// rows of a table without a connector.
     pub fn cancel(&self, job: JobId) -> Result<()> {
+        self.check_may_end(job)?;
         Ok(block_on(JobStore::new(self.cluster.clone()).cancel(&job.to_string()))?)
     }
 
@@ -257,6 +260,14 @@ impl JobManagerHandle {
         let old = known.spec.as_ref().and_then(|spec| TableMarker::of(&spec.value));
         let new = TableMarker::of(&wanted.spec);
         let reason = match (old, new) {
+            (Some(old), _)
+                if known.spec.as_ref().is_some_and(|spec| plain::table_of(&spec.value).is_some()) =>
+            {
+                Some(format!(
+                    "job {job} holds the rows of the table {}, and has no query to upgrade",
+                    old.table
+                ))
+            }
             (Some(old), Some(new)) if old.table == new.table => {
                 old.mark(&mut wanted.spec);
                 None
@@ -491,6 +502,9 @@ impl JobManagerHandle {
     /// # Errors
     /// [`Error::Stopped`].
     pub fn begin(&self, id: &str, asked: OperationKind) -> Result<bool> {
+        if let OperationKind::Trigger(job, Trigger::Stop { .. }) = &asked {
+            self.check_may_end(*job)?;
+        }
         self.query_main_thread(|reply| Event::Ask(id.to_owned(), asked, reply))
     }
 

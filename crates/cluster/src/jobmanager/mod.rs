@@ -35,6 +35,7 @@ pub(crate) mod documents;
 mod event;
 mod fence;
 mod files;
+mod flush;
 mod handle;
 mod io_executor;
 mod job;
@@ -46,6 +47,7 @@ mod main_thread;
 mod masters;
 mod overview;
 mod periodic_task;
+mod plain_tables;
 mod rerun;
 mod services;
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //!
 //! - A job that recomputes a table replaces the serving job once it has caught up, or is dropped if it fails.
 //! - A serving job that fails is replaced by a suspended job, which serves its last checkpoint.
+//! - A plain table's job that has ended is replaced by one that restores its rows.
 //! - The inputs of a table that has none recorded are added to the catalog.
 //!
 //! Invariant: each step is one conditional write of the table's catalog object, and all progress is in that
@@ -21,7 +22,9 @@ use super::tables::NextRefreshJob;
 use super::view::WAITS_FOR_SLOTS;
 use crate::error::Result;
 use crate::job_id::JobId;
-use crate::tables::{RefreshAction, RefreshRequest, Replacement, Staleness, TableDetails, TableMarker};
+use crate::tables::{
+    RefreshAction, RefreshRequest, Replacement, Staleness, TableDetails, TableMarker, plain,
+};
 use crate::time::now_ms;
 
 /// A replacement that never catches up, because its input is faster than it is, is swapped in after this time.
@@ -66,9 +69,19 @@ impl TableSupervisor {
             let name = TableName { database: database.to_owned(), name: name.to_owned() };
             is_filling |= details.next.is_some();
             let table = TableEntry { name, object: &object.value, version: object.version, details };
-            if !self.failed_at.contains_key(&table.name)
-                && let Err(error) = handle.maintain(&table, &jobs)
+            if self.failed_at.contains_key(&table.name) {
+                continue;
+            }
+
+            let ended = jobs.job(&table.details.job).filter(|job| job.result.is_some());
+            if let Some(ended) = ended
+                && plain::is_plain(table.object)
             {
+                // The new job may fail in the same way, so the next one waits even after a success.
+                result =
+                    handle.restore_plain_table(&table.name, table.object, table.version, ended).and(result);
+                self.failed_at.insert(table.name, Instant::now());
+            } else if let Err(error) = handle.maintain(&table, &jobs) {
                 self.failed_at.insert(table.name, Instant::now());
                 result = Err(error);
             }

@@ -25,8 +25,8 @@ use crate::job_id::JobId;
 use crate::journal::{JournalEntry, Kind};
 use crate::sealed;
 use crate::tables::{
-    RefreshAction, RefreshRequest, Replacement, TableDetails, TableMarker, generation, job_of,
-    take_refresh_request,
+    RefreshAction, RefreshRequest, Replacement, TableDetails, TableMarker, generation, is_materialized,
+    job_of, plain, take_refresh_request,
 };
 use crate::time::now_ms;
 
@@ -111,23 +111,44 @@ impl JobManagerHandle {
             .transpose()
             .map_err(|error| table_error(&table, error))?
             .flatten();
-        let (Some(content), Some(order)) = (content, order) else {
-            let known =
-                self.catalog()?.get(database, object).and_then(|known| TableDetails::of(&known.value));
-            jobs.previous.extend(known.iter().flat_map(TableDetails::jobs).map(|job| (table.clone(), job)));
-            return Ok(());
+        let (known, known_version) = self.known_object(&table, *version)?.unzip();
+        let old = known.as_ref().and_then(TableDetails::of).unwrap_or_default();
+        jobs.previous.extend(old.jobs().map(|job| (table.clone(), job)));
+        let Some(content) = content else { return Ok(()) };
+
+        let has_plain_rows = known.as_ref().is_some_and(plain::is_plain) && !old.job.is_empty();
+        let Some(order) = order else {
+            return match known {
+                Some(known) if has_plain_rows && known.statement == content.statement => {
+                    *content = known;
+                    Ok(())
+                }
+                _ if has_plain_rows => {
+                    let reason =
+                        "it stores rows, which another definition would lose: drop it first".to_owned();
+                    Err(Error::InvalidObject { object: table.to_string(), reason })
+                }
+                _ => Ok(()),
+            };
         };
-        block_on(self.cluster().sync())?;
-        let known = block_on(CatalogStore::new(self.cluster().clone()).get(database, object))?;
-        if known.as_ref().map(|known| known.version) != *version {
+        if known_version != *version {
             return Err(table_error(
                 &table,
                 "it was modified concurrently; check its definition, and try again",
             ));
         }
-        let known = known.map(|known| known.value);
-        let old = known.as_ref().and_then(TableDetails::of).unwrap_or_default();
-        jobs.previous.extend(old.jobs().map(|job| (table.clone(), job)));
+
+        // A request for any other table than a materialized one discards the rows, or restores some.
+        if !is_materialized(content) {
+            if let Some(path) = order.settings.get(PATH) {
+                let job = JobId::random();
+                jobs.started.push((table.clone(), job));
+                *content = self.submit_plain_job(&table, content, job, Some(path))?;
+            }
+            return Ok(());
+        }
+
+        let (known, old) = if has_plain_rows { (None, TableDetails::default()) } else { (known, old) };
         let documents = old.jobs().next().map(|job| self.documents(job)).transpose()?.flatten();
         let (job, inputs) = match self.apply_refresh(&table, old.jobs().next(), documents.as_ref(), &order)? {
             // Without inputs, the supervisor would add them, in conflict with the client's next statement.
@@ -157,6 +178,18 @@ impl JobManagerHandle {
             }
         };
         Ok(())
+    }
+
+    /// An object with its version. It is read from ZooKeeper unless the cache has the `expected` version.
+    fn known_object(&self, table: &TableName, expected: Option<i32>) -> Result<Option<(CatalogObject, i32)>> {
+        let catalog = self.catalog()?;
+        let cached =
+            catalog.get(&table.database, &table.name).map(|known| (known.value.clone(), known.version));
+        if cached.as_ref().map(|(_, version)| *version) == expected {
+            Ok(cached)
+        } else {
+            self.current_object(table)
+        }
     }
 
     /// Applies a refresh request. `known` are the documents of the `old` job.

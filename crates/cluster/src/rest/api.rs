@@ -22,6 +22,7 @@ use super::options::RestOptions;
 use super::origin_check;
 pub(super) use super::reply::{JSON, Reply, RestError};
 use super::requests::{self, Client};
+use super::writes::Writes;
 use crate::access::Role;
 use crate::access::audit::AuditLogWriter;
 use crate::error::Error;
@@ -68,6 +69,7 @@ pub(super) struct ApiState {
     /// The SQL Gateway sessions that this JobManager owns.
     pub(super) sessions: Sessions,
     pub(super) query_owners: QueryOwners,
+    pub(super) writes: Writes,
 }
 
 impl ApiState {
@@ -92,6 +94,7 @@ impl ApiState {
         Ok(Arc::new(Self {
             sessions: Sessions::new(handle.id(), options.gateway),
             query_owners: QueryOwners::default(),
+            writes: Writes::default(),
             handle,
             options,
             address,

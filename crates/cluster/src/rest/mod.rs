@@ -59,6 +59,7 @@ mod throwable;
 mod trend;
 mod upgrade;
 mod vertices;
+mod writes;
 mod zookeeper;
 
 use std::io::ErrorKind;

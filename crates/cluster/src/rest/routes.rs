@@ -16,7 +16,7 @@ use super::{
     alerts, checkpoints, cluster, configuration, documents, drain, events, extensions, files, flame_graph,
     forward, gateway, health, job_info, job_list, jobs, login, logs, metrics, origin_check, page, prometheus,
     rerun, rescaling, restorable, results, savepoints, scripts, task_managers, trend, upgrade, vertices,
-    zookeeper,
+    writes, zookeeper,
 };
 use crate::access::Role;
 use crate::peer::{self, forward_signature};
@@ -150,6 +150,9 @@ const EXTENSION_ROUTES: Routes = &[
     // Clients that submit jobs need the unredacted statements, which may contain passwords.
     (GET, OPERATE, "/v1/streamkeeper/catalog", extensions::catalog),
     (POST, OPERATE, "/v1/streamkeeper/catalog", extensions::change_catalog),
+    (POST, OPERATE, "/v1/streamkeeper/writes", writes::submit),
+    (GET, OPERATE, "/v1/streamkeeper/writes/{writeid}", writes::poll),
+    (DELETE, OPERATE, "/v1/streamkeeper/writes/{writeid}", writes::cancel),
     (GET, SEE, "/v1/streamkeeper/tables", extensions::tables),
     (GET, SEE, "/v1/streamkeeper/taskmanagers", drain::list),
     (POST, ADMINISTER, "/v1/streamkeeper/taskmanagers/{taskmanagerid}/drain", drain::drain),

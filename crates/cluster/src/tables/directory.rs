@@ -12,15 +12,16 @@ use streamkeeper_coordination::catalog::CatalogStore;
 use streamkeeper_coordination::jobs::{Job, JobState, JobStore};
 use streamkeeper_dataflow::executor::order::Worker;
 use streamkeeper_dataflow::queryable::versions::TableVersion;
+use streamkeeper_dataflow::queryable::writes::{WriteId, WriteSession};
 use streamkeeper_dataflow::queryable::{
-    self, Request, Shard, ShardError, ShardResponse, TableLocation, TableName,
+    self, ExpectedSchema, Request, Shard, ShardError, ShardResponse, TableLocation, TableName,
 };
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_zookeeper::{State, block_on};
 
-use super::job_of;
 pub(crate) use super::remote::Credentials;
 use super::remote::{Peer, RemoteShard};
+use super::{job_of, plain};
 use crate::jobmanager::documents::AssignmentDetails;
 use crate::lock::lock;
 use crate::time::now_ms;
@@ -48,7 +49,7 @@ pub(crate) fn register_local_task_manager(worker: &str) {
 }
 
 /// The lineage of a table's job, and the TaskManager of each subtask.
-#[derive(PartialEq)]
+#[derive(Default, PartialEq)]
 struct ShardAssignment {
     lineage: String,
     workers: Vec<Worker>,
@@ -83,10 +84,24 @@ impl TableDirectory {
         let lookup = async {
             self.cluster.sync().await?;
             let object = CatalogStore::new(self.cluster.clone()).get(&table.database, &table.name).await?;
-            let Some(id) = object.and_then(|object| job_of(&object.value)) else {
-                return Ok(Err(ShardError::Gone(SqlState::UndefinedTable.tag("it has been dropped"))));
+            let is_plain = object.as_ref().is_some_and(|object| plain::is_plain(&object.value));
+            let id = match object.and_then(|object| job_of(&object.value)) {
+                Some(id) => id,
+                None if is_plain => return Ok(Ok(ShardAssignment::default())),
+                None => {
+                    return Ok(Err(ShardError::Gone(SqlState::UndefinedTable.tag("it has been dropped"))));
+                }
             };
             match JobStore::new(self.cluster.clone()).get(&id.to_string()).await {
+                Ok(Job { result: Some(result), .. }) if is_plain => {
+                    let cause = result.value.error.unwrap_or_else(|| "it was cancelled".to_owned());
+                    Ok(Err(ShardError::Passing(format!(
+                        "its job {id} has ended, and is being restored: {cause}"
+                    ))))
+                }
+                Err(Error::NoJob { .. }) if is_plain => Ok(Err(ShardError::Gone(format!(
+                    "its job {id} does not exist: restore the table from a backup"
+                )))),
                 Err(Error::NoJob { .. }) => Ok(Err(ShardError::Gone(format!(
                     "its job {id} does not exist: ALTER MATERIALIZED TABLE … REFRESH recomputes the table"
                 )))),
@@ -145,6 +160,10 @@ impl queryable::Directory for TableDirectory {
         let mut entries = lock(&self.cache);
         let cached = entries.remove(table);
         let assignment = assignment?;
+        // A plain table's first write may come at any time, and every later read must see it.
+        if assignment.workers.is_empty() {
+            return Ok(Arc::new(TableLocation::new(Vec::new())));
+        }
         let location = cached
             .filter(|cached| cached.assignment == assignment)
             .map(|cached| cached.location)
@@ -185,7 +204,10 @@ fn shard_assignment(id: &str, job: &Job) -> Result<ShardAssignment, ShardError> 
     let details = AssignmentDetails::of(assignment).map_err(ShardError::Passing)?.ok_or_else(not_started)?;
     let vertices = assignment.regions.iter().flat_map(|region| &region.subtasks);
     let last = vertices.max_by_key(|(vertex, _)| vertex.parse::<usize>().ok()).ok_or_else(not_started)?;
-    let workers = details.workers().into_iter().take(last.1.len()).collect();
+    let workers: Vec<Worker> = details.workers().into_iter().take(last.1.len()).collect();
+    if workers.is_empty() {
+        return Err(not_started());
+    }
     Ok(ShardAssignment { lineage: details.lineage, workers })
 }
 
@@ -196,6 +218,10 @@ struct LocalShard {
 }
 
 impl Shard for LocalShard {
+    fn open_write(&self, id: WriteId, schema: &ExpectedSchema) -> Result<Box<dyn WriteSession>, ShardError> {
+        queryable::served(&self.lineage, self.subtask)?.open_write(id, schema)
+    }
+
     fn ask(&self, request: &Request<'_>) -> Result<Box<dyn ShardResponse>, ShardError> {
         self.ask_at(request, None)
     }

@@ -146,6 +146,11 @@ impl TableDetails {
     }
 }
 
+/// Whether an object's statement defines a materialized table.
+pub(crate) fn is_materialized(object: &CatalogObject) -> bool {
+    object.statement.split_whitespace().nth(1).is_some_and(|word| word.eq_ignore_ascii_case("MATERIALIZED"))
+}
+
 /// An object's refresh job; `None` if the object is not a materialized table.
 pub fn job_of(object: &CatalogObject) -> Option<JobId> {
     object.details.get(MATERIALIZED)?.get("job").and_then(Value::as_str)?.parse().ok()

@@ -3,6 +3,7 @@
 //!
 //! - `documents`: the references between table and job in ZooKeeper
 //! - `generation`: identifies a table's job across restores
+//! - `plain`: the documents of tables that statements write
 //! - `staleness`: which tables are stale
 //! - `directory`: resolves a table's name to its shards
 //! - `remote`: the client for a shard in another process; `serve`: the server side; `wire`: their protocol,
@@ -14,13 +15,17 @@ pub(crate) mod directory;
 mod documents;
 #[doc(hidden)]
 pub mod generation;
+#[doc(hidden)]
+pub mod plain;
 mod remote;
 pub(crate) mod serve;
 mod staleness;
 mod wire;
 
 pub use self::documents::{RefreshAction, RefreshRequest, TableMarker, job_of};
-pub(crate) use self::documents::{Replacement, Staleness, TableDetails, take_refresh_request};
+pub(crate) use self::documents::{
+    Replacement, Staleness, TableDetails, is_materialized, take_refresh_request,
+};
 pub use self::staleness::stale_tables;
 
 #[deprecated(note = "renamed to `RefreshAction`")]

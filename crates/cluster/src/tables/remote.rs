@@ -7,11 +7,13 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use arrow::array::RecordBatch;
 use rustls::{ClientConnection, StreamOwned};
 use streamkeeper_cluster_network::table_socket::{Stream, TableSocket};
 use streamkeeper_dataflow::queryable::versions::{Provenance, ShardDetails, TableVersion};
+use streamkeeper_dataflow::queryable::writes::{WriteId, WriteRequest, WriteResponse, WriteSession};
 use streamkeeper_dataflow::queryable::{
-    Request, Shard, ShardChunk, ShardError, ShardHeader, ShardQuery, ShardResponse,
+    ExpectedSchema, Request, Shard, ShardChunk, ShardError, ShardHeader, ShardQuery, ShardResponse,
 };
 use streamkeeper_zookeeper::block_on;
 
@@ -60,15 +62,19 @@ impl Peer {
             io::ErrorKind::UnexpectedEof => "the connection was closed".to_owned(),
             _ => error.to_string(),
         };
-        ShardError::Passing(format!(
-            "cannot read its rows from the TaskManager at {}: {reason}",
-            self.address
-        ))
+        ShardError::Passing(format!("cannot reach its rows on the TaskManager at {}: {reason}", self.address))
     }
 
     fn acquire_connection(&self) -> io::Result<TableConnection> {
         let pooled = lock(&self.idle).pop().filter(|(since, _)| since.elapsed() < IDLE_TIMEOUT);
         pooled.map_or_else(|| self.connect(), |(_, connection)| Ok(connection))
+    }
+
+    fn release_connection(&self, connection: TableConnection) {
+        let mut idle = lock(&self.idle);
+        if idle.len() < MAX_IDLE_CONNECTIONS {
+            idle.push((Instant::now(), connection));
+        }
     }
 
     fn connect(&self) -> io::Result<TableConnection> {
@@ -109,6 +115,21 @@ pub(super) struct RemoteShard {
 }
 
 impl Shard for RemoteShard {
+    fn open_write(&self, id: WriteId, schema: &ExpectedSchema) -> Result<Box<dyn WriteSession>, ShardError> {
+        let open = || {
+            let mut connection = self.peer.acquire_connection()?;
+            connection.set_timeout(READ_TIMEOUT)?;
+            connection.write_message(&Message::OpenWrite {
+                lineage: self.lineage.clone(),
+                id,
+                schema: schema.clone(),
+            })?;
+            Ok(connection)
+        };
+        let connection = open().map_err(|error| self.peer.on_io_error(&error))?;
+        Ok(Box::new(RemoteWrite { peer: self.peer.clone(), connection: Some(connection) }))
+    }
+
     fn ask(&self, request: &Request<'_>) -> Result<Box<dyn ShardResponse>, ShardError> {
         self.ask_at(request, None)
     }
@@ -144,6 +165,41 @@ impl Shard for RemoteShard {
         };
         let connection = ask().map_err(|error| self.peer.on_io_error(&error))?;
         Ok(Box::new(ResponseStream { peer: self.peer.clone(), connection, details: None }))
+    }
+}
+
+/// A write session, which has a connection to itself.
+struct RemoteWrite {
+    peer: Arc<Peer>,
+    /// `None` after `Close` or an error.
+    connection: Option<TableConnection>,
+}
+
+impl WriteSession for RemoteWrite {
+    fn call(
+        &mut self,
+        request: WriteRequest,
+        rows: Option<&RecordBatch>,
+    ) -> Result<WriteResponse, ShardError> {
+        let mut exchange = || {
+            let mut connection =
+                self.connection.take().ok_or_else(|| protocol_error("the write has ended"))?;
+            connection.write_message(&Message::Write(request))?;
+            rows.map_or(Ok(()), |rows| connection.write_rows(rows))?;
+            connection.flush()?;
+            match connection.read_message()? {
+                Message::Written(response) => Ok((connection, response)),
+                Message::End(Err(error)) => Err(protocol_error(error)),
+                _ => Err(protocol_error("unexpected response message")),
+            }
+        };
+
+        let (connection, response) = exchange().map_err(|error| self.peer.on_io_error(&error))?;
+        match request {
+            WriteRequest::Close => self.peer.release_connection(connection),
+            _ => self.connection = Some(connection),
+        }
+        response
     }
 }
 
@@ -185,10 +241,7 @@ impl ShardResponse for ResponseStream {
                 Message::Rows => ShardChunk::Rows(connection.read_rows().map_err(broken)?),
                 Message::Whole => ShardChunk::Whole,
                 Message::End(ended) => {
-                    let mut idle = lock(&peer.idle);
-                    if idle.len() < MAX_IDLE_CONNECTIONS {
-                        idle.push((Instant::now(), connection));
-                    }
+                    peer.release_connection(connection);
                     return ended;
                 }
                 _ => return Err(broken(protocol_error("unexpected response message"))),

@@ -1,4 +1,4 @@
-//! Serves a TaskManager's materialized table shards to readers, with one thread per reader.
+//! Serves a TaskManager's materialized table shards to readers and writers, with one thread for each.
 //!
 //! Invariant: if authentication is enabled, only readers that have the cluster's key get rows.
 
@@ -9,6 +9,7 @@ use std::time::Duration;
 use ring::rand::{SecureRandom, SystemRandom};
 use streamkeeper_cluster_network::table_socket::TableSocket;
 use streamkeeper_dataflow::queryable::versions::{Provenance, TableVersion};
+use streamkeeper_dataflow::queryable::writes::{WriteRequest, WriteSession};
 use streamkeeper_dataflow::queryable::{Request, ShardChunk, ShardError, ShardQuery, served};
 use streamkeeper_zookeeper::block_on;
 use tokio::sync::Semaphore;
@@ -72,9 +73,12 @@ fn authenticate(connection: &mut TableConnection, key: &ClusterKey) -> io::Resul
 
 fn serve_requests(connection: &mut TableConnection) -> io::Result<()> {
     loop {
-        let (Message::Ask { lineage, subtask, wanted, seen, what }, version) =
-            connection.read_extended::<TableVersion>()?
-        else {
+        let (message, version) = connection.read_extended::<TableVersion>()?;
+        if let Message::OpenWrite { lineage, id, schema } = message {
+            serve_write(connection, served(&lineage, 0).and_then(|shard| shard.open_write(id, &schema)))?;
+            continue;
+        }
+        let Message::Ask { lineage, subtask, wanted, seen, what } = message else {
             return Err(protocol_error("unexpected request message"));
         };
 
@@ -93,6 +97,29 @@ fn serve_requests(connection: &mut TableConnection) -> io::Result<()> {
         )?;
         connection.write_message(&Message::End(ended))?;
         connection.flush()?;
+    }
+}
+
+/// Serves the requests of a write until `Close`. A broken connection drops the session, and so its lock.
+fn serve_write(
+    connection: &mut TableConnection,
+    mut session: Result<Box<dyn WriteSession>, ShardError>,
+) -> io::Result<()> {
+    loop {
+        let Message::Write(request) = connection.read_message()? else {
+            return Err(protocol_error("unexpected message within a write"));
+        };
+        let rows = matches!(request, WriteRequest::Stage(_)).then(|| connection.read_rows()).transpose()?;
+
+        let response = session
+            .as_mut()
+            .map_err(|error| error.clone())
+            .and_then(|session| session.call(request, rows.as_ref()));
+        connection.write_message(&Message::Written(response))?;
+        connection.flush()?;
+        if request == WriteRequest::Close {
+            return Ok(());
+        }
     }
 }
 

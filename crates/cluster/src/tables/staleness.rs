@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use streamkeeper_coordination::catalog::CatalogObject;
 use streamkeeper_dataflow::queryable::TableName;
 
-use super::TableDetails;
+use super::{TableDetails, plain};
 
 /// The stale tables among a catalog's objects, each with the reason. An object comes with its database and name.
 #[doc(hidden)]
@@ -16,7 +16,8 @@ pub fn stale_tables<'a>(
     objects: impl Iterator<Item = (&'a str, &'a str, &'a CatalogObject)>,
 ) -> BTreeMap<TableName, String> {
     let table_entry = |(database, name, object): (&str, &str, &CatalogObject)| {
-        let details = TableDetails::of(object)?;
+        let details =
+            TableDetails::of(object).or_else(|| plain::is_plain(object).then(TableDetails::default))?;
         Some((TableName { database: database.to_owned(), name: name.to_owned() }, details))
     };
     let tables: BTreeMap<TableName, TableDetails> = objects.filter_map(table_entry).collect();

@@ -6,6 +6,8 @@
 //! Then, repeatedly, the reader sends `Ask`, and receives `Head`, any number of `Rows` and `Whole`, and
 //! `End`, which may come early with an error.
 //!
+//! A writer sends `OpenWrite`, and then each `Write`, to which the TaskManager responds with `Written`.
+//!
 //! A frame may have an extension after its message, which earlier releases ignore and never send: the requested
 //! version after `Ask`, the shard's details after `Head`, and the version reached after `Whole`.
 
@@ -18,6 +20,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use streamkeeper_cluster_network::table_socket::{MAGIC, Stream, TableSocket};
 use streamkeeper_dataflow::batch::Batch;
+use streamkeeper_dataflow::queryable::writes::{WriteId, WriteRequest, WriteResponse};
 use streamkeeper_dataflow::queryable::{ExpectedSchema, ShardError, ShardHeader, Version};
 
 pub(super) const VERSION: u16 = 1;
@@ -45,6 +48,15 @@ pub(super) enum Message {
     Rows,
     Whole,
     End(Result<(), ShardError>),
+    /// Opens the connection's write session. An error is reported in response to the next `Write`.
+    OpenWrite {
+        lineage: String,
+        id: WriteId,
+        schema: ExpectedSchema,
+    },
+    /// The rows of a `Stage` follow.
+    Write(WriteRequest),
+    Written(Result<WriteResponse, ShardError>),
 }
 
 /// The kind of a read request. Lookup keys follow as rows.

@@ -4,6 +4,7 @@
 //! on; it is never silently truncated. Closing the operation cancels a query's job, but not a job that writes
 //! to a sink.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
@@ -11,6 +12,7 @@ use streamkeeper_coordination::Error as Coordination;
 use streamkeeper_coordination::jobs::JobState;
 
 use super::super::reply::{Reply, RestError};
+use super::super::writes::{RESPONSE_DELAY, Write};
 use super::cursor::{Cursor, PageRequest};
 use super::page::{PageAddress, ResultHeader, ResultTable};
 use crate::console::RowSerializer;
@@ -59,6 +61,7 @@ pub(super) enum AwaitedEvent {
 enum OperationState {
     Done(ResultTable),
     Awaits(JobId, AwaitedEvent),
+    Writes(Arc<Write>),
     Query(Query),
     Failed(StatusCode, String),
     Canceled,
@@ -120,6 +123,23 @@ impl Operation {
         Self::new(OperationState::Awaits(job, event))
     }
 
+    /// A write to a plain table. It is awaited briefly, so that a client that does not wait for the result
+    /// usually finds the rows with its next statement.
+    pub(super) fn writes(write: Arc<Write>) -> Self {
+        let mut operation = Self::new(OperationState::Writes(write));
+        operation.poll_write(RESPONSE_DELAY);
+        operation
+    }
+
+    fn poll_write(&mut self, timeout: Duration) {
+        let OperationState::Writes(write) = &self.state else { return };
+        match write.poll(timeout) {
+            Ok(Some(summary)) => self.state = OperationState::Done(ResultTable::rows_affected(summary.rows)),
+            Ok(None) => {}
+            Err(error) => *self = Self::failed(error),
+        }
+    }
+
     pub(super) fn query(job: JobId, rows: Box<dyn RowSerializer>, limit: Option<u64>) -> Self {
         Self::new(OperationState::Query(Query {
             job,
@@ -134,7 +154,7 @@ impl Operation {
     pub(super) fn status(&self) -> &'static str {
         match self.state {
             OperationState::Done(_) | OperationState::Query(_) => "FINISHED",
-            OperationState::Awaits(..) => "RUNNING",
+            OperationState::Awaits(..) | OperationState::Writes(_) => "RUNNING",
             OperationState::Failed(..) => "ERROR",
             OperationState::Canceled => "CANCELED",
         }
@@ -143,7 +163,9 @@ impl Operation {
     pub(super) fn is_finished(&self) -> bool {
         !matches!(
             self.state,
-            OperationState::Awaits(..) | OperationState::Query(Query { is_finished: false, .. })
+            OperationState::Awaits(..)
+                | OperationState::Writes(_)
+                | OperationState::Query(Query { is_finished: false, .. })
         )
     }
 
@@ -158,7 +180,10 @@ impl Operation {
 
     /// Cancels the query or the awaited job. A completed operation is unchanged.
     pub(super) fn cancel(&mut self, handle: &JobManagerHandle) -> Result<(), RestError> {
-        if let OperationState::Query(Query { job, is_finished: false, .. })
+        if let OperationState::Writes(write) = &self.state {
+            // Only its outcome shows whether the write has taken effect.
+            write.cancel();
+        } else if let OperationState::Query(Query { job, is_finished: false, .. })
         | OperationState::Awaits(job, AwaitedEvent::Finish) = self.state
         {
             cancel(handle, job)?;
@@ -176,6 +201,7 @@ impl Operation {
 
     /// Checks whether the awaited event has happened.
     pub(super) fn poll_awaited_event(&mut self, jobs: &dyn JobAccess) {
+        self.poll_write(Duration::ZERO);
         let OperationState::Awaits(job, event) = &self.state else { return };
         match self.unavailable_since.tolerate(awaited_result(jobs, *job, event)) {
             Ok(Some(Some(table))) => self.state = OperationState::Done(table),
@@ -192,7 +218,7 @@ impl Operation {
         self.poll_awaited_event(jobs);
         let query = match &mut self.state {
             OperationState::Done(table) => return table.page(address),
-            OperationState::Awaits(..) => {
+            OperationState::Awaits(..) | OperationState::Writes(_) => {
                 return Ok(Reply::Delayed(MAX_EMPTY_RESPONSE_DELAY, Box::new(address.not_ready())));
             }
             OperationState::Failed(status, message) => return Err(RestError::new(*status, message.clone())),

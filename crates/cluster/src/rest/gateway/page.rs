@@ -59,6 +59,7 @@ impl PageAddress<'_> {
 pub(super) enum ColumnKind {
     Text,
     Boolean,
+    Count,
     /// A UTC timestamp, with a space between date and time.
     Instant,
 }
@@ -96,6 +97,10 @@ impl ResultTable {
         Self { job: Some(job), ..Self::value("job id", job.to_string()) }
     }
 
+    pub(super) fn rows_affected(rows: u64) -> Self {
+        Self::with_columns(&[("rows affected", ColumnKind::Count)], vec![vec![Some(rows.to_string())]])
+    }
+
     pub(super) fn bytes(&self) -> usize {
         self.rows
             .iter()
@@ -109,6 +114,7 @@ impl ResultTable {
             let described = match kind {
                 ColumnKind::Text => json!({ "type": "VARCHAR", "nullable": true, "length": i32::MAX }),
                 ColumnKind::Boolean => json!({ "type": "BOOLEAN", "nullable": true }),
+                ColumnKind::Count => json!({ "type": "BIGINT", "nullable": true }),
                 ColumnKind::Instant => {
                     json!({ "type": "TIMESTAMP_WITH_LOCAL_TIME_ZONE", "nullable": true, "precision": 3 })
                 }
@@ -126,6 +132,7 @@ impl ResultTable {
         ) {
             (Some(text), ColumnKind::Boolean, RowFormat::Json) => json!(text == "TRUE"),
             (Some(text), ColumnKind::Instant, RowFormat::Json) => json!(text.replace(' ', "T") + "Z"),
+            (Some(text), ColumnKind::Count, RowFormat::Json) => json!(text.parse::<u64>().ok()),
             _ => json!(text),
         };
 

@@ -18,6 +18,8 @@ use crate::access::audit::catalog_object;
 use crate::console::{Session, Settings, StatementError, StatementOutcome};
 use crate::job_id::JobId;
 use crate::journal::{self, JournalEntry};
+use crate::rest::writes;
+use crate::tables::plain::WriteMarker;
 
 /// How long to wait until a submitted job appears in the job list.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -45,7 +47,8 @@ pub(super) fn execute_outcome(
     outcome: StatementOutcome,
     changes: Vec<Change>,
 ) -> Result<Operation, RestError> {
-    if !matches!(outcome, StatementOutcome::Job { .. }) {
+    let is_job = matches!(&outcome, StatementOutcome::Job { spec, .. } if WriteMarker::of(spec).is_none());
+    if !is_job {
         change_catalog(api, call, &changes)?;
     }
     Ok(match outcome {
@@ -56,6 +59,7 @@ pub(super) fn execute_outcome(
         StatementOutcome::Query { spec, rows, limit } => {
             Operation::query(submit(api, call, spec)?, rows, limit)
         }
+        StatementOutcome::Job { spec, .. } if !is_job => Operation::writes(writes::start(api, call, spec)?.1),
         StatementOutcome::Job { spec, is_awaited } => {
             let job = submit(api, call, spec)?;
             // A rejected job must leave no table behind, and a rejected table no job.

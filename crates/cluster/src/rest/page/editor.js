@@ -137,6 +137,15 @@ const submit = async (step) => {
   output.append(el("p", {}, "Submitted: ", link("jobs/" + id, spec.name)));
 };
 
+const isWrite = (step) => step.what === "job" && "write" in step.spec.details;
+
+/** Runs a write to a table without a connector. The JobManager delays each response while it is running. */
+const write = async ({ spec }) => {
+  let status = await post(extension("writes"), { spec });
+  while (!status.result) status = await request(extension("writes/" + status.writeid));
+  output.append(el("p", {}, status.result.message));
+};
+
 /** Applies the job options to a planned job. */
 const configure = ({ spec }) => {
   if (parallelism.value) spec.configuration["parallelism.default"] = parallelism.value;
@@ -152,9 +161,9 @@ const perform = async () => {
   }
   const planned = await post(extension("sql"), { script: script.value });
   output.append(...planned.notes.map((note) => el("p", { class: "warn" }, note)));
-  const jobs = planned.steps.filter(({ what }) => what === "job");
+  const jobs = planned.steps.filter((step) => step.what === "job" && !isWrite(step));
   if (upgraded) {
-    if (jobs.length !== 1 || planned.steps.some(({ what }) => what === "query"))
+    if (jobs.length !== 1 || planned.steps.some((step) => step.what === "query" || isWrite(step)))
       throw new Error("An upgrade needs a script with exactly one job: one INSERT, or one EXECUTE STATEMENT SET.");
     await upgrade(upgraded, jobs[0].spec, planned.changes);
     return;
@@ -168,6 +177,7 @@ const perform = async () => {
   for (const step of planned.steps) {
     if (step.what === "table") output.append(table(step.columns, step.rows, "No rows.", true));
     else if (step.what === "text") output.append(el("pre", {}, step.text));
+    else if (isWrite(step)) await write(step);
     else {
       if (step.what === "job") configure(step);
       await (step.what === "job" ? submit(step) : runQuery(step));

@@ -1,0 +1,169 @@
+//! Starts and restores the jobs of plain tables, and runs writes to them. Any JobManager can do that.
+//!
+//! Invariant: a plain table's job is replaced only by one that restores its latest checkpoint, unless the table
+//! is dropped. No request can cancel or stop it.
+
+use streamkeeper_coordination::catalog::{CatalogObject, CatalogStore, Change};
+use streamkeeper_coordination::jobs::{Job, JobSpec};
+use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::queryable::writes::TableHost;
+use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_zookeeper::block_on;
+
+use super::documents::retained_spec::{self, PATH};
+use super::handle::JobManagerHandle;
+use crate::error::{Error, Result};
+use crate::job_id::JobId;
+use crate::tables::plain::{self, WriteMarker, WriteSummary};
+use crate::tables::{TableDetails, job_of};
+
+/// Fails if a statement must end.
+type CancellationCheck<'a> = &'a dyn Fn() -> std::result::Result<(), String>;
+
+struct ClusterHost<'a> {
+    handle: JobManagerHandle,
+    check_cancelled: CancellationCheck<'a>,
+}
+
+impl TableHost for ClusterHost<'_> {
+    fn start_table(&self, table: &TableName) -> std::result::Result<(), String> {
+        self.handle.start_plain_table(table).map_err(|error| error.to_string())
+    }
+
+    fn flush(&self) -> std::result::Result<(), String> {
+        self.handle.flush(self.check_cancelled)
+    }
+
+    fn check_cancelled(&self) -> std::result::Result<(), String> {
+        (self.check_cancelled)()
+    }
+}
+
+fn object_change(table: &TableName, content: Option<CatalogObject>, version: i32) -> Change {
+    Change::Object {
+        database: table.database.clone(),
+        object: table.name.clone(),
+        content,
+        version: Some(version),
+    }
+}
+
+impl JobManagerHandle {
+    /// What a write in this process needs from the cluster.
+    #[doc(hidden)]
+    pub fn table_host<'a>(&self, check_cancelled: CancellationCheck<'a>) -> Box<dyn TableHost + 'a> {
+        Box::new(ClusterHost { handle: self.clone(), check_cancelled })
+    }
+
+    /// Plans and runs the write of a spec with a [`WriteMarker`].
+    pub(crate) fn write(
+        &self,
+        spec: JobSpec,
+        check_cancelled: CancellationCheck<'_>,
+    ) -> std::result::Result<WriteSummary, String> {
+        let mut spec = self.planner().resolve(spec);
+        let _retained = self.files().retain_all();
+        self.files().claim_uploads(&spec);
+
+        let admitted = self.admit_files(&mut spec, None).map_err(|error| error.to_string());
+        let written = admitted.and_then(|_| self.planner().write(&spec, &*self.table_host(check_cancelled)));
+        match WriteMarker::of(&spec).and_then(|marker| marker.creates) {
+            Some(table) => written.map_err(|reason| self.drop_unfilled_table(&table, reason)),
+            None => written,
+        }
+    }
+
+    /// Drops a table whose `CREATE TABLE … AS` has failed for `reason`, unless it may have its rows after all.
+    /// Returns the error for the user.
+    #[doc(hidden)]
+    pub fn drop_unfilled_table(&self, table: &TableName, reason: String) -> String {
+        if SqlState::of(&reason) == Some(SqlState::StatementCompletionUnknown) {
+            return reason;
+        }
+        let dropped = self.current_object(table).and_then(|found| match found {
+            Some((object, version)) if plain::is_plain(&object) => {
+                self.change_catalog(&[object_change(table, None, version)])
+            }
+            _ => Ok(()),
+        });
+        match dropped {
+            Ok(()) => reason,
+            Err(error) => format!("the empty table `{table}` remains ({error}), after: {reason}"),
+        }
+    }
+
+    /// An object with its version, read from ZooKeeper and not from the cache.
+    pub(super) fn current_object(&self, table: &TableName) -> Result<Option<(CatalogObject, i32)>> {
+        block_on(self.cluster().sync())?;
+        let found = block_on(CatalogStore::new(self.cluster().clone()).get(&table.database, &table.name))?;
+        Ok(found.map(|found| (found.value, found.version)))
+    }
+
+    /// Gives a plain table its first job. It is no error if another JobManager has just done so.
+    fn start_plain_table(&self, table: &TableName) -> Result<()> {
+        let unstarted =
+            || Ok::<_, Error>(self.current_object(table)?.filter(|(object, _)| job_of(object).is_none()));
+        let Some((object, version)) = unstarted()? else { return Ok(()) };
+
+        let job = JobId::random();
+        let started = self.submit_plain_job(table, &object, job, None);
+        let stored =
+            started.and_then(|object| self.write_catalog(&[object_change(table, Some(object), version)]));
+        if stored.is_err() {
+            self.retire(table, job);
+            if unstarted()?.is_none_or(|(_, current)| current != version) {
+                return Ok(());
+            }
+        }
+        stored
+    }
+
+    /// Submits the job of a plain table, and returns the table's object with a reference to it.
+    pub(super) fn submit_plain_job(
+        &self,
+        table: &TableName,
+        definition: &CatalogObject,
+        job: JobId,
+        from: Option<&str>,
+    ) -> Result<CatalogObject> {
+        self.submit(job, plain::job_spec(table, definition, from))?;
+        let details =
+            TableDetails { job: job.to_string(), inputs: Some(Vec::new()), ..TableDetails::default() };
+        Ok(details.attach(definition.clone()))
+    }
+
+    /// Replaces a plain table's job, which has ended, with one that restores its rows.
+    pub(super) fn restore_plain_table(
+        &self,
+        table: &TableName,
+        object: &CatalogObject,
+        version: i32,
+        ended: &Job,
+    ) -> Result<()> {
+        let Some(result) = ended.result.as_ref().map(|result| &result.value) else { return Ok(()) };
+        let at = &result.checkpoint;
+        let latest = at.latest().map(|latest| format!("{}/{}/chk-{latest}", at.directory, at.lineage));
+        // Without its spec, it is unknown whether the job began with rows.
+        let Some(from) =
+            latest.map(Some).or_else(|| Some(retained_spec::load(result)?.configuration.remove(PATH)))
+        else {
+            let reason = "its job has ended without a checkpoint: restore the table from a backup".to_owned();
+            return Err(Error::InvalidObject { object: table.to_string(), reason });
+        };
+
+        let job = JobId::random();
+        let restored = self.submit_plain_job(table, object, job, from.as_deref())?;
+        self.write_catalog(&[object_change(table, Some(restored), version)])
+    }
+
+    /// Fails if a job holds the rows of a plain table.
+    pub(super) fn check_may_end(&self, job: JobId) -> Result<()> {
+        let Some(spec) = self.documents(job)?.and_then(|job| job.spec) else { return Ok(()) };
+        let Some(table) = plain::table_of(&spec.value) else { return Ok(()) };
+        if self.current_object(&table)?.is_none_or(|(object, _)| job_of(&object) != Some(job)) {
+            return Ok(());
+        }
+        let reason = "it holds the table's rows, and ends only with DROP TABLE".to_owned();
+        Err(Error::InvalidJob { job: spec.value.name, reason })
+    }
+}

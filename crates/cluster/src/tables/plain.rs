@@ -1,0 +1,93 @@
+//! The documents of plain tables, whose rows come from statements instead of a query. Performs no I/O.
+//!
+//! A plain table gets its job with its first write, so a definition that only serves as a template for `LIKE`
+//! never has one. From then on, the job's checkpoints are the only copy of the rows.
+
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use streamkeeper_coordination::catalog::{CatalogObject, ObjectKind};
+use streamkeeper_coordination::jobs::{JobKind, JobSpec};
+use streamkeeper_dataflow::queryable::TableName;
+
+use super::{TableMarker, is_materialized, job_of};
+use crate::jobmanager::documents::retained_spec::PATH;
+
+/// The key that marks the spec of a plain table's job.
+const PLAIN: &str = "plain";
+
+/// The key that marks a spec as a write, which is run once and is no job.
+const WRITE: &str = "write";
+
+/// The settings of a plain table's job, which override the cluster's.
+const SETTINGS: [(&str, &str); 10] = [
+    ("parallelism.default", "1"),
+    ("execution.runtime-mode", "streaming"),
+    // An idle job takes no checkpoints, so this only limits how often writes are committed.
+    ("execution.checkpointing.interval", "1 ms"),
+    // The job reports that it is idle within this pause, which saves a checkpoint without changes.
+    ("execution.checkpointing.min-pause", "2 ms"),
+    ("execution.checkpointing.externalized-checkpoint-retention", "RETAIN_ON_CANCELLATION"),
+    ("restart-strategy.type", "exponential-delay"),
+    ("restart-strategy.exponential-delay.initial-backoff", "100 ms"),
+    ("restart-strategy.exponential-delay.max-backoff", "5 s"),
+    // Rows must never be dropped because a restored table has other columns.
+    ("execution.state-recovery.ignore-unclaimed-state", "false"),
+    ("execution.state-recovery.claim-mode", "NO_CLAIM"),
+];
+
+/// Whether an object is a plain table. Without a job, it is recognized by the absence of the connector option.
+pub(crate) fn is_plain(object: &CatalogObject) -> bool {
+    let may_store_rows = job_of(object).is_some() || !object.statement.contains("'connector'");
+    object.kind == ObjectKind::Table && !is_materialized(object) && may_store_rows
+}
+
+/// The spec of a plain table's job, which restores the checkpoint or savepoint `from`.
+pub(crate) fn job_spec(table: &TableName, definition: &CatalogObject, from: Option<&str>) -> JobSpec {
+    let settings = SETTINGS.into_iter().chain(from.map(|path| (PATH, path)));
+    let mut spec = JobSpec {
+        name: format!("table {table}"),
+        kind: JobKind::Sql,
+        statements: vec![definition.statement.clone()],
+        configuration: settings.map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
+        details: json!({ PLAIN: true }),
+        ..JobSpec::default()
+    };
+    TableMarker { table: table.clone(), is_suspended: false }.mark(&mut spec);
+    spec
+}
+
+/// The plain table whose rows a job holds.
+pub fn table_of(spec: &JobSpec) -> Option<TableName> {
+    spec.details.get(PLAIN)?;
+    TableMarker::of(spec).map(|marker| marker.table)
+}
+
+/// Marks a spec whose last statement writes to a plain table, or is a FLUSH.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WriteMarker {
+    /// The table of a `CREATE TABLE … AS`, which is dropped if the write fails.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub creates: Option<TableName>,
+}
+
+impl WriteMarker {
+    /// Reads a spec's marker; `None` if the spec is that of a job.
+    pub fn of(spec: &JobSpec) -> Option<Self> {
+        Self::deserialize(spec.details.get(WRITE)?).ok()
+    }
+
+    /// Stores the marker in a spec.
+    pub fn mark(&self, spec: &mut JobSpec) {
+        spec.details[WRITE] = json!(self);
+    }
+}
+
+/// The result of a write.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WriteSummary {
+    /// The number of inserted, updated or deleted rows.
+    pub rows: u64,
+    /// The same for the user, such as `2 rows updated`.
+    pub message: String,
+}
