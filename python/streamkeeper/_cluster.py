@@ -70,8 +70,8 @@ class Cluster:
         """Submits the jobs of a script, which go on without this interpreter: a file, or statements."""
         is_file = isinstance(script, os.PathLike) or (";" not in script and os.path.exists(script))
         told = self.command("run", "--detached", "--json", "--file" if is_file else "--execute", os.fspath(script))
-        ids = [json.loads(line)["jobid"] for line in told.splitlines() if line.startswith("{")]
-        return [self.job(each) for each in ids]
+        results = [json.loads(line) for line in told.splitlines() if line.startswith("{")]
+        return [self.job(result["jobid"]) for result in results if "jobid" in result]
 
     def jobs(self) -> list[Job]:
         """All jobs that the cluster knows; those that run come first."""

@@ -8,12 +8,16 @@ use crate::settings;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Command {
-    Begin,
+    Begin(TransactionModes),
+    /// `SET TRANSACTION`.
+    SetTransaction(TransactionModes),
+    /// `SET SESSION CHARACTERISTICS AS TRANSACTION`.
+    SetDefaults(TransactionModes),
     Commit,
     Rollback,
-    Savepoint,
-    Release,
-    RollbackTo,
+    Savepoint(String),
+    Release(String),
+    RollbackTo(String),
     /// `SET` or `RESET`. A `value` of `None` restores the initial value. With `is_local`, the change lasts
     /// until the transaction ends.
     Set {
@@ -45,12 +49,43 @@ pub(crate) enum Command {
     NoOp(&'static str),
 }
 
+/// The modes that a statement names for a transaction.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct TransactionModes {
+    pub(crate) is_read_only: Option<bool>,
+    /// Whether the isolation level is above READ COMMITTED.
+    pub(crate) needs_snapshot: Option<bool>,
+}
+
+impl TransactionModes {
+    /// Reads the modes among the remaining words of a statement.
+    fn parse(tokens: &mut Cursor<'_, '_>) -> Self {
+        let mut modes = Self::default();
+        for token in std::mem::take(&mut tokens.0) {
+            match &*token.value() {
+                "only" | "write" => modes.is_read_only = Some(token.is("only")),
+                "serializable" | "repeatable" => modes.needs_snapshot = Some(true),
+                "committed" | "uncommitted" => modes.needs_snapshot = Some(false),
+                _ => {}
+            }
+        }
+        modes
+    }
+
+    /// These modes, and those of `earlier` that they leave open.
+    pub(crate) fn or(self, earlier: Self) -> Self {
+        Self {
+            is_read_only: self.is_read_only.or(earlier.is_read_only),
+            needs_snapshot: self.needs_snapshot.or(earlier.needs_snapshot),
+        }
+    }
+}
+
 /// Leading keywords of the PostgreSQL statements that are not supported.
 const UNSUPPORTED_STATEMENTS: &[&str] = &[
     "CHECKPOINT",
     "CLUSTER",
     "COMMENT",
-    "DELETE",
     "DO",
     "GRANT",
     "LISTEN",
@@ -60,10 +95,7 @@ const UNSUPPORTED_STATEMENTS: &[&str] = &[
     "PREPARE",
     "REINDEX",
     "REVOKE",
-    "TRUNCATE",
-    "UPDATE",
     "VACUUM",
-    "CREATE INDEX",
     "CREATE UNIQUE",
     "CREATE EXTENSION",
     "CREATE ROLE",
@@ -76,6 +108,13 @@ const UNSUPPORTED_STATEMENTS: &[&str] = &[
 
 fn name(tokens: &mut Cursor<'_, '_>) -> Result<String> {
     tokens.name().map(|name| name.value().into_owned()).ok_or_else(|| tokens.unexpected())
+}
+
+fn savepoint_name(tokens: &mut Cursor<'_, '_>) -> Result<String> {
+    if tokens.0.len() > 1 {
+        tokens.take(&["savepoint"]);
+    }
+    name(tokens)
 }
 
 fn name_or_all(tokens: &mut Cursor<'_, '_>) -> Result<Option<String>> {
@@ -98,18 +137,21 @@ pub(crate) fn parse(text: &str, mut cursor: Cursor<'_, '_>) -> Result<Option<Com
     tokens.0 = &tokens.0[1..];
     let command = match &*first.value() {
         "begin" | "start" if tokens.0.first().is_none_or(|next| !next.is("statement")) => {
-            return Ok(Some(Command::Begin));
+            return Ok(Some(Command::Begin(TransactionModes::parse(tokens))));
         }
         word @ ("commit" | "end" | "rollback" | "abort") => {
             tokens.any(&["work", "transaction"]);
             match (tokens.take(&["to"]), matches!(word, "commit" | "end")) {
-                (true, false) => return Ok(Some(Command::RollbackTo)),
+                (true, false) => Command::RollbackTo(savepoint_name(tokens)?),
                 (_, true) => Command::Commit,
                 (_, false) => Command::Rollback,
             }
         }
-        "savepoint" => return Ok(Some(Command::Savepoint)),
-        "release" => return Ok(Some(Command::Release)),
+        "savepoint" => Command::Savepoint(name(tokens)?),
+        "release" => Command::Release(savepoint_name(tokens)?),
+        // An index that is not unique changes no result, and loaders such as pandas create one.
+        "create" if tokens.take(&["index"]) => return Ok(Some(Command::NoOp("CREATE INDEX"))),
+        "drop" if tokens.take(&["index"]) => return Ok(Some(Command::NoOp("DROP INDEX"))),
         "unlisten" => return Ok(Some(Command::NoOp("UNLISTEN"))),
         "discard" if tokens.take(&["all"]) => Command::Discard,
         "discard" => return Ok(Some(Command::NoOp("DISCARD"))),
@@ -177,8 +219,11 @@ fn parse_setting_name(tokens: &mut Cursor<'_, '_>) -> Option<String> {
 /// Parses PostgreSQL's SET. Returns `None` for Flink's SET, whose key is in single quotes.
 fn parse_set(tokens: &mut Cursor<'_, '_>) -> Result<Option<Command>> {
     let is_local = tokens.any(&["session", "local"]) == Some("local");
-    if tokens.any(&["transaction", "characteristics", "constraints"]).is_some() {
-        return Ok(Some(Command::NoOp("SET")));
+    match tokens.any(&["transaction", "characteristics", "constraints"]) {
+        Some("transaction") => return Ok(Some(Command::SetTransaction(TransactionModes::parse(tokens)))),
+        Some("characteristics") => return Ok(Some(Command::SetDefaults(TransactionModes::parse(tokens)))),
+        Some(_) => return Ok(Some(Command::NoOp("SET"))),
+        None => {}
     }
     if tokens.any(&["role", "authorization"]).is_some() {
         // Connection pools reset the role, which never changes here.

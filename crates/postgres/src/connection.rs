@@ -64,6 +64,13 @@ impl Connection {
                 IncomingMessage::Rejected(kind, rejection) => (Err(rejection.into()), kind == b'Q'),
             };
 
+            let ends_implicit_transaction = is_last && !skips_until_sync;
+            let outcome = match outcome {
+                Ok(()) if ends_implicit_transaction => {
+                    self.session.commit_implicitly(None).map_err(Failure::from)
+                }
+                outcome => outcome,
+            };
             match outcome {
                 Ok(()) => {}
                 Err(Failure::Connection(reason)) => return Err(reason),
@@ -102,7 +109,8 @@ impl Connection {
     fn handle_simple_query(&mut self, text: &str) -> Result<(), Failure> {
         let mut statements = lexer::statements(text);
         statements.resize(statements.len().max(1), "");
-        for text in statements {
+        let count = statements.len();
+        for (at, text) in statements.into_iter().enumerate() {
             self.session.begin_statement(text);
             let statement = self.session.prepare(text, &[])?;
             if !statement.parameters.is_empty() {
@@ -113,13 +121,19 @@ impl Connection {
             if let Some((columns, formats)) = self.session.describe("")? {
                 self.wire.put(&row_description(columns, formats))?;
             }
-            self.execute("", u64::MAX)?;
+
+            let outcome = self.session.execute("", u64::MAX, &mut self.wire)?;
+            // A client may take the last response for the acknowledgement of the commit.
+            if at + 1 == count {
+                self.session.commit_implicitly(None)?;
+            }
+            self.report(outcome)?;
         }
         Ok(())
     }
 
-    fn execute(&mut self, portal: &str, max_rows: u64) -> Result<(), Failure> {
-        Ok(match self.session.execute(portal, max_rows, &mut self.wire)? {
+    fn report(&mut self, outcome: ExecuteOutcome) -> Result<(), Failure> {
+        Ok(match outcome {
             ExecuteOutcome::Empty => self.wire.put(&EmptyQueryResponse::new()),
             ExecuteOutcome::Complete(tag) => self.wire.put(&CommandComplete::new(tag)),
             ExecuteOutcome::Suspended => self.wire.put(&PortalSuspended::new()),
@@ -160,10 +174,9 @@ impl Connection {
             Frontend::Execute(execute) => {
                 let portal = execute.name.unwrap_or_default();
                 self.session.begin_portal(&portal);
-                self.execute(
-                    &portal,
-                    u64::try_from(execute.max_rows).ok().filter(|max_rows| *max_rows > 0).unwrap_or(u64::MAX),
-                )?;
+                let max_rows = u64::try_from(execute.max_rows).ok().filter(|max_rows| *max_rows > 0);
+                let outcome = self.session.execute(&portal, max_rows.unwrap_or(u64::MAX), &mut self.wire)?;
+                self.report(outcome)?;
             }
             Frontend::Close(close) => {
                 // Closing a statement or portal that does not exist is not an error.
@@ -174,7 +187,7 @@ impl Connection {
                 self.wire.put(&CloseComplete::new())?;
             }
             Frontend::Flush(_) => self.wire.send()?,
-            // Data that the client had already sent when COPY FROM was rejected.
+            // Data that the client had already sent when its COPY FROM failed.
             Frontend::CopyData(_) | Frontend::CopyDone(_) | Frontend::CopyFail(_) => {}
             _ => return Err(error("08P01", "unexpected message").into()),
         }

@@ -5,12 +5,15 @@ use std::sync::Arc;
 
 use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
+use sqlparser::ast::{Ident, ObjectName};
 use streamkeeper_dataflow::job::JobHandle;
 use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_net::scram::Verifier;
-use streamkeeper_sql::session::{PlannedJob, Session};
+use streamkeeper_sql::session::{CreatedTable, PlannedJob, PlannedWrite, Session};
+use streamkeeper_types::schema::Field;
 
-use crate::error::Error;
+use crate::error::{Error, unsupported};
 use crate::tables::Tables;
 
 /// How a client is authenticated.
@@ -104,4 +107,36 @@ pub trait Engine: Send {
     /// Writes an action of this client to the audit log.
     #[doc(hidden)]
     fn audit(&self, _action: &str, _is_denied: bool) {}
+
+    /// The write to a plain table that the last statement has planned. [`Engine::finish_write`] must follow.
+    #[doc(hidden)]
+    fn take_write(&mut self) -> Option<PlannedWrite> {
+        None
+    }
+
+    /// Plans `COPY … FROM STDIN`, and returns it with its columns. [`Engine::finish_write`] must follow.
+    #[doc(hidden)]
+    fn plan_copy(
+        &mut self,
+        _table: &ObjectName,
+        _columns: &[Ident],
+    ) -> Result<(PlannedWrite, Vec<Field>), Error> {
+        Err(unsupported("COPY FROM"))
+    }
+
+    /// Audits a write. If it has failed, drops the table that it was to fill.
+    #[doc(hidden)]
+    fn finish_write(
+        &mut self,
+        _created: Option<&CreatedTable>,
+        _failure: Option<&Error>,
+    ) -> Result<(), Error> {
+        Ok(())
+    }
+
+    /// What a write needs from the cluster. `check` fails if the statement must end.
+    #[doc(hidden)]
+    fn table_host<'a>(&self, _check: &'a dyn Fn() -> Result<(), String>) -> Option<Box<dyn TableHost + 'a>> {
+        None
+    }
 }

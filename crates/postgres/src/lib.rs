@@ -43,6 +43,8 @@ mod wire;
 
 pub use rustls::ServerConfig;
 pub use rustls::pki_types::CertificateDer;
+#[doc(hidden)]
+pub use sqlparser::ast::{Ident, ObjectName};
 #[doc(inline)]
 pub use streamkeeper_net::scram::Verifier;
 

@@ -121,7 +121,10 @@ impl Lookup {
         {
             column.name = alias.value().into_owned();
         }
-        let reader = Reader::new(table.name.clone(), shape, &read);
+        let mut reader = Reader::new(table.name.clone(), shape, &read);
+        if table.is_plain {
+            reader = reader.of_plain_table(None);
+        }
         Some(Self { reader, columns, parameters, stale_notice: table.stale_notice.clone(), key })
     }
 

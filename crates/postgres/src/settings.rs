@@ -12,6 +12,8 @@ pub(crate) const TIME_ZONE: &str = "timezone";
 pub(crate) const SEARCH_PATH: &str = "search_path";
 /// How long a query with LIMIT waits for the rows of an unbounded source.
 pub(crate) const PREVIEW_TIMEOUT: &str = "streamkeeper.preview_timeout";
+/// Whether each commit is followed by a FLUSH. The name is RisingWave's, whose scripts set it.
+pub(crate) const IMPLICIT_FLUSH: &str = "rw_implicit_flush";
 
 /// Maximum number of settings that a session can change, including custom ones (with a dot in their name).
 const MAX_SETTINGS: usize = 100;
@@ -48,6 +50,7 @@ const BUILT_IN_SETTINGS: &[(&str, &str, AllowedValues, bool)] = &[
     ("lock_timeout", "0", Anything, false),
     ("max_identifier_length", "63", DefaultOnly, false),
     ("max_index_keys", "32", DefaultOnly, false),
+    (IMPLICIT_FLUSH, "off", Anything, false),
     ("row_security", "on", Anything, false),
     (SEARCH_PATH, "\"$user\", public", Anything, false),
     ("server_encoding", "UTF8", DefaultOnly, true),

@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
+use sqlparser::ast::{Ident, ObjectName};
+use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_pg_catalog::{self as catalog, ReferencedTables, Type};
-use streamkeeper_sql::catalog::{DEFAULT_CATALOG, DatabasePath};
+use streamkeeper_sql::catalog::{CatalogObject, DEFAULT_CATALOG, DatabasePath};
 use streamkeeper_sql::parser::{canonical_statement, parse_statement};
 use streamkeeper_types::schema::{DataType, Field};
 
 use crate::command::{self, Command};
-use crate::copy::{self, CopyEncoder};
+use crate::copy::{self, CopyEncoder, CopyFormat, CopyRows};
 use crate::engine::Engine;
 use crate::error::{Result, error, of_sql, syntax};
 use crate::explain::{self, ExplainOptions};
@@ -31,6 +33,9 @@ const MAX_NESTING_TOKENS: usize = 10_000;
 /// A statement with fewer tokens cannot exceed the parser's nesting limit.
 const MIN_DEEP_TOKENS: usize = 300;
 
+const TRUNCATE_UNSUPPORTED: &str =
+    "TRUNCATE is not supported here, except for an existing table without a connector";
+
 /// Maximum number of result columns, as in PostgreSQL.
 const MAX_COLUMNS: usize = 1664;
 
@@ -42,6 +47,13 @@ pub(crate) enum Action {
     Declare(Command, Arc<Statement>),
     /// `COPY … TO STDOUT`, with its query.
     Copy(CopyEncoder, Arc<Statement>),
+    /// `COPY … FROM STDIN`, with its table and columns.
+    CopyFrom(CopyFormat, ObjectName, Vec<Ident>),
+    /// A statement that writes to a plain table, or FLUSH. `table` is its target, if that follows its keywords.
+    Write {
+        template: Option<Template>,
+        table: Option<TableName>,
+    },
     /// `SUBSCRIBE`, with its query, whose action is [`Action::Query`].
     Subscribe(SubscribeOptions, Arc<Statement>),
     /// `EXPLAIN` with PostgreSQL's options, and its query, whose action is [`Action::Query`].
@@ -88,10 +100,7 @@ pub(crate) fn on_planner_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send
 
 pub(crate) fn tokens(text: &str) -> Result<Vec<Token<'_>>> {
     let all: Vec<_> = lexer::tokens(text).take(MAX_TOKENS + 1).collect();
-    let deepening = all
-        .iter()
-        .filter(|token| matches!(token.kind, TokenKind::Word | TokenKind::Symbol) && !token.is(","))
-        .count();
+    let deepening = deepening_tokens(&all);
     if all.len() > MAX_TOKENS || deepening > MAX_NESTING_TOKENS {
         return Err(error(
             "54001",
@@ -108,10 +117,41 @@ pub(crate) fn tokens(text: &str) -> Result<Vec<Token<'_>>> {
     Ok(all)
 }
 
+/// The number of tokens that can deepen the syntax tree. The rows of `INSERT … VALUES` stand side by side, so
+/// only the longest one counts.
+fn deepening_tokens(all: &[Token<'_>]) -> usize {
+    let count = |tokens: &[Token<'_>]| {
+        tokens
+            .iter()
+            .filter(|token| matches!(token.kind, TokenKind::Word | TokenKind::Symbol) && !token.is(","))
+            .count()
+    };
+    let is_insert = all.first().is_some_and(|first| first.is("insert"));
+    let Some(values) = all.iter().position(|token| is_insert && token.is("values")) else {
+        return count(all);
+    };
+
+    let mut longest = 0;
+    let mut start = values + 1;
+    let mut depth = 0;
+    for (at, token) in all.iter().enumerate().skip(start) {
+        depth += i32::from(token.is("(")) - i32::from(token.is(")"));
+        if depth == 0 && token.is(",") {
+            longest = longest.max(count(&all[start..at]));
+            start = at + 1;
+        } else if depth <= 0 && !token.is(")") {
+            break;
+        }
+    }
+    count(&all[..values]) + longest + count(&all[start..])
+}
+
 impl Statement {
     pub(crate) fn bytes(&self) -> usize {
         let action_bytes = match &self.action {
-            Action::Query(Some(template)) | Action::Flink(Some(template)) => template.bytes(),
+            Action::Query(Some(template))
+            | Action::Flink(Some(template))
+            | Action::Write { template: Some(template), .. } => template.bytes(),
             Action::Declare(_, query)
             | Action::Copy(_, query)
             | Action::Subscribe(_, query)
@@ -129,7 +169,7 @@ impl Statement {
     pub(crate) fn ends_transaction(&self) -> bool {
         matches!(
             self.action,
-            Action::Empty | Action::Command(Command::Commit | Command::Rollback | Command::RollbackTo)
+            Action::Empty | Action::Command(Command::Commit | Command::Rollback | Command::RollbackTo(_))
         )
     }
 }
@@ -189,6 +229,9 @@ impl Preparer<'_> {
             _ => {}
         }
 
+        if let Some(write) = self.write(text, &tokens, declared_types)? {
+            return Ok(write);
+        }
         if is_query(cursor.clone()) {
             return match (cursor.take(&["table"]), cursor.0.first()) {
                 (true, Some(name)) => {
@@ -254,9 +297,86 @@ impl Preparer<'_> {
         declared_types: &[Type],
     ) -> Result<PreparedAction> {
         let command = copy::parse(text, &mut cursor)?;
-        let query = self.nested_query(&command.query, declared_types, true)?;
+        let query = match &command.rows {
+            CopyRows::Query(query) => self.nested_query(query, declared_types, true)?,
+            CopyRows::Table(table, columns) => {
+                let action = Action::CopyFrom(command.format()?, table.clone(), columns.clone());
+                return Ok((action, declared_types.to_vec(), None));
+            }
+        };
         let encoder = command.encoder(query.columns.as_deref().unwrap_or_default())?;
         Ok((Action::Copy(encoder, query.clone()), query.parameters.clone(), None))
+    }
+
+    /// Prepares a statement if it writes to a plain table, or is one that only such a table takes.
+    fn write(
+        &mut self,
+        text: &str,
+        tokens: &[Token<'_>],
+        declared_types: &[Type],
+    ) -> Result<Option<PreparedAction>> {
+        let mut cursor = Cursor(tokens);
+        let table = match cursor.any(&["insert", "update", "delete", "truncate", "flush", "with"]) {
+            None => return Ok(None),
+            Some("with") if !is_write_after_with(text) => return Ok(None),
+            Some("with" | "flush") => None,
+            Some(keyword) => {
+                cursor.any(&["into", "overwrite", "from", "table"]);
+                let table = self.plain_table(cursor);
+                match keyword {
+                    "insert" if table.is_none() => return Ok(None),
+                    "truncate" if table.is_none() => return Err(error("0A000", TRUNCATE_UNSUPPORTED)),
+                    _ => table,
+                }
+            }
+        };
+
+        let mut template = None;
+        if !has_flink_syntax(tokens) {
+            let mut postgres =
+                Template::statement(self.with_session_values(text, tokens), declared_types, &self.tables)?;
+            if postgres.parameters.contains(&Type::UNKNOWN) {
+                let _planner = (self.admit)()?;
+                let inferred = self.inferred_parameters(&postgres.filled(&[])?)?;
+                postgres.set_inferred_types(&inferred.unwrap_or_default());
+            }
+            template = Some(postgres);
+        }
+        let parameters = template.as_ref().map_or(declared_types, |template| &template.parameters).to_vec();
+        Ok(Some((Action::Write { template, table }, parameters, None)))
+    }
+
+    /// The plain table whose name is at the cursor, if it names one.
+    fn plain_table(&mut self, mut cursor: Cursor<'_, '_>) -> Option<TableName> {
+        let mut parts = Vec::new();
+        while parts.is_empty() || cursor.take(&["."]) {
+            let part = cursor.take_kind(&[TokenKind::Word, TokenKind::Quoted, TokenKind::Flink])?;
+            parts.push(part.value().trim_matches('`').to_owned());
+        }
+        let name = parts.pop()?;
+        let database = match parts.pop() {
+            Some(schema) => self.tables.database(&schema).map_or(schema.clone(), str::to_owned),
+            None => self.current.clone(),
+        };
+
+        // Between statements, the session has only its own tables, which hide the cluster's.
+        let catalog = self.engine.session().catalog();
+        let own_database = DatabasePath { database: database.clone(), ..catalog.current().clone() };
+        let own = catalog.names(&own_database).into_iter().find(|(own, _)| own.eq_ignore_ascii_case(&name));
+        if let Some((name, _)) = own {
+            let object = catalog.object(&own_database.object(name.clone()));
+            return matches!(object, Some(CatalogObject::Table(table)) if table.is_plain())
+                .then_some(TableName { database, name });
+        }
+
+        let candidates = || {
+            self.tables
+                .by_name(&name)
+                .iter()
+                .filter(|table| table.name.database.eq_ignore_ascii_case(&database))
+        };
+        let table = candidates().find(|table| table.name.name == name).or_else(|| candidates().next())?;
+        (table.is_plain && own_database.catalog == DEFAULT_CATALOG).then(|| table.name.clone())
     }
 
     fn subscribe(
@@ -346,6 +466,8 @@ impl Preparer<'_> {
             false => {
                 is_view
                     || is_explain && is_query(cursor)
+                    || has("create") && has("table") && !has("materialized") && is_postgres_table(tokens)
+                    || has("drop") && has("table") && !has_flink_syntax(tokens)
                     || tokens.iter().any(|token| token.kind == TokenKind::Quoted)
             }
         };
@@ -417,8 +539,24 @@ fn classify_query(text: &str, declared_types: &[Type]) -> Result<ParsedQuery> {
     Ok(ParsedQuery::Postgres)
 }
 
+/// Whether a statement that starts with WITH is an INSERT, UPDATE or DELETE.
+fn is_write_after_with(text: &str) -> bool {
+    let is_keyword =
+        |token: Token<'_>| ["insert", "update", "delete"].iter().any(|keyword| token.is(keyword));
+    lexer::tokens(text).any(is_keyword)
+        && canonical_statement(text, &|_| None).is_ok_and(|text| text.starts_with("EXECUTE"))
+}
+
 fn is_query(mut cursor: Cursor<'_, '_>) -> bool {
     cursor.any(&["select", "with", "values", "table", "("]).is_some()
+}
+
+/// Whether a CREATE TABLE is in the PostgreSQL dialect. One with options and a query is not: that is Flink SQL, as
+/// its INSERT would be.
+fn is_postgres_table(tokens: &[Token<'_>]) -> bool {
+    let has_options = tokens.windows(2).any(|pair| pair[0].is("with") && pair[1].is("("));
+    let has_query = tokens.iter().any(|token| token.is("select") || token.is("values"));
+    !(has_flink_syntax(tokens) || has_options && has_query)
 }
 
 fn has_flink_syntax(tokens: &[Token<'_>]) -> bool {

@@ -21,8 +21,10 @@ pub(crate) const PUBLIC: &str = "public";
 pub(crate) struct Table {
     pub(crate) name: TableName,
     pub(crate) columns: Vec<Field>,
-    /// The columns and key, if this is a materialized table that supports point lookups.
+    /// The columns and key, if this is a materialized or plain table that supports point lookups.
     pub(crate) shape: Option<Shape>,
+    /// Whether statements write its rows.
+    pub(crate) is_plain: bool,
     /// The notice for a read, if it is a stale materialized table.
     pub(crate) stale_notice: Option<String>,
 }
@@ -70,6 +72,7 @@ impl Tables {
             let name = TableName { database, name };
             tables.entry(name.name.to_lowercase()).or_default().push(Table {
                 stale_notice: session.stale_notice(&name),
+                is_plain: matches!(object, CatalogObject::Table(table) if table.is_plain()),
                 name,
                 columns,
                 shape,

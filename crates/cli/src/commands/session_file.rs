@@ -90,15 +90,27 @@ impl SessionFile {
             }
         }
         session.set_external_changes(ExternalChanges::Made);
+        // Only now, because a replayed DROP must not delete the rows of a later table.
+        session.store_rows_in(path.with_extension("tables"));
         session.take_notes();
         session.take_warnings();
         Ok(Self { path: path.to_owned(), tables: tables.to_vec() })
     }
 
     /// Saves an executed statement for later commands.
-    pub(crate) fn add(&self, statement: &Statement, source: &str) -> Result<(), Failure> {
-        if matches!(statement, Statement::BeginStatementSet | Statement::Insert(_) | Statement::Truncate(_)) {
-            return Ok(());
+    pub(crate) fn add(&self, statement: &Statement, source: &str, session: &Session) -> Result<(), Failure> {
+        match statement {
+            Statement::CreateTable(create) if create.as_query.is_some() => {
+                return self.add_created_table(statement, session);
+            }
+            Statement::BeginStatementSet
+            | Statement::Insert(_)
+            | Statement::Update { .. }
+            | Statement::Delete { .. }
+            | Statement::Truncate(_)
+            | Statement::Execute(_) => return Ok(()),
+            _ if statement.is_flush() => return Ok(()),
+            _ => {}
         }
         let view = self.view_with_tables(statement, source).map_err(Failure::job)?;
         self.append(view.as_deref().unwrap_or(source))
@@ -112,8 +124,10 @@ impl SessionFile {
         let path = session.catalog().path(name).map_err(Failure::job)?;
         // An external catalog stores its tables itself.
         let Some(CatalogObject::Table(table)) = catalog.object(&path) else { return Ok(()) };
-        if create.or_replace {
-            self.append(&format!("DROP TABLE IF EXISTS {name}"))?;
+        // With IF NOT EXISTS, the file may have the table already.
+        if create.or_replace || create.if_not_exists {
+            let temporary = if catalog.is_temporary(&path) { "TEMPORARY " } else { "" };
+            self.append(&format!("DROP {temporary}TABLE IF EXISTS {name}"))?;
         }
         self.append(table.show_create(&path, catalog.is_temporary(&path)).trim_end())
     }

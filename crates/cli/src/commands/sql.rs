@@ -179,7 +179,7 @@ pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
             StatementResult::Ok(message) => {
                 print_status(args, &message);
                 if let Some(saved_session) = &saved_session {
-                    saved_session.add(&statement.node, &script.source(statement))?;
+                    saved_session.add(&statement.node, &script.source(statement), &session)?;
                 }
             }
             StatementResult::Text(text) if args.format == Some(Format::Arrow) => {

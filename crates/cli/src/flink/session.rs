@@ -87,6 +87,7 @@ impl Script {
     /// Creates a local session that resolves the script's files.
     pub(super) fn session(&self, config: Config) -> Session {
         let mut session = Session::new(config);
+        session.disable_plain_tables();
         session.set_external_changes(ExternalChanges::Refused);
         session.set_base_directory(self.directory.clone());
         session.plan_provisionally();

@@ -96,6 +96,7 @@ struct Output {
 pub(crate) fn run(args: &SqlArgs, is_interactive: bool) -> Result<(), Failure> {
     let mut session = crate::commands::sql::script_session(configuration(args)?, args.file.as_deref());
     let interrupt = Interrupt::watch().map_err(Failure::job)?;
+    session.set_interrupt(interrupt.flag());
     let connect = |address: &String| RemoteCluster::new(address, &mut session, interrupt.flag());
     let cluster = args.jobmanager.as_ref().map(connect).transpose()?;
     session_file::register_tables(&args.table, &mut session)?;
@@ -357,7 +358,13 @@ impl Shell {
         }
         session.collect_into(None);
 
-        match result? {
+        let result = match (result?, &self.cluster) {
+            (StatementResult::Job(job), Some(cluster)) if job.write().is_some() => {
+                StatementResult::Ok(cluster.write(*job, source, &session)?)
+            }
+            (result, _) => result,
+        };
+        match result {
             StatementResult::Ok(message) => {
                 if self.terminal.is_some() {
                     print_message(&message);

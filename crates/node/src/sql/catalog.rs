@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
-use streamkeeper_cluster::tables::{RefreshRequest, stale_tables};
+use streamkeeper_cluster::tables::{RefreshRequest, job_of, stale_tables};
 use streamkeeper_coordination::catalog::{
     Catalog, CatalogObject, Change, DatabaseContent, ObjectKind, ObjectName,
 };
 use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_sql::catalog::{DEFAULT_DATABASE, Database};
 use streamkeeper_sql::session::{Definition, MaterializedTableMode, Session};
 
@@ -86,6 +87,13 @@ pub fn define(
     session.set_stale_tables(stale_tables(
         objects.iter().map(|(name, content, _)| (&*name.0, &*name.1, content)),
     ));
+    let started = objects.iter().filter(|(_, content, _)| job_of(content).is_some());
+    let name = |((database, name), ..): &(ObjectName, CatalogObject, i32)| TableName {
+        database: database.clone(),
+        name: name.clone(),
+    };
+    session.set_started_tables(started.map(name).collect());
+
     let mut object_versions = BTreeMap::new();
     let mut definitions = BTreeMap::new();
     for (name, content, version) in objects {
@@ -104,15 +112,17 @@ pub fn define(
     }
 }
 
+/// The requests that concern the rows of plain tables.
+fn rows_requests(session: &Session) -> impl Iterator<Item = (ObjectName, RefreshRequest)> {
+    session.rows_requests().iter().map(|(name, request)| (name.clone(), job_spec::rows_request(request)))
+}
+
 impl LoadedCatalog {
     /// The session's changes since the catalog was loaded.
     pub fn changes_in(&self, session: &Session) -> Vec<Change> {
         let request = |(name, job): (&ObjectName, _)| (name.clone(), job_spec::refresh_request(name, job));
-        self.changes(
-            &session.databases(),
-            &session.definitions(),
-            &session.table_jobs().iter().map(request).collect(),
-        )
+        let requests = rows_requests(session).chain(session.table_jobs().iter().map(request)).collect();
+        self.changes(&session.databases(), &session.definitions(), &requests)
     }
 
     /// As [`LoadedCatalog::changes_in`], and lets `prepare` complete the spec of each materialized table's job.
@@ -125,7 +135,7 @@ impl LoadedCatalog {
         session: &Session,
         prepare: impl Fn(&mut JobSpec) -> Result<(), E>,
     ) -> Result<Vec<Change>, E> {
-        let mut refresh_requests = BTreeMap::new();
+        let mut refresh_requests: BTreeMap<_, _> = rows_requests(session).collect();
         for (name, job) in session.table_jobs() {
             let mut request = job_spec::refresh_request(name, job);
             prepare(&mut request.spec)?;
@@ -158,7 +168,7 @@ impl LoadedCatalog {
         for (name, definition) in definitions {
             if self.definitions.get(name) != Some(definition) || refresh_requests.contains_key(name) {
                 let mut object = to_catalog_object(&name.0, definition);
-                if definition.is_materialized() {
+                if definition.is_materialized() || refresh_requests.contains_key(name) {
                     refresh_requests.get(name).unwrap_or(&RefreshRequest::default()).attach(&mut object);
                 }
                 changes.push(Change::Object {

@@ -6,6 +6,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 use streamkeeper_cluster::QUERY;
 use streamkeeper_cluster::config::is_own;
+use streamkeeper_cluster::tables::plain::WriteMarker;
 use streamkeeper_cluster::tables::{RefreshAction, RefreshRequest, TableMarker};
 use streamkeeper_coordination::catalog::ObjectName;
 use streamkeeper_coordination::jobs::{JobKind, JobSpec};
@@ -13,7 +14,7 @@ use streamkeeper_dataflow::config::secret::hidden;
 use streamkeeper_dataflow::config::{Config, is_of_zookeeper_client};
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_files::settings::is_setting;
-use streamkeeper_sql::session::{self, PlannedJob, TableJob};
+use streamkeeper_sql::session::{self, PlannedJob, RowsRequest, TableJob};
 
 /// The key, in a spec's details, of the base directory for relative paths.
 pub(super) const DIRECTORY: &str = "directory";
@@ -40,9 +41,13 @@ fn job_configuration(config: &Config) -> BTreeMap<String, String> {
     configuration
 }
 
-/// Builds the spec of an INSERT job from its tables, statements and configuration.
+/// Builds the spec of an INSERT job from its tables, statements and configuration. That of a write to a plain
+/// table has a [`WriteMarker`].
 pub fn insert(job: PlannedJob, statements: Vec<String>, config: &Config, directory: &Path) -> JobSpec {
-    JobSpec {
+    let write = job
+        .write()
+        .map(|write| WriteMarker { creates: write.created_table().and_then(|table| table.in_cluster()) });
+    let mut spec = JobSpec {
         name: job.name,
         kind: JobKind::Sql,
         statements: job
@@ -53,7 +58,11 @@ pub fn insert(job: PlannedJob, statements: Vec<String>, config: &Config, directo
         configuration: job_configuration(config),
         details: json!({ DIRECTORY: directory }),
         ..JobSpec::default()
+    };
+    if let Some(write) = write {
+        write.mark(&mut spec);
     }
+    spec
 }
 
 /// Builds the spec of a SELECT job. A restart would emit duplicate rows, so the job never restarts, restores
@@ -111,6 +120,15 @@ pub(super) fn refresh_request(name: &ObjectName, job: &TableJob) -> RefreshReque
         session::TableJobAction::Resume => RefreshAction::Resume,
     };
     RefreshRequest { wish, spec: table(name, job), settings: job.settings.clone() }
+}
+
+/// Builds the request that discards or restores the rows of a plain table.
+pub(super) fn rows_request(request: &RowsRequest) -> RefreshRequest {
+    let mut settings = BTreeMap::new();
+    if let RowsRequest::Restore(path) = request {
+        settings.insert("execution.state-recovery.path".to_owned(), path.clone());
+    }
+    RefreshRequest { wish: RefreshAction::Create, settings, ..RefreshRequest::default() }
 }
 
 #[cfg(test)]

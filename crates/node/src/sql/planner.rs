@@ -10,23 +10,29 @@ use streamkeeper_cluster::config::is_own;
 use streamkeeper_cluster::console::SqlConsole;
 use streamkeeper_cluster::job_files::{MAX_SIZE_KEY, PackedFile, SCRIPT_DIRECTORY};
 use streamkeeper_cluster::journal::JobJournal;
+use streamkeeper_cluster::tables::plain::{self, WriteSummary};
 use streamkeeper_cluster::tables::{TableMarker, generation};
 use streamkeeper_cluster::{JobPlan, PLAN_VERSION, PlanError, Planner, QUERY, plan_record};
 use streamkeeper_coordination::catalog::{Catalog, ObjectName};
 use streamkeeper_coordination::jobs::{JobKind, JobSpec};
 use streamkeeper_dataflow::config::secret::hidden;
-use streamkeeper_dataflow::config::{Config, ZOOKEEPER_QUORUM, is_of_zookeeper_client, parse_memory_size};
+use streamkeeper_dataflow::config::{
+    Config, ZOOKEEPER_QUORUM, is_of_zookeeper_client, parse_memory_size, state_memory,
+};
 use streamkeeper_dataflow::job::Reconfigurer;
 use streamkeeper_dataflow::max_parallelism;
 use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_dataflow::results::Results;
+use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_files::settings::is_setting;
+use streamkeeper_sql::catalog::{Database, ObjectPath};
 use streamkeeper_sql::config::PLAN_VERSION as PLAN_VERSION_KEY;
 use streamkeeper_sql::error::ErrorKind;
-use streamkeeper_sql::parser::parse_script;
+use streamkeeper_sql::parser::{parse_script, parse_statement};
 use streamkeeper_sql::planning::{bounded, reserve_stack};
 use streamkeeper_sql::session::{
-    Definition, ExternalChanges, MaterializedTableMode, PlannedJob, Session, StatementResult,
+    Definition, ExternalChanges, MaterializedTableMode, PlannedJob, Session, StatementResult, write_summary,
 };
 
 use super::Doctor;
@@ -78,6 +84,14 @@ impl SqlPlanner {
         Self { defaults, is_job_manager, doctor, validated: Mutex::default() }
     }
 
+    /// Tables default to the ZooKeeper that this process uses now, which may have moved since the submission.
+    fn with_current_quorum(&self, spec: &JobSpec) -> JobSpec {
+        let mut spec = spec.clone();
+        let quorum = self.defaults.get(ZOOKEEPER_QUORUM);
+        spec.configuration.extend(quorum.map(|quorum| (ZOOKEEPER_QUORUM.to_owned(), quorum.to_owned())));
+        spec
+    }
+
     /// Plans a job in a fresh session. All of its statements share one planning limit.
     pub(super) fn plan_in_new_session(spec: &JobSpec) -> Result<(Session, PlannedJob), PlanError> {
         let copies = LocalCopies::for_job(spec)?;
@@ -117,6 +131,7 @@ impl SqlPlanner {
             session.set_script_directory(directory.into());
         }
         session.set_external_changes(ExternalChanges::Refused);
+        session.defer_writes();
         if let Some(directory) = spec.details.get(DIRECTORY).and_then(|directory| directory.as_str()) {
             session.set_base_directory(PathBuf::from(directory));
         }
@@ -127,6 +142,15 @@ impl SqlPlanner {
         if let Some(marker) = &table {
             session.set_refresh_job(&marker.table.name, generation::of(spec));
             session.set_materializing(MaterializedTableMode::Planned);
+        }
+
+        let plain_table = plain::table_of(spec);
+        if let Some(table) = &plain_table {
+            session.define_database(&table.database, Database::default());
+            // A definition that was stored by hand may lack the name of its database.
+            let database = ObjectPath::quoted_database(&table.database);
+            let enter = parse_statement(&format!("USE {database}"));
+            enter.and_then(|enter| session.execute(&enter.node)).map_err(|error| error.message)?;
         }
 
         let mut job = None;
@@ -141,6 +165,9 @@ impl SqlPlanner {
             }
         }
 
+        if let Some(table) = &plain_table {
+            job = Some(session.plain_table_job(table).map_err(|error| error.message)?);
+        }
         let mut job = job.ok_or("its statements define no job: there is no INSERT")?;
         job.graph.is_suspended = table.is_some_and(|table| table.is_suspended);
         Ok((session, job))
@@ -176,13 +203,14 @@ impl Planner for SqlPlanner {
     }
 
     fn plan(&self, spec: &JobSpec) -> Result<JobPlan, PlanError> {
-        // Tables default to the ZooKeeper that this process uses now, which may have moved since the submission.
-        let mut spec = spec.clone();
-        let quorum = self.defaults.get(ZOOKEEPER_QUORUM);
-        spec.configuration.extend(quorum.map(|quorum| (ZOOKEEPER_QUORUM.to_owned(), quorum.to_owned())));
-        let spec = &spec;
-
+        let spec = &self.with_current_quorum(spec);
         let (session, job) = Self::plan_in_new_session(spec)?;
+        if job.write().is_some() {
+            return Err(
+                "a write to a table without a connector is not a job: run it with `streamkeeper sql -m`"
+                    .into(),
+            );
+        }
         let (settings, _) = session.config().job_of(&job.graph);
         let name = if spec.name.is_empty() { job.name } else { spec.name.clone() };
         let config = if self.is_job_manager && !job.config_documents.is_empty() {
@@ -249,6 +277,18 @@ impl Planner for SqlPlanner {
 
     fn input_tables(&self, spec: &JobSpec) -> Vec<TableName> {
         streamkeeper_sql::session::materialized_inputs(&spec.statements)
+    }
+
+    fn write(&self, spec: &JobSpec, host: &dyn TableHost) -> Result<WriteSummary, String> {
+        let (_session, mut job) = Self::plan_in_new_session(&self.with_current_quorum(spec))?;
+        let write = job.take_write().ok_or("the statement does not write to a table without a connector")?;
+        if !StateMemory::is_configured() {
+            state_memory(&self.defaults, None).configure();
+        }
+
+        let verb = write.verb();
+        let rows = write.run(host)?;
+        Ok(WriteSummary { rows, message: write_summary(verb, rows) })
     }
 
     fn console(&self) -> Option<Arc<dyn SqlConsole>> {

@@ -1,7 +1,7 @@
 //! Connects the PostgreSQL protocol server to a JobManager's users, catalog and jobs. Any JobManager can
 //! serve it, leader or not.
 //!
-//! Invariant: a user with the `see` role can read only materialized tables and the catalog, and nothing that
+//! Invariant: a user with the `see` role can read only materialized and plain tables and the catalog, and nothing that
 //! needs the cluster's privileges: no files, topics, models or passwords. That includes a user who had a higher
 //! role earlier in the session.
 
@@ -21,15 +21,18 @@ use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::config::{Config, state_memory};
 use streamkeeper_dataflow::job::{JobHandle, launch};
 use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_dataflow::spill::memory::StateMemory;
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_postgres::{
-    AuthMethod, CertificateDer, Cluster, Engine, Error, Limits, Server, ServerConfig, StatementOutput,
-    Tables, Verifier, of_message, of_sql,
+    AuthMethod, CertificateDer, Cluster, Engine, Error, Ident, Limits, ObjectName, Server, ServerConfig,
+    StatementOutput, Tables, Verifier, of_message, of_sql,
 };
 use streamkeeper_sql::config::time_zone;
 use streamkeeper_sql::parser::{ShowKind, Statement, parse_statement};
 use streamkeeper_sql::planning::bounded;
-use streamkeeper_sql::session::{PlannedJob, Session};
+use streamkeeper_sql::session::{CreatedTable, PlannedJob, PlannedWrite, Session};
+use streamkeeper_types::schema::Field;
 
 use super::catalog;
 use super::scripts::initial_config_and_directory;
@@ -123,7 +126,9 @@ impl PostgresState {
 
     fn new_session(&self) -> Result<ClientSession, Error> {
         let (config, directory) = initial_config_and_directory(&self.config).map_err(system_error)?;
-        ClientSession::new(config, &Settings::new(), directory).map_err(system_error)
+        ClientSession::new(config, &Settings::new(), directory)
+            .map(ClientSession::taking_writes)
+            .map_err(system_error)
     }
 
     /// Writes an audit record. `status` is the equivalent HTTP status in the REST API.
@@ -267,6 +272,14 @@ impl PostgresClient {
         }
         self.session = new;
         Ok(())
+    }
+
+    fn permission_denied(&self, statement: &str) -> Error {
+        let user = &self.user;
+        let message = format!(
+            "permission denied for {statement}: {user} has the role see, but this requires the role operate"
+        );
+        Error { code: "42501", message }
     }
 
     /// Changes the cluster, and records that in the journal and for the audit log.
@@ -449,23 +462,73 @@ impl Engine for PostgresClient {
         let Some(((outcome, changes), is_audited)) =
             bounded(plan).and_then(|planned| planned).map_err(|error| of_sql(&error))?
         else {
-            let message = format!(
-                "permission denied for {}: {} has the role see, but this requires the role operate",
-                summary(text),
-                self.user
-            );
-            return Err(Error { code: "42501", message });
+            return Err(self.permission_denied(&summary(text)));
         };
 
         let notes = self.session.take_notes();
         self.pending_audit = is_audited.then(|| summary(text));
         let output = check_cancelled().and_then(|()| self.apply_outcome(outcome, &changes, check_cancelled));
-        self.audit_statement(if output.is_ok() { 200 } else { 400 });
+        if output.is_err() {
+            self.session.take_write();
+        }
+        // A write is audited when it has run.
+        if !self.session.has_write() {
+            self.audit_statement(if output.is_ok() { 200 } else { 400 });
+        }
         output.map(|output| StatementOutput { notes: [notes, output.notes].concat(), ..output })
     }
 
     fn audit(&self, action: &str, is_denied: bool) {
         self.shared.audit(&self.user, self.from, action, &[], if is_denied { 403 } else { 200 });
+    }
+
+    fn take_write(&mut self) -> Option<PlannedWrite> {
+        let write = self.session.take_write()?;
+        // The text of a statement in the PostgreSQL dialect is one string, which a summary omits.
+        self.pending_audit = self.pending_audit.take().map(|summary| match write.created_table() {
+            Some(_) => summary,
+            None => write.summary(),
+        });
+        Some(write)
+    }
+
+    fn plan_copy(
+        &mut self,
+        table: &ObjectName,
+        columns: &[Ident],
+    ) -> Result<(PlannedWrite, Vec<Field>), Error> {
+        let summary = format!("COPY {table}");
+        if self.role()? < Role::Operate {
+            return Err(self.permission_denied(&summary));
+        }
+
+        let mut planned = Err(system_error("the statement was not planned"));
+        self.with_tables(&mut |session| {
+            planned = session.plan_copy(table, columns).map_err(|error| of_sql(&error))
+        })?;
+        self.pending_audit = planned.is_ok().then_some(summary);
+        planned
+    }
+
+    fn finish_write(&mut self, created: Option<&CreatedTable>, failure: Option<&Error>) -> Result<(), Error> {
+        self.audit_statement(if failure.is_none() { 200 } else { 400 });
+        let (Some(created), Some(failure)) = (created, failure) else { return Ok(()) };
+        if failure.code == SqlState::StatementCompletionUnknown.code() {
+            return Ok(());
+        }
+
+        self.session.session().drop_created(created).map_err(|error| of_sql(&error))?;
+        match created.in_cluster() {
+            Some(table) => Err(Error {
+                message: self.shared.handle.drop_unfilled_table(&table, failure.message.clone()),
+                ..*failure
+            }),
+            None => Ok(()),
+        }
+    }
+
+    fn table_host<'a>(&self, check: &'a dyn Fn() -> Result<(), String>) -> Option<Box<dyn TableHost + 'a>> {
+        Some(self.shared.handle.table_host(check))
     }
 
     fn size(&self, table: &TableName) -> Option<(u64, u64)> {

@@ -19,7 +19,7 @@ use streamkeeper_sql::error::{ErrorKind, SqlError};
 use streamkeeper_sql::parser::{
     DIALECT_KEY, Dialect, DropKind, ShowKind, Statement, parse_script_in, portable_text,
 };
-use streamkeeper_sql::session::{Session, StatementResult};
+use streamkeeper_sql::session::{PlannedWrite, Session, StatementResult};
 use streamkeeper_sql::zone::Zone;
 
 use super::completion::{CompletionCandidates, complete};
@@ -65,6 +65,9 @@ pub(super) struct ClientSession {
     object_sizes: BTreeMap<String, usize>,
     /// The last statement's notices for the user.
     notes: Vec<String>,
+    /// The caller runs writes to plain tables itself, so they need no spec.
+    takes_writes: bool,
+    write: Option<PlannedWrite>,
 }
 
 impl ClientSession {
@@ -82,11 +85,32 @@ impl ClientSession {
 
         let mut session = Session::new(config);
         session.set_base_directory(directory.clone());
-        Ok(Self { session, directory, inserts: Vec::new(), object_sizes: BTreeMap::new(), notes: Vec::new() })
+        Ok(Self {
+            session,
+            directory,
+            inserts: Vec::new(),
+            object_sizes: BTreeMap::new(),
+            notes: Vec::new(),
+            takes_writes: false,
+            write: None,
+        })
     }
 
     pub(super) fn session(&mut self) -> &mut Session {
         &mut self.session
+    }
+
+    /// Makes a write to a plain table end as [`StatementOutcome::Done`], and retains it for [`Self::take_write`].
+    pub(super) fn taking_writes(self) -> Self {
+        Self { takes_writes: true, ..self }
+    }
+
+    pub(super) fn has_write(&self) -> bool {
+        self.write.is_some()
+    }
+
+    pub(super) fn take_write(&mut self) -> Option<PlannedWrite> {
+        self.write.take()
     }
 
     pub(super) fn take_notes(&mut self) -> Vec<String> {
@@ -230,6 +254,10 @@ impl ClientSession {
         Ok(match result? {
             StatementResult::Job(job) if job.analyzes => {
                 return Err(SqlError::new(ErrorKind::Unsupported, ANALYZE_UNSUPPORTED));
+            }
+            StatementResult::Job(mut job) if self.takes_writes && job.write().is_some() => {
+                self.write = job.take_write();
+                StatementOutcome::Done
             }
             StatementResult::Job(mut job) => match job.query.take() {
                 Some(rows) => StatementOutcome::Query {

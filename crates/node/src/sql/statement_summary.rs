@@ -5,8 +5,8 @@
 use super::scan::{Kind, pieces};
 
 /// Keywords that follow the name of a statement's object.
-const END_KEYWORDS: [&str; 9] =
-    ["as", "comment", "like", "partition", "postgres", "select", "using", "values", "with"];
+const END_KEYWORDS: [&str; 10] =
+    ["as", "comment", "like", "partition", "postgres", "select", "using", "values", "where", "with"];
 
 /// Keywords after which a string names the statement's object.
 const NAMING_KEYWORDS: [&str; 5] = ["jar", "job", "plan", "reset", "set"];
@@ -15,6 +15,8 @@ const MAX_TOKENS: usize = 16;
 
 /// The leading keywords of a statement and the name of its object, such as `DROP VIEW payroll`.
 pub(super) fn summary(text: &str) -> String {
+    // A write of the PostgreSQL dialect is one string, which starts as the statement does.
+    let text = text.strip_prefix("EXECUTE POSTGRES '").unwrap_or(text);
     let mut summary = String::new();
     let mut expects_string = false;
     for token in pieces(text).filter(|token| token.kind != Kind::Comment).take(MAX_TOKENS) {

@@ -10,12 +10,16 @@ use streamkeeper_sql::catalog::DatabasePath;
 use streamkeeper_sql::config::time_zone;
 
 use super::{ExecuteOutcome, Portal, Session, Transaction};
-use crate::command::Command;
-use crate::error::{Result, error, of_sql};
+use crate::command::{Command, TransactionModes};
+use crate::error::{Result, error, of_sql, unsupported};
 use crate::rows::{Encoding, Failure, Formats, Rows, Wait};
 use crate::settings::{SEARCH_PATH, Settings, TIME_ZONE, zone_value};
 use crate::statement::Action;
 use crate::wire::MessageStream;
+
+/// Maximum number of savepoints that a transaction remembers, and the significant length of their names.
+const MAX_SAVEPOINTS: usize = 1000;
+const MAX_NAME_CHARS: usize = 63;
 
 impl Session {
     /// Applies the settings in the client's startup message, including those in its `options`.
@@ -95,20 +99,26 @@ impl Session {
     }
 
     fn end_transaction(&mut self, commits: bool, wire: &mut MessageStream) -> Result<&'static str, Failure> {
-        let Some(Transaction { settings_at_start, local_settings, has_failed, has_irreversible_changes }) =
-            self.transaction.take()
+        let Some(Transaction {
+            settings_at_start, local_settings, has_failed, has_irreversible_changes, ..
+        }) = self.transaction.take()
         else {
             return Ok(if commits { "COMMIT" } else { "ROLLBACK" });
         };
         self.sync();
         if commits && !has_failed {
+            if let Err(cause) = self.commit_writes() {
+                return Err(self.apply_settings(settings_at_start).err().unwrap_or(cause).into());
+            }
             let mut settings = self.settings.clone();
             local_settings.iter().for_each(|name| settings.reset(name, &settings_at_start));
             return Ok(self.apply_settings(settings).map(|()| "COMMIT")?);
         }
+
+        self.discard_writes();
         if has_irreversible_changes {
             wire.put_notice(
-                "ROLLBACK has no effect: table changes and job submissions are applied immediately",
+                "ROLLBACK has no effect on DDL and job submissions, which are applied immediately",
             )?;
         }
         Ok(self.apply_settings(settings_at_start).map(|()| "ROLLBACK")?)
@@ -139,6 +149,56 @@ impl Session {
             .ok_or_else(|| error("25P01", format!("{what} can only be used in transaction blocks")))
     }
 
+    fn set_default_modes(&mut self, modes: TransactionModes) -> Result<()> {
+        if let Some(is_read_only) = modes.is_read_only {
+            self.set("default_transaction_read_only", Some(if is_read_only { "on" } else { "off" }), false)?;
+        }
+        if let Some(needs_snapshot) = modes.needs_snapshot {
+            let level = if needs_snapshot { "serializable" } else { "read committed" };
+            self.set("default_transaction_isolation", Some(level), false)?;
+        }
+        Ok(())
+    }
+
+    fn add_savepoint(&mut self, name: &str) -> Result<()> {
+        let revision = self.writes.revision();
+        let savepoints = &mut self.require_transaction("SAVEPOINT")?.savepoints;
+        // A driver may set a savepoint before each statement, and release none. The oldest is then of no use.
+        if savepoints.len() == MAX_SAVEPOINTS {
+            savepoints.remove(0);
+        }
+        savepoints.push((name.chars().take(MAX_NAME_CHARS).collect(), revision));
+        Ok(())
+    }
+
+    /// Removes the savepoints after the named one, and returns its revision. `None` if it is unknown.
+    fn return_to_savepoint(&mut self, what: &str, name: &str) -> Result<Option<u64>> {
+        let name: String = name.chars().take(MAX_NAME_CHARS).collect();
+        let savepoints = &mut self.require_transaction(what)?.savepoints;
+        let Some(at) = savepoints.iter().rposition(|(known, _)| *known == name) else { return Ok(None) };
+        savepoints.truncate(at + 1);
+        Ok(Some(savepoints[at].1))
+    }
+
+    fn release_savepoint(&mut self, name: &str) -> Result<()> {
+        if self.return_to_savepoint("RELEASE SAVEPOINT", name)?.is_some() {
+            self.require_transaction("RELEASE SAVEPOINT")?.savepoints.pop();
+        }
+        Ok(())
+    }
+
+    /// Writes can be undone all together, but not in part.
+    fn roll_back_to(&mut self, name: &str) -> Result<()> {
+        let revision = self.return_to_savepoint("ROLLBACK TO SAVEPOINT", name)?;
+        if revision == Some(0) {
+            self.discard_writes();
+        } else if revision.unwrap_or(0) != self.writes.revision() {
+            return Err(unsupported("ROLLBACK TO a savepoint between two writes"));
+        }
+        self.require_transaction("ROLLBACK TO SAVEPOINT")?.has_failed = false;
+        Ok(())
+    }
+
     fn deallocate_all(&mut self) {
         (self.statements, self.statement_bytes) = (BTreeMap::new(), 0);
     }
@@ -166,23 +226,29 @@ impl Session {
         };
 
         let tag = match command {
-            Command::Begin => {
+            Command::Begin(modes) => {
                 let settings_at_start = self.settings.clone();
                 self.transaction.get_or_insert(Transaction {
                     settings_at_start,
                     local_settings: Vec::new(),
                     has_failed: false,
                     has_irreversible_changes: false,
+                    modes: *modes,
+                    savepoints: Vec::new(),
                 });
                 "BEGIN"
             }
-            Command::Commit | Command::Rollback => self.end_transaction(*command == Command::Commit, wire)?,
-            Command::Savepoint => self.require_transaction("SAVEPOINT").map(|_| "SAVEPOINT")?,
-            Command::Release => self.require_transaction("RELEASE SAVEPOINT").map(|_| "RELEASE")?,
-            Command::RollbackTo => {
-                self.require_transaction("ROLLBACK TO SAVEPOINT")?.has_failed = false;
-                "ROLLBACK"
+            Command::SetTransaction(modes) => {
+                self.transaction
+                    .iter_mut()
+                    .for_each(|transaction| transaction.modes = modes.or(transaction.modes));
+                "SET"
             }
+            Command::SetDefaults(modes) => self.set_default_modes(*modes).map(|()| "SET")?,
+            Command::Commit | Command::Rollback => self.end_transaction(*command == Command::Commit, wire)?,
+            Command::Savepoint(name) => self.add_savepoint(name).map(|()| "SAVEPOINT")?,
+            Command::Release(name) => self.release_savepoint(name).map(|()| "RELEASE")?,
+            Command::RollbackTo(name) => self.roll_back_to(name).map(|()| "ROLLBACK")?,
             Command::Set { name, value, is_local } => {
                 self.set(name, value.as_deref(), *is_local)?;
                 return Ok(ExecuteOutcome::Complete(super::command_tag(&portal.statement.text)));

@@ -1,26 +1,29 @@
 //! A client session: executes statements, and holds the state between them.
 //!
 //! - `commands`: transactions, settings and cursors; `catalog`: queries on `pg_catalog`; `results`:
-//!   starting queries, and COPY
+//!   starting queries, and COPY TO; `writes`: writes to plain tables, and COPY FROM
 //!
-//! Invariant: transactions are only tracked because drivers expect them. Each statement reads its own
-//! snapshot, and its changes take effect immediately.
+//! Invariant: a transaction holds only writes to one plain table. Each statement reads its own snapshot, and all
+//! other changes take effect immediately.
 
 mod catalog;
 mod commands;
 mod results;
+mod writes;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_pg_catalog::Type;
 use streamkeeper_sql::parser::parse_statement;
 use streamkeeper_sql::planning::bounded;
+use streamkeeper_sql::session::Transaction as Writes;
 use streamkeeper_sql::zone::Zone;
 
 use crate::clients::{ClientState, Clients};
-use crate::command::Command;
+use crate::command::{Command, TransactionModes};
 use crate::engine::{Engine, StatementOutput};
 use crate::error::{Error, Result, error};
 use crate::lexer;
@@ -70,6 +73,9 @@ struct Transaction {
     has_failed: bool,
     /// Whether the transaction has made changes that ROLLBACK cannot undo.
     has_irreversible_changes: bool,
+    modes: TransactionModes,
+    /// The name of each savepoint, with the revision of the writes at that time.
+    savepoints: Vec<(String, u64)>,
 }
 
 /// The outcome of executing a portal.
@@ -99,6 +105,10 @@ pub(crate) struct Session {
     /// Incremented by each change that can affect name resolution, to invalidate prepared statements.
     generation: u64,
     transaction: Option<Transaction>,
+    /// The uncommitted writes of the transaction block, or else of the implicit transaction.
+    writes: Writes,
+    /// The table that the previous statement has written.
+    written_table: Option<TableName>,
     /// Whether Flink's BEGIN STATEMENT SET is open.
     in_statement_set: bool,
     statements: BTreeMap<String, Arc<Statement>>,
@@ -136,6 +146,8 @@ impl Session {
             zone: Zone::UTC,
             generation: 0,
             transaction: None,
+            writes: Writes::default(),
+            written_table: None,
             in_statement_set: false,
             statements: BTreeMap::new(),
             statement_bytes: 0,
@@ -181,7 +193,10 @@ impl Session {
         if matches!(error.code, "42501" | "28000") {
             self.engine.audit(&error.message, true);
         }
-        self.transaction.iter_mut().for_each(|transaction| transaction.has_failed = true);
+        match &mut self.transaction {
+            Some(transaction) => transaction.has_failed = true,
+            None => self.discard_writes(),
+        }
     }
 
     /// Ends the implicit transaction: outside a transaction block, closes all portals that are not held.
@@ -203,6 +218,11 @@ impl Session {
 
     /// Prepares a text that holds a single statement.
     pub(crate) fn prepare(&mut self, text: &str, declared_types: &[Type]) -> Result<Arc<Statement>> {
+        self.prepare_as(text, declared_types, false)
+    }
+
+    /// With `needs_job`, a key lookup is prepared as any other query.
+    fn prepare_as(&mut self, text: &str, declared_types: &[Type], needs_job: bool) -> Result<Arc<Statement>> {
         let tables = self.engine.tables()?;
         let generation = self.generation;
         let current = self.engine.session().catalog().current().database.clone();
@@ -214,7 +234,7 @@ impl Session {
             database: &self.database,
             current,
             admit: &|| self.shared.admission.planners.take(&self.client.interrupt),
-            needs_job: false,
+            needs_job,
         }
         .prepare(text, declared_types);
         self.check_transaction(prepared.as_ref().ok())?;
@@ -338,18 +358,18 @@ impl Session {
         self.check_transaction(Some(&portal.statement))?;
 
         let statement = portal.statement.clone();
+        self.commit_implicitly(Some(&statement))?;
         let outcome = match &statement.action {
             Action::Empty => ExecuteOutcome::Empty,
             Action::Command(Command::Commit) if self.in_statement_set => {
-                self.execute_without_rows(&statement.text, wire)?
+                self.execute_without_rows(&statement, &statement.text, wire)?
             }
-            Action::Flink(None) if statement.columns.is_none() => {
-                self.execute_without_rows(&statement.text, wire)?
+            Action::Flink(template) | Action::Write { template, .. } if statement.columns.is_none() => {
+                let filled =
+                    template.as_ref().map(|template| template.filled(&portal.parameters)).transpose()?;
+                self.execute_without_rows(&statement, filled.as_ref().unwrap_or(&statement.text), wire)?
             }
-            Action::Flink(Some(template)) if statement.columns.is_none() => {
-                self.execute_without_rows(&template.filled(&portal.parameters)?, wire)?;
-                ExecuteOutcome::Complete(command_tag(&statement.text))
-            }
+            Action::CopyFrom(format, table, columns) => self.copy_from(table, columns, format, wire)?,
             Action::Copy(encoder, query) => self.copy(encoder, query, &portal.parameters, wire)?,
             Action::Declare(..) | Action::Command(_) if statement.columns.is_none() => {
                 self.command(&portal, max_rows, wire)?
@@ -388,17 +408,25 @@ impl Session {
         })
     }
 
-    /// Executes a Flink SQL statement that returns no rows.
+    /// Executes a statement that returns no rows. `text` is its Flink SQL.
     fn execute_without_rows(
         &mut self,
+        statement: &Statement,
         text: &str,
         wire: &mut MessageStream,
     ) -> Result<ExecuteOutcome, Failure> {
-        let tag = command_tag(text);
+        let tag = command_tag(&statement.text);
         let before = self.engine.session().catalog().current().clone();
         self.in_statement_set &= !matches!(&*tag, "END" | "COMMIT");
         let notice = self.dialect_notice(text, &tag)?;
         let output = self.run_statement(text)?;
+        if let Some(write) = self.engine.take_write() {
+            self.generation += u64::from(write.created_table().is_some());
+            let tag = self.execute_write(write)?;
+            notice.iter().chain(&output.notes).try_for_each(|note| wire.put_notice(note))?;
+            return Ok(ExecuteOutcome::Complete(tag));
+        }
+
         self.in_statement_set |= tag == "BEGIN";
         self.generation += 1;
         if let Some(transaction) = &mut self.transaction {

@@ -29,6 +29,11 @@ impl Session {
     /// Starts a statement that returns rows.
     pub(super) fn start(&mut self, Portal { statement, parameters, .. }: &Portal) -> Result<Rows> {
         match &statement.action {
+            // Only a job sees the transaction's own writes.
+            Action::Lookup(_) if self.writes.is_open() => {
+                let query = self.prepare_as(&statement.text, &statement.parameters, true)?;
+                self.start_with_role(|session| session.start_job(&query, parameters, None))
+            }
             Action::Lookup(lookup) => {
                 let found = lookup.run(parameters, &self.client.interrupt)?;
                 let mut rows = Rows::of_batches(lookup.columns.clone(), found);

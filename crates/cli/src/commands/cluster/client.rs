@@ -144,6 +144,15 @@ impl Client {
         }
     }
 
+    /// Whether the user has interrupted the command.
+    pub(super) fn is_interrupted(&self) -> bool {
+        self.interrupted.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn delete(&self, path: &str) -> Result<Value, Failure> {
+        self.parse_response(&self.send(Idempotence::Idempotent, Method::DELETE, path, None)?)
+    }
+
     /// Sends an idempotent PATCH.
     pub(super) fn patch(&self, path: &str) -> Result<Value, Failure> {
         self.parse_response(&self.send(Idempotence::Idempotent, Method::PATCH, path, None)?)
@@ -179,7 +188,7 @@ impl Client {
             let response = response.map_err(|error| self.unreachable_error(&error));
 
             let waited = first_attempt_at.get_or_insert_with(Instant::now).elapsed();
-            let should_give_up = waited > RETRY_TIMEOUT || self.interrupted.load(Ordering::Relaxed);
+            let should_give_up = waited > RETRY_TIMEOUT || self.is_interrupted();
             if should_give_up || !outcome.should_retry(idempotence, self.address_is_confirmed.get()) {
                 self.address_is_confirmed.set(self.address_is_confirmed.get() || response.is_ok());
                 return response;

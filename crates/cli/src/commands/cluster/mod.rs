@@ -42,6 +42,7 @@ mod submit;
 pub(crate) mod tables;
 mod time_argument;
 mod upgrade;
+mod write;
 
 use clap::Args;
 

@@ -20,7 +20,7 @@ use super::client::Client;
 use super::jobs::{int_field, str_field};
 use super::query::{self, QueryEnd};
 use super::submit::Submission;
-use super::{ClusterTarget, catalog, submit};
+use super::{ClusterTarget, catalog, submit, write};
 use crate::Failure;
 
 /// The cluster to which a SQL session is connected.
@@ -69,6 +69,12 @@ impl RemoteCluster {
         let submission = Submission::new(job, statements, session, &self.directory);
         submission.print_notices(&self.client, true)?;
         submit::submit(&self.client, None, &submission.spec).map(|(id, _)| id)
+    }
+
+    /// Runs the write to a plain table that was planned from this statement, and returns the message for the user.
+    pub(crate) fn write(&self, job: PlannedJob, text: &str, session: &Session) -> Result<String, Failure> {
+        let submission = Submission::new(job, vec![text.to_owned()], session, &self.directory);
+        write::run(&self.client, &submission.spec).map(|summary| summary.message)
     }
 
     /// Runs a query on the cluster and passes its rows to `rows`, until it ends or `should_stop` returns

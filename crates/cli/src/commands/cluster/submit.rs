@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde_json::{Value, json};
 use streamkeeper_cluster::JobId;
+use streamkeeper_cluster::tables::plain::WriteMarker;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, Config};
 use streamkeeper_flink_client::EntryPoint;
@@ -27,7 +28,7 @@ use super::job_output::JobOutputReader;
 use super::jobs::{array_field, format_notice, last_failure, str_field};
 use super::program::{self, ProgramArgs};
 use super::savepoint::absolute_path;
-use super::{ClusterTarget, catalog, configuration, job_files};
+use super::{ClusterTarget, catalog, configuration, job_files, write};
 use crate::Failure;
 use crate::commands::sql::{RecoveryArgs, read_script, script_session};
 use crate::flink::{Submission as FlinkSubmission, submit as submit_to_flink};
@@ -122,9 +123,10 @@ pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
     let mut session = script_session(config, args.file.as_deref());
     let loaded = catalog::load(&client, &mut session)?;
     let submissions = plan_submissions(&text, name.as_deref(), &mut session)?;
+    let job_count = submissions.iter().filter(|submission| !submission.is_write()).count();
     let single_job_options =
         [("--job-id", args.job_id.is_some()), ("--from-savepoint", args.from_savepoint.is_some())];
-    if let Some((option, _)) = single_job_options.iter().find(|(_, given)| *given && submissions.len() > 1) {
+    if let Some((option, _)) = single_job_options.iter().find(|(_, given)| *given && job_count > 1) {
         return Err(Failure::usage(format!(
             "{option} requires a script with one job; put its INSERTs into one EXECUTE STATEMENT SET"
         )));
@@ -133,8 +135,8 @@ pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
     // A rejected run must not change the catalog. Jobs carry the tables that they need.
     let mut to_store = Some(loaded);
     let mut store = || to_store.take().map_or(Ok(()), |loaded| catalog::store(&loaded, &client, &session));
-    // Jobs that read a materialized table wait for it, so store it first.
-    if submissions.is_empty() || !session.table_jobs().is_empty() {
+    // Jobs that read a table of the cluster wait for it, and writes need it, so store it first.
+    if job_count < submissions.len().max(1) || !session.table_jobs().is_empty() {
         store()?;
     }
     if !args.target.json {
@@ -148,6 +150,14 @@ pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
 
     let mut jobs = Vec::new();
     for submission in submissions {
+        if submission.is_write() {
+            let summary = write::run(&client, &submission.spec)?;
+            print(&format!(
+                "{}\n",
+                if args.target.json { json!(summary).to_string() } else { summary.message }
+            ))?;
+            continue;
+        }
         if !args.target.json {
             submission.print_notices(&client, args.from_savepoint.is_none())?;
         }
@@ -245,6 +255,11 @@ impl Submission {
         let mut spec = job_spec::insert(job, statements, session.config(), directory);
         set_script_directory(&mut spec, session.script_directory());
         Self { spec, implied_defaults, existing_output }
+    }
+
+    /// Whether this is a write to a plain table, and not a job.
+    pub(super) fn is_write(&self) -> bool {
+        WriteMarker::of(&self.spec).is_some()
     }
 
     /// Prints notices for the user before submission.

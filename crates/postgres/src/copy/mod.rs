@@ -1,7 +1,12 @@
-//! Parses `COPY … TO STDOUT`, and encodes rows in its text, CSV and binary formats. Performs no I/O.
+//! Parses `COPY`, and encodes rows in its text, CSV and binary formats, which `decode` reads. Performs no I/O.
 
+mod decode;
+
+use sqlparser::ast::{Ident, ObjectName};
+
+pub(crate) use self::decode::{CopyDecoder, DecodedBatch, at_line};
 use crate::error::{Error, Result, error, syntax, unsupported};
-use crate::lexer::{Cursor, Token, TokenKind};
+use crate::lexer::{self, Cursor, Token, TokenKind};
 use crate::rows::Column;
 
 /// The signature, flags and extension length that start the binary format.
@@ -28,21 +33,35 @@ struct Options {
     force_quote: Option<Vec<String>>,
 }
 
-/// A parsed `COPY … TO STDOUT`.
+/// The rows that a COPY sends or receives.
+pub(crate) enum CopyRows {
+    /// `TO STDOUT`, with the text of the query.
+    Query(String),
+    /// `FROM STDIN`, with the table and its listed columns.
+    Table(ObjectName, Vec<Ident>),
+}
+
+/// A parsed `COPY`.
 pub(crate) struct CopyCommand {
-    pub(crate) query: String,
+    pub(crate) rows: CopyRows,
     options: Options,
 }
 
-/// Encodes the rows of one COPY.
-#[derive(Debug)]
-pub(crate) struct CopyEncoder {
+/// The validated options of a COPY, with their defaults.
+#[derive(Debug, Clone)]
+pub(crate) struct CopyFormat {
     format: Format,
     has_header: bool,
     delimiter: u8,
     null: String,
     quote: u8,
     escape: u8,
+}
+
+/// Encodes the rows of one COPY.
+#[derive(Debug)]
+pub(crate) struct CopyEncoder {
+    options: CopyFormat,
     /// For each column, whether FORCE_QUOTE applies.
     is_always_quoted: Vec<bool>,
 }
@@ -53,25 +72,28 @@ fn invalid(message: impl Into<String>) -> Error {
 
 /// Parses what follows the keyword COPY in `text`.
 pub(crate) fn parse(text: &str, cursor: &mut Cursor<'_, '_>) -> Result<CopyCommand> {
-    let query = match cursor.parenthesized(text) {
-        Some(query) => query.to_owned(),
+    let rows = match cursor.parenthesized(text) {
+        Some(query) => CopyRows::Query(query.to_owned()),
         None => {
             let table = cursor.qualified_name(text).ok_or_else(|| cursor.unexpected())?;
-            format!("SELECT {} FROM {table}", cursor.parenthesized(text).unwrap_or("*"))
+            let columns = cursor.parenthesized(text);
+            match cursor.take(&["from"]) {
+                true => CopyRows::Table(
+                    names(table, ".")?.into(),
+                    columns.map_or(Ok(Vec::new()), |list| names(list, ","))?,
+                ),
+                false => CopyRows::Query(format!("SELECT {} FROM {table}", columns.unwrap_or("*"))),
+            }
         }
     };
 
-    if cursor.take(&["from"]) {
-        return Err(error(
-            "0A000",
-            "COPY FROM is not supported: load data with INSERT, or from a source table",
-        ));
-    }
-    if !cursor.take(&["to"]) {
+    let is_export = matches!(rows, CopyRows::Query(_));
+    if is_export && !cursor.take(&["to"]) {
         return Err(cursor.unexpected());
     }
-    if !cursor.take(&["stdout"]) {
-        let message = "COPY to a file or program is not supported: use COPY … TO STDOUT, or psql's \\copy";
+    if !cursor.take(&[if is_export { "stdout" } else { "stdin" }]) {
+        let message =
+            "COPY with a file or program is not supported: use TO STDOUT, FROM STDIN, or psql's \\copy";
         return Err(error("0A000", message));
     }
 
@@ -87,7 +109,23 @@ pub(crate) fn parse(text: &str, cursor: &mut Cursor<'_, '_>) -> Result<CopyComma
             break;
         }
     }
-    Ok(CopyCommand { query, options })
+    Ok(CopyCommand { rows, options })
+}
+
+/// Parses a list of names.
+fn names(text: &str, separator: &str) -> Result<Vec<Ident>> {
+    let tokens: Vec<_> = lexer::tokens(text).collect();
+    let mut cursor = Cursor(&tokens);
+    let mut names = Vec::new();
+    while names.is_empty() || cursor.take(&[separator]) {
+        let name = cursor.name().ok_or_else(|| cursor.unexpected())?;
+        names.push(if name.kind == TokenKind::Word {
+            Ident::new(name.value())
+        } else {
+            Ident::with_quote('"', name.value())
+        });
+    }
+    if cursor.0.is_empty() { Ok(names) } else { Err(cursor.unexpected()) }
 }
 
 impl Options {
@@ -105,6 +143,8 @@ impl Options {
             }
             "csv" => self.format = Format::Csv,
             "binary" => self.format = Format::Binary,
+            // A hint for PostgreSQL's storage, which loaders such as pgbench send.
+            "freeze" => drop(cursor.boolean()),
             "header" => self.has_header = cursor.boolean().unwrap_or(true),
             "delimiter" => self.delimiter = Some(parse_character(cursor, &name)?),
             "quote" => self.quote = Some(parse_character(cursor, &name)?),
@@ -176,9 +216,10 @@ fn column_list(cursor: &mut Cursor<'_, '_>) -> Result<Vec<String>> {
 }
 
 impl CopyCommand {
-    /// Validates the options for a result with these columns.
-    pub(crate) fn encoder(self, columns: &[Column]) -> Result<CopyEncoder> {
-        let Options { format, has_header, delimiter, null, quote, escape, force_quote } = self.options;
+    /// Validates the options.
+    pub(crate) fn format(&self) -> Result<CopyFormat> {
+        let Options { format, has_header, delimiter, ref null, quote, escape, ref force_quote } =
+            self.options;
         let is_csv = format == Format::Csv;
         if format == Format::Binary && (has_header || delimiter.is_some() || null.is_some()) {
             return Err(error("42601", "cannot specify DELIMITER, NULL or HEADER in BINARY mode"));
@@ -189,7 +230,7 @@ impl CopyCommand {
 
         let delimiter = delimiter.unwrap_or(if is_csv { b',' } else { b'\t' });
         let quote = quote.unwrap_or(b'"');
-        let null = null.unwrap_or_else(|| if is_csv { "" } else { "\\N" }.to_owned());
+        let null = null.clone().unwrap_or_else(|| if is_csv { "" } else { "\\N" }.to_owned());
         let starts_escape = matches!(delimiter, b'\\' | b'.' | b'a'..=b'z' | b'0'..=b'9');
         let is_ambiguous = if is_csv { delimiter == quote } else { starts_escape };
         if is_ambiguous {
@@ -198,7 +239,13 @@ impl CopyCommand {
         if null.bytes().any(|byte| [delimiter, b'\n', b'\r'].contains(&byte) || is_csv && byte == quote) {
             return Err(invalid("COPY NULL must not contain the delimiter, the quote or a line break"));
         }
+        Ok(CopyFormat { format, has_header, delimiter, null, quote, escape: escape.unwrap_or(quote) })
+    }
 
+    /// Validates the options for a result with these columns.
+    pub(crate) fn encoder(&self, columns: &[Column]) -> Result<CopyEncoder> {
+        let options = self.format()?;
+        let force_quote = &self.options.force_quote;
         let is_column = |name: &&String| columns.iter().any(|column| column.name == **name);
         if let Some(name) = force_quote.iter().flatten().find(|name| !is_column(name)) {
             return Err(error("42703", format!("column \"{name}\" does not exist")));
@@ -207,19 +254,24 @@ impl CopyCommand {
             force_quote.as_ref().is_some_and(|names| names.is_empty() || names.contains(&column.name))
         };
         let is_always_quoted = columns.iter().map(is_forced).collect();
-        let escape = escape.unwrap_or(quote);
-        Ok(CopyEncoder { format, has_header, delimiter, null, quote, escape, is_always_quoted })
+        Ok(CopyEncoder { options, is_always_quoted })
+    }
+}
+
+impl CopyFormat {
+    pub(crate) fn is_binary(&self) -> bool {
+        self.format == Format::Binary
     }
 }
 
 impl CopyEncoder {
     pub(crate) fn is_binary(&self) -> bool {
-        self.format == Format::Binary
+        self.options.is_binary()
     }
 
     /// The header line of the text and CSV formats, if one was requested.
     pub(crate) fn header_line(&self, columns: &[Column]) -> Option<Vec<u8>> {
-        self.has_header.then(|| {
+        self.options.has_header.then(|| {
             let mut line = Vec::new();
             self.line(columns.iter().map(|column| (Some(column.name.as_bytes()), false)), &mut line);
             line
@@ -251,10 +303,10 @@ impl CopyEncoder {
 
     fn line<'a>(&self, values: impl Iterator<Item = (Option<&'a [u8]>, bool)>, out: &mut Vec<u8>) {
         for (at, (value, is_quoted)) in values.enumerate() {
-            out.extend((at > 0).then_some(self.delimiter));
+            out.extend((at > 0).then_some(self.options.delimiter));
             match value {
-                None => out.extend(self.null.as_bytes()),
-                Some(value) if self.format == Format::Csv => self.csv_value(value, is_quoted, out),
+                None => out.extend(self.options.null.as_bytes()),
+                Some(value) if self.options.format == Format::Csv => self.csv_value(value, is_quoted, out),
                 Some(value) => self.text_value(value, out),
             }
         }
@@ -265,7 +317,7 @@ impl CopyEncoder {
         for byte in value.iter().copied() {
             match byte {
                 0x08..=0x0d => out.extend([b'\\', b"btnvfr"[usize::from(byte - 0x08)]]),
-                _ if byte == b'\\' || byte == self.delimiter => out.extend([b'\\', byte]),
+                _ if byte == b'\\' || byte == self.options.delimiter => out.extend([b'\\', byte]),
                 _ => out.push(byte),
             }
         }
@@ -274,15 +326,22 @@ impl CopyEncoder {
     fn csv_value(&self, value: &[u8], is_quoted: bool, out: &mut Vec<u8>) {
         // A line that consists of `\.` would end the data.
         let is_end_marker = self.is_always_quoted.len() == 1 && value == b"\\.";
-        let is_special = |byte: &u8| [self.delimiter, self.quote, b'\n', b'\r'].contains(byte);
-        if !(is_quoted || is_end_marker || value == self.null.as_bytes() || value.iter().any(is_special)) {
+        let is_special =
+            |byte: &u8| [self.options.delimiter, self.options.quote, b'\n', b'\r'].contains(byte);
+        if !(is_quoted
+            || is_end_marker
+            || value == self.options.null.as_bytes()
+            || value.iter().any(is_special))
+        {
             return out.extend(value);
         }
-        out.push(self.quote);
+        out.push(self.options.quote);
         for byte in value.iter().copied() {
-            out.extend((byte == self.quote || byte == self.escape).then_some(self.escape));
+            out.extend(
+                (byte == self.options.quote || byte == self.options.escape).then_some(self.options.escape),
+            );
             out.push(byte);
         }
-        out.push(self.quote);
+        out.push(self.options.quote);
     }
 }

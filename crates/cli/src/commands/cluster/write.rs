@@ -1,0 +1,27 @@
+//! Runs a write to one of a cluster's plain tables, on its JobManager.
+
+use serde_json::json;
+use streamkeeper_cluster::tables::plain::WriteSummary;
+use streamkeeper_coordination::jobs::JobSpec;
+
+use super::client::Client;
+use super::job_files;
+use super::jobs::str_field;
+use crate::Failure;
+
+const WRITES_PATH: &str = "/v1/streamkeeper/writes";
+
+/// Runs a write to its end. An interrupt cancels it, unless it has committed.
+pub(super) fn run(client: &Client, spec: &JobSpec) -> Result<WriteSummary, Failure> {
+    let mut spec = spec.clone();
+    job_files::upload(client, &mut spec)?;
+
+    let mut status = client.post_once(WRITES_PATH, &json!({ "spec": spec }))?;
+    let path = format!("{WRITES_PATH}/{}", str_field(&status, "writeid"));
+    // The JobManager delays each response while the write is running.
+    while status["result"].is_null() {
+        status = if client.is_interrupted() { client.delete(&path)? } else { client.get(&path)? };
+    }
+    serde_json::from_value(status["result"].take())
+        .map_err(|e| Failure::job(format!("cannot parse the result of the write: {e}")))
+}

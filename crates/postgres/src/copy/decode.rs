@@ -1,0 +1,443 @@
+//! Decodes the data of `COPY … FROM STDIN` into columns of text. Performs no I/O.
+//!
+//! Invariant: the result does not depend on how the data is split into messages.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use arrow::array::{ArrayRef, RecordBatch, StringBuilder};
+use streamkeeper_pg_catalog::Type;
+
+use super::{BINARY_HEADER, CopyFormat, Format};
+use crate::error::{Error, Result, error};
+use crate::values::{not_utf8, text_of};
+
+const BATCH_ROWS: usize = 8192;
+const BATCH_BYTES: usize = 16 << 20;
+
+/// Maximum size of a row.
+const MAX_RECORD_BYTES: usize = 64 << 20;
+
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+
+/// The length of the signature at the start of [`BINARY_HEADER`].
+const SIGNATURE_BYTES: usize = 11;
+
+/// Rows whose values are text.
+pub(crate) struct DecodedBatch {
+    pub(crate) texts: RecordBatch,
+    /// The line on which each row starts. In the binary format, its number.
+    pub(crate) lines: Vec<u64>,
+}
+
+/// How far the search for the end of the current record has come.
+#[derive(Default, Clone, Copy)]
+struct RecordScan {
+    length: usize,
+    is_quoted: bool,
+    /// The previous byte escapes the next one.
+    is_escaped: bool,
+    line_breaks: u64,
+}
+
+pub(crate) struct CopyDecoder {
+    format: CopyFormat,
+    /// The name and type of each column.
+    columns: Vec<(String, Type)>,
+    /// The data from the start of the current record.
+    pending: Vec<u8>,
+    scan: RecordScan,
+    /// The line on which the current record starts.
+    line: u64,
+    /// The previous record has ended with a carriage return, which a line feed may follow.
+    skips_line_feed: bool,
+    is_at_start: bool,
+    has_ended: bool,
+    values: Vec<StringBuilder>,
+    lines: Vec<u64>,
+    batch_bytes: usize,
+    batches: Vec<DecodedBatch>,
+}
+
+fn malformed(message: impl Into<String>) -> Error {
+    error("22P04", message)
+}
+
+/// Prefixes an error with the line at which it occurred.
+pub(crate) fn at_line(line: u64, cause: Error) -> Error {
+    Error { message: format!("COPY, line {line}: {}", cause.message), ..cause }
+}
+
+impl CopyDecoder {
+    pub(crate) fn new(format: CopyFormat, columns: Vec<(String, Type)>) -> Self {
+        Self {
+            format,
+            values: columns.iter().map(|_| StringBuilder::new()).collect(),
+            columns,
+            pending: Vec::new(),
+            scan: RecordScan::default(),
+            line: 1,
+            skips_line_feed: false,
+            is_at_start: true,
+            has_ended: false,
+            lines: Vec::new(),
+            batch_bytes: 0,
+            batches: Vec::new(),
+        }
+    }
+
+    /// Decodes more data, and returns the batches that it completes.
+    pub(crate) fn push(&mut self, data: &[u8]) -> Result<Vec<DecodedBatch>> {
+        let mut pending = std::mem::take(&mut self.pending);
+        pending.extend_from_slice(data);
+
+        let mut rest = &pending[..];
+        while !self.has_ended {
+            let decoded =
+                if self.format.is_binary() { self.binary_record(rest) } else { self.text_record(rest) };
+            match decoded.map_err(|cause| at_line(self.line, cause))? {
+                Some(length) => rest = &rest[length..],
+                None => break,
+            }
+        }
+
+        let kept = if self.has_ended { 0 } else { rest.len() };
+        if kept > MAX_RECORD_BYTES {
+            let message = format!("the row exceeds {MAX_RECORD_BYTES} bytes; a quote may be left open");
+            return Err(at_line(self.line, error("54000", message)));
+        }
+        pending.drain(..pending.len() - kept);
+        self.pending = pending;
+        Ok(std::mem::take(&mut self.batches))
+    }
+
+    /// Ends the data, and returns the remaining batches.
+    pub(crate) fn finish(mut self) -> Result<Vec<DecodedBatch>> {
+        let last = std::mem::take(&mut self.pending);
+        let decoded = match self.format.format {
+            _ if self.has_ended => Ok(()),
+            Format::Binary if self.is_at_start || !last.is_empty() => {
+                Err(malformed("unexpected end of the data"))
+            }
+            Format::Csv if self.scan.is_quoted => Err(malformed("unterminated CSV quoted field")),
+            Format::Text | Format::Csv if !last.is_empty() => self.add_line(&last),
+            _ => Ok(()),
+        };
+        decoded.map_err(|cause| at_line(self.line, cause))?;
+
+        self.end_batch()?;
+        Ok(self.batches)
+    }
+
+    /// Decodes the line at the start of `data`, and returns its length. `None` if it is incomplete.
+    fn text_record(&mut self, data: &[u8]) -> Result<Option<usize>> {
+        if !data.is_empty() && std::mem::take(&mut self.skips_line_feed) && data[0] == b'\n' {
+            return Ok(Some(1));
+        }
+        let Some(end) = self.find_line_end(data) else { return Ok(None) };
+
+        self.add_line(&data[..end])?;
+        self.line += 1 + std::mem::take(&mut self.scan).line_breaks;
+        self.skips_line_feed = data[end] == b'\r';
+        Ok(Some(end + 1))
+    }
+
+    fn find_line_end(&mut self, data: &[u8]) -> Option<usize> {
+        let CopyFormat { quote, escape, .. } = self.format;
+        let is_csv = self.format.format == Format::Csv;
+        let scan = &mut self.scan;
+        for (at, byte) in data.iter().copied().enumerate().skip(scan.length) {
+            let is_escaped = std::mem::take(&mut scan.is_escaped);
+            match byte {
+                b'\n' | b'\r' if !scan.is_quoted && !is_escaped => return Some(at),
+                b'\n' => scan.line_breaks += 1,
+                _ if is_escaped => {}
+                _ if !is_csv => scan.is_escaped = byte == b'\\',
+                _ if byte == quote => scan.is_quoted = !scan.is_quoted,
+                _ => scan.is_escaped = scan.is_quoted && byte == escape,
+            }
+        }
+        scan.length = data.len();
+        None
+    }
+
+    fn add_line(&mut self, mut line: &[u8]) -> Result<()> {
+        if std::mem::take(&mut self.is_at_start) {
+            line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line);
+            if self.format.has_header {
+                return Ok(());
+            }
+        }
+        if line == b"\\." {
+            self.has_ended = true;
+            return Ok(());
+        }
+
+        let mut rest = Some(line);
+        for (at, (name, _)) in self.columns.iter().enumerate() {
+            let data = rest.ok_or_else(|| malformed(format!("missing data for column \"{name}\"")))?;
+            let (value, length) = match self.format.format {
+                Format::Csv => csv_field(data, &self.format),
+                _ => text_field(data, self.format.delimiter),
+            };
+            rest = data.get(length + 1..);
+
+            // NULL is recognized as it is written, so quotes or escapes make it a value.
+            if data[..length] == *self.format.null.as_bytes() {
+                self.values[at].append_null();
+            } else {
+                let text = std::str::from_utf8(&value).ok().filter(|text| !text.contains('\0'));
+                self.values[at].append_value(text.ok_or_else(not_utf8)?);
+            }
+        }
+        if rest.is_some() {
+            return Err(malformed("extra data after last expected column"));
+        }
+        self.end_row(line.len())
+    }
+
+    /// Decodes the header, tuple or trailer at the start of `data`, and returns its length. `None` if it is incomplete.
+    fn binary_record(&mut self, data: &[u8]) -> Result<Option<usize>> {
+        if self.is_at_start {
+            return self.binary_header(data);
+        }
+        let Some((count, mut rest)) = data.split_first_chunk() else { return Ok(None) };
+        let Ok(count) = usize::try_from(i16::from_be_bytes(*count)) else {
+            self.has_ended = true;
+            return Ok(Some(2));
+        };
+        if count != self.columns.len() {
+            return Err(malformed(format!("row field count is {count}, expected {}", self.columns.len())));
+        }
+
+        let tuple = rest;
+        if (0..count).any(|_| binary_field(&mut rest).is_none()) {
+            return Ok(None);
+        }
+        let length = data.len() - rest.len();
+
+        rest = tuple;
+        for ((_, data_type), values) in self.columns.iter().zip(&mut self.values) {
+            let value = binary_field(&mut rest).flatten();
+            values.append_option(value.map(|bytes| text_of(bytes, *data_type, true)).transpose()?);
+        }
+        self.end_row(length)?;
+        self.line += 1;
+        Ok(Some(length))
+    }
+
+    fn binary_header(&mut self, data: &[u8]) -> Result<Option<usize>> {
+        let Some(fixed) = data.get(..BINARY_HEADER.len()) else { return Ok(None) };
+        if fixed[..SIGNATURE_BYTES] != BINARY_HEADER[..SIGNATURE_BYTES] {
+            return Err(malformed("COPY file signature not recognized"));
+        }
+
+        let extension = fixed.last_chunk().map_or(0, |length| u32::from_be_bytes(*length) as usize);
+        let length = fixed.len() + extension;
+        self.is_at_start = data.len() < length;
+        Ok((!self.is_at_start).then_some(length))
+    }
+
+    fn end_row(&mut self, bytes: usize) -> Result<()> {
+        self.lines.push(self.line);
+        self.batch_bytes += bytes;
+        if self.lines.len() >= BATCH_ROWS || self.batch_bytes >= BATCH_BYTES {
+            self.end_batch()
+        } else {
+            Ok(())
+        }
+    }
+
+    fn end_batch(&mut self) -> Result<()> {
+        if self.lines.is_empty() {
+            return Ok(());
+        }
+
+        let arrays = self.values.iter_mut().map(|values| Arc::new(values.finish()) as ArrayRef);
+        let columns = self.columns.iter().zip(arrays).map(|((name, _), array)| (name, array, true));
+        let texts = RecordBatch::try_from_iter_with_nullable(columns)
+            .map_err(|cause| error("XX000", cause.to_string()))?;
+        self.batches.push(DecodedBatch { texts, lines: std::mem::take(&mut self.lines) });
+        self.batch_bytes = 0;
+        Ok(())
+    }
+}
+
+/// Takes a field of the binary format, whose value is `None` for NULL. Returns `None` if it is incomplete.
+fn binary_field<'a>(data: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
+    let (length, rest) = data.split_first_chunk()?;
+    *data = rest;
+    match usize::try_from(i32::from_be_bytes(*length)) {
+        Ok(length) => data.split_off(..length).map(Some),
+        Err(_) => Some(None),
+    }
+}
+
+/// The value of the first field of a line in the text format, and its length as written.
+fn text_field(data: &[u8], delimiter: u8) -> (Cow<'_, [u8]>, usize) {
+    let mut at = data.iter().position(|byte| *byte == delimiter || *byte == b'\\').unwrap_or(data.len());
+    if data.get(at) != Some(&b'\\') {
+        return (Cow::Borrowed(&data[..at]), at);
+    }
+
+    let mut value = data[..at].to_vec();
+    while at < data.len() && data[at] != delimiter {
+        let (byte, length) = if data[at] == b'\\' { unescape(&data[at + 1..]) } else { (data[at], 0) };
+        value.push(byte);
+        at += 1 + length;
+    }
+    (Cow::Owned(value), at)
+}
+
+/// The byte that follows a backslash in the text format, and the length of its escape sequence.
+fn unescape(data: &[u8]) -> (u8, usize) {
+    let number = |digits: &[u8], radix: u32, max_digits: usize| {
+        let digits = digits.iter().take(max_digits).map_while(|digit| char::from(*digit).to_digit(radix));
+        digits.fold((0, 0), |(value, length), digit| ((u32::from(value) * radix + digit) as u8, length + 1))
+    };
+    match data {
+        [] => (b'\\', 0),
+        [b'0'..=b'7', ..] => number(data, 8, 3),
+        [b'x', digit, ..] if digit.is_ascii_hexdigit() => {
+            let (value, length) = number(&data[1..], 16, 2);
+            (value, length + 1)
+        }
+        [letter, ..] => {
+            (b"btnvfr".iter().position(|known| known == letter).map_or(*letter, |at| 8 + at as u8), 1)
+        }
+    }
+}
+
+/// The value of the first field of a CSV record, and its length as written.
+fn csv_field<'a>(data: &'a [u8], format: &CopyFormat) -> (Cow<'a, [u8]>, usize) {
+    let CopyFormat { delimiter, quote, escape, .. } = *format;
+    let mut at = data.iter().position(|byte| *byte == delimiter || *byte == quote).unwrap_or(data.len());
+    if data.get(at) != Some(&quote) {
+        return (Cow::Borrowed(&data[..at]), at);
+    }
+
+    let mut value = data[..at].to_vec();
+    let mut is_quoted = false;
+    while let Some(&byte) = data.get(at) {
+        match data.get(at + 1) {
+            Some(&next) if is_quoted && byte == escape && (next == quote || next == escape) => {
+                value.push(next);
+                at += 1;
+            }
+            _ if byte == quote => is_quoted = !is_quoted,
+            _ if byte == delimiter && !is_quoted => break,
+            _ => value.push(byte),
+        }
+        at += 1;
+    }
+    (Cow::Owned(value), at)
+}
+
+#[cfg(test)]
+mod tests {
+    use arrow::array::AsArray;
+
+    use super::super::{CopyCommand, parse};
+    use super::*;
+    use crate::lexer::{self, Cursor};
+    use crate::rows::Column;
+
+    type Row = Vec<Option<String>>;
+
+    fn command(text: &str) -> CopyCommand {
+        let tokens: Vec<_> = lexer::tokens(text).collect();
+        parse(text, &mut Cursor(&tokens)).expect("a valid command")
+    }
+
+    fn decode(options: &str, data: &[u8], chunk: usize) -> Result<Vec<Row>> {
+        let format = command(&format!("t FROM STDIN {options}")).format()?;
+        let mut decoder = CopyDecoder::new(format, vec![("a".into(), Type::TEXT), ("b".into(), Type::TEXT)]);
+        let mut batches = Vec::new();
+        for chunk in data.chunks(chunk) {
+            batches.extend(decoder.push(chunk)?);
+        }
+        batches.extend(decoder.finish()?);
+
+        let mut rows = Vec::new();
+        for DecodedBatch { texts, .. } in batches {
+            let value = |column: &ArrayRef, row| {
+                column.as_string::<i32>().iter().nth(row).flatten().map(str::to_owned)
+            };
+            rows.extend(
+                (0..texts.num_rows())
+                    .map(|row| texts.columns().iter().map(|column| value(column, row)).collect()),
+            );
+        }
+        Ok(rows)
+    }
+
+    #[test]
+    fn what_copy_to_writes_is_read_back_however_it_is_split() {
+        let values = [
+            None,
+            Some(""),
+            Some("a,b"),
+            Some("\\N"),
+            Some("\"é\""),
+            Some("x\r\ny\t\\"),
+            Some("\\."),
+            Some("'|"),
+        ];
+        let pairs = values.iter().flat_map(|a| values.iter().map(move |b| [a, b]));
+        let rows: Vec<Row> = pairs.map(|pair| pair.map(|value| value.map(str::to_owned)).to_vec()).collect();
+        let columns = [Column::new("a", Type::TEXT), Column::new("b", Type::TEXT)];
+
+        for options in [
+            "",
+            "CSV",
+            "CSV HEADER",
+            "BINARY",
+            "(DELIMITER '|', NULL 'nil')",
+            r"(FORMAT csv, QUOTE '''', ESCAPE '\')",
+        ] {
+            let encoder =
+                command(&format!("t TO STDOUT {options}")).encoder(&columns).expect("valid options");
+            let mut data = encoder.header_line(&columns).unwrap_or_default();
+            for (at, row) in rows.iter().enumerate() {
+                let mut fields = Vec::new();
+                for value in row {
+                    fields.extend(value.as_ref().map_or(-1, |text| text.len() as i32).to_be_bytes());
+                    fields.extend(value.iter().flat_map(|text| text.bytes()));
+                }
+                encoder.row(&fields, at == 0, &mut data);
+            }
+            data.extend(encoder.trailer(true).unwrap_or_default());
+
+            for chunk in [1, 2, 7, data.len()] {
+                assert_eq!(
+                    decode(options, &data, chunk).as_ref(),
+                    Ok(&rows),
+                    "{options} in chunks of {chunk}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn line_endings_and_a_byte_order_mark_do_not_change_the_rows() {
+        let expected = decode("CSV", b"1,a\n2,b\n", 1);
+        assert_eq!(expected.as_ref().map(Vec::len), Ok(2));
+        for data in ["\u{feff}1,a\r\n2,b\r\n", "1,a\r2,b", "1,a\n2,b\n\\.\nignored"] {
+            assert_eq!(decode("CSV", data.as_bytes(), 1), expected, "{data:?}");
+        }
+        assert_eq!(decode("", b"\\061\t\\x61\n2\t\\142", 3), expected);
+    }
+
+    #[test]
+    fn malformed_data_is_reported_with_its_line() {
+        for (options, data, message) in [
+            ("CSV", &b"1,\"a\nb\"\n2\n"[..], "COPY, line 3: missing data for column \"b\""),
+            ("CSV", b"1,a,b", "COPY, line 1: extra data after last expected column"),
+            ("CSV", b"1,a\n2,\"b\n", "COPY, line 2: unterminated CSV quoted field"),
+            ("", b"1\t\xff\n", "COPY, line 1: invalid byte sequence for encoding \"UTF8\""),
+            ("BINARY", b"PGCOPY", "COPY, line 1: unexpected end of the data"),
+        ] {
+            assert_eq!(decode(options, data, 2).map_err(|cause| cause.message), Err(message.to_owned()));
+        }
+    }
+}
