@@ -260,6 +260,11 @@ def superset() -> None:
         (venv / "complete-6.1.0").touch()
 
 
+def sqllogictest() -> None:
+    if not (FOREIGN / "sqllogictest/bin/sqllogictest").exists():
+        run("cargo", "install", "--quiet", "--debug", "--locked", "--root", FOREIGN / "sqllogictest", "sqllogictest-bin@0.29.1")
+
+
 def pgjdbc() -> None:
     jdk()
     maven_jar(FOREIGN / "postgres", f"org.postgresql:postgresql:{PGJDBC_VERSION}")
@@ -343,6 +348,7 @@ COMPONENTS: dict[str, Callable[[], None]] = {
     "rest-clients": lambda: run(REST_SCRIPTS / "setup.sh", "clients", attempts=1),
     "scala": scala,
     "schema-registry": schema_registry,
+    "sqllogictest": sqllogictest,
     "superset": superset,
     "zookeeper": lambda: run(KEEPER_SCRIPTS / "setup.sh", attempts=1),
 }
