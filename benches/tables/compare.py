@@ -1,11 +1,12 @@
 #!/usr/bin/env python3
 """A materialized table beside the same query into PostgreSQL: rows a second into each, and lookups by key while its stream is at full and half load.
 
-    compare.py BINARY [--keys N] [--seconds S] [--postgres DIRECTORY] [--only throughput|latency|joins]
+    compare.py BINARY [--keys N] [--seconds S] [--postgres DIRECTORY] [--only throughput|latency|joins|writes]
 
 It starts `streamkeeper standalone` and a PostgreSQL of its own on this machine; pgbench asks both. Each stream adds random amounts to random keys. CPU is that
 of the servers together, without pgbench. `latency` compares the p99 of paced lookups at full load; `joins` measures the CPU of selective
-queries on an idle table. As root it runs PostgreSQL as the user `postgres`.
+queries on an idle table; `writes` compares INSERT and COPY on a plain table.
+As root it runs PostgreSQL as the user `postgres`.
 """
 import argparse
 import contextlib
@@ -53,6 +54,11 @@ def read(path: str) -> str:
         return ""
 
 
+def peak_kib(server: int) -> int:
+    """The peak memory of a server's largest process."""
+    return max(int(peak) for pid in family(server) for peak in re.findall(r"VmHWM:\s+(\d+)", read(f"/proc/{pid}/status")))
+
+
 class Bench:
     def __init__(self, args: argparse.Namespace, directory: str) -> None:
         self.args, self.directory, self.ours, self.theirs, self.rest = args, directory, free_port(), free_port(), free_port()
@@ -68,8 +74,8 @@ class Bench:
                                               "-c", "shared_buffers=512MB", "-c", "max_wal_size=4GB"], **how))
 
     @contextlib.contextmanager
-    def streaming(self, target: int, rate: int) -> Iterator[None]:
-        """A fresh cluster whose one job writes to the table that is asked at this port. All keys are there when it begins to count."""
+    def cluster(self) -> Iterator[None]:
+        """Runs a fresh cluster, as the last of the servers."""
         keys = [f"rest.port={self.rest}", "jobmanager.rpc.port=0", f"sql.postgres.port={self.ours}", "execution.checkpointing.interval=1s"]
         command = [self.args.binary, "standalone", "--data-dir", tempfile.mkdtemp(dir=self.directory), "--zookeeper-port", "0"]
         cluster = subprocess.Popen([*command, *(part for key in keys for part in ("--set", key))], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
@@ -77,6 +83,15 @@ class Bench:
         try:
             assert cluster.stdout is not None
             cluster.stdout.readline()
+            yield
+        finally:
+            self.servers.pop().kill()
+            cluster.wait()
+
+    @contextlib.contextmanager
+    def streaming(self, target: int, rate: int) -> Iterator[None]:
+        """A fresh cluster whose one job writes to the table that is asked at this port. All keys are there when it begins to count."""
+        with self.cluster():
             numbers = "(k INT NOT NULL, amount BIGINT) WITH ('connector' = 'datagen', 'fields.amount.min' = '0', 'fields.amount.max' = '999'"
             self.sql(self.ours, f"CREATE TABLE every {numbers}, 'rows-per-second' = '{UNLIMITED}', 'fields.k.kind' = 'sequence', 'fields.k.start' = '1', "
                                 f"'fields.k.end' = '{self.args.keys}'); CREATE TABLE endless {numbers}, 'rows-per-second' = '{rate}', 'fields.k.min' = '1', "
@@ -93,9 +108,6 @@ class Bench:
                 time.sleep(1)
             time.sleep(2)
             yield
-        finally:
-            self.servers.pop().kill()
-            cluster.wait()
 
     def client(self, program: str, port: int, *words: str) -> str:
         command = [f"{self.args.postgres}/{program}", "-h", "127.0.0.1", "-p", str(port), "-U", "postgres", *words, "postgres"]
@@ -125,14 +137,18 @@ class Bench:
     def lookups(self, port: int, *options: str) -> str:
         with open(f"{self.directory}/lookup.sql", "w") as file:
             file.write(f"\\set k random(1, {self.args.keys})\nSELECT n, total FROM sums WHERE k = :k;\n")
-        said = self.client("pgbench", port, "-n", "-M", "prepared", "-c", "4", "-T", str(self.args.seconds), "-f", "lookup.sql", "-l", *options)
+        return self.pgbench(port, "lookups", "-c", "4", "-f", "lookup.sql", *options)
+
+    def pgbench(self, port: int, unit: str, *options: str) -> str:
+        """Runs a script, and returns its rate and latencies."""
+        said = self.client("pgbench", port, "-n", "-M", "prepared", "-T", str(self.args.seconds), "-l", *options)
         micros = []
         for path in glob.glob(f"{self.directory}/pgbench_log.*"):
             micros += [int(line.split()[2]) for line in read(path).splitlines()]
             os.remove(path)
         micros.sort()
         self.p99[port] = micros[len(micros) * 99 // 100] / 1000
-        return f"{float(re.findall(r'tps = ([0-9.]+)', said)[0]):,.0f} lookups/s, p50 {micros[len(micros) // 2] / 1000:.2f} ms, p99 {self.p99[port]:.2f} ms"
+        return f"{float(re.findall(r'tps = ([0-9.]+)', said)[0]):,.0f} {unit}/s, p50 {micros[len(micros) // 2] / 1000:.2f} ms, p99 {self.p99[port]:.2f} ms"
 
     def selective(self, what: str, query: str) -> None:
         """Prints the CPU that one execution of a query takes, without that of the idle cluster."""
@@ -161,7 +177,7 @@ class Bench:
         else:
             time.sleep(self.args.seconds)
         (after, ended), cpu = self.rows(), self.cpu() - cpu
-        peaks = [max(int(peak) for pid in family(server.pid) for peak in re.findall(r"VmHWM:\s+(\d+)", read(f"/proc/{pid}/status"))) for server in self.servers]
+        peaks = [peak_kib(server.pid) for server in self.servers]
         peak = sum(peaks[port == self.ours:]) >> 10
         print(f"{what:46} {(after - before) / (ended - began):10,.0f} rows/s  {cpu / (ended - began):.2f} CPU s/s  {peak:5} MiB  {' '.join(said)}", flush=True)
         return (after - before) / (ended - began)
@@ -191,8 +207,37 @@ def joins(bench: Bench) -> None:
             bench.selective(what, query)
 
 
+def measure_writes(bench: Bench, name: str, port: int, server: int) -> None:
+    def report(what: str, result: str, cpu_before: float) -> None:
+        print(f"{name + ', ' + what:46} {result}  {bench.cpu() - cpu_before:.2f} CPU s  {peak_kib(server) >> 10} MiB", flush=True)
+
+    bench.sql(port, "CREATE TABLE stock (k bigint PRIMARY KEY, item text, price numeric(8, 2)); INSERT INTO stock VALUES (0, 'first', 1)")
+    for clients in (1, 8):
+        cpu = bench.cpu()
+        report(f"INSERT, {clients} at once", bench.pgbench(port, "inserts", "-c", str(clients), "-f", "insert.sql"), cpu)
+
+    cpu = bench.cpu()
+    began = time.monotonic()
+    assert bench.sql(port, "\\copy stock FROM 'stock.csv' CSV").strip() == f"COPY {bench.args.keys}"
+    report("COPY", f"{bench.args.keys / (time.monotonic() - began):,.0f} rows/s", cpu)
+
+    cpu = bench.cpu()
+    report("INSERT after the COPY", bench.pgbench(port, "inserts", "-f", "insert.sql"), cpu)
+
+
+def writes(bench: Bench) -> None:
+    with open(f"{bench.directory}/insert.sql", "w") as file:
+        file.write("\\set k random(1, 1000000000000000000)\nINSERT INTO stock VALUES (:k, 'item', 9.99);\n")
+    with open(f"{bench.directory}/stock.csv", "w") as file:
+        file.writelines(f"{-key},item {key},{key % 1000}.99\n" for key in range(1, bench.args.keys + 1))
+
+    with bench.cluster():
+        measure_writes(bench, "plain table", bench.ours, bench.servers[-1].pid)
+    measure_writes(bench, "PostgreSQL", bench.theirs, bench.servers[0].pid)
+
+
 def main() -> None:
-    parts = {part.__name__: part for part in (throughput, latency, joins)}
+    parts = {part.__name__: part for part in (throughput, latency, joins, writes)}
     parser = argparse.ArgumentParser()
     parser.add_argument("binary", type=os.path.abspath)
     parser.add_argument("--keys", type=int, default=1_000_000)
