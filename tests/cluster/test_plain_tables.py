@@ -297,10 +297,13 @@ class Writer(threading.Thread):
 
 
 def test_no_acknowledged_write_is_lost_or_repeated_through_kills(host, parameters):
-    args = parameters(rounds=(1, 8))
+    # With the ballast, the table is large enough for incremental checkpoints.
+    args = parameters(rounds=(1, 8), ballast=(0, 50_000))
     with connect(host.url("jm0")) as db:
         db.execute("CREATE TABLE log (writer int, serial int, part int); CREATE TABLE counter AS SELECT 0 AS n")
         db.execute("CREATE MATERIALIZED VIEW parts AS SELECT writer, serial, count(*) AS n FROM log GROUP BY writer, serial")
+        with db.cursor().copy("COPY log FROM STDIN") as copy:
+            copy.write("".join(f"-1\t{serial}\t{part}\n" for serial in range(args.ballast) for part in range(3)))
 
     rng, stop = random.Random(args.seed), threading.Event()
     writers = [Writer(host.url(*names), number, args.seed, stop) for number, names in enumerate([("jm0", "jm1"), ("jm1", "jm0")] * 2)]
@@ -331,6 +334,7 @@ def test_no_acknowledged_write_is_lost_or_repeated_through_kills(host, parameter
     acknowledged = sum((writer.acknowledged for writer in writers), collections.Counter())
     unknown = sum((writer.unknown for writer in writers), collections.Counter())
     print(f"{acknowledged.total()} writes were acknowledged, and {unknown.total()} have an unknown outcome")
+    acknowledged.update((-1, serial) for serial in range(args.ballast))
     assert [problem for writer in writers for problem in writer.problems] == []
     with connect(host.url("jm0", "jm1")) as db:
         db.execute("FLUSH")

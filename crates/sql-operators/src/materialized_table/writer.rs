@@ -24,7 +24,8 @@ use super::shard::{Shard, ShardHandle, ShardState};
 use crate::account::{Footprint, SqlOperator, TtlOptions};
 use crate::unmatched::UnmatchedRetractions;
 
-/// The state of a plain table that lists the writes which a client may retry.
+/// The state of a plain table that lists the writes which a client may retry. It is one keyed frame, because an
+/// incremental checkpoint holds only keyed state.
 const WRITES: &str = "table-writes";
 const WRITES_FINGERPRINT: &str = "write ids v1";
 
@@ -104,8 +105,11 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
         self.unmatched.open(context);
         let mut kept = ShardState::open(&self.shape, context)?;
         if self.committer.is_some() {
-            let writes = context.restored.list(WRITES, WRITES_FINGERPRINT)?.next();
-            kept.writes = WriteQueue::restored(writes.unwrap_or_default(), Instant::now());
+            // Each delta lists all writes, so the latest one counts.
+            let latest = context.restored.layers().last().unwrap_or(&context.restored);
+            for frame in latest.keyed(WRITES, WRITES_FINGERPRINT)? {
+                kept.writes = WriteQueue::restored(&frame?.1, Instant::now());
+            }
         }
         if !context.restored.is_empty() {
             kept.end_epoch(0, false, self.followed.at(0))?;
@@ -173,7 +177,7 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
         }
 
         Ok(Some(Box::new(move |state| {
-            state.list(WRITES, WRITES_FINGERPRINT, writes);
+            state.keyed_rows(WRITES, WRITES_FINGERPRINT, 0, 0, writes);
             rows.map_or(Ok(()), |write_rows| write_rows(state))
         })))
     }
