@@ -10,7 +10,9 @@ use streamkeeper_coordination::jobs::{JobKind, JobSpec};
 use streamkeeper_dataflow::queryable::TableName;
 
 use super::{TableMarker, is_materialized, job_of};
-use crate::jobmanager::documents::retained_spec::PATH;
+
+/// The setting that names the checkpoint or savepoint from which a job starts.
+const RECOVERY_PATH: &str = "execution.state-recovery.path";
 
 /// The key that marks the spec of a plain table's job.
 const PLAIN: &str = "plain";
@@ -43,7 +45,7 @@ pub(crate) fn is_plain(object: &CatalogObject) -> bool {
 
 /// The spec of a plain table's job, which restores the checkpoint or savepoint `from`.
 pub(crate) fn job_spec(table: &TableName, definition: &CatalogObject, from: Option<&str>) -> JobSpec {
-    let settings = SETTINGS.into_iter().chain(from.map(|path| (PATH, path)));
+    let settings = SETTINGS.into_iter().chain(from.map(|path| (RECOVERY_PATH, path)));
     let mut spec = JobSpec {
         name: format!("table {table}"),
         kind: JobKind::Sql,
