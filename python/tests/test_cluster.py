@@ -76,3 +76,14 @@ def test_a_week_of_work(address, tmp_path):
         time.sleep(0.1)
     running = json.loads(c.command("list", "--running", "--json"))["jobs"]
     assert not [each for each in running if each["jid"] == job.id]
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+def test_a_plain_table_keeps_its_rows_between_calls(address, is_local):
+    c = sk.Session() if is_local else sk.connect(address, user="ann", password="open sesame")
+    c.sql("CREATE TABLE stock (id BIGINT PRIMARY KEY NOT ENFORCED, item STRING)")
+    c.sql("INSERT INTO stock SELECT * FROM frame", frame=pandas.DataFrame({"id": [1, 2], "item": ["pen", "ink"]}))
+    c.sql("UPDATE stock SET item = ? WHERE id = ?", ["it's", 2])
+    with pytest.raises(sk.Error, match="already exists"):
+        c.sql("INSERT INTO stock VALUES (3, 'new'), (1, 'repeated')")
+    assert c.sql("SELECT * FROM stock ORDER BY id").fetchall() == [(1, "pen"), (2, "it's")]

@@ -22,6 +22,7 @@ SINK = "WITH ('connector' = 'blackhole')"
 SETUP = [
     numbers("source", 3),
     "CREATE MATERIALIZED TABLE kept (PRIMARY KEY (n) NOT ENFORCED) AS SELECT n FROM source",
+    "CREATE TABLE plain (n INT)",
     "CREATE VIEW of_kept AS SELECT n FROM kept",
     "CREATE VIEW of_source AS SELECT n FROM source",
 ]
@@ -64,10 +65,10 @@ SAMPLES = {
         "LoadModule": ([], ["LOAD MODULE nowhere"]),
         "UnloadModule": ([], ["UNLOAD MODULE nowhere"]),
         "Analyze": ([], ["ANALYZE TABLE nowhere COMPUTE STATISTICS"]),
-        # The port rejects these three for every role.
-        "Truncate": (["TRUNCATE TABLE nowhere"], []),
-        "Delete": (["DELETE FROM nowhere"], []),
-        "Update": (["UPDATE nowhere SET n = 1"], []),
+        # The port rejects the TRUNCATE of a table that is not plain for every role.
+        "Truncate": (["TRUNCATE TABLE nowhere"], ["TRUNCATE TABLE plain"]),
+        "Delete": ([], ["DELETE FROM nowhere"]),
+        "Update": ([], ["UPDATE nowhere SET n = 1"]),
         "Call": ([], ["CALL nowhere()"]),
         "CompilePlan": ([], ["COMPILE PLAN 'nowhere.json' FOR INSERT INTO nowhere VALUES (1)"]),
         "ExecutePlan": ([], ["EXECUTE PLAN 'nowhere.json'"]),
@@ -90,6 +91,8 @@ SAMPLES = {
         "Command": (["BEGIN; SET application_name = 'x'; SHOW TimeZone; COMMIT"], []),
         "Declare": (["DECLARE c CURSOR WITH HOLD FOR SELECT * FROM kept; CLOSE c"], ["DECLARE c CURSOR WITH HOLD FOR SELECT * FROM source"]),
         "Copy": (["COPY kept TO STDOUT"], ["COPY source TO STDOUT", "COPY (SUBSCRIBE source) TO STDOUT"]),
+        "CopyFrom": ([], ["COPY nowhere FROM STDIN"]),
+        "Write": ([], ["INSERT INTO plain VALUES (1)", "WITH w AS (SELECT 1) DELETE FROM plain"]),
         "Subscribe": (["DECLARE c CURSOR WITH HOLD FOR SUBSCRIBE kept; CLOSE c"], ["SUBSCRIBE source", "SUBSCRIBE (SELECT * FROM of_source)"]),
         "Explain": (["EXPLAIN (FORMAT JSON) SELECT * FROM kept"], ["EXPLAIN (FORMAT JSON) SELECT * FROM source"]),
         "Lookup": (["SELECT n FROM kept WHERE n = 1"], ["SELECT n FROM source WHERE n = 1"]),

@@ -86,6 +86,14 @@ def table_page(browser):
     browser.click("SQL")
 
 
+def plain_table(browser):
+    browser.js("location.hash = '#/sql'")
+    browser.see("Connectors")
+    browser.js("document.getElementById('from').value = ''")
+    script = "CREATE TABLE stock (item STRING); INSERT INTO stock VALUES ('pen'), ('ink'); UPDATE stock SET item = UPPER(item); SELECT * FROM stock;"
+    query(browser, script, "2 rows inserted", "2 rows updated", "PEN", "2 rows · complete")
+
+
 def typing(browser):
     """Words are proposed, and what is typed outlasts the page."""
     text = lambda: browser.js("document.getElementById('script').value")
@@ -299,6 +307,7 @@ def tour(cluster, browser, address, directory=None):
     savepoints(browser)
     by_keyboard(browser)
     pictures(browser, job, directory)
+    plain_table(browser)
     # Console errors for rejected requests are expected, but not for blocked scripts or styles.
     complaints = [text for text in browser.complaints() if "Failed to load resource" not in text]
     assert not complaints, "\n".join(complaints)

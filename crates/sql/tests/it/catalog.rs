@@ -194,8 +194,8 @@ fn invalid_tables_are_rejected_with_a_source_location() {
                |                                      ^^"#]],
     );
     for (script, hint) in [
-        ("CREATE TABLE e (a INT, PRIMARY KEY (a))", "NOT ENFORCED"),
-        ("CREATE TABLE e (a INT PRIMARY KEY)", "NOT ENFORCED"),
+        ("CREATE TABLE e (a INT, PRIMARY KEY (a)) WITH ('connector' = 'print')", "NOT ENFORCED"),
+        ("CREATE TABLE e (a INT PRIMARY KEY) WITH ('connector' = 'print')", "NOT ENFORCED"),
         ("CREATE TABLE e (a INT, PRIMARY KEY (zz) NOT ENFORCED)", "`zz` is not defined"),
         ("CREATE TABLE e (a INT, c AS a + 1, PRIMARY KEY (c) NOT ENFORCED)", "`c` is not physical"),
         ("CREATE TABLE e (a STRING, WATERMARK FOR a AS a)", "but is STRING"),

@@ -94,8 +94,8 @@ fn a_view_is_described_with_its_time_attributes() {
 fn unsupported_features_are_named() {
     let mut scripts = Scripts::new(TABLES);
     for (statement, expected) in [
-        ("UPDATE sales SET n = 1", "UPDATE is not supported"),
-        ("EXPLAIN DELETE FROM sales", "DELETE is not supported"),
+        ("UPDATE sales SET n = 1", "UPDATE of a table with a connector is not supported"),
+        ("EXPLAIN DELETE FROM sales", "DELETE from a table with a connector is not supported"),
         ("CALL sys.compact('sales')", "Only Iceberg catalogs have procedures"),
         (
             "SELECT * FROM sales, LATERAL TABLE(VECTOR_SEARCH(TABLE sales, DESCRIPTOR(n), 1, 2))",

@@ -176,8 +176,11 @@ fn responses_conform_to_the_openapi_document() {
     assert_web_ui_routes_documented(at, &document, &of_sql);
     // Check every documented GET endpoint.
     let described = document["paths"].as_object().unwrap();
-    assert_eq!(described.len(), 37);
-    let is_seen = |path: &&String| described[*path]["get"].is_object() && !path.ends_with("/upgrade");
+    assert_eq!(described.len(), 39);
+    let write = "/v1/streamkeeper/writes/{writeid}";
+    assert_described(&document, write, "get", 404, &get(at, &write.replace("{writeid}", &id)).json());
+    let is_seen =
+        |path: &&String| described[*path]["get"].is_object() && !path.ends_with("/upgrade") && *path != write;
     for path in described.keys().filter(is_seen) {
         let path = path.replace("{jobid}", &id).replace("{scope}", "shared/rules");
         assert_ne!(get(at, &path).status, 404, "{path}");

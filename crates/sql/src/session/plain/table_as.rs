@@ -1,5 +1,5 @@
 //! Executes `CREATE TABLE … AS` for a plain table: creates it, and plans the write that fills it. If that write
-//! fails, whoever runs it drops the table.
+//! fails, the caller drops the table.
 
 use sqlparser::ast::{Query, Spanned};
 use streamkeeper_dataflow::queryable::TableName;
