@@ -22,7 +22,7 @@ use super::options::RestOptions;
 use super::origin_check;
 pub(super) use super::reply::{JSON, Reply, RestError};
 use super::requests::{self, Client};
-use super::writes::Writes;
+use super::running_writes::Writes;
 use crate::access::Role;
 use crate::access::audit::AuditLogWriter;
 use crate::error::Error;

@@ -13,6 +13,7 @@
 //!   `zookeeper`: extensions, described by `openapi.json`
 //! - `alerts`: alerts, rules and receivers; `job_list`: the web UI's job list; `drain`: draining TaskManagers
 //! - `results`: query results, restricted by `ownership`; `gateway`: Flink's SQL Gateway, whose sessions are local to each JobManager
+//! - `writes`: writes to plain tables, which `running_writes` runs and tracks
 //! - `page`: the web UI; `scripts`: SQL planning for it; `restorable`: available checkpoints and savepoints;
 //!   `trend`: metric history for its charts
 //! - `throwable`: exceptions in the form that Flink's Java clients read
@@ -51,6 +52,7 @@ mod rescaling;
 mod restorable;
 mod results;
 mod routes;
+mod running_writes;
 mod savepoints;
 mod scripts;
 mod statistics;

@@ -1,118 +1,15 @@
-//! REST handlers for writes to plain tables. A write runs on a thread of its own, and its client polls it.
-//!
-//! Invariant: only the JobManager that runs a write knows it, and no other one runs it again.
+//! REST handlers for writes to plain tables.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
 
-use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::config::secret::hidden;
-use streamkeeper_dataflow::sql_state::SqlState;
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
+use super::running_writes::{RESPONSE_DELAY, Write};
 use crate::job_id::JobId;
-use crate::lock::lock;
-use crate::tables::plain::{WriteMarker, WriteSummary};
-
-/// Maximum number of writes that run at once, and of those that are remembered.
-const MAX_RUNNING: usize = 32;
-const MAX_REMEMBERED: usize = 1024;
-
-/// How long a request waits for the outcome. Most writes end within this time.
-pub(super) const RESPONSE_DELAY: Duration = Duration::from_millis(100);
-
-/// A write that has not been polled for this long is cancelled.
-const CLIENT_TIMEOUT: Duration = Duration::from_secs(600);
-
-type Outcome = Result<WriteSummary, String>;
-
-/// A write that is running or has ended.
-pub(super) struct Write {
-    outcome: Mutex<Option<Outcome>>,
-    has_ended: Condvar,
-    is_cancelled: AtomicBool,
-    polled_at: Mutex<Instant>,
-}
-
-impl Write {
-    /// Waits at most `timeout` for the outcome.
-    pub(super) fn poll(&self, timeout: Duration) -> Result<Option<WriteSummary>, RestError> {
-        *lock(&self.polled_at) = Instant::now();
-        let waited =
-            self.has_ended.wait_timeout_while(lock(&self.outcome), timeout, |outcome| outcome.is_none());
-        let outcome = waited.unwrap_or_else(PoisonError::into_inner).0.clone();
-        outcome.transpose().map_err(|reason| RestError::bad_request(hidden(&reason).into_owned()))
-    }
-
-    /// Asks the write to end. It may have committed already.
-    pub(super) fn cancel(&self) {
-        self.is_cancelled.store(true, Ordering::Relaxed);
-    }
-
-    fn check_cancelled(&self) -> Result<(), String> {
-        if self.is_cancelled.load(Ordering::Relaxed) || lock(&self.polled_at).elapsed() > CLIENT_TIMEOUT {
-            return Err(SqlState::QueryCanceled.tag("the statement was cancelled"));
-        }
-        Ok(())
-    }
-
-    fn is_running(&self) -> bool {
-        lock(&self.outcome).is_none()
-    }
-}
-
-/// Reports the end of a write, even if its thread panics.
-struct Completion(Arc<Write>, Option<Outcome>);
-
-impl Drop for Completion {
-    fn drop(&mut self) {
-        let panicked =
-            || Err(SqlState::StatementCompletionUnknown.tag("the write has ended with an internal error"));
-        *lock(&self.0.outcome) = Some(self.1.take().unwrap_or_else(panicked));
-        self.0.has_ended.notify_all();
-    }
-}
-
-/// The writes that this JobManager runs, or has run recently.
-#[derive(Default)]
-pub(super) struct Writes(Mutex<BTreeMap<JobId, Arc<Write>>>);
-
-impl Writes {
-    fn add(&self, id: JobId) -> Result<Arc<Write>, RestError> {
-        let mut all = lock(&self.0);
-        if all.values().filter(|write| write.is_running()).count() >= MAX_RUNNING {
-            let message =
-                format!("{MAX_RUNNING} writes to tables are running, which is the limit: retry later");
-            return Err(RestError::new(StatusCode::TOO_MANY_REQUESTS, message));
-        }
-        if all.len() >= MAX_REMEMBERED {
-            let ended = all.iter().filter(|(_, write)| !write.is_running());
-            let oldest = ended.min_by_key(|(_, write)| *lock(&write.polled_at)).map(|(id, _)| *id);
-            all.retain(|id, _| Some(*id) != oldest);
-        }
-
-        let write = Write {
-            outcome: Mutex::default(),
-            has_ended: Condvar::new(),
-            is_cancelled: AtomicBool::new(false),
-            polled_at: Mutex::new(Instant::now()),
-        };
-        Ok(all.entry(id).or_insert(Arc::new(write)).clone())
-    }
-
-    fn get(&self, call: &RestRequest) -> Result<Arc<Write>, RestError> {
-        let found = call.param("writeid").parse().ok().and_then(|id: JobId| lock(&self.0).get(&id).cloned());
-        found.ok_or_else(|| {
-            let message = "The write is unknown here, as after a failover: read the table to see whether it took effect";
-            RestError::not_found(SqlState::StatementCompletionUnknown.tag(message))
-        })
-    }
-}
+use crate::tables::plain::WriteMarker;
 
 /// Starts the write of a spec.
 pub(super) fn start(
@@ -120,22 +17,12 @@ pub(super) fn start(
     call: &RestRequest,
     spec: JobSpec,
 ) -> Result<(JobId, Arc<Write>), RestError> {
-    let id = JobId::random();
-    let write = api.writes.add(id)?;
     call.audit(spec.name.clone());
 
+    let id = JobId::random();
     let handle = api.handle.clone();
-    let completion = Completion(write.clone(), None);
-    let run = move || {
-        let mut completion = completion;
-        completion.1 = Some(handle.write(spec, &|| completion.0.check_cancelled()));
-    };
-    match std::thread::Builder::new().name("table-write".into()).spawn(run) {
-        Ok(_) => Ok((id, write)),
-        Err(error) => {
-            Err(RestError::new(StatusCode::SERVICE_UNAVAILABLE, format!("cannot start a thread: {error}")))
-        }
-    }
+    let write = api.writes.start(id, move |write| handle.write(spec, &|| write.check_cancelled()))?;
+    Ok((id, write))
 }
 
 fn status(id: &str, write: &Write) -> Result<Reply, RestError> {
@@ -162,12 +49,12 @@ pub(super) fn submit(api: &ApiState, call: &RestRequest) -> Result<Reply, RestEr
 
 /// `GET /v1/streamkeeper/writes/:writeid`.
 pub(super) fn poll(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    status(call.param("writeid"), &*api.writes.get(call)?)
+    status(call.param("writeid"), &*api.writes.get(call.param("writeid"))?)
 }
 
 /// `DELETE /v1/streamkeeper/writes/:writeid`.
 pub(super) fn cancel(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    let write = api.writes.get(call)?;
+    let write = api.writes.get(call.param("writeid"))?;
     write.cancel();
     status(call.param("writeid"), &write)
 }

@@ -12,7 +12,7 @@ use streamkeeper_coordination::Error as Coordination;
 use streamkeeper_coordination::jobs::JobState;
 
 use super::super::reply::{Reply, RestError};
-use super::super::writes::{RESPONSE_DELAY, Write};
+use super::super::running_writes::{RESPONSE_DELAY, Write};
 use super::cursor::{Cursor, PageRequest};
 use super::page::{PageAddress, ResultHeader, ResultTable};
 use crate::console::RowSerializer;
