@@ -183,6 +183,9 @@ SUPERSET_GRAINS = [
     *(f"DATE_TRUNC('hour', tz) + INTERVAL '{n} minutes' * FLOOR(EXTRACT(MINUTE FROM tz) / {n})" for n in (5, 10, 15, 30)),
 ]
 
+# Intervals that are equal, but are spelled differently. Which spelling a group shows is unspecified.
+SPANS = "(SELECT id, (ARRAY['1 day', '24 hours', '1 mon', '30 days', '720 hours', '36 hours', NULL])[id % 7 + 1]::interval AS span FROM t)"
+
 # Each also runs as a materialized view, in which only a limit makes the order matter.
 MAINTAINED = [
     "SELECT DISTINCT ON (g) g, id, ts FROM t ORDER BY g, ts DESC, id",
@@ -198,6 +201,18 @@ MAINTAINED = [
     "SELECT g FROM t ORDER BY g DESC FETCH FIRST 6 ROWS WITH TIES",
     "SELECT a.id, count(b.*) FROM t a LEFT JOIN t b ON a.id = b.i4 GROUP BY 1 ORDER BY 1",
     "SELECT 7 AS seven FROM t WHERE 1 / (id - id) = 1 HAVING 2 > 1",
+    f"SELECT sum(id), justify_interval(span), count(*) FROM {SPANS} s GROUP BY span",
+    f"SELECT sum(id), justify_interval(span) FROM {SPANS} s GROUP BY ROLLUP (span)",
+    f"SELECT count(DISTINCT span), cardinality(array_agg(DISTINCT span)) FROM {SPANS} s",
+    f"SELECT justify_interval(span) FROM (SELECT DISTINCT span FROM {SPANS} s) d",
+    f"SELECT span FROM {SPANS} s WHERE id = 5 UNION SELECT span FROM {SPANS} s WHERE id = 12",
+    *(f"SELECT justify_interval(span) FROM (SELECT span FROM {SPANS} s WHERE id % 2 = 0 {operator} SELECT span FROM {SPANS} s WHERE id IN (1, 3)) d"
+      for operator in ("UNION", "INTERSECT", "EXCEPT ALL")),
+    f"SELECT id, count(*) OVER (PARTITION BY span), rank() OVER (ORDER BY span) FROM {SPANS} s",
+    f"SELECT DISTINCT ON (span) id FROM {SPANS} s ORDER BY span, id",
+    f"SELECT id FROM {SPANS} s ORDER BY span, id LIMIT 7",
+    f"SELECT id, span IN (SELECT span FROM {SPANS} u WHERE id = 1) FROM {SPANS} s WHERE span NOT IN (SELECT span FROM {SPANS} u WHERE id = 3)",
+    f"SELECT a.id * 100 + b.id FROM {SPANS} a JOIN {SPANS} b USING (span)",
 ]
 
 QUERIES = [
@@ -261,6 +276,68 @@ def test_query(clients: tuple[Client, Client], query: str) -> None:
         expected = theirs.ask(ordered)
         assert not isinstance(expected, str)
         assert difference(ours.materialized(query, len(expected[0][1])), expected) is None
+
+
+def test_arithmetic_on_exact_powers_roots_and_logarithms_is_exact(clients: tuple[Client, Client]) -> None:
+    exact = [
+        "trunc(power(10.0, 4) * (n / power(10.0, trunc(log10(n))::int) - 1.0))::int", "(power(n / 10.0, 2) * 100)::bigint % 7",
+        "floor(sqrt(n * n / 100.0) * 10)::int", "power(n / 10.0, 2) = n * n / 100.0", "ceil(-(n * 10.0 ^ -2) * 100)::int",
+        "floor(log(3, power(3, n % 20)::bigint))::int", "(round(n * power(0.1, 3), 2) * 100)::int", "(power(n * n / 100.0, 0.5) * 5)::int",
+    ]
+    ours, theirs = clients
+    query = f"SELECT n, {', '.join(exact)} FROM generate_series(10000, 11000) n ORDER BY 1"
+    assert not isinstance(theirs.ask(query), str)
+    assert difference(ours.ask(query), theirs.ask(query)) is None
+
+    # No DECIMAL has these results.
+    extremes = "power(10.0, n * 10), n * power(2.0, n * 9), power(0.1, n * 10) * 3, 1e18 * power(10.0, n), sqrt(n + 0.5) / 1e9"
+    for n in (1, 2, 9):
+        expected = [10.0 ** (n * 10), n * 2.0 ** (n * 9), 0.1 ** (n * 10) * 3, 1e18 * 10.0**n, math.sqrt(n + 0.5) / 1e9]
+        answer = ours.ask(f"SELECT {extremes} FROM generate_series({n}, {n}) n")
+        assert [float(values[0]) for _, values in answer] == pytest.approx(expected, rel=1e-14, abs=0)
+
+
+def test_trailing_blanks_of_a_char_column_are_not_significant(clients: tuple[Client, Client]) -> None:
+    for client in clients:
+        client.run("CREATE TABLE codes (id int, code char(4), name varchar(4))")
+        client.run("INSERT INTO codes VALUES (1, 'a', 'a'), (2, 'a   ', 'ab'), (3, 'ab ', 'a '), (4, 'abcd      ', 'abcd')")
+        client.run("UPDATE codes SET code = 'ab  ' WHERE id = 3")
+    ours, theirs = clients
+    for query in (
+        "SELECT id, code = 'a', code = 'a  ', code > 'a ', code IN ('ab ', 'x'), length(code), code || '.' FROM codes ORDER BY 1",
+        "SELECT code::text, count(*) FROM codes GROUP BY code ORDER BY 1",
+        "SELECT c::text FROM (SELECT name::char(4) AS c FROM codes UNION SELECT code FROM codes) u ORDER BY 1",
+        "SELECT name FROM codes UNION SELECT code::varchar FROM codes ORDER BY 1",
+    ):
+        assert not isinstance(theirs.ask(query), str)
+        assert difference(ours.ask(query), theirs.ask(query)) is None, query
+
+
+def test_series_that_ends_now_grows_in_a_materialized_view(clients: tuple[Client, Client]) -> None:
+    ours, _ = clients
+    start = int(time.time()) - 3_000
+    series = f"generate_series(to_timestamp({start}), now(), interval '1 second') AS tick"
+    ours.run(f"CREATE MATERIALIZED VIEW ticks AS SELECT tick FROM {series} WHERE tick > to_timestamp({start})")
+    ours.run(f"CREATE MATERIALIZED VIEW latest AS SELECT id, tick FROM t, {series} WHERE id = 1 ORDER BY tick DESC LIMIT 1")
+
+    def wait_for_a_new_second() -> None:
+        target, deadline = int(time.time()) + 1, time.monotonic() + 60
+        for view in ("ticks", "latest"):
+            while ours.ask(f"SELECT max(tick) >= to_timestamp({target}) FROM {view}") != [(16, ["t"])]:
+                assert time.monotonic() < deadline, ours.ask(f"SELECT max(tick) FROM {view}")
+                time.sleep(0.2)
+        is_complete = f"count(*) = count(DISTINCT tick) AND count(*) = extract(epoch FROM max(tick)) - {start} AND max(tick) <= now()"
+        assert ours.ask(f"SELECT {is_complete} FROM ticks") == [(16, ["t"])]
+
+    wait_for_a_new_second()
+    ours.run("ALTER MATERIALIZED TABLE ticks SUSPEND")
+    ours.run("ALTER MATERIALIZED TABLE ticks RESUME")
+    wait_for_a_new_second()
+
+    ours.run("CREATE MATERIALIZED VIEW week AS SELECT * FROM generate_series(now() - interval '7 days', now(), interval '1 day')")
+    assert any("read the current time only once" in notice for notice in ours.notices[-2:])
+    for view in ("ticks", "latest", "week"):
+        ours.run(f"DROP MATERIALIZED VIEW {view}")
 
 
 def test_a_view_keeps_its_dialect(clients: tuple[Client, Client]) -> None:

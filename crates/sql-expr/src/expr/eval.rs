@@ -403,7 +403,9 @@ impl std::fmt::Debug for CallExpr {
 impl CallExpr {
     /// Prefixes an error with the function's name. Division errors already name their operator.
     fn with_function_name(&self, error: EvalError) -> EvalError {
-        if matches!(self.name, "/" | "%") { error } else { EvalError(format!("{}: {}", self.name, error.0)) }
+        // In the PostgreSQL dialect, the name of an overload has a suffix.
+        let name = self.name.split_once('.').map_or(self.name, |(name, _)| name);
+        if matches!(name, "/" | "%") { error } else { EvalError(format!("{name}: {}", error.0)) }
     }
 
     /// Runs the kernel on as many rows at a time as have a batch's worth of arguments. For a kernel that is

@@ -249,6 +249,9 @@ impl Binder<'_> {
             args.clear();
         }
 
+        if function == F::Count && distinct {
+            args = args.into_iter().map(|arg| self.equality_key(arg)).collect();
+        }
         args = self.guarded_arguments(args, filter.as_ref(), span)?;
         if let (F::Lag | F::Lead, [value, _, default]) = (function, &mut args[..])
             && self.has_postgres_results()

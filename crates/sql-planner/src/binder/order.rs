@@ -14,7 +14,7 @@ use super::extraction::{Order, visit_own_expressions};
 use super::scope::Scope;
 use super::select::{SelectListExpr, SelectListItem};
 use crate::error::SqlError;
-use crate::expr::{call, literal_bigint};
+use crate::expr::{ScalarExpr, call, literal_bigint};
 use crate::plan::spec::{AggregateFunction, Bound, Frame, SortKey};
 use crate::plan::{Column, Node, Plan, PlanRef, column, number_call};
 
@@ -75,9 +75,7 @@ impl<'a> OrderAndLimit<'a> {
         self.by.is_empty() && self.offset == 0 && self.fetch.is_none()
     }
 
-    /// Sorts and limits `plan`, and retains its first `width` columns. `keys` has the column of each ORDER BY
-    /// expression.
-    pub(super) fn apply(&self, plan: Plan, keys: &[usize], width: usize) -> Result<Plan, SqlError> {
+    fn apply(&self, plan: Plan, keys: &[usize], width: usize) -> Result<Plan, SqlError> {
         if self.is_none() {
             return Ok(plan);
         }
@@ -146,6 +144,25 @@ impl Binder<'_> {
             });
         }
         let (plan, keys) = plan.with_columns(&exprs);
+        self.sorted(plan, ordering, &keys, width)
+    }
+
+    /// Sorts and limits `plan`, and retains its first `width` columns. `keys` has the column of each ORDER BY
+    /// expression.
+    pub(super) fn sorted(
+        &self,
+        plan: Plan,
+        ordering: &OrderAndLimit<'_>,
+        keys: &[usize],
+        width: usize,
+    ) -> Result<Plan, SqlError> {
+        let columns: Vec<ScalarExpr> = keys.iter().map(|key| column(&plan.schema, *key)).collect();
+        let values: Vec<ScalarExpr> = columns.iter().map(|key| self.equality_key(key.clone())).collect();
+        if values == columns {
+            return ordering.apply(plan, keys, width);
+        }
+
+        let (plan, keys) = plan.with_columns(&values);
         ordering.apply(plan, &keys, width)
     }
 }

@@ -153,7 +153,7 @@ impl Binder<'_> {
         let mut aggregate = self.aggregate(function, scope, !may_be_empty)?;
         let mut partition = Vec::new();
         for expr in &spec.partition_by {
-            partition.push(self.scalar(expr, scope)?);
+            partition.push(self.equality_key(self.scalar(expr, scope)?));
         }
 
         let mut order = Vec::new();
@@ -175,6 +175,9 @@ impl Binder<'_> {
             }
             None => self.frame(&name, aggregate.function(), &spec, &order, frame_scale, span)?,
         };
+        if !has_range_offset(&spec) {
+            order = order.into_iter().map(|(key, direction)| (self.equality_key(key), direction)).collect();
+        }
         let window = BoundOverWindow { partition, order, frame, frame_scale, extended_frame };
         Ok(OverCall { aggregate, window, span })
     }
@@ -299,6 +302,16 @@ impl Binder<'_> {
             )
         })
     }
+}
+
+/// Whether the frame is bounded by a distance between values of the sort key.
+fn has_range_offset(spec: &WindowSpec) -> bool {
+    let Some(frame) = &spec.window_frame else { return false };
+    let mut bounds = std::iter::once(&frame.start_bound).chain(&frame.end_bound);
+    frame.units == WindowFrameUnits::Range
+        && bounds.any(|bound| {
+            matches!(bound, WindowFrameBound::Preceding(Some(_)) | WindowFrameBound::Following(Some(_)))
+        })
 }
 
 /// The column name of an OVER call, as in Flink's plans.

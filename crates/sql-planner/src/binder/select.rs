@@ -11,9 +11,7 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::{Field, TypeKind};
 
-use super::aggregate::{
-    AggregationPlan, BoundAggregate, aggregate_plan, count, grouping_input, is_aggregate,
-};
+use super::aggregate::{AggregationPlan, BoundAggregate, count, grouping_input, is_aggregate};
 use super::extraction::{
     ExtractedSubquery, extract, extract_aggregated, extract_lifted, is_subquery_column, mark_required,
 };
@@ -22,7 +20,6 @@ use super::grouping::{Grouping, expand, with_empty_sets};
 use super::named_windows::inline_windows;
 use super::order::{self, OrderAndLimit};
 use super::scope::{Relation, Scope};
-use super::sets::distinct;
 use super::state_ttl::StateTtl;
 use super::user_functions::unknown_function;
 use super::{Binder, join_hints, outer_aggregates, qualify};
@@ -132,17 +129,17 @@ impl Binder<'_> {
         match &select.distinct {
             None | Some(ast::Distinct::All) => {
                 ttl.check()?;
-                ordering.apply(plan, &keys, width)
+                self.sorted(plan, &ordering, &keys, width)
             }
             Some(ast::Distinct::Distinct) => {
                 if let Some((_, by)) = keys.iter().zip(ordering.by).find(|(key, _)| **key >= width) {
                     let message = format!("Expression '{}' is not in the select clause", by.expr);
                     return Err(SqlError::validation(message, by.expr.span()));
                 }
-                let mut plan = distinct(grouping_input(plan, self.names.settings().features));
+                let mut plan = self.distinct(grouping_input(plan, self.names.settings().features));
                 ttl.apply_to_aggregation(&mut plan)?;
                 ttl.check()?;
-                ordering.apply(plan, &keys, width)
+                self.sorted(plan, &ordering, &keys, width)
             }
             Some(on) => Err(SqlError::unsupported(format!("{on}"), select.span())),
         }
@@ -286,7 +283,7 @@ impl Binder<'_> {
             keys.clone()
         };
         let AggregationPlan { plan, keys: key_columns, aggregates: aggregate_columns } =
-            aggregate_plan(grouping_input(plan, features), &grouped_by, &aggregates);
+            self.grouped(grouping_input(plan, features), &grouped_by, &aggregates);
         let mut names = Scope::default();
         for (kind, columns) in [("key", &key_columns), ("agg", &aggregate_columns)] {
             for (i, at) in columns.iter().enumerate() {

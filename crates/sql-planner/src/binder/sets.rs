@@ -6,7 +6,7 @@ use sqlparser::ast::{SetExpr, SetOperator, SetQuantifier};
 use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
-use super::aggregate::{AggregationPlan, aggregate_plan};
+use super::aggregate::AggregationPlan;
 use super::{Binder, cast_columns};
 use crate::error::SqlError;
 use crate::expr::{FunctionError, ScalarExpr, call, common_type, literal_int, literal_null};
@@ -24,10 +24,13 @@ impl Binder<'_> {
         let all = quantifier == SetQuantifier::All;
         match operator {
             SetOperator::Union if all => self.union(left, right, span),
-            SetOperator::Union => Ok(distinct(self.union(left, right, span)?)),
+            SetOperator::Union => {
+                let union = self.union(left, right, span)?;
+                Ok(self.distinct(union))
+            }
             SetOperator::Intersect | SetOperator::Except => {
                 let sides = self.set_operands(left, right, span)?;
-                intersect_or_except(sides, operator == SetOperator::Intersect, all, span)
+                self.intersect_or_except(sides, operator == SetOperator::Intersect, all, span)
             }
             other => Err(SqlError::unsupported(format!("{other}{}", if all { " ALL" } else { "" }), span)),
         }
@@ -84,65 +87,65 @@ fn union_all([left, right]: [Plan; 2], operator: &str, span: Span) -> Result<Pla
     Ok(Plan { node: Node::Union { inputs }, schema })
 }
 
-/// Removes duplicate rows.
-pub(super) fn distinct(plan: Plan) -> Plan {
-    let names: Vec<String> = plan.schema.iter().map(|c| c.name.clone()).collect();
-    let columns = all_columns(&plan.schema);
-    let AggregationPlan { plan, keys: groups, .. } = aggregate_plan(plan, &columns, &[]);
-    let projection = groups.iter().map(|group| column(&plan.schema, *group)).collect();
-    plan.calc(None, projection, names)
-}
-
-/// Builds an INTERSECT if `is_intersect` is set, and an EXCEPT otherwise. With `all`, a row is emitted as
-/// often as the smaller of its two counts, or as their difference, respectively.
-fn intersect_or_except(
-    [left, right]: [Plan; 2],
-    is_intersect: bool,
-    all: bool,
-    span: Span,
-) -> Result<Plan, SqlError> {
-    let operator = if is_intersect { "INTERSECT" } else { "EXCEPT" };
-    // Each side gets a marker column that is NULL in the rows of the other side. The marker's maximum changes
-    // only once, however many duplicates arrive.
-    let int = DataType::from(TypeKind::Int);
-    let marked = |plan: Plan, marks: [ScalarExpr; 2]| {
-        let names = plan.schema.iter().map(|c| c.name.clone()).chain(["$left".into(), "$right".into()]);
-        let names = names.collect();
-        let projection = all_columns(&plan.schema).into_iter().chain(marks).collect();
+impl Binder<'_> {
+    /// Removes duplicate rows.
+    pub(super) fn distinct(&self, plan: Plan) -> Plan {
+        let names: Vec<String> = plan.schema.iter().map(|c| c.name.clone()).collect();
+        let columns = all_columns(&plan.schema);
+        let AggregationPlan { plan, keys: groups, .. } = self.grouped(plan, &columns, &[]);
+        let projection = groups.iter().map(|group| column(&plan.schema, *group)).collect();
         plan.calc(None, projection, names)
-    };
-    let none = || literal_null(int.clone());
-    let sides = [marked(left, [literal_int(1), none()]), marked(right, [none(), literal_int(1)])];
-    let union = union_all(sides, operator, span)?;
-    let width = union.schema.len() - 2;
-    let mark = |at: usize| AggregateCall {
-        function: if all { AggregateFunction::Count } else { AggregateFunction::Max },
-        args: vec![at],
-        arg_types: vec![int.clone()],
-        distinct: false,
-        filter: None,
-        data_type: if all { DataType::from(TypeKind::BigInt).not_null() } else { int.clone() },
-        name: union.schema[at].name.clone(),
-        origin: String::new(),
-        of_user: None,
-    };
-    let calls = vec![mark(width), mark(width + 1)];
-    let mut schema: Schema = union.schema[..width].iter().map(|c| c.clone().grouped()).collect();
-    schema.extend(calls.iter().map(|call| Column::new(call.name.clone(), call.data_type.clone())));
-    let node = Node::Aggregate { input: PlanRef::new(union), keys: (0..width).collect(), calls, ttl: None };
-    let plan = Plan { node, schema };
-    if all {
-        return repeat_rows(plan, width, is_intersect, span);
     }
-    let has = |at, test: &str| call(test, vec![column(&plan.schema, at)]);
-    let in_right = if is_intersect { "IS NOT NULL" } else { "IS NULL" };
-    let invalid = |error: FunctionError| SqlError::validation(error.to_string(), span);
-    let conditions =
-        vec![has(width, "IS NOT NULL").map_err(invalid)?, has(width + 1, in_right).map_err(invalid)?];
-    let plan = plan.filter(conditions);
-    let projection = (0..width).map(|at| column(&plan.schema, at)).collect();
-    let names = plan.schema[..width].iter().map(|c| c.name.clone()).collect();
-    Ok(plan.calc(None, projection, names))
+
+    /// Builds an INTERSECT if `is_intersect` is set, and an EXCEPT otherwise. With `all`, a row is emitted as
+    /// often as the smaller of its two counts, or as their difference, respectively.
+    fn intersect_or_except(
+        &self,
+        [left, right]: [Plan; 2],
+        is_intersect: bool,
+        all: bool,
+        span: Span,
+    ) -> Result<Plan, SqlError> {
+        let operator = if is_intersect { "INTERSECT" } else { "EXCEPT" };
+        // Each side gets a marker column that is NULL in the rows of the other side. The marker's maximum changes
+        // only once, however many duplicates arrive.
+        let int = DataType::from(TypeKind::Int);
+        let marked = |plan: Plan, marks: [ScalarExpr; 2]| {
+            let names = plan.schema.iter().map(|c| c.name.clone()).chain(["$left".into(), "$right".into()]);
+            let names = names.collect();
+            let projection = all_columns(&plan.schema).into_iter().chain(marks).collect();
+            plan.calc(None, projection, names)
+        };
+        let none = || literal_null(int.clone());
+        let sides = [marked(left, [literal_int(1), none()]), marked(right, [none(), literal_int(1)])];
+        let union = union_all(sides, operator, span)?;
+        let width = union.schema.len() - 2;
+        let mark = |at: usize| AggregateCall {
+            function: if all { AggregateFunction::Count } else { AggregateFunction::Max },
+            args: vec![at],
+            arg_types: vec![int.clone()],
+            distinct: false,
+            filter: None,
+            data_type: if all { DataType::from(TypeKind::BigInt).not_null() } else { int.clone() },
+            name: union.schema[at].name.clone(),
+            origin: String::new(),
+            of_user: None,
+        };
+        let calls = vec![mark(width), mark(width + 1)];
+        let plan = self.grouped_by_columns(union, width, calls);
+        if all {
+            return repeat_rows(plan, width, is_intersect, span);
+        }
+        let has = |at, test: &str| call(test, vec![column(&plan.schema, at)]);
+        let in_right = if is_intersect { "IS NOT NULL" } else { "IS NULL" };
+        let invalid = |error: FunctionError| SqlError::validation(error.to_string(), span);
+        let conditions =
+            vec![has(width, "IS NOT NULL").map_err(invalid)?, has(width + 1, in_right).map_err(invalid)?];
+        let plan = plan.filter(conditions);
+        let projection = (0..width).map(|at| column(&plan.schema, at)).collect();
+        let names = plan.schema[..width].iter().map(|c| c.name.clone()).collect();
+        Ok(plan.calc(None, projection, names))
+    }
 }
 
 /// Repeats each row according to the two counts that follow its `width` columns: their minimum if

@@ -114,6 +114,10 @@ impl Binder<'_> {
         decorrelate(left, right, requirements, self.ctx).map_err(|error| error.at(span))
     }
 
+    fn equals_at(&self, left: ScalarExpr, right: ScalarExpr, span: Span) -> Result<ScalarExpr, SqlError> {
+        self.equals(left, right).map_err(|error| SqlError::validation(error.to_string(), span))
+    }
+
     /// The rows for which `[NOT] EXISTS (right)` is true, or `values [NOT] IN (right)` if there are values.
     fn semi_join(
         &self,
@@ -139,7 +143,7 @@ impl Binder<'_> {
         for (at, value) in values.iter().enumerate() {
             let right_column = column(&right.schema, at).remap_columns(&|at| at + width);
             let nullable = value.data_type().nullable || right_column.data_type().nullable;
-            let equal = apply("=", vec![value.clone(), right_column], span)?;
+            let equal = self.equals_at(value.clone(), right_column, span)?;
             // NOT IN is not true if a comparison is unknown.
             condition.push(if negated && nullable {
                 apply("IS NOT FALSE", vec![equal], span)?
@@ -290,7 +294,7 @@ impl Binder<'_> {
         let (all, all_on) = aggregate_per_outer_row(right.clone(), &on, &counts, span)?;
         let (plan, _, counted) = left_join(left, all, &all_on);
         // The number of matches.
-        let equal = apply("=", vec![right_column, as_correlated(value)], span)?;
+        let equal = self.equals_at(right_column, as_correlated(value), span)?;
         let (matches, matches_on) = if is_correlated(&equal) {
             on.push(equal);
             aggregate_per_outer_row(right, &on, &[count(None)], span)?
@@ -327,7 +331,7 @@ impl Binder<'_> {
     ) -> Result<(Plan, ScalarExpr), SqlError> {
         let pairs = values.iter().zip(all_columns(&right.schema));
         let equal =
-            pairs.map(|(value, right_column)| apply("=", vec![right_column, as_correlated(value)], span));
+            pairs.map(|(value, right_column)| self.equals_at(right_column, as_correlated(value), span));
         let equal = equal.collect::<Result<Vec<_>, _>>()?;
         let (plan, found) = self.exists(left, right.clone().filter(equal.clone()), span)?;
         if equal.iter().all(|equal| !equal.data_type().nullable) {

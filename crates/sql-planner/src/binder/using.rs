@@ -79,10 +79,8 @@ impl Binder<'_> {
         for name in names {
             let left = scope.column_index(&name, span)?;
             let right = right_scope.column_index(&name, span)?;
-            let sides = vec![column(&all.schema, left), column(&all.schema, right)];
-            let equal =
-                call("=", sides).map_err(|e| SqlError::validation(format!("USING ({name}): {e}"), span))?;
-            condition.push(equal);
+            let equal = self.equals(column(&all.schema, left), column(&all.schema, right));
+            condition.push(equal.map_err(|e| SqlError::validation(format!("USING ({name}): {e}"), span))?);
             if kind == JoinKind::Full {
                 all.hidden.extend([left, right]);
                 coalesced.push((name, left, right));

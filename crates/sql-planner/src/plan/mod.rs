@@ -8,6 +8,8 @@
 
 pub mod batch;
 pub mod changelog;
+#[doc(hidden)]
+pub mod clock_series;
 pub mod columns;
 pub mod correlated;
 pub mod dag;

@@ -6,6 +6,7 @@
 //! job are computed once, so each table is read once.
 
 mod added_columns;
+mod clock_series;
 mod coalesce;
 mod config;
 mod deferred_errors;

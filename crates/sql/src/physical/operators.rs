@@ -21,6 +21,7 @@ use super::{Builder, meaning, pushdown, watermark_column};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::clock_bound::ClockBound;
 use crate::expr::live_config::documents;
+use crate::expr::postgres::ClockSeries;
 use crate::expr::projection::FilteredProjection;
 use crate::expr::watermark::reads_watermark;
 use crate::expr::{ColumnarValue, ScalarExpr};
@@ -158,9 +159,10 @@ impl Builder<'_> {
                 });
                 Ok(self.chain(stream, node))
             }
-            Node::Unnest { input, collection, outer, with_ordinality } => {
-                self.unnest(plan, input, collection, *outer, *with_ordinality, need_before)
-            }
+            Node::Unnest { input, collection, outer, with_ordinality } => match ClockSeries::of(collection) {
+                Some(series) => self.clock_series(plan, &series),
+                None => self.unnest(plan, input, collection, *outer, *with_ordinality, need_before),
+            },
             Node::Predict { input, text, how } => self.predict(plan, input, *text, how),
             Node::Sort { input, order, offset, fetch } => self.sort(plan, input, order, *offset, *fetch),
             Node::TemporalFilter { input, condition } => {

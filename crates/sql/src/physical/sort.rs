@@ -13,10 +13,11 @@ use super::stream::Stream;
 use super::{Builder, descriptor};
 use crate::error::{ErrorKind, SqlError};
 use crate::operators::sort::{Sort, SortSpec};
+use crate::plan::clock_series::has_clock_series;
 use crate::plan::spec::SortKey;
 use crate::plan::{Node, Plan, Table, changelog, fields};
 
-/// Whether all tables of the plan are bounded.
+/// Whether all inputs of the plan are bounded.
 ///
 /// # Errors
 /// When the source of a table cannot be created.
@@ -26,7 +27,7 @@ pub(super) fn has_bounded_input(plan: &Plan, base_dir: &std::path::Path) -> Resu
             return Ok(false);
         }
     }
-    Ok(true)
+    Ok(!has_clock_series(plan))
 }
 
 /// Whether the plan reads at least one table, and all of them are files with an inferred schema.

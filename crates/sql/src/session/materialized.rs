@@ -31,7 +31,9 @@ use crate::expr::{EvalContext, ScalarExpr};
 use crate::parser::{
     AlterMaterializedTable, CreateMaterializedTable, CreateTable, Statement, parse_statement,
 };
+use crate::plan::clock_series::with_clock_series;
 use crate::plan::correlated::with_empty_group_rows;
+use crate::plan::features::Feature;
 use crate::plan::table::{CHANGES, SCAN_MODE, SNAPSHOT};
 use crate::plan::temporal_filter::{time_dependent_expression, with_temporal_filters};
 use crate::plan::versions::row_key;
@@ -415,6 +417,9 @@ impl Session {
             let mut sink =
                 Binder::new(&names, &ctx).insert_into(Arc::new(resolved), &insert_of(name, query, &plan))?;
             if is_materialized_view(query) {
+                if self.features().has(Feature::PostgresResults) {
+                    sink.plan = with_clock_series(sink.plan, &ctx);
+                }
                 sink.plan = with_empty_group_rows(with_temporal_filters(sink.plan, &ctx)?);
             }
             Ok::<_, SqlError>(sink)

@@ -52,6 +52,7 @@ pub(super) const TABLE: &[Overload] = &[
     overload("$sorted", "RS", ResultTypeRule::Derived(|args| array_of(first_field_kind(args))), sorted),
     overload("$percentile_disc", "RD", ELEMENT, percentile_disc),
     overload("$percentile_cont", "RD", INTERVAL, percentile_cont),
+    overload("$distinct_intervals", "R", FIRST, distinct_intervals),
     overload("$mode", "R", ELEMENT, mode),
     overload(
         "$series.integer",
@@ -303,6 +304,19 @@ fn percentile_cont(args: &Args<'_>) -> Result<ArrayRef> {
         high.plus(low.negated()?)?.scaled(|part| part * position.fract())?.plus(low).map(Some)
     };
     Interval::finish((0..args.rows).map(eval_row).collect::<Result<_>>()?, args.data_type)
+}
+
+/// A sorted array of intervals without the elements that equal their predecessor.
+fn distinct_intervals(args: &Args<'_>) -> Result<ArrayRef> {
+    let lists = ListArg::new(args, 0);
+    let values = Interval::read(lists.values())?;
+    let length = |at: usize| values[at].map(Interval::length);
+    gather(args, &[lists.values().as_ref()], |row, out| {
+        let Some(rows) = lists.get(row) else { return Ok(None) };
+        let first = rows.start;
+        out.extend(rows.filter(|at| *at == first || length(*at) != length(at - 1)).map(|at| (0, at)));
+        Ok(Some(()))
+    })
 }
 
 /// The first of the most frequent elements of a sorted array.

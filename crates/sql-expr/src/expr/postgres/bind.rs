@@ -13,6 +13,7 @@ use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::casts::{cast_to, evaluate, folded, narrowed_interval};
 use super::datetime::Unit;
+use super::exact::{self, Magnitude};
 use super::interval::interval_kind;
 use super::kernel::Output;
 use super::operators::{
@@ -46,6 +47,8 @@ const INTERVAL_PARTS: [&str; 7] = ["years", "months", "weeks", "days", "hours", 
 pub struct Expressions<'a> {
     pub names: &'a dyn Scope,
     pub ctx: &'a EvalContext,
+    /// The plan version has the results that earlier ones got wrong: exact powers, and `char(n)` comparisons.
+    pub has_postgres_results: bool,
 }
 
 /// The arguments of a call, if all are plain expressions.
@@ -61,6 +64,10 @@ fn unsupported(what: impl std::fmt::Display) -> SqlError {
 
 fn is_whole_row(expr: &Ast) -> bool {
     matches!(expr, Ast::CompoundIdentifier(parts) if parts.last().is_some_and(|last| last.value == WHOLE_ROW))
+}
+
+fn pair(operands: Vec<ScalarExpr>) -> Result<[ScalarExpr; 2], SqlError> {
+    operands.try_into().map_err(|_| invalid("the operator needs two operands"))
 }
 
 fn negated_if(is_negated: bool, condition: Bound) -> Bound {
@@ -110,8 +117,37 @@ impl Expressions<'_> {
     }
 
     fn resolve_call(&self, name: &str, args: Vec<ScalarExpr>) -> Bound {
-        functions::bind(name, args, self.ctx)
-            .unwrap_or_else(|args| functions::fall_back(name, args, self.ctx))
+        let resolve = |args| {
+            functions::bind(name, args, self.ctx)
+                .unwrap_or_else(|args| functions::fall_back(name, args, self.ctx))
+        };
+        if exact::is_numeric_function(name) {
+            return exact::apply(args, Magnitude::Retained, self.ctx, resolve);
+        }
+        if self.has_postgres_results && exact::has_exact_form(name) {
+            return exact::with_exact_form(name, &args, resolve(args.clone())?, self.ctx);
+        }
+        resolve(args)
+    }
+
+    /// Prepares values that are compared with each other.
+    fn compared(&self, operands: Vec<ScalarExpr>) -> Result<Vec<ScalarExpr>, SqlError> {
+        if self.has_postgres_results { operators::without_padding(operands, self.ctx) } else { Ok(operands) }
+    }
+
+    fn compare(&self, operator: &str, left: ScalarExpr, right: ScalarExpr) -> Bound {
+        exact::apply(self.compared(vec![left, right])?, Magnitude::Retained, self.ctx, |operands| {
+            let [left, right] = pair(operands)?;
+            compare(operator, left, right, self.ctx)
+        })
+    }
+
+    fn arithmetic(&self, operator: &str, left: ScalarExpr, right: ScalarExpr) -> Bound {
+        let magnitude = if matches!(operator, "*" | "/") { Magnitude::Product } else { Magnitude::Sum };
+        exact::apply(vec![left, right], magnitude, self.ctx, |operands| {
+            let [left, right] = pair(operands)?;
+            arithmetic(operator, left, right, self.ctx)
+        })
     }
 
     fn condition(&self, expr: &Ast) -> Bound {
@@ -135,16 +171,18 @@ impl Expressions<'_> {
             Ast::CompoundFieldAccess { root, access_chain } => return self.access(root, access_chain),
             Ast::IsNull(value) => operators::null_test("IS NULL", self.bind(value)?)?,
             Ast::IsNotNull(value) => operators::null_test("IS NOT NULL", self.bind(value)?)?,
-            Ast::IsDistinctFrom(a, b) => compare(DISTINCT, self.bind(a)?, self.bind(b)?, ctx)?,
-            Ast::IsNotDistinctFrom(a, b) => compare(NOT_DISTINCT, self.bind(a)?, self.bind(b)?, ctx)?,
+            Ast::IsDistinctFrom(a, b) => self.compare(DISTINCT, self.bind(a)?, self.bind(b)?)?,
+            Ast::IsNotDistinctFrom(a, b) => self.compare(NOT_DISTINCT, self.bind(a)?, self.bind(b)?)?,
             Ast::InList { expr, list, negated } => {
-                negated_if(*negated, operators::is_in(self.bind(expr)?, self.bind_all(list)?, ctx))?
+                let mut list = self.compared(self.bind_all(std::iter::once(&**expr).chain(list))?)?;
+                let value = list.remove(0);
+                negated_if(*negated, operators::is_in(value, list, ctx))?
             }
             Ast::Between { expr, negated, low, high } => {
                 let value = self.bind(expr)?;
                 let bounds = vec![
-                    compare(">=", value.clone(), self.bind(low)?, ctx)?,
-                    compare("<=", value, self.bind(high)?, ctx)?,
+                    self.compare(">=", value.clone(), self.bind(low)?)?,
+                    self.compare("<=", value, self.bind(high)?)?,
                 ];
                 negated_if(*negated, flink("AND", bounds))?
             }
@@ -262,7 +300,9 @@ impl Expressions<'_> {
             }
             _ => self.bind(value)?,
         };
-        cast_to(value, &target, self.ctx)
+        exact::apply(vec![value], Magnitude::Retained, self.ctx, |mut value| {
+            cast_to(value.remove(0), &target, self.ctx)
+        })
     }
 
     /// `INTERVAL 'text'`, or `INTERVAL 'number' unit`, which drops what is smaller than the unit.
@@ -324,7 +364,10 @@ impl Expressions<'_> {
             ) => {
                 return self.number(&format!("-{digits}"));
             }
-            (UnaryOperator::Minus, _) => call("-", vec![self.bind(operand)?], self.ctx)?,
+            (UnaryOperator::Minus, _) => {
+                let negate = |operand| call("-", operand, self.ctx);
+                exact::apply(vec![self.bind(operand)?], Magnitude::Retained, self.ctx, negate)?
+            }
             (UnaryOperator::Not, _) => flink("NOT", vec![self.condition(operand)?])?,
             (UnaryOperator::PGAbs, _) => self.bind_call("abs", [operand])?,
             (UnaryOperator::PGSquareRoot, _) => self.bind_call("sqrt", [operand])?,
@@ -347,9 +390,9 @@ impl Expressions<'_> {
         let is_negated = symbol.starts_with('!');
         let ignores_case = symbol.ends_with('*');
         Ok(Some(match &*symbol {
-            "=" | "<>" | "<" | "<=" | ">" | ">=" => compare(&symbol, left, right, ctx)?,
-            "+" | "-" | "*" | "/" | "%" | "&" | "|" | "#" => arithmetic(&symbol, left, right, ctx)?,
-            "^" => call("power", vec![left, right], ctx)?,
+            "=" | "<>" | "<" | "<=" | ">" | ">=" => self.compare(&symbol, left, right)?,
+            "+" | "-" | "*" | "/" | "%" | "&" | "|" | "#" => self.arithmetic(&symbol, left, right)?,
+            "^" => self.resolve_call("power", vec![left, right])?,
             "^@" => call("starts_with", vec![left, right], ctx)?,
             "||" => operators::concatenate(left, right, ctx)?,
             "~" | "~*" | "!~" | "!~*" => {
@@ -412,7 +455,7 @@ impl Expressions<'_> {
     fn case(&self, operand: Option<&Ast>, branches: &[CaseWhen], otherwise: Option<&Ast>) -> Bound {
         let operand = operand.map(|operand| self.bind(operand)).transpose()?;
         let condition = |branch: &CaseWhen| match &operand {
-            Some(operand) => compare("=", operand.clone(), self.bind(&branch.condition)?, self.ctx),
+            Some(operand) => self.compare("=", operand.clone(), self.bind(&branch.condition)?),
             None => self.bind(&branch.condition),
         };
         let conditions = branches.iter().map(condition).collect::<Result<_, _>>()?;

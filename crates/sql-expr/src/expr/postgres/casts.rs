@@ -22,6 +22,7 @@ use super::types::{
 use super::{Bound, flink, input, invalid, output, rejected};
 use crate::error::SqlError;
 use crate::expr::cast_text::decimal_text;
+use crate::expr::eval::Args;
 use crate::expr::infer::typed_call;
 use crate::expr::types::{MAX_PRECISION, exact_digits};
 use crate::expr::{EvalContext, ScalarExpr, cast, common_type, compile, fold, literal, literal_null};
@@ -29,9 +30,12 @@ use crate::zone::Zone;
 
 const CAST: &str = "cast";
 
-pub(super) const TABLE: &[Overload] = &[overload(CAST, "A", FIRST, |a| {
-    convert(a.values[0].array(), &a.types[0], a.data_type, a.ctx.time_zone)
-})];
+pub(super) const TABLE: &[Overload] = &[overload(CAST, "A", FIRST, convert_argument)];
+
+/// The kernel that casts its argument to the type of its result.
+pub(super) fn convert_argument(args: &Args<'_>) -> Result<ArrayRef> {
+    convert(args.values[0].array(), &args.types[0], args.data_type, args.ctx.time_zone)
+}
 
 /// The value of a constant expression.
 pub fn evaluate(expr: &ScalarExpr, ctx: &EvalContext) -> std::result::Result<ArrayRef, SqlError> {

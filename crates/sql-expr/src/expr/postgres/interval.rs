@@ -16,7 +16,9 @@ use super::kernel::{DAY, HOUR, Input, MINUTE, Output, Result, SECOND, fail, out_
 use super::output::write_time;
 use super::table::{INTERVAL, Overload, ResultTypeRule, overload};
 use super::types::PgType;
-use crate::expr::{EvalError, ScalarExpr, literal_interval_day_time, literal_interval_year_month};
+use crate::expr::{
+    EvalError, ScalarExpr, call, literal_interval_day_time, literal_interval_year_month, literal_string,
+};
 
 pub(super) const LENGTH_FIELD: &str = "$length";
 const FIELDS: [(&str, TypeKind); 4] = [
@@ -91,6 +93,14 @@ pub fn is_interval(kind: &TypeKind) -> bool {
         field.name == name && field.data_type.kind == kind
     };
     matches!(kind, TypeKind::Row(fields) if fields.len() == FIELDS.len() && fields.iter().zip(FIELDS).all(is_same))
+}
+
+/// The length of an expression of type `interval`, by which its values are compared.
+pub fn interval_length(value: &ScalarExpr) -> Option<ScalarExpr> {
+    if !is_interval(&value.data_type().kind) {
+        return None;
+    }
+    call("FIELD", vec![value.clone(), literal_string(LENGTH_FIELD)]).ok()
 }
 
 /// The values of a column for whose type [`is_interval`] is true.

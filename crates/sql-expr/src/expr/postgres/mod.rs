@@ -9,6 +9,7 @@
 //! - `table`: the function table, whose names are in lower case and are part of operator uids; `kernel`:
 //!   evaluation of its functions
 //! - `math`, `strings`, `regexp`, `datetime`, `arrays`: the functions; `interval`: the `interval` type
+//! - `exact`: exact results of `power`, `sqrt` and `log`; `clock_series`: a series that ends at the current time
 //! - `input`, `output`: the text formats of values; `format_datetime`, `format_number`: `to_char` and its
 //!   inverses
 
@@ -18,7 +19,9 @@ mod kernel;
 mod arrays;
 mod bind;
 mod casts;
+mod clock_series;
 mod datetime;
+mod exact;
 mod format_datetime;
 mod format_number;
 mod functions;
@@ -34,7 +37,8 @@ mod types;
 
 pub use self::bind::{ALL, ANY, Expressions, SERIES, WHOLE_ROW, arguments};
 pub use self::casts::{assign, cast_to, evaluate, unify};
-pub use self::interval::{Interval, intervals, is_interval};
+pub use self::clock_series::ClockSeries;
+pub use self::interval::{Interval, interval_length, intervals, is_interval};
 pub(crate) use self::table::kernel;
 pub use self::types::{PgType, Target};
 use crate::error::{ErrorKind, SqlError};

@@ -55,6 +55,28 @@ fn row_fields(expr: &ScalarExpr) -> Option<&[ScalarExpr]> {
     if let ScalarExpr::Call { function: "ROW", args, .. } = expr { Some(args) } else { None }
 }
 
+/// Removes the trailing blanks of a `char(n)` column and of the literals that it is compared with, if those have
+/// any. They are not significant.
+pub(super) fn without_padding(
+    operands: Vec<ScalarExpr>,
+    ctx: &EvalContext,
+) -> Result<Vec<ScalarExpr>, SqlError> {
+    let is_char_column = |expr: &ScalarExpr| {
+        matches!(expr, ScalarExpr::Column { .. }) && matches!(kind_of(expr), TypeKind::Char(_))
+    };
+    let is_padded = |expr: &ScalarExpr| {
+        PgType::of_expr(expr) == PgType::Unknown && literal_text(expr).is_some_and(|text| text.ends_with(' '))
+    };
+    if !operands.iter().any(is_char_column) || !operands.iter().any(is_padded) {
+        return Ok(operands);
+    }
+
+    let trim = |expr: ScalarExpr| {
+        if is_char_column(&expr) || is_padded(&expr) { call("rtrim", vec![expr], ctx) } else { Ok(expr) }
+    };
+    operands.into_iter().map(trim).collect()
+}
+
 /// Joins conditions with AND or OR.
 pub(super) fn joined(operator: &str, mut conditions: Vec<ScalarExpr>) -> Bound {
     match conditions.len() {

@@ -11,16 +11,17 @@ use streamkeeper_types::schema::TypeKind;
 use super::casts::{cast_to, folded};
 use super::types::{PgType, Target};
 use super::{
-    Bound, arrays, casts, datetime, format_datetime, format_number, interval, math, regexp, strings,
+    Bound, arrays, casts, datetime, exact, format_datetime, format_number, interval, math, regexp, strings,
 };
 use crate::expr::functions::Kernel;
 use crate::expr::infer::typed_call;
 use crate::expr::{EvalContext, ScalarExpr, literal_string};
 
-const TABLES: [&[Overload]; 9] = [
+const TABLES: [&[Overload]; 10] = [
     arrays::TABLE,
     casts::TABLE,
     datetime::TABLE,
+    exact::TABLE,
     format_datetime::TABLE,
     format_number::TABLE,
     interval::TABLE,

@@ -62,7 +62,7 @@ fn element(all: &[Lexeme<'_>], is_plain: bool, requote: Requote<'_>) -> Result<S
     let starts_constraint = rest.first().is_some_and(|next| is_any(next, &["(", "key"]));
     let keywords = if starts_constraint { all } else { rest };
     let constraint = UNSUPPORTED.iter().find(|(keyword, _)| keywords.iter().any(|word| word.is(keyword)));
-    if let Some((_, constraint)) = constraint.filter(|_| is_plain) {
+    if is_plain && let Some((_, constraint)) = constraint {
         return Err(unsupported(constraint, "a table enforces only its PRIMARY KEY and NOT NULL"));
     }
     if starts_constraint || name.is("constraint") {
@@ -142,7 +142,8 @@ fn data_type(name: &[Lexeme<'_>], is_plain: bool) -> Result<Option<String>> {
         "interval" => INTERVAL.to_owned(),
         _ if !is_plain => return Ok(None),
         "varchar" | "character varying" if modifiers.is_empty() => "STRING".to_owned(),
-        "varchar" | "character varying" | "char" | "character" => with_modifiers("VARCHAR", "(1)"),
+        "varchar" | "character varying" => with_modifiers("VARCHAR", ""),
+        "char" | "character" => with_modifiers("CHAR", "(1)"),
         "float" if modifiers.trim_matches(['(', ')']).parse().is_ok_and(|bits: u32| bits <= 24) => {
             "FLOAT".to_owned()
         }

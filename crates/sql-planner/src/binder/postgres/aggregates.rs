@@ -373,6 +373,9 @@ impl Binder<'_> {
                 let pair = call("row", [value, separator].map(|text| cast(text.clone(), "text")));
                 Some(call("$string_agg_pairs", [original.collected(&pair)]))
             }
+            ("array_agg", [value], _) if original.is_distinct && pg_type == PgType::Interval => {
+                Some(call("$distinct_intervals", [original.collected(&cast(value.clone(), "interval"))]))
+            }
             _ => original.rewritten(name, pg_type),
         })
     }

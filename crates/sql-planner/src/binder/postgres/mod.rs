@@ -6,13 +6,15 @@
 //!   subqueries
 //! - `built_in`: the aggregates that Flink has no accumulator for; `within_group`: percentiles and
 //!   hypothetical ranks; `whole_rows`: a relation's row as a value
-//! - `names`: case-insensitive names; `differences`: where Flink SQL has other results than PostgreSQL
+//! - `equality`: intervals as keys; `names`: case-insensitive names
+//! - `differences`: where Flink SQL has other results than PostgreSQL
 //!
 //! Invariant: a view is bound in its own dialect, whatever the dialect of the query that reads it.
 
 mod aggregates;
 mod built_in;
 pub mod differences;
+mod equality;
 mod names;
 mod normalize;
 mod order;
@@ -81,7 +83,7 @@ impl Binder<'_> {
 
     fn with_expressions<T>(&self, scope: &Scope, bind: impl FnOnce(&Expressions<'_>) -> T) -> T {
         let names = names::CaseInsensitive(NestedScope { scope, outer: &self.outer });
-        bind(&Expressions { names: &names, ctx: self.ctx })
+        bind(&Expressions { names: &names, ctx: self.ctx, has_postgres_results: self.has_postgres_results() })
     }
 
     /// Binds a scalar expression. `unknown`: the type of a literal or parameter that stands alone.

@@ -255,6 +255,12 @@ impl Binder<'_> {
                 return Err(invalid(SqlState::DatatypeMismatch, message, span));
             }
             row[at] = implicit_cast(value, &target, span)?;
+
+            // Trailing blanks are not significant in a CHAR, so equal values must be stored alike.
+            if let TypeKind::Char(_) = field.data_type.kind {
+                let trimmed = crate::expr::call("RTRIM", vec![row[at].clone()]);
+                row[at] = trimmed.map_err(|error| SqlError::validation(error.to_string(), span))?;
+            }
         }
         Ok(row)
     }

@@ -1,0 +1,96 @@
+//! Groups, sorts and matches intervals by their length, as PostgreSQL does.
+//!
+//! `1 day` and `24 hours` are equal, but are stored and printed differently, and operators compare what is
+//! stored. So wherever an interval is a key, its length takes its place. A group then shows the most frequent
+//! of its spellings.
+
+use crate::binder::Binder;
+use crate::binder::aggregate::{AggregationPlan, BoundAggregate, aggregate_plan};
+use crate::expr::postgres::interval_length;
+use crate::expr::{FunctionError, ScalarExpr, call};
+use crate::plan::spec::AggregateCall;
+use crate::plan::{Column, Node, Plan, PlanRef, Schema, all_columns, column};
+use crate::udf::built_in::BuiltInAggregate;
+
+impl Binder<'_> {
+    /// An expression whose values are identical where those of `value` are equal, and in the same order.
+    pub(in crate::binder) fn equality_key(&self, value: ScalarExpr) -> ScalarExpr {
+        if !self.has_postgres_results() {
+            return value;
+        }
+        interval_length(&value).unwrap_or(value)
+    }
+
+    /// `left = right`, for a comparison that the query only implies, as IN and USING do.
+    pub(in crate::binder) fn equals(
+        &self,
+        left: ScalarExpr,
+        right: ScalarExpr,
+    ) -> Result<ScalarExpr, FunctionError> {
+        match (interval_length(&left), interval_length(&right)) {
+            (Some(left), Some(right)) if self.has_postgres_results() => call("=", vec![left, right]),
+            _ => call("=", vec![left, right]),
+        }
+    }
+
+    /// As [`aggregate_plan`], with one group for keys that are equal.
+    pub(in crate::binder) fn grouped(
+        &self,
+        input: Plan,
+        keys: &[ScalarExpr],
+        aggregates: &[BoundAggregate],
+    ) -> AggregationPlan {
+        let equality_keys: Vec<ScalarExpr> = keys.iter().map(|key| self.equality_key(key.clone())).collect();
+        let replaced: Vec<usize> = (0..keys.len()).filter(|at| equality_keys[*at] != keys[*at]).collect();
+        let mut all_aggregates = aggregates.to_vec();
+        all_aggregates.extend(replaced.iter().map(|at| most_frequent(keys[*at].clone())));
+
+        let mut grouped = aggregate_plan(input, &equality_keys, &all_aggregates);
+        for (key, column) in replaced.into_iter().zip(grouped.aggregates.split_off(aggregates.len())) {
+            grouped.keys[key] = column;
+        }
+        grouped
+    }
+
+    /// Groups `input` by its first `width` columns, and returns these followed by the results of `calls`.
+    pub(in crate::binder) fn grouped_by_columns(
+        &self,
+        mut input: Plan,
+        width: usize,
+        mut calls: Vec<AggregateCall>,
+    ) -> Plan {
+        let columns = all_columns(&input.schema[..width]);
+        let mut keys: Vec<usize> = (0..width).collect();
+        let mut results: Vec<usize> = (0..width + calls.len()).collect();
+        for (at, value) in columns.into_iter().enumerate() {
+            let key = self.equality_key(value.clone());
+            if key == value {
+                continue;
+            }
+
+            let positions;
+            (input, positions) = input.with_columns(&[key]);
+            keys[at] = positions[0];
+            results[at] = width + calls.len();
+            calls.push(most_frequent(value).call(input.schema[at].name.clone(), |_| at));
+        }
+
+        let mut schema: Schema = keys.iter().map(|key| input.schema[*key].clone().grouped()).collect();
+        schema.extend(calls.iter().map(|call| Column::new(call.name.clone(), call.data_type.clone())));
+        let plan =
+            Plan { node: Node::Aggregate { input: PlanRef::new(input), keys, calls, ttl: None }, schema };
+        if results.len() == plan.schema.len() {
+            return plan;
+        }
+
+        let projection = results.iter().map(|at| column(&plan.schema, *at)).collect();
+        let names = results.iter().map(|at| plan.schema[*at].name.clone()).collect();
+        plan.calc(None, projection, names)
+    }
+}
+
+fn most_frequent(value: ScalarExpr) -> BoundAggregate {
+    let function = BuiltInAggregate::Mode { is_descending: false }.into_function("mode");
+    let data_type = value.data_type().clone().with_nullable(true);
+    BoundAggregate::built_in(function, vec![value], false, None, data_type)
+}

@@ -1,0 +1,64 @@
+//! Makes a `generate_series` that ends at the current time grow in a materialized view.
+//!
+//! Such a series becomes an unbounded input of its own: an Unnest of a [`ClockSeries`] over one row without
+//! columns. [`Node::Shared`] keeps the optimizer from changing that form.
+
+use super::spec::JoinKind;
+use super::{JoinAlgorithm, Node, Plan, PlanRef, Schema};
+use crate::expr::postgres::ClockSeries;
+use crate::expr::{EvalContext, ScalarExpr};
+
+/// The plan in which each series that can grow does. The others that read the clock get a warning.
+pub fn with_clock_series(plan: Plan, ctx: &EvalContext) -> Plan {
+    plan.rewrite_up(&mut |Plan { node, schema }| match node {
+        Node::Unnest { input, collection, outer, with_ordinality } if collection.reads_clock() => {
+            match ClockSeries::mark(&collection, ctx) {
+                Some(series) if !outer && !with_ordinality => joined(input, series, schema),
+                _ => {
+                    ctx.warn(
+                        "generate_series and unnest read the current time only once in a materialized view, \
+                         unless the series has a constant start, a constant positive step and no WITH ORDINALITY"
+                            .to_owned(),
+                    );
+                    Plan { node: Node::Unnest { input, collection, outer, with_ordinality }, schema }
+                }
+            }
+        }
+        node => Plan { node, schema },
+    })
+}
+
+/// Whether the plan has a growing series, and is therefore unbounded.
+pub fn has_clock_series(plan: &Plan) -> bool {
+    plan.nodes().iter().any(
+        |plan| matches!(&plan.node, Node::Unnest { collection, .. } if ClockSeries::of(collection).is_some()),
+    )
+}
+
+/// Each row of `input` with each element of the series, which is the last column of `schema`.
+fn joined(input: PlanRef, series: ScalarExpr, schema: Schema) -> Plan {
+    let element = schema[input.schema.len()..].to_vec();
+    let one_row = Plan { node: Node::Values { rows: vec![Vec::new()] }, schema: Vec::new() };
+    let node = Node::Unnest {
+        input: PlanRef::new(one_row),
+        collection: series,
+        outer: false,
+        with_ordinality: false,
+    };
+    let elements = PlanRef::new(Plan { node, schema: element.clone() });
+    let elements = Plan { node: Node::Shared { input: elements }, schema: element };
+    if matches!(&input.node, Node::Values { rows } if rows.len() == 1 && input.schema.is_empty()) {
+        return elements;
+    }
+
+    let node = Node::Join {
+        left: input,
+        right: PlanRef::new(elements),
+        kind: JoinKind::Inner,
+        condition: Vec::new(),
+        ttl: [None; 2],
+        build: None,
+        algorithm: JoinAlgorithm::Streaming,
+    };
+    Plan { node, schema }
+}
