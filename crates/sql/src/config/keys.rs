@@ -1,0 +1,448 @@
+//! Declares the SQL configuration keys, with their defaults and checks.
+
+use streamkeeper_dataflow::config::{Kind, Setting, ignored, parse_memory_size, setting};
+use streamkeeper_dataflow::key_group::MAX_MAX_PARALLELISM;
+use streamkeeper_dataflow::plan::LATEST_VERSION;
+
+use crate::models::MAX_CONCURRENCY;
+use crate::plan::features::Feature;
+use crate::zone::Zone;
+
+/// TABLE, CHANGELOG or TABLEAU: how a SELECT is shown at a terminal.
+pub const RESULT_MODE: &str = "sql-client.execution.result-mode";
+/// STREAMING, BATCH or AUTOMATIC.
+pub const RUNTIME_MODE: &str = "execution.runtime-mode";
+pub(super) const DEFERRED_ERRORS_TIMEOUT: &str = "table.exec.deferred-errors.timeout";
+pub(super) const MAX_PLAIN_TABLE_SIZE: &str = "table.exec.plain-table.max-size";
+pub(super) const MINI_BATCH: &str = "table.exec.mini-batch.enabled";
+pub(super) const AGGREGATE_PHASES: &str = "table.optimizer.agg-phase-strategy";
+pub(super) const STATE_TTL: &str = "table.exec.state.ttl";
+pub(super) const PYTHON_EXECUTABLE: &str = "python.executable";
+const PYTHON_CLIENT_EXECUTABLE: &str = "python.client.executable";
+pub(super) const PYTHON_PATH: &str = "python.pythonpath";
+pub(super) const PYTHON_FILES: &str = "python.files";
+pub(super) const PYTHON_ARCHIVES: &str = "python.archives";
+pub(super) const PYTHON_TIMEOUT: &str = "python.fn-execution.timeout";
+pub(super) const JAVA_EXECUTABLE: &str = "java.executable";
+pub(super) const JAVA_OPTIONS: &str = "java.options";
+pub(super) const JAVA_FLINK_JARS: &str = "java.flink-jars";
+pub(super) const JAVA_CONNECTORS: &str = "java.connectors";
+pub(super) const JAVA_CATALOGS: &str = "java.catalogs";
+pub(super) const JAVA_TIMEOUT: &str = "java.fn-execution.timeout";
+pub(super) const ASYNC_CONCURRENCY: &str = "table.exec.async-scalar.max-concurrent-operations";
+pub(super) const ASYNC_TIMEOUT: &str = "table.exec.async-scalar.timeout";
+pub(super) const ASYNC_RETRY_STRATEGY: &str = "table.exec.async-scalar.retry-strategy";
+pub(super) const ASYNC_RETRY_DELAY: &str = "table.exec.async-scalar.retry-delay";
+pub(super) const ASYNC_RETRIES: &str = "table.exec.async-scalar.max-attempts";
+pub(super) const JARS: &str = "pipeline.jars";
+pub(super) const JOB_PARAMETERS: &str = "pipeline.global-job-parameters";
+pub(super) const PREDICT_CONCURRENCY: &str = "table.exec.async-ml-predict.max-concurrent-operations";
+pub(super) const PREDICT_TIMEOUT: &str = "table.exec.async-ml-predict.timeout";
+pub(super) const NOT_NULL_ENFORCER: &str = "table.exec.sink.not-null-enforcer";
+pub(super) const TYPE_LENGTH_ENFORCER: &str = "table.exec.sink.type-length-enforcer";
+pub(super) const NESTED_ENFORCER: &str = "table.exec.sink.nested-constraint-enforcer";
+pub(super) const UPSERT_MATERIALIZE: &str = "table.exec.sink.upsert-materialize";
+pub(super) const REQUIRE_ON_CONFLICT: &str = "table.exec.sink.require-on-conflict";
+pub(super) const UPSERT_WRITE_AHEAD: &str = "table.exec.sink.upsert-write-ahead";
+pub(super) const CDC_EVENTS_DUPLICATE: &str = "table.exec.source.cdc-events-duplicate";
+pub(super) const EARLY_FIRE_ENABLED: &str = "table.exec.emit.early-fire.enabled";
+pub(super) const EARLY_FIRE_DELAY: &str = "table.exec.emit.early-fire.delay";
+pub(super) const LATE_FIRE_ENABLED: &str = "table.exec.emit.late-fire.enabled";
+pub(super) const LATE_FIRE_DELAY: &str = "table.exec.emit.late-fire.delay";
+pub(super) const ALLOW_LATENESS: &str = "table.exec.emit.allow-lateness";
+pub(super) const NON_DETERMINISTIC_UPDATES: &str = "table.optimizer.non-deterministic-update.strategy";
+pub(super) const DISABLED_RULES: &str = "table.optimizer.disabled-rules";
+pub(super) const JOIN_REORDER: &str = "table.optimizer.join-reorder-enabled";
+pub(super) const SORT_DEFAULT_LIMIT: &str = "table.exec.sort.default-limit";
+pub(super) const LEGACY_CAST: &str = "table.exec.legacy-cast-behaviour";
+pub(super) const COLUMN_EXPANSION: &str = "table.column-expansion-strategy";
+pub(super) const EXCLUDE_DEFAULT_METADATA: &str = "EXCLUDE_DEFAULT_VIRTUAL_METADATA_COLUMNS";
+pub(super) const EXCLUDE_ALIASED_METADATA: &str = "EXCLUDE_ALIASED_VIRTUAL_METADATA_COLUMNS";
+/// The key that selects the version of the planner's rules.
+#[doc(hidden)]
+pub const PLAN_VERSION: &str = "table.plan.version";
+/// The key that `--resnapshot` sets.
+pub const RESNAPSHOT: &str = "execution.resnapshot";
+pub(super) const FORCE_RECOMPILE: &str = "table.plan.force-recompile";
+/// Maximum number of rows that are buffered for the result of an updating query.
+pub const MAX_RESULT_ROWS: &str = "sql-client.execution.max-table-result.rows";
+
+/// The SQL configuration options.
+pub const SETTINGS: &[Setting] = &[
+    setting(
+        crate::parser::DIALECT_KEY,
+        Kind::Text,
+        "default",
+        "`postgres` reads queries in the [PostgreSQL dialect](../guides/postgres-dialect.md); any other value selects Flink SQL",
+    ),
+    setting(
+        "table.local-time-zone",
+        Kind::Checked(check_time_zone),
+        "UTC",
+        "session time zone for `TIMESTAMP_LTZ`: a [name or an offset](../sql/sql-types.md#time-zones), such as \
+         `Europe/Berlin` or `GMT+08:00`",
+    ),
+    setting(
+        "pipeline.auto-watermark-interval",
+        Kind::Duration,
+        "200 ms",
+        "a watermark is emitted after a row that advances it by more than this; for unbounded \
+         tables, after every row that advances it",
+    ),
+    setting(
+        "table.exec.source.idle-timeout",
+        Kind::Duration,
+        "0 ms",
+        "a source that is idle for this long no longer holds back the watermark, unless it is known \
+         to have more rows; 0: never",
+    ),
+    setting(
+        "table.exec.resource.default-parallelism",
+        Kind::Integer(-1, MAX_MAX_PARALLELISM as i64),
+        "-1",
+        "parallelism of SQL jobs, if greater than 0",
+    ),
+    setting(
+        "table.dml-sync",
+        Kind::Boolean,
+        "",
+        "`false`: an INSERT in the shell [runs in the background](../sql/sql-client.md#the-shell), and stops when \
+         the shell exits",
+    )
+    .otherwise("true"),
+    // Any value is accepted, because scripts set this key before it had an effect.
+    setting(
+        RESULT_MODE,
+        Kind::Text,
+        "TABLE",
+        "how a terminal shows a SELECT: `CHANGELOG` shows each change, `TABLE` and `TABLEAU` the \
+         final rows of bounded input",
+    ),
+    setting(
+        MAX_RESULT_ROWS,
+        Kind::Integer(1, u32::MAX as i64),
+        "1000000",
+        "maximum number of result rows buffered for an updating SELECT; a query with more fails",
+    ),
+    setting(
+        NOT_NULL_ENFORCER,
+        Kind::OneOf(&["ERROR", "DROP"]),
+        "ERROR",
+        "how a NULL in a NOT NULL column is handled: `ERROR` fails the job, `DROP` drops the row",
+    ),
+    setting(
+        TYPE_LENGTH_ENFORCER,
+        Kind::OneOf(&["IGNORE", "TRIM_PAD", "ERROR"]),
+        "IGNORE",
+        "how a value that does not fit the [length of a sink column](../sql/sql-changelogs.md#sink-constraints) is handled",
+    ),
+    setting(
+        NESTED_ENFORCER,
+        Kind::OneOf(&["IGNORE", "ROWS", "ROWS_AND_COLLECTIONS"]),
+        "IGNORE",
+        "the nested types in which NOT NULL and lengths are [enforced](../sql/sql-changelogs.md#sink-constraints)",
+    ),
+    setting(
+        UPSERT_MATERIALIZE,
+        Kind::OneOf(&["NONE", "AUTO", "FORCE"]),
+        "",
+        "when a keyed sink gets a [materializer](../sql/sql-changelogs.md#keyed-sinks)",
+    )
+    .otherwise("AUTO; NONE before plan version 3"),
+    setting(
+        REQUIRE_ON_CONFLICT,
+        Kind::Boolean,
+        "false",
+        "rejects an INSERT without `ON CONFLICT` if several rows can have the same primary key",
+    ),
+    setting(
+        UPSERT_WRITE_AHEAD,
+        Kind::OneOf(&["NONE", "AUTO", "FORCE"]),
+        "AUTO",
+        "when the changes for an upsert sink [wait for their \
+         checkpoint](../sql/sql-changelogs.md#upsert-sinks-after-a-failure); not in Flink",
+    ),
+    setting(
+        CDC_EVENTS_DUPLICATE,
+        Kind::Boolean,
+        "false",
+        "removes [duplicate change events](../sql/sql-changelogs.md#duplicate-change-events) from CDC tables, by primary key",
+    ),
+    setting(
+        EARLY_FIRE_ENABLED,
+        Kind::Boolean,
+        "false",
+        "group windows emit [results before they close](../sql/sql-windows.md#early-and-late-firing)",
+    ),
+    setting(EARLY_FIRE_DELAY, Kind::Duration, "", "delay of an early result; 0: one for every row"),
+    setting(
+        LATE_FIRE_ENABLED,
+        Kind::Boolean,
+        "false",
+        "[late rows update](../sql/sql-windows.md#early-and-late-firing) the results of group windows",
+    ),
+    setting(LATE_FIRE_DELAY, Kind::Duration, "", "delay of a late result; 0: one for every row"),
+    setting(ALLOW_LATENESS, Kind::Duration, "", "how long a closed window accepts rows, with late firing")
+        .otherwise("the state TTL"),
+    setting(
+        NON_DETERMINISTIC_UPDATES,
+        Kind::OneOf(&["IGNORE", "TRY_RESOLVE"]),
+        "IGNORE",
+        "whether a [lookup join](../sql/sql-joins.md#lookup-joins) of updating input stores its results, to retract them exactly",
+    ),
+    setting(
+        DISABLED_RULES,
+        Kind::Checked(check_rule_names),
+        "",
+        "the [optimizer rules](../sql/sql-optimizer.md#rules) to switch off, separated by `;`, or `all`",
+    ),
+    setting(
+        JOIN_REORDER,
+        Kind::Boolean,
+        "true",
+        "`false`: tables are [joined](../sql/sql-optimizer.md#join-order) in the order in which they are written",
+    ),
+    setting(
+        SORT_DEFAULT_LIMIT,
+        Kind::Integer(-1, i32::MAX as i64),
+        "-1",
+        "limit of an ORDER BY without LIMIT in batch mode, if greater than 0",
+    ),
+    setting(
+        LEGACY_CAST,
+        Kind::OneOf(&["DISABLED", "ENABLED"]),
+        "DISABLED",
+        "`ENABLED`: CAST in a query returns NULL instead of failing, and neither trims nor pads",
+    ),
+    setting(
+        COLUMN_EXPANSION,
+        Kind::Checked(check_column_expansion),
+        "",
+        "columns of a table that `*` omits: `EXCLUDE_DEFAULT_VIRTUAL_METADATA_COLUMNS`, \
+         `EXCLUDE_ALIASED_VIRTUAL_METADATA_COLUMNS` (those with `FROM`), or both, separated by `;`",
+    ),
+    setting(
+        PLAN_VERSION,
+        Kind::Integer(0, LATEST_VERSION as i64),
+        "3",
+        "the [plan version](../operations/upgrading.md#plan-versions) of a job; if not set, a restored job keeps that of its state",
+    ),
+    setting(
+        RESNAPSHOT,
+        Kind::Boolean,
+        "false",
+        "a CDC job that starts without state [replaces the contents of its sinks](../connectors/resnapshot.md)",
+    ),
+    setting(FORCE_RECOMPILE, Kind::Boolean, "false", "COMPILE PLAN overwrites an existing file"),
+    setting(
+        DEFERRED_ERRORS_TIMEOUT,
+        Kind::Duration,
+        "5 s",
+        "how long a [failed row](../guides/deferred-errors.md) of updating input may wait for its retraction; 0: the job fails at once",
+    ),
+    setting(
+        MAX_PLAIN_TABLE_SIZE,
+        Kind::Checked(|size| parse_memory_size(size).map(drop)),
+        "1 gb",
+        "the maximum size of a [table without a connector](../guides/plain-tables.md), and of a process's uncommitted rows",
+    ),
+    setting(
+        RUNTIME_MODE,
+        Kind::OneOf(&["streaming", "batch", "automatic"]),
+        "streaming",
+        "`batch`: results are [emitted once](../sql/sql.md#batch-mode), after all input has been read",
+    ),
+    setting(
+        STATE_TTL,
+        Kind::Duration,
+        "0 ms",
+        "the [state TTL](../sql/sql.md#state-ttl): the state of a key expires this long after its last update; 0: never",
+    ),
+    setting(PYTHON_EXECUTABLE, Kind::Text, "python3", "interpreter for [Python UDFs](../sql/functions.md#python)"),
+    setting(PYTHON_CLIENT_EXECUTABLE, Kind::Text, "", "interpreter for a [PyFlink program](../guides/flink-programs.md)")
+        .otherwise("`python.executable`"),
+    setting(
+        PYTHON_PATH,
+        Kind::Text,
+        "",
+        "further module directories of Python UDFs, separated by `:`; unlike `python.files`, they are not uploaded",
+    ),
+    setting(
+        PYTHON_FILES,
+        Kind::Text,
+        "",
+        "comma-separated files, directories and archives that contain the modules of Python UDFs",
+    ),
+    setting(
+        PYTHON_ARCHIVES,
+        Kind::Text,
+        "",
+        "comma-separated ZIP or tar files, as `FILE` or `FILE#DIRECTORY`, to unpack in the working directory of Python UDFs",
+    ),
+    setting(PYTHON_TIMEOUT, Kind::Duration, "5 min", "timeout of one call of a Python UDF"),
+    ignored("python.execution-mode"),
+    ignored("python.fn-execution.arrow.batch.size"),
+    ignored("python.fn-execution.bundle.size"),
+    ignored("python.fn-execution.bundle.time"),
+    ignored("python.fn-execution.memory.managed"),
+    ignored("python.logging.default.level"),
+    ignored("python.logging.level.overrides"),
+    ignored("python.map-state.iterate-response-batch-size"),
+    ignored("python.map-state.read-cache-size"),
+    ignored("python.map-state.write-cache-size"),
+    ignored("python.metric.enabled"),
+    ignored("python.operator-chaining.enabled"),
+    ignored("python.profile.enabled"),
+    ignored("python.requirements"),
+    ignored("python.state.cache-size"),
+    ignored("python.systemenv.enabled"),
+    setting(JAVA_EXECUTABLE, Kind::Text, "", "JVM executable for [Java UDFs](../sql/functions.md#java)")
+        .otherwise("from `JAVA_HOME`, or `java`"),
+    setting(
+        JAVA_OPTIONS,
+        Kind::Text,
+        "",
+        "space-separated JVM options; `-Xmx2g` raises the heap limit from 512 MB",
+    ),
+    setting(JAVA_FLINK_JARS, Kind::Text, "", "directory with Flink's jars, which Java UDFs require")
+        .otherwise("`FLINK_HOME`, or Maven's cache"),
+    setting(
+        JAVA_CONNECTORS,
+        Kind::Text,
+        "",
+        "connectors that run from [Flink's JARs](../connectors/flink-connectors.md) although they are built in, separated by `;`",
+    ),
+    setting(
+        JAVA_CATALOGS,
+        Kind::Text,
+        "",
+        "catalog types that run from [Flink's JARs](../connectors/flink-catalogs.md) although they are built in, separated by `;`",
+    ),
+    setting(JAVA_TIMEOUT, Kind::Duration, "5 min", "timeout of one call of a Java UDF"),
+    setting(
+        ASYNC_CONCURRENCY,
+        Kind::Integer(1, 100_000),
+        "10",
+        "maximum number of in-flight calls of an \
+         [asynchronous UDF](../sql/functions.md#asynchronous-functions) per subtask",
+    )
+    .or_by(&["table.exec.async-scalar.buffer-capacity"]),
+    setting(
+        ASYNC_TIMEOUT,
+        Kind::Duration,
+        "3 min",
+        "timeout of an asynchronous UDF for one row, including all retries; 0: none",
+    ),
+    setting(
+        ASYNC_RETRY_STRATEGY,
+        Kind::OneOf(&["FIXED_DELAY", "NO_RETRY"]),
+        "FIXED_DELAY",
+        "`NO_RETRY`: the first failed call of an asynchronous UDF fails the job",
+    ),
+    setting(
+        ASYNC_RETRY_DELAY,
+        Kind::Duration,
+        "100 ms",
+        "delay before a failed call of an asynchronous UDF is retried",
+    ),
+    setting(
+        ASYNC_RETRIES,
+        Kind::Integer(0, i32::MAX as i64),
+        "3",
+        "maximum number of retries of an asynchronous UDF for one row",
+    ),
+    setting(
+        JARS,
+        Kind::Text,
+        "",
+        "jars that contain UDFs, connectors, formats or catalogs, as with `ADD JAR`, separated by `;`",
+    ),
+    setting(
+        JOB_PARAMETERS,
+        Kind::Text,
+        "",
+        "job parameters that UDFs read with `getJobParameter`: `key:value,key:'a,b'`",
+    ),
+    setting(
+        PREDICT_CONCURRENCY,
+        Kind::Integer(1, MAX_CONCURRENCY as i64),
+        "10",
+        "maximum number of in-flight requests per [ML_PREDICT](../sql/models.md) subtask",
+    ),
+    setting(
+        PREDICT_TIMEOUT,
+        Kind::Duration,
+        "3 min",
+        "timeout of ML_PREDICT for one row, including all retries",
+    ),
+    // ML_PREDICT always preserves the order of rows.
+    ignored("table.exec.async-ml-predict.output-mode"),
+    setting(
+        MINI_BATCH,
+        Kind::Boolean,
+        "",
+        "`GROUP BY` emits [one change per key and batch](../sql/sql-changelogs.md#mini-batch), instead of one per row",
+    )
+    .otherwise("where the changes cannot be seen"),
+    setting(
+        AGGREGATE_PHASES,
+        Kind::OneOf(&["AUTO", "ONE_PHASE", "TWO_PHASE"]),
+        "AUTO",
+        "whether rows are [aggregated before a shuffle](../sql/sql-optimizer.md#local-aggregation)",
+    ),
+    // Each input batch is one mini-batch, so its latency and size are not configurable.
+    ignored("table.exec.mini-batch.allow-latency"),
+    ignored("table.exec.mini-batch.size"),
+];
+
+/// Whether a release accepted any value for this key, so that an invalid one must not fail a script.
+pub(crate) fn was_unchecked(key: &str) -> bool {
+    const PREFIXES: [&str; 3] = ["job.autoscaler.", "table.exec.async-scalar.", "table.exec.emit."];
+    const KEYS: &[&str] = &[
+        AGGREGATE_PHASES,
+        CDC_EVENTS_DUPLICATE,
+        COLUMN_EXPANSION,
+        FORCE_RECOMPILE,
+        JOIN_REORDER,
+        LEGACY_CAST,
+        NESTED_ENFORCER,
+        NON_DETERMINISTIC_UPDATES,
+        REQUIRE_ON_CONFLICT,
+        SORT_DEFAULT_LIMIT,
+        TYPE_LENGTH_ENFORCER,
+        UPSERT_MATERIALIZE,
+        "execution.savepoint-restore-mode",
+        "savepoints.state.backend.fs.dir",
+        "state.backend.fs.checkpointdir",
+        "state.checkpoints.num-retained",
+        "task.cancellation-interval",
+        "taskmanager.memory.size",
+    ];
+
+    KEYS.contains(&key) || PREFIXES.iter().any(|prefix| key.starts_with(prefix))
+}
+
+fn check_time_zone(value: &str) -> Result<(), String> {
+    value.parse::<Zone>().map(|_| ()).map_err(|error| error.to_string())
+}
+
+fn check_rule_names(value: &str) -> Result<(), String> {
+    let known: Vec<&str> = Feature::rules().filter_map(Feature::rule_name).collect();
+    match list_items(value).find(|name| *name != "all" && !known.contains(name)) {
+        Some(unknown) => Err(format!("`{unknown}` is not a rule; the rules are {}", known.join(", "))),
+        None => Ok(()),
+    }
+}
+
+/// The items of a list in either of Flink's forms: `a;b` and `[a, b]`.
+pub(super) fn list_items(list: &str) -> impl Iterator<Item = &str> {
+    list.split([';', ',', '[', ']']).map(str::trim).filter(|item| !item.is_empty())
+}
+
+fn check_column_expansion(value: &str) -> Result<(), String> {
+    let known = [EXCLUDE_DEFAULT_METADATA, EXCLUDE_ALIASED_METADATA];
+    match list_items(value).find(|item| !known.iter().any(|known| known.eq_ignore_ascii_case(item))) {
+        Some(unknown) => Err(format!("expected {}, but found {unknown}", known.join(" or "))),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,267 @@
+//! Reads the SQL configuration options, which extend those common to all jobs.
+
+mod keys;
+mod runtimes;
+
+use std::time::Duration;
+
+use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, parse_memory_size};
+pub use streamkeeper_dataflow::config::{Config, JobSettings, ZOOKEEPER_QUORUM};
+
+#[doc(hidden)]
+pub use self::keys::PLAN_VERSION;
+pub(crate) use self::keys::was_unchecked;
+use self::keys::{
+    AGGREGATE_PHASES, ALLOW_LATENESS, CDC_EVENTS_DUPLICATE, COLUMN_EXPANSION, DEFERRED_ERRORS_TIMEOUT,
+    DISABLED_RULES, EARLY_FIRE_DELAY, EARLY_FIRE_ENABLED, EXCLUDE_ALIASED_METADATA, EXCLUDE_DEFAULT_METADATA,
+    FORCE_RECOMPILE, JOIN_REORDER, LATE_FIRE_DELAY, LATE_FIRE_ENABLED, LEGACY_CAST, MAX_PLAIN_TABLE_SIZE,
+    MINI_BATCH, NESTED_ENFORCER, NON_DETERMINISTIC_UPDATES, NOT_NULL_ENFORCER, REQUIRE_ON_CONFLICT,
+    SORT_DEFAULT_LIMIT, STATE_TTL, TYPE_LENGTH_ENFORCER, UPSERT_MATERIALIZE, UPSERT_WRITE_AHEAD, list_items,
+};
+pub use self::keys::{MAX_RESULT_ROWS, RESNAPSHOT, RESULT_MODE, RUNTIME_MODE, SETTINGS};
+pub(crate) use self::runtimes::{
+    jar_catalog_types, jar_connectors, java, predict_options, python, python_archives, temporary_directory,
+};
+use crate::binder::settings::{EmitStrategy, FirePhase, QuerySettings};
+use crate::operators::sink_kinds::{NestedEnforcer, NotNullEnforcer, TypeLengthEnforcer};
+use crate::physical::{AggregatePhases, SinkSettings, UpsertMaterialize, WriteAheadMode, WriteAheadSettings};
+use crate::plan::features::{Feature, PlanFeatures};
+use crate::zone::Zone;
+
+/// Creates an empty configuration that accepts the SQL keys.
+pub fn new() -> Config {
+    Config::with_keys(&[SETTINGS])
+}
+
+/// The features of a plan version, without the rules that the configuration switches off.
+pub(crate) fn plan_features(config: &Config, version: u32) -> PlanFeatures {
+    let mut features = PlanFeatures::of_version(version);
+    for name in list_items(config.get(DISABLED_RULES).unwrap_or_default()) {
+        let named = Feature::rules().filter(|rule| name == "all" || rule.rule_name() == Some(name));
+        features = named.fold(features, PlanFeatures::without);
+    }
+    if has_value(config, JOIN_REORDER, "false") {
+        features = features.without(Feature::JoinReordering);
+    }
+    features
+}
+
+/// The session time zone (`table.local-time-zone`).
+pub fn time_zone(config: &Config) -> Zone {
+    config.get("table.local-time-zone").and_then(|zone| zone.parse().ok()).unwrap_or(Zone::UTC)
+}
+
+/// Whether `execution.runtime-mode` is BATCH, in which results are emitted after all input has been read.
+pub fn is_batch(config: &Config) -> bool {
+    config.get(RUNTIME_MODE).is_some_and(|mode| mode.eq_ignore_ascii_case("batch"))
+}
+
+/// How long a failed row may wait for its retraction (`table.exec.deferred-errors.timeout`).
+pub(crate) fn deferred_errors_timeout(config: &Config) -> Duration {
+    config.duration(DEFERRED_ERRORS_TIMEOUT)
+}
+
+/// The value of `table.exec.plain-table.max-size`.
+pub(crate) fn max_plain_table_bytes(config: &Config) -> u64 {
+    config.get(MAX_PLAIN_TABLE_SIZE).and_then(|size| parse_memory_size(size).ok()).unwrap_or(0)
+}
+
+/// The value of `table.exec.mini-batch.enabled`, if it is set.
+pub(crate) fn mini_batch(config: &Config) -> Option<bool> {
+    config.get(MINI_BATCH).map(|_| has_value(config, MINI_BATCH, "true"))
+}
+
+/// The value of `table.optimizer.agg-phase-strategy`.
+pub(crate) fn aggregate_phases(config: &Config) -> AggregatePhases {
+    if has_value(config, AGGREGATE_PHASES, "ONE_PHASE") {
+        AggregatePhases::One
+    } else if has_value(config, AGGREGATE_PHASES, "TWO_PHASE") {
+        AggregatePhases::Two
+    } else {
+        AggregatePhases::Auto
+    }
+}
+
+/// The dialect in which a session's statements are read.
+#[doc(hidden)]
+pub fn dialect(config: &Config) -> crate::parser::Dialect {
+    config.get(crate::parser::DIALECT_KEY).map(crate::parser::Dialect::named).unwrap_or_default()
+}
+
+/// The parallelism of SQL jobs: `table.exec.resource.default-parallelism`, or else `parallelism.default`.
+pub fn parallelism(config: &Config) -> usize {
+    match usize::try_from(config.integer("table.exec.resource.default-parallelism")) {
+        Ok(table_parallelism) if table_parallelism > 0 => table_parallelism,
+        _ => config.parallelism(),
+    }
+}
+
+/// The state TTL (`table.exec.state.ttl`). Zero means that state never expires.
+pub fn state_ttl(config: &Config) -> Duration {
+    config.duration(STATE_TTL)
+}
+
+/// Splits a list at each `separator` outside quotes, and removes the quotes.
+#[doc(hidden)]
+pub fn separated(list: &str, separator: char) -> Vec<String> {
+    let mut parts = Vec::new();
+    let mut part = String::new();
+    let mut quote = None;
+    for c in list.chars() {
+        match quote {
+            None if c == separator => parts.push(std::mem::take(&mut part)),
+            None if c == '\'' || c == '"' => quote = Some(c),
+            Some(open) if c == open => quote = None,
+            _ => part.push(c),
+        }
+    }
+    parts.push(part);
+    parts.iter().map(|part| part.trim().to_owned()).filter(|part| !part.is_empty()).collect()
+}
+
+/// `table.exec.source.idle-timeout`; `None` when it is 0.
+pub fn source_idle_timeout(config: &Config) -> Option<Duration> {
+    Some(config.duration("table.exec.source.idle-timeout")).filter(|timeout| !timeout.is_zero())
+}
+
+/// The watermark interval (`pipeline.auto-watermark-interval`).
+pub fn watermark_interval(config: &Config) -> Duration {
+    config.duration("pipeline.auto-watermark-interval")
+}
+
+/// The checkpoint interval, if it is set. Zero disables checkpoints.
+pub(crate) fn checkpoint_interval(config: &Config) -> Option<Duration> {
+    config.get(CHECKPOINT_INTERVAL).map(|_| config.duration(CHECKPOINT_INTERVAL))
+}
+
+/// Whether `table.exec.sink.not-null-enforcer` is DROP.
+pub fn drops_null_for_not_null(config: &Config) -> bool {
+    has_value(config, NOT_NULL_ENFORCER, "DROP")
+}
+
+/// Whether a key has this value, ignoring case.
+fn has_value(config: &Config, key: &str, value: &str) -> bool {
+    config.get(key).is_some_and(|set| set.trim().eq_ignore_ascii_case(value))
+}
+
+/// The `table.exec.sink.…` keys.
+pub(crate) fn sink_settings(config: &Config) -> SinkSettings {
+    let upper = |key| config.get(key).unwrap_or_default().trim().to_ascii_uppercase();
+    SinkSettings {
+        not_null: if drops_null_for_not_null(config) {
+            NotNullEnforcer::Drop
+        } else {
+            NotNullEnforcer::Error
+        },
+        type_length: match upper(TYPE_LENGTH_ENFORCER).as_str() {
+            "TRIM_PAD" => TypeLengthEnforcer::TrimPad,
+            "ERROR" => TypeLengthEnforcer::Error,
+            _ => TypeLengthEnforcer::Ignore,
+        },
+        nested: match upper(NESTED_ENFORCER).as_str() {
+            "ROWS" => NestedEnforcer::Rows,
+            "ROWS_AND_COLLECTIONS" => NestedEnforcer::RowsAndCollections,
+            _ => NestedEnforcer::Ignore,
+        },
+        upsert_materialize: match upper(UPSERT_MATERIALIZE).as_str() {
+            "NONE" => Some(UpsertMaterialize::None),
+            "AUTO" => Some(UpsertMaterialize::Auto),
+            "FORCE" => Some(UpsertMaterialize::Force),
+            _ => None,
+        },
+        requires_on_conflict: has_value(config, REQUIRE_ON_CONFLICT, "true"),
+    }
+}
+
+/// The keys that decide whether the changes for an upsert sink wait for their checkpoint.
+pub(crate) fn write_ahead_settings(config: &Config) -> WriteAheadSettings {
+    let mode = match config.get(UPSERT_WRITE_AHEAD).unwrap_or_default().trim().to_ascii_uppercase().as_str() {
+        "NONE" => WriteAheadMode::None,
+        "FORCE" => WriteAheadMode::Force,
+        _ => WriteAheadMode::Auto,
+    };
+    let has_interval = config.entries().contains_key(CHECKPOINT_INTERVAL);
+    WriteAheadSettings {
+        mode,
+        checkpoint_interval: has_interval.then(|| config.duration(CHECKPOINT_INTERVAL)),
+    }
+}
+
+/// The keys that change what a query means.
+pub(crate) fn query_settings(config: &Config, features: PlanFeatures) -> QuerySettings {
+    let duration = |key| config.get(key).map(|_| config.duration(key));
+    let phase = |enabled, delay| FirePhase {
+        enabled: has_value(config, enabled, "true")
+            && !is_batch(config)
+            && features.has(Feature::WindowFiring),
+        delay: duration(delay),
+    };
+    let excludes = |strategy: &str| {
+        let mut set = list_items(config.get(COLUMN_EXPANSION).unwrap_or_default());
+        set.any(|set| set.eq_ignore_ascii_case(strategy))
+    };
+
+    QuerySettings {
+        features,
+        emit: EmitStrategy {
+            early: phase(EARLY_FIRE_ENABLED, EARLY_FIRE_DELAY),
+            late: phase(LATE_FIRE_ENABLED, LATE_FIRE_DELAY),
+            allowed_lateness: duration(ALLOW_LATENESS).unwrap_or_else(|| state_ttl(config)),
+        },
+        legacy_casts: has_value(config, LEGACY_CAST, "ENABLED"),
+        resolves_updates: has_value(config, NON_DETERMINISTIC_UPDATES, "TRY_RESOLVE") && !is_batch(config),
+        excludes_default_metadata: excludes(EXCLUDE_DEFAULT_METADATA),
+        excludes_aliased_metadata: excludes(EXCLUDE_ALIASED_METADATA),
+    }
+}
+
+/// Whether `table.exec.source.cdc-events-duplicate` is true.
+pub(crate) fn has_duplicate_cdc_events(config: &Config) -> bool {
+    has_value(config, CDC_EVENTS_DUPLICATE, "true")
+}
+
+/// `table.exec.sort.default-limit`, if it is positive.
+pub(crate) fn default_sort_limit(config: &Config) -> Option<u64> {
+    u64::try_from(config.integer(SORT_DEFAULT_LIMIT)).ok().filter(|limit| *limit > 0)
+}
+
+/// `table.plan.version`, if the user has set it.
+pub(crate) fn explicit_plan_version(config: &Config) -> Option<u32> {
+    config.entries().get(PLAN_VERSION)?;
+    u32::try_from(plan_version(config)).ok()
+}
+
+/// The value of `table.plan.version`, or its default.
+#[doc(hidden)]
+pub fn plan_version(config: &Config) -> i64 {
+    config.integer(PLAN_VERSION)
+}
+
+/// Whether `table.plan.force-recompile` is true.
+pub(crate) fn forces_recompile(config: &Config) -> bool {
+    has_value(config, FORCE_RECOMPILE, "true")
+}
+
+pub(crate) fn is_resnapshot(config: &Config) -> bool {
+    has_value(config, RESNAPSHOT, "true")
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn job_parameters_can_be_quoted() {
+        let mut config = super::new();
+        config.set(super::keys::JOB_PARAMETERS, "a: 1, url:'http://h:1/x,y',").expect("valid");
+        assert_eq!(super::java(&config, "".as_ref()).parameters, ["a", "1", "url", "http://h:1/x,y"]);
+    }
+
+    #[test]
+    fn sql_keys_are_validated_and_override_common_keys() {
+        let mut config = super::new();
+        assert!(config.set("table.local-time-zone", "Mars/Phobos").is_err());
+        config.set("parallelism.default", "4").expect("valid");
+        assert_eq!(super::parallelism(&config), 4);
+        config.set("table.exec.resource.default-parallelism", "2").expect("valid");
+        assert_eq!(super::parallelism(&config), 2);
+    }
+}
