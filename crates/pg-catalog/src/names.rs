@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
-use sqlparser::ast::{AccessExpr, Expr, Ident, ObjectName, SelectItem, SetExpr, TrimWhereField};
+use sqlparser::ast::{Ident, ObjectName};
+pub use streamkeeper_sql_parser::parser::column_name;
 
-use crate::{Result, Type, error};
+use crate::{Result, error};
 
 /// Keywords that must be quoted to be used as an identifier in at least one context.
 pub(crate) static KEYWORDS: LazyLock<BTreeSet<&str>> = LazyLock::new(|| KEYWORD_LIST.split(' ').collect());
@@ -74,65 +75,4 @@ pub(crate) fn parts(text: &str) -> Result<Vec<String>> {
             Some(_) => return Err(invalid()),
         }
     }
-}
-
-/// The name that PostgreSQL gives a result column without an alias: `count`, `?column?`.
-pub fn column_name(expr: &Expr) -> String {
-    strong_name(expr).or_else(|| weak_name(expr)).unwrap_or_else(|| "?column?".to_owned())
-}
-
-/// The name that an expression has by itself, which an enclosing cast preserves.
-fn strong_name(expr: &Expr) -> Option<String> {
-    let word = match expr {
-        Expr::Identifier(ident) => return Some(fold(ident)),
-        Expr::CompoundIdentifier(idents) => return idents.last().map(fold),
-        Expr::CompoundFieldAccess { root, access_chain } => {
-            let field = access_chain.iter().rev().find_map(|access| match access {
-                AccessExpr::Dot(field) => Some(field),
-                AccessExpr::Subscript(_) => None,
-            });
-            return strong_name(field.unwrap_or(root));
-        }
-        Expr::Function(function) => return Some(split(&function.name).1),
-        Expr::Nested(expr) | Expr::Cast { expr, .. } | Expr::Collate { expr, .. } => {
-            return strong_name(expr);
-        }
-        Expr::Case { else_result, .. } => return strong_name(else_result.as_ref()?),
-        Expr::Subquery(query) => {
-            let SetExpr::Select(select) = &*query.body else { return None };
-            return match select.projection.first()? {
-                SelectItem::ExprWithAlias { alias, .. } => Some(fold(alias)),
-                SelectItem::UnnamedExpr(expr) => Some(column_name(expr)),
-                _ => None,
-            };
-        }
-        Expr::Exists { negated: false, .. } => "exists",
-        Expr::Array(_) => "array",
-        Expr::Tuple(_) => "row",
-        Expr::Extract { .. } => "extract",
-        Expr::Ceil { .. } => "ceil",
-        Expr::Floor { .. } => "floor",
-        Expr::Position { .. } => "position",
-        Expr::Overlay { .. } => "overlay",
-        Expr::AtTimeZone { .. } => "timezone",
-        Expr::Substring { shorthand: true, .. } => "substr",
-        Expr::Substring { .. } => "substring",
-        Expr::Trim { trim_where: Some(TrimWhereField::Leading), .. } => "ltrim",
-        Expr::Trim { trim_where: Some(TrimWhereField::Trailing), .. } => "rtrim",
-        Expr::Trim { .. } => "btrim",
-        _ => return None,
-    };
-    Some(word.to_owned())
-}
-
-fn weak_name(expr: &Expr) -> Option<String> {
-    let data_type = match expr {
-        Expr::Nested(expr) | Expr::Collate { expr, .. } => return weak_name(expr),
-        Expr::Case { .. } => return Some("case".to_owned()),
-        Expr::Interval(_) => return Some("interval".to_owned()),
-        Expr::Cast { data_type, .. } => data_type,
-        Expr::TypedString(typed) => &typed.data_type,
-        _ => return None,
-    };
-    Some(Type::named(&data_type.to_string())?.typname().trim_start_matches('_').to_owned())
 }

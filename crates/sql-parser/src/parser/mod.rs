@@ -71,7 +71,7 @@ pub use parameters::ParameterValues;
 #[doc(hidden)]
 pub use postgres::{DIALECT_KEY, Dialect, canonical_query, canonical_statement, postgres_source};
 #[doc(hidden)]
-pub use postgres::{clause_marker, using_alias};
+pub use postgres::{TokenKind, clause_marker, column_name, folded, scan_tokens, using_alias};
 pub use script::parse_script;
 #[doc(hidden)]
 pub use script::{parse_script_in, parse_script_with, portable_text};

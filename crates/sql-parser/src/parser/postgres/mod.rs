@@ -4,8 +4,9 @@
 //! accepts wherever a statement takes a query. Stored definitions and job specs use that form, so their
 //! meaning does not depend on a setting, and a release without the dialect fails to parse them.
 //!
-//! - `lexer`: splits text into lexemes; `statement`: rewrites a statement to its canonical form; `script`:
-//!   does so for the statements of a script that `table.sql-dialect` applies to
+//! - `scanner`, `lexer`: split text into tokens, and group their kinds; `names`: the names of result columns
+//! - `statement`: rewrites a statement to its canonical form; `script`: does so
+//!   for the statements of a script that `table.sql-dialect` applies to
 //! - `rewrite`: the syntax that `sqlparser` lacks
 //! - `columns`: translates the types and constraints of `CREATE TABLE`
 //!
@@ -13,7 +14,9 @@
 
 mod columns;
 mod lexer;
+mod names;
 mod rewrite;
+mod scanner;
 pub(super) mod script;
 mod statement;
 
@@ -23,7 +26,9 @@ use sqlparser::keywords::Keyword;
 use sqlparser::parser::Parser;
 use sqlparser::tokenizer::{Location, Span, Token, TokenWithSpan, Tokenizer};
 
+pub use self::names::{column_name, folded};
 pub use self::rewrite::{clause_marker, using_alias};
+pub use self::scanner::{TokenKind, scan_tokens};
 pub use self::statement::canonical_statement;
 use super::balance::balance;
 use super::cursor::Result;

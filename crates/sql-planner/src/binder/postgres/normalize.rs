@@ -15,7 +15,6 @@ use sqlparser::ast::{
 use streamkeeper_dataflow::sql_state::SqlState;
 
 use super::aggregates::{self, SCHEMA};
-use super::names::{column_name, folded};
 use super::whole_rows::normalize_wildcards;
 use super::{Result, call, cast, number, take, text};
 use crate::binder::Binder;
@@ -24,7 +23,7 @@ use crate::binder::scope::Scope;
 use crate::error::SqlError;
 use crate::expr::postgres::{ALL, ANY, PgType, SERIES, Target, arguments, cast_to, evaluate};
 use crate::integer_columns::widen;
-use crate::parser::{parse_query, walk};
+use crate::parser::{column_name, folded, parse_query, walk};
 
 /// The types whose names are also functions that cast to them.
 const CAST_FUNCTIONS: [&str; 7] = ["bool", "float4", "float8", "int2", "int4", "int8", "text"];
