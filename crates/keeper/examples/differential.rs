@@ -35,7 +35,7 @@ const ODD_PATHS: [&str; 12] = [
     "/zookeeper/quota",
 ];
 
-/// SplitMix64: small, seeded, the same everywhere.
+/// A seeded random number generator (SplitMix64), which is reproducible on every platform.
 struct Random(u64);
 
 impl Random {
@@ -176,7 +176,7 @@ impl Generator {
             56..63 => Request::GetData { path, watch },
             63..70 => Request::GetChildren { path, watch, with_stat: self.random.one_in(2) },
             70..73 => Request::GetAcl { path },
-            // Apache counts the root twice when it is called by its empty name.
+            // Use `/` for the root, because Apache counts it twice when its path is empty.
             73 => Request::GetAllChildrenNumber { path: if path.is_empty() { "/".into() } else { path } },
             74 => Request::GetEphemerals {
                 prefix: self.random.of(&[Some("/a"), Some("/"), Some(""), None]).map(Cow::from),
@@ -191,13 +191,13 @@ impl Generator {
                 Request::MultiRead((0..self.random.below(4)).map(|_| part(self)).collect())
             }
             78 => Request::Sync { path },
-            // Before 3.9 a path could have only one kind of watch of a connection (ZOOKEEPER-4466).
+            // Before 3.9, a connection could have only one kind of watch on a path (ZOOKEEPER-4466).
             79..84 if self.version_39 => Request::AddWatch { path, mode: self.random.of(&[0, 1, 1, 0, 2]) },
             // Before 3.9 the check succeeded if any client watched the path.
             84..86 if self.version_39 => {
                 Request::CheckWatches { path, kind: self.random.of(&[1, 2, 3, 4, 5, 6]) }
             }
-            // The kinds 4 and 5 came with 3.9.
+            // Watcher types 4 and 5 were added in 3.9.
             86..89 => Request::RemoveWatches {
                 path,
                 kind: self.random.of(if self.version_39 { &[1, 2, 3, 4, 5, 0] } else { &[1, 2, 3, 0] }),
@@ -365,7 +365,7 @@ impl Server {
         Ok(Outcome { reply, events })
     }
 
-    /// A reply as text. A connection that the server closed is opened again.
+    /// Formats a reply as text, and reconnects if the server closed the connection.
     fn describe(
         &mut self,
         session_index: usize,

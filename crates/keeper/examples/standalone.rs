@@ -36,7 +36,7 @@ fn run() -> Result<(), Box<dyn std::error::Error>> {
 }
 
 fn main() -> ExitCode {
-    // As in `streamkeeper keeper`.
+    // Use the same log filter variable as `streamkeeper keeper`.
     let filter = tracing_subscriber::EnvFilter::try_from_env("STREAMKEEPER_LOG");
     let filter = filter.unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("warn"));
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();

@@ -74,7 +74,7 @@ impl Access {
         if fixed.is_empty() { Err(Code::InvalidAcl) } else { Ok(fixed.into()) }
     }
 
-    /// Whether the server has this scheme: one of those for which Apache has an authentication provider.
+    /// Whether the server supports this scheme. It knows the schemes of Apache's authentication providers.
     pub fn is_known(&self, scheme: &str) -> bool {
         matches!(scheme, "ip" | "digest" | "x509" | "sasl")
             && !self.disabled_schemes.iter().any(|disabled| disabled == scheme)

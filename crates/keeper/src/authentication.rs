@@ -60,7 +60,7 @@ impl Authentication {
                 proved.push(Id::new("digest", &digest));
                 Ok(proved)
             }
-            // The connection's address needs no credentials.
+            // The `ip` identity comes from the connection's address, and needs no credentials.
             "ip" => Ok(ids.iter().filter(|id| &*id.scheme == "ip").cloned().collect()),
             // The certificate was verified in the TLS handshake.
             "x509" => {
@@ -158,8 +158,8 @@ mod tests {
 
     #[test]
     fn password_digests_match_zookeeper() {
-        // The first is from ZooKeeper's documentation, the others are what its DigestAuthenticationProvider
-        // prints.
+        // The first case is from ZooKeeper's documentation. The others are the output of its
+        // `DigestAuthenticationProvider`.
         for (name, text, digest) in [
             ("SHA1", &b"super:superpw"[..], "super:g9oN2HttPfn8MMWJZ2r45Np/LIA="),
             ("SHA1", b"a:b:c", "a:cLzgnoJ6mP5qz3w+mwvPE2vDgu0="),

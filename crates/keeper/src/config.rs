@@ -72,15 +72,15 @@ pub struct Config {
     pub max_session_timeout: Duration,
     /// Resource limits, per client and in total.
     pub limits: Limits,
-    /// Containers and TTL nodes.
+    /// The expiry settings of containers and TTL nodes.
     pub containers: Containers,
     /// The settings of the transaction log and snapshots.
     pub storage: Storage,
     /// The enabled four-letter words.
     pub four_letter_words: FourLetterWords,
-    /// The AdminServer, if it runs.
+    /// The AdminServer's settings, or `None` if it is disabled.
     pub admin: Option<Admin>,
-    /// The Prometheus endpoint, if it runs.
+    /// The Prometheus endpoint's settings, or `None` if it is disabled.
     pub metrics: Option<Metrics>,
     /// The authorization and authentication settings.
     pub security: Security,
@@ -98,7 +98,7 @@ pub struct Config {
     pub servers: Vec<Server>,
     /// The ensemble that the `server.N` lines define, or `None` for a standalone server.
     pub ensemble: Option<Ensemble>,
-    /// The settings as they are written, for the commands `conf` and `configuration`.
+    /// The raw settings, which the `conf` and `configuration` commands report.
     pub written: BTreeMap<String, String>,
 }
 
@@ -146,7 +146,7 @@ pub struct ConnectionThrottle {
     pub weights: Option<(u32, u32)>,
 }
 
-/// Containers and TTL nodes.
+/// The expiry settings of containers and TTL nodes.
 #[derive(Debug, Clone)]
 pub struct Containers {
     /// Whether TTL nodes can be created (`extendedTypesEnabled`). Unlike in Apache, this is on by default.

@@ -15,7 +15,8 @@ use crate::metrics::{self, measurements::ResponseSizes};
 use crate::proto::op;
 use crate::watch::ConnectionId;
 
-/// The version that clients and tools see: the ZooKeeper release whose protocol this is, and ours.
+/// The version that clients and tools see: the compatible ZooKeeper release, followed by Streamkeeper's
+/// version.
 pub const VERSION: &str = concat!("3.9.4-streamkeeper-", env!("CARGO_PKG_VERSION"));
 
 /// The version in Cargo.toml and its release time, in seconds since 1970. It comes from the sources, not from
@@ -150,7 +151,7 @@ fn write_response(
         "mntr" => {
             writeln!(out, "zk_version\t{}", full_version())?;
             writeln!(out, "zk_server_state\t{}", mode(core))?;
-            for (name, value) in standing(core) {
+            for (name, value) in member_state_entries(core) {
                 writeln!(out, "zk_{name}\t{value}")?;
             }
             metrics::lines(&metrics::of(core))
@@ -229,7 +230,7 @@ pub(crate) fn mode(core: &Core) -> &'static str {
 }
 
 /// The entries of `mntr` and `monitor` that describe a member's state, as opposed to measurements.
-pub(crate) fn standing(core: &Core) -> Vec<(&'static str, String)> {
+pub(crate) fn member_state_entries(core: &Core) -> Vec<(&'static str, String)> {
     let Some(standing) = core.standing().filter(|standing| standing.leader.is_some()) else {
         return Vec::new();
     };
@@ -278,7 +279,7 @@ fn write_connection(
     writeln!(out, ")")
 }
 
-/// Names of operations in `cons`.
+/// The abbreviation of an opcode that `cons` prints.
 pub(crate) fn short_name(op: i32) -> &'static str {
     match op {
         op::PING => "PING",
@@ -344,7 +345,7 @@ fn write_membership(standing: &MemberStatus, out: &mut String) -> fmt::Result {
     write!(out, "membership: \n{}", standing.members)
 }
 
-/// Bytes that a directory's files hold, 0 without a directory.
+/// The total size of a directory's files in bytes, or 0 without a directory.
 pub(crate) fn directory_bytes(directory: Option<&Path>) -> u64 {
     let entries = directory.and_then(|directory| std::fs::read_dir(directory).ok());
     let lengths = entries.into_iter().flatten().filter_map(|entry| entry.ok()?.metadata().ok());
@@ -520,7 +521,7 @@ pub(crate) mod tests {
                 "{role}"
             );
             assert_eq!(text_of(&mut core, "isro", &info), "rw");
-            for (name, value) in standing(&core) {
+            for (name, value) in member_state_entries(&core) {
                 assert_eq!(recorded[role]["mntr"][format!("zk_{name}")], value, "{role}");
             }
 
@@ -536,7 +537,7 @@ pub(crate) mod tests {
         assert_eq!(RELEASED.0, env!("CARGO_PKG_VERSION"), "another version has another date");
         let (version, built) = full_version().split_once(", built on ").expect("as ZooKeeper writes it");
         assert_eq!(version, VERSION);
-        // `2025-08-19 19:53 UTC`
+        // The expected format is `2025-08-19 19:53 UTC`.
         assert!(built.len() == 20 && built.ends_with(" UTC"), "{built}");
     }
 }

@@ -66,11 +66,11 @@ pub mod watch;
 use streamkeeper_keeper_database::time;
 pub use streamkeeper_keeper_database::{digest, owner, storage, tree, txn, txns};
 
-// The server shares these with clients. Released programs name them by these paths.
+// These modules are shared with clients. The re-exports preserve their released paths.
 #[doc(hidden)]
 pub use streamkeeper_zk_client::{acl, client, jute, path, proto, sasl};
 
-/// Certificate subjects, under the paths of the first release.
+/// Certificate subject functions, re-exported under the paths of the first release.
 #[doc(hidden)]
 pub mod x509 {
     pub use streamkeeper_tls::subject::{is_name, subject_name};

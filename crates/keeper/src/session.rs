@@ -130,7 +130,7 @@ impl Sessions {
         true
     }
 
-    /// Whether `connection` may act for the session.
+    /// Checks that `connection` may send requests for the session.
     pub fn check(&mut self, id: i64, connection: ConnectionId) -> Result<(), Code> {
         match self.sessions.get(&id) {
             None => Err(Code::SessionExpired),
@@ -142,13 +142,13 @@ impl Sessions {
         }
     }
 
-    /// The session, if there is one.
+    /// Looks up a session by id.
     pub fn get(&self, id: i64) -> Option<&Session> {
         self.sessions.get(&id)
     }
 
-    /// Attaches the session to a connection (or none), with a timeout that may be new. Returns the connection
-    /// that it had.
+    /// Attaches the session to a connection, or to none, and updates its timeout. Returns the previous
+    /// connection.
     pub fn attach(
         &mut self,
         id: i64,
@@ -244,7 +244,7 @@ impl Sessions {
         self.sessions.iter().map(|(id, session)| (*id, session))
     }
 
-    /// Deadlines and the sessions that have them, as `dump` shows them.
+    /// The sessions grouped by expiry time, for the `dump` command.
     pub fn deadlines(&self) -> impl Iterator<Item = (i64, Vec<i64>)> {
         self.buckets.iter().map(|(deadline_ms, ids)| {
             let mut ids: Vec<i64> = ids.iter().copied().collect();
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_owning_connection_acts_for_a_session() {
+    fn only_the_owning_connection_may_use_a_session() {
         let mut sessions = Sessions::new(1000, 3, 5);
         let id = sessions.next_id();
         assert_eq!(id >> 56, 3);

@@ -18,11 +18,11 @@ pub const DATA: u8 = 1;
 pub const CHILD: u8 = 1 << 1;
 /// Persistent: all data and child events of the znode, until the watch is removed.
 pub const PERSISTENT: u8 = 1 << 2;
-/// Creation, change and deletion here and in the whole subtree, until removed.
+/// Recursive: creations, data changes and deletions in the znode's subtree, until the watch is removed.
 pub const RECURSIVE: u8 = 1 << 3;
 
-/// What counts as a data watch in reports.
-const IN_DATA_TABLE: u8 = DATA | PERSISTENT | RECURSIVE;
+/// The watch kinds that data events trigger, and that reports count as data watches.
+const DATA_WATCH_KINDS: u8 = DATA | PERSISTENT | RECURSIVE;
 
 /// All watches of a server.
 #[derive(Debug, Default)]
@@ -32,7 +32,7 @@ pub struct Watches {
     recursive_count: usize,
 }
 
-/// What a connection watches.
+/// The watched paths of one connection.
 #[derive(Debug, Default)]
 struct ConnectionWatches {
     paths: HashSet<Arc<str>>,
@@ -94,7 +94,7 @@ impl Watches {
         bits.is_some_and(|bits| bits & bits_of(kind) != 0)
     }
 
-    /// Removes the connection's watches of this kind on this path; whether there were any.
+    /// Removes the connection's watches of this kind on this path. Returns whether there were any.
     pub fn remove(&mut self, path: &str, connection: ConnectionId, kind: WatcherType) -> bool {
         self.clear(path, connection, bits_of(kind))
     }
@@ -117,8 +117,8 @@ impl Watches {
     pub fn trigger(&mut self, event: EventType, path: &str) -> Vec<ConnectionId> {
         let mut notified = Vec::new();
         let (one_shot, matching) = match event {
-            EventType::NodeCreated | EventType::NodeDataChanged => (DATA, IN_DATA_TABLE),
-            EventType::NodeDeleted => (DATA | CHILD, IN_DATA_TABLE | CHILD),
+            EventType::NodeCreated | EventType::NodeDataChanged => (DATA, DATA_WATCH_KINDS),
+            EventType::NodeDeleted => (DATA | CHILD, DATA_WATCH_KINDS | CHILD),
             EventType::NodeChildrenChanged => (CHILD, CHILD | PERSISTENT),
         };
         if let Some(watchers) = self.by_path.get_mut(path) {
@@ -176,7 +176,7 @@ impl Watches {
             .filter_map(|(path, watchers)| {
                 let mut connections: Vec<_> = watchers
                     .iter()
-                    .filter(|(_, bits)| *bits & IN_DATA_TABLE != 0)
+                    .filter(|(_, bits)| *bits & DATA_WATCH_KINDS != 0)
                     .map(|(id, _)| *id)
                     .collect();
                 connections.sort_unstable();
@@ -193,7 +193,7 @@ impl Watches {
             .values()
             .flat_map(|watchers| watchers.values())
             .map(|bits| {
-                usize::from(bits & IN_DATA_TABLE != 0) + usize::from(bits & (CHILD | PERSISTENT) != 0)
+                usize::from(bits & DATA_WATCH_KINDS != 0) + usize::from(bits & (CHILD | PERSISTENT) != 0)
             })
             .sum()
     }
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn parents_end_at_the_root() {
+    fn ancestors_are_listed_up_to_the_root() {
         assert_eq!(parents("/a/b").collect::<Vec<_>>(), ["/a", "/"]);
         assert_eq!(parents("/a").collect::<Vec<_>>(), ["/"]);
         assert_eq!(parents("/").count(), 0);

@@ -53,7 +53,8 @@ fn options() -> Result<Options> {
     })
 }
 
-/// Starts the command with `{data}` and `{port}` replaced; what it prints goes to a file beside its data.
+/// Builds the server command, with `{data}` and `{port}` replaced. Its output goes to a file next to its data
+/// directory.
 fn start(command: &str, data: &Path, port: u16) -> Result<Start> {
     let quoted = format!("'{}'", data.display().to_string().replace('\'', r"'\''"));
     let line = format!("exec {}", command.replace("{data}", &quoted).replace("{port}", &port.to_string()));

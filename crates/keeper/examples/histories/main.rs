@@ -60,7 +60,7 @@ fn work(world: &World, number: u32, records: &Mutex<Records>) -> std::result::Re
             0..12 => registers::race(&mut visitor, &mut own),
             12..14 => counter::count(&mut visitor),
             14..16 => set::change(&mut visitor),
-            16..18 => queue::put_or_take(&mut visitor),
+            16..18 => queue::enqueue_or_dequeue(&mut visitor),
             18 => lock::hold(&mut visitor),
             _ => visitor.switch_member(),
         };
@@ -104,7 +104,7 @@ fn run() -> Result<bool> {
                 });
             }
             scope.spawn(|| {
-                // Only the end of the input matters.
+                // Block until standard input closes, and ignore its content.
                 let _ = std::io::stdin().read_to_end(&mut Vec::new());
                 world.end();
             });

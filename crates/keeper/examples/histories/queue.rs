@@ -13,7 +13,7 @@ use super::world::{Stop, lock, violation};
 /// The queue's znode.
 pub(crate) const BASE: &str = "/queue";
 
-/// What is known of an item.
+/// The known outcomes of an item's enqueue and dequeue.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Item {
     /// The item's sequence number and zxid, if the enqueue was acknowledged.
@@ -24,11 +24,11 @@ pub(crate) struct Item {
     maybe_taken: bool,
 }
 
-/// All items there ever were, by their data.
+/// Every item of the run, keyed by its data.
 pub(crate) type Items = BTreeMap<u32, Item>;
 
 /// Puts an item into the queue, or takes the first.
-pub(crate) fn put_or_take(visitor: &mut Visitor) -> Result<(), Stop> {
+pub(crate) fn enqueue_or_dequeue(visitor: &mut Visitor) -> Result<(), Stop> {
     match visitor.random.one_in(2) {
         true => put(visitor),
         false => take(visitor),

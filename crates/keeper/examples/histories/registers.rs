@@ -13,12 +13,12 @@ use super::world::{Stop, violation};
 
 /// The parent of the registers.
 pub(crate) const BASE: &str = "/registers";
-/// Registers in use at once.
+/// The number of registers in use at a time.
 const REGISTERS: u64 = 2;
 /// Clients switch to new registers after this many responses, to keep the histories short enough to check.
 const RESPONSES_PER_ROUND: u64 = 4000;
 
-/// What clients saw of registers.
+/// The recorded register operations of the clients.
 #[derive(Default)]
 pub(crate) struct Records {
     /// Writes, and reads after `sync`.
@@ -113,7 +113,7 @@ fn parse_result(register_op: RegisterOp, reply: &Reply) -> Result<OpResult, Stop
         (Some(Code::NoNode), _, RegisterOp::Get) => OpResult::Saw(None),
         (Some(Code::NoNode), _, RegisterOp::Set(..) | RegisterOp::Delete(_)) => OpResult::Missing,
         (Some(Code::NodeExists), _, RegisterOp::Create(_)) => OpResult::Exists,
-        (Some(Code::BadVersion), _, RegisterOp::Set(..) | RegisterOp::Delete(_)) => OpResult::OtherVersion,
+        (Some(Code::BadVersion), _, RegisterOp::Set(..) | RegisterOp::Delete(_)) => OpResult::VersionMismatch,
         _ => return violation(format!("{register_op:?} was answered {reply:?}")),
     })
 }

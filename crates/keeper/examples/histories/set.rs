@@ -14,7 +14,7 @@ pub(crate) const BASE: &str = "/set";
 /// The maximum number of elements per client.
 const MAX_ELEMENTS_PER_CLIENT: usize = 20;
 
-/// What is known of an element.
+/// The state of a set element, according to the acknowledged writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ElementState {
     /// The element is in the set.
@@ -25,7 +25,7 @@ pub(crate) enum ElementState {
     Gone,
 }
 
-/// All elements there ever were.
+/// Every element of the run, with its state.
 pub(crate) type Elements = BTreeMap<String, ElementState>;
 
 /// Adds an element, removes one, or checks the whole set.
@@ -96,7 +96,7 @@ pub(crate) fn verify(visitor: &mut Visitor) -> Result<String, Stop> {
     Ok(format!("a set of {} elements ever ({open} unanswered)", elements.len()))
 }
 
-/// Whether the server says that there is no such znode.
+/// Whether an error code is `NoNode`.
 pub(crate) fn is_missing(err: i32) -> bool {
     err == Code::NoNode as i32
 }

@@ -15,7 +15,7 @@ use super::world::{Stop, World, violation};
 const SESSION_TIMEOUT: Duration = Duration::from_secs(40);
 /// The connect and request timeout, after which the client tries another member.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
-/// An ensemble that has a quorum must serve again in this time.
+/// The time within which an ensemble with a quorum must serve clients again.
 pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A client whose session moves between the members of an ensemble.
@@ -23,7 +23,7 @@ pub(crate) struct Visitor<'a> {
     pub(crate) world: &'a World,
     pub(crate) number: u32,
     pub(crate) random: Random,
-    /// A number that was never used before.
+    /// A counter that generates unique values.
     unique: u32,
     client: Client,
     /// When a write was last acknowledged.
@@ -165,7 +165,7 @@ impl<'a> Visitor<'a> {
         Ok(reply)
     }
 
-    /// Creates a znode unless it is there.
+    /// Creates a znode unless it exists.
     pub(crate) fn ensure_exists(&mut self, path: &str) -> Result<(), Stop> {
         let request = create_request(path, Some(b"0"), OPEN_ACL_UNSAFE.clone(), Create::Persistent, false);
         loop {

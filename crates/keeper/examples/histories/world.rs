@@ -111,7 +111,7 @@ impl World {
         }
     }
 
-    /// Makes the znodes that the clients share.
+    /// Creates the znodes that the clients share.
     pub(crate) fn set_up(&self) -> Result<(), Stop> {
         let mut visitor = Visitor::connect(self, 0)?;
         for path in [
@@ -140,7 +140,7 @@ impl World {
         self.over.load(Relaxed)
     }
 
-    /// The first failure ends the run.
+    /// Records a failure. The first one ends the run.
     pub(crate) fn fail(&self, stop: Stop) {
         lock(&self.failed).get_or_insert(stop.to_string());
         self.end();

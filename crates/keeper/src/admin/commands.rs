@@ -48,7 +48,7 @@ pub const COMMANDS: [&[&str]; 28] = [
 const ALWAYS_AVAILABLE_COMMANDS: [&str; 6] =
     ["environment", "get_trace_mask", "monitor", "set_trace_mask", "system_properties", "zabstate"];
 
-/// The primary name of a command that is called by any of its names.
+/// Resolves a command's name or alias to its primary name.
 pub fn primary_name(name: &str) -> Option<&'static str> {
     COMMANDS.iter().find(|names| names.contains(&name)).map(|names| names[0])
 }
@@ -156,7 +156,7 @@ pub fn run(
         "monitor" => {
             put("version", full_version().into());
             put("server_state", four_letter::mode(core).into());
-            for (name, value) in four_letter::standing(core) {
+            for (name, value) in four_letter::member_state_entries(core) {
                 put(name, value.parse::<i64>().map_or_else(|_| value.into(), Value::from));
             }
             for (name, value) in metrics::lines(&metrics::of(core)) {

@@ -131,7 +131,7 @@ impl HttpServer {
                 if let Err(error) = served {
                     tracing::error!(%error, "the HTTP server has stopped");
                 }
-                // Requests that still run must not hold up the end of the server.
+                // Do not let running requests delay the server's shutdown.
                 runtime.shutdown_background();
             })
             .map_err(system("start an HTTP server's thread"))?;
@@ -239,7 +239,7 @@ async fn run_get(
     headers: HeaderMap,
 ) -> Response {
     let Some(command) = commands::primary_name(&name) else {
-        // Apache answers 200 here.
+        // Apache responds with status 200 in this case.
         return json_response((
             StatusCode::OK,
             commands::failure(&name, &format!("Unknown command: {name}")),

@@ -10,11 +10,11 @@ use crate::client::{Client, Create, Options, create_request};
 use crate::jute::Reader;
 use crate::proto::{ReplyHeader, Request, op, xid};
 
-/// Bytes of a znode's data.
+/// The size of each znode's data, in bytes.
 pub(super) const DATA_BYTES: usize = 100;
 /// Number of znodes that are read and written.
 const KEYS: u64 = 1000;
-/// Children of the znode that is listed.
+/// The number of children of the znode that the `Children` case lists.
 const CHILDREN: usize = 20;
 
 static DATA: [u8; DATA_BYTES] = [b'x'; DATA_BYTES];
@@ -163,7 +163,7 @@ struct CaseRequests {
 
 impl CaseRequests {
     fn random_key(&mut self) -> String {
-        // xorshift64
+        // Advance the xorshift64 generator.
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;
         self.random ^= self.random << 17;

@@ -50,7 +50,7 @@ impl Outbox {
         self.bytes[start..start + 4].copy_from_slice(&length.to_be_bytes());
     }
 
-    /// Sends as much as the socket takes.
+    /// Sends queued bytes until the socket would block.
     pub(super) fn flush(&mut self, mut stream: &TcpStream) -> io::Result<()> {
         while self.sent < self.bytes.len() {
             match stream.write(&self.bytes[self.sent..]) {
@@ -66,7 +66,7 @@ impl Outbox {
     }
 }
 
-/// Bytes received that are not a whole frame yet.
+/// A receive buffer for incomplete frames.
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
     bytes: Vec<u8>,

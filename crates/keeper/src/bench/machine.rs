@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use super::Result;
 
-/// Processor, memory, kernel, and how long an fsync takes in `data`.
+/// Describes the processor, memory and kernel, and the fsync latency in `data`.
 pub(super) fn describe(data: &Path) -> Result<String> {
     let processor = field("/proc/cpuinfo", "model name").unwrap_or_else(|| "unknown processor".to_owned());
     let cores = std::thread::available_parallelism().map_or(0, usize::from);

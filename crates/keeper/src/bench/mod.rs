@@ -106,7 +106,7 @@ struct Row {
     rss_mib: f64,
 }
 
-/// Measures, and writes a table to `out`.
+/// Runs the benchmark, and writes the results table to `out`.
 pub fn run(options: &Options, out: &mut dyn Write) -> Result<()> {
     std::fs::create_dir_all(&options.data)?;
     let mut servers = vec![start(&options.server, options.port, options, "server-a", out)?];

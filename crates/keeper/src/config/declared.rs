@@ -182,7 +182,7 @@ const LIMITS: &[KeyDeclaration] = &[
     key("connection_throttle_local_session_weight", Number(1, 0, MAX_INT), "token cost of a local session"),
 ];
 
-/// Log and snapshots.
+/// The keys of the transaction log and snapshots.
 const FILES: &[KeyDeclaration] = &[
     key(
         "snapCount",
@@ -445,7 +445,7 @@ const SECURITY: &[KeyDeclaration] = &[
     key("client.portUnification", Flag(false), "`clientPort` also accepts TLS"),
 ];
 
-/// The AdminServer.
+/// The keys of the AdminServer.
 const ADMIN: &[KeyDeclaration] = &[
     key("admin.enableServer", Flag(true), "enable the [AdminServer](keeper-monitoring.md#adminserver)"),
     key("admin.serverAddress", Other("0.0.0.0"), "the address of the AdminServer"),
@@ -468,7 +468,7 @@ const ADMIN: &[KeyDeclaration] = &[
     key("admin.needClientAuth", Flag(false), "AdminServer clients must present a certificate"),
 ];
 
-/// The Prometheus endpoint.
+/// The keys of the Prometheus endpoint.
 pub(super) const PROMETHEUS: &[KeyDeclaration] = &[
     key(
         "metricsProvider.className",

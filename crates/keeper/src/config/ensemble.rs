@@ -41,7 +41,7 @@ pub struct Ensemble {
     pub bind_tries: u32,
     /// Whether connections for elections have TCP keep-alive (`tcpKeepAlive`).
     pub tcp_keep_alive: bool,
-    /// Whether a new session is known to its server alone (`localSessionsEnabled`).
+    /// Whether new sessions are local to their server (`localSessionsEnabled`).
     pub local_sessions: bool,
     /// Whether a local session becomes global when it creates an ephemeral (`localSessionsUpgradingEnabled`).
     pub upgrade_sessions: bool,

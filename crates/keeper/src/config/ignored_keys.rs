@@ -4,7 +4,7 @@ use super::declared::{ENSEMBLES, PROMETHEUS};
 
 /// Describes what an unconsumed key would do in Apache ZooKeeper, or returns `None` for an unknown key.
 /// `is_member` is whether this server belongs to an ensemble.
-pub(super) fn effect_elsewhere(key: &str, is_member: bool) -> Option<&'static str> {
+pub(super) fn effect_in_apache(key: &str, is_member: bool) -> Option<&'static str> {
     let matches = |name: &str| name.strip_suffix('*').map_or(name == key, |prefix| key.starts_with(prefix));
 
     if PROMETHEUS.iter().any(|declared| declared.matches(key)) {

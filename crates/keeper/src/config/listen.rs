@@ -9,9 +9,9 @@ use super::settings::{Setting, Settings};
 /// A host and port to listen on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListenAddress {
-    /// A name or an address; `None`: all of the machine's addresses.
+    /// A host name or IP address, or `None` for all interfaces.
     pub host: Option<String>,
-    /// The port; 0: any that is free.
+    /// The port. 0 selects a free one.
     pub port: u16,
 }
 

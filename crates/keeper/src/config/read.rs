@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::dynamic::version_of;
 use super::ensemble::Ensemble;
-use super::ignored_keys::{FIXED_FLAGS, SILENTLY_IGNORED_KEYS, effect_elsewhere};
+use super::ignored_keys::{FIXED_FLAGS, SILENTLY_IGNORED_KEYS, effect_in_apache};
 use super::listen::{ListenAddress, Server};
 use super::security::JaasConfig;
 use super::settings::{Setting, Settings};
@@ -117,7 +117,7 @@ pub(super) fn config(mut settings: Settings, path: Option<&Path>) -> Result<(Con
     }
 
     for (key, setting) in s.rest() {
-        match effect_elsewhere(&key, config.ensemble.is_some()) {
+        match effect_in_apache(&key, config.ensemble.is_some()) {
             _ if SILENTLY_IGNORED_KEYS.contains(&key.as_str()) => {}
             Some(effect) => s.warn(&setting, format!("has no effect here: it {effect}")),
             None => s.warn(&setting, "unknown key; it has no effect"),
@@ -156,7 +156,7 @@ fn servers(
 ) -> Result<(Vec<Server>, Option<Ensemble>)> {
     let standalone = s.flag("standaloneEnabled")?;
     let mut lines = s.take_all("server.");
-    // These Kerberos keys share the `server.` prefix.
+    // `server.principal` and `server.realm` are Kerberos keys, not members, so put them back.
     for at in (0..lines.len()).rev() {
         if matches!(&*lines[at].0, "principal" | "realm") {
             let (_, setting) = lines.remove(at);

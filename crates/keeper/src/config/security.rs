@@ -176,7 +176,7 @@ fn sasl_users(
         removes_host: s.flag("kerberos.removeHostFromPrincipal")?,
         removes_realm: s.flag("kerberos.removeRealmFromPrincipal")?,
     };
-    // The command applies it, through the environment.
+    // The command line applies this key through the environment, so only consume it here.
     s.take("java.security.krb5.conf");
 
     let Some(login) = login else { return Ok(None) };

@@ -47,7 +47,7 @@ impl Settings {
         self.int(key).map(|value| value as u32)
     }
 
-    /// A number that means "no limit" when it is not positive.
+    /// Consumes a declared limit key. Zero or a negative value means unlimited.
     pub(super) fn limit(&mut self, key: &str) -> Result<Option<u64>> {
         let Kind::Limit(default) = kind(key) else { unreachable!("{key} is not declared as a limit") };
         let value = self.take(key).map_or(Ok(default), |setting| setting.int(i64::MIN..=i64::MAX))?;

@@ -414,7 +414,7 @@ fn quorum_tls_and_sasl_settings_are_read_and_validated() {
         let reported = |warnings: Vec<Warning>| warnings.iter().map(ToString::to_string).collect::<Vec<_>>();
         Config::from_file(&path).map(|(config, warnings)| (config.ensemble.unwrap(), reported(warnings)))
     };
-    // As in Apache's guide.
+    // The key store settings from Apache's administrator's guide.
     let stores = "ssl.quorum.keyStore.location=/k.jks\nssl.quorum.keyStore.password=p\n\
                   ssl.quorum.trustStore.location=/t.jks\nssl.quorum.trustStore.password=p\n";
     let (ensemble, warnings) = read(&format!("sslQuorum=true\n{stores}")).unwrap();

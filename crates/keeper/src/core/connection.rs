@@ -36,7 +36,7 @@ pub enum Phase {
     Closing,
 }
 
-/// Counts of a connection or a server, as `cons` and `srvr` print them. Latencies in ms.
+/// The traffic statistics of a connection or a server, which `cons` and `srvr` print. Latencies are in ms.
 #[derive(Debug, Clone, Default)]
 #[allow(missing_docs)]
 pub struct Traffic {
@@ -89,15 +89,15 @@ pub struct Connection {
     pub out: Vec<u8>,
     /// The number of bytes of `out` that have been sent.
     pub(super) sent: usize,
-    /// Whether the client knows the read-only flag of the connect packets.
-    pub(super) knows_read_only: bool,
+    /// Whether the client's connect request had the read-only field, so that the response must have it too.
+    pub(super) sent_read_only_field: bool,
     /// The state of the SASL exchange, if the client has started one.
     pub(super) sasl: Option<SaslExchange>,
     pub(super) queue: VecDeque<QueuedRequest>,
     pub(super) queued_bytes: usize,
-    /// Bytes of notifications since `out` was empty.
+    /// The size of the notifications that were queued since `out` was last empty.
     pub(super) notification_bytes: usize,
-    /// Whether the connection is in the core's list of those with something to send.
+    /// Whether the connection is in the core's list of connections with pending output.
     pub(super) dirty: bool,
     /// The statistics that the `cons` command prints.
     pub traffic: Traffic,
@@ -132,7 +132,7 @@ impl Connection {
             ids: vec![ip_identity(peer)],
             out: Vec::new(),
             sent: 0,
-            knows_read_only: true,
+            sent_read_only_field: true,
             sasl: None,
             queue: VecDeque::new(),
             queued_bytes: 0,

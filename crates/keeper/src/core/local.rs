@@ -25,7 +25,7 @@ impl Core {
     }
 
     /// Whether new sessions are local to this server.
-    pub(super) fn makes_local_sessions(&self) -> bool {
+    pub(super) fn creates_local_sessions(&self) -> bool {
         self.options.local_sessions || self.write_role == WriteRole::Waits
     }
 

@@ -89,8 +89,7 @@ struct ProposedTxn {
     audit_record: Option<Box<AuditRecord>>,
 }
 
-/// Counters for monitoring. They increase monotonically, except for those that describe the current content
-/// of trees and tables.
+/// Counters for monitoring. They increase monotonically, except for gauges of the current state.
 #[derive(Debug, Clone, Default)]
 #[allow(missing_docs)]
 pub struct Counters {
@@ -383,7 +382,7 @@ impl Core {
         sessions.min(self.next_container_check_ms)
     }
 
-    /// The connections that have something to send or are to be closed, since the last call.
+    /// Takes the connections that got new output, or started closing, since the last call.
     pub fn take_dirty(&mut self) -> Vec<ConnectionId> {
         let dirty = std::mem::take(&mut self.dirty);
         for id in &dirty {
@@ -430,12 +429,12 @@ impl Core {
         self.connections.iter().map(|(id, connection)| (*id, connection))
     }
 
-    /// The settings.
+    /// The core's options.
     pub fn options(&self) -> &CoreOptions {
         &self.options
     }
 
-    /// Counts for monitoring.
+    /// The monitoring counters.
     pub fn counters(&self) -> &Counters {
         &self.counters
     }
@@ -516,7 +515,7 @@ impl Core {
         self.prep.last_zxid()
     }
 
-    /// Everything that is applied, for a snapshot: the tree and the sessions.
+    /// Returns the applied tree and sessions, for a snapshot.
     pub fn freeze(&self) -> (FrozenTree, Vec<(i64, i32)>) {
         (
             self.tree.freeze(),

@@ -51,11 +51,11 @@ impl Core {
         let session_id = if is_new { self.sessions.next_id() } else { request.session_id };
         let Some(connection) = self.connections.get_mut(&id) else { return };
         connection.phase = Phase::Open;
-        connection.knows_read_only = request.read_only.is_some();
+        connection.sent_read_only_field = request.read_only.is_some();
         connection.timeout_ms = timeout_ms;
         connection.session_id = session_id;
 
-        if is_new && self.makes_local_sessions() {
+        if is_new && self.creates_local_sessions() {
             self.sessions.track_local(session_id, timeout_ms, self.now.monotonic_ms);
             self.sessions.attach(session_id, Some(id), timeout_ms);
             return self.respond_to_connect(id, true);
@@ -108,7 +108,7 @@ impl Core {
             timeout_ms: if valid { connection.timeout_ms } else { 0 },
             session_id: if valid { connection.session_id } else { 0 },
             passwd: &passwd,
-            read_only: connection.knows_read_only.then_some(read_only),
+            read_only: connection.sent_read_only_field.then_some(read_only),
         };
         frame_into(&mut connection.out, |out| response.write(out));
         connection.traffic.sent += 1;

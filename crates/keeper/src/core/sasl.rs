@@ -145,7 +145,7 @@ mod tests {
         let (err, token, open) = authenticate(&mut core, id, "bob", "pw");
         assert_eq!((err, token.is_some(), open), (0, true, true));
         assert_eq!(ids(&core, id), [Id::new("sasl", "bob")]);
-        // There is no second exchange.
+        // A connection cannot authenticate with SASL a second time.
         assert_eq!(send(&mut core, id, b""), (Code::AuthFailed as i32, None, false));
 
         let (mut core, id) = server(authentication);

@@ -89,7 +89,7 @@ impl Harness {
         self.core.packet(id, &frame);
     }
 
-    /// Takes the frames that go out to a connection.
+    /// Takes a connection's output frames.
     fn frames(&mut self, id: ConnectionId) -> Vec<Vec<u8>> {
         let out = self.core.output(id).map(std::mem::take).unwrap_or_default();
         let mut reader = Reader::new(&out);
@@ -222,7 +222,7 @@ fn requests_are_validated_against_outstanding_changes() {
 }
 
 #[test]
-fn a_failed_transaction_takes_a_zxid() {
+fn failed_transaction_consumes_a_zxid() {
     let mut harness = Harness::new();
     let a = harness.client();
     let before = harness.core.tree().last_zxid();

@@ -4,7 +4,7 @@
 /// The settings of the connection throttle.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ConnectionThrottle {
-    /// Tokens that the bucket holds (`connection_throttle_tokens`); 0: no throttle.
+    /// The bucket's capacity in tokens (`connection_throttle_tokens`). 0 disables the throttle.
     pub max_tokens: u32,
     /// The refill interval, in ms (`connection_throttle_fill_time`).
     pub fill_time_ms: i64,
@@ -80,7 +80,7 @@ impl Bucket {
         }
 
         let cost = if is_new { settings.weights.0 } else { settings.weights.1 };
-        if self.settings.freeze_time_ms.is_some_and(|freeze_ms| self.is_dropped(freeze_ms, now_ms)) {
+        if self.settings.freeze_time_ms.is_some_and(|freeze_ms| self.should_drop(freeze_ms, now_ms)) {
             return false;
         }
         if self.tokens < cost {
@@ -96,7 +96,7 @@ impl Bucket {
         self.drop_share
     }
 
-    fn is_dropped(&mut self, freeze_ms: i64, now_ms: i64) -> bool {
+    fn should_drop(&mut self, freeze_ms: i64, now_ms: i64) -> bool {
         let settings = &self.settings;
         if now_ms - self.last_adjustment_ms > freeze_ms {
             let taken = f64::from(settings.max_tokens - self.tokens);

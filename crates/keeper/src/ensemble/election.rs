@@ -246,7 +246,7 @@ impl Election {
             };
             let leads = |id| matches!(self.votes.get(&id), Some((_, State::Leading)));
             let leader = notification.vote.leader;
-            if servers.have_leader(agree) && (leader == self.id || leads(leader)) {
+            if servers.suffices_to_join_leader(agree) && (leader == self.id || leads(leader)) {
                 return self.join(notification);
             }
         }
@@ -261,7 +261,7 @@ impl Election {
         // If the others name this server while it is looking, it has lost that leadership, unless
         // they elected it in this round.
         let can_lead = if leader == self.id { notification.round == self.round } else { leads(leader) };
-        if servers.have_leader(agree) && can_lead {
+        if servers.suffices_to_join_leader(agree) && can_lead {
             return self.join(notification);
         }
         Outcome::default()

@@ -50,7 +50,7 @@ impl History {
         self.since
     }
 
-    /// The newest transaction that is not above `zxid`.
+    /// The highest logged zxid that is at most `zxid`.
     pub(super) fn last_up_to(&self, zxid: i64) -> i64 {
         let range = self.epochs.iter().rev().find(|(first, _)| *first <= zxid);
         range.map_or(self.since, |(_, last)| zxid.min(*last))
@@ -63,7 +63,7 @@ impl History {
         match self.epochs.last_mut() {
             Some(epoch) if zxid::epoch(epoch.1) == zxid::epoch(last) => epoch.1 = last,
             _ if zxid::epoch(first) == zxid::epoch(last) => self.epochs.push((first, last)),
-            // A batch rarely reaches into the next epoch.
+            // Rarely, a batch spans two epochs.
             _ => txns.iter().for_each(|(zxid, _)| self.add_one(zxid)),
         }
 

@@ -173,12 +173,12 @@ impl Learner {
                 };
                 common.effects.push(Effect::Send(link, greeting));
             }
-            None => self.dial_again(common)?,
+            None => self.schedule_reconnect(common)?,
         }
         Ok(())
     }
 
-    fn dial_again(&mut self, common: &CommonPeerState) -> Result<(), Reason> {
+    fn schedule_reconnect(&mut self, common: &CommonPeerState) -> Result<(), Reason> {
         let relays = u32::from(self.observer && common.settings.relays);
         if self.connect_attempts >= MAX_CONNECT_ATTEMPTS * (1 + relays) {
             return Err("it is not the leader, or is unreachable".to_owned());
@@ -445,7 +445,7 @@ impl Learner {
 
         self.link = None;
         match self.phase {
-            Phase::InfoSent => self.dial_again(common),
+            Phase::InfoSent => self.schedule_reconnect(common),
             _ => Err("the connection to it was lost".to_owned()),
         }
     }

@@ -272,7 +272,7 @@ impl Configuration {
 
     /// Whether enough voters satisfy `agrees` for a late server to join their leader. With an oracle, one
     /// suffices.
-    pub(super) fn have_leader(&self, agrees: impl Fn(ServerId) -> bool) -> bool {
+    pub(super) fn suffices_to_join_leader(&self, agrees: impl Fn(ServerId) -> bool) -> bool {
         let one_is_enough = self.oracle.is_some() && self.current.supports_oracle();
         self.current.is_quorum(&agrees) || one_is_enough && self.current.voters().any(&agrees)
     }

@@ -21,10 +21,10 @@ use super::{Effect, Epochs, Event, LinkId, Role, Settings, Stored};
 
 /// Maximum number of learners that wait until this server knows whether it leads. It also bounds the number
 /// of servers whose last notification is cached.
-const MAX_WAITING: usize = 256;
+const MAX_WAITING_PEERS: usize = 256;
 
-/// How long learners wait for this server's election, in ms. They no longer vote, so it may be unable to end
-/// without them, and they would wait for `initLimit`.
+/// How long connected learners wait for this server's election to end, in ms. They no longer vote, so the
+/// election may stall without them. Without this timeout they would wait for `initLimit`.
 const WAITING_TIMEOUT_MS: i64 = 500;
 
 /// The information that a learner sends about itself when it connects.
@@ -57,14 +57,14 @@ pub struct Peer {
     common: CommonPeerState,
     role: PeerRole,
     election: Election,
-    /// Servers to which there is a connection for elections.
+    /// The servers to which an election connection is open.
     reachable: BTreeSet<ServerId>,
     /// Learners that connected before this server knew whether it leads.
     waiting_learners: Vec<(LinkId, LearnerInfo)>,
-    /// When the first of them connected.
+    /// When the first waiting learner connected.
     waiting_since_ms: i64,
     /// Links to the observer port that have not sent a packet yet.
-    for_relay: BTreeSet<LinkId>,
+    pending_relay_links: BTreeSet<LinkId>,
     /// For each server, the last notification that was replied to, the reply, and its time.
     last_replies: BTreeMap<ServerId, (Notification, Notification, i64)>,
     looking_since_ms: i64,
@@ -106,7 +106,7 @@ impl Peer {
             reachable: BTreeSet::new(),
             waiting_learners: Vec::new(),
             waiting_since_ms: 0,
-            for_relay: BTreeSet::new(),
+            pending_relay_links: BTreeSet::new(),
             election_not_before_ms: 0,
             oracle_due_ms: i64::MAX,
             last_replies: BTreeMap::new(),
@@ -307,8 +307,8 @@ impl Peer {
                 (_, Some(link)) => self.common.effects.push(Effect::HangUp(link)),
                 (_, None) => {}
             },
-            Event::ForRelay(link) if self.for_relay.len() < MAX_WAITING => {
-                self.for_relay.insert(link);
+            Event::ForRelay(link) if self.pending_relay_links.len() < MAX_WAITING_PEERS => {
+                self.pending_relay_links.insert(link);
             }
             Event::ForRelay(link) => self.common.effects.push(Effect::HangUp(link)),
             Event::Packet(link, packet) => return self.packet(link, packet),
@@ -319,7 +319,7 @@ impl Peer {
             }
             Event::Closed(link) => {
                 self.waiting_learners.retain(|(waiting_link, _)| *waiting_link != link);
-                self.for_relay.remove(&link);
+                self.pending_relay_links.remove(&link);
                 match &mut self.role {
                     PeerRole::Leading(leader) => leader.closed(link),
                     PeerRole::Learning(learner) => return learner.closed(link, &mut self.common),
@@ -437,7 +437,7 @@ impl Peer {
     fn packet(&mut self, link: LinkId, packet: Packet) -> Result<(), Reason> {
         if let Packet::LearnerInfo { id, observer, accepted_epoch, config_version } = packet {
             let info = LearnerInfo { id, observer, accepted_epoch, config_version };
-            let for_relay = self.for_relay.remove(&link);
+            let for_relay = self.pending_relay_links.remove(&link);
             let accepted = match &mut self.role {
                 // The observer port exists to offload the leader, which accepts observers there only if it
                 // has no follower to serve them.
@@ -450,7 +450,7 @@ impl Peer {
                     learner.on_learner_info(link, info, &mut self.common)
                 }
                 PeerRole::Flushing | PeerRole::Looking
-                    if !for_relay && self.waiting_learners.len() < MAX_WAITING =>
+                    if !for_relay && self.waiting_learners.len() < MAX_WAITING_PEERS =>
                 {
                     if self.waiting_learners.is_empty() {
                         self.waiting_since_ms = self.common.now_ms;

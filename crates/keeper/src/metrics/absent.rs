@@ -4,7 +4,7 @@
 //! reported as ZooKeeper reports them before the first event: a count of 0, and for a summary also a sum,
 //! minimum, mean and maximum of 0. A name is removed from these tables once there is something to measure.
 
-/// Counters.
+/// ZooKeeper's counters that have no equivalent in this server.
 pub(super) const COUNTERS: &[&str] = &[
     // ZooKeeper's internal request routing, and a leader that resigns because of a disloyal voter.
     "quit_leading_due_to_disloyal_voter",
@@ -27,7 +27,7 @@ pub(super) const COUNTERS: &[&str] = &[
     "stale_requests",
     "stale_requests_dropped",
     "throttled_ops",
-    // Connections that come before the server is up, or that linger in a handshake.
+    // Connections that arrive before the server is up, or that stall in a handshake.
     "cnxn_closed_without_zk_server_running",
     "tls_handshake_exceeded",
     // Port unification on the AdminServer.
@@ -36,7 +36,7 @@ pub(super) const COUNTERS: &[&str] = &[
     "unrecoverable_error_count",
 ];
 
-/// Gauges: they concern ZooKeeper's other network layer (Netty), and are 0 with its default one as well.
+/// ZooKeeper's gauges for its Netty transport. They are also 0 in ZooKeeper with its default transport.
 pub(super) const GAUGES: &[&str] =
     &["non_mtls_local_conn_count", "non_mtls_remote_conn_count", "outstanding_tls_handshake"];
 

@@ -34,7 +34,8 @@ pub struct EnsembleMetrics {
     pub snapshots: u64,
     /// Sessions that were revalidated after moving to another server.
     pub revalidated: u64,
-    /// From a transaction's proposal to a quorum's acknowledgement, and to its application by a learner.
+    /// The latency from a transaction's proposal to its quorum acknowledgement, and to its application on a
+    /// learner.
     pub quorum_ack: Summary,
     pub commit_propagation: Summary,
     /// Lengths of this leader's proposals.
@@ -73,7 +74,7 @@ impl EnsembleMetrics {
         self.informed += if observes { txns } else { 0 };
     }
 
-    /// Transactions of the leader that were written to the log.
+    /// The number of transactions from the leader that were written to the log.
     pub(super) fn logged(&self) -> u64 {
         self.learned
     }
@@ -257,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_election_is_measured_from_the_loss_of_the_last_role() {
+    fn election_time_is_measured_from_the_loss_of_the_previous_role() {
         let mut roles = RoleTracker::default();
         let mut figures = EnsembleMetrics::default();
         for (now_ms, state, serves) in [

@@ -265,7 +265,8 @@ impl Namespaces {
     }
 }
 
-/// The tree's digests of some transactions, which `hash` lists so that servers can be compared.
+/// The tree digests after sampled transactions. The `hash` command lists them, so that replicas can be
+/// compared.
 #[derive(Debug, Clone, Default)]
 pub struct DigestLog(VecDeque<(i64, i64)>);
 

@@ -17,7 +17,7 @@ use summary::{Summary, SummarySnapshot};
 /// A metric's name and current value.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Metric {
-    /// ZooKeeper's name or, where it has none, ours; without prefix.
+    /// The metric's name without a prefix. It is ZooKeeper's name wherever ZooKeeper has the metric.
     pub name: &'static str,
     /// The value.
     pub value: Value,
@@ -61,7 +61,8 @@ pub fn of(core: &Core) -> Vec<Metric> {
     metrics
 }
 
-/// The number of znodes as ZooKeeper counts them: the root twice, as its table has it under two names.
+/// The znode count as ZooKeeper reports it. It includes the root twice, because ZooKeeper stores the root
+/// under two names.
 pub fn node_count(core: &Core) -> usize {
     core.tree().len() + 1
 }
@@ -344,7 +345,7 @@ each_sum{key="a\"b"} 7.0
     }
 
     #[test]
-    fn lines_are_named_as_in_mntr() {
+    fn flattened_metrics_use_mntr_names() {
         let metrics = [Metric {
             name: "took",
             value: Value::SummarySet(vec![("a".into(), Summary::default().figures())]),

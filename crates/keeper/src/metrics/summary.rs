@@ -5,7 +5,8 @@ const DETAILED_SAMPLES: usize = 4096;
 /// Sample size of a summary that reports only the median.
 const BASIC_SAMPLES: usize = 128;
 
-/// Measurements of one kind. Adding one takes neither a lock nor, once the sample is full, an allocation.
+/// A distribution of measurements. Recording one takes no lock, and does not allocate once the sample is
+/// full.
 #[derive(Debug, Clone, Default)]
 pub struct Summary {
     count: u64,
@@ -50,7 +51,7 @@ impl Summary {
             self.samples.push(sample);
             return;
         }
-        // Weyl's sequence through a multiplicative mix (as in wyrand) is random enough for a sample.
+        // A Weyl sequence with a multiplicative mix (as in wyrand) is random enough for sampling.
         self.random = self.random.wrapping_add(0xa076_1d64_78bd_642f);
         let mixed = u128::from(self.random) * u128::from(self.random ^ 0xe703_7ed1_a0b4_28db);
         let random = (mixed >> 64) as u64 ^ mixed as u64;
@@ -76,7 +77,7 @@ impl Summary {
 }
 
 impl SummarySnapshot {
-    /// The mean, to four places as ZooKeeper rounds it.
+    /// The mean, rounded to four decimal places as in ZooKeeper.
     pub fn avg(&self) -> f64 {
         match self.count {
             0 => 0.0,

@@ -55,6 +55,9 @@ impl Deadlines {
 }
 
 fn pop_due(queue: &mut VecDeque<(Instant, ConnectionId)>, now: Instant) -> Option<ConnectionId> {
-    let due = queue.front().is_some_and(|(due, _)| *due <= now);
-    due.then(|| queue.pop_front()).flatten().map(|(_, id)| id)
+    let (deadline, _) = queue.front()?;
+    if *deadline > now {
+        return None;
+    }
+    queue.pop_front().map(|(_, id)| id)
 }

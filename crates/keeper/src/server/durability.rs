@@ -27,7 +27,7 @@ use crate::storage::{
 use crate::tree::Tree;
 use crate::txns::Txns;
 
-/// A batch is synced when it has this many bytes, however many more wait.
+/// The size at which a batch is synced, even if more transactions are queued.
 const BATCH_BYTES: usize = 4 << 20;
 /// How often a full disk is checked for free space.
 const FREE_SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -109,7 +109,7 @@ pub(super) struct DurableLog {
     dirs: Arc<DataDirs>,
     next_free_space_check: Option<Instant>,
     /// The zxid up to which the purge thread has removed the log, or 0 if there was no new purge.
-    kept_since: Arc<AtomicI64>,
+    purged_zxid: Arc<AtomicI64>,
     metrics: Arc<Mutex<StorageMetrics>>,
 }
 
@@ -170,7 +170,7 @@ impl DurableLog {
             disk,
             dirs: Arc::new(dirs),
             next_free_space_check: None,
-            kept_since: Arc::default(),
+            purged_zxid: Arc::default(),
             metrics,
         };
         Ok((durability, recovered))
@@ -247,14 +247,14 @@ impl DurableLog {
     fn start_purge(&self, keep: usize) {
         let disk = self.disk.clone();
         let dirs = self.dirs.clone();
-        let kept_since = self.kept_since.clone();
+        let purged_zxid = self.purged_zxid.clone();
         let spawned = std::thread::Builder::new().name("keeper-purge".into()).spawn(move || {
             let purged = purge(&*disk, &dirs, keep)
                 .and_then(|removed| Ok((removed.len(), purge::kept_since(&*disk, &dirs)?)));
             match purged {
                 Ok((0, _)) => {}
                 Ok((files, since)) => {
-                    kept_since.store(since, Ordering::Relaxed);
+                    purged_zxid.store(since, Ordering::Relaxed);
                     tracing::info!(files, "removed old snapshots and logs");
                 }
                 Err(error) => tracing::warn!(%error, "cannot remove old snapshots and logs"),
@@ -267,7 +267,7 @@ impl DurableLog {
 
     /// The zxid up to which the log was purged. It is returned once per purge.
     pub(super) fn take_purged_zxid(&self) -> Option<i64> {
-        Some(self.kept_since.swap(0, Ordering::Relaxed)).filter(|zxid| *zxid > 0)
+        Some(self.purged_zxid.swap(0, Ordering::Relaxed)).filter(|zxid| *zxid > 0)
     }
 
     /// When [`DurableLog::tick`] is due next.
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn commit_by_a_roll_is_reported_before_a_later_failure() {
+    fn transactions_committed_by_a_log_roll_are_reported_before_a_later_failure() {
         let poll = mio::Poll::new().unwrap();
         let waker = Waker::new(poll.registry(), mio::Token(0)).unwrap();
         let mut failures_after_the_roll = 0;

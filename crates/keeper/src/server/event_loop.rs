@@ -41,7 +41,7 @@ const WAKER: Token = Token(2);
 const FIRST_MEMBER_TOKEN: usize = 3;
 /// The first token of the client sockets.
 const FIRST_SOCKET_TOKEN: usize = 256;
-/// Bytes read at once.
+/// Size of the read buffer, in bytes.
 const READ_BYTES: usize = 64 * 1024;
 /// Maximum time for which the loop waits before it checks the clock.
 const MAX_POLL_WAIT_MS: i64 = 60_000;
@@ -59,7 +59,7 @@ pub(super) struct EventLoop {
     free_slots: Vec<usize>,
     slots: HashMap<ConnectionId, usize>,
     per_address: HashMap<IpAddr, usize>,
-    /// Connections of `listener` and of `secure_listener`.
+    /// The connection counts of `listener` and `secure_listener`.
     per_listener: [usize; 2],
     /// Sockets that may have unread data, and are read in the next iteration without an event.
     pending_reads: Vec<usize>,

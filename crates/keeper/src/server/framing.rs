@@ -4,7 +4,7 @@
 //! its header is kept for the error response, and the rest is skipped. The first packet, which is
 //! unauthenticated, has a small size limit.
 
-/// Bytes of the header of a request: xid and type.
+/// The size of a request header, which holds the xid and the opcode.
 const HEADER_BYTES: usize = 8;
 /// A length that no legitimate packet can have.
 const IMPLAUSIBLE_LENGTH_BYTES: usize = 1 << 30;
@@ -30,7 +30,7 @@ pub enum Item<'a> {
 pub struct Input {
     /// The received part of an incomplete packet.
     partial: Vec<u8>,
-    /// Bytes of an oversized packet that are still to come.
+    /// The number of bytes of an oversized packet that remain to be discarded.
     skip: usize,
     /// Whether the first packet has been received.
     is_past_first_packet: bool,

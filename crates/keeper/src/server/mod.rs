@@ -67,8 +67,8 @@ pub struct ServerOptions {
     pub max_connections_per_address: usize,
     /// The maximum number of connections to each port (`maxCnxns`), or 0 for no limit.
     pub max_connections: usize,
-    /// How long a connection may stay without a session (`zookeeper.nio.sessionlessCnxnTimeout`); zero: for
-    /// ever.
+    /// How long a connection may stay without a session (`zookeeper.nio.sessionlessCnxnTimeout`). Zero
+    /// disables the timeout.
     pub sessionless_timeout: Duration,
     /// The enabled four-letter commands.
     pub commands: Vec<String>,
@@ -76,13 +76,13 @@ pub struct ServerOptions {
     pub storage: Option<StorageOptions>,
     /// The ensemble options, or `None` for a standalone server.
     pub ensemble: Option<EnsembleOptions>,
-    /// The admin server, if it runs.
+    /// The AdminServer's options, or `None` if it is disabled.
     pub admin: Option<AdminOptions>,
-    /// The endpoint for Prometheus, if it runs.
+    /// The Prometheus endpoint's options, or `None` if it is disabled.
     pub metrics: Option<MetricsOptions>,
-    /// The HTTPS endpoint for Prometheus, if it runs.
+    /// The HTTPS Prometheus endpoint's options, or `None` if it is disabled.
     pub secure_metrics: Option<MetricsOptions>,
-    /// The settings as they are written, for the commands that show them.
+    /// The raw settings, which the `conf` and `configuration` commands report.
     pub settings: BTreeMap<String, String>,
     /// The configuration file's text, for the admin server.
     pub initial_configuration: String,
@@ -161,7 +161,7 @@ pub enum ServerError {
          free port"
     )]
     ListenHttp {
-        /// The key that names its port.
+        /// The configuration key of the HTTP server's port.
         key: &'static str,
         /// The address.
         address: SocketAddr,

@@ -66,10 +66,10 @@ pub(super) struct Replica<L> {
     peer: Option<Peer>,
     /// The file that decides whether one of two voters may continue alone.
     oracle: Option<PathBuf>,
-    /// The link to the leader, while it has one.
+    /// The link to the leader, if this server is a learner.
     leader: Option<LinkId>,
     now_ms: i64,
-    /// All transactions up to this one are in the log, durably.
+    /// The log is durable up to this zxid.
     durable_zxid: i64,
     /// Whether the peer is currently handling a full disk. A second failure during that is fatal.
     is_handling_full_disk: bool,
@@ -86,7 +86,7 @@ impl<L: Log> Replica<L> {
         if let Some(peer) = &peer {
             core.set_members(peer.members());
         }
-        // All that was recovered came from the disk.
+        // The recovered state came from disk, so all of it is durable.
         let durable_zxid = core.tree().last_zxid();
         Replica {
             core,

@@ -84,7 +84,7 @@ fn client_addresses(config: &str) -> String {
         match key.trim() {
             "version" => version = value.trim(),
             key if key.starts_with("server.") => {
-                // host:port:port:role;clientHost:clientPort, the client's host being optional.
+                // The format is `host:port:port:role;[clientHost:]clientPort`.
                 let Some((server, client)) = value.trim().rsplit_once(';') else { continue };
                 servers.push(match client.contains(':') {
                     true => client.to_owned(),

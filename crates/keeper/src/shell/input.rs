@@ -55,7 +55,7 @@ impl Input {
 
     /// Asks for a line.
     pub(super) fn request_line(&mut self, prompt: String) {
-        // A line that was begun while `watch` waited for Enter is the next.
+        // If the thread is still reading a line for `watch`, use that line instead of requesting another.
         if !std::mem::take(&mut self.is_waiting_for_enter) {
             self.prompt = self.is_terminal.then(|| prompt.clone());
             // If the thread has exited, `line` reports the end of the input.

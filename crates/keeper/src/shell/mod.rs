@@ -49,7 +49,7 @@ enum CommandError {
     /// A request failed.
     #[error("{}", explain(.0))]
     Client(#[from] Error),
-    /// Anything else.
+    /// Any other failure, with its message.
     #[error("{0}")]
     Other(String),
     /// The output cannot be written.
@@ -75,7 +75,7 @@ fn security(options: &Options, is_offline: bool) -> Result<(TlsSettings, Securit
     Ok((settings.tls, security))
 }
 
-/// Where a command's output goes, and what it works on.
+/// The connection and output streams that a command uses.
 struct Context<'a> {
     link: &'a mut Link,
     /// The TLS settings for connections to AdminServers.

@@ -12,7 +12,7 @@ const QUOTA_ROOT: &str = "/zookeeper/quota";
 const LIMITS: &str = "zookeeper_limits";
 const STATS: &str = "zookeeper_stats";
 
-/// Options and the limits they name: numbers of znodes and of bytes, soft and hard.
+/// The command options and their quota keys: the soft and hard limits on znode count and bytes.
 const KEYS: [(&str, &str); 4] =
     [("n", "count"), ("b", "bytes"), ("N", "countHardLimit"), ("B", "byteHardLimit")];
 

@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn quotes_hold_words_together() {
+    fn quoted_text_is_one_word() {
         assert_eq!(split(r#"  set /a "x y"  'it"s' "#), words(&["set", "/a", "x y", "it\"s"]));
         assert_eq!(split(r#"set /a {"k":"v"}"#), words(&["set", "/a", r#"{"k":"v"}"#]));
         assert_eq!(split(r#"set /a ''"#), words(&["set", "/a", ""]));

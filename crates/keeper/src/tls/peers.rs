@@ -57,7 +57,7 @@ impl PeerTls {
         self.settings.port_unification
     }
 
-    /// This server's end of a connection to another one.
+    /// Creates the TLS session for an outgoing connection to another member.
     pub(crate) fn client(&self, host: &str) -> Result<ClientConnection, rustls::Error> {
         let name = ServerName::try_from(host.to_owned()).map_err(|_| {
             rustls::Error::General(format!("`{host}` is not a valid host name for a certificate"))
@@ -65,7 +65,7 @@ impl PeerTls {
         ClientConnection::new(self.configs.current().0, name)
     }
 
-    /// This server's end of a connection from another one.
+    /// Creates the TLS session for an incoming connection from another member.
     pub(crate) fn server(&self) -> Result<ServerConnection, rustls::Error> {
         ServerConnection::new(self.configs.current().1)
     }

@@ -133,7 +133,7 @@ fn a_clients_certificate_is_its_identity() {
 
 #[test]
 fn x509_v1_certificates_are_presented_and_accepted() {
-    // As `openssl x509 -req` makes them.
+    // `openssl x509 -req` creates version 1 certificates like these.
     let data = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../net/tests/data");
     let read = |name: &str| std::fs::read(data.join(name)).unwrap();
     let mut fixture = Fixture::new();

@@ -38,7 +38,7 @@ fn full_disk_rejects_writes_but_serves_reads_and_expires_no_session() {
     let written = (0..).find_map(|at| client.set_data("/a", Some(&[at; 60]), -1).err().map(|err| (at, err)));
     let (count, error) = written.unwrap();
     assert_eq!(error.code(), Some(Code::NotReadOnly));
-    // Much longer than the silent client's session could last.
+    // Run for much longer than the silent client's session timeout.
     let begin = Instant::now();
     while begin.elapsed() < Duration::from_secs(5) {
         let refused = client.create("/b", None, OPEN_ACL_UNSAFE.clone(), Create::Persistent);

@@ -14,7 +14,7 @@ use streamkeeper_keeper::storage::{LogOptions, RecoverOptions};
 use crate::driver::{self, Options, Summary};
 use crate::port::free_address;
 
-/// The server's port and directory, and after how many transactions it takes a snapshot.
+/// The environment variables that pass the port, directory and snapshot interval to the server process.
 const PORT: &str = "KEEPER_UNDER_TEST_PORT";
 const DIR: &str = "KEEPER_UNDER_TEST_DIR";
 const SNAPSHOT: &str = "KEEPER_UNDER_TEST_SNAPSHOT";
@@ -74,7 +74,7 @@ const OPTIONS: Options = Options {
 
 #[test]
 fn acknowledged_writes_survive_when_the_server_is_killed() {
-    // Many snapshots, and old files are removed while others are written.
+    // Snapshot often, so that purges run concurrently with writes.
     let summary = kill_under_load(&OPTIONS, 400, |_| {}).unwrap_or_else(|what| panic!("{what}"));
     println!("{summary}");
     assert_eq!(summary.kills, OPTIONS.kills);

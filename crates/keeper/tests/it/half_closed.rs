@@ -37,7 +37,7 @@ fn frame(body: &[u8]) -> Vec<u8> {
     [&(body.len() as u32).to_be_bytes(), body].concat()
 }
 
-/// A keeper with all its ports, which writes to a disk.
+/// Starts a keeper with all its ports enabled and its data in `dir`.
 fn keeper(dir: &Path) -> Keeper {
     let identity = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     std::fs::write(dir.join("key.pem"), identity.signing_key.serialize_pem() + &identity.cert.pem()).unwrap();
@@ -173,7 +173,7 @@ fn tls_close_notify_is_treated_as_a_half_close() {
     stream.conn.complete_io(&mut stream.sock).unwrap();
     stream.conn.send_close_notify();
     stream.conn.write_tls(&mut stream.sock).unwrap();
-    // The server may have closed it by then.
+    // The server may have closed the connection already.
     let _ = stream.sock.write_all(&[0; 100]);
     assert_eq!(send_and_half_close(keeper.client_address(), b"ruok"), b"imok");
     keeper.stop().unwrap();

@@ -23,7 +23,7 @@ fn raise_open_files() -> u64 {
 
 /// Runs the server for the test below, in a child process. It does nothing in a normal test run.
 #[test]
-fn serves_for_another_process() {
+fn child_process_server() {
     if std::env::var_os(RUN_SERVER_ENV).is_none() {
         return;
     }
@@ -47,7 +47,7 @@ struct Server {
 impl Server {
     fn start() -> Server {
         let mut process = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "half_open::serves_for_another_process", "--nocapture"])
+            .args(["--exact", "half_open::child_process_server", "--nocapture"])
             .env(RUN_SERVER_ENV, "1")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

@@ -72,7 +72,7 @@ fn corpus(target: &str) -> Vec<Vec<u8>> {
     paths.iter().map(|path| std::fs::read(path).unwrap()).collect()
 }
 
-/// Feeds a function valid inputs, the corpus, and mutations of both, always the same ones in the same order.
+/// Calls `function` with valid inputs, the corpus, and deterministic mutations of both.
 fn feed(target: &str, function: fn(&[u8]), valid: &[Vec<u8>]) {
     let inputs = [valid, &corpus(target)].concat();
     inputs.iter().for_each(|input| function(input));

@@ -213,7 +213,7 @@ fn client_that_never_reads_is_throttled_or_closed_and_others_are_served() {
     for _ in 0..20_000 {
         requester.send_raw(op::GET_DATA, &body).unwrap();
     }
-    // Another gets notifications with a path of half a megabyte.
+    // Another client gets notifications with a path of half a megabyte.
     let mut watcher = Client::connect_with(&address, options).unwrap();
     let long = format!("/{}", "x".repeat(500_000));
     other.create(&long, None, OPEN_ACL_UNSAFE.clone(), Create::Persistent).unwrap();
@@ -255,7 +255,7 @@ fn throttled_client_causes_no_busy_loop() {
     let used = || keeper.core().ask(|_| thread_cpu_ticks()).unwrap();
     let before = used();
     std::thread::sleep(Duration::from_secs(1));
-    // In hundredths of a second.
+    // The CPU time is in hundredths of a second.
     assert!(used() - before < 20, "the server spins");
 }
 

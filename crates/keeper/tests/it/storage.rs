@@ -30,7 +30,7 @@ fn options() -> RecoverOptions {
 /// Each znode's data, and its stat and ACL as text.
 type Contents = BTreeMap<String, (Option<Vec<u8>>, String)>;
 
-/// What a tree holds, for comparing.
+/// Extracts a tree's znodes in a comparable form.
 fn contents(tree: &Tree) -> Contents {
     let nodes = tree.get("/").into_iter().flat_map(|root| root.subtree());
     nodes
@@ -130,7 +130,7 @@ fn reference(upto: i64) -> (Contents, BTreeMap<i64, i32>) {
 }
 
 #[test]
-fn an_empty_directory_becomes_a_database() {
+fn empty_directory_is_initialized_as_a_new_database() {
     let disk = SimDisk::new();
     let refusing = RecoverOptions { autocreate: false, ..options() };
     assert!(matches!(Store::open_with(&disk, &refusing), Err(StorageError::Empty(_))));
@@ -205,8 +205,8 @@ fn apache(name: &str) -> SimDisk {
     disk
 }
 
-/// What kazoo read from the server before it was killed: a line with the session that was open, then for each
-/// znode its path, its data in hexadecimal and its stat.
+/// The state that kazoo read from the server before it was killed: a line with the open session, then each
+/// znode's path, hexadecimal data and stat.
 fn expected(name: &str) -> (String, BTreeMap<String, String>) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(name).join("expected");
     let text = std::fs::read_to_string(path).unwrap();
@@ -263,7 +263,7 @@ fn apache_zookeeper_directories_are_recovered() {
 }
 
 #[test]
-fn a_flipped_byte_in_the_log_costs_at_most_the_tail() {
+fn flipped_byte_in_the_log_is_detected_or_loses_only_the_tail() {
     let disk = SimDisk::new();
     let mut store = Store::open(&disk).unwrap();
     let mut ends = vec![16];
@@ -305,7 +305,7 @@ fn a_flipped_byte_in_the_log_costs_at_most_the_tail() {
 }
 
 #[test]
-fn a_flipped_byte_in_a_snapshot_is_noticed() {
+fn flipped_byte_in_a_snapshot_is_detected() {
     for compression in [Compression::None, Compression::Gzip, Compression::Snappy] {
         let disk = SimDisk::new();
         let mut store = Store::open(&disk).unwrap();
@@ -328,7 +328,7 @@ fn a_flipped_byte_in_a_snapshot_is_noticed() {
                     assert_eq!(contents(&read.tree), expected);
                 }
             }
-            // The log still has all of it.
+            // Recovery still restores the full state from the log.
             assert_eq!(contents(&Store::open(&disk).unwrap().tree), expected);
         }
         disk.put(&path, b"");

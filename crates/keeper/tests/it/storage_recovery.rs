@@ -25,7 +25,7 @@ struct Server {
 type Znodes = BTreeMap<String, Vec<u8>>;
 
 fn data(n: i64) -> Vec<u8> {
-    // Every tenth spans several pages.
+    // Every tenth payload spans several pages.
     vec![n as u8; if n % 10 == 7 { 9000 } else { 30 + n as usize % 7 }]
 }
 
@@ -88,7 +88,7 @@ impl Server {
     }
 }
 
-/// Starts a server on what is left, and checks it against what was acknowledged before.
+/// Starts a server on the surviving files, and checks that it has every acknowledged transaction.
 fn check(disk: &SimDisk, acknowledged: i64, appended: i64, what: &str) -> Server {
     let server = start(disk).unwrap_or_else(|error| panic!("{what}: {error}"));
     let last = server.tree.last_zxid();
@@ -253,7 +253,7 @@ fn a_digest_from_before_the_last_transaction_in_a_fuzzy_snapshot_is_no_mismatch(
     assert_eq!(server.tree.last_zxid(), 0x4d);
     assert_eq!(server.tree.get("/a/b").unwrap().data(), Some(&b"last"[..]));
 
-    // Without the log there is nothing that would explain the difference.
+    // Without the log, no later transaction can resolve the digest mismatch.
     let disk = directory(&[("snapshot.2d", &disk.bytes(&Path::new(DIR).join("snapshot.2d")).unwrap())]);
     let dirs = DataDirs::unlocked(Path::new(DIR), Path::new(DIR));
     let recovered = recover(Arc::new(disk), &dirs, &RecoverOptions::default()).unwrap();

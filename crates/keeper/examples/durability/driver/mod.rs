@@ -33,7 +33,7 @@ use world::{Stop, World, client_options};
 /// The workload and kill schedule.
 #[derive(Debug, Clone)]
 pub(crate) struct Options {
-    /// Decides the load, and when the server is killed.
+    /// The random seed for the workload and the kill times.
     pub(crate) seed: u64,
     /// The number of kills.
     pub(crate) kills: u64,
@@ -45,11 +45,11 @@ pub(crate) struct Options {
     pub(crate) life: (Duration, Duration),
     /// Once per this many kills, the server runs until sessions have expired.
     pub(crate) expiry_every: u64,
-    /// A server must serve again in this time after it was killed.
+    /// The time within which a killed server must serve clients again.
     pub(crate) restart_timeout: Duration,
 }
 
-/// How long it may take until sessions have expired.
+/// The maximum time to wait for silent sessions to expire.
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Runs the test. The error describes the violation.
@@ -74,7 +74,7 @@ pub(crate) fn run(options: &Options, address: &str, start: &Start) -> Result<Sum
             });
         }
         if options.writers > 0 {
-            for work in [sessions::close, sessions::fall_silent] {
+            for work in [sessions::close, sessions::abandon_sessions] {
                 let summary = &summary;
                 workers.start_worker(move |world| {
                     let seen = work(world)?;
@@ -132,12 +132,12 @@ fn kill_and_start(
         let at_start = random.one_in(8).then(|| Duration::from_millis(random.below(30) as u64));
         world.pause(at_start.unwrap_or(life));
         if kill % options.expiry_every == 0 && options.writers > 0 {
-            let due = world.expired_so_far() + 2;
+            let due = world.expired_count() + 2;
             let until = Instant::now() + EXPIRY_TIMEOUT;
-            while world.expired_so_far() < due && !world.is_over() && Instant::now() < until {
+            while world.expired_count() < due && !world.is_over() && Instant::now() < until {
                 world.pause(Duration::from_millis(20));
             }
-            if world.expired_so_far() < due && !world.is_over() {
+            if world.expired_count() < due && !world.is_over() {
                 return Err(std::io::Error::other("sessions that are silent do not expire"));
             }
         }

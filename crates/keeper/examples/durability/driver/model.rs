@@ -50,7 +50,7 @@ pub(crate) struct Node {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Model {
     pub(crate) base: String,
-    /// How many children were ever created: the next number of a sequential one.
+    /// The number of children ever created, which is the next sequence number.
     pub(crate) created: i32,
     pub(crate) nodes: BTreeMap<String, Node>,
 }
@@ -116,7 +116,7 @@ impl Outcome {
 }
 
 impl Model {
-    /// No znodes below `base` yet.
+    /// Creates an empty model of the znodes below `base`.
     pub(crate) fn new(base: String) -> Self {
         Model { base, ..Model::default() }
     }
@@ -255,7 +255,7 @@ impl Model {
     }
 }
 
-/// Data that no other write has; some of it spans pages.
+/// Generates unique data for a write. Some payloads span several pages.
 fn payload(random: &mut Random, unique: u64) -> Arc<[u8]> {
     let length = if random.one_in(12) { 3000 + random.below(15_000) } else { 20 + random.below(100) };
     format!("{unique:016x}.").into_bytes().into_iter().cycle().take(length).collect()
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_multi_does_all_or_nothing() {
+    fn multi_is_atomic() {
         let mut model = after(&[create("a")]);
         let before = model.clone();
         let missing = set("c", "1");

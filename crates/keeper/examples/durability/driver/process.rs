@@ -3,7 +3,7 @@
 use std::io;
 use std::process::{Child, Command, Stdio};
 
-/// How to start the server; the same directory and port each time.
+/// Builds the command that starts the server, with the same directory and port each time.
 pub(crate) type Start = Box<dyn Fn() -> Command + Send + Sync>;
 
 /// A running server, which is killed on drop.
@@ -15,7 +15,7 @@ impl Process {
         start().stdin(Stdio::piped()).spawn().map(Process)
     }
 
-    /// An error if the server ended by itself.
+    /// Fails if the server has exited on its own.
     pub(crate) fn check(&mut self) -> io::Result<()> {
         match self.0.try_wait()? {
             None => Ok(()),
@@ -34,7 +34,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // It may be gone already.
+        // The process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }

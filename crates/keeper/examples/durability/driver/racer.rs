@@ -20,7 +20,7 @@ const ZNODES: u64 = 2;
 const OPERATIONS: u64 = 4000;
 const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// An operation, and the number of the znode that it was on.
+/// The number of a shared znode, and an operation on it.
 pub(crate) type Record = (u64, Operation<Event>);
 
 struct Racer<'a> {
@@ -147,7 +147,7 @@ fn parse_result(register_op: RegisterOp, reply: &Reply) -> Result<OpResult, Stop
         (Some(Code::NoNode), _, RegisterOp::Get) => OpResult::Saw(None),
         (Some(Code::NoNode), _, RegisterOp::Set(..) | RegisterOp::Delete(_)) => OpResult::Missing,
         (Some(Code::NodeExists), _, RegisterOp::Create(_)) => OpResult::Exists,
-        (Some(Code::BadVersion), _, RegisterOp::Set(..) | RegisterOp::Delete(_)) => OpResult::OtherVersion,
+        (Some(Code::BadVersion), _, RegisterOp::Set(..) | RegisterOp::Delete(_)) => OpResult::VersionMismatch,
         _ => return violation(format!("{register_op:?} was answered {reply:?}")),
     })
 }

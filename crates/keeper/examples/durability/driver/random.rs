@@ -5,7 +5,7 @@
 pub(crate) struct Random(pub(crate) u64);
 
 impl Random {
-    /// A generator for one of many uses of the same seed.
+    /// Creates the generator for one of several independent streams from the same seed.
     pub(crate) fn of_parts(seed: u64, part: u64) -> Self {
         let mut random = Random(seed ^ part.wrapping_mul(0xd134_2543_de82_ef95));
         random.next();

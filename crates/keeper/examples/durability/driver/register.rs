@@ -2,7 +2,7 @@
 
 use super::wgl::{CheckFailure, Operation, check};
 
-/// Data and version; `None`: there is no znode.
+/// A znode's data and version, or `None` if it does not exist.
 pub(crate) type State = Option<(u32, i32)>;
 
 /// An operation on the register.
@@ -30,7 +30,7 @@ pub(crate) enum OpResult {
     /// `NoNode`.
     Missing,
     /// `BadVersion`.
-    OtherVersion,
+    VersionMismatch,
     /// No response, because the server died.
     Nothing,
 }
@@ -52,7 +52,7 @@ fn run(state: State, register_op: RegisterOp) -> (State, OpResult) {
         (RegisterOp::Delete(expected), Some((_, version))) if matches(version, expected) => {
             (None, OpResult::Done(0))
         }
-        (RegisterOp::Set(..) | RegisterOp::Delete(_), some) => (some, OpResult::OtherVersion),
+        (RegisterOp::Set(..) | RegisterOp::Delete(_), some) => (some, OpResult::VersionMismatch),
     }
 }
 
@@ -93,7 +93,7 @@ mod tests {
         }
     }
 
-    use OpResult::{Done, Exists, Missing, Nothing, OtherVersion, Saw};
+    use OpResult::{Done, Exists, Missing, Nothing, Saw, VersionMismatch};
     use RegisterOp::{Create, Delete, Get, Set};
 
     #[test]
@@ -102,7 +102,7 @@ mod tests {
             operation(0, 1, Get, Saw(None)),
             operation(2, 3, Create(1), Done(0)),
             operation(4, 5, Create(2), Exists),
-            operation(6, 7, Set(2, 1), OtherVersion),
+            operation(6, 7, Set(2, 1), VersionMismatch),
             operation(8, 9, Set(2, 0), Done(1)),
             operation(10, 11, Get, Saw(Some((2, 1)))),
             operation(12, 13, Delete(-1), Done(0)),
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_without_an_answer_happens_once_or_never() {
+    fn unacknowledged_write_takes_effect_at_most_once() {
         let unknown = |saw: State| {
             is_linearizable(&[
                 operation(0, 1, Create(1), Done(0)),
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_without_an_answer_does_not_happen_after_the_server_died() {
+    fn unacknowledged_write_cannot_take_effect_after_the_server_died() {
         let late = |first, second| {
             is_linearizable(&[
                 operation(0, 1, Create(1), Done(0)),
@@ -243,7 +243,7 @@ mod tests {
             if random.one_in(2) {
                 let at = random.below(history.len());
                 let op_result =
-                    [Done(0), Done(1), Saw(None), Saw(Some((1, 1))), Exists, Missing, OtherVersion];
+                    [Done(0), Done(1), Saw(None), Saw(Some((1, 1))), Exists, Missing, VersionMismatch];
                 history[at].what.1 = random.of(&op_result);
             }
             let found = is_linearizable(&history);

@@ -2,7 +2,7 @@
 //! its timeout and not before, and a live session survives.
 //!
 //! One thread ([`close`]) opens and closes sessions as fast as it can, so that kills interrupt it. Another
-//! ([`fall_silent`]) abandons sessions without closing them.
+//! ([`abandon_sessions`]) abandons sessions without closing them.
 
 use std::time::{Duration, Instant};
 
@@ -15,9 +15,9 @@ use super::world::{Stop, World, client_options, violation};
 
 /// The parent of the sessions' ephemerals. It must exist.
 pub(crate) const BASE: &str = "/sessions";
-/// Ephemerals of each session.
+/// The number of ephemerals per session.
 const EPHEMERALS: usize = 3;
-/// Silent sessions at a time.
+/// The maximum number of concurrent silent sessions.
 const MAX_SILENT_SESSIONS: usize = 3;
 /// The timeout of sessions that must not expire during a run.
 const LONG_TIMEOUT: Duration = Duration::from_secs(40);
@@ -47,8 +47,8 @@ struct SilentSession {
     timeout: Duration,
     /// The lower and upper bound of the time at which the server last touched the session.
     last_touch: (Instant, Instant),
-    /// It may have expired before the server died.
-    may_be_gone: bool,
+    /// Whether the session may have expired before the server was killed.
+    may_have_expired: bool,
     gone: bool,
     life: usize,
 }
@@ -72,7 +72,7 @@ struct Sessions<'a> {
     seen: Seen,
 }
 
-/// Opens and closes sessions until the end.
+/// Opens and closes sessions until the run ends.
 pub(crate) fn close(world: &World) -> Result<Seen, Stop> {
     Sessions::new(world, "c")?.run(|sessions| {
         sessions.open_and_close()?;
@@ -80,11 +80,11 @@ pub(crate) fn close(world: &World) -> Result<Seen, Stop> {
     })
 }
 
-/// Opens sessions and lets them fall silent until the end.
-pub(crate) fn fall_silent(world: &World) -> Result<Seen, Stop> {
+/// Opens sessions and abandons them, until the run ends.
+pub(crate) fn abandon_sessions(world: &World) -> Result<Seen, Stop> {
     Sessions::new(world, "s")?.run(|sessions| {
         if sessions.silent.len() < MAX_SILENT_SESSIONS {
-            sessions.open_and_fall_silent()?;
+            sessions.open_and_abandon()?;
         }
         sessions.check_silent()?;
         sessions.check_ended()?;
@@ -121,7 +121,7 @@ impl<'a> Sessions<'a> {
             if self.life < self.world.life() {
                 self.reconnect()?;
             }
-            // The watcher's own session must not fall silent.
+            // Ping, so that the watcher's own session does not expire.
             match self.watcher.ping().map_err(Stop::from).and_then(|()| turn(&mut self)) {
                 Err(Stop::Lost) => self.reconnect()?,
                 result => result?,
@@ -186,7 +186,7 @@ impl<'a> Sessions<'a> {
         Ok(())
     }
 
-    fn open_and_fall_silent(&mut self) -> Result<(), Stop> {
+    fn open_and_abandon(&mut self) -> Result<(), Stop> {
         // Request the minimum timeout.
         let Some((mut client, name, life)) = self.open(Duration::from_millis(1))? else { return Ok(()) };
         let timeout = client.session_timeout();
@@ -199,14 +199,14 @@ impl<'a> Sessions<'a> {
             name,
             timeout,
             last_touch,
-            may_be_gone: false,
+            may_have_expired: false,
             gone: false,
             life,
         });
         Ok(())
     }
 
-    /// How many ephemerals of a session there are.
+    /// Counts the existing ephemerals of a session.
     fn count(&mut self, name: &str) -> Result<usize, Stop> {
         self.watcher.sync(BASE)?;
         let children = self.watcher.get_children(BASE, false)?;
@@ -271,7 +271,7 @@ impl<'a> Sessions<'a> {
             Some((client, life)) => {
                 silent.account_for_restarts(life, self.world);
                 silent.last_touch = (before.max(silent.last_touch.0), Instant::now());
-                silent.may_be_gone = false;
+                silent.may_have_expired = false;
                 client.abandon();
                 self.seen.reattached += 1;
             }
@@ -279,7 +279,7 @@ impl<'a> Sessions<'a> {
                 silent.account_for_restarts(self.world.life(), self.world);
                 silent.verify(0, before, Instant::now())?;
                 silent.gone = false;
-                silent.may_be_gone = true;
+                silent.may_have_expired = true;
             }
         }
         Ok(())
@@ -292,7 +292,7 @@ impl SilentSession {
         let survived = self.life < life;
         while self.life < life {
             let Some(died) = world.death_of(self.life) else { break };
-            self.may_be_gone |= died.saturating_duration_since(self.last_touch.0) >= self.timeout;
+            self.may_have_expired |= died.saturating_duration_since(self.last_touch.0) >= self.timeout;
             // A restarted server restarts the session's timeout.
             self.last_touch = (died, Instant::now());
             self.life += 1;
@@ -309,10 +309,10 @@ impl SilentSession {
                 violation(format!("session 0x{id:x} with timeout {timeout:?} does not expire"))
             }
             EPHEMERALS => {
-                self.may_be_gone = false;
+                self.may_have_expired = false;
                 Ok(false)
             }
-            0 if self.may_be_gone || after >= last_touch.0 + *timeout => {
+            0 if self.may_have_expired || after >= last_touch.0 + *timeout => {
                 self.gone = true;
                 Ok(true)
             }

@@ -12,9 +12,9 @@ use std::hash::Hash;
 /// An operation with the time of its call and of its return, on any one clock.
 #[derive(Debug, Clone)]
 pub(crate) struct Operation<O> {
-    /// When it was called.
+    /// When the operation was called.
     pub(crate) called: u64,
-    /// When it returned. If its outcome is unknown, the latest time at which it could take effect.
+    /// When the operation returned. If its outcome is unknown, the latest time at which it could take effect.
     pub(crate) returned: u64,
     /// The request and its result.
     pub(crate) what: O,
@@ -31,7 +31,7 @@ pub(crate) enum CheckFailure {
 }
 
 /// The maximum number of search steps.
-const MAX_TRIED: usize = 20_000_000;
+const MAX_SEARCH_STEPS: usize = 20_000_000;
 
 /// The call or return of an operation that is not linearized yet.
 #[derive(Debug, Clone, Copy)]
@@ -120,7 +120,7 @@ impl Bits {
 struct Choice<S> {
     operation: usize,
     before: S,
-    /// Other states that it could have led to.
+    /// The alternative states after the operation, which backtracking tries next.
     others: Vec<S>,
 }
 
@@ -167,7 +167,7 @@ pub(crate) fn check<S: Clone + Eq + Hash, O>(
             }
             ordered.flip(operation);
         }
-        if tried.len() > MAX_TRIED {
+        if tried.len() > MAX_SEARCH_STEPS {
             return Err(CheckFailure::TooLong(tried.len()));
         }
     }

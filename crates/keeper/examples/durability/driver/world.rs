@@ -34,7 +34,7 @@ struct State {
     /// The time at which each killed server was confirmed dead.
     deaths: Vec<Instant>,
     over: bool,
-    /// How many sessions expired as they should.
+    /// The number of sessions that expired on time.
     expired: u64,
     /// The zxids of acknowledged writes.
     zxids: HashSet<i64>,
@@ -158,7 +158,7 @@ impl World {
     }
 
     /// The number of expired sessions.
-    pub(crate) fn expired_so_far(&self) -> u64 {
+    pub(crate) fn expired_count(&self) -> u64 {
         self.lock().expired
     }
 

@@ -56,7 +56,7 @@ pub(crate) fn base(number: u64) -> String {
     format!("/writers/{number}")
 }
 
-/// Writes until the end.
+/// Sends writes until the run ends.
 pub(crate) fn run(world: &World, number: u64) -> Result<Written, Stop> {
     let (client, life) = world.connect(None, &client_options(TIMEOUT, None, 0))?;
     let model = Model::new(base(number));
@@ -154,7 +154,7 @@ fn unexplained(answered: &Model, unanswered: &[Write], found: &Model, life: usiz
     )
 }
 
-/// All znodes below `base`, as the server has them.
+/// Reads all znodes below `base` from the server.
 fn read_back(client: &mut Client, base: &str) -> Result<Model, Stop> {
     client.sync(base)?;
     let listed =
@@ -163,7 +163,7 @@ fn read_back(client: &mut Client, base: &str) -> Result<Model, Stop> {
         return violation(format!("{base} is not there: error {}", listed.err));
     };
     let mut found = Model::new(base.to_owned());
-    // The version of the children counts creations and deletions.
+    // `cversion` counts both creations and deletions of children.
     found.created = (stat.cversion + stat.num_children) / 2;
     for name in &names {
         let path = format!("{base}/{name}");

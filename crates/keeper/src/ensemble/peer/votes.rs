@@ -4,7 +4,7 @@ use super::super::Effect;
 use super::super::election::Outcome;
 use super::super::members::{Members, ServerId};
 use super::super::notification::{Notification, State, Vote};
-use super::{MAX_WAITING, Peer, PeerRole};
+use super::{MAX_WAITING_PEERS, Peer, PeerRole};
 
 /// Minimum interval between responses to an identical notification, in ms. Senders resend after 200 ms at the
 /// earliest.
@@ -132,7 +132,7 @@ impl Peer {
             return;
         }
 
-        if self.last_replies.len() == MAX_WAITING {
+        if self.last_replies.len() == MAX_WAITING_PEERS {
             self.last_replies.clear();
         }
         self.last_replies.insert(notification.from, (notification.clone(), reply.clone(), now_ms));

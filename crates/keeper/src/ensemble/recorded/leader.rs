@@ -11,25 +11,25 @@ use super::{
 /// The known differences between a peer and a recorded leader: the recording, the connection, how each starts
 /// to synchronize the learner, and why that is acceptable.
 const DIFFERENCES: [(&str, u64, [&str; 2], &str); 10] = [
-    ("busy", 11, ["DIFF 100000004", "DIFF 100000004"], IN_FLIGHT),
-    ("observer", 9, ["SNAP 0", "DIFF 100000002"], FROM_THE_LOG),
-    ("reconfig", 8, ["SNAP 0", "DIFF 0"], NOTHING_YET),
-    ("reconfig", 12, ["SNAP 0", "DIFF 0"], NOTHING_YET),
-    ("snap_empty", 13, ["SNAP 0", "DIFF 100000004"], FROM_THE_LOG),
-    ("snap_old", 7, ["SNAP 0", "DIFF 0"], NOTHING_YET),
-    ("snap_old", 17, ["SNAP 0", "DIFF 300000002"], FROM_THE_LOG),
-    ("trunc_late", 7, ["SNAP 0", "DIFF 0"], NOTHING_YET),
-    ("trunc_late", 13, ["SNAP 0", "TRUNC 100000002"], CUT),
-    ("writes", 6, ["SNAP 0", "DIFF 0"], NOTHING_YET),
+    ("busy", 11, ["DIFF 100000004", "DIFF 100000004"], PROPOSAL_TIMING_REASON),
+    ("observer", 9, ["SNAP 0", "DIFF 100000002"], DIFF_FROM_LOG_REASON),
+    ("reconfig", 8, ["SNAP 0", "DIFF 0"], EMPTY_TREES_REASON),
+    ("reconfig", 12, ["SNAP 0", "DIFF 0"], EMPTY_TREES_REASON),
+    ("snap_empty", 13, ["SNAP 0", "DIFF 100000004"], DIFF_FROM_LOG_REASON),
+    ("snap_old", 7, ["SNAP 0", "DIFF 0"], EMPTY_TREES_REASON),
+    ("snap_old", 17, ["SNAP 0", "DIFF 300000002"], DIFF_FROM_LOG_REASON),
+    ("trunc_late", 7, ["SNAP 0", "DIFF 0"], EMPTY_TREES_REASON),
+    ("trunc_late", 13, ["SNAP 0", "TRUNC 100000002"], TRUNC_ACROSS_EPOCHS_REASON),
+    ("writes", 6, ["SNAP 0", "DIFF 0"], EMPTY_TREES_REASON),
 ];
-const IN_FLIGHT: &str = "a proposal comes before NEWLEADER or behind it: which one is a matter of moments";
-const FROM_THE_LOG: &str =
+const PROPOSAL_TIMING_REASON: &str = "a proposal comes before NEWLEADER or behind it: which one is a matter of moments";
+const DIFF_FROM_LOG_REASON: &str =
     "the log goes back far enough, and is shorter than a snapshot; Apache's leader has given its own up";
-const NOTHING_YET: &str = "the leader has begun its epoch and written nothing: both trees are empty";
-const CUT: &str =
+const EMPTY_TREES_REASON: &str = "the leader has begun its epoch and written nothing: both trees are empty";
+const TRUNC_ACROSS_EPOCHS_REASON: &str =
     "the learner can forget its last transaction, though the leader has gone on in another epoch";
 
-/// A peer that leads an epoch, and everything that it has sent on each connection.
+/// A leading peer, and the packets that it has sent on each connection.
 struct Leader<'a> {
     peer: Peer,
     txns: &'a BTreeMap<i64, Vec<u8>>,

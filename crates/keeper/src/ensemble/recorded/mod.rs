@@ -75,7 +75,10 @@ fn read(name: &str) -> Vec<RecordedPacket> {
 fn packet(line: &RecordedPacket) -> Option<Packet> {
     let mut decoder = Decoder::default();
     decoder.feed(&line.bytes);
-    (line.kind != "SNAPSHOT").then(|| decoder.next_packet().unwrap()).flatten()
+    if line.kind == "SNAPSHOT" {
+        return None;
+    }
+    decoder.next_packet().unwrap()
 }
 
 fn notification(line: &RecordedPacket) -> Option<Notification> {

@@ -43,7 +43,7 @@ impl Follower {
 }
 
 #[test]
-fn observers_learn_from_a_follower() {
+fn observers_replicate_from_a_follower() {
     let at = |epoch, counter| zxid::first_of(epoch) + counter;
     let members = "server.1=a:1:2\nserver.2=b:1:2\nserver.3=c:1:2\nserver.4=d:1:2:observer";
     let members = Members::parse(members).unwrap();

@@ -72,7 +72,7 @@ const CASES: &[Case] = &[
     ("testTruncate", "0:0", "1:1-12", "1:52", "TRUNC 1:12", None),
 ];
 
-/// Why a peer may send something other than Apache's leader does.
+/// Why a peer's synchronization may differ from that of Apache's leader.
 #[derive(Clone, Copy, Debug)]
 enum DeviationReason {
     /// Apache's leader needs the learner's last transaction in its log. A peer only needs all later ones.
@@ -98,7 +98,7 @@ fn format_zxid(zxid: i64) -> String {
     format!("{}:{}", zxid::epoch(zxid), zxid::counter(zxid))
 }
 
-/// What a leader with this history sends to this learner before NEWLEADER.
+/// Describes the packets that a leader with this history sends to this learner before NEWLEADER.
 fn sent(since: i64, log: &[(i64, i64)], learner_zxid: i64) -> String {
     let members = Members::parse("server.1=a:1:2\nserver.2=b:1:2\nserver.3=c:1:2").unwrap();
     let last = log.last().map_or(since, |(_, last)| *last);

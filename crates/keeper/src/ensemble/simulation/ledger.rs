@@ -15,13 +15,13 @@ use crate::txn::LoggedTxn;
 
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
-    /// What leaders have proposed, by zxid.
+    /// The proposed transactions, by zxid.
     proposed: HashMap<i64, Arc<[u8]>>,
     /// For each epoch, the leader that started synchronization, and its last zxid.
-    opened: HashMap<i64, (ServerId, i64)>,
+    epoch_starts: HashMap<i64, (ServerId, i64)>,
     /// The established leader of each epoch.
     leaders: HashMap<i64, ServerId>,
-    /// The counter of each epoch's first transaction: a large one makes epochs end soon.
+    /// The counter of each epoch's first transaction. A large value exhausts the epoch's zxids early.
     pub first_counter: u32,
     delivered: Vec<i64>,
     digests: HashMap<i64, i64>,
@@ -45,17 +45,17 @@ impl Ledger {
 
     /// Records that a leader synchronizes learners for `epoch`, and checks that no other leader does.
     pub(super) fn record_epoch_start(&mut self, epoch: i64, leader: ServerId, newest: i64) {
-        let (before, _) = *self.opened.entry(epoch).or_insert((leader, newest));
+        let (before, _) = *self.epoch_starts.entry(epoch).or_insert((leader, newest));
         assert_eq!(before, leader, "Leadership1: two leaders synchronize others for epoch {epoch}");
     }
 
     /// The last zxid of an epoch's initial history.
-    pub(super) fn begins_with(&self, epoch: i64) -> Option<i64> {
-        self.opened.get(&epoch).map(|(_, newest)| *newest).filter(|newest| *newest > 0)
+    pub(super) fn initial_history_zxid(&self, epoch: i64) -> Option<i64> {
+        self.epoch_starts.get(&epoch).map(|(_, newest)| *newest).filter(|newest| *newest > 0)
     }
 
     /// Records an established leader, and checks that its history contains all delivered transactions.
-    pub(super) fn leads(&mut self, epoch: i64, leader: ServerId, history: &[i64]) {
+    pub(super) fn record_leader(&mut self, epoch: i64, leader: ServerId, history: &[i64]) {
         let before = self.leaders.insert(epoch, leader);
         assert_eq!(before, None, "Leadership2: epoch {epoch} has begun twice");
         let newest = history.last().copied().unwrap_or(0);

@@ -28,7 +28,7 @@ const MAX_ELECTION_MS: i64 = 2_000;
 /// Seeds that found bugs which the first hundred seeds do not reveal.
 const REGRESSION_SEEDS: [u64; 4] = [2405, 3641, 5760, 6125];
 
-/// Names the seed of a failure.
+/// A guard that reports the seed when a simulation fails.
 struct Seed(u64);
 
 impl Drop for Seed {
@@ -60,7 +60,7 @@ fn has_converged(world: &World) -> bool {
             && server.writes.is_empty()
             && follows(server)
             && server.tree.last_zxid() == leader.tree.last_zxid()
-            && (server.disk.last() == leader.disk.last() || server.stores_nothing(&world.settings))
+            && (server.disk.last() == leader.disk.last() || server.is_diskless(&world.settings))
     })
 }
 
@@ -163,7 +163,7 @@ fn elections_after_a_first_start_and_after_crashes_are_quick() {
         let _seed = Seed(seed);
         let settings = Settings { tick_ms: 2_000, init_limit: 10, sync_limit: 5, ..Settings::default() };
         let mut world = World::new(seed, if seed % 4 == 3 { 5 } else { 3 }, 0, "", settings);
-        // The races need a server that starts while the others decide.
+        // Stagger the starts, because the races occur only if a server starts while the others are deciding.
         let spread_ms = [10, 40, 300][world.random.below(3)];
         for index in 0..world.servers.len() {
             let delay_ms = world.random.within(0..spread_ms);

@@ -56,7 +56,8 @@ pub(super) fn split_link_id(link_id: LinkId) -> (usize, usize) {
 #[derive(Debug, Default)]
 pub(super) struct ElectionConnection {
     pub up: bool,
-    /// Counts the connections, so that what was sent over an old one does not arrive over a new one.
+    /// The connection's generation, so that notifications from an old connection are not delivered on a new
+    /// one.
     pub number: u64,
     /// The notifications in flight to the other server.
     pub in_flight: VecDeque<Notification>,

@@ -127,7 +127,7 @@ impl Server {
     }
 
     /// Whether this is a diskless observer, whose acknowledgements do not imply durability.
-    pub(super) fn stores_nothing(&self, settings: &Settings) -> bool {
+    pub(super) fn is_diskless(&self, settings: &Settings) -> bool {
         !settings.observers_store && self.peer.members().is_observer(self.id)
     }
 
@@ -203,10 +203,10 @@ impl Server {
         match effect {
             Effect::Save(epochs) => {
                 assert!(epochs.accepted >= self.disk.epochs.accepted, "the accepted epoch decreased");
-                let begins_with = ledger.begins_with(epochs.current);
+                let initial_history_zxid = ledger.initial_history_zxid(epochs.current);
                 assert!(
                     epochs.current == self.disk.epochs.current
-                        || begins_with.is_none_or(|zxid| self.disk.has(zxid)),
+                        || initial_history_zxid.is_none_or(|zxid| self.disk.has(zxid)),
                     "the current epoch was saved before its history was on disk"
                 );
                 self.disk.epochs = epochs;
@@ -255,7 +255,7 @@ impl Server {
                 self.role = role;
                 if let Role::Leading { epoch } = role {
                     self.next_zxid = zxid::first_of(epoch) + i64::from(ledger.first_counter);
-                    ledger.leads(epoch, self.id, &self.applied);
+                    ledger.record_leader(epoch, self.id, &self.applied);
                 }
                 if role != Role::Looking {
                     self.deliver(ledger);

@@ -142,10 +142,12 @@ impl World {
             ScheduledEvent::Dial { from, incarnation, to, relay } if self.is_alive(from, incarnation) => {
                 let is_reachable =
                     self.servers[to].up && !self.is_blocked(from, to) && !self.is_blocked(to, from);
-                let link = is_reachable.then(|| {
+                let link = if is_reachable {
                     self.links.push(Link::new(from, to));
-                    link_id(self.links.len() - 1, 0)
-                });
+                    Some(link_id(self.links.len() - 1, 0))
+                } else {
+                    None
+                };
                 if relay && let Some(link) = link {
                     let (link, _) = split_link_id(link);
                     self.step(to, Event::ForRelay(link_id(link, 1)));
@@ -311,11 +313,11 @@ impl World {
         }
     }
 
-    /// Checks that whatever a packet acknowledges would survive a power loss.
+    /// Checks that the data that a packet acknowledges would survive a power loss.
     fn check_durability(&mut self, index: usize, packet: &Packet) {
         let server = &self.servers[index];
         let disk = &server.disk;
-        if server.stores_nothing(&self.settings) {
+        if server.is_diskless(&self.settings) {
             return;
         }
         match packet {

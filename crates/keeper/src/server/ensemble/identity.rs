@@ -15,7 +15,7 @@ const OWNER_FILE: &str = ".streamkeeper.member";
 const TEMPORARY_FILE: &str = ".streamkeeper.member.tmp";
 const VERSION_DIR: &str = "version-2";
 const ID_PREFIX: &str = "myid=";
-/// Maximum size of the file.
+/// Maximum size of [`OWNER_FILE`].
 const MAX_BYTES: u64 = 1 << 20;
 
 fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StorageError {
@@ -54,17 +54,17 @@ fn other_owner(text: &str, id: ServerId, members: &Members) -> Option<String> {
     if let Some(stored_id) = stored_id.filter(|stored_id| *stored_id != id) {
         return Some(format!("server {stored_id}, but this is server {id} (myid)"));
     }
-    // Addresses and members may change, but not all of them at once.
+    // Reconfigurations can change addresses, so it is the same ensemble if at least one address remains.
     let before = Members::parse(text).ok().filter(|before| before.iter().next().is_some())?;
     let addresses = |members: &Members| -> Vec<String> {
         members.iter().flat_map(|(_, member)| &member.addresses).map(ToString::to_string).collect()
     };
     let before = addresses(&before);
     let now = addresses(members);
-    let is_same = before.iter().any(|address| now.contains(address));
-    (!is_same).then(|| {
-        format!("an ensemble of {}, none of which is in this server's configuration", before.join(", "))
-    })
+    if before.iter().any(|address| now.contains(address)) {
+        return None;
+    }
+    Some(format!("an ensemble of {}, none of which is in this server's configuration", before.join(", ")))
 }
 
 /// Records this server and ensemble as the owner of the data.
@@ -93,7 +93,7 @@ mod tests {
     use crate::storage::RealDisk;
 
     #[test]
-    fn data_of_another_server_or_ensemble_is_refused() {
+    fn data_directory_of_another_server_or_ensemble_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let members = |hosts: &[&str]| {
             let lines: Vec<String> = hosts
@@ -117,7 +117,7 @@ mod tests {
             message.contains("an ensemble of a:2888:3888, b:2888:3888, c:2888:3888, none of which"),
             "{message}"
         );
-        // The remedy in the message works.
+        // Following the advice in the error message resolves the error.
         assert!(message.contains(&format!("remove {}", dir.path().join(OWNER_FILE).display())), "{message}");
         std::fs::remove_file(dir.path().join(OWNER_FILE)).unwrap();
         check_as(3, &["x", "y", "z"]).unwrap();

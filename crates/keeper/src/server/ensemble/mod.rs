@@ -134,7 +134,7 @@ pub(super) struct Network {
     sync_permits: [Arc<()>; 2],
 }
 
-/// The links, which are opened by threads.
+/// The open links to other servers, shared with the threads that establish them.
 struct Links {
     next: AtomicU64,
     open: std::sync::Mutex<HashMap<LinkId, Link>>,

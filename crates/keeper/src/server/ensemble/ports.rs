@@ -33,6 +33,7 @@ struct Binding {
     /// The host, or `None` for all of the machine's addresses.
     host: Option<String>,
     port: u16,
+    /// The purpose of the port.
     of: Port,
 }
 
@@ -143,7 +144,7 @@ impl Ports {
         }
         self.retry_at = None;
         for binding in self.wanted.clone() {
-            if self.listeners.iter().flatten().any(|(of, _)| *of == binding) {
+            if self.listeners.iter().flatten().any(|(bound, _)| *bound == binding) {
                 continue;
             }
             match self.add(&binding) {
@@ -229,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_follow_the_configuration() {
+    fn listeners_are_rebound_when_the_membership_changes() {
         let [quorum, election, other, observers] = [free_port(), free_port(), free_port(), free_port()];
         let members = |line: &str| Members::parse(&format!("server.1={line}\nserver.2=b:1:2")).unwrap();
         let first = members(&format!("127.0.0.1:{quorum}:{election}"));

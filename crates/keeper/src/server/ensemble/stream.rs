@@ -135,7 +135,7 @@ impl Stream {
             session.send_close_notify();
             let _ = session.write_tls(&mut &*self.socket);
         }
-        // Further data and errors no longer matter.
+        // The connection is closing, so ignore further data and errors.
         let _ = self.socket.shutdown(Shutdown::Write);
         for _ in 0..MAX_DRAIN_READS {
             if !(&*self.socket).read(&mut [0; 1024]).is_ok_and(|length| length > 0) {
@@ -147,7 +147,7 @@ impl Stream {
 
     /// Closes the connection for both threads.
     pub(super) fn shut_down(&self) {
-        // It may be closed already.
+        // The socket may be closed already.
         let _ = self.socket.shutdown(Shutdown::Both);
     }
 }

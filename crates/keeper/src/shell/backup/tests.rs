@@ -150,7 +150,7 @@ fn directory_backup_supports_point_in_time_restore() {
     let (running, mut client) = keeper(&path("data"), Compression::None);
     create(&mut client, "/a");
     create(&mut client, "/b");
-    // A snapshot in between.
+    // An online backup makes the server take a snapshot between the writes.
     run(&format!("backup --admin {} {}", running.admin_address().unwrap(), path("first").display())).unwrap();
     std::thread::sleep(Duration::from_millis(5));
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_millis() as i64;

@@ -51,7 +51,7 @@ pub(crate) struct Server {
     disk: Arc<dyn Disk>,
     dirs: DataDirs,
     /// An injected bug: transactions count as durable as soon as they are appended.
-    answers_early: bool,
+    acks_before_sync: bool,
 }
 
 struct PendingRequest {
@@ -90,7 +90,7 @@ pub(crate) struct Counts {
     pub(crate) purged: u64,
 }
 
-/// The clients and what they know.
+/// The simulated clients, and the oracle of the state that they expect.
 pub(crate) struct Clients {
     clients: Vec<Client>,
     pub(crate) oracle: Oracle,
@@ -113,17 +113,17 @@ impl Counts {
     }
 
     /// Whether every kind of event has occurred.
-    pub(crate) fn are_complete(mut self) -> bool {
+    pub(crate) fn covers_every_event(mut self) -> bool {
         self.all().iter().all(|count| **count > 0)
     }
 }
 
 impl Server {
-    /// Recovers, and checks what was recovered against what clients know.
+    /// Recovers the server, and checks its state against the clients' acknowledged writes.
     pub(crate) fn start(
         disk: Arc<dyn Disk>,
         clients: &mut Clients,
-        answers_early: bool,
+        acks_before_sync: bool,
     ) -> Result<Server, StopReason> {
         let dirs = DataDirs::unlocked(Path::new(DIR), Path::new(DIR));
         let log = LogOptions { preallocate_bytes: 8 << 10, ..LogOptions::default() };
@@ -149,14 +149,14 @@ impl Server {
             return violation(format!("{} digests differ", recovered.digest_mismatches));
         }
         let core = Core::new(recovered.tree, recovered.sessions, CoreOptions::default(), clients.now());
-        Ok(Server { core, log: recovered.log, disk, dirs, answers_early })
+        Ok(Server { core, log: recovered.log, disk, dirs, acks_before_sync })
     }
 
     /// Appends the core's proposals to the log's buffer.
     fn append_proposals(&mut self) -> Result<(), StopReason> {
         let Some(proposals) = self.core.take_proposals() else { return Ok(()) };
         proposals.iter().try_for_each(|(zxid, bytes)| self.log.append(zxid, bytes))?;
-        if let (true, Some((zxid, _))) = (self.answers_early, proposals.ends.last()) {
+        if let (true, Some((zxid, _))) = (self.acks_before_sync, proposals.ends.last()) {
             self.core.committed(*zxid);
         }
         Ok(())

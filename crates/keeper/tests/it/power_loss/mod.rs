@@ -24,15 +24,15 @@ const TURNS_AFTER_RESTART: usize = 4;
 enum Defect {
     None,
     /// Acknowledges writes before the log is synced.
-    AnswersEarly,
+    AcksBeforeSync,
     /// Does not sync directories.
-    ForgetsNames,
+    NoDirectorySync,
 }
 
 /// A disk whose directories are never synced.
-struct ForgetsNames(SimDisk);
+struct NoDirectorySync(SimDisk);
 
-impl Disk for ForgetsNames {
+impl Disk for NoDirectorySync {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         self.0.list(dir)
     }
@@ -67,10 +67,10 @@ impl Disk for ForgetsNames {
 
 fn start(disk: &SimDisk, clients: &mut Clients, defect: Defect) -> Result<Server, StopReason> {
     let disk: Arc<dyn Disk> = match defect {
-        Defect::ForgetsNames => Arc::new(ForgetsNames(disk.clone())),
+        Defect::NoDirectorySync => Arc::new(NoDirectorySync(disk.clone())),
         _ => Arc::new(disk.clone()),
     };
-    Server::start(disk, clients, defect == Defect::AnswersEarly)
+    Server::start(disk, clients, defect == Defect::AcksBeforeSync)
 }
 
 /// Runs a server until the power fails at disk operation `stop`, and checks the following restarts.
@@ -128,13 +128,13 @@ fn acknowledged_writes_survive_a_power_loss() {
         let counts =
             crash_at_every_operation(load, losses, Defect::None).unwrap_or_else(|what| panic!("{what}"));
         println!("load {load}: {counts:?}");
-        assert!(counts.are_complete(), "{counts:?}");
+        assert!(counts.covers_every_event(), "{counts:?}");
     }
 }
 
 #[test]
 fn injected_durability_bugs_are_detected() {
-    for defect in [Defect::AnswersEarly, Defect::ForgetsNames] {
+    for defect in [Defect::AcksBeforeSync, Defect::NoDirectorySync] {
         let caught = crash_at_every_operation(1, 3, defect);
         let lost = |what: &String| what.contains("was recovered");
         assert!(caught.as_ref().is_err_and(lost), "{defect:?}: {caught:?}");

@@ -6,7 +6,7 @@ use streamkeeper_keeper::tree::Tree;
 
 use crate::driver::model::{Model, Write};
 
-/// What a transaction does.
+/// A transaction's effect on the expected state.
 #[derive(Debug, Clone)]
 pub(crate) enum Effect {
     /// Creates a base znode, below which clients write.
