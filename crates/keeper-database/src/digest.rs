@@ -9,7 +9,7 @@
 use streamkeeper_zk_client::jute::Write;
 use streamkeeper_zk_client::proto::StatPersisted;
 
-/// Version of the definition.
+/// The version of the digest algorithm.
 pub const VERSION: i32 = 2;
 
 /// CRC32 of a znode's path and data.
@@ -21,7 +21,7 @@ pub fn content_crc(path: &str, data: Option<&[u8]>) -> u32 {
     crc.finalize()
 }
 
-/// A znode's part of the digest.
+/// A znode's contribution to the tree digest.
 pub fn node_digest(path: &str, content_crc: u32, stat: &StatPersisted) -> i64 {
     if path.starts_with("/zookeeper/") {
         return 0;

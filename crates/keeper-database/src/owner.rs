@@ -11,7 +11,7 @@ pub const MAX_TTL_MS: i64 = 0xff_ffff_ffff;
 const EXTENDED_MASK: u64 = 0xff00_0000_0000_0000;
 const RESERVED_MASK: u64 = 0x00ff_ff00_0000_0000;
 
-/// Kinds of owners.
+/// The decoded `ephemeralOwner` field of a znode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Owner {
     /// No owner: a persistent znode.
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn owners_come_back_as_encoded() {
+    fn owner_encoding_round_trips() {
         assert_eq!(Owner::of(0, true), Owner::None);
         assert_eq!(Owner::of(i64::MIN, true), Owner::Container);
         assert_eq!(Owner::of(0x1234, true), Owner::Session(0x1234));

@@ -44,7 +44,7 @@ pub struct CreateTxn {
     pub data: Option<Box<[u8]>>,
     /// The znode's ACL.
     pub acl: Acls,
-    /// Whether the session owns it.
+    /// Whether the znode is ephemeral.
     pub ephemeral: bool,
     /// The parent's new child version; -1 in logs of ZooKeeper before 3.4.
     pub parent_cversion: i32,
@@ -89,12 +89,12 @@ pub enum Txn {
     },
     /// The request failed with this [`Code`](streamkeeper_zk_client::proto::Code).
     Error(i32),
-    /// All or nothing: if one is an `Error`, none is applied.
+    /// An atomic multi: if one operation is an `Error`, none is applied.
     Multi(Vec<Txn>),
 }
 
 impl Txn {
-    /// The type in the transaction's header.
+    /// The opcode that the transaction's header stores.
     pub fn op(&self) -> i32 {
         match self {
             Txn::Create(create) => match create.kind {
@@ -268,7 +268,7 @@ fn read_create(kind: CreateKind, reader: &mut Reader) -> Result<CreateTxn> {
 /// The tree's digest after a transaction. ZooKeeper logs it after the transaction's body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TxnDigest {
-    /// Version of the digest's definition: 2.
+    /// The version of the digest algorithm, which is 2.
     pub version: i32,
     /// Sum over all znodes, see [`crate::digest`].
     pub tree_digest: i64,
@@ -281,7 +281,7 @@ pub struct LoggedTxn {
     pub header: TxnHeader,
     /// The transaction's body.
     pub txn: Txn,
-    /// The tree's digest after it; absent in logs of ZooKeeper before 3.6.
+    /// The tree's digest after this transaction. Logs of ZooKeeper before 3.6 omit it.
     pub digest: Option<TxnDigest>,
 }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 pub struct Proposals {
     /// The encoded transactions.
     pub bytes: Vec<u8>,
-    /// Zxid and end offset of each, by ascending zxid.
+    /// The zxid and end offset of each transaction, in zxid order.
     pub ends: Vec<(i64, usize)>,
 }
 

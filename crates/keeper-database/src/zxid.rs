@@ -1,12 +1,13 @@
 //! Zxids (transaction ids): the epoch of the leader that proposed the transaction, and a counter within that
 //! epoch, which starts at 1.
 
-/// The epoch.
+/// The epoch of a zxid, which is its upper 32 bits.
 pub fn epoch(zxid: i64) -> i64 {
     zxid >> 32
 }
 
-/// The counter. 0 stands for the beginning of an epoch: no transaction has it.
+/// The counter of a zxid, which is its lower 32 bits. 0 marks the start of an epoch, and no transaction has
+/// it.
 pub fn counter(zxid: i64) -> u32 {
     zxid as u32
 }

@@ -51,7 +51,7 @@ type Result<T> = std::result::Result<T, BackupError>;
 /// The manifest of a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackupManifest {
-    /// The last transaction.
+    /// The zxid of the last transaction in the backup.
     pub zxid: i64,
     /// The tree's digest as of `zxid`.
     pub digest: i64,
@@ -70,13 +70,13 @@ pub struct BackupManifest {
 pub enum RestorePoint {
     /// The latest state.
     End,
-    /// As of a transaction.
+    /// The state as of the transaction with this zxid.
     Zxid(i64),
-    /// Before the first transaction that is later than this, in ms since 1970.
+    /// The state before the first transaction later than this time, in ms since 1970.
     TimeMs(i64),
 }
 
-/// A backup.
+/// A backup directory with its manifest.
 #[derive(Debug)]
 pub struct Backup {
     path: PathBuf,
@@ -195,7 +195,7 @@ impl Backup {
         self.contents
     }
 
-    /// Reads a state, and verifies it.
+    /// Reads the database state at a restore point, and verifies it.
     pub fn state(&self, moment: RestorePoint) -> Result<RecoveredState> {
         let BackupManifest { zxid, digest, since, .. } = self.contents;
         let up_to = match moment {

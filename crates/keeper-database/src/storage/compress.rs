@@ -37,7 +37,7 @@ impl Compression {
         }
     }
 
-    /// The value of `snapshot.compression.method`; none if there is no such method.
+    /// Parses a value of `snapshot.compression.method`. Returns `None` for an unknown method.
     pub fn of_method(method: &str) -> Option<Self> {
         match method.to_ascii_lowercase().as_str() {
             "" | "checked" => Some(Compression::None),

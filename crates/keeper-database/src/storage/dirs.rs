@@ -43,13 +43,14 @@ impl DataDirs {
         Ok(DataDirs { snapshots, logs, initialize: log_dir.join(INITIALIZE_FILE), _locks: locks })
     }
 
-    /// Takes no lock: for reading a running server's directories, or for directories that no server uses.
+    /// Opens the directories without locking them: to read those of a running server, or if no server uses
+    /// them.
     pub(super) fn unlocked_in(data_dir: &Path, data_log_dir: Option<&Path>) -> Self {
         let logs = data_log_dir.unwrap_or(data_dir);
         DataDirs::unlocked(&data_dir.join(VERSION_DIR), &logs.join(VERSION_DIR))
     }
 
-    /// Takes no lock, for directories on a simulated disk.
+    /// Opens the directories without locking them, for a simulated disk.
     pub fn unlocked(snapshots: &Path, logs: &Path) -> Self {
         let initialize = logs.parent().unwrap_or(logs).join(INITIALIZE_FILE);
         DataDirs { snapshots: snapshots.into(), logs: logs.into(), initialize, _locks: Vec::new() }
@@ -97,7 +98,7 @@ fn version_dir(dir: &Path, create: bool) -> Result<PathBuf> {
         return Err(StorageError::MissingDirectory(version));
     }
     create_private(&version).context("create the directory", &version)?;
-    // The names of all directories that may be new must be durable before a file in them is.
+    // Sync every directory that may have just been created, before any file in it counts as durable.
     if cfg!(unix) {
         for parent in version.ancestors().skip(1).take_while(|parent| !parent.as_os_str().is_empty()) {
             // An ancestor that this process cannot open was not created by it, and needs no sync.

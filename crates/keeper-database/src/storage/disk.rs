@@ -16,8 +16,8 @@ pub trait Disk: Send + Sync {
     fn len(&self, path: &Path) -> io::Result<u64>;
     /// Reads a file from `offset` on.
     fn read(&self, path: &Path, offset: u64) -> io::Result<Box<dyn Read + Send>>;
-    /// Offset of the first byte at or after `offset` that was ever written, if the system knows; `offset`
-    /// otherwise. None if there is nothing but a hole.
+    /// The offset of the first written byte at or after `offset`, or `offset` itself if the system cannot
+    /// detect holes. Returns `None` if only a hole follows.
     fn next_data(&self, path: &Path, offset: u64) -> io::Result<Option<u64>>;
     /// Creates a file, or truncates an existing one.
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
@@ -29,13 +29,13 @@ pub trait Disk: Send + Sync {
     fn remove(&self, path: &Path) -> io::Result<()>;
     /// Makes a directory's entries durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Bytes that can still be written below a directory.
+    /// The free space on a directory's file system, in bytes.
     fn free_space(&self, dir: &Path) -> io::Result<u64>;
 }
 
 /// A file that is open for writing.
 pub trait DiskFile: Send {
-    /// Writes all of `bytes` at `offset`. After an error any part of them may be there.
+    /// Writes all of `bytes` at `offset`. After an error, any part of them may have been written.
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()>;
     /// Makes contents and length durable.
     fn sync_data(&mut self) -> io::Result<()>;
@@ -43,7 +43,7 @@ pub trait DiskFile: Send {
     fn set_len(&mut self, length: u64) -> io::Result<()>;
 }
 
-/// The operating system's files.
+/// The [`Disk`] implementation for the real file system.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RealDisk;
 

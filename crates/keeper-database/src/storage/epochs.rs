@@ -71,7 +71,7 @@ pub fn read(disk: &dyn Disk, dirs: &DataDirs, last_zxid: i64) -> Result<Epochs> 
 
 /// Writes the epochs durably.
 pub fn write(disk: &dyn Disk, dirs: &DataDirs, epochs: Epochs) -> Result<()> {
-    // In this order, so that no crash leaves a current epoch that was never accepted.
+    // Write the accepted epoch first, so that a crash cannot leave a current epoch that was never accepted.
     for (name, epoch) in [(ACCEPTED_EPOCH_FILE, epochs.accepted), (CURRENT_EPOCH_FILE, epochs.current)] {
         let path = dirs.snapshots.join(name);
         match read_file(disk, &path) {
@@ -99,7 +99,7 @@ fn write_file(disk: &dyn Disk, dir: &Path, name: &str, epoch: i64) -> Result<()>
     disk.sync_dir(dir).context("sync the directory", dir)
 }
 
-/// The number in a file; none if there is no such file.
+/// Reads the epoch in a file. Returns `None` if the file does not exist.
 fn read_file(disk: &dyn Disk, path: &Path) -> Result<Option<i64>> {
     let file = match disk.read(path, 0) {
         Ok(file) => file,

@@ -21,8 +21,9 @@ use super::recover::RecoverOptions;
 use super::{names, snapshot};
 use crate::tree::FrozenTree;
 
-/// A second prefix, for a snapshot whose installation removes the other files instead of setting them aside.
-const AGAIN_PREFIX: &str = "again.";
+/// An additional name prefix of a snapshot that is being installed. It means that the old files are deleted
+/// instead of renamed, because files from an earlier installation are still retained.
+const REINSTALL_PREFIX: &str = "again.";
 
 /// Replaces all stored data with a snapshot, and returns the log for later transactions. `sessions` holds ids
 /// and timeouts in ms. The caller must have stopped writing the old log and any other snapshot.
@@ -38,7 +39,7 @@ pub fn install(
 ) -> Result<TxnLog> {
     finish(&*disk, dirs)?;
     let name = names::snapshot_name(frozen.zxid(), options.compression);
-    let again = if has_replaced(&*disk, dirs)? { AGAIN_PREFIX } else { "" };
+    let again = if has_replaced_files(&*disk, dirs)? { REINSTALL_PREFIX } else { "" };
     let path = dirs.snapshots.join(format!("{}{again}{name}", names::INSTALLED_PREFIX));
     // An Apache leader sends a fuzzy snapshot, which may already contain parts of later transactions.
     snapshot::write_as(&*disk, &path, frozen, sessions, options.compression, false)?;
@@ -52,7 +53,7 @@ pub(super) fn finish(disk: &dyn Disk, dirs: &DataDirs) -> Result<()> {
     let names = disk.list(dir).context("list the directory", dir)?;
     let installed = names.iter().find_map(|name| {
         let final_name = name.strip_prefix(names::INSTALLED_PREFIX)?;
-        let (final_name, remove_old_files) = match final_name.strip_prefix(AGAIN_PREFIX) {
+        let (final_name, remove_old_files) = match final_name.strip_prefix(REINSTALL_PREFIX) {
             Some(final_name) => (final_name, true),
             None => (final_name, false),
         };
@@ -80,7 +81,7 @@ pub(super) fn finish(disk: &dyn Disk, dirs: &DataDirs) -> Result<()> {
     disk.sync_dir(dir).context("sync the directory", dir)
 }
 
-fn has_replaced(disk: &dyn Disk, dirs: &DataDirs) -> Result<bool> {
+fn has_replaced_files(disk: &dyn Disk, dirs: &DataDirs) -> Result<bool> {
     Ok(!replaced(disk, &dirs.logs)?.is_empty() || !replaced(disk, &dirs.snapshots)?.is_empty())
 }
 
@@ -175,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn first_replaced_files_are_retained_until_purged() {
+    fn files_replaced_by_the_first_install_are_retained_until_purged() {
         let disk = SimDisk::new();
         let mut server = Server::start(&disk).unwrap();
         server.create(&[zxid(1, 1), zxid(1, 2)]);
@@ -195,7 +196,7 @@ mod tests {
         }
         assert_eq!(Server::start(&again).unwrap().created(), [zxid(1, 1), zxid(1, 2)]);
 
-        // With the installed snapshot, this makes three.
+        // Two more snapshots and the installed one make up the three that a purge retains.
         for counter in 3..=4 {
             assert_eq!(replaced(&disk, &server.dirs.logs).unwrap().len(), aside.len());
             server.create(&[zxid(4, counter)]);

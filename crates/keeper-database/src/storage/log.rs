@@ -19,13 +19,13 @@ use super::error::{Context, Result, StorageError};
 use super::names;
 use streamkeeper_zk_client::jute::Write;
 
-/// First bytes of a log.
+/// The magic bytes at the start of a transaction log.
 pub(super) const MAGIC: &[u8; 4] = b"ZKLG";
-/// Version of the format.
+/// The version of the transaction log format.
 pub(super) const VERSION: i32 = 2;
 /// Length of the file's header.
 pub(super) const HEADER_BYTES: u64 = 16;
-/// Bytes of an entry in front of the transaction: checksum and length.
+/// The size of an entry's header, which holds the checksum and the length.
 pub(super) const ENTRY_HEAD_BYTES: usize = 12;
 /// Last byte of an entry.
 pub(super) const ENTRY_END: u8 = b'B';
@@ -63,7 +63,7 @@ pub struct TxnLog {
     buffer: Vec<u8>,
     /// The zxid of the first entry in `buffer`.
     first_buffered_zxid: i64,
-    /// The newest transaction in log and buffer.
+    /// The zxid of the newest appended transaction, whether or not it is committed.
     last_zxid: i64,
     /// The newest transaction that is written to the log.
     committed_zxid: i64,
@@ -202,7 +202,7 @@ impl TxnLog {
         self.last_sync
     }
 
-    /// Bytes that can still be written to the disk.
+    /// The free space on the log's disk, in bytes.
     pub fn free_space(&self) -> Result<u64> {
         self.disk.free_space(&self.dir).context("query the free space of", &self.dir)
     }
@@ -292,7 +292,7 @@ pub(super) fn truncate_file(disk: &dyn Disk, dir: &Path, path: &Path, good_end: 
     }
 }
 
-/// The length that a file of `length` should have so that it holds entries up to `end`.
+/// The new length, including preallocation, of a file of `length` bytes that must hold entries up to `end`.
 fn padded_length(end: u64, length: u64, preallocate: u64) -> u64 {
     if preallocate == 0 || end + PREALLOCATE_AHEAD_BYTES < length {
         return length;

@@ -135,7 +135,8 @@ impl LogRange {
     /// Handles the end of the log, or an entry that is still being written.
     fn end(&mut self, broken: Option<StorageError>) -> Result<()> {
         self.done = true;
-        // No transaction has counter 0. Such a range ends with the last transaction before that epoch.
+        // No transaction has counter 0, so a range up to such a zxid ends with the last transaction of the
+        // earlier epochs.
         match zxid::counter(self.up_to) {
             0 if self.is_contiguous => Ok(()),
             _ => Err(broken.unwrap_or_else(|| self.missing_txns_error())),
@@ -219,7 +220,7 @@ mod tests {
         }
         purge(&*server.disk, &server.dirs, 3).unwrap();
         assert_eq!(kept_since(&*server.disk, &server.dirs).unwrap(), zxid(4, 2));
-        // The oldest snapshot is that of the fourth epoch; the file before it is still there.
+        // The oldest retained snapshot is that of epoch 4, so all later transactions are still in the log.
         let expected: Vec<i64> = (5..=6).flat_map(|epoch| [zxid(epoch, 1), zxid(epoch, 2)]).collect();
         assert_eq!(read(&server, zxid(4, 2), zxid(6, 2)), Some(expected));
         assert_eq!(read(&server, zxid(4, 1), zxid(4, 2)), Some(vec![zxid(4, 2)]));

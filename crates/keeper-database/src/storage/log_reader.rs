@@ -37,7 +37,8 @@ pub struct LogReader {
     torn: Vec<TornTail>,
     /// The last file that has entries.
     last_file: Option<PathBuf>,
-    /// The number of torn tails for which the next zxid has yet to prove that no transaction was lost.
+    /// The number of torn tails that are not yet known to be harmless. The next zxid shows whether a
+    /// transaction was lost in them.
     unverified_tails: usize,
     gaps: usize,
 }
@@ -47,7 +48,7 @@ pub struct LogReader {
 pub struct TornTail {
     /// The file.
     pub path: PathBuf,
-    /// Where its last good entry ends; none if there is none.
+    /// The end offset of the file's last valid entry, or `None` if it has no valid entry.
     pub good_end: Option<u64>,
     /// Where the tail begins.
     pub offset: u64,
@@ -155,7 +156,7 @@ impl LogReader {
         self.range_end.as_ref()
     }
 
-    /// The tails that were dropped; complete once [`LogReader::next`] has returned none.
+    /// The torn tails that were skipped. The list is complete once [`LogReader::next`] has returned `None`.
     pub fn torn(&self) -> &[TornTail] {
         &self.torn
     }
@@ -205,7 +206,7 @@ impl LogReader {
             return Err(corrupt(format!("transaction 0x{zxid:x} comes after 0x{last:x}")));
         }
 
-        // A snapshot that came from a leader may hold more than the logs before it.
+        // A snapshot from a leader may be newer than the end of the preceding logs.
         let last = self.last_zxid.max(self.after);
         let continues = zxid <= last || follows(last, zxid);
         if self.unverified_tails > 0 {
@@ -251,7 +252,7 @@ impl LogReader {
         let tail = log_tail::inspect(&*self.disk, &path, at, length, self.last_zxid)
             .context("read the transaction log", &path)?;
         let what = match (tail, broken) {
-            // This includes padding that is shorter than an entry header.
+            // Zero padding ends the file normally, even if it is shorter than an entry header.
             (Tail::Zeros, _) if at > 0 => return Ok(()),
             (Tail::Zeros, broken) => broken.unwrap_or_default(),
             (Tail::Torn, broken) => broken.unwrap_or_else(|| "there is data after a gap".into()),
@@ -275,7 +276,7 @@ impl LogFile {
         let mut reader = BufReader::with_capacity(128 << 10, stream);
         let mut header = [0; HEADER_BYTES as usize];
         let bytes_read = read_up_to(&mut reader, &mut header).context("read the transaction log", &path)?;
-        // A file's length may have become durable before its first bytes, or before some of them.
+        // After a power loss, a file can have its length but lack all or part of its header.
         if bytes_read < header.len() || is_partial_header(&header) {
             return Ok(LogFile { path, reader, length, at: 0, entries: 0 });
         }

@@ -14,7 +14,7 @@ use super::log_reader::checksum;
 use crate::txn::LoggedTxn;
 use streamkeeper_zk_client::jute::Reader;
 
-/// The classification of the bytes after the last good entry.
+/// The classification of the bytes after a log's last valid entry.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Tail {
     /// Nothing but zeros.
@@ -32,7 +32,7 @@ const MAX_COMMIT_BYTES: u64 = 64 << 20;
 const MAX_SCAN_BYTES: usize = 1 << 30;
 /// The size of the memory pages that the system writes to disk.
 const PAGE_BYTES: u64 = 4096;
-/// An entry may begin with four zeros, but not with more.
+/// Minimum length of a run of zeros that counts as a hole. A valid entry starts with four zero bytes.
 const MIN_HOLE_BYTES: u64 = 8;
 
 /// Classifies the tail of a file of `length` bytes. It starts at `at`, after transaction `last_zxid`.
@@ -99,7 +99,7 @@ fn find_entry(bytes: &[u8], last_zxid: i64, max_scan_bytes: usize) -> Option<(us
     let mut scanned_bytes = 0;
     for offset in 1..bytes.len() {
         let mut fields = Reader::new(&bytes[offset..]);
-        // The checksum's upper half is zero, the lower is not.
+        // A valid checksum is a non-zero 32-bit value in a 64-bit field.
         let Ok(sum @ 1..=0xffff_ffff) = fields.long() else { continue };
         let Ok(length) = fields.int() else { break };
         let Ok(length) = usize::try_from(length) else { continue };
@@ -184,18 +184,18 @@ mod tests {
         let whole = disk.bytes(Path::new("/log.1")).unwrap();
         assert_eq!(tail(&disk, &whole, ends[40]), Tail::Zeros);
 
-        // The second page is lost; in the third there are whole entries.
+        // The second page is lost, but the third contains complete entries.
         let mut lost = whole.clone();
         lost[4096..8192].fill(0);
         let before = ends.iter().rposition(|end| *end <= 4096).unwrap();
         assert_eq!(tail(&disk, &lost, ends[before]), Tail::Torn);
 
-        // The end of the first page is lost from a good entry on.
+        // The first page is lost from the end of a valid entry on.
         let mut lost = whole.clone();
         lost[ends[5] as usize..4096].fill(0);
         assert_eq!(tail(&disk, &lost, ends[5]), Tail::Torn);
 
-        // The same zeros, but not up to the page's end.
+        // Zeros that stop before the end of the page indicate corruption, not a lost write.
         let mut corrupt = whole.clone();
         corrupt[ends[5] as usize..3000].fill(0);
         assert!(

@@ -44,7 +44,7 @@ pub(super) fn snapshot_zxid(name: &str) -> Option<(i64, Compression)> {
 }
 
 fn parse_zxid(hex: &str) -> Option<i64> {
-    // A sign would be accepted by the standard library.
+    // Check the digits first, because the standard library's parser also accepts a sign.
     let digits = !hex.is_empty() && hex.bytes().all(|byte| byte.is_ascii_hexdigit());
     if digits { i64::from_str_radix(hex, 16).ok() } else { None }
 }

@@ -18,7 +18,7 @@ pub fn purge(disk: &dyn Disk, dirs: &DataDirs, keep: usize) -> Result<Vec<PathBu
     let snapshots = names::snapshots(disk, &dirs.snapshots)?;
     let mut valid = Vec::new();
     for (zxid, path) in &snapshots {
-        // A truncated snapshot must not count.
+        // A truncated snapshot must not count towards the retained ones.
         if valid.len() < keep.max(MIN_RETAINED_SNAPSHOTS)
             && appears_complete(disk, path).context("read the snapshot", path)?
         {

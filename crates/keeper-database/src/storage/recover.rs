@@ -63,7 +63,7 @@ pub struct RecoveredState {
     pub replayed: usize,
     /// The snapshot that recovery started from, if any.
     pub snapshot: Option<PathBuf>,
-    /// How long reading the snapshot took, and how long the replay of the log.
+    /// The time spent loading the snapshot, and the time spent replaying the log.
     pub took: (Duration, Duration),
     /// The number of digest mismatches. Each is a bug, in this server or in the one that wrote the log.
     pub digest_mismatches: usize,
@@ -256,7 +256,8 @@ fn replay(
             Txn::CloseSession { .. } => drop(sessions.remove(&header.client_id)),
             _ => {}
         }
-        // A failure is expected over a fuzzy snapshot. Otherwise it is the transaction's own result.
+        // Ignore a failure: it is expected over a fuzzy snapshot, and otherwise the transaction failed
+        // originally too.
         tree.apply(&header, txn, |_| {});
         replayed += 1;
 

@@ -46,7 +46,7 @@ impl NameChange {
 
     fn apply(&self, names: &mut BTreeMap<PathBuf, u64>) {
         let source = self.removed.as_ref().map(|path| names.remove(path).is_some());
-        // A rename of a file whose creation was lost is lost as well.
+        // If a file's creation was lost, its rename is lost too.
         if let (Some((path, file)), Some(true) | None) = (&self.added, source) {
             names.insert(path.clone(), *file);
         }

@@ -26,9 +26,9 @@ use streamkeeper_zk_client::acl::write_acls;
 use streamkeeper_zk_client::jute::Write;
 use streamkeeper_zk_client::proto::StatPersisted;
 
-/// First bytes of a snapshot.
+/// The magic bytes at the start of a snapshot.
 pub(super) const MAGIC: &[u8; 4] = b"ZKSN";
-/// Version of the format.
+/// The version of the snapshot format.
 pub(super) const VERSION: i32 = 2;
 /// The signature that a leader sends after a snapshot.
 pub(super) const SIGNATURE: &str = "BenWasHere";

@@ -20,7 +20,7 @@ use streamkeeper_zk_client::proto::StatPersisted;
 /// The tree and sessions as of one transaction, as a learner receives them from its leader.
 #[derive(Debug)]
 pub struct ReceivedSnapshot {
-    /// The znodes; [`Tree::last_zxid`] is the transaction.
+    /// The znodes. [`Tree::last_zxid`] is the snapshot's zxid.
     pub tree: Tree,
     /// The sessions, with their timeouts in ms.
     pub sessions: BTreeMap<i64, i32>,
@@ -31,7 +31,7 @@ pub struct ReceivedSnapshot {
 pub struct SnapshotDigest {
     /// The zxid that the digest refers to. In a fuzzy snapshot, this is the newest that may be included.
     pub zxid: i64,
-    /// Version of the digest's definition.
+    /// The version of the digest algorithm.
     pub version: i32,
     /// The tree's digest.
     pub digest: i64,
@@ -60,7 +60,7 @@ impl Snapshot {
 
 /// Maximum size of the trailer: the digest and the zxid, with their seals.
 const MAX_TRAILER_BYTES: usize = 4096;
-/// A zxid and its seal.
+/// The size of a trailer that holds only a zxid and its seal (checksum and end marker).
 const ZXID_TRAILER_BYTES: usize = 8 + SEAL_BYTES;
 const SEAL_BYTES: usize = 8 + 4 + 1;
 
@@ -84,7 +84,7 @@ pub fn read_from(stream: impl Read, path: &Path, zxid: i64, extended_types: bool
                 StorageError::DamagedSnapshot { path, offset: input.at, what }
             }
             SnapshotReadError::Io(source) => match source.kind() {
-                // Decompressors report corrupt input with these kinds.
+                // Decompressors report corrupt input with these error kinds.
                 io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput | io::ErrorKind::UnexpectedEof => {
                     StorageError::DamagedSnapshot { path, offset: input.at, what: source.to_string() }
                 }
@@ -223,7 +223,7 @@ fn read_trailer(input: &mut ChecksumReader<impl Read>) -> ParseResult<(Option<Sn
         let zxid = input.long()?;
         let version = input.int()?;
         let value = match version {
-            // ZooKeeper 3.6 alphas: in hexadecimal.
+            // The alpha releases of ZooKeeper 3.6 wrote the digest as hexadecimal text.
             ..2 => {
                 let mut hex = Vec::new();
                 input.buffer(&mut hex)?;

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_changed_if_the_state_is_gone() {
+    fn truncation_without_an_old_enough_snapshot_fails_and_changes_nothing() {
         let disk = SimDisk::new();
         let (server, zxids) = server(&disk);
         for (zxid, _) in super::super::names::snapshots(&disk, &server.dirs.snapshots).unwrap() {

@@ -65,6 +65,6 @@ impl AclCache {
 }
 
 /// Converts an ACL's number to the one that snapshots use.
-pub(super) fn in_snapshot(number: u32) -> i64 {
+pub(super) fn snapshot_number(number: u32) -> i64 {
     if number == OPEN { -1 } else { number.into() }
 }

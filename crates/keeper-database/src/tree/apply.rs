@@ -154,7 +154,7 @@ impl Tree {
         let number = self.acls.add(&acl);
         let id = self.insert(&path, data, number, stat);
         self.quota_node_created(parent_path, name);
-        self.count_for_quota(&path, bytes, 1);
+        self.add_quota_usage(&path, bytes, 1);
 
         let data_bytes = bytes as usize;
         changes(Change { event: EventType::NodeCreated, path: &path, acls: &acl, data_bytes });
@@ -181,11 +181,11 @@ impl Tree {
         let acls = self.acls.get(node.acl).clone();
         self.acls.remove(node.acl);
         if name == quota::LIMIT_NODE
-            && let Some(limited) = quota::limited_path(parent_path)
+            && let Some(limited) = quota::quota_subject_path(parent_path)
         {
             self.quotas.remove(limited);
         }
-        self.count_for_quota(path, -node.data.as_ref().map_or(0, |data| data.len() as i64), -1);
+        self.add_quota_usage(path, -node.data.as_ref().map_or(0, |data| data.len() as i64), -1);
 
         changes(Change { event: EventType::NodeDeleted, path, acls: &acls, data_bytes: 0 });
         changes(Change {
@@ -215,7 +215,7 @@ impl Tree {
             stat.mzxid = header.zxid;
             stat.version = version;
         });
-        self.count_for_quota(path, bytes_delta, 0);
+        self.add_quota_usage(path, bytes_delta, 0);
         let node = super::NodeRef { tree: self, id };
         changes(Change {
             event: EventType::NodeDataChanged,

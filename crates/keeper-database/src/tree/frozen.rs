@@ -60,7 +60,7 @@ impl FrozenTree {
         self.slab.subtree(Nodes::ROOT).map(|id| {
             let node = &self.slab[id];
             let path = if &*node.path == "/" { "" } else { &*node.path };
-            (path, node.data.as_deref(), acl_cache::in_snapshot(node.acl), &node.stat)
+            (path, node.data.as_deref(), acl_cache::snapshot_number(node.acl), &node.stat)
         })
     }
 }

@@ -57,7 +57,7 @@ impl Tree {
             let acl = if path == "/zookeeper/config" { &*READ_ACL_UNSAFE } else { &*OPEN_ACL_UNSAFE };
             let acl = tree.acls.add(acl);
             let stat = match path {
-                // As Apache creates it: the access control list is set once, with version -1.
+                // Apache ZooKeeper creates this znode with ACL version -1.
                 "/zookeeper/config" => StatPersisted { aversion: -1, ..Default::default() },
                 _ => StatPersisted::default(),
             };
@@ -92,7 +92,7 @@ impl Tree {
         self.nodes.len()
     }
 
-    /// Whether there is no znode at all, which is so only while a snapshot is read.
+    /// Whether the tree has no znodes, which is the case only while a snapshot is being loaded.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -268,7 +268,7 @@ impl<'a> NodeRef<'a> {
         self.tree.acls.get(self.node().acl)
     }
 
-    /// Number of its children.
+    /// The number of the znode's children.
     pub fn children_count(self) -> u32 {
         self.node().children
     }
@@ -278,7 +278,7 @@ impl<'a> NodeRef<'a> {
         self.node().content_crc
     }
 
-    /// The names of its children, in no particular order.
+    /// The names of the znode's children, in no particular order.
     pub fn children(self) -> impl Iterator<Item = &'a str> {
         let nodes = &self.tree.nodes;
         nodes.children(self.id).map(move |id| {
@@ -287,7 +287,7 @@ impl<'a> NodeRef<'a> {
         })
     }
 
-    /// The stat as transactions set it.
+    /// The znode's stat in the form that transactions and snapshots store.
     pub fn stat_persisted(self) -> &'a StatPersisted {
         &self.node().stat
     }
@@ -298,7 +298,7 @@ impl<'a> NodeRef<'a> {
         let StatPersisted { czxid, mzxid, ctime, mtime, version, cversion, aversion, ephemeral_owner, pzxid } =
             node.stat;
         let num_children = node.children as i32;
-        // Clients see sessions only, not the encodings of containers and TTL nodes.
+        // Clients see only a session id as the owner, not the markers of containers and TTL nodes.
         let ephemeral_owner = match Owner::of(ephemeral_owner, self.tree.extended_types) {
             Owner::Session(session_id) => session_id,
             Owner::None | Owner::Container | Owner::Ttl(_) => 0,

@@ -10,17 +10,17 @@ use std::fmt;
 use super::Tree;
 use streamkeeper_zk_client::proto::Code;
 
-/// Name of the znode with the limits.
+/// The name of the znode that holds a quota's limits.
 pub(super) const LIMIT_NODE: &str = "zookeeper_limits";
-/// Name of the znode with the counts.
+/// The name of the znode that holds a quota's usage.
 const STAT_NODE: &str = "zookeeper_stats";
 const QUOTA_ROOT: &str = "/zookeeper/quota";
 /// Maximum length of the text of limits or usage. It is parsed on every write in the subtree, so a longer
 /// text would slow writes down.
-const MAX_TRACK_BYTES: usize = 1024;
+const MAX_STATS_TEXT_BYTES: usize = 1024;
 
 /// The path of the subtree that a znode below `/zookeeper/quota` applies to.
-pub(super) fn limited_path(quota_node: &str) -> Option<&str> {
+pub(super) fn quota_subject_path(quota_node: &str) -> Option<&str> {
     quota_node.strip_prefix(QUOTA_ROOT)
 }
 
@@ -32,7 +32,7 @@ pub struct StatsTrack(BTreeMap<String, i64>);
 impl StatsTrack {
     /// Parses the text, ignoring anything that is not `key=number`.
     pub fn parse(text: &[u8]) -> Self {
-        let text = String::from_utf8_lossy(&text[..text.len().min(MAX_TRACK_BYTES)]);
+        let text = String::from_utf8_lossy(&text[..text.len().min(MAX_STATS_TEXT_BYTES)]);
         let pairs = text.split([',', ';']).filter_map(|pair| {
             let mut parts = pair.split('=');
             let key = parts.next()?;
@@ -43,7 +43,7 @@ impl StatsTrack {
         StatsTrack(pairs.collect())
     }
 
-    /// A value, or -1.
+    /// The value of `key`, or -1 if it is not set.
     pub fn get(&self, key: &str) -> i64 {
         self.0.get(key).copied().unwrap_or(-1)
     }
@@ -68,7 +68,7 @@ impl fmt::Display for StatsTrack {
 }
 
 impl Tree {
-    /// The innermost subtree around `path` that has limits.
+    /// The path of the nearest znode at or above `path` that has a quota.
     pub fn quota_around<'a>(&self, path: &'a str) -> Option<&'a str> {
         if self.quotas.is_empty() {
             return None;
@@ -83,7 +83,7 @@ impl Tree {
     /// enforced.
     pub fn check_quota(&self, path: &str, bytes: i64, count: i64) -> Result<(), Code> {
         let Some(limited) = self.quota_around(path) else { return Ok(()) };
-        let (Some(limits), Some(usage)) = (self.track(limited, LIMIT_NODE), self.track(limited, STAT_NODE))
+        let (Some(limits), Some(usage)) = (self.read_stats_track(limited, LIMIT_NODE), self.read_stats_track(limited, STAT_NODE))
         else {
             return Ok(());
         };
@@ -96,21 +96,21 @@ impl Tree {
         }
     }
 
-    /// The subtrees with limits: path, limits, counts.
+    /// All quotas, each as its path, limits and usage.
     pub fn quotas(&self) -> impl Iterator<Item = (&str, StatsTrack, StatsTrack)> {
         self.quotas.iter().filter_map(|path| {
-            Some((&**path, self.track(path, LIMIT_NODE)?, self.track(path, STAT_NODE).unwrap_or_default()))
+            Some((&**path, self.read_stats_track(path, LIMIT_NODE)?, self.read_stats_track(path, STAT_NODE).unwrap_or_default()))
         })
     }
 
-    fn track(&self, limited: &str, node: &str) -> Option<StatsTrack> {
+    fn read_stats_track(&self, limited: &str, node: &str) -> Option<StatsTrack> {
         self.get(&format!("{QUOTA_ROOT}{limited}/{node}"))
             .map(|node| StatsTrack::parse(node.data().unwrap_or_default()))
     }
 
     /// Registers a new znode if it is below `/zookeeper/quota`.
     pub(super) fn quota_node_created(&mut self, parent_path: &str, name: &str) {
-        let Some(limited) = limited_path(parent_path) else { return };
+        let Some(limited) = quota_subject_path(parent_path) else { return };
         match name {
             LIMIT_NODE => drop(self.quotas.insert(limited.into())),
             STAT_NODE => self.recount(limited),
@@ -119,13 +119,13 @@ impl Tree {
     }
 
     /// Adds to the usage of the quota that covers `path`.
-    pub(super) fn count_for_quota(&mut self, path: &str, bytes: i64, count: i64) {
+    pub(super) fn add_quota_usage(&mut self, path: &str, bytes: i64, count: i64) {
         let Some(limited) = self.quota_around(path) else { return };
         let stat_path = format!("{QUOTA_ROOT}{limited}/{STAT_NODE}");
-        let Some(mut track) = self.track(limited, STAT_NODE) else { return };
+        let Some(mut track) = self.read_stats_track(limited, STAT_NODE) else { return };
         track.set("count", track.get("count").saturating_add(count));
         track.set("bytes", track.get("bytes").saturating_add(bytes));
-        self.write_track(&stat_path, &track);
+        self.write_stats_track(&stat_path, &track);
     }
 
     /// Recomputes a subtree's usage.
@@ -141,10 +141,10 @@ impl Tree {
         let mut track = StatsTrack::default();
         track.set("count", count);
         track.set("bytes", bytes);
-        self.write_track(&format!("{QUOTA_ROOT}{limited}/{STAT_NODE}"), &track);
+        self.write_stats_track(&format!("{QUOTA_ROOT}{limited}/{STAT_NODE}"), &track);
     }
 
-    fn write_track(&mut self, path: &str, track: &StatsTrack) {
+    fn write_stats_track(&mut self, path: &str, track: &StatsTrack) {
         if let Some(id) = self.nodes.find(path) {
             self.update_data(id, Some(track.to_string().into_bytes().into()));
         }
@@ -156,7 +156,7 @@ impl Tree {
         let limited: Vec<Box<str>> = root
             .subtree()
             .filter_map(|node| node.path().strip_suffix(LIMIT_NODE)?.strip_suffix('/'))
-            .filter_map(limited_path)
+            .filter_map(quota_subject_path)
             .map(Box::from)
             .collect();
         for path in limited {
