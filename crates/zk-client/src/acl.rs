@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_open_list_is_recognised_by_its_bytes() {
+    fn open_acl_is_recognized_by_its_encoding() {
         let mut bytes = Vec::new();
         write_acls(&OPEN_ACL_UNSAFE, &mut bytes);
         assert_eq!(bytes, OPEN_ACL_BYTES);

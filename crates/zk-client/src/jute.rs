@@ -31,7 +31,7 @@ pub enum JuteError {
         /// Offset of the field in the frame.
         at: usize,
     },
-    /// A value that no field of this type has.
+    /// A field has an invalid value.
     #[error("unexpected {what} {value} at offset {at}")]
     Value {
         /// The name of the field.
@@ -46,7 +46,7 @@ pub enum JuteError {
 /// Result of reading a record.
 pub type Result<T> = std::result::Result<T, JuteError>;
 
-/// Reads fields off a frame, in order.
+/// Decodes a frame's fields in order.
 #[derive(Debug, Clone)]
 pub struct Reader<'a> {
     bytes: &'a [u8],
@@ -72,7 +72,7 @@ impl<'a> Reader<'a> {
         &self.bytes[self.at..]
     }
 
-    /// Whether all has been read.
+    /// Whether all bytes have been read.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.at == self.bytes.len()
@@ -223,8 +223,7 @@ impl Write for Vec<u8> {
     }
 }
 
-/// A length as jute writes it. Frames are bounded far below 2 GiB; a longer one would be a defect of the
-/// caller.
+/// Converts a length to a jute `int`. Frames are far below 2 GiB, so a larger length is a bug in the caller.
 #[inline]
 pub fn length_as_int(length: usize) -> i32 {
     i32::try_from(length).expect("records are bounded far below 2 GiB")

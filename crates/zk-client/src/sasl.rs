@@ -241,7 +241,8 @@ struct DigestInputs<'a> {
 }
 
 impl DigestInputs<'_> {
-    /// RFC 2831, 2.1.2.1. `method` is `AUTHENTICATE` for the client's hash and nothing for the server's.
+    /// Computes the response value of RFC 2831, 2.1.2.1. `method` is `AUTHENTICATE` for the client's hash,
+    /// and empty for the server's.
     fn response(&self, method: &str) -> String {
         let encode = |text| encode(text, self.utf8);
         let secret = md5(&[&encode(self.user), b":", &encode(self.realm), b":", &encode(self.password)]);
@@ -372,7 +373,7 @@ mod tests {
 
     #[test]
     fn digests_match_the_example_in_rfc_2831() {
-        // Section 4: an IMAP server.
+        // The IMAP example from section 4 of the RFC.
         let inputs = DigestInputs {
             user: "chris",
             realm: "elwood.innosoft.com",
@@ -389,7 +390,7 @@ mod tests {
 
     #[test]
     fn tokens_match_exchanges_recorded_from_java() {
-        // Java 17's SaslClient and SaslServer, over a password with umlauts.
+        // Exchanges recorded between Java 17's `SaslClient` and `SaslServer`, with umlauts in the password.
         for (user, nonce, cnonce, authzid, response, proof) in [
             (
                 "bob",

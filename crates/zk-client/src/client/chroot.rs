@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use crate::proto::{CreateRequest, Request, SetWatches};
 
-/// The prefix; empty for none.
+/// The chroot path that is prepended to client paths, or an empty string if there is none.
 #[derive(Debug, Clone)]
 pub(super) struct Chroot(String);
 

@@ -55,7 +55,7 @@ pub enum Error {
     Refused {
         /// The request's type, one of [`op`].
         op: i32,
-        /// Its path, if it has one.
+        /// The request's path, if it has one.
         path: String,
         /// A [`Code`].
         err: i32,

@@ -47,7 +47,7 @@ impl KeepAlive {
 impl Drop for KeepAlive {
     fn drop(&mut self) {
         self.ended.store(true, Ordering::Relaxed);
-        // The thread may have ended before, with the connection.
+        // The thread may already have exited because the connection closed.
         let _ = self.wake.send(());
     }
 }

@@ -308,7 +308,7 @@ impl Client {
             self.last_zxid = header.zxid;
         }
 
-        // The server responds to these immediately, ahead of writes in flight.
+        // The server responds to these opcodes immediately, ahead of writes in flight.
         let may_overtake = |pending: &Pending| matches!(pending.op, op::AUTH | op::PING | op::SASL);
         let found = self.pending.iter().position(|pending| pending.xid == header.xid);
         let pending = match found {

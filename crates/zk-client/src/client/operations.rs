@@ -107,8 +107,8 @@ impl Client {
         Ok(())
     }
 
-    /// The stat of a znode, or `None` if there is none. `watch`: for its creation, deletion and change of
-    /// data.
+    /// Returns a znode's stat, or `None` if it does not exist. With `watch`, also watches for its creation,
+    /// deletion and data changes.
     pub fn exists(&mut self, path: &str, watch: bool) -> Result<Option<Stat>> {
         let request = Request::Exists { path: path.into(), watch };
         match self.request(&request)?.done(path) {
@@ -179,7 +179,7 @@ impl Client {
         request_and_extract!(self, Request::Multi(parts), "", ResponseBody::Parts(parts) => parts, "parts")
     }
 
-    /// Several reads (`getData`, `getChildren`) in one.
+    /// Executes several reads (`getData`, `getChildren`) in one request.
     pub fn multi_read(&mut self, parts: Vec<Request<'_>>) -> Result<Vec<MultiResult>> {
         request_and_extract!(self, Request::MultiRead(parts), "", ResponseBody::Parts(parts) => parts, "parts")
     }

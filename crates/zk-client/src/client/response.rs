@@ -61,7 +61,7 @@ pub enum ResponseBody {
 pub struct MultiResult {
     /// The part's type, or [`op::ERROR`].
     pub op: i32,
-    /// The code in its header.
+    /// The error code in the operation's header.
     pub err: i32,
     /// The operation's response, which is [`ResponseBody::Error`] for [`op::ERROR`].
     pub answer: ResponseBody,
@@ -146,13 +146,13 @@ fn read_parts(reader: &mut Reader) -> Result<Vec<MultiResult>> {
 /// A change of a watched znode, or of the session's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Notification {
-    /// The change, or -1; an [`EventType`].
+    /// The [`EventType`] code, or -1 for a change of the session's state.
     pub kind: i32,
     /// The session's state, as in `Watcher.Event.KeeperState`.
     pub state: i32,
     /// The znode.
     pub path: String,
-    /// The transaction that changed it; -1 from servers before 3.9.
+    /// The zxid of the transaction that changed the znode. Servers before 3.9 send -1.
     pub zxid: i64,
 }
 

@@ -158,14 +158,14 @@ impl Wire {
         }
     }
 
-    /// Whether the server closes the connection in time. What it sends before is dropped.
+    /// Whether the server closes the connection in time. Data that arrives before that is discarded.
     pub fn is_closed_within(&mut self, within: Duration) -> bool {
         !matches!(self.read_to_end(within), Err(Error::TimedOut(_)))
     }
 
     /// Closes the socket without sending anything.
     pub fn shut_down(&self) {
-        // It may be closed already.
+        // The socket may be closed already.
         let _ = self.stream.shutdown(Shutdown::Both);
     }
 

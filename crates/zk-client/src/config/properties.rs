@@ -86,7 +86,7 @@ fn is_continued(line: &str) -> bool {
     line.bytes().rev().take_while(|byte| *byte == b'\\').count() % 2 == 1
 }
 
-/// The key ends at the first `=`, `:` or blank that is not escaped.
+/// Splits a line into key and value at the first unescaped `=`, `:` or blank.
 fn split(line: &str) -> (&str, &str) {
     let mut escaped = false;
     for (at, char) in line.char_indices() {

@@ -67,8 +67,8 @@ impl Stat {
     }
 }
 
-/// A znode's metadata as transactions set it and snapshots hold it. Packed, as it is most of what a znode
-/// takes in memory.
+/// A znode's metadata in the form that transactions and snapshots store. It is packed, because it dominates a
+/// znode's memory use.
 #[repr(C, packed(4))]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[allow(missing_docs)]
@@ -83,8 +83,8 @@ pub struct StatPersisted {
     pub mtime: i64,
     /// The number of data changes.
     pub version: i32,
-    /// Number of children ever created. (Clients see the number of changes: twice this, less the children
-    /// there are.)
+    /// The number of children ever created. Clients see the number of child changes instead, which is twice
+    /// this minus the current number of children.
     pub cversion: i32,
     /// The number of ACL changes.
     pub aversion: i32,
