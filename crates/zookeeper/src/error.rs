@@ -80,7 +80,7 @@ pub enum Error {
         /// The last server that was tried, and its error.
         reason: String,
     },
-    /// There was no connection, since the server has lost its data; nothing was sent.
+    /// The server rejects the session because it has lost its data, so nothing was sent.
     #[error("{operation}: {behind}")]
     Behind {
         /// The attempted operation.
@@ -154,9 +154,9 @@ pub enum Error {
     /// One operation of a `multi` failed, so none of them happened.
     #[error("operation {index} of a multi: {source}")]
     Multi {
-        /// Its index, from 0.
+        /// The index of the failed operation, from 0.
         index: usize,
-        /// Why it failed.
+        /// The failed operation's error.
         source: Box<Error>,
     },
     /// The I/O thread cannot be started.
@@ -184,7 +184,7 @@ impl Error {
             zk::Error::NoAuth => Self::NoAuth { path },
             zk::Error::AuthFailed => Self::AuthFailed,
             zk::Error::Unimplemented => Self::Unimplemented { operation },
-            // -119: a server without a quorum, and the keeper when its disk is full.
+            // Code -119 comes from a server without a quorum, or from a keeper whose disk is full.
             zk::Error::NotReadOnly => {
                 let reason = "the server is read-only: its disk is full, or it has no quorum";
                 Self::Unavailable { operation, reason }
@@ -229,7 +229,7 @@ impl Error {
         }
     }
 
-    /// Whether nothing was sent since there is no connection.
+    /// Whether the request was not sent because there is no connection.
     pub fn is_unconnected(&self) -> bool {
         matches!(self, Self::Suspended { .. } | Self::Unsecured { .. } | Self::Behind { .. })
     }

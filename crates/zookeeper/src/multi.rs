@@ -7,7 +7,7 @@ use crate::error::Error;
 use crate::options::Access;
 use crate::session::ZooKeeper;
 
-/// Size of an operation in addition to its path and data.
+/// The encoded size of an operation without its path and data, in bytes.
 const OPERATION_OVERHEAD: usize = 128;
 
 /// Writes that are applied atomically and in order. Each sees the effects of the earlier ones.

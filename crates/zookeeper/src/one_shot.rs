@@ -199,7 +199,7 @@ mod tests {
                 }
             }
             for path in ["/a/b/c", "/a"] {
-                // Twice: a watch that fired is set again.
+                // Run twice, to check that a fired watch is set again.
                 for _ in 0..2 {
                     zookeeper.set(path, "x", None).await.unwrap();
                     assert_eq!(tree.recv().await, Some(Ok(changed(path, EventType::NodeDataChanged))));

@@ -46,7 +46,7 @@ impl ZooKeeper {
             let failed = |path: &str, error| Error::of("create", path, error);
             if owned_path != "/" {
                 match client.mkdir(&owned_path, &options).await {
-                    // Only the chroot can be missing then.
+                    // `mkdir` creates missing ancestors, so `NoNode` means that the chroot is missing.
                     Err(zk::Error::NoNode) if !chroot.is_empty() => {}
                     result => return result.map_err(|error| failed(&owned_path, error)),
                 }

@@ -37,8 +37,8 @@ pub struct Options {
     pub quorum: String,
     /// The requested session timeout. The server may negotiate a longer or shorter one.
     pub session_timeout: Duration,
-    /// How long a connection may be silent before it counts as lost, and how long connecting to one server
-    /// may take. At most 3/5 of the session timeout is in force.
+    /// The timeout for a silent connection, and for connecting to one server. It is capped at 3/5 of the
+    /// session timeout.
     pub connection_timeout: Duration,
     /// How long an operation waits for a connection, and then again for its response.
     pub operation_timeout: Duration,

@@ -29,7 +29,7 @@ use crate::error::Error;
 use crate::options::Options;
 use crate::runtime::{SpawnedTask, spawn};
 
-/// The scheme of the packet with the token. No server sees it.
+/// The auth scheme of the packet that carries the relay's token. That packet is never forwarded to a server.
 pub(crate) const SCHEME: &str = "streamkeeper-relay";
 
 /// Timeout for receiving the token, and for closing a connection.
@@ -99,7 +99,7 @@ impl Relay {
     /// The connect string for the client crate. It lists the relay once per server, so that each gets an
     /// attempt.
     pub(crate) fn hosts(&self, chroot: &str) -> String {
-        // See `Options::hosts` for the spelling.
+        // `Options::hosts` explains why the loopback address is spelled in hexadecimal.
         vec![format!("0x7f.0.0.1:{}", self.port); self.upstream.servers.len()].join(",") + chroot
     }
 
@@ -169,8 +169,8 @@ impl Upstream {
         *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(reason);
     }
 
-    /// Reads the connect request and the `auth` packet. If the token is valid, returns the former and the
-    /// latter's xid.
+    /// Reads the connect request and the `auth` packet. If the token is valid, returns the connect request
+    /// and the `auth` packet's xid.
     async fn authenticate_client(&self, stream: &mut TcpStream) -> io::Result<Option<(Vec<u8>, i32)>> {
         stream.set_nodelay(true)?;
         let first = read_frame(stream, MAX_FIRST_PACKET_BYTES).await?;

@@ -39,19 +39,20 @@ impl Drop for SpawnedTask {
     }
 }
 
-/// Waits on a plain thread until `future` is done: the way to use this crate without a runtime.
+/// Blocks the current thread until `future` completes, so that this crate can be used without a tokio
+/// runtime.
 ///
 /// # Panics
-/// On a thread of a tokio runtime, which must not be blocked: await there.
+/// If called on a tokio runtime thread, which must await the future instead.
 pub fn block_on<F: Future>(future: F) -> F::Output {
     match runtime() {
         Ok(runtime) => runtime.block_on(future),
         // Without the I/O runtime every operation fails immediately, so plain polling is enough.
-        Err(_) => without_runtime(future),
+        Err(_) => poll_without_runtime(future),
     }
 }
 
-fn without_runtime<F: Future>(future: F) -> F::Output {
+fn poll_without_runtime<F: Future>(future: F) -> F::Output {
     let mut future = std::pin::pin!(future);
     let mut context = std::task::Context::from_waker(std::task::Waker::noop());
     loop {

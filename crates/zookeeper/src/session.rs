@@ -99,7 +99,7 @@ impl ZooKeeper {
 
     /// The server that rejects the session because it has lost its data, if one was detected.
     pub fn behind(&self) -> Option<StaleServer> {
-        self.inner.zxid_tracker.behind()
+        self.inner.zxid_tracker.stale_server()
     }
 
     /// Subscribes to status changes. Quick changes coalesce, so also compare the generation and connection
@@ -229,7 +229,7 @@ impl Inner {
             Err(_) => {
                 let operation = operation.to_owned();
                 let quorum = self.options.quorum.clone();
-                if let Some(behind) = self.zxid_tracker.behind() {
+                if let Some(behind) = self.zxid_tracker.stale_server() {
                     return Err(Error::Behind { operation, behind });
                 }
                 if let Some(reason) = self.relay.as_ref().and_then(|relay| relay.failure()) {

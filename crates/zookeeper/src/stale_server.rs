@@ -44,7 +44,7 @@ impl fmt::Display for StaleServer {
 #[derive(Debug, Default)]
 pub(crate) struct ZxidTracker {
     zxid: AtomicI64,
-    behind: Mutex<Option<StaleServer>>,
+    stale_server: Mutex<Option<StaleServer>>,
 }
 
 impl ZxidTracker {
@@ -52,14 +52,14 @@ impl ZxidTracker {
         self.zxid.fetch_max(stat.mzxid.max(stat.pzxid).max(stat.czxid), Ordering::Relaxed);
     }
 
-    /// The server that was found to be behind, until there is a connection again.
-    pub(crate) fn behind(&self) -> Option<StaleServer> {
-        self.behind.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    /// The detected stale server. It is cleared when the client reconnects.
+    pub(crate) fn stale_server(&self) -> Option<StaleServer> {
+        self.stale_server.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Sets or clears the stale server. Returns whether one is newly detected.
     pub(crate) fn set(&self, behind: Option<StaleServer>) -> bool {
-        let mut known = self.behind.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.stale_server.lock().unwrap_or_else(PoisonError::into_inner);
         let is_newly_stale = known.is_none() && behind.is_some();
         *known = behind;
         is_newly_stale
@@ -68,7 +68,7 @@ impl ZxidTracker {
     /// Restarts tracking for a new session. Returns the stale server, if one had been detected.
     pub(crate) fn reset(&self) -> Option<StaleServer> {
         self.zxid.store(0, Ordering::Relaxed);
-        self.behind.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.stale_server.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
     /// Queries the last zxid of each server in `quorum`, blocking. Returns `None` if one of them is up to

@@ -104,7 +104,7 @@ impl SessionMachine {
                 self.status.state = State::Suspended;
                 NextAction::Follow
             }
-            // This is only the client's assumption, which a server has to confirm.
+            // The client crate only assumes that the session has expired. A server has to confirm it.
             Event::Client(SessionState::Expired | SessionState::Closed) => {
                 self.status.state = State::Suspended;
                 NextAction::Attach(Duration::ZERO)

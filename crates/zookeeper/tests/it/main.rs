@@ -42,7 +42,7 @@ fn connect(keeper: &Keeper) -> ZooKeeper {
     block_on(ZooKeeper::connect(options(address(keeper)))).unwrap()
 }
 
-/// Waits for a status; a test that hangs here fails by the time limit.
+/// Waits for a status without a timeout. The test's time limit catches a hang.
 fn wait_for(zookeeper: &ZooKeeper, wanted: impl FnMut(&Status) -> bool) -> Status {
     let mut status = zookeeper.watch_status();
     block_on(async { *status.wait_for(wanted).await.unwrap() })

@@ -89,7 +89,7 @@ fn closing_or_dropping_the_handle_deletes_its_ephemerals() {
 }
 
 #[test]
-fn without_a_server_nothing_is_sent_and_the_error_says_so() {
+fn request_without_a_server_fails_as_not_sent() {
     let at = free_address();
     let short = Options { operation_timeout: Duration::from_millis(300), ..options(at) };
     let refused = block_on(ZooKeeper::connect(short.clone())).err().unwrap();

@@ -86,7 +86,7 @@ fn a_watch_is_set_again_in_a_new_session() {
 }
 
 #[test]
-fn queue_overflow_asks_the_reader_to_read_everything() {
+fn queue_overflow_triggers_a_full_reread() {
     let keeper = server(None, None);
     let zookeeper = connect(&keeper);
     let mut watch = zookeeper.watch("/", WatchMode::Recursive).unwrap();
