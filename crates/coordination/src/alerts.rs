@@ -61,7 +61,7 @@ impl AlertDocument {
     /// Replaces the document.
     ///
     /// # Errors
-    /// Those of any fenced write. After an error, the document must be loaded again with [`Self::take`].
+    /// If the fenced write fails. After an error, the document must be loaded again with [`Self::take`].
     pub async fn write<T: Serialize>(&mut self, value: &T) -> Result<()> {
         let path = self.cluster.layout().alerts();
         let data = document::encode(&path, value)?;

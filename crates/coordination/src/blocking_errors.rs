@@ -32,7 +32,8 @@ impl BlockingErrors {
     }
 }
 
-/// Whether an error is reported here. Write conflicts are routine, and the session reports lost connections.
+/// Whether to record `error` as blocking. Write conflicts are routine, and the session reports lost
+/// connections itself.
 fn should_report(error: &Error) -> bool {
     match error {
         Error::ZooKeeper(error) => error.is_refusal(),

@@ -123,7 +123,7 @@ impl Cluster {
     }
 }
 
-/// Milliseconds since 1970.
+/// The current time, in ms since the Unix epoch.
 pub(crate) fn now_ms() -> u64 {
     u64::try_from(chrono::Utc::now().timestamp_millis()).unwrap_or(0)
 }

@@ -20,9 +20,9 @@ const MAX_UPDATE_ATTEMPTS: usize = 20;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DrainRequest {
-    /// When it was made, in milliseconds since 1970.
+    /// When the request was made, in milliseconds since 1970.
     pub since_ms: u64,
-    /// The user or client that made it.
+    /// The user or client that made the request.
     pub author: String,
     /// Whether jobs that fit nowhere else are suspended, instead of staying until there is room.
     pub force: bool,

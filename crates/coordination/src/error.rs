@@ -3,7 +3,7 @@
 /// This crate's result.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// Why something could not be read from ZooKeeper or written to it.
+/// An error from reading or writing the cluster's state in ZooKeeper.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A scope, root or cluster id that cannot be part of a path.

@@ -19,8 +19,8 @@ use crate::error::{Error, Result};
 /// Maximum number of znodes in a watched subtree.
 const MAX_ZNODES: usize = 100_000;
 
-/// Maximum number of read rounds that are interrupted by changes. After that, the view is published as read,
-/// since the changes do not stop.
+/// Maximum number of read rounds that concurrent changes may interrupt. After that, the view is published as
+/// read, so that constant changes cannot starve the watcher.
 const MAX_ROUNDS: usize = 20;
 
 /// Number of znodes that are requested at once.

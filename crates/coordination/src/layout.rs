@@ -177,7 +177,7 @@ impl JobPart {
     /// The documents of a job that has not ended.
     pub const LIVE: [Self; 5] = [Self::Spec, Self::Desired, Self::Assignment, Self::Status, Self::Checkpoint];
 
-    /// The name of its znode.
+    /// The name of the document's znode.
     pub fn name(self) -> &'static str {
         match self {
             Self::Spec => "spec",

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::schema::escape;
 
-/// One difference.
+/// One changed value between two JSON documents.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Change {
     /// The JSON pointer (RFC 6901) of the value; empty for the root.

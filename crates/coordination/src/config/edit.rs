@@ -73,8 +73,8 @@ pub struct Edit {
     pub expected: Option<u64>,
 }
 
-/// One transaction: the document is created or set at `version`, the `archive` is created, `delete` is
-/// deleted.
+/// The operations of the transaction that writes a revision: create or set the document, add revisions to the
+/// history, and delete old ones.
 #[derive(Debug, Clone, PartialEq)]
 pub struct WritePlan {
     /// The new revision.
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_write_creates_and_the_next_replaces_that_version() {
+    fn first_write_creates_the_znode_and_later_writes_check_its_version() {
         let first = planned(&StoredRevisions::default(), edit(json!({"threshold": 5})));
         assert_eq!((first.document.revision, first.version), (1, None));
         assert_eq!(first.archive, [(1, first.text.clone())]);

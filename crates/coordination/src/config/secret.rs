@@ -33,7 +33,7 @@ const SECRET_MARKER: &str = "$secret";
 /// Maximum size of a secret, in bytes.
 const MAX_BYTES: u64 = 64 * 1024;
 
-/// Binds ciphertext to its purpose.
+/// The associated data of the encryption, which binds a ciphertext to this purpose.
 const PURPOSE: &[u8] = b"streamkeeper secret v1";
 
 /// A reference to a secret, or its ciphertext. Use it as the type of a secret field in a typed configuration.

@@ -22,8 +22,8 @@ use crate::error::{Error, Result};
 /// Maximum number of documents per watcher.
 pub const MAX_DOCUMENTS: usize = 256;
 
-/// Maximum number of read rounds that are interrupted by changes. After that, the documents are published as
-/// read, since the changes do not stop.
+/// Maximum number of read rounds that concurrent changes may interrupt. After that, the documents are
+/// published as read, so that constant changes cannot starve the watcher.
 const MAX_ROUNDS: usize = 20;
 
 /// Delay before a failed read is retried.

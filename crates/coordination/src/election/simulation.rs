@@ -15,7 +15,7 @@ const CANDIDATES: usize = 3;
 const SEEDS: u64 = 5_000;
 const STEPS: usize = 600;
 
-/// SplitMix64.
+/// A seeded random number generator (SplitMix64).
 struct Random(u64);
 
 impl Random {
@@ -215,7 +215,7 @@ struct World {
     server: Server,
     clients: Vec<Client>,
     incarnations: usize,
-    /// Requests of processes and connections that are gone, which may still arrive.
+    /// Requests from dead processes and closed connections, which may still reach the server.
     delayed: Vec<(u64, Request)>,
 }
 

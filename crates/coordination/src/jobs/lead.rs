@@ -21,7 +21,7 @@ use crate::layout::{JobPart, checked};
 /// Maximum number of attempts of a write whose document was modified externally.
 const MAX_WRITE_ATTEMPTS: usize = 5;
 
-/// Size of a request in addition to its operations.
+/// The size of a request without its operations, in bytes.
 const REQUEST_OVERHEAD: usize = 1024;
 
 /// Number of job results that are requested at once.

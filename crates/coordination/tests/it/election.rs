@@ -9,7 +9,7 @@ use streamkeeper_zookeeper::block_on;
 use crate::proxy::Proxy;
 use crate::{candidate, cluster, connect, granted, join_election, server};
 
-/// A job for leaders to write to.
+/// Submits a job whose documents the leaders can write.
 async fn submit(cluster: &Cluster) {
     JobStore::new(cluster.clone()).submit("j1", &JobSpec::default()).await.unwrap();
 }

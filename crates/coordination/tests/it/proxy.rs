@@ -49,7 +49,7 @@ impl Proxy {
         !self.should_drop_response.load(Ordering::SeqCst)
     }
 
-    /// Whether new connections are closed at once.
+    /// Sets whether the proxy closes new connections immediately.
     pub(crate) fn refuse(&self, refuse: bool) {
         self.refuse.store(refuse, Ordering::SeqCst);
     }
