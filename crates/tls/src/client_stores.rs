@@ -36,7 +36,8 @@ pub struct ClientStores {
     trust_store: Option<Source>,
     key_store: Option<Source>,
     host_check: HostCheck,
-    /// Deriving a key from a store's password is too slow to repeat for each connection.
+    /// The cached configuration. Deriving a key from a store's password is too slow to repeat for each
+    /// connection.
     cached: Arc<Mutex<Option<CachedConfig>>>,
 }
 

@@ -24,7 +24,7 @@ pub(super) fn decrypt_key(mut der: Der, password: &str) -> Result<Vec<u8>, Strin
     decrypt(algorithm, password, data.content)
 }
 
-/// Decrypts `data` as `algorithm` (the inside of an `AlgorithmIdentifier`) says.
+/// Decrypts `data` with `algorithm`, which is the content of an `AlgorithmIdentifier`.
 pub(super) fn decrypt(mut algorithm: Der, password: &str, data: &[u8]) -> Result<Vec<u8>, String> {
     let oid = oid(&mut algorithm).ok_or(CORRUPT)?;
     let parameters = algorithm.sequence().ok_or(CORRUPT)?;

@@ -94,7 +94,7 @@ impl Bags {
                 "1.2.840.113549.1.12.10.1.3" => {
                     self.certificates.push((id, certificate(value).ok_or(CORRUPT)?))
                 }
-                // Revocation lists and secrets.
+                // Ignore revocation lists and secret bags.
                 _ => {}
             }
         }

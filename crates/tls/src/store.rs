@@ -60,13 +60,13 @@ pub enum StoreKind {
 /// A certificate with its key.
 #[derive(Debug)]
 pub(super) struct KeyPair {
-    /// The certificate, and those that signed it.
+    /// The certificate, followed by its issuers.
     pub(super) chain: Vec<CertificateDer<'static>>,
     /// The key.
     pub(super) key: PrivateKeyDer<'static>,
 }
 
-/// What a store holds.
+/// The keys and certificates in a store.
 #[derive(Debug, Default)]
 pub(super) struct Contents {
     /// Keys in PKCS #8 or their traditional formats, each with its certificates.
@@ -131,7 +131,7 @@ fn read(what: &'static str, store: &Store) -> Result<Contents, Error> {
     contents.map_err(|problem| content_error(what, store, &problem))
 }
 
-/// The format, by the first bytes: files named `.jks` that newer versions of Java wrote are PKCS #12.
+/// Detects the format from the first bytes, because newer Java versions write PKCS #12 even to `.jks` files.
 fn detect_kind(bytes: &[u8], configured: Option<StoreKind>) -> StoreKind {
     match bytes {
         [0xfe, 0xed, 0xfe, 0xed, ..] => StoreKind::Jks,

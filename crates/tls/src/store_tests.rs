@@ -51,7 +51,7 @@ fn stores_of_java_and_openssl_are_read() {
     for name in ["trust.p12"].into_iter().chain(KEYS) {
         assert_eq!(trusted(name, "secret"), server, "{name}");
     }
-    // Without a password Java reads certificates, unchecked.
+    // Without a password, Java reads the certificates and skips the integrity check.
     assert_eq!(trusted("trust.jks", ""), server);
     let key = key_pair(&fixture("key.pem", "")).unwrap().key;
     for name in KEYS {

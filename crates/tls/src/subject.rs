@@ -51,7 +51,7 @@ fn write_escaped(text: &mut String, value: &str) {
     }
 }
 
-/// The names that RFC 2253 has for types of attributes; the others are written as numbers.
+/// The RFC 2253 keyword of an attribute type. Types without one are written as numeric OIDs.
 fn keyword(oid: &[u8]) -> Option<&'static str> {
     Some(match oid {
         [0x55, 4, 3] => "CN",
@@ -163,7 +163,7 @@ mod tests {
 
     #[test]
     fn names_are_written_as_java_writes_them() {
-        // Encoded by, and written by, X500Principal of Java 17.
+        // The encodings and their expected texts come from `X500Principal` in Java 17.
         for (encoded, text) in [
             (
                 "3037310b3009060355040613024445310d300b060355040a1304782c2079310b3009060355040b0c02c3b6310c300a06035504031303612062",
