@@ -285,7 +285,7 @@ fn to_io_error(error: hyper::Error) -> io::Error {
     }
 }
 
-/// Where a request goes.
+/// The server that a request is sent to.
 struct Target {
     is_secure: bool,
     host: String,
@@ -354,7 +354,7 @@ mod tests {
             .await
             .is_some()
         {}
-        // The connection's task has to see the end as well.
+        // Give the client's connection task time to notice the close.
         tokio::time::sleep(Duration::from_millis(20)).await;
         Ok(())
     }

@@ -147,7 +147,7 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut slots = ConnectionSlots::new(4, Duration::from_secs(10));
         let admit = |slots: &mut ConnectionSlots, client, now| slots.admit(client, now).expect("a place");
-        // B has waited for the longest time, but with one connection.
+        // B has been idle longest, but has only one connection.
         let b_connection = admit(&mut slots, B, at(0)).number;
         let a_connections: Vec<ConnectionNumber> =
             (1..4).map(|second| admit(&mut slots, A, at(second)).number).collect();
@@ -155,7 +155,7 @@ mod tests {
         slots.on_request_head(a_connections[0], false, at(4));
         let new = admit(&mut slots, B, at(5));
         assert_eq!((new.evicted, new.is_over_limit), (Some(a_connections[1]), false));
-        // Now B has two that wait, and A one.
+        // Now B has two idle connections, and A has one.
         assert_eq!(admit(&mut slots, A, at(6)).evicted, Some(b_connection));
         for number in slots.occupied.keys().copied().collect::<Vec<_>>() {
             slots.on_request_complete(number);

@@ -52,8 +52,8 @@ impl OriginPolicy {
         let host = header(header::HOST.as_str());
         let site = header("sec-fetch-site");
         if matches!(site, Some("same-origin" | "none")) {
-            // Browsers send this header only to localhost or over TLS. A page that was loaded over TLS under
-            // another name came through a proxy.
+            // Browsers send `Sec-Fetch-Site` only to localhost or over TLS. A page that was loaded over TLS
+            // under another name came through a proxy, so the host name needs no check.
             return None;
         }
         if let Some(host) = host
@@ -67,7 +67,7 @@ impl OriginPolicy {
             ));
         }
         match site {
-            // A link to this server's page.
+            // Allow navigation to this server's pages, as when a user follows a link.
             Some(_)
                 if method == Method::GET
                     && header("sec-fetch-mode") == Some("navigate")
@@ -79,13 +79,13 @@ impl OriginPolicy {
             None => {
                 let origin = header(header::ORIGIN.as_str())?;
                 let own = [host, header("x-forwarded-host")].into_iter().flatten();
-                let is_own = own.into_iter().any(|host| self.is_same_origin(origin, host));
-                (!is_own).then(|| {
-                    format!(
-                        "Cross-origin requests are not allowed (Origin: {origin}). If this is the \
-                         server's own page behind a proxy, the proxy must forward the Host header."
-                    )
-                })
+                if own.into_iter().any(|host| self.is_same_origin(origin, host)) {
+                    return None;
+                }
+                Some(format!(
+                    "Cross-origin requests are not allowed (Origin: {origin}). If this is the \
+                     server's own page behind a proxy, the proxy must forward the Host header."
+                ))
             }
         }
     }

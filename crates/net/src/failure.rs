@@ -14,10 +14,10 @@ use hyper::{HeaderMap, StatusCode};
 use crate::client::RequestError;
 use crate::response::{ResponseClass, meaning};
 
-/// Maximum number of services that are remembered to have worked.
+/// Maximum number of services whose earlier success is cached.
 const MAX_WORKING_SERVICES: usize = 4_096;
 
-/// What an error code says about a failure.
+/// Whether a failure is transient or permanent, according to its error code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FailureKind {
     /// The service is unavailable or overloaded.

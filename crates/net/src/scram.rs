@@ -180,8 +180,10 @@ impl Verifier {
         let (stored_key, server_key) = self.keys.split_at_checked(digest::SHA256_OUTPUT_LEN)?;
         let proof = STANDARD.decode(proof).ok().filter(|proof| proof.len() == stored_key.len())?;
         let client_key = xor(&proof, mechanism.sign(stored_key, &exchange.auth_message).as_ref());
-        secrets_equal(mechanism.hash(&client_key).as_ref(), stored_key)
-            .then(|| mechanism.server_final(server_key, &exchange.auth_message))
+        if !secrets_equal(mechanism.hash(&client_key).as_ref(), stored_key) {
+            return None;
+        }
+        Some(mechanism.server_final(server_key, &exchange.auth_message))
     }
 }
 
@@ -225,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn the_client_rejects_a_foreign_nonce_and_unreasonable_rounds() {
+    fn client_rejects_a_mismatched_nonce_and_an_invalid_iteration_count() {
         let client = Client::new(Mechanism::Sha512, "a=b,c", "n".to_owned());
         assert_eq!(client.first(), "n,,n=a=3Db=2Cc,r=n");
         assert!(client.respond("r=nm,s=AA==,i=1", "").is_some());

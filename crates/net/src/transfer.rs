@@ -31,7 +31,7 @@ pub fn written(mut request: Request<()>) -> (Request<Body>, Writer) {
     let mut request = request.map(|()| Body::new(ChannelBody(sent)));
     on_informational(&mut request, move |response| {
         if response.status() == StatusCode::CONTINUE {
-            // One signal is enough.
+            // The channel is full only if an earlier `100 Continue` was already signalled.
             let _ = continue_sender.try_send(());
         }
     });

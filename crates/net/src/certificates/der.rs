@@ -138,7 +138,7 @@ pub struct Names<'a> {
     pub public_key: &'a [u8],
 }
 
-/// The names on a certificate (DER); none if it cannot be read.
+/// Extracts the names and public key of a DER certificate. Returns `None` if it is malformed.
 pub fn names_of(certificate: &[u8]) -> Option<Names<'_>> {
     let certificate = Certificate::parse(certificate)?;
     Some(Names {

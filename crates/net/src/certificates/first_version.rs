@@ -22,7 +22,7 @@ use super::x509::{Certificate, EXTENSIONS, VERSION, content};
 pub(crate) struct ReencodedCertificate<'a> {
     /// The whole certificate.
     pub(crate) certificate: CertificateDer<'static>,
-    /// The part of it that a signature covers.
+    /// The re-encoded `TBSCertificate`, which the verifier treats as the signed part.
     covered: Vec<u8>,
     /// The original bytes that the issuer has signed.
     signed: &'a [u8],

@@ -12,7 +12,7 @@ use super::*;
 const CA: &[u8] = include_bytes!("../../tests/data/authority.pem");
 const SERVER: &[u8] = include_bytes!("../../tests/data/server.pem");
 const CLIENT: &[u8] = include_bytes!("../../tests/data/client.pem");
-/// Signed by the client's certificate.
+/// A certificate that the client certificate has signed.
 const SIGNED_BY_CLIENT: &[u8] = include_bytes!("../../tests/data/below.pem");
 const OLD_CA: &[u8] = include_bytes!("../../tests/data/old-authority.pem");
 const SIGNED_BY_OLD_CA: &[u8] = include_bytes!("../../tests/data/of-old.pem");
@@ -150,7 +150,7 @@ fn only_complete_version_1_certificates_are_reencoded() {
 }
 
 #[test]
-fn fields_that_strict_parsers_reject_do_not_hide_the_other_fields() {
+fn nonconforming_field_does_not_prevent_parsing_the_other_fields() {
     let mut params = rcgen::CertificateParams::new(vec!["a.example.com".to_owned()]).expect("a name");
     params.not_before = rcgen::date_time_ymd(1960, 1, 1);
     params.not_after = rcgen::date_time_ymd(2024, 1, 1);
