@@ -4,7 +4,7 @@ use ::base64::Engine as _;
 use ::base64::engine::DecodePaddingMode;
 use ::base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig, STANDARD};
 
-/// Like Java, ignores excess bits in the last digit.
+/// A Base64 engine that, like Java's, ignores excess bits in the last digit.
 const JAVA: GeneralPurpose = GeneralPurpose::new(
     &::base64::alphabet::STANDARD,
     GeneralPurposeConfig::new()

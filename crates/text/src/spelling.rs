@@ -12,8 +12,10 @@ pub fn nearest<'a>(
     let name = letters(name);
     let distance = |candidate: &'a str| {
         let other = letters(candidate);
-        let is_in_reach = name.len().abs_diff(other.len()) <= max_distance;
-        let distance = is_in_reach.then(|| edit_distance(&name, &other))?;
+        if name.len().abs_diff(other.len()) > max_distance {
+            return None;
+        }
+        let distance = edit_distance(&name, &other);
         (distance <= max_distance).then_some((distance, candidate))
     };
     let near = candidates.into_iter().filter_map(distance);
