@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 /// One login module of a section.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Module {
-    /// The class.
+    /// The login module's Java class name.
     pub class: String,
-    /// Its options.
+    /// The login module's options.
     pub options: BTreeMap<String, String>,
 }
 
