@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use crate::path_variable;
 
-/// Every installation has this JAR, and its name ends in the version.
+/// The name prefix of a JAR that every Flink installation has. The rest of its name is the version.
 const RUNTIME_PREFIX: &str = "flink-table-runtime-";
 const PLANNER_PREFIX: &str = "flink-table-planner";
 /// Prints PyFlink's directories without importing it, which would take seconds.
@@ -25,7 +25,7 @@ impl Flink {
     /// `flink` command on the `PATH`, else in the PyFlink of `python3`.
     ///
     /// # Errors
-    /// There is none, or a named directory does not contain Flink.
+    /// If no installation is found, or a configured directory does not contain Flink.
     pub fn find(configured: Option<&Path>) -> Result<Self, String> {
         if let Some(named) = Self::named(configured)? {
             return Ok(named);
@@ -37,7 +37,7 @@ impl Flink {
         })
     }
 
-    /// The Flink in the `configured` directory or in `FLINK_HOME`, if either is set.
+    /// Finds the Flink installation in the `configured` directory or in `FLINK_HOME`, if either is set.
     ///
     /// # Errors
     /// That directory does not contain Flink.
@@ -55,7 +55,7 @@ impl Flink {
         })
     }
 
-    /// The Flink that comes with this interpreter's PyFlink. Starts the interpreter.
+    /// Finds the Flink installation that comes with this interpreter's PyFlink. Starts the interpreter.
     pub fn of_python(python: &OsStr) -> Option<Self> {
         let output = Command::new(python).args(["-c", FIND_PYFLINK]).stdin(Stdio::null()).output().ok()?;
         String::from_utf8_lossy(&output.stdout)
@@ -70,7 +70,7 @@ impl Flink {
             .find_map(|command| Self::at(command.parent()?.parent()?))
     }
 
-    /// The Flink whose JARs are in `directory` or in its `lib`.
+    /// Finds the Flink installation whose JARs are in `directory` or in its `lib`.
     fn at(directory: &Path) -> Option<Self> {
         [directory.join("lib"), directory.to_owned()].into_iter().find_map(|lib| {
             let version = jars_in(&lib)
