@@ -39,7 +39,7 @@ impl Failure {
         Self { message, code, sql: None }
     }
 
-    /// A job failed: exit code 1.
+    /// Creates the failure for a failed job, with exit code 1.
     pub fn job(message: impl std::fmt::Display) -> Self {
         Self::new(format!("error: {message}"), 1)
     }
@@ -53,12 +53,12 @@ impl Failure {
         }
     }
 
-    /// The user's text or options are wrong: exit code 2.
+    /// Creates a usage error for invalid input or options, with exit code 2.
     pub fn usage(message: impl std::fmt::Display) -> Self {
         Self::new(format!("error: {message}"), 2)
     }
 
-    /// A statement of the script `text` was rejected: exit code 2.
+    /// Creates the failure for a rejected statement of the script `text`, with exit code 2.
     pub(crate) fn sql(error: &SqlError, text: &str, file: Option<&str>) -> Self {
         let position = error.location.as_ref().map(|location| Position {
             file: file.map(str::to_owned),

@@ -8,7 +8,8 @@ use crate::Failure;
 
 const VARIABLE: &str = "KRB5_CONFIG";
 
-/// Returns only if the variable already has this value, or on failure. Call it before the command has any effect.
+/// Re-executes the process with `KRB5_CONFIG` set to `path`. Returns only if the variable already has this
+/// value, or on failure. Call it before the command has any side effect.
 pub(crate) fn apply(path: &str) -> Result<(), Failure> {
     if std::env::var(VARIABLE).is_ok_and(|current| current == path) {
         return Ok(());

@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flinks_headers_are_read_and_never_shown() {
+    fn flink_rest_headers_are_parsed_and_never_printed() {
         let headers = parse_headers("Authorization: Basic abc:d\n\nx-a:b\n").expect("headers");
         let text = |index: usize| (headers[index].0.as_str(), headers[index].1.to_str().expect("text"));
         assert_eq!((headers.len(), text(0), text(1)), (2, ("authorization", "Basic abc:d"), ("x-a", "b")));

@@ -153,7 +153,7 @@ impl RevisionArgs {
         self.author.clone().or_else(user).unwrap_or_else(|| "unknown".into())
     }
 
-    /// A patch that changes no key yet.
+    /// Creates an empty patch with the author, the comment and the expected revision.
     fn patch(&self, expected_revision: Option<u64>) -> DocumentPatch {
         let author = Some(self.author());
         let comment = Some(self.comment.clone());

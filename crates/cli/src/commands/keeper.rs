@@ -146,13 +146,15 @@ fn exposure_warnings(keeper: &Keeper, config: &Config) -> Vec<String> {
 /// The warning for a client port that is exposed without authentication.
 fn client_port_warning(address: SocketAddr, config: &Config) -> Option<String> {
     let is_open = !address.ip().is_loopback() && config.security.enforced_schemes.is_empty();
-    is_open.then(|| {
-        format!(
-            "clients on {address} need no authentication: anyone who can reach the port can read and \
-             change all znodes without ACLs. Restrict access to the port, or set \
-             enforce.auth.enabled and enforce.auth.schemes"
-        )
-    })
+    if !is_open {
+        return None;
+    }
+
+    Some(format!(
+        "clients on {address} need no authentication: anyone who can reach the port can read and \
+         change all znodes without ACLs. Restrict access to the port, or set \
+         enforce.auth.enabled and enforce.auth.schemes"
+    ))
 }
 
 fn banner(keeper: &Keeper, config: &Config) -> String {

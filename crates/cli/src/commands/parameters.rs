@@ -10,7 +10,7 @@ use crate::Failure;
 /// Maximum size of the file.
 const MAX_BYTES: u64 = 16 << 20;
 
-/// Reads the values.
+/// Reads the parameter values from a JSON file.
 pub(crate) fn read(path: &Path) -> Result<ParameterValues, Failure> {
     let failed = |reason: String| {
         Failure::usage(format!("cannot read the query parameters in {}: {reason}", path.display()))

@@ -30,7 +30,7 @@ pub(crate) fn parse_table_argument(text: &str) -> Result<(String, String), Strin
     }
 }
 
-/// Makes a temporary view of each file, by its name.
+/// Registers each `--table` file as a temporary view with the given name.
 pub(crate) fn register_tables(tables: &[(String, String)], session: &mut Session) -> Result<(), Failure> {
     for (name, file) in tables {
         let text =
@@ -39,7 +39,8 @@ pub(crate) fn register_tables(tables: &[(String, String)], session: &mut Session
         for statement in parse_script(&text).map_err(usage_error)? {
             session.execute(&statement.node).map_err(usage_error)?;
         }
-        // A terminal needs no summary of a file that was named explicitly. A program picks what it shows.
+        // The user named the file explicitly, so omit its summary on a terminal. A JSON consumer filters the
+        // messages itself.
         let notes = session.take_notes();
         if is_json() {
             notes.iter().for_each(|note| print_message(note));
@@ -90,7 +91,8 @@ impl SessionFile {
             }
         }
         session.set_external_changes(ExternalChanges::Made);
-        // Only now, because a replayed DROP must not delete the rows of a later table.
+        // Enable table storage only after the replay, because a replayed DROP must not delete the rows of a
+        // later table with the same name.
         session.store_rows_in(path.with_extension("tables"));
         session.take_notes();
         session.take_warnings();
@@ -132,8 +134,9 @@ impl SessionFile {
         self.append(table.show_create(&path, catalog.is_temporary(&path)).trim_end())
     }
 
-    /// The definition of a view, with the named files that it may read as common table expressions. It thus
-    /// reads the same files in later commands, even if those use the names for other files.
+    /// Rewrites a view's definition so that the `--table` files that it may read are common table
+    /// expressions. The view then reads the same files in later commands, even if those bind the names to
+    /// other files.
     fn view_with_tables(&self, statement: &Statement, source: &str) -> Result<Option<String>, SqlError> {
         let mut statement = statement.clone();
         let query = match &mut statement {
@@ -178,7 +181,8 @@ impl SessionFile {
         Ok(Some(statement.to_string()))
     }
 
-    /// The file is private, because a statement may contain a password.
+    /// Appends a statement to the file. Only its owner can read the file, because a statement may contain a
+    /// password.
     fn append(&self, source: &str) -> Result<(), Failure> {
         let file = OpenOptions::new().append(true).create(true).mode(0o600).open(&self.path);
         file.and_then(|mut file| file.write_all(format!("{source};\n").as_bytes()))

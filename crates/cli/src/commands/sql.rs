@@ -120,7 +120,7 @@ pub(crate) struct RecoveryArgs {
 }
 
 impl RecoveryArgs {
-    /// Sets the keys that these options stand for.
+    /// Sets the configuration keys for these options.
     pub(crate) fn apply(&self, config: &mut Config) -> Result<(), Failure> {
         if self.allow_non_restored_state {
             set(config, "execution.state-recovery.ignore-unclaimed-state", "true")?;
@@ -219,7 +219,7 @@ pub(crate) struct Script {
     pub(crate) text: String,
     pub(crate) name: Option<String>,
     pub(crate) statements: Vec<Spanned<Statement>>,
-    /// The statements contain parameter values that the text lacks.
+    /// Whether the statements contain bound parameter values, which the text lacks.
     has_parameters: bool,
 }
 
@@ -241,7 +241,7 @@ impl Script {
         Ok(script)
     }
 
-    /// A text that parses to the statement, for a session file or a cluster.
+    /// Returns a statement's SQL text, for saving in a session file or sending to a cluster.
     pub(crate) fn source(&self, statement: &Spanned<Statement>) -> String {
         let written = if self.has_parameters { None } else { self.text.get(statement.span.clone()) };
         written.map_or_else(|| statement.node.to_string(), |written| portable_text(&statement.node, written))

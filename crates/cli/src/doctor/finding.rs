@@ -30,7 +30,7 @@ pub(super) struct Finding {
     /// The one-word name of the check.
     pub(super) check: &'static str,
     pub(super) observation: String,
-    /// Why it matters, and what to change; empty when all is well.
+    /// The problem's consequences. Empty if the check passed.
     pub(super) impact: String,
     pub(super) remedy: String,
 }

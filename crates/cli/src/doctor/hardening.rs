@@ -43,7 +43,7 @@ pub(super) struct ChecklistItem {
     /// The item's name in the manual.
     check: &'static str,
     observation: String,
-    /// What to do; empty when all is well.
+    /// How to fix the problem. Empty if the check passed.
     remedy: String,
 }
 

@@ -37,7 +37,7 @@ use streamkeeper_dataflow::config::Config;
 use self::cluster_facts::rest_client;
 use self::facts::Facts;
 use self::finding::{Finding, Severity};
-pub(crate) use self::slots::slots_of;
+pub(crate) use self::slots::replication_slots_in_script;
 use crate::Failure;
 use crate::commands::cluster::configuration;
 use crate::commands::cluster::rest_address;
@@ -95,7 +95,7 @@ pub(crate) fn doctor(args: &DoctorArgs) -> Result<(), Failure> {
 }
 
 /// Runs the checks on the cluster in a JobManager's configuration, and returns the findings as JSON.
-pub(crate) fn examine(config: Config) -> Result<Value, String> {
+pub(crate) fn collect_findings_as_json(config: Config) -> Result<Value, String> {
     let facts = collect_facts(None, None, config).map_err(|failure| failure.message)?;
     serde_json::from_str(&finding::as_json(&run_checks(&facts))).map_err(|error| error.to_string())
 }

@@ -9,10 +9,11 @@ use streamkeeper_cluster::alerts::rules::{
 use super::facts::{ClusterFacts, Facts, JobManagerFacts, TaskManagerFacts, host};
 use super::finding::{Finding, count_with_noun};
 
-/// A larger clock skew makes logs and events misleading. JobManagers report their time in whole seconds.
+/// The tolerated clock skew. A larger one makes logs and events misleading. JobManagers report their time in
+/// whole seconds.
 const MAX_CLOCK_SKEW_MS: i64 = 2_000;
 
-/// Stands for S3, which counts as a file system that all hosts share.
+/// The file system name for S3, which counts as shared by all hosts.
 pub(super) const S3: &str = "s3";
 
 /// File systems that several hosts can share.

@@ -13,16 +13,16 @@ use crate::zookeeper_probe::negotiated;
 /// The first ZooKeeper version with persistent watches.
 const MIN_VERSION: (u32, u32) = (3, 6);
 
-/// Writes take longer than this on shared or slow disks.
+/// The write latency that indicates a shared or slow disk.
 const SLOW_WRITE_MS: f64 = 20.0;
 
-/// Sessions expire when writes take this long.
+/// The write latency at which sessions start to expire.
 const CRITICAL_WRITE_MS: f64 = 1_000.0;
 
 /// An fsync of the transaction log that takes longer than this is reported as slow.
 const SLOW_FSYNC_MS: f64 = 20.0;
 
-/// A larger clock skew makes logs and events misleading.
+/// The tolerated clock skew. A larger one makes logs and events misleading.
 const MAX_CLOCK_SKEW_MS: i64 = 1_000;
 
 /// The size of `dataLogDir` above which a warning is reported.
@@ -134,17 +134,19 @@ fn check_four_letter_words(server: &ServerFacts) -> Option<Finding> {
         .filter(|(_, response)| response.is_none())
         .map(|(word, _)| *word)
         .collect();
-    (!silent.is_empty()).then(|| {
-        let observation = format!("{}: no response to {}", server.address, silent.join(", "));
-        let impact = "the mode, latencies and limits that these commands report were not checked";
-        Finding::warn(
-            "words",
-            observation,
-            impact,
-            "set 4lw.commands.whitelist=srvr,mntr,conf,ruok in zoo.cfg, if the port is not publicly \
-             reachable",
-        )
-    })
+    if silent.is_empty() {
+        return None;
+    }
+
+    let observation = format!("{}: no response to {}", server.address, silent.join(", "));
+    let impact = "the mode, latencies and limits that these commands report were not checked";
+    Some(Finding::warn(
+        "words",
+        observation,
+        impact,
+        "set 4lw.commands.whitelist=srvr,mntr,conf,ruok in zoo.cfg, if the port is not publicly \
+         reachable",
+    ))
 }
 
 fn check_fsync(server: &ServerFacts) -> Option<Finding> {
@@ -394,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn even_incomplete_or_separate_ensembles_are_reported() {
+    fn even_sized_incomplete_or_disjoint_ensembles_are_reported() {
         let with_servers = |count: usize| facts((0..count).map(|_| server(HEALTHY_MNTR, "")).collect());
         assert_eq!(severity(&with_servers(4), "ensemble"), Severity::Warn);
         let mut named = with_servers(3);

@@ -15,7 +15,7 @@ use super::finding::{Finding, count_with_noun};
 const MAX_DATABASES: usize = 20;
 
 /// The replication slots of the tables that a script creates.
-pub(crate) fn slots_of(script: &str) -> Vec<(Slot, BTreeMap<String, String>)> {
+pub(crate) fn replication_slots_in_script(script: &str) -> Vec<(Slot, BTreeMap<String, String>)> {
     let tables = parse_script(script).unwrap_or_default().into_iter().filter_map(|statement| {
         let Statement::CreateTable(table) = statement.node else { return None };
         let options: BTreeMap<String, String> = table.options.into_iter().collect();
@@ -27,7 +27,7 @@ pub(crate) fn slots_of(script: &str) -> Vec<(Slot, BTreeMap<String, String>)> {
 /// Queries the replication slots in the databases of the tables that these statements create.
 pub(super) fn collect_slot_facts(statements: &[String]) -> SlotFacts {
     let tables = statements.iter().filter(|statement| statement.contains("postgres-cdc"));
-    let tables = tables.flat_map(|statement| slots_of(&opened(statement)));
+    let tables = tables.flat_map(|statement| replication_slots_in_script(&opened(statement)));
     let databases: BTreeMap<String, _> = tables.map(|(slot, options)| (slot.place, options)).collect();
 
     let mut facts = SlotFacts::default();
@@ -93,7 +93,7 @@ mod tests {
     fn orphaned_slots_are_reported_with_a_drop_command() {
         let script = "CREATE TABLE a (id INT) WITH ('connector' = 'postgres-cdc', 'hostname' = 'db', 'database-name' = 'shop', 'slot.name' = 'a'); \
                       CREATE TABLE b (id INT) WITH ('connector' = 'datagen'); INSERT INTO b SELECT * FROM a;";
-        let (slot, _) = slots_of(script).remove(0);
+        let (slot, _) = replication_slots_in_script(script).remove(0);
         assert_eq!(slot.place, "db:5432/shop");
         let mut facts = Facts::new("1");
         assert!(run_checks(&facts).is_empty(), "no database is followed");

@@ -6,8 +6,8 @@ use serde_json::Value;
 use super::facts::Facts;
 use super::finding::Finding;
 
-/// The tasks that a TaskManager's document names, each as a sentence.
-pub(super) fn describe_all(details: &Value) -> Vec<String> {
+/// Describes each stuck task in a TaskManager's znode in one sentence.
+pub(super) fn describe_stuck_tasks(details: &Value) -> Vec<String> {
     let tasks = details["left_behind"].as_array().into_iter().flatten();
     let describe = |task: &Value| {
         let since = task["since_ms"].as_i64().and_then(chrono::DateTime::from_timestamp_millis);
@@ -45,12 +45,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_task_that_hangs_is_named_with_its_taskmanager() {
+    fn stuck_task_is_reported_with_its_task_manager() {
         let details = json!({ "version": "1", "left_behind": [{ "job": "ab", "task": "t[Sink] (subtask 1)", "since_ms": 1_000 }] });
-        assert!(describe_all(&json!({ "version": "1" })).is_empty());
+        assert!(describe_stuck_tasks(&json!({ "version": "1" })).is_empty());
         let worker = TaskManagerFacts {
             id: "tm".into(),
-            stuck_tasks: describe_all(&details),
+            stuck_tasks: describe_stuck_tasks(&details),
             ..TaskManagerFacts::default()
         };
         let facts = Facts { task_managers: vec![worker, TaskManagerFacts::default()], ..Facts::new("1") };

@@ -23,8 +23,8 @@ fn server_zone<'a>(facts: &'a Facts, server: &str) -> Option<&'a str> {
     configured.or_else(|| neighbours.find_map(|(_, zone)| zone.as_ref())).map(String::as_str)
 }
 
-/// The number of processes in each zone. `None`: one has no label, or there are fewer than two, which other
-/// checks report.
+/// Counts the processes in each zone. Returns `None` if a process has no zone, or if there are fewer than two
+/// processes, which other checks report.
 fn count_by_zone<'a>(zones: impl Iterator<Item = Option<&'a str>>) -> Option<BTreeMap<&'a str, usize>> {
     let mut counts = BTreeMap::new();
     for zone in zones {

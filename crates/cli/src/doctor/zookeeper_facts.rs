@@ -164,7 +164,7 @@ fn measure_clock_skew(client: &mut Client, parent: &str) -> Option<(i64, i64)> {
     Some((stat.ctime - (before + elapsed / 2), elapsed / 2 + 1))
 }
 
-/// Every znode of the cluster, breadth first.
+/// Scans the cluster's znodes, breadth first.
 fn scan_znodes(client: &mut Client, layout: &Layout) -> ZnodeFacts {
     let root = layout.base().to_owned();
     let mut facts = ZnodeFacts { root: root.clone(), ..ZnodeFacts::default() };
@@ -258,7 +258,7 @@ fn read_task_managers(client: &mut Client, layout: &Layout) -> Result<Vec<TaskMa
         rejection: document["details"]["rejected"].as_str().map(str::to_owned),
         ahead_ms: document["started_ms"].as_i64().unwrap_or_default() - created_ms,
         warning: document["details"]["warning"].as_str().map(str::to_owned),
-        stuck_tasks: super::stuck_tasks::describe_all(&document["details"]),
+        stuck_tasks: super::stuck_tasks::describe_stuck_tasks(&document["details"]),
     };
     Ok(read_child_documents(client, &layout.task_managers())?.iter().map(to_facts).collect())
 }

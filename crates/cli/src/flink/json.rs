@@ -25,7 +25,7 @@ impl<'a> RawJson<'a> {
         split_top_level(self.0, '[').map(Self)
     }
 
-    /// The member of an object.
+    /// Looks up an object's member by name.
     pub(super) fn get(self, name: &str) -> Option<Self> {
         split_top_level(self.0, '{').find_map(|member| {
             let end = end_of_string(member)?;
@@ -35,7 +35,7 @@ impl<'a> RawJson<'a> {
         })
     }
 
-    /// The value, if it is of this type.
+    /// Deserializes the value, or returns `None` if it is not a `T`.
     pub(super) fn read<T: DeserializeOwned>(self) -> Option<T> {
         serde_json::from_str(self.0).ok()
     }

@@ -11,7 +11,7 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
 use super::json::RawJson;
 
-/// Flink's row kinds, indexed by their numbers here.
+/// Flink's names of the row kinds, indexed by Streamkeeper's row kind number.
 const ROW_KINDS: [&str; 4] = ["INSERT", "UPDATE_BEFORE", "UPDATE_AFTER", "DELETE"];
 
 /// One page of a statement's result.
@@ -168,7 +168,7 @@ pub(super) fn parse_root_cause(text: &str) -> Option<RootCause> {
 
 /// The innermost cause in a Java stack trace.
 pub(super) fn innermost_cause(trace: &str) -> RootCause {
-    // Other threads may have failed as well: their traces are indented.
+    // Ignore the indented causes, which belong to the failures of other threads.
     let last = trace.split("\nCaused by: ").last().unwrap_or(trace);
     // Drop the stack frames and the parser's list of expected tokens.
     let message = last.split("\n\t").next().unwrap_or(last);

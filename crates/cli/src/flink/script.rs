@@ -292,7 +292,7 @@ impl StatementEdits<'_> {
         for query in queries(statement) {
             let _ = query.visit(&mut references);
         }
-        // The AST has no source locations for them, so search the tokens.
+        // The AST has no source locations for file references, so search the tokens.
         let candidates = (1..tokens.len()).filter(|index| is_table_reference(tokens, *index));
         let mut candidates = candidates.map(|index| &tokens[index]);
         let mut prerequisites = Vec::new();
@@ -326,7 +326,7 @@ impl StatementEdits<'_> {
     }
 }
 
-/// Whether a quoted text is an element of FROM.
+/// Whether the token at `index` is a string literal in the table position of a FROM clause.
 fn is_table_reference(tokens: &[InputToken<'_>], index: usize) -> bool {
     let before = &tokens[index - 1];
     if tokens[index].kind != Kind::Quoted('\'') {
@@ -335,7 +335,7 @@ fn is_table_reference(tokens: &[InputToken<'_>], index: usize) -> bool {
     if before.text != "," {
         return before.is("FROM") || before.is("JOIN");
     }
-    // After a comma, it depends on the enclosing clause.
+    // After a comma, a string is a table reference only if the enclosing clause is FROM.
     let mut depth = 0usize;
     for token in tokens[..index].iter().rev() {
         match token.text {
@@ -389,7 +389,7 @@ mod tests {
 
     use super::*;
 
-    /// Each statement as Flink gets it, with what was dropped.
+    /// Translates a script, and returns each statement's text for Flink with its dropped options.
     fn translated(script: &str) -> Result<Vec<TranslatedStatement>, String> {
         let statements = parse_script(script).expect("SQL");
         let mut declare = |path: &str| Ok(format!("declare {path}"));

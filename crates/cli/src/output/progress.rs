@@ -28,15 +28,16 @@ pub(crate) struct WaitIndicator(Option<ProgressBar>);
 impl WaitIndicator {
     /// Starts the indicator, which is hidden if `quiet`.
     pub(crate) fn start(message: &str, quiet: bool) -> Self {
-        let bar = (!quiet && shows_spinner()).then(|| {
-            let bar = ProgressBar::new_spinner().with_message(message.to_owned());
-            if let Ok(style) = ProgressStyle::with_template("{spinner} {msg}  {elapsed}") {
-                bar.set_style(style);
-            }
-            bar.enable_steady_tick(Duration::from_millis(100));
-            bar
-        });
-        Self(bar)
+        if quiet || !shows_spinner() {
+            return Self(None);
+        }
+
+        let bar = ProgressBar::new_spinner().with_message(message.to_owned());
+        if let Ok(style) = ProgressStyle::with_template("{spinner} {msg}  {elapsed}") {
+            bar.set_style(style);
+        }
+        bar.enable_steady_tick(Duration::from_millis(100));
+        Self(Some(bar))
     }
 
     /// Whether the indicator is visible.
@@ -211,7 +212,7 @@ fn format_watermark(watermark: Option<i64>) -> String {
     }
 }
 
-/// Prints what a job has done.
+/// Prints a job's summary statistics.
 pub(crate) fn print_summary(name: &str, job: &JobHandle, elapsed: Duration, usage: Usage) {
     let vertices = job.vertices();
     let totals = Totals::of(&vertices);
@@ -262,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_grouped_and_long_names_cut() {
+    fn numbers_have_thousands_separators_and_long_names_are_truncated() {
         assert_eq!([0, 999, 1000, 1_234_567].map(count), ["0", "999", "1,000", "1,234,567"]);
         assert_eq!(shorten("äöü", 3), "äöü");
         assert_eq!(shorten("äöüß", 3), "äö…");

@@ -13,10 +13,10 @@ use streamkeeper_files::private;
 /// Maximum number of statements in the history.
 pub(super) const MAX_ENTRIES: usize = 1000;
 
-/// Longer statements are not saved.
+/// Maximum size of a statement that is saved in the history.
 const MAX_ENTRY_BYTES: usize = 16 << 10;
 
-/// Only this much is read of a larger file, which this program cannot have written.
+/// Maximum number of bytes that are read from the history file. The shell never writes a larger one.
 const MAX_FILE_BYTES: u64 = 64 << 20;
 
 /// The history file.

@@ -113,7 +113,7 @@ fn status_of(state: &State) -> JobStatus {
     }
 }
 
-/// A status as a verb.
+/// The verb phrase that reports a job's status.
 pub(super) fn status_phrase(status: JobStatus) -> &'static str {
     match status {
         JobStatus::Finished => "has finished",

@@ -74,7 +74,7 @@ struct Shell {
     interrupt: Interrupt,
     /// The output format, if the user has chosen one.
     format: Option<Format>,
-    /// Where results go instead of standard output.
+    /// The file to which results are redirected, if any.
     output: Option<Output>,
     /// The current nesting depth of SOURCE commands.
     source_depth: usize,
@@ -327,7 +327,7 @@ impl Shell {
         let consumer = results.clone().map(|results| results as Arc<dyn RowConsumer>);
         let wants_changes = || Settings::new(self.result_format(shape), None, session.config()).changes;
         match consumer {
-            // A cluster's processes plan the query themselves.
+            // Collecting only the final rows needs a local plan, and a cluster plans the query itself.
             Some(consumer) if self.cluster.is_none() && !wants_changes() => {
                 session.collect_final_rows_into(consumer);
             }

@@ -120,7 +120,7 @@ impl Completer for Completion {
                 (start + directory, file_candidates(&typed[..directory], &typed[directory..]))
             }
         };
-        // A string that began in an earlier line is not completed in this one.
+        // Offer no completions for a string literal that began on an earlier line.
         Ok(start
             .checked_sub(self.previous_lines.len())
             .map_or((position, Vec::new()), |start| (start, words)))

@@ -136,7 +136,7 @@ fn leader_address(cluster: &ClusterConfig) -> streamkeeper_cluster::Result<Optio
 /// Where the cluster's stored data is read: through a JobManager, or from ZooKeeper directly.
 pub(super) enum MetadataSource {
     JobManager(Box<Client>),
-    /// The ZooKeeper that this configuration specifies.
+    /// Read directly from the ZooKeeper that this configuration specifies.
     ZooKeeper(Box<Config>),
 }
 
@@ -212,7 +212,7 @@ pub(crate) fn zookeeper(
 }
 
 /// Finds the cluster's ZooKeeper without requiring credentials. Also returns where the queried JobManager
-/// reads its own.
+/// reads its ZooKeeper credentials from.
 pub(crate) fn zookeeper_with_credentials_source(
     mut config: Config,
     servers: Option<&str>,

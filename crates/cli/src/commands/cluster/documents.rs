@@ -156,7 +156,8 @@ impl DocumentStore {
         }
     }
 
-    /// Sets or removes the keys of `patch`; without any, deletes the document. Returns as [`Self::write`].
+    /// Sets or removes the keys of `patch`. An empty patch deletes the document. Returns the new revision and
+    /// any warning, like [`Self::write`].
     pub(crate) fn patch(
         &self,
         scope: &Scope,
@@ -179,7 +180,7 @@ impl DocumentStore {
         }
     }
 
-    /// Ends a session with ZooKeeper.
+    /// Closes the ZooKeeper session, if there is one.
     pub(crate) fn close(self) {
         if let Self::ZooKeeper(store) = self {
             live_config::close(store.zookeeper());
@@ -207,7 +208,7 @@ fn parse_document(response: &Value) -> Document {
 }
 
 fn send_request(client: &Client, method: Method, path: &str, body: Option<&Value>) -> Result<Value, Failure> {
-    // If it were sent again, a removal or a change that expects a revision would conflict with itself.
+    // A removal or a conditional write is not idempotent: its retry would conflict with the first attempt.
     let is_conditional = method == Method::DELETE
         || body.is_some_and(|body| !body["expected_revision"].is_null() || !body["unset"].is_null());
     let response = client.send(

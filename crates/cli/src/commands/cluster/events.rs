@@ -62,7 +62,7 @@ pub(crate) fn events(args: &EventsArgs) -> Result<(), Failure> {
 
     loop {
         let response = match client.get(&events_path(job.as_deref(), since, limit)) {
-            // The leader may change while it is followed.
+            // With `--follow`, keep polling through a leader failover.
             Err(failure) if has_polled && failure.code == 1 => {
                 tracing::warn!("{}", failure.message);
                 std::thread::sleep(POLL_INTERVAL);

@@ -12,7 +12,7 @@ use streamkeeper_text::one_line;
 use super::client::Client;
 use super::{ClusterTarget, configuration, tables};
 use crate::Failure;
-use crate::doctor::slots_of;
+use crate::doctor::replication_slots_in_script;
 use crate::output::numbers::size;
 use crate::output::print;
 
@@ -94,7 +94,7 @@ pub(crate) fn list(args: &ListArgs) -> Result<(), Failure> {
     print(&(lines + &tables::format_reports(&tables)))
 }
 
-/// Lists what a job's plan version lacks. The newest version needs no line.
+/// Lists the features that a job's plan version lacks. Nothing is listed for the newest version.
 fn format_plan_limitations(plan: &Value) -> String {
     let mut lines = String::new();
     for feature in array_field(plan, "withheld_features").filter_map(Value::as_str) {
@@ -260,7 +260,7 @@ pub(super) fn array_field<'a>(value: &'a Value, key: &str) -> impl Iterator<Item
     value.get(key).and_then(Value::as_array).into_iter().flatten()
 }
 
-/// Why a checkpoint takes long, if it does.
+/// Explains why a checkpoint is slow, if it is.
 fn describe_slow_checkpoint(checkpoint: &Value) -> Option<String> {
     let seconds = int_field(checkpoint, "for_ms") as f64 / 1_000.0;
     if checkpoint.is_null() || seconds < 2.0 {
@@ -342,7 +342,7 @@ pub(crate) fn cancel(CancelArgs { job: args, detached }: &CancelArgs) -> Result<
         other => format!("Job {job} ended before it was cancelled: {other}.\n"),
     };
     let script = script.as_ref().map_or("", |response| str_field(response, "script"));
-    for (Slot { name, place, drop }, _) in slots_of(script) {
+    for (Slot { name, place, drop }, _) in replication_slots_in_script(script) {
         lines.push_str(&format!(
             "Its replication slot '{name}' remains in {place}, and the server retains WAL for it. If \
              the job will not be resumed, run this on that database:\n    {drop}\n"

@@ -21,7 +21,7 @@ const BYTES_PER_LINE: u64 = 400;
 /// Minimum size of the first read of a log.
 const MIN_READ_BYTES: u64 = 64 << 10;
 
-/// The most that a JobManager returns of a log in one response.
+/// Maximum number of log bytes that a JobManager returns in one response.
 const MAX_READ_BYTES: u64 = 16 << 20;
 
 /// The REST path of the leader's log files.

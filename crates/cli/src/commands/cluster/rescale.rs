@@ -67,7 +67,7 @@ pub(crate) fn rescale(args: &RescaleArgs) -> Result<(), Failure> {
     print(&format!("Job {job} {verb} at parallelism {}.\n", args.parallelism))
 }
 
-/// Waits until the job runs at the parallelism that was asked for.
+/// Waits until the job runs at the requested parallelism.
 fn wait_for_parallelism(
     client: &Client,
     args: &RescaleArgs,

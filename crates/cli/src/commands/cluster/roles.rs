@@ -12,7 +12,7 @@ use streamkeeper_node::sql::{SqlPlanner, postgres};
 
 use super::configuration;
 use crate::Failure;
-use crate::doctor::examine;
+use crate::doctor::collect_findings_as_json;
 
 /// What `streamkeeper jobmanager` and `taskmanager` are asked to do.
 #[derive(Args, Debug)]
@@ -93,9 +93,9 @@ pub(crate) fn standalone(args: &StandaloneArgs) -> Result<(), Failure> {
 
 pub(super) fn planner(config: &Config, is_job_manager: bool) -> Arc<dyn Planner> {
     Arc::new(if is_job_manager {
-        SqlPlanner::of_job_manager(config.clone(), examine)
+        SqlPlanner::of_job_manager(config.clone(), collect_findings_as_json)
     } else {
-        SqlPlanner::of_task_manager(config.clone(), examine)
+        SqlPlanner::of_task_manager(config.clone(), collect_findings_as_json)
     })
 }
 

@@ -33,7 +33,7 @@ commit output written since the last checkpoint."
 )]
 pub(crate) struct SavepointArgs {
     #[command(subcommand)]
-    what: Option<SavepointCommand>,
+    command: Option<SavepointCommand>,
     #[command(flatten)]
     take: TriggerSavepointArgs,
 }
@@ -104,7 +104,7 @@ pub(crate) struct CheckpointArgs {
 
 /// Takes a savepoint, or runs a savepoint subcommand.
 pub(crate) fn savepoint(args: &SavepointArgs) -> Result<(), Failure> {
-    match &args.what {
+    match &args.command {
         Some(SavepointCommand::Inspect(inspected)) => inspect(inspected),
         Some(SavepointCommand::Dispose(disposed)) => dispose(disposed),
         None => {
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn operation_that_the_new_leader_neither_knows_nor_accepts_fails_with_advice() {
+    fn operation_lost_in_a_failover_fails_with_advice_if_its_retry_is_rejected() {
         let responses = &[
             ("503 Service Unavailable", r#"{"errors": ["nobody leads"]}"#),
             ("202 Accepted", r#"{"request-id": "ab"}"#),

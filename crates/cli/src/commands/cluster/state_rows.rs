@@ -81,8 +81,8 @@ pub(super) fn print_rows(
         let mut layer_keys = Vec::new();
         for entry in entries.iter().filter(|entry| entry.layer == *layer) {
             let is_selected = entry.name == name;
-            // Other states matter only for their keys. Watermarks and access times are not rows, and have
-            // none.
+            // Other states are read only for the keys that they supersede. Watermark and access-time states
+            // have no keys.
             if !is_selected && (*layer == 0 || entry.keys.is_empty()) {
                 continue;
             }
@@ -110,7 +110,7 @@ pub(super) fn print_rows(
     Ok(())
 }
 
-/// The current rows that the edited keys have in a state.
+/// Reads a state's current rows for the edited keys.
 fn edited_rows(
     edited: &EditedKeys,
     restored: &RestoredState,

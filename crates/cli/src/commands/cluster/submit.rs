@@ -100,7 +100,7 @@ pub(crate) struct RunArgs {
     program: ProgramArgs,
 }
 
-/// Submits the jobs of a script, and changes the cluster's tables and views as it says.
+/// Submits a script's jobs, and applies its DDL to the cluster's catalog.
 pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
     if let Some(gateway) = &args.gateway {
         return run_in_flink(args, gateway);
@@ -132,10 +132,12 @@ pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
         )));
     }
 
-    // A rejected run must not change the catalog. Jobs carry the tables that they need.
+    // Store the catalog as late as possible, because a rejected run must not change it. A job's spec includes
+    // the definitions of its tables.
     let mut to_store = Some(loaded);
     let mut store = || to_store.take().map_or(Ok(()), |loaded| catalog::store(&loaded, &client, &session));
-    // Jobs that read a table of the cluster wait for it, and writes need it, so store it first.
+    // Store the catalog first if the script has writes, which need their table, or materialized tables, which
+    // jobs wait for.
     if job_count < submissions.len().max(1) || !session.table_jobs().is_empty() {
         store()?;
     }
@@ -178,7 +180,7 @@ pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
     jobs.iter().try_for_each(|job| wait_for_job(&client, job, args.target.json))
 }
 
-/// Sets the keys that the options for parallelism and recovery stand for.
+/// Sets the configuration keys for the parallelism and recovery options.
 fn apply_job_options(args: &RunArgs, config: &mut Config) -> Result<(), Failure> {
     if let Some(parallelism) = args.parallelism {
         config.set("parallelism.default", &parallelism.to_string()).map_err(Failure::usage)?;
@@ -239,7 +241,7 @@ fn sets_checkpoint_interval(client: &Client) -> Result<bool, Failure> {
 
 /// A job that is ready to be submitted.
 pub(super) struct Submission {
-    /// The job, with the statements that it needs.
+    /// The job's spec, including the statements that the job depends on.
     pub(super) spec: JobSpec,
     /// A human-readable note on the defaults that the job implies, unless it or the cluster overrides them.
     implied_defaults: Option<String>,

@@ -81,7 +81,7 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     let loaded = catalog::load(&client, &mut session)?;
     let mut specs: Vec<_> =
         plan_submissions(&text, name.as_deref(), &mut session)?.into_iter().map(|job| job.spec).collect();
-    // The table keeps its job.
+    // A materialized table's refresh job can be upgraded too.
     specs.extend(session.take_table_jobs().iter().map(|(name, job)| job_spec::table(name, job)));
     let (Some(mut spec), true) = (specs.pop(), specs.is_empty()) else {
         return Err(Failure::usage(

@@ -32,7 +32,7 @@ impl Scale {
         (project(value.max(self.min).min(self.max)) - min) / (max - min).max(f64::MIN_POSITIVE)
     }
 
-    /// About `count` round values.
+    /// Returns about `count` tick positions at round values.
     pub(super) fn ticks(&self, count: usize) -> Vec<f64> {
         if !self.is_logarithmic {
             return ticks(self.min, self.max, count);

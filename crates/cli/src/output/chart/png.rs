@@ -34,7 +34,7 @@ pub(crate) fn draw(drawing: &Drawing) -> Result<Vec<u8>, String> {
 struct Canvas {
     pixmap: Pixmap,
     font: Face<'static>,
-    /// A letter that the font does not have.
+    /// A character for which the font has no glyph, if any was drawn.
     missing_glyph: Option<char>,
 }
 

@@ -41,7 +41,7 @@ pub(crate) fn format_of(path: &Path) -> Result<Option<Format>, String> {
     }
 }
 
-/// Whether `output` is one of the files that `input` stands for, under any name.
+/// Whether `output` is one of the files that the path or glob `input` matches, even under another name.
 pub(crate) fn overwrites_input(output: &Path, input: &Path) -> bool {
     let identity = |path: &Path| {
         std::fs::metadata(path).ok().filter(std::fs::Metadata::is_file).map(|file| (file.dev(), file.ino()))

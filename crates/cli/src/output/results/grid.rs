@@ -27,7 +27,7 @@ pub(crate) fn width(text: &str) -> usize {
     UnicodeWidthStr::width(text)
 }
 
-/// Makes the columns fit into a terminal of this width; false when they cannot.
+/// Shrinks the columns to fit a terminal of this width. Returns false if they cannot fit.
 pub(crate) fn fit(columns: &mut [Column], terminal: usize) -> bool {
     let border_width = 3 * columns.len() + 1;
     let Some(max_width) = terminal.checked_sub(border_width) else { return false };

@@ -117,7 +117,7 @@ pub(crate) struct Settings {
     pub(crate) format: Format,
     /// The terminal's width. With `None`, nothing is truncated.
     pub(crate) width: Option<usize>,
-    /// Show each change, even if there will be final rows.
+    /// Whether to show the changelog, even if the query has a final result.
     pub(crate) changes: bool,
     /// Maximum number of final rows of an updating query. Exceeding it is an error.
     pub(crate) max_rows: usize,
@@ -125,7 +125,7 @@ pub(crate) struct Settings {
     pub(crate) max_shown_rows: Option<u64>,
     /// The time zone for TIMESTAMP_LTZ values.
     pub(crate) zone: Zone,
-    /// The rows go to a file, which may be opened in a spreadsheet.
+    /// Whether the rows go to a file, which may be opened in a spreadsheet.
     pub(crate) is_file: bool,
 }
 

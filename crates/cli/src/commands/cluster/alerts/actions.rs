@@ -35,7 +35,7 @@ pub(super) struct SilenceArgs {
     #[arg(long = "for", value_name = "TIME")]
     time: String,
     #[command(flatten)]
-    which: AlertActionArgs,
+    selection: AlertActionArgs,
 }
 
 pub(super) fn acknowledge(args: &AlertActionArgs) -> Result<(), Failure> {
@@ -47,7 +47,7 @@ pub(super) fn resolve(args: &AlertActionArgs) -> Result<(), Failure> {
 }
 
 pub(super) fn silence(args: &SilenceArgs) -> Result<(), Failure> {
-    send_action("silence", &args.which, Some(&args.time), |response| match int_field(response, "until_ms") {
+    send_action("silence", &args.selection, Some(&args.time), |response| match int_field(response, "until_ms") {
         0 => "silence ended".to_owned(),
         until => format!("silenced until {} (UTC)", time(until)),
     })

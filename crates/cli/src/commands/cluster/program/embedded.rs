@@ -31,14 +31,17 @@ const OTHER_CLUSTER_KEY_PREFIXES: [&str; 9] = [
     "zookeeper.",
 ];
 
-/// Slots cost nothing while they are unused, and a job that waited for one would wait forever.
+/// The embedded cluster's settings. It has many slots, because unused slots cost nothing, and a job that
+/// lacked one would wait forever.
 const EMBEDDED_SETTINGS: [(&str, &str); 3] =
     [("rest.port", "0"), ("jobmanager.rpc.port", "0"), ("taskmanager.numberOfTaskSlots", "1024")];
 
-/// A listener on this host accepts at once, but a firewall may drop the attempt.
+/// Timeout of the probe for a running cluster. A local listener accepts at once, but a firewall may drop the
+/// connection attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether no cluster is named, and no Streamkeeper cluster listens at the default address.
+/// Whether to start an embedded cluster: none is configured, and no Streamkeeper cluster listens at the
+/// default address.
 pub(super) fn is_needed(target: &ClusterTarget, config: &Config) -> bool {
     // `rest.port` has a default, so only the keys that the user has set count.
     let is_named = target.jobmanager.is_some()
@@ -62,7 +65,7 @@ fn is_other_server(address: &str, config: &Config) -> bool {
 
 pub(super) struct EmbeddedCluster {
     process: ClusterProcess,
-    /// Deleted after the process has stopped.
+    /// The data directory, which is deleted after the process has stopped.
     _data: TempDir,
 }
 

@@ -33,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long an embedded cluster's jobs may take to cancel before it is stopped.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Whether a key says how a job restores a savepoint.
+/// Whether a configuration key controls restoring from a savepoint.
 pub(super) fn is_recovery_key(key: &str) -> bool {
     key.starts_with("execution.state-recovery.") || key.starts_with("execution.savepoint.")
 }
@@ -77,7 +77,8 @@ impl<'a> ProgramJobs<'a> {
         }
     }
 
-    /// Cancels the jobs of an embedded cluster, so that their sinks clean up. Lists those of another cluster.
+    /// Cancels the jobs on an embedded cluster, so that their sinks clean up. On an external cluster, only
+    /// lists the running jobs.
     pub(super) fn release(mut self) -> Result<(), Failure> {
         self.refresh_all()?;
         let ids: Vec<String> = self.running.iter().map(|job| job.id.clone()).collect();
@@ -128,7 +129,7 @@ impl<'a> ProgramJobs<'a> {
     }
 
     fn submit_spec(&self, mut spec: JobSpec) -> Result<String, String> {
-        // An embedded cluster has the same settings, and another cluster has its own.
+        // Omit the local settings: an embedded cluster already has them, and an external cluster has its own.
         spec.configuration.retain(|key, value| self.launch.local_settings().get(key) != Some(&*value));
         submit(&self.client, None, &spec).map(|(id, _)| id).map_err(exception_message)
     }
@@ -222,7 +223,7 @@ impl Cluster for ProgramJobs<'_> {
 
     fn poll(&mut self) {
         if self.last_poll.elapsed() >= POLL_INTERVAL {
-            // The program's next request, or the final wait, reports a lasting error.
+            // Any persistent error is reported by the program's next request, or by the final wait.
             if let Err(failure) = self.refresh_all() {
                 tracing::debug!("cannot poll the program's jobs: {}", exception_message(failure));
             }

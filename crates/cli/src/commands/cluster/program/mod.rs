@@ -91,7 +91,7 @@ impl ProgramArgs {
         self.engine == Some(Engine::Flink)
     }
 
-    /// The settings that the Python options stand for.
+    /// The configuration entries that the Python options set.
     fn python_settings(&self) -> impl Iterator<Item = (&'static str, &str)> {
         let options = [
             ("python.files", &self.python_files),
@@ -123,7 +123,7 @@ pub(super) fn run(
             "No cluster is configured or running on this host, so the program's jobs run in this process.",
         );
     }
-    let embedded = is_embedded.then(|| EmbeddedCluster::start(launch.config())).transpose()?;
+    let embedded = if is_embedded { Some(EmbeddedCluster::start(launch.config())?) } else { None };
     let client = match &embedded {
         Some(cluster) => cluster.client()?,
         None => Client::new(target, launch.config())?,

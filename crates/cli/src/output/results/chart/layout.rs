@@ -27,7 +27,7 @@ pub(super) fn layout(chart: &Chart) -> Drawing {
 fn line_chart(chart: &Chart, times: &[f64]) -> LineChart {
     let mut order: Vec<usize> = (0..times.len()).collect();
     order.sort_by(|a, b| times[*a].total_cmp(&times[*b]));
-    // The series need not share their times, so a line continues across the times that it lacks.
+    // Series may have different timestamps, so skip missing values instead of leaving gaps in the line.
     let line = |series: &Series| LineSeries {
         name: series.name.clone(),
         points: order

@@ -25,7 +25,7 @@ const SUPERVISED_MAIN: &str = "io.streamkeeper.flink.launch.Supervised";
 const MEMORY_TOOL: &str = "org.apache.flink.runtime.util.bash.BashJavaUtils";
 const MEMORY_RESULT_PREFIX: &str = "BASH_JAVA_UTILS_EXEC_RESULT:";
 
-/// For the JVMs that process no records, a quick start matters more than peak speed.
+/// The JVM option that favors startup time over peak speed, for the JVMs that process no records.
 const QUICK_START: &str = "-XX:TieredStopAtLevel=1";
 
 /// Each JVM writes at most three log files of 50 MB.
@@ -36,7 +36,7 @@ const LOG_CONFIGURATION: &str = "rootLogger.level = INFO\nrootLogger.appenderRef
     appender.file.policies.size.type = SizeBasedTriggeringPolicy\nappender.file.policies.size.size = 50MB\n\
     appender.file.strategy.type = DefaultRolloverStrategy\nappender.file.strategy.max = 2\n";
 
-/// What all JVMs of a run have in common.
+/// The paths and settings that all JVMs of a run share.
 pub(super) struct JvmEnvironment {
     pub(super) java: PathBuf,
     pub(super) flink: Flink,
@@ -64,7 +64,8 @@ impl JvmEnvironment {
         self.logs.join(format!("{}.log", role.key()))
     }
 
-    /// Writes a JVM's configuration, and returns its command. The client's still lacks its arguments.
+    /// Writes a JVM's configuration, and returns its command. For the client JVM, the caller must still add
+    /// the arguments.
     pub(super) fn prepare(&self, role: Role, settings: &Settings) -> Result<Command, Failure> {
         let configuration = self.directory.join(role.key());
         let log_configuration = configuration.join("log4j.properties");
@@ -128,7 +129,7 @@ impl JvmEnvironment {
         command
     }
 
-    /// The library, all of Flink's JARs with `flink-dist` last, and Hadoop's.
+    /// Builds the class path: the library, all of Flink's JARs with `flink-dist` last, and Hadoop's JARs.
     fn class_path(&self) -> io::Result<OsString> {
         let mut jars = Vec::new();
         for entry in std::fs::read_dir(self.flink.lib())? {
@@ -175,7 +176,8 @@ struct MemoryOptions {
 }
 
 impl MemoryOptions {
-    /// Runs Flink's tool, which also rejects an invalid configuration before anything has started.
+    /// Derives the options with Flink's memory tool, which also rejects an invalid configuration before any
+    /// process has started.
     fn derive(mut java: Command, request: &str, configuration: &Path) -> Result<Self, Failure> {
         java.args([QUICK_START, MEMORY_TOOL, request, "--configDir"]).arg(configuration);
         let output = java.stdin(Stdio::null()).output().map_err(|error| start_error(&java, &error))?;
@@ -253,6 +255,6 @@ impl Drop for Jvms {
 
 /// Kills a JVM and the processes that it has started, such as Python workers.
 fn kill_group(child: &Child) {
-    // This fails only if all of them have exited.
+    // This fails only if all processes in the group have exited.
     let _ = kill_process_group(Pid::from_child(child), Signal::KILL);
 }

@@ -50,7 +50,8 @@ const MAX_JOB_LIST_BYTES: usize = 64 << 20;
 /// The prefixes of the command line's keys that configure this command. All others configure Flink.
 const OWN_KEY_PREFIXES: [&str; 5] = [ZOOKEEPER_QUORUM, ZOOKEEPER_ROOT, CLUSTER_ID, "java.", "security.rest."];
 
-/// Runs a program until it and its jobs have ended. `job_settings` are those that options stand for.
+/// Runs a program until it and its jobs have ended. `job_settings` holds the settings derived from
+/// command-line options.
 pub(crate) fn run(
     entry_point: &EntryPoint,
     args: &ProgramArgs,
@@ -119,7 +120,7 @@ pub(crate) fn run(
 
     let result = to_result(outcome?, &environment);
     if result.is_err() {
-        // The error names the logs, and the checkpoints may still be needed.
+        // Keep the directory: the error refers to its logs, and its checkpoints may still be needed.
         let _retained = directory.keep();
     }
     result
@@ -148,7 +149,8 @@ fn split_settings(pairs: &[String]) -> Result<(Vec<String>, Settings), Failure> 
     Ok((own_pairs, overrides))
 }
 
-/// Checks that the program exists, and finds the Flink for it. Adds a Python program's interpreters.
+/// Checks that the program exists, and finds a Flink installation to run it. For a Python program, adds the
+/// interpreter settings.
 fn find_flink(entry_point: &EntryPoint, config: &Config, overrides: &mut Settings) -> Result<Flink, Failure> {
     let (EntryPoint::Jar { path, .. } | EntryPoint::Python { path, .. }) = entry_point;
     std::fs::File::open(path)
@@ -229,7 +231,8 @@ fn secret_variables(config: &Config) -> Vec<OsString> {
 /// The arguments of `flink` that precede the program's own.
 fn client_arguments(entry_point: &EntryPoint, settings: &Settings) -> Vec<OsString> {
     let mut arguments: Vec<OsString> = vec!["run".into()];
-    // The client overwrites the configured recovery settings with those of its options.
+    // Pass the recovery settings as options, because Flink's client overwrites the configured ones with its
+    // options.
     if let Some(path) = settings.get("execution.state-recovery.path") {
         arguments.extend(["--fromSavepoint".into(), path.into()]);
         if let Some(mode) = settings.get("execution.state-recovery.claim-mode") {
@@ -278,7 +281,8 @@ fn supervise(mut jvms: Jvms, rest_port: u16, is_interrupted: &AtomicBool) -> Res
         if is_interrupted.load(Ordering::Relaxed) {
             return Err(interrupted_failure());
         }
-        // Exits come first: only a job list from after the program's exit contains all of its jobs.
+        // Handle exits before listing jobs: only a list from after the program's exit contains all of its
+        // jobs.
         for (role, code) in jvms.take_exits()? {
             effects.extend(supervisor.step(started.elapsed(), Event::Exited(role, code)));
         }

@@ -53,7 +53,7 @@ const MANAGED_KEY_PREFIXES: [&str; 6] = [
 const DEFAULTS: [(&str, &str); 8] = [
     ("jobmanager.memory.process.size", "1600m"),
     ("taskmanager.memory.process.size", "1728m"),
-    // A killed JVM is noticed sooner than with Flink's defaults, which allow for a network between them.
+    // Detect a killed JVM sooner than Flink's defaults do, since all JVMs are on one host.
     ("heartbeat.interval", "2 s"),
     ("high-availability.zookeeper.client.session-timeout", "15 s"),
     ("high-availability.zookeeper.client.tolerate-suspended-connections", "true"),
@@ -65,10 +65,11 @@ const DEFAULTS: [(&str, &str); 8] = [
 
 const SLOTS: &str = "taskmanager.numberOfTaskSlots";
 
-/// A program may set its parallelism in code, and there is only one TaskManager.
+/// The minimum default number of task slots. It is generous, because a program may set its parallelism in
+/// code, and there is only one TaskManager.
 const MIN_DEFAULT_SLOTS: u32 = 8;
 
-/// What distinguishes a run from all others.
+/// The id, credentials and addresses of one run.
 pub(super) struct RunIdentity {
     pub(super) id: String,
     /// `user:password` for the `digest` scheme. It grants access only to the run's znodes.
@@ -85,7 +86,8 @@ pub(super) fn is_managed(key: &str) -> bool {
     HOST_KEYS.contains(&key) || (has_managed_prefix && !HA_TUNING_KEYS.contains(&key))
 }
 
-/// Merges Flink's `config.yaml` with the command line's settings and the defaults. `directory` is the run's.
+/// Merges Flink's `config.yaml` with the command line's settings and the defaults. `directory` is the run's
+/// private directory.
 pub(super) fn merge(file: Vec<(String, String)>, overrides: &Settings, directory: &Path) -> Settings {
     let mut settings: Settings = file.into_iter().chain(overrides.clone()).collect();
     settings.retain(|key, _| !is_managed(key));
@@ -161,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_and_addresses_in_flinks_file_never_reach_a_jvm() {
+    fn credentials_and_addresses_in_flink_config_never_reach_a_jvm() {
         let file = [
             ("high-availability.zookeeper.client.authorization", "digest:'cluster:hunter2'"),
             ("high-availability.zookeeper.client.digest", "file:/hunter2"),
@@ -187,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_yield_to_the_users_settings() {
+    fn user_settings_override_defaults() {
         let file =
             [(SLOTS, "1"), ("taskmanager.memory.flink.size", "1g"), ("state.checkpoints.dir", "s3://b")];
         let merged = |overrides: &[(&str, &str)]| merge(pairs(&file), &pairs(overrides), Path::new("/run"));

@@ -39,7 +39,7 @@ pub(super) enum Role {
 }
 
 impl Role {
-    /// The name in Flink's configuration keys, and of the JVM's files.
+    /// The role's name in Flink's configuration keys and in the JVM's file names.
     pub(super) fn key(self) -> &'static str {
         match self {
             Self::JobManager => "jobmanager",
@@ -59,11 +59,11 @@ impl fmt::Display for Role {
     }
 }
 
-/// A job's state, as far as the end of the run depends on it.
+/// A job's state, reduced to the cases that determine when and how the run ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum JobState {
     Unfinished,
-    /// Finished or cancelled. A program cancels the queries that it has read enough of.
+    /// Finished or cancelled. Cancellation is normal: a program cancels a query once it has read enough rows.
     Ended,
     Failed,
 }
@@ -137,13 +137,14 @@ pub(super) struct Supervisor {
     /// The jobs that were unfinished when they were last listed.
     unfinished: BTreeSet<String>,
     failed_job: Option<String>,
-    /// Since when the program has exited, and every poll has listed no unfinished job.
+    /// The start of the current idle period, in which the program has exited and no poll has listed an
+    /// unfinished job.
     idle_since: Option<Duration>,
     has_reported_remaining_jobs: bool,
 }
 
 impl Supervisor {
-    /// A supervisor at time zero, and its first effects.
+    /// Creates a supervisor at time zero, and returns it with its initial effects.
     pub(super) fn start() -> (Self, Vec<Effect>) {
         let supervisor = Self {
             job_manager: Restarts::default(),

@@ -54,7 +54,7 @@ impl HaZooKeeper {
         Ok(Self { quorum: address.to_string(), cluster_path, embedded: Some(keeper) })
     }
 
-    /// Creates the parent of all runs. Flink would make it private to the first run.
+    /// Creates the parent znode of all runs. If Flink created it, its ACL would admit only the first run.
     pub(super) fn prepare(&self) -> Result<(), Failure> {
         let create = || {
             let mut client = Client::connect(&self.quorum, SESSION_TIMEOUT)?;
