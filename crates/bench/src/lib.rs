@@ -28,7 +28,7 @@ pub enum Commands {
 #[command(args_conflicts_with_subcommands = true)]
 struct BenchCommandArgs {
     #[command(subcommand)]
-    what: Option<BenchCommand>,
+    command: Option<BenchCommand>,
     #[command(flatten)]
     nexmark: nexmark::BenchArgs,
 }
@@ -46,7 +46,7 @@ enum BenchCommand {
 impl ExtraCommands for Commands {
     fn run(self) -> Result<(), Failure> {
         match self {
-            Self::Bench(args) => match args.what {
+            Self::Bench(args) => match args.command {
                 None => nexmark::run(&args.nexmark),
                 Some(BenchCommand::Nexmark(args)) => nexmark::run(&args),
                 Some(BenchCommand::Keeper(args)) => keeper::run(&args),

@@ -47,7 +47,7 @@ pub(super) struct BenchParameters {
     pub(super) keys: Vec<String>,
 }
 
-/// The cluster under test, and the means to measure it.
+/// The cluster under test, with the clients and parameters for measuring it.
 pub(super) struct Bench {
     pub(super) progress: BenchProgress,
     pub(super) parameters: BenchParameters,

@@ -116,7 +116,7 @@ pub(crate) fn run(args: &ClusterBenchArgs) -> Result<(), Failure> {
     }
 
     let mut report = report?;
-    // The cluster's own directory has another name in each run.
+    // Report the output directory, because the temporary directory's name differs between runs.
     report.environment.directory = output.display().to_string();
     if args.jobmanager.is_none() {
         eprintln!(
@@ -327,7 +327,7 @@ fn start_cluster(args: &ClusterBenchArgs, bench: &mut Bench) -> Result<String, F
     })
 }
 
-/// The servers that a JobManager's configuration names.
+/// The ZooKeeper connect string in a JobManager's configuration.
 fn quorum(configuration: &Value) -> Option<String> {
     let all = configuration.as_array()?;
     let text = |entry: &Value, key: &str| entry.get(key).and_then(Value::as_str).map(str::to_owned);

@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_machine_makes_differences_doubtful() {
+    fn differences_on_a_busy_machine_are_marked_unreliable() {
         let now = report();
         let mut last = report();
         last.environment.others_percent = Some(60.0);

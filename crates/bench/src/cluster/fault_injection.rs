@@ -187,7 +187,7 @@ impl Bench {
         Ok(events)
     }
 
-    /// Waits for the checked job, and compares what it has committed with a run in one process.
+    /// Waits for the verified job, and compares its committed output with that of a single-process run.
     fn verify_output(
         &mut self,
         job: &str,

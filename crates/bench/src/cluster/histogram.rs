@@ -10,7 +10,7 @@ const BUCKETS_PER_DOUBLING: u64 = 128;
 /// The highest value that is distinguished: 2^36 µs, or 19 hours.
 const MAX_US: u64 = (1 << 36) - 1;
 
-/// Counts of values in microseconds.
+/// A histogram of latencies in microseconds.
 #[derive(Debug, Clone)]
 pub(crate) struct Histogram {
     counts: Vec<u64>,

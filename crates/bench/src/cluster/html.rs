@@ -8,7 +8,7 @@ use streamkeeper_cli::output::chart::escape;
 use super::sections::Section;
 use super::text::is_numeric;
 
-/// All sections as a page.
+/// Renders the report's sections as an HTML page.
 pub(super) fn page(title: &str, sections: &[Section]) -> String {
     let title = escape(title);
     let mut out = format!(
@@ -58,7 +58,7 @@ mod tests {
     use super::super::text::text;
     use super::*;
 
-    /// Compares with the file of this name, or writes it where `UPDATE_EXPECT` is set.
+    /// Compares the text with a golden file, or rewrites the file if `UPDATE_EXPECT` is set.
     fn assert_golden(name: &str, actual: &str) {
         let path = format!("{}/src/cluster/golden/{name}", env!("CARGO_MANIFEST_DIR"));
         if std::env::var_os("UPDATE_EXPECT").is_some() {
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_is_shown_as_text_page_and_json() {
+    fn report_is_rendered_as_text_html_and_json() {
         let report = report();
         let sections =
             sections(&report, &Comparison::None("there is no earlier run in the output directory".into()));

@@ -26,9 +26,9 @@ const UNLIMITED_RATE: u64 = 1_000_000_000;
 /// The sink for sampled rows.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Sink<'a> {
-    /// On standard output of the TaskManagers.
+    /// Prints to the TaskManagers' standard output.
     Print,
-    /// In exactly-once files below this directory.
+    /// Writes files under this directory, exactly once.
     Files(&'a Path),
 }
 
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn each_script_is_a_job() {
+    fn each_benchmark_script_plans_to_one_job() {
         let directory = Path::new("/tmp/it's here");
         for per_s in [None, Some(1000)] {
             assert_eq!(job_count(&load_script("a", per_s, 7, Sink::Print)), 1);

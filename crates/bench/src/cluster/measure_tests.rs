@@ -68,7 +68,7 @@ fn lost_rows_count_as_downtime_and_high_latency() {
 }
 
 #[test]
-fn a_probe_is_in_time_within_five_seconds() {
+fn probe_times_out_after_five_seconds() {
     let with_probe_latency =
         |latency_ms| arrivals(move |due| Some(if due == 2_000 { latency_ms } else { 1 }));
     assert_eq!(availability(&with_probe_latency(5_000), &SCHEDULE, WINDOW).down, [] as [u64; 0]);

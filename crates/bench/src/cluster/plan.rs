@@ -26,11 +26,11 @@ const DEFAULT_DOWNTIME_S: f64 = 3.0;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Fault {
-    /// SIGKILL of the JobManager that leads.
+    /// Kills the leading JobManager with SIGKILL.
     LeaderKill,
-    /// SIGKILL of a TaskManager.
+    /// Kills a TaskManager with SIGKILL.
     WorkerKill,
-    /// SIGKILL of the ZooKeeper server.
+    /// Kills the ZooKeeper server with SIGKILL.
     ZookeeperRestart,
 }
 
@@ -50,10 +50,10 @@ impl Fault {
 /// A fault, with its start time and duration.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct ScheduledFault {
-    /// Seconds after measuring begins.
+    /// The time of the fault, in seconds since the start of the measurement.
     pub(super) at_s: f64,
     pub(super) fault: Fault,
-    /// After how many seconds the process is started again.
+    /// The delay before the process is restarted, in seconds.
     pub(super) downtime_s: f64,
 }
 
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_built_in_plan_has_each_fault() {
+    fn built_in_plan_covers_every_fault_kind() {
         let plan = parse(BUILT_IN).expect("valid");
         assert!(Fault::ALL.iter().all(|fault| plan.iter().any(|planned| planned.fault == *fault)));
         assert!(plan[0].at_s >= 5.0, "there is something to compare with before the first fault");

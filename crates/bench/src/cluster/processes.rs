@@ -198,7 +198,7 @@ impl Processes {
                 let usage = member.usage();
                 let wall = member.wall
                     + member.running.as_ref().map_or(Duration::ZERO, |running| running.started_at.elapsed());
-                // Where there is no /proc nothing was measured.
+                // Without /proc, no usage was measured.
                 let is_measured = usage.peak_bytes > 0;
                 ProcessUsage {
                     name: member.name.clone(),

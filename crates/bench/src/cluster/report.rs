@@ -30,13 +30,13 @@ pub(super) struct Report {
     pub(super) zookeeper: Option<WorkloadResult>,
     /// The results of the streaming workload.
     pub(super) stream: Option<WorkloadResult>,
-    /// What happened under the fault plan.
+    /// The results of the fault injection phase.
     pub(super) faults: Option<FaultPhaseResult>,
-    /// Whether the output was right.
+    /// The comparison of the output rows with those of a fault-free run.
     pub(super) rows: Option<RowConsistency>,
     pub(super) replicas: ReplicaConsistency,
     pub(super) processes: Vec<ProcessUsage>,
-    /// What could not be measured, each with its reason.
+    /// The measurements that are missing, each with its reason.
     pub(super) not_measured: Vec<String>,
 }
 
@@ -73,7 +73,7 @@ pub(super) struct Environment {
     pub(super) cores: usize,
     pub(super) memory_mib: Option<u64>,
     pub(super) kernel: String,
-    /// Where the data is, and on what kind of file system.
+    /// The data directory.
     pub(super) directory: String,
     pub(super) file_system: Option<String>,
     /// The median time to append and sync 4 KiB.
@@ -167,9 +167,9 @@ pub(super) struct FaultRecord {
     pub(super) fault: String,
     /// The name of the killed process, such as `jm0`.
     pub(super) victim: String,
-    /// Seconds after measuring began.
+    /// The time of the fault, in seconds since the start of the measurement.
     pub(super) at_s: f64,
-    /// When the process was started again.
+    /// The time of the process's restart, in seconds since the start of the measurement.
     pub(super) back_s: Option<f64>,
     /// The seconds until a new leader took over, if the leader was killed.
     pub(super) new_leader_s: Option<f64>,
@@ -183,9 +183,9 @@ pub(super) struct FaultRecord {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct ProcessUsage {
     pub(super) name: String,
-    /// How often it was started.
+    /// The number of times that the process was started.
     pub(super) starts: u32,
-    /// Seconds that it ran.
+    /// The process's total running time, in seconds.
     pub(super) wall_s: f64,
     pub(super) cpu_s: Option<f64>,
     pub(super) peak_mib: Option<f64>,

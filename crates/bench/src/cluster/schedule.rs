@@ -89,7 +89,7 @@ impl Schedule {
     /// The number and scheduled time of each sample between `from_ms` and `to_ms` (epoch ms).
     pub(super) fn due(&self, from_ms: i64, to_ms: i64) -> impl Iterator<Item = (u64, i64)> + use<> {
         let ahead = (from_ms - self.start_ms).max(0) as f64 * self.per_s / 1000.0;
-        // Begins a little too early rather than too late: the filter is exact.
+        // Start one sample early to allow for rounding. `skip_while` applies the exact bound.
         let first = (ahead as u64 / self.sample_stride).saturating_sub(1);
         let schedule = *self;
         (first..)

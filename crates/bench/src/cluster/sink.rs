@@ -24,7 +24,7 @@ pub(super) fn now_us() -> i64 {
 pub(super) struct ArrivalLog(Arc<Mutex<HashMap<String, Arrivals>>>);
 
 impl ArrivalLog {
-    /// Expects rows of this load.
+    /// Starts recording the arrivals of this load.
     pub(super) fn expect(&self, name: &str) {
         self.lock().insert(name.to_owned(), Arrivals::default());
     }
@@ -49,7 +49,7 @@ impl ArrivalLog {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads what a TaskManager prints, until it ends.
+    /// Records the rows on a TaskManager's standard output, until the process closes it.
     pub(super) fn follow_output(&self, output: impl Read + Send + 'static) {
         let log = self.clone();
         std::thread::spawn(move || {
@@ -98,7 +98,7 @@ impl Drop for DirectoryPoller {
     }
 }
 
-/// The committed files of a sink; none while its directory is not there.
+/// Lists a sink's committed files. The list is empty if its directory does not exist yet.
 pub(super) fn committed_files(directory: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let parts = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("part-"));
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn committed_files_are_seen_once() {
+    fn committed_files_are_read_only_once() {
         let directory = tempfile::tempdir().expect("a directory");
         let log = ArrivalLog::default();
         log.expect("a");

@@ -5,7 +5,7 @@ use super::sections::Section;
 /// The width at which prose is wrapped.
 const WIDTH: usize = 110;
 
-/// All sections as text.
+/// Renders the report's sections as plain text.
 pub(super) fn text(sections: &[Section]) -> String {
     let mut out = String::new();
     for section in sections {
@@ -63,7 +63,7 @@ fn push_table(section: &Section, out: &mut String) {
     }
 }
 
-/// Whether a column holds numbers only (or none).
+/// Whether all of a column's values, if it has any, are numbers.
 pub(super) fn is_numeric(section: &Section, column: usize) -> bool {
     let cells = || section.rows.iter().filter_map(|row| row.get(column)).filter(|cell| !cell.is_empty());
     let numeric = |cell: &String| {

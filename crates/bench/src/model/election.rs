@@ -45,7 +45,7 @@ impl FromStr for Vote {
 
 /// The winning vote, or `None` if the participants are not a quorum.
 pub(super) fn winning_vote(votes: &[Vote], servers: usize) -> Option<Vote> {
-    (votes.len() > servers / 2).then(|| votes.iter().max().copied()).flatten()
+    if votes.len() > servers / 2 { votes.iter().max().copied() } else { None }
 }
 
 /// The commonly quoted `P(k) = 1 − (1−1/n)^k`: the probability that a given server of n leads at least once
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn epoch_comes_before_zxid_before_id_and_a_quorum_is_needed() {
+    fn votes_are_ordered_by_epoch_zxid_and_id_and_need_a_quorum() {
         let votes = |all: &[&str]| all.iter().map(|vote| vote.parse().unwrap()).collect::<Vec<Vote>>();
         let winner = |all: &[&str]| winning_vote(&votes(all), 3).map(|vote| vote.id);
         assert_eq!(winner(&["1:9:3", "2:1:1"]), Some(1));

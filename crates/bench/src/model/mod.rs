@@ -157,7 +157,7 @@ pub(crate) fn run(args: &ModelArgs) -> Result<(), Failure> {
     }
 }
 
-/// The ZooKeeper that the configuration names.
+/// The ZooKeeper connect string in the configuration, if any.
 fn configured_quorum() -> Result<Option<String>, Failure> {
     let keys = streamkeeper_sql::config::new().and_keys(streamkeeper_cluster::config::KEYS);
     let config = streamkeeper_cli::configuration::load_configuration_into(keys, &[])?;

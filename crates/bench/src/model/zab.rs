@@ -37,7 +37,7 @@ impl Ensemble {
         self.followers.len() + 1
     }
 
-    /// More than half of all servers.
+    /// The quorum size: more than half of all servers.
     pub(super) fn quorum(&self) -> usize {
         self.servers() / 2 + 1
     }
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_waits_for_the_quorum_and_no_longer() {
+    fn commit_time_is_that_of_the_fastest_quorum() {
         let one = Ensemble::new(1, &[1.0], &[3.0]).unwrap();
         assert_eq!((one.quorum(), one.commit_time(), one.sequential_commit_time()), (1, 3.0, 3.0));
         assert_eq!(one.expected_follower_time(), None);
@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn faster_of_two_exponential_fsyncs_takes_half_the_mean() {
-        // Two followers, the faster is needed: the minimum of two exponentials has half the mean.
+        // The quorum needs the faster of two followers. The minimum of two exponentials has half the mean.
         let three = Ensemble::new(3, &[1.0], &[2.0]).unwrap();
         assert_eq!(three.expected_follower_time(), Some(2.0));
     }

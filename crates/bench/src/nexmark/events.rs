@@ -143,7 +143,7 @@ fn write_time(event: u64, events_per_second: u64, row: &mut Vec<u8>) -> std::io:
     write!(row, "{},", time.format("%Y-%m-%d %H:%M:%S%.3f"))
 }
 
-/// Log-uniform between 1 and 10^8 cents.
+/// A random price, log-uniform between 1 and 10^8 cents.
 fn price(random: &mut Random) -> u64 {
     (10f64.powf(random.below(1_000_000) as f64 / 1_000_000.0 * 6.0) * 100.0) as u64
 }

@@ -38,7 +38,7 @@ struct Query {
     name: &'static str,
     /// The input tables, whose rows count towards the throughput.
     tables: Vec<Kind>,
-    /// Its sink and its `INSERT`.
+    /// The statements that create the query's sink and insert into it.
     statements: &'static str,
 }
 
@@ -160,7 +160,8 @@ struct Bench<'a> {
 }
 
 impl Bench<'_> {
-    /// The options of a table with its generated rows; in Kafka, its topic is filled the first time.
+    /// Returns the connector options of a generated table. With Kafka, the first call fills the table's
+    /// topic.
     fn source(&self, table: Kind, topics: &mut Vec<(Kind, Topic)>) -> Result<String, Failure> {
         if let Some((_, topic)) = topics.iter().find(|(known, _)| *known == table) {
             return Ok(topic.bounded_source_options());
@@ -319,7 +320,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_query_of_the_file_is_read() {
+    fn all_nexmark_queries_are_parsed() {
         let text = include_str!("queries.sql");
         assert_eq!(queries().len(), text.matches("INSERT INTO").count());
         assert!(queries().iter().all(|query| query.statements.matches("CREATE TABLE").count() == 1));

@@ -52,7 +52,7 @@ pub(super) struct Topic {
 }
 
 impl Topic {
-    /// The options of a table that writes to it.
+    /// The connector options of a sink table for this topic.
     pub(super) fn sink_options(&self) -> String {
         let name = &self.name;
         let address = self.settings.bootstrap.join(",");
@@ -61,7 +61,7 @@ impl Topic {
         )
     }
 
-    /// The options of a table that reads it from its first row on.
+    /// The connector options of a source table that reads this topic from the earliest offset.
     pub(super) fn source_options(&self) -> String {
         self.sink_options() + ", 'scan.startup.mode' = 'earliest-offset'"
     }
