@@ -301,7 +301,7 @@ pub struct Join<F, L: Data, R: Data> {
 /// The records of one side that can still be matched, by event time.
 type Buffer<T> = BTreeMap<Timestamp, Vec<T>>;
 
-/// The event time of a record, unless it is late; late ones go to the side output.
+/// Returns a record's event time, or `None` if the record is late. Late records go to the side output.
 fn accept_unless_late<K: Key, T: Data>(
     value: T,
     context: &mut KeyedContext<'_, K>,

@@ -59,7 +59,7 @@ impl StreamExecutionEnvironment {
     /// Returns the configuration, with the current default parallelism.
     pub fn config(&self) -> Config {
         let mut config = self.config.borrow().clone();
-        // A number is a valid parallelism.
+        // This cannot fail, because the value is a valid parallelism.
         let _ = config.set("parallelism.default", &self.topology.parallelism.get().to_string());
         config
     }

@@ -185,7 +185,7 @@ impl<K, State> std::ops::DerefMut for KeyedBroadcastContext<'_, K, State> {
     }
 }
 
-/// The user's function with its broadcast state, which is set when it is opened.
+/// The user's function and its broadcast state, which is set when the function is opened.
 #[derive(Clone)]
 pub(crate) struct WithBroadcastState<F, B, R> {
     function: F,

@@ -25,7 +25,7 @@ type AddTaskFn<T> = Arc<dyn Fn(&mut JobGraph, Rest<T>) -> Port<Records<T>> + Sen
 /// A type-erased pipeline. Created by [`DataStream::boxed`].
 pub struct Boxed<T> {
     add: AddTaskFn<T>,
-    /// Uid of its last operator.
+    /// The uid of the pipeline's last operator.
     uid: String,
     parallelism: usize,
 }

@@ -20,11 +20,11 @@ pub(super) const MAX_RETAINED: u64 = 1 << 18;
 /// What happens when [`MAX_RETAINED`] records were emitted since the last checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Retention {
-    /// The oldest are evicted: the job never restarts, or no checkpoint would come.
+    /// The oldest records are evicted, because the job never restarts or takes no checkpoints.
     Evict,
     /// The reader waits for the next periodic checkpoint.
     AwaitCheckpoint,
-    /// The reader requests a checkpoint halfway, and waits if that has not completed by then.
+    /// The reader requests a checkpoint at half the limit, and waits at the limit if it has not completed.
     RequestCheckpoint,
 }
 
@@ -49,10 +49,10 @@ pub(super) struct Buffer<T> {
     pub(super) next: u64,
     /// How many more records to discard because an earlier run of the program has emitted them.
     records_to_skip: u64,
-    /// Set at the end of the input: whether the feeder has panicked.
+    /// `Some` once the input has ended: `true` if the feeder panicked.
     pub(super) ended: Option<bool>,
     pub(super) reader: Option<Arc<Signal>>,
-    /// The source is part of a job that has started.
+    /// Whether the source is part of a job that has started.
     pub(super) is_deployed: bool,
     pub(super) retention: Retention,
     pub(super) stop: Stop,
@@ -80,7 +80,7 @@ impl<T> Buffer<T> {
         self.first_position + self.records.len() as u64
     }
 
-    /// How many emitted records are in no completed checkpoint.
+    /// The number of emitted records that no completed checkpoint covers.
     pub(super) fn retained(&self) -> u64 {
         self.next - self.first_position
     }
@@ -143,7 +143,8 @@ impl<T> Buffer<T> {
         }
 
         self.next = position;
-        // The failed attempt may have missed the completion of that checkpoint.
+        // Release the earlier records: the failed attempt may have missed the restored checkpoint's
+        // completion.
         self.release(position);
         Ok(())
     }

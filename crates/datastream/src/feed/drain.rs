@@ -21,7 +21,8 @@ use super::buffer::{MAX_READ_AHEAD, Stop};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// A feeder that is blocked for this long has an empty channel, not a slow iterator adapter.
+/// A feeder that is blocked for this long is assumed to wait on an empty channel, not in a slow iterator
+/// adapter.
 const QUIET_PERIOD: Duration = Duration::from_millis(200);
 
 /// If records still arrive after this long, a sender is active, and any moment at which the channel is empty
@@ -54,7 +55,7 @@ impl Feeder {
 
     #[inline]
     pub(super) fn pull<T>(&self, next: impl FnOnce() -> T) -> T {
-        // Only the feeder thread writes.
+        // Only the feeder thread writes this counter.
         let steps = self.steps.load(Ordering::Relaxed);
         self.steps.store(steps + 1, Ordering::Release);
         let record = next();
@@ -81,7 +82,7 @@ impl Feeder {
     }
 }
 
-/// Waits until the reader has emitted what is in the channel. Fails if the reader emits nothing for
+/// Waits until the reader has emitted all records in the channel. Fails if the reader emits nothing for
 /// `timeout`.
 pub(super) fn drain<T: 'static>(
     shared: Arc<Shared<T>>,

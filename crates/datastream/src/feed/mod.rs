@@ -36,16 +36,16 @@ const JOB_END_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The id of the only split.
 const SPLIT_ID: &str = "feed";
 
-/// Blocks until it returns the next record; `None` at the end of the input.
+/// Returns the next record, blocking if necessary, or `None` at the end of the input.
 type NextRecordFn<T> = Box<dyn FnMut() -> Option<T> + Send>;
 
-/// A source that a thread feeds.
+/// A source whose records a feeder thread pulls from a blocking iterator or channel.
 pub(crate) struct Feed<T>(Arc<Shared<T>>);
 
 struct Shared<T> {
     /// The input, until the feeder thread takes it.
     next: Mutex<Option<NextRecordFn<T>>>,
-    /// The input yields the same records when the program runs again.
+    /// Whether the input yields the same records when the program runs again.
     is_replayable: bool,
     buffer: Mutex<Buffer<T>>,
     /// Notified when the buffer has room.
@@ -145,7 +145,7 @@ impl<T: Data> Source<Records<T>> for Feed<T> {
     }
 }
 
-/// A feed without its record type.
+/// A type-erased [`Feed`].
 trait AnyFeed: Send + Sync {
     fn set_retention(&self, retention: Retention);
 
@@ -172,7 +172,7 @@ impl<T: Send + 'static> AnyFeed for Shared<T> {
     }
 }
 
-/// How the environment configures a feed when its job starts. It does not keep the feed alive.
+/// A weak handle through which the environment configures a feed when its job starts.
 pub(crate) struct FeedHandle(Weak<dyn AnyFeed>);
 
 impl FeedHandle {

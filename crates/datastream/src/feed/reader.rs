@@ -57,7 +57,8 @@ impl<T> FeedReader<T> {
         request(Reply::new(move |outcome| has_failed.store(outcome.is_err(), Ordering::Relaxed)));
     }
 
-    /// Whether the reader has to wait for a checkpoint. Requests one in time, if it can.
+    /// Whether the reader must pause until a checkpoint completes. If the retention policy allows it,
+    /// requests one at half the retention limit.
     fn needs_checkpoint(&mut self, now_ms: Timestamp) -> bool {
         let buffer = self.shared.lock();
         let retention = buffer.retention;

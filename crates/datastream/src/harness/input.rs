@@ -32,7 +32,7 @@ pub(super) struct HarnessOperators<B, O> {
     pub(super) route: Route<B>,
 }
 
-/// A stream that stands for an input of the harness.
+/// Creates a placeholder stream for one input of the harness.
 fn input<T: Data + Sync>(topology: &Rc<Topology>, name: &str) -> DataStream<T> {
     let port = topology.graph.borrow_mut().add_source::<Records<T>>(
         name,
@@ -47,7 +47,7 @@ fn input<T: Data + Sync>(topology: &Rc<Topology>, name: &str) -> DataStream<T> {
     DataStream::new(topology.clone(), FromPorts { upstreams: vec![upstream], parallelism })
 }
 
-/// The operators of the stream's task; their inputs must be those of the harness.
+/// Extracts the operators of the stream's task, which must read directly from the harness's inputs.
 fn operators<B, P>(
     mut stream: DataStream<P::Out, P>,
     inputs: &[&str],

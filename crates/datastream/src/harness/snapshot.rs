@@ -39,7 +39,7 @@ impl HarnessSnapshot {
         self.segments.iter().flat_map(|segment| &segment.frames).map(|(_, bytes)| bytes.len()).sum()
     }
 
-    pub(super) fn segments_of(&self, uid: &str) -> Vec<StateSegment> {
+    pub(super) fn operator_segments(&self, uid: &str) -> Vec<StateSegment> {
         self.segments.iter().filter(|segment| segment.uid == uid).cloned().collect()
     }
 }

@@ -25,7 +25,8 @@ pub(crate) struct Layout {
     tokens: Vec<LayoutToken>,
     /// Truncated or ambiguous fingerprints, with their full schemas.
     explicit_schemas: Vec<(String, Schema)>,
-    /// A fingerprint covers only part of its type, which can therefore change under the same text.
+    /// Whether some fingerprint covers only part of its type, so that the type can change without changing
+    /// the layout text.
     is_partial: bool,
 }
 
@@ -36,7 +37,7 @@ enum LayoutToken {
 }
 
 impl Layout {
-    /// The layout under which `restored` has a state, to write that state again unchanged.
+    /// Rebuilds the layout of a restored state, so that the state can be checkpointed again unchanged.
     pub(crate) fn stored(restored: &RestoredState, text: &str) -> OperatorResult<Self> {
         let mut explicit_schemas = read_stored_types(restored)?;
         explicit_schemas.retain(|(fingerprint, _)| text.contains(fingerprint.as_str()));
@@ -69,8 +70,8 @@ impl Layout {
         &self.text
     }
 
-    /// Writes the schemas that cannot be derived from the text. Every subtask does so, since any may be the
-    /// only one with state.
+    /// Writes the schemas that cannot be derived from the layout text. Every subtask writes them, because it
+    /// may be the only subtask with state.
     pub(crate) fn write_types(&self, writer: &mut StateWriter<'_>) -> OperatorResult<()> {
         for entry in &self.explicit_schemas {
             let item = postcard::to_allocvec(entry).map_err(OperatorError::fatal)?;

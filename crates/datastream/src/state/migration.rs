@@ -97,16 +97,16 @@ impl Migration {
 
 /// Whether one of a state's migrations applies to a checkpoint.
 pub(super) enum Selection<'a> {
-    /// The state has no migrations, or the checkpoint has it with its current type or not at all.
+    /// The state has no migrations, is absent from the checkpoint, or is stored with its current type.
     NotNeeded,
     Applies(&'a Migration),
-    /// The stored type is neither the current one nor the old type of a migration. The text says so to the
+    /// The stored type is neither the current type nor the old type of a migration. Holds the message for the
     /// user.
     Skipped(String),
 }
 
-/// Selects the migration for a state that was `written` under some text. The current text is `prefix`, then
-/// the fingerprint of `V`.
+/// Selects the migration for a state whose stored layout text is `written`. The current layout text is
+/// `prefix` followed by the fingerprint of `V`.
 pub(super) fn select<'a, V: Data>(
     state: &str,
     migrations: &'a [Migration],
@@ -120,7 +120,7 @@ pub(super) fn select<'a, V: Data>(
     let stored = written.strip_prefix(prefix);
     let is_current = stored == Some(fingerprint::<V>().as_str());
     match migrations.iter().find(|migration| stored == Some(migration.from())) {
-        // The migration would also run on values that it has migrated already.
+        // Old and new values are indistinguishable, so the migration would run again on migrated values.
         Some(migration) if is_current && Codec::of::<V>().is_self_describing() => {
             Err(OperatorError::fatal(format!(
                 "state `{state}`: the old and the new type of its migration are both described as `{}`, so the checkpoint cannot \

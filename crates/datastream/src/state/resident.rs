@@ -20,7 +20,7 @@ use super::table::AnyTable;
 use super::timers::{TimeDomain, Timers};
 use crate::key::Key;
 
-/// The number of the first user-declared state.
+/// The state number of the first user-declared state. The lower numbers belong to the timers.
 pub(super) const FIRST_STATE: usize = TimeDomain::BOTH.len();
 
 /// A user-declared state.

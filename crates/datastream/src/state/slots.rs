@@ -26,7 +26,7 @@ pub(crate) struct Slots {
     pub(super) current: Cell<usize>,
     /// How many states have a value at each slot.
     value_counts: RefCell<Vec<u32>>,
-    /// A slot may have been left without a value.
+    /// Whether some slot may have lost its last value.
     is_any_empty: Cell<bool>,
     /// The current processing time, maintained only if a state has a TTL.
     pub(super) now: Cell<Timestamp>,

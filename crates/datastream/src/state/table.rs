@@ -262,13 +262,13 @@ pub(crate) trait AnyTable<K> {
     /// Returns the table's size with `slots` slots, excluding the heap use of its values.
     fn bytes(&self, slots: usize) -> usize;
 
-    /// Whether values may have anything on the heap.
+    /// Whether values of this type may own heap memory.
     fn has_heap(&self) -> bool;
 
     /// Estimates the heap use of the value at `slot`.
     fn heap_bytes(&self, slot: usize) -> usize;
 
-    /// The codec of its entries.
+    /// Returns the codec of the table's entries.
     fn codec(&self) -> &'static Codec;
 
     /// Serializes the entry of an evicted key, under its spill address and state number.

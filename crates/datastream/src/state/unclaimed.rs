@@ -24,8 +24,8 @@ const MAX_BYTES_IN_MEMORY: usize = 256 << 10;
 /// How much keyed state is passed to the checkpoint's writer before it is flushed.
 const FLUSH_BYTES: usize = 4 << 20;
 
-/// Whether a job drops unclaimed state. Operators share it from when they are defined; it is set when the job
-/// starts.
+/// Whether a job drops unclaimed state. The flag is shared with operators when they are defined, and set when
+/// the job starts.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct UnclaimedPolicy(Arc<AtomicBool>);
 
@@ -51,7 +51,7 @@ struct CarriedState {
     kind: StateKind,
     layout: Layout,
     frames: Vec<(u16, Payload)>,
-    /// The operator has written a state of this name since.
+    /// Whether the operator has written its own state under this name since the restore.
     is_replaced: Arc<AtomicBool>,
 }
 
@@ -136,7 +136,8 @@ impl UnclaimedStates {
 }
 
 impl CarriedState {
-    /// The part of a keyed state that is in some key groups, if there is any.
+    /// Returns the part of a keyed state that is in `key_groups`, or `None` if that is empty or the state is
+    /// not keyed.
     fn restrict_to_key_groups(&self, key_groups: &Range<u16>) -> Option<Self> {
         if self.kind != StateKind::Keyed {
             return None;

@@ -213,7 +213,8 @@ impl<T: Data, G: WatermarkGenerator<T>, A: TimestampAssigner<T>> source::Waterma
     }
 }
 
-/// Whether a record with this event time may be late by this watermark; one without a time is never late.
+/// Whether this watermark may make a record with this event time late. A record without an event time is
+/// never late.
 #[inline]
 fn may_be_late(timestamp: Timestamp, watermark: Timestamp) -> bool {
     timestamp <= watermark && timestamp > Timestamp::MIN

@@ -54,7 +54,7 @@ pub struct AssignLogic<G, A> {
     assigner: A,
     output: WatermarkOutput,
     last_emitted: Timestamp,
-    /// There were records in the current step.
+    /// Whether any record arrived in the current step.
     had_records: bool,
     /// The subtask index and the parallelism.
     subtask: (usize, usize),

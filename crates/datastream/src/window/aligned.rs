@@ -35,7 +35,7 @@ pub(crate) struct AlignedWindows<K, W, C> {
     panes: Panes<K, C>,
     hasher: RandomState,
     budget: MemoryBudget,
-    /// The start of the last window of the last record: the next record is probably in the same.
+    /// The start of the previous record's latest window, cached because the next record probably shares it.
     last_start: Timestamp,
     /// The position of the current record's key in each of its panes.
     positions: Vec<u32>,
@@ -160,7 +160,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         Layout::default().literal(&windows).of::<K>().literal(": ").of::<C>()
     }
 
-    /// The last time that belongs to a window.
+    /// Returns the largest timestamp in the window that begins at `start`.
     #[inline]
     fn max_timestamp(&self, start: Timestamp) -> Timestamp {
         start.saturating_add(self.aligned.size - 1)
@@ -195,8 +195,8 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         N: Push<F::Out>,
     {
         let Aligned { size, slide, .. } = self.aligned;
-        // The windows of the record that are not late: `count` of them, one every `slide` up to the one at
-        // `last`.
+        // Find the record's windows that are not late. There are `count` of them, `slide` apart, and the
+        // latest starts at `last`.
         if timestamp < self.last_start || timestamp.saturating_sub(slide) >= self.last_start {
             self.last_start = self.aligned.last_start(event_time(timestamp).map_err(operator_error)?);
         }

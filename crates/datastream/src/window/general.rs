@@ -35,7 +35,7 @@ where
     pub(crate) spiller: Spiller,
     /// The record's windows.
     pub(crate) windows: Vec<A::Window>,
-    /// Which of the key's windows merge.
+    /// The indexes of the key's windows that merge with the new window.
     pub(crate) merged: Vec<usize>,
     pub(crate) existing: Vec<A::Window>,
 }
@@ -66,7 +66,7 @@ where
     G: Trigger<T, A::Window>,
     C: Data,
 {
-    /// When a window is cleaned up; `None`: never.
+    /// Returns the time at which a window is cleaned up, or `None` if it never is.
     fn cleanup_time(&self, window: &A::Window) -> Option<Timestamp> {
         let lateness = if self.assigner.is_event_time() { self.lateness } else { 0 };
         let time = window.max_timestamp().saturating_add(lateness);

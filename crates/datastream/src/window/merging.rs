@@ -44,7 +44,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_merges_with_all_that_it_touches() {
+    fn window_merges_with_all_overlapping_or_adjacent_windows() {
         assert_eq!(add(&[], (5, 15)), ((5, 15), vec![]));
         assert_eq!(add(&[(0, 4), (20, 30)], (5, 15)), ((5, 15), vec![]));
         assert_eq!(add(&[(0, 5), (20, 30)], (5, 15)), ((0, 15), vec![0]));

@@ -166,8 +166,8 @@ where
     G: Trigger<T, A::Window>,
     F: WindowFold<S::Key, A::Window, T>,
 {
-    /// Drops the function, and returns what a reassigned subtask can take over: the windows, their key
-    /// groups, the watermark and the function's state.
+    /// Drops the function, and returns the state that a reassigned subtask can take over: the windows, their
+    /// key groups, the watermark and the function's state.
     #[expect(clippy::type_complexity, reason = "it is taken apart at once")]
     fn into_retained(
         self,
@@ -435,7 +435,8 @@ where
                 }
             }
             if pacing::has_yielded() {
-                // The task repeats this watermark, also after a restore.
+                // Firing was interrupted, so keep the old watermark. The task delivers the new one again,
+                // also after a restore.
                 services.runtime.watermark = before;
                 return Ok(before);
             }

@@ -68,7 +68,7 @@ impl<K: Hash + Eq, C> Pane<K, C> {
         self.index.find(hasher.hash_one(key), |at| self.entries[*at as usize].0.borrow() == key).is_some()
     }
 
-    /// Whether any of its keys is on disk.
+    /// Whether any of the pane's keys is spilled.
     pub(crate) fn has_spilled_keys(&self) -> bool {
         self.disk.as_ref().is_some_and(|disk| !disk.is_empty())
     }
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn panes_are_found_or_made_in_order() {
+    fn missing_panes_are_created_in_start_order() {
         let mut panes = Panes::<u64, u64>::default();
         assert_eq!(panes.locate(10, 2, 10), 0);
         assert_eq!(panes.locate(40, 1, 10), 2);
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pane_has_each_key_once_in_order() {
+    fn pane_stores_each_key_once_in_insertion_order() {
         let hasher = RandomState::default();
         let mut panes = Panes::<String, u64>::default();
         panes.locate(0, 1, 10);

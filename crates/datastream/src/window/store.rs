@@ -123,7 +123,7 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
         }
     }
 
-    fn timers_of(&self, domain: TimeDomain) -> &BTreeSet<WindowTimer<W>> {
+    fn domain_timers(&self, domain: TimeDomain) -> &BTreeSet<WindowTimer<W>> {
         match domain {
             TimeDomain::EventTime => &self.timers.event,
             TimeDomain::ProcessingTime => &self.timers.processing,
@@ -132,7 +132,7 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
 
     /// Returns the time of the earliest timer of a time domain.
     pub(crate) fn next_timer(&self, domain: TimeDomain) -> Option<Timestamp> {
-        self.timers_of(domain).first().map(|(time, ..)| *time)
+        self.domain_timers(domain).first().map(|(time, ..)| *time)
     }
 
     pub(crate) fn contains<Q>(&self, key: &Q) -> bool
@@ -306,7 +306,7 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Spillable for Store<K, W, C, S>
         // Collect the evicted keys' timers for each time domain, sorted by slot and then by time.
         let mut timers = TimeDomain::BOTH.map(|domain| {
             let evicted_timers =
-                self.timers_of(domain).iter().filter(|(_, slot, _)| addresses[*slot as usize].is_some());
+                self.domain_timers(domain).iter().filter(|(_, slot, _)| addresses[*slot as usize].is_some());
             let mut evicted_timers: Vec<&WindowTimer<W>> = evicted_timers.collect();
             evicted_timers.sort_by_key(|(_, slot, _)| *slot);
             evicted_timers.into_iter().peekable()

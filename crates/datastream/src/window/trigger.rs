@@ -165,7 +165,7 @@ impl<W> Default for WindowTimers<W> {
 /// A timer that is known to be registered for a window, so that registering it again is free.
 pub(crate) type CachedTimer = Option<(bool, Timestamp)>;
 
-/// The timers that belong to one window, and how many its key has.
+/// A view of the timers that is scoped to one window, with the timer count of the window's key.
 pub(crate) struct ScopedTimers<'a, W> {
     pub(crate) all: &'a mut WindowTimers<W>,
     pub(crate) slot: u32,

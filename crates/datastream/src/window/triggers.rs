@@ -213,7 +213,7 @@ impl<T, W: Window, G: Trigger<T, W>> Trigger<T, W> for PurgingTrigger<G> {
     }
 }
 
-/// The next time at which a continuous trigger fires, after `time`: not after the window's end.
+/// Returns a continuous trigger's next firing time after `time`, capped at the window's end.
 fn next_fire<W: Window>(time: Timestamp, interval: i64, window: &W) -> Timestamp {
     time.saturating_add(interval).min(window.max_timestamp())
 }

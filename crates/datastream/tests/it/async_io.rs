@@ -15,7 +15,7 @@ use HarnessOutput::{Record, Watermark};
 
 const TIMEOUT: Duration = Duration::from_millis(100);
 const NO_TIMEOUT: Duration = Duration::ZERO;
-/// Longer than any healthy wait of these tests.
+/// The timeout for an expected event. A passing test never reaches it.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The scripted response to a call.

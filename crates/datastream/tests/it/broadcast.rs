@@ -7,7 +7,7 @@ use streamkeeper_datastream::{
     ProcessContext, Result, TimeDomain,
 };
 
-/// A name and a limit; `None` removes it.
+/// A rule's name and limit. A limit of `None` removes the rule.
 type Rule = (String, Option<u64>);
 type Rules = BroadcastState<String, u64>;
 
@@ -97,8 +97,8 @@ fn broadcast_rules_are_applied_updated_and_restored_at_any_parallelism() {
     }
 }
 
-/// Counts per key, and compares with the rule of the key's name: at once, and when a timer fires. A change of
-/// the rule `reset` clears all counts.
+/// Counts per key, and checks the count against the rule named after the key, on each record and when a timer
+/// fires. A change of the rule `reset` clears all counts.
 #[derive(Clone)]
 struct Limits;
 

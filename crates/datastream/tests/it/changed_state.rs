@@ -52,7 +52,7 @@ fn snapshot_of<V: Data + Sync>(value: V) -> HarnessSnapshot {
     task.snapshot().expect("is captured")
 }
 
-/// The restored value of key 1, which `next` replaces.
+/// Restores the snapshot, replaces the value of key 1 with `next`, and returns the restored value.
 fn restore<V: Data + Sync>(
     state: impl Into<StateDescriptor>,
     snapshot: &HarnessSnapshot,
@@ -67,8 +67,8 @@ fn restore<V: Data + Sync>(
 fn notices() -> impl Fn() -> String {
     let texts = Arc::new(Mutex::new(String::new()));
     let collected = texts.clone();
-    let tell = move |notice: Notice| collected.lock().expect("not poisoned").push_str(&format!("{notice}\n"));
-    Notices::new(None, Some(Box::new(tell))).enter();
+    let on_notice = move |notice: Notice| collected.lock().expect("not poisoned").push_str(&format!("{notice}\n"));
+    Notices::new(None, Some(Box::new(on_notice))).enter();
     move || std::mem::take(&mut *texts.lock().expect("not poisoned"))
 }
 
@@ -102,7 +102,7 @@ fn a_renamed_state_is_reported_and_carried_through_restores_and_rescales() {
     assert!(back.take_records().into_iter().eq((0..200).map(|key| (Some(value(key)), 0))));
 }
 
-/// Reads the operator states with one name, emits them, and writes its input under another.
+/// Emits the restored operator states named `reads`, and stores its input under the name `writes`.
 #[derive(Clone)]
 struct Lists {
     reads: &'static str,
@@ -179,7 +179,7 @@ fn run_job<V: Data + Sync>(
 }
 
 #[test]
-fn a_job_carries_a_renamed_state_unless_it_may_drop_it() {
+fn renamed_state_stays_in_checkpoints_unless_dropping_is_allowed() {
     let directory = tempfile::tempdir().expect("a directory");
     let run = |arguments: &[&str], state, value: u64| {
         let (previous, savepoint) = run_job(directory.path(), arguments, state, value).expect("starts");
@@ -300,7 +300,7 @@ fn a_tagged_enum_evolves_by_name_or_by_a_migration() {
 }
 
 #[test]
-fn a_migration_that_does_not_match_says_why() {
+fn mismatched_migration_is_reported_with_the_reason() {
     types! {
         struct OldBalance {
             cents: i64,

@@ -41,7 +41,7 @@ fn a_stop_drains_a_stream_and_ignores_a_channel_that_is_not_in_the_job() {
 }
 
 #[test]
-fn a_stop_ends_although_a_sender_keeps_sending() {
+fn stop_completes_while_a_sender_keeps_sending() {
     let directory = tempfile::tempdir().expect("a directory");
     let (numbers, received) = mpsc::sync_channel::<u64>(16);
     let sent = Arc::new(AtomicU64::new(0));

@@ -108,7 +108,7 @@ fn declared_states_are_read_by_the_names_of_fields() {
     }
 }
 
-/// The snapshot of an operator that has had one account.
+/// Takes a snapshot of an operator that has processed one account.
 fn snapshot_of<A: Data + Sync + From<(&'static str, i32)>, O: Data>(
     mut old: Harness<A, O>,
 ) -> HarnessSnapshot {

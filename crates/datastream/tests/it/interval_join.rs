@@ -16,7 +16,7 @@ fn by_key(lefts: DataStream<Record>, rights: DataStream<Record>) -> Pairs {
     lefts.key_by(key).interval_join(rights.key_by(key))
 }
 
-/// Records whose value is their event time.
+/// Creates a harness for an interval join of records whose value is their event time.
 fn join_harness(lower: i64, upper: i64, exclusive: (bool, bool)) -> Harness<(u64, i64, i64)> {
     OperatorHarness::two_inputs(move |lefts, rights| {
         let mut join = by_key(lefts, rights).between(lower, upper);
@@ -64,7 +64,7 @@ fn records_within_bounds_match_in_either_arrival_order() {
 
 #[test]
 fn records_are_retained_until_no_match_can_arrive() {
-    // A left record at 100 waits for rights up to 105, a right one at 100 for lefts up to 102.
+    // A left record at 100 is retained until 105, and a right record at 100 until 102.
     let kept = |push_left: bool, watermark: i64| {
         let mut harness = join_harness(-2, 5, (false, false));
         if push_left { harness.push_first((1, 100), 100) } else { harness.push_second((1, 100), 100) }
@@ -117,7 +117,8 @@ fn late_records_go_to_side_outputs() {
     assert_eq!(dropping.take_records(), []);
 }
 
-/// Emits the event times of a pair; far ones to a side output.
+/// Emits each pair's event times. If they are more than 5 ms apart, emits their distance to a side output
+/// instead.
 #[derive(Clone)]
 struct EmitTimestamps(OutputTag<i64>);
 

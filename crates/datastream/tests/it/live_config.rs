@@ -86,9 +86,9 @@ fn revision_is_active_from_its_barrier_and_after_restore() {
 }
 
 /// Counts how often it has been deserialized.
-struct Made(u64);
+struct DeserializationCount(u64);
 
-impl<'de> Deserialize<'de> for Made {
+impl<'de> Deserialize<'de> for DeserializationCount {
     fn deserialize<D: serde::Deserializer<'de>>(from: D) -> std::result::Result<Self, D::Error> {
         use std::cell::Cell;
         thread_local!(static MADE: Cell<u64> = const { Cell::new(0) });
@@ -112,7 +112,7 @@ impl ProcessFunction<u64> for EmitDeserializations {
     ) -> Result {
         // Reading the document as another type must not evict the cached value.
         let (_, threshold) = active_rules(context)?;
-        let made = context.config::<Made>("rules")?.map_or(0, |made| made.0);
+        let made = context.config::<DeserializationCount>("rules")?.map_or(0, |made| made.0);
         out.collect((made, threshold));
         Ok(())
     }
@@ -129,7 +129,8 @@ fn a_revision_is_deserialised_once_for_each_type() {
     assert_eq!(made, [(1, 10), (1, 10), (1, 10), (2, 20), (2, 20), (2, 20)]);
 }
 
-/// Keeps the revision of a key's record, and emits it with that of the timer.
+/// Stores the revision that was active for a key's record, and emits it with the revision that is active when
+/// the timer fires.
 #[derive(Clone)]
 struct TimerRevision;
 
@@ -328,7 +329,7 @@ impl ProcessFunction<u64> for ReportRevisions {
     }
 }
 
-/// Begins with revision 1; the test changes it.
+/// A configuration source that starts at revision 1, and that the test updates.
 struct ManualConfigSource(mpsc::Sender<Reconfigurer>, mpsc::Sender<&'static str>);
 
 struct Subscription(mpsc::Sender<&'static str>);
@@ -393,7 +394,7 @@ fn invalid_document_fails_the_job_with_its_location() {
     }
 }
 
-/// Emits the threshold of the last revision that had one.
+/// Emits the threshold of the last valid revision.
 #[derive(Clone)]
 struct LastValid;
 

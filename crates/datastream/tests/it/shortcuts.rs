@@ -98,7 +98,7 @@ fn an_iterator_that_panics_fails_the_job() {
 }
 
 #[test]
-fn a_boxed_stream_takes_operators_of_any_type_and_keeps_its_task_where_it_can() {
+fn boxed_stream_chains_same_type_operators_without_new_tasks() {
     let run = |steps: u32| {
         let env = StreamExecutionEnvironment::new();
         let mut numbers = env.from_collection(0..10i64).boxed();

@@ -9,7 +9,7 @@ const RUSTC: &str = "rustc 1.95.";
 
 #[test]
 #[ignore = "builds all dependencies a second time; .ci/nightly runs it"]
-fn wrong_use_does_not_compile() {
+fn api_misuse_does_not_compile() {
     let rustc = std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into());
     let version = Command::new(rustc).arg("--version").output().expect("a compiler");
     let version = String::from_utf8_lossy(&version.stdout);

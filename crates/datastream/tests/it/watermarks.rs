@@ -72,7 +72,7 @@ fn earlier_records_in_a_batch_can_make_a_record_late() {
 }
 
 #[test]
-fn an_operator_without_records_is_idle_until_it_has_one() {
+fn idle_operator_becomes_active_on_its_next_record() {
     let strategy = seconds().with_idleness(Duration::from_secs(5));
     let mut harness =
         OperatorHarness::new(|stream| stream.map(|n: i64| n).assign_timestamps_and_watermarks(strategy))
@@ -164,7 +164,7 @@ impl ProcessFunction<i64> for EmitTimes {
 }
 
 #[test]
-fn a_source_assigns_event_times_and_its_watermarks_come_after_each_batch_if_nothing_is_late() {
+fn source_emits_watermarks_between_batches_when_no_record_is_late() {
     // A collection is read in batches, so the watermark advances in steps.
     let env = StreamExecutionEnvironment::new();
     let times = env

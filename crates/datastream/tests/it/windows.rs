@@ -69,7 +69,7 @@ fn tumbling_event_time_windows_fire_at_their_end() {
     assert_eq!(advance_watermark(&mut harness, -1), [(1, 16, -10, 0)]);
     assert_eq!(advance_watermark(&mut harness, 8), []);
     assert_eq!(advance_watermark(&mut harness, 9), [(1, 3, 0, 10), (2, 8, 0, 10)]);
-    // Late for the window that was emitted, in time for the next.
+    // The first record is late for the emitted window, and the second belongs to the next window.
     push(&mut harness, &[(1, 64, 9), (1, 128, 11)]);
     assert_eq!(take(&mut harness), []);
     assert_eq!(advance_watermark(&mut harness, i64::MAX), [(1, 4 + 128, 10, 20), (2, 32, 20, 30)]);
@@ -91,7 +91,7 @@ fn sliding_windows_assign_records_to_all_overlapping_windows() {
     let mut harness = sums(SlidingEventTimeWindows::of(ms(10), ms(5)), 0);
     push(&mut harness, &[(1, 1, 0), (1, 2, 4), (1, 4, 5), (1, 8, 12)]);
     assert_eq!(advance_watermark(&mut harness, 4), [(1, 3, -5, 5)]);
-    // Late for the window from -5 and only for that one.
+    // This record is late only for the window that starts at -5.
     push(&mut harness, &[(1, 16, 3)]);
     assert_eq!(advance_watermark(&mut harness, 9), [(1, 1 + 2 + 4 + 16, 0, 10)]);
     assert_eq!(advance_watermark(&mut harness, 14), [(1, 4 + 8, 5, 15)]);
@@ -104,7 +104,7 @@ fn sliding_windows_assign_records_to_all_overlapping_windows() {
 }
 
 #[test]
-fn a_record_between_windows_is_in_none_and_not_late() {
+fn record_between_windows_is_unassigned_but_not_late() {
     let late = OutputTag::new("late");
     let mut harness: Sums = OperatorHarness::new(|rows| {
         rows.key_by(|(key, _)| *key)
@@ -190,7 +190,7 @@ fn event_time_sessions_merge() {
 }
 
 #[test]
-fn a_late_session_is_dropped_unless_it_merges_with_one_that_is_not() {
+fn late_session_is_dropped_unless_it_merges_with_an_open_session() {
     let late = OutputTag::new("late");
     let mut harness: Sums = OperatorHarness::new(|rows| {
         rows.key_by(|(key, _)| *key)
@@ -213,8 +213,8 @@ fn a_late_session_is_dropped_unless_it_merges_with_one_that_is_not() {
     push(&mut harness, &[(1, 16, 20)]);
     assert_eq!(take(&mut harness), []);
     assert_eq!(advance_watermark(&mut harness, 29), [(1, 31, 3, 30)]);
-    // Alone it would be late: its end, 19, and the lateness are before the watermark of 38. With the session
-    // it is not.
+    // On its own, the next record would be late: its window's end, 19, plus the allowed lateness is before
+    // the watermark of 38. Merged into the session, it is not late.
     assert_eq!(advance_watermark(&mut harness, 38), []);
     push(&mut harness, &[(1, 32, 9), (2, 64, 9)]);
     assert_eq!(take(&mut harness), [(1, 63, 3, 30)]);

@@ -76,7 +76,7 @@ fn joins_and_co_groups_match_records_by_window() {
             .collect();
         env.execute("joins").expect("runs");
         assert_eq!(sorted(inner.take()), [(10, 100), (10, 101), (11, 100), (11, 101), (12, 102)]);
-        // Windows from -5, 0, 5, 10: the events of key 2, at 3 and 13, share none.
+        // Windows start at -5, 0, 5 and 10. The events of key 2, at 3 and 13, share no window.
         assert_eq!(flat.take(), []);
         let expected = [
             (vec![], vec![200]),

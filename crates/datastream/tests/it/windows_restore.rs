@@ -116,7 +116,7 @@ fn run(first: &Sums, late: &OutputTag<Row>, steps: &[Step], restores: bool) -> V
     out
 }
 
-/// The sums of windows, given a closure that finishes the description.
+/// Builds a harness that sums each window. Further arguments are builder calls on the windowed stream.
 macro_rules! sums {
     ($late:expr, $assigner:expr $(, . $method:ident ($argument:expr))*) => {
         OperatorHarness::new(|rows| {
@@ -245,7 +245,8 @@ where
     let late = &OutputTag::new("late");
     let harness: Sums = sums!(late, assigner);
     for seed in 1..=3 {
-        // No row is behind the watermark, nor right after it: it would touch a session that has just ended.
+        // All rows are clearly ahead of the watermark. A row just after it would merge with a session that
+        // has just fired.
         let steps = script(seed, -1);
         let out = run(&harness, late, &steps, true);
         assert!(out.iter().all(|(_, late)| late.is_empty()));

@@ -31,7 +31,7 @@ where
 }
 
 #[test]
-fn count_triggers_of_time_windows_fire_by_window_and_only_by_count() {
+fn count_trigger_counts_per_window_and_ignores_the_window_end() {
     let mut harness = sums(TumblingEventTimeWindows::of(ms(10)), CountTrigger::of(2));
     push(&mut harness, &[(1, 1, 0), (1, 2, 10), (2, 4, 1), (1, 8, 1)]);
     assert_eq!(take(&mut harness), [(1, 9, 0, 10)]);
@@ -67,7 +67,7 @@ fn merging_sessions_merge_their_trigger_state() {
     // The fourth record merges two sessions.
     push(&mut harness, &[(1, 8, 10)]);
     assert_eq!(take(&mut harness), [(1, 15, 0, 31)]);
-    // A purged session is still there, and grows.
+    // A purged session keeps its window, which later records extend.
     let trigger = PurgingTrigger::of(CountTrigger::of(2));
     let mut harness = sums(EventTimeSessionWindows::with_gap(ms(10)), trigger);
     push(&mut harness, &[(1, 1, 0), (1, 2, 5)]);
@@ -91,7 +91,7 @@ fn continuous_event_time_trigger_fires_periodically() {
     push(&mut harness, &[(1, 4, 8)]);
     assert_eq!(take(&mut harness), [(1, 7, 0, 20)]);
     assert_eq!(advance_watermark(&mut harness, i64::MAX), []);
-    // Sessions fire at the earliest time of those that merged.
+    // A merged session fires at the earliest firing time of its parts.
     let mut harness = sums(EventTimeSessionWindows::with_gap(ms(10)), ContinuousEventTimeTrigger::of(ms(6)));
     push(&mut harness, &[(1, 1, 1), (1, 2, 15), (1, 4, 8)]);
     assert_eq!(advance_watermark(&mut harness, 5), []);
@@ -121,7 +121,7 @@ fn continuous_processing_time_trigger_fires_periodically() {
     assert_eq!(advance_clock(&mut harness, 10_000), []);
 }
 
-/// The numbers of each window of key 0, when it is emitted.
+/// A harness that emits the numbers in each window of key 0.
 type Lists = OperatorHarness<Records<i64>, Vec<i64>>;
 
 fn lists<G, E>(trigger: G, evictor: E) -> Lists
@@ -163,7 +163,7 @@ fn evictors_run_before_or_after_the_window_function() {
 }
 
 #[test]
-fn a_delta_trigger_fires_when_a_record_is_far_from_the_last_that_fired() {
+fn delta_trigger_fires_when_the_delta_exceeds_the_threshold() {
     let delta = |a: &i64, b: &i64| (b - a) as f64;
     let mut harness = lists(DeltaTrigger::of(10.0, delta), CountEvictor::of(100));
     assert_eq!(

@@ -27,7 +27,7 @@ fn row(random: &mut Random, now: i64) -> (Row, Timestamp) {
 /// Uses all kinds of state and both time domains. It clears some states, and deletes some timers.
 #[derive(Clone, Default)]
 struct AllStatesAndTimers {
-    /// Not in any checkpoint: a new subtask begins at 0.
+    /// A record count that is not checkpointed, so a new subtask starts at 0.
     seen: u64,
     subtask: usize,
 }
@@ -107,7 +107,7 @@ impl KeyedProcessFunction<u32, Row> for AllStatesAndTimers {
 }
 
 #[test]
-fn keyed_functions_keep_states_and_timers_and_nothing_else() {
+fn keyed_functions_retain_only_state_and_timers_on_rescale() {
     let harness = OperatorHarness::new(|rows| {
         rows.key_by(|(key, _): &Row| *key).process(AllStatesAndTimers::default())
     });
@@ -115,7 +115,7 @@ fn keyed_functions_keep_states_and_timers_and_nothing_else() {
 }
 
 #[test]
-fn rolling_folds_keep_their_values() {
+fn rolling_folds_retain_their_values_on_rescale() {
     let harness = OperatorHarness::new(|rows| {
         rows.key_by(|(key, _): &Row| *key)
             .reduce(|(key, a), (_, b)| (key, a + b))
@@ -229,7 +229,7 @@ impl KeyedCoProcessFunction<u32, Row, Row> for PairingFunction {
 
 type TwoInputBatch<R> = Either<Records<Row>, Records<R>>;
 
-/// A row of either side.
+/// Returns a generator of random rows for either of two inputs.
 fn random_side_row<R: Clone>(
     second: impl Fn(&mut Random) -> R,
 ) -> impl Fn(&mut Random, i64) -> Either<(Row, Timestamp), (R, Timestamp)> {
@@ -254,7 +254,7 @@ fn second(random: &mut Random) -> Row {
 }
 
 #[test]
-fn functions_of_two_inputs_keep_states_and_timers() {
+fn two_input_functions_retain_state_and_timers_on_rescale() {
     let harness = OperatorHarness::two_inputs(|left, right| {
         let right = right.key_by(|(key, _): &Row| *key);
         left.key_by(|(key, _): &Row| *key).connect(right).process(PairingFunction)
@@ -336,7 +336,7 @@ impl KeyedBroadcastProcessFunction<u32, Row, u64> for BroadcastLimit {
 }
 
 #[test]
-fn keyed_broadcast_functions_keep_keyed_state_and_get_the_broadcast_state_again() {
+fn keyed_broadcast_functions_retain_keyed_state_and_restore_broadcast_state() {
     let harness = OperatorHarness::two_inputs(|rows, limits| {
         let limits = limits.broadcast_state(MapStateDescriptor::new("limit"));
         rows.key_by(|(key, _): &Row| *key).connect(limits).process(BroadcastLimit)

@@ -71,7 +71,8 @@ fn output<B: Feed, O: Data + Debug>(
     let mut texts: Vec<String> = out.iter().map(|out| format!("{out:?}")).collect();
     texts.sort();
     let times = out.into_iter().map(|out| HarnessOutput::into_record(out).map(|(_, time)| time));
-    (texts, times.filter(|_| is_in_order).collect(), harness.context.metrics.num_late_records_dropped.get())
+    let times = if is_in_order { times.collect() } else { Vec::new() };
+    (texts, times, harness.context.metrics.num_late_records_dropped.get())
 }
 
 /// Checks that spilling does not change results. `next` generates a single-record batch near a given time.

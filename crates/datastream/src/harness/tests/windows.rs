@@ -48,7 +48,7 @@ where
 }
 
 #[test]
-fn aligned_windows_keep_their_panes() {
+fn aligned_windows_retain_their_panes_on_rescale() {
     let tumbling = sums(TumblingEventTimeWindows::of(ms(20)), EventTimeTrigger, 0);
     check("tumbling", tumbling, row, single_record_batch);
     let sliding = sums(SlidingEventTimeWindows::of(ms(40), ms(10)), EventTimeTrigger, 15);
@@ -56,7 +56,7 @@ fn aligned_windows_keep_their_panes() {
 }
 
 #[test]
-fn general_windows_keep_contents_triggers_and_timers() {
+fn general_windows_retain_contents_triggers_and_timers_on_rescale() {
     let sessions = sums(EventTimeSessionWindows::with_gap(ms(8)), EventTimeTrigger, 10);
     check("sessions", sessions, row, single_record_batch);
     let trigger = ContinuousEventTimeTrigger::of(ms(7));
@@ -68,7 +68,7 @@ fn general_windows_keep_contents_triggers_and_timers() {
 }
 
 #[test]
-fn windows_of_processing_time_keep_contents_and_timers() {
+fn processing_time_windows_retain_contents_and_timers_on_rescale() {
     let windows = TumblingProcessingTimeWindows::of(ms(25));
     let trigger = WindowAssigner::<Row>::default_trigger(&windows);
     check("tumbling", sums(windows, trigger, 0), row, single_record_batch);
@@ -78,7 +78,7 @@ fn windows_of_processing_time_keep_contents_and_timers() {
 }
 
 #[test]
-fn global_windows_keep_their_records() {
+fn global_windows_retain_their_records_on_rescale() {
     let harness = OperatorHarness::new(|rows| {
         rows.key_by_ref(|(key, _): &Row| key.as_str())
             .window(GlobalWindows)

@@ -76,7 +76,7 @@ enum Inner {
 }
 
 #[test]
-fn every_kind_of_type_has_a_shape() {
+fn every_kind_of_type_has_a_fingerprint() {
     assert_eq!(fingerprint::<u64>(), "u64");
     assert_eq!(fingerprint::<(String, Vec<u8>)>(), "(String, [u8])");
     assert_eq!(fingerprint::<HashMap<String, Vec<i8>>>(), "{String: [i8]}");

@@ -4,8 +4,7 @@
 
 use super::{Primitive, Schema};
 
-/// Written types are never nested this deeply. A deeper fingerprint is corrupt, and must not overflow the
-/// stack.
+/// The maximum nesting depth. A deeper fingerprint is corrupt, and must not overflow the stack.
 const MAX_DEPTH: usize = 200;
 
 /// Parses the schema at the start of `text`, and returns it with the remaining text.
@@ -87,7 +86,7 @@ impl<'a> Parser<'a> {
         }
 
         if self.eat("…") {
-            // A long fingerprint ends in the hash of the rest.
+            // A `#` starts the hash at the end of a truncated fingerprint, which cannot be parsed.
             return (!self.unparsed.starts_with('#')).then(|| Schema::Recursive(name.to_owned()));
         }
 

@@ -19,7 +19,7 @@ pub(super) struct Input<'de> {
     bytes: postcard::Deserializer<'de, postcard::de_flavors::Slice<'de>>,
     /// The names of the fields that the new type does not read.
     dropped: Vec<String>,
-    /// The current value is inside a dropped field.
+    /// Whether the current value is inside a dropped field.
     is_dropping: bool,
 }
 

@@ -87,7 +87,7 @@ struct Known {
 }
 
 #[test]
-fn values_are_read_by_name_and_numbers_may_be_wider() {
+fn fields_are_matched_by_name_and_numbers_can_be_widened() {
     let bytes = postcard::to_allocvec(&order(7, Some(order(8, None)))).expect("plain values");
     let known = |id, next| Known {
         way: Some(0.25),

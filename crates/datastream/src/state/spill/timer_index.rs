@@ -11,7 +11,7 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::spill::SpilledRows;
 use streamkeeper_dataflow::time::Timestamp;
 
-/// Adding entries never grows the in-memory part beyond this.
+/// The maximum number of entries that an insertion leaves in memory.
 const MAX_IN_MEMORY: usize = 1 << 16;
 
 /// A timer's time, and its key's spill address (`spill::place`).
@@ -112,7 +112,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let mut index = TimerIndex::new(directory.path());
         let mut all = vec![(Timestamp::MAX, 1), (Timestamp::MIN, 2)];
-        // Each round precedes all existing entries, and the second does not fit in memory.
+        // Later rounds insert before existing entries, and the second round does not fit in memory.
         let rounds = [all.clone(), (0..70_000).map(|n| (n, n as u64 + 10)).collect(), vec![(-5, 3)]];
         all.extend(rounds[1..].concat());
         for entries in rounds {

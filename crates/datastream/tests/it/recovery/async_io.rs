@@ -69,7 +69,7 @@ fn ordered_async_calls_recover_in_order_per_subtask() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         AsyncDataStream::ordered_wait_with_retry(numbers, service(), TIMEOUT, 30, retry()).shared()
     }
-    Case::new(job, twice).at_one_parallelism().run();
+    Case::new(job, twice).without_rescaling().run();
 }
 
 #[test]

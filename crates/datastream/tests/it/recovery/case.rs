@@ -35,7 +35,7 @@ pub(super) struct Case {
     expected: fn(&[Number]) -> Vec<Row>,
     ordered: bool,
     emits_at_end: bool,
-    neighbour: bool,
+    has_independent_region: bool,
     rescaled: bool,
 }
 
@@ -47,21 +47,21 @@ impl Case {
         expected: fn(&[Number]) -> Vec<Row>,
     ) -> Self {
         let job = Job::Downstream(job);
-        Self { job, expected, ordered: true, emits_at_end: false, neighbour: false, rescaled: true }
+        Self { job, expected, ordered: true, emits_at_end: false, has_independent_region: false, rescaled: true }
     }
 
     /// Like [`Case::new`], for operators that are chained to the source.
     pub(super) fn at_source(job: fn(Source) -> DataStream<Row>, expected: fn(&[Number]) -> Vec<Row>) -> Self {
         let job = Job::AtSource(job);
-        Self { job, expected, ordered: true, emits_at_end: false, neighbour: false, rescaled: true }
+        Self { job, expected, ordered: true, emits_at_end: false, has_independent_region: false, rescaled: true }
     }
 
     /// Adds an independent failover region that never fails, and keeps running while this one restarts.
     pub(super) fn with_independent_region(self) -> Self {
-        Self { neighbour: true, ..self }
+        Self { has_independent_region: true, ..self }
     }
 
-    /// The rows of a key may come in any order.
+    /// Accepts each key's output rows in any order.
     pub(super) fn in_any_order(self) -> Self {
         Self { ordered: false, ..self }
     }
@@ -73,7 +73,7 @@ impl Case {
     }
 
     /// Disables rescaling between runs.
-    pub(super) fn at_one_parallelism(self) -> Self {
+    pub(super) fn without_rescaling(self) -> Self {
         Self { rescaled: false, ..self }
     }
 
@@ -132,7 +132,7 @@ impl Case {
             assert!(plan.injected_count() >= FAILURES_PER_RUN, "run {run}: not all failures happened");
         }
         verify(&self.numbers(&plan), self.expected, &ledgers[0], self.ordered);
-        if self.neighbour {
+        if self.has_independent_region {
             verify(&self.numbers(&plan), independent_region_rows, &ledgers[1], true);
         }
     }
@@ -183,7 +183,7 @@ impl Case {
         rows.partition_custom(|(key, _), parallelism| *key as usize % parallelism)
             .try_map(move |row| after.on_record(FailurePoint::After).map(|()| row))
             .sink_to(LedgerSink { ledger: ledgers[0].clone(), run });
-        if self.neighbour {
+        if self.has_independent_region {
             env.from_source(Numbers::new(plan.clone()))
                 .key_by(|(key, _)| *key)
                 .reduce(|(key, a), (_, b)| (key, a + b))
@@ -197,7 +197,7 @@ fn independent_region_rows(numbers: &[Number]) -> Vec<Row> {
     numbers.iter().map(|(key, n)| (*key, n * (n + 1) / 2)).collect()
 }
 
-/// Compares what was committed with what is expected of these numbers.
+/// Compares the committed rows with the expected output for these input numbers.
 fn verify(numbers: &[Number], expected: fn(&[Number]) -> Vec<Row>, ledger: &Ledger, ordered: bool) {
     let mut rows: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
     for (key, value) in expected(numbers) {
@@ -224,7 +224,7 @@ fn verify(numbers: &[Number], expected: fn(&[Number]) -> Vec<Row>, ledger: &Ledg
     }
 }
 
-/// How many records its tasks have taken and emitted so far.
+/// The total number of records that the job's tasks have received and emitted.
 fn records(job: &JobHandle) -> u64 {
     let vertices = job.vertices();
     let subtasks = vertices.iter().flat_map(|vertex| &vertex.subtasks);

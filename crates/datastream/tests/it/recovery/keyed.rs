@@ -26,7 +26,7 @@ fn reduce_recovers() {
     Case::new(job, expected).run();
 }
 
-/// Counts, and sums.
+/// Computes the mean from a count and a sum.
 #[derive(Clone)]
 struct Mean;
 
@@ -72,7 +72,7 @@ fn aggregate_followed_by_reduce_on_another_key_recovers() {
     Case::new(job, expected).run();
 }
 
-/// One state of each kind, and a row made of all of them for each record.
+/// Updates one state of each kind, and emits a row derived from all of them for each record.
 #[derive(Clone)]
 struct EveryState;
 
@@ -147,8 +147,8 @@ fn all_kinds_of_state_recover() {
     Case::new(job, expected).run();
 }
 
-/// Sets a timer for each number and deletes every third; each that fires emits its time, and how many were
-/// before it.
+/// Registers a timer for each number, and deletes every third timer. Each firing emits the timer's time and
+/// the number of earlier firings.
 #[derive(Clone)]
 struct EventTimers;
 

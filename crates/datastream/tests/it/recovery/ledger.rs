@@ -10,7 +10,7 @@ use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Committable, Committer, Sink, SinkWriter};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-/// A key, and what was computed for it.
+/// A key and its result.
 pub(super) type Row = (u64, u64);
 
 /// Checkpoint, subtask, run and attempt.

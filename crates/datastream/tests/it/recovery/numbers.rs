@@ -11,7 +11,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::plan::Plan;
 
-/// A key and its running number.
+/// A key and a per-key sequence number.
 pub(super) type Number = (u64, u64);
 
 pub(super) const SPLITS: u64 = 5;
@@ -22,8 +22,8 @@ const ROUNDS_PER_BATCH: u64 = 2;
 /// Milliseconds of event time between two numbers of a key.
 pub(super) const STEP_MS: i64 = 10;
 
-/// How many splits each reader gets. Readers take them all before they begin, so that all splits are read
-/// side by side.
+/// The number of splits assigned to each reader. A reader waits for all of its splits before it starts, so
+/// that all splits advance together.
 type SplitCounts = Arc<Mutex<Vec<u64>>>;
 
 pub(super) struct Numbers {
@@ -109,7 +109,7 @@ struct Reader {
     received_splits: u64,
     /// The index of the split to read next.
     next: usize,
-    /// When the next turn begins.
+    /// The time at which the next pass over the splits is due.
     due: Timestamp,
     plan: Arc<Plan>,
     split_counts: SplitCounts,
@@ -134,7 +134,7 @@ impl SourceReader<Records<Number>> for Reader {
         self.next %= self.splits.len();
         let (split, round) = &mut self.splits[self.next];
         let first = *round;
-        while *round < first + ROUNDS_PER_BATCH && !self.plan.is_end(*round) {
+        while *round < first + ROUNDS_PER_BATCH && !self.plan.is_split_finished(*round) {
             *round += 1;
         }
         let split = *split;

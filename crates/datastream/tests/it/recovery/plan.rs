@@ -25,7 +25,7 @@ impl Random {
     }
 }
 
-/// Which of the two maps fails.
+/// Whether the failure is injected upstream or downstream of the operators under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FailurePoint {
     Before,
@@ -118,8 +118,8 @@ impl Plan {
         }
     }
 
-    /// Whether a split at this round is at its end.
-    pub(super) fn is_end(&self, round: u64) -> bool {
+    /// Whether a split that has reached this round is finished.
+    pub(super) fn is_split_finished(&self, round: u64) -> bool {
         let mut state = self.state();
         if state.end.is_some_and(|end| round >= end) {
             return true;
@@ -133,13 +133,13 @@ impl Plan {
         self.state().end.is_some()
     }
 
-    /// Lets all splits end, at the same round.
+    /// Sets the last round, at which all splits end.
     pub(super) fn finish(&self) {
         let mut state = self.state();
         state.end = Some(state.rounds + 10);
     }
 
-    /// How many rounds there were.
+    /// The total number of rounds. The last round must be set.
     pub(super) fn rounds(&self) -> u64 {
         self.state().end.expect("the plan has come to its end")
     }

@@ -141,7 +141,7 @@ fn side_output_chained_to_source_recovers() {
 }
 
 #[test]
-fn a_region_that_restarts_leaves_the_other_alone() {
+fn region_failover_does_not_restart_an_independent_region() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         numbers.map(|n| n).shared()
     }

@@ -46,7 +46,7 @@ fn two_input_operator_with_explicit_parallelism_recovers() {
     Case::new(job, expected).in_any_order().run();
 }
 
-/// Emits a number when it has come from both streams; counts both until the end.
+/// Emits a number once it has arrived on both inputs, and counts each input's records until the end.
 #[derive(Clone)]
 struct MatchBothInputs;
 
@@ -122,7 +122,7 @@ fn state_and_timers_shared_by_two_inputs_recover() {
     Case::new(job, expected).in_any_order().emits_at_end().run();
 }
 
-/// Sums what is broadcast by key; a subtask emits the sums of the keys that it is responsible for.
+/// Sums the broadcast records by key. Each subtask emits the sums of the keys that it owns.
 #[derive(Clone)]
 struct Sums {
     subtask: u64,

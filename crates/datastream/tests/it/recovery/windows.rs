@@ -18,7 +18,7 @@ use super::numbers::{KEYS, Number, STEP_MS};
 
 const TEN_NUMBERS: Duration = Duration::from_millis(10 * STEP_MS as u64);
 
-/// The numbers with the watermarks of their splits.
+/// Assigns timestamps and per-split watermarks to the source.
 fn with_watermarks(numbers: Source) -> DataStream<Number> {
     numbers
         .assign_timestamps_and_watermarks(WatermarkStrategy::for_monotonous_timestamps())
@@ -199,7 +199,7 @@ fn window_join_and_co_group_recover() {
     Case::at_source(job, expected).in_any_order().run();
 }
 
-/// Emits each number when event time is five numbers further.
+/// Emits each number after an event-time delay of five steps.
 #[derive(Clone)]
 struct Delay;
 
