@@ -70,7 +70,7 @@ fn sql_windows_over_a_typed_stream_return_records() {
 }
 
 #[test]
-fn watermarks_pass_through_so_that_late_rows_are_late() {
+fn stream_watermarks_determine_late_rows_in_sql() {
     let mut job = Job::new(1);
     let mut late = bids();
     late.push(bid(1, "100", 999));
@@ -84,7 +84,7 @@ fn watermarks_pass_through_so_that_late_rows_are_late() {
 }
 
 #[test]
-fn the_time_attribute_is_the_event_time_on_either_side() {
+fn rowtime_attribute_maps_to_record_timestamps_in_both_directions() {
     #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, Record)]
     struct Click {
         page: String,
@@ -196,7 +196,7 @@ fn one_stream_feeds_several_queries_and_typed_consumers() {
 }
 
 #[test]
-fn a_query_can_be_a_view_of_another() {
+fn query_registered_as_a_view_feeds_another_query() {
     let mut job = Job::new(1);
     let stream = job.source("bids", bids(), 2);
     job.register("bids", &stream, None).unwrap();

@@ -305,7 +305,7 @@ fn the_key_and_the_time_attribute_are_described() {
 }
 
 #[test]
-fn state_of_sql_survives_a_failure_of_rust_code() {
+fn sql_state_survives_a_failure_in_a_rust_operator() {
     static FAILED: AtomicBool = AtomicBool::new(false);
     let env = StreamExecutionEnvironment::new();
     env.set_parallelism(2);
