@@ -12,10 +12,10 @@ use proc_macro::TokenStream;
 /// | attribute | where | meaning |
 /// |---|---|---|
 /// | `#[record(rename = "name")]` | field | the column's name |
-/// | `#[record(rowtime)]` | one field | the event time: a `NaiveDateTime` is a TIMESTAMP(3), a `DateTime<Utc>` a TIMESTAMP_LTZ(3); what is finer than a millisecond is cut |
+/// | `#[record(rowtime)]` | one field | the event time: a `NaiveDateTime` is a TIMESTAMP(3), a `DateTime<Utc>` a TIMESTAMP_LTZ(3); values are truncated to milliseconds |
 /// | `#[record(key)]` | fields | they are the primary key; none of them may be an `Option` |
-/// | `#[record(precision = 6)]` | fields | the precision of a timestamp, 0 to 9; the rest is cut |
-/// | `#[record(crate = "path")]` | struct | where to find `streamkeeper::record`, when it is not there |
+/// | `#[record(precision = 6)]` | fields | the precision of a timestamp, 0 to 9; further digits are truncated |
+/// | `#[record(crate = "path")]` | struct | the path to use instead of `streamkeeper::record` |
 #[proc_macro_derive(Record, attributes(record))]
 pub fn derive_record(input: TokenStream) -> TokenStream {
     let input = syn::parse_macro_input!(input as syn::DeriveInput);

@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_raw_name_is_a_column_without_its_prefix() {
+    fn raw_identifier_prefix_is_stripped_from_the_column_name() {
         let code = expand(&syn::parse_str("struct A { r#type: i64 }").unwrap()).unwrap().to_string();
         assert!(code.contains("Field :: new (\"type\""), "{code}");
     }
