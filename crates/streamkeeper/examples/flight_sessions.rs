@@ -12,7 +12,7 @@ struct Sessions;
 
 impl KeyedProcessFunction<String, (String, i64)> for Sessions {
     type Out = String;
-    /// First and last departure, and how many there were.
+    /// The session's first and last departure time, and its flight count.
     type State = ValueState<(i64, i64, u32)>;
 
     fn open(&mut self, context: &mut OpenContext<'_, String>) -> Result<Self::State> {
@@ -29,7 +29,7 @@ impl KeyedProcessFunction<String, (String, i64)> for Sessions {
         let mut running = session.take();
         let end = running.map_or(time, |(_, last, _)| last + GAP_MS);
         context.delete_event_time_timer(end);
-        // The watermark comes once per batch, so the timer may be late.
+        // The watermark advances only once per batch, so the session may have ended before its timer fires.
         let ended = running.take_if(|_| time >= end);
         ended.into_iter().for_each(|ended| out.collect(describe(context.current_key(), ended)));
         let (first, _, flights) = running.unwrap_or((time, time, 0));

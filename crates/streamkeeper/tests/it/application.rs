@@ -69,7 +69,7 @@ impl Processes {
         self.running.push(command.stdout(output).stderr(Stdio::null()).spawn().expect("it starts"));
     }
 
-    /// Waits for the end of the one job.
+    /// Waits for the cluster's only job to end, and returns its result.
     fn wait_for_result(&self) -> JobResult {
         let zookeeper = block_on(ZooKeeper::connect(Options::new(self.quorum()))).expect("the keeper runs");
         block_on(async {
@@ -101,7 +101,7 @@ impl Processes {
         ended.collect()
     }
 
-    /// The id of the one job that runs.
+    /// The id of the only running job.
     fn running_job_id(&self) -> String {
         let zookeeper = block_on(ZooKeeper::connect(Options::new(self.quorum()))).expect("the keeper runs");
         block_on(async {

@@ -21,7 +21,7 @@ fn crates_built_with(features: &str) -> Vec<String> {
 }
 
 #[test]
-fn streams_need_neither_sql_nor_connectors_nor_the_keeper() {
+fn datastream_build_excludes_sql_connectors_and_the_keeper() {
     assert_eq!(
         crates_built_with(""),
         [

@@ -12,7 +12,7 @@ fn entries(directory: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn every_input_of_the_corpus_passes_its_target() {
+fn fuzz_targets_pass_on_every_corpus_input() {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus");
     assert_eq!(entries(&corpus), TARGETS.map(|(name, _)| corpus.join(name)));
     let mut failures = Vec::new();

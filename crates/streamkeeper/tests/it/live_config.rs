@@ -83,7 +83,8 @@ fn start(sql: &str, directory: &Path, parallelism: &str) -> Child {
     if lineages.map(|lineage| lineage.path()).any(|lineage| lineage.join("_latest").exists()) {
         arguments.extend(["--from-checkpoint", &path]);
     } else {
-        // Nothing was committed: a fresh start may leave its own lineage beside the dead one.
+        // No checkpoint completed, so delete the killed run's lineage, which a fresh start would leave
+        // behind.
         let _ = std::fs::remove_dir_all(&checkpoints);
     }
     let mut child = command(&arguments).spawn().expect("the binary starts");

@@ -74,7 +74,7 @@ fn a_failed_job_is_a_job_error() {
 }
 
 #[test]
-fn a_warning_has_its_message_without_the_level() {
+fn warning_message_omits_the_level_prefix() {
     let directory = tempfile::tempdir().expect("temp dir");
     let session = directory.path().join("session.sql");
     std::fs::write(&session, "SELECT a FROM missing;").expect("writable");

@@ -123,7 +123,7 @@ fn changes_by_key(printed: &str) -> HashMap<String, Vec<String>> {
     by_key
 }
 
-/// What is left when all changes are applied, as CSV.
+/// Applies a printed changelog, and returns the final rows as CSV.
 fn final_state(printed: &str) -> Vec<String> {
     let mut rows: BTreeMap<String, i64> = BTreeMap::new();
     for change in changes_by_key(printed).into_values().flatten() {

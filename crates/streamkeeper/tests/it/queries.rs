@@ -46,7 +46,7 @@ fn changes(text: &str) -> Vec<String> {
     changes
 }
 
-/// The rows that are there after all changes.
+/// Applies a changelog, and returns the final rows.
 fn final_rows(changes: &[String]) -> BTreeMap<&str, i32> {
     let mut rows = BTreeMap::new();
     for change in changes {
@@ -56,7 +56,7 @@ fn final_rows(changes: &[String]) -> BTreeMap<&str, i32> {
     rows
 }
 
-/// A line for each row that is there after all changes.
+/// Applies a changelog, and formats the final rows, one per line.
 fn final_text(changes: &[String]) -> String {
     let rows = final_rows(changes);
     let lines = rows
@@ -225,8 +225,13 @@ fn short_queries_match_flink_except_for_listed_differences() {
             {
                 writeln!(mismatches, "{name}: with two tasks {two:#?}\nwith one {one:#?}").expect("a string");
             }
-            (!results_agree(one, flink, is_nondeterministic))
-                .then(|| if is_nondeterministic { final_text(one) } else { one.join("\n") })
+            if results_agree(one, flink, is_nondeterministic) {
+                None
+            } else if is_nondeterministic {
+                Some(final_text(one))
+            } else {
+                Some(one.join("\n"))
+            }
         };
         match (answer, listed.get(name)) {
             (None, None) => {}

@@ -46,7 +46,8 @@ fn start(sql: &str, directory: &Path, parallelism: &str, fault: Option<&str>) ->
     if has_checkpoint(&checkpoints) {
         arguments.extend(["--from-checkpoint", &path]);
     } else {
-        // Nothing was committed: a fresh start may leave its own lineage beside the dead one.
+        // No checkpoint completed, so delete the killed run's lineage, which a fresh start would leave
+        // behind.
         let _ = std::fs::remove_dir_all(&checkpoints);
     }
     let mut command: Command = command(&arguments);

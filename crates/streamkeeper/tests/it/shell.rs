@@ -114,7 +114,7 @@ fn shell_writes_results_to_files_and_sources_scripts() {
 }
 
 #[test]
-fn a_pipe_is_read_as_a_script() {
+fn piped_input_is_run_as_a_script() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_streamkeeper"));
     command.arg("sql").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let output = run(command, "SELECT 'a', 1");
@@ -152,7 +152,7 @@ fn asynchronous_jobs_run_in_the_background() {
 }
 
 #[test]
-fn a_lost_cluster_leaves_the_shell_alive() {
+fn shell_survives_losing_its_cluster() {
     let home = home();
     let cluster = Standalone::start(home.path());
     let mut terminal = Terminal::open(home.path(), &["sql", "-m", &cluster.rest]);

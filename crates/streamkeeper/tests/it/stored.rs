@@ -16,7 +16,7 @@ fn releases() -> Vec<PathBuf> {
     entries.map(|entry| entry.path().join("stored.tar.gz")).filter(|path| path.is_file()).collect()
 }
 
-/// The last row of each group, by its key, as a changelog on a `print` sink leaves them.
+/// Applies a `print` sink's changelog, and returns each group's final row by key.
 fn final_group_rows(printed: &str) -> Vec<String> {
     let mut groups = BTreeMap::new();
     for line in printed.lines().filter_map(|line| line.strip_prefix("groups> ")) {

@@ -13,7 +13,7 @@ use nix::pty::{OpenptyResult, Winsize, openpty};
 /// The timeout for expected output.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The environment variable that passes the program's arguments to [`leads_a_session`].
+/// The environment variable that passes the program's arguments to [`launch_as_session_leader`].
 const ARGUMENTS_ENV: &str = "STREAMKEEPER_TEST_TERMINAL";
 
 /// A terminal of 160 columns and 40 lines, in which the program runs until this is dropped.
@@ -31,7 +31,7 @@ impl Terminal {
         let end = || slave.try_clone().expect("another descriptor");
         let mut command = Command::new(std::env::current_exe().expect("this program"));
         command
-            .args(["terminal::leads_a_session", "--exact", "--ignored", "--nocapture"])
+            .args(["terminal::launch_as_session_leader", "--exact", "--ignored", "--nocapture"])
             .env(ARGUMENTS_ENV, arguments.join("\n"))
             .env("HOME", directory)
             .env("TERM", "xterm")
@@ -109,7 +109,7 @@ impl Drop for Terminal {
 /// without which Ctrl-C sends no signal.
 #[test]
 #[ignore = "the terminal tests start it"]
-fn leads_a_session() {
+fn launch_as_session_leader() {
     let Ok(arguments) = std::env::var(ARGUMENTS_ENV) else { return };
     rustix::process::setsid().expect("it leads no process group");
     rustix::process::ioctl_tiocsctty(std::io::stdin()).expect("the terminal is free");

@@ -10,7 +10,7 @@ use crate::support::rows;
 
 const UNKNOWN_JOB_ID: &str = "0123456789abcdef0123456789abcdef";
 
-/// A job that counts for ever, and writes `result` of it to `out`.
+/// The script of a long-running job that writes each sequence number and the expression `result` to `out`.
 fn job(result: &str, out: &str) -> String {
     format!(
         "SET 'pipeline.name' = 'counts';
