@@ -33,7 +33,7 @@ impl Table {
         Self { format, columns }
     }
 
-    /// The same table as if its types had been inferred.
+    /// Enables exact parsing, as for a table whose types were inferred.
     fn exact(self) -> Self {
         Self { format: self.format.exact(true), ..self }
     }
@@ -66,11 +66,13 @@ impl Table {
         columns
     }
 
-    /// The rows, errors, warnings and counts of a file, and of the same bytes as messages.
+    /// Decodes the input as a file and as messages. Returns the errors, warnings and counts, and the decoded
+    /// rows.
     fn decode_with_reports(&self, projection: &[usize], data: &[u8]) -> (Vec<String>, Vec<Vec<ArrayRef>>) {
         let mut reports = Vec::new();
         let mut batches = Vec::new();
-        // The fast paths leave the end of a file to the general parsers, and learn from its first records.
+        // Repeat the input so that it reaches the fast paths, which learn from a file's first records and
+        // leave its end to the general parsers.
         let file = data.repeat(3);
         let mut decoder = self.format.decoder(&self.columns, projection);
         decoder.start_file();

@@ -60,7 +60,7 @@ fn split_messages(mut data: &[u8]) -> Vec<&[u8]> {
     messages
 }
 
-/// Stores an input for a parser that takes a path.
+/// Writes an input to a temporary file, for a parser that takes a path.
 fn temporary_file(data: &[u8]) -> tempfile::NamedTempFile {
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
     std::fs::write(&file, data).expect("a writable file");
