@@ -49,7 +49,8 @@ impl Round {
         }
     }
 
-    /// Selected seeds count as long, so that they repeat a failure in any case of a matrix.
+    /// Whether to run the full test matrix. Explicit seeds do, so that they reproduce a failure in any of its
+    /// cases.
     fn is_long(&self) -> bool {
         !matches!(self, Self::Scaled(..LONG_ROUND))
     }
