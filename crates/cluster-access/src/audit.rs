@@ -26,7 +26,7 @@ const MAX_RETAINED_FILES: usize = 100;
 /// Client-supplied text is truncated to this many characters.
 const MAX_FIELD_CHARS: usize = 300;
 
-/// A line names at most this many objects, and counts the rest.
+/// An audit log line names at most this many affected objects, and only counts the rest.
 const MAX_OBJECTS: usize = 100;
 
 /// Location and rotation limits of the audit log.

@@ -136,7 +136,7 @@ impl Authenticator {
         user.map_or_else(|| PasswordHash::dummy_for_name(name), |(_, hash)| hash.clone())
     }
 
-    /// The user that a verified client certificate identifies.
+    /// Returns the user that a verified client certificate identifies.
     pub fn holder(&self, certificate: &CertificateDer<'_>) -> Option<String> {
         let users = self.users.as_ref()?.current();
         subject_name(certificate).filter(|subject| users.certificate_role(subject).is_some())

@@ -109,7 +109,7 @@ impl PasswordVerifier {
             return Ok(cached);
         }
 
-        // The verification continues if the client disconnects, so it holds the permit.
+        // The verification continues if the client disconnects, so the blocking task must own the permit.
         let check = move || {
             let is_valid = hash.is_of(&password);
             lock(&permit.0).record_result(&client, is_valid, Instant::now());

@@ -56,7 +56,7 @@ impl PasswordHash {
         Mechanism::Sha256.server_keys(&Mechanism::Sha256.salted_password(password, &self.salt, self.rounds))
     }
 
-    /// Whether this is the password's hash. Deliberately slow.
+    /// Whether `password` matches this hash. The check is deliberately slow.
     pub fn is_of(&self, password: &str) -> bool {
         let prepared = saslprep(password);
         self.matches(&prepared) || prepared != password && self.matches(password)
