@@ -11,7 +11,8 @@ use super::state::{ActionAuthor, Alert, AlertChange, AlertPhase, AlertSelector, 
 /// A manually resolved alert whose condition still holds fires again after this long.
 const REFIRE_DELAY_MS: i64 = 600_000;
 
-/// Maximum number of silences, and of manually resolved alerts. Of the latter, the oldest are evicted.
+/// Maximum number of silences, and of manual resolutions. The oldest manual resolutions are evicted beyond
+/// it.
 const MAX_ENTRIES: usize = 100;
 
 /// An operator's action on alerts.

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::delivery_retry::REMINDER_ID;
+use super::delivery_retry::RESEND_MESSAGE_ID;
 use super::group::{ActiveCondition, find_root_causes};
 use super::rules::{Rule, RuleTiming, Severity};
 use super::settings::Settings;
@@ -34,7 +34,7 @@ const BATCH_INTERVAL_MS: i64 = 10_000;
 const FLAPPING_WINDOW_MS: i64 = 600_000;
 
 /// Dependent alerts that still fire this long after their root cause resolved are notified separately.
-const AFTERMATH_WINDOW_MS: i64 = 600_000;
+const DEPENDENT_GRACE_PERIOD_MS: i64 = 600_000;
 
 /// Maximum factor by which flapping extends the time that a condition must be absent before its alert
 /// resolves.
@@ -45,7 +45,7 @@ const MAX_FLAPPING_FACTOR: i64 = 64;
 pub struct AlertCondition {
     /// The rule that matches.
     pub rule: &'static Rule,
-    /// The job, TaskManager or server that it concerns; empty for the whole cluster.
+    /// The affected job, TaskManager or server; empty for the whole cluster.
     pub subject: String,
     /// Describes the observation. `None` if the condition is still unknown, which leaves the alert unchanged.
     pub text: Option<String>,
@@ -79,7 +79,7 @@ pub(super) type AlertKey = (String, String);
 pub struct AlertEvaluator {
     /// The state that the leader persists.
     pub state: AlertState,
-    /// Another evaluator's alerts, which may be root causes of this one's.
+    /// Firing alerts of another evaluator, which may be root causes of this evaluator's alerts.
     external_alerts: Vec<Alert>,
     /// The start times of conditions that have not held long enough to fire.
     pub(super) pending: BTreeMap<AlertKey, i64>,
@@ -121,7 +121,7 @@ impl AlertEvaluator {
     }
 
     /// Evaluates all current conditions, and returns the alerts that fired or resolved. The state has changed
-    /// if there are any, or if a message is due.
+    /// if any alert is returned, or if a message is due.
     pub fn step(&mut self, settings: &Settings, conditions: &[AlertCondition], now: i64) -> Vec<AlertChange> {
         self.state.silences.retain(|silence| silence.until_ms > now);
         let mut changes = self.fire_due_alerts(settings, conditions, now);
@@ -160,7 +160,7 @@ impl AlertEvaluator {
             let key = condition.key();
             self.cleared_at.remove(&key);
             let firing_since = self.find(&key).map(|alert| alert.since_ms);
-            // A clock may be set back.
+            // The wall clock may have jumped backwards.
             let pending_since = self.pending.get(&key).map(|since| (*since).min(now));
             let since = firing_since.or(pending_since).or(condition.text.is_some().then_some(now));
             let Some(since) = since else { continue };
@@ -275,7 +275,7 @@ impl AlertEvaluator {
                     return Some(cause);
                 }
                 let recently_resolved = *cause.ended_ms.get_or_insert(now);
-                (now - recently_resolved < AFTERMATH_WINDOW_MS).then_some(cause)
+                (now - recently_resolved < DEPENDENT_GRACE_PERIOD_MS).then_some(cause)
             });
         }
 
@@ -359,7 +359,7 @@ impl AlertEvaluator {
 
     /// Batches the changes into messages, subject to the rate limit.
     fn batch_into_messages(&mut self, settings: &Settings, now: i64) {
-        // A clock may be set back.
+        // The wall clock may have jumped backwards.
         self.full_burst_at = self.full_burst_at.clamp(now, now + MAX_BURST * BATCH_INTERVAL_MS);
         while !self.state.changes.is_empty()
             && self.full_burst_at <= now + (MAX_BURST - 1) * BATCH_INTERVAL_MS
@@ -424,7 +424,7 @@ impl AlertEvaluator {
             brings: self.dependent_counts.get(&key_of(alert)).cloned().unwrap_or_default(),
         };
         let changes = self.state.firing.iter().filter(|alert| alert.told_ms > 0).map(change).collect();
-        AlertMessage { id: REMINDER_ID, changes, to: BTreeSet::new(), left_out: 0 }
+        AlertMessage { id: RESEND_MESSAGE_ID, changes, to: BTreeSet::new(), left_out: 0 }
     }
 
     /// The number of undelivered messages for a receiver.

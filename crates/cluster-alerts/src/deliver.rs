@@ -47,8 +47,8 @@ impl From<String> for DeliveryError {
     }
 }
 
-/// Delivers the changes that the receiver subscribes to. Skips the parts in `delivered_parts`, which it
-/// already has.
+/// Delivers the changes that the receiver subscribes to. Skips the requests or recipients in
+/// `delivered_parts`, for which an earlier attempt succeeded.
 pub fn deliver(
     receiver: &Receiver,
     message: &AlertMessage,

@@ -16,8 +16,8 @@ const MAX_REJECTIONS: u32 = 5;
 /// How often firing alerts are resent to a receiver that expires them otherwise.
 const RESEND_INTERVAL_MS: i64 = 60_000;
 
-/// The id of a periodic resend, which is not persisted because another one follows soon.
-pub(super) const REMINDER_ID: u64 = 0;
+/// The message id of a periodic resend. A resend is not persisted, because the next one follows soon.
+pub(super) const RESEND_MESSAGE_ID: u64 = 0;
 
 /// The delivery attempts and backoff of one receiver.
 #[derive(Debug, Default)]
@@ -44,14 +44,14 @@ impl DeliveryRetry {
 
     /// Whether the firing alerts are due to be resent.
     pub fn is_forgetting(&self, now: i64) -> bool {
-        // A clock may be set back.
+        // The wall clock may have jumped backwards, so compare the absolute difference.
         (now - self.last_resend_ms).abs() >= RESEND_INTERVAL_MS
     }
 
     /// Records the start of a delivery. Returns the parts of the message that are already delivered.
     pub fn begin(&mut self, message: u64, now: i64) -> BTreeSet<usize> {
         self.is_busy = true;
-        if message == REMINDER_ID || self.last_resend_ms == 0 {
+        if message == RESEND_MESSAGE_ID || self.last_resend_ms == 0 {
             self.last_resend_ms = now;
         }
         if self.delivered_parts.0 == message { self.delivered_parts.1.clone() } else { BTreeSet::new() }
@@ -149,7 +149,7 @@ mod tests {
         assert!(!way.is_forgetting(1_059_999));
         way.begin(4, 1_030_000);
         assert!(way.is_forgetting(1_060_000), "of what was told before, too");
-        way.begin(REMINDER_ID, 1_060_000);
+        way.begin(RESEND_MESSAGE_ID, 1_060_000);
         assert!(!way.is_forgetting(1_100_000));
     }
 }

@@ -224,7 +224,7 @@ pub const SKEW: Rule = Rule {
     follows: &["task-hangs"],
 };
 
-/// Back pressure.
+/// A task is backpressured.
 pub const BACK_PRESSURE: Rule = Rule {
     name: "back-pressure",
     severity: Severity::Warning,
@@ -237,7 +237,7 @@ pub const BACK_PRESSURE: Rule = Rule {
     follows: &["task-hangs", "skew", "slots"],
 };
 
-/// Late rows.
+/// A significant share of a job's rows is dropped as late.
 pub const LATE_ROWS: Rule = Rule {
     name: "late-rows",
     severity: Severity::Warning,
@@ -249,7 +249,7 @@ pub const LATE_ROWS: Rule = Rule {
     follows: &[],
 };
 
-/// Malformed rows.
+/// A significant share of a job's rows cannot be parsed.
 pub const MALFORMED_ROWS: Rule = Rule {
     name: "malformed-rows",
     severity: Severity::Warning,
@@ -588,7 +588,7 @@ mod tests {
     }
 
     #[test]
-    fn the_manual_has_all_rules() {
+    fn manual_documents_every_rule() {
         let mut table = "| rule | fires when | means, and what to do |\n|---|---|---|\n".to_owned();
         for rule in ALL_RULES {
             let count = rule.threshold.map(|of| format!(": {} {}", of.default, of.unit)).unwrap_or_default();

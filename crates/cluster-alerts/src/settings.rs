@@ -526,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_merged() {
+    fn settings_changes_apply_as_a_json_merge_patch() {
         let mut data = json!({ "rules": { "a": { "threshold": 1 }, "b": {} } });
         merge(&mut data, json!({ "rules": { "a": { "for": "1 s" }, "b": null }, "repeat": "1 h" }));
         assert_eq!(data, json!({ "rules": { "a": { "threshold": 1, "for": "1 s" } }, "repeat": "1 h" }));

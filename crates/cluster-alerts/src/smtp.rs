@@ -362,7 +362,7 @@ mod tests {
         let (sent, received) = send(&[("bob", "550 who is that?\r\n")], &[]);
         assert_eq!(sent, Ok(Some("bob: the mail server replied 550 who is that?".into())));
         assert!(received.contains("RCPT TO:<cy>\nDATA\n"), "{received}");
-        // A deferred recipient is retried, without those that have the message.
+        // The retry goes only to the deferred recipient, not to recipients that already have the message.
         let (sent, _) = send(&[("bob", "550 who is that?\r\n"), ("cy", "451 later\r\n")], &[]);
         let failure = sent.expect_err("not all have it");
         assert!(failure.is_rejected && failure.delivered_parts == [0].into(), "{failure:?}");

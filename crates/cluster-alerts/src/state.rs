@@ -43,9 +43,9 @@ pub struct Alert {
 /// The alert that caused another alert.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RootCause {
-    /// Its rule.
+    /// The name of the root cause's rule.
     pub rule: String,
-    /// Its subject.
+    /// The subject of the root cause, such as a job id.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub subject: String,
     /// When the root cause resolved. Its dependent alerts may take a while longer.
@@ -127,9 +127,9 @@ pub struct Silence {
 /// An alert that a user resolved manually while its condition still held.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManualResolution {
-    /// Its rule.
+    /// The name of the resolved alert's rule.
     pub rule: String,
-    /// Its subject.
+    /// The subject of the resolved alert, such as a job id.
     pub subject: String,
     /// The time of the resolution, in milliseconds since 1970.
     pub at_ms: i64,
@@ -168,7 +168,7 @@ pub struct AlertMessage {
     pub id: u64,
     /// The changes.
     pub changes: Vec<AlertChange>,
-    /// Receivers that do not have it yet.
+    /// The receivers to which the message has not been delivered yet.
     pub to: BTreeSet<String>,
     /// The number of earlier changes that were dropped because the queue was full.
     #[serde(default)]
@@ -181,7 +181,7 @@ pub struct AlertMessage {
 pub struct AlertState {
     /// The firing alerts.
     pub firing: Vec<Alert>,
-    /// Changes that are in no message yet.
+    /// State changes that have not been batched into a message yet.
     pub changes: Vec<AlertChange>,
     /// The messages that are not yet delivered to all receivers, in order.
     pub messages: Vec<AlertMessage>,
