@@ -39,7 +39,7 @@ pub enum Error {
     /// A table or view that must not be written to the catalog.
     #[error("{object} is not valid: {reason}")]
     InvalidObject {
-        /// Database and name.
+        /// The object's name, qualified with its database.
         object: String,
         /// Why the object is invalid.
         reason: String,
@@ -47,7 +47,7 @@ pub enum Error {
     /// A statement cannot be applied to a materialized table's job.
     #[error("materialized table {table}: {reason}")]
     Table {
-        /// Database and name.
+        /// The table's name, qualified with its database.
         table: String,
         /// The cause and the remedy.
         reason: String,

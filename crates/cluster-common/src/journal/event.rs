@@ -151,7 +151,7 @@ pub struct ClusterEvent {
     pub seq: u64,
     /// The event's time, in milliseconds since 1970, by the JobManager's clock.
     pub time_ms: i64,
-    /// The epoch in which the JobManager led; 0: it did not.
+    /// The JobManager's leader epoch; 0 if it was not the leader.
     pub epoch: u64,
     /// The JobManager that recorded the event.
     pub jobmanager: String,

@@ -28,7 +28,8 @@ use crate::job_id::JobId;
 use crate::lock::lock;
 use crate::time::now_ms;
 
-/// Maximum number of events queued for the file. Further events are left out of it, which the file records.
+/// Maximum number of events queued for the journal file. Further events are not written, and the file records
+/// how many are missing.
 const MAX_QUEUED_EVENTS: usize = 1_024;
 
 /// Location and rotation limits of a journal.

@@ -72,7 +72,7 @@ pub fn merge(journals: Vec<Vec<ClusterEvent>>, limit: usize) -> Vec<ClusterEvent
     let mut all: Vec<ClusterEvent> = journals.into_iter().flatten().collect();
     let order = |event: &ClusterEvent| (event.time_ms, event.jobmanager.clone(), event.seq);
     all.sort_by_cached_key(order);
-    // A process that took over another's name in the log directory also has that process's events.
+    // A process that reuses an earlier process's log name also loads its events, so duplicates can occur.
     all.dedup_by(|a, b| order(a) == order(b));
     all.split_off(all.len().saturating_sub(limit))
 }

@@ -31,7 +31,8 @@ pub struct JobOutputFiles {
 }
 
 impl JobOutputFiles {
-    /// Starts without files, and deletes those of the previous process with this name.
+    /// Creates an empty set of output files, and deletes the files that an earlier process with this name
+    /// left.
     pub fn new(lease: LogNameLease) -> Self {
         for file in lease.files().list().iter().filter(|file| file.name.contains(FILE_SUFFIX)) {
             let path = lease.file("out").with_file_name(&file.name);

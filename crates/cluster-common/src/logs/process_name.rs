@@ -42,7 +42,7 @@ impl LogNameLease {
         Err(io::Error::other(format!("{MAX_PROCESSES} processes already write their logs to this directory")))
     }
 
-    /// The name.
+    /// The reserved name, which is the prefix of the process's log files.
     pub fn name(&self) -> &str {
         &self.name
     }

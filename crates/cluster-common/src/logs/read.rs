@@ -26,7 +26,7 @@ pub struct LogFiles {
 /// The name, size and modification time of a log file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogFile {
-    /// Its name.
+    /// The file name.
     pub name: String,
     /// The size in bytes.
     pub size: u64,
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_processs_own_files_are_read() {
+    fn log_files_of_other_processes_are_not_read() {
         let directory = tempfile::tempdir().expect("a directory");
         let write = |name: &str| std::fs::write(directory.path().join(name), "one\ntwo\n").expect("written");
         for name in ["tm-1.log", "tm-1.log.1", "tm-10.log", "other.log"] {

@@ -83,7 +83,7 @@ impl RotatingFile {
         }
 
         std::fs::rename(&self.path, rotated_path(&self.path, 1))?;
-        // Files that were retained for being recent may now exceed the limit.
+        // Delete the files beyond the limit, which were retained only while they were recent.
         for number in retained_files + 1.. {
             match std::fs::remove_file(rotated_path(&self.path, number)) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => break,
