@@ -178,7 +178,7 @@ impl<R: AsyncRead + Unpin> FrameReader<'_, R> {
     }
 }
 
-/// Writes what the link has to send until the connection ends.
+/// Writes the link's outgoing frames until the connection ends.
 pub(super) async fn write(
     link: &Link,
     mut output: impl AsyncWrite + Unpin,
@@ -292,7 +292,8 @@ pub(super) fn run(
         let counters = counters.clone();
         let on_exit = on_exit.clone();
         tokio::spawn(async move {
-            // They share a task, so the monitor cannot tick while the reader is starved.
+            // The reader and the heartbeat monitor share a task, so a starved reader cannot cause a heartbeat
+            // timeout.
             let result = tokio::select! {
                 result = read(&link, input, &counters) => result,
                 result = run_heartbeats(&link, timeout) => result,

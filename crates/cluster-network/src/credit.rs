@@ -39,7 +39,7 @@ fn fits_window(window: u64, in_flight: u64, cost: u64) -> bool {
 /// The sender's side of a channel's flow control.
 #[derive(Debug, Default)]
 pub(super) struct SendWindow {
-    /// `None`: there is no receiver yet.
+    /// The receiver's window in bytes; `None` until the receiver has opened the channel.
     window: Option<u64>,
     in_flight: u64,
 }
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_a_receiver_nothing_is_sent_and_a_control_passes_a_full_window() {
+    fn nothing_is_sent_without_a_receiver_and_control_frames_bypass_a_full_window() {
         let mut window = SendWindow::default();
         assert!(!window.may_send(FrameKind::Control, 64) && !window.may_send(FrameKind::Data, 1));
         window.open(100);

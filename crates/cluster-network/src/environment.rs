@@ -51,7 +51,7 @@ const UNREACHABLE_TTL: Duration = Duration::from_secs(3600);
 /// Maximum number of peers that are reported as unreachable.
 const MAX_UNREACHABLE_PEERS: usize = 1024;
 
-/// The sender in the handshake of a probe. Every release responds to it.
+/// The sender address in a probe's handshake. Every release responds to such a handshake.
 const PROBE_SENDER: &str = "";
 
 /// A process's data exchange settings.
@@ -61,7 +61,7 @@ pub struct NetworkSettings {
     pub bind_host: String,
     /// The port to listen at, 0 for any that is free: `taskmanager.data.port`.
     pub port: u16,
-    /// The host by which others reach this process: `taskmanager.host`.
+    /// The host name that this process advertises to its peers: `taskmanager.host`.
     pub host: String,
     /// How long to try to connect to another process, or to wait for it.
     pub connect_timeout: Duration,
@@ -155,7 +155,7 @@ impl NetworkEnvironment {
         Ok(Self { shared, listener })
     }
 
-    /// Where other processes reach this one: `host:port`.
+    /// This process's advertised `host:port`.
     pub fn address(&self) -> &str {
         &self.shared.address
     }
@@ -169,8 +169,8 @@ impl NetworkEnvironment {
         self.shared.table_reader_handler.get_or_init(|| Box::new(table_reader_handler));
     }
 
-    /// Enables heartbeats on new connections. The listener gets the addresses of all unreachable peers whenever
-    /// they change. The first call counts.
+    /// Enables heartbeats on new connections. `on_unreachable` is called with the addresses of all
+    /// unreachable peers whenever they change. Only the first call of this method has an effect.
     #[doc(hidden)]
     pub fn monitor(
         &self,
@@ -234,7 +234,7 @@ impl Network for NetworkEnvironment {
 }
 
 impl ExchangeState {
-    /// The link to the process at `peer`, which is made if there is none.
+    /// Returns the link to the process at `peer`, and creates it if necessary.
     fn link(self: &Arc<Self>, peer: &str) -> Arc<Link> {
         let mut links = lock(&self.links);
         if let Some(link) = links.by_peer.get(peer).filter(|link| !link.is_lost()) {
@@ -406,7 +406,8 @@ impl ExchangeState {
         Ok(())
     }
 
-    /// Accepts the connection of a peer with a larger address, if this process is trying in vain to connect to it.
+    /// Accepts a connection from a peer with a larger address while this process's own attempts to connect to
+    /// that peer are failing.
     async fn accept_dial_back(self: &Arc<Self>, peer: &str, mut stream: Stream) -> io::Result<()> {
         let Some(link) = lock(&self.links).by_peer.get(peer).cloned() else { return Ok(()) };
         let Ok(_handshake) = link.handshake.try_lock() else { return Ok(()) };

@@ -93,7 +93,7 @@ pub(super) fn encode_open(id: &ChannelId, window: u64) -> [u8; OPEN_BYTES] {
     bytes
 }
 
-/// Reads what [`encode_open`] wrote.
+/// Decodes the payload of an `Open` frame: the channel id and the window size.
 pub(super) fn decode_open(bytes: &[u8]) -> Result<(ChannelId, u64), ProtocolViolation> {
     let malformed = || ProtocolViolation("malformed Open frame".into());
     let (job, rest) = bytes.split_first_chunk::<16>().ok_or_else(malformed)?;

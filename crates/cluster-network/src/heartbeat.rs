@@ -9,13 +9,13 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// The handle of heartbeats. Channels count their handles from 0.
+/// The channel handle that is reserved for heartbeats. Real channels are numbered from 0.
 pub(super) const HEARTBEAT_HANDLE: u64 = u64::MAX;
 
 /// The interval between heartbeats. It is fixed, because peers may have different timeouts.
 pub(super) const INTERVAL: Duration = Duration::from_millis(500);
 
-/// What a connection's reader has received.
+/// Tracks whether a connection's reader is receiving bytes and heartbeats.
 #[derive(Default)]
 pub(super) struct Activity {
     /// Bytes have arrived since the last tick, possibly only a part of a large frame.
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silence_counts_from_the_last_bytes_of_a_peer_that_sends_heartbeats() {
+    fn silence_is_measured_from_the_last_bytes_and_only_for_peers_that_send_heartbeats() {
         let activity = Activity::default();
         assert_eq!(activity.tick(Duration::ZERO), Duration::ZERO, "it may be of an earlier release");
 

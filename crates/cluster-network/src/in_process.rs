@@ -24,7 +24,7 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// A process that others reach at `address`, without connections.
+    /// Creates an unconnected endpoint that advertises `address`.
     pub fn new(address: &str) -> Self {
         Self { address: address.into(), links: Mutex::default() }
     }
@@ -75,7 +75,7 @@ impl IoLoop {
         Self { future: Box::pin(future), woken: Arc::new(WakeFlag(AtomicBool::new(true))) }
     }
 
-    /// Whether it has been woken since its last step.
+    /// Whether the loop has been woken since its last step.
     pub fn is_runnable(&self) -> bool {
         self.woken.0.load(Ordering::Relaxed)
     }

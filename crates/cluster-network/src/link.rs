@@ -173,7 +173,7 @@ impl Link {
         !std::mem::replace(&mut state.is_connected, true) && state.loss_reason.is_none()
     }
 
-    /// Fails all channels. Only the first reason counts.
+    /// Fails all channels of the link. Later calls have no effect, so the first reason is the one reported.
     pub(super) fn fail(&self, reason: &str) {
         let mut state = lock(&self.state);
         if state.loss_reason.is_some() {
@@ -187,7 +187,8 @@ impl Link {
         let receivers = std::mem::take(&mut state.receivers);
         let tasks = std::mem::take(&mut state.tasks);
 
-        // Under the lock, so that a sender that sees the loss has room.
+        // Wake the senders, which marks them as having room, before unlocking: `check_connection` reports the
+        // loss only to a sender that has room.
         outbox.wakers().for_each(|end| end.wake());
         drop(state);
         for end in receivers.into_values() {
@@ -198,7 +199,7 @@ impl Link {
         tasks.iter().for_each(AbortHandle::abort);
     }
 
-    /// Calls `take` with frames to write as long as it wants more, waiting for the first.
+    /// Waits for an outgoing frame, and then passes queued frames to `take` until it returns `false`.
     pub(super) async fn take_frames(&self, mut take: impl FnMut(OutFrame) -> bool) {
         loop {
             let mut has_frames = false;
@@ -305,7 +306,8 @@ impl FrameSender for LinkSender {
 
     fn check_connection(&self) -> OperatorResult<()> {
         match &lock(&self.link.state).loss_reason {
-            // A sender of a lost link has no room only if its receiver had left before, and wants no more frames.
+            // Losing the link unblocks every sender, except those whose receiver had already closed the
+            // channel. Such a sender has nothing more to deliver, so the loss is not an error for it.
             Some(reason) if self.has_room() => Err(OperatorError::recoverable(reason)),
             _ => Ok(()),
         }

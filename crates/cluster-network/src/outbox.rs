@@ -78,7 +78,7 @@ impl<W> OutgoingChannel<W> {
     }
 }
 
-/// What a handle that the peer opened refers to: a sender, or a channel whose sender does not exist yet.
+/// The local state of a channel handle that the peer has opened: bound to a sender, or waiting for one.
 enum ChannelBinding {
     Sender(SenderKey),
     /// The channel's sender is not registered yet.
@@ -171,7 +171,8 @@ impl<W: Clone> Outbox<W> {
         has_room
     }
 
-    /// Leaves a sender no room until all its credit is returned. Returns whether it has room now.
+    /// Blocks a sender until the receiver has returned all its credit. Returns whether the sender has room
+    /// now.
     pub(super) fn block_until_empty(&mut self, key: SenderKey) -> bool {
         let Some(outgoing) = self.senders.get_mut(&key) else { return false };
         outgoing.in_flight.block_until_empty();
@@ -236,7 +237,8 @@ impl<W: Clone> Outbox<W> {
         Ok(woken)
     }
 
-    /// The peer's receiver is gone. Its sender has no room from now on. Returns the sender.
+    /// Handles a `Close` frame: the peer's receiver is gone, so the sender is blocked permanently. Returns
+    /// the sender's waker.
     pub(super) fn on_close(&mut self, handle: u64) -> Option<W> {
         match self.by_handle.remove(&handle)? {
             ChannelBinding::Waiting(id) => {

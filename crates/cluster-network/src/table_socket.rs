@@ -3,7 +3,7 @@
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 
-/// The first bytes of a reader, which distinguish it from a TaskManager.
+/// The first bytes that a table reader sends, which distinguish it from a TaskManager.
 pub const MAGIC: [u8; 4] = *b"SKTB";
 
 /// A plain or TLS socket.
@@ -11,7 +11,7 @@ pub trait Stream: Read + Write + Send {}
 
 impl<T: Read + Write + Send> Stream for T {}
 
-/// One end of a reader's connection.
+/// One end of a table reader's connection.
 pub struct TableSocket {
     /// The byte stream, with TLS if configured.
     pub stream: Box<dyn Stream>,

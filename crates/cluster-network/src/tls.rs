@@ -62,7 +62,7 @@ impl InternalTls {
     }
 }
 
-/// The name that the certificate of the process at `address` has to have.
+/// The server name that the certificate of the process at `address` must match.
 pub fn server_name(address: &str) -> io::Result<ServerName<'static>> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']');

@@ -14,7 +14,7 @@ use rustls::{AlertDescription, CertificateError, Error as TlsError};
 /// The same warning is not repeated within this time.
 const SUPPRESSION_WINDOW: Duration = Duration::from_secs(600);
 
-/// Maximum number of warnings within that time.
+/// Maximum number of distinct warnings within [`SUPPRESSION_WINDOW`].
 const MAX_WARNINGS: usize = 32;
 
 /// The content type of a TLS handshake record.

@@ -75,7 +75,7 @@ fn produce<B: KeyedBatch>(mut producer: Producer<B>, p: i64, config: Arc<ConfigS
     producer.broadcast(&Control::End).expect("sent");
 }
 
-/// Keys of one channel before and after the barrier.
+/// Reads a channel to its end. Returns the keys received before the barrier, and those received after it.
 fn consume<B: KeyedBatch>(
     consumer: &mut Consumer<B>,
     channel: usize,

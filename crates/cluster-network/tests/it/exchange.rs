@@ -38,7 +38,7 @@ fn fill(sender: &mut Sender, sent: &mut usize) {
 }
 
 #[test]
-fn a_channel_that_is_not_read_holds_a_bounded_amount_and_does_not_block_its_neighbour() {
+fn unread_channel_buffers_a_bounded_amount_and_blocks_no_other_channel() {
     let a = exchange();
     let b = exchange();
     let (mut blocked, mut unread) = pair(&a, &b, channel(1, 0), CAPACITY);
@@ -62,7 +62,7 @@ fn a_channel_that_is_not_read_holds_a_bounded_amount_and_does_not_block_its_neig
 }
 
 #[test]
-fn a_control_passes_a_channel_whose_credit_is_used_up() {
+fn control_frame_is_delivered_when_credit_is_exhausted() {
     let a = exchange();
     let b = exchange();
     let (mut sender, mut receiver) = pair(&a, &b, channel(1, 0), CAPACITY);
@@ -76,7 +76,7 @@ fn a_control_passes_a_channel_whose_credit_is_used_up() {
 }
 
 #[test]
-fn a_batch_larger_than_the_whole_credit_passes() {
+fn batch_larger_than_the_credit_window_is_delivered() {
     let a = exchange();
     let b = exchange();
     let (mut sender, mut receiver) = pair(&a, &b, channel(1, 0), CAPACITY);
@@ -154,16 +154,16 @@ fn frames_of_a_finished_sender_survive_the_exit_of_its_process() {
     (0..3).for_each(|_| first.push(Data, &[2; 30_000]));
     drop(first);
     (0..3).for_each(|_| receiver.expect(Data, &[2; 30_000]));
-    // Frames of one connection are in order: the end of the first channel has arrived with this.
+    // A connection delivers frames in order, so once this frame arrives, the first channel's end has too.
     other.send_data(b"later");
     other_receiver.expect(Data, b"later");
     drop(a);
     other_receiver.try_receive().expect_err("lost");
-    assert!(receiver.now().expect("its sender had left before").is_none());
+    assert!(receiver.poll().expect("its sender had left before").is_none());
 }
 
 #[test]
-fn a_lost_connection_fails_its_channels_and_no_others_and_the_next_generation_makes_a_new_one() {
+fn lost_connection_fails_only_its_channels_and_the_next_generation_reconnects() {
     let a = exchange();
     let b = exchange();
     let c = exchange();

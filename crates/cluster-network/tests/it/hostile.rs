@@ -9,7 +9,7 @@ use streamkeeper_dataflow::network::FrameKind::Data;
 
 use crate::support::{Receiver, TIMEOUT, channel, eventually, exchange, pair, receiver};
 
-/// An address that is smaller than any of loopback, so that its process connects.
+/// An address that sorts before every loopback address, which makes this peer the connecting side.
 const PEER: &str = "0.0.0.0:1";
 const CAPACITY: usize = 10_000;
 
@@ -45,7 +45,7 @@ fn connect(to: &NetworkEnvironment) -> TcpStream {
     stream
 }
 
-/// A receiver of a hostile sender, the sender's connection, and the receiver's handle.
+/// Opens a receiver whose sender is a raw socket. Returns the receiver, the socket and the channel handle.
 fn receiver_with_raw_peer(of: &NetworkEnvironment, generation: u64) -> (Receiver, TcpStream, u64) {
     let receiver = receiver(of, PEER, channel(generation, 0), CAPACITY);
     let mut stream = connect(of);
@@ -72,7 +72,7 @@ fn protocol_violation_closes_the_connection_with_a_reason() {
     ];
     for (n, (attack, reason)) in attacks.into_iter().enumerate() {
         let (mut receiver, mut stream, handle) = receiver_with_raw_peer(&a, n as u64);
-        // It may be closed before all is written.
+        // The peer may close the connection before all bytes are written.
         let _ = stream.write_all(&attack(handle));
         stream.shutdown(std::net::Shutdown::Write).unwrap_or_default();
         eventually("the link is gone", || a.stats().connections == 0);

@@ -84,7 +84,7 @@ impl Sender {
         }
     }
 
-    /// Sends within a step that began when there was room.
+    /// Sends without checking for room, as a task does within a step that began with room.
     pub(crate) fn push(&mut self, kind: FrameKind, bytes: &[u8]) {
         self.frames.send(kind, parts(bytes)).expect("not lost");
     }
@@ -97,7 +97,7 @@ impl Sender {
         self.frames.has_room()
     }
 
-    /// The error when the connection is lost.
+    /// Waits until the connection is lost, and returns the error.
     pub(crate) fn wait_for_error(&mut self) -> OperatorError {
         let deadline = Instant::now() + TIMEOUT;
         loop {
@@ -111,7 +111,7 @@ impl Sender {
 }
 
 impl Receiver {
-    pub(crate) fn now(&mut self) -> OperatorResult<Option<(FrameKind, Buffer)>> {
+    pub(crate) fn poll(&mut self) -> OperatorResult<Option<(FrameKind, Buffer)>> {
         self.frames.receive()
     }
 
@@ -137,7 +137,7 @@ impl Receiver {
     }
 }
 
-/// Waits until `holds`.
+/// Polls until `holds` returns `true`, and panics on timeout.
 pub(crate) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !holds() {

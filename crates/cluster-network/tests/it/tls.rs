@@ -39,7 +39,8 @@ pub(crate) fn write_tls_files(
     )
 }
 
-/// An exchange whose address begins with `host`: one at 127.0.0.1 connects to one at localhost.
+/// Starts an exchange that advertises `host`. The smaller address connects, so 127.0.0.1 connects to
+/// localhost.
 fn start(host: &str, connect_timeout: Duration, tls: Option<TlsSettings>) -> NetworkEnvironment {
     let mut settings = settings(0, tls);
     settings.host = host.to_owned();

@@ -24,16 +24,16 @@ use super::scenario::Scenario;
 
 const LINEAGE: &str = "0123456789abcdef0123456789abcdef";
 
-/// From a worker to the master.
+/// A message from a worker to the job master.
 pub(crate) enum Message {
     Report(Report),
     Blocked(BlockedTasks),
 }
 
-/// The messages in flight, what a master would store in ZooKeeper, and what it has decided.
+/// The simulated control plane: messages in flight, and the job master's assignment and checkpoint decisions.
 #[derive(Default)]
 pub(crate) struct Control {
-    /// By worker; each with the plan of the master that sent it.
+    /// The orders in flight to each worker, each with the job graph of the master that sent it.
     pub(crate) orders: Vec<VecDeque<(Order, Arc<JobGraph>)>>,
     pub(crate) messages: Vec<VecDeque<Message>>,
     slots: Vec<Worker>,
@@ -79,7 +79,7 @@ impl Workers for MasterView {
         let place = |slot: usize| current[slot].clone().unwrap_or_else(|| worker(slot % workers));
         control.slots = (0..slots).map(place).collect();
         control.attempts.clone_from(attempts);
-        // A leader closes the job on the workers that have no slot of it.
+        // Like a real leader, stop the job's tasks on workers that no longer host any of its slots.
         for index in 0..workers {
             if !control.slots.contains(&worker(index)) {
                 control.orders[index].push_back((cancel_all(&self.graph), self.graph.clone()));
@@ -107,14 +107,14 @@ pub(crate) struct Process {
     pub(crate) handle: TaskExecutor,
     pub(crate) executor: SteppedExecutor,
     endpoint: Arc<Endpoint>,
-    /// The fingerprint of its plan.
+    /// The fingerprint of the job graph that the process runs.
     plan: u64,
 }
 
 pub(crate) struct Cluster {
     pub(crate) graph: Arc<JobGraph>,
     pub(crate) control: SharedControl,
-    /// `None` between two leaders.
+    /// The job master; `None` during a leader change.
     pub(crate) master: Option<(JobHandle, SteppedMaster)>,
     pub(crate) processes: Vec<Process>,
     /// The connections, each with the indexes of its two workers.
@@ -205,7 +205,8 @@ impl Cluster {
         self.master = Some(SteppedMaster::start(setup, self.clock.clone()).expect("a valid job"));
     }
 
-    /// When a completed checkpoint was triggered, and whether it holds in-flight rows. `None` if it was deleted.
+    /// Returns a completed checkpoint's trigger time, and whether it contains in-flight rows. Returns `None`
+    /// if the checkpoint was deleted.
     pub(crate) fn describe(&self, checkpoint: CheckpointId) -> Option<(i64, bool)> {
         let manifest = self.storage.manifest(checkpoint).ok()?;
         Some((manifest.timestamp_ms, manifest.states.iter().any(|entry| entry.uid == "$in-flight")))
@@ -237,7 +238,7 @@ impl Cluster {
             .for_each(|queue| queue.push_back((order.clone(), self.graph.clone())));
     }
 
-    /// Loses a connection with all that is in flight on it, and makes a new one.
+    /// Breaks a connection, which drops all frames in flight, and then reconnects.
     pub(crate) fn reconnect(&mut self, connection: usize) {
         let ((a, b), loops) = &mut self.connections[connection];
         let a = &self.processes[*a].endpoint;
@@ -263,7 +264,8 @@ impl Cluster {
         self.start_master(StartMode::Adopt { retained: retained.unwrap_or_default(), adoption });
     }
 
-    /// The inventory follows all orders so far, and replaces all reports so far.
+    /// Takes a worker's task inventory. It reflects all orders sent so far, and supersedes all pending
+    /// reports.
     fn inventory(&mut self, index: usize) -> Inventory {
         while self.deliver_order(index) {}
         let control = self.control.clone();

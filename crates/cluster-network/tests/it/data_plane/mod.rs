@@ -22,7 +22,7 @@ mod world;
 use self::scenario::{Distribution, OperatorSpec, Scenario, SourceSpec};
 use self::world::{Summary, World};
 
-/// A run of many seeds stops after so many have failed.
+/// A multi-seed run stops after this many seeds have failed.
 const MAX_VIOLATIONS: usize = 10;
 
 fn run(seed: u64) -> Result<Summary, String> {
@@ -91,7 +91,7 @@ fn without_pacing_slow_operators_delay_barriers() {
 
 /// These seeds reach states that fewer than one seed in a thousand does.
 #[test]
-fn rare_hangs_stay_fixed() {
+fn seeds_of_past_rare_hangs_terminate() {
     let ordered_reads_after_an_idle_source = [3099, 11799, 21935, 25378];
     let new_plan_while_another_region_stops = [8529, 20096, 87922];
     for seed in ordered_reads_after_an_idle_source.into_iter().chain(new_plan_while_another_region_stops) {
@@ -100,13 +100,14 @@ fn rare_hangs_stay_fixed() {
 }
 
 #[test]
-fn a_seed_determines_its_run() {
+fn same_seed_gives_the_same_run() {
     for seed in 0..30 {
         assert_eq!(run(seed), run(seed), "seed {seed}");
     }
 }
 
-/// An ordered reader of a diamond, one side of which withholds its watermarks: a graph that the planner must not make.
+/// The job has an ordered reader below a diamond, one branch of which withholds its watermarks. The planner
+/// must never produce such a graph.
 #[test]
 fn the_stall_detector_names_a_deadlock_across_processes() {
     let source = SourceSpec { parallelism: 2, splits: 2, batches: 200, ..SourceSpec::default() };

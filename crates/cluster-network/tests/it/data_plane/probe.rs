@@ -22,7 +22,7 @@ use super::scenario::{Distribution, OperatorSpec, Scenario};
 use super::slow_stage;
 use super::source::{Input, Rows};
 
-/// The failures that the simulation causes contain this word.
+/// The marker word in the messages of injected failures.
 pub(crate) const INJECTED: &str = "injected";
 
 const KEY_GROUPS: u16 = 128;
@@ -39,17 +39,17 @@ fn add(total: &mut Digests, other: &Digests) {
     total.iter_mut().zip(other).for_each(|(total, other)| *total = total.wrapping_add(*other));
 }
 
-/// What the probes of a job share with the simulation.
+/// The observations that a job's probe operators share with the simulation.
 #[derive(Clone, Default)]
 pub(crate) struct Ledger(Arc<Mutex<Entries>>);
 
 #[derive(Default)]
 pub(crate) struct Entries {
-    /// By checkpoint and vertex, summed over the subtasks.
+    /// The snapshot digests by checkpoint and vertex, summed over the subtasks.
     snapshots: BTreeMap<(CheckpointId, usize), Digests>,
-    /// Batches and watermarks so far.
+    /// The number of batches and watermarks processed so far.
     pub(crate) progress: u64,
-    /// The next batch fails its task.
+    /// Whether the next batch causes an injected task failure.
     pub(crate) fails_next: bool,
     /// The highest sequence that a slow stage has seen, by vertex and key group.
     pub(crate) sequences: BTreeMap<(usize, u32), u32>,
@@ -97,7 +97,7 @@ fn inputs(scenario: &Scenario) -> impl Iterator<Item = Input> {
     sources.map(|(vertex, spec)| Input { vertex, spec, time_unit_ms: scenario.time_unit_ms })
 }
 
-/// The job of a scenario.
+/// Builds the job graph of a scenario.
 pub(crate) fn graph(scenario: &Scenario, ledger: &Ledger) -> JobGraph {
     let node = |vertex: usize, spec: OperatorSpec| {
         let reads_sources = spec.inputs.iter().all(|(from, _)| *from < scenario.sources.len());
@@ -202,12 +202,13 @@ struct Probe {
     spec: OperatorSpec,
     ledger: Ledger,
     time_unit_ms: i64,
-    /// No row becomes late on its way. With idleness, one may.
+    /// Whether to assert that no watermark overtakes a row that was on time at its source. With idleness, a
+    /// watermark may.
     checks_lateness: bool,
-    /// A row that was late at its source is late here.
+    /// Whether to assert that a row that was late at its source is also late at this operator.
     checks_order: bool,
     context: Option<OperatorContext>,
-    /// By key group, or all under 0 if the state is not keyed.
+    /// The digests by key group. Unkeyed state uses only key group 0.
     digests: BTreeMap<u16, Digests>,
     watermark: Timestamp,
     input_watermarks: [Timestamp; 3],
@@ -273,7 +274,7 @@ impl Operator<Rows, Rows> for Probe {
             let watermark = self.watermark.max(self.restored_watermark.unwrap_or(MIN_WATERMARK));
             let was_late = was_late || (distribution.is_none() && time <= watermark);
             self.check_time(input, time, was_late)?;
-            // Each broadcast row counts in one subtask.
+            // Every subtask receives a broadcast row, so only one of them counts it.
             let is_mine = id as usize % context.parallelism == context.subtask;
             if distribution == Some(Distribution::Broadcast) && !is_mine {
                 continue;

@@ -6,9 +6,9 @@ use super::random::Random;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Scenario {
-    /// The first vertices of the graph.
+    /// The source vertices, which come first in the graph.
     pub(crate) sources: Vec<SourceSpec>,
-    /// The other vertices.
+    /// The non-source vertices.
     pub(crate) operators: Vec<OperatorSpec>,
     pub(crate) workers: usize,
     pub(crate) channel_bytes: usize,
@@ -28,7 +28,7 @@ pub(crate) struct Scenario {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RowCost {
     pub(crate) ms: u64,
-    /// The operator becomes slow after so many rows.
+    /// The number of rows that the operator processes before it becomes slow.
     pub(crate) free_rows: usize,
 }
 
@@ -53,25 +53,25 @@ pub(crate) struct SourceSpec {
 #[derive(Debug, Clone)]
 pub(crate) struct OperatorSpec {
     pub(crate) parallelism: usize,
-    /// Earlier vertices. One that occurs twice makes a self-join.
+    /// The upstream vertices, each with its distribution. A vertex that occurs twice makes a self-join.
     pub(crate) inputs: Vec<(usize, Distribution)>,
     pub(crate) keys: u64,
     pub(crate) is_ordered: bool,
-    /// It forwards one in so many rows.
+    /// The operator forwards one row out of this many.
     pub(crate) selectivity: u64,
-    /// How long it takes no input after a batch, like an operator that waits for an external system.
+    /// How long the operator accepts no input after a batch, as if it were waiting for an external system.
     pub(crate) delay: i64,
     pub(crate) withholds_watermarks: bool,
-    /// It emits so many rows for each one that it forwards.
+    /// The number of rows that the operator emits for each row that it forwards.
     pub(crate) fan_out: u64,
-    /// It has an input queue, like a join and unlike a window.
+    /// Whether the operator has an input queue, as a join does and a window does not.
     pub(crate) is_paced: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Distribution {
     Hash,
-    /// A rebalance where the parallelisms differ.
+    /// A forward exchange, which becomes a rebalance if the parallelisms differ.
     Forward,
     Rebalance,
     Rescale,

@@ -108,7 +108,7 @@ struct Position {
     due: Option<Timestamp>,
 }
 
-/// Reads its splits in turn.
+/// A source reader that reads its splits round-robin.
 struct Reader {
     input: Input,
     splits: VecDeque<Position>,
@@ -157,7 +157,8 @@ impl WatermarkStrategy<Rows> for Input {
     }
 }
 
-/// The watermark is the latest time so far. Some batches also have one after their first row.
+/// A watermark generator that emits the highest timestamp so far. Some batches also get a watermark after
+/// their first row.
 struct Watermarks;
 
 impl WatermarkGenerator<Rows> for Watermarks {

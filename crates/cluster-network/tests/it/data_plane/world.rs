@@ -18,19 +18,21 @@ use super::probe::{INJECTED, Ledger, graph};
 use super::random::Random;
 use super::scenario::{Fault, Scenario};
 
-/// After so many rounds, steps take no time: otherwise a short timeout could abort the last checkpoint forever.
+/// After this many rounds, steps take no simulated time. Otherwise a short timeout could abort the last
+/// checkpoint forever.
 const TIMED_ROUNDS: usize = 1_500;
 
-/// A job hangs if all of it sleeps for so many time units without progress. No source or operator pauses for as long.
+/// A job counts as hung if all its tasks sleep for this many time units without progress. No source or
+/// operator pauses for that long.
 const MAX_SLEEP: i64 = 2_000;
 
 /// The hang timeout for a job with slow operators, one call of which can take this long.
 const MAX_SLOW_SLEEP_MS: i64 = 120_000;
 
-/// A job spins if it runs for so many rounds without progress.
+/// A job counts as livelocked if it runs for this many rounds without progress.
 const MAX_ROUNDS_WITHOUT_PROGRESS: usize = 200_000;
 
-/// What happened in a run.
+/// Event counts of one simulation run.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Summary {
     pub(crate) steps: u64,
@@ -56,9 +58,10 @@ pub(crate) struct World {
     random: Random,
     ledger: Ledger,
     cluster: Cluster,
-    /// The tasks, each with N: it runs in one of N rounds.
+    /// The tasks, each with a slowdown factor N: the task runs in one out of N rounds.
     tasks: Vec<(SteppedTask, usize)>,
-    /// The tasks whose last step has taken simulated time, and when it ends. The others run meanwhile.
+    /// For each task that is still busy with a slow step, the simulated time at which the step ends. Other
+    /// tasks run meanwhile.
     busy_until_ms: BTreeMap<TaskId, i64>,
     epoch: Instant,
     clock: Arc<ManualClock>,
@@ -132,7 +135,8 @@ impl World {
         }
     }
 
-    /// Describes a hang. It runs on for a while, since the stall detector may name the wait cycle.
+    /// Describes a hang. The simulation continues for a while, because the stall detector may report the wait
+    /// cycle.
     fn describe_hang(&mut self, how: &str) -> String {
         let hang = format!("the job {how} in round {} with {} tasks left", self.round, self.tasks.len());
         for _ in 0..45 {
@@ -144,7 +148,7 @@ impl World {
         hang
     }
 
-    /// Returns whether there was work.
+    /// Runs one round of the simulation. Returns whether any work was done.
     fn step_round(&mut self) -> Result<bool, String> {
         self.round += 1;
         Ok(self.step_control_plane()? | self.step_actors()?)
@@ -157,7 +161,8 @@ impl World {
         monotonic::simulate(Some(self.epoch + Duration::from_millis(now_ms as u64)));
     }
 
-    /// Now and then the machine pauses for long enough that channels are debloated to one batch.
+    /// Advances the clock by the duration of a step. An occasional long pause makes buffer debloating shrink
+    /// the channels to one batch.
     fn advance_by_step_time(&mut self) {
         if self.round < TIMED_ROUNDS {
             let pauses = self.scenario.costs.is_empty() && self.random.one_in(200);
@@ -203,7 +208,7 @@ impl World {
         }
     }
 
-    /// The orders in flight are lost, and the tasks run on without a master for a while.
+    /// Simulates a leader failure: orders in flight are lost, and the tasks run without a master for a while.
     fn lose_leader(&mut self) {
         self.summary.leader_changes += 1;
         (self.cluster.master, self.rescale) = (None, None);
@@ -233,7 +238,7 @@ impl World {
         }
         let mut was_busy = self.takeover_round.is_some() | self.step_master()?;
         for process in &mut self.cluster.processes {
-            // An executor that has had work may have more in the next round.
+            // Limit the executor's steps, so that some of its work is left for the next round.
             for _ in 0..self.random.pick(&[1, 8, 1_000]) {
                 if !process.executor.step() {
                     break;
@@ -301,7 +306,7 @@ impl World {
         !self.busy_until_ms.contains_key(&task.id()) && task.is_runnable()
     }
 
-    /// A slow operator advances the clock for its own task only.
+    /// Runs one step of a task. A slow operator advances the clock only for its own task.
     fn step_task(&mut self, task: usize) -> bool {
         let started_at = monotonic::now();
         let has_stepped = self.is_runnable(task) && self.tasks[task].0.step();
