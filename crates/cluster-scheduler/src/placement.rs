@@ -27,19 +27,20 @@ use streamkeeper_dataflow::key_group::range_of;
 /// A TaskManager on which slots can be placed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PlacementCandidate {
-    /// Its id.
+    /// The TaskManager's id.
     pub worker: WorkerId,
-    /// How many slots it has.
+    /// The TaskManager's total number of slots.
     pub slots: usize,
-    /// How many of them other jobs have.
+    /// The number of slots that other jobs have reserved.
     pub used: usize,
-    /// Its zone; empty if it has no label.
+    /// The TaskManager's zone; empty if it has no zone label.
     pub zone: String,
     /// The share of its CPU plus the share of its memory that other jobs use, in thousandths.
     pub pressure: usize,
 }
 
-/// Places `current.len()` slots; `current` says where they are now. `None`: there are not enough.
+/// Assigns each of a job's slots to a TaskManager. `current` holds each slot's present TaskManager, if any.
+/// Returns `None` if too few slots are free.
 pub fn place(current: &[Option<WorkerId>], candidates: &[PlacementCandidate]) -> Option<Vec<WorkerId>> {
     let mut hosts: Vec<Host<'_>> = candidates.iter().map(Host::new).collect();
     hosts.sort_by(|a, b| a.candidate.worker.cmp(&b.candidate.worker));
@@ -195,14 +196,14 @@ impl SlotBalance {
     }
 }
 
-/// How full a TaskManager is, in thousandths.
+/// A TaskManager's slot utilization, in thousandths.
 fn load(used: usize, slots: usize) -> usize {
     used * 1000 / slots.max(1)
 }
 
-/// For each of `new` slots, the one of `current` whose TaskManager has most of the state that its subtasks
-/// will own; `None`: any other TaskManager will do. None of the `hosts` TaskManagers gets more than its even
-/// share.
+/// Chooses the preferred TaskManager of each slot after a rescale to `new` slots: the one in `current` that
+/// holds most of the slot's state. An entry is `None` if any other TaskManager will do. None of the `hosts`
+/// TaskManagers gets more than its even share.
 pub fn rescaled(current: &[WorkerId], new: usize, max_parallelism: u16, hosts: usize) -> Vec<Option<usize>> {
     let max_per_host = new.div_ceil(hosts.max(1));
     let mut assigned: BTreeMap<&WorkerId, usize> = BTreeMap::new();
@@ -228,7 +229,7 @@ pub fn rescaled(current: &[WorkerId], new: usize, max_parallelism: u16, hosts: u
 
 struct Host<'a> {
     candidate: &'a PlacementCandidate,
-    /// Slots of this job.
+    /// The number of slots that the job being placed has on this host.
     job_slots: usize,
 }
 
@@ -344,7 +345,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn placements_are_full_sticky_even_and_do_not_depend_on_order((current, candidates) in cluster()) {
+        fn placements_are_complete_sticky_balanced_and_independent_of_candidate_order((current, candidates) in cluster()) {
             let free_slots: usize = candidates.iter().map(|c| c.slots - c.used).sum();
             let placed = place(&current, &candidates);
             prop_assert_eq!(placed.is_some(), free_slots >= current.len());

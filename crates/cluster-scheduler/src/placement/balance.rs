@@ -10,16 +10,18 @@
 
 use super::load::SlotLoad;
 
-/// A TaskManager whose utilization is within this fraction of the mean begins no round.
+/// A balancing round starts only if a TaskManager's utilization deviates from the mean by more than this
+/// fraction.
 const TOLERANCE: f64 = 0.13;
 
-/// A round that has begun continues down to this deviation, so that noise does not begin the next one.
+/// Once started, a round continues until the deviation is this small, so that noise does not trigger another.
 const TARGET_DEVIATION: f64 = 0.05;
 
 /// How long the current load is assumed to last.
 pub const HORIZON_MS: f64 = 600_000.0;
 
-/// Smaller gains are within the noise of the measurement: in cores, and as a fraction of the busier load.
+/// The minimum gain of a transfer, in cores and as a fraction of the busier host's load. Smaller gains are
+/// measurement noise.
 pub const MIN_GAIN_CORES: f64 = 0.05;
 const MIN_GAIN_FRACTION: f64 = 0.03;
 
@@ -29,20 +31,20 @@ const RESTORE_BYTES_PER_MS: f64 = 50_000.0;
 /// A TaskManager that takes part in balancing.
 #[derive(Debug, Clone)]
 pub struct BalanceHost<'a> {
-    /// The cores that it may use.
+    /// The number of cores available to the TaskManager.
     pub cores: f64,
-    /// The cores that its slots use.
+    /// The CPU usage of the TaskManager's slots, in cores.
     pub used_cores: f64,
-    /// Its unused slots.
+    /// The number of unused slots.
     pub free_slots: usize,
     /// The memory that is available for more state.
     pub free_bytes: u64,
-    /// Its zone; empty if it has no label.
+    /// The TaskManager's zone; empty if it has no zone label.
     pub zone: &'a str,
 }
 
 impl BalanceHost<'_> {
-    /// The share of its cores that its slots use.
+    /// The fraction of the TaskManager's cores that its slots use.
     pub fn utilization(&self) -> f64 {
         self.used_cores / self.cores
     }
@@ -53,9 +55,9 @@ impl BalanceHost<'_> {
 pub struct BalanceJob {
     /// The index of each slot's host, and the slot's load.
     pub slots: Vec<(usize, SlotLoad)>,
-    /// How long it pauses for a move, apart from restoring state.
+    /// How long the job pauses for a move, excluding the time to restore state.
     pub pause_ms: f64,
-    /// `false` for a small materialized table, which needs no free slot.
+    /// Whether the job occupies slots. A small materialized table does not.
     pub takes_slots: bool,
 }
 
@@ -122,9 +124,10 @@ struct Round<'a> {
     allows_placement: &'a dyn Fn(usize, usize) -> bool,
     /// By host, the slots that have not moved in this round.
     movable: Vec<Vec<SlotIndex>>,
-    /// By host, whether it takes part in a swap. It has one slot too many until both jobs have moved.
+    /// By host, whether it takes part in a swap. Such a host is overcommitted by one slot until both jobs
+    /// have moved.
     is_swapping: Vec<bool>,
-    /// By job, whether it pauses anyway.
+    /// By job, whether it already pauses for another transfer in this round.
     is_moving: Vec<bool>,
 }
 
@@ -224,7 +227,7 @@ impl<'a> Round<'a> {
                 self.move_slot(swap, to, from);
                 (self.is_swapping[from], self.is_swapping[to]) = (true, true);
             }
-            // The slot that it leaves is not free before the job has moved.
+            // The source host gains no free slot here: its slot is released only after the job has moved.
             None => self.hosts[to].free_slots -= usize::from(self.jobs[slot.0].takes_slots),
         }
     }

@@ -16,7 +16,8 @@ use streamkeeper_dataflow::job_id::JobId;
 /// Number of jobs that must have recovered elsewhere before a TaskManager is blocked for all jobs.
 const MIN_RECOVERED_JOBS: usize = 2;
 
-/// What a failure belongs to. Only the first failure of each counts: the others are usually its consequences.
+/// The attempt or checkpoint during which a failure occurred. Only the first failure of an incident is
+/// counted, because the others are usually its consequences.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Incident {
     /// An attempt, by number.
@@ -97,7 +98,7 @@ impl Blocklist {
         now: u64,
     ) -> Vec<WorkerId> {
         let Some(failures) = self.jobs.get_mut(&job) else { return Vec::new() };
-        // The job works on these after all.
+        // The job has completed a checkpoint on these TaskManagers, so unblock them.
         failures.blocked.retain(|worker, _| !slots.contains(worker));
         if std::mem::replace(&mut failures.has_recovered, true) {
             return Vec::new();
@@ -119,7 +120,7 @@ impl Blocklist {
         suspects
     }
 
-    /// Lifts the blocks whose time is over.
+    /// Lifts the blocks that have expired.
     pub fn expire(&mut self, now: u64) {
         self.global_blocks.retain(|_, until| *until > now);
         for failures in self.jobs.values_mut() {
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn consequences_rare_failures_and_lost_peers_block_nothing() {
+    fn follow_up_infrequent_and_lost_peer_failures_block_no_task_manager() {
         let mut list = Blocklist::new(3, 1_000);
         for attempt in 0..10 {
             let incident = Incident::Attempt(attempt);
@@ -202,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn only_jobs_that_recover_elsewhere_block_a_task_manager_for_all() {
+    fn task_manager_is_blocked_for_all_jobs_only_if_failed_jobs_recover_elsewhere() {
         let mut list = Blocklist::new(3, 1_000);
         for n in 1..5 {
             for (first, worker) in [(0, "a"), (3, "b"), (6, "c")] {

@@ -18,9 +18,9 @@ const MAX_CPU_PER_BUSY: f64 = 2.0;
 /// The resources that a slot uses.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct SlotLoad {
-    /// Its CPU usage, in cores.
+    /// The slot's CPU usage, in cores.
     pub cores: f64,
-    /// Its size in the latest checkpoint.
+    /// The slot's state size in the latest checkpoint.
     pub state_bytes: u64,
 }
 
@@ -29,16 +29,16 @@ pub struct SlotLoad {
 pub struct SlotSample<'a> {
     /// The TaskManager that hosts the slot.
     pub worker: &'a WorkerId,
-    /// The busy seconds per second of its tasks, summed.
+    /// The busy time of the slot's tasks in seconds per second, summed over the tasks.
     pub busy: f64,
-    /// Its size in the latest checkpoint.
+    /// The slot's state size in the latest checkpoint.
     pub state_bytes: u64,
 }
 
 #[derive(Debug, Default)]
 struct JobLoad {
     slots: Vec<SlotLoad>,
-    /// For how long it has been measured.
+    /// How long the job has been measured at its current parallelism.
     age_ms: u64,
 }
 

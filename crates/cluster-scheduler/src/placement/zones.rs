@@ -18,7 +18,7 @@ pub fn place_by_zone(
     place(current, zone.as_deref().unwrap_or(candidates))
 }
 
-/// Places a job within the one zone that needs the fewest moves. `None`: it fits into no zone.
+/// Places a job within the zone that requires the fewest moves. Returns `None` if the job fits into no zone.
 pub fn regroup(current: &[Option<WorkerId>], candidates: &[PlacementCandidate]) -> Option<Vec<WorkerId>> {
     place(current, &best_zone(current, candidates)?)
 }

@@ -34,28 +34,28 @@ impl Bounds {
     }
 }
 
-/// A job's slots at one moment.
+/// A snapshot of a job's parallelism and of the slots available to it.
 #[derive(Debug, Clone, Copy)]
 pub struct JobResources {
-    /// Its current parallelism.
+    /// The job's current parallelism.
     pub parallelism: u32,
-    /// Whether all of its tasks run.
+    /// Whether all of the job's tasks are running.
     pub is_running: bool,
-    /// The parallelisms at which it may run.
+    /// The job's minimum and maximum parallelism.
     pub bounds: Bounds,
-    /// The slots that it needs at any parallelism, for its vertices with a fixed one.
+    /// The slots that the job needs at any parallelism, because some vertices have a fixed parallelism.
     pub fixed_slots: u32,
-    /// The slots that it can have, including its own.
+    /// The slots available to the job, including those that it already holds.
     pub available: u32,
 }
 
 /// The adaptive scheduler's timers for one job.
 #[derive(Debug, Clone, Default)]
 pub struct AdaptiveScheduler {
-    /// The parallelism at the previous decision, and since when the job has it.
+    /// The job's parallelism at the previous decision. `rescaled_ms` is when it last changed.
     parallelism: u32,
     rescaled_ms: u64,
-    /// Since when another parallelism has been the best one.
+    /// Since when the best parallelism has differed from the current one.
     differs_since_ms: Option<u64>,
     /// Since when the job has been unable to start.
     starved_since_ms: Option<u64>,
@@ -96,7 +96,7 @@ impl AdaptiveScheduler {
 
         let since_ms = *self.differs_since_ms.get_or_insert(now_ms);
         let after = |delay_ms: u64| since_ms.saturating_add(delay_ms);
-        // A reactive job has no parallelism at which more slots would be useless.
+        // A reactive job can always use more slots, so reaching its upper bound is no reason to stop waiting.
         let is_complete = best == job.bounds.upper && !settings.is_reactive;
         let due_ms = match self.starved_since_ms {
             Some(_) if is_complete => now_ms,
@@ -119,7 +119,7 @@ impl AdaptiveScheduler {
 pub fn reactive_shares(jobs: &[Bounds], mut spare: u32) -> Vec<u32> {
     let headroom = |job: usize| jobs[job].upper - jobs[job].lower;
     let mut order: Vec<usize> = (0..jobs.len()).collect();
-    // What a job cannot use goes to those after it.
+    // Serve the jobs with the least headroom first, so that slots that they cannot use go to the others.
     order.sort_by_key(|job| headroom(*job));
     let mut shares = vec![0; jobs.len()];
     for (served, job) in order.into_iter().enumerate() {
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_without_its_slots_starts_on_fewer_after_the_stabilization_timeout() {
+    fn job_short_of_slots_starts_at_lower_parallelism_after_the_stabilization_timeout() {
         let fresh = |job| first_decision(&mut AdaptiveScheduler::default(), job, 0);
         assert_eq!(fresh(job(8, false, 3)), Some((3, 10)));
         assert_eq!(fresh(job(8, false, 8)), None, "it restarts on the slots that it has");
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_takes_effect_at_once_but_only_once() {
+    fn requested_bounds_skip_the_scaling_delay_once() {
         let mut scheduler = AdaptiveScheduler::default();
         scheduler.on_request();
         assert_eq!(first_decision(&mut scheduler, job(3, true, 5), 0), Some((5, 1)));

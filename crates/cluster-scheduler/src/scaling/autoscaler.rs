@@ -21,17 +21,17 @@ const MIN_SAMPLE_INTERVAL_MS: u64 = 1_000;
 const MIN_BLOCKED_MS: u64 = 2_000;
 const MAX_BLOCKED_MS: u64 = 30_000;
 
-/// The result of an evaluation that users should know of.
+/// An autoscaler decision that is reported to the user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Decision {
     /// The job should run at this parallelism.
     Rescale {
         /// The new parallelism.
         parallelism: u32,
-        /// Why, for the journal.
+        /// The reason for the rescale, which is recorded in the journal.
         reason: String,
     },
-    /// The job is not scaled up, although it cannot keep up. It is returned once while the obstacle lasts.
+    /// The job cannot keep up, but is not scaled up. Each obstacle is returned only once while it lasts.
     Hold(Obstacle),
 }
 
@@ -57,7 +57,7 @@ impl Obstacle {
     }
 }
 
-/// What was measured before the latest scale-up.
+/// The measurements taken before the latest scale-up.
 #[derive(Debug, Clone)]
 struct ScaleUp {
     at_ms: u64,
@@ -73,7 +73,7 @@ struct ScaleUp {
 #[derive(Debug, Clone)]
 pub struct Autoscaler {
     settings: AutoscalerSettings,
-    /// The parallelism that the job should have. It has a lower one while it lacks slots.
+    /// The job's target parallelism. The actual parallelism is lower while slots are missing.
     target: u32,
     generation: Option<u64>,
     /// Samples before this time are ignored.
@@ -131,12 +131,13 @@ impl Autoscaler {
         self.next_sample_ms <= now_ms
     }
 
-    /// A user has set the parallelism. It holds until a new window calls for another one.
+    /// Records that a user has set the parallelism. It applies until a new metrics window requires another.
     pub fn on_request(&mut self, parallelism: u32) {
         (self.target, self.generation, self.scale_up) = (parallelism, None, None);
     }
 
-    /// Takes a sample. `limits` are the bounds that the job has apart from the autoscaler's own.
+    /// Records a sample, and returns any resulting decision. `limits` are the job's parallelism bounds, which
+    /// apply in addition to the autoscaler's own.
     pub fn observe(&mut self, sample: JobSample, limits: Bounds) -> Option<Decision> {
         self.observe_with_operators(sample, Vec::new(), limits)
     }
@@ -194,7 +195,7 @@ impl Autoscaler {
         (self.overloaded_since_ms, self.underutilized) = (None, None);
     }
 
-    /// The load since the last sample that is not after `from_ms`.
+    /// The job's load since the last sample taken at or before `from_ms`.
     fn load_since(&self, from_ms: u64) -> Option<JobLoad> {
         let first = self.window.iter().rfind(|sample| sample.job.at_ms <= from_ms)?;
         Some(JobLoad::between(first, self.window.back()?, self.settings.aggregator))
@@ -224,7 +225,7 @@ impl Autoscaler {
         }
 
         self.underutilized = None;
-        // A decision that has not taken effect is withdrawn as far as the load no longer calls for it.
+        // If a scale-up has not taken effect yet, lower its target to what the load still requires.
         let settled = bounds.clamp(required.min(self.target).max(current));
         self.rescale(settled, load.describe(), now_ms)
     }

@@ -11,7 +11,7 @@ use super::settings::{AutoscalerSettings, BusyAggregator};
 /// A subtask that is busy for this share of the time is a bottleneck.
 const SATURATED_BUSY_FRACTION: f64 = 0.9;
 
-/// If one key has this share of a subtask's records, more subtasks relieve it too little.
+/// If one key has this percentage of a subtask's records, scaling up would barely relieve that subtask.
 const HOT_KEY_PERCENT: u8 = 75;
 
 /// A scale-up stops where a frequent key would have this share of its subtask's records.
@@ -33,12 +33,12 @@ pub struct JobSample {
 /// How a vertex takes part in scaling.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum VertexRole {
-    /// It runs at the job's parallelism.
+    /// The vertex runs at the job's parallelism.
     #[default]
     Scalable,
-    /// It runs at the job's parallelism, but its load is ignored.
+    /// The vertex runs at the job's parallelism, but the autoscaler ignores its load.
     Excluded,
-    /// It has a parallelism of its own.
+    /// The vertex has a fixed parallelism.
     Fixed,
 }
 
@@ -47,9 +47,9 @@ pub enum VertexRole {
 pub struct VertexSample {
     /// The vertex's name.
     pub name: String,
-    /// How it takes part in scaling.
+    /// How the vertex takes part in scaling.
     pub role: VertexRole,
-    /// The indexes of its producers. A source has none.
+    /// The indexes of the upstream vertices; empty for a source.
     pub inputs: Vec<usize>,
     /// Each subtask reads from one subtask of its only producer, and so inherits that subtask's skew.
     pub is_forwarded: bool,
@@ -72,7 +72,7 @@ pub struct SubtaskSample {
     pub pending: Option<f64>,
     /// A source's number of splits, if it reports one.
     pub splits: Option<u32>,
-    /// The key that dominates its input, if any.
+    /// The key that dominates the subtask's input, if any.
     pub hot_key: Option<HotKey>,
 }
 
@@ -96,7 +96,7 @@ impl VertexSample {
     }
 }
 
-/// A job's sample, with those of its operators.
+/// A sample of a job's metrics, together with the samples of its chained operators.
 #[derive(Debug, Clone)]
 pub(super) struct Observation {
     pub(super) job: JobSample,
@@ -120,18 +120,19 @@ struct VertexLoad {
     name: String,
     role: VertexRole,
     parallelism: u32,
-    /// The aggregated share of time that its subtasks were busy, and the highest one.
+    /// The fraction of time that the subtasks were busy, aggregated. `peak_busy` is that of the busiest
+    /// subtask.
     busy: f64,
     peak_busy: f64,
     rate_in: f64,
     rate_out: f64,
-    /// The rate that it must handle, as a multiple of the rate that it handled.
+    /// The rate that the vertex must handle, as a multiple of its measured rate.
     demand: f64,
-    /// How long its part of the backlog would take at the rate that it handled.
+    /// How many seconds the vertex would need for its share of the backlog, at its measured rate.
     backlog_s: f64,
     /// How many subtasks of a source can have work, if that is known. A forward exchange passes it on.
     splits: Option<u32>,
-    /// The most frequent key of its busiest subtask.
+    /// The most frequent key of the vertex's busiest subtask.
     hot_key: Option<HotKey>,
     operators: Vec<OperatorLoad>,
 }
@@ -202,7 +203,8 @@ impl JobLoad {
         }
         let reported: u32 = source.subtasks.iter().filter_map(|subtask| subtask.splits).sum();
         let active = rates.iter().filter(|rates| rates.is_active()).count();
-        // Without a count of splits, a subtask that reads nothing shows that there are too few.
+        // If the source reports no split count, an idle subtask implies that there are fewer splits than
+        // subtasks.
         let observed = u32::try_from(active).ok().filter(|active| (1..load.parallelism).contains(active));
         load.splits = Some(reported).filter(|splits| *splits > 0).or(observed);
         self.throughput += processed;
@@ -271,7 +273,7 @@ impl JobLoad {
             .find_map(VertexLoad::unscalable_reason)
     }
 
-    /// The measurements behind a decision, for its event.
+    /// Describes the measurements behind a scaling decision, for the journal.
     pub fn describe(&self) -> String {
         let name = self.busiest().map_or("", |vertex| &vertex.name);
         let operator = self.slowest_operator();
@@ -361,7 +363,8 @@ impl VertexLoad {
         let Self { name, parallelism, .. } = self;
         let reason = match (&self.hot_key, self.splits) {
             _ if self.role == VertexRole::Fixed => format!("its parallelism is fixed at {parallelism}"),
-            // Its capacity is unknown: it may be loading a model, or be stuck in a function.
+            // The vertex has processed nothing, so its capacity is unknown: it may be loading a model, or be
+            // stuck in a UDF.
             _ if self.rate_in == 0.0 && self.operators.iter().all(|operator| operator.rate == 0.0) => {
                 "it has been busy without taking a record".to_owned()
             }

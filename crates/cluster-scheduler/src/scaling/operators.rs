@@ -7,11 +7,11 @@
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct OperatorSample {
-    /// The index of its vertex.
+    /// The index of the operator's vertex.
     pub vertex: usize,
     /// Identifies the operator across rescales, which can change the chains.
     pub id: String,
-    /// Its name for users, such as that of the function that it calls.
+    /// The operator's display name, such as the name of the function that it calls.
     pub name: String,
     /// Records received.
     pub records_in: f64,

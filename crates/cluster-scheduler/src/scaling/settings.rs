@@ -36,9 +36,9 @@ pub struct SchedulerSettings {
     /// The job uses the slots that other jobs do not need.
     pub is_reactive: bool,
     pub(crate) submission_stabilization_ms: u64,
-    /// `u64::MAX` if there is no limit.
+    /// How long a job waits for slots before it starts with fewer; `u64::MAX` if there is no limit.
     pub(crate) wait_timeout_ms: u64,
-    /// `None` if the leader's own setting applies.
+    /// How long the slots must be stable before a running job grows; `None` if the leader's setting applies.
     pub(crate) executing_stabilization_ms: Option<u64>,
     pub(crate) cooldown_ms: u64,
 }
@@ -46,11 +46,11 @@ pub struct SchedulerSettings {
 /// How the busy times of a vertex's subtasks are combined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BusyAggregator {
-    /// The busiest subtask counts.
+    /// Uses the busy time of the busiest subtask.
     Max,
-    /// The mean counts.
+    /// Uses the mean busy time of all subtasks.
     Avg,
-    /// The least busy subtask counts.
+    /// Uses the busy time of the least busy subtask.
     Min,
 }
 
@@ -74,12 +74,12 @@ pub struct AutoscalerSettings {
     pub(crate) scale_down_interval_ms: u64,
     pub(crate) max_scale_down_factor: f64,
     pub(crate) max_scale_up_factor: f64,
-    /// 0 if the backlog is ignored.
+    /// The time allowed for catching up on the backlog, in seconds; 0 if the backlog is ignored.
     pub(crate) catch_up_s: f64,
     pub(crate) restart_s: f64,
     pub(crate) lag_threshold_s: f64,
     pub(crate) aggregator: BusyAggregator,
-    /// `None` if ineffective scale-ups are not detected.
+    /// The minimum effectiveness of a scale-up; `None` if ineffective scale-ups are not detected.
     pub(crate) effectiveness_threshold: Option<f64>,
     pub(crate) history_ms: u64,
 }
@@ -133,7 +133,7 @@ impl ScalingKeys {
         let is_relevant =
             |key: &str| key == STABILIZATION || SCHEDULER.iter().chain(AUTOSCALER).any(|known| known.is(key));
         for (key, value) in configuration.iter().filter(|(key, _)| is_relevant(key)) {
-            // Planning the job reports an invalid value.
+            // Ignore an invalid value here, because planning the job reports it.
             let _ = config.set(key, value);
         }
         Self(config)
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_is_elastic_only_on_request() {
+    fn job_is_elastic_only_if_configured() {
         assert_eq!(settings(&[]), None);
         assert_eq!(settings(&[("jobmanager.scheduler", "Default"), (COOLDOWN_KEY, "1 s")]), None);
         let adaptive = settings(&[("jobmanager.scheduler", "Adaptive"), (WAIT_TIMEOUT_KEY, "-1")]).unwrap();

@@ -157,7 +157,7 @@ impl Model {
             self.backlog += self.noisy(RATE * multiple(elapsed as f64 / seconds as f64));
             let is_blocked = self.blocked.contains(&self.second);
             let granted = self.autoscaler.target().min(self.slots);
-            // A rescale takes this second, and needs a checkpoint.
+            // A rescale takes up this whole step. It needs a checkpoint, so a blocked sink prevents it.
             if granted != self.parallelism && !is_blocked {
                 self.deploy(granted);
                 continue;
@@ -261,7 +261,7 @@ fn for_each_seed(keys: &[(&str, &str)], scenario: impl Fn(&mut Model)) {
 }
 
 #[test]
-fn a_step_up_and_back_is_followed_without_oscillation() {
+fn parallelism_follows_a_load_step_up_and_down_without_oscillation() {
     for_each_seed(&[], |job| {
         job.start();
         job.run(300, |_| 1.0);
@@ -289,7 +289,7 @@ fn a_source_without_a_backlog_metric_is_scaled_by_its_busy_time() {
 }
 
 #[test]
-fn a_ramp_is_followed_in_one_direction() {
+fn parallelism_follows_a_load_ramp_monotonically() {
     for_each_seed(&[], |job| {
         job.start();
         job.run(2_400, |done| 1.0 + 5.0 * done);
@@ -399,7 +399,7 @@ fn a_job_does_not_return_to_a_chained_plan_that_was_too_slow() {
 }
 
 #[test]
-fn the_bounds_hold_and_missing_slots_stay_requested() {
+fn parallelism_stays_within_bounds_and_target_persists_while_slots_are_missing() {
     let bounds =
         [("job.autoscaler.vertex.min-parallelism", "3"), ("job.autoscaler.vertex.max-parallelism", "6")];
     for_each_seed(&bounds, |job| {
