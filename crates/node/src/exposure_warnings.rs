@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn directories_are_named_once() {
+    fn permissions_warning_lists_each_directory_once() {
         let usr = Path::new("/usr");
         assert_eq!(
             for_directories(&[Path::new("/usr/bin"), usr, Path::new("/none")]),

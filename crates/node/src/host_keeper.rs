@@ -143,7 +143,7 @@ fn write_members(path: &Path, servers: &[(String, String)]) -> Result<(), Error>
     let text = std::fs::read_to_string(path).unwrap_or_default();
     let text = match text.lines().find_map(|line| line.strip_prefix(DYNAMIC_CONFIG_PREFIX)).map(Path::new) {
         Some(dynamic) if dynamic.exists() => return Ok(()),
-        // The directory was moved, and the file with it.
+        // Update the path, in case the data directory was moved together with the file.
         Some(dynamic) => {
             let moved = path.with_file_name(dynamic.file_name().unwrap_or_default());
             text.replace(&*dynamic.to_string_lossy(), &moved.to_string_lossy())

@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn host_detects_its_own_name_and_server_id() {
-        // The first and the last are reserved for documentation: no machine has them.
+        // The first and last addresses are reserved for documentation, so no machine has them.
         let hosts = hosts("203.0.113.1,127.0.0.1,2001:db8::1", None).unwrap();
         assert_eq!(hosts.own(), "127.0.0.1");
         assert_eq!(hosts.quorum(2181), "203.0.113.1:2181,127.0.0.1:2181,[2001:db8::1]:2181");

@@ -61,7 +61,7 @@ pub fn when_stdin_closes() -> std::io::Result<()> {
 }
 
 fn exit_with_signal(signal: i32) {
-    // This returns only on failure.
+    // `emulate_default_handler` returns only if it fails to terminate the process.
     let refused = emulate_default_handler(signal);
     tracing::debug!(?refused, "the signal did not terminate the process");
     std::process::exit(128 + signal);

@@ -112,7 +112,7 @@ pub fn define(
     }
 }
 
-/// The requests that concern the rows of plain tables.
+/// The session's requests to discard or restore the rows of plain tables.
 fn rows_requests(session: &Session) -> impl Iterator<Item = (ObjectName, RefreshRequest)> {
     session.rows_requests().iter().map(|(name, request)| (name.clone(), job_spec::rows_request(request)))
 }

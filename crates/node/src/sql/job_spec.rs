@@ -41,8 +41,8 @@ fn job_configuration(config: &Config) -> BTreeMap<String, String> {
     configuration
 }
 
-/// Builds the spec of an INSERT job from its tables, statements and configuration. That of a write to a plain
-/// table has a [`WriteMarker`].
+/// Builds the spec of an INSERT job from its tables, statements and configuration. The spec of a write to a
+/// plain table has a [`WriteMarker`].
 pub fn insert(job: PlannedJob, statements: Vec<String>, config: &Config, directory: &Path) -> JobSpec {
     let write = job
         .write()

@@ -119,7 +119,8 @@ impl SqlPlanner {
         if spec.parallelism > 0 {
             config.set("parallelism.default", &spec.parallelism.to_string())?;
         }
-        // The details of the spec hold the version that was chosen at submission.
+        // Ignore the configured plan version: the spec's details hold the version that was chosen at
+        // submission.
         config.reset(Some(PLAN_VERSION_KEY));
         copies.configure(spec, &mut config)?;
         // The max parallelism was fixed at submission, and must not follow a later parallelism.

@@ -203,7 +203,7 @@ struct PostgresClient {
     user: String,
     from: SocketAddr,
     session: ClientSession,
-    /// Whether the session may hold what only the `operate` role can create.
+    /// Whether the session may contain objects or settings that only the `operate` role can create.
     was_privileged: bool,
     /// The summary of the current statement, until its line is in the audit log.
     pending_audit: Option<String>,
@@ -377,7 +377,8 @@ impl PostgresClient {
                         .change_cluster("cancel", Some(job), |handle| handle.cancel(job))
                         .and(Err(error));
                 }
-                match is_awaited.then(|| self.wait_for_job(job, check_cancelled)).transpose()? {
+                let ended = if is_awaited { Some(self.wait_for_job(job, check_cancelled)?) } else { None };
+                match ended {
                     None => output.notes.push(format!("job {job} has been submitted")),
                     Some((JobState::Finished, _)) => {}
                     Some((state, reason)) => {
@@ -484,7 +485,8 @@ impl Engine for PostgresClient {
 
     fn take_write(&mut self) -> Option<PlannedWrite> {
         let write = self.session.take_write()?;
-        // The text of a statement in the PostgreSQL dialect is one string, which a summary omits.
+        // The generic summary omits string literals, and a write in the PostgreSQL dialect is one literal. So
+        // use the write's own summary.
         self.pending_audit = self.pending_audit.take().map(|summary| match write.created_table() {
             Some(_) => summary,
             None => write.summary(),

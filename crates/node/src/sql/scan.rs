@@ -9,7 +9,7 @@
 pub enum Kind {
     /// Letters, digits, `_` and `$`.
     Word,
-    /// Text between two of these quotes.
+    /// Text that is enclosed in this quote character.
     Quoted(char),
     /// A line comment or a block comment.
     Comment,
@@ -35,12 +35,12 @@ pub struct InputToken<'a> {
 }
 
 impl InputToken<'_> {
-    /// The byte offset after its last character.
+    /// The byte offset after the token's last character.
     pub fn end(&self) -> usize {
         self.start + self.text.len()
     }
 
-    /// Whether it is this word, in any case.
+    /// Whether the token is `word`, ignoring case.
     pub fn is(&self, word: &str) -> bool {
         self.kind == Kind::Word && self.text.eq_ignore_ascii_case(word)
     }

@@ -15,7 +15,7 @@ const MAX_TOKENS: usize = 16;
 
 /// The leading keywords of a statement and the name of its object, such as `DROP VIEW payroll`.
 pub(super) fn summary(text: &str) -> String {
-    // A write of the PostgreSQL dialect is one string, which starts as the statement does.
+    // A write in the PostgreSQL dialect is wrapped in a string literal, so summarize the literal's content.
     let text = text.strip_prefix("EXECUTE POSTGRES '").unwrap_or(text);
     let mut summary = String::new();
     let mut expects_string = false;
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_summary_names_the_object_and_no_value() {
+    fn summary_names_the_object_and_omits_values() {
         for (text, expected) in [
             ("/* why */ DROP  VIEW db . `pay roll`", "DROP VIEW db.`pay roll`"),
             ("CREATE TABLE t (a INT) WITH ('password' = 'x')", "CREATE TABLE t"),

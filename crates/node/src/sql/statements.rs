@@ -5,9 +5,9 @@ use super::scan::{InputToken, Kind, pieces};
 /// How a statement's rows are displayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResultLayout {
-    /// As `sql-client.execution.result-mode` says: the statement ended with `;`.
+    /// The layout that `sql-client.execution.result-mode` selects. The statement ended with `;`.
     Usual,
-    /// One column a line: it ended with `\G`.
+    /// One column per line. The statement ended with `\G`.
     Vertical,
 }
 
@@ -16,9 +16,9 @@ pub enum ResultLayout {
 pub struct CompleteStatement {
     /// The byte offset of the statement's first character. The range excludes the terminator.
     pub start: usize,
-    /// The byte offset after its last character.
+    /// The byte offset after the statement's last character.
     pub end: usize,
-    /// The layout that its terminator asks for.
+    /// The layout that the statement's terminator selects.
     pub shape: ResultLayout,
 }
 

@@ -38,7 +38,7 @@ impl UdfDependencies {
             text.contains("FUNCTION") || text.contains("JAR")
         };
         for text in spec.statements.iter().filter(is_relevant) {
-            // Planning reports the errors.
+            // Ignore errors here, because planning reports them.
             let _ = bounded(|| {
                 parse_script(text).into_iter().flatten().for_each(|parsed| dependencies.add(parsed.node))
             });

@@ -23,7 +23,7 @@ const DIRECTORY_PREFIX: &str = "streamkeeper-job-files-";
 /// Maximum number of entries of the original directory that are linked into a copy.
 const MAX_LINKS: usize = 1_000;
 
-/// The copies in this process.
+/// The local copies of job files in this process, shared between jobs.
 static COPIES: Mutex<BTreeMap<JobFile, Weak<LocalCopy>>> = Mutex::new(BTreeMap::new());
 
 struct LocalCopy {
