@@ -80,8 +80,8 @@ impl ClusterKey {
         cache.key.clone()
     }
 
-    /// Marks the key as possibly stale after a mismatch. Returns whether that has lasted longer than the peer
-    /// needs to create a key.
+    /// Marks the key as possibly stale after a signature mismatch. Returns whether it has been suspect for
+    /// longer than a peer needs to create a key.
     pub(crate) async fn mark_suspect(&self) -> bool {
         self.cache.lock().await.suspected_since.get_or_insert_with(Instant::now).elapsed()
             > MIN_REFRESH_INTERVAL + RETRY_DELAY

@@ -46,7 +46,7 @@ const DATA_BIND_PORT_KEY: &str = "taskmanager.data.bind-port";
 /// The settings of JobManagers and TaskManagers.
 pub const KEYS: &[&[Setting]] = &[PROCESSES, placement::SETTINGS, security::SETTINGS];
 
-/// Whether a key is for a cluster's processes, and not for jobs.
+/// Whether a configuration key applies to the cluster's processes rather than to jobs.
 pub fn is_of_processes(key: &str) -> bool {
     KEYS.iter().copied().flatten().any(|setting| setting.is(key))
 }
@@ -193,7 +193,7 @@ impl ClusterConfig {
         Ok(Layout::new(self.text(ZOOKEEPER_ROOT), self.text(CLUSTER_ID))?)
     }
 
-    /// Whether the processes of a compiled program end when its job has.
+    /// Whether the processes of a compiled program exit when its job ends.
     pub fn ends_with_application(&self) -> bool {
         self.is_true(SHUTDOWN_WITH_APPLICATION_KEY)
     }
@@ -265,12 +265,12 @@ impl ClusterConfig {
         (number("sql.postgres.max-connections"), number("sql.postgres.max-queries"))
     }
 
-    /// Where the REST API listens: at the first of these addresses that is free.
+    /// The candidate bind addresses of the REST API. The first one that is free is used.
     pub fn rest_bind(&self) -> Vec<String> {
         self.rest_addresses(&self.ports("rest.bind-port").unwrap_or_else(|| vec![self.port("rest.port")]))
     }
 
-    /// For each Prometheus reporter, the addresses of which it uses the first that is free.
+    /// The candidate bind addresses of each Prometheus reporter. The first one that is free is used.
     #[doc(hidden)]
     pub fn prometheus_binds(&self) -> Vec<Vec<String>> {
         let reporters = self.0.prometheus_ports().into_iter().filter_map(|ports| parse_ports(ports).ok());
@@ -305,7 +305,7 @@ impl ClusterConfig {
         )
     }
 
-    /// The ports of which a TaskManager's data exchange uses the first that is free.
+    /// The candidate ports of a TaskManager's data exchange. The first one that is free is used.
     #[doc(hidden)]
     pub fn exchange_ports(&self) -> Vec<u16> {
         let fixed = self.ports(DATA_PORT_KEY).filter(|ports| *ports != [0]);
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rest_api_may_have_several_ports_to_choose_from() {
+    fn rest_bind_port_accepts_several_candidate_ports() {
         let bind = |ports| config(&[("rest.bind-port", ports), ("rest.bind-address", "a")]).rest_bind();
         assert_eq!(bind("8080-8082"), ["a:8080", "a:8081", "a:8082"]);
         assert_eq!(bind(" 1, 5-6"), ["a:1", "a:5", "a:6"]);

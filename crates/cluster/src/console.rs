@@ -30,21 +30,21 @@ pub struct PlannedScript {
 pub enum Step {
     /// A job that is to be submitted.
     Job {
-        /// The job.
+        /// The spec of the job to submit.
         spec: JobSpec,
     },
     /// A SELECT: a job whose rows are to be fetched.
     Query {
-        /// The job.
+        /// The spec of the query's job.
         spec: JobSpec,
-        /// Its columns.
+        /// The columns of the result.
         columns: Vec<Column>,
         /// Whether the result is an updating one, in which rows may be retracted.
         changes: bool,
         /// The row limit, which ends the result even if the input continues.
         limit: Option<u64>,
     },
-    /// Rows that are known already, such as those of SHOW.
+    /// A result that needs no job, such as that of SHOW.
     Table {
         /// Names of the columns.
         columns: Vec<String>,
@@ -61,9 +61,9 @@ pub enum Step {
 /// A column of a query.
 #[derive(Debug, Serialize)]
 pub struct Column {
-    /// Its name.
+    /// The column's name.
     pub name: String,
-    /// Its type, as SQL writes it.
+    /// The column's SQL type.
     #[serde(rename = "type")]
     pub data_type: String,
 }
@@ -126,20 +126,20 @@ impl From<String> for StatementError {
 pub enum StatementOutcome {
     /// The statement is complete, and has no result.
     Done,
-    /// Names of columns, and rows that are known already.
+    /// A result that needs no job: its column names and rows.
     Table(Vec<String>, Vec<Row>),
     /// A multi-line text.
     Text(String),
     /// A job that is to be submitted.
     Job {
-        /// The job.
+        /// The spec of the job to submit.
         spec: JobSpec,
         /// Whether the statement waits for the job to finish: `table.dml-sync`.
         is_awaited: bool,
     },
     /// A job whose rows are to be fetched.
     Query {
-        /// The job.
+        /// The spec of the query's job.
         spec: JobSpec,
         /// The serializer for the query's rows.
         rows: Box<dyn RowSerializer>,

@@ -130,7 +130,7 @@ impl Planner for IsolatedPlanner {
         })
     }
 
-    /// A write may take long, so it runs on a thread of the caller's, which handles its panics.
+    /// A write may take long, so it runs without a timeout on the caller's thread. The caller handles panics.
     fn write(&self, spec: &JobSpec, host: &dyn TableHost) -> Result<WriteSummary, String> {
         self.planner.write(&sealed::open_job(spec)?, host)
     }

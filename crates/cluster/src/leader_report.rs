@@ -9,7 +9,8 @@ use streamkeeper_coordination::membership::TaskManagerDocument;
 /// The key of a [`Reachability`] in the details of a TaskManager's document.
 pub(crate) const REACHABILITY_KEY: &str = "reachability";
 
-/// The key of the epoch whose leader's default checkpoint directory the TaskManager does not share.
+/// The key, in a TaskManager's details, that reports an unshared default checkpoint directory. Its value is
+/// the epoch of the leader that probed the directory.
 pub(crate) const UNSHARED_STORAGE_KEY: &str = "unshared_storage_epoch";
 
 /// The JobManagers whose RPC ports responded to a TaskManager.

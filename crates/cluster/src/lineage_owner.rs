@@ -19,7 +19,7 @@ use crate::planner::JobCheckpointLocation;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LineageOwner {
     pub(crate) job: String,
-    /// 0 if the job's spec is lost.
+    /// When the job was submitted; 0 if its spec is lost.
     pub(crate) submitted_ms: u64,
     /// The cluster's address in ZooKeeper. It may change while the job runs, so only the first claim compares it.
     pub(crate) cluster: String,
@@ -42,12 +42,12 @@ impl LineageOwner {
         }
     }
 
-    /// Whether it is this submission of this job.
+    /// Whether the owner is the given submission of the given job.
     pub(crate) fn is_submission(&self, job: &str, submitted_ms: u64) -> bool {
         self.job == job && (submitted_ms == 0 || self.submitted_ms == submitted_ms)
     }
 
-    /// The lineage that the job uses when the one named after it belongs to another submission.
+    /// The lineage that the job uses if another submission owns the lineage named after the job id.
     pub(crate) fn alternative_lineage(&self) -> String {
         format!("{:032x}", xxhash_rust::xxh3::xxh3_128_with_seed(self.job.as_bytes(), self.submitted_ms))
     }
@@ -63,7 +63,7 @@ impl LineageOwner {
             return Ok(true);
         }
         match Self::read(location) {
-            // Its writer has not finished, or has died.
+            // The owner file is incomplete: its writer has not finished, or has died.
             Err(error) if error.kind() == ErrorKind::InvalidData => Ok(false),
             found => Ok(found?.as_ref() == Some(self)),
         }
@@ -112,7 +112,7 @@ impl LineageOwner {
 /// Frees a lineage whose checkpoints were deleted.
 pub(crate) fn release(location: &JobCheckpointLocation) -> io::Result<()> {
     disk::remove_file(&owner_file(location))?;
-    // It fails if files are left, which `gc` finds.
+    // Removing the directory fails if files are left. `gc` finds those files later.
     let _ = disk::remove_directory(&lineage_directory(location));
     Ok(())
 }

@@ -25,7 +25,7 @@ pub(crate) const PLAN_DECISIONS: &str = "plan_decisions";
 /// The configuration key with which the user chooses a version.
 pub(crate) const CONFIG_KEY: &str = "table.plan.version";
 
-/// The version of a spec that stores none, unless its state needs an older one.
+/// The plan version of a spec that stores no version, unless the job's state needs an older one.
 const UNVERSIONED: u32 = 1;
 
 fn version_in(details: &Value) -> Option<u32> {
@@ -48,7 +48,8 @@ pub(crate) fn store(spec: &mut JobSpec, record: &PlanRecord) {
     }
 }
 
-/// Stores what the spec's graph was planned with, so that other processes replay the planner's decisions.
+/// Stores the plan version and the planner's decisions in the spec, so that other processes build the same
+/// graph.
 pub(crate) fn store_planned(spec: &mut JobSpec, graph: &JobGraph) {
     if let Some(info) = graph.plan_info()
         && is_versioned(spec)
@@ -57,24 +58,24 @@ pub(crate) fn store_planned(spec: &mut JobSpec, graph: &JobGraph) {
     }
 }
 
-/// Whether the spec stores a version. Those of compiled programs and of early releases do not.
+/// Whether the spec stores a plan version. Specs of compiled programs and of early releases do not.
 pub(crate) fn is_versioned(spec: &JobSpec) -> bool {
     version_in(&spec.details).is_some()
 }
 
 /// Whether a [resolved](Planner::resolve) spec leaves the choice of its version to the cluster.
-pub(crate) fn is_open(spec: &JobSpec) -> bool {
+pub(crate) fn leaves_version_to_cluster(spec: &JobSpec) -> bool {
     is_versioned(spec) && !spec.configuration.contains_key(CONFIG_KEY)
 }
 
-/// The newest version of a process with these details in its znode.
+/// The newest plan version that a process supports, read from the details in its znode.
 pub(crate) fn supported_by(details: &Value) -> u32 {
     version_in(details).unwrap_or(LAST_UNRECORDED_VERSION)
 }
 
 /// Gives a job that is being submitted the newest version that all JobManagers and TaskManagers support.
 pub(crate) fn limit_to_cluster(spec: &mut JobSpec, cluster: &Cluster) -> Result<()> {
-    if is_open(spec) {
+    if leaves_version_to_cluster(spec) {
         let members = block_on(cluster.member_details())?;
         let version = members.iter().map(supported_by).fold(LATEST_VERSION, u32::min);
         store(spec, &PlanRecord::of_version(version));
@@ -82,10 +83,11 @@ pub(crate) fn limit_to_cluster(spec: &mut JobSpec, cluster: &Cluster) -> Result<
     Ok(())
 }
 
-/// Gives a spec the plan of its state, unless the user has set another version. Returns whether the spec changed.
+/// Copies the plan of the restored state into a spec, unless the user has set another version. Returns
+/// whether the spec changed.
 pub(crate) fn inherit(spec: &mut JobSpec, state_plan: &PlanRecord) -> bool {
     let own = plan_record(spec);
-    let changes = own != *state_plan && (is_open(spec) || own.version == state_plan.version);
+    let changes = own != *state_plan && (leaves_version_to_cluster(spec) || own.version == state_plan.version);
     if changes {
         store(spec, state_plan);
     }

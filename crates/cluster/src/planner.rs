@@ -53,7 +53,7 @@ pub struct JobPlan {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct PlanError {
-    /// What is wrong with the spec, or with what it needs.
+    /// The error in the spec, or in a resource that the job needs.
     pub reason: String,
     /// Whether the error is transient: a service that planning needs is unavailable.
     pub may_pass: bool,
@@ -112,8 +112,8 @@ pub trait Planner: Send + Sync {
         BTreeMap::new()
     }
 
-    /// Releases what an ended job holds in external systems, such as replication slots. Returns a message for
-    /// everything that remains.
+    /// Releases an ended job's resources in external systems, such as replication slots. Returns a message
+    /// for each resource that remains.
     #[doc(hidden)]
     fn release(&self, _spec: &JobSpec) -> Vec<String> {
         Vec::new()
@@ -156,6 +156,6 @@ pub trait Planner: Send + Sync {
 pub(crate) struct JobCheckpointLocation {
     /// `execution.checkpointing.dir`.
     pub(crate) directory: PathBuf,
-    /// The lineage within it.
+    /// The job's subdirectory of `directory`.
     pub(crate) lineage: String,
 }

@@ -62,7 +62,7 @@ pub(crate) fn seal_changes(changes: &mut [Change]) {
     }
 }
 
-/// The spec for TaskManagers. Its passwords are decrypted if they cannot have the key.
+/// The spec to send to TaskManagers. Its passwords are decrypted if TaskManagers cannot have the key.
 pub(crate) fn for_workers(spec: &JobSpec) -> Result<JobSpec, String> {
     if Key::is_for_this_process_alone() { open_job(spec) } else { Ok(spec.clone()) }
 }
@@ -71,7 +71,8 @@ pub(crate) fn for_workers(spec: &JobSpec) -> Result<JobSpec, String> {
 pub(crate) fn is_same_job(one: &JobSpec, other: &JobSpec) -> bool {
     match (open_job(one), open_job(other)) {
         (Ok(mut one), Ok(mut other)) => {
-            // The cluster adds the first three, and earlier releases submitted none of them.
+            // Ignore these details: the cluster adds the first three keys, and earlier releases submitted
+            // none of the five.
             for key in [PLAN_VERSION, PLAN_DECISIONS, STORE, FILES, SCRIPT_DIRECTORY] {
                 let is_in_both = one.details.get(key).is_some() && other.details.get(key).is_some();
                 if key != FILES || !is_in_both {
@@ -200,11 +201,13 @@ fn map_option_secrets(
 
 /// Encrypts a value. Returns `None` if it is to stay unchanged.
 fn encrypt(key: &Key, value: &str) -> Option<String> {
-    let is_plain = !value.is_empty() && !value.starts_with(CIPHERTEXT_PREFIX);
+    if value.is_empty() || value.starts_with(CIPHERTEXT_PREFIX) {
+        return None;
+    }
+
     // A value that exceeds the size limit of secrets is not treated as one.
-    is_plain
-        .then(|| key.seal_alike(&Plain::new(value)).ok())?
-        .map(|sealed| format!("{CIPHERTEXT_PREFIX}{sealed}"))
+    let sealed = key.seal_alike(&Plain::new(value)).ok()?;
+    Some(format!("{CIPHERTEXT_PREFIX}{sealed}"))
 }
 
 fn decrypt(key: Option<&Key>, value: &str) -> Option<String> {

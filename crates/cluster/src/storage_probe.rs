@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn results_count_only_if_the_leader_still_has_the_file() {
+    fn probe_results_count_only_if_the_leader_still_sees_the_probe_file() {
         let directory = tempfile::tempdir().unwrap();
         let (sender, responses) = std::sync::mpsc::channel();
         let workers = ["mounted", "unmounted"].map(String::from).into();

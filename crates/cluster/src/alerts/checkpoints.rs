@@ -65,7 +65,8 @@ pub(super) fn evaluate(job: &JobView, since: i64, settings: &Settings, now: i64)
     matches
 }
 
-/// An idle materialized table triggers no checkpoints, so its time without one starts at the next trigger.
+/// When a running materialized table stopped being idle. An idle table triggers no checkpoints, so the time
+/// without a checkpoint is counted only from the next trigger.
 fn idle_until(job: &JobView, now: i64) -> Option<i64> {
     let is_running_table = job.table.is_some() && job.state == JobState::Running;
     if !is_running_table {
@@ -77,7 +78,7 @@ fn idle_until(job: &JobView, now: i64) -> Option<i64> {
     Some(later.map(|checkpoint| checkpoint.triggered_ms).min().unwrap_or(now))
 }
 
-/// A recent notice of the job that files of its checkpoints are missing.
+/// Detects a recent notice that files of the job's checkpoints are missing.
 pub(super) fn detect_lost_files(job: &JobView, settings: &Settings, now: i64) -> Option<AlertCondition> {
     let notices = job.notices.iter().filter(|notice| notice.text.starts_with(FILES_LOST));
     let last = notices.max_by_key(|notice| notice.last_ms)?;

@@ -56,7 +56,7 @@ struct TrackedTaskManager {
 struct DepartedTaskManager {
     worker: String,
     at: i64,
-    /// Whether it left without a graceful shutdown.
+    /// Whether the TaskManager left without a graceful shutdown.
     has_died: bool,
     jobs: BTreeSet<String>,
 }
@@ -231,7 +231,7 @@ fn detect_clock_skew(view: &ClusterView, settings: &Settings) -> Vec<AlertCondit
     skewed.iter().map(to_condition).collect()
 }
 
-/// Processes that the leader rejects, given with their protocol versions.
+/// Returns an alert condition for each peer that the leader rejects. `peers` holds their protocol versions.
 pub(super) fn rejected_peers(peers: &BTreeMap<String, u32>) -> Vec<AlertCondition> {
     let to_condition = |(peer, protocol): (&String, &u32)| {
         let text = format!("process {peer} is rejected: {}", rejections::describe(*protocol));
@@ -240,7 +240,7 @@ pub(super) fn rejected_peers(peers: &BTreeMap<String, u32>) -> Vec<AlertConditio
     peers.iter().map(to_condition).collect()
 }
 
-/// Disks that are nearly full.
+/// Detects checkpoint disks that are nearly full.
 pub(super) fn detect_full_disks(disks: &[DiskUsage], settings: &Settings) -> Vec<AlertCondition> {
     let to_condition = |disk: &DiskUsage| {
         let percent = 100.0 * disk.used as f64 / (disk.used + disk.free).max(1) as f64;

@@ -161,7 +161,7 @@ impl JobObservations {
     }
 }
 
-/// Whether a job has lost a TaskManager recently, or waits for the slots that it had.
+/// Whether a job has recently lost a TaskManager, or is still waiting for slots to replace it.
 fn has_lost_task_manager(job: &JobView, now: i64) -> bool {
     let is_loss = |failure: &Failure| {
         failure.task.is_none() && !failure.worker.is_empty() && now - failure.at_ms < LOSS_IMPACT_MS

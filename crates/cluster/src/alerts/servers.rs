@@ -20,7 +20,7 @@ const MAX_SERVERS: usize = 16;
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct ServerSample {
     pub(super) address: String,
-    /// Whether it serves clients.
+    /// Whether the server is serving clients.
     pub(super) is_serving: bool,
     /// The number of log fsyncs since the server started, and their total milliseconds.
     pub(super) fsync_totals: Option<(f64, f64)>,
@@ -47,7 +47,8 @@ fn sample_server(host: &str, options: &Options) -> ServerSample {
     let send = |word| four_letter_word_by(&address, word, REQUEST_TIMEOUT, options.security.tls.as_ref());
 
     let is_serving = match send("srvr") {
-        // A server responds even if the command is disabled. An empty response comes from a proxy alone.
+        // A server responds even if the command is disabled. An empty response means that only a proxy was
+        // reached.
         Ok(response) => !response.is_empty() && !response.contains("not currently serving"),
         Err(_) => false,
     };

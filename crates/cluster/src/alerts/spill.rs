@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_spills_raise_one_alert_that_names_the_directory_and_ends() {
+    fn failed_spills_raise_one_alert_that_names_the_directory_and_later_resolves() {
         let jobs = [job("a", failure(), 2_000), job("b", "other".into(), 2_000), job("c", failure(), 3_000)];
         let text =
             evaluate(&jobs, 0, &Settings::default(), 4_000).and_then(|cause| cause.text).expect("an alert");

@@ -32,8 +32,8 @@ fn busy_percent(subtask: &SubtaskView) -> f64 {
     time_percent(subtask, "busyTimeMsPerSecond")
 }
 
-/// The percentage of time for which a task is backpressured. A task that has done no work counts as stuck,
-/// although a rate-limited source is sometimes idle.
+/// The percentage of time for which a task is backpressured. A backpressured task that has done no work
+/// counts as 100 %, even if it is sometimes idle, as a rate-limited source is.
 fn backpressured_percent(subtask: &SubtaskView) -> f64 {
     match (time_percent(subtask, "backPressuredTimeMsPerSecond"), busy_percent(subtask)) {
         (waits, busy) if busy < 0.1 && waits > 10.0 => 100.0,
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hot_key_is_the_cause_while_one_of_its_batches_takes_long() {
+    fn slow_batch_of_a_hot_key_is_reported_as_skew() {
         let mut job = job_of(&[(&[], &[&[]]), (&[0], &[&[], &[]])]);
         with_load(&mut job, 1, &[(0.0, 0.0, 0.0), (100.0, 0.0, 0.0)]);
         job.vertices[1].subtasks[0].metrics = vec![("numRecordsIn", 500)];

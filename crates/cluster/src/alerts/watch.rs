@@ -507,7 +507,7 @@ impl AlertingThread {
                     (MessageOrigin::Leader(epoch), Some(leading)) if leading.epoch == epoch => {
                         leading.evaluator.delivered(&receiver, id)
                     }
-                    // The next leader sends it again.
+                    // The message belongs to an earlier epoch, so the next leader resends it.
                     _ => {}
                 }
             }

@@ -101,7 +101,7 @@ impl ClusterConfig {
     pub fn zookeeper_zones(&self, cluster: Option<&BTreeMap<String, String>>) -> BTreeMap<String, String> {
         let own = Some(self.text(ZOOKEEPER_ZONES_KEY)).filter(|text| !text.is_empty());
         let text = own.or_else(|| cluster?.get(ZOOKEEPER_ZONES_KEY).map(String::as_str));
-        // A value is validated when it is set.
+        // The value was validated when it was set, so parsing cannot fail.
         text.and_then(|text| parse_zones(text).ok()).unwrap_or_default()
     }
 }

@@ -203,7 +203,7 @@ pub const SETTINGS: &[Setting] = &[
 
 /// Whether a key is local to its process, and never sent with a job. Such keys include passwords.
 pub fn is_own(key: &str) -> bool {
-    // Jobs that were submitted earlier have these keys, which are part of their identity.
+    // Earlier releases submitted these keys with each job, so they are part of such a job's identity.
     const SENT_WITH_JOBS: [&str; 4] = [
         "security.ssl.internal.enabled",
         "security.ssl.internal.cert",
@@ -272,7 +272,7 @@ impl ClusterConfig {
         if is_pem && self.0.get("security.ssl.internal.key").is_none() {
             return Err(missing_key_error("internal", "key"));
         }
-        // With Flink one certificate is a secret that all processes share, whatever hosts they are on.
+        // In Flink, all processes share one certificate as a common secret, regardless of their host names.
         settings.host = match settings.host {
             HostCheck::Always => HostCheck::UnlessKnown,
             other => other,
@@ -390,7 +390,8 @@ impl ClusterConfig {
         AccessSettings { users: self.path("security.rest.users"), tokens }
     }
 
-    /// `security.rest.audit-log`, or a file beside the log; `None`: there is none.
+    /// The audit log's options. Its path is `security.rest.audit-log`, or else `beside_log`. Returns `None`
+    /// if there is no audit log.
     pub fn audit_log(&self, beside_log: Option<PathBuf>) -> Option<AuditOptions> {
         let path = match self.0.get("security.rest.audit-log") {
             Some(none) if none.eq_ignore_ascii_case("none") => return None,

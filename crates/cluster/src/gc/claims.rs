@@ -34,8 +34,8 @@ pub(super) struct LineageClaim {
 }
 
 impl LineageClaim {
-    /// Also keeps those of the `stored` checkpoints that are newer than the pointer, unless the job has ended and
-    /// retains none.
+    /// Also retains the `stored` checkpoints that are newer than the checkpoint pointer. Does nothing for an
+    /// ended job that retains no checkpoint.
     pub(super) fn keep_newer(&mut self, stored: impl Iterator<Item = u64>) {
         if let Some(latest) = self.live_from.or(self.kept.last().copied()) {
             self.kept.extend(stored.filter(|checkpoint| *checkpoint > latest));
@@ -76,7 +76,7 @@ impl LineageClaim {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NeededCheckpoints {
-    /// The checkpoint directory; empty: any.
+    /// The checkpoint directory. An empty path matches any directory.
     pub(super) directory: PathBuf,
     lineage: String,
     job: String,

@@ -33,7 +33,7 @@ pub struct GcFinding {
     pub checkpoint: u64,
     /// A job that uses the lineage; empty if none is known.
     pub job: String,
-    /// Its directory.
+    /// The checkpoint's directory.
     pub path: PathBuf,
     /// The files that are not needed.
     pub files: Vec<PathBuf>,

@@ -35,13 +35,13 @@ pub(crate) use self::sweep::sweep;
 use crate::error::{Error, Result};
 use crate::time::now_ms;
 
-/// How many times the jobs' needs are read when some of them are unreadable.
+/// Maximum number of attempts to read the needed checkpoints while some of their manifests are unreadable.
 const MAX_READ_ATTEMPTS: usize = 5;
 
 /// Which directories to scan, and what may be deleted.
 #[derive(Debug, Clone, Default)]
 pub struct GcOptions {
-    /// Checkpoint directories, beside those that the jobs' documents name.
+    /// Checkpoint directories to scan in addition to those that the jobs' documents name.
     pub directories: Vec<PathBuf>,
     /// Lineages that may be deleted although they belong to no job of this cluster.
     pub lineages: BTreeSet<String>,
@@ -80,8 +80,8 @@ pub fn find_by<E: From<Error>>(
     needs: impl Fn() -> std::result::Result<Vec<NeededCheckpoints>, E>,
     options: &GcOptions,
 ) -> std::result::Result<Vec<GcFinding>, E> {
-    // The checkpoints of a job that is submitted later are either not scanned, or in one of these
-    // directories.
+    // Collect the directories to scan first. A job that is submitted later either writes to one of them, or
+    // its checkpoints are not scanned at all.
     let mut directories: BTreeSet<PathBuf> = options.directories.iter().map(|path| absolute(path)).collect();
     directories
         .extend(needs()?.into_iter().map(|need| need.directory).filter(|directory| is_absolute(directory)));
@@ -109,7 +109,7 @@ pub fn find_by<E: From<Error>>(
         }
     }
 
-    // At the minimum time, no checkpoint exceeds the age limit.
+    // With `i64::MIN` as the current time, no in-progress checkpoint exceeds the age limit.
     let now = if options.spares_in_progress { i64::MIN } else { now_ms() };
     Ok(decide::decide(&found, &claims, &options.lineages, now))
 }

@@ -11,12 +11,12 @@ use crate::planner::JobCheckpointLocation;
 /// Reads owner files. Each directory is listed once, because the lineages of most ended jobs are gone.
 #[derive(Default)]
 pub(super) struct Owners {
-    /// By directory, its lineages; `None` if it cannot be listed.
+    /// The lineages in each directory; `None` if the directory cannot be listed.
     lineages: BTreeMap<PathBuf, Option<BTreeSet<String>>>,
 }
 
 impl Owners {
-    /// Whether all that is at `location` is known to belong to this submission of `job`.
+    /// Whether all files at `location` are known to belong to this submission of `job`.
     pub(super) fn belongs_to(&mut self, location: &LineageLocation, job: &str, submitted_ms: u64) -> bool {
         let list =
             || Some(files::entries(&location.directory).ok()?.into_iter().map(|(name, _)| name).collect());

@@ -15,7 +15,7 @@ const METADATA: &str = "_metadata";
 /// A complete savepoint or checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RestorePoint {
-    /// Its directory.
+    /// The directory of the savepoint or checkpoint.
     pub path: PathBuf,
     /// Whether it is a savepoint.
     pub is_savepoint: bool,

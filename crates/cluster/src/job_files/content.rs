@@ -55,7 +55,8 @@ impl PackedFile {
 }
 
 impl JobFile {
-    /// Copies the file from a chunk store into an empty directory. Returns the path that replaces its own.
+    /// Copies the file from a chunk store into an empty directory. Returns the path to use instead of the
+    /// original path.
     ///
     /// # Errors
     /// When a chunk is missing or corrupt, or the copy cannot be written.
@@ -125,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn modules_stay_within_their_directory() {
+    fn module_paths_cannot_escape_their_directory() {
         let pack = |name: &str| {
             PackedFile::modules("/jobs".into(), &BTreeMap::from([(name.to_owned(), b"x = 1".to_vec())]))
         };

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use streamkeeper_coordination::jobs::JobSpec;
 
-/// The key of the list. It is absent if the submitter did not look for files.
+/// The key of the file list in a spec's details. It is absent if the submitter did not collect files.
 pub(crate) const FILES: &str = "files";
 
 /// The key of the directory that holds the chunks. The JobManager that accepts the job sets it.
@@ -32,11 +32,11 @@ pub enum FileKind {
 /// A file or directory that a job carries.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct JobFile {
-    /// How the job uses it.
+    /// How the job uses the file.
     pub kind: FileKind,
-    /// Its absolute path on the submitter's host.
+    /// The file's absolute path on the submitter's host.
     pub path: PathBuf,
-    /// The digests of its chunks, in order.
+    /// The digests of the file's chunks, in order.
     pub chunks: Vec<String>,
 }
 
@@ -63,7 +63,7 @@ pub fn set_files(spec: &mut JobSpec, files: &[JobFile]) {
     crate::spec_details::set_detail(spec, FILES, json!(files));
 }
 
-/// Gives a spec the statements of another one, together with the files that they need.
+/// Replaces a spec's statements with those of `other`, together with the files that they need.
 pub(crate) fn with_statements_of(mut spec: JobSpec, other: &JobSpec) -> JobSpec {
     spec.statements.clone_from(&other.statements);
     for key in [FILES, SCRIPT_DIRECTORY] {
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_digests_name_chunks() {
+    fn chunk_name_that_is_not_a_digest_is_rejected() {
         let read = |chunk: &str| {
             let mut spec = JobSpec::default();
             let file = JobFile { kind: FileKind::Jar, path: "/a.jar".into(), chunks: vec![chunk.into()] };

@@ -24,7 +24,8 @@ pub(super) fn needed_chunks<'a>(jobs: impl Iterator<Item = &'a Job>) -> Option<B
 fn runnable_specs(job: &Job) -> Option<Vec<JobSpec>> {
     if let Some(result) = job.result.as_ref().map(|result| &result.value) {
         let may_rerun = result.state == JobState::Failed || result.checkpoint.latest().is_some();
-        return Some(may_rerun.then(|| retained_spec::load(result)).flatten().into_iter().collect());
+        let retained = if may_rerun { retained_spec::load(result) } else { None };
+        return Some(retained.into_iter().collect());
     }
     if !job.is_live() {
         return Some(Vec::new());

@@ -30,13 +30,14 @@ const DIRECTORY: &str = "job-files";
 /// How long an uploaded chunk waits for the submission of its job.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The uploads that wait for their jobs may add up to this many jobs of the maximum size.
+/// The total size of pending uploads is limited to this multiple of one job's size limit.
 const MAX_PENDING_JOBS: u64 = 8;
 
 /// A pending chunk counts as at least this size, which bounds their number.
 const MIN_CHUNK_COST: u64 = 16 << 10;
 
-/// A younger chunk is not deleted: a standby may have written it for a job that it is about to submit.
+/// The minimum age of a chunk before it is deleted: a standby may have written it for a job that it is about
+/// to submit.
 const MIN_AGE: Duration = Duration::from_secs(10);
 
 /// The store is listed at this interval even if the jobs' needs are unchanged.
@@ -45,7 +46,7 @@ const FULL_SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 /// Why a chunk was not stored.
 #[derive(Debug)]
 pub(crate) enum UploadError {
-    /// The request is wrong.
+    /// The upload request is invalid.
     Invalid(String),
     /// Too many uploads wait for their jobs.
     Full,
@@ -68,7 +69,8 @@ pub(crate) struct ChunkStore {
     /// Shared by uploads and submissions, exclusive for deletion.
     deletion_lock: RwLock<()>,
     pending: Mutex<BTreeMap<String, PendingChunk>>,
-    /// The needed chunks and the time of the last sweep, if it left no others and nothing was written since.
+    /// The needed chunks and the time of the last sweep. `None` if that sweep left unneeded chunks, or a
+    /// chunk has been written since.
     last_sweep: Mutex<Option<(BTreeSet<String>, Instant)>>,
 }
 
@@ -140,7 +142,7 @@ impl ChunkStore {
             .try_for_each(|(name, chunk)| self.write(&directory, name, chunk))
     }
 
-    /// Always writes, which renews the chunk's age and repairs a corrupt copy.
+    /// Writes a chunk even if it exists, which resets its age and repairs a corrupt copy.
     fn write(&self, directory: &Path, name: &str, chunk: &[u8]) -> Result<()> {
         *lock(&self.last_sweep) = None;
         let path = directory.join(name);
@@ -180,7 +182,7 @@ impl ChunkStore {
         Ok(None)
     }
 
-    /// Ends the wait of the uploads for this job, whether or not it was accepted.
+    /// Releases the pending uploads of a submitted job, whether or not the job was accepted.
     pub(crate) fn claim_uploads(&self, spec: &JobSpec) {
         let files = files_of(spec).unwrap_or_default();
         let chunks: BTreeSet<String> = files.into_iter().flat_map(|file| file.chunks).collect();
@@ -193,7 +195,7 @@ impl ChunkStore {
     /// Deletes the chunks that no job needs. `cached` is a recent view of the jobs, which only avoids work.
     pub(crate) fn sweep(&self, cached: &JobsView) -> Result<()> {
         let Some(needed) = chunks_needed_by(cached) else { return Ok(()) };
-        // Recorded first, so that a write during the sweep resets it.
+        // Record the sweep before deleting, so that a concurrent write clears the record.
         {
             let mut last_sweep = lock(&self.last_sweep);
             if last_sweep
@@ -212,7 +214,7 @@ impl ChunkStore {
         is_complete.map(drop)
     }
 
-    /// Returns whether only the `expected` chunks are left.
+    /// Deletes unneeded chunks. Returns whether only the `expected` chunks are left.
     fn delete_except(&self, expected: &BTreeSet<String>) -> Result<bool> {
         let directory = self.directory()?;
         let listed = match disk::list(&directory) {
@@ -223,7 +225,7 @@ impl ChunkStore {
         unneeded.retain(|name| is_digest(name) && !expected.contains(name));
 
         let count = unneeded.len();
-        unneeded.retain(|name| !self.is_awaited(&directory, name));
+        unneeded.retain(|name| !self.may_be_needed_soon(&directory, name));
         if unneeded.is_empty() {
             return Ok(count == 0);
         }
@@ -232,18 +234,18 @@ impl ChunkStore {
         block_on(self.cluster.sync())?;
         let jobs = block_on(JobStore::new(self.cluster.clone()).list())?;
         let Some(needed) = chunks_needed_by(&jobs) else { return Ok(false) };
-        unneeded.retain(|name| !needed.contains(name) && !self.is_awaited(&directory, name));
+        unneeded.retain(|name| !needed.contains(name) && !self.may_be_needed_soon(&directory, name));
         for name in &unneeded {
             disk::remove_file(&directory.join(name)).map_err(|reason| storage_error(&directory, reason))?;
         }
 
-        // It fails while other chunks are left.
+        // Removing the directory fails harmlessly while it still holds chunks.
         let _ = disk::remove_directory(&directory);
         Ok(unneeded.len() == count)
     }
 
     /// Whether a job that uses the chunk may be about to be submitted.
-    fn is_awaited(&self, directory: &Path, name: &str) -> bool {
+    fn may_be_needed_soon(&self, directory: &Path, name: &str) -> bool {
         let is_pending =
             lock(&self.pending).get(name).is_some_and(|chunk| chunk.since.elapsed() < UPLOAD_TIMEOUT);
         let age = || disk::about(&directory.join(name)).ok()?.modified?.elapsed().ok();

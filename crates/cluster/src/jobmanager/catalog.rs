@@ -51,7 +51,7 @@ impl CatalogCache {
     ///
     /// # Errors
     /// [`Error::CatalogUnknown`] if it is not loaded from ZooKeeper in time.
-    pub(super) fn now(&self) -> Result<Arc<Catalog>> {
+    pub(super) fn current(&self) -> Result<Arc<Catalog>> {
         let mut known = self.known.clone();
         let told = block_on(async {
             let known = tokio::time::timeout(SYNC_TIMEOUT, known.wait_for(Option::is_some)).await;
@@ -65,7 +65,7 @@ impl CatalogCache {
     /// # Errors
     /// [`Error::InvalidObject`]; [`Error::Coordination`] on a concurrent modification.
     pub(super) fn apply(&self, changes: &[Change]) -> Result<()> {
-        let after = self.now()?.with(changes);
+        let after = self.current()?.with(changes);
         let mut wrong = self.planner.check_catalog(&after, true);
         for change in changes {
             let Change::Object { database, object, content: Some(_), .. } = change else { continue };
@@ -104,7 +104,9 @@ async fn watch_catalog(
                         held.without(planner.check_catalog(&held, false), &before)
                     });
                     let Ok(valid) = valid.await else { return };
-                    if let Some(known) = known.filter(|_| journal.leads()) {
+                    if let Some(known) = known
+                        && journal.leads()
+                    {
                         journal_entries(&known.raw, &raw, &known.valid, &valid)
                             .into_iter()
                             .for_each(|note| journal.record(note));
@@ -174,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_are_named_without_their_statements() {
+    fn journaled_catalog_changes_omit_their_statements() {
         let table = |statement: &str| CatalogObject {
             kind: ObjectKind::Table,
             statement: statement.into(),

@@ -23,7 +23,7 @@ pub(crate) struct Connections {
 struct OpenConnection {
     number: u64,
     connection: Connection,
-    /// Whether its TaskManager has registered.
+    /// Whether the TaskManager has registered, so that commands may be sent to it.
     ready: bool,
 }
 

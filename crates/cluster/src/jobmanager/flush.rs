@@ -20,7 +20,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The derived tables that are not stale, each with the plain tables with a job that it reads, directly or not.
+/// Maps each derived table that is not stale to the plain tables that it reads, directly or indirectly. Plain
+/// tables without a job are omitted.
 fn dependents(catalog: &Catalog) -> BTreeMap<TableName, BTreeSet<TableName>> {
     let objects = || catalog.objects().map(|(database, name, object)| (database, name, &object.value));
     let stale = stale_tables(objects());
@@ -81,7 +82,8 @@ impl JobManagerHandle {
         Ok(())
     }
 
-    /// Whether a table reflects the `required` version of each of its sources. Adds those that are not known yet.
+    /// Whether a table reflects the `required` version of each of its sources. A source without a comparable
+    /// entry in `required` is added with its latest version.
     fn has_caught_up(
         &self,
         table: &TableName,

@@ -149,7 +149,8 @@ impl JobManagerHandle {
         Ok(submitted)
     }
 
-    /// Plans a job that is being submitted as the state that it restores demands, and stores the plan in its spec.
+    /// Plans a submitted job with the plan version that its restored state requires, and stores the plan in
+    /// the spec.
     fn plan_submission(
         &self,
         spec: &mut JobSpec,
@@ -183,7 +184,10 @@ impl JobManagerHandle {
         current: Option<&JobSpec>,
     ) -> Result<JobSpec> {
         let mut next = self.planner.resolve(key_groups::inherit(next, current));
-        let Some(current) = current.filter(|_| plan_version::is_versioned(&next)) else { return Ok(next) };
+        let Some(current) = current else { return Ok(next) };
+        if !plan_version::is_versioned(&next) {
+            return Ok(next);
+        }
 
         let mut record = plan_record(current);
         if !plan_version::is_versioned(current) {
@@ -210,7 +214,7 @@ impl JobManagerHandle {
     /// [`Error::Coordination`] if the job does not exist or has ended; [`Error::InvalidJob`] if it holds the
     /// rows of a table without a connector.
     pub fn cancel(&self, job: JobId) -> Result<()> {
-        self.check_may_end(job)?;
+        self.check_not_plain_table_job(job)?;
         Ok(block_on(JobStore::new(self.cluster.clone()).cancel(&job.to_string()))?)
     }
 
@@ -336,7 +340,7 @@ impl JobManagerHandle {
         self.files().add(&local_files)?;
         let until_then = view.as_ref().map_or(0, |view| view.wanted_parallelism);
         block_on(
-            store.desire_of_running(&id, |details| desired::with_version(details, &wanted, until_then)),
+            store.desire_of_running(&id, |details| desired::with_upgrade_request(details, &wanted, until_then)),
         )?;
         Ok(true)
     }
@@ -406,7 +410,7 @@ impl JobManagerHandle {
     /// # Errors
     /// [`Error::CatalogUnknown`].
     pub fn catalog(&self) -> Result<Arc<Catalog>> {
-        self.catalog.now()
+        self.catalog.current()
     }
 
     pub(super) fn write_catalog(&self, changes: &[Change]) -> Result<()> {
@@ -503,7 +507,7 @@ impl JobManagerHandle {
     /// [`Error::Stopped`].
     pub fn begin(&self, id: &str, asked: OperationKind) -> Result<bool> {
         if let OperationKind::Trigger(job, Trigger::Stop { .. }) = &asked {
-            self.check_may_end(*job)?;
+            self.check_not_plain_table_job(*job)?;
         }
         self.query_main_thread(|reply| Event::Ask(id.to_owned(), asked, reply))
     }
@@ -523,7 +527,7 @@ impl JobManagerHandle {
             other => other.to_string(),
         });
         let epoch = self.leader()?.map_or(0, |leader| leader.epoch);
-        let response = dispatcher::Event::Answered(TriggerPurpose::Operation(id.to_owned()), outcome);
+        let response = dispatcher::Event::TriggerResult(TriggerPurpose::Operation(id.to_owned()), outcome);
         let _ = self.events.send(Event::Dispatcher(epoch, response));
         Ok(true)
     }
@@ -578,7 +582,8 @@ impl JobManagerHandle {
     }
 }
 
-/// Checks that the snapshot at `path` can be claimed. A checkpoint cannot while its own job may need it.
+/// Checks that the snapshot at `path` can be claimed. A checkpoint cannot be claimed while its own job may
+/// still need it.
 fn check_claim(store: &JobStore, path: &Path) -> std::result::Result<(), String> {
     let Ok(RestoreSource::Checkpoint(at)) = find(path) else { return Ok(()) };
     let in_use = |by: &str| {

@@ -45,7 +45,7 @@ pub(super) fn plan_submission(
     Ok(plan)
 }
 
-/// Gives a job's next version the key groups of the current one, unless it sets its own.
+/// Copies the current version's max parallelism to the job's next version, unless that sets its own.
 pub(super) fn inherit(mut next: JobSpec, current: Option<&JobSpec>) -> JobSpec {
     if let Some(key_groups) = current.and_then(|current| current.configuration.get(KEY)) {
         next.configuration.entry(KEY.to_owned()).or_insert_with(|| key_groups.clone());

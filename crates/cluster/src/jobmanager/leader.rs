@@ -124,7 +124,7 @@ impl Leader {
             Effect::Admit(worker) => self.context.connections.admit(&worker),
             Effect::Probe(worker, address) => self.probe(worker, address),
             Effect::ProbeStorage(probe) => self.probe_storage(probe),
-            Effect::Tell(job, command) => {
+            Effect::SendToMaster(job, command) => {
                 if let Some(master) = self.masters.get(job) {
                     send_to_master(&self.context, master, command);
                 }
@@ -143,7 +143,7 @@ impl Leader {
                 let fence = self.masters.starting(order.job, order.master);
                 self.run(order.job, move |context| start::start(context, *order, fence));
             }
-            Effect::Conclude { job, master: id, external_failure, settings, status } => {
+            Effect::Finalize { job, master: id, external_failure, settings, status } => {
                 let Some(master) = self.masters.ended(job) else { return };
                 self.run(job, move |context| match end::outcome(master, external_failure) {
                     Ok(None) => {}
@@ -156,12 +156,12 @@ impl Leader {
             Effect::End(termination, status) => {
                 self.run(termination.job, move |context| end::end(context, *termination, &status));
             }
-            Effect::Forget(job) => drop(self.masters.replace(job)),
+            Effect::DropMaster(job) => drop(self.masters.replace(job)),
             Effect::RestoreSpec(job, spec) => {
                 self.run(job, move |context| recover::restore_spec(context, job, &spec));
             }
-            Effect::WriteUpgraded(job, status, upgraded) => {
-                self.run(job, move |context| recover::write_upgraded(context, job, &status, &upgraded));
+            Effect::WriteUpgradeStatus(job, status, upgraded) => {
+                self.run(job, move |context| recover::write_upgrade_status(context, job, &status, &upgraded));
             }
         }
     }
@@ -231,7 +231,7 @@ fn send_to_master(context: &LeaderContext, master: &JobHandle, command: MasterCo
                 matches!((&trigger, &purpose), (Trigger::Checkpoint, TriggerPurpose::Upgrade(..)));
             let context = context.clone();
             let reply =
-                Reply::new(move |outcome| context.notify_dispatcher(Event::Answered(purpose, outcome)));
+                Reply::new(move |outcome| context.notify_dispatcher(Event::TriggerResult(purpose, outcome)));
             if precedes_upgrade {
                 master.trigger_aligned_checkpoint(reply);
             } else {

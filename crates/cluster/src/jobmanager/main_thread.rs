@@ -193,7 +193,7 @@ impl MainThread {
                 return dispatcher::Event::Ask(id, asked, reply);
             }
 
-            // Here and below, the caller may have stopped waiting.
+            // A failed send, here and below, only means that the caller has stopped waiting.
             Event::Ask(_, _, reply) => drop(reply.send(false)),
             Event::Operation(id, reply) => {
                 let operation = self.leader.as_ref().and_then(|leader| leader.dispatcher().operation(&id));

@@ -135,7 +135,7 @@ fn subtask(job: &ManagedJob, vertex: usize, subtask: usize, now: u64) -> Subtask
                 metrics: named(values),
                 rates: rates(&growth),
                 operators: operator_views(values, &growth),
-                call: known.call.filter(|_| !known.is_over()).and_then(call),
+                call: if known.is_terminal() { None } else { known.call.and_then(call) },
                 hot_key: known.hot_key.clone(),
                 own: known.own.clone(),
             }

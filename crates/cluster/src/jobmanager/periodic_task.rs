@@ -24,16 +24,18 @@ impl PeriodicTask {
         let handle = handle.clone();
         let (stop, stopped) = mpsc::channel();
         let run = move || {
-            let mut told = None;
+            let mut last_reason: Option<String> = None;
             while stopped.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
                 if !matches!(handle.leadership(), Ok((true, _))) {
                     continue;
                 }
                 let reason = work(&handle).err().map(|error| error.to_string());
-                if let Some(reason) = reason.as_ref().filter(|_| reason != told) {
+                if reason != last_reason
+                    && let Some(reason) = &reason
+                {
                     tracing::warn!("{failure}: {reason}");
                 }
-                told = reason;
+                last_reason = reason;
             }
         };
         std::thread::Builder::new().name("chore".into()).spawn(run).map_err(Error::Thread)?;

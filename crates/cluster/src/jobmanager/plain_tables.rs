@@ -17,7 +17,7 @@ use crate::job_id::JobId;
 use crate::tables::plain::{self, WriteMarker, WriteSummary};
 use crate::tables::{TableDetails, job_of};
 
-/// Fails if a statement must end.
+/// A callback that returns an error once the statement has been cancelled.
 type CancellationCheck<'a> = &'a dyn Fn() -> std::result::Result<(), String>;
 
 struct ClusterHost<'a> {
@@ -49,7 +49,7 @@ fn object_change(table: &TableName, content: Option<CatalogObject>, version: i32
 }
 
 impl JobManagerHandle {
-    /// What a write in this process needs from the cluster.
+    /// Returns the cluster services that a write to a plain table needs in this process.
     #[doc(hidden)]
     pub fn table_host<'a>(&self, check_cancelled: CancellationCheck<'a>) -> Box<dyn TableHost + 'a> {
         Box::new(ClusterHost { handle: self.clone(), check_cancelled })
@@ -99,7 +99,7 @@ impl JobManagerHandle {
         Ok(found.map(|found| (found.value, found.version)))
     }
 
-    /// Gives a plain table its first job. It is no error if another JobManager has just done so.
+    /// Starts a plain table's first job. Succeeds too if another JobManager has just started it.
     fn start_plain_table(&self, table: &TableName) -> Result<()> {
         let unstarted =
             || Ok::<_, Error>(self.current_object(table)?.filter(|(object, _)| job_of(object).is_none()));
@@ -143,7 +143,8 @@ impl JobManagerHandle {
         let Some(result) = ended.result.as_ref().map(|result| &result.value) else { return Ok(()) };
         let at = &result.checkpoint;
         let latest = at.latest().map(|latest| format!("{}/{}/chk-{latest}", at.directory, at.lineage));
-        // Without its spec, it is unknown whether the job began with rows.
+        // With neither a checkpoint nor a retained spec, it is unknown whether the job started from restored
+        // rows.
         let Some(from) =
             latest.map(Some).or_else(|| Some(retained_spec::load(result)?.configuration.remove(PATH)))
         else {
@@ -157,7 +158,7 @@ impl JobManagerHandle {
     }
 
     /// Fails if a job holds the rows of a plain table.
-    pub(super) fn check_may_end(&self, job: JobId) -> Result<()> {
+    pub(super) fn check_not_plain_table_job(&self, job: JobId) -> Result<()> {
         let Some(spec) = self.documents(job)?.and_then(|job| job.spec) else { return Ok(()) };
         let Some(table) = plain::table_of(&spec.value) else { return Ok(()) };
         if self.current_object(&table)?.is_none_or(|(object, _)| job_of(&object) != Some(job)) {

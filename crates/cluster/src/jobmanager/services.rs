@@ -31,10 +31,10 @@ pub(crate) trait Services: Send + Sync {
         self.storage(location)
     }
 
-    /// Whether there is a complete checkpoint.
+    /// Whether the given checkpoint exists and is complete.
     fn has_checkpoint(&self, location: &JobCheckpointLocation, checkpoint: CheckpointId) -> bool;
 
-    /// Whether a lineage may exist. Opening the storage of one that does not would create a directory.
+    /// Whether a lineage may exist. Opening the storage of a missing lineage would create its directory.
     fn may_exist(&self, location: &JobCheckpointLocation) -> bool;
 
     /// The owner of a lineage; `None` if its owner file is missing or unreadable.

@@ -67,7 +67,7 @@ pub(crate) struct SlotManager {
     members: BTreeMap<WorkerId, RegisteredTaskManager>,
     /// The TaskManager of each slot, by job.
     reserved: BTreeMap<JobId, Vec<WorkerId>>,
-    /// By job, the TaskManagers that cannot run it because they are of another release, with the reason.
+    /// By job, the TaskManagers whose release cannot run it, each with the reason.
     excluded: BTreeMap<JobId, BTreeMap<WorkerId, String>>,
     /// The jobs of materialized tables.
     tables: BTreeSet<JobId>,
@@ -121,7 +121,7 @@ impl SlotManager {
     }
 
     /// Removes and returns the TaskManagers whose reconnect timeout has expired.
-    pub(crate) fn lost(&mut self, now: u64) -> Vec<WorkerId> {
+    pub(crate) fn remove_expired(&mut self, now: u64) -> Vec<WorkerId> {
         let late =
             |member: &RegisteredTaskManager| !self.suspended && member.lost_at.is_some_and(|at| now >= at);
         let lost: Vec<_> = self.members.values().filter(|m| late(m)).map(|m| m.worker.id.clone()).collect();
@@ -210,17 +210,17 @@ impl SlotManager {
         candidates.iter().map(|candidate| candidate.slots - candidate.used).sum::<usize>() >= slots
     }
 
-    /// How many slots a job could have.
+    /// The number of slots available to a job, including those that it has reserved.
     pub(crate) fn room(&self, job: JobId) -> usize {
         self.candidates(job, false).iter().map(|candidate| candidate.slots - candidate.used).sum()
     }
 
-    /// How many slots a job could have if it were the only one.
+    /// The number of slots that a job could use if no other job were running.
     pub(crate) fn capacity(&self, job: JobId) -> usize {
         self.candidates(job, false).iter().map(|candidate| candidate.slots).sum()
     }
 
-    /// How many TaskManagers a job's slots could be on.
+    /// The number of TaskManagers that could host a job's slots.
     pub(crate) fn hosts(&self, job: JobId) -> usize {
         self.candidates(job, false).iter().filter(|candidate| candidate.used < candidate.slots).count()
     }
@@ -296,28 +296,28 @@ mod tests {
         let mut slots = SlotManager::default();
         assert!(!slots.registered(worker("a"), 2));
         slots.disconnected(&"a".into(), 100);
-        assert_eq!((slots.next_tick(), slots.lost(3099)), (Some(3100), vec![]));
+        assert_eq!((slots.next_tick(), slots.remove_expired(3099)), (Some(3100), vec![]));
         assert!(slots.registered(worker("a"), 2), "it had been there");
-        assert_eq!((slots.next_tick(), slots.lost(10_000)), (None, vec![]));
+        assert_eq!((slots.next_tick(), slots.remove_expired(10_000)), (None, vec![]));
         slots.disconnected(&"a".into(), 700);
         slots.disconnected(&"a".into(), 900);
-        assert_eq!((slots.lost(3700), slots.lost(3800)), (vec!["a".into()], vec![]), "once");
+        assert_eq!((slots.remove_expired(3700), slots.remove_expired(3800)), (vec!["a".into()], vec![]), "once");
     }
 
     #[test]
-    fn suspended_leader_loses_only_dead_task_managers() {
+    fn leader_without_zookeeper_declares_only_dead_task_managers_lost() {
         let mut slots = SlotManager::default();
         for id in ["a", "b", "c"] {
             slots.registered(worker(id), 1);
             slots.disconnected(&id.into(), 100);
         }
         slots.suspend();
-        assert_eq!((slots.next_tick(), slots.lost(10_000)), (None, vec![]));
+        assert_eq!((slots.next_tick(), slots.remove_expired(10_000)), (None, vec![]));
         assert!(slots.died(&"c".into()), "its host says so");
         slots.resume(20_000);
         assert!(slots.registered(worker("a"), 1), "it had been there");
-        assert_eq!((slots.next_tick(), slots.lost(23_999)), (Some(24_000), vec![]));
-        assert_eq!(slots.lost(24_000), vec!["b".to_owned()]);
+        assert_eq!((slots.next_tick(), slots.remove_expired(23_999)), (Some(24_000), vec![]));
+        assert_eq!(slots.remove_expired(24_000), vec!["b".to_owned()]);
     }
 
     #[test]
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn jobs_share_slots_and_wait_for_those_that_are_missing() {
+    fn jobs_share_task_managers_and_wait_when_slots_are_insufficient() {
         let mut slots = SlotManager::default();
         slots.registered(worker("a"), 2);
         slots.registered(worker("b"), 1);

@@ -11,8 +11,8 @@ use crate::error::Result;
 use crate::job_id::JobId;
 use crate::tables::TableDetails;
 
-/// How long a statement waits. Small tables are recomputed within this time, so that a script's next statement
-/// sees the result.
+/// How long a statement waits for the jobs that it starts. Small tables are recomputed within this time, so
+/// that a script's next statement sees the result.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A job counts as started once it has run for this long, so that an immediate failure is reported.

@@ -122,7 +122,8 @@ fn report(
     };
     let age_ms = match details.stale.and_then(|stale| stale.frozen_ms) {
         Some(since) => u64::try_from(now_ms()).ok().map(|now| now.saturating_sub(since)),
-        None => heads.iter().flatten().map(|head| head.age_ms).max().filter(|_| state == "RUNNING"),
+        None if state == "RUNNING" => heads.iter().flatten().map(|head| head.age_ms).max(),
+        None => None,
     };
     let sum = |of: fn(&ShardHeader) -> u64| heads.as_ref().ok().map(|heads| heads.iter().map(of).sum());
     let status = TableStatus {

@@ -53,7 +53,7 @@ struct TableEntry<'a> {
 }
 
 impl TableSupervisor {
-    /// Takes the steps that are due. An error of one table does not affect the others.
+    /// Runs any maintenance that the tables need. An error in one table does not affect the others.
     pub(super) fn check(&mut self, handle: &JobManagerHandle) -> Result<()> {
         let Some(jobs) = handle.job_documents()? else { return Ok(()) };
         let catalog = handle.catalog()?;
@@ -77,7 +77,7 @@ impl TableSupervisor {
             if let Some(ended) = ended
                 && plain::is_plain(table.object)
             {
-                // The new job may fail in the same way, so the next one waits even after a success.
+                // The new job may fail in the same way, so back off even if the restore succeeds.
                 result =
                     handle.restore_plain_table(&table.name, table.object, table.version, ended).and(result);
                 self.failed_at.insert(table.name, Instant::now());
@@ -101,7 +101,11 @@ impl JobManagerHandle {
         if let Some(next) = &details.next {
             return self.check_replacement(table, next);
         }
-        match serving.and_then(|job| job.spec.as_ref()).filter(|_| details.inputs.is_none()) {
+        if details.inputs.is_some() {
+            return Ok(());
+        }
+
+        match serving.and_then(|job| job.spec.as_ref()) {
             Some(spec) => {
                 let inputs = Some(self.input_tables(&spec.value));
                 self.update(table, table.object, &TableDetails { inputs, ..details.clone() })
@@ -130,7 +134,7 @@ impl JobManagerHandle {
     fn serve_last_checkpoint(&self, table: &TableEntry<'_>, failed: &Job) -> Result<()> {
         let order = RefreshRequest { wish: RefreshAction::Suspend, ..RefreshRequest::default() };
         let next = self.apply_refresh(&table.name, table.details.jobs().next(), Some(failed), &order)?;
-        let NextRefreshJob::Begins(spec) = next else { return Ok(()) };
+        let NextRefreshJob::New(spec) = next else { return Ok(()) };
         let job = JobId::random();
         self.submit(job, *spec)?;
         let stale = Staleness {

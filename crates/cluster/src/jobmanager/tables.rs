@@ -138,7 +138,7 @@ impl JobManagerHandle {
             ));
         }
 
-        // A request for any other table than a materialized one discards the rows, or restores some.
+        // For a plain table, a request discards the rows, or restores them from a snapshot.
         if !is_materialized(content) {
             if let Some(path) = order.settings.get(PATH) {
                 let job = JobId::random();
@@ -151,9 +151,10 @@ impl JobManagerHandle {
         let (known, old) = if has_plain_rows { (None, TableDetails::default()) } else { (known, old) };
         let documents = old.jobs().next().map(|job| self.documents(job)).transpose()?.flatten();
         let (job, inputs) = match self.apply_refresh(&table, old.jobs().next(), documents.as_ref(), &order)? {
-            // Without inputs, the supervisor would add them, in conflict with the client's next statement.
-            NextRefreshJob::Stays(job) => (job, self.spec_of(job)?.map(|spec| self.input_tables(&spec))),
-            NextRefreshJob::Begins(spec) => {
+            // Record the inputs now. Otherwise the supervisor would add them, and conflict with the client's
+            // next statement.
+            NextRefreshJob::Existing(job) => (job, self.spec_of(job)?.map(|spec| self.input_tables(&spec))),
+            NextRefreshJob::New(spec) => {
                 let job = JobId::random();
                 let inputs = self.input_tables(&spec);
                 jobs.started.push((table.clone(), job));
@@ -173,7 +174,7 @@ impl JobManagerHandle {
             }
             (RefreshAction::Keep, _) => TableDetails { inputs, ..old }.attach(content.clone()),
             (wish, _) => {
-                let next = old.next.filter(|_| wish == RefreshAction::Resume);
+                let next = if wish == RefreshAction::Resume { old.next } else { None };
                 TableDetails { job, inputs, stale: None, next }.attach(content.clone())
             }
         };
@@ -200,17 +201,17 @@ impl JobManagerHandle {
         known: Option<&Job>,
         order: &RefreshRequest,
     ) -> Result<NextRefreshJob> {
-        let known = known.filter(|_| order.wish != RefreshAction::Create);
+        let known = if order.wish == RefreshAction::Create { None } else { known };
         let spec = next_spec(table, known, order)
             .ok_or_else(|| table_error(table, "its refresh job is no longer known: REFRESH the table"));
         match (order.wish, old, known) {
             (RefreshAction::Create | RefreshAction::Refresh, ..) => {
-                Ok(NextRefreshJob::Begins(Box::new(spec?)))
+                Ok(NextRefreshJob::New(Box::new(spec?)))
             }
-            (RefreshAction::Keep, Some(old), _) => Ok(NextRefreshJob::Stays(old)),
+            (RefreshAction::Keep, Some(old), _) => Ok(NextRefreshJob::Existing(old)),
             (_, Some(old), Some(known)) if is_running(known) => {
                 self.switch(table, old, spec?, &order.settings)?;
-                Ok(NextRefreshJob::Stays(old))
+                Ok(NextRefreshJob::Existing(old))
             }
             (_, Some(old), Some(known)) => self.resume_from_checkpoint(table, old, known, spec?, order),
             _ => Err(table_error(table, "it has no refresh job: REFRESH recomputes it")),
@@ -259,7 +260,7 @@ impl JobManagerHandle {
         order: &RefreshRequest,
     ) -> Result<NextRefreshJob> {
         if order.settings.contains_key(PATH) {
-            return Ok(NextRefreshJob::Begins(Box::new(spec)));
+            return Ok(NextRefreshJob::New(Box::new(spec)));
         }
         if known.result.is_none() {
             self.cancel(job)?;
@@ -280,7 +281,7 @@ impl JobManagerHandle {
         let at = &result.checkpoint;
         let from = at.latest().map(|latest| format!("{}/{}/chk-{latest}", at.directory, at.lineage));
         let began = retained_spec::load(&result).and_then(|mut spec| spec.configuration.remove(PATH));
-        Ok(NextRefreshJob::Begins(Box::new(retained_spec::for_rerun(spec, from.or(began).as_deref()))))
+        Ok(NextRefreshJob::New(Box::new(retained_spec::for_rerun(spec, from.or(began).as_deref()))))
     }
 
     pub(super) fn documents(&self, job: JobId) -> Result<Option<Job>> {
@@ -344,8 +345,8 @@ impl JobManagerHandle {
 
 /// A table's refresh job after a request: the existing one, or a new one.
 pub(super) enum NextRefreshJob {
-    Stays(JobId),
-    Begins(Box<JobSpec>),
+    Existing(JobId),
+    New(Box<JobSpec>),
 }
 
 fn references(object: &CatalogObject, job: JobId) -> bool {

@@ -17,7 +17,8 @@ const COOLDOWN_MS: u64 = 60_000;
 pub(super) struct Takeover {
     deposed_epoch: u64,
     cooldown_until: Option<u64>,
-    /// This JobManager has led with unshared storage, or has taken over from a leader that did.
+    /// Whether this JobManager has already led with unshared storage, or has deposed a leader for that
+    /// reason.
     has_tried_storage: bool,
 }
 

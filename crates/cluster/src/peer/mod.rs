@@ -31,10 +31,10 @@ pub(crate) const READINESS_PATH: &str = "/readyz";
 /// Timeout for connecting to another JobManager.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Timeout for the start of its response.
+/// Timeout for the response headers of another JobManager.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Whether the JobManager with this REST API says that it leads; `None`: it does not answer.
+/// Asks the JobManager at this REST address whether it is the leader. Returns `None` if it does not respond.
 pub(crate) async fn query_leadership(address: &str, tls: Option<RestTls>) -> Option<bool> {
     let client = PeerClient { own_id: "a standby".into(), tls, authorization: None, signer: None };
     let body = client.get(address, LIVENESS_PATH, 64 << 10).await.ok()?;

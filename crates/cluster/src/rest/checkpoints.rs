@@ -77,7 +77,7 @@ pub(super) fn config(api: &ApiState, call: &RestRequest) -> Result<Reply, RestEr
     let aligned_timeout = job.notices.unaligned.aligned_timeout;
     Ok(json!({
         "mode": "exactly_once",
-        // Flink's number for "never".
+        // Flink reports disabled checkpointing as the largest possible interval.
         "interval": settings.interval_ms.map_or(i64::MAX, saturating_i64),
         "timeout": saturating_i64(settings.timeout_ms),
         "min_pause": saturating_i64(settings.min_pause_ms),

@@ -15,7 +15,7 @@ use crate::jobmanager::view::placement::{PlacementView, TaskManagerPlacement};
 use crate::placement::options::DEFAULT_RESOURCE_ID;
 use crate::time::now_ms;
 
-/// After this long, the request for a process that is gone is removed with the next change.
+/// A drain request for a process that no longer exists is removed by the next update once it is this old.
 const STALE_REQUEST_MS: u64 = 24 * 3_600_000;
 
 #[derive(Default, Deserialize)]

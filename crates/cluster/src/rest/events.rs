@@ -90,7 +90,7 @@ fn peer_request_path(query: &EventFilter) -> String {
     format!("{PATH}?local=true&limit={}&since={}{job}", query.limit, query.since_ms)
 }
 
-/// The other JobManagers whose sessions live.
+/// The other JobManagers that have a live ZooKeeper session.
 pub(super) fn other_job_managers(api: &ApiState) -> Result<Vec<CandidateInfo>, String> {
     let cluster = api.handle.cluster();
     if cluster.zookeeper().status().state != State::Connected {

@@ -150,7 +150,8 @@ fn scheduler_type(job: &JobView) -> &'static str {
 
 /// When a job last entered each state; 0 for never.
 fn timestamps(job: &JobView) -> Value {
-    // After a restart or a rescale the counters start over, and Flink's autoscaler notices that by this time.
+    // Task counters reset after a restart or rescale. Flink's autoscaler detects that from the RUNNING
+    // timestamp.
     let restarted = job.vertices.iter().flat_map(|vertex| &vertex.subtasks).filter(|task| task.attempt > 0);
     let restarted_ms = restarted.filter_map(|task| u64::try_from(task.start_ms()).ok()).max().unwrap_or(0);
     let at = |state: &str| match state {
@@ -233,7 +234,7 @@ fn format_operator_chain(name: &str) -> String {
     text
 }
 
-/// How many of the tasks are in which state.
+/// Counts the tasks in each state.
 pub(super) fn task_state_counts<'a>(
     subtasks: impl IntoIterator<Item = &'a SubtaskView>,
 ) -> Map<String, Value> {
@@ -246,7 +247,7 @@ pub(super) fn task_state_counts<'a>(
     TASK_STATES.iter().zip(counts).map(|(state, count)| ((*state).to_owned(), count.into())).collect()
 }
 
-/// What tasks have read and written, and how they have spent their time.
+/// The tasks' aggregated I/O and time metrics.
 pub(super) fn io_metrics<'a>(subtasks: impl IntoIterator<Item = &'a SubtaskView>) -> Value {
     let mut sums = [0_i64; 7];
     let mut complete = true;

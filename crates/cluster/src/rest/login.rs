@@ -30,7 +30,8 @@ pub(super) async fn authorize_and_audit(
     next: Next,
 ) -> Response {
     let path = request.extensions().get().map(MatchedPath::as_str);
-    // An unmatched request changes nothing, and a read-only user can send any number of them.
+    // A request that matches no route goes to the log of rejected requests. It changes nothing, and a
+    // read-only user could otherwise flood the main audit log.
     let is_unmatched = path.is_none();
     let required = routes::required_role(request.method(), path);
     let mut entry = audit_entry(&request);
@@ -55,7 +56,7 @@ pub(super) async fn authorize_and_audit(
                 request.extensions_mut().insert(user);
             }
             let response = next.run(request).await;
-            // A handler denies access to what belongs to another user.
+            // A handler returns 403 for a resource that belongs to another user.
             let is_denied = response.status() == StatusCode::FORBIDDEN;
             (response, is_denied)
         }

@@ -221,16 +221,20 @@ pub(super) fn job(job: &JobView) -> Metrics {
 /// Lists all metric names, or returns the requested values as text. Unknown names are omitted.
 fn requested_metrics_reply(call: &RestRequest, metrics: Metrics) -> Reply {
     let requested = call.query_list("get");
-    let entry = |(name, value): (String, Value)| match requested.is_empty() {
-        true => Some(json!({ "id": name })),
-        false => requested.contains(&name.as_str()).then(|| {
-            // Format doubles as Java does.
-            let text = match value.as_f64() {
-                Some(number) if value.is_f64() => format!("{number:?}"),
-                _ => value.as_str().map_or_else(|| value.to_string(), str::to_owned),
-            };
-            json!({ "id": name, "value": text })
-        }),
+    let entry = |(name, value): (String, Value)| {
+        if requested.is_empty() {
+            return Some(json!({ "id": name }));
+        }
+        if !requested.contains(&name.as_str()) {
+            return None;
+        }
+
+        // Format doubles as Java does.
+        let text = match value.as_f64() {
+            Some(number) if value.is_f64() => format!("{number:?}"),
+            _ => value.as_str().map_or_else(|| value.to_string(), str::to_owned),
+        };
+        Some(json!({ "id": name, "value": text }))
     };
     Value::Array(metrics.into_iter().filter_map(entry).collect()).into()
 }

@@ -78,8 +78,8 @@ pub(super) fn scaling_of(api: &ApiState, call: &RestRequest) -> Result<Option<Jo
     Ok(api.handle.scaling(Some(call.job()?)).and_then(|mut view| view.jobs.pop()))
 }
 
-/// A job's vertices, each with whether its parallelism follows the job's. Where that was not determined, the
-/// vertices with the highest parallelism are taken to follow it.
+/// A job's vertices, each with whether its parallelism follows the job's. If that is unknown, the vertices
+/// with the highest parallelism are assumed to follow it.
 fn vertices<'a>(
     job: &'a JobView,
     scaling: Option<&'a JobScalingView>,

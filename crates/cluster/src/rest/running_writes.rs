@@ -16,7 +16,7 @@ use crate::job_id::JobId;
 use crate::lock::lock;
 use crate::tables::plain::WriteSummary;
 
-/// Maximum number of writes that run at once, and of those that are remembered.
+/// Maximum number of concurrent writes. [`MAX_REMEMBERED`] limits how many writes are retained for polling.
 const MAX_RUNNING: usize = 32;
 const MAX_REMEMBERED: usize = 1024;
 
@@ -89,7 +89,8 @@ impl Writes {
         let write = self.add(id)?;
         let completion = Completion(write.clone(), None);
         let run = move || {
-            // The thread must own all of it, not only the fields that it uses.
+            // Move the whole `Completion` into the closure, which would otherwise capture only the fields
+            // that it uses.
             let mut completion = completion;
             completion.1 = Some(run(&completion.0));
         };

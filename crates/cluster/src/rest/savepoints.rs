@@ -182,7 +182,7 @@ fn find_job_operation(
     }
 }
 
-/// An operation as Flink shows it.
+/// Builds an operation's status response in Flink's format.
 fn status_reply(outcome: &OperationOutcome, done: impl FnOnce(u64) -> Value) -> Reply {
     let (id, operation) = match outcome {
         None => ("IN_PROGRESS", Value::Null),
@@ -199,7 +199,7 @@ fn status_reply(outcome: &OperationOutcome, done: impl FnOnce(u64) -> Value) -> 
     json!({ "status": { "id": id }, "operation": operation }).into()
 }
 
-/// The directory in which savepoints of a job are made.
+/// The target directory for a job's savepoints.
 pub(super) fn directory(
     api: &ApiState,
     job: &JobView,

@@ -46,7 +46,7 @@ pub(super) fn serialized(class: &str, message: &str) -> String {
     write_class_descriptor(&mut stream, "java.lang.Exception", EXCEPTION_UID, &[], false);
     write_class_descriptor(&mut stream, "java.lang.Throwable", THROWABLE_UID, &["detailMessage"], false);
     stream.push(TC_NULL);
-    // The values, from the topmost class down.
+    // Write the field values, starting with those of the topmost superclass.
     for value in [message, message, class] {
         stream.push(TC_STRING);
         write_utf(&mut stream, value);

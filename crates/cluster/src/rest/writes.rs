@@ -11,7 +11,7 @@ use super::running_writes::{RESPONSE_DELAY, Write};
 use crate::job_id::JobId;
 use crate::tables::plain::WriteMarker;
 
-/// Starts the write of a spec.
+/// Starts the write to a plain table that a spec describes.
 pub(super) fn start(
     api: &ApiState,
     call: &RestRequest,

@@ -136,7 +136,7 @@ impl Connection {
         }
     }
 
-    /// Closes the connection; what has not been written is lost.
+    /// Closes the connection. Queued frames that have not been written are lost.
     pub(crate) fn close(&self) {
         match self.transport.as_ref() {
             Transport::Stream(stream) => stream.shutdown(),
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn heartbeats_keep_a_connection_and_silence_ends_it() {
+    fn heartbeats_keep_a_connection_open_and_silence_closes_it() {
         let timing = Heartbeat { interval: Duration::from_millis(20), timeout: Duration::from_millis(200) };
         let (a, b) = pair();
         let _silent = a.try_clone();

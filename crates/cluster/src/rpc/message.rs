@@ -37,17 +37,17 @@ pub(crate) struct Hello {
 pub(crate) enum PeerRole {
     /// A TaskManager, which [registers](FromTaskManager::Register) next.
     TaskManager {
-        /// Its id.
+        /// The TaskManager's id.
         id: WorkerId,
-        /// The highest epoch that it has heard of.
+        /// The highest leader epoch that the TaskManager knows.
         epoch: u64,
         /// The [signature](crate::cluster_key::sign_message) of its id, which proves that it can read the
         /// cluster's znodes; empty if it could not.
         proof: String,
     },
-    /// A JobManager that wants to know when this one dies.
+    /// A standby JobManager, which connects to detect the leader's death.
     Standby {
-        /// Its id.
+        /// The standby's id.
         id: String,
     },
 }
@@ -112,7 +112,7 @@ pub(crate) enum Command {
     KeepMasterSnapshot(JobId, Box<MasterSnapshot>),
 }
 
-/// What a TaskManager needs to plan and run a job.
+/// The information that a TaskManager needs to plan and run a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OpenJob {
     /// The job's id.
@@ -221,7 +221,7 @@ pub(crate) struct Registration {
     pub(crate) worker: Worker,
     /// `taskmanager.numberOfTaskSlots`.
     pub(crate) slots: usize,
-    /// Its jobs; the inventory of each follows.
+    /// The jobs that are open on the TaskManager. An inventory follows for each.
     pub(crate) jobs: BTreeSet<JobId>,
 }
 
@@ -230,7 +230,7 @@ pub(crate) struct Registration {
 pub struct TaskProgress {
     /// The task's id.
     pub task: TaskId,
-    /// Its metrics: as `TaskMetrics::values` lists them.
+    /// The task's metric values, in the order of `TaskMetrics::values`.
     pub metrics: Vec<i64>,
     /// The task's current long-running call, if any.
     pub call: Option<LongRunningCall>,

@@ -45,7 +45,8 @@ impl RejectedPeers {
         }
     }
 
-    /// Records that a peer has offered a supported version, as one of the next release does at its second attempt.
+    /// Removes a peer that has offered a supported version. A peer of the next release does so on its second
+    /// attempt.
     pub(crate) fn accept(&self, peer: &str) {
         lock(&self.0).remove(peer);
     }
@@ -63,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peer_is_listed_until_it_is_accepted_or_stops_retrying() {
+    fn rejected_peer_is_listed_until_it_is_accepted_or_stops_retrying() {
         let peers = RejectedPeers::default();
         peers.reject("old", 5, 0);
         peers.reject("next", PROTOCOL + 1, 0);

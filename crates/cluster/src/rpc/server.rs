@@ -125,7 +125,7 @@ impl Server {
         Ok(Self { address, stopped, rejected })
     }
 
-    /// The peers that it rejects for their protocol version.
+    /// The peers that this server rejects because of their protocol version.
     pub(crate) fn rejected(&self) -> Arc<RejectedPeers> {
         self.rejected.clone()
     }
@@ -139,7 +139,7 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         self.stopped.store(true, Ordering::Release);
-        // Wakes the thread, which closes the port.
+        // Connect to the port to wake the accept thread, which then closes the port.
         let mut address = self.address;
         if address.ip().is_unspecified() {
             address.set_ip(if address.is_ipv4() {
@@ -188,7 +188,7 @@ fn accept_handshake(
     let peer = hello.as_ref().map_or_else(|_| from.ip().to_canonical().to_string(), peer_id);
     if !(MIN_PROTOCOL..=PROTOCOL).contains(&protocol) {
         rejected.reject(&peer, protocol, monotonic_ms());
-        // The next release falls back to this one's version.
+        // A peer of the next release retries with this release's version, so do not report it.
         if protocol != PROTOCOL + 1 {
             let other = format!("{peer} at {}", from.ip().to_canonical());
             tls_mismatch::warn(other, &format!("{}; {REMEDY}", rejections::describe(protocol)));
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_of_another_protocol_is_recorded_whatever_its_greeting_looks_like() {
+    fn peer_with_another_protocol_version_is_recorded_even_if_its_hello_is_undecodable() {
         let server =
             Server::start("127.0.0.1:0", "/c", RpcTls::default(), Arc::new(|_, _| ())).expect("a port");
         for greeting in [frame::encode(&hello(5, "/c")), frame::encode(&(3u32, "another layout"))] {

@@ -180,7 +180,7 @@ impl queryable::Directory for TableDirectory {
     }
 }
 
-/// Where the subtasks of a job's last vertex are.
+/// The TaskManager of each subtask of the job's last vertex, which holds the table's shards.
 fn shard_assignment(id: &str, job: &Job) -> Result<ShardAssignment, ShardError> {
     if let Some(result) = job.result.as_ref().map(|result| &result.value) {
         let how = match (result.state, &result.error) {
@@ -211,7 +211,7 @@ fn shard_assignment(id: &str, job: &Job) -> Result<ShardAssignment, ShardError> 
     Ok(ShardAssignment { lineage: details.lineage, workers })
 }
 
-/// A shard in this process, of whichever attempt is current.
+/// A shard in this process. Each request goes to the shard's current attempt.
 struct LocalShard {
     lineage: String,
     subtask: usize,

@@ -14,10 +14,10 @@ use streamkeeper_dataflow::queryable::TableName;
 
 use crate::job_id::JobId;
 
-/// The key in a catalog object's details.
+/// The key of a materialized table's state, or of a refresh request, in a catalog object's details.
 const MATERIALIZED: &str = "materialized";
 
-/// The key in a job spec's details.
+/// The key of the [`TableMarker`] in a job spec's details.
 const TABLE: &str = "table";
 
 /// Marks a job spec as the refresh job of a materialized table.
@@ -26,7 +26,7 @@ pub struct TableMarker {
     /// The table's name.
     #[serde(flatten)]
     pub table: TableName,
-    /// The job serves its rows, and reads nothing.
+    /// Whether the job only serves the table's rows, and reads no input.
     #[serde(default, rename = "suspended")]
     pub is_suspended: bool,
 }
@@ -115,7 +115,8 @@ pub(crate) struct TableDetails {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Staleness {
     pub(crate) reason: String,
-    /// Since when the rows have not been updated, in milliseconds since 1970. `None` if they still are.
+    /// Since when the rows have not been updated, in milliseconds since 1970; `None` while they are still
+    /// updated.
     pub(crate) frozen_ms: Option<u64>,
 }
 
@@ -128,12 +129,12 @@ pub(crate) struct Replacement {
 }
 
 impl TableDetails {
-    /// `None` if the object is not a materialized table.
+    /// Reads the details of a catalog object; `None` if it is not a materialized table.
     pub(crate) fn of(object: &CatalogObject) -> Option<Self> {
         Self::deserialize(object.details.get(MATERIALIZED)?).ok().filter(|details| !details.job.is_empty())
     }
 
-    /// The object with these details.
+    /// Stores these details in a catalog object, and returns the object.
     pub(crate) fn attach(&self, mut object: CatalogObject) -> CatalogObject {
         object.details[MATERIALIZED] = json!(self);
         object

@@ -6,7 +6,7 @@ use streamkeeper_coordination::jobs::JobSpec;
 
 use crate::job_id::JobId;
 
-/// The key in a job spec's details.
+/// The key of the generation in a job spec's details.
 const GENERATION: &str = "generation";
 const GENERATION_CHARS: usize = 8;
 

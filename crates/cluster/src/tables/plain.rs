@@ -17,7 +17,7 @@ const RECOVERY_PATH: &str = "execution.state-recovery.path";
 /// The key that marks the spec of a plain table's job.
 const PLAIN: &str = "plain";
 
-/// The key that marks a spec as a write, which is run once and is no job.
+/// The key that marks a spec as a write, which runs once and is not a job.
 const WRITE: &str = "write";
 
 /// The settings of a plain table's job, which override the cluster's.
@@ -90,6 +90,6 @@ impl WriteMarker {
 pub struct WriteSummary {
     /// The number of inserted, updated or deleted rows.
     pub rows: u64,
-    /// The same for the user, such as `2 rows updated`.
+    /// A human-readable summary, such as `2 rows updated`.
     pub message: String,
 }

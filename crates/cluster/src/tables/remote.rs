@@ -168,10 +168,10 @@ impl Shard for RemoteShard {
     }
 }
 
-/// A write session, which has a connection to itself.
+/// A write session on a remote shard, with a dedicated connection.
 struct RemoteWrite {
     peer: Arc<Peer>,
-    /// `None` after `Close` or an error.
+    /// The session's connection; `None` after `Close` or an error.
     connection: Option<TableConnection>,
 }
 

@@ -109,7 +109,7 @@ fn serve_write(
         let Message::Write(request) = connection.read_message()? else {
             return Err(protocol_error("unexpected message within a write"));
         };
-        let rows = matches!(request, WriteRequest::Stage(_)).then(|| connection.read_rows()).transpose()?;
+        let rows = if matches!(request, WriteRequest::Stage(_)) { Some(connection.read_rows()?) } else { None };
 
         let response = session
             .as_mut()

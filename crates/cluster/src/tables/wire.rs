@@ -35,7 +35,7 @@ pub(super) enum Message {
         version: u16,
         nonce: [u8; 16],
     },
-    /// The nonce, signed by the cluster's key; empty where there is none.
+    /// The nonce, signed with the cluster key; empty if there is no key.
     Proof(String),
     Ask {
         lineage: String,
@@ -54,7 +54,7 @@ pub(super) enum Message {
         id: WriteId,
         schema: ExpectedSchema,
     },
-    /// The rows of a `Stage` follow.
+    /// A request in the write session. A `Stage` request is followed by its rows.
     Write(WriteRequest),
     Written(Result<WriteResponse, ShardError>),
 }

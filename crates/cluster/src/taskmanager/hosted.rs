@@ -31,7 +31,7 @@ use crate::plan_version::{self, plan_record};
 use crate::planner::{JobPlan, PLAN_MISMATCH, Planner};
 use crate::rpc::message::{OpenJob, TaskProgress};
 
-/// What a TaskManager provides to each of its jobs.
+/// The TaskManager's resources that all its jobs share.
 pub(super) struct JobHost {
     pub(super) worker: Worker,
     pub(super) network: Option<Arc<dyn Network>>,
@@ -54,9 +54,9 @@ pub(super) struct HostedJob {
     /// Attempts of the tasks that were deployed here.
     deployed: BTreeMap<Subtask, u32>,
     reported_progress: Vec<TaskProgress>,
-    /// While the tasks are idle: whether their metrics have been sent since.
+    /// `Some` while the tasks are idle, with whether their metrics have been sent since they became idle.
     pub(super) idle: Option<bool>,
-    /// The directory with the local copies of its state.
+    /// The directory with the local copies of the job's state.
     local_copies: Option<PathBuf>,
 }
 

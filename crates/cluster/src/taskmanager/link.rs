@@ -115,8 +115,10 @@ impl LeaderLink {
             LeaderConnectionState::Waiting(due) if self.address.is_some() => Some(due),
             _ => None,
         };
-        let pause =
-            self.isolated_since.filter(|_| !self.paused).map(|since| since.saturating_add(self.grace));
+        let pause = match self.isolated_since {
+            Some(since) if !self.paused => Some(since.saturating_add(self.grace)),
+            _ => None,
+        };
         connect.into_iter().chain(pause).min()
     }
 

@@ -37,7 +37,8 @@ impl LocalState {
         Self { root, name: name.chars().map(plain).collect(), is_enabled, claimed: OnceLock::new() }
     }
 
-    /// The directory for the copies of a job with this checkpoint directory; `None`: it has no copies.
+    /// The directory for a job's local state copies; `None` if local recovery does not apply to a job with
+    /// this checkpoint directory.
     pub(super) fn directory(&self, job: JobId, checkpoints: &Path) -> Option<PathBuf> {
         self.is_enabled.unwrap_or_else(|| is_remote(checkpoints)).then_some(())?;
         let claimed = self.claimed.get_or_init(|| {

@@ -71,7 +71,7 @@ pub(super) enum Event {
     Rpc(u64, connection::Event<FromLeader>),
     /// A report from an instance of a hosted job.
     Report(JobId, u64, Report),
-    /// The blocked tasks of a job here.
+    /// The blocked tasks of a hosted job, for stall detection.
     Blocked(JobId, BlockedTasks),
     /// The checkpoint since which an instance of a job is idle, if it is.
     Idle(JobId, u64, Option<u64>),
@@ -131,7 +131,7 @@ pub(super) struct TaskManagerThread {
     jobs: BTreeMap<JobId, HostedJob>,
     /// Jobs that are being planned, or whose tasks are being stopped.
     pending: BTreeMap<JobId, PendingJob>,
-    /// Why jobs cannot be run here.
+    /// The jobs that this TaskManager failed to open or replan, each with the error.
     failed: BTreeMap<JobId, OperatorError>,
     instances: u64,
     next_progress: u64,
@@ -196,7 +196,7 @@ impl TaskManagerThread {
         }
         let leaving: Vec<_> = std::mem::take(&mut self.jobs).into_values().map(HostedJob::leave).collect();
         for thread in leaving.into_iter().flatten() {
-            // The thread returns no result.
+            // The thread returns nothing, and a panic in it must not stop the shutdown.
             let _ = thread.join();
         }
     }
@@ -286,7 +286,7 @@ impl TaskManagerThread {
             }
             // The caller may have stopped waiting.
             Event::Drain(reply) => drop(reply.send(self.drain())),
-            // Ends the loop.
+            // `run` handles this event by exiting its loop.
             Event::Stop => {}
         }
     }
@@ -538,7 +538,7 @@ impl TaskManagerThread {
         };
         let command = match of_job.and_then(|job| self.pending.get_mut(&job)) {
             None => command,
-            Some(pending) => match pending.wait(attempt, command) {
+            Some(pending) => match pending.enqueue(attempt, command) {
                 None => return,
                 Some(command) => command,
             },
@@ -612,7 +612,7 @@ impl TaskManagerThread {
         // Wait for the old tasks to stop, because the new ones write files with the same names.
         if let Some(pending) = self.pending.get_mut(&id) {
             // The queue always has room for its first command.
-            let _ = pending.wait(attempt, Command::Open(Box::new(open)));
+            let _ = pending.enqueue(attempt, Command::Open(Box::new(open)));
             return;
         }
 

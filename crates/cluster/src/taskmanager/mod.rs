@@ -55,8 +55,8 @@ use crate::time::now_ms;
 /// How often a TaskManager that shuts down checks whether it is drained.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A data connection may be silent for this much longer than `heartbeat.timeout`. The leader gives a TaskManager as
-/// long to reconnect, so a pause that it tolerates restarts no task.
+/// A data connection may be silent for this much longer than `heartbeat.timeout`. This equals the leader's
+/// reconnect timeout, so a pause that the leader tolerates restarts no task.
 const DATA_HEARTBEAT_GRACE: Duration = Duration::from_secs(3);
 
 /// The options of a TaskManager that concern its host.
@@ -214,7 +214,7 @@ impl TaskManager {
         })
     }
 
-    /// Serves reads of its materialized tables to other processes, on the data exchange port.
+    /// Serves this TaskManager's materialized tables to other processes, on the data exchange port.
     pub fn serve_tables(&self, exchange: &NetworkEnvironment) {
         exchange.take_readers(serve::reader_handler(self.key.clone()));
     }

@@ -28,7 +28,7 @@ impl PendingJob {
 
     /// Queues a command. Returns it instead if the queue is full, or the job is stopping and will not be
     /// reopened.
-    pub(super) fn wait(&mut self, attempt: u64, command: Command) -> Option<Command> {
+    pub(super) fn enqueue(&mut self, attempt: u64, command: Command) -> Option<Command> {
         let opening_attempt = self.opening_attempt.is_some();
         let is_wanted = opening_attempt || !self.waiting.is_empty() || matches!(command, Command::Open(_));
         if !is_wanted || self.waiting.len() >= MAX_QUEUED_COMMANDS {
@@ -69,11 +69,11 @@ mod tests {
     #[test]
     fn stopping_job_queues_commands_only_after_an_open() {
         let mut job = PendingJob::default();
-        assert!(job.wait(1, Command::TakeInventory(JOB, 1)).is_some(), "there is nothing");
-        assert!(job.wait(1, open()).is_none() && job.wait(1, Command::TakeInventory(JOB, 2)).is_none());
-        assert!(job.wait(1, Command::Close(JOB)).is_none());
-        assert!(job.wait(1, Command::TakeInventory(JOB, 3)).is_some(), "it was closed before it was opened");
-        assert!(job.wait(2, open()).is_none());
+        assert!(job.enqueue(1, Command::TakeInventory(JOB, 1)).is_some(), "there is nothing");
+        assert!(job.enqueue(1, open()).is_none() && job.enqueue(1, Command::TakeInventory(JOB, 2)).is_none());
+        assert!(job.enqueue(1, Command::Close(JOB)).is_none());
+        assert!(job.enqueue(1, Command::TakeInventory(JOB, 3)).is_some(), "it was closed before it was opened");
+        assert!(job.enqueue(2, open()).is_none());
         assert!(matches!(job.into_commands().as_slice(), [(2, Command::Open(_))]));
     }
 
@@ -82,10 +82,10 @@ mod tests {
         let mut job = PendingJob::opening(1);
         assert!(job.is_known_to(1) && !job.is_known_to(2), "the next connection has not heard of it");
         assert!(
-            job.wait(1, Command::TakeInventory(JOB, 1)).is_none()
-                && job.wait(1, Command::Close(JOB)).is_none()
+            job.enqueue(1, Command::TakeInventory(JOB, 1)).is_none()
+                && job.enqueue(1, Command::Close(JOB)).is_none()
         );
-        assert!(job.wait(2, open()).is_none() && job.is_known_to(2));
+        assert!(job.enqueue(2, open()).is_none() && job.is_known_to(2));
         assert!(matches!(
             job.into_commands().as_slice(),
             [(1, Command::TakeInventory(..)), (1, Command::Close(_)), (2, Command::Open(_))]

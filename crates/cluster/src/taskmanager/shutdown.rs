@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_lasts_only_while_it_can_succeed() {
+    fn drain_is_abandoned_once_it_cannot_succeed() {
         assert_eq!(gives_up_at(DrainStatus::Complete, false), None);
         assert_eq!(gives_up_at(DrainStatus::InProgress, true), Some(60));
         assert_eq!(gives_up_at(DrainStatus::InProgress, false), Some(14));

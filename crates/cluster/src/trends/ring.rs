@@ -167,7 +167,7 @@ mod tests {
         assert_eq!((now.values[0][179], now.from_ms), (Some(39_999.0), (40_000 - 180) * 5_000));
         let hour = samples.window(60);
         assert_eq!((hour.step_ms, hour.values[0].len()), (30_000, 120));
-        // Six samples from 39,990 on, and the last four.
+        // The last two steps average six samples from 39,990 on, and the final four samples.
         assert_eq!(hour.values[0][118..], [Some(39_992.5), Some(39_997.5)]);
         assert_eq!(hour.values[1][117], Some(5.0));
         let day = samples.window(100_000);

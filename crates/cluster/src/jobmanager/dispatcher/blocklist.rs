@@ -52,7 +52,8 @@ impl Dispatcher {
 
     /// Records a completed checkpoint as evidence that the job works on its current TaskManagers.
     pub(super) fn count_checkpoint(&mut self, id: JobId, checkpoint: CheckpointId) {
-        // The command is repeated for each TaskManager, and by each new master.
+        // Count each checkpoint once: its completion is repeated for each TaskManager, and by each new
+        // master.
         let known = self.jobs.get(&id).and_then(|job| job.graph.checkpoints.checkpoint(checkpoint));
         if known.is_none_or(|known| known.outcome != CheckpointOutcome::InProgress) {
             return;
@@ -77,8 +78,9 @@ impl Dispatcher {
         }
     }
 
-    /// The peers of a lost TaskManager are not at fault for their broken connections.
-    pub(super) fn excuse_peers(&mut self, worker: &WorkerId) {
+    /// Discards the recent failures of a lost TaskManager's peers, which are not at fault for their broken
+    /// connections.
+    pub(super) fn discard_peer_failures(&mut self, worker: &WorkerId) {
         let mut slots = lock(&self.slots);
         for job in slots.jobs_on(worker) {
             slots.blocklist.excuse(job, self.now.ms.saturating_sub(LOSS_DETECTION_MS));

@@ -47,7 +47,7 @@ impl Dispatcher {
         }
     }
 
-    /// A TaskManager announces that it shuts down. It repeats this on each connection.
+    /// Handles a TaskManager's announcement that it is shutting down, which it repeats on each connection.
     pub(super) fn on_leaving(&mut self, worker: &WorkerId) {
         lock(&self.slots).set_leaving(worker);
         if let Some(progress) = self.task_managers.get_mut(worker).and_then(|known| known.drain.as_mut()) {
@@ -67,9 +67,13 @@ impl Dispatcher {
         for id in affected.map(|(id, _)| *id).collect::<Vec<_>>() {
             let pointer = self.documents.job(&id.to_string()).and_then(|job| job.checkpoint.as_ref());
             let has_checkpoint = pointer.is_some_and(|pointer| pointer.value.latest().is_some());
-            let Some(job) = self.jobs.get_mut(&id).filter(|_| has_checkpoint) else { continue };
+            if !has_checkpoint {
+                continue;
+            }
+
+            let Some(job) = self.jobs.get_mut(&id) else { continue };
             for task in
-                job.graph.executions.values_mut().filter(|task| task.worker == *worker && !task.is_over())
+                job.graph.executions.values_mut().filter(|task| task.worker == *worker && !task.is_terminal())
             {
                 task.enter("CANCELED", self.now.unix_ms);
             }

@@ -23,7 +23,7 @@ impl Dispatcher {
         let cancelling = JournalEntry::new(Kind::JobCancelling).job(id).subject(&job.name).reason(reason);
         self.effects.push(Effect::Record(cancelling));
         match &job.phase {
-            Phase::Running(_) => self.effects.push(Effect::Tell(id, MasterCommand::Cancel)),
+            Phase::Running(_) => self.effects.push(Effect::SendToMaster(id, MasterCommand::Cancel)),
             Phase::Waiting(_) | Phase::Reconciling(_) => self.end(id, JobState::Canceled, None),
             // The cancellation is applied once the documents are read or the master has started.
             Phase::Recovering(_) | Phase::Starting(_) | Phase::Ending(_) => {}
@@ -50,7 +50,7 @@ impl Dispatcher {
         // If the master is still starting, `on_started` calls this again.
         if matches!(job.phase, Phase::Running(_)) {
             job.phase = Phase::Ending(None);
-            self.effects.push(Effect::Conclude {
+            self.effects.push(Effect::Finalize {
                 job: id,
                 master: job.master,
                 external_failure: job.external_failure.take(),
@@ -61,11 +61,11 @@ impl Dispatcher {
     }
 
     /// Fails a job for a cause outside its master.
-    pub(super) fn on_broken(&mut self, id: JobId, reason: String) {
+    pub(super) fn fail_externally(&mut self, id: JobId, reason: String) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         job.external_failure = Some(reason);
         if matches!(job.phase, Phase::Running(_)) {
-            self.effects.push(Effect::Tell(id, MasterCommand::Cancel));
+            self.effects.push(Effect::SendToMaster(id, MasterCommand::Cancel));
         }
     }
 
@@ -80,8 +80,8 @@ impl Dispatcher {
         self.effects.push(Effect::End(Box::new(termination), status));
     }
 
-    /// Schedules a retry after a job's result could not be stored. Until it is, the job is not shown as
-    /// ended.
+    /// Schedules a retry after a job's result could not be stored. The job is not shown as ended until the
+    /// write succeeds.
     pub(super) fn on_result_write_failed(&mut self, termination: Box<Termination>, reason: &str) {
         let id = termination.job;
         let retry_ms = self.back_off(id, format!("cannot write the job's result to ZooKeeper: {reason}"));
@@ -104,7 +104,7 @@ impl Dispatcher {
     /// Removes a job and releases its slots.
     pub(super) fn remove_job(&mut self, id: JobId) {
         self.jobs.remove(&id);
-        self.effects.push(Effect::Forget(id));
+        self.effects.push(Effect::DropMaster(id));
         lock(&self.slots).release(id);
         self.resources_changed();
     }

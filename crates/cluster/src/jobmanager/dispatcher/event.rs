@@ -61,13 +61,13 @@ pub(crate) enum Event {
     /// A job master reports one of its actions.
     Action(JobId, MasterAction),
     /// A job's documents cannot be written, for the given reason.
-    Broken(JobId, String),
+    DocumentWriteFailed(JobId, String),
     /// A requested checkpoint or savepoint has completed or failed.
-    Answered(TriggerPurpose, Result<CheckpointId, String>),
+    TriggerResult(TriggerPurpose, Result<CheckpointId, String>),
     /// A job's result has been stored.
     Ended(JobId),
     /// A job's result could not be stored, for the given reason.
-    NotEnded(Box<Termination>, String),
+    ResultWriteFailed(Box<Termination>, String),
 
     /// A job with this name was submitted through this JobManager.
     Submitted(JobId, String),
@@ -96,14 +96,14 @@ pub(crate) enum Effect {
     /// Probe whether TaskManagers share a checkpoint directory.
     ProbeStorage(StorageProbe),
     /// Send a command to the job's master.
-    Tell(JobId, MasterCommand),
+    SendToMaster(JobId, MasterCommand),
 
     /// Fence the job's master, if any, wait for its last write, and then read the job's documents.
     Recover(JobId, MasterId),
     /// Plan a job, and start its master.
     Start(Box<StartRequest>),
     /// Collect the outcome of a terminated job master, and write the job's result.
-    Conclude {
+    Finalize {
         job: JobId,
         master: MasterId,
         /// A failure cause from outside the job master.
@@ -114,9 +114,9 @@ pub(crate) enum Effect {
     /// Write a job's result.
     End(Box<Termination>, SharedStatus),
     /// Drop the master of a removed job.
-    Forget(JobId),
+    DropMaster(JobId),
     /// Restore a job's spec in ZooKeeper.
     RestoreSpec(JobId, Arc<JobSpec>),
     /// Store the outcome of an upgrade.
-    WriteUpgraded(JobId, SharedStatus, UpgradeStatus),
+    WriteUpgradeStatus(JobId, SharedStatus, UpgradeStatus),
 }

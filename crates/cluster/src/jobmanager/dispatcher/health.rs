@@ -22,7 +22,7 @@ use crate::storage_probe::{ProbeResponse, ProbeResults, StorageProbe};
 /// How often a TaskManager that does not share a directory is probed again.
 const REPROBE_INTERVAL_MS: u64 = 5_000;
 
-/// The longest time that waiting jobs are not offered a new TaskManager, because its probes are running.
+/// How long a new TaskManager's slots may be withheld from waiting jobs while its storage probes run.
 const MAX_OFFER_DELAY_MS: u64 = 2_000;
 
 /// How many other TaskManagers each end of a broken pair probes.

@@ -23,7 +23,7 @@ pub(super) struct HealthChecks {
 
 #[derive(Default)]
 pub(super) struct DirectoryProbes {
-    /// The TaskManagers of the next probe.
+    /// The TaskManagers to include in the next probe.
     pub(super) waiting: BTreeSet<WorkerId>,
     /// Passes responses to the running probe.
     pub(super) running: Option<Sender<ProbeResponse>>,

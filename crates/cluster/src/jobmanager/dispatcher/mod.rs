@@ -127,7 +127,7 @@ pub(crate) struct TaskManager {
 }
 
 impl TaskManager {
-    /// Whether it accepts no new slots.
+    /// Whether the TaskManager is draining or drained, and so accepts no new slots.
     pub(crate) fn is_draining(&self) -> bool {
         self.drain.is_some()
     }
@@ -188,13 +188,13 @@ impl Dispatcher {
             Event::Started(job, master, started) => self.on_started(job, master, started),
             Event::Status(job, master, status) => self.on_status(job, master, status),
             Event::Action(job, action) => self.on_action(job, action),
-            Event::Broken(job, reason) => self.on_broken(job, reason),
-            Event::Answered(purpose, outcome) => self.on_trigger_result(purpose, outcome),
+            Event::DocumentWriteFailed(job, reason) => self.fail_externally(job, reason),
+            Event::TriggerResult(purpose, outcome) => self.on_trigger_result(purpose, outcome),
             Event::Ended(job) => self.on_ended(job),
-            Event::NotEnded(termination, reason) => self.on_result_write_failed(termination, &reason),
+            Event::ResultWriteFailed(termination, reason) => self.on_result_write_failed(termination, &reason),
             Event::Submitted(job, name) => self.on_submitted(job, name),
             Event::Ask(id, asked, reply) => {
-                // Here and below, the caller may have stopped waiting.
+                // A failed send, here and below, only means that the caller has stopped waiting.
                 let _ = reply.send(self.start_operation(&id, asked));
             }
             Event::ReadLog(worker, request, reply) => self.read_log(worker, request, reply),
@@ -276,7 +276,7 @@ impl Dispatcher {
     /// Notifies the running job masters that more slots may be available.
     fn resources_changed(&mut self) {
         let running = self.jobs.iter().filter(|(_, job)| matches!(job.phase, Phase::Running(_)));
-        let tell = running.map(|(id, _)| Effect::Tell(*id, MasterCommand::ResourcesChanged));
-        self.effects.extend(tell);
+        let notifications = running.map(|(id, _)| Effect::SendToMaster(*id, MasterCommand::ResourcesChanged));
+        self.effects.extend(notifications);
     }
 }

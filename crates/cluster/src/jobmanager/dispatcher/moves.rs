@@ -61,7 +61,7 @@ impl Dispatcher {
         }
     }
 
-    /// Starts the wait for the next round again, because the set of TaskManagers has changed.
+    /// Postpones the next balancing round, because the set of TaskManagers has changed.
     pub(super) fn postpone_balancing(&mut self) {
         self.balancer.next_round_at = self.now.ms.saturating_add(self.stabilization_ms);
     }

@@ -45,7 +45,7 @@ impl<T> PendingRequests<T> {
     }
 
     /// Drops all outstanding requests to a TaskManager.
-    pub(crate) fn lost(&mut self, worker: &WorkerId) {
+    pub(crate) fn drop_requests_to(&mut self, worker: &WorkerId) {
         self.waiting.retain(|(_, asked, _)| asked != worker);
     }
 }
@@ -70,7 +70,7 @@ mod tests {
         requests.on_response(&"a".into(), oldest, 1);
         requests.on_response(&"b".into(), first, 2);
         requests.on_response(&"a".into(), first, 1);
-        requests.lost(&"b".into());
+        requests.drop_requests_to(&"b".into());
         assert_eq!(answer.recv(), Ok(1));
         assert!(answer.recv().is_err() && never.recv().is_err());
         assert!(forgotten.recv().is_err(), "too many have asked since");

@@ -6,7 +6,8 @@ use streamkeeper_dataflow::job::trigger::Trigger;
 use crate::job_id::JobId;
 use crate::jobmanager::job::messages::MasterId;
 
-/// A request without an outcome. Each belongs to a running operation, which bounds their number.
+/// A checkpoint, savepoint or stop request that has no outcome yet. Each belongs to a running operation,
+/// which bounds their number.
 pub(super) struct PendingTrigger {
     pub(super) operation: String,
     pub(super) job: JobId,

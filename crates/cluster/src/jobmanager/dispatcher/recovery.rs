@@ -81,7 +81,7 @@ impl Dispatcher {
         let status = recovered.documents.status.as_ref().map(|status| status.value.clone());
         let status = status.unwrap_or_default();
         if let Some(known) = stored_upgrade_status(&status) {
-            job.upgrade.is_written(&known);
+            job.upgrade.on_stored_status(&known);
         }
         *lock(&job.documents.status) = status;
 
@@ -119,14 +119,14 @@ impl Dispatcher {
                 members.any(|member| Some(&member.worker.exchange_address) == address)
             };
             let inventory_status = |id: &JobId, worker: &WorkerId| match self.task_managers.get(worker) {
-                Some(known) if !known.pending.contains_key(id) => InventoryStatus::Here,
-                Some(_) if slots.is_connected(worker) => InventoryStatus::Due,
-                None if self.dead.contains(worker) || has_successor(worker) => InventoryStatus::Here,
-                _ => InventoryStatus::Unknown,
+                Some(known) if !known.pending.contains_key(id) => InventoryStatus::Settled,
+                Some(_) if slots.is_connected(worker) => InventoryStatus::Expected,
+                None if self.dead.contains(worker) || has_successor(worker) => InventoryStatus::Settled,
+                _ => InventoryStatus::Disconnected,
             };
             let is_ready = |id: &JobId, job: &ManagedJob| match &job.phase {
                 Phase::Reconciling(waiting) => {
-                    waiting.is_over(self.now.ms, |worker| inventory_status(id, worker))
+                    waiting.is_done_waiting(self.now.ms, |worker| inventory_status(id, worker))
                 }
                 _ => false,
             };
@@ -190,7 +190,7 @@ impl Dispatcher {
         let cancel = ends.then_some(MasterCommand::Cancel);
         // Slots may have been freed after the master checked for them, but before it could be notified.
         let commands = cancel.into_iter().chain(undelivered).chain([MasterCommand::ResourcesChanged]);
-        self.effects.extend(commands.map(|command| Effect::Tell(id, command)));
+        self.effects.extend(commands.map(|command| Effect::SendToMaster(id, command)));
         self.finalize_if_terminal(id);
     }
 
@@ -218,9 +218,11 @@ impl Dispatcher {
         // Resume any tasks that were paused for the interrupted rescale.
         job.rescale.interrupted();
         let vertices: BTreeSet<_> = (0..job.graph.vertices.len()).collect();
-        for worker in self.task_managers.keys().filter(|_| !vertices.is_empty()) {
-            let resume = Command::Order(id, Order::Resume(vertices.clone()));
-            self.effects.push(Effect::Send(worker.clone(), resume));
+        if !vertices.is_empty() {
+            for worker in self.task_managers.keys() {
+                let resume = Command::Order(id, Order::Resume(vertices.clone()));
+                self.effects.push(Effect::Send(worker.clone(), resume));
+            }
         }
         self.restore_spec(id);
     }

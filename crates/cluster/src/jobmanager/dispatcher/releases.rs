@@ -15,7 +15,8 @@ use crate::planner::PLAN_MISMATCH;
 use crate::rpc::version::is_previous_release;
 
 impl Dispatcher {
-    /// The error in a report, if it shows that the TaskManager cannot run the job although others may.
+    /// Returns the error in a report if it shows that this TaskManager cannot run the job, although others
+    /// may.
     pub(super) fn incompatibility(&self, worker: &WorkerId, id: JobId, report: &Report) -> Option<String> {
         let Report::Exited(task, Some(error)) = report else { return None };
         let is_older = self.members.get(worker).is_some_and(|member| is_previous_release(&member.details));
@@ -42,8 +43,8 @@ impl Dispatcher {
     }
 }
 
-/// The previous release reports everything that it lacks as a fatal error. If the job itself is at fault, it
-/// fails on a TaskManager of this release too.
+/// Whether an error is caused by version skew. The previous release reports every missing feature as a fatal
+/// error. If the job itself is at fault, it also fails on a TaskManager of this release.
 fn is_incompatible(error: &OperatorError, is_older: bool) -> bool {
     error.to_string().contains(PLAN_MISMATCH) || is_older && !error.is_recoverable()
 }

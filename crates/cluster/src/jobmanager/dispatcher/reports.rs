@@ -53,13 +53,13 @@ impl Dispatcher {
             FromTaskManager::Blocked(id, blocked) => {
                 // The TaskManager resends this report, so it is not buffered for a job without a master.
                 if self.jobs.get(&id).is_some_and(|job| matches!(job.phase, Phase::Running(_))) {
-                    self.effects.push(Effect::Tell(id, MasterCommand::Blocked(worker.clone(), blocked)));
+                    self.effects.push(Effect::SendToMaster(id, MasterCommand::Blocked(worker.clone(), blocked)));
                 }
             }
             FromTaskManager::Idle(id, since) => {
-                // The next master assumes that the job is active.
+                // Without a master, drop the report: the next master assumes that the job is active.
                 if self.jobs.get(&id).is_some_and(|job| matches!(job.phase, Phase::Running(_))) {
-                    self.effects.push(Effect::Tell(id, MasterCommand::Idle(worker.clone(), since)));
+                    self.effects.push(Effect::SendToMaster(id, MasterCommand::Idle(worker.clone(), since)));
                 }
             }
             FromTaskManager::Tasks(progress) => {
@@ -108,7 +108,7 @@ impl Dispatcher {
         job.graph.on_report(worker, &report, self.now);
 
         if let Report::Exited(task, Some(error)) = &report
-            && job.upgrade.has_failed(*task)
+            && job.upgrade.record_task_failure(*task)
         {
             let reason = error.to_string();
             return self.roll_back(id, &reason);
@@ -119,7 +119,7 @@ impl Dispatcher {
 
         let report = MasterCommand::Report(worker.clone(), report);
         if let Phase::Running(_) = job.phase {
-            self.effects.push(Effect::Tell(id, report));
+            self.effects.push(Effect::SendToMaster(id, report));
         } else if let Some(undelivered) = job.phase.undelivered() {
             undelivered.push(report);
             if undelivered.len() >= MAX_UNDELIVERED {

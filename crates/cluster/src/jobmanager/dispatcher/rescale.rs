@@ -26,9 +26,10 @@ impl Dispatcher {
     pub(super) fn begin_rescales(&mut self) {
         let mut starved = Vec::new();
         for (id, job) in &mut self.jobs {
-            job.rescale.room = None;
+            job.rescale.slot_shortage = None;
             if matches!(job.rescale.step, RescaleStep::Checkpoint(_)) && job.waits_for_slots() {
-                // The master would keep the trigger until it has slots, and the job could not shrink meanwhile.
+                // Abandon the rescale: the master would hold its trigger until it has slots, and the job
+                // could not shrink meanwhile.
                 job.rescale.interrupted();
                 starved.push(*id);
                 continue;
@@ -42,11 +43,11 @@ impl Dispatcher {
 
             let room = slots.room(*id);
             if !slots.has_room(*id, wanted as usize) {
-                job.rescale.room = Some((wanted, room));
+                job.rescale.slot_shortage = Some((wanted, room));
                 if job.rescale.target_slots.is_none() {
                     continue;
                 }
-                // The job's slots move while the rescale waits.
+                // Too few slots for the rescale, so only rebalance for now, at the current parallelism.
                 wanted = 0;
             }
 
@@ -64,7 +65,7 @@ impl Dispatcher {
                 continue;
             }
             // A pending upgrade goes first, because it may set its own parallelism.
-            if job.upgrade.open(&lock(&job.documents.status)).is_some() {
+            if job.upgrade.pending_request(&lock(&job.documents.status)).is_some() {
                 continue;
             }
 
@@ -76,7 +77,7 @@ impl Dispatcher {
             }
             job.rescale.step = RescaleStep::Checkpoint(wanted);
             let purpose = TriggerPurpose::Rescale(*id, job.master);
-            self.effects.push(Effect::Tell(*id, MasterCommand::Trigger(Trigger::Rescale, purpose)));
+            self.effects.push(Effect::SendToMaster(*id, MasterCommand::Trigger(Trigger::Rescale, purpose)));
         }
 
         for id in starved {

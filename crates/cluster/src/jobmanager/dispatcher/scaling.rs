@@ -67,7 +67,7 @@ impl Dispatcher {
             }
             bounds.upper = shares.get(id).map_or(bounds.upper, |share| bounds.clamp(*share));
             promised -= promised_to(job);
-            // A job that can do without the TaskManagers on which it fails shrinks away from them.
+            // If the job fits without its blocked TaskManagers, scale it down rather than use them.
             let healthy = saturating_u32(slots.preferred_room(*id));
             let room = if healthy >= bounds.lower.max(elasticity.fixed_slots) {
                 healthy
@@ -159,7 +159,7 @@ fn parallelism_wanted(job: &ManagedJob) -> u32 {
     if job.is_table && wanted == 1 { 0 } else { wanted }
 }
 
-/// Gives a running job's autoscaler its next sample. Returns the event of its decision.
+/// Passes a running job's next sample to its autoscaler. Returns the journal entry for any decision.
 fn autoscale(id: JobId, job: &mut ManagedJob, now_ms: u64) -> Option<JournalEntry> {
     let lower = job.scaling.lower_bound();
     let elasticity = job.scaling.elasticity.as_ref()?;

@@ -91,9 +91,9 @@ impl Dispatcher {
     /// Handles a broken connection by checking whether the TaskManager is dead. A live one has a few seconds
     /// to reconnect.
     pub(super) fn on_disconnected(&mut self, worker: &WorkerId) {
-        self.logs.lost(worker);
-        self.results.lost(worker);
-        self.excuse_peers(worker);
+        self.logs.drop_requests_to(worker);
+        self.results.drop_requests_to(worker);
+        self.discard_peer_failures(worker);
         self.on_left(worker);
         let address = {
             let mut slots = lock(&self.slots);
@@ -133,7 +133,7 @@ impl Dispatcher {
 
     /// Declares the TaskManagers lost whose reconnect timeout has expired.
     pub(super) fn expire_task_managers(&mut self) {
-        let late = lock(&self.slots).lost(self.now.ms);
+        let late = lock(&self.slots).remove_expired(self.now.ms);
         for worker in late {
             self.declare_lost(
                 &worker,
@@ -153,7 +153,8 @@ impl Dispatcher {
         let better = {
             let slots = lock(&self.slots);
             let has_checkpoint = |job: &ManagedJob| job.graph.checkpoints.latest_completed().is_some();
-            // Load balancing places the busy jobs whose cost it can estimate.
+            // Leave busy jobs with a checkpoint to load balancing, which can estimate the cost of moving
+            // them.
             let is_balanced = |id: JobId, job: &ManagedJob| slots.is_busy(id) && has_checkpoint(job);
             slots.rebalance(|id| self.jobs.get(&id).is_some_and(|job| !is_balanced(id, job)))
         };
@@ -201,7 +202,7 @@ impl Dispatcher {
             job.graph.on_loss(worker, self.now);
             let lost = MasterCommand::WorkerLost(worker.clone());
             if let Phase::Running(_) = job.phase {
-                self.effects.push(Effect::Tell(*id, lost));
+                self.effects.push(Effect::SendToMaster(*id, lost));
             } else if let Some(undelivered) = job.phase.undelivered() {
                 undelivered.push(lost);
             }

@@ -23,14 +23,14 @@ use crate::rpc::message::{FromTaskManager, Registration};
 const JOB: JobId = JobId([1; 16]);
 
 /// A dispatcher whose steps are summarized as short strings.
-struct Steps(Dispatcher, ClockReading);
+struct DispatcherFixture(Dispatcher, ClockReading);
 
-impl Steps {
+impl DispatcherFixture {
     /// A dispatcher with a job that is assigned to these TaskManagers, none of which has registered.
-    fn of_job_on(workers: &[&str]) -> Self {
+    fn with_job_on(workers: &[&str]) -> Self {
         let mut steps =
             Self(Dispatcher::new(Arc::default(), Arc::default(), 60_000), ClockReading::default());
-        assert_eq!(steps.take(Event::Submitted(JOB, "a job".into())), ["recover 1"]);
+        assert_eq!(steps.step(Event::Submitted(JOB, "a job".into())), ["recover 1"]);
         let details = AssignmentDetails {
             slots: workers.iter().map(|id| (*id).to_owned()).collect(),
             exchange: workers.iter().map(|id| ((*id).to_owned(), format!("{id}:1"))).collect(),
@@ -45,13 +45,13 @@ impl Steps {
         };
         let recovered = RecoveredJob::of(documents).expect("nothing is damaged");
         let probes: Vec<String> = workers.iter().map(|id| format!("probe {id}")).collect();
-        assert_eq!(steps.take(Event::Recovered(JOB, 1, Ok(Box::new(recovered)))), probes);
+        assert_eq!(steps.step(Event::Recovered(JOB, 1, Ok(Box::new(recovered)))), probes);
         steps
     }
 
-    fn take(&mut self, event: Event) -> Vec<String> {
+    fn step(&mut self, event: Event) -> Vec<String> {
         let effects = self.0.step(event, self.1);
-        let told = effects.into_iter().filter_map(|effect| match effect {
+        let summaries = effects.into_iter().filter_map(|effect| match effect {
             Effect::Recover(_, master) => Some(format!("recover {master}")),
             Effect::Start(order) => {
                 Some(format!("start {} with {:?}", order.master, order.inventories.keys()))
@@ -59,13 +59,13 @@ impl Steps {
             Effect::Admit(worker) => Some(format!("admit {worker}")),
             Effect::Probe(worker, _) => Some(format!("probe {worker}")),
             Effect::Send(worker, command) => Some(format!("{worker}: {command:?}")),
-            Effect::Tell(_, MasterCommand::Report(worker, Report::Finished(task))) => {
+            Effect::SendToMaster(_, MasterCommand::Report(worker, Report::Finished(task))) => {
                 Some(format!("{worker} has finished {}", task.subtask))
             }
-            Effect::Tell(_, command) => Some(format!("{command:?}")),
+            Effect::SendToMaster(_, command) => Some(format!("{command:?}")),
             _ => None,
         });
-        told.collect()
+        summaries.collect()
     }
 
     fn register(&mut self, id: &str, jobs: &[JobId]) -> Vec<String> {
@@ -76,7 +76,7 @@ impl Steps {
         let worker = Worker { id: id.into(), exchange_address: format!("{id}:1") };
         let registration =
             Registration { worker, slots, jobs: jobs.iter().copied().collect::<BTreeSet<_>>() };
-        self.take(Event::Message(id.into(), FromTaskManager::Register(registration)))
+        self.step(Event::Message(id.into(), FromTaskManager::Register(registration)))
     }
 
     fn inventory(&mut self, id: &str, request: MasterId) -> Vec<String> {
@@ -84,12 +84,12 @@ impl Steps {
         let notices = Vec::new();
         let inventory =
             Inventory { fingerprint: 1, tasks, highest_checkpoint: 0, completed_checkpoint: 0, notices };
-        self.take(Event::Message(id.into(), FromTaskManager::Inventory(JOB, request, Some(inventory))))
+        self.step(Event::Message(id.into(), FromTaskManager::Inventory(JOB, request, Some(inventory))))
     }
 
     fn finished(&mut self, id: &str, subtask: usize) -> Vec<String> {
         let report = Report::Finished(TaskId { vertex: 0, subtask, attempt: 0 });
-        self.take(Event::Message(id.into(), FromTaskManager::Report(JOB, report)))
+        self.step(Event::Message(id.into(), FromTaskManager::Report(JOB, report)))
     }
 
     fn started(&mut self, master: MasterId) -> Vec<String> {
@@ -107,44 +107,44 @@ impl Steps {
             is_query: false,
             trial: None,
         };
-        self.take(Event::Started(JOB, master, Ok(Box::new(started))))
+        self.step(Event::Started(JOB, master, Ok(Box::new(started))))
     }
 }
 
 #[test]
 fn a_job_starts_once_each_of_its_task_managers_has_answered_or_is_dead() {
-    let mut steps = Steps::of_job_on(&["a", "b"]);
+    let mut steps = DispatcherFixture::with_job_on(&["a", "b"]);
     assert_eq!(steps.register("a", &[JOB]), ["admit a"]);
     assert!(steps.inventory("a", 0).is_empty(), "b may have tasks as well");
     assert!(steps.inventory("a", 0).is_empty(), "it was not asked again");
-    assert_eq!(steps.take(Event::Dead("b".into())), [r#"start 1 with ["a"]"#]);
+    assert_eq!(steps.step(Event::Dead("b".into())), [r#"start 1 with ["a"]"#]);
 }
 
 #[test]
 fn job_does_not_wait_for_a_task_manager_whose_port_was_reused() {
-    let mut steps = Steps::of_job_on(&["killed"]);
+    let mut steps = DispatcherFixture::with_job_on(&["killed"]);
     assert_eq!(steps.register("elsewhere", &[]), ["admit elsewhere"]);
     let worker = Worker { id: "next".into(), exchange_address: "killed:1".into() };
     let registration = Registration { worker, slots: 1, jobs: BTreeSet::new() };
-    let told = steps.take(Event::Message("next".into(), FromTaskManager::Register(registration)));
-    assert_eq!(told, ["admit next", "start 1 with []"]);
+    let summaries = steps.step(Event::Message("next".into(), FromTaskManager::Register(registration)));
+    assert_eq!(summaries, ["admit next", "start 1 with []"]);
 }
 
 #[test]
 fn buffered_reports_reach_the_new_master_in_order() {
-    let mut steps = Steps::of_job_on(&["a"]);
+    let mut steps = DispatcherFixture::with_job_on(&["a"]);
     steps.register("a", &[JOB]);
     assert!(steps.finished("a", 7).is_empty());
     assert_eq!(steps.inventory("a", 0), [r#"start 1 with ["a"]"#], "it contains what was said before it");
     assert!(steps.finished("a", 0).is_empty() && steps.finished("a", 1).is_empty());
-    let told = ["a has finished 0", "a has finished 1", "ResourcesChanged"];
-    assert_eq!(steps.started(1), told);
+    let summaries = ["a has finished 0", "a has finished 1", "ResourcesChanged"];
+    assert_eq!(steps.started(1), summaries);
     assert_eq!(steps.finished("a", 2), ["a has finished 2"]);
 }
 
 #[test]
 fn jobs_of_a_reconnected_task_manager_get_new_masters() {
-    let mut steps = Steps::of_job_on(&["a"]);
+    let mut steps = DispatcherFixture::with_job_on(&["a"]);
     steps.register("a", &[JOB]);
     steps.register("b", &[]);
     steps.inventory("a", 0);
@@ -158,7 +158,7 @@ fn jobs_of_a_reconnected_task_manager_get_new_masters() {
             .into_iter()
             .collect(),
     );
-    assert_eq!(steps.take(Event::Disconnected("a".into())), ["probe a"]);
+    assert_eq!(steps.step(Event::Disconnected("a".into())), ["probe a"]);
     let anew = steps.register("a", &[JOB]);
     assert_eq!(anew[0], "recover 2", "the old master is replaced before orders get through: {anew:?}");
     assert!(anew[1].starts_with("b: TakeInventory") && anew[2] == "admit a", "{anew:?}");
@@ -167,7 +167,7 @@ fn jobs_of_a_reconnected_task_manager_get_new_masters() {
 
 #[test]
 fn report_buffer_is_bounded_while_a_job_has_no_master() {
-    let mut steps = Steps::of_job_on(&["a"]);
+    let mut steps = DispatcherFixture::with_job_on(&["a"]);
     steps.register("a", &[JOB]);
     let recovered = (0..100_000).find_map(|subtask| steps.finished("a", subtask).into_iter().next());
     assert_eq!(recovered.as_deref(), Some("recover 2"));
@@ -176,13 +176,13 @@ fn report_buffer_is_bounded_while_a_job_has_no_master() {
 }
 
 #[test]
-fn slots_move_to_more_task_managers_and_back_after_a_loss_only_if_that_pays() {
-    let mut steps = Steps::of_job_on(&["a"]);
+fn slots_rebalance_onto_an_added_task_manager_but_onto_a_replacement_only_under_overload() {
+    let mut steps = DispatcherFixture::with_job_on(&["a"]);
     steps.register_slots("a", 4, &[JOB]);
     steps.inventory("a", 0);
     steps.started(1);
     lock(&steps.0.slots).reserve(JOB, vec!["a".into(); 4]);
-    let moves = |steps: &mut Steps, load_permille| {
+    let moves = |steps: &mut DispatcherFixture, load_permille| {
         let process = ProcessStatus {
             cores: 4,
             load_permille,
@@ -192,14 +192,14 @@ fn slots_move_to_more_task_managers_and_back_after_a_loss_only_if_that_pays() {
         };
         steps.0.task_managers.values_mut().for_each(|known| known.process = process);
         steps.1.ms += 60_000;
-        steps.take(Event::Tick);
+        steps.step(Event::Tick);
         steps.0.jobs.get_mut(&JOB).expect("it runs").rescale.target_slots.take().is_some()
     };
     steps.register_slots("b", 4, &[]);
     assert!(moves(&mut steps, 100), "somebody has added one");
-    steps.take(Event::Disconnected("b".into()));
+    steps.step(Event::Disconnected("b".into()));
     steps.1.ms += 10_000;
-    steps.take(Event::Tick);
+    steps.step(Event::Tick);
     steps.register_slots("c", 4, &[]);
     assert!(!moves(&mut steps, 100), "all goes well as it is");
     assert!(moves(&mut steps, 3_000), "the others have much to do");
@@ -217,36 +217,36 @@ enum SavepointProgress {
 fn savepoints_and_stops_survive_the_replacement_of_the_master_at_any_point() {
     use SavepointProgress::{Queued, Triggered, Written};
     const PATH: &str = "/s/first";
-    let response = |outcome| Event::Answered(TriggerPurpose::Operation("op".into()), outcome);
+    let response = |outcome| Event::TriggerResult(TriggerPurpose::Operation("op".into()), outcome);
     let is_sent = |commands: Vec<String>| commands.iter().any(|command| command.starts_with("Trigger"));
 
     for trigger in [Trigger::Savepoint(PATH.into()), Trigger::Stop { savepoint: PATH.into(), drain: false }] {
         for progress in [Queued, Triggered, Written] {
             let request = OperationKind::Trigger(JOB, trigger.clone());
-            let mut steps = Steps::of_job_on(&["a"]);
+            let mut steps = DispatcherFixture::with_job_on(&["a"]);
             assert!(steps.0.start_operation("op", request.clone()), "the job needs no master yet");
             steps.register("a", &[JOB]);
             steps.inventory("a", 0);
             assert!(is_sent(steps.started(1)));
             if progress >= Triggered {
                 let action = MasterAction::TriggerCheckpoint(7, BarrierKind::Savepoint, Some(PATH.into()));
-                steps.take(Event::Action(JOB, action));
+                steps.step(Event::Action(JOB, action));
             }
             if progress == Written {
                 steps.0.jobs[&JOB].handover.record_savepoint(7, PATH);
             }
 
             steps.0.replace_master(JOB, None, "to move");
-            steps.take(response(Err("dropped".into())));
+            steps.step(response(Err("dropped".into())));
             let recovered =
                 RecoveredJob { documents: Job::default(), spec: JobSpec::default(), details: None };
-            steps.take(Event::Recovered(JOB, 2, Ok(Box::new(recovered))));
+            steps.step(Event::Recovered(JOB, 2, Ok(Box::new(recovered))));
             assert_eq!(is_sent(steps.started(2)), progress != Written, "{trigger:?}, {progress:?}");
             if progress != Written {
-                steps.take(response(Ok(7)));
+                steps.step(response(Ok(7)));
             }
-            steps.take(Event::Status(JOB, 2, JobStatus::Finished));
-            steps.take(Event::Ended(JOB));
+            steps.step(Event::Status(JOB, 2, JobStatus::Finished));
+            steps.step(Event::Ended(JOB));
 
             let operation = steps.0.operation("op").expect("retained");
             assert_eq!(operation.outcome, Some(Ok(7)), "{trigger:?}, {progress:?}");

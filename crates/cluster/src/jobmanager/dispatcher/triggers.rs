@@ -55,7 +55,7 @@ impl Dispatcher {
                     (Phase::Running(_), _) => {
                         let purpose = TriggerPurpose::Operation(pending.operation.clone());
                         let command = MasterCommand::Trigger(pending.trigger.clone(), purpose);
-                        self.effects.push(Effect::Tell(pending.job, command));
+                        self.effects.push(Effect::SendToMaster(pending.job, command));
                         pending.step = TriggerStep::Sent(job.master);
                         continue;
                     }

@@ -17,7 +17,7 @@ use streamkeeper_dataflow::job::trigger::Trigger;
 use super::triggers::new_savepoint_path;
 use super::{Dispatcher, Effect};
 use crate::job_id::JobId;
-use crate::jobmanager::documents::desired::{UpgradeState, UpgradeStatus, with_upgraded};
+use crate::jobmanager::documents::desired::{UpgradeState, UpgradeStatus, with_upgrade_status};
 use crate::jobmanager::job::backoff::StartError;
 use crate::jobmanager::job::messages::{MasterCommand, MasterId, TriggerPurpose};
 use crate::jobmanager::job::phase::Phase;
@@ -49,7 +49,7 @@ impl Dispatcher {
                 false => (Trigger::Savepoint(savepoint.clone()), UpgradeStep::Savepoint(savepoint)),
             };
             let purpose = TriggerPurpose::Upgrade(*id, job.master);
-            self.effects.push(Effect::Tell(*id, MasterCommand::Trigger(trigger, purpose)));
+            self.effects.push(Effect::SendToMaster(*id, MasterCommand::Trigger(trigger, purpose)));
         }
 
         for (id, reason) in refused {
@@ -68,10 +68,10 @@ impl Dispatcher {
                 job.upgrade.step = UpgradeStep::Checkpoint(Some(savepoint));
                 let trigger =
                     MasterCommand::Trigger(Trigger::Checkpoint, TriggerPurpose::Upgrade(id, master));
-                self.effects.push(Effect::Tell(id, trigger));
+                self.effects.push(Effect::SendToMaster(id, trigger));
             }
             (UpgradeStep::Checkpoint(savepoint), Ok(_)) => {
-                job.upgrade.step = UpgradeStep::Next(savepoint);
+                job.upgrade.step = UpgradeStep::Switch(savepoint);
                 self.replace_master(id, None, "to continue with the new version");
             }
             (step @ (UpgradeStep::Savepoint(_) | UpgradeStep::Checkpoint(_)), Err(reason)) => {
@@ -80,7 +80,7 @@ impl Dispatcher {
                     UpgradeStep::Checkpoint(savepoint) => savepoint,
                     _ => None,
                 };
-                if job.upgrade.failed(self.now.ms) {
+                if job.upgrade.record_trigger_failure(self.now.ms) {
                     self.reject_upgrade(id, savepoint, &reason);
                 }
             }
@@ -116,7 +116,7 @@ impl Dispatcher {
     pub(super) fn reject_unstartable_upgrade(&mut self, id: JobId, why: &StartError) -> bool {
         let (StartError::Recoverable(reason) | StartError::Fatal(reason)) = why else { return false };
         let Some(job) = self.jobs.get_mut(&id) else { return false };
-        let UpgradeStep::Next(savepoint) = job.upgrade.step.clone() else { return false };
+        let UpgradeStep::Switch(savepoint) = job.upgrade.step.clone() else { return false };
         job.upgrade.step = UpgradeStep::Idle;
         self.reject_upgrade(id, savepoint, reason);
         self.replace_master(id, None, "to continue with the current version");
@@ -147,8 +147,8 @@ impl Dispatcher {
         {
             // Update the cached status before the write, so that the upgrade is not attempted again.
             let mut status = lock(&job.documents.status);
-            *status = with_upgraded(status.clone(), &upgraded);
+            *status = with_upgrade_status(status.clone(), &upgraded);
         }
-        self.effects.push(Effect::WriteUpgraded(id, job.documents.status.clone(), upgraded));
+        self.effects.push(Effect::WriteUpgradeStatus(id, job.documents.status.clone(), upgraded));
     }
 }

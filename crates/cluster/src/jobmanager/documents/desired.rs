@@ -102,7 +102,7 @@ pub(crate) fn min_parallelism(desired: &Desired) -> u32 {
     desired.details.get(MIN_PARALLELISM).and_then(|lower| u32::deserialize(lower).ok()).unwrap_or(0)
 }
 
-/// The requested bounds by vertex id, unless they are outdated: the job's upper bound is no longer theirs.
+/// The requested bounds by vertex id; empty if they are outdated because the job's upper bound has changed.
 pub(crate) fn vertex_bounds(desired: &Desired, upper_bound: u32) -> BTreeMap<String, (u32, u32)> {
     let stored = desired.details.get(VERTEX_BOUNDS);
     let stored = stored.and_then(|bounds| BTreeMap::<String, (u32, u32)>::deserialize(bounds).ok());
@@ -117,17 +117,17 @@ pub(crate) fn with_vertex_bounds(mut details: Value, bounds: &BTreeMap<String, (
         details.retain(|key, _| key != MIN_PARALLELISM && key != VERTEX_BOUNDS);
     }
     if let Some(lower) = bounds.values().map(|(lower, _)| *lower).max().filter(|lower| *lower > 1) {
-        details = with(details, MIN_PARALLELISM, lower.into());
+        details = with_detail(details, MIN_PARALLELISM, lower.into());
     }
     if bounds.values().min() != bounds.values().max() {
-        details = with(details, VERTEX_BOUNDS, serde_json::json!(bounds));
+        details = with_detail(details, VERTEX_BOUNDS, serde_json::json!(bounds));
     }
     details
 }
 
 /// A cancellation request, which optionally discards the job's checkpoints.
 pub(crate) fn cancelled(discards: bool) -> Desired {
-    let details = if discards { with(Value::Null, DISCARD, true.into()) } else { Value::Null };
+    let details = if discards { with_detail(Value::Null, DISCARD, true.into()) } else { Value::Null };
     Desired { state: DesiredState::Canceled, details }
 }
 
@@ -137,7 +137,7 @@ pub(crate) fn discards_checkpoints(desired: &Desired) -> bool {
 }
 
 /// The upgrade request, if any.
-pub(crate) fn version(desired: &Desired) -> Option<UpgradeRequest> {
+pub(crate) fn upgrade_request(desired: &Desired) -> Option<UpgradeRequest> {
     UpgradeRequest::deserialize(desired.details.get(UPGRADE)?).ok()
 }
 
@@ -161,17 +161,17 @@ pub(crate) fn with_parallelism(mut details: Value, parallelism: u32) -> Value {
     if let Some(of_version) = details.get_mut(UPGRADE).and_then(|wanted| wanted.get_mut("parallelism")) {
         *of_version = 0.into();
     }
-    with(details, PARALLELISM, parallelism.into())
+    with_detail(details, PARALLELISM, parallelism.into())
 }
 
 /// Sets the upgrade request. `parallelism` applies until the new version is active, which preserves the
 /// parallelism of an earlier upgrade.
-pub(crate) fn with_version(details: Value, wanted: &UpgradeRequest, parallelism: u32) -> Value {
-    let details = with(details, UPGRADE, serde_json::to_value(wanted).unwrap_or_default());
-    with(details, PARALLELISM, parallelism.into())
+pub(crate) fn with_upgrade_request(details: Value, wanted: &UpgradeRequest, parallelism: u32) -> Value {
+    let details = with_detail(details, UPGRADE, serde_json::to_value(wanted).unwrap_or_default());
+    with_detail(details, PARALLELISM, parallelism.into())
 }
 
-pub(super) fn with(details: Value, key: &str, value: Value) -> Value {
+pub(super) fn with_detail(details: Value, key: &str, value: Value) -> Value {
     let mut details = match details {
         Value::Object(details) => details,
         _ => Map::new(),
@@ -186,15 +186,15 @@ pub(crate) fn stored_upgrade_status(status: &JobStatus) -> Option<UpgradeStatus>
 }
 
 /// Sets the upgrade status in a job's status.
-pub(crate) fn with_upgraded(status: JobStatus, upgraded: &UpgradeStatus) -> JobStatus {
+pub(crate) fn with_upgrade_status(status: JobStatus, upgraded: &UpgradeStatus) -> JobStatus {
     let upgraded = serde_json::to_value(upgraded).unwrap_or_default();
-    JobStatus { details: with(status.details, UPGRADE, upgraded), ..status }
+    JobStatus { details: with_detail(status.details, UPGRADE, upgraded), ..status }
 }
 
 /// The status of the last upgrade, derived from all of a job's documents; `None` if none was requested.
 pub(crate) fn last_upgrade(job: &Job) -> Option<UpgradeStatus> {
     let known = job.status.as_ref().and_then(|status| stored_upgrade_status(&status.value));
-    let wanted = job.desired.as_ref().and_then(|desired| version(&desired.value));
+    let wanted = job.desired.as_ref().and_then(|desired| upgrade_request(&desired.value));
     let latest = job.checkpoint.as_ref().and_then(|pointer| pointer.value.latest());
     match (known, wanted) {
         (known, Some(wanted)) if known.as_ref().is_none_or(|known| known.id != wanted.id) => {
@@ -229,16 +229,16 @@ mod tests {
             savepoint_directory: "/s".into(),
         };
         let other = serde_json::json!({ "parallelism": 2, "x": 1 });
-        let desired = Desired { details: with_version(other, &wish, 4), ..Desired::default() };
-        assert_eq!((version(&desired), parallelism(&desired)), (Some(wish.clone()), 4));
+        let desired = Desired { details: with_upgrade_request(other, &wish, 4), ..Desired::default() };
+        assert_eq!((upgrade_request(&desired), parallelism(&desired)), (Some(wish.clone()), 4));
         assert_eq!(desired.details["x"], 1, "what others want stays");
         let rescaled =
             Desired { details: with_parallelism(desired.details.clone(), 7), ..Desired::default() };
         assert_eq!(
-            (version(&rescaled), parallelism(&rescaled)),
+            (upgrade_request(&rescaled), parallelism(&rescaled)),
             (Some(UpgradeRequest { parallelism: 0, ..wish }), 7)
         );
-        assert_eq!((version(&Desired::default()), parallelism(&Desired::default())), (None, 0));
+        assert_eq!((upgrade_request(&Desired::default()), parallelism(&Desired::default())), (None, 0));
 
         let versioned = |value| Some(Versioned { value, version: 0 });
         let mut job = Job { desired: versioned(desired), ..Job::default() };
@@ -246,7 +246,7 @@ mod tests {
         assert_eq!(state(&job), Some(("a".into(), UpgradeState::InProgress)));
         let mut begun = UpgradeStatus::failed("a", UpgradeState::InProgress, None, "");
         begun.restored = Some(5);
-        job.status = Some(Versioned { value: with_upgraded(JobStatus::default(), &begun), version: 0 });
+        job.status = Some(Versioned { value: with_upgrade_status(JobStatus::default(), &begun), version: 0 });
         for (latest, expected) in [(5, UpgradeState::InProgress), (6, UpgradeState::Completed)] {
             let value = CheckpointPointer { retained: vec![latest], ..CheckpointPointer::default() };
             job.checkpoint = Some(Versioned { value, version: 0 });
@@ -254,7 +254,7 @@ mod tests {
         }
         job.desired = None;
         let refused = UpgradeStatus::failed("a", UpgradeState::Refused, None, "no");
-        job.status = Some(Versioned { value: with_upgraded(JobStatus::default(), &refused), version: 0 });
+        job.status = Some(Versioned { value: with_upgrade_status(JobStatus::default(), &refused), version: 0 });
         assert_eq!(last_upgrade(&job), Some(refused));
     }
 }

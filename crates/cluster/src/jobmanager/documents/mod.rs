@@ -101,8 +101,8 @@ impl AssignmentDetails {
 /// A message for each invalid document of a job.
 pub(crate) fn problems(job: &Job) -> Vec<String> {
     let known = job.problems.iter().map(|(part, reason)| unreadable(*part, reason));
-    let wish = job.desired.as_ref().filter(|_| !job.problems.contains_key(&JobPart::Desired));
-    let wrong = wish.and_then(|desired| desired::check(&desired.value).err());
+    let request = if job.problems.contains_key(&JobPart::Desired) { None } else { job.desired.as_ref() };
+    let wrong = request.and_then(|desired| desired::check(&desired.value).err());
     known.chain(wrong.map(|reason| unreadable(JobPart::Desired, &reason))).collect()
 }
 
@@ -202,8 +202,8 @@ pub(crate) fn assignment(
     Assignment { regions: regions.into_values().collect(), details }
 }
 
-/// The status once slots have been placed. As in Flink the job runs from then on, though its tasks may still be starting: so a
-/// status costs no write of its own.
+/// The job's status after its slots have been placed. As in Flink, the job is RUNNING from then on, even
+/// while its tasks start, so the status needs no separate ZooKeeper write.
 pub(crate) fn status_after_placement(before: &JobStatus, now_ms: u64) -> JobStatus {
     let began = before.started_ms != 0;
     JobStatus {
@@ -226,7 +226,7 @@ pub(crate) fn is_suspended(status: &JobStatus) -> bool {
 /// Sets or clears the mark of [`is_suspended`].
 pub(crate) fn with_suspended(mut status: JobStatus, is_suspended: bool) -> JobStatus {
     if is_suspended {
-        status.details = desired::with(status.details, SUSPENDED_KEY, true.into());
+        status.details = desired::with_detail(status.details, SUSPENDED_KEY, true.into());
     } else if let Some(details) = status.details.as_object_mut() {
         details.remove(SUSPENDED_KEY);
     }

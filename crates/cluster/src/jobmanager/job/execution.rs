@@ -44,7 +44,7 @@ impl Execution {
         self.since.last().map_or("CREATED", |(state, _)| *state)
     }
 
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn is_terminal(&self) -> bool {
         matches!(self.state(), "FINISHED" | "CANCELED" | "FAILED")
     }
 
@@ -130,16 +130,16 @@ mod tests {
     }
 
     #[test]
-    fn a_state_is_entered_once() {
+    fn repeated_state_transition_is_recorded_once() {
         let mut task = Execution::new("a".into(), 0, 5);
         task.enter("RUNNING", 7);
         task.enter("RUNNING", 9);
         assert_eq!(
-            (task.since.as_slice(), task.is_over()),
+            (task.since.as_slice(), task.is_terminal()),
             ([("CREATED", 5), ("RUNNING", 7)].as_slice(), false)
         );
         task.enter("CANCELED", 11);
-        assert!(task.is_over());
+        assert!(task.is_terminal());
         task.correct_to_finished();
         assert_eq!(task.since.last(), Some(&("FINISHED", 11)));
     }

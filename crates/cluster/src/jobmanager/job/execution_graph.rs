@@ -27,10 +27,10 @@ use crate::time::ClockReading;
 pub(crate) struct ExecutionGraph {
     /// When this leader first saw the job, in Unix milliseconds.
     pub(crate) created_ms: i64,
-    /// Empty before the job is planned.
+    /// The job's vertices; empty before the job is planned.
     pub(crate) vertices: Vec<Arc<VertexDescription>>,
     pub(crate) max_parallelism: u16,
-    /// `None` before the job is planned.
+    /// The job's settings; `None` before the job is planned.
     pub(crate) settings: Option<JobSettings>,
     pub(crate) checkpoints: Arc<CheckpointHistory>,
     pub(crate) failures: Arc<Failures>,
@@ -107,7 +107,7 @@ impl ExecutionGraph {
                     for (at, operator) in shape.iter().flat_map(|shape| &shape.chain).enumerate() {
                         let own = states().filter(|state| operator.uids.contains(&state.uid));
                         let bytes = own.map(|state| state.length).sum();
-                        checkpoints.has_state(*checkpoint, (vertex, at), bytes);
+                        checkpoints.add_state_size(*checkpoint, (vertex, at), bytes);
                     }
                 }
             }
@@ -191,7 +191,7 @@ impl ExecutionGraph {
     /// Marks the active tasks of a lost TaskManager as failed.
     pub(crate) fn on_loss(&mut self, worker: &WorkerId, now: ClockReading) {
         let mut any = false;
-        for task in self.executions.values_mut().filter(|task| task.worker == *worker && !task.is_over()) {
+        for task in self.executions.values_mut().filter(|task| task.worker == *worker && !task.is_terminal()) {
             task.enter("FAILED", now.unix_ms);
             any = true;
         }
@@ -212,7 +212,7 @@ impl ExecutionGraph {
         for task in self.executions.values_mut() {
             match task.state() {
                 "CANCELED" if finished => task.correct_to_finished(),
-                _ if task.is_over() => {}
+                _ if task.is_terminal() => {}
                 _ => task.enter(if finished { "FINISHED" } else { "CANCELED" }, now.unix_ms),
             }
         }

@@ -52,7 +52,11 @@ pub(crate) fn action_entry(id: JobId, job: &ManagedJob, action: &MasterAction) -
         }
         MasterAction::CompleteCheckpoint(checkpoint) => {
             let known = job.graph.checkpoints.checkpoint(*checkpoint)?;
-            let path = known.savepoint.as_ref().filter(|_| known.outcome == CheckpointOutcome::InProgress)?;
+            if known.outcome != CheckpointOutcome::InProgress {
+                return None;
+            }
+
+            let path = known.savepoint.as_ref()?;
             let completed = JournalEntry::new(Kind::SavepointCompleted).job(id).actor("leader").subject(path);
             Some(completed.reason(format!("checkpoint {checkpoint}, {} bytes", known.bytes())))
         }
@@ -66,18 +70,23 @@ pub(crate) fn action_entry(id: JobId, job: &ManagedJob, action: &MasterAction) -
 
 /// The journal entry for a notice, unless the notice is a repeat.
 fn notice_entry(id: JobId, job: &ManagedJob, notice: &Notice) -> Option<JournalEntry> {
+    if job.graph.notices.has(notice) {
+        return None;
+    }
+
     let kind = if notice.kind.is_loss() { Kind::RowsLost } else { Kind::JobWarning };
-    (!job.graph.notices.has(notice))
-        .then(|| JournalEntry::new(kind).job(id).subject(&job.name).reason(notice))
+    Some(JournalEntry::new(kind).job(id).subject(&job.name).reason(notice))
 }
 
 fn checkpoint_failed(id: JobId, job: &ManagedJob, checkpoint: u64, reason: &str) -> Option<JournalEntry> {
     let known = job.graph.checkpoints.checkpoint(checkpoint)?;
-    (known.outcome == CheckpointOutcome::InProgress).then(|| {
-        let what = if known.savepoint.is_some() { "savepoint" } else { "checkpoint" };
-        let failed = JournalEntry::new(Kind::CheckpointFailed).job(id).actor("leader");
-        failed.subject(format!("{what} {checkpoint}")).reason(reason)
-    })
+    if known.outcome != CheckpointOutcome::InProgress {
+        return None;
+    }
+
+    let what = if known.savepoint.is_some() { "savepoint" } else { "checkpoint" };
+    let failed = JournalEntry::new(Kind::CheckpointFailed).job(id).actor("leader");
+    Some(failed.subject(format!("{what} {checkpoint}")).reason(reason))
 }
 
 /// The journal entry for a status change. Call this before updating `job`.

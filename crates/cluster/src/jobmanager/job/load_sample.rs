@@ -12,8 +12,8 @@ use crate::scaling::load::{JobSample, SubtaskSample, VertexRole, VertexSample};
 use crate::scaling::operators::OperatorSample;
 
 impl ExecutionGraph {
-    /// The current sample, or `None` until all tasks have reported. A job whose input is bounded has none
-    /// either: it is always saturated, so its load says nothing about the parallelism that it needs.
+    /// Samples the job's load. Returns `None` until all tasks have reported, and for a job with bounded
+    /// input: such a job is always saturated, so its load says nothing about the parallelism that it needs.
     pub(crate) fn load_sample(
         &self,
         fixed: &BTreeSet<usize>,
@@ -30,7 +30,7 @@ impl ExecutionGraph {
                 // Attempt numbers only increase, and every deployment increases the attempt of some vertex's
                 // subtask 0.
                 sample.generation += if subtask == 0 { u64::from(task.attempt) } else { 0 };
-                let call = task.call.filter(|_| !task.is_over());
+                let call = if task.is_terminal() { None } else { task.call };
                 let call = call.map(|(call, at_ms)| CallView::new(call, now_ms.saturating_sub(at_ms), shape));
                 let longest_ms = sample.external_call.as_ref().map_or(0, |(_, ms)| *ms);
                 if let Some(call) = call.filter(|call| call.is_outside && call.ms > longest_ms) {

@@ -48,7 +48,7 @@ impl MasterCommand {
     }
 }
 
-/// What a checkpoint or savepoint was triggered for.
+/// The purpose for which a checkpoint or savepoint was triggered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum TriggerPurpose {
     /// The asynchronous operation with this id.

@@ -8,7 +8,7 @@ use super::phase::Phase;
 use crate::lock::lock;
 
 impl ManagedJob {
-    /// Whether a move can begin now. A query never moves, because its rows are where its slots are.
+    /// Whether a move can begin now. A query never moves, because its TaskManager holds its result rows.
     pub(crate) fn can_move(&self) -> bool {
         matches!(&self.phase, Phase::Running(master) if master.all_tasks_run)
             && self.last_fetch_ms.is_none()
@@ -17,7 +17,7 @@ impl ManagedJob {
             && !self.rescale.is_busy()
     }
 
-    /// Whether its master lacks slots, and has stored that in the job's status.
+    /// Whether the job's master lacks slots, and has recorded that in the job's status.
     pub(crate) fn waits_for_slots(&self) -> bool {
         self.phase.master().is_some_and(|master| lock(&master.slot_shortage).is_some())
             && lock(&self.documents.status).state != JobState::Running
@@ -25,12 +25,12 @@ impl ManagedJob {
 
     /// Whether the job has a live task on this TaskManager.
     pub(crate) fn has_tasks_on(&self, worker: &WorkerId) -> bool {
-        self.graph.executions.values().any(|task| task.worker == *worker && !task.is_over())
+        self.graph.executions.values().any(|task| task.worker == *worker && !task.is_terminal())
     }
 
     /// Whether any of the job's tasks runs on a different TaskManager than `slots` assigns to it.
     pub(crate) fn has_tasks_outside(&self, slots: &[WorkerId]) -> bool {
-        let mut live = self.graph.executions.iter().filter(|(_, task)| !task.is_over());
+        let mut live = self.graph.executions.iter().filter(|(_, task)| !task.is_terminal());
         live.any(|((_, subtask), task)| slots.get(*subtask).is_some_and(|slot| *slot != task.worker))
     }
 }

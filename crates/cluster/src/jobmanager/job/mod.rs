@@ -281,13 +281,13 @@ impl ManagedJob {
             (_, _) if self.cancelled => JobState::Cancelling,
             (Phase::Running(master), JobStatus::Running) if master.all_tasks_run => JobState::Running,
             (Phase::Running(_), JobStatus::Restarting) => JobState::Restarting,
-            _ => self.documented_state(),
+            _ => self.stored_state(),
         }
     }
 
     /// The job state stored in ZooKeeper. It is RUNNING from the placement on, even while tasks are restoring
     /// their state or failing to restore it.
-    fn documented_state(&self) -> JobState {
+    fn stored_state(&self) -> JobState {
         let documented = lock(&self.documents.status);
         let runs = |state| matches!(state, "RUNNING" | "FINISHED");
         let is_down = || self.is_down || !self.graph.executions.values().all(|task| runs(task.state()));

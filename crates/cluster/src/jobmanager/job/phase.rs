@@ -43,7 +43,7 @@ pub(crate) enum Phase {
     Ending(Option<PendingTermination>),
 }
 
-/// What TaskManagers have reported for a job that has no job master yet.
+/// The TaskManager reports that are buffered while a job has no master.
 #[derive(Default)]
 pub(crate) struct BufferedReports {
     pub(crate) inventories: BTreeMap<WorkerId, Inventory>,
@@ -94,11 +94,11 @@ pub(crate) struct PendingTermination {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum InventoryStatus {
     /// The inventory has arrived, or the TaskManager is dead.
-    Here,
+    Settled,
     /// The TaskManager is connected, so its inventory is expected.
-    Due,
+    Expected,
     /// The TaskManager is not connected, and may never report.
-    Unknown,
+    Disconnected,
 }
 
 impl Phase {
@@ -151,7 +151,7 @@ impl Phase {
 
 impl ReconcilingJob {
     /// Whether every assigned TaskManager has reported, died or timed out.
-    pub(crate) fn is_over(
+    pub(crate) fn is_done_waiting(
         &self,
         now_ms: u64,
         inventory_status: impl Fn(&WorkerId) -> InventoryStatus,
@@ -159,9 +159,9 @@ impl ReconcilingJob {
         let waited = now_ms.saturating_sub(self.since_ms);
         let slots: BTreeSet<_> = self.recovered.details.iter().flat_map(|details| &details.slots).collect();
         slots.into_iter().all(|worker| match inventory_status(worker) {
-            InventoryStatus::Here => true,
-            InventoryStatus::Due => waited >= CONNECTED_TIMEOUT_MS,
-            InventoryStatus::Unknown => waited >= DISCONNECTED_TIMEOUT_MS,
+            InventoryStatus::Settled => true,
+            InventoryStatus::Expected => waited >= CONNECTED_TIMEOUT_MS,
+            InventoryStatus::Disconnected => waited >= DISCONNECTED_TIMEOUT_MS,
         })
     }
 
@@ -190,14 +190,14 @@ mod tests {
         let job = ReconcilingJob { recovered, since_ms: 1_000, reported: BufferedReports::default() };
         let over_at = |b: InventoryStatus| {
             let inventory_status =
-                move |worker: &WorkerId| if worker == "a" { InventoryStatus::Here } else { b };
+                move |worker: &WorkerId| if worker == "a" { InventoryStatus::Settled } else { b };
             (0..=CONNECTED_TIMEOUT_MS)
                 .step_by(1_000)
-                .find(|waited| job.is_over(1_000 + waited, inventory_status))
+                .find(|waited| job.is_done_waiting(1_000 + waited, inventory_status))
         };
-        assert_eq!(over_at(InventoryStatus::Here), Some(0));
-        assert_eq!(over_at(InventoryStatus::Unknown), Some(DISCONNECTED_TIMEOUT_MS));
-        assert_eq!(over_at(InventoryStatus::Due), Some(CONNECTED_TIMEOUT_MS));
+        assert_eq!(over_at(InventoryStatus::Settled), Some(0));
+        assert_eq!(over_at(InventoryStatus::Disconnected), Some(DISCONNECTED_TIMEOUT_MS));
+        assert_eq!(over_at(InventoryStatus::Expected), Some(CONNECTED_TIMEOUT_MS));
         assert_eq!((job.next_due(1_000), job.next_due(6_000)), (Some(6_000), Some(601_000)));
     }
 }

@@ -19,7 +19,7 @@ pub(crate) struct Rescale {
     /// The TaskManagers to move the slots to. If empty, the job pauses and its next master chooses them.
     pub(crate) target_slots: Option<Vec<WorkerId>>,
     /// The required and the available number of slots, if too few are available.
-    pub(crate) room: Option<(u32, usize)>,
+    pub(crate) slot_shortage: Option<(u32, usize)>,
     pub(crate) step: RescaleStep,
 }
 
@@ -61,7 +61,7 @@ impl Rescale {
 
     /// Describes the slots that the rescale is waiting for.
     pub(crate) fn waits_for(&self) -> Option<String> {
-        let (wanted, room) = self.room?;
+        let (wanted, room) = self.slot_shortage?;
         Some(format!(
             "the rescale to parallelism {wanted} is waiting for {wanted} slots: {room} are \
              available, so the job keeps running at {}; start more TaskManagers, or stop other jobs",

@@ -28,7 +28,7 @@ pub(crate) struct Elasticity {
 pub(crate) struct ResourceRequest {
     /// The version of the `desired` document, which distinguishes requests with identical content.
     pub(crate) version: i32,
-    /// The bounds; 0 where none was requested.
+    /// The requested lower and upper bounds of the parallelism; 0 if a bound was not requested.
     pub(crate) lower: u32,
     pub(crate) upper: u32,
 }
@@ -45,9 +45,9 @@ pub(crate) struct JobScaling {
     pub(crate) target: u32,
     /// Why the adaptive scheduler chose the target parallelism, for the journal.
     pub(crate) cause: Option<String>,
-    /// The available slots, if they are too few for the upper bound.
+    /// The number of available slots, if it is below the job's upper bound.
     shortage: Option<u32>,
-    /// The parallelism at which all tasks last ran; 0: they never did under this leader.
+    /// The parallelism at which all tasks last ran; 0 if they have not all run under this leader.
     pub(crate) settled: u32,
 }
 
@@ -69,12 +69,14 @@ impl JobScaling {
 
     /// Applies the requirements in the job's documents.
     pub(crate) fn apply_request(&mut self, request: ResourceRequest) {
-        // The requirements that a new leader finds may be older than the autoscaler's decisions.
+        // Ignore the first request that a new leader sees, because it may predate the autoscaler's decisions.
         if self.request.replace(request).is_none_or(|before| before == request) {
             return;
         }
         self.scheduler.on_request();
-        if let Some(autoscaler) = self.autoscaler.as_mut().filter(|_| request.upper > 0) {
+        if request.upper > 0
+            && let Some(autoscaler) = &mut self.autoscaler
+        {
             autoscaler.on_request(request.upper);
         }
     }
@@ -117,7 +119,7 @@ impl JobScaling {
         Some(wanted.max(self.elasticity.as_ref()?.fixed_slots))
     }
 
-    /// The slots that the job is growing onto, and has not reserved yet.
+    /// The number of slots that the job's pending scale-up needs, and has not reserved yet.
     pub(crate) fn slots_promised(&self, parallelism: u32) -> u32 {
         if self.settled == 0 { 0 } else { self.target.max(parallelism).saturating_sub(self.settled) }
     }

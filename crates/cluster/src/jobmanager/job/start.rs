@@ -34,7 +34,7 @@ pub(crate) struct StartRequest {
     pub(crate) handover: Handover,
 }
 
-/// What is known about a job once its job master has started.
+/// The properties of a job that are known once its job master has started.
 pub(crate) struct StartedJob {
     pub(crate) name: String,
     pub(crate) spec: ActiveSpec,
@@ -48,7 +48,7 @@ pub(crate) struct StartedJob {
     pub(crate) elasticity: Option<Elasticity>,
     /// How the job's SQL was planned.
     pub(crate) plan: Option<PlanInfo>,
-    /// How long a barrier waits before it overtakes queued rows, if it may.
+    /// The aligned checkpoint timeout, after which a barrier overtakes queued rows; `None` if it never does.
     pub(crate) aligned_timeout: Option<Duration>,
     /// Whether the job is a query, whose rows a client fetches.
     pub(crate) is_query: bool,

@@ -29,9 +29,9 @@ pub(crate) enum UpgradeStep {
     /// The savepoint, if any, is complete, and a checkpoint is in progress.
     Checkpoint(Option<PathBuf>),
     /// The checkpoint is complete, and the next master runs the new version.
-    Next(Option<PathBuf>),
+    Switch(Option<PathBuf>),
     /// The next master rolls back to the old version, for this reason.
-    Back(String),
+    RollBack(String),
 }
 
 /// The version that a job's next master runs instead of the current one.
@@ -52,9 +52,9 @@ pub(crate) struct Upgrade {
     not_before_ms: u64,
     /// While the running version is on trial, the checkpoint that it started from, if any.
     trial: Option<Option<CheckpointId>>,
-    /// The number of failed attempts during the trial. `failed` is the latest of them.
+    /// The number of failed attempts during the trial. `last_failed_attempt` is the latest of them.
     failures: u32,
-    failed: Option<u32>,
+    last_failed_attempt: Option<u32>,
 }
 
 impl Upgrade {
@@ -73,7 +73,7 @@ impl Upgrade {
     }
 
     /// The upgrade request, if `status` has no outcome for it yet.
-    pub(crate) fn open(&self, status: &JobStatus) -> Option<&UpgradeRequest> {
+    pub(crate) fn pending_request(&self, status: &JobStatus) -> Option<&UpgradeRequest> {
         self.wanted
             .as_ref()
             .filter(|wanted| stored_upgrade_status(status).is_none_or(|known| known.id != wanted.id))
@@ -82,7 +82,7 @@ impl Upgrade {
     /// The upgrade request, if it can start now.
     pub(crate) fn due(&self, status: &JobStatus, now_ms: u64) -> Option<&UpgradeRequest> {
         let is_due = self.step == UpgradeStep::Idle && self.not_before_ms <= now_ms;
-        if is_due { self.open(status) } else { None }
+        if is_due { self.pending_request(status) } else { None }
     }
 
     /// When a postponed upgrade is retried.
@@ -104,11 +104,11 @@ impl Upgrade {
     /// The version that the next master switches to, if any. `current` is the current parallelism.
     pub(crate) fn next_version(&self, current: u32) -> Option<NextVersion> {
         match (&self.step, &self.wanted) {
-            (UpgradeStep::Next(savepoint), Some(wanted)) => {
+            (UpgradeStep::Switch(savepoint), Some(wanted)) => {
                 let parallelism = if wanted.parallelism > 0 { wanted.parallelism } else { current };
                 Some(NextVersion::Wanted(Box::new(wanted.clone()), parallelism, savepoint.clone()))
             }
-            (UpgradeStep::Back(reason), _) => Some(NextVersion::Previous(reason.clone())),
+            (UpgradeStep::RollBack(reason), _) => Some(NextVersion::Previous(reason.clone())),
             _ => None,
         }
     }
@@ -118,14 +118,14 @@ impl Upgrade {
         self.step = UpgradeStep::Idle;
         self.trial = trial;
         self.failures = 0;
-        self.failed = None;
+        self.last_failed_attempt = None;
     }
 
     /// Clears the pending step if the stored status shows that a master has already performed it.
-    pub(crate) fn is_written(&mut self, known: &UpgradeStatus) {
+    pub(crate) fn on_stored_status(&mut self, known: &UpgradeStatus) {
         let is_done = match &self.step {
-            UpgradeStep::Next(_) => self.wanted.as_ref().is_some_and(|wanted| wanted.id == known.id),
-            UpgradeStep::Back(_) => known.state == UpgradeState::RolledBack,
+            UpgradeStep::Switch(_) => self.wanted.as_ref().is_some_and(|wanted| wanted.id == known.id),
+            UpgradeStep::RollBack(_) => known.state == UpgradeState::RolledBack,
             UpgradeStep::Idle | UpgradeStep::Savepoint(_) | UpgradeStep::Checkpoint(_) => false,
         };
         if is_done {
@@ -148,12 +148,12 @@ impl Upgrade {
     }
 
     /// Records a task failure, and returns whether the trial has failed.
-    pub(crate) fn has_failed(&mut self, task: TaskId) -> bool {
+    pub(crate) fn record_task_failure(&mut self, task: TaskId) -> bool {
         // All tasks of an attempt fail together, so count each attempt once.
-        if self.trial.is_none() || self.failed.is_some_and(|last| last >= task.attempt) {
+        if self.trial.is_none() || self.last_failed_attempt.is_some_and(|last| last >= task.attempt) {
             return false;
         }
-        self.failed = Some(task.attempt);
+        self.last_failed_attempt = Some(task.attempt);
         self.failures += 1;
         self.failures >= MAX_TRIAL_FAILURES && self.step == UpgradeStep::Idle
     }
@@ -161,11 +161,11 @@ impl Upgrade {
     /// Ends a failed trial, so that the next master runs the previous version.
     pub(crate) fn roll_back(&mut self, reason: &str) {
         self.trial = None;
-        self.step = UpgradeStep::Back(reason.to_owned());
+        self.step = UpgradeStep::RollBack(reason.to_owned());
     }
 
     /// Records a failed savepoint or checkpoint, and returns whether the retries are exhausted.
-    pub(crate) fn failed(&mut self, now_ms: u64) -> bool {
+    pub(crate) fn record_trigger_failure(&mut self, now_ms: u64) -> bool {
         self.step = UpgradeStep::Idle;
         self.attempts += 1;
         self.not_before_ms = now_ms + RETRY_DELAY_MS;
@@ -178,7 +178,7 @@ mod tests {
     use streamkeeper_coordination::jobs::JobSpec;
 
     use super::*;
-    use crate::jobmanager::documents::desired::with_upgraded;
+    use crate::jobmanager::documents::desired::with_upgrade_status;
 
     fn request(id: &str) -> UpgradeRequest {
         UpgradeRequest {
@@ -197,13 +197,13 @@ mod tests {
             assert!(upgrade.due(&status, 0).is_some());
             upgrade.step = UpgradeStep::Savepoint("/s/1".into());
             assert!(upgrade.due(&status, 0).is_none() && upgrade.is_busy());
-            assert!(!upgrade.failed(10));
+            assert!(!upgrade.record_trigger_failure(10));
             assert!(upgrade.due(&status, 10).is_none(), "after a pause");
             assert_eq!(upgrade.next_due(&status, 10), Some(10 + RETRY_DELAY_MS));
             upgrade.not_before_ms = 0;
         }
-        assert!(upgrade.failed(10), "it is given up");
-        let refused = with_upgraded(status, &UpgradeStatus::failed("a", UpgradeState::Refused, None, "no"));
+        assert!(upgrade.record_trigger_failure(10), "it is given up");
+        let refused = with_upgrade_status(status, &UpgradeStatus::failed("a", UpgradeState::Refused, None, "no"));
         assert!(upgrade.due(&refused, u64::MAX).is_none() && upgrade.next_due(&refused, 10).is_none());
         upgrade.set_requested(Some(request("b")));
         assert!(upgrade.due(&refused, 0).is_some());
@@ -213,15 +213,15 @@ mod tests {
     fn stored_upgrade_step_is_not_repeated() {
         let mut upgrade = Upgrade { wanted: Some(request("b")), ..Upgrade::default() };
         let outcome = |id, state| UpgradeStatus::failed(id, state, None, "");
-        upgrade.step = UpgradeStep::Next(Some("/s/1".into()));
-        upgrade.is_written(&outcome("a", UpgradeState::InProgress));
+        upgrade.step = UpgradeStep::Switch(Some("/s/1".into()));
+        upgrade.on_stored_status(&outcome("a", UpgradeState::InProgress));
         assert!(upgrade.is_busy(), "that was the one before");
-        upgrade.is_written(&outcome("b", UpgradeState::InProgress));
+        upgrade.on_stored_status(&outcome("b", UpgradeState::InProgress));
         assert!(!upgrade.is_busy());
-        upgrade.step = UpgradeStep::Back("it fails".into());
-        upgrade.is_written(&outcome("b", UpgradeState::InProgress));
+        upgrade.step = UpgradeStep::RollBack("it fails".into());
+        upgrade.on_stored_status(&outcome("b", UpgradeState::InProgress));
         assert!(upgrade.is_busy());
-        upgrade.is_written(&outcome("b", UpgradeState::RolledBack));
+        upgrade.on_stored_status(&outcome("b", UpgradeState::RolledBack));
         assert!(!upgrade.is_busy());
     }
 
@@ -230,7 +230,7 @@ mod tests {
         let upgrade = Upgrade { wanted: Some(request("a")), ..Upgrade::default() };
         let at = |id, state| {
             let outcome = UpgradeStatus::failed(id, state, None, "");
-            upgrade.parallelism(&with_upgraded(JobStatus::default(), &outcome))
+            upgrade.parallelism(&with_upgrade_status(JobStatus::default(), &outcome))
         };
         assert_eq!(upgrade.parallelism(&JobStatus::default()), 0);
         assert_eq!((at("a", UpgradeState::InProgress), at("a", UpgradeState::Completed)), (3, 3));
@@ -239,16 +239,16 @@ mod tests {
     }
 
     #[test]
-    fn a_trial_ends_with_a_checkpoint_or_with_the_third_attempt_that_fails() {
+    fn upgrade_trial_ends_at_a_checkpoint_or_the_third_failed_attempt() {
         let task = |attempt| TaskId { vertex: 0, subtask: 0, attempt };
         let mut upgrade = Upgrade::default();
-        assert!(!upgrade.has_failed(task(1)), "it is not on trial");
+        assert!(!upgrade.record_task_failure(task(1)), "it is not on trial");
         upgrade.started(Some(Some(4)));
         assert!(!upgrade.completed(Some(4)));
-        let failed = [5, 5, 5, 6, 4, 7].map(|attempt| upgrade.has_failed(task(attempt)));
+        let failed = [5, 5, 5, 6, 4, 7].map(|attempt| upgrade.record_task_failure(task(attempt)));
         assert_eq!(failed, [false, false, false, false, false, true]);
         upgrade.started(Some(None));
         assert!(!upgrade.completed(None) && upgrade.completed(Some(1)) && !upgrade.completed(Some(2)));
-        assert!(!upgrade.has_failed(task(9)));
+        assert!(!upgrade.record_task_failure(task(9)));
     }
 }

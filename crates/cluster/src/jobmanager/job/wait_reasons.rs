@@ -9,7 +9,7 @@ use crate::lock::lock;
 const REPORT_DELAY_MS: u64 = 2_000;
 
 impl ManagedJob {
-    /// A message for each thing that the job is waiting for: a retry, slots, or cancelled tasks.
+    /// Describes each reason why the job is waiting: a retry backoff, missing slots, or cancelled tasks.
     pub(crate) fn waits_for(&self, now_ms: u64) -> Vec<String> {
         let slot_shortage = || self.phase.master().and_then(|master| lock(&master.slot_shortage).clone());
         let start = self.backoff.as_ref().map(|backoff| backoff.reason.clone()).or_else(slot_shortage);
@@ -25,7 +25,7 @@ impl ManagedJob {
         }
         let mut tasks: BTreeMap<usize, Vec<String>> = BTreeMap::new();
         for ((vertex, subtask), task) in &self.graph.executions {
-            if task.state() != "CREATED" && !task.is_over() {
+            if task.state() != "CREATED" && !task.is_terminal() {
                 tasks.entry(*vertex).or_default().push(format!("{subtask} on {}", task.worker));
             }
         }

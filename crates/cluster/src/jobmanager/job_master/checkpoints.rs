@@ -75,7 +75,7 @@ impl JobCheckpoints {
                 }
                 new
             }
-            // Nothing is in the old directory.
+            // The old directory holds no checkpoint, so the job can switch to the configured directory.
             Some(known)
                 if recovered.latest().is_none()
                     && tasks == ExistingTasks::None

@@ -26,9 +26,11 @@ pub(super) fn probe(
     is_new: bool,
 ) -> Result<Option<Elasticity>, PlanError> {
     // A query cannot be rescaled: its client has received rows.
-    let Some(settings) = ScalingSettings::of(&spec.configuration).filter(|_| graph.results.is_none()) else {
+    if graph.results.is_some() {
         return Ok(None);
-    };
+    }
+    let Some(settings) = ScalingSettings::of(&spec.configuration) else { return Ok(None) };
+
     let plan = |parallelism| context.planner.plan(&JobSpec { parallelism, ..spec.clone() });
     let probed = || -> Result<Elasticity, PlanError> {
         let submitted = match (spec.parallelism, parallelism) {

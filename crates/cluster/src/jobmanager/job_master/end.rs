@@ -57,9 +57,9 @@ pub(crate) fn outcome(
 pub(crate) fn end(context: &LeaderContext, termination: Termination, status: &SharedStatus) {
     let (event, remaining) = match write_result(context, &termination, status) {
         Ok(remaining) => (Event::Ended(termination.job), remaining),
-        // The new leader ends the job.
+        // Leadership is lost, so the new leader writes the job's result.
         Err(StoreError::Deposed) => return,
-        Err(StoreError::Refused(error)) => (Event::NotEnded(Box::new(termination), error.to_string()), None),
+        Err(StoreError::Refused(error)) => (Event::ResultWriteFailed(Box::new(termination), error.to_string()), None),
     };
     context.notify_dispatcher(event);
     if let Some((remaining, is_retained)) = remaining {
@@ -175,7 +175,11 @@ impl RemainingCheckpoints {
         let mut pointer = job.checkpoint.as_ref().map(|pointer| pointer.value.clone()).unwrap_or_default();
         let assignment = job.assignment.as_ref().map(|assignment| AssignmentDetails::of(&assignment.value));
         let is_unplaced = pointer.lineage.is_empty() && matches!(assignment, None | Some(Ok(None)));
-        let Some(Ok(Some(details))) = assignment.filter(|_| pointer.retained.is_empty()) else {
+        if !pointer.retained.is_empty() {
+            return Self { pointer, is_unplaced, ..none };
+        }
+
+        let Some(Ok(Some(details))) = assignment else {
             return Self { pointer, is_unplaced, ..none };
         };
         pointer.directory = details.directory.display().to_string();
@@ -281,7 +285,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checkpoints_outlive_their_job_as_in_flink() {
+    fn checkpoint_retention_after_job_end_matches_flink() {
         use JobState::{Canceled, Failed, Finished};
         let retained =
             |retention| [Finished, Canceled, Failed].map(|state| retains_checkpoints(retention, state));

@@ -6,7 +6,7 @@ use streamkeeper_coordination::jobs::{JobSpec, JobUpdate};
 use super::LeaderContext;
 use crate::job_id::JobId;
 use crate::jobmanager::dispatcher::Event;
-use crate::jobmanager::documents::desired::{UpgradeStatus, with_upgraded};
+use crate::jobmanager::documents::desired::{UpgradeStatus, with_upgrade_status};
 use crate::jobmanager::documents::{RecoveredJob, SharedStatus};
 use crate::jobmanager::job::backoff::StartError;
 use crate::jobmanager::job::messages::MasterId;
@@ -17,7 +17,7 @@ use crate::lock::lock;
 /// Reads a job's documents for the given master generation, and sends them to the dispatcher.
 pub(crate) fn recover(context: &LeaderContext, job: JobId, master: MasterId) {
     let recovered = match context.store.read(&job.to_string()) {
-        // The new leader recovers the job.
+        // Leadership is lost, so the new leader recovers the job.
         Err(StoreError::Deposed) => return,
         Err(StoreError::Refused(error @ Coordination::NoJob { .. })) => {
             Err(StartError::Fatal(error.to_string()))
@@ -45,7 +45,7 @@ pub(crate) fn restore_spec(context: &LeaderContext, job: JobId, spec: &JobSpec) 
 }
 
 /// Stores the outcome of an upgrade in the job's status.
-pub(crate) fn write_upgraded(
+pub(crate) fn write_upgrade_status(
     context: &LeaderContext,
     job: JobId,
     status: &SharedStatus,
@@ -53,7 +53,7 @@ pub(crate) fn write_upgraded(
 ) {
     let new = {
         let mut status = lock(status);
-        *status = with_upgraded(status.clone(), upgraded);
+        *status = with_upgrade_status(status.clone(), upgraded);
         status.clone()
     };
     match context.store.update(JobUpdate::new(job.to_string()).status(new)) {

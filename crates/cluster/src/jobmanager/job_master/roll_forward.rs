@@ -156,8 +156,9 @@ fn roll_forward(
     Ok(true)
 }
 
-/// Marks the pointer's checkpoint before the new master commits it. Its marker is missing if the previous leader
-/// died just after it wrote the pointer, could not write the marker, or was of an earlier release.
+/// Writes the completion marker of the pointer's checkpoint before the new master commits it. The marker is
+/// missing if the previous leader died just after writing the pointer, could not write the marker, or ran an
+/// earlier release.
 ///
 /// # Errors
 /// If an earlier release seems to have completed later checkpoints, or the marker cannot be written.

@@ -34,8 +34,8 @@ use crate::planner::JobPlan;
 use crate::rpc::message::{Command, OpenJob};
 use crate::sealed;
 
-/// The longest delay of a first checkpoint that ends an upgrade's trial, or updates an outdated pointer. It leaves
-/// a new version time to fail on its first rows.
+/// The maximum delay of the first checkpoint, if that checkpoint ends an upgrade's trial or updates an
+/// outdated pointer. The delay gives a new version time to fail on its first rows.
 const MAX_AWAITED_CHECKPOINT_DELAY_MS: i64 = 5_000;
 
 /// Plans a job, starts its master, and reports the result to the main thread.
@@ -125,7 +125,7 @@ fn try_start(
     let replan = match (&unwritten_spec, parallelism) {
         (Some(_), _) => ReplanReason::Version,
         (None, Some(_)) => ReplanReason::Parallelism,
-        (None, None) => ReplanReason::No,
+        (None, None) => ReplanReason::Unchanged,
     };
     let is_resumed = is_suspended(&lock(&status)) && tasks != ExistingTasks::Running;
     let is_planned = unwritten_spec.is_none() && (is_resumed || are_paused(&inventories, recovered.latest()));

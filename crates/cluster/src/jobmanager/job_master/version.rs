@@ -9,7 +9,7 @@ use streamkeeper_coordination::jobs::{JobKind, JobSpec};
 use streamkeeper_dataflow::job::{check_next_version, commit_checkpoint};
 
 use super::LeaderContext;
-use super::recover::write_upgraded;
+use super::recover::write_upgrade_status;
 use crate::job_files;
 use crate::job_id::JobId;
 use crate::jobmanager::documents::desired::{UpgradeState, UpgradeStatus, stored_upgrade_status};
@@ -144,7 +144,7 @@ fn switch(
                     JournalEntry::new(Kind::JobUpgradeFailed).job(job).actor("leader").subject(&spec.name);
                 context.record(stays.reason(&reason));
                 let refused = UpgradeStatus::failed(&wanted.id, UpgradeState::Refused, savepoint, reason);
-                write_upgraded(context, job, status, &refused);
+                write_upgrade_status(context, job, status, &refused);
                 return None;
             }
             let restored = recovered.latest();

@@ -21,7 +21,7 @@ use super::LeaderContext;
 use super::marker::CompletionMarker;
 use crate::job_id::JobId;
 use crate::jobmanager::dispatcher::Event;
-use crate::jobmanager::documents::desired::{UpgradeStatus, with_upgraded};
+use crate::jobmanager::documents::desired::{UpgradeStatus, with_upgrade_status};
 use crate::jobmanager::documents::{self, PreviousVersion, SharedStatus};
 use crate::jobmanager::fence::Fence;
 use crate::jobmanager::job::journal_entries;
@@ -116,7 +116,7 @@ impl JobWorkers {
             }
             Err(StoreError::Deposed) => Err(LeadershipLost),
             Err(StoreError::Refused(error)) => {
-                self.context.notify_dispatcher(Event::Broken(self.job, error.to_string()));
+                self.context.notify_dispatcher(Event::DocumentWriteFailed(self.job, error.to_string()));
                 Ok(false)
             }
         }
@@ -176,7 +176,7 @@ impl Workers for JobWorkers {
         let mut update = update.assignment(assignment);
         if let Some((spec, upgraded)) = &self.unwritten_spec {
             update = update.spec(spec.clone());
-            status = with_upgraded(status, upgraded);
+            status = with_upgrade_status(status, upgraded);
         }
         *lock(&self.slot_shortage) = None;
         if !self.write(update.status(status))? {
@@ -251,7 +251,7 @@ impl Workers for JobWorkers {
                 self.context.connections.send(worker, Command::Open(Box::new(self.open.clone())));
             }
             if let Some(action) = self.action(worker, &order) {
-                // For monitoring only.
+                // The dispatcher uses the action only for monitoring.
                 self.context.notify_dispatcher(Event::Action(self.job, action));
             }
             self.context.connections.send(worker, Command::Order(self.job, order));

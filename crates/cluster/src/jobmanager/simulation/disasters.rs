@@ -64,10 +64,10 @@ impl Simulation {
         }
     }
 
-    /// Gives the job the default setting, with which one failed checkpoint restarts it.
+    /// Restores the default setting, under which a single failed checkpoint restarts the job.
     fn tolerate_no_failed_checkpoint(&mut self) {
         // With a fast clock, checkpoints would time out.
-        self.pace = self.pace.min(50);
+        self.max_clock_step_ms = self.max_clock_step_ms.min(50);
         self.configure("execution.checkpointing.tolerable-failed-checkpoints", "0");
     }
 
@@ -106,7 +106,8 @@ fn simulate_rollbacks_with(mut world: Simulation, marker_fault: Option<WriteFaul
     for _ in 0..3 * STEPS {
         world.step(true);
         match world.random.below(STEPS) {
-            // If neither the backup's checkpoint nor its successors are marked, the job waits for the user.
+            // Back up only a marked checkpoint: if neither it nor a later one is marked, the restored job
+            // waits for the user.
             0 | 1 if marker_fault.is_none() || world.is_pointer_marked() => backup = world.back_up(),
             2 => world.restore(&backup),
             3..=7 => lock(&world.zookeeper).loses_pointer_response = true,
@@ -168,12 +169,12 @@ fn assert_finds(expected: &str, scenario: fn(Simulation)) {
 }
 
 #[test]
-fn rollbacks_and_storage_outages_lose_and_repeat_nothing() {
+fn zookeeper_rollbacks_and_storage_outages_lose_and_duplicate_no_rows() {
     for_each_seed(12, 1, simulate_rollbacks);
 }
 
 #[test]
-fn rollbacks_repeat_nothing_although_marker_writes_fail() {
+fn zookeeper_rollbacks_duplicate_no_rows_when_marker_writes_fail() {
     for_each_seed(12, 1, |world| simulate_rollbacks_with(world, Some(WriteFault::Rejected)));
 }
 

@@ -46,7 +46,7 @@ impl Simulation {
     }
 
     /// Whether the job has the parallelism that its bounds and the slots allow.
-    pub(super) fn uses_its_slots(&self) -> bool {
+    pub(super) fn has_expected_parallelism(&self) -> bool {
         let default = match self.job.scheduler {
             None => return true,
             Some(("scheduler-mode", _)) => MAX_PARALLELISM,

@@ -59,7 +59,7 @@ pub(super) struct Transaction {
     pub(super) numbers: Vec<u64>,
 }
 
-/// The transactions that are committed, and those that may be.
+/// The sink's committed transactions, and those that it is allowed to commit.
 #[derive(Default)]
 pub(super) struct CommitLedger {
     /// Transactions in completed checkpoints.
@@ -90,7 +90,8 @@ pub(super) struct SimulatedJob {
     pub(super) parallelism: usize,
     /// The configuration key and value that make the job elastic, if it is.
     pub(super) scheduler: Option<(&'static str, &'static str)>,
-    /// Whether JobManagers find no lineage to compare with ZooKeeper's pointer, to show what that check prevents.
+    /// Whether JobManagers trust ZooKeeper's pointer without comparing it with the storage. Tests set this to
+    /// show what the comparison prevents.
     pub(super) trusts_pointer: bool,
 }
 
@@ -153,8 +154,8 @@ impl SplitEnumerator for RangeEnumerator {
     }
 }
 
-/// Tasks are modelled: there are no readers and writers.
-fn modelled<T>() -> OperatorResult<T> {
+/// The error for creating a reader or writer, which never happens because the simulation models the tasks.
+fn no_real_tasks_error<T>() -> OperatorResult<T> {
     Err(OperatorError::fatal("a simulation has no tasks"))
 }
 
@@ -171,13 +172,13 @@ impl Source<Numbers> for SimulatedJob {
     }
 
     fn reader(&self, _: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<Numbers>>> {
-        modelled()
+        no_real_tasks_error()
     }
 }
 
 impl Sink<Numbers> for SimulatedJob {
     fn writer(&self, _: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<Numbers>>> {
-        modelled()
+        no_real_tasks_error()
     }
 
     fn committer(&self) -> Option<Arc<dyn Committer>> {

@@ -100,7 +100,7 @@ pub(super) struct JobManager {
     pub(super) runtime: Arc<SimulatedRuntime>,
     /// Whether its ZooKeeper session is alive.
     pub(super) session: bool,
-    /// Whether it can reach ZooKeeper. `suspended` is its own view of that.
+    /// Whether the JobManager can reach ZooKeeper. `suspended` is what the JobManager itself believes.
     pub(super) reachable: bool,
     suspended: bool,
     pub(super) store: Option<Arc<SimulatedStore>>,
@@ -168,7 +168,9 @@ impl JobManager {
         } else if !master.step() && master.next_tick().is_some_and(|due| due <= self.runtime.now_ms()) {
             master.tick();
         }
-        if let Some(failure) = master.failure().filter(|_| !master.cannot_restore()) {
+        if let Some(failure) = master.failure()
+            && !master.cannot_restore()
+        {
             panic!("the job has failed: {failure}");
         }
         masters.retain(|master| !master.is_abandoned() || master.has_chore());
@@ -238,7 +240,7 @@ impl JobManager {
     }
 }
 
-/// Writes a checkpoint, unless that waits for the end of the process or of the master.
+/// Lets a master perform its pending checkpoint write. A deposed leader's write is abandoned.
 fn write(master: &SteppedMaster) {
     if let Err(reason) = catch_unwind(AssertUnwindSafe(|| master.do_chore()))
         && !reason.is::<DeposedWrite>()

@@ -17,11 +17,11 @@ impl Simulation {
             self.trace(|| format!("{} loses a mount", self.tms[t].me.id));
             self.tms[t].is_broken = true;
         } else {
-            self.plan_work(t);
+            self.start_planned_maintenance(t);
         }
     }
 
-    fn plan_work(&mut self, t: usize) {
+    fn start_planned_maintenance(&mut self, t: usize) {
         let id = self.tms[t].me.id.clone();
         match self.random.below(5) {
             0 => {
@@ -63,7 +63,7 @@ impl Simulation {
     pub(super) fn end_maintenance(&mut self) {
         let drains = &mut lock(&self.zookeeper).drains.taskmanagers;
         let unusable = self.tms.iter().position(|tm| tm.is_broken || drains.contains_key(&tm.me.id));
-        let unusable = unusable.filter(|_| self.job.scheduler.is_none());
+        let unusable = if self.job.scheduler.is_none() { unusable } else { None };
         for (_, tm) in self.tms.iter_mut().enumerate().filter(|(t, _)| Some(*t) != unusable) {
             tm.is_broken = false;
             drains.remove(&tm.me.id);
@@ -112,7 +112,7 @@ fn planned_maintenance_causes_no_restarts_or_duplicate_rows() {
             world.step(false);
             if world.random.below(4 * world.steps_per_fault) == 0 {
                 let t = world.random.below(world.tms.len());
-                world.plan_work(t);
+                world.start_planned_maintenance(t);
             }
         }
         world.settle();
@@ -124,7 +124,7 @@ fn planned_maintenance_causes_no_restarts_or_duplicate_rows() {
 fn load_balancing_separates_busy_subtasks_and_converges() {
     for_each_seed(6, 2, |mut world| {
         // Checkpoints must be fast enough for a move's benefit to exceed its cost.
-        (world.job.parallelism, world.pace) = (4, 50);
+        (world.job.parallelism, world.max_clock_step_ms) = (4, 50);
         world.jms = (0..2).map(|_| world.job_manager()).collect();
         world.tms = (0..2).map(|_| world.task_manager()).collect();
         world.busy_subtasks = vec![0, 2];
@@ -154,7 +154,7 @@ fn a_reactive_job_shrinks_away_from_a_broken_task_manager() {
         world.run_until("the job uses all slots", |slots| slots.len() == 6);
         world.tms[0].is_broken = true;
         let broken = world.tms[0].me.id.clone();
-        // Tasks fail when they are deployed again.
+        // A broken TaskManager fails only newly deployed tasks, so force a redeployment.
         world.tms[1].leave();
         world.collect_outgoing();
         world.run_until("the job has shrunk", |slots| slots.len() == 4 && !slots.contains(&broken));

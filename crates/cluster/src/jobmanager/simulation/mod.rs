@@ -33,7 +33,8 @@ mod zookeeper;
 pub(super) use self::random::Random;
 use self::world::Simulation;
 
-/// Enough seeds to catch each mutation of `tests/mutations.py` that this simulation covers.
+/// The number of steps per seed. It is enough to catch each mutation of `tests/mutations.py` that this
+/// simulation covers.
 const STEPS: usize = 4000;
 
 /// Runs a seed. Returns the numbers of epochs, checkpoints, attempts and rescales.

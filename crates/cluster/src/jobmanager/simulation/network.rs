@@ -16,13 +16,12 @@ use crate::taskmanager::link;
 use crate::time::simulate;
 
 impl Simulation {
-    fn is_cut(&self, jm: &str, tm: &str) -> bool {
+    fn is_partitioned(&self, jm: &str, tm: &str) -> bool {
         self.partitions.iter().any(|(a, b)| a == jm && b == tm)
     }
 
     pub(super) fn pick_connection(&mut self) -> Option<usize> {
-        let open: Vec<usize> = (0..self.wires.len()).collect();
-        (!open.is_empty()).then(|| open[self.random.below(open.len())])
+        if self.wires.is_empty() { None } else { Some(self.random.below(self.wires.len())) }
     }
 
     pub(super) fn deliver_to_task_manager(&mut self) {
@@ -30,12 +29,14 @@ impl Simulation {
         let now = self.now().unsigned_abs();
         let (jm_lives, cut) = {
             let wire = &self.wires[w];
-            (self.jms.iter().any(|jm| jm.id == wire.jm), self.is_cut(&wire.jm, &wire.tm))
+            (self.jms.iter().any(|jm| jm.id == wire.jm), self.is_partitioned(&wire.jm, &wire.tm))
         };
         let wire = &mut self.wires[w];
-        let Some(tm) = self.tms.iter_mut().find(|tm| tm.me.id == wire.tm).filter(|_| wire.tm_open) else {
+        if !wire.tm_open {
             return;
-        };
+        }
+        let Some(tm) = self.tms.iter_mut().find(|tm| tm.me.id == wire.tm) else { return };
+
         let frame = if wire.broken || cut { None } else { wire.to_tm.try_recv().ok() };
         match frame {
             Some(frame) => {
@@ -58,23 +59,26 @@ impl Simulation {
         let Some(w) = self.pick_connection() else { return };
         let (tm_lives, cut) = {
             let wire = &self.wires[w];
-            (self.tms.iter().any(|tm| tm.me.id == wire.tm), self.is_cut(&wire.jm, &wire.tm))
+            (self.tms.iter().any(|tm| tm.me.id == wire.tm), self.is_partitioned(&wire.jm, &wire.tm))
         };
         let wire = &mut self.wires[w];
-        let jm = self.jms.iter().find(|jm| jm.id == wire.jm).filter(|_| wire.jm_open);
+        let jm = if wire.jm_open { self.jms.iter().find(|jm| jm.id == wire.jm) } else { None };
         let Some(jm) = jm else {
             self.wires.retain(|wire| wire.tm_open || wire.jm_open);
             return;
         };
         let message = if wire.broken || cut { None } else { wire.to_jm.pop_front() };
-        if let Some(message) = message.as_ref().filter(|_| self.is_verbose) {
+        if self.is_verbose
+            && let Some(message) = &message
+        {
             println!("{:5} {} -> {}: {message:?}", self.steps.get(), wire.tm, wire.jm);
         }
         let event = match message {
             Some(message) => connection::Event::Message(message),
             None if wire.broken || !tm_lives || wire.connection.is_closed() || (!cut && !wire.tm_open) => {
                 wire.jm_open = false;
-                // A connection that is never removed would take the turns of the others.
+                // Close a dead TaskManager's end too. Otherwise the connection would stay, and be picked
+                // instead of live ones.
                 wire.tm_open &= tm_lives;
                 connection::Event::Closed("simulated".into())
             }
@@ -93,7 +97,7 @@ impl Simulation {
                 && wire.tm_open
                 && wire.jm_open
                 && !wire.broken
-                && !self.is_cut(&wire.jm, &wire.tm)
+                && !self.is_partitioned(&wire.jm, &wire.tm)
         };
         let Some(wire) = self.wires.iter().find(is_open) else { return };
         let report = tm.load_report(&self.busy_subtasks, self.now());
@@ -163,8 +167,11 @@ impl Simulation {
     /// Models the handshake at a JobManager's RPC port.
     fn connect(&mut self, t: usize, attempt: u64, address: &str) -> Option<u64> {
         let tm = &self.tms[t];
-        let cut = self.is_cut(address, &tm.me.id);
-        let jm = self.jms.iter_mut().find(|jm| jm.id == address).filter(|_| !cut)?;
+        if self.is_partitioned(address, &tm.me.id) {
+            return None;
+        }
+
+        let jm = self.jms.iter_mut().find(|jm| jm.id == address)?;
         let epoch = jm.thread.simulated().accepting_epoch().filter(|epoch| *epoch >= tm.link.epoch())?;
         simulate(Some(jm.runtime.now_ms()));
         let (connection, to_tm) = Connection::simulated();

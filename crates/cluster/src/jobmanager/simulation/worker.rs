@@ -47,9 +47,9 @@ struct Slot {
     wants_split: bool,
     no_more_splits: bool,
     /// The checkpoint after whose barrier the slot is paused.
-    standing: Option<u64>,
+    paused_at: Option<u64>,
     reader: Vec<(String, NumberRange)>,
-    /// Ids of splits by the checkpoint whose barrier came before them.
+    /// The ids of the assigned splits, keyed by the last checkpoint that was triggered before the assignment.
     splits: BTreeMap<u64, Vec<String>>,
     triggered: u64,
     mailbox: VecDeque<SlotCommand>,
@@ -82,7 +82,7 @@ struct Executor {
     inventory_attempt: u64,
     master_snapshot: Option<Box<MasterSnapshot>>,
     slots: BTreeMap<usize, Slot>,
-    /// Slots that have passed the barrier; none once their state is written.
+    /// By checkpoint, the snapshots of the slots that have passed the barrier; `None` once they are written.
     snapshots: BTreeMap<u64, Option<BTreeMap<usize, Snapshot>>>,
     closed: u64,
     highest: u64,
@@ -141,7 +141,7 @@ impl TaskManager {
                         executor.closed = executor.closed.max(executor.highest);
                         let closed = executor.closed;
                         executor.snapshots.retain(|id, pending| *id > closed || pending.is_none());
-                        executor.slots.values_mut().for_each(|slot| slot.standing = None);
+                        executor.slots.values_mut().for_each(|slot| slot.paused_at = None);
                     }
                 }
                 Effect::Pause(_) => {}
@@ -160,13 +160,14 @@ impl TaskManager {
         self.send_inventory(attempt, 0);
     }
 
-    /// Receives SIGTERM.
+    /// Simulates SIGTERM.
     pub(super) fn leave(&mut self) {
         self.is_leaving = true;
         self.out.push((self.link.attempt(), FromTaskManager::Leaving));
     }
 
-    /// The report of its CPU use, as if `busy_subtasks` had always been fully busy, and the others idle.
+    /// Builds a load report in which `busy_subtasks` have always been fully busy, and all other subtasks
+    /// idle.
     pub(super) fn load_report(&self, busy_subtasks: &[usize], now: i64) -> [FromTaskManager; 2] {
         let mut progress = Vec::new();
         for (s, slot) in self.executor.iter().flat_map(|executor| &executor.slots) {
@@ -264,8 +265,8 @@ impl TaskManager {
                 executor.highest = executor.highest.max(barrier.checkpoint);
                 for slot in executor.slots.values_mut().filter(|slot| !slot.exited) {
                     slot.triggered = slot.triggered.max(barrier.checkpoint);
-                    let stands = barrier.kind == BarrierKind::Rescale;
-                    slot.mailbox.push_back(SlotCommand::Trigger(barrier.checkpoint, stands));
+                    let pauses = barrier.kind == BarrierKind::Rescale;
+                    slot.mailbox.push_back(SlotCommand::Trigger(barrier.checkpoint, pauses));
                 }
             }
             Order::Assign(task, assignment) => {
@@ -290,10 +291,10 @@ impl TaskManager {
                 executor.snapshots.retain(|id, _| *id > checkpoint);
                 let completed = executor.completed;
                 for slot in executor.slots.values_mut() {
-                    slot.standing.take_if(|standing| *standing > completed);
+                    slot.paused_at.take_if(|paused_at| *paused_at > completed);
                 }
             }
-            Order::Resume(_) => executor.slots.values_mut().for_each(|slot| slot.standing = None),
+            Order::Resume(_) => executor.slots.values_mut().for_each(|slot| slot.paused_at = None),
             // An abort follows `Kept`, since the simulation takes no savepoints.
             Order::LimitWatermark(..) | Order::Kept(_) | Order::Exit => {}
         }
@@ -318,7 +319,7 @@ impl TaskManager {
                 tasks(s, attempt).into_iter().for_each(|task| self.report(Report::Exited(task, None)));
             }
             0 | 1 => match slot.mailbox.pop_front() {
-                Some(SlotCommand::Trigger(checkpoint, stands)) => self.pass_barrier(s, checkpoint, stands),
+                Some(SlotCommand::Trigger(checkpoint, pauses)) => self.pass_barrier(s, checkpoint, pauses),
                 Some(SlotCommand::Assign(Assignment::Split(split))) => {
                     slot.reader.push((split.id.clone(), NumberRange::of(&split)));
                 }
@@ -329,7 +330,7 @@ impl TaskManager {
                 }
                 None => {}
             },
-            _ if slot.standing.is_some() => {}
+            _ if slot.paused_at.is_some() => {}
             _ => match slot.reader.last_mut() {
                 Some((_, range)) => {
                     slot.numbers.push(range.next);
@@ -348,7 +349,7 @@ impl TaskManager {
         }
     }
 
-    fn pass_barrier(&mut self, s: usize, checkpoint: u64, stands: bool) {
+    fn pass_barrier(&mut self, s: usize, checkpoint: u64, pauses: bool) {
         let Some(executor) = &mut self.executor else { return };
         let Some(slot) = executor.slots.get_mut(&s) else { return };
         executor.highest = executor.highest.max(checkpoint);
@@ -366,7 +367,7 @@ impl TaskManager {
         if checkpoint <= executor.closed {
             return;
         }
-        slot.standing = stands.then_some(checkpoint);
+        slot.paused_at = pauses.then_some(checkpoint);
         let pending = executor.snapshots.entry(checkpoint).or_insert_with(|| Some(BTreeMap::new()));
         let Some(passed) = pending else { return };
         passed.insert(s, state);
@@ -426,9 +427,13 @@ impl Executor {
                 task,
                 state: if slot.exited { TaskState::Exited(None) } else { TaskState::Running },
                 wants_split: slot.wants_split && task.vertex == 0,
-                splits: slot.splits.values().flatten().filter(|_| task.vertex == 0).cloned().collect(),
+                splits: if task.vertex == 0 {
+                    slot.splits.values().flatten().cloned().collect()
+                } else {
+                    Default::default()
+                },
                 progress: None,
-                standing: slot.standing,
+                standing: slot.paused_at,
             };
             tasks(*s, slot.attempt).map(task)
         };

@@ -45,8 +45,8 @@ pub(super) struct Simulation {
     pub(super) upper_bound: Option<usize>,
     /// The mean number of steps per fault.
     pub(super) steps_per_fault: usize,
-    /// How fast time passes.
-    pub(super) pace: usize,
+    /// The exclusive upper bound of one clock advance, in milliseconds.
+    pub(super) max_clock_step_ms: usize,
     /// The subtasks that use a core each.
     pub(super) busy_subtasks: Vec<usize>,
     pub(super) is_verbose: bool,
@@ -57,7 +57,7 @@ impl Simulation {
     pub(super) fn new(seed: u64, is_verbose: bool) -> Self {
         let mut random = Random(seed);
         let steps_per_fault = 25 << random.below(5);
-        let pace = [12, 50, 200][random.below(3)];
+        let max_clock_step_ms = [12, 50, 200][random.below(3)];
         let job = SimulatedJob {
             ledger: Arc::new(Mutex::new(CommitLedger { is_verbose, ..CommitLedger::default() })),
             parallelism: 2 + random.below(3),
@@ -82,7 +82,7 @@ impl Simulation {
             started_processes: 0,
             upper_bound: None,
             steps_per_fault,
-            pace,
+            max_clock_step_ms,
             busy_subtasks: Vec::new(),
             is_verbose,
             steps: Cell::new(0),
@@ -121,7 +121,7 @@ impl Simulation {
         TaskManager::new(id, self.job.clone(), self.storage.clone(), self.now().unsigned_abs())
     }
 
-    fn at(&self, jm: usize) {
+    fn use_clock_of(&self, jm: usize) {
         simulate(Some(self.jms[jm].runtime.now_ms()));
     }
 
@@ -130,7 +130,7 @@ impl Simulation {
         self.steps.set(self.steps.get() + 1);
         let j = self.random.below(self.jms.len());
         let t = self.random.below(self.tms.len());
-        self.at(j);
+        self.use_clock_of(j);
         if faults && self.random.below(self.steps_per_fault) == 0 {
             if self.random.below(4) == 0 {
                 self.maintain(t);
@@ -140,7 +140,7 @@ impl Simulation {
             return;
         }
         match self.random.below(100) {
-            0..=7 => drop(self.now.fetch_add(self.random.below(self.pace) as i64, Ordering::Relaxed)),
+            0..=7 => drop(self.now.fetch_add(self.random.below(self.max_clock_step_ms) as i64, Ordering::Relaxed)),
             8..=21 => self.jms[j].step(),
             22..=39 => self.jms[j].step_masters(&mut self.random),
             40..=42 => self.jms[j].do_work(),
@@ -187,14 +187,14 @@ impl Simulation {
         self.trace(|| "the faults stop".into());
         self.partitions.clear();
         // A fast clock is a fault too: with many subtasks, every checkpoint would time out.
-        self.pace = self.pace.min(50);
+        self.max_clock_step_ms = self.max_clock_step_ms.min(50);
         lock(&self.job.ledger).failing_sink_starts = 0;
         self.end_maintenance();
         self.jms.iter_mut().for_each(|jm| jm.reachable = true);
         for _ in 0..MAX_SETTLE_STEPS {
             self.step(false);
             if lock(&self.job.ledger).numbers.len() as u64 == TOTAL_NUMBERS
-                && self.uses_its_slots()
+                && self.has_expected_parallelism()
                 && self.is_evacuated()
             {
                 return;
@@ -216,7 +216,7 @@ impl Simulation {
         );
     }
 
-    /// Epochs, the latest checkpoint, attempts, and rescales.
+    /// Returns the number of epochs, the latest checkpoint id, and the numbers of attempts and rescales.
     pub(super) fn outcome(&self) -> [u64; 4] {
         let zookeeper = lock(&self.zookeeper);
         let attempts = zookeeper.job.assignment.as_ref().map_or(0, |assignment| {

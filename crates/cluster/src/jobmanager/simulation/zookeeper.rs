@@ -40,7 +40,7 @@ pub(super) struct ZooKeeper {
     pub(super) writes: usize,
     /// How often the assignment has changed its parallelism.
     pub(super) rescales: u64,
-    /// The leader that next writes the pointer is deposed before it gets the response.
+    /// Whether the next leader to write the checkpoint pointer is deposed before it gets the response.
     pub(super) loses_pointer_response: bool,
 }
 

@@ -17,7 +17,7 @@ use crate::placement::PlacementCandidate;
 use crate::placement::load::SlotLoad;
 use crate::placement::options::{ZONE_KEY, resource_id};
 
-/// What happens to the jobs of a draining TaskManager that fit nowhere else.
+/// How a drain treats jobs that fit on no other TaskManager.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DrainMode {
     /// The jobs keep running until slots are available elsewhere.
@@ -116,7 +116,7 @@ impl SlotManager {
         self.is_shared(job, self.reserved(job).len())
     }
 
-    /// The TaskManagers that a job prefers.
+    /// The placement candidates that are neither draining nor blocked for a job.
     pub(super) fn preferred(&self, job: JobId, is_shared: bool) -> Vec<PlacementCandidate> {
         self.candidates_where(job, is_shared, |worker| self.is_preferred(job, worker))
     }
@@ -143,8 +143,8 @@ impl SlotManager {
         self.candidates_where(job, is_shared, |worker| self.accepts(job, worker))
     }
 
-    /// The preferred TaskManagers, plus as few other slots as it takes to place `needed`: first those that the job
-    /// has on gracefully draining TaskManagers, then those of blocked ones.
+    /// The placement candidates for `needed` slots: the preferred TaskManagers, plus as few fallback slots as
+    /// necessary. The job's slots on gracefully draining TaskManagers come first, then blocked TaskManagers.
     pub(super) fn candidates_for(&self, job: JobId, needed: usize) -> Vec<PlacementCandidate> {
         let is_shared = self.is_shared(job, needed);
         let mut candidates = self.preferred(job, is_shared);
@@ -213,8 +213,9 @@ impl SlotManager {
         let successor = |slot: usize| {
             let name = resource_id(reserved?.get(slot).filter(|old| !self.members.contains_key(*old))?)?;
             let mut namesakes = self.members.keys().filter(|worker| resource_id(worker) == Some(name));
-            // Processes that share a name may be on different hosts.
-            namesakes.next().filter(|_| namesakes.next().is_none()).cloned()
+            let first = namesakes.next()?;
+            // If several processes share the name, they may be on different hosts, so choose none of them.
+            if namesakes.next().is_some() { None } else { Some(first.clone()) }
         };
         current.iter().enumerate().map(|(slot, worker)| worker.clone().or_else(|| successor(slot))).collect()
     }

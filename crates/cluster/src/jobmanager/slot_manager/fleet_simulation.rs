@@ -16,7 +16,7 @@ const HOSTS: usize = 200;
 const JOBS: usize = 1_000;
 const ROUND_MS: u64 = 60_000;
 
-/// The rounds for which a job stays after a move, as in the dispatcher.
+/// The cooldown after a job's move, in rounds, as in the dispatcher.
 const COOLDOWN_ROUNDS: usize = 5;
 
 struct Fleet {
@@ -110,7 +110,7 @@ impl Fleet {
 }
 
 #[test]
-fn skewed_jobs_settle_near_even_cpu_use_and_then_stay() {
+fn balancing_of_skewed_jobs_converges_to_even_cpu_usage() {
     // Without spare slots, only swaps are possible.
     for seed in streamkeeper_test_rounds::seeds(2, 5) {
         let mut fleet = Fleet::new(seed, if seed.is_multiple_of(2) { 4 } else { 0 });

@@ -28,13 +28,13 @@ impl SlotManager {
         self.cannot_reach(a, b) || self.cannot_reach(b, a)
     }
 
-    /// Whether a placement includes a broken pair.
+    /// Whether a placement includes two TaskManagers of which one cannot reach the other.
     pub(crate) fn has_broken_pair(&self, slots: &[WorkerId]) -> bool {
         let mut reporters = self.health.unreachable.keys().filter(|worker| slots.contains(worker));
         reporters.any(|from| slots.iter().any(|to| self.cannot_reach(from, to)))
     }
 
-    /// A sentence for each broken path of a TaskManager.
+    /// Describes each unreachable peer and each unshared checkpoint directory of a TaskManager.
     pub(crate) fn path_problems(&self, worker: &WorkerId) -> Vec<String> {
         let peers = self.members.iter().filter(|(peer, _)| self.cannot_reach(worker, peer));
         let peers = peers.map(|(peer, member)| {
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn job_avoids_broken_pairs_whenever_it_fits_without_them() {
+    fn placement_avoids_task_manager_pairs_without_connectivity_when_possible() {
         let sizes = [1, 3, 2, 1];
         let pairs = [(0, 1), (0, 2), (3, 0), (1, 2), (3, 1), (2, 3)];
         for network in 0..1 << pairs.len() {

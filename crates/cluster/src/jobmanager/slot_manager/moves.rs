@@ -30,7 +30,7 @@ pub(crate) struct PlannedMove {
     pub(crate) is_swap: bool,
 }
 
-/// The jobs that may move, each with the milliseconds that it pauses apart from restoring state.
+/// The jobs that may move, each with its pause in milliseconds, excluding the time to restore state.
 pub(crate) type MovableJobs = BTreeMap<JobId, f64>;
 
 impl SlotManager {
@@ -62,9 +62,9 @@ impl SlotManager {
     /// Plans one round of moves. A misplaced job comes first, and has the round to itself.
     pub(crate) fn plan_moves(&self, movable: &MovableJobs) -> BTreeMap<JobId, PlannedMove> {
         let usage = self.usage(None);
-        let is_over =
+        let is_overcommitted =
             |(worker, slots): &(&WorkerId, usize)| usage.get(worker).is_some_and(|of| of.slots > *slots);
-        let overcommitted: BTreeSet<&WorkerId> = self.healthy().filter(is_over).map(|(id, _)| id).collect();
+        let overcommitted: BTreeSet<&WorkerId> = self.healthy().filter(is_overcommitted).map(|(id, _)| id).collect();
         let repair = |(job, pause_ms): (&JobId, &f64)| {
             let planned =
                 self.relieve_overcommitted(*job, &overcommitted).or_else(|| self.regroup(*job, *pause_ms))?;
@@ -145,9 +145,13 @@ impl SlotManager {
         let describe = |(job, pause_ms): (&JobId, &f64)| {
             let reserved = self.reserved(*job);
             let loads = self.loads.slots(*job);
+            if loads.len() != reserved.len() {
+                return None;
+            }
+
             let slots =
                 reserved.iter().zip(loads).map(|(on, load)| Some((workers.binary_search(&on).ok()?, *load)));
-            let slots = slots.collect::<Option<Vec<_>>>().filter(|_| loads.len() == reserved.len())?;
+            let slots = slots.collect::<Option<Vec<_>>>()?;
             Some((*job, BalanceJob { slots, pause_ms: *pause_ms, takes_slots: !self.is_sharing(*job) }))
         };
         let (ids, jobs): (Vec<JobId>, Vec<BalanceJob>) = movable.iter().filter_map(describe).unzip();

@@ -133,7 +133,8 @@ impl CheckpointView {
         }
     }
 
-    /// A process writes its tasks' state once the barrier has passed them all, and acknowledges them together.
+    /// When a task's asynchronous write began. A process writes its tasks' state once the barrier has passed
+    /// them all, and acknowledges them together.
     fn write_started_ms(&self, task: Subtask) -> Option<i64> {
         let acknowledged_ms = |task: &Subtask| self.acknowledged.get(task).map(|ack| ack.at_ms);
         let own = acknowledged_ms(&task);
@@ -250,7 +251,7 @@ impl CheckpointHistory {
     }
 
     /// Adds to an operator's state size.
-    pub(crate) fn has_state(&mut self, id: CheckpointId, operator: (VertexId, usize), bytes: u64) {
+    pub(crate) fn add_state_size(&mut self, id: CheckpointId, operator: (VertexId, usize), bytes: u64) {
         if let Some(checkpoint) = self.in_progress_mut(id) {
             *checkpoint.operators.entry(operator).or_default() += bytes;
         }

@@ -13,7 +13,7 @@ fn watermark(subtask: &SubtaskView, name: &str) -> Option<i64> {
 }
 
 /// How far a vertex's output watermark is behind its input watermark.
-fn holds_back(vertex: &VertexView) -> i64 {
+fn watermark_delay(vertex: &VertexView) -> i64 {
     let held = vertex.subtasks.iter().filter_map(|subtask| {
         let given = watermark(subtask, "currentOutputWatermark")?;
         Some((watermark(subtask, "currentInputWatermark")? - given).max(0))
@@ -31,7 +31,7 @@ impl JobView {
             let inputs = vertex.shape.inputs.iter();
             // A task inherits the largest delay among its inputs, which precede it in the graph.
             let before = inputs
-                .filter_map(|(from, _)| Some(held.get(*from)? + holds_back(&self.vertices[*from])))
+                .filter_map(|(from, _)| Some(held.get(*from)? + watermark_delay(&self.vertices[*from])))
                 .max();
             let before = before.unwrap_or(0);
             held.push(before);
@@ -44,11 +44,12 @@ impl JobView {
 
     /// How far the job's event time is behind the wall clock, in milliseconds.
     pub fn lag_ms(&self, now: i64) -> Option<i64> {
-        self.event_time().filter(|_| !self.rests()).map(|time| now.saturating_sub(time))
+        let event_time = self.event_time()?;
+        if self.rests() { None } else { Some(now.saturating_sub(event_time)) }
     }
 
-    /// Whether the job only serves a materialized table's rows, because the table is suspended or all input
-    /// is read.
+    /// Whether the job is idle and only serves a materialized table's rows, because the table is suspended or
+    /// all input has been read.
     pub fn rests(&self) -> bool {
         let has_ended = || {
             self.vertices

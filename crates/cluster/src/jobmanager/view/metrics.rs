@@ -26,6 +26,10 @@ impl OperatorView {
 /// Derives each chained operator's metrics from its task's values and rates. An operator's input is the
 /// previous operator's output.
 pub(crate) fn operator_views(values: &[i64], rates: &[f64]) -> Vec<OperatorView> {
+    if values.is_empty() {
+        return Vec::new();
+    }
+
     let names = TaskMetrics::default().snapshot();
     let at = |name: &str| names.iter().position(|(of, _)| *of == name).unwrap_or(usize::MAX);
     // The task's metric values are followed by two values for each operator except the first, and then by one
@@ -37,11 +41,11 @@ pub(crate) fn operator_views(values: &[i64], rates: &[f64]) -> Vec<OperatorView>
     };
     let records = ends("numRecordsIn", 0, "numRecordsOut");
     let watermarks = ends("currentInputWatermark", 1, "currentOutputWatermark");
+
     let value = |index: usize| values.get(index).copied().unwrap_or(0);
     let rate = |index: usize| rates.get(index).copied().unwrap_or(0.0);
     let operators = records.windows(2).zip(watermarks.windows(2)).zip(times..);
     operators
-        .filter(|_| !values.is_empty())
         .map(|((records, watermarks), time)| OperatorView {
             metrics: vec![
                 ("numRecordsIn", value(records[0])),

@@ -69,15 +69,15 @@ pub struct TaskManagerView {
     pub slots: usize,
     /// The number of available slots.
     pub free_slots: usize,
-    /// When its process began, in milliseconds since 1970.
+    /// When the TaskManager's process started, in milliseconds since 1970.
     pub started_ms: u64,
-    /// Whether it has a connection to the leader; always `false` when this JobManager does not lead.
+    /// Whether the TaskManager is connected to the leader; always `false` on a standby.
     pub connected: bool,
     /// When the last message arrived, in Unix milliseconds; 0 if none has, and on a standby.
     pub last_heartbeat_ms: i64,
     /// The resource usage of the process; all 0 on a standby.
     pub process: ProcessStatus,
-    /// How far its clock is ahead of this JobManager's, in milliseconds.
+    /// How far the TaskManager's clock is ahead of this JobManager's, in milliseconds.
     pub ahead_ms: i64,
 }
 
@@ -110,7 +110,7 @@ pub struct JobView {
     pub can_rerun: bool,
     /// Messages that describe what the job is waiting for, and its invalid documents.
     pub problems: Vec<String>,
-    /// Ids of its complete and retained checkpoints.
+    /// The ids of the job's retained completed checkpoints.
     pub checkpoints: Vec<u64>,
     /// The ids of older checkpoints that are retained because rows were lost after them.
     pub kept_checkpoints: Vec<u64>,
@@ -122,7 +122,7 @@ pub struct JobView {
     pub wanted_parallelism: u32,
     /// The status of the last requested upgrade.
     pub upgrade: Option<UpgradeStatus>,
-    /// The configuration that it was submitted with; empty when it has ended.
+    /// The configuration with which the job was submitted; empty once the job has ended.
     pub configuration: BTreeMap<String, String>,
     /// The execution settings; `None` on a standby, and before the job is planned.
     pub settings: Option<JobSettings>,
@@ -138,7 +138,7 @@ pub struct JobView {
     pub notices: Arc<NoticeHistory>,
     /// `pipeline.max-parallelism`; 0 when this JobManager does not lead, or the job does not run.
     pub max_parallelism: u16,
-    /// Its vertices; empty when this JobManager does not lead, or the job does not run.
+    /// The job's vertices; empty on a standby, or if the job is not running.
     pub vertices: Vec<VertexView>,
 }
 
@@ -214,7 +214,7 @@ pub struct OperatorTotals {
 }
 
 impl VertexView {
-    /// When the first of its subtasks was deployed, in milliseconds since 1970; -1: none was.
+    /// When the vertex's first subtask was deployed, in milliseconds since 1970; -1 if none has been.
     pub fn start_ms(&self) -> i64 {
         self.subtasks.iter().map(SubtaskView::start_ms).filter(|start| *start >= 0).min().unwrap_or(-1)
     }

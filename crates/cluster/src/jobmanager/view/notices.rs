@@ -54,9 +54,11 @@ impl NoticeView {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NoticeHistory {
     entries: Vec<NoticeView>,
-    /// What the planner reports about the job's current plan. Unlike the entries, an upgrade replaces it.
+    /// The planner's information about the job's current plan. Unlike `entries`, it is replaced by an
+    /// upgrade.
     pub(crate) plan: Option<PlanInfo>,
-    /// It is here because the released checkpoint views cannot gain a field.
+    /// The unaligned checkpoint statistics. They are stored here because the released checkpoint views cannot
+    /// gain a field.
     pub(crate) unaligned: UnalignedCheckpoints,
 }
 

@@ -14,7 +14,8 @@ pub(crate) enum PlacementState {
     Draining,
     /// No job depends on the TaskManager, so it can be stopped.
     Drained,
-    /// All jobs avoid it, because several have failed there, or it does not share the checkpoint directory.
+    /// All jobs avoid the TaskManager, because several have failed there, or it does not share the checkpoint
+    /// directory.
     Blocked,
 }
 
@@ -29,15 +30,16 @@ pub(crate) struct TaskManagerPlacement {
     pub(crate) slots: usize,
     pub(crate) used_slots: usize,
     pub(crate) cores: u64,
-    /// The average CPU use of its slots.
+    /// The average CPU usage of the TaskManager's slots, in cores.
     pub(crate) used_cores: f64,
     /// The state size of the TaskManager's slots in their latest checkpoints.
     pub(crate) state_bytes: u64,
-    /// Why its drain is not complete: a sentence for each job.
+    /// Why the TaskManager's drain is not complete: one sentence per job.
     pub(crate) waits_for: Vec<String>,
-    /// A sentence for each peer that it cannot reach, and each checkpoint directory that it does not share.
+    /// One sentence for each peer that the TaskManager cannot reach, and for each checkpoint directory that
+    /// it does not share.
     pub(crate) problems: Vec<String>,
-    /// The ids of the jobs that avoid it after failing there.
+    /// The ids of the jobs that avoid the TaskManager after failing there.
     pub(crate) blocked_jobs: Vec<String>,
 }
 

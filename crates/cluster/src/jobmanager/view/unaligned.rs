@@ -10,7 +10,7 @@ use streamkeeper_dataflow::element::CheckpointId;
 
 use super::history::MAX_CHECKPOINTS;
 
-/// What the leader knows about a job's unaligned checkpoints.
+/// The leader's statistics of a job's unaligned checkpoints.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct UnalignedCheckpoints {
     /// How long a barrier waits before it overtakes queued rows. `None` if it never does.

@@ -23,11 +23,11 @@ pub struct VertexDescription {
     pub is_unbounded: bool,
     /// Whether the vertex contains a sink.
     pub is_sink: bool,
-    /// Uids of its operators.
+    /// The uids of the vertex's operators.
     pub operators: Vec<String>,
     /// The chained operators that appear in the vertex's name, in order.
     pub chain: Vec<OperatorDescription>,
-    /// Its inputs: index of the vertex, name of the exchange.
+    /// The vertex's inputs: the index of each upstream vertex, with the name of the exchange.
     pub inputs: Vec<(usize, &'static str)>,
 }
 
@@ -45,7 +45,7 @@ pub struct OperatorDescription {
 }
 
 impl OperatorDescription {
-    /// A short name for what is slow in the operator: the function that it calls, if there is only one.
+    /// A short name for a slow operator in alerts: the function that it calls, if it calls only one.
     pub(crate) fn culprit(&self) -> String {
         let code: String = self.does.split('\'').step_by(2).collect();
         let calls =

@@ -7,7 +7,7 @@
 /// A page that was returned to the client.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct ServedPage {
-    /// The position of its first batch, and how many it has.
+    /// The position of the page's first batch. `batches` is the number of batches.
     pub(super) from: u64,
     pub(super) batches: usize,
     pub(super) rows: u64,

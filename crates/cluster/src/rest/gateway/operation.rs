@@ -60,8 +60,8 @@ pub(super) enum AwaitedEvent {
 
 enum OperationState {
     Done(ResultTable),
-    Awaits(JobId, AwaitedEvent),
-    Writes(Arc<Write>),
+    AwaitingJob(JobId, AwaitedEvent),
+    Writing(Arc<Write>),
     Query(Query),
     Failed(StatusCode, String),
     Canceled,
@@ -119,20 +119,20 @@ impl Operation {
         Self::new(OperationState::Failed(error.status, error.message))
     }
 
-    pub(super) fn awaits(job: JobId, event: AwaitedEvent) -> Self {
-        Self::new(OperationState::Awaits(job, event))
+    pub(super) fn awaiting_job(job: JobId, event: AwaitedEvent) -> Self {
+        Self::new(OperationState::AwaitingJob(job, event))
     }
 
     /// A write to a plain table. It is awaited briefly, so that a client that does not wait for the result
     /// usually finds the rows with its next statement.
-    pub(super) fn writes(write: Arc<Write>) -> Self {
-        let mut operation = Self::new(OperationState::Writes(write));
+    pub(super) fn writing(write: Arc<Write>) -> Self {
+        let mut operation = Self::new(OperationState::Writing(write));
         operation.poll_write(RESPONSE_DELAY);
         operation
     }
 
     fn poll_write(&mut self, timeout: Duration) {
-        let OperationState::Writes(write) = &self.state else { return };
+        let OperationState::Writing(write) = &self.state else { return };
         match write.poll(timeout) {
             Ok(Some(summary)) => self.state = OperationState::Done(ResultTable::rows_affected(summary.rows)),
             Ok(None) => {}
@@ -154,7 +154,7 @@ impl Operation {
     pub(super) fn status(&self) -> &'static str {
         match self.state {
             OperationState::Done(_) | OperationState::Query(_) => "FINISHED",
-            OperationState::Awaits(..) | OperationState::Writes(_) => "RUNNING",
+            OperationState::AwaitingJob(..) | OperationState::Writing(_) => "RUNNING",
             OperationState::Failed(..) => "ERROR",
             OperationState::Canceled => "CANCELED",
         }
@@ -163,8 +163,8 @@ impl Operation {
     pub(super) fn is_finished(&self) -> bool {
         !matches!(
             self.state,
-            OperationState::Awaits(..)
-                | OperationState::Writes(_)
+            OperationState::AwaitingJob(..)
+                | OperationState::Writing(_)
                 | OperationState::Query(Query { is_finished: false, .. })
         )
     }
@@ -180,11 +180,11 @@ impl Operation {
 
     /// Cancels the query or the awaited job. A completed operation is unchanged.
     pub(super) fn cancel(&mut self, handle: &JobManagerHandle) -> Result<(), RestError> {
-        if let OperationState::Writes(write) = &self.state {
-            // Only its outcome shows whether the write has taken effect.
+        if let OperationState::Writing(write) = &self.state {
+            // Leave the state unchanged: only the write's outcome shows whether it has taken effect.
             write.cancel();
         } else if let OperationState::Query(Query { job, is_finished: false, .. })
-        | OperationState::Awaits(job, AwaitedEvent::Finish) = self.state
+        | OperationState::AwaitingJob(job, AwaitedEvent::Finish) = self.state
         {
             cancel(handle, job)?;
             self.state = OperationState::Canceled;
@@ -202,7 +202,7 @@ impl Operation {
     /// Checks whether the awaited event has happened.
     pub(super) fn poll_awaited_event(&mut self, jobs: &dyn JobAccess) {
         self.poll_write(Duration::ZERO);
-        let OperationState::Awaits(job, event) = &self.state else { return };
+        let OperationState::AwaitingJob(job, event) = &self.state else { return };
         match self.unavailable_since.tolerate(awaited_result(jobs, *job, event)) {
             Ok(Some(Some(table))) => self.state = OperationState::Done(table),
             Ok(_) => {}
@@ -218,7 +218,7 @@ impl Operation {
         self.poll_awaited_event(jobs);
         let query = match &mut self.state {
             OperationState::Done(table) => return table.page(address),
-            OperationState::Awaits(..) | OperationState::Writes(_) => {
+            OperationState::AwaitingJob(..) | OperationState::Writing(_) => {
                 return Ok(Reply::Delayed(MAX_EMPTY_RESPONSE_DELAY, Box::new(address.not_ready())));
             }
             OperationState::Failed(status, message) => return Err(RestError::new(*status, message.clone())),

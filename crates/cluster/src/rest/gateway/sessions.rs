@@ -108,7 +108,9 @@ impl Sessions {
         let mut idle = Vec::new();
         lock(&self.open).retain(|_, (session, last_access)| {
             let is_idle = self.is_idle(now.saturating_duration_since(*last_access));
-            idle.extend(is_idle.then(|| session.clone()));
+            if is_idle {
+                idle.push(session.clone());
+            }
             !is_idle
         });
         idle

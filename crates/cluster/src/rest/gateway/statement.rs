@@ -59,7 +59,7 @@ pub(super) fn execute_outcome(
         StatementOutcome::Query { spec, rows, limit } => {
             Operation::query(submit(api, call, spec)?, rows, limit)
         }
-        StatementOutcome::Job { spec, .. } if !is_job => Operation::writes(writes::start(api, call, spec)?.1),
+        StatementOutcome::Job { spec, .. } if !is_job => Operation::writing(writes::start(api, call, spec)?.1),
         StatementOutcome::Job { spec, is_awaited } => {
             let job = submit(api, call, spec)?;
             // A rejected job must leave no table behind, and a rejected table no job.
@@ -69,7 +69,7 @@ pub(super) fn execute_outcome(
             }
             wait_until_listed(api, job);
             if is_awaited {
-                Operation::awaits(job, AwaitedEvent::Finish)
+                Operation::awaiting_job(job, AwaitedEvent::Finish)
             } else {
                 Operation::done(ResultTable::job(job))
             }
@@ -79,7 +79,7 @@ pub(super) fn execute_outcome(
             api.handle.cancel(job)?;
             call.audit(format!("cancel job {job}"));
             journal_statement(api, call, "cancel", job);
-            Operation::awaits(job, AwaitedEvent::End)
+            Operation::awaiting_job(job, AwaitedEvent::End)
         }
         StatementOutcome::Stop { job, directory, drain } => {
             let job: JobId = job.parse().map_err(RestError::bad_request)?;
@@ -88,7 +88,7 @@ pub(super) fn execute_outcome(
                 leader::stop(api, call, job, json!({ "targetDirectory": directory, "drain": drain }))?;
             call.audit(format!("stop job {job}"));
             journal_statement(api, call, "stop", job);
-            Operation::awaits(job, AwaitedEvent::Savepoint(trigger))
+            Operation::awaiting_job(job, AwaitedEvent::Savepoint(trigger))
         }
     })
 }

@@ -30,7 +30,7 @@ use self::numbers::{Numbers, TIMEOUT, TOTAL_NUMBERS, spec};
 
 const JOB: JobId = JobId([7; 16]);
 
-/// A ZooKeeper, and what the processes of a cluster share.
+/// A ZooKeeper server, with the state and settings that a test cluster's processes share.
 pub(crate) struct TestCluster {
     keeper: Option<Keeper>,
     address: SocketAddr,
@@ -323,7 +323,7 @@ fn a_leader_that_leaves_is_replaced_and_no_task_restarts() {
 }
 
 #[test]
-fn a_leader_that_is_dead_is_deposed_before_its_session_ends_and_no_task_restarts() {
+fn dead_leader_is_deposed_before_its_session_expires_and_no_task_restarts() {
     assert_takeover(|leader| {
         // Keep the session alive.
         let session = leader.zookeeper().clone();
@@ -408,7 +408,7 @@ fn a_job_spreads_over_a_new_task_manager_at_a_checkpoint() {
 }
 
 #[test]
-fn small_jobs_spread_over_a_new_task_manager_and_then_stay() {
+fn small_jobs_rebalance_once_onto_a_new_task_manager() {
     let mut cluster = TestCluster::start();
     cluster.stabilization = Duration::from_millis(50);
     let manager = cluster.job_manager("jm");
@@ -500,7 +500,7 @@ fn zookeeper_writes_stay_within_their_budget() {
     );
 
     let before = transaction_count(&cluster);
-    // Closes the session, too.
+    // Stopping the JobManager also closes its ZooKeeper session.
     first.stop();
     wait_for("the other leads", || leads(&second.handle()));
     wait_for_tasks(&second.handle());
@@ -513,7 +513,7 @@ fn zookeeper_writes_stay_within_their_budget() {
 }
 
 #[test]
-fn a_zookeeper_whose_disk_is_full_for_a_while_ends_no_job() {
+fn temporarily_full_zookeeper_disk_fails_no_job() {
     let disk = SimDisk::new();
     let cluster = TestCluster::start_on(|directory| StorageOptions {
         disk: AnyDisk(Arc::new(disk.clone())),
@@ -550,7 +550,7 @@ fn process_on_the_previous_leaders_port_does_not_wait_for_session_expiry() {
     let first = cluster.job_manager("jm");
     wait_for("a leader", || leads(&first.handle()));
     let address = first.handle().leader().unwrap().unwrap().rpc_address;
-    // As long as this is held, the session does not end.
+    // Hold a clone of the client, so that the stopped JobManager's ZooKeeper session stays alive.
     let _session = first.zookeeper().clone();
     drop(first);
     let mut second = None;

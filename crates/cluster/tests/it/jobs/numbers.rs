@@ -29,10 +29,10 @@ const PER_SPLIT: u64 = 2_000;
 const BATCH: u64 = 50;
 const KEYS: i64 = 11;
 
-/// How many numbers there are.
+/// The total count of numbers that the source emits.
 pub(crate) const TOTAL_NUMBERS: u64 = SPLITS * PER_SPLIT;
 
-/// What a test shares with the jobs of all its processes.
+/// The state that a test shares with the job's tasks in all processes.
 #[derive(Clone, Default)]
 pub(crate) struct Numbers {
     /// How many numbers may still be read.
@@ -74,7 +74,7 @@ impl Numbers {
         self.committed.lock().unwrap().values().map(Vec::len).sum()
     }
 
-    /// A version of the job, by its name.
+    /// Builds the job graph of the named version.
     fn graph(&self, version: &str, parallelism: usize) -> JobGraph {
         let mut graph = JobGraph::new(128);
         let numbers =
@@ -97,7 +97,8 @@ impl Numbers {
             graph.add_operator(1, vec![input], sink, vec![]);
             return graph;
         }
-        // Each of these versions has a sink of its own, which knows nothing of what others have written.
+        // A `version…` job gets a distinct sink uid, so its sink does not inherit the state of other
+        // versions.
         let uid = if version.starts_with("version") { version } else { "sink" };
         let sink = node(uid, "sink", Arc::new(self.clone()) as Arc<dyn Sink<Pairs>>);
         let input = Input { from: counted, exchange: Exchange::Rebalance, index: 0 };

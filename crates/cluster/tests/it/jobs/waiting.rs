@@ -65,7 +65,7 @@ fn overwrite_document(manager: &JobManager, part: JobPart, text: &[u8]) -> Vec<u
 }
 
 #[test]
-fn a_job_that_cannot_be_planned_for_a_while_runs_on_and_restarts_nothing() {
+fn transient_planning_failure_restarts_no_running_task() {
     let cluster = TestCluster::start();
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     let (first, before) = start_job(&cluster);
@@ -121,7 +121,7 @@ fn job_resumes_from_temporarily_unavailable_checkpoints() {
 }
 
 #[test]
-fn a_spec_that_a_shell_has_changed_is_restored() {
+fn externally_modified_spec_is_restored() {
     let cluster = TestCluster::start();
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     let (manager, before) = start_job(&cluster);

@@ -19,7 +19,7 @@ impl HttpResponse {
         serde_json::from_str(&self.text).unwrap_or_else(|e| panic!("{e}: {self:?}"))
     }
 
-    /// The only error message.
+    /// The response's error message. There must be exactly one.
     pub(super) fn error(&self) -> String {
         let body = self.json();
         let errors = body["errors"].as_array().unwrap_or_else(|| panic!("{self:?}"));

@@ -80,7 +80,7 @@ pub(super) fn wait_for_tasks(address: SocketAddr, job: &str) -> Value {
 }
 
 #[test]
-fn a_job_is_submitted_seen_and_canceled() {
+fn job_can_be_submitted_inspected_and_canceled() {
     let cluster = TestCluster::start();
     let served = ServedJobManager::start(&cluster, "jm");
     let at = served.address();

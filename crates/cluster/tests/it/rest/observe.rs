@@ -19,7 +19,7 @@ fn kinds(events: &Value) -> Vec<&str> {
 }
 
 #[test]
-fn any_job_manager_returns_the_events_of_all_in_order() {
+fn any_job_manager_returns_the_merged_journals_in_order() {
     let cluster = TestCluster::start();
     let first = ServedJobManager::start(&cluster, "first");
     first.wait_for_leadership();

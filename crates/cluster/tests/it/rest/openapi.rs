@@ -45,9 +45,11 @@ fn validate_schema(document: &Value, schema: &Value, value: &Value, json_path: &
         return reject(&format!("no {types:?}"));
     }
     // A null value has no required fields.
-    for name in schema["required"].as_array().into_iter().flatten().filter(|_| !value.is_null()) {
-        if value.get(name.as_str().unwrap()).is_none() {
-            return reject(&format!("{name} is missing"));
+    if !value.is_null() {
+        for name in schema["required"].as_array().into_iter().flatten() {
+            if value.get(name.as_str().unwrap()).is_none() {
+                return reject(&format!("{name} is missing"));
+            }
         }
     }
     for (name, field) in value.as_object().into_iter().flatten() {

@@ -122,7 +122,7 @@ fn responses_have_the_same_shape_as_flinks() {
     let checkpoint =
         || get_json(at, &format!("/jobs/{job}/checkpoints"))["latest"]["completed"]["id"].as_u64();
     wait_for("checkpoints", || checkpoint().is_some_and(|id| id > 1));
-    // Not the source: it has no input.
+    // Use the last vertex, because the source has no input metrics.
     let vertex = details["vertices"].as_array().unwrap().last().unwrap()["id"].as_str().unwrap().to_owned();
     wait_for("metrics", || {
         let process = &get_json(at, &format!("/taskmanagers/{}", worker.id()))["hardware"]["cpuCores"];
