@@ -35,7 +35,7 @@ impl TimerAlarm {
     }
 
     /// The processing time to pass to the operator, if the timer fires now.
-    pub(crate) fn fires(&mut self, due: Option<Timestamp>, clock: &dyn Clock) -> Option<Timestamp> {
+    pub(crate) fn firing_time(&mut self, due: Option<Timestamp>, clock: &dyn Clock) -> Option<Timestamp> {
         let left_ms = self.left_ms(due, clock)?;
         // If the wall clock was set back, the timer still sees its own due time.
         (left_ms <= 0).then(|| due.map_or(Timestamp::MIN, |due| due.max(clock.now_ms())))
@@ -58,25 +58,25 @@ mod tests {
         clock.set(10 * HOUR + 40);
         clock.step(-HOUR);
         assert_eq!(alarm.left_ms(due, &clock), Some(60));
-        assert_eq!(alarm.fires(due, &clock), None);
+        assert_eq!(alarm.firing_time(due, &clock), None);
         clock.set(9 * HOUR + 100);
-        assert_eq!(alarm.fires(due, &clock), due);
+        assert_eq!(alarm.firing_time(due, &clock), due);
 
         // A timer registered after the adjustment uses the adjusted clock.
         let due = Some(9 * HOUR + 150);
         assert_eq!(alarm.left_ms(due, &clock), Some(50));
         clock.step(HOUR);
-        assert_eq!(alarm.fires(due, &clock), Some(10 * HOUR + 100));
-        assert_eq!((alarm.left_ms(None, &clock), alarm.fires(None, &clock)), (None, None));
+        assert_eq!(alarm.firing_time(due, &clock), Some(10 * HOUR + 100));
+        assert_eq!((alarm.left_ms(None, &clock), alarm.firing_time(None, &clock)), (None, None));
     }
 
     #[test]
     fn extreme_timer_timestamps_do_not_overflow() {
         let clock = ManualClock::new(5);
         let mut alarm = TimerAlarm::default();
-        assert_eq!(alarm.fires(Some(Timestamp::MIN), &clock), Some(5));
+        assert_eq!(alarm.firing_time(Some(Timestamp::MIN), &clock), Some(5));
         clock.set(10);
-        assert_eq!(alarm.fires(Some(Timestamp::MIN), &clock), Some(10));
-        assert_eq!(alarm.fires(Some(Timestamp::MAX), &clock), None);
+        assert_eq!(alarm.firing_time(Some(Timestamp::MIN), &clock), Some(10));
+        assert_eq!(alarm.firing_time(Some(Timestamp::MAX), &clock), None);
     }
 }

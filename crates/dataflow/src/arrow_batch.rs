@@ -86,7 +86,7 @@ impl Batch for RecordBatch {
             out[*first as usize] = Some(self);
             return out;
         }
-        rows_of_parts(targets, parts).into_iter().map(|rows| part(&self, rows)).collect()
+        rows_by_partition(targets, parts).into_iter().map(|rows| part(&self, rows)).collect()
     }
 
     fn gather(batches: &[&Self], rows: &[(usize, usize)]) -> Result<Self, OperatorError> {
@@ -96,7 +96,7 @@ impl Batch for RecordBatch {
         let column = |(at, column): (usize, &ArrayRef)| {
             let arrays: Vec<&dyn Array> = batches.iter().map(|batch| batch.column(at).as_ref()).collect();
             match column.data_type() {
-                DataType::Utf8 if arrays.iter().all(|texts| texts.null_count() == 0) => texts(&arrays, rows),
+                DataType::Utf8 if arrays.iter().all(|texts| texts.null_count() == 0) => interleave_strings(&arrays, rows),
                 _ => Ok(interleave(&arrays, rows)?),
             }
         };
@@ -153,8 +153,8 @@ fn slice_bytes(array: &ArrayRef) -> usize {
     }
 }
 
-/// Like `interleave` for non-null strings, but prefetches them so that their cache misses overlap.
-fn texts(arrays: &[&dyn Array], rows: &[(usize, usize)]) -> Result<ArrayRef, OperatorError> {
+/// Like `interleave` for non-null strings, but prefetches the strings so that their cache misses overlap.
+fn interleave_strings(arrays: &[&dyn Array], rows: &[(usize, usize)]) -> Result<ArrayRef, OperatorError> {
     let arrays: Vec<&StringArray> = arrays.iter().map(|texts| texts.as_string()).collect();
     let texts: Vec<&[u8]> = rows.iter().map(|(array, row)| arrays[*array].value(*row).as_bytes()).collect();
     let length: usize = texts.iter().map(|text| text.len()).sum();
@@ -170,8 +170,8 @@ fn texts(arrays: &[&dyn Array], rows: &[(usize, usize)]) -> Result<ArrayRef, Ope
     Ok(Arc::new(StringArray::try_new(ends, bytes.into(), None)?))
 }
 
-/// Which rows go to each part.
-fn rows_of_parts(targets: &[u32], parts: usize) -> Vec<Vec<u32>> {
+/// The row indexes of each partition.
+fn rows_by_partition(targets: &[u32], parts: usize) -> Vec<Vec<u32>> {
     let mut counts = vec![0usize; parts];
     for target in targets {
         counts[*target as usize] += 1;

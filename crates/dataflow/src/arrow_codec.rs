@@ -23,7 +23,7 @@ use crate::batch::BatchCodec;
 use crate::error::OperatorError;
 
 /// Size of the prefix of an IPC message: the continuation marker and the metadata length.
-const PREFIX: usize = 8;
+const PREFIX_BYTES: usize = 8;
 const CONTINUATION: [u8; 4] = [0xff; 4];
 
 /// Maximum length of an array in a frame. The frame size is no bound, because some types need no bytes per
@@ -97,10 +97,10 @@ impl ArrowCodec {
     }
 }
 
-/// Metadata of the first message, and what follows it.
+/// Splits a frame into the metadata of its first IPC message and the remaining bytes.
 fn split(frame: &Buffer) -> Result<(Buffer, Buffer), OperatorError> {
     let (Some((marker, after)), Some(prefix)) =
-        (frame.split_first_chunk::<4>(), frame.first_chunk::<PREFIX>())
+        (frame.split_first_chunk::<4>(), frame.first_chunk::<PREFIX_BYTES>())
     else {
         return Err(corrupt("the frame contains no record batch"));
     };
@@ -109,7 +109,7 @@ fn split(frame: &Buffer) -> Result<(Buffer, Buffer), OperatorError> {
     if *marker != CONTINUATION || length > after.len() - 4 {
         return Err(corrupt("invalid IPC message prefix"));
     }
-    Ok((frame.slice_with_length(PREFIX, length), frame.slice(PREFIX + length)))
+    Ok((frame.slice_with_length(PREFIX_BYTES, length), frame.slice(PREFIX_BYTES + length)))
 }
 
 /// Validates the lengths and offsets that Arrow's reader trusts.
@@ -123,8 +123,8 @@ fn check(batch: arrow::ipc::RecordBatch<'_>, body: &Buffer) -> Result<(), Operat
         return Err(corrupt("invalid row count"));
     }
     for buffer in batch.buffers().into_iter().flatten() {
-        let end = buffer.offset().checked_add(buffer.length());
-        let end = end.filter(|_| buffer.offset() >= 0 && buffer.length() >= 0);
+        let is_negative = buffer.offset() < 0 || buffer.length() < 0;
+        let end = if is_negative { None } else { buffer.offset().checked_add(buffer.length()) };
         if end.and_then(|end| usize::try_from(end).ok()).is_none_or(|end| end > body.len()) {
             return Err(corrupt("a column is longer than the frame"));
         }

@@ -7,7 +7,8 @@ use crate::codec::{self, Codec};
 use crate::error::OperatorError;
 use crate::time::Timestamp;
 
-/// The size at which sources and operators end a batch, however few rows it has. A single row may be larger.
+/// Sources and operators end a batch at this size in bytes, regardless of its row count. A single row may be
+/// larger.
 pub const MAX_BATCH_BYTES: usize = 8 << 20;
 
 /// The input of one operator call, with its size in rows and bytes.
@@ -70,13 +71,13 @@ pub trait Batch: Rows + Clone + Send {
         vec![self]
     }
 
-    /// One batch of all rows of `batches` in order; `batches` is not empty.
+    /// Concatenates `batches`, which must not be empty, in order.
     ///
     /// # Errors
     /// When the rows do not fit one batch.
     fn concat(batches: Vec<Self>) -> Result<Self, OperatorError>;
 
-    /// Row `i` goes to part `targets[i]` (`< parts`), keeping order. Empty parts are `None`.
+    /// Partitions the rows in order: row `i` goes to part `targets[i]` (`< parts`). Empty parts are `None`.
     fn partition(self, targets: &[u32], parts: usize) -> Vec<Option<Self>>;
 
     /// Iterates over the parts of [`Batch::partition`].
@@ -143,7 +144,7 @@ impl<T: 'static> Rows for Records<T> {
     }
 }
 
-/// A batch, or a record, of one of the two types that an operator with two inputs takes.
+/// A batch or record from one of the two differently typed inputs of an operator.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Either<A, B> {
     /// A value from the first input.
@@ -182,7 +183,10 @@ where
     }
 
     fn split_front(&mut self, rows: usize) -> Option<Self> {
-        (rows < self.values.len()).then(|| Self {
+        if rows >= self.values.len() {
+            return None;
+        }
+        Some(Self {
             values: self.values.drain(..rows).collect(),
             timestamps: self.timestamps.drain(..rows).collect(),
         })

@@ -45,7 +45,7 @@ const PURPOSES: [CallPurpose; 6] = [
 /// An operator call that has been running for a long time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LongRunningCall {
-    /// Which operator of the task's chain, counted from 0. In a source, that is the source itself.
+    /// The operator's index in the task's chain. In a source task, 0 is the source itself.
     pub operator: u16,
     /// The purpose of the call.
     pub purpose: CallPurpose,
@@ -58,22 +58,22 @@ pub struct LongRunningCall {
 pub struct CallTracker {
     /// The current call. Bits 0 to 15 hold the operator, 16 to 19 the purpose, and the rest a sequence
     /// number.
-    now: AtomicU64,
-    /// When the current call began, in nanoseconds since `begin`. [`PAUSED`] while the task waits or is not
+    current_call: AtomicU64,
+    /// When the current call began, in nanoseconds since `origin`. [`PAUSED`] while the task waits or is not
     /// running.
     since: AtomicU64,
     /// Each operator's self time in nanoseconds, excluding the operators that it calls.
     spent: Box<[AtomicU64]>,
-    begin: Instant,
+    origin: Instant,
     /// The last observed call, and when it was first observed.
-    seen: Mutex<Option<(u64, Instant)>>,
+    last_observed: Mutex<Option<(u64, Instant)>>,
 }
 
 const PAUSED: u64 = u64::MAX;
 
 impl Default for CallTracker {
     fn default() -> Self {
-        Self::of(1)
+        Self::with_operators(1)
     }
 }
 
@@ -85,55 +85,55 @@ const CALL_SITE_BITS: u32 = 20;
 
 impl CallTracker {
     /// Creates a tracker for a chain of this length.
-    pub(crate) fn of(operators: usize) -> Self {
+    pub(crate) fn with_operators(operators: usize) -> Self {
         Self {
-            now: AtomicU64::new(0),
+            current_call: AtomicU64::new(0),
             since: AtomicU64::new(PAUSED),
             spent: std::iter::repeat_with(AtomicU64::default).take(operators).collect(),
-            begin: Instant::now(),
-            seen: Mutex::default(),
+            origin: Instant::now(),
+            last_observed: Mutex::default(),
         }
     }
 
     /// Records a call to an operator, and returns the previous call site. Only the task's thread may call it.
     pub fn enter(&self, operator: u16, purpose: CallPurpose) -> CallSite {
-        let before = self.now.load(Ordering::Relaxed);
+        let before = self.current_call.load(Ordering::Relaxed);
         self.switch_to(before, u64::from(operator) | (purpose as u64) << 16);
         CallSite(before)
     }
 
     /// Like [`Self::enter`], but does nothing if the operator and purpose are unchanged.
     pub fn stay(&self, operator: u16, purpose: CallPurpose) {
-        let before = self.now.load(Ordering::Relaxed);
-        let place = u64::from(operator) | (purpose as u64) << 16;
-        if before & ((1 << CALL_SITE_BITS) - 1) != place {
-            self.switch_to(before, place);
+        let before = self.current_call.load(Ordering::Relaxed);
+        let call_site = u64::from(operator) | (purpose as u64) << 16;
+        if before & ((1 << CALL_SITE_BITS) - 1) != call_site {
+            self.switch_to(before, call_site);
         }
     }
 
     /// Records the return to the calling operator.
-    pub fn back_to(&self, place: CallSite) {
-        self.switch_to(self.now.load(Ordering::Relaxed), place.0 & ((1 << CALL_SITE_BITS) - 1));
+    pub fn back_to(&self, call_site: CallSite) {
+        self.switch_to(self.current_call.load(Ordering::Relaxed), call_site.0 & ((1 << CALL_SITE_BITS) - 1));
     }
 
-    fn switch_to(&self, before: u64, place: u64) {
+    fn switch_to(&self, before: u64, call_site: u64) {
         let at = self.nanos();
         if self.since.load(Ordering::Relaxed) != PAUSED {
-            self.count(before, at);
+            self.charge_time(before, at);
         }
         // There is a single writer. Readers load these fields in the opposite order.
-        self.now
-            .store(((before >> CALL_SITE_BITS).wrapping_add(1) << CALL_SITE_BITS) | place, Ordering::Release);
+        self.current_call
+            .store(((before >> CALL_SITE_BITS).wrapping_add(1) << CALL_SITE_BITS) | call_site, Ordering::Release);
     }
 
     fn nanos(&self) -> u64 {
-        u64::try_from(self.begin.elapsed().as_nanos()).unwrap_or(PAUSED - 1)
+        u64::try_from(self.origin.elapsed().as_nanos()).unwrap_or(PAUSED - 1)
     }
 
     /// Charges the time until `at` to the call site's operator, and starts the next interval.
-    fn count(&self, place: u64, at: u64) {
+    fn charge_time(&self, call_site: u64, at: u64) {
         let since = self.since.swap(at, Ordering::Release);
-        if let Some(spent) = self.spent.get(usize::from(place as u16)) {
+        if let Some(spent) = self.spent.get(usize::from(call_site as u16)) {
             spent.store(spent.load(Ordering::Relaxed) + at.saturating_sub(since), Ordering::Release);
         }
     }
@@ -141,7 +141,7 @@ impl CallTracker {
     /// Stops charging time to operators, because the task waits or has ended.
     pub(crate) fn pause(&self) {
         if self.since.load(Ordering::Relaxed) != PAUSED {
-            self.count(self.now.load(Ordering::Relaxed), self.nanos());
+            self.charge_time(self.current_call.load(Ordering::Relaxed), self.nanos());
             self.since.store(PAUSED, Ordering::Release);
         }
     }
@@ -155,11 +155,11 @@ impl CallTracker {
 
     /// How long each operator has worked until now, in milliseconds.
     pub(crate) fn spent_ms(&self) -> impl Iterator<Item = i64> {
-        let now = usize::from(self.now.load(Ordering::Acquire) as u16);
+        let call = usize::from(self.current_call.load(Ordering::Acquire) as u16);
         let mut spent: Vec<u64> = self.spent.iter().map(|spent| spent.load(Ordering::Acquire)).collect();
         let since = self.since.load(Ordering::Acquire);
         if since != PAUSED
-            && let Some(spent) = spent.get_mut(now)
+            && let Some(spent) = spent.get_mut(call)
         {
             *spent += self.nanos().saturating_sub(since);
         }
@@ -167,14 +167,14 @@ impl CallTracker {
     }
 
     /// The current call, if the task is busy and has been observed in it for at least [`MIN_LONG_CALL_MS`].
-    pub(crate) fn lasting(&self, is_busy: bool, at: Instant) -> Option<LongRunningCall> {
-        let now = self.now.load(Ordering::Relaxed);
-        let mut seen = lock(&self.seen);
-        let known = seen.filter(|(before, _)| is_busy && *before == now);
-        let (_, since) = *seen.insert(known.unwrap_or((now, at)));
+    pub(crate) fn long_running_call(&self, is_busy: bool, at: Instant) -> Option<LongRunningCall> {
+        let call = self.current_call.load(Ordering::Relaxed);
+        let mut seen = lock(&self.last_observed);
+        let known = seen.filter(|(before, _)| is_busy && *before == call);
+        let (_, since) = *seen.insert(known.unwrap_or((call, at)));
         let ms = u64::try_from(at.saturating_duration_since(since).as_millis()).unwrap_or(u64::MAX);
-        let purpose = *PURPOSES.get((now >> 16) as usize & 0xf)?;
-        (ms >= MIN_LONG_CALL_MS).then_some(LongRunningCall { operator: now as u16, purpose, ms })
+        let purpose = *PURPOSES.get((call >> 16) as usize & 0xf)?;
+        (ms >= MIN_LONG_CALL_MS).then_some(LongRunningCall { operator: call as u16, purpose, ms })
     }
 }
 
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn time_is_charged_to_the_callee_and_not_the_caller() {
-        let calls = CallTracker::of(2);
+        let calls = CallTracker::with_operators(2);
         let spent = || calls.spent_ms().collect::<Vec<_>>();
         let work = |least: i64, operator: usize| {
             let before = spent()[operator];
@@ -231,10 +231,10 @@ mod tests {
     }
 
     #[test]
-    fn a_call_lasts_until_there_is_another_or_the_task_waits() {
+    fn long_running_call_is_reported_until_the_next_call_or_a_wait() {
         let calls = CallTracker::default();
         let begin = Instant::now();
-        let look = |is_busy, second| calls.lasting(is_busy, begin + Duration::from_secs(second));
+        let look = |is_busy, second| calls.long_running_call(is_busy, begin + Duration::from_secs(second));
         let lasting = |operator, purpose, ms| Some(LongRunningCall { operator, purpose, ms });
         let outer = calls.enter(1, CallPurpose::Rows);
         calls.enter(2, CallPurpose::Commit);

@@ -162,7 +162,8 @@ impl<I: QueuedRows, O: Batch> ChainLink<I, O> {
         Ok(())
     }
 
-    /// Processes the next slice or watermark of the queue. Returns whether that has ended a batch of output.
+    /// Processes the next slice or watermark of the queue. Returns whether the call completed an output
+    /// batch.
     pub(crate) fn serve_queue(&mut self, out: &mut dyn Output<O>) -> OperatorResult<bool> {
         let watermark = match self.queue.as_mut().and_then(InputQueue::next_work) {
             None => return Ok(false),
@@ -216,7 +217,7 @@ impl<I: QueuedRows, O: Batch> ChainLink<I, O> {
     /// Fires the processing-time timers that are due. Returns whether there were any.
     pub(crate) fn on_timers(&mut self, clock: &dyn Clock, out: &mut dyn Output<O>) -> OperatorResult<bool> {
         self.has_interrupted_timers = false;
-        let Some(now_ms) = self.alarm.fires(self.operator.next_processing_time(), clock) else {
+        let Some(now_ms) = self.alarm.firing_time(self.operator.next_processing_time(), clock) else {
             return Ok(false);
         };
         self.enter(CallPurpose::Time);
@@ -238,7 +239,7 @@ impl<I: QueuedRows, O: Batch> ChainLink<I, O> {
     }
 }
 
-/// Passes what an operator emits to the rest of its chain.
+/// Passes an operator's output to the rest of its chain.
 pub(crate) struct ChainOutput<'a, O> {
     pub(crate) rest: &'a mut [ChainLink<O, O>],
     pub(crate) out: &'a mut dyn Output<O>,
@@ -268,9 +269,9 @@ impl<O: Batch> Output<O> for ChainOutput<'_, O> {
 pub(crate) struct Chain<O>(pub(crate) Vec<ChainLink<O, O>>);
 
 impl<O: Batch> Chain<O> {
-    /// Calls `step` on each operator in order, with its number in the task, where the head is 0, and an
-    /// output that feeds the rest of the chain.
-    fn each(
+    /// Calls `step` on each operator in order. `step` receives the operator's index in the task (the head is
+    /// 0), and an output that feeds the rest of the chain.
+    fn for_each_operator(
         &mut self,
         out: &mut dyn Output<O>,
         mut step: impl FnMut(usize, &mut ChainLink<O, O>, &mut ChainOutput<'_, O>) -> OperatorResult<()>,
@@ -299,7 +300,7 @@ impl<O: Batch> Chain<O> {
         out: &mut dyn Output<O>,
     ) -> OperatorResult<bool> {
         let mut has_fired = false;
-        self.each(out, |number, link, tail| {
+        self.for_each_operator(out, |number, link, tail| {
             has_fired |= number >= first && link.on_timers(clock, tail)?;
             Ok(())
         })?;
@@ -313,7 +314,7 @@ impl<O: Batch> Chain<O> {
         deadline: Option<Instant>,
         out: &mut dyn Output<O>,
     ) -> OperatorResult<()> {
-        self.each(out, |number, link, tail| {
+        self.for_each_operator(out, |number, link, tail| {
             if number >= first_served {
                 link.drain_queue(deadline, tail)?;
             }
@@ -322,7 +323,7 @@ impl<O: Batch> Chain<O> {
     }
 
     pub(crate) fn before_stop(&mut self, out: &mut dyn Output<O>) -> OperatorResult<()> {
-        self.each(out, |_, link, tail| {
+        self.for_each_operator(out, |_, link, tail| {
             link.drain_queue(None, tail)?;
             link.enter(CallPurpose::Checkpoint);
             link.operator.before_stop(tail)
@@ -330,7 +331,7 @@ impl<O: Batch> Chain<O> {
     }
 
     pub(crate) fn finish(&mut self, out: &mut dyn Output<O>) -> OperatorResult<()> {
-        self.each(out, |_, link, tail| {
+        self.for_each_operator(out, |_, link, tail| {
             link.drain_queue(None, tail)?;
             link.enter(CallPurpose::Time);
             link.operator.finish(tail)

@@ -68,14 +68,14 @@ pub trait Sender<B>: Send {
     /// When the element cannot be encoded, or the connection to the consumer's process is lost (recoverable).
     fn send(&mut self, element: Element<B>) -> OperatorResult<()>;
 
-    /// Whether the producer may take another step.
+    /// Whether the channel has capacity, so that the producer may take another step.
     fn has_room(&self) -> bool;
 
     /// Backpressures the producer until the consumer has received everything that was sent.
     #[doc(hidden)]
     fn block_until_empty(&mut self) {}
 
-    /// For a producer that has nothing more to send: checks that its elements can still arrive.
+    /// Checks that the sent elements can still be delivered. Called by a producer that has finished sending.
     ///
     /// # Errors
     /// When the connection to the consumer's process is lost (recoverable).
@@ -181,7 +181,7 @@ mod tests {
     use crate::element::Control;
 
     #[test]
-    fn a_full_channel_has_no_room_until_the_consumer_takes_something() {
+    fn full_channel_backpressures_until_the_consumer_receives_an_element() {
         let producer = Arc::new(Signal::default());
         let consumer = Arc::new(Signal::default());
         let (mut sender, mut receiver) = in_memory::<Records<u64>>(100, producer.clone(), consumer);

@@ -38,7 +38,8 @@ impl BarrierKind {
     }
 }
 
-/// Separates what belongs to a checkpoint from what comes after it (Chandy and Lamport 1985; Carbone et al. 2015).
+/// A checkpoint barrier: the records before it belong to the checkpoint, and those after it do not (Chandy
+/// and Lamport 1985; Carbone et al. 2015).
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Barrier {
     /// The id of the barrier's checkpoint.
@@ -59,7 +60,7 @@ pub struct Barrier {
 /// One message on a channel.
 #[derive(Debug, Clone)]
 pub enum Element<B> {
-    /// Records.
+    /// A batch of records.
     Batch(B),
     /// A control element, which is broadcast to every channel.
     Control(Control),
@@ -68,14 +69,14 @@ pub enum Element<B> {
 /// A message that carries no records.
 #[derive(Debug, Clone)]
 pub enum Control {
-    /// No record with an event time at or below this one is to come.
+    /// A watermark: no further record with an event time at or below it is expected.
     Watermark(Timestamp),
     /// A checkpoint barrier.
     Barrier(Barrier),
-    /// The channel holds back no watermark until `Active`.
+    /// The channel is idle, and is excluded from the combined watermark until `Active`.
     Idle,
-    /// The channel takes part in the watermark again.
+    /// The channel is active, and counts towards the combined watermark again.
     Active,
-    /// No batch or watermark follows. Barriers may.
+    /// The end of input: no batch or watermark follows, but barriers still can.
     End,
 }

@@ -82,7 +82,7 @@ impl OperatorError {
         Self { cause: self.cause, ..Self::new(message, self.recoverable) }
     }
 
-    /// Whether a commit with this error has failed because of the output itself, rather than access to it.
+    /// Whether a commit failed because its output is lost, rather than inaccessible.
     pub(crate) fn is_output_lost(&self) -> bool {
         match self.cause {
             FailureCause::MissingData => true,
@@ -142,9 +142,9 @@ pub enum Error {
     /// State could not be written.
     #[error("checkpoint {checkpoint} could not be written to {location}: {reason}")]
     CheckpointWrite {
-        /// Which checkpoint.
+        /// The checkpoint's id.
         checkpoint: CheckpointId,
-        /// Directory or object.
+        /// The directory or object that could not be written.
         location: String,
         /// The storage error.
         reason: String,
@@ -152,7 +152,7 @@ pub enum Error {
     /// State could not be read back, or does not belong to this job.
     #[error("checkpoint {location} cannot be restored: {reason}")]
     CheckpointRead {
-        /// Directory or object.
+        /// The directory or object that could not be read.
         location: String,
         /// The cause and the remedy.
         reason: String,

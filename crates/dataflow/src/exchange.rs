@@ -53,9 +53,9 @@ pub enum Exchange<B> {
     Rescale,
     /// Every row goes to every consumer.
     Broadcast,
-    /// Row by row to the owner of the key's key group.
+    /// Each row goes to the subtask that owns its key group.
     Hash(Arc<dyn KeySelector<B>>),
-    /// Row by row to the subtask that the partitioner names.
+    /// Each row goes to the subtask that the partitioner selects.
     Custom(Arc<dyn Partitioner<B>>),
 }
 
@@ -135,7 +135,7 @@ impl EdgeSetup<'_> {
     }
 }
 
-/// An end of an edge, types erased; `None` where the subtask is in another process.
+/// A type-erased end of an edge; `None` if the subtask is in another process.
 pub(crate) type EdgeEnd = Option<Box<dyn Any + Send>>;
 
 /// One consumer's end of an edge: its channels, each with the index of the producing subtask.
@@ -225,7 +225,8 @@ struct PendingChannel<B> {
     rows: usize,
     /// A delayed watermark. While it is set, the channel has no pending rows.
     watermark: Option<Timestamp>,
-    /// The channel had room, and nothing was sent since. This saves a lock per channel and step.
+    /// Caches that the channel had capacity and nothing was sent since. This saves a lock per channel and
+    /// step.
     had_room: Cell<bool>,
 }
 
@@ -340,7 +341,7 @@ impl<B: Batch> EdgeOutput<B> {
         self.send_to_targets(batch)
     }
 
-    /// Row i goes to `self.targets[i]`.
+    /// Sends row `i` to the consumer `self.targets[i]`.
     fn send_to_targets(&mut self, batch: B) -> OperatorResult<()> {
         let parts = batch.partition(&self.targets, self.channels.len());
         for (channel, part) in self.channels.iter_mut().zip(parts) {
@@ -401,7 +402,8 @@ impl<B: Batch> EdgeOutput<B> {
         self.channels.iter_mut().try_for_each(|channel| channel.send(control()))
     }
 
-    /// Sends a watermark to the channels with pending rows, and to the others if it is their turn.
+    /// Sends a watermark to the channels with pending rows. The other channels receive at most one watermark
+    /// per buffer timeout.
     fn coalesce_watermark(&mut self, watermark: Timestamp) -> OperatorResult<()> {
         self.partition_by_key()?;
         let now = monotonic::now();
@@ -424,7 +426,7 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_millis(100);
 
-    /// Each value is its own hash.
+    /// A key selector that uses each value as its own hash.
     struct ByValue;
 
     impl KeySelector<Records<u64>> for ByValue {
@@ -496,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn coalescing_keeps_the_order_of_rows_and_watermarks_and_ends_with_the_timeout() {
+    fn coalescing_preserves_row_and_watermark_order_and_flushes_at_the_buffer_timeout() {
         for seed in 0..30u64 {
             let mut state = seed;
             let mut random = move || {

@@ -95,7 +95,7 @@ fn combined_watermark<'a, B: 'a>(
     slowest.or_else(|| channels.all(|c| c.watermark == MAX_WATERMARK).then_some(MAX_WATERMARK))
 }
 
-/// What the task has to do next.
+/// The result of polling a gate.
 #[derive(Debug)]
 pub(crate) enum GateEvent<B> {
     Batch {
@@ -110,7 +110,7 @@ pub(crate) enum GateEvent<B> {
     Aligned(Barrier),
     /// Every channel has ended.
     End,
-    /// An element that changes nothing by itself.
+    /// An element was consumed that requires no action from the task.
     Nothing,
     /// No channel has anything to read.
     Empty,
@@ -203,7 +203,7 @@ impl<B: Rows> Gate<B> {
         })
     }
 
-    /// Every channel has delivered something.
+    /// Whether every channel has delivered its first element.
     pub(crate) fn has_begun(&self) -> bool {
         self.begun
     }
@@ -242,22 +242,22 @@ impl<B: Rows> Gate<B> {
     }
 
     /// The watermark above which an ordered gate blocks a channel.
-    fn limit(&self) -> Timestamp {
+    fn watermark_limit(&self) -> Timestamp {
         if !self.in_order || self.is_aligning() {
             return MAX_WATERMARK;
         }
         combined_watermark(self.channels.iter()).unwrap_or(MAX_WATERMARK)
     }
 
-    /// Why the gate is empty, and the positions of the channels that could change that.
-    pub(crate) fn awaited(&self) -> (WaitReason, impl Iterator<Item = usize>) {
+    /// Why the gate has no element to return, and the indexes of the channels that it waits for.
+    pub(crate) fn awaited_channels(&self) -> (WaitReason, impl Iterator<Item = usize>) {
         let reason = match (self.begun, self.expects_barrier(), self.in_order) {
             (false, ..) => WaitReason::FirstElement,
             (_, true, _) => WaitReason::Barrier,
             (.., true) => WaitReason::Watermark,
             _ => WaitReason::Input,
         };
-        let limit = self.limit();
+        let limit = self.watermark_limit();
         let is_awaited = move |channel: &InputChannel<B>| match reason {
             WaitReason::FirstElement => !channel.begun,
             WaitReason::Barrier => !channel.aligned,
@@ -278,7 +278,7 @@ impl<B: Rows> Gate<B> {
         if let Some((channel, element)) = self.received.pop_front() {
             return Ok(self.take(channel, element));
         }
-        let limit = self.limit();
+        let limit = self.watermark_limit();
         let only_input = if self.begun { self.first_input } else { None };
         match self.read_up_to(limit, only_input)? {
             GateEvent::Empty if (limit < MAX_WATERMARK || only_input.is_some()) && self.expects_barrier() => {

@@ -46,7 +46,7 @@ pub struct Port<O> {
 }
 
 impl<O> Port<O> {
-    /// The vertex that emits here.
+    /// The vertex that this port belongs to.
     pub fn vertex(&self) -> VertexId {
         self.vertex
     }
@@ -68,7 +68,7 @@ impl<O> std::fmt::Debug for Port<O> {
 
 /// One input of a vertex. Several inputs may share an index: their rows mix (`UNION ALL`).
 pub struct Input<I> {
-    /// Where the rows come from.
+    /// The upstream port that produces the rows.
     pub from: Port<I>,
     /// How the rows are partitioned.
     pub exchange: Exchange<I>,
@@ -96,7 +96,7 @@ pub(crate) struct AnyInput<I> {
 
 impl<X: Batch> Input<X> {
     /// Adapts this input to an operator that takes `I`, by applying `convert` to each batch.
-    fn of<I: 'static>(self, convert: fn(X) -> I) -> AnyInput<I> {
+    fn into_any_input<I: 'static>(self, convert: fn(X) -> I) -> AnyInput<I> {
         let exchange = self.exchange.clone();
         let keys = match &exchange {
             Exchange::Hash(keys) => Some(keys.clone()),
@@ -147,7 +147,8 @@ impl<X, I> Receiver<I> for ConvertingReceiver<X, I> {
 pub struct OperatorNode<I, O> {
     /// The stable id within the job, which identifies the operator's state.
     pub uid: String,
-    /// Ids of the operators that are fused into this one, whose state it keeps beside its own.
+    /// The uids of the operators that are fused into this operator, which stores their state along with its
+    /// own.
     pub parts: Vec<String>,
     /// Human-readable name.
     pub name: String,
@@ -195,7 +196,7 @@ pub struct Edge {
     pub from: VertexId,
     /// The consuming vertex.
     pub to: VertexId,
-    /// [`Exchange::name`].
+    /// The partitioning, as returned by [`Exchange::name`].
     pub exchange: &'static str,
 }
 
@@ -464,7 +465,7 @@ impl JobGraph {
         head: OperatorNode<I, O>,
         rest: Vec<OperatorNode<O, O>>,
     ) -> Port<O> {
-        let inputs = inputs.into_iter().map(|input| input.of(|batch| batch)).collect();
+        let inputs = inputs.into_iter().map(|input| input.into_any_input(|batch| batch)).collect();
         self.push_operator(parallelism, inputs, head, rest)
     }
 
@@ -477,8 +478,8 @@ impl JobGraph {
         head: OperatorNode<Either<A, B>, O>,
         rest: Vec<OperatorNode<O, O>>,
     ) -> Port<O> {
-        let first = first.into_iter().map(|input| input.of(Either::First));
-        let second = second.into_iter().map(|input| input.of(Either::Second));
+        let first = first.into_iter().map(|input| input.into_any_input(Either::First));
+        let second = second.into_iter().map(|input| input.into_any_input(Either::Second));
         self.push_operator(parallelism, first.chain(second).collect(), head, rest)
     }
 
@@ -555,8 +556,8 @@ impl JobGraph {
         }
     }
 
-    /// Holds something that the operators need, such as temporary files, until the graph and its clones are
-    /// dropped.
+    /// Keeps a resource that the operators need, such as temporary files, alive until the graph and its
+    /// clones are dropped.
     #[doc(hidden)]
     pub fn keep_alive(&mut self, resource: Arc<dyn Send + Sync>) {
         if let Some(vertex) = self.vertices.first_mut() {
@@ -582,7 +583,7 @@ impl JobGraph {
         commits && self.vertices.iter().any(|vertex| vertex.unbounded)
     }
 
-    /// Checks what the types cannot: parallelisms, unique uids.
+    /// Checks the invariants that the type system cannot: valid parallelisms and unique uids.
     ///
     /// # Errors
     /// When the graph is invalid. The message names the offending vertex.

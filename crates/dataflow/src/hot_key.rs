@@ -13,8 +13,8 @@ use crate::error::OperatorResult;
 use crate::key_group::KeySelector;
 use crate::metrics::TaskMetrics;
 
-/// At most one in this many rows of a subtask is sampled, and at most one per elapsed sampling interval, so
-/// the cost is negligible however many channels it has.
+/// A subtask samples at most one in this many rows, and at most one row per elapsed sampling interval. The
+/// cost is therefore negligible, however many channels it has.
 const ROWS_PER_SAMPLE: usize = 16;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -56,7 +56,7 @@ struct KeyCounts {
 }
 
 impl HotKeys {
-    /// Counts a batch of this many rows, and returns those to sample, if a sample is due.
+    /// Counts a batch of `batch_rows` rows. If a sample is due, returns the indexes of the rows to sample.
     fn rows_to_sample(&self, batch_rows: usize) -> Option<impl Iterator<Item = usize> + use<>> {
         let mut counts = lock(&self.0);
         counts.skipped_rows += batch_rows;
@@ -69,7 +69,7 @@ impl HotKeys {
             return None;
         }
         counts.sampled_at = Some(now);
-        Some(rows(batch_rows, std::mem::take(&mut counts.skipped_rows), waited))
+        Some(sample_indexes(batch_rows, std::mem::take(&mut counts.skipped_rows), waited))
     }
 
     /// Counts a sampled key. Rows must be sampled independently of their keys.
@@ -123,13 +123,13 @@ impl<B: Batch> SamplingReceiver<B> {
     }
 }
 
-/// Selects the rows of a batch to sample. A slow subtask gets few batches but matters most, so one batch can
-/// supply enough samples.
-fn rows(of_batch: usize, passed: usize, waited: Duration) -> impl Iterator<Item = usize> {
+/// Selects the rows of a batch to sample. A slow subtask is the likeliest to have a hot key but receives few
+/// batches, so a single batch must be able to supply enough samples.
+fn sample_indexes(batch_rows: usize, rows_since_sample: usize, waited: Duration) -> impl Iterator<Item = usize> {
     let pauses = (waited.as_millis() / SAMPLE_INTERVAL.as_millis()).min(MIN_SAMPLES.into()) as usize;
-    let count = pauses.min(passed / ROWS_PER_SAMPLE).min(of_batch);
+    let count = pauses.min(rows_since_sample / ROWS_PER_SAMPLE).min(batch_rows);
     // Samples are spread over the batch at varying offsets, because keys may be periodic.
-    (0..count).map(move |part| part * of_batch / count + (passed + part * 7) % (of_batch / count))
+    (0..count).map(move |part| part * batch_rows / count + (rows_since_sample + part * 7) % (batch_rows / count))
 }
 
 impl<B: Batch> Receiver<B> for SamplingReceiver<B> {
@@ -151,7 +151,7 @@ mod tests {
     #[test]
     fn slow_subtask_gets_enough_samples_from_one_batch_and_fast_subtasks_sample_rarely() {
         let looked =
-            |of_batch, waited| rows(of_batch, of_batch, Duration::from_millis(waited)).collect::<Vec<_>>();
+            |batch_rows, waited| sample_indexes(batch_rows, batch_rows, Duration::from_millis(waited)).collect::<Vec<_>>();
         let slow = looked(1_000, 5_000);
         assert_eq!(slow.len(), MIN_SAMPLES as usize);
         assert!(

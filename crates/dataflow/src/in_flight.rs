@@ -34,10 +34,10 @@ pub struct InFlight {
 #[derive(Debug)]
 struct InFlightElement {
     /// The bytes of this element that are not yet consumed.
-    left: u64,
+    unconsumed_bytes: u64,
     /// The bytes in flight just after this element was sent, including its own.
-    with: u64,
-    at: Instant,
+    queued_bytes: u64,
+    sent_at: Instant,
 }
 
 impl InFlight {
@@ -75,7 +75,7 @@ impl InFlight {
             self.limit = self.limit.min(self.capacity / INITIAL_LIMIT_DIVISOR);
         }
         self.bytes += bytes;
-        self.sent.push_back(InFlightElement { left: bytes, with: self.bytes, at: now });
+        self.sent.push_back(InFlightElement { unconsumed_bytes: bytes, queued_bytes: self.bytes, sent_at: now });
     }
 
     /// Records consumed bytes. Returns whether a full channel now has room again.
@@ -87,13 +87,13 @@ impl InFlight {
 
         let mut left = bytes;
         while let Some(first) = self.sent.front_mut() {
-            if first.left > left {
-                first.left -= left;
+            if first.unconsumed_bytes > left {
+                first.unconsumed_bytes -= left;
                 break;
             }
-            left -= first.left;
-            let queued_bytes = first.with;
-            let latency = now.saturating_duration_since(first.at);
+            left -= first.unconsumed_bytes;
+            let queued_bytes = first.queued_bytes;
+            let latency = now.saturating_duration_since(first.sent_at);
             self.limit = self.limit_for_rate(queued_bytes, latency).min(self.limit.max(2 * queued_bytes));
             self.sent.pop_front();
         }
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn burst_after_a_trickle_starts_with_a_low_limit() {
+    fn in_flight_limit_starts_low_for_a_burst_after_low_traffic() {
         let mut channel = InFlight::new(1 << 20);
         let mut now = Instant::now();
         let left = settled(&mut channel, 1 << 10, Duration::from_micros(10), &mut now);

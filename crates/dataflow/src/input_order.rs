@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use crate::graph::{JobGraph, VertexId};
 
-/// The vertices on both sides of a task that reads one input first.
+/// The upstream vertices of a task that reads one input to its end before the others.
 struct OrderedReader {
     /// The vertices that must finish before the task reads its other inputs.
     awaited: BTreeSet<VertexId>,
@@ -42,7 +42,7 @@ impl JobGraph {
     /// one edge per input, in order. Its upstream vertices must get no further consumers afterwards.
     #[doc(hidden)]
     pub fn read_inputs_first(&mut self, requests: &[(VertexId, usize)]) {
-        // Waits for watermarks would add dependencies of their own.
+        // Ordered gates and watermark alignment add wait dependencies that the cycle check does not model.
         if self.vertices.iter().any(|vertex| vertex.reads_in_order || vertex.alignment.is_some()) {
             return;
         }
@@ -76,7 +76,8 @@ mod tests {
     use super::*;
     use crate::graph::{Edge, Vertex};
 
-    /// Which vertices with two producers may read the first of them first.
+    /// Builds a graph with these producers per vertex. Returns the vertices that may read their first input
+    /// first.
     fn granted(producers: &[&[VertexId]]) -> Vec<VertexId> {
         let mut graph = JobGraph::new(1);
         for (to, producers) in producers.iter().enumerate() {

@@ -71,7 +71,8 @@ pub fn sleep(duration: Duration) -> OperatorResult<()> {
 }
 
 /// Blocks the task on this thread until `is_ready` holds, which is tested whenever the task is woken. Returns
-/// at once on a thread that runs no task. A long wait is published for stall detection, as `describe` gives it.
+/// at once on a thread that runs no task. During a long wait, the result of `describe` is published for stall
+/// detection.
 ///
 /// # Errors
 /// When the task is cancelled first.

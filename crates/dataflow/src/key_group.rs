@@ -61,7 +61,7 @@ pub fn hash_bytes(value: &[u8]) -> u64 {
     xxh3_64(value)
 }
 
-/// Hash of an array, by those of its elements.
+/// Hash of an array, computed from the hashes of its elements.
 #[inline]
 pub fn hash_array(elements: &[u64]) -> u64 {
     let folded =
@@ -69,19 +69,19 @@ pub fn hash_array(elements: &[u64]) -> u64 {
     xxh3_64(&folded.to_le_bytes())
 }
 
-/// Hash of a row within a column, by the [`fold`]ed hashes of its fields.
+/// Hash of a nested row, computed from the [`fold`]ed hashes of its fields.
 #[inline]
 pub fn hash_row(fields: u64) -> u64 {
     xxh3_64(&fields.to_le_bytes())
 }
 
-/// Hash of a map, by those of its entries.
+/// Hash of a map, computed from the hashes of its entries.
 #[inline]
 pub fn hash_map(entries: &[u64]) -> u64 {
     xxh3_64(&entries.iter().fold(0u64, |sum, entry| sum.wrapping_add(*entry)).to_le_bytes())
 }
 
-/// Adds the hash of the next column to that of the columns before it.
+/// Combines the hash of the preceding columns with the hash of the next column.
 #[inline]
 pub fn fold(so_far: u64, column: u64) -> u64 {
     so_far.wrapping_mul(HASH_FOLD_MULTIPLIER).wrapping_add(column)

@@ -93,7 +93,7 @@ where
         self.entries.len()
     }
 
-    /// No key has a value.
+    /// Whether the state has no keys.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }

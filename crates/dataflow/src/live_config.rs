@@ -25,7 +25,7 @@ pub struct ConfigDocument {
     pub data: Value,
 }
 
-/// The documents of a job by the names under which it addresses them, one revision of each.
+/// A job's live configuration: one revision of each document, keyed by the name that the job uses for it.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ConfigSnapshot {
@@ -52,7 +52,8 @@ impl ConfigSnapshot {
     pub fn document(&self, name: &str) -> Option<&ConfigDocument> {
         let has_own_scope = |name: &str| matches!(name, "job" | "cluster");
         self.documents.get(name).or_else(|| match name.strip_prefix("shared/") {
-            Some(short) => self.documents.get(short).filter(|_| !has_own_scope(short)),
+            Some(short) if has_own_scope(short) => None,
+            Some(short) => self.documents.get(short),
             None => self.documents.iter().find_map(|(known, document)| {
                 (known.strip_prefix("shared/") == Some(name)).then_some(document)
             }),

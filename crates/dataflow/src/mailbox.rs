@@ -21,7 +21,7 @@ use crate::time::Timestamp;
 pub(crate) enum Mail {
     /// To a source: snapshot and send this barrier.
     Trigger(Barrier),
-    /// To a task that reads channels: this barrier is on its way.
+    /// To a task that reads channels: this barrier was triggered, and will arrive on the channels.
     Announce(Barrier),
     /// To a fenced task: the new position of the fence, or `None` if it is lifted.
     MoveFence(Option<Position>),

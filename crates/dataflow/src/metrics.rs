@@ -97,7 +97,7 @@ impl TimeSpent {
     }
 
     /// The milliseconds spent in each activity, and the current activity.
-    fn so_far(&self) -> ([i64; 3], Option<TaskActivity>) {
+    fn totals_ms(&self) -> ([i64; 3], Option<TaskActivity>) {
         let spent = *lock(&self.0);
         let ms = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
         (spent.until(Instant::now()).total.map(ms), spent.now.map(|(doing, _)| doing))
@@ -128,11 +128,11 @@ pub struct OperatorStats {
 /// The metrics of one subtask. Field names are Flink's metric names in snake case.
 #[derive(Debug)]
 pub struct TaskMetrics {
-    /// `numRecordsIn`: records taken from channels, or from the outside by a source.
+    /// `numRecordsIn`: records received from channels, or read from an external system by a source.
     pub num_records_in: Counter,
     /// `numBytesIn`.
     pub num_bytes_in: Counter,
-    /// `numRecordsOut`: records emitted to channels, or to the outside by a sink.
+    /// `numRecordsOut`: records sent to channels, or written to an external system by a sink.
     pub num_records_out: Counter,
     /// `numBytesOut`.
     pub num_bytes_out: Counter,
@@ -223,7 +223,7 @@ impl TaskMetrics {
             current_input_watermark: Gauge::new(MIN_WATERMARK),
         };
         let chained: Vec<_> = uids.into_iter().map(new).map(Arc::new).collect();
-        Self { calls: CallTracker::of(chained.len() + 1), chained, ..Self::default() }
+        Self { calls: CallTracker::with_operators(chained.len() + 1), chained, ..Self::default() }
     }
 
     /// Switches to another activity. `None` stops the accounting.
@@ -256,8 +256,8 @@ impl TaskMetrics {
 
     /// The current operator call if it is long-running, such as a hung write.
     pub fn lasting_call(&self) -> Option<LongRunningCall> {
-        let (_, doing) = self.time.so_far();
-        self.calls.lasting(doing == Some(TaskActivity::Busy), Instant::now())
+        let (_, doing) = self.time.totals_ms();
+        self.calls.long_running_call(doing == Some(TaskActivity::Busy), Instant::now())
     }
 
     /// The metrics of a chained operator.
@@ -291,7 +291,7 @@ impl TaskMetrics {
     /// totals gets Flink's `…TimeMsPerSecond` from the difference.
     pub fn snapshot(&self) -> [(&'static str, i64); 12] {
         let total = |counter: &Counter| i64::try_from(counter.get()).unwrap_or(i64::MAX);
-        let ([busy, idle, back_pressured], doing) = self.time.so_far();
+        let ([busy, idle, back_pressured], doing) = self.time.totals_ms();
         [
             ("numRecordsIn", total(&self.num_records_in)),
             ("numBytesIn", total(&self.num_bytes_in)),
@@ -336,17 +336,17 @@ mod tests {
     #[test]
     fn activity_time_includes_the_current_activity_and_stops_when_the_task_ends() {
         let time = TimeSpent::default();
-        assert_eq!(time.so_far(), ([0; 3], None));
+        assert_eq!(time.totals_ms(), ([0; 3], None));
         time.turn_to(Some(TaskActivity::Busy));
         let begun = Instant::now();
         while time.on(TaskActivity::Busy) < Duration::from_millis(5) {
             assert!(begun.elapsed() < Duration::from_secs(60), "a task that never waits is busy");
         }
         time.turn_to(Some(TaskActivity::BackPressured));
-        assert_eq!(time.so_far().1, Some(TaskActivity::BackPressured));
+        assert_eq!(time.totals_ms().1, Some(TaskActivity::BackPressured));
         time.turn_to(None);
-        let ended = time.so_far();
+        let ended = time.totals_ms();
         std::thread::sleep(Duration::from_millis(5));
-        assert_eq!(time.so_far(), ended);
+        assert_eq!(time.totals_ms(), ended);
     }
 }

@@ -16,8 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::channel::lock;
 
-/// Maximum number of distinct notice texts per job and process. Further texts are counted together as one
-/// more.
+/// Maximum number of distinct notice texts per job and process. Further texts share one overflow notice.
 pub const MAX_TEXTS: usize = 32;
 
 /// Maximum length of a notice text, in bytes. Longer texts are truncated.
@@ -112,13 +111,13 @@ pub type NoticeListener = Box<dyn Fn(Notice) + Send + Sync>;
 
 /// The handle through which a job's notices are raised. Clones refer to the same job.
 #[derive(Clone)]
-pub struct Notices(Arc<Inner>);
+pub struct Notices(Arc<JobNotices>);
 
-struct Inner {
+struct JobNotices {
     /// The job's id in the log; `None`: the process has one job.
     job: Option<String>,
     raised: Mutex<NoticeCounts>,
-    tell: Option<NoticeListener>,
+    listener: Option<NoticeListener>,
 }
 
 thread_local! {
@@ -134,8 +133,8 @@ impl Notices {
     /// Creates the handle of a job with this log label. The listener receives each notice on its first
     /// occurrence, and updated counts periodically.
     #[doc(hidden)]
-    pub fn new(job: Option<String>, tell: Option<NoticeListener>) -> Self {
-        Self(Arc::new(Inner { job, raised: Mutex::new(NoticeCounts::new(crate::job::random())), tell }))
+    pub fn new(job: Option<String>, listener: Option<NoticeListener>) -> Self {
+        Self(Arc::new(JobNotices { job, raised: Mutex::new(NoticeCounts::new(crate::job::random())), listener }))
     }
 
     /// The handle of the current thread's job, to pass to another thread.
@@ -169,23 +168,23 @@ impl Notices {
                 true => tracing::error!(job, "{logged}"),
                 false => tracing::warn!(job, "{logged}"),
             }
-            self.tell(notice);
+            self.report_notice(notice);
         }
     }
 
-    fn tell(&self, notice: Notice) {
-        if let Some(tell) = &self.0.tell {
-            tell(notice);
+    fn report_notice(&self, notice: Notice) {
+        if let Some(listener) = &self.0.listener {
+            listener(notice);
         }
     }
 
     /// Reports the counts that have changed since their last report. Called before a thread exits.
     pub(crate) fn flush(&self) {
         let unreported = lock(&self.0.raised).unreported();
-        unreported.into_iter().for_each(|notice| self.tell(notice));
+        unreported.into_iter().for_each(|notice| self.report_notice(notice));
     }
 
-    /// How often rows were lost that could not be committed.
+    /// The number of reports of rows that were lost in a commit.
     pub(crate) fn uncommitted(&self) -> u64 {
         let raised = lock(&self.0.raised);
         raised
@@ -240,10 +239,12 @@ impl NoticeCounts {
         count.rows = count.rows.saturating_add(rows);
         let is_due =
             count.times >= 2 * count.reported.0 || now.duration_since(count.reported.1) >= REPEAT_INTERVAL;
-        is_due.then(|| {
-            count.reported = (count.times, now);
-            notice(self.source, &key, count)
-        })
+        if !is_due {
+            return None;
+        }
+
+        count.reported = (count.times, now);
+        Some(notice(self.source, &key, count))
     }
 
     fn unreported(&mut self) -> Vec<Notice> {
@@ -285,8 +286,8 @@ mod tests {
     #[test]
     fn repeated_notice_is_counted_and_its_final_count_is_reported() {
         let reported: Arc<Mutex<Vec<Notice>>> = Arc::default();
-        let tell = reported.clone();
-        let notices = Notices::new(None, Some(Box::new(move |notice| lock(&tell).push(notice))));
+        let recorded = reported.clone();
+        let notices = Notices::new(None, Some(Box::new(move |notice| lock(&recorded).push(notice))));
         notices.enter();
         for _ in 0..7 {
             lost(2, "the broker is older than the rows");
@@ -320,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_are_bounded_in_length_and_number_and_nothing_is_uncounted() {
+    fn notice_texts_are_limited_in_length_and_number_but_all_are_counted() {
         let mut known = NoticeCounts::new(1);
         let now = Instant::now();
         let first = known.add(Kind::Warning, 0, &"ä".repeat(MAX_TEXT_BYTES), now).expect("told");

@@ -39,7 +39,7 @@ pub trait Output<O> {
     }
 }
 
-/// Collects what an operator emits: for tests.
+/// Collects an operator's output, for tests.
 impl<O> Output<O> for Vec<O> {
     fn emit(&mut self, batch: O) -> OperatorResult<()> {
         self.push(batch);
@@ -338,7 +338,7 @@ pub trait Operator<I, O> {
         Err(OperatorError::fatal(format!("operator {} cannot be reassigned", context.name)))
     }
 
-    /// All inputs have ended, after their last watermark.
+    /// Called at the end of all inputs, after their last watermark.
     ///
     /// # Errors
     /// When a result cannot be computed.

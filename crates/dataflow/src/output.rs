@@ -31,8 +31,8 @@ const MIN_BATCH_BYTES: usize = 256;
 /// The edges of one port of a subtask.
 struct Edges<B> {
     edges: Vec<EdgeOutput<B>>,
-    /// Bytes emitted since the last flush: an upper bound of what waits to be coalesced.
-    unflushed: usize,
+    /// Bytes emitted since the last flush: an upper bound on the bytes that are buffered for coalescing.
+    unflushed_bytes: usize,
 }
 
 impl<B: Batch> Edges<B> {
@@ -40,7 +40,7 @@ impl<B: Batch> Edges<B> {
         let edges = edges.into_iter().map(|edge| edge.downcast::<EdgeOutput<B>>().map(|edge| *edge));
         edges
             .collect::<Result<_, _>>()
-            .map(|edges| Self { edges, unflushed: 0 })
+            .map(|edges| Self { edges, unflushed_bytes: 0 })
             .map_err(|_| OperatorError::fatal("type mismatch between an edge and its producer"))
     }
 
@@ -53,10 +53,10 @@ impl<B: Batch> Edges<B> {
         metrics.num_records_out.add(batch.num_rows() as u64);
         metrics.num_bytes_out.add(bytes as u64);
 
-        if self.unflushed + bytes > MAX_BATCH_BYTES {
+        if self.unflushed_bytes + bytes > MAX_BATCH_BYTES {
             self.flush()?;
         }
-        self.unflushed += bytes;
+        self.unflushed_bytes += bytes;
 
         if let Some((last, others)) = self.edges.split_last_mut() {
             others.iter_mut().try_for_each(|edge| edge.emit(batch.clone()))?;
@@ -66,7 +66,7 @@ impl<B: Batch> Edges<B> {
     }
 
     fn flush(&mut self) -> OperatorResult<()> {
-        self.unflushed = 0;
+        self.unflushed_bytes = 0;
         self.edges.iter_mut().try_for_each(EdgeOutput::flush)
     }
 
@@ -91,7 +91,7 @@ impl<B: Batch> Edges<B> {
     }
 
     fn broadcast(&mut self, control: &Control) -> OperatorResult<()> {
-        self.unflushed = 0;
+        self.unflushed_bytes = 0;
         self.edges.iter_mut().try_for_each(|edge| edge.broadcast(control))
     }
 }
@@ -201,7 +201,8 @@ impl<B: Batch> TaskOutput<B> {
     }
 
     /// Applies backpressure in the middle of a step. To the consumers this looks like a wait between steps:
-    /// every channel has begun, and has all rows and watermarks so far. So it adds no wait cycle.
+    /// every channel has received its first element, and all rows and watermarks so far. It therefore cannot
+    /// cause a new deadlock.
     fn block_until_room(&mut self) -> OperatorResult<()> {
         self.overdraft.set(0);
         if self.edges.has_room() {
@@ -242,7 +243,7 @@ impl<B: Batch> TaskOutput<B> {
         self.sides.iter_mut().try_for_each(|side| side.flush())
     }
 
-    /// Puts what a step emitted to side outputs on their channels.
+    /// Sends the batches that a step emitted to side outputs to their channels.
     pub(crate) fn drain_sides(&mut self) -> OperatorResult<()> {
         self.sides.iter_mut().try_for_each(|side| side.drain(&self.metrics))
     }

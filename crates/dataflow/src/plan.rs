@@ -17,7 +17,7 @@ pub const LAST_UNRECORDED_VERSION: u32 = 2;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PlanRecord {
-    /// Names the set of planner rules.
+    /// The plan version, which selects the set of planner rules.
     pub version: u32,
     /// Choices made from inputs that change, such as statistics. The planner replays them instead of choosing again.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -37,7 +37,7 @@ impl Default for PlanRecord {
     }
 }
 
-/// Why an operator that has to see a changelog from its beginning is in the plan.
+/// The origin of a stateful operator that must see its input changelog from the beginning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ChangelogConsumer {
@@ -52,7 +52,7 @@ pub enum ChangelogConsumer {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PlanInfo {
-    /// What the graph was planned with.
+    /// The plan version and the decisions with which the graph was planned.
     pub record: PlanRecord,
     /// Describes each feature of the newest version that the plan lacks.
     pub withheld_features: Vec<String>,

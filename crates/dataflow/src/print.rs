@@ -22,7 +22,7 @@ pub fn copy_to(copy: impl Fn(&str, &[u8]) + Send + Sync + 'static) {
 }
 
 /// Attributes this thread's further output to a job.
-pub(crate) fn is_of(job: &str) {
+pub(crate) fn set_thread_job(job: &str) {
     JOB.with_borrow_mut(|known| job.clone_into(known));
 }
 

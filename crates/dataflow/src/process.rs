@@ -30,13 +30,13 @@ pub struct ProcessStatus {
 pub(crate) const TICKS_PER_SECOND: u64 = 100;
 
 impl ProcessStatus {
-    fn of_this() -> Self {
+    fn read_current() -> Self {
         let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let status = read("/proc/self/status");
         let MemoryLimit { all: physical_bytes, free: free_bytes } = machine::scarcest().unwrap_or_default();
         Self {
             resident_bytes: kib(&status, "VmRSS:"),
-            cpu_ms: ticks(&read("/proc/self/stat")) * 1000 / TICKS_PER_SECOND,
+            cpu_ms: cpu_ticks(&read("/proc/self/stat")) * 1000 / TICKS_PER_SECOND,
             load_permille: 0,
             threads: number(&status, "Threads:"),
             open_files: std::fs::read_dir("/proc/self/fd").map_or(0, |files| files.count() as u64),
@@ -61,7 +61,7 @@ impl ProcessMeter {
         if let Some((_, status)) = self.0.filter(|(at, _)| now.duration_since(*at) < MIN_SAMPLE_INTERVAL) {
             return status;
         }
-        let mut status = ProcessStatus::of_this();
+        let mut status = ProcessStatus::read_current();
         if let Some((at, before)) = self.0 {
             let elapsed = u64::try_from(now.duration_since(at).as_millis()).unwrap_or(u64::MAX);
             status.load_permille = status.cpu_ms.saturating_sub(before.cpu_ms) * 1000 / elapsed.max(1);
@@ -77,7 +77,7 @@ pub fn incarnation() -> String {
 }
 
 /// Fields 14 and 15 of `/proc/self/stat`, which follow the name in brackets: time in user and in system mode.
-pub(crate) fn ticks(stat: &str) -> u64 {
+pub(crate) fn cpu_ticks(stat: &str) -> u64 {
     let fields = stat.rsplit(')').next().unwrap_or("").split_whitespace().skip(11).take(2);
     fields.filter_map(|field| field.parse::<u64>().ok()).sum()
 }
@@ -90,9 +90,9 @@ mod tests {
     fn resource_usage_is_read_from_proc() {
         assert_eq!(kib("Name:\tx\nVmRSS:\t    12 kB\n", "VmRSS:"), 12 << 10);
         assert_eq!(number("nothing", "Threads:"), 0);
-        assert_eq!(ticks("1 (a b) c) S 1 2 3 4 5 6 7 8 9 10 30 12 0 0"), 42);
+        assert_eq!(cpu_ticks("1 (a b) c) S 1 2 3 4 5 6 7 8 9 10 30 12 0 0"), 42);
         if cfg!(target_os = "linux") {
-            let status = ProcessStatus::of_this();
+            let status = ProcessStatus::read_current();
             assert!(
                 status.resident_bytes > 0 && status.threads > 0 && status.physical_bytes > 0,
                 "{status:?}"

@@ -125,7 +125,7 @@ pub enum ShardError {
     Unfit(String),
 }
 
-/// The rows that one subtask has.
+/// The partition of a table's rows that one subtask serves.
 pub trait Shard: Send + Sync {
     /// Sends a request. A remote shard does not wait for the response, so shards can be queried concurrently.
     ///
@@ -178,8 +178,8 @@ pub trait ShardResponse: Send {
         None
     }
 
-    /// As [`ShardResponse::read`]. [`ShardChunk::Whole`] comes with the version that the rows so far form, if
-    /// they form one.
+    /// Like [`ShardResponse::read`], but [`ShardChunk::Whole`] is passed with the table version that the rows
+    /// so far represent, if they represent a consistent one.
     #[doc(hidden)]
     fn read_versions(
         self: Box<Self>,

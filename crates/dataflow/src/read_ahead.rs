@@ -9,7 +9,7 @@ use std::hint::black_box;
 /// cache when they are used.
 pub const PREFETCH_ROWS: usize = 128;
 
-/// Whether a vector is too large to be in the caches anyway.
+/// Whether a slice is too large to stay in the CPU caches, so that prefetching pays off.
 #[inline]
 pub fn is_large<T>(values: &[T]) -> bool {
     size_of_val(values) > 256 << 10

@@ -8,7 +8,7 @@
 #[derive(Debug)]
 pub struct Renumbering {
     /// The new id by old id, or [`REMOVED_ID`].
-    new: Vec<u32>,
+    new_ids: Vec<u32>,
     len: usize,
 }
 
@@ -23,14 +23,14 @@ impl Renumbering {
             next += u32::from(stays);
             id
         };
-        let new = stays.into_iter().map(number).collect();
-        Self { new, len: next as usize }
+        let new_ids = stays.into_iter().map(number).collect();
+        Self { new_ids, len: next as usize }
     }
 
     /// The new id of `old`, or `None` if it was removed.
     #[inline]
     pub fn get(&self, old: u32) -> Option<u32> {
-        self.new.get(old as usize).copied().filter(|new| *new != REMOVED_ID)
+        self.new_ids.get(old as usize).copied().filter(|new| *new != REMOVED_ID)
     }
 
     /// The number of retained ids.

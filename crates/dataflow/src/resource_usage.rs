@@ -1,7 +1,7 @@
 //! Reads a process's resource usage from Linux's /proc. On other systems, this process reports zero, and
 //! other processes nothing.
 
-use crate::process::{TICKS_PER_SECOND, ticks};
+use crate::process::{TICKS_PER_SECOND, cpu_ticks};
 use crate::spill::machine::kib;
 
 /// CPU time of all threads and peak memory.
@@ -16,20 +16,20 @@ pub struct Usage {
 impl Usage {
     /// Returns the usage of this process so far.
     pub fn now() -> Self {
-        Self::at("self").unwrap_or_default()
+        Self::read_from_proc("self").unwrap_or_default()
     }
 
     /// Returns the usage of another process, or `None` if it does not exist.
     pub fn of(process: u32) -> Option<Self> {
-        Self::at(&process.to_string())
+        Self::read_from_proc(&process.to_string())
     }
 
-    fn at(process: &str) -> Option<Self> {
+    fn read_from_proc(process: &str) -> Option<Self> {
         let read = |file: &str| std::fs::read_to_string(format!("/proc/{process}/{file}")).ok();
         let stat = read("stat")?;
         let status = read("status")?;
         Some(Self {
-            cpu_s: ticks(&stat) as f64 / TICKS_PER_SECOND as f64,
+            cpu_s: cpu_ticks(&stat) as f64 / TICKS_PER_SECOND as f64,
             peak_bytes: kib(&status, "VmHWM:"),
         })
     }
@@ -38,9 +38,9 @@ impl Usage {
 /// When the process was started, epoch milliseconds.
 pub fn process_start_ms() -> Option<i64> {
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    let ticks: i64 = stat.rsplit_once(')')?.1.split_ascii_whitespace().nth(19)?.parse().ok()?;
+    let start_ticks: i64 = stat.rsplit_once(')')?.1.split_ascii_whitespace().nth(19)?.parse().ok()?;
     let uptime = std::fs::read_to_string("/proc/uptime").ok()?;
     let uptime_s: f64 = uptime.split_ascii_whitespace().next()?.parse().ok()?;
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).ok()?.as_millis() as i64;
-    Some(now - (uptime_s * 1000.0) as i64 + ticks * 10)
+    Some(now - (uptime_s * 1000.0) as i64 + start_ticks * 10)
 }

@@ -33,7 +33,8 @@ pub enum RestartStrategy {
         multiplier: f64,
         /// `reset-backoff-threshold`: the backoff is reset after this long without a failure.
         reset_threshold_ms: i64,
-        /// `attempts-before-reset-backoff`: restarts at most within one backoff; `None` for no limit.
+        /// `attempts-before-reset-backoff`: the maximum number of restarts until the backoff is reset; `None`
+        /// for no limit.
         attempts: Option<u32>,
     },
 }
@@ -117,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn strategies_do_what_flink_documents() {
+    fn restart_delays_match_the_flink_documentation() {
         assert_eq!(delays(RestartStrategy::None, &[0]), [None]);
         let fixed = RestartStrategy::FixedDelay { attempts: 2, delay_ms: 7 };
         assert_eq!(delays(fixed, &[0, 1, 2]), [Some(7), Some(7), None]);

@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_of_another_attempt_are_not_mixed_with_those_before() {
+    fn results_of_different_attempts_are_not_mixed() {
         let (results, mut writer) = sink(0);
         writer.write(batch(&["a"])).expect("taken");
         assert_eq!(texts(ask(&results, None, 0, 9)), ["a"]);

@@ -12,16 +12,17 @@ use std::rc::Rc;
 pub struct SideOutputs {
     queues: Rc<RefCell<Vec<Queue>>>,
     /// Every requested tag counts as connected.
-    all: bool,
+    accepts_any_tag: bool,
 }
 
 /// A tag, and the batches (`RefCell<Vec<B>>`) that were emitted under it.
 type Queue = (String, Rc<dyn Any>);
 
 impl SideOutputs {
-    /// Every side output is connected: for harnesses, which take what was emitted with [`SideOutput::take`].
+    /// Creates side outputs in which every tag is connected. Test harnesses read them with
+    /// [`SideOutput::take`].
     pub fn all() -> Self {
-        Self { all: true, ..Self::default() }
+        Self { accepts_any_tag: true, ..Self::default() }
     }
 
     /// The side output `tag` for batches `B`, or `None` if it has no consumer.
@@ -29,7 +30,8 @@ impl SideOutputs {
         let found = self.queues.borrow().iter().find(|(name, _)| name == tag).map(|(_, queue)| queue.clone());
         match found {
             Some(queue) => queue.downcast::<RefCell<Vec<B>>>().ok().map(SideOutput),
-            None => self.all.then(|| self.add(tag)),
+            None if self.accepts_any_tag => Some(self.add(tag)),
+            None => None,
         }
     }
 
@@ -50,7 +52,7 @@ impl<B> SideOutput<B> {
         self.0.borrow_mut().push(batch);
     }
 
-    /// Takes what was emitted.
+    /// Takes the emitted batches.
     pub fn take(&self) -> Vec<B> {
         self.0.take()
     }

@@ -17,7 +17,7 @@ use crate::operator::{Operator, OperatorContext, OperatorFactory, Output};
 use crate::state::SnapshotFn;
 use crate::time::{Clock, SystemClock, Timestamp};
 
-/// An output that is complete but not yet visible, in the sink's own encoding. It names its target.
+/// Pre-committed output that is not yet visible, in the sink's own encoding, which identifies its target.
 pub type Committable = Vec<u8>;
 
 /// Writes batches on the thread of its subtask.
@@ -163,17 +163,17 @@ pub trait Sink<B>: Send + Sync {
 pub(crate) const COMMITTABLES: (&str, &str) = ("$committables", "committable v1");
 
 /// Name and fingerprint of the list state that holds the state of the sink writers.
-const WRITERS: (&str, &str) = ("$writers", "writer v1");
+const WRITER_STATE: (&str, &str) = ("$writers", "writer v1");
 
 /// Returns this writer's share of the [`SinkWriter::state`] items in the restored checkpoint.
 ///
 /// # Errors
 /// When the state is of another version.
 pub fn restored_state(context: &OperatorContext) -> OperatorResult<Vec<Vec<u8>>> {
-    Ok(context.restored.list(WRITERS.0, WRITERS.1)?.map(<[u8]>::to_vec).collect())
+    Ok(context.restored.list(WRITER_STATE.0, WRITER_STATE.1)?.map(<[u8]>::to_vec).collect())
 }
 
-/// The end of a chain: an operator that writes what it gets to `sink`, and commits when a checkpoint
+/// Creates the last operator of a chain, which writes its input to `sink` and commits when a checkpoint
 /// completes.
 pub fn node<B: Batch>(
     uid: impl Into<String>,
@@ -255,7 +255,7 @@ impl<B: Batch> Operator<B, B> for SinkOperator<B> {
         let writer_state = self.writer()?.state();
         let all: Vec<Committable> = self.pending.values().flatten().cloned().collect();
         Ok(Some(Box::new(move |writer| {
-            writer_state.into_iter().for_each(|item| writer.list(WRITERS.0, WRITERS.1, item));
+            writer_state.into_iter().for_each(|item| writer.list(WRITER_STATE.0, WRITER_STATE.1, item));
             all.into_iter().for_each(|committable| writer.list(COMMITTABLES.0, COMMITTABLES.1, committable));
             Ok(())
         })))

@@ -28,7 +28,7 @@ pub(crate) const ENUMERATOR: (&str, &str) = ("$enumerator", "enumerator v1");
 pub struct Split {
     /// Unique within the source.
     pub id: String,
-    /// Which part of the input, and the position in it.
+    /// The encoded description of the split, including its read position.
     pub payload: Vec<u8>,
     /// The watermark of the records read from the split so far.
     pub watermark: Timestamp,
@@ -76,7 +76,7 @@ pub enum Poll<B> {
     NeedSplit,
 }
 
-/// Reads splits on the thread of its subtask. A call to `poll` returns soon: a batch's worth of work.
+/// Reads splits on the thread of its subtask. Each call to `poll` should do at most one batch of work.
 pub trait SourceReader<B> {
     /// Opens a split at its position.
     ///
@@ -160,7 +160,7 @@ pub trait Source<B>: Send + Sync {
         false
     }
 
-    /// How a Kafka source resumes from a Flink savepoint.
+    /// The handler with which a Kafka source resumes from a Flink savepoint. `None` for other sources.
     #[doc(hidden)]
     fn kafka_successor(&self) -> Option<Box<dyn KafkaSuccessor>> {
         None

@@ -38,7 +38,7 @@ const MAX_REPORT_AGE_MS: i64 = 12_000;
 /// A message names at most this many tasks of a cycle.
 const MAX_NAMED_TASKS: usize = 8;
 
-/// What a task needs from other tasks.
+/// The resource that a blocked task is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum WaitReason {
     /// Output capacity, which the task needs from all of its peers. For the other reasons, any one peer can
@@ -89,12 +89,13 @@ impl Wait {
         self.peers.iter().flat_map(|(vertex, range)| range.clone().map(|subtask| (*vertex, subtask)))
     }
 
-    /// The first peer that keeps the wait from ever ending, given the tasks that never make progress.
+    /// The first peer that blocks this wait forever, assuming that the `stalled` tasks never make progress.
     fn blocker(&self, stalled: &BTreeMap<Subtask, Wait>) -> Option<Subtask> {
         let is_stalled = |peer: &Subtask| stalled.contains_key(peer);
         match self.reason {
             WaitReason::Capacity => self.peers().find(is_stalled),
-            _ => self.peers().next().filter(|_| self.peers().all(|peer| is_stalled(&peer))),
+            _ if self.peers().all(|peer| is_stalled(&peer)) => self.peers().next(),
+            _ => None,
         }
     }
 }
@@ -103,7 +104,7 @@ impl Wait {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockedTasks(pub(crate) Vec<(TaskId, Wait)>);
 
-/// Tasks of which each waits for the next, and the last for the first.
+/// A cycle in the wait-for graph: each task waits for the next, and the last for the first.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct WaitCycle(pub(crate) Vec<(Subtask, WaitReason)>);
 
@@ -129,8 +130,8 @@ pub(crate) struct StallDetector {
 }
 
 impl StallDetector {
-    /// Takes a worker's report at `now_ms` of a steady clock, and returns a deadlock if there is one. `resolve` completes
-    /// the wait of a task, or returns `None` for a task that no longer counts.
+    /// Records a worker's report at the monotonic time `now_ms`, and returns a deadlock if there is one.
+    /// `resolve` fills in the peers of a task's wait, or returns `None` for a task of an earlier attempt.
     pub(crate) fn on_report(
         &mut self,
         worker: WorkerId,
@@ -141,7 +142,7 @@ impl StallDetector {
         self.reports.insert(worker, (now_ms, blocked));
         self.reports.retain(|_, (at_ms, _)| now_ms - *at_ms <= MAX_REPORT_AGE_MS);
         let blocked = || self.reports.values().flat_map(|(_, blocked)| &blocked.0);
-        // Waits for input all point upstream, so an idle job needs no search.
+        // Waits for input all point upstream and cannot form a cycle, so an idle job needs no search.
         blocked().find(|(_, wait)| matches!(wait.reason, WaitReason::Capacity | WaitReason::Alignment))?;
         let resolved =
             |(task, wait): &(TaskId, Wait)| Some(((task.vertex, task.subtask), resolve(*task, wait)?));
@@ -149,7 +150,8 @@ impl StallDetector {
     }
 }
 
-/// Removes the tasks that a live one could unblock until none is left to remove, then follows the waits of the rest.
+/// Finds a cycle in the wait-for graph. Tasks that a running task could unblock are removed first,
+/// repeatedly.
 fn find_cycle(mut stalled: BTreeMap<Subtask, Wait>) -> Option<WaitCycle> {
     loop {
         let live = stalled.iter().filter(|(_, wait)| wait.blocker(&stalled).is_none());
@@ -215,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_that_a_live_one_could_unblock_is_not_stalled() {
+    fn task_is_not_stalled_if_a_running_task_can_unblock_it() {
         let slow_sink = blocked(&[((0, 0), Capacity, &[(1, 0)]), ((1, 1), Input, &[(0, 0)])]);
         assert_eq!(report(&mut StallDetector::default(), "a", slow_sink, 0), None);
         let slow_source = blocked(&[((0, 0), Capacity, &[(1, 0)]), ((1, 0), Input, &[(0, 0), (0, 1)])]);

@@ -76,7 +76,7 @@ pub struct StateSegment {
     pub uid: String,
     /// The state's name, unique within the operator.
     pub name: String,
-    /// Keyed or list.
+    /// How the state is redistributed on restore.
     pub kind: StateKind,
     /// Describes the state's types (schema, aggregate functions). A restore with another fingerprint is
     /// rejected.
@@ -95,7 +95,7 @@ pub struct StateSegment {
 
 /// Wraps a snapshot for the final checkpoint of a bounded job. An in-memory final checkpoint only serves to
 /// commit, and is never restored. It therefore omits keyed state, which may not fit in memory.
-pub(crate) fn of_last_checkpoint(write: SnapshotFn) -> SnapshotFn {
+pub(crate) fn for_final_checkpoint(write: SnapshotFn) -> SnapshotFn {
     Box::new(move |writer| {
         writer.without_keyed = writer.is_in_memory;
         write(writer)
@@ -105,12 +105,12 @@ pub(crate) fn of_last_checkpoint(write: SnapshotFn) -> SnapshotFn {
 /// Receives a state, or some of its key groups, before the whole snapshot is written.
 pub(crate) type SegmentConsumer<'a> = &'a mut dyn FnMut(StateSegment) -> OperatorResult<()>;
 
-/// Where a [`SnapshotFn`] writes to.
+/// The writer through which a [`SnapshotFn`] stores an operator's state.
 #[derive(Default)]
 pub struct StateWriter<'a> {
     uid: String,
     segments: Vec<StateSegment>,
-    take: Option<SegmentConsumer<'a>>,
+    consumer: Option<SegmentConsumer<'a>>,
     /// The checkpoint is stored in memory, and is lost when the process exits.
     is_in_memory: bool,
     without_keyed: bool,
@@ -125,8 +125,8 @@ impl<'a> StateWriter<'a> {
     }
 
     /// Creates a writer that streams [complete](Self::complete) segments to `take`, and buffers the rest.
-    pub(crate) fn giving(uid: String, take: SegmentConsumer<'a>, is_in_memory: bool) -> Self {
-        Self { uid, take: Some(take), is_in_memory, ..Self::default() }
+    pub(crate) fn streaming(uid: String, take: SegmentConsumer<'a>, is_in_memory: bool) -> Self {
+        Self { uid, consumer: Some(take), is_in_memory, ..Self::default() }
     }
 
     /// Marks the key groups written so far to the keyed state `name` as complete, so that they can be
@@ -136,8 +136,8 @@ impl<'a> StateWriter<'a> {
     /// When the key groups cannot be stored.
     pub fn complete(&mut self, name: &str) -> OperatorResult<()> {
         let is_target = |segment: &StateSegment| segment.name == name && segment.kind == StateKind::Keyed;
-        match (&mut self.take, self.segments.iter().position(is_target)) {
-            (Some(take), Some(at)) => take(self.segments.remove(at)),
+        match (&mut self.consumer, self.segments.iter().position(is_target)) {
+            (Some(consumer), Some(at)) => consumer(self.segments.remove(at)),
             _ => Ok(()),
         }
     }
@@ -303,7 +303,7 @@ impl RestoredShare {
 
 /// Appends the segment's checkpoint parts that contain owned key groups. Returns `None` if such a part also
 /// contains other key groups, belongs to another operator or job, or comes from a different checkpoint.
-fn own_parts_with(
+fn append_owned_parts(
     mut own: Vec<(CheckpointId, StateEntry)>,
     segment: &StateSegment,
     mine: &impl Fn(u16) -> bool,
@@ -347,7 +347,7 @@ impl RestoredState {
         let mut own_parts = Some(Vec::new());
         for segment in segments {
             if segment.kind == StateKind::Keyed {
-                own_parts = own_parts.and_then(|before| own_parts_with(before, segment, &mine));
+                own_parts = own_parts.and_then(|before| append_owned_parts(before, segment, &mine));
             }
 
             let layer = match segment.layer {
@@ -440,7 +440,7 @@ impl RestoredState {
         self.states.get(&(name.to_owned(), kind)).map(|share| share.fingerprint.as_str())
     }
 
-    /// Name, kind and fingerprint of each state that has data here and that the operator has not asked for.
+    /// The name, kind and fingerprint of each non-empty restored state that the operator has not requested.
     #[doc(hidden)]
     pub fn unclaimed(&self) -> Vec<(&str, StateKind, &str)> {
         let unclaimed = self.states.iter().filter(|(_, share)| {

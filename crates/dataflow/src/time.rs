@@ -54,13 +54,13 @@ impl Clock for SystemClock {
 pub struct ManualClock {
     wall: AtomicI64,
     /// The total adjustment of the wall clock, in milliseconds.
-    ahead: AtomicI64,
+    adjustment_ms: AtomicI64,
 }
 
 impl ManualClock {
     /// Creates a clock that is set to `now_ms`.
     pub fn new(now_ms: Timestamp) -> Self {
-        Self { wall: AtomicI64::new(now_ms), ahead: AtomicI64::new(0) }
+        Self { wall: AtomicI64::new(now_ms), adjustment_ms: AtomicI64::new(0) }
     }
 
     /// Advances the clock to `now_ms`.
@@ -68,9 +68,9 @@ impl ManualClock {
         self.wall.store(now_ms, SeqCst);
     }
 
-    /// Sets the wall clock forward, or back, while no time passes.
+    /// Adjusts the wall clock by `by_ms` without advancing the monotonic clock.
     pub fn step(&self, by_ms: i64) {
-        self.ahead.fetch_add(by_ms, SeqCst);
+        self.adjustment_ms.fetch_add(by_ms, SeqCst);
         self.wall.fetch_add(by_ms, SeqCst);
     }
 }
@@ -81,6 +81,6 @@ impl Clock for ManualClock {
     }
 
     fn steady_ms(&self) -> i64 {
-        self.wall.load(SeqCst) - self.ahead.load(SeqCst)
+        self.wall.load(SeqCst) - self.adjustment_ms.load(SeqCst)
     }
 }

@@ -75,7 +75,7 @@ impl<K: Ord + Clone + Serialize + DeserializeOwned> Timers<K> {
         Ok(())
     }
 
-    /// Reads what [`Timers::write`] wrote.
+    /// Restores the timers that [`Timers::write`] stored.
     ///
     /// # Errors
     /// When the state is of another type or corrupt.

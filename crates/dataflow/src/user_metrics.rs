@@ -17,7 +17,7 @@ const MAX_USER_METRICS: usize = 100;
 /// Number of most recent values from which a histogram computes quantiles.
 const HISTOGRAM_WINDOW: usize = 1_024;
 
-/// What a histogram shows besides its count, with Flink's names.
+/// The quantiles that a histogram reports, with Flink's names.
 const QUANTILES: [(&str, f64); 4] = [("median", 0.5), ("p95", 0.95), ("p99", 0.99), ("max", 1.0)];
 
 /// A user-defined gauge: a value that can go up and down.

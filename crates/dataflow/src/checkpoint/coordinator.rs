@@ -110,7 +110,7 @@ struct InFlightCheckpoint {
     missing: BTreeSet<Subtask>,
     started: Timestamp,
     /// The start of the timeout: the trigger time, or the latest report of restore progress.
-    waits_from: Timestamp,
+    timeout_start: Timestamp,
     writing: bool,
     request: Option<RequestId>,
 }
@@ -182,7 +182,7 @@ pub struct CheckpointCoordinator {
     stays: bool,
     /// The first checkpoint after all tasks have finished. The state no longer changes, so periodic
     /// checkpoints stop once this one or a later one completes.
-    rests_from: Option<CheckpointId>,
+    first_checkpoint_after_finish: Option<CheckpointId>,
     /// No task has changed since the latest completed checkpoint.
     is_idle: bool,
     /// Until a checkpoint completes, the longest delay between a deployment and the next checkpoint.
@@ -218,7 +218,7 @@ impl CheckpointCoordinator {
             all_finished: false,
             done: false,
             stays: false,
-            rests_from: None,
+            first_checkpoint_after_finish: None,
             is_idle: false,
             max_first_delay_ms: None,
             failures_in_a_row: 0,
@@ -246,14 +246,14 @@ impl CheckpointCoordinator {
         let interval_ms = self.config.interval_ms.unwrap_or(MAX_RESCUE_DELAY_MS);
         self.suspended = false;
         self.next_trigger = Some(now_ms + interval_ms.clamp(MIN_RESCUE_DELAY_MS, MAX_RESCUE_DELAY_MS));
-        // The next failure exceeds the tolerable number again.
+        // Keep the count at the limit, so that the next failure exceeds it again.
         self.failures_in_a_row = self.config.tolerable_failures;
     }
 
-    /// When `Tick` is due.
+    /// The time at which the next [`Event::Tick`] is due.
     pub fn next_tick(&self) -> Option<Timestamp> {
         match &self.in_flight {
-            Some(pending) if !pending.writing => Some(pending.waits_from + self.config.timeout_ms),
+            Some(pending) if !pending.writing => Some(pending.timeout_start + self.config.timeout_ms),
             Some(_) => None,
             None if self.suspended || self.done => None,
             None => self.periodic_due().into_iter().chain(self.change_due()).min(),
@@ -319,7 +319,7 @@ impl CheckpointCoordinator {
                     if !pending.is_savepoint() {
                         self.failures_in_a_row = 0;
                         self.max_first_delay_ms = None;
-                        if self.rests_from.is_some_and(|first| checkpoint >= first) {
+                        if self.first_checkpoint_after_finish.is_some_and(|first| checkpoint >= first) {
                             self.next_trigger = None;
                         }
                         self.done = pending.barrier.kind.ends_job();
@@ -340,7 +340,7 @@ impl CheckpointCoordinator {
             }
             Event::Suspended => {
                 (self.suspended, self.is_idle) = (true, false);
-                (self.all_finished, self.rests_from) = (false, None);
+                (self.all_finished, self.first_checkpoint_after_finish) = (false, None);
                 // A checkpoint that is being written is fully acknowledged, so the restart can use it.
                 if let Some(pending) = self.in_flight.take_if(|f| !f.writing) {
                     push_abort_effects(&pending, "a task failed", &mut effects);
@@ -354,7 +354,7 @@ impl CheckpointCoordinator {
             }
             Event::Restoring => {
                 // A restore that outlasts the timeout would otherwise restart forever.
-                self.in_flight.iter_mut().for_each(|pending| pending.waits_from = now_ms);
+                self.in_flight.iter_mut().for_each(|pending| pending.timeout_start = now_ms);
                 self.next_trigger =
                     self.next_trigger.map(|due| due.max(now_ms + RESTORE_CHECKPOINT_DELAY_MS));
             }
@@ -363,7 +363,7 @@ impl CheckpointCoordinator {
                 self.next_trigger = self.config.interval_ms.map(|_| now_ms);
             }
             Event::AllFinished if self.stays => {
-                (self.rests_from, self.next_trigger) = (Some(self.next_id), Some(now_ms));
+                (self.first_checkpoint_after_finish, self.next_trigger) = (Some(self.next_id), Some(now_ms));
                 self.is_idle = false;
             }
             Event::AllFinished => self.all_finished = true,
@@ -377,7 +377,7 @@ impl CheckpointCoordinator {
         }
 
         let timed_out = |f: &InFlightCheckpoint| {
-            !f.writing && now_ms.saturating_sub(f.waits_from) >= self.config.timeout_ms
+            !f.writing && now_ms.saturating_sub(f.timeout_start) >= self.config.timeout_ms
         };
         if self.in_flight.as_ref().is_some_and(timed_out) {
             self.abort(format!("it timed out after {} ms", self.config.timeout_ms), now_ms, &mut effects);
@@ -396,7 +396,7 @@ impl CheckpointCoordinator {
         }
 
         if self.done || self.all_finished {
-            self.requests.refuse("the job has finished", &mut effects);
+            self.requests.reject_all("the job has finished", &mut effects);
         }
         effects
     }
@@ -453,7 +453,7 @@ impl CheckpointCoordinator {
             barrier: barrier.clone(),
             missing: self.tasks.clone(),
             started: now_ms,
-            waits_from: now_ms,
+            timeout_start: now_ms,
             writing: false,
             request,
         });
@@ -472,7 +472,7 @@ impl CheckpointCoordinator {
         self.change_not_before = now_ms + RECONFIGURE_RETRY_DELAY_MS;
         if self.failures_in_a_row > self.config.tolerable_failures {
             let failures = std::mem::take(&mut self.failures_in_a_row);
-            (self.suspended, self.all_finished, self.rests_from) = (true, false, None);
+            (self.suspended, self.all_finished, self.first_checkpoint_after_finish) = (true, false, None);
             effects.push(Effect::TooManyFailed(format!(
                 "checkpoint {} failed: {reason} ({failures} in a row; execution.checkpointing.tolerable-failed-checkpoints is {})",
                 pending.barrier.checkpoint, self.config.tolerable_failures

@@ -88,8 +88,8 @@ impl CheckpointStorage {
         let listing = self.list()?;
         let expired: BTreeSet<CheckpointId> = checkpoints.iter().copied().collect();
 
-        // A missing checkpoint needs no files, unless it is the newest: another master may have replaced that
-        // one with a checkpoint that inherits its files.
+        // Skip retained checkpoints whose manifest is missing, except the newest: another master may have
+        // replaced it with a checkpoint that inherits its files.
         let newest = others.iter().chain(checkpoints).max();
         let mut retained = others.to_vec();
         retained.retain(|other| listing.manifests.contains(other) || Some(other) == newest);

@@ -39,7 +39,7 @@ pub trait KafkaSuccessor {
     /// Whether the source subscribes to `topic`.
     fn reads(&self, topic: &str) -> bool;
 
-    /// The state from which its enumerator starts at these offsets. It must not contact the brokers.
+    /// Builds the enumerator state that starts reading at these offsets. It must not contact the brokers.
     ///
     /// # Errors
     /// If the source cannot continue there.
@@ -69,7 +69,7 @@ impl FlinkRestore {
     /// If the Flink savepoint is corrupt, incomplete or of an unsupported version.
     pub fn open(path: &Path) -> Result<Option<Self>, Error> {
         let path = path.to_str().map_or(path, |text| Path::new(without_scheme(text)));
-        let directory = path.parent().filter(|_| path.ends_with(MANIFEST)).unwrap_or(path);
+        let directory = if path.ends_with(MANIFEST) { path.parent().unwrap_or(path) } else { path };
         let opened = RangeFile::open(&directory.join(MANIFEST)).and_then(|(file, about)| {
             let is_flinks = about.length >= MAGIC.len() as u64 && file.read(0, MAGIC.len())? == MAGIC;
             Ok(is_flinks.then_some((file, about)))

@@ -65,7 +65,7 @@ fn from_savepoint(
     let path = disk::canonical(path)
         .map_err(|e| Error::CheckpointRead { location: path.display().to_string(), reason: e.to_string() })?;
     let mut manifest = savepoint::read(&path)?;
-    savepoint::name_absolutely(&mut manifest, &path);
+    savepoint::make_paths_absolute(&mut manifest, &path);
     write_first_manifest(storage, lineage, manifest, StateOrigin { path, claimed })
 }
 
@@ -76,7 +76,7 @@ fn from_checkpoint(
     claimed: bool,
 ) -> Result<CheckpointId, Error> {
     let mut manifest = CheckpointStorage::directory(&at.directory, &at.lineage)?.manifest(at.checkpoint)?;
-    savepoint::name_absolutely(&mut manifest, &at.directory.join(&at.lineage));
+    savepoint::make_paths_absolute(&mut manifest, &at.directory.join(&at.lineage));
 
     let mut names: BTreeMap<String, String> = BTreeMap::new();
     for state in &mut manifest.states {

@@ -33,7 +33,7 @@ pub struct StateSemantics {
 }
 
 /// Maps uids in the manifest to the uids in the graph that inherit their state. Unchanged uids are omitted.
-pub(crate) fn heirs(graph: &JobGraph, manifest: &Manifest) -> BTreeMap<String, String> {
+pub(crate) fn state_mapping(graph: &JobGraph, manifest: &Manifest) -> BTreeMap<String, String> {
     let operators = || graph.vertices.iter().flat_map(|vertex| &vertex.operators);
     let graph_uids: BTreeSet<&String> = operators().collect();
     let manifest_uids: BTreeSet<&String> = manifest.operators.iter().collect();
@@ -49,7 +49,7 @@ pub(crate) fn heirs(graph: &JobGraph, manifest: &Manifest) -> BTreeMap<String, S
         .filter_map(|uid| graph.meanings.get_key_value(uid))
         .collect();
 
-    let mut heirs = BTreeMap::new();
+    let mut state_mapping = BTreeMap::new();
     let levels = new.iter().map(|(_, meaning)| meaning.ids.len()).max().unwrap_or(0);
     for level in 0..levels {
         let mut same: HashMap<&str, (Vec<&String>, Vec<&String>)> = HashMap::new();
@@ -63,12 +63,12 @@ pub(crate) fn heirs(graph: &JobGraph, manifest: &Manifest) -> BTreeMap<String, S
         for (from, to) in same.into_values() {
             // Operators that differ only in their sources or sinks are matched by their order in the query.
             if from.len() == to.len() && (from.len() == 1 || level == 0) {
-                heirs.extend(from.into_iter().cloned().zip(to.into_iter().cloned()));
+                state_mapping.extend(from.into_iter().cloned().zip(to.into_iter().cloned()));
             }
         }
 
-        let taken: BTreeSet<&String> = heirs.values().collect();
-        old.retain(|(uid, _)| !heirs.contains_key(*uid));
+        let taken: BTreeSet<&String> = state_mapping.values().collect();
+        old.retain(|(uid, _)| !state_mapping.contains_key(*uid));
         new.retain(|(uid, _)| !taken.contains(uid));
     }
 
@@ -81,22 +81,22 @@ pub(crate) fn heirs(graph: &JobGraph, manifest: &Manifest) -> BTreeMap<String, S
         if let (Some((heir, _)), None) = (candidates.next(), candidates.next())
             && old.iter().filter(|(_, other)| can_migrate(heir, other)).count() == 1
         {
-            heirs.insert((*uid).clone(), (*heir).clone());
+            state_mapping.insert((*uid).clone(), (*heir).clone());
         }
     }
-    heirs
+    state_mapping
 }
 
 /// Replaces the uids in a manifest with those of the operators that inherit the state.
-fn rename(manifest: &mut Manifest, heirs: &BTreeMap<String, String>) {
+fn rename(manifest: &mut Manifest, state_mapping: &BTreeMap<String, String>) {
     let rename = |uid: &mut String| {
-        if let Some(heir) = heirs.get(uid) {
+        if let Some(heir) = state_mapping.get(uid) {
             uid.clone_from(heir);
         }
     };
     manifest.operators.iter_mut().chain(&mut manifest.finished).for_each(rename);
     manifest.states.iter_mut().for_each(|state| rename(&mut state.uid));
-    for (uid, heir) in heirs {
+    for (uid, heir) in state_mapping {
         let name = manifest.names.remove(uid);
         let meaning = manifest.meanings.remove(uid);
         manifest.names.extend(name.map(|name| (heir.clone(), name)));
@@ -132,20 +132,20 @@ impl CheckpointStorage {
         wanted: impl Fn(&StateEntry) -> bool,
         lazy_storage: Option<&Arc<Self>>,
     ) -> Result<RestoredCheckpoint, Error> {
-        let heirs = heirs(graph, &self.manifest(checkpoint)?);
-        if heirs.is_empty() {
+        let state_mapping = state_mapping(graph, &self.manifest(checkpoint)?);
+        if state_mapping.is_empty() {
             return self.read_parts(checkpoint, wanted, lazy_storage);
         }
-        let wanted = |entry: &StateEntry| match heirs.get(&entry.uid) {
+        let wanted = |entry: &StateEntry| match state_mapping.get(&entry.uid) {
             Some(heir) => wanted(&StateEntry { uid: heir.clone(), ..entry.clone() }),
             None => wanted(entry),
         };
         let RestoredCheckpoint { mut manifest, segments } =
             self.read_parts(checkpoint, wanted, lazy_storage)?;
-        rename(&mut manifest, &heirs);
+        rename(&mut manifest, &state_mapping);
         let mut segments = Arc::unwrap_or_clone(segments);
         for segment in &mut segments {
-            if let Some(heir) = heirs.get(&segment.uid) {
+            if let Some(heir) = state_mapping.get(&segment.uid) {
                 segment.uid.clone_from(heir);
             }
         }
@@ -171,25 +171,25 @@ pub struct StateCompatibility {
 impl StateCompatibility {
     /// Matches the state in `manifest` against the operators of `graph`.
     pub fn of(graph: &JobGraph, manifest: &Manifest) -> Self {
-        let heirs = heirs(graph, manifest);
+        let state_mapping = state_mapping(graph, manifest);
         let graph_uids: BTreeSet<&String> =
             graph.vertices.iter().flat_map(|vertex| &vertex.operators).collect();
         let mut states: BTreeMap<&String, BTreeSet<&str>> = BTreeMap::new();
         for state in manifest.states.iter().filter(|state| state.uid != IN_FLIGHT) {
             states.entry(&state.uid).or_default().insert(&state.name);
         }
-        // In the order of the query.
+        // Sort the operators by their position in the query.
         let position_of = |uid: &String| manifest.operators.iter().position(|operator| operator == uid);
         let mut states: Vec<_> = states.into_iter().collect();
         states.sort_by_key(|(uid, _)| position_of(uid));
 
-        // Operators of compiled programs are found by their uids alone.
+        // Operators of compiled programs are matched by uid only.
         let unexplained = manifest.meanings.is_empty() && !graph.meanings.is_empty();
         let mut fit = Self { unexplained, ..Self::default() };
-        let mut taken: BTreeSet<&String> = heirs.values().collect();
+        let mut taken: BTreeSet<&String> = state_mapping.values().collect();
         let obsolete = super::plan::obsolete_state(graph, manifest);
         for (uid, names) in states {
-            let heir = heirs.get(uid).unwrap_or(uid);
+            let heir = state_mapping.get(uid).unwrap_or(uid);
             let names: Vec<String> = names.into_iter().map(|name| format!("`{name}`")).collect();
             let task = manifest.names.get(uid).map(|task| format!(" in `{task}`")).unwrap_or_default();
             let known = manifest.meanings.get(uid).or_else(|| graph.meanings.get(heir));
@@ -283,7 +283,7 @@ mod tests {
         graph
     }
 
-    fn taken(operators: Operators<'_>) -> Manifest {
+    fn manifest_of(operators: Operators<'_>) -> Manifest {
         let state = |uid: &&str| StateEntry {
             uid: (*uid).to_owned(),
             name: "s".into(),
@@ -335,7 +335,7 @@ mod tests {
             ("nothing is known of them", &[("a", &[])], &[("b", &[])], &[]),
         ];
         for (case, old, new, expected) in cases {
-            let found = heirs(&graph(new), &taken(old));
+            let found = state_mapping(&graph(new), &manifest_of(old));
             let expected: BTreeMap<String, String> =
                 expected.iter().map(|(a, b)| ((*a).to_owned(), (*b).to_owned())).collect();
             assert_eq!(found, expected, "{case}");
@@ -346,7 +346,7 @@ mod tests {
     fn compatibility_report_lists_restored_and_lost_state() {
         let old: Operators<'_> = &[("a", &["x"]), ("b", &["y"]), ("c", &["z"])];
         let new: Operators<'_> = &[("a", &["x"]), ("d", &["y"]), ("e", &["w"])];
-        let fit = StateCompatibility::of(&graph(new), &taken(old)).to_string();
+        let fit = StateCompatibility::of(&graph(new), &manifest_of(old)).to_string();
         let expected = "kept: what a does (`s`)\nkept: what b does (`s`)\nlost: what c does (`s`)\n\
                         begins without state: what e does\n";
         assert_eq!(fit, expected);

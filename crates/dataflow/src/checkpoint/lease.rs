@@ -21,7 +21,7 @@ pub(super) const LOCK: &str = "_lock";
 /// How often an owner in S3 polls for a probe.
 const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 5 } else { 1_000 });
 
-/// Shows other processes that the owner is alive, until it is dropped.
+/// A liveness signal: until it is dropped, other processes can see that the lineage's owner is alive.
 pub(super) enum Lease {
     Lock {
         file: File,
@@ -49,7 +49,7 @@ impl Lease {
         Ok(Some(Self::Lock { file, path }))
     }
 
-    /// Deletes the object `probe` whenever it appears.
+    /// Starts a thread that responds to liveness probes by deleting the object `probe` whenever it appears.
     pub(super) fn respond(store: Arc<dyn ObjectStore>, probe: Path) -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
         let (stop, stopped) = mpsc::channel();

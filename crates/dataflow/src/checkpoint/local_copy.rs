@@ -53,7 +53,8 @@ impl LocalCopies {
         Some(CopyWriter { copies: self, path, file })
     }
 
-    /// Records what this process has contributed to a checkpoint, including the earlier objects of an increment.
+    /// Records the files that this process contributed to a checkpoint, including those that its deltas build
+    /// on.
     pub(super) fn written(&self, checkpoint: CheckpointId, states: &[StateEntry]) {
         let files = states.iter().filter_map(|state| file_name(&state.object)).collect();
         lock(&self.needed).insert(checkpoint, files);
@@ -86,7 +87,7 @@ impl LocalCopies {
         }
     }
 
-    /// The bytes of parts of an object, if its copy has all of them intact.
+    /// Reads parts of an object from its local copy. Returns `None` if any part is missing or corrupt.
     pub(super) fn read(&self, object: &str, entries: &[&StateEntry]) -> Option<Vec<Bytes>> {
         let file = File::open(self.directory.join(file_name(object)?)).ok()?;
         let size = file.metadata().ok()?.len();

@@ -22,8 +22,8 @@ pub enum RestoreSource {
     Savepoint(std::path::PathBuf),
 }
 
-/// Finds the checkpoint or savepoint that `path` names: the directory of a savepoint, its `_metadata`, or
-/// what [`locate`] finds.
+/// Finds the checkpoint or savepoint at `path`: a savepoint directory, its `_metadata` file, or any path that
+/// [`locate`] accepts.
 ///
 /// # Errors
 /// When `path` has no checkpoint or savepoint, or is ambiguous.
@@ -115,7 +115,7 @@ pub fn locate(path: &std::path::Path) -> Result<CheckpointLocation, Error> {
         if entries.iter().any(|(name, _)| name.starts_with("chk-")) {
             let directory = parent(&path);
             let lineage = name(&path);
-            if let Some(checkpoint) = latest_of_job(&CheckpointStorage::directory(&directory, &lineage)?)? {
+            if let Some(checkpoint) = latest_cluster_checkpoint(&CheckpointStorage::directory(&directory, &lineage)?)? {
                 return Ok(CheckpointLocation { directory, lineage, checkpoint });
             }
         }
@@ -150,18 +150,20 @@ pub fn locate(path: &std::path::Path) -> Result<CheckpointLocation, Error> {
 }
 
 /// The latest completed checkpoint of a cluster's job, whose pointer is not in its directory.
-fn latest_of_job(storage: &CheckpointStorage) -> Result<Option<CheckpointId>, Error> {
+fn latest_cluster_checkpoint(storage: &CheckpointStorage) -> Result<Option<CheckpointId>, Error> {
     let listing = storage.list()?;
     if let Some(marked) = listing.marked.last() {
         return Ok(Some(*marked));
     }
-    // A run without a cluster that has written no pointer has completed nothing.
+    // A local run has completed no checkpoint until it has written a pointer.
     if storage.size(OWNER_FILE)?.is_none() && listing.manifests.last() == Some(&1) {
         return Ok(None);
     }
 
     let newest = listing.manifests.last().copied();
-    if let Some(newest) = newest.filter(|_| listing.manifests.len() > 1) {
+    if listing.manifests.len() > 1
+        && let Some(newest) = newest
+    {
         tracing::warn!(
             "no checkpoint in {} is marked as completed, as with earlier releases; using the newest one, {newest}",
             storage.location()

@@ -20,9 +20,9 @@ use crate::time::Timestamp;
 pub const VERSION: u32 = 1;
 /// The manifest version of an [incremental](super::increment) checkpoint.
 const INCREMENTAL_VERSION: u32 = 2;
-/// The manifest version of an incremental checkpoint whose deltas may hold parts of keys.
+/// The manifest version of an incremental checkpoint whose deltas may hold only some entries of a key.
 const ENTRY_DELTAS_VERSION: u32 = 3;
-/// SQL jobs write such deltas from this plan version on.
+/// The first plan version with which SQL jobs write deltas in the [`ENTRY_DELTAS_VERSION`] format.
 const ENTRY_DELTAS_PLAN_VERSION: u32 = 3;
 
 /// A checkpoint's metadata and the list of its state entries.
@@ -80,7 +80,7 @@ pub struct StateEntry {
     pub uid: String,
     /// The state's name.
     pub name: String,
-    /// Keyed or list.
+    /// How the state is redistributed on restore.
     pub kind: StateKind,
     /// Describes the types of the state.
     pub fingerprint: String,
@@ -95,7 +95,7 @@ pub struct StateEntry {
     pub length: u64,
     /// CRC-32 (IEEE) of the bytes.
     pub crc32: u32,
-    /// How many rows are inside: keys with their values, timers, or items of a list. Missing in older
+    /// The number of rows in the entry: keys with their values, timers, or list items. Missing in older
     /// checkpoints.
     #[serde(default)]
     pub rows: Option<u64>,
@@ -120,7 +120,7 @@ const FLINK_METADATA_MAGIC: [u8; 4] = 0x4960_672d_u32.to_be_bytes();
 
 impl Manifest {
     /// The lowest format version that can represent this manifest.
-    pub(crate) fn least_version(&self) -> u32 {
+    pub(crate) fn min_format_version(&self) -> u32 {
         if self.states.iter().all(|state| state.layer == 0) {
             return VERSION;
         }
@@ -130,7 +130,7 @@ impl Manifest {
         }
     }
 
-    /// The text of the manifest's object.
+    /// Serializes the manifest as JSON.
     ///
     /// # Errors
     /// When it cannot be written as JSON.
@@ -140,7 +140,7 @@ impl Manifest {
         Ok(format!("{json}\ncrc32 {crc:08x}\n"))
     }
 
-    /// Reads what [`Manifest::encode`] wrote.
+    /// Parses the output of [`Manifest::encode`].
     ///
     /// # Errors
     /// When the text is not a valid manifest. The message names the cause.
@@ -177,7 +177,7 @@ impl Manifest {
     }
 }
 
-/// The bytes of a segment: per frame, key group (u16), length (u32), both little endian, and the frame.
+/// Serializes a segment. Each frame is preceded by its key group (u16) and length (u32), both little endian.
 ///
 /// # Errors
 /// When a frame is longer than 4 GiB.
@@ -195,7 +195,7 @@ pub fn encode_frames(segment: &StateSegment) -> Result<Vec<u8>, String> {
     Ok(out)
 }
 
-/// Reads what [`encode_frames`] wrote.
+/// Parses the output of [`encode_frames`].
 ///
 /// # Errors
 /// When a frame is truncated.

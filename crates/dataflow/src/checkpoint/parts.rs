@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn large_state_is_in_parts_that_do_not_divide_a_key_group() {
+    fn large_state_is_split_into_parts_at_key_group_boundaries() {
         let parts = split(segment(&[3, 1, 2, 1, 3], PART_BYTES / 2));
         let rows: Vec<u64> = parts.iter().map(|part| part.rows.values().sum()).collect();
         assert_eq!(rows, [10, 50]);

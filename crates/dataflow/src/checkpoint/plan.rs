@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::inherit::{StateCompatibility, heirs};
+use super::inherit::{StateCompatibility, state_mapping};
 use super::manifest::Manifest;
 use crate::graph::{JobGraph, VertexId};
 use crate::plan::{ChangelogConsumer, LAST_UNRECORDED_VERSION, PlanRecord};
@@ -72,8 +72,8 @@ pub fn choose(manifest: &Manifest, newest: u32, mut plan: impl FnMut(u32) -> Opt
     PlanRecord::of_version(closest)
 }
 
-/// The plan of a job that restores only the offsets of its sources: the newest version that adds no more empty
-/// operators to their changelogs than an older one.
+/// Chooses the plan of a job that restores only source offsets: the newest version that adds no more empty
+/// operators to the sources' changelogs than an older version does.
 pub(crate) fn choose_for_offsets(newest: u32, mut plan: impl FnMut(u32) -> Option<JobGraph>) -> PlanRecord {
     let empty_count = |graph: JobGraph| {
         let sources = graph.vertices.iter().filter(|vertex| vertex.is_source());
@@ -92,7 +92,7 @@ pub(super) fn obsolete_state(graph: &JobGraph, manifest: &Manifest) -> BTreeSet<
     stored.sink_state.into_iter().filter(|(_, sink)| !info.sinks.contains(sink)).map(|(uid, _)| uid).collect()
 }
 
-/// Describes the operators that would start empty in the middle of a restored changelog.
+/// Describes the operators that would start without state although their input changelog is restored.
 #[derive(Debug, Default)]
 pub(crate) struct EmptyOperators {
     /// The operators that the planner added upstream of a sink or of state that already has rows of the
@@ -106,8 +106,8 @@ impl EmptyOperators {
     pub(crate) fn of(graph: &JobGraph, manifest: &Manifest) -> Self {
         let mut found = Self::default();
         let Some(info) = graph.plan_info() else { return found };
-        let heirs = heirs(graph, manifest);
-        let restored = manifest.operators.iter().chain(heirs.values()).collect();
+        let state_mapping = state_mapping(graph, manifest);
+        let restored = manifest.operators.iter().chain(state_mapping.values()).collect();
         let stored = StoredPlan::of(manifest);
 
         for consumer in empty_consumers(graph, &restored) {

@@ -92,7 +92,7 @@ impl PointerFile {
 pub(super) struct Ownership {
     /// A random id that distinguishes this storage from all others.
     pub(super) writer: String,
-    tenure: Mutex<OwnershipState>,
+    state: Mutex<OwnershipState>,
     is_fenced: AtomicBool,
 }
 
@@ -101,25 +101,25 @@ struct OwnershipState {
     lease: Option<Lease>,
     /// The version of the pointer file that this storage wrote last; `None`: it is not the owner.
     version: Option<UpdateVersion>,
-    /// [`PointerFile::last_id`].
+    /// The value to write as [`PointerFile::last_id`].
     last_id: CheckpointId,
 }
 
 impl Default for Ownership {
     fn default() -> Self {
         let writer = format!("{:016x}", crate::job::random());
-        Self { writer, tenure: Mutex::default(), is_fenced: AtomicBool::new(false) }
+        Self { writer, state: Mutex::default(), is_fenced: AtomicBool::new(false) }
     }
 }
 
 impl Ownership {
-    fn tenure(&self) -> MutexGuard<'_, OwnershipState> {
-        lock(&self.tenure)
+    fn state(&self) -> MutexGuard<'_, OwnershipState> {
+        lock(&self.state)
     }
 
     /// Lets other processes take the lineage over.
     pub(super) fn drop_lease(&self) {
-        self.tenure().lease = None;
+        self.state().lease = None;
     }
 
     /// Records that another process owns the lineage, and returns the error message.
@@ -142,7 +142,7 @@ fn reason(error: Error) -> String {
 impl CheckpointStorage {
     /// Whether this storage has taken the lineage over or written its pointer.
     pub(crate) fn is_owner(&self) -> bool {
-        self.ownership.tenure().version.is_some()
+        self.ownership.state().version.is_some()
     }
 
     /// The error that ends the job, once this storage has noticed that another process took the lineage over.
@@ -197,19 +197,19 @@ impl CheckpointStorage {
     /// # Errors
     /// When the lineage cannot be listed.
     pub(crate) fn last_checkpoint_id(&self) -> Result<CheckpointId, Error> {
-        let deleted = self.ownership.tenure().last_id;
+        let deleted = self.ownership.state().last_id;
         Ok(self.checkpoint_ids()?.into_iter().fold(deleted, CheckpointId::max))
     }
 
     /// Replaces `file`, which another owner wrote, and thereby fences that owner.
     pub(super) fn become_owner(&self, lease: Lease, file: PointerFile) -> Result<(), String> {
         let PointerFile { pointer, last_id, version, .. } = file;
-        *self.ownership.tenure() = OwnershipState { lease: Some(lease), version, last_id };
+        *self.ownership.state() = OwnershipState { lease: Some(lease), version, last_id };
         self.write_pointer(&pointer)
     }
 
     /// Fails if this storage was the owner and another process has taken over. A fenced owner must not
-    /// restart either: it would take its successor's unfinished output for its own.
+    /// restart either, because it would mistake its successor's pending output for its own.
     pub(super) fn check_fence(&self) -> Result<(), String> {
         if !self.is_owner() {
             return Ok(());
@@ -229,7 +229,7 @@ impl CheckpointStorage {
             self.check_fence()?;
             return self.put(&path, text.into_bytes()).map(drop);
         }
-        // Read before the fence is checked: a manifest that appears later is the successor's.
+        // Read the version before checking the fence: a manifest that appears later belongs to the successor.
         let version = self.version_of(&path)?;
         self.check_fence()?;
         self.compare_and_swap(&path, name, text.into_bytes(), version).map(drop)
@@ -259,8 +259,8 @@ impl CheckpointStorage {
 
     fn write_pointer(&self, pointer: &Pointer) -> Result<(), String> {
         let (version, last_id) = {
-            let tenure = self.ownership.tenure();
-            (tenure.version.clone(), tenure.last_id)
+            let state = self.ownership.state();
+            (state.version.clone(), state.last_id)
         };
         let writer = self.ownership.writer.clone();
         let process = lease::this_process();
@@ -271,15 +271,15 @@ impl CheckpointStorage {
             true => self.compare_and_swap(&path, POINTER, text, version)?,
             false => self.put(&path, text)?,
         };
-        self.ownership.tenure().version = Some(version);
+        self.ownership.state().version = Some(version);
         Ok(())
     }
 
     /// Makes sure that this storage holds the lease and is not fenced.
     fn hold_lease(&self) -> Result<(), String> {
-        if !self.ownership.tenure().lease.as_ref().is_some_and(Lease::is_visible) {
+        if !self.ownership.state().lease.as_ref().is_some_and(Lease::is_visible) {
             let lease = self.try_lease()?.ok_or_else(|| self.ownership.fence())?;
-            self.ownership.tenure().lease = Some(lease);
+            self.ownership.state().lease = Some(lease);
         }
         // In S3 the write itself checks the fence.
         if self.is_remote { Ok(()) } else { self.check_fence() }

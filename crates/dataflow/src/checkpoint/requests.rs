@@ -19,7 +19,7 @@ pub type RequestId = u64;
 pub struct Request {
     /// Correlates the response with this request.
     pub id: RequestId,
-    /// What kind of checkpoint.
+    /// The kind of checkpoint that is requested.
     pub kind: BarrierKind,
     /// The directory of a savepoint.
     pub savepoint: Option<String>,
@@ -53,7 +53,7 @@ impl RequestQueue {
     }
 
     /// Rejects all queued requests.
-    pub(super) fn refuse(&mut self, reason: &str, effects: &mut Vec<Effect>) {
+    pub(super) fn reject_all(&mut self, reason: &str, effects: &mut Vec<Effect>) {
         effects.extend(self.0.drain(..).map(|request| Effect::Answered(request.id, Err(reason.into()))));
     }
 }
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_wait_in_order_and_are_bounded() {
+    fn request_queue_is_fifo_and_bounded() {
         let request = |id| Request { id, kind: BarrierKind::Savepoint, savepoint: Some("d".into()) };
         let mut requests = RequestQueue::default();
         let most = MAX_REQUESTS as u64;
@@ -71,7 +71,7 @@ mod tests {
         assert!(matches!(requests.add(request(most)), Some(Effect::Answered(id, Err(_))) if id == most));
         assert_eq!(requests.next(), Some(request(0)));
         let mut effects = Vec::new();
-        requests.refuse("no", &mut effects);
+        requests.reject_all("no", &mut effects);
         assert_eq!(effects.len(), MAX_REQUESTS - 1);
         assert_eq!((effects.first(), requests.next()), (Some(&Effect::Answered(1, Err("no".into()))), None));
     }

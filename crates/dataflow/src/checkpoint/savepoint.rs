@@ -62,23 +62,23 @@ pub(crate) fn write_manifest(savepoint: &str, manifest: &Manifest) -> Result<(u6
     }
     let bytes = storage.write_manifest(&portable)?;
     let mut last = manifest.clone();
-    name_absolutely(&mut last, Path::new(savepoint));
+    make_paths_absolute(&mut last, Path::new(savepoint));
     Ok((bytes, last))
 }
 
 /// Resolves relative state paths against `directory`.
-pub(super) fn name_absolutely(manifest: &mut Manifest, directory: &Path) {
+pub(super) fn make_paths_absolute(manifest: &mut Manifest, directory: &Path) {
     for state in manifest.states.iter_mut().filter(|state| !is_absolute(Path::new(&state.object))) {
         state.object = directory.join(&state.object).display().to_string();
     }
 }
 
-/// Where the state of a savepoint is written; the directory is created.
+/// Opens the storage to which a savepoint's state is written.
 pub(crate) fn storage(savepoint: &str) -> Result<CheckpointStorage, Error> {
     CheckpointStorage::savepoint(Path::new(savepoint))
 }
 
-/// Removes a savepoint, its manifest first. Other files in its directory stay, and the directory with them.
+/// Deletes a savepoint, starting with its manifest. Its directory remains if it contains other files.
 ///
 /// # Errors
 /// When `path` is not a savepoint, or cannot be removed.

@@ -67,7 +67,7 @@ pub struct CheckpointStorage {
     pub(super) has_threads: bool,
     pub(super) ownership: Ownership,
     lineage: String,
-    /// Whether what is written here outlives the process.
+    /// Whether checkpoints outlive the process.
     pub(super) durable: bool,
     /// Whether the storage holds a single savepoint instead of a lineage.
     savepoint: bool,
@@ -112,7 +112,7 @@ impl CheckpointStorage {
         Ok(Self { root, is_remote: true, ..storage })
     }
 
-    /// Checkpoints that live as long as the process: enough to restart a task, not to restart the process.
+    /// Creates in-memory storage. Its checkpoints survive a task restart, but not a process restart.
     ///
     /// # Errors
     /// When the I/O runtime cannot be started.
@@ -120,7 +120,8 @@ impl CheckpointStorage {
         Self::new(Arc::new(InMemory::new()), "memory".into(), lineage, false)
     }
 
-    /// Opens a lineage in a simulated store. Unless it is `durable`, a master treats it as its own memory.
+    /// Opens a lineage in a simulated store. Unless `durable` is set, a master treats it as in-memory
+    /// storage.
     ///
     /// # Errors
     /// When the I/O runtime cannot be started.
@@ -207,15 +208,17 @@ impl CheckpointStorage {
         &self.location
     }
 
-    /// The directory of a checkpoint, as users name it.
+    /// The user-facing path of a checkpoint's directory.
     pub fn path_of(&self, checkpoint: CheckpointId) -> String {
         format!("{}/chk-{checkpoint}", self.location)
     }
 
     /// The file system path of an object, if it has one.
     pub(super) fn absolute(&self, name: &str) -> Option<PathBuf> {
-        let is_local = self.durable && !self.is_remote;
-        let path = std::path::absolute(&self.location).ok().filter(|_| is_local)?;
+        if !self.durable || self.is_remote {
+            return None;
+        }
+        let path = std::path::absolute(&self.location).ok()?;
         Some(path.join(Path::from(name).as_ref()))
     }
 
@@ -233,7 +236,7 @@ impl CheckpointStorage {
     pub(super) fn state_object(&self, checkpoint: CheckpointId, writer: &str) -> String {
         let name = state_name(writer);
         match self.is_remote && !self.savepoint {
-            // A fenced owner may still be writing, so each writer has names of its own.
+            // A fenced owner may still be writing, so object names include the writer's id.
             true => self.object(checkpoint, &format!("{name}-{}", self.ownership.writer)),
             false => self.object(checkpoint, &name),
         }
@@ -267,7 +270,7 @@ impl CheckpointStorage {
         let mut operators = Vec::with_capacity(snapshots.len());
         for (uid, snapshot) in snapshots {
             let mut take = |state| object.add(state).map_err(OperatorError::recoverable);
-            let mut writer = StateWriter::giving(uid, &mut take, !self.durable);
+            let mut writer = StateWriter::streaming(uid, &mut take, !self.durable);
             snapshot(&mut writer).map_err(|e| fail(e.to_string()))?;
             let history = writer.take_history();
             writer.into_segments().into_iter().try_for_each(|state| object.add(state)).map_err(fail)?;

@@ -74,7 +74,7 @@ impl CheckpointStorage {
         // A live owner may delete a named checkpoint at any moment, so its fork must not wait.
         let timeout = if named.is_some() { Duration::ZERO } else { LOCK_TIMEOUT };
         let alive = || Takeover::Fork("its run is still alive".into());
-        let Some(lease) = self.succeed_owner(&seen, timeout).map_err(failed)? else { return Ok(alive()) };
+        let Some(lease) = self.acquire_lease_from(&seen, timeout).map_err(failed)? else { return Ok(alive()) };
         let former = seen.writer.clone();
         // The owner may have completed another checkpoint just before it exited.
         let mut file = self.read_pointer().map_err(failed)?.unwrap_or(seen);
@@ -121,7 +121,7 @@ impl CheckpointStorage {
     pub fn has_live_owner(&self) -> Result<bool, Error> {
         let failed = |reason: String| self.read_error(POINTER, reason);
         let Some(seen) = self.read_pointer().map_err(failed)? else { return Ok(false) };
-        Ok(self.succeed_owner(&seen, Duration::ZERO).map_err(failed)?.is_none())
+        Ok(self.acquire_lease_from(&seen, Duration::ZERO).map_err(failed)?.is_none())
     }
 
     /// Acquires the lease for this storage. Returns `None` if another process holds the lock.
@@ -134,9 +134,9 @@ impl CheckpointStorage {
         lease.map_err(|error| format!("cannot acquire the lease of {}: {error}", self.location))
     }
 
-    /// Acquires the lease after the owner that wrote `seen`. Returns `None` if that owner is alive.
-    fn succeed_owner(&self, seen: &PointerFile, lock_timeout: Duration) -> Result<Option<Lease>, String> {
-        if self.is_remote && !lease::has_exited(&seen.process) && self.responds(seen)? {
+    /// Acquires the lease of the owner that wrote the pointer `seen`. Returns `None` if that owner is alive.
+    fn acquire_lease_from(&self, seen: &PointerFile, lock_timeout: Duration) -> Result<Option<Lease>, String> {
+        if self.is_remote && !lease::has_exited(&seen.process) && self.owner_responds(seen)? {
             return Ok(None);
         }
         let deadline = Instant::now() + lock_timeout;
@@ -151,7 +151,7 @@ impl CheckpointStorage {
 
     /// Probes an owner in S3. A new checkpoint counts as a response too, since earlier releases ignore
     /// probes.
-    fn responds(&self, seen: &PointerFile) -> Result<bool, String> {
+    fn owner_responds(&self, seen: &PointerFile) -> Result<bool, String> {
         let probe = self.path(&lease::probe_name(&seen.writer));
         self.runtime.block_on(self.store.put(&probe, PutPayload::new())).map_err(|error| explain(&error))?;
         let deadline = Instant::now() + PROBE_TIMEOUT;
@@ -167,8 +167,8 @@ impl CheckpointStorage {
         Ok(responded)
     }
 
-    /// Deletes what the former owner was writing or deleting when it died, except for files of the `needed`
-    /// checkpoints.
+    /// Deletes the checkpoints that the former owner left partly written or partly deleted, except for files
+    /// of the `needed` checkpoints.
     fn delete_garbage(&self, garbage: &[CheckpointId], needed: &[CheckpointId]) {
         for checkpoint in garbage.iter().filter(|id| needed.iter().all(|needed| needed < id)) {
             // The store does not list partially written files.

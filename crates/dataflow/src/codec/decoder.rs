@@ -14,11 +14,11 @@ type Result<T> = std::result::Result<T, CodecError>;
 /// Bounds the recursion, so that corrupt bytes cannot overflow the stack.
 const MAX_DEPTH: usize = 256;
 
-/// A field of a stored value. Its positions count the bytes that remain in the buffer.
+/// A field of a stored value. Its value is located by the number of bytes that remain in the buffer.
 pub(super) struct StoredField<'de> {
     pub(super) name: &'de str,
-    pub(super) from_value: usize,
-    pub(super) after_value: usize,
+    pub(super) remaining_at_start: usize,
+    pub(super) remaining_at_end: usize,
 }
 
 /// Reads values from a buffer.
@@ -61,9 +61,9 @@ impl<'de> Decoder<'de> {
             if tag == Tag::Map && self.peek()? == Tag::Str {
                 let name = self.name()?;
                 let index = fields.len();
-                fields.push(StoredField { name, from_value: self.rest.len(), after_value: 0 });
+                fields.push(StoredField { name, remaining_at_start: self.rest.len(), remaining_at_end: 0 });
                 self.list_fields(fields)?;
-                fields[index].after_value = self.rest.len();
+                fields[index].remaining_at_end = self.rest.len();
             } else {
                 (0..if tag == Tag::Map { 2 } else { 1 }).try_for_each(|_| self.list_fields(fields))?;
             }

@@ -53,15 +53,15 @@ impl DroppedFields {
         fields_of(current)?.iter().for_each(|field| *surplus.entry(field.name).or_default() -= 1);
         let is_unread = |field: &StoredField<'_>| {
             let mut garbled = stored.to_vec();
-            let end = stored.len() - field.from_value;
+            let end = stored.len() - field.remaining_at_start;
             garbled[end - field.name.len()..end].fill(b'?');
             rewrite(&garbled).is_some_and(|bytes| has_same_bytes(&bytes, current))
         };
-        // The fields inside a dropped field are not reported by themselves.
+        // Fields nested in a dropped field are not reported separately.
         let mut after_dropped = usize::MAX;
         for field in fields.iter().filter(|field| surplus[field.name] > 0) {
             let is_in = |names: &[String]| names.iter().any(|name| name == field.name);
-            if field.from_value > after_dropped || is_in(&self.aliases) {
+            if field.remaining_at_start > after_dropped || is_in(&self.aliases) {
                 continue;
             }
             if !is_in(&self.names) {
@@ -72,7 +72,7 @@ impl DroppedFields {
                 }
                 self.names.push(field.name.to_owned());
             }
-            after_dropped = field.after_value;
+            after_dropped = field.remaining_at_end;
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ pub struct CodecError(Box<Details>);
 #[derive(Debug)]
 struct Details {
     message: String,
-    /// The likely cause and the remedy, if a value fails like this right after it was written.
+    /// The likely cause and the remedy, shown if this error occurs while a newly encoded value is read back.
     advice: &'static str,
 }
 
@@ -43,7 +43,7 @@ impl CodecError {
     }
 
     /// Adds the name of the type that cannot be stored, and the advice, to the message.
-    pub(super) fn explained(self, type_name: &str) -> Self {
+    pub(super) fn with_explanation(self, type_name: &str) -> Self {
         let Details { message, advice } = *self.0;
         Self::new(format_args!("a value of `{type_name}` could not be read back: {message}. {advice}"))
     }

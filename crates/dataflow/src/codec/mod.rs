@@ -82,7 +82,8 @@ impl Codec {
         self.strategy == Strategy::Tagged
     }
 
-    /// Appends `value`, which must serialize like the codec's type: it may hold references where that type owns.
+    /// Appends `value`, which must serialize like the codec's type. It may use references in place of owned
+    /// fields.
     ///
     /// # Errors
     /// When the value could not be read back. The message names the serde attribute, and `into` is unchanged.
@@ -109,7 +110,8 @@ impl Codec {
         if is_readable { self.encode_positional(value, into).map(drop) } else { Err(error) }
     }
 
-    /// Returns whether the value's enums and tuples are as the survey saw them.
+    /// Appends a value in the positional format. Returns whether its enums and tuples have the surveyed
+    /// arities.
     #[inline]
     fn encode_positional<V: Serialize + ?Sized>(
         &self,
@@ -128,8 +130,8 @@ impl Codec {
         let written = value.serialize(&mut Encoder::<true>::new(into, &self.arities));
         match written.and_then(|()| (self.round_trips)(&into[start..], true)) {
             Ok(true) => Ok(()),
-            Ok(false) => Err(CodecError::changed().explained(self.type_name)),
-            Err(error) => Err(error.explained(self.type_name)),
+            Ok(false) => Err(CodecError::changed().with_explanation(self.type_name)),
+            Err(error) => Err(error.with_explanation(self.type_name)),
         }
     }
 }
@@ -158,7 +160,7 @@ fn to_tagged<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
     Ok(bytes)
 }
 
-/// Compares two encodings. The order of bytes is ignored, because hash maps have none.
+/// Whether two encodings consist of the same bytes in any order, because hash maps have no stable order.
 fn has_same_bytes(a: &[u8], b: &[u8]) -> bool {
     a.len() == b.len() && (a == b || histogram(a) == histogram(b))
 }

@@ -30,12 +30,12 @@ const MAX_PARTS: u64 = 20_000;
 pub(super) struct ProbeTrace {
     /// The stack of types being probed, outermost first.
     open: Vec<&'static str>,
-    asked: u64,
-    run_began: u64,
+    request_count: u64,
+    requests_before_run: u64,
     /// How often each variant of an enum was tried.
     pub(super) tried: HashMap<&'static str, Vec<u32>>,
     /// A non-recursive variant of each enum.
-    ends: HashMap<&'static str, (usize, Shape)>,
+    non_recursive_variants: HashMap<&'static str, (usize, Shape)>,
     /// Whether struct fields are supplied by name, to discover their aliases.
     by_name: bool,
     names: HashMap<&'static str, FieldNames>,
@@ -56,9 +56,9 @@ struct AliasedEnum {
 #[derive(Default)]
 struct FieldNames {
     /// The field aliases.
-    others: Vec<&'static str>,
+    aliases: Vec<&'static str>,
     /// The primary names of the fields that have aliases, by field index.
-    own: HashMap<usize, &'static str>,
+    primary_names: HashMap<usize, &'static str>,
 }
 
 impl ProbeTrace {
@@ -80,17 +80,17 @@ impl ProbeTrace {
 
     pub(super) fn begin_run(&mut self) {
         self.open.clear();
-        self.run_began = self.asked;
+        self.requests_before_run = self.request_count;
     }
 
     /// Returns the sequence number of the latest request for a primitive.
-    pub(super) fn last_leaf(&self) -> u64 {
-        self.asked
+    pub(super) fn last_request(&self) -> u64 {
+        self.request_count
     }
 
-    fn ask(&mut self) -> Result<u64, ProbeAbort> {
-        self.asked += 1;
-        if self.asked - self.run_began > MAX_PARTS { Err(ProbeAbort::Unsupported) } else { Ok(self.asked) }
+    fn count_request(&mut self) -> Result<u64, ProbeAbort> {
+        self.request_count += 1;
+        if self.request_count - self.requests_before_run > MAX_PARTS { Err(ProbeAbort::Unsupported) } else { Ok(self.request_count) }
     }
 }
 
@@ -142,7 +142,7 @@ impl<'a> Probe<'a> {
 
     /// Records a primitive, and returns the index of the sample value to supply.
     fn leaf(self, kind: &'static str) -> Result<usize, ProbeAbort> {
-        let now = self.trace.ask()?;
+        let now = self.trace.count_request()?;
         if let Shape::Leaf { attempt, asked, .. } = self.shape {
             *asked = now;
             return Ok(*attempt);
@@ -166,7 +166,7 @@ impl<'a> Probe<'a> {
         first: impl FnOnce() -> Shape,
         visit: impl FnOnce(&mut Shape, &mut ProbeTrace) -> Result<R, ProbeAbort>,
     ) -> Result<R, ProbeAbort> {
-        self.trace.ask()?;
+        self.trace.count_request()?;
         let identity = type_name::<V>();
         if self.trace.open.len() >= MAX_DEPTH {
             return Err(ProbeAbort::Unsupported);
@@ -243,8 +243,8 @@ fn named<'de, V: Visitor<'de>>(
     match result {
         Err(ProbeAbort::Twice(own)) if count > 0 => {
             let names = trace.names.entry(identity).or_default();
-            names.others.push(name);
-            names.own.insert(count - 1, own);
+            names.aliases.push(name);
+            names.primary_names.insert(count - 1, own);
             Err(ProbeAbort::OtherName)
         }
         Ok(value) => {
@@ -272,7 +272,7 @@ impl<'de> MapAccess<'de> for &mut NamedFieldAccess<'_> {
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, ProbeAbort> {
         let names = self.trace.names.get(self.identity);
-        let is_other = |name: &&'static str| names.is_some_and(|names| names.others.contains(name));
+        let is_other = |name: &&'static str| names.is_some_and(|names| names.aliases.contains(name));
         let next = self.fields.by_ref().copied().find(|name| !is_other(name));
         let Some(name) = next else { return Ok(None) };
         self.name = name;
@@ -280,7 +280,7 @@ impl<'de> MapAccess<'de> for &mut NamedFieldAccess<'_> {
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, ProbeAbort> {
-        let own = self.trace.names.get(self.identity).and_then(|names| names.own.get(&self.count));
+        let own = self.trace.names.get(self.identity).and_then(|names| names.primary_names.get(&self.count));
         let own = own.copied().unwrap_or(self.name);
         let Some((name, shape)) = self.parts.get_mut(self.count) else { return Err(ProbeAbort::Unsupported) };
         *name = own;
@@ -460,7 +460,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
         let first = || Shape::Option(Box::new(Shape::Unseen));
         self.within::<V, _>("", first, |shape, trace| match shape {
-            Shape::Option(inner) if inner.never_ends() => visitor.visit_none(),
+            Shape::Option(inner) if inner.is_infinite() => visitor.visit_none(),
             Shape::Option(inner) => visitor.visit_some(Probe { shape: inner, trace }),
             _ => Err(ProbeAbort::Unsupported),
         })
@@ -499,7 +499,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         let first = || Shape::Sequence(Box::new(Shape::Unseen));
         self.within::<V, _>("", first, |shape, trace| match shape {
             Shape::Sequence(inner) => {
-                let left = usize::from(!inner.never_ends());
+                let left = usize::from(!inner.is_infinite());
                 visitor.visit_seq(UniformElements { shape: inner, left, trace })
             }
             _ => Err(ProbeAbort::Unsupported),
@@ -510,7 +510,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         let first = || Shape::Map(Box::new((Shape::Unseen, Shape::Unseen)));
         self.within::<V, _>("", first, |shape, trace| match shape {
             Shape::Map(entry) => {
-                let left = usize::from(!(entry.0.never_ends() || entry.1.never_ends()));
+                let left = usize::from(!(entry.0.is_infinite() || entry.1.is_infinite()));
                 visitor.visit_map(Entry { entry, left, trace })
             }
             _ => Err(ProbeAbort::Unsupported),
@@ -548,7 +548,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         let identity = type_name::<V>();
         if self.trace.open.contains(&identity) {
             *self.shape = Shape::Recursive(name);
-            let (index, mut shape) = self.trace.ends.get(identity).cloned().ok_or(ProbeAbort::Recursion)?;
+            let (index, mut shape) = self.trace.non_recursive_variants.get(identity).cloned().ok_or(ProbeAbort::Recursion)?;
             return visitor.visit_enum(ProbedVariant { index, shape: &mut shape, trace: self.trace });
         }
         let first = || Shape::Enum(name, variants.iter().map(|variant| (*variant, Shape::Unseen)).collect());
@@ -561,7 +561,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
             let tried = trace.tried.entry(identity).or_insert_with(|| vec![0; parts.len()]);
             let is_wanted = |i: &usize| trace.is_sampling || !parts[*i].1.is_whole();
             let unknown = (0..parts.len()).filter(is_wanted).min_by_key(|i| tried[*i]);
-            let index = unknown.or_else(|| parts.iter().position(|(_, part)| !part.never_ends()));
+            let index = unknown.or_else(|| parts.iter().position(|(_, part)| !part.is_infinite()));
             let index = index.ok_or(ProbeAbort::Unsupported)?;
             tried[index] += 1;
             let part = &mut parts[index].1;
@@ -572,8 +572,8 @@ impl<'de> Deserializer<'de> for Probe<'_> {
                 }
                 value => value?,
             };
-            if part.is_whole() && !part.never_ends() {
-                trace.ends.entry(identity).or_insert_with(|| (index, part.clone()));
+            if part.is_whole() && !part.is_infinite() {
+                trace.non_recursive_variants.entry(identity).or_insert_with(|| (index, part.clone()));
             }
             Ok(value)
         })

@@ -59,13 +59,13 @@ impl Shape {
     }
 
     /// Returns whether the shape always contains itself, so that it has no finite sample.
-    pub(super) fn never_ends(&self) -> bool {
+    pub(super) fn is_infinite(&self) -> bool {
         match self {
             Self::Recursive(_) => true,
-            Self::Array(inner, _) => inner.never_ends(),
-            Self::Tuple(_, parts) => parts.iter().any(Self::never_ends),
-            Self::Struct(_, parts) => parts.iter().any(|(_, part)| part.never_ends()),
-            Self::Enum(_, parts) => parts.iter().all(|(_, part)| part.never_ends()),
+            Self::Array(inner, _) => inner.is_infinite(),
+            Self::Tuple(_, parts) => parts.iter().any(Self::is_infinite),
+            Self::Struct(_, parts) => parts.iter().any(|(_, part)| part.is_infinite()),
+            Self::Enum(_, parts) => parts.iter().all(|(_, part)| part.is_infinite()),
             _ => false,
         }
     }
@@ -75,7 +75,7 @@ impl Shape {
         match self {
             Self::Leaf { kind, attempt, asked: at } if *at == asked => {
                 *attempt += 1;
-                *attempt < values_of(kind)
+                *attempt < sample_count(kind)
             }
             Self::Option(inner) | Self::Sequence(inner) | Self::Array(inner, _) => {
                 inner.try_other_value(asked)
@@ -107,7 +107,7 @@ pub(super) const SAMPLE_STRINGS: [&str; 9] = [
 pub(super) const SAMPLE_NUMBERS: [u8; 3] = [1, 0, 2];
 
 /// Returns the number of sample values for a primitive type.
-fn values_of(kind: &str) -> usize {
+fn sample_count(kind: &str) -> usize {
     match kind {
         "String" => SAMPLE_STRINGS.len(),
         "bytes" => 1,

@@ -88,7 +88,7 @@ fn explore(trace: &mut ProbeTrace, run: ProbeRun<'_>) -> (Shape, bool) {
         let can_continue = match run_once(&mut shape, trace, run) {
             Ok(()) => true,
             Err(ProbeAbort::Recursion | ProbeAbort::OtherName) => continue,
-            Err(ProbeAbort::Value | ProbeAbort::Twice(_)) => shape.try_other_value(trace.last_leaf()),
+            Err(ProbeAbort::Value | ProbeAbort::Twice(_)) => shape.try_other_value(trace.last_request()),
             Err(ProbeAbort::Unsupported | ProbeAbort::NoSuchVariant) => false,
         };
         if shape.is_whole() {
@@ -111,7 +111,7 @@ fn sample(shape: &mut Shape, trace: &mut ProbeTrace, run: ProbeRun<'_>) -> bool 
             Ok(()) => has_sample = true,
             // A variant that contains its enclosing struct has no finite sample.
             Err(ProbeAbort::Recursion | ProbeAbort::OtherName) => {}
-            Err(ProbeAbort::Value | ProbeAbort::Twice(_)) if shape.try_other_value(trace.last_leaf()) => {
+            Err(ProbeAbort::Value | ProbeAbort::Twice(_)) if shape.try_other_value(trace.last_request()) => {
                 trace.tried = tried;
                 continue;
             }
@@ -124,8 +124,8 @@ fn sample(shape: &mut Shape, trace: &mut ProbeTrace, run: ProbeRun<'_>) -> bool 
     false
 }
 
-/// Gives each variant its own name. `Deserialize` lists names and aliases without telling them apart, so only `Serialize` knows. Returns false if
-/// a name stays unknown.
+/// Resolves each variant's primary name. `Deserialize` does not distinguish names from aliases, so the name
+/// is taken from `Serialize`. Returns false if a name stays unknown.
 fn resolve_aliases(
     name: &str,
     parts: &mut [(&'static str, Shape)],

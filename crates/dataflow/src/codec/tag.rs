@@ -29,7 +29,7 @@ impl Tag {
         Ok((*tag.ok_or_else(|| CodecError::new(format_args!("unknown type tag {byte}")))?, rest))
     }
 
-    /// The bytes after this tag, with which they must start.
+    /// Strips this tag from the start of `bytes`. Fails if they start with another tag.
     pub(super) fn strip(self, bytes: &[u8]) -> Result<&[u8], CodecError> {
         match Self::split(bytes)? {
             (tag, rest) if tag == self => Ok(rest),

@@ -100,7 +100,7 @@ types! {
         Fourth,
     }
 
-    /// Rejects all made-up values, so that the survey cannot see past it.
+    /// Rejects all synthetic values, so that the survey cannot explore the fields after it.
     #[serde(try_from = "String")]
     struct Weekday(String);
 
@@ -150,7 +150,7 @@ fn payment() -> Payment {
 }
 
 #[test]
-fn types_that_postcard_reads_keep_its_bytes_and_are_not_verified() {
+fn postcard_compatible_types_use_its_encoding_without_verification() {
     let order = Order {
         id: 1 << 40,
         address: [10, 0, 0, 1].into(),
@@ -321,7 +321,7 @@ fn corrupt_tagged_values_are_errors() {
     }
 }
 
-/// Checkpoints hold these bytes.
+/// Existing checkpoints contain these bytes, so the encoding must not change.
 #[test]
 fn the_tagged_format_is_stable() {
     let bytes = encode(&(Adjacent::One(9), Some(-1i32), Payment::Card("x".into()))).expect("it is supported");

@@ -22,7 +22,7 @@ impl Config {
     }
 }
 
-/// Allocates once per declared setting, which its address identifies.
+/// Returns the interned key of a setting. Each key is allocated once, and cached by the setting's address.
 fn interned_key(setting: &'static Setting) -> &'static Key {
     static KEYS: Mutex<BTreeMap<usize, &'static Key>> = Mutex::new(BTreeMap::new());
 

@@ -11,12 +11,12 @@ const NANOS_PER_SECOND: u64 = 1_000_000_000;
 /// Fails if the text is not a duration. The message lists the accepted formats.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let text = text.trim();
-    let read = if text.starts_with(['P', 'p']) { iso(text) } else { with_unit(text) };
+    let read = if text.starts_with(['P', 'p']) { parse_iso_8601(text) } else { parse_with_unit(text) };
     read.map(Duration::from_nanos)
         .ok_or_else(|| "it must be a duration such as `10 s`, `500 ms`, `1 min` or `PT10S`".to_owned())
 }
 
-fn with_unit(text: &str) -> Option<u64> {
+fn parse_with_unit(text: &str) -> Option<u64> {
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     let (number, unit) = text.split_at(digits);
     let nanos_per_unit = match unit.trim().to_ascii_lowercase().as_str() {
@@ -34,20 +34,20 @@ fn with_unit(text: &str) -> Option<u64> {
 
 /// Parses `PnDTnHnMn.nS` like `java.time.Duration`, but without signs. At least one component is required,
 /// and their order is fixed.
-fn iso(text: &str) -> Option<u64> {
+fn parse_iso_8601(text: &str) -> Option<u64> {
     let text = text.get(1..)?.to_ascii_uppercase();
     let (days, time) = match text.split_once('T') {
         Some((_, "")) => return None,
         Some((days, time)) => (days, time),
         None => (text.as_str(), ""),
     };
-    let mut nanos = parts(days, &[('D', 86_400)])?;
-    nanos = nanos.checked_add(parts(time, &[('H', 3_600), ('M', 60), ('S', 1)])?)?;
+    let mut nanos = sum_components(days, &[('D', 86_400)])?;
+    nanos = nanos.checked_add(sum_components(time, &[('H', 3_600), ('M', 60), ('S', 1)])?)?;
     (!text.is_empty()).then_some(nanos)
 }
 
 /// Sums numbers with these unit suffixes, in nanoseconds. Each unit may occur once, in the given order.
-fn parts(mut text: &str, units: &[(char, u64)]) -> Option<u64> {
+fn sum_components(mut text: &str, units: &[(char, u64)]) -> Option<u64> {
     let mut nanos = 0_u64;
     for (unit, seconds) in units {
         let Some((number, rest)) = text.split_once(*unit) else { continue };

@@ -28,11 +28,11 @@ pub fn path() -> Option<PathBuf> {
 pub fn read(path: &Path) -> Result<Vec<(String, String)>, String> {
     let fail = |reason: String| format!("configuration file {}: {reason}", path.display());
     let text = streamkeeper_text::read_file(path, MAX_BYTES).map_err(|e| fail(e.to_string()))?;
-    parse(&text).map_err(|reason| fail(missing_blank(&text).unwrap_or(reason)))
+    parse(&text).map_err(|reason| fail(missing_space_hint(&text).unwrap_or(reason)))
 }
 
 /// Looks for a line such as `key:value` or `key=value`, to explain why a document cannot be parsed.
-fn missing_blank(text: &str) -> Option<String> {
+fn missing_space_hint(text: &str) -> Option<String> {
     let is_key = |key: &str| {
         !key.is_empty() && key.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_'))
     };
@@ -141,7 +141,7 @@ fn scalar(value: &Yaml) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{missing_blank, parse, yaml_as_json};
+    use super::{missing_space_hint, parse, yaml_as_json};
 
     #[test]
     fn yaml_keeps_its_types_as_json() {
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn flat_and_nested_keys_are_the_same() {
+    fn flat_and_nested_keys_are_equivalent() {
         let flat = parse("parallelism.default: 2\nexecution.checkpointing.interval: 10s\n").expect("valid");
         let nested = parse("parallelism:\n  default: 2\nexecution:\n  checkpointing:\n    interval: 10s\n")
             .expect("valid");
@@ -168,7 +168,7 @@ mod tests {
 
     #[test]
     fn missing_space_after_key_is_reported_with_its_line() {
-        let found = |text: &str| parse(text).err().and_then(|_| missing_blank(text));
+        let found = |text: &str| parse(text).err().and_then(|_| missing_space_hint(text));
         for (text, line, key) in [
             ("parallelism.default:2\n", 1, "parallelism.default"),
             ("a: 1\n# b:2\nc:3\n", 3, "c"),

@@ -38,13 +38,14 @@ pub const SETTINGS: &[Setting] = &[
 ];
 
 /// A note for a user who has configured one of Flink's state backends.
-pub(super) fn note(key: &str, value: &str) -> Option<String> {
-    (key == BACKEND && !is_all_in_memory(value) && !value.trim().is_empty()).then(|| {
-        format!(
-            "'{BACKEND}' is '{value}', but Streamkeeper holds state in memory up to '{SIZE}', and \
-             spills the rest to '{DIRECTORIES}'"
-        )
-    })
+pub(super) fn state_backend_note(key: &str, value: &str) -> Option<String> {
+    if key != BACKEND || is_all_in_memory(value) || value.trim().is_empty() {
+        return None;
+    }
+    Some(format!(
+        "'{BACKEND}' is '{value}', but Streamkeeper holds state in memory up to '{SIZE}', and \
+         spills the rest to '{DIRECTORIES}'"
+    ))
 }
 
 fn is_all_in_memory(backend: &str) -> bool {

@@ -118,25 +118,25 @@ pub fn is_of_jvm(key: &str) -> bool {
 /// The configuration of a session.
 #[derive(Debug, Clone, Default)]
 pub struct Config {
-    more: Vec<&'static [&'static [Setting]]>,
+    extra_settings: Vec<&'static [&'static [Setting]]>,
     entries: BTreeMap<String, String>,
 }
 
 impl Config {
     /// Creates a configuration with additional setting declarations.
     pub fn with_keys(more: &'static [&'static [Setting]]) -> Self {
-        Self { more: vec![more], ..Self::default() }
+        Self { extra_settings: vec![more], ..Self::default() }
     }
 
     /// Adds further setting declarations.
     pub fn and_keys(mut self, more: &'static [&'static [Setting]]) -> Self {
-        self.more.push(more);
+        self.extra_settings.push(more);
         self
     }
 
     /// Iterates over the declared settings. Declarations of dependent crates come first, and take precedence.
     pub fn settings(&self) -> impl Iterator<Item = &'static Setting> {
-        self.more.iter().copied().chain([declared::ALL]).flatten().copied().flatten()
+        self.extra_settings.iter().copied().chain([declared::ALL]).flatten().copied().flatten()
     }
 
     fn setting(&self, key: &str) -> Option<&'static Setting> {
@@ -154,7 +154,7 @@ impl Config {
             }
             Some(setting) => {
                 setting.check(key, value)?;
-                memory::note(setting.name, value)
+                memory::state_backend_note(setting.name, value)
             }
             None if is_of_jvm(key) || reporters::is_supported(key, value) => None,
             None => match settings::check(key, value) {

@@ -26,12 +26,12 @@ const KEY_PARTS: &[&str] = &[
     "credential",
     "header.authorization",
 ];
-/// Further secret options: ZooKeeper's credentials are named after their schemes.
+/// Additional suffixes of secret option names: ZooKeeper's credentials are named after their schemes.
 const OPTION_SUFFIXES: &[&str] = &["digest", "zookeeper.sasl"];
-/// Further secret query parameters of URLs.
+/// Additional suffixes that mark a URL query parameter as secret.
 const URL_SUFFIXES: &[&str] = &["signature"];
 const URL_NAMES: &[&str] = &["sig", "pwd", "key"];
-/// Further secret entries of parameter lists.
+/// Additional substrings that mark an entry of a parameter list as secret.
 const PARAMETER_PARTS: &[&str] = &["passwd", "passphrase", "pwd"];
 const PARAMETER_SUFFIXES: &[&str] = &["key"];
 const PARAMETER_LAST_WORDS: &[&str] = &["auth", "authorization", "pass", "pw"];
@@ -51,7 +51,7 @@ pub fn shown(key: &str, value: &str) -> String {
 /// quotes or spaces either.
 #[doc(hidden)]
 pub fn with_secret_parts(key: &str, value: &str, change: &dyn Fn(&str) -> Option<String>) -> String {
-    with_passwords(&replaced(value, secret_parameters(key, value), change), change)
+    with_passwords(&replace_ranges(value, secret_parameters(key, value), change), change)
 }
 
 /// Whether the value of a key is a list of named parameters, some of which may be secrets.
@@ -83,7 +83,7 @@ fn secret_parameters(key: &str, list: &str) -> Vec<Range<usize>> {
         let is_separator = c == between || between == ' ' && c.is_whitespace();
         if is_separator && (quote.is_none() || at == list.len()) {
             if let Some((start, is_quoted)) =
-                value.take().filter(|(start, _)| names_parameter_secret(&list[entry..*start]))
+                value.take().filter(|(start, _)| is_secret_entry_name(&list[entry..*start]))
             {
                 let text = list[start..at].trim_end();
                 let end = start + text.len() - usize::from(is_quoted && text.ends_with(['\'', '"']));
@@ -101,7 +101,7 @@ fn secret_parameters(key: &str, list: &str) -> Vec<Range<usize>> {
 
 /// Whether a parameter's name marks a secret. Users choose these names freely, so more spellings match than
 /// for options.
-fn names_parameter_secret(name: &str) -> bool {
+fn is_secret_entry_name(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let words: Vec<&str> =
         name.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
@@ -117,10 +117,10 @@ fn names_parameter_secret(name: &str) -> bool {
 /// `change`, unless that is `None`. To be found again, a replacement must not contain `@`, `/`, `?`, `#` or
 /// `&`.
 pub fn with_passwords(value: &str, change: &dyn Fn(&str) -> Option<String>) -> String {
-    replaced(value, passwords(value), change)
+    replace_ranges(value, passwords(value), change)
 }
 
-fn replaced(value: &str, secrets: Vec<Range<usize>>, change: &dyn Fn(&str) -> Option<String>) -> String {
+fn replace_ranges(value: &str, secrets: Vec<Range<usize>>, change: &dyn Fn(&str) -> Option<String>) -> String {
     let mut out = String::with_capacity(value.len());
     let mut done = 0;
     for Range { start, end } in secrets {
@@ -154,7 +154,7 @@ pub fn hidden(text: &str) -> Cow<'_, str> {
 /// Returns the sorted, disjoint ranges of the secrets in any text, such as truncated SQL. Secrets follow
 /// `'password' =`, `password=`, `"password":` and the like, or are in URLs. Redacted values are skipped.
 pub fn secrets(text: &str) -> Vec<Range<usize>> {
-    let mut found = behind_names(text);
+    let mut found = secret_value_ranges(text);
     let mut begin = 0;
     for word in text.split_inclusive(char::is_whitespace) {
         if word.contains("://") || word.contains('?') {
@@ -181,7 +181,7 @@ pub fn secrets(text: &str) -> Vec<Range<usize>> {
 }
 
 /// Returns the value ranges of the options and parameters whose names mark secrets.
-fn behind_names(text: &str) -> Vec<Range<usize>> {
+fn secret_value_ranges(text: &str) -> Vec<Range<usize>> {
     let is_of_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
     let mut found = Vec::new();
     let mut at = 0;
@@ -210,7 +210,7 @@ fn behind_names(text: &str) -> Vec<Range<usize>> {
         let length = match value.chars().next() {
             // The user may have forgotten the `=`.
             Some(open @ ('\'' | '"')) if is_assigned || quote == Some('\'') => {
-                found.extend(Some(start + 1..start + 1 + text_within(&value[1..], open)).filter(is_hidden));
+                found.extend(Some(start + 1..start + 1 + quoted_length(&value[1..], open)).filter(is_hidden));
                 continue;
             }
             _ if !is_assigned => continue,
@@ -225,7 +225,7 @@ fn behind_names(text: &str) -> Vec<Range<usize>> {
 
 /// Returns the length of a quoted string, which may be unterminated. A quote is escaped by doubling or by a
 /// backslash.
-fn text_within(text: &str, quote: char) -> usize {
+fn quoted_length(text: &str, quote: char) -> usize {
     let mut characters = text.char_indices().peekable();
     while let Some((at, character)) = characters.next() {
         if character == '\\' && quote == '"'

@@ -43,7 +43,9 @@ impl ExecutorLoop {
         let Activity { listener, progress } = &mut self.activity;
         let was_idle = std::mem::replace(&mut progress.is_idle, since.is_some());
         report_progress(&self.setup.lineage, *progress);
-        if let Some(listener) = listener.as_mut().filter(|_| was_idle || since.is_some()) {
+        if (was_idle || since.is_some())
+            && let Some(listener) = listener.as_mut()
+        {
             listener(since);
         }
     }

@@ -43,7 +43,7 @@ struct ChannelEnds {
 impl ExecutorLoop {
     pub(super) fn deploy(&mut self, deployment: Deployment) {
         self.end_idle();
-        let local_tasks: Vec<TaskId> = self.local(&deployment);
+        let local_tasks: Vec<TaskId> = self.local_task_ids(&deployment);
         if let Some(complete) = deployment.restore {
             self.complete(complete);
         }
@@ -71,7 +71,7 @@ impl ExecutorLoop {
     }
 
     /// The tasks of a deployment that run here.
-    fn local(&self, deployment: &Deployment) -> Vec<TaskId> {
+    fn local_task_ids(&self, deployment: &Deployment) -> Vec<TaskId> {
         let worker = &self.setup.worker.id;
         let mut tasks = Vec::new();
         for (&vertex, &attempt) in &deployment.vertices {
@@ -90,14 +90,14 @@ impl ExecutorLoop {
         restore: Option<CheckpointId>,
     ) -> HashMap<Subtask, HostedTask> {
         let keeps_state = |task: &HostedTask| {
-            let standing = task.standing.as_ref().filter(|standing| Some(standing.checkpoint) == restore);
-            standing.is_some_and(|standing| !standing.keeps.is_empty())
+            let pause = task.barrier_pause.as_ref().filter(|pause| Some(pause.checkpoint) == restore);
+            pause.is_some_and(|pause| !pause.reusable_uids.is_empty())
         };
-        let (standing, others): (Vec<HostedTask>, Vec<HostedTask>) =
+        let (paused_tasks, others): (Vec<HostedTask>, Vec<HostedTask>) =
             earlier.into_iter().partition(keeps_state);
         self.stop(others);
 
-        let from: Vec<MatchCandidate<'_>> = standing
+        let from: Vec<MatchCandidate<'_>> = paused_tasks
             .iter()
             .map(|task| MatchCandidate { operators: &task.operators, key_groups: task.key_groups.clone() })
             .collect();
@@ -110,13 +110,13 @@ impl ExecutorLoop {
             .collect();
         let chosen = choose(&from, &to);
 
-        let mut standing: Vec<Option<HostedTask>> = standing.into_iter().map(Some).collect();
+        let mut paused_tasks: Vec<Option<HostedTask>> = paused_tasks.into_iter().map(Some).collect();
         let mut kept = HashMap::new();
         for (task, from) in local_tasks.iter().zip(chosen) {
-            let from = from.and_then(|from| standing[from].take());
+            let from = from.and_then(|from| paused_tasks[from].take());
             kept.extend(from.map(|from| ((task.vertex, task.subtask), from)));
         }
-        self.stop(standing.into_iter().flatten().collect());
+        self.stop(paused_tasks.into_iter().flatten().collect());
         kept
     }
 
@@ -143,7 +143,7 @@ impl ExecutorLoop {
         kept: &mut HashMap<Subtask, HostedTask>,
     ) -> Result<(), Error> {
         let graph = self.setup.graph.clone();
-        let (segments, manifest) = self.restored(deployment, local_tasks, kept)?;
+        let (segments, manifest) = self.open_restored_state(deployment, local_tasks, kept)?;
         let segments = Arc::new(segments);
         let mailboxes: HashMap<Subtask, Arc<Mailbox>> =
             local_tasks.iter().map(|task| ((task.vertex, task.subtask), Arc::default())).collect();
@@ -178,7 +178,7 @@ impl ExecutorLoop {
                     .as_ref()
                     .is_some_and(|manifest| manifest.finished.contains(&vertex.uid)),
                 is_fresh_start: deployment.restore.is_none(),
-                kept: from.as_ref().map(|from| from.kept(&key_groups)).unwrap_or_default(),
+                kept: from.as_ref().map(|from| from.retained_state(&key_groups)).unwrap_or_default(),
             };
 
             let restored = deployment.restore.unwrap_or(0);
@@ -197,17 +197,18 @@ impl ExecutorLoop {
             }
 
             match (from, &mut self.stepped) {
-                (Some(from), _) => hosted.takes_over(from, Reassignment { graph: graph.clone(), setup }),
+                (Some(from), _) => hosted.reuse_thread_of(from, Reassignment { graph: graph.clone(), setup }),
                 (None, Some(deployed)) => deployed.push((graph.clone(), setup)),
-                (None, None) => hosted.runs_on(self.spawn(setup)?),
+                (None, None) => hosted.set_thread(self.spawn(setup)?),
             }
             self.tasks.insert(subtask, hosted);
         }
         Ok(())
     }
 
-    /// Opens the state of the local tasks, except what reused tasks retain. Also returns the manifest.
-    fn restored(
+    /// Opens the state of the local tasks, except the state that reused tasks retain. Also returns the
+    /// manifest.
+    fn open_restored_state(
         &self,
         deployment: &Deployment,
         local_tasks: &[TaskId],
@@ -228,11 +229,11 @@ impl ExecutorLoop {
                 }
                 let groups = self.key_groups(*task);
                 let from = kept.get(&(task.vertex, task.subtask));
-                let (retained_groups, keeps) = from.map(|from| from.kept(&groups)).unwrap_or_default();
+                let (retained_groups, reusable_uids) = from.map(|from| from.retained_state(&groups)).unwrap_or_default();
                 let (first, last) = entry.key_groups;
                 let is_missing = |group| {
                     groups.contains(&group)
-                        && !(keeps.contains(&entry.uid) && retained_groups.contains(&group))
+                        && !(reusable_uids.contains(&entry.uid) && retained_groups.contains(&group))
                 };
                 entry.kind != StateKind::Keyed || (first..=last).any(is_missing)
             })
@@ -319,7 +320,7 @@ impl ExecutorLoop {
         let run = move || {
             let mut task = task;
             notices.enter();
-            crate::print::is_of(&log.job);
+            crate::print::set_thread_job(&log.job);
             let outcome = std::panic::catch_unwind(AssertUnwindSafe(|| {
                 let mut driver = TaskDriver::new(graph.clone(), setup);
                 let mut span = log.span(&graph, task).entered();

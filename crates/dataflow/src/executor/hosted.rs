@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use super::cancellation::{AbandonedTask, CancellationConfig, abandon, has_ended};
 use super::order::{TaskInventory, TaskState};
-use super::reassign::common;
+use super::reassign::intersection;
 use crate::element::{Barrier, CheckpointId};
 use crate::mailbox::{Mail, Mailbox};
 use crate::pacing::fence::Position;
@@ -24,7 +24,7 @@ use crate::time::Timestamp;
 pub(super) struct BarrierPause {
     pub(super) checkpoint: CheckpointId,
     /// The uids of the operators that can retain their state when the task is reassigned.
-    pub(super) keeps: BTreeSet<String>,
+    pub(super) reusable_uids: BTreeSet<String>,
 }
 
 pub(super) struct HostedTask {
@@ -32,17 +32,17 @@ pub(super) struct HostedTask {
     pub(super) state: TaskState,
     pub(super) wants_split: bool,
     pub(super) progress: Option<Option<Timestamp>>,
-    /// Uids of its operators.
+    /// The uids of the task's operators.
     pub(super) operators: Vec<String>,
     pub(super) key_groups: Range<u16>,
-    pub(super) standing: Option<BarrierPause>,
+    pub(super) barrier_pause: Option<BarrierPause>,
     /// The previous id of a reassigned task, until it reports that it is running.
     pub(super) previous_id: Option<TaskId>,
     /// The first barrier after the task's latest state change.
     pub(super) unchanged_since: Option<CheckpointId>,
     /// The task had an input backlog at its latest barrier.
     pub(super) has_backlog: bool,
-    /// The [fence](crate::pacing::fence) of its region.
+    /// The [fence](crate::pacing::fence) of the task's region.
     pub(super) fence: Option<Position>,
     mailbox: Arc<Mailbox>,
     thread: Option<JoinHandle<()>>,
@@ -59,9 +59,9 @@ pub(super) struct HostedTask {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CancellationOutcome {
     Ended,
-    LeftBehind,
+    Abandoned,
     /// The thread cannot be abandoned, because too many already are.
-    Stays,
+    NotAbandoned,
 }
 
 impl HostedTask {
@@ -76,7 +76,7 @@ impl HostedTask {
             id,
             operators,
             key_groups,
-            standing: None,
+            barrier_pause: None,
             previous_id: None,
             unchanged_since: None,
             has_backlog: true,
@@ -93,12 +93,12 @@ impl HostedTask {
         }
     }
 
-    pub(super) fn runs_on(&mut self, thread: JoinHandle<()>) {
+    pub(super) fn set_thread(&mut self, thread: JoinHandle<()>) {
         self.thread = Some(thread);
     }
 
     /// Reuses the thread of the paused task `other` for this task.
-    pub(super) fn takes_over(&mut self, mut other: Self, reassignment: Reassignment) {
+    pub(super) fn reuse_thread_of(&mut self, mut other: Self, reassignment: Reassignment) {
         self.previous_id = Some(other.id);
         self.thread = other.thread.take();
         other.send(Mail::Reassign(Box::new(reassignment)));
@@ -106,14 +106,14 @@ impl HostedTask {
 
     /// The key groups that the task retains if it is reassigned to `key_groups`, and the operators that
     /// retain them.
-    pub(super) fn kept(&self, key_groups: &Range<u16>) -> (Range<u16>, BTreeSet<String>) {
-        let keeps = self.standing.as_ref().map(|standing| standing.keeps.clone()).unwrap_or_default();
-        (common(&self.key_groups, key_groups), keeps)
+    pub(super) fn retained_state(&self, key_groups: &Range<u16>) -> (Range<u16>, BTreeSet<String>) {
+        let reusable_uids = self.barrier_pause.as_ref().map(|pause| pause.reusable_uids.clone()).unwrap_or_default();
+        (intersection(&self.key_groups, key_groups), reusable_uids)
     }
 
     /// Resumes the task if it is paused.
     pub(super) fn resume(&mut self) {
-        if self.standing.take().is_some() {
+        if self.barrier_pause.take().is_some() {
             self.send(Mail::Resume);
         }
     }
@@ -134,7 +134,7 @@ impl HostedTask {
 
     /// When a cancelled task is next due for a warning, or to be abandoned.
     pub(super) fn next_due(&self, limits: &CancellationConfig) -> Option<Instant> {
-        let at = self.cancelled.filter(|_| self.thread.is_some())?;
+        let (Some(at), Some(_)) = (self.cancelled, &self.thread) else { return None };
         let checked_at = self.checked_at.unwrap_or(at);
         let warn_at = checked_at + limits.interval;
         let abandon_at =
@@ -192,10 +192,10 @@ impl HostedTask {
         let (job, task) = describe();
         let since = SystemTime::now().checked_sub(began.elapsed()).unwrap_or(SystemTime::UNIX_EPOCH);
         match abandon(AbandonedTask { job, task, since }, thread) {
-            Ok(()) => CancellationOutcome::LeftBehind,
+            Ok(()) => CancellationOutcome::Abandoned,
             Err(back) => {
                 self.thread = Some(back);
-                CancellationOutcome::Stays
+                CancellationOutcome::NotAbandoned
             }
         }
     }
@@ -207,7 +207,7 @@ impl HostedTask {
             wants_split: self.wants_split,
             splits: self.splits.values().flatten().cloned().collect(),
             progress: self.progress,
-            standing: self.standing.as_ref().map(|standing| standing.checkpoint),
+            standing: self.barrier_pause.as_ref().map(|pause| pause.checkpoint),
         }
     }
 }
@@ -219,7 +219,7 @@ mod tests {
     use crate::source::Split;
 
     #[test]
-    fn splits_are_remembered_until_a_checkpoint_that_holds_them_completes() {
+    fn assigned_splits_are_tracked_until_a_completed_checkpoint_includes_them() {
         let id = TaskId { vertex: 0, subtask: 0, attempt: 0 };
         let mut task = HostedTask::new(id, Vec::new(), 0..128, Arc::default(), 0);
         let split = |id: &str| Assignment::Split(Split { id: id.into(), payload: Vec::new(), watermark: 0 });

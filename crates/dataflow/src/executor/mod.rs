@@ -84,15 +84,15 @@ pub struct ExecutorSetup {
     pub job: [u8; 16],
     /// Identifies the run and its restores.
     pub lineage: String,
-    /// This process.
+    /// The worker that this process runs as.
     pub worker: Worker,
     /// The checkpoint storage, which all processes of the job share.
     pub storage: Arc<CheckpointStorage>,
     /// Channels to other processes; `None` in a job of one process.
     pub network: Option<Arc<dyn Network>>,
-    /// Bound of a channel between two subtasks, bytes.
+    /// The capacity of a channel between two subtasks, in bytes.
     pub channel_capacity_bytes: usize,
-    /// How long a small batch may wait for others before it is sent.
+    /// How long a small batch may be buffered before it is sent.
     pub buffer_timeout: Duration,
     /// How long tasks may take to stop.
     pub cancellation: CancellationConfig,
@@ -147,7 +147,7 @@ pub struct TaskExecutor {
 }
 
 impl TaskExecutor {
-    /// An executor without tasks.
+    /// Starts an executor without tasks.
     ///
     /// # Errors
     /// When its thread cannot be started.
@@ -183,8 +183,8 @@ impl TaskExecutor {
         self.send(Event::ReportStalls(StallReports::new(Box::new(listener))));
     }
 
-    /// Calls `listener` with a completed checkpoint since which no task here has changed, and with `None` at
-    /// the next change. Only the job of a materialized table reports that.
+    /// Calls `listener` with the completed checkpoint since which the local tasks are idle, and with `None`
+    /// when they become active again. Only the job of a materialized table reports idleness.
     #[doc(hidden)]
     pub fn on_idle(&self, listener: impl FnMut(Option<CheckpointId>) + Send + 'static) {
         self.send(Event::ReportIdle(Box::new(listener)));
@@ -298,8 +298,8 @@ impl ExecutorLoop {
     /// The next deadline at which the event loop must wake without an event.
     fn next_due(&self) -> Option<Instant> {
         let cancelled = self.tasks.values().filter_map(|task| task.next_due(&self.setup.cancellation));
-        // Idle tasks wait for their sources, which is no stall.
-        let stall_reports = self.stall_reports.as_ref().filter(|_| !self.activity.progress.is_idle);
+        // An idle job is waiting for its sources and is not stalled, so it needs no stall reports.
+        let stall_reports = if self.activity.progress.is_idle { None } else { self.stall_reports.as_ref() };
         cancelled.chain(stall_reports.map(|reports| reports.due)).min()
     }
 
@@ -355,8 +355,8 @@ impl ExecutorLoop {
             Order::Completed(checkpoint) => {
                 self.check_idle(checkpoint);
                 self.move_fences(checkpoint);
-                // A task of an attempt that was replaced unnoticed may not be in this checkpoint. It must not
-                // commit the output that it prepared for an earlier, aborted one.
+                // A stale attempt that is still running may not be part of this checkpoint. It must not
+                // commit the output that it prepared for an earlier, aborted checkpoint.
                 for task in self.tasks.values_mut() {
                     task.completed(checkpoint, self.snapshots.has(checkpoint, task.id));
                 }
@@ -365,7 +365,7 @@ impl ExecutorLoop {
             }
             Order::Kept(savepoint) => {
                 self.highest_checkpoint = self.highest_checkpoint.max(savepoint);
-                self.snapshots.forget(savepoint);
+                self.snapshots.close_completed(savepoint);
             }
             Order::Aborted(checkpoint) => self.abort(checkpoint),
             Order::Resume(vertices) => {
@@ -388,7 +388,7 @@ impl ExecutorLoop {
     fn complete(&mut self, checkpoint: CheckpointId) {
         self.highest_checkpoint = self.highest_checkpoint.max(checkpoint);
         self.completed_checkpoint = self.completed_checkpoint.max(checkpoint);
-        self.snapshots.forget(checkpoint);
+        self.snapshots.close_completed(checkpoint);
     }
 
     /// Aborts `checkpoint` and all earlier incomplete checkpoints.
@@ -399,7 +399,7 @@ impl ExecutorLoop {
         }
         for task in self.tasks.values_mut() {
             task.send(Mail::Aborted(checkpoint));
-            if task.standing.as_ref().is_some_and(|standing| standing.checkpoint > self.completed_checkpoint)
+            if task.barrier_pause.as_ref().is_some_and(|pause| pause.checkpoint > self.completed_checkpoint)
             {
                 task.resume();
             }
@@ -427,10 +427,10 @@ impl ExecutorLoop {
         tasks.sort_by_key(|task| task.id);
         let unreported = tasks.iter().filter(|task| !matches!(task.state, TaskState::Exited(_)));
         let unreported: Vec<TaskId> = unreported.map(|task| task.id).collect();
-        let (standing, others): (Vec<_>, Vec<_>) =
-            tasks.into_iter().partition(|task| task.standing.is_some());
+        let (paused_tasks, others): (Vec<_>, Vec<_>) =
+            tasks.into_iter().partition(|task| task.barrier_pause.is_some());
         self.stop(others);
-        self.parked.extend(standing);
+        self.parked.extend(paused_tasks);
         // Report these tasks as exited here: their exit events no longer match a hosted task, and the master
         // may be waiting for the exits before it restarts another region.
         for task in unreported {
@@ -499,22 +499,22 @@ impl ExecutorLoop {
             TaskEvent::Snapshot {
                 task,
                 checkpoint,
-                passage,
+                timings,
                 savepoint,
                 state,
-                stands,
+                rescale_pause,
                 has_backlog,
                 is_declined,
             } => {
                 let closed = self.snapshots.closed();
                 if self.current(task).is_some() {
-                    self.report(Report::Passed(task, checkpoint, passage));
+                    self.report(Report::Passed(task, checkpoint, timings));
                 }
                 let Some(hosted) = self.current(task) else { return };
                 hosted.unchanged_since.get_or_insert(checkpoint);
                 hosted.has_backlog = has_backlog;
-                if let Some(keeps) = stands {
-                    hosted.standing = Some(BarrierPause { checkpoint, keeps });
+                if let Some(reusable_uids) = rescale_pause {
+                    hosted.barrier_pause = Some(BarrierPause { checkpoint, reusable_uids });
                     if checkpoint <= closed {
                         // The checkpoint was aborted meanwhile.
                         hosted.resume();
@@ -549,7 +549,7 @@ impl ExecutorLoop {
                     return;
                 }
                 hosted.state = TaskState::Exited(failure.clone());
-                hosted.standing = None;
+                hosted.barrier_pause = None;
                 let task = hosted.id;
                 self.report(Report::Exited(task, failure));
             }
@@ -563,8 +563,8 @@ impl ExecutorLoop {
             let id = task.id;
             match task.join_or_abandon(&self.setup.cancellation, || self.describe_task(id)) {
                 CancellationOutcome::Ended => {}
-                CancellationOutcome::LeftBehind => drop(self.warn_abandoned(id)),
-                CancellationOutcome::Stays => task.join(),
+                CancellationOutcome::Abandoned => drop(self.warn_abandoned(id)),
+                CancellationOutcome::NotAbandoned => task.join(),
             }
         }
     }
@@ -604,11 +604,11 @@ impl ExecutorLoop {
             let id = task.id;
             let has_timed_out = limits.timeout.is_some_and(|timeout| since >= timeout);
             if has_timed_out
-                && task.join_or_abandon(&limits, || self.describe_task(id)) == CancellationOutcome::LeftBehind
+                && task.join_or_abandon(&limits, || self.describe_task(id)) == CancellationOutcome::Abandoned
             {
                 let error = self.warn_abandoned(id);
                 task.state = TaskState::Exited(Some(error.clone()));
-                task.standing = None;
+                task.barrier_pause = None;
                 self.report(Report::Exited(id, Some(error)));
             } else {
                 let (_, name) = self.describe_task(id);

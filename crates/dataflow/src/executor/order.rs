@@ -99,8 +99,8 @@ pub enum Report {
     Snapshot {
         /// The checkpoint.
         checkpoint: CheckpointId,
-        /// The tasks. Empty if a task declines the checkpoint; a master of an earlier release lets it time
-        /// out.
+        /// The acknowledged tasks. An empty list declines the checkpoint; a master of an earlier release lets
+        /// it time out instead.
         tasks: Vec<TaskId>,
         /// The locations of the tasks' state.
         states: Vec<StateEntry>,
@@ -114,7 +114,7 @@ pub enum Report {
     },
     /// A warning or a report of lost rows, for the user.
     Notice(Notice),
-    /// This split produces no records, nor does any other split of its reader. Repeated while that lasts.
+    /// Neither this split nor any other split of its reader produces records. Repeated periodically.
     Quiet(TaskId, String),
     /// Local tasks are making progress restoring large state. Repeated while that lasts.
     Restoring,

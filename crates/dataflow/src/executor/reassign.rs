@@ -8,13 +8,13 @@ use std::ops::Range;
 
 /// A paused task or a new subtask, as an input of the matching.
 pub(super) struct MatchCandidate<'a> {
-    /// Uids of its operators.
+    /// The uids of the task's operators.
     pub(super) operators: &'a [String],
     pub(super) key_groups: Range<u16>,
 }
 
 /// The intersection of two ranges.
-pub(super) fn common(a: &Range<u16>, b: &Range<u16>) -> Range<u16> {
+pub(super) fn intersection(a: &Range<u16>, b: &Range<u16>) -> Range<u16> {
     let start = a.start.max(b.start);
     let end = a.end.min(b.end);
     if start < end { start..end } else { 0..0 }
@@ -26,7 +26,7 @@ pub(super) fn choose(paused: &[MatchCandidate<'_>], new: &[MatchCandidate<'_>]) 
     let mut pairs: Vec<(usize, usize, usize)> = Vec::new();
     for (n, to) in new.iter().enumerate() {
         for (s, from) in paused.iter().enumerate().filter(|(_, from)| from.operators == to.operators) {
-            let kept = common(&from.key_groups, &to.key_groups).len();
+            let kept = intersection(&from.key_groups, &to.key_groups).len();
             if kept > 0 {
                 pairs.push((kept, s, n));
             }

@@ -61,7 +61,7 @@ impl Snapshots {
     }
 
     /// Stops tracking a completed checkpoint and all earlier ones.
-    pub(super) fn forget(&mut self, checkpoint: CheckpointId) {
+    pub(super) fn close_completed(&mut self, checkpoint: CheckpointId) {
         self.closed = self.closed.max(checkpoint);
         self.pending.retain(|id, _| *id > checkpoint);
     }

@@ -145,7 +145,7 @@ fn a_finished_channel_does_not_end_event_time_while_another_is_idle() {
 }
 
 #[test]
-fn event_time_ends_on_a_channel_that_is_idle() {
+fn final_watermark_is_forwarded_from_an_idle_channel() {
     let seen = run(vec![vec![Element::Control(Control::Idle), watermark(MAX_WATERMARK)]]);
     assert_eq!(seen, ["Idle(true)", "Idle(false)", &format!("Watermark({MAX_WATERMARK})")]);
 }

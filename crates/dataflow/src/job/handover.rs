@@ -55,7 +55,7 @@ impl Handover {
         }
     }
 
-    /// The snapshot with which a master that starts as `begin` needs no checkpoint storage, if there is one.
+    /// The snapshot from which a master can start in mode `begin` without reading checkpoint storage, if any.
     pub fn snapshot_for(&self, graph: &JobGraph, begin: &StartMode) -> Option<Arc<MasterSnapshot>> {
         let StartMode::Adopt { retained, adoption } = begin else { return None };
         let snapshot = lock(&self.0).snapshot.clone()?;

@@ -27,7 +27,8 @@ pub(super) struct Hooks {
 }
 
 impl JobHandle {
-    /// Waits until all tasks of a local job have restored their state, or until a failure has left that to the restart strategy.
+    /// Waits until all tasks of a local job have restored their state, or until a failure has scheduled a
+    /// restart.
     ///
     /// # Errors
     /// The cause, if the job fails first.

@@ -26,11 +26,11 @@ const MAX_FORK_ATTEMPTS: usize = 5;
 /// A job's storage, its lineage, and the checkpoint that it restores.
 type StartingPoint = (CheckpointStorage, String, Option<RestoredCheckpoint>);
 
-/// Starts a job: afresh, or from what `from` names (see [`find`]). The newest checkpoint of a run that has
-/// ended or crashed is resumed in that run's lineage. Anything else begins a new lineage: a savepoint, a
-/// checkpoint of a cluster's job or of a live run, or an older checkpoint. A new lineage is in
-/// `settings.checkpoint_directory`, or in memory. `config` is what its rows are computed under,
-/// [`JobHandle::reconfigure`] changes it.
+/// Starts a job without state, or from the checkpoint or savepoint at `from` (see [`find`]). The newest
+/// checkpoint of a run that has ended or crashed is resumed in that run's lineage. Anything else begins a new
+/// lineage: a savepoint, a checkpoint of a cluster's job or of a live run, or an older checkpoint. A new
+/// lineage is stored in `settings.checkpoint_directory`, or in memory. `config` is the initial live
+/// configuration, which [`JobHandle::reconfigure`] changes.
 ///
 /// # Errors
 /// When the graph is invalid, or there is no such checkpoint, or it does not fit; nothing was started then.
@@ -73,8 +73,11 @@ pub fn launch(
         }
     };
 
-    let directory = settings.checkpoint_directory.as_ref().filter(|_| from.is_none() && storage.is_durable());
-    let checkpoints = directory.map(|directory| directory.join(&lineage));
+    let checkpoints = if from.is_none() && storage.is_durable() {
+        settings.checkpoint_directory.as_ref().map(|directory| directory.join(&lineage))
+    } else {
+        None
+    };
     let mut job = start(graph, job_config(name, lineage, settings, config), storage, restore)?;
     job.checkpoints = checkpoints;
     Ok(job)
@@ -82,7 +85,7 @@ pub fn launch(
 
 /// Whether `path` names a specific checkpoint, rather than a directory that resolves to its latest
 /// checkpoint.
-fn names_checkpoint(path: &Path) -> bool {
+fn is_specific_checkpoint(path: &Path) -> bool {
     let directory = if path.ends_with(MANIFEST) { path.parent() } else { Some(path) };
     let name = directory.and_then(Path::file_name).and_then(|name| name.to_str());
     name.is_some_and(|name| name.starts_with("chk-"))
@@ -95,7 +98,7 @@ fn resume_or_fork(
     settings: &JobSettings,
 ) -> Result<StartingPoint, Error> {
     let storage = CheckpointStorage::directory(&location.directory, &location.lineage)?;
-    let resume = match names_checkpoint(path) {
+    let resume = match is_specific_checkpoint(path) {
         true => ResumePoint::Named { checkpoint: location.checkpoint, keep: !settings.claim },
         false => ResumePoint::Latest,
     };

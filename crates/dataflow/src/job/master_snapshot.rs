@@ -64,7 +64,8 @@ impl MasterSnapshot {
         self.enumerators.values().map(Vec::len).sum::<usize>() <= MAX_SENT_BYTES
     }
 
-    /// Whether the snapshot replaces the `latest` checkpoint in an adoption. No task may need a restore.
+    /// Whether a master can adopt the job from this snapshot, without reading the `latest` checkpoint. That
+    /// requires that no task needs a restore.
     pub(super) fn suffices_for(&self, graph: &JobGraph, latest: CheckpointId, adoption: &Adoption) -> bool {
         let vertices: Vec<_> = (0..graph.vertices.len()).collect();
         self.checkpoint == latest

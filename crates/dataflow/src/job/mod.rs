@@ -133,7 +133,7 @@ pub struct JobHandle {
     observed: Arc<Mutex<ObservedJobState>>,
     metrics: Arc<JobMetrics>,
     kept: Vec<Box<dyn Send + Sync>>,
-    /// Where the checkpoints of a run without a cluster are, if they outlive the process.
+    /// The checkpoint directory of a local run, if its checkpoints are durable.
     checkpoints: Option<PathBuf>,
     hooks: hooks::Hooks,
 }
@@ -270,7 +270,7 @@ impl JobHandle {
 pub struct Reconfigurer(mpsc::Sender<MasterEvent>);
 
 impl Reconfigurer {
-    /// As [`JobHandle::reconfigure`].
+    /// Applies a newer live configuration, like [`JobHandle::reconfigure`].
     ///
     /// # Errors
     /// As [`JobHandle::reconfigure`].
@@ -427,7 +427,7 @@ fn check_restorable(graph: &JobGraph, manifest: &Manifest, config: &JobConfig) -
         let reason = format!("it belongs to the run {}, not to {}", manifest.lineage, config.lineage);
         return Err(Error::CheckpointRead { location, reason });
     }
-    check_fits(graph, manifest, location, config.allow_non_restored_state)
+    check_compatible(graph, manifest, location, config.allow_non_restored_state)
 }
 
 /// Checks that the checkpoint or savepoint at `path` is intact and compatible with the job. `allow` permits
@@ -440,7 +440,7 @@ pub fn check_restorable_from(graph: &JobGraph, path: &Path, allow: bool) -> Resu
         return flink.check(graph, allow);
     }
     let (storage, manifest) = open(path)?;
-    check_fits(graph, &manifest, path.display().to_string(), allow)?;
+    check_compatible(graph, &manifest, path.display().to_string(), allow)?;
     storage.verify(&manifest)
 }
 
@@ -477,7 +477,7 @@ pub fn choose_plan(
     if streamkeeper_files::path::is_remote(path) { chosen.map(Some) } else { Ok(chosen.ok()) }
 }
 
-/// The manifest of the checkpoint or savepoint that `path` names, and where its state is.
+/// Opens the checkpoint or savepoint at `path`, and returns its storage and manifest.
 ///
 /// # Errors
 /// When `path` has no checkpoint or savepoint, or its manifest is corrupt.
@@ -506,7 +506,7 @@ pub fn check_adoptable_from(
     allow: bool,
 ) -> Result<(), Error> {
     let manifest = storage.read_where(checkpoint, |entry| entry.name.starts_with('$'))?.manifest;
-    check_fits(graph, &manifest, format!("{}/chk-{checkpoint}", manifest.lineage), allow)
+    check_compatible(graph, &manifest, format!("{}/chk-{checkpoint}", manifest.lineage), allow)
 }
 
 /// Checks that the files exist from which the operators of `graph` restore a checkpoint of their job.
@@ -523,7 +523,7 @@ pub fn check_state_files(
     storage.references(master::states_of(&manifest, &graph.vertices))?.intact().map(drop)
 }
 
-fn check_fits(graph: &JobGraph, manifest: &Manifest, location: String, allow: bool) -> Result<(), Error> {
+fn check_compatible(graph: &JobGraph, manifest: &Manifest, location: String, allow: bool) -> Result<(), Error> {
     let fail = |reason: String| Err(Error::CheckpointRead { location: location.clone(), reason });
     if manifest.max_parallelism != graph.max_parallelism {
         return fail(format!(

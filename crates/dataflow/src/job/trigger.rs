@@ -7,7 +7,7 @@ use crate::element::{BarrierKind, CheckpointId};
 /// The kind of checkpoint that is requested.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Trigger {
-    /// A checkpoint, now.
+    /// An immediate checkpoint.
     Checkpoint,
     /// A checkpoint after which all tasks pause, so that a new master can reassign their key groups or
     /// workers. If it changes nothing, the tasks resume.
@@ -17,7 +17,7 @@ pub enum Trigger {
     Savepoint(PathBuf),
     /// Stop with savepoint: sources stop reading, all output is committed, and the job finishes.
     Stop {
-        /// The savepoint's directory, which is to be new.
+        /// The savepoint's directory, which must be new.
         savepoint: PathBuf,
         /// Advance event time to its end first, so that operators emit all pending results. A job that
         /// resumes from such a savepoint treats further records as late.

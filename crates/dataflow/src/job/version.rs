@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use super::check_fits;
+use super::check_compatible;
 use super::master::items;
 use crate::checkpoint::inherit::StateCompatibility;
 use crate::checkpoint::manifest::Manifest;
@@ -31,7 +31,7 @@ pub fn check_next_version(
 ) -> Result<(), Error> {
     let manifest = without_committables(directory, lineage, checkpoint)?;
     let location = directory.join(lineage).join(format!("chk-{checkpoint}"));
-    check_fits(graph, &manifest, location.display().to_string(), allow)
+    check_compatible(graph, &manifest, location.display().to_string(), allow)
 }
 
 /// Reports which state a new version of a job would restore or lose from a checkpoint in `directory`.

@@ -58,7 +58,7 @@ pub trait Workers: Send {
         Handover::default()
     }
 
-    /// Leaves the master's part of the latest checkpoint with a worker, for the next leader.
+    /// Sends the master's part of the latest checkpoint to a worker, which stores it for the next leader.
     #[doc(hidden)]
     fn send_snapshot(&mut self, worker: &WorkerId, snapshot: &MasterSnapshot) {
         let _ = (worker, snapshot);
@@ -70,7 +70,7 @@ pub trait Workers: Send {
         None
     }
 
-    /// Whether the job runs without a cluster, which would start its master again after a failure.
+    /// Whether the job runs without a cluster, so that nothing restarts its master after a failure.
     #[doc(hidden)]
     fn is_in_process(&self) -> bool {
         false

@@ -19,9 +19,9 @@ pub struct Edge<'a, B> {
     pub id: EdgeId,
     /// How rows are partitioned.
     pub exchange: Exchange<B>,
-    /// Where each producing subtask is: the address of its process's network, or `None`: in this one.
+    /// The network address of each producer subtask's process, or `None` if the subtask is local.
     pub producers: &'a [Option<&'a str>],
-    /// Where each consuming subtask is.
+    /// The network address of each consumer subtask's process, or `None` if the subtask is local.
     pub consumers: &'a [Option<&'a str>],
     /// The capacity of each channel, in bytes.
     pub capacity_bytes: usize,

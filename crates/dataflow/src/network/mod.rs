@@ -79,7 +79,7 @@ pub trait Network: Send + Sync {
     ) -> Box<dyn FrameReceiver>;
 }
 
-/// What a frame holds.
+/// The type of a frame's payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FrameKind {
     /// A batch, which consumes flow-control credit.
@@ -88,8 +88,8 @@ pub enum FrameKind {
     Control,
 }
 
-/// The producer's end of a channel to another process. What was sent before it is dropped is still delivered,
-/// if the consumer wants it.
+/// The producer's end of a channel to another process. Frames that were sent before it is dropped are still
+/// delivered, unless the consumer has closed the channel.
 pub trait FrameSender: Send {
     /// Hands over a frame in parts. Never blocks.
     ///
@@ -98,8 +98,8 @@ pub trait FrameSender: Send {
     /// (fatal).
     fn send(&mut self, kind: FrameKind, parts: Vec<Buffer>) -> OperatorResult<()>;
 
-    /// Whether the producer may take another step. True while the data in flight is below the capacity, and
-    /// also if sending would fail.
+    /// Whether the producer may take another step. True while the data in flight is below the capacity. Also
+    /// true after a failure, so that the next send reports it.
     fn has_room(&self) -> bool;
 
     /// Backpressures the producer until the consumer has received everything that was sent.
@@ -118,7 +118,7 @@ pub trait FrameSender: Send {
 /// The consumer's end of a channel from another process. Dropping it notifies the producer that the channel
 /// is closed.
 pub trait FrameReceiver: Send {
-    /// The next frame, if there is one. Taking it gives its bytes back to the producer as credit.
+    /// Returns the next frame, if there is one, and grants the producer credit for its bytes.
     ///
     /// # Errors
     /// When the connection is lost before the producer has closed the channel (recoverable, names the peer).

@@ -7,7 +7,7 @@ use std::time::Instant;
 use super::slice_size::SLICE_TARGET;
 use crate::monotonic;
 
-/// The clock is read once in so many calls, since it costs more than a cheap timer.
+/// The clock is read only once per this many calls, because a read costs more than firing a cheap timer.
 const CALLS_PER_CLOCK_READ: u32 = 8;
 
 thread_local! {

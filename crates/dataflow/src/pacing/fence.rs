@@ -23,13 +23,13 @@ pub(crate) fn after_restore(graph: &JobGraph, manifest: &Manifest, vertex: Verte
     last_displaced(graph, manifest, vertex, |vertex, label| match label.content {
         Content::ReplayedRows => true,
         Content::Rows => {
-            label.parallelism != graph.vertices[vertex].parallelism || follows_splits(graph, vertex)
+            label.parallelism != graph.vertices[vertex].parallelism || depends_on_split_assignment(graph, vertex)
         }
         Content::Timers | Content::Watermark => false,
     })
 }
 
-/// Where `fence` is once the checkpoint of `manifest` has completed.
+/// The new position of `fence` after the checkpoint of `manifest` has completed, or `None` if it is lifted.
 pub(crate) fn after_checkpoint(graph: &JobGraph, manifest: &Manifest, fence: Position) -> Option<Position> {
     let last = last_displaced(graph, manifest, fence.0, |_, label| label.content == Content::ReplayedRows)?;
     Some(last.min(fence))
@@ -48,7 +48,7 @@ fn last_displaced(
         let regions = regions.get_or_insert_with(|| graph.regions());
         let is_displaced = regions[position.0] == regions[in_region_of]
             && may_have_moved(position.0, &Label::decode(&entry.fingerprint)?)
-            && !follows_successors(graph, position)
+            && !keeps_key_affinity(graph, position)
             && !is_order_insensitive(graph, position);
         is_displaced.then_some(position)
     });
@@ -60,18 +60,18 @@ fn position_of(graph: &JobGraph, uid: &str) -> Option<Position> {
     vertices.find_map(|(id, vertex)| Some((id, vertex.chain.iter().position(|link| link.uid == uid)?)))
 }
 
-/// Whether a restored row always gets to the subtask of the rows that must follow it.
-fn follows_successors(graph: &JobGraph, (vertex, index): Position) -> bool {
+/// Whether a restored in-flight row always reaches the same subtask as the later rows that must follow it.
+fn keeps_key_affinity(graph: &JobGraph, (vertex, index): Position) -> bool {
     let vertex = &graph.vertices[vertex];
     let is_keyed = !vertex.is_source() && vertex.inputs().iter().all(|edge| edge.exchange == "HASH");
     vertex.parallelism == 1 || (index == 0 && is_keyed)
 }
 
 /// Whether a row's subtask may depend on the assignment of splits, which every restore can change.
-fn follows_splits(graph: &JobGraph, vertex: VertexId) -> bool {
+fn depends_on_split_assignment(graph: &JobGraph, vertex: VertexId) -> bool {
     let vertex = &graph.vertices[vertex];
     let mut unkeyed = vertex.inputs().iter().filter(|edge| edge.exchange != "HASH");
-    vertex.is_source() || unkeyed.any(|edge| edge.exchange != "FORWARD" || follows_splits(graph, edge.from))
+    vertex.is_source() || unkeyed.any(|edge| edge.exchange != "FORWARD" || depends_on_split_assignment(graph, edge.from))
 }
 
 /// Whether no operator from `position` to the sinks depends on the order of its rows.

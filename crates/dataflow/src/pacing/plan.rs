@@ -13,7 +13,7 @@ use crate::graph::JobGraph;
 pub struct PacedOperator {
     /// The size of the first slice. Slow calls do not make a slice smaller than this.
     pub min_rows: usize,
-    /// The largest slice. It bounds the one long call of an operator that suddenly becomes slow.
+    /// The maximum slice size. It bounds the duration of a call when an operator suddenly becomes slow.
     pub max_rows: usize,
     /// Identifies the kind of operator and its input columns, so that a changed job can inherit queued rows.
     /// If it is empty, only the uid counts.
@@ -53,13 +53,13 @@ pub struct PacingPlan {
     pub may_be_slow: bool,
     /// Each checkpoint must reflect all input before its barrier, such as whole transactions.
     pub requires_alignment: bool,
-    /// The number of operators that may read the live configuration. With several, a barrier that changes it
-    /// overtakes no row, which would otherwise see two revisions.
+    /// The number of operators that may read the live configuration. If there are several, a barrier that
+    /// changes the configuration stays aligned, because an overtaken row would see two revisions.
     pub config_readers: usize,
 }
 
 impl PacingPlan {
-    /// Whether the operators get their queues. A bounded job without checkpoints has no use for them.
+    /// Whether the paced operators get input queues. A bounded job without checkpoints needs none.
     pub(crate) fn is_enabled(&self, is_unbounded: bool) -> bool {
         (self.may_be_slow || self.settings.is_unaligned == Some(true))
             && (is_unbounded || self.settings.has_periodic_checkpoints)

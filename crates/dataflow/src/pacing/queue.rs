@@ -13,7 +13,8 @@ use crate::operator::OperatorContext;
 use crate::state::SnapshotFn;
 use crate::time::{MIN_WATERMARK, Timestamp};
 
-/// A queue's capacity is 1/N of its subtask's part of the state memory, within these bounds.
+/// A queue's capacity is 1/N of its subtask's share of the state memory, clamped to [`MIN_CAPACITY_BYTES`]
+/// and [`MAX_CAPACITY_BYTES`].
 const MEMORY_DIVISOR: usize = 8;
 const MIN_CAPACITY_BYTES: usize = 8 << 20;
 const MAX_CAPACITY_BYTES: usize = 64 << 20;
@@ -93,7 +94,7 @@ pub(crate) struct Slice<I> {
     pub(crate) is_last: bool,
 }
 
-/// What an operator processes in one step.
+/// The input that an operator processes in one step.
 pub(crate) enum Work<I> {
     Slice(Slice<I>),
     /// A watermark, which stays in the queue until [`InputQueue::finish_watermark`].
@@ -185,7 +186,8 @@ impl<I: QueuedRows> InputQueue<I> {
         self.elements.push_back(QueuedElement::Batch { input, batch, bytes, is_sliced: false });
     }
 
-    /// Appends a watermark if it has advanced. After a restore, the first ones from upstream may not have.
+    /// Appends a watermark if it has advanced. After a restore, upstream tasks may first send lower
+    /// watermarks.
     pub(crate) fn push_watermark(&mut self, watermark: Timestamp) {
         if watermark > self.received_watermark {
             self.received_watermark = watermark;
@@ -234,8 +236,8 @@ impl<I: QueuedRows> InputQueue<I> {
         self.processed_watermark = watermark;
     }
 
-    /// Captures the queue of the operator `uid`. An empty queue stores its watermark, which limits those that
-    /// are replayed with the rows of other subtasks.
+    /// Captures the queue of the operator `uid`. An empty queue still stores its watermark, because that caps
+    /// the watermarks that are replayed with other subtasks' rows.
     pub(crate) fn snapshot(&self, uid: &str, task: TaskStatus) -> Option<(String, SnapshotFn)> {
         let has_rows = self.elements.iter().any(|element| matches!(element, QueuedElement::Batch { .. }));
         let content = if has_rows && task.is_fenced {

@@ -55,7 +55,10 @@ impl<O: Batch> Output<O> for SliceOutput<'_, O> {
     fn emit(&mut self, batch: O) -> OperatorResult<()> {
         let rows = batch.num_rows();
         self.rows += rows;
-        let Some(partial) = self.partial.as_mut().filter(|_| rows > 0) else { return self.out.emit(batch) };
+        if rows == 0 {
+            return self.out.emit(batch);
+        }
+        let Some(partial) = self.partial.as_mut() else { return self.out.emit(batch) };
         interrupt::check()?;
 
         let bytes = batch.num_bytes();

@@ -21,7 +21,7 @@ use crate::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 pub(crate) enum Share {
     All,
     OwnKeys,
-    /// An equal part.
+    /// An equal share of the rows.
     Even,
 }
 

@@ -43,7 +43,8 @@ impl SliceSize {
         self.rows
     }
 
-    /// Adapts the size to a call. It shrinks at once, but at most doubles the largest slice that was tried.
+    /// Adapts the slice size to the cost of a call. The size shrinks at once, but grows to at most twice the
+    /// largest slice that was tried.
     pub(super) fn record(&mut self, cost: SliceCost) {
         if let Some(fixed_cost) = self.previous.replace(cost).and_then(|previous| fixed_cost(previous, cost))
         {
@@ -52,7 +53,7 @@ impl SliceSize {
 
         let row_time = cost.elapsed.saturating_sub(self.fixed_cost).max(Duration::from_nanos(1));
         let by_time = (cost.rows as f64 * SLICE_TARGET.div_duration_f64(row_time)) as usize;
-        // Only slices of different sizes reveal a fixed cost.
+        // The fixed cost per call can only be estimated from slices of different sizes.
         let floor = if cost.rows <= self.min_rows { 2 * self.min_rows } else { self.min_rows };
         let by_output = cost.rows * TARGET_OUTPUT_ROWS / cost.output_rows.max(1);
         let by_growth = self.rows.max(2 * cost.rows);
@@ -60,7 +61,8 @@ impl SliceSize {
     }
 }
 
-/// Extrapolates two calls to zero rows. Returns `None` if their sizes are too close for that.
+/// Estimates the fixed cost per call by extrapolating two calls to zero rows. Returns `None` if their sizes
+/// are too similar.
 fn fixed_cost(first: SliceCost, second: SliceCost) -> Option<Duration> {
     let (small, large) = if first.rows < second.rows { (first, second) } else { (second, first) };
     if 4 * large.rows <= 5 * small.rows {

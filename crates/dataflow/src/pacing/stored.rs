@@ -19,7 +19,7 @@ pub(crate) const IN_FLIGHT: &str = "$in-flight";
 /// The name of the empty state by which a fenced task asks the master for further checkpoints.
 const FENCED: &str = "fenced";
 
-/// What a stored queue holds.
+/// The kind of content in a stored queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Content {
     Rows,
@@ -131,7 +131,8 @@ pub(crate) fn owner<'a>(plan: &'a PacingPlan, manifest: &Manifest, entry: &State
     if let Some((uid, operator)) = plan.operators.get_key_value(&entry.name) {
         return (operator.input_type == input_type).then_some(uid);
     }
-    // With other operators added or removed, the same type is no evidence of the same position.
+    // An equal input type identifies the operator only if the type is unique and no operator was added or
+    // removed.
     let is_rival = |other: &StateEntry| {
         other.uid == IN_FLIGHT && other.name != entry.name && other.fingerprint.contains(&input_type)
     };

@@ -34,12 +34,13 @@ impl WriteId {
     }
 }
 
-/// How staged rows relate to those of the table.
+/// How staged rows are applied to the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StagedRows {
     /// The write is rejected if the table has one of their keys.
     New,
-    /// They replace the rows with the same keys. Without a key, their counts are added to the table's.
+    /// The staged rows replace the rows with the same keys. Without a key, their counts are added to the
+    /// table's.
     Changed,
 }
 
@@ -94,7 +95,7 @@ pub trait WriteSession: Send {
     ) -> Result<WriteResponse, ShardError>;
 }
 
-/// What a write needs from the process that runs it.
+/// The services that a write needs from the process that runs it.
 pub trait TableHost {
     /// Starts the job of a table that has not been written yet.
     ///

@@ -12,20 +12,20 @@ use crate::state::StateWriter;
 
 /// Maximum number of rows in a frame. Its size in bytes is bounded too.
 pub(super) const FRAME_ROWS: usize = 1 << 16;
-const FRAME_BYTES: usize = 4 << 20;
+const MAX_FRAME_BYTES: usize = 4 << 20;
 
 /// Maximum total size of the source batches of one frame, unless there is only one. The selected rows may be
 /// far larger than the other rows of their batches.
-const SOURCE_BYTES: usize = 256 << 20;
+const MAX_SOURCE_BYTES: usize = 256 << 20;
 
 /// The typical overhead of a frame in addition to its rows.
-const HEAD_BYTES: usize = 4 << 10;
+const FRAME_OVERHEAD_BYTES: usize = 4 << 10;
 
 /// Names a frame in the out-of-memory error. A frame has at least one row, which may be a huge accumulator.
 const FRAME_PURPOSE: &str = "the checkpoint of a large state value";
 
-/// Rows that are hashed at a time.
-const HASHED_ROWS: usize = 1 << 16;
+/// The number of rows that are hashed at a time.
+const HASH_CHUNK_ROWS: usize = 1 << 16;
 
 /// A batch with a selection of its rows.
 #[derive(Debug)]
@@ -62,8 +62,8 @@ impl<B: Batch> SortedBatch<B> {
         let RowSelection { batch, rows: picked } = picked;
         let mut hashes = Vec::new();
         let mut row_groups = Vec::with_capacity(batch.num_rows());
-        for start in (0..batch.num_rows()).step_by(HASHED_ROWS) {
-            keys.hash(&batch.slice(start, HASHED_ROWS.min(batch.num_rows() - start)), &mut hashes)?;
+        for start in (0..batch.num_rows()).step_by(HASH_CHUNK_ROWS) {
+            keys.hash(&batch.slice(start, HASH_CHUNK_ROWS.min(batch.num_rows() - start)), &mut hashes)?;
             row_groups.extend(hashes.iter().map(|hash| key_group(*hash, max_parallelism)));
         }
 
@@ -120,12 +120,12 @@ pub(super) struct FrameWriter {
     name: &'static str,
     fingerprint: String,
     /// The bytes of this state that the `StateWriter` has buffered.
-    held: usize,
+    buffered_bytes: usize,
 }
 
 impl FrameWriter {
     pub(super) fn new(name: &'static str, fingerprint: String) -> Self {
-        Self { name, fingerprint, held: 0 }
+        Self { name, fingerprint, buffered_bytes: 0 }
     }
 
     /// Writes rows of any key groups.
@@ -159,10 +159,10 @@ impl FrameWriter {
         let mut frame = PendingFrame { sources: Vec::new(), source_bytes: 0, rows: Vec::new(), bytes: 0 };
         for sorted in all {
             let row_bytes = sorted.bytes.div_ceil(sorted.batch.num_rows()).max(1);
-            for rows in sorted.rows().chunks((FRAME_BYTES / row_bytes).clamp(1, FRAME_ROWS)) {
+            for rows in sorted.rows().chunks((MAX_FRAME_BYTES / row_bytes).clamp(1, FRAME_ROWS)) {
                 let is_full = frame.rows.len() + rows.len() > FRAME_ROWS
-                    || frame.bytes + rows.len() * row_bytes > FRAME_BYTES
-                    || frame.source_bytes + sorted.bytes > SOURCE_BYTES;
+                    || frame.bytes + rows.len() * row_bytes > MAX_FRAME_BYTES
+                    || frame.source_bytes + sorted.bytes > MAX_SOURCE_BYTES;
                 if is_full && !frame.rows.is_empty() {
                     self.write(writer, group, &frame.take()?)?;
                 }
@@ -182,23 +182,23 @@ impl FrameWriter {
         group: u16,
         rows: &impl Batch,
     ) -> OperatorResult<()> {
-        let capacity = rows.num_bytes() / 32 * 33 + HEAD_BYTES;
+        let capacity = rows.num_bytes() / 32 * 33 + FRAME_OVERHEAD_BYTES;
         // Encoding or shrinking may copy the frame once more.
         let _reservation = Reservation::new(2 * capacity, FRAME_PURPOSE)?;
         let mut bytes = try_buffer(capacity, FRAME_PURPOSE)?;
         rows.encode(&mut bytes)?;
         bytes.shrink_to_fit();
-        self.held += bytes.len();
+        self.buffered_bytes += bytes.len();
         writer.keyed_rows(self.name, &self.fingerprint, group, rows.num_rows(), bytes);
         Ok(())
     }
 
     /// Flushes the buffered frames once they fill a part.
     pub(super) fn store_if_large(&mut self, writer: &mut StateWriter<'_>) -> OperatorResult<()> {
-        if self.held < PART_BYTES {
+        if self.buffered_bytes < PART_BYTES {
             return Ok(());
         }
-        self.held = 0;
+        self.buffered_bytes = 0;
         writer.complete(self.name)
     }
 }

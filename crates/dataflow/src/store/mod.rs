@@ -243,7 +243,8 @@ impl KeyedShare {
             store.retain(&kept)?;
         }
         let watermark = store.watermark().map(|watermark| *watermark);
-        Self::adopt(store, context, watermark.filter(|_| !context.kept.is_empty()))
+        let retained_watermark = if context.kept.is_empty() { None } else { watermark };
+        Self::adopt(store, context, retained_watermark)
     }
 
     fn adopt(

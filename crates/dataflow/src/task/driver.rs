@@ -63,7 +63,7 @@ impl TaskDriver {
                     Step::Continue => Schedule::Now,
                     Step::Wait(deadline) => Schedule::OnSignal(deadline),
                     Step::Exit => return Ok(Schedule::Never),
-                    Step::Become(reassignment) => {
+                    Step::Reassign(reassignment) => {
                         let Reassignment { graph, setup } = *reassignment;
                         *self = Self::opening(graph, setup, Some(body.into_operators()));
                         return Ok(Schedule::Now);

@@ -77,12 +77,12 @@ pub(crate) enum TaskEvent {
     Snapshot {
         task: TaskId,
         checkpoint: CheckpointId,
-        passage: BarrierTimings,
+        timings: BarrierTimings,
         /// The directory of a savepoint.
         savepoint: Option<String>,
         state: Vec<(String, SnapshotFn)>,
         /// Set if the task pauses for a rescale: the uids of the operators that can retain their keyed state.
-        stands: Option<BTreeSet<String>>,
+        rescale_pause: Option<BTreeSet<String>>,
         /// The task is a source that has input left to catch up on.
         has_backlog: bool,
         /// An operator has declined the checkpoint.
@@ -92,7 +92,7 @@ pub(crate) enum TaskEvent {
     Changed(TaskId),
     /// The watermark of a source with watermark alignment, or `None` if it is idle.
     Progress { task: TaskId, watermark: Option<Timestamp> },
-    /// This split produces no records, nor does any other split of its reader. Repeated while that lasts.
+    /// Neither this split nor any other split of its reader produces records. Repeated periodically.
     Quiet { task: TaskId, split: String },
     /// Input has ended and all results are emitted.
     Finished(TaskId),
@@ -118,6 +118,7 @@ pub(crate) struct TaskSetup {
     /// Makes the side output of each port; `None` for the main one.
     pub(crate) ports: Vec<Option<MakeSidePort>>,
     pub(crate) inputs: Vec<Box<dyn Any + Send>>,
+    /// Whether channels are read in watermark order: see
     /// [`Vertex::reads_in_order`](crate::graph::Vertex::reads_in_order).
     pub(crate) reads_in_order: bool,
     /// The input that is read to its end before the others.
@@ -125,7 +126,7 @@ pub(crate) struct TaskSetup {
     /// The task reports changes and backlog, so that its job can skip checkpoints while it is idle.
     pub(crate) tracks_activity: bool,
     pub(crate) pacing: PacingSetup,
-    /// The configuration in force.
+    /// The current live configuration.
     pub(crate) config: Arc<ConfigSnapshot>,
     /// State of the restored checkpoint; empty on a fresh start.
     pub(crate) restored: Arc<Vec<StateSegment>>,
@@ -227,7 +228,7 @@ pub(crate) enum Step {
     Wait(Option<Instant>),
     Exit,
     /// The task continues as another subtask, reusing its operators.
-    Become(Box<Reassignment>),
+    Reassign(Box<Reassignment>),
 }
 
 #[deprecated(note = "renamed to `BarrierTimings`")]

@@ -102,7 +102,7 @@ impl<I: QueuedRows, O: Batch> OperatorTask<I, O> {
                 }
                 Mail::MoveFence(fence) => self.shared.move_fence(fence),
                 Mail::Resume => self.is_paused_for_rescale = false,
-                Mail::Reassign(other) => return Ok(Some(Step::Become(other))),
+                Mail::Reassign(other) => return Ok(Some(Step::Reassign(other))),
                 Mail::Exit => return Ok(Some(Step::Exit)),
                 Mail::Trigger(_) | Mail::Assign(_) | Mail::LimitWatermark(_) | Mail::Pause(_) => {
                     return Err(OperatorError::fatal("a command for a source was sent to a non-source task"));
@@ -201,13 +201,13 @@ impl<I: QueuedRows, O: Batch> TaskBody for OperatorTask<I, O> {
         }
 
         if self.drain_barrier.is_some() || !self.shared.wants_input() {
-            return self.pause(WaitFor::Answer);
+            return self.pause(WaitFor::Response);
         }
         if self.read()? {
             return Ok(Step::Continue);
         }
         self.shared.wait_for_tasks(WaitFor::Input, None, |_| {
-            let (reason, channels) = self.gate.awaited();
+            let (reason, channels) = self.gate.awaited_channels();
             Wait::new(reason, channels.map(|channel| self.producers[channel]))
         })
     }

@@ -27,7 +27,7 @@ use crate::pacing::queue::QueuedRows;
 use crate::pacing::replay::InputDecoder;
 use crate::side_output::SideOutputs;
 use crate::stall::{Wait, WaitReason};
-use crate::state::of_last_checkpoint;
+use crate::state::for_final_checkpoint;
 use crate::task::wait_tracker::WaitTracker;
 use crate::task::{BarrierTimings, PacingSetup, Step, TaskEvent, TaskEvents, TaskId, TaskSetup};
 use crate::time::{Clock, Timestamp};
@@ -41,13 +41,13 @@ pub(super) enum WaitFor {
     Room,
     /// The slowest source of its watermark alignment group.
     Alignment,
-    /// An external system or a client, without whose response the head operator accepts no more input.
-    Answer,
+    /// A response from an external system or a client. The head operator accepts no input until it arrives.
+    Response,
     /// Mail only: the task is paused for a rescale.
     Mail,
 }
 
-/// A guard that accounts a task's time until the task ends, in whatever way.
+/// A guard that tracks a task's activity time, and stops tracking when the task exits or panics.
 struct ActivityGuard(Arc<TaskMetrics>);
 
 impl ActivityGuard {
@@ -81,13 +81,15 @@ pub(super) struct TaskCore<I, O> {
     /// Set by a source before each barrier, and reported with its snapshot.
     pub(super) has_backlog: bool,
     tracks_activity: bool,
-    /// The next change must be reported to the executor.
+    /// The task's state is unchanged since its last barrier, so the next change must be reported to the
+    /// executor.
     is_unchanged: bool,
     /// The status that the consumers last received.
     is_idle: bool,
     /// The input is idle, but the idle status must not overtake the queued rows.
     is_idle_deferred: bool,
-    /// The task's first element is due, but should be a queued watermark if there is one.
+    /// The task still has to send its first element, but waits in case a queued watermark can be that
+    /// element.
     is_begin_deferred: bool,
     waiting_for: Option<WaitFor>,
     pacing: PacingSetup,
@@ -99,7 +101,7 @@ pub(super) struct TaskCore<I, O> {
     /// The restored checkpoint was taken after this task had finished.
     restored_finished: bool,
     _activity_guard: ActivityGuard,
-    /// The configuration in force.
+    /// The current live configuration.
     config: Arc<ConfigSnapshot>,
 }
 
@@ -190,7 +192,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
     /// Whether the head operator accepts input. A fenced operator must accept barriers, and receives nothing
     /// else.
     pub(super) fn wants_input(&self) -> bool {
-        self.head.operator.wants_input() || self.held_count() > 0
+        self.head.operator.wants_input() || self.fenced_operator_count() > 0
     }
 
     pub(super) fn is_drained(&self) -> bool {
@@ -211,7 +213,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             WaitFor::Alignment => {
                 self.wait_for_tasks(reason, until, |_| Wait::new(WaitReason::Alignment, []))
             }
-            WaitFor::Input | WaitFor::Answer | WaitFor::Mail => {
+            WaitFor::Input | WaitFor::Response | WaitFor::Mail => {
                 self.waits.on_progress();
                 self.sleep(reason, until)
             }
@@ -252,14 +254,14 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
 
         let until = if reason == WaitFor::Mail { None } else { until };
         let until = until.map(|due| due.saturating_sub(self.clock.now_ms()));
-        // Timers emit rows, so they fire only where the task could take input.
+        // Timers emit rows, so they fire only while the task could also accept input.
         let timers = match reason {
-            WaitFor::Input | WaitFor::Alignment | WaitFor::Answer if !self.finished => {
-                let first = self.first_with_timers();
-                [
-                    self.head.left_ms(&*self.clock).filter(|_| first == 0),
-                    self.chain.left_ms(first, &*self.clock),
-                ]
+            WaitFor::Input | WaitFor::Alignment | WaitFor::Response if !self.finished => {
+                let first = self.first_timer_operator();
+                // This also arms the head's alarm, even if its timers may not fire yet.
+                let head_timer = self.head.left_ms(&*self.clock);
+                let chain_timer = self.chain.left_ms(first, &*self.clock);
+                if first == 0 { [head_timer, chain_timer] } else { [None, chain_timer] }
             }
             _ => [None, None],
         };
@@ -269,7 +271,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         self.metrics.turn_to(Some(match reason {
             WaitFor::Input | WaitFor::Alignment | WaitFor::Mail => TaskActivity::Idle,
             WaitFor::Room => TaskActivity::BackPressured,
-            WaitFor::Answer => {
+            WaitFor::Response => {
                 self.metrics.calls.stay(self.head.task.1, CallPurpose::Answer);
                 TaskActivity::Busy
             }
@@ -278,7 +280,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         Ok(Step::Wait(timer.into_iter().chain(flush_at).chain(self.barriers.wake_at()).min()))
     }
 
-    /// Begins a step, and so ends the wait with which the previous one may have ended.
+    /// Begins a step, which ends any wait that the previous step started.
     pub(super) fn resume(&mut self) {
         let waited_for = self.waiting_for.take();
         if waited_for.is_some() {
@@ -288,7 +290,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         self.check_aligned_timeout(waited_for == Some(WaitFor::Room));
     }
 
-    /// Notes that the task reads its input, which is the work of its first operator.
+    /// Charges the time spent reading input to the task's first operator.
     pub(super) fn note_reading(&self) {
         self.metrics.calls.stay(self.head.task.1, CallPurpose::Rows);
     }
@@ -308,7 +310,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
     }
 
     fn on_timers(&mut self) -> OperatorResult<()> {
-        let first = self.first_with_timers();
+        let first = self.first_timer_operator();
         if first == 0 && self.head.on_timers(&*self.clock, &mut self.chain.tail(&mut self.out))? {
             self.note_change();
             self.take_watermark()?;
@@ -343,7 +345,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
     }
 
     pub(super) fn on_input_end(&mut self, input: usize) -> OperatorResult<()> {
-        // The end must not overtake queued rows.
+        // The end of input must not overtake queued rows.
         if self.head.has_queued_input() {
             return Ok(());
         }
@@ -397,7 +399,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
     fn pass_barrier(&mut self, arrived: ArrivedBarrier) -> OperatorResult<()> {
         let ArrivedBarrier { barrier, alignment_duration, mut state, reusable_uids } = arrived;
         let may_overtake = self.may_overtake(&barrier);
-        let first_served = self.last_queued().map_or(0, |last| last + 1).max(self.held_count());
+        let first_served = self.last_queued().map_or(0, |last| last + 1).max(self.fenced_operator_count());
         let started_at = Instant::now();
         self.head.enter(CallPurpose::Checkpoint);
         if barrier.kind == (BarrierKind::Stop { drain: true }) && !self.finished && !self.restored_finished {
@@ -405,7 +407,8 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             self.chain.finish(&mut self.out)?;
         }
         self.head.flush(&mut self.chain.tail(&mut self.out))?;
-        // Operators that have kept up get time for the flushed rows, so that this checkpoint commits them.
+        // Give operators without a backlog time to process the flushed rows, so that this checkpoint commits
+        // them.
         let deadline = may_overtake.then(|| monotonic::now() + SLICE_TARGET);
         self.chain.flush(first_served, deadline, &mut self.out)?;
         let is_declined = self.declines_checkpoint();
@@ -426,20 +429,21 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             self.snapshot_queues(&mut state);
         }
         if barrier.kind == BarrierKind::Final {
-            state = state.into_iter().map(|(uid, write)| (uid, of_last_checkpoint(write))).collect();
+            state = state.into_iter().map(|(uid, write)| (uid, for_final_checkpoint(write))).collect();
         }
 
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let passage =
+        let timings =
             BarrierTimings { aligned_ms: ms(alignment_duration), captured_ms: ms(started_at.elapsed()) };
 
         let checkpoint = barrier.checkpoint;
         let config = barrier.config.clone();
         let savepoint = barrier.savepoint.clone();
-        let stands = (barrier.kind == BarrierKind::Rescale).then_some(reusable_uids);
+        let rescale_pause = (barrier.kind == BarrierKind::Rescale).then_some(reusable_uids);
         self.out.broadcast(&Control::Barrier(barrier))?;
         if may_overtake && !self.finished {
-            // A consumer that reads ahead stops at the barrier. It takes this element when it needs rows again.
+            // A consumer that reads ahead stops at the barrier, and takes this status only when it needs more
+            // rows. Backpressure this task until then.
             self.send_status(self.is_idle)?;
             self.out.block_until_empty();
         }
@@ -449,10 +453,10 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         self.report(TaskEvent::Snapshot {
             task,
             checkpoint,
-            passage,
+            timings,
             savepoint,
             state,
-            stands,
+            rescale_pause,
             has_backlog,
             is_declined,
         });

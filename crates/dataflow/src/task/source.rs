@@ -48,7 +48,7 @@ struct SourceTask<S, B> {
     quiet_check_at: Option<Instant>,
     aligned: Option<SourceAlignment>,
     /// The consumers have received the watermark of the reader's initial splits, or know that it has none.
-    /// They block their channels until then, so that lateness does not depend on the start order.
+    /// They block their channels until then, so that lateness does not depend on the tasks' start order.
     began: bool,
     /// Barriers that were triggered before the task began.
     early_barriers: Vec<Barrier>,
@@ -255,7 +255,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         let mut splits = self.reader.snapshot()?;
         self.reader.on_checkpoint(barrier.checkpoint);
         for split in &mut splits {
-            split.watermark = self.splits.of(&split.id).unwrap_or(split.watermark);
+            split.watermark = self.splits.watermark_of(&split.id).unwrap_or(split.watermark);
         }
         let write: SnapshotFn = Box::new(move |writer| {
             for split in &splits {
@@ -300,11 +300,11 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
     fn on_batch(&mut self, split: &str, mut batch: S) -> OperatorResult<()> {
         if self.splits.has_timeout() {
             let now = monotonic::now();
-            self.splits.records(split, now);
+            self.splits.mark_active(split, now);
             self.check_idle(now)?;
         } else if self.quiet_check_at.is_some() {
             let now = monotonic::now();
-            self.splits.records(split, now);
+            self.splits.mark_active(split, now);
             self.check_quiet_splits(now);
         }
 
@@ -321,7 +321,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         let mut begin = 0;
         let rows = batch.num_rows();
         for WatermarkCut { row, watermark } in cuts.drain(..) {
-            self.splits.seen(split, watermark);
+            self.splits.update_watermark(split, watermark);
             // The batch is cut only where the reader's watermark advances, which another split may prevent.
             let Some(watermark) = self.splits.advance() else { continue };
             if row > begin {
@@ -339,7 +339,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
             self.shared.on_batch(0, batch)?;
         }
         if let Some(seen) = seen {
-            self.splits.seen(split, seen);
+            self.splits.update_watermark(split, seen);
         }
         self.advance()
     }
@@ -363,7 +363,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
     fn check_quiet_splits(&mut self, now: Instant) {
         let Some(due) = self.quiet_check_at.filter(|due| *due <= now) else { return };
         self.quiet_check_at = Some(due.max(now) + QUIET_SPLIT_TIMEOUT);
-        match self.splits.held_by(now, |split| self.reader.has_unread(split)) {
+        match self.splits.quiet_blocking_split(now, |split| self.reader.has_unread(split)) {
             Some((split, true)) => notice::held_back(&self.name, split),
             Some((split, false)) => {
                 let quiet = TaskEvent::Quiet { task: self.shared.id, split: split.to_owned() };
@@ -466,8 +466,8 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
             Poll::Batch { split, batch } => {
                 // An empty batch also counts: the reader's position has changed.
                 self.shared.note_change();
-                // Operators learn a restored watermark before the first record that follows it, but no
-                // sooner: the reader may still have been waiting for a split that is behind.
+                // Emit a restored watermark just before the first record after it, and no sooner: until then,
+                // the reader may still be waiting for a split with a lower watermark.
                 self.advance()?;
                 self.on_batch(&split, batch)?;
                 if !self.began {
@@ -526,7 +526,7 @@ impl<S: Batch, B: Batch> TaskBody for SourceTask<S, B> {
             tracker.on_step(monotonic::now);
         }
         if let Some(paused_at) = self.paused_at.take() {
-            self.splits.paused(monotonic::now() - paused_at);
+            self.splits.exclude_pause(monotonic::now() - paused_at);
         }
         if self.shared.mailbox.is_cancelled() || self.handle_mail()? {
             return Ok(Step::Exit);
@@ -558,7 +558,7 @@ impl<S: Batch, B: Batch> TaskBody for SourceTask<S, B> {
             return self.pause(WaitFor::Alignment);
         }
         if !self.shared.wants_input() {
-            return self.pause(WaitFor::Answer);
+            return self.pause(WaitFor::Response);
         }
         if let Some(split) = self.reader.found() {
             self.add_split(split)?;
@@ -578,7 +578,7 @@ pub(crate) fn encode_split(split: &Split) -> OperatorResult<Vec<u8>> {
         .map_err(|e| OperatorError::fatal(format!("cannot encode split {}: {e}", split.id)))
 }
 
-/// Reads what a source wrote under [`SPLITS`].
+/// Decodes a split from the list state [`SPLITS`].
 pub(crate) fn decode_split(bytes: &[u8]) -> OperatorResult<Split> {
     postcard::from_bytes(bytes)
         .map_err(|e| OperatorError::fatal(format!("a split in the checkpoint is corrupt: {e}")))

@@ -59,7 +59,7 @@ impl SplitWatermarks {
     }
 
     /// Marks the split as active, because it has returned records.
-    pub(super) fn records(&mut self, id: &str, now: Instant) {
+    pub(super) fn mark_active(&mut self, id: &str, now: Instant) {
         self.active_at = now;
         if let Some(split) = self.splits.iter_mut().find(|split| split.id == id) {
             split.active_at = now;
@@ -68,14 +68,14 @@ impl SplitWatermarks {
     }
 
     /// Advances the split's watermark.
-    pub(super) fn seen(&mut self, id: &str, watermark: Timestamp) {
+    pub(super) fn update_watermark(&mut self, id: &str, watermark: Timestamp) {
         if let Some(split) = self.splits.iter_mut().find(|split| split.id == id) {
             split.watermark = split.watermark.max(watermark);
         }
     }
 
     /// Excludes a pause of the task from the splits' idle timeouts.
-    pub(super) fn paused(&mut self, duration: Duration) {
+    pub(super) fn exclude_pause(&mut self, duration: Duration) {
         self.active_at += duration;
         self.splits.iter_mut().for_each(|split| split.active_at += duration);
     }
@@ -96,10 +96,12 @@ impl SplitWatermarks {
             true => self.active_at + timeout <= now,
             false => self.splits.iter().all(|split| split.idle),
         };
-        (idle != self.idle).then(|| {
-            self.idle = idle;
-            idle
-        })
+        if idle == self.idle {
+            return None;
+        }
+
+        self.idle = idle;
+        Some(idle)
     }
 
     /// When the next idle timeout expires, unless a record arrives.
@@ -140,10 +142,12 @@ impl SplitWatermarks {
     pub(super) fn advance(&mut self) -> Option<Timestamp> {
         let active = self.splits.iter().filter(|split| !split.idle);
         let minimum = active.map(|split| split.watermark).min()?;
-        (minimum > self.watermark).then(|| {
-            self.watermark = minimum;
-            minimum
-        })
+        if minimum <= self.watermark {
+            return None;
+        }
+
+        self.watermark = minimum;
+        Some(minimum)
     }
 
     /// Ends event time. Returns the final watermark unless it was already reached.
@@ -153,17 +157,20 @@ impl SplitWatermarks {
 
     /// Returns the split with the lowest watermark if it is quiet and has no unread records, and whether
     /// another split of this reader is active and ahead.
-    pub(super) fn held_by(&self, now: Instant, has_unread: impl Fn(&str) -> bool) -> Option<(&str, bool)> {
+    pub(super) fn quiet_blocking_split(&self, now: Instant, has_unread: impl Fn(&str) -> bool) -> Option<(&str, bool)> {
         let is_quiet = |split: &SplitWatermark| split.active_at + QUIET_SPLIT_TIMEOUT <= now;
         let slowest = self.splits.iter().min_by_key(|split| split.watermark)?;
+        if !is_quiet(slowest) || slowest.idle || has_unread(&slowest.id) {
+            return None;
+        }
+
         let is_active_and_ahead =
             |split: &SplitWatermark| split.watermark > slowest.watermark && !is_quiet(split);
-        (is_quiet(slowest) && !slowest.idle && !has_unread(&slowest.id))
-            .then(|| (slowest.id.as_str(), self.splits.iter().any(is_active_and_ahead)))
+        Some((slowest.id.as_str(), self.splits.iter().any(is_active_and_ahead)))
     }
 
     /// The watermark of a split, as stored in checkpoints.
-    pub(super) fn of(&self, id: &str) -> Option<Timestamp> {
+    pub(super) fn watermark_of(&self, id: &str) -> Option<Timestamp> {
         self.splits.iter().find(|split| split.id == id).map(|split| split.watermark)
     }
 }
@@ -178,11 +185,11 @@ mod tests {
         let mut splits = SplitWatermarks::new(None, now);
         splits.add("a", MIN_WATERMARK, now);
         splits.add("b", MIN_WATERMARK, now);
-        splits.seen("a", 10);
+        splits.update_watermark("a", 10);
         assert_eq!(splits.advance(), None, "b has not begun");
-        splits.seen("b", 7);
-        splits.seen("b", 3);
-        assert_eq!((splits.advance(), splits.of("b")), (Some(7), Some(7)));
+        splits.update_watermark("b", 7);
+        splits.update_watermark("b", 3);
+        assert_eq!((splits.advance(), splits.watermark_of("b")), (Some(7), Some(7)));
         assert_eq!((splits.bounds("a"), splits.bounds("b")), (7..=7, 7..=10));
         splits.end("b", now);
         assert_eq!(splits.advance(), Some(10));
@@ -203,15 +210,15 @@ mod tests {
         let mut splits = SplitWatermarks::new(Some(Duration::from_secs(5)), start);
         splits.add("a", MIN_WATERMARK, start);
         splits.add("b", MIN_WATERMARK, start);
-        splits.records("a", at(5));
-        splits.seen("a", 100);
+        splits.mark_active("a", at(5));
+        splits.update_watermark("a", 100);
         assert_eq!((splits.check_idle(at(6), |split| split == "b"), splits.advance()), (None, None));
         assert_eq!(splits.idle_at(), Some(at(7)), "nobody asks again and again");
         assert_eq!((splits.check_idle(at(12), |_| false), splits.advance()), (Some(true), None));
         // Records have arrived, but the reader cannot read them yet.
         assert_eq!((splits.check_idle(at(13), |split| split == "b"), splits.advance()), (Some(false), None));
-        splits.records("b", at(14));
-        splits.seen("b", 50);
+        splits.mark_active("b", at(14));
+        splits.update_watermark("b", 50);
         assert_eq!(splits.advance(), Some(50), "none of its records were late");
     }
 
@@ -222,15 +229,15 @@ mod tests {
         let mut splits = SplitWatermarks::new(None, start);
         splits.add("a", MIN_WATERMARK, start);
         splits.add("b", MIN_WATERMARK, start);
-        splits.records("a", at(20));
-        splits.seen("a", 100);
-        assert_eq!(splits.held_by(at(29), |_| false), None, "it may have been quiet by chance");
-        assert_eq!(splits.held_by(at(30), |_| false), Some(("b", true)));
-        assert_eq!(splits.held_by(at(30), |split| split == "b"), None, "its records wait for their turn");
-        assert_eq!(splits.held_by(at(50), |_| false), Some(("b", false)), "nothing comes at all");
-        splits.records("b", at(51));
-        splits.seen("b", 200);
-        assert_eq!(splits.held_by(at(52), |_| false), Some(("a", true)));
+        splits.mark_active("a", at(20));
+        splits.update_watermark("a", 100);
+        assert_eq!(splits.quiet_blocking_split(at(29), |_| false), None, "it may have been quiet by chance");
+        assert_eq!(splits.quiet_blocking_split(at(30), |_| false), Some(("b", true)));
+        assert_eq!(splits.quiet_blocking_split(at(30), |split| split == "b"), None, "its records wait for their turn");
+        assert_eq!(splits.quiet_blocking_split(at(50), |_| false), Some(("b", false)), "nothing comes at all");
+        splits.mark_active("b", at(51));
+        splits.update_watermark("b", 200);
+        assert_eq!(splits.quiet_blocking_split(at(52), |_| false), Some(("a", true)));
     }
 
     #[test]
@@ -240,8 +247,8 @@ mod tests {
         let mut splits = SplitWatermarks::new(Some(Duration::from_secs(5)), start);
         splits.add("a", MIN_WATERMARK, start);
         splits.add("b", MIN_WATERMARK, start);
-        splits.records("a", at(3));
-        splits.seen("a", 100);
+        splits.mark_active("a", at(3));
+        splits.update_watermark("a", 100);
         assert_eq!(splits.idle_at(), Some(at(5)));
         assert_eq!((splits.check_idle(at(4), |_| false), splits.advance()), (None, None));
         assert_eq!(
@@ -249,16 +256,16 @@ mod tests {
             (None, Some(100)),
             "b holds nothing back"
         );
-        splits.paused(Duration::from_secs(10));
+        splits.exclude_pause(Duration::from_secs(10));
         assert_eq!((splits.idle_at(), splits.check_idle(at(17), |_| false)), (Some(at(18)), None));
         assert_eq!(
             (splits.check_idle(at(18), |_| false), splits.is_idle(), splits.idle_at()),
             (Some(true), true, None)
         );
-        splits.records("b", at(20));
-        splits.seen("b", 50);
+        splits.mark_active("b", at(20));
+        splits.update_watermark("b", 50);
         assert_eq!((splits.check_idle(at(20), |_| false), splits.advance()), (Some(false), None));
-        splits.seen("b", 150);
+        splits.update_watermark("b", 150);
         assert_eq!(splits.advance(), Some(150));
         splits.end("a", at(21));
         splits.end("b", at(21));

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use crate::mailbox::Mailbox;
 use crate::stall::Wait;
 
-/// How long a task must be without progress before it describes its wait.
+/// How long a task must make no progress before it publishes its wait for stall detection.
 const DESCRIBE_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -43,7 +43,7 @@ impl WaitTracker {
         None
     }
 
-    /// The task has woken, and may now be busy for long.
+    /// Called when the task wakes. It may then be busy for a long time, so its published wait is withdrawn.
     pub(crate) fn on_wake(&self, mailbox: &Mailbox) {
         if self.described.is_some() {
             mailbox.publish_wait(None);

@@ -219,8 +219,7 @@ impl CountPerKey {
 
 pub(crate) type Rows = Vec<(i64, i64)>;
 
-/// Committed transactions by their id (a transaction committed twice is the same commit), and the work that
-/// was done for them.
+/// The committed transactions by id, so that a repeated commit is idempotent, and the run's work counters.
 #[derive(Default, Clone)]
 pub(crate) struct Committed(pub(crate) Arc<Mutex<BTreeMap<String, Rows>>>, pub(crate) Arc<Work>);
 
@@ -393,7 +392,7 @@ fn a_failed_region_restarts_from_the_latest_checkpoint() {
     }
 }
 
-/// Includes the final commit, and a commit before a restart.
+/// The failures also hit the final commit, and a commit before a restart.
 #[test]
 fn failing_commit_is_retried_until_it_succeeds() {
     for interval_ms in [None, Some(5)] {

@@ -18,7 +18,7 @@ use streamkeeper_dataflow::time::Timestamp;
 
 use crate::exactly_once::{CollectSink, Committed, Pairs, config};
 
-/// Signals that it has started to hang, and blocks until it is released.
+/// A source that signals when it starts to hang, and blocks until it is released.
 #[derive(Clone)]
 struct HangingSource {
     hangs: mpsc::Sender<()>,
@@ -69,7 +69,7 @@ impl SourceReader<Pairs> for HangingSource {
 }
 
 #[test]
-fn a_job_ends_without_a_task_that_hangs() {
+fn job_ends_although_a_task_hangs() {
     let (hangs, hung) = mpsc::channel();
     let is_released = Arc::new(AtomicBool::new(false));
     let source = Arc::new(HangingSource { hangs, is_released: is_released.clone() });

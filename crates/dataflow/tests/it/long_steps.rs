@@ -52,7 +52,7 @@ fn cancel(job: JobHandle) {
 }
 
 #[test]
-fn a_step_that_emits_without_end_blocks_and_is_cancelled() {
+fn step_with_unbounded_output_is_backpressured_and_cancellable() {
     const ROWS: usize = 40_000;
     let in_flight = Arc::new(AtomicUsize::new(0));
     let (report, reports) = mpsc::channel();
@@ -77,7 +77,7 @@ fn a_step_that_emits_without_end_blocks_and_is_cancelled() {
 }
 
 #[test]
-fn a_step_that_emits_nothing_is_cancelled_at_its_check() {
+fn step_without_output_is_cancelled_at_its_interrupt_check() {
     let (report, reports) = mpsc::channel();
     let producer = move |_: Pairs, _: &mut dyn Output<Pairs>| {
         report.send(()).expect("the test waits");

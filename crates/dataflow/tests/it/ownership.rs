@@ -20,8 +20,8 @@ use crate::exactly_once::{Committed, Numbers, Pairs, Setup, check, graph, wait};
 
 const MIB: usize = 1 << 20;
 
-/// A source that pauses this long between batches outlasts each test.
-const SLOW: Duration = Duration::from_millis(100);
+/// A pause between source batches that keeps the job running until the test ends.
+const LONG_PAUSE: Duration = Duration::from_millis(100);
 
 /// Checkpoints are taken only on request, and no failure is tolerated.
 fn settings(directory: &Path, num_retained: usize) -> JobSettings {
@@ -100,7 +100,7 @@ fn only_the_newest_checkpoint_of_an_ended_run_is_resumed_in_its_lineage() {
         let first = tempfile::tempdir().expect("temp dir");
         let second = tempfile::tempdir().expect("temp dir");
         let committed = Committed::default();
-        let job = run(counting(&committed, SLOW), &settings(first.path(), 2), None).expect("valid");
+        let job = run(counting(&committed, LONG_PAUSE), &settings(first.path(), 2), None).expect("valid");
         assert_eq!([checkpoint(&job), checkpoint(&job)], [Ok(1), Ok(2)]);
         let lineage = job.checkpoints().expect("durable").to_owned();
         let mut job = Some(job);
@@ -111,10 +111,10 @@ fn only_the_newest_checkpoint_of_an_ended_run_is_resumed_in_its_lineage() {
         let settings = settings(second.path(), 1);
         let claiming = JobSettings { claim: true, ..settings.clone() };
         if is_alive && !name.is_empty() {
-            let refused = run(counting(&committed, SLOW), &claiming, Some(&from)).map(drop);
+            let refused = run(counting(&committed, LONG_PAUSE), &claiming, Some(&from)).map(drop);
             assert!(refused.is_err_and(|error| error.to_string().contains("cannot be claimed")));
         }
-        // A fork of the older checkpoint has a sink of its own, with what that checkpoint commits.
+        // A fork of the older checkpoint commits the same rows again, so it needs a separate sink.
         let sink = if name == "chk-1" { Committed::default() } else { committed.clone() };
         let next = run(counting(&sink, Duration::ZERO), &settings, Some(&from)).expect("restorable");
         assert_eq!(next.wait().expect("no failure"), JobStatus::Finished);
@@ -131,15 +131,15 @@ fn only_the_newest_checkpoint_of_an_ended_run_is_resumed_in_its_lineage() {
 }
 
 #[test]
-fn an_owner_that_was_replaced_fails_and_leaves_the_checkpoints_alone() {
+fn fenced_owner_fails_without_changing_the_checkpoints() {
     let directory = tempfile::tempdir().expect("temp dir");
     let committed = Committed::default();
     let settings = settings(directory.path(), 1);
     let tolerant = JobSettings { tolerable_failures: 1_000, ..settings.clone() };
-    let old = run(counting(&committed, SLOW), &tolerant, None).expect("valid");
+    let old = run(counting(&committed, LONG_PAUSE), &tolerant, None).expect("valid");
     assert_eq!(checkpoint(&old), Ok(1));
     let lineage = old.checkpoints().expect("durable").to_owned();
-    // As when a file server drops the lock of a frozen client, which had begun checkpoint 7.
+    // Simulate a file server that drops the lock of a frozen client, which had begun checkpoint 7.
     std::fs::remove_file(lineage.join("_lock")).expect("it is locked");
     std::fs::create_dir(lineage.join("chk-7")).expect("writable");
     let new = run(counting(&committed, Duration::ZERO), &settings, Some(&lineage)).expect("restorable");
@@ -153,16 +153,16 @@ fn an_owner_that_was_replaced_fails_and_leaves_the_checkpoints_alone() {
     check(&committed);
 }
 
-/// Has `bytes` of keyed state that never change. If it `is_incremental`, its deltas have one byte.
+/// An operator with `bytes` of constant keyed state. With `is_incremental`, it writes one-byte deltas.
 #[derive(Default)]
-struct Ballast {
+struct ConstantStateOperator {
     bytes: usize,
     is_incremental: bool,
     increments: IncrementTracker,
     base: Option<CheckpointId>,
 }
 
-impl Operator<Pairs, Pairs> for Ballast {
+impl Operator<Pairs, Pairs> for ConstantStateOperator {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         context.restored.keyed("ballast", "bytes")?.try_for_each(|frame| frame.map(drop))
     }
@@ -172,7 +172,7 @@ impl Operator<Pairs, Pairs> for Ballast {
     }
 
     fn builds_on(&mut self, checkpoint: CheckpointId) {
-        self.base = Some(checkpoint).filter(|_| self.is_incremental);
+        self.base = if self.is_incremental { Some(checkpoint) } else { None };
     }
 
     fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
@@ -194,7 +194,7 @@ impl Operator<Pairs, Pairs> for Ballast {
 /// Builds a graph of a source followed by these operators.
 fn chain_of<O: Operator<Pairs, Pairs> + 'static>(operators: Vec<fn() -> O>) -> JobGraph {
     let mut graph = JobGraph::new(128);
-    let source = Arc::new(Numbers { pause: SLOW / 5, work: Arc::default() });
+    let source = Arc::new(Numbers { pause: LONG_PAUSE / 5, work: Arc::default() });
     let mut from = graph.add_source("numbers", "numbers", 1, source, None, vec![]);
     for (index, make) in operators.into_iter().enumerate() {
         let uid = format!("operator-{index}");
@@ -210,8 +210,8 @@ fn chain_of<O: Operator<Pairs, Pairs> + 'static>(operators: Vec<fn() -> O>) -> J
     graph
 }
 
-fn incremental() -> Ballast {
-    Ballast { bytes: MIB, is_incremental: true, ..Ballast::default() }
+fn incremental() -> ConstantStateOperator {
+    ConstantStateOperator { bytes: MIB, is_incremental: true, ..ConstantStateOperator::default() }
 }
 
 #[test]
@@ -239,11 +239,11 @@ fn a_full_checkpoint_replaces_one_whose_files_are_lost() {
 }
 
 #[test]
-fn tasks_outlive_their_checkpoint_disk_and_finish_on_its_replacement() {
+fn job_survives_the_loss_of_its_checkpoint_disk_and_finishes_once_it_is_replaced() {
     let directory = tempfile::tempdir().expect("temp dir");
     let disk = directory.path().join("disk");
     let committed = Committed::default();
-    let job = run(counting(&committed, SLOW / 10), &settings(&disk, 1), None).expect("valid");
+    let job = run(counting(&committed, LONG_PAUSE / 10), &settings(&disk, 1), None).expect("valid");
     checkpoint(&job).expect("complete");
 
     std::fs::rename(&disk, directory.path().join("lost")).expect("writable");
@@ -265,7 +265,7 @@ fn tasks_outlive_their_checkpoint_disk_and_finish_on_its_replacement() {
 #[test]
 fn deltas_do_not_pin_the_superseded_state_of_other_operators() {
     let directory = tempfile::tempdir().expect("temp dir");
-    let graph = chain_of(vec![incremental, || Ballast { bytes: MIB, ..Ballast::default() }]);
+    let graph = chain_of(vec![incremental, || ConstantStateOperator { bytes: MIB, ..ConstantStateOperator::default() }]);
     let job = run(graph, &settings(directory.path(), 1), None).expect("valid");
     for _ in 0..10 {
         checkpoint(&job).expect("complete");

@@ -134,7 +134,7 @@ impl Run {
 }
 
 #[test]
-fn nothing_is_computed_twice_when_key_groups_change_their_owner() {
+fn rescaling_reassigns_key_groups_without_reprocessing_rows() {
     let mut reassigned = 0;
     let mut restored = 0;
     for seed in 0..12 {

@@ -54,7 +54,7 @@ impl Source<Times> for RestoredSource {
     }
 }
 
-/// Reads nothing before it has all splits.
+/// A reader that returns no records until it has received all its splits.
 struct AllSplitsReader {
     splits: Vec<Split>,
     expected_splits: usize,
@@ -128,7 +128,7 @@ fn records_of_a_lagging_split_are_not_late() {
     assert_eq!(*seen.lock().expect("no panic while held"), [(1, 0), (101, 100)]);
 }
 
-/// Delays the final watermark, unless it `has_records`.
+/// An operator that delays the final watermark, unless its subtask has records.
 struct Slow {
     has_records: bool,
 }

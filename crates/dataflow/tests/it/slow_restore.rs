@@ -18,7 +18,8 @@ use crate::exactly_once::{Numbers, Pairs, config, wait};
 const FRAMES: u16 = 50;
 const FRAME_PAUSE: Duration = Duration::from_millis(100);
 
-/// Has large state, fails after its first checkpoint, and then restores slowly, counting the frames.
+/// An operator with large state that fails after its first checkpoint, and then restores slowly and counts
+/// the frames.
 struct LargeStateOperator {
     restored_frames: Arc<AtomicUsize>,
     fails: bool,
@@ -37,7 +38,7 @@ impl Operator<Pairs, Pairs> for LargeStateOperator {
 
     fn on_batch(&mut self, _: usize, _: Pairs, _: &mut dyn Output<Pairs>) -> OperatorResult<()> {
         if self.fails {
-            // The input lasts until there is a checkpoint.
+            // Slow the input down, so that it does not end before the first checkpoint.
             std::thread::sleep(FRAME_PAUSE);
         }
         Ok(())

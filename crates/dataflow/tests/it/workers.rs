@@ -314,7 +314,7 @@ fn run(seed: u64, faults: Faults) -> (u32, bool) {
     let (reports, inbox) = mpsc::channel();
     let mut cluster = Cluster::start(graph(&setup, &committed), reports);
     let mut job = cluster.lead(StartMode::Fresh, &committed, &setup);
-    // A task of another plan, which had more vertices, ends late.
+    // Simulate a late exit report from a task of an earlier plan, which had more vertices.
     job.report(&"w0".to_owned(), Report::Exited(TaskId { vertex: 3, subtask: 0, attempt: 0 }, None));
     let savepoints = tempfile::tempdir().expect("temp dir");
     let mut taken = 0;
@@ -435,7 +435,7 @@ pub(crate) fn start_single_worker(graph: &Arc<JobGraph>) -> (TaskExecutor, mpsc:
 }
 
 #[test]
-fn a_task_commits_nothing_for_a_checkpoint_that_it_took_no_part_in() {
+fn task_does_not_commit_for_a_checkpoint_that_it_did_not_participate_in() {
     let committed = Committed::default();
     let setup = Setup {
         parallelism: (1, 1, 1),
@@ -532,13 +532,13 @@ fn tasks_keep_running_when_their_master_is_replaced() {
 }
 
 #[test]
-fn each_number_is_committed_once_whichever_workers_and_masters_die() {
+fn output_is_exactly_once_under_worker_and_master_failures() {
     let restarts: u32 = (100..112).map(|seed| run(seed, Faults::LeadersAndWorkers).0).sum();
     assert!(restarts > 5, "workers died with tasks: {restarts}");
 }
 
 #[test]
-fn a_job_ends_with_a_savepoint_whichever_workers_and_masters_die() {
+fn stop_with_savepoint_succeeds_under_worker_and_master_failures() {
     let stopped = (200..216).filter(|seed| run(*seed, Faults::UntilStopped).1).count();
     assert!(stopped > 4, "most do: {stopped}");
 }

@@ -5,7 +5,7 @@ use crate::checkpoint::manifest::tests::manifest;
 use crate::checkpoint::parts::PART_BYTES;
 use crate::error::OperatorResult;
 use crate::key_group::{KeySelector, hash_i64};
-use crate::state::{RestoredState, of_last_checkpoint};
+use crate::state::{RestoredState, for_final_checkpoint};
 use crate::store::captured;
 
 #[test]
@@ -24,7 +24,7 @@ fn only_selected_state_is_read() {
     let manifest = Manifest { checkpoint: 1, states, ..manifest() };
     storage.write_manifest(&manifest).expect("written");
     let object = directory.path().join("l/chk-1/state-w");
-    // Corruption in state that is not requested goes unnoticed.
+    // Corruption is not detected in state that is not read.
     let mut bytes = std::fs::read(&object).expect("written");
     bytes[0] ^= 1;
     std::fs::write(&object, &bytes).expect("written");
@@ -114,7 +114,7 @@ fn final_checkpoint_has_keyed_state_only_in_durable_storage() {
             writer.list("items", "f", vec![1]);
             Ok(())
         });
-        let write = vec![("op".into(), of_last_checkpoint(write))];
+        let write = vec![("op".into(), for_final_checkpoint(write))];
         let states = storage.write_state(1, "w", write).expect("written");
         states.into_iter().map(|state| state.kind).collect::<Vec<_>>()
     };
@@ -197,7 +197,7 @@ fn files_of_earlier_checkpoints_are_retained_while_referenced() {
         });
         let states = storage.write_state(checkpoint, "w", vec![("op".into(), write)]).expect("written");
         let mut manifest = Manifest { checkpoint, states, ..manifest() };
-        manifest.v = manifest.least_version();
+        manifest.v = manifest.min_format_version();
         storage.write_manifest(&manifest).expect("written");
         manifest
     };

@@ -7,7 +7,7 @@ use crate::checkpoint::manifest::VERSION;
 use crate::checkpoint::manifest::tests::manifest;
 use crate::checkpoint::storage::{CheckpointStore, Pointer};
 
-/// One lineage, which each storage opens as another process would.
+/// The backing store of one lineage. Each storage opens it as a separate process would.
 enum Backend {
     Directory(tempfile::TempDir),
     S3(Arc<InMemory>),
@@ -61,7 +61,7 @@ fn outcome(storage: &CheckpointStorage, resume: ResumePoint) -> Result<Checkpoin
 }
 
 #[test]
-fn a_live_owner_or_a_newer_checkpoint_means_a_fork() {
+fn lineage_is_forked_if_it_has_a_live_owner_or_a_newer_checkpoint() {
     for backend in Backend::all() {
         let owner = owner(&backend);
         assert!(backend.open().has_live_owner().expect("readable"));
@@ -77,7 +77,7 @@ fn a_live_owner_or_a_newer_checkpoint_means_a_fork() {
 }
 
 #[test]
-fn a_takeover_deletes_garbage_and_never_reuses_its_numbers() {
+fn takeover_deletes_unfinished_checkpoints_and_never_reuses_their_ids() {
     for backend in Backend::all() {
         let owner = owner(&backend);
         // The owner dies before it deletes checkpoint 1.
@@ -94,7 +94,7 @@ fn a_takeover_deletes_garbage_and_never_reuses_its_numbers() {
 }
 
 #[test]
-fn a_named_checkpoint_above_the_pointer_becomes_the_latest() {
+fn specified_checkpoint_newer_than_the_pointer_becomes_the_latest() {
     let backend = Backend::Directory(tempfile::tempdir().expect("temp dir"));
     owner(&backend).release();
     let successor = backend.open();
@@ -140,7 +140,7 @@ fn an_owner_recreates_its_pointer_and_lock_file() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn only_a_process_of_this_host_is_known_to_have_exited() {
+fn process_exit_is_detected_only_on_the_same_host() {
     let this = lease::this_process();
     let (scope, _) = this.rsplit_once('/').expect("/proc is mounted");
     let exited =

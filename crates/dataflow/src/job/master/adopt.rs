@@ -96,7 +96,7 @@ impl Master {
     /// Registers the tasks that the workers have reported.
     fn take_over(&mut self, adoption: &Adoption) {
         self.attempts.clone_from(&adoption.attempts);
-        self.begun.extend(adoption.attempts.keys());
+        self.deployed_vertices.extend(adoption.attempts.keys());
         for (slot, worker) in self.slots.iter_mut().zip(&adoption.slots) {
             *slot = worker.clone().filter(|worker| adoption.inventories.contains_key(&worker.id));
         }
@@ -174,7 +174,7 @@ impl Master {
         if let Some(alignment) = &vertex.alignment {
             for s in 0..vertex.parallelism {
                 let limits = self.alignment.join((v, s), alignment);
-                self.limit(limits);
+                self.send_watermark_limits(limits);
             }
             for (_, task) in &reported {
                 // A finished source sends no more reports, so it must not limit the watermarks of other
@@ -182,7 +182,7 @@ impl Master {
                 let progress = if task.state == TaskState::Finished { Some(None) } else { task.progress };
                 if let Some(progress) = progress {
                     let limits = self.alignment.report((v, task.task.subtask), progress);
-                    self.limit(limits);
+                    self.send_watermark_limits(limits);
                 }
             }
         }

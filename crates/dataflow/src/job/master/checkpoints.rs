@@ -41,8 +41,8 @@ pub(in crate::job) enum WriteOutcome {
 /// The writer name of the state object that holds the enumerators' state.
 const MASTER: &str = "master";
 
-/// How often in a row a checkpoint that refers to lost files is retried. Whatever deletes them may not have
-/// finished.
+/// Maximum number of consecutive retries of a checkpoint that refers to lost files. Several are allowed,
+/// because an external cleanup may still be deleting files.
 const MAX_LOSS_RETRIES: u32 = 3;
 
 impl Master {
@@ -79,7 +79,7 @@ impl Master {
                         stop = Some(StopReason::Finished);
                     }
                 }
-                Effect::Answered(request, answer) => self.answer(request, answer),
+                Effect::Answered(request, answer) => self.respond(request, answer),
                 Effect::TooManyFailed(reason) => return self.on_too_many_failed(reason),
             }
         }
@@ -88,7 +88,7 @@ impl Master {
 
     fn trigger(&mut self, mut barrier: Barrier, now: Timestamp) {
         let is_checkpoint = !barrier.kind.ends_job() && barrier.savepoint.is_none();
-        let base = self.latest.filter(|_| !self.needs_full).unwrap_or(0);
+        let base = if self.needs_full { 0 } else { self.latest.unwrap_or(0) };
         barrier.builds_on = (is_checkpoint && self.config.incremental).then_some(base);
 
         let mut snapshots: Vec<(String, SnapshotFn)> = Vec::new();
@@ -114,7 +114,7 @@ impl Master {
             enumerators,
         };
         self.pending = Some(PendingCheckpoint {
-            own,
+            master_snapshot: own,
             barrier: barrier.clone(),
             started: now,
             snapshots,
@@ -185,7 +185,7 @@ impl Master {
             finished: std::mem::take(&mut pending.finished),
             states: std::mem::take(&mut pending.states),
         };
-        pending.own.has_in_flight = has_in_flight(&manifest);
+        pending.master_snapshot.has_in_flight = has_in_flight(&manifest);
 
         let snapshots = std::mem::take(&mut pending.snapshots);
         let savepoint = pending.barrier.savepoint.clone();
@@ -206,7 +206,7 @@ impl Master {
                 let own = target.write_state(checkpoint, MASTER, snapshots)?;
                 stored_bytes += own.iter().map(|entry| entry.length).sum::<u64>();
                 manifest.states.extend(own);
-                manifest.v = manifest.least_version();
+                manifest.v = manifest.min_format_version();
                 let bytes = match &savepoint {
                     None => storage.write_manifest(&manifest)?,
                     Some(path) => {
@@ -234,7 +234,7 @@ impl Master {
             Err(e) => {
                 let reason = format!("cannot start a thread: {e}");
                 let error = Error::CheckpointWrite { checkpoint, location: String::new(), reason };
-                // The inbox is this master's own, so it is open.
+                // The send cannot fail, because this master holds the receiver.
                 let _ = self.events.send(MasterEvent::Written(checkpoint, Err(error)));
             }
         }
@@ -259,7 +259,7 @@ impl Master {
                 if let Some(pending) = pending
                     && self.latest == Some(checkpoint)
                 {
-                    self.share(Arc::new(pending.own));
+                    self.share_snapshot(Arc::new(pending.master_snapshot));
                 }
                 self.metrics.last_checkpoint_duration.set(self.clock.steady_ms() - started);
                 self.metrics.last_checkpoint_size.set(bytes as i64);
@@ -275,18 +275,19 @@ impl Master {
         stop
     }
 
-    /// Replaces a checkpoint that refers to a lost file with a full one. The tasks have all state, while a
-    /// restart would need that file; so only repeated losses count as failed checkpoints.
+    /// Retries a checkpoint that refers to a lost file as a full checkpoint. The running tasks still have all
+    /// state, whereas a restart would need the lost file. Only repeated losses therefore count as failed
+    /// checkpoints.
     fn on_files_lost(&mut self, checkpoint: CheckpointId, error: &Error) -> Option<StopReason> {
         self.needs_full = true;
-        // The text is the same each time, because a job has a limited number of different notices.
+        // The text omits the file name, because a job's number of distinct notices is limited.
         self.notices.warn(format_args!(
             "{FILES_LOST} in {}, so earlier checkpoints may not restore; a full checkpoint replaces them. Do not delete `chk-N` \
              directories of a running job, by hand or by a lifecycle rule: later checkpoints refer to their files",
             self.storage.location()
         ));
-        self.losses = self.losses.saturating_add(1);
-        if self.losses > MAX_LOSS_RETRIES {
+        self.lost_file_failures = self.lost_file_failures.saturating_add(1);
+        if self.lost_file_failures > MAX_LOSS_RETRIES {
             return self.coordinate(Event::WriteFailed(checkpoint, error.to_string()));
         }
         let now = self.clock.steady_ms();
@@ -298,12 +299,12 @@ impl Master {
     pub(super) fn note_written(&mut self, checkpoint: CheckpointId, result: &Result<WriteOutcome, Error>) {
         let (retained, needs_full) = match result {
             Ok(WriteOutcome::Checkpoint { retained, needs_full, .. }) => (retained, *needs_full),
-            // The tasks never learn that it is complete, so they cannot build on it.
+            // The tasks are never notified of an unconfirmed checkpoint, so the next one must be full.
             Ok(WriteOutcome::Unconfirmed { retained, .. }) => (retained, true),
             Ok(WriteOutcome::Savepoint { .. } | WriteOutcome::FilesLost(_)) | Err(_) => return,
         };
         self.needs_full = needs_full;
-        self.losses = 0;
+        self.lost_file_failures = 0;
         self.latest = Some(checkpoint);
         self.retained.clone_from(retained);
     }

@@ -26,7 +26,7 @@ use crate::notice::Notices;
 /// The delay between attempts to confirm a job's last checkpoint.
 const CONFIRM_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// What the thread that writes a checkpoint needs to complete it.
+/// The state that the checkpoint writer thread needs to complete a checkpoint.
 pub(super) struct Completion {
     pointer: Arc<dyn CheckpointStore>,
     cleaner: Arc<CheckpointCleaner>,
@@ -95,7 +95,7 @@ impl Master {
         }
     }
 
-    /// Fails a checkpoint that the pointer names. Unlike those of an aborted one, its files must stay.
+    /// Fails an unconfirmed checkpoint. The pointer already lists it, so its files must not be deleted.
     pub(super) fn on_unconfirmed(&mut self, checkpoint: CheckpointId, reason: String) -> Option<StopReason> {
         self.pending = None;
         self.broadcast(&Order::Kept(checkpoint));

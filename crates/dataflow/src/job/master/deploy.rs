@@ -35,7 +35,7 @@ impl Master {
         let now = self.clock.steady_ms();
         self.restarts_checked_at = now;
         let due: Vec<VertexId> =
-            self.restarting.iter().filter(|(_, r)| r.due <= now && !r.starved).map(|(v, _)| *v).collect();
+            self.restarting.iter().filter(|(_, r)| r.due <= now && !r.waits_for_slots).map(|(v, _)| *v).collect();
         if self.writing.is_some() || self.is_stopping() {
             // The checkpoint that is being written may become the one to restart from.
             return None;
@@ -55,7 +55,7 @@ impl Master {
 
         vertices.sort_unstable();
         match self.deploy(&vertices) {
-            // The owner of this master retries, and reports why the job waits.
+            // The cluster restarts this master, and reports why the job waits.
             Err(DeployFailure::Error(error @ Error::CheckpointRead { .. })) if !self.retries_reads() => {
                 return Some(StopReason::Failed(error));
             }
@@ -71,7 +71,7 @@ impl Master {
             Err(DeployFailure::Deposed) => return Some(StopReason::Abandoned),
             Ok(false) => {
                 for region in vertices.iter().map(|v| self.regions[*v]) {
-                    self.restarting.entry(region).and_modify(|r| r.starved = true);
+                    self.restarting.entry(region).and_modify(|r| r.waits_for_slots = true);
                 }
                 return None;
             }
@@ -160,7 +160,7 @@ impl Master {
             starting.iter().filter_map(|(v, attempt)| Some((*v, attempt.checked_sub(1)?))).collect();
 
         for (v, attempt) in starting {
-            self.begun.insert(v);
+            self.deployed_vertices.insert(v);
             lock(&self.observed).vertices[v].finished = 0;
             for (s, slot) in slots.iter().enumerate().take(self.graph.vertices[v].parallelism) {
                 let task = Task { attempt, worker: slot.id.clone(), finished: false, exited: false };
@@ -176,9 +176,9 @@ impl Master {
         }
         let cancel_earlier = Order::Cancel(earlier);
         vacated_workers.iter().for_each(|worker| self.workers.send(worker, cancel_earlier.clone()));
-        self.limit(outside);
+        self.send_watermark_limits(outside);
         if let Some(snapshot) = snapshot {
-            self.share(Arc::new(snapshot));
+            self.share_snapshot(Arc::new(snapshot));
         }
         Ok(true)
     }
@@ -215,7 +215,7 @@ impl Master {
         let attempt = self.attempts.get(&v).copied().unwrap_or(0);
         for (uid, committer) in vertex.committers.clone() {
             let lineage = self.config.lineage.clone();
-            self.commit_outside(move || committer.on_fresh_start(&lineage, &uid)).map_err(|source| {
+            self.run_committer(move || committer.on_fresh_start(&lineage, &uid)).map_err(|source| {
                 Error::Task { operator: vertex.name.clone(), subtask: 0, attempt, source }
             })?;
         }
@@ -264,7 +264,7 @@ impl Master {
                 let committer = committer.clone();
                 let lineage = self.config.lineage.clone();
                 let recover = move || committer.recover(&lineage, before, &committables);
-                self.commit_outside(recover).map_err(fail)?;
+                self.run_committer(recover).map_err(fail)?;
             }
         }
         Ok(begun)
@@ -277,7 +277,8 @@ impl Master {
         committer: &Arc<dyn Committer>,
         committables: Vec<Committable>,
     ) -> Result<(), OperatorError> {
-        // A committer can distinguish lost output from consumed output only if it gets all of it at once.
+        // A committer needs all committables at once to distinguish lost output from output that was
+        // consumed.
         if committables.is_empty() || self.commit_or_drop(committer, committables.clone())? {
             return Ok(());
         }
@@ -296,7 +297,7 @@ impl Master {
         committables: Vec<Committable>,
     ) -> Result<bool, OperatorError> {
         let committer = committer.clone();
-        match self.commit_outside(move || committer.commit(&committables)) {
+        match self.run_committer(move || committer.commit(&committables)) {
             Ok(()) => Ok(true),
             Err(error) if self.is_stopping() || !error.is_output_lost() => Err(error),
             Err(error) if self.config.allow_non_restored_state => {

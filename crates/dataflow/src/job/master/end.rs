@@ -58,14 +58,15 @@ impl Master {
             }
         };
         if let Some(writing) = self.writing.take() {
-            // Ends the retries of a confirmation.
+            // Makes the writer thread stop retrying the checkpoint's confirmation.
             lock(&self.observed).is_stopping = true;
             writing.join();
         }
 
         let needs_sink_cleanup = match &result {
             Ok(status) => *status == JobStatus::Canceled,
-            // Another master may be able to read the checkpoint.
+            // Leave the sinks alone after a read error: another master may still be able to restore the
+            // checkpoint.
             Err(error) => !matches!(error, Error::CheckpointRead { .. }),
         };
         let is_replaced = matches!(result, Ok(JobStatus::Suspended)) || self.storage.fenced().is_some();
@@ -79,15 +80,17 @@ impl Master {
         }
 
         self.cleaner.wait(if is_replaced { HANDOVER_DELETION_TIMEOUT } else { FINAL_DELETION_TIMEOUT });
-        self.answer_all(&result);
+        self.respond_to_stop(&result);
         self.set_status(result.as_ref().map_or(JobStatus::Failed, |status| *status));
         result
     }
 
     /// Deletes the files of a savepoint that this master has triggered and will not write.
     fn delete_unfinished_savepoint(&self) {
-        let pending = self.pending.as_ref().filter(|_| self.writing.is_none());
-        if let Some(path) = pending.and_then(|pending| pending.barrier.savepoint.as_ref()) {
+        if self.writing.is_none()
+            && let Some(pending) = &self.pending
+            && let Some(path) = &pending.barrier.savepoint
+        {
             savepoint::abandon(path);
         }
     }
@@ -160,7 +163,7 @@ impl Master {
                 Ok(MasterEvent::Cancel) if cancelled.is_none() => return ExitOutcome::Canceled,
                 Ok(_) => {}
                 Err(RecvTimeoutError::Timeout) => {
-                    self.warn_of_hanging();
+                    self.warn_hanging_tasks();
                     break;
                 }
             }
@@ -171,7 +174,7 @@ impl Master {
         }
     }
 
-    fn warn_of_hanging(&self) {
+    fn warn_hanging_tasks(&self) {
         let hanging = self.tasks.iter().filter(|(_, task)| !task.exited);
         let names: BTreeSet<&str> =
             hanging.map(|((v, _), _)| self.graph.vertices[*v].name.as_str()).collect();
@@ -188,10 +191,13 @@ impl Master {
             let Err(error) = self.track_lost_commits(Self::commit_last) else {
                 return Ok(JobStatus::Finished);
             };
-            let delay = match self.is_stopping() {
+            let delay = if self.is_stopping() {
                 // The loop below receives the pending `Cancel` or `Abandon` event.
-                true => Some(1_000),
-                false => error.is_recoverable().then(|| self.count_failure()).flatten(),
+                Some(1_000)
+            } else if error.is_recoverable() {
+                self.count_failure()
+            } else {
+                None
             };
             let Some(delay_ms) = delay else { return Err(error) };
             tracing::warn!("{error}; retrying the commit in {delay_ms} ms");
@@ -222,7 +228,7 @@ impl Master {
                 let committer = committer.clone();
                 let lineage = self.config.lineage.clone();
                 let recover = move || committer.recover(&lineage, Some(0), &committables);
-                self.commit_outside(recover).map_err(|source| Error::Task {
+                self.run_committer(recover).map_err(|source| Error::Task {
                     operator: vertex.name.clone(),
                     subtask: 0,
                     attempt: 0,

@@ -23,11 +23,11 @@ impl Master {
     }
 
     /// Commits or aborts a sink's output. Fails if the job is cancelled first.
-    pub(super) fn commit_outside(
+    pub(super) fn run_committer(
         &self,
         work: impl FnOnce() -> OperatorResult<()> + Send + 'static,
     ) -> OperatorResult<()> {
-        self.call_outside("commit", "the sink's committer", move || committing(work))
+        self.run_cancellable("commit", "the sink's committer", move || committing(work))
     }
 
     /// Creates a source's enumerator, which may list partitions or files. Fails if the job is cancelled
@@ -40,12 +40,12 @@ impl Master {
     ) -> OperatorResult<Box<dyn SplitEnumerator>> {
         let make = make.clone();
         let create = move || make(parallelism, restored.as_deref());
-        self.call_outside("enumerator", "the source's enumerator", create)
+        self.run_cancellable("enumerator", "the source's enumerator", create)
     }
 
     /// Runs `work` on a thread of that name. After a cancellation, the thread continues until the call's own
     /// timeout.
-    fn call_outside<T: Send + 'static>(
+    fn run_cancellable<T: Send + 'static>(
         &self,
         thread: &str,
         callee: &str,

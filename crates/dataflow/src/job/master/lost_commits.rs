@@ -22,12 +22,12 @@ pub(super) fn min_retained(graph: &JobGraph) -> usize {
 }
 
 /// The retained and the permanently kept checkpoints with which a master starts.
-pub(super) fn known(begin: &StartMode, pointer: Option<Pointer>) -> (Vec<CheckpointId>, Vec<CheckpointId>) {
+pub(super) fn initial_checkpoints(begin: &StartMode, pointer: Option<Pointer>) -> (Vec<CheckpointId>, Vec<CheckpointId>) {
     let Some(Pointer { retained, kept, .. }) = pointer else {
         return (begin.retained().to_vec(), Vec::new());
     };
     let retained = match begin {
-        // The earlier checkpoints still exist.
+        // Restoring a checkpoint of this lineage leaves the earlier ones retained.
         StartMode::Restore(from) if retained.contains(from) => {
             retained.into_iter().filter(|checkpoint| checkpoint <= from).collect()
         }

@@ -94,7 +94,7 @@ struct Task {
 struct PendingRestart {
     due: Timestamp,
     /// There were too few slots. The region waits for `ResourcesChanged`.
-    starved: bool,
+    waits_for_slots: bool,
 }
 
 /// A checkpoint between its trigger and its completion or abort.
@@ -104,7 +104,7 @@ struct PendingCheckpoint {
     /// The enumerators' snapshots.
     snapshots: Vec<(String, SnapshotFn)>,
     /// A copy of the master's own state, for its successors.
-    own: MasterSnapshot,
+    master_snapshot: MasterSnapshot,
     /// The state that the tasks have written.
     states: Vec<StateEntry>,
     finished: Vec<String>,
@@ -126,8 +126,8 @@ pub(super) struct Master {
     /// The next checkpoint must not build on `latest`: files of it are lost, or hold too much superseded
     /// state.
     needs_full: bool,
-    /// Checkpoints since the last completed one that referred to lost files.
-    losses: u32,
+    /// The number of checkpoints that referred to lost files since the last one was written.
+    lost_file_failures: u32,
     /// Subtasks that were deployed with state, and have not reported that they run.
     restoring: BTreeSet<Subtask>,
     regions: Vec<VertexId>,
@@ -136,7 +136,7 @@ pub(super) struct Master {
     tasks: HashMap<Subtask, Task>,
     attempts: BTreeMap<VertexId, u32>,
     /// The vertices that this master or a predecessor has deployed.
-    begun: BTreeSet<VertexId>,
+    deployed_vertices: BTreeSet<VertexId>,
     enumerators: BTreeMap<VertexId, Box<dyn SplitEnumerator>>,
     alignment: AlignmentGroups,
     stalls: StallDetector,
@@ -232,7 +232,7 @@ impl Master {
             tracing::warn!("cannot determine which checkpoints are retained: {reason}");
             None
         });
-        let (retained, kept) = lost_commits::known(begin, known);
+        let (retained, kept) = lost_commits::initial_checkpoints(begin, known);
         let handover = workers.handover();
         let kept = handover.pin(&kept);
         // A job that is alone in its process needs no label.
@@ -251,7 +251,7 @@ impl Master {
         let first = begin.highest_checkpoint().max(stored) + 1;
         let now = clock.steady_ms();
         let regions = graph.regions();
-        let start = PendingRestart { due: now, starved: false };
+        let start = PendingRestart { due: now, waits_for_slots: false };
         let slots = graph.vertices.iter().map(|vertex| vertex.parallelism).max().unwrap_or(0);
         Ok(Self {
             coordinator: CheckpointCoordinator::new(job.checkpointing.clone(), subtasks, first, now, config)
@@ -263,7 +263,7 @@ impl Master {
             cleaner: CheckpointCleaner::new(storage.clone(), has_threads),
             rescue: Rescue::default(),
             needs_full: false,
-            losses: 0,
+            lost_file_failures: 0,
             restoring: BTreeSet::new(),
             restarts_checked_at: Timestamp::MIN,
             restarting: regions.iter().map(|region| (*region, PendingRestart { ..start })).collect(),
@@ -277,7 +277,7 @@ impl Master {
             latest,
             tasks: HashMap::new(),
             attempts: BTreeMap::new(),
-            begun: BTreeSet::new(),
+            deployed_vertices: BTreeSet::new(),
             enumerators: BTreeMap::new(),
             alignment: AlignmentGroups::default(),
             stalls: StallDetector::default(),
@@ -335,7 +335,7 @@ impl Master {
                 None => inbox.recv().map_err(|_| mpsc::RecvTimeoutError::Disconnected),
                 Some(due) => inbox.recv_timeout(Duration::from_millis(due.saturating_sub(now).max(0) as u64)),
             };
-            if let Some(stop) = self.turn(event.ok()) {
+            if let Some(stop) = self.handle_event_or_tick(event.ok()) {
                 return stop;
             }
         }
@@ -344,13 +344,13 @@ impl Master {
     /// The next deadline of the coordinator or of a pending restart.
     fn next_tick(&self) -> Option<Timestamp> {
         // A restart that was already due is waiting for an event, not for a deadline.
-        let later = |r: &&PendingRestart| !r.starved && r.due > self.restarts_checked_at;
+        let later = |r: &&PendingRestart| !r.waits_for_slots && r.due > self.restarts_checked_at;
         let starts = self.restarting.values().filter(later).map(|r| r.due);
         self.coordinator.next_tick().into_iter().chain(starts).min()
     }
 
     /// Handles an event, or a tick if there is none.
-    fn turn(&mut self, event: Option<MasterEvent>) -> Option<StopReason> {
+    fn handle_event_or_tick(&mut self, event: Option<MasterEvent>) -> Option<StopReason> {
         let stop = match event {
             Some(event) => self.on_event(event),
             None => self.coordinate(Event::Tick),
@@ -365,7 +365,7 @@ impl Master {
             MasterEvent::Idle(worker, since) => self.on_idle(worker, since),
             MasterEvent::WorkerLost(worker) => self.on_worker_lost(&worker),
             MasterEvent::ResourcesChanged => {
-                self.restarting.values_mut().for_each(|r| r.starved = false);
+                self.restarting.values_mut().for_each(|r| r.waits_for_slots = false);
                 None
             }
             MasterEvent::Written(checkpoint, result) => self.on_written(checkpoint, result),
@@ -399,7 +399,7 @@ impl Master {
             }
             Report::Progress(task, watermark) if self.is_current(task) => {
                 let limits = self.alignment.report((task.vertex, task.subtask), watermark);
-                self.limit(limits);
+                self.send_watermark_limits(limits);
                 None
             }
             Report::Finished(task) if self.is_current(task) => self.on_finished(task),
@@ -475,7 +475,7 @@ impl Master {
         }
         lock(&self.observed).vertices[task.vertex].finished += 1;
         let limits = self.alignment.report((task.vertex, task.subtask), None);
-        self.limit(limits);
+        self.send_watermark_limits(limits);
         self.check_all_finished()
     }
 
@@ -489,7 +489,7 @@ impl Master {
     }
 
     /// Sends sources their maximum allowed watermarks.
-    fn limit(&mut self, limits: WatermarkLimits) {
+    fn send_watermark_limits(&mut self, limits: WatermarkLimits) {
         for (subtask, limit) in limits {
             if let Some(task) = self.tasks.get(&subtask) {
                 let id = TaskId { vertex: subtask.0, subtask: subtask.1, attempt: task.attempt };
@@ -508,15 +508,16 @@ impl Master {
     /// Sends an order to all workers that have or had tasks. A worker must learn that a checkpoint has
     /// completed before it learns that a later one was aborted.
     fn broadcast(&mut self, order: &Order) {
-        for worker in hosts(&self.tasks) {
+        for worker in task_workers(&self.tasks) {
             self.workers.send(worker, order.clone());
         }
     }
 
-    /// Leaves the master's part of a confirmed checkpoint for its successors.
-    fn share(&mut self, snapshot: Arc<MasterSnapshot>) {
+    /// Hands the master's part of a confirmed checkpoint to the workers and the handover, for the next
+    /// master.
+    fn share_snapshot(&mut self, snapshot: Arc<MasterSnapshot>) {
         if snapshot.is_sendable() {
-            for worker in hosts(&self.tasks) {
+            for worker in task_workers(&self.tasks) {
                 self.workers.send_snapshot(worker, &snapshot);
             }
         }
@@ -549,7 +550,7 @@ impl Master {
         error: Error,
         is_recoverable: bool,
     ) -> Option<StopReason> {
-        let delay = is_recoverable.then(|| self.count_failure()).flatten();
+        let delay = if is_recoverable { self.count_failure() } else { None };
         let Some(delay_ms) = delay else { return Some(StopReason::Failed(error)) };
 
         let what = if regions.len() == 1 { "its region restarts" } else { "all regions restart" };
@@ -560,7 +561,7 @@ impl Master {
         let due = self.clock.steady_ms() + delay_ms;
         let mut attempts = BTreeMap::new();
         for region in regions {
-            self.restarting.insert(region, PendingRestart { due, starved: false });
+            self.restarting.insert(region, PendingRestart { due, waits_for_slots: false });
             let of = self.vertices_of(region).into_iter();
             attempts.extend(of.map(|v| (v, self.attempts.get(&v).copied().unwrap_or(0))));
         }
@@ -621,7 +622,7 @@ impl Master {
 }
 
 /// The workers that have or had tasks.
-fn hosts(tasks: &HashMap<Subtask, Task>) -> BTreeSet<&WorkerId> {
+fn task_workers(tasks: &HashMap<Subtask, Task>) -> BTreeSet<&WorkerId> {
     tasks.values().map(|task| &task.worker).collect()
 }
 

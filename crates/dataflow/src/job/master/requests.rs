@@ -43,7 +43,7 @@ impl Master {
         self.coordinate(Event::Requested(request))
     }
 
-    pub(super) fn answer(&mut self, request: RequestId, answer: Result<CheckpointId, String>) {
+    pub(super) fn respond(&mut self, request: RequestId, answer: Result<CheckpointId, String>) {
         match (self.requests.waiting.remove(&request), answer) {
             (Some((Trigger::Stop { .. }, reply)), Ok(checkpoint)) => {
                 self.requests.completed_stop = Some((checkpoint, reply));
@@ -55,7 +55,7 @@ impl Master {
 
     /// Responds to a pending stop request when the master ends. Other requests fail when their replies are
     /// dropped.
-    pub(super) fn answer_all(&mut self, result: &Result<JobStatus, Error>) {
+    pub(super) fn respond_to_stop(&mut self, result: &Result<JobStatus, Error>) {
         if let Some((checkpoint, reply)) = self.requests.completed_stop.take() {
             match result {
                 Ok(JobStatus::Finished) => reply.send(Ok(checkpoint)),

@@ -55,7 +55,11 @@ impl Master {
 
     /// Checks that a restart could restore and commit the latest checkpoint, if there is one.
     fn check_restore_point(&mut self) -> Result<(), String> {
-        let Some(latest) = self.latest.filter(|_| self.storage.is_durable()) else { return Ok(()) };
+        let Some(latest) = self.latest else { return Ok(()) };
+        if !self.storage.is_durable() {
+            return Ok(());
+        }
+
         let storage = self.storage.clone();
         let pointer = self.pointer.clone();
         let check = move || {

@@ -149,9 +149,11 @@ impl Master {
         for (v, vertex) in sinks() {
             // A vertex that was never deployed has no output. `tasks` cannot show that, since tasks may be
             // lost together with their worker and master.
-            let Some(attempt) = self.attempts.get(&v).copied().filter(|_| self.begun.contains(&v)) else {
+            if !self.deployed_vertices.contains(&v) {
                 continue;
-            };
+            }
+            let Some(attempt) = self.attempts.get(&v).copied() else { continue };
+
             for (uid, committer) in &vertex.committers {
                 let cleanup = SinkCleanup {
                     committer: committer.clone(),

@@ -88,27 +88,27 @@ impl SteppedMaster {
     /// Handles the next event. Returns false if there is none.
     pub fn step(&mut self) -> bool {
         let Ok(event) = self.inbox.try_recv() else { return false };
-        self.turn(Some(event));
+        self.handle_event_or_tick(Some(event));
         true
     }
 
-    /// Time has passed.
+    /// Handles the deadlines that have expired.
     pub fn tick(&mut self) {
-        self.turn(None);
+        self.handle_event_or_tick(None);
     }
 
-    fn turn(&mut self, event: Option<MasterEvent>) {
+    fn handle_event_or_tick(&mut self, event: Option<MasterEvent>) {
         if self.stop.is_none() {
-            self.stop = self.master.turn(event);
+            self.stop = self.master.handle_event_or_tick(event);
         }
     }
 
     /// The master's next deadline, in monotonic time.
     pub fn next_tick(&self) -> Option<Timestamp> {
-        self.master.next_tick().filter(|_| self.stop.is_none())
+        if self.stop.is_some() { None } else { self.master.next_tick() }
     }
 
-    /// Whether a checkpoint is to be written.
+    /// Whether a checkpoint write is pending.
     pub fn has_chore(&self) -> bool {
         !lock(&self.pending_writes).is_empty()
     }

@@ -17,8 +17,8 @@ use crate::pacing::queue::{InputQueue, QueuedRows, TaskStatus};
 use crate::pacing::stored::fenced_marker;
 use crate::state::SnapshotFn;
 
-/// For this long after the aligned timeout, a task serves no queue. Reading ahead has short gaps, such as the
-/// round trip of a credit, and a slice in each of them would add up.
+/// For this long after the aligned timeout, a task only reads ahead and does not process its queues. Reading
+/// has short gaps, such as a credit's round trip, and processing a slice in each gap would delay the barrier.
 const READ_AHEAD_PERIOD: Duration = Duration::from_secs(2);
 
 /// A barrier that has reached the task, with the state captured on its arrival.
@@ -43,19 +43,20 @@ pub(super) struct PendingBarriers {
     /// `overtake_at` had passed when the current step began.
     is_overdue: bool,
     /// The current step began within the [`READ_AHEAD_PERIOD`].
-    only_reads: bool,
-    /// The task was backpressured for so long that it may now have room only because its consumers read ahead.
-    /// Serving its queues would move their rows downstream, where a join has multiplied them.
+    is_in_read_ahead_period: bool,
+    /// The task was backpressured for so long that it may now have capacity only because its consumers read
+    /// ahead. Processing its queues would only move the rows into downstream queues, multiplied by any join
+    /// in between.
     is_throttled: bool,
 }
 
 impl PendingBarriers {
     /// When a waiting task must wake: at the aligned timeout, and at the end of the read-ahead period.
     pub(super) fn wake_at(&self) -> Option<Instant> {
-        if self.only_reads {
+        if self.is_in_read_ahead_period {
             return self.overtake_at.map(|at| at + READ_AHEAD_PERIOD);
         }
-        self.overtake_at.filter(|_| !self.is_overdue)
+        if self.is_overdue { None } else { self.overtake_at }
     }
 
     /// Ends the aligned timeout of the checkpoints up to this one.
@@ -68,7 +69,7 @@ impl PendingBarriers {
 }
 
 impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
-    /// The last operator that has queued input.
+    /// The chain index of the last operator that has queued input.
     pub(super) fn last_queued(&self) -> Option<usize> {
         let in_chain = self.chain.0.iter().rposition(|link| link.has_queued_input());
         in_chain.map(|index| index + 1).or_else(|| self.head.has_queued_input().then_some(0))
@@ -103,7 +104,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
     }
 
     /// The number of operators that the fence blocks.
-    pub(super) fn held_count(&self) -> usize {
+    pub(super) fn fenced_operator_count(&self) -> usize {
         match self.pacing.fence {
             Some((vertex, _)) if vertex > self.id.vertex => self.chain.0.len() + 1,
             // A source with a head operator precedes it in the vertex's chain.
@@ -114,12 +115,12 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         }
     }
 
-    /// The first operator whose timers may fire. Like input, they wait for the queues downstream,
-    /// unless the head operator needs them before it can take a barrier.
-    pub(super) fn first_with_timers(&self) -> usize {
+    /// The chain index of the first operator whose timers may fire. Like input, timers wait for the
+    /// downstream queues to drain, unless the head operator must fire them before it can accept a barrier.
+    pub(super) fn first_timer_operator(&self) -> usize {
         match self.last_queued() {
-            Some(last) if self.wants_input() => last.max(self.held_count()),
-            _ => self.held_count(),
+            Some(last) if self.wants_input() => last.max(self.fenced_operator_count()),
+            _ => self.fenced_operator_count(),
         }
     }
 
@@ -164,8 +165,8 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         let Some(overtake_at) = self.barriers.overtake_at else { return };
         let now = monotonic::now();
         self.barriers.is_overdue = overtake_at <= now;
-        self.barriers.only_reads = (overtake_at..overtake_at + READ_AHEAD_PERIOD).contains(&now);
-        // The timeouts of the consumers may expire a little earlier.
+        self.barriers.is_in_read_ahead_period = (overtake_at..overtake_at + READ_AHEAD_PERIOD).contains(&now);
+        // Allow a margin, because the consumers' aligned timeouts may expire a little earlier.
         self.barriers.is_throttled |=
             was_backpressured && overtake_at <= now + self.pacing.aligned_timeout / 2;
     }
@@ -227,28 +228,28 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
     }
 
     /// The operator whose queue can be served now.
-    fn next_served(&self) -> Option<usize> {
-        let index = self.last_queued().filter(|index| *index >= self.held_count())?;
-        let is_paused = self.barriers.is_throttled || self.barriers.only_reads;
+    fn next_queue_to_serve(&self) -> Option<usize> {
+        let index = self.last_queued().filter(|index| *index >= self.fenced_operator_count())?;
+        let is_paused = self.barriers.is_throttled || self.barriers.is_in_read_ahead_period;
         let is_throttled = is_paused && self.can_store_queues() && !self.has_full_queue();
         (!is_throttled && (index > 0 || self.wants_input())).then_some(index)
     }
 
     /// Whether the next step can serve a queue or pass a barrier, if there is room.
     pub(super) fn has_runnable_work(&self) -> bool {
-        self.next_served().is_some() || self.is_barrier_ready()
+        self.next_queue_to_serve().is_some() || self.is_barrier_ready()
     }
 
     /// Fires timers, and processes one slice or watermark. Returns what to wait for if that is not possible.
     pub(in crate::task) fn serve_queues(&mut self) -> OperatorResult<Option<WaitFor>> {
-        // The choice precedes the timers, whose output could otherwise starve this queue.
-        let index = self.next_served();
+        // Choose the queue before firing timers, whose output could otherwise starve it.
+        let index = self.next_queue_to_serve();
         let wanted_input = self.wants_input();
         self.before_input()?;
 
         match index {
             None if wanted_input => return Ok(Some(WaitFor::Input)),
-            None => return Ok((!self.wants_input()).then_some(WaitFor::Answer)),
+            None => return Ok((!self.wants_input()).then_some(WaitFor::Response)),
             Some(0) if !self.wants_input() => {}
             Some(0) => {
                 if self.head.serve_queue(&mut self.chain.tail(&mut self.out))? {
