@@ -78,8 +78,8 @@ pub const SCAN_ADVICE: &str =
 /// The parse warnings of a decoder, at most one of each kind.
 #[derive(Default)]
 pub(crate) struct ParseWarnings {
-    pub(crate) known: Vec<ParseWarning>,
-    pub(crate) new: Vec<(ParseWarning, RecordError)>,
+    pub(crate) seen_kinds: Vec<ParseWarning>,
+    pub(crate) pending: Vec<(ParseWarning, RecordError)>,
 }
 
 impl ParseWarnings {
@@ -91,18 +91,18 @@ impl ParseWarnings {
         end: usize,
         reason: impl FnOnce() -> String,
     ) {
-        if !self.known.contains(&warning) {
-            self.known.push(warning);
-            self.new.push((warning, RecordError { offset, end, reason: reason() }));
+        if !self.seen_kinds.contains(&warning) {
+            self.seen_kinds.push(warning);
+            self.pending.push((warning, RecordError { offset, end, reason: reason() }));
         }
     }
 
     /// Undoes all but the first `count` pending warnings, and returns whether there were more.
     #[inline]
     pub(crate) fn discard_after(&mut self, count: usize) -> bool {
-        let excess = self.new.len() - count;
-        self.new.truncate(count);
-        self.known.truncate(self.known.len() - excess);
+        let excess = self.pending.len() - count;
+        self.pending.truncate(count);
+        self.seen_kinds.truncate(self.seen_kinds.len() - excess);
         excess > 0
     }
 }
@@ -128,7 +128,7 @@ impl ReportedWarnings {
 
 /// Reads records from bytes.
 pub trait Decoder: Send {
-    /// Fetches what decoding a document requires, such as its schema. May block on a server.
+    /// Fetches any external metadata that a document needs, such as its schema. May block on a server.
     ///
     /// # Errors
     /// When the fetch fails.

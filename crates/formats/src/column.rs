@@ -142,7 +142,8 @@ impl Bytes {
 
     fn take(&mut self) -> (OffsetBuffer<i32>, Buffer, Option<NullBuffer>) {
         let nulls = self.nulls.finish(self.rows());
-        // Without a margin, every other batch would be a little larger, and double its buffer.
+        // Reserve a margin: otherwise about half of all batches would just exceed the capacity and
+        // reallocate.
         let capacity = (self.offsets.len(), self.values.len() + self.values.len() / 32 + BLOCK_BYTES);
         let mut offsets = std::mem::replace(&mut self.offsets, Vec::with_capacity(capacity.0));
         self.offsets.push(0);
@@ -462,9 +463,12 @@ impl Column {
             }
             Self::Timestamp { values, per_second, zoned } if *zoned == is_zoned => {
                 let nanos = nanos.unwrap_or(0);
-                let value = time::to_epoch(days, nanos, *per_second);
-                let value = value.filter(|_| may_cut || nanos % (1_000_000_000 / *per_second) == 0);
-                value.map(|value| values.values.push(value)).is_some()
+                let Some(value) = time::to_epoch(days, nanos, *per_second) else { return false };
+                if !may_cut && nanos % (1_000_000_000 / *per_second) != 0 {
+                    return false;
+                }
+                values.values.push(value);
+                true
             }
             _ => false,
         }

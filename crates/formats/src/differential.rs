@@ -32,9 +32,9 @@ struct Generator {
     state: u64,
     /// One in `rarity` random choices is an unusual case.
     rarity: usize,
-    /// One in so many objects has its fields changed.
+    /// One in this many objects has its fields changed.
     shuffle_rarity: usize,
-    /// In half of all strings, one in so many pieces is special.
+    /// In half of all strings, one in this many pieces is a special character.
     special_rarity: usize,
 }
 
@@ -153,7 +153,7 @@ impl Generator {
         }
     }
 
-    /// Some names differ only after their first block.
+    /// Generates columns. Some names differ only after their first SIMD block.
     fn columns(&mut self, depth: usize) -> Vec<Field> {
         let column = |this: &mut Self, i| {
             Field::new(format!("{}{i}", "n".repeat(this.pick(&[1, 1, 5, 28, 40]))), this.kind(depth).into())
@@ -304,7 +304,7 @@ struct Case {
 
 /// How a reader passes a file to its decoder.
 #[derive(Debug, Clone, Copy)]
-struct Reading {
+struct ReadSettings {
     /// The number of further bytes in each call.
     step: usize,
     /// The offset at which the split ends.
@@ -332,7 +332,7 @@ impl Case {
     }
 
     /// Everything that a decoder reports for the records as one file.
-    fn file_transcript(&self, reading: Reading) -> Transcript {
+    fn file_transcript(&self, reading: ReadSettings) -> Transcript {
         let text = self.records.concat();
         let mut decoder = self.format.decoder(&self.columns, &self.projection);
         decoder.start_file();
@@ -410,7 +410,7 @@ fn compare(generate: impl Fn(&mut Generator) -> Case) {
     for seed in streamkeeper_test_rounds::seeds(200, 5_000) {
         let mut generator = Generator::new(seed);
         let case = generate(&mut generator);
-        let reading = Reading {
+        let reading = ReadSettings {
             step: generator.pick(&[37, 500, 1 << 20, 1 << 20]),
             split_end: generator.pick(&[1_000, usize::MAX, usize::MAX, usize::MAX]),
             max_rows: generator.pick(&[1, 13, usize::MAX, usize::MAX]),

@@ -125,7 +125,7 @@ impl RowEncoder {
                 RowEncoderKind::Text(Box::new(JsonEncoder::new(options, columns)))
             }
             TextForm::Parquet => {
-                let columns: Vec<Field> = columns.iter().map(spelled_column).collect();
+                let columns: Vec<Field> = columns.iter().map(stringified_column).collect();
                 RowEncoderKind::File(Box::new(ParquetEncoder::new(ParquetOptions::for_all(), &columns)))
             }
             TextForm::Arrow => RowEncoderKind::Arrow(Box::new(IpcEncoder::new(IpcForm::Stream, columns))),
@@ -226,12 +226,16 @@ pub struct JsonValues<'a> {
 }
 
 impl<'a> JsonValues<'a> {
+    /// Checks that JSON can represent these columns.
+    ///
     /// # Errors
     /// When JSON cannot represent a column's type.
     pub fn check(columns: &[Field]) -> Result<(), ConnectorError> {
         json::check(columns)
     }
 
+    /// Creates an encoder of the rows of these arrays.
+    ///
     /// # Errors
     /// When an array has no SQL type.
     pub fn new(arrays: &'a [ArrayRef]) -> OperatorResult<Self> {
@@ -275,7 +279,7 @@ fn with_decimal_commas(batch: &RecordBatch) -> OperatorResult<RecordBatch> {
 }
 
 /// The column's definition after conversion by [`spelled`].
-fn spelled_column(column: &Field) -> Field {
+fn stringified_column(column: &Field) -> Field {
     match column.data_type.kind {
         TypeKind::IntervalDayTime | TypeKind::IntervalYearMonth | TypeKind::Bitmap => {
             Field::new(column.name.clone(), DataType::string())

@@ -10,11 +10,11 @@ use std::cell::Cell;
 /// The fast paths that decoders may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FastPaths {
-    /// All, with the best instruction set of the processor.
+    /// All fast paths, with the processor's best instruction set.
     All,
-    /// All, with the instructions that every processor of the build's target has.
+    /// All fast paths, with only the baseline instructions of the build's target.
     Baseline,
-    /// None: the general parsers decode everything.
+    /// No fast paths: the general parsers decode everything.
     Disabled,
 }
 
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn attempts_become_rare_while_they_fail_and_resume_afterwards() {
+    fn fast_path_backs_off_after_failures_and_then_recovers() {
         let mut backoff = Backoff::new(16);
         assert!(attempts(&mut backoff, |_| true) < 200);
         let rarely_fails = |record: usize| record.is_multiple_of(100);

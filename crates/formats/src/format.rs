@@ -28,7 +28,7 @@ pub enum Format {
     Protobuf(protobuf::ProtobufOptions),
 }
 
-/// A format's name, options and factory. To add one, put it into [`FORMATS`].
+/// A format's name, options and factory. New formats are registered in [`FORMATS`].
 pub struct NamedFormat {
     pub name: &'static str,
     /// The format's options, named without the `<format>.` prefix.
@@ -39,7 +39,7 @@ pub struct NamedFormat {
 /// All formats, by name.
 pub const FORMATS: [NamedFormat; 15] = [
     log("apache"),
-    NamedFormat { name: "arrow", options: &[], create: |name, _| Err(only_for_files(name)) },
+    NamedFormat { name: "arrow", options: &[], create: |name, _| Err(files_only_error(name)) },
     NamedFormat {
         name: "avro",
         options: &[avro::OPTIONS],
@@ -69,7 +69,7 @@ pub const FORMATS: [NamedFormat; 15] = [
         name: "parquet",
         options: &[parquet::OPTIONS],
         // This format needs random access and is not record-oriented: see `FileFormat`.
-        create: |name, _| Err(only_for_files(name)),
+        create: |name, _| Err(files_only_error(name)),
     },
     NamedFormat {
         name: "protobuf",
@@ -84,7 +84,7 @@ pub const FORMATS: [NamedFormat; 15] = [
     log("syslog"),
 ];
 
-fn only_for_files(name: &str) -> ConnectorError {
+fn files_only_error(name: &str) -> ConnectorError {
     ConnectorError::invalid(format!("the {name} format is only supported by the connector 'filesystem'"))
 }
 
@@ -242,7 +242,7 @@ impl Format {
         )))
     }
 
-    /// The bytes that, found in a file, mean that a line end may be part of a value.
+    /// The bytes whose presence in a file means that a line end may be part of a value, such as a CSV quote.
     pub fn hides_line_ends(&self) -> [Option<u8>; 2] {
         match self {
             Self::Csv(options) => [options.quote, options.escape],
@@ -285,7 +285,7 @@ pub enum FileFormat {
 }
 
 impl FileFormat {
-    /// As [`Format::from_options`].
+    /// Creates the file format that the option `format` names, like [`Format::from_options`].
     pub fn from_options(options: &Options<'_>) -> Result<Self, ConnectorError> {
         match options.required("format")? {
             "parquet" => {
@@ -298,7 +298,7 @@ impl FileFormat {
         }
     }
 
-    /// As [`Format::exact`].
+    /// Configures the format for inferred types, like [`Format::exact`].
     pub fn exact(self, cuts_times: bool) -> Self {
         match self {
             Self::Records(format) => Self::Records(format.exact(cuts_times)),
@@ -320,7 +320,7 @@ impl FileFormat {
         }
     }
 
-    /// As [`Format::add_metadata`].
+    /// Adds a metadata column, like [`Format::add_metadata`].
     pub fn add_metadata(&mut self, column: &MetadataColumn, key: &str) -> Result<usize, ConnectorError> {
         match self {
             Self::Records(format) => format.add_metadata(column, key),
@@ -333,7 +333,7 @@ impl FileFormat {
         }
     }
 
-    /// As [`Format::check`].
+    /// Rejects columns whose types the format cannot represent, like [`Format::check`].
     pub fn check(&self, columns: &[Field]) -> Result<(), ConnectorError> {
         match self {
             Self::Records(format) => format.check(columns),

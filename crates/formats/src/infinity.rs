@@ -60,7 +60,7 @@ impl InfinityMode {
     #[cold]
     pub fn push(self, column: &mut Column, name: &str, text: &[u8]) -> bool {
         if matches!(column, Column::Decimal { .. } | Column::Double(_)) {
-            return amount(text).is_some_and(|number| column.push_number(&number));
+            return parse_money(text).is_some_and(|number| column.push_number(&number));
         }
         let Some(read) = read(text) else { return false };
         let value = match (&*column, read) {
@@ -91,7 +91,7 @@ impl InfinityMode {
                     "column `{name}` has {text}, which is read as {becomes}; set '{OPTION}' to \
                      change this"
                 ));
-                (self == Self::Limit).then(|| limit(column, is_last))
+                (self == Self::Limit).then(|| time_limit(column, is_last))
             }
         };
         match (column, value) {
@@ -105,7 +105,7 @@ impl InfinityMode {
 }
 
 /// Extracts the number from a money amount such as `-$1,234.50`, as PostgreSQL's JDBC driver does.
-fn amount(text: &[u8]) -> Option<Vec<u8>> {
+fn parse_money(text: &[u8]) -> Option<Vec<u8>> {
     let (sign, digits) = match text {
         [b'$', digits @ ..] => (None, digits),
         [b'-', b'$', digits @ ..] => (Some(b'-'), digits),
@@ -115,7 +115,7 @@ fn amount(text: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// The maximum or minimum time of a column's type.
-fn limit(column: &Column, is_last: bool) -> i64 {
+fn time_limit(column: &Column, is_last: bool) -> i64 {
     match (column, is_last) {
         (Column::Timestamp { per_second, .. }, true) => {
             to_epoch(LAST_DAY, NANOS_PER_DAY - 1, *per_second).unwrap_or(i64::MAX)

@@ -36,14 +36,14 @@ pub(super) fn transcode_to_utf8(
         out.extend_from_slice(&text);
     });
 
-    if !parse_warnings.known.contains(&ParseWarning::Charset) {
-        parse_warnings.known.push(ParseWarning::Charset);
+    if !parse_warnings.seen_kinds.contains(&ParseWarning::Charset) {
+        parse_warnings.seen_kinds.push(ParseWarning::Charset);
         let reason = format!(
             "some strings are not Unicode and are read as {}; select another encoding with /*+ \
              OPTIONS('csv.charset' = '…') */, or 'raw.charset' for lines",
             charset.name()
         );
-        parse_warnings.new.push((ParseWarning::Charset, RecordError { offset: 0, end: 0, reason }));
+        parse_warnings.pending.push((ParseWarning::Charset, RecordError { offset: 0, end: 0, reason }));
     }
 }
 
@@ -68,6 +68,6 @@ mod tests {
         let array = column.finish().unwrap();
         let values: Vec<_> = array.as_string::<i32>().iter().collect();
         assert_eq!(values, [Some("Münchner Straße"), Some("Zürich"), Some("Ulm"), Some(""), None]);
-        assert!(parse_warnings.new[0].1.reason.contains("windows-1252"));
+        assert!(parse_warnings.pending[0].1.reason.contains("windows-1252"));
     }
 }

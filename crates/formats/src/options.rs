@@ -357,7 +357,7 @@ mod tests {
     use crate::declared::{ignored, needless, only, text};
 
     #[test]
-    fn durations_take_flinks_units() {
+    fn durations_are_parsed_with_flink_units() {
         assert_eq!(parse_duration("30 min"), Some(Duration::from_secs(1800)));
         assert_eq!(parse_duration("5"), Some(Duration::from_millis(5)));
         assert_eq!(parse_duration("99999999999999999999 d"), None);

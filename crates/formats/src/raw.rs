@@ -202,7 +202,7 @@ impl Decoder for RawDecoder {
     }
 
     fn take_doubts(&mut self) -> Vec<(ParseWarning, RecordError)> {
-        std::mem::take(&mut self.parse_warnings.new)
+        std::mem::take(&mut self.parse_warnings.pending)
     }
 
     fn take_skipped(&mut self) -> u64 {

@@ -32,7 +32,7 @@ fn word(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
-/// The number of bytes from 0 to 9 before the first other byte.
+/// The number of leading bytes whose value is from 0 to 9.
 #[inline(always)]
 fn leading_digits(digits: u64) -> usize {
     // The high bit of each byte above 9. A carry can only affect bytes after the first of them.
@@ -162,7 +162,7 @@ pub(crate) fn integer_between<T: TryFrom<i64>>(
     };
 
     let magnitude = simd.parse_digits(text, count)?;
-    // Only zero itself starts with a zero.
+    // Reject leading zeros.
     if magnitude < POWERS_OF_TEN[count - 1] && end - start > 1 {
         return None;
     }

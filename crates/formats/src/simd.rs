@@ -66,13 +66,13 @@ pub(crate) trait Simd: Copy {
     /// Calls a kernel that is compiled for this instruction set.
     fn run<T>(self, kernel: impl FnOnce() -> T) -> T;
 
-    /// The bytes that are among `needles`.
+    /// A bit mask of the bytes that are among `needles`.
     fn any_of<const N: usize>(self, block: &Block, needles: [u8; N]) -> u32;
 
-    /// The positions at which two blocks have the same byte.
+    /// A bit mask of the positions at which two blocks have the same byte.
     fn equal(self, a: &Block, b: &Block) -> u32;
 
-    /// The bytes that are ASCII digits.
+    /// A bit mask of the bytes that are ASCII digits.
     #[inline(always)]
     fn digits(self, block: &Block) -> u32 {
         // This loop is auto-vectorized.
@@ -136,7 +136,7 @@ pub(crate) use with_simd;
 pub(crate) struct Baseline;
 
 impl Simd for Baseline {
-    // As a separate function, a kernel does not compete for registers with its caller.
+    // Not inlined, so that the kernel does not compete for registers with its caller.
     #[inline(never)]
     fn run<T>(self, kernel: impl FnOnce() -> T) -> T {
         kernel()
@@ -275,7 +275,7 @@ mod sse2 {
 
     use super::{Block, opaque_mask};
 
-    /// The bytes that are among `needles`.
+    /// A bit mask of the bytes that are among `needles`.
     #[inline(always)]
     pub(crate) fn any_of<const N: usize>(block: &Block, needles: [u8; N]) -> u32 {
         // SAFETY: this module is compiled only with SSE2, and a vector is plain data.
@@ -292,7 +292,7 @@ mod sse2 {
         }
     }
 
-    /// The positions at which two blocks have the same byte.
+    /// A bit mask of the positions at which two blocks have the same byte.
     #[inline(always)]
     pub(crate) fn equal(a: &Block, b: &Block) -> u32 {
         // SAFETY: as in `any_of`.
@@ -325,7 +325,7 @@ mod neon {
         }
     }
 
-    /// The bytes that are among `needles`.
+    /// A bit mask of the bytes that are among `needles`.
     #[inline(always)]
     pub(crate) fn any_of<const N: usize>(block: &Block, needles: [u8; N]) -> u32 {
         // SAFETY: this module is compiled only with NEON, and a vector is plain data.
@@ -341,7 +341,7 @@ mod neon {
         }
     }
 
-    /// The positions at which two blocks have the same byte.
+    /// A bit mask of the positions at which two blocks have the same byte.
     #[inline(always)]
     pub(crate) fn equal(a: &Block, b: &Block) -> u32 {
         // SAFETY: as in `any_of`.
@@ -372,13 +372,13 @@ mod portable {
         flags.as_chunks::<8>().0.iter().rev().fold(0, |all, word| all << 8 | bits(word))
     }
 
-    /// The bytes that are among `needles`.
+    /// A bit mask of the bytes that are among `needles`.
     #[inline(always)]
     pub(crate) fn any_of<const N: usize>(block: &Block, needles: [u8; N]) -> u32 {
         pack(block.map(|byte| needles.iter().fold(0, |found, needle| found | u8::from(byte == *needle))))
     }
 
-    /// The positions at which two blocks have the same byte.
+    /// A bit mask of the positions at which two blocks have the same byte.
     #[inline(always)]
     pub(crate) fn equal(a: &Block, b: &Block) -> u32 {
         pack(std::array::from_fn(|i| u8::from(a[i] == b[i])))
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn comparisons_agree_with_a_loop() {
+    fn simd_comparisons_match_a_scalar_loop() {
         let mut state = 1u64;
         let mut byte = || {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn digits_are_found_among_all_bytes() {
+    fn digit_mask_is_correct_for_every_byte_value() {
         for first in (0..=u8::MAX).step_by(BLOCK_BYTES) {
             let block: Block = std::array::from_fn(|i| first + i as u8);
             for set in instruction_sets() {

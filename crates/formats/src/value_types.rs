@@ -61,13 +61,14 @@ pub(crate) struct TypeCandidates {
     types: Types,
     /// The candidate types if times may have any notation.
     any_notation_types: Types,
-    any: bool,
+    has_values: bool,
     /// The unit of the numbers. Amounts in different currencies cannot be summed.
     unit: Option<Unit>,
-    /// The maximum number of integer digits. The next fields are the maximum fractional digits of numbers and
-    /// of times.
+    /// The maximum number of integer digits.
     integer_digits: usize,
+    /// The maximum number of fractional digits of numbers.
     scale: usize,
+    /// The maximum number of fractional digits of times.
     fraction: usize,
     /// A date is outside the range of nanosecond timestamps.
     has_distant_date: bool,
@@ -78,7 +79,7 @@ impl Default for TypeCandidates {
         Self {
             types: Types::MAX,
             any_notation_types: Types::MAX,
-            any: false,
+            has_values: false,
             unit: None,
             integer_digits: 0,
             scale: 0,
@@ -90,7 +91,7 @@ impl Default for TypeCandidates {
 
 impl TypeCandidates {
     pub(crate) fn add(&mut self, text: &[u8], context: ValueContext) {
-        self.any = true;
+        self.has_values = true;
         if self.any_notation_types != 0 {
             let found =
                 if context == ValueContext::JsonString { localized_time(text, DateOrder::Ymd) } else { None };
@@ -125,7 +126,7 @@ impl TypeCandidates {
         }
         let found = localized_types(text, notation, normalized);
         let Some((found, unit)) = found else { return self.add(text, ValueContext::Csv) };
-        self.any = true;
+        self.has_values = true;
         self.types &= found.types;
         if *self.unit.get_or_insert(unit) != unit {
             self.types = 0;
@@ -137,7 +138,7 @@ impl TypeCandidates {
     pub(crate) fn times(&self) -> [bool; 3] {
         const SQL: Types = TIMESTAMP | TIMESTAMP_LTZ;
         const ISO: Types = ISO_TIMESTAMP | ISO_TIMESTAMP_LTZ;
-        let has = |types: Types| self.any && types != 0;
+        let has = |types: Types| self.has_values && types != 0;
         let any_notation_types = has(self.any_notation_types & (SQL | DATE)) && self.types & DATE == 0;
         [has(self.types & SQL), has(self.types & ISO), any_notation_types]
     }
@@ -146,7 +147,7 @@ impl TypeCandidates {
     pub(crate) fn json_type(&self, times: JsonTimestampFormat) -> DataType {
         match times {
             JsonTimestampFormat::As(format) => self.data_type(format),
-            JsonTimestampFormat::Any if self.any && self.any_notation_types != 0 => {
+            JsonTimestampFormat::Any if self.has_values && self.any_notation_types != 0 => {
                 Self { types: self.any_notation_types, ..self.clone() }.data_type(TimestampFormat::Sql)
             }
             JsonTimestampFormat::Any => self.data_type(TimestampFormat::Sql),
@@ -159,7 +160,7 @@ impl TypeCandidates {
             TimestampFormat::Sql => (TIMESTAMP, TIMESTAMP_LTZ),
             TimestampFormat::Iso8601 => (ISO_TIMESTAMP, ISO_TIMESTAMP_LTZ),
         };
-        let has = |of: Types| self.any && self.types & of != 0;
+        let has = |of: Types| self.has_values && self.types & of != 0;
         let precision = match self.fraction {
             0..=3 => 3,
             4..=6 => 6,
@@ -189,7 +190,7 @@ impl TypeCandidates {
 
     /// Whether the column has values, and their common type is not STRING.
     pub(crate) fn is_typed(&self) -> bool {
-        self.any && self.types != 0
+        self.has_values && self.types != 0
     }
 
     /// Whether a text matches one of the candidate types.
@@ -206,7 +207,7 @@ impl TypeCandidates {
 
     /// Whether any value was added.
     pub(crate) fn has_values(&self) -> bool {
-        self.any
+        self.has_values
     }
 }
 
@@ -296,14 +297,14 @@ fn number(text: &[u8]) -> Option<ValueTypes> {
         [] => found(text.parse::<i64>().map_or(0, |_| BIGINT) | DECIMAL, 0),
         [b'.', fraction @ ..] if !fraction.is_empty() && fraction.iter().all(u8::is_ascii_digit) => {
             let significant = integer_digits + fraction.len();
-            let double = if significant <= DOUBLE_DIGITS || is_same_as_double(text) { DOUBLE } else { 0 };
+            let double = if significant <= DOUBLE_DIGITS || round_trips_through_double(text) { DOUBLE } else { 0 };
             let decimal = if integer_digits > 0 && significant <= MAX_PRECISION { DECIMAL } else { 0 };
             found(double | decimal, fraction.len())
         }
         // Scientific notation.
         _ if digits.iter().all(|byte| byte.is_ascii_digit() || b".eE+-".contains(byte)) => {
             let value: f64 = text.parse().ok()?;
-            // Without a point, a long one is more likely a hexadecimal id.
+            // A long value without a decimal point is more likely a hexadecimal id.
             let mantissa = digits.iter().take_while(|byte| !byte.eq_ignore_ascii_case(&b'e')).count();
             let is_printed_double =
                 digits.get(integer_digits) == Some(&b'.') && mantissa <= MAX_MANTISSA_DIGITS + 1;
@@ -315,7 +316,7 @@ fn number(text: &[u8]) -> Option<ValueTypes> {
 }
 
 /// Whether the digits survive a round trip through a double, which suggests that they were printed from one.
-fn is_same_as_double(text: &str) -> bool {
+fn round_trips_through_double(text: &str) -> bool {
     text.parse::<f64>().is_ok_and(|value| value.to_string() == text.trim_end_matches('0'))
 }
 
@@ -354,9 +355,9 @@ fn time(text: &[u8]) -> Option<ValueTypes> {
     })
 }
 
-/// Whether a column of an inferred type holds this text without loss. The formats themselves are more generous, as Flink's are: `yes` is
-/// false to them, and 007 is 7. With `may_truncate`, a timestamp may have more fractional digits than its
-/// column.
+/// Whether a column of an inferred type holds this text without loss. The decoders are more lenient, as
+/// Flink's are: they read `yes` as false, and `007` as 7. With `may_truncate`, a timestamp may have more
+/// fractional digits than its column.
 pub(crate) fn is_lossless(column: &Column, text: &[u8], may_truncate: bool) -> bool {
     let has = |types: Types| types_of(text).types & types != 0;
     match column {

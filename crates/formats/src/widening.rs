@@ -104,14 +104,14 @@ pub(crate) fn limit_precision(data_type: &mut DataType, digits: u8) {
 #[derive(Debug, Clone, Copy)]
 pub struct InferredProjection<'a> {
     pub columns: &'a [Field],
-    /// These are all columns of the table, as for `SELECT *`.
+    /// Whether the query reads all columns of the table, as `SELECT *` does.
     pub is_complete: bool,
     /// A column is a time attribute, which has milliseconds by design.
     pub truncates_timestamps: bool,
 }
 
 impl InferredProjection<'_> {
-    /// Returns warnings for what the query would miss of a file with the `stored` columns.
+    /// Returns warnings about the data that the query would miss in a file with the `stored` columns.
     ///
     /// # Errors
     /// When a column's type is incompatible with the inferred one.
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_common_type_holds_both_in_either_order() {
+    fn common_type_is_symmetric_and_holds_both_types() {
         use TypeKind as T;
         let decimal = |precision, scale| T::Decimal { precision, scale };
         let array = |item: T| T::Array(Box::new(item.into()));

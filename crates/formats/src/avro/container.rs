@@ -13,8 +13,9 @@ pub(super) const SYNC_BYTES: usize = 16;
 pub(super) const MAX_BLOCK_BYTES: usize = 256 << 20;
 /// The size at which the writer closes a block.
 pub(super) const BLOCK_BYTES: usize = 64 << 10;
-/// Maximum number of values in one record. The next constant limits their nesting.
+/// Maximum number of values in one record.
 const MAX_VALUES: usize = 4 << 20;
+/// Maximum nesting depth of values.
 const MAX_DEPTH: usize = 32;
 
 /// An Avro value. Strings are bytes, and record fields are named as in the schema.

@@ -439,7 +439,7 @@ mod tests {
             let error = decoder.decode(&list(100_000), true, 0, 1).unwrap_err();
             assert!(error.reason.contains("nested more than"), "{}", error.reason);
         };
-        // Unoptimized frames come close to a test thread's default stack.
+        // In a debug build, the recursion nearly exhausts a test thread's default stack.
         std::thread::Builder::new().stack_size(4 << 20).spawn(test).unwrap().join().unwrap();
     }
 

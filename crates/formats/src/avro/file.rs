@@ -164,7 +164,7 @@ pub struct AvroRows {
     file: Container,
     writer_schema: WriterSchema,
     schema: SchemaRef,
-    /// One per field of the writer schema; `None` is skipped.
+    /// One column builder per field of the writer schema, or `None` for a field that is not read.
     builders: Vec<Option<Column>>,
     /// For each requested column, its index in `builders`, if the file has it.
     sources: Vec<Option<usize>>,

@@ -14,7 +14,7 @@ use super::{AvroEncoder, AvroOptions};
 use crate::codec::Encoder;
 use crate::options::Options;
 
-/// The dictionary of this preset is already larger than a block.
+/// The lowest XZ preset suffices, because its dictionary is already larger than a block.
 const XZ_PRESET: u32 = 0;
 
 /// The compression of the blocks of an Avro file.

@@ -181,7 +181,7 @@ impl Registry {
 
     /// Sends a request, and retries while the registry is unavailable. Gives up sooner on a registry that
     /// accepts connections but does not respond.
-    fn ask(&self, path: &str, body: Option<&str>) -> OperatorResult<Result<Value, RegistryError>> {
+    fn request_with_retries(&self, path: &str, body: Option<&str>) -> OperatorResult<Result<Value, RegistryError>> {
         let started_at = Instant::now();
         for pause in RETRY_DELAYS_MS {
             match self.request_once(path, body) {
@@ -198,7 +198,7 @@ impl Registry {
     /// Fetches the schema with this id, and the schemas that it references.
     pub(super) fn schema(&self, id: u32) -> Result<WriterSchema, DocumentError> {
         let response =
-            match self.ask(&format!("/schemas/ids/{id}"), None).map_err(DocumentError::Unavailable)? {
+            match self.request_with_retries(&format!("/schemas/ids/{id}"), None).map_err(DocumentError::Unavailable)? {
                 Ok(response) => response,
                 // A record can contain any id. Other 404 responses mean that the URL is not a registry.
                 Err(RegistryError { server, code: Some(UNKNOWN_SCHEMA), .. }) => {
@@ -237,7 +237,7 @@ impl Registry {
             known.push(key);
 
             let path = format!("/subjects/{}/versions/{version}", encode_component(subject));
-            let response = self.ask(&path, None).map_err(DocumentError::Unavailable)?;
+            let response = self.request_with_retries(&path, None).map_err(DocumentError::Unavailable)?;
             let response = response.map_err(|rejection| DocumentError::Unavailable(rejection.failure()))?;
             self.add_references(&response, names, known)?;
             let parsed = text(&response).and_then(|text| Schema::parse(text, names));
@@ -255,7 +255,7 @@ impl Registry {
             .as_ref()
             .ok_or_else(|| OperatorError::fatal("'avro-confluent.subject' is missing, which a sink needs"))?;
         let path = format!("/subjects/{}/versions", encode_component(subject));
-        let response = self.ask(&path, Some(&json!({"schema": schema}).to_string()))?;
+        let response = self.request_with_retries(&path, Some(&json!({"schema": schema}).to_string()))?;
         let response = response.map_err(|refusal| {
             let reason = refusal.failure();
             OperatorError::fatal(format!("cannot register the table's schema for `{subject}`: {reason}"))

@@ -132,12 +132,14 @@ impl Schema {
         let namespace =
             name.rsplit_once('.').map_or(text("namespace").unwrap_or(namespace), |(namespace, _)| namespace);
         let is_named = matches!(text("type"), Some("record" | "error" | "enum" | "fixed"));
-        let type_index = is_named.then(|| {
+        let type_index = if is_named {
             // Register the name first, because the type may be recursive.
             named.types.push(Self::Null);
             named.indices.insert(full_name(name, namespace), named.types.len() - 1);
-            named.types.len() - 1
-        });
+            Some(named.types.len() - 1)
+        } else {
+            None
+        };
 
         let logical = text("logicalType").unwrap_or_default();
         let scale =

@@ -100,8 +100,8 @@ impl Fields<'_> {
         )
     }
 
-    /// Appends a value with one of each pair of quotes. Returns `None` if it is too close to the end of the
-    /// bytes.
+    /// Appends a value, replacing each doubled quote with a single one. Returns `None` if the value is too
+    /// close to the end of the buffer for a SIMD read.
     #[inline(always)]
     fn append_unquoted(self, simd: impl Simd, value: Value, out: &mut Vec<u8>) -> Option<()> {
         let mut start = value.start;

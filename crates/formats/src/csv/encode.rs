@@ -19,7 +19,7 @@ use crate::cells::{Column, TypedArray};
 use crate::codec::{Encoder, shorten};
 
 /// Longer strings, in UTF-16 units, are always quoted.
-const MAX_QUOTE_CHECK: usize = 24;
+const MAX_UNQUOTED_CHARS: usize = 24;
 
 /// What to do with a string that a spreadsheet would evaluate as a formula.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub struct CsvEncoder {
     options: CsvOptions,
     columns: usize,
     /// A byte below this value requires quoting.
-    min_safe: u8,
+    min_unquoted_byte: u8,
     /// Whether an empty string is written as `""`, to distinguish it from NULL.
     quotes_empty: bool,
     formulas: FormulaPolicy,
@@ -60,11 +60,11 @@ pub struct CsvEncoder {
 impl CsvEncoder {
     /// An encoder of rows with `columns`.
     pub fn new(options: CsvOptions, columns: &[Field]) -> Self {
-        let min_safe = options.delimiter.max(options.quote.unwrap_or(0)).max(b'\n') + 1;
+        let min_unquoted_byte = options.delimiter.max(options.quote.unwrap_or(0)).max(b'\n') + 1;
         Self {
             options,
             columns: columns.len(),
-            min_safe,
+            min_unquoted_byte,
             quotes_empty: false,
             formulas: FormulaPolicy::Ignore,
             scratch: Vec::new(),
@@ -92,7 +92,7 @@ impl CsvEncoder {
             TypedArray::Int(c) => write_i64(i64::from(c.value(row)), out),
             TypedArray::Double(c) => write_double(c.value(row), &self.options, out),
             TypedArray::Timestamp(values, per_second, zoned) => match self.options.quote {
-                Some(quote) if self.min_safe > b' ' => {
+                Some(quote) if self.min_unquoted_byte > b' ' => {
                     out.push(quote);
                     write_timestamp(values[row], *per_second, TimestampFormat::Sql, *zoned, out);
                     out.push(quote);
@@ -132,10 +132,14 @@ impl CsvEncoder {
     }
 
     fn write_field(&self, text: &[u8], out: &mut Vec<u8>) {
-        let Some(quote) = self.options.quote.filter(|_| self.needs_quotes(text)) else {
-            out.extend_from_slice(text);
-            return;
+        let quote = match self.options.quote {
+            Some(quote) if self.needs_quotes(text) => quote,
+            _ => {
+                out.extend_from_slice(text);
+                return;
+            }
         };
+
         out.push(quote);
         let mut rest = text;
         let escape = self.options.escape;
@@ -153,10 +157,10 @@ impl CsvEncoder {
         if text.is_empty() {
             return self.quotes_empty;
         }
-        if text.len() > MAX_QUOTE_CHECK && utf16_len(text) > MAX_QUOTE_CHECK {
+        if text.len() > MAX_UNQUOTED_CHARS && utf16_len(text) > MAX_UNQUOTED_CHARS {
             return true;
         }
-        text.iter().any(|byte| *byte < self.min_safe || Some(*byte) == self.options.escape)
+        text.iter().any(|byte| *byte < self.min_unquoted_byte || Some(*byte) == self.options.escape)
     }
 }
 

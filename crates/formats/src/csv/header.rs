@@ -68,7 +68,7 @@ pub(crate) fn count_titles<'a>(
             _ if width == 1 => return (titles, true),
             [] => titles = at + 1,
             [_] if fields == 1 && titles == at => titles = at + 1,
-            // It may be a row that has one value.
+            // A line with a single value may be a data row rather than a title.
             [text]
                 if text.iter().any(|byte| byte.is_ascii_alphabetic() || !byte.is_ascii())
                     && at < titles + MAX_TITLE_LINES => {}
@@ -146,7 +146,7 @@ pub(super) fn find(options: &CsvOptions, columns: &[Field], bytes: &[u8], eof: b
         let names = column_names(record.iter().map(Vec::as_slice));
         if matches_column_names(&names, &record, columns) {
             return match read(options, bytes, next, eof, &mut scratch) {
-                HeaderRecordRead::Record(units, after_units) if is_units(&names, &units, columns) => {
+                HeaderRecordRead::Record(units, after_units) if is_unit_row(&names, &units, columns) => {
                     HeaderSearch::Header(names, after_units)
                 }
                 HeaderRecordRead::Incomplete => HeaderSearch::Incomplete,
@@ -173,7 +173,7 @@ pub(super) fn find(options: &CsvOptions, columns: &[Field], bytes: &[u8], eof: b
     HeaderSearch::None
 }
 
-fn is_units(names: &[String], record: &[Vec<u8>], columns: &[Field]) -> bool {
+fn is_unit_row(names: &[String], record: &[Vec<u8>], columns: &[Field]) -> bool {
     let is_typed = |name: &String| {
         let column = columns.iter().find(|column| column.name == *name);
         column

@@ -235,7 +235,7 @@ impl CsvOptions {
                 .get(MISSING_VALUES_OPTION)
                 .map(|markers| markers.split(';').map(|marker| marker.trim().to_owned()).collect()),
             trims: options.bool("csv.trim-blanks", false)?,
-            written: written(options)?,
+            written: parse_notation(options)?,
             other_decimal: options
                 .get(OTHER_DECIMAL_OPTION)
                 .into_iter()
@@ -252,7 +252,7 @@ impl CsvOptions {
 }
 
 /// Parses the options for the number and date notation.
-fn written(options: &Options<'_>) -> Result<Notation, ConnectorError> {
+fn parse_notation(options: &Options<'_>) -> Result<Notation, ConnectorError> {
     let decimal = match options.get("csv.decimal-separator") {
         None => None,
         Some(text @ ("," | ".")) => text.bytes().next(),

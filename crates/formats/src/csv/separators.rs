@@ -13,7 +13,7 @@ use crate::simd::{self, BLOCK_BYTES, Simd};
 const MASK_BYTES: usize = 2 * BLOCK_BYTES;
 /// Maximum length of a run, which should stay in the processor's cache until its last column is converted.
 const MAX_RUN_BYTES: usize = 128 << 10;
-/// Offsets are written in groups of this size, so that their number rarely decides a branch.
+/// Offsets are written in groups of this size, which avoids a hard-to-predict branch on their count.
 const GROUP_OFFSETS: usize = 8;
 /// Maximum length of a record's terminator: a trailing delimiter, a carriage return and a line feed.
 pub(super) const MAX_TERMINATOR_BYTES: usize = 3;
@@ -79,7 +79,8 @@ impl Quoting {
                 self.after_closing = closing >> 63;
                 return QuotedBytes { inside, irregular: literal | after_closing & !(separators | quotes) };
             }
-            // A quote inside an unquoted field is text. Removing it changes the role of all later ones.
+            // A quote inside an unquoted field is literal text. Masking it out flips the parity of all later
+            // quotes.
             quotes ^= 1 << literal.trailing_zeros();
         }
     }
@@ -222,7 +223,7 @@ impl Syntax {
         let records = starts[1..].chunks_exact(stride);
         let mut record_count = records.clone().take_while(is_terminated).count();
 
-        // Short lines can add up to the width of a record. The number of line ends reveals that.
+        // Several short lines can together have a record's field count. Counting the line ends detects that.
         let is_line_end = |next: &u32| bytes[*next as usize - 1] != self.delimiter;
         let per_record = terminator.iter().filter(|byte| **byte != self.delimiter).count();
         let after_records =

@@ -47,8 +47,8 @@ impl Totals<'_> {
         })
     }
 
-    /// Tests each number of the row, in both decimal notations, against the numbers above it. Zero proves
-    /// nothing.
+    /// Tests each number of the row, in both decimal notations, against the numbers above it. Zeros are
+    /// skipped, because they match too easily.
     fn any_column(&self, test: impl Fn(f64, usize, &[f64]) -> bool) -> bool {
         let mut plain = Vec::new();
         let mut passes = |column: usize, decimal: u8| {

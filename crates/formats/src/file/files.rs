@@ -50,7 +50,7 @@ pub fn list(path: &Path) -> Result<Vec<InputFile>, ConnectorError> {
                 return Err(ConnectorError::invalid(format!("no file matches {}", path.display())));
             }
         }
-        Err(_) if zip::is_within(path) => files.push(InputFile { path: path.to_owned(), length: 1 }),
+        Err(_) if zip::is_archive_member(path) => files.push(InputFile { path: path.to_owned(), length: 1 }),
         Err(e) => return Err(io_error("cannot read", path, e)),
     }
     files = expand_archives(files);
@@ -182,7 +182,7 @@ pub fn is_glob(path: &Path) -> bool {
     path.to_string_lossy().contains(['*', '?'])
 }
 
-/// Expands `*` and `?` within the components of a path; a directory that matches is read with all below it.
+/// Expands `*` and `?` within the components of a path. A matching directory is listed recursively.
 fn glob(pattern: &Path, files: &mut Vec<InputFile>) -> Result<(), ConnectorError> {
     let mut found = vec![PathBuf::new()];
     for component in pattern.components() {
@@ -230,7 +230,7 @@ fn glob(pattern: &Path, files: &mut Vec<InputFile>) -> Result<(), ConnectorError
     Ok(())
 }
 
-/// Whether `name` is of the form `pattern`, in time linear in both per `*`.
+/// Whether `name` matches the glob `pattern`. Each `*` takes linear time.
 fn matches(pattern: &[u8], name: &[u8]) -> bool {
     let mut p = 0;
     let mut n = 0;

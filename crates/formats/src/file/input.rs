@@ -47,10 +47,12 @@ pub fn zstd_reader(frames: &[u8]) -> io::Result<impl Read> {
 }
 
 impl Compression {
+    /// Detects a file's compression from its name.
+    ///
     /// # Errors
     /// When the compression format is unsupported.
     pub fn of(path: &Path) -> OperatorResult<Self> {
-        if zip::is_within(path) {
+        if zip::is_archive_member(path) {
             return Ok(Self::Zip);
         }
         let extension = path.extension().and_then(|e| e.to_str()).map(str::to_ascii_lowercase);
@@ -124,9 +126,9 @@ pub fn open(path: &Path, position: u64, content: Content) -> OperatorResult<Inpu
 pub fn first_bytes(path: &Path, max_bytes: usize, content: Content) -> OperatorResult<(Vec<u8>, bool)> {
     let failed = |e: io::Error| OperatorError::io(format!("cannot read {}", path.display()), &e);
     if disk::about(zip::stored_at(path)).map_err(failed)?.kind != Kind::File {
-        let (first, is_all) = pipe::begin(path, max_bytes).map_err(failed)?;
+        let (first, is_all) = pipe::peek(path, max_bytes).map_err(failed)?;
         let is_compressed = Compression::detect(&first) != Compression::None;
-        let text = text_of(Box::new(Cursor::new(first)), content).map_err(failed)?;
+        let text = decode_stream(Box::new(Cursor::new(first)), content).map_err(failed)?;
         let mut bytes = Vec::new();
         let read = text.take(MAX_PIPE_TEXT_BYTES as u64).read_to_end(&mut bytes);
         // The prefix of a compressed stream ends within a block, which is not an error here.
@@ -146,7 +148,7 @@ pub fn first_bytes(path: &Path, max_bytes: usize, content: Content) -> OperatorR
 /// unreadable.
 pub(crate) fn magic(path: &Path) -> Option<[u8; 4]> {
     let begins = match disk::about(path).ok()? {
-        about if about.kind != Kind::File => pipe::begin(path, PIPE_SAMPLE_BYTES).ok()?.0,
+        about if about.kind != Kind::File => pipe::peek(path, PIPE_SAMPLE_BYTES).ok()?.0,
         about if about.length >= 4 => RandomAccessFile::open(path).ok()?.read(0, 4).ok()?,
         _ => return None,
     };
@@ -195,8 +197,8 @@ fn open_lines_at(path: &Path, position: u64, content: Content) -> io::Result<Inp
     }
     let mut start = Vec::new();
     open_at(path, 0, content)?.text.take(line_ends::SAMPLE_BYTES).read_to_end(&mut start)?;
-    Ok(match line_ends::is_cr(&start) {
-        Some(true) => Input { text: Box::new(LineFeeds { text: input.text, is_cr: Some(true) }), ..input },
+    Ok(match line_ends::has_cr_line_ends(&start) {
+        Some(true) => Input { text: Box::new(LineFeeds { text: input.text, has_cr_line_ends: Some(true) }), ..input },
         _ => input,
     })
 }
@@ -273,7 +275,7 @@ fn decoded(
 }
 
 /// Decodes a non-seekable stream as text. Its compression is detected from its first bytes.
-pub(super) fn text_of(mut bytes: Box<dyn Read + Send>, content: Content) -> io::Result<Box<dyn Read + Send>> {
+pub(super) fn decode_stream(mut bytes: Box<dyn Read + Send>, content: Content) -> io::Result<Box<dyn Read + Send>> {
     let mut start = Vec::with_capacity(START_BYTES);
     (&mut bytes).take(START_BYTES as u64).read_to_end(&mut start)?;
     if content != Content::Bytes && start.starts_with(b"BZh") {
@@ -287,7 +289,7 @@ pub(super) fn text_of(mut bytes: Box<dyn Read + Send>, content: Content) -> io::
     }
     let (encoding, mark, charset) = detect_encoding(&start, content)?;
     let text = decoded(Cursor::new(start.split_off(mark)).chain(bytes), encoding, charset);
-    Ok(if matches!(content, Content::Lines(_)) { Box::new(LineFeeds { text, is_cr: None }) } else { text })
+    Ok(if matches!(content, Content::Lines(_)) { Box::new(LineFeeds { text, has_cr_line_ends: None }) } else { text })
 }
 
 /// Rejects, by their magic bytes, file formats that are easily mistaken for text.

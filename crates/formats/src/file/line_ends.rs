@@ -9,7 +9,7 @@ use std::io::{self, Read};
 pub(super) const SAMPLE_BYTES: u64 = 64 << 10;
 
 /// Whether a text with this prefix has CR-only line endings; `None` if the prefix has no line end.
-pub(super) fn is_cr(start: &[u8]) -> Option<bool> {
+pub(super) fn has_cr_line_ends(start: &[u8]) -> Option<bool> {
     if memchr::memchr(b'\n', start).is_some() {
         return Some(false);
     }
@@ -20,16 +20,16 @@ pub(super) fn is_cr(start: &[u8]) -> Option<bool> {
 /// A reader that normalizes line endings to LF.
 pub(super) struct LineFeeds<R> {
     pub(super) text: R,
-    /// The result of [`is_cr`]. For non-seekable input, it is detected from the first lines read.
-    pub(super) is_cr: Option<bool>,
+    /// The result of [`has_cr_line_ends`]. For non-seekable input, it is detected from the first lines read.
+    pub(super) has_cr_line_ends: Option<bool>,
 }
 
 impl<R: Read> Read for LineFeeds<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let length = self.text.read(into)?;
         let read = &mut into[..length];
-        self.is_cr = self.is_cr.or_else(|| is_cr(read));
-        if self.is_cr == Some(true) {
+        self.has_cr_line_ends = self.has_cr_line_ends.or_else(|| has_cr_line_ends(read));
+        if self.has_cr_line_ends == Some(true) {
             read.iter_mut().filter(|byte| **byte == b'\r').for_each(|byte| *byte = b'\n');
         }
         Ok(length)
@@ -40,7 +40,7 @@ impl<R: Read> Read for LineFeeds<R> {
 mod tests {
     use streamkeeper_text::Charset;
 
-    use super::super::input::{open, text_of};
+    use super::super::input::{decode_stream, open};
     use super::*;
     use crate::file::content::Content;
 
@@ -60,7 +60,7 @@ mod tests {
                 assert_eq!(read.unwrap(), expected[position..]);
             }
             assert_eq!(
-                io::read_to_string(text_of(Box::new(text.as_bytes()), lines).unwrap()).unwrap(),
+                io::read_to_string(decode_stream(Box::new(text.as_bytes()), lines).unwrap()).unwrap(),
                 expected
             );
             let declared = open(&path, 0, Content::Text(Charset::UTF_8)).unwrap();

@@ -43,7 +43,7 @@ enum PipeRemainder {
 ///
 /// # Errors
 /// When it cannot be read, or was read before.
-pub(crate) fn begin(path: &Path, max_bytes: usize) -> io::Result<(Vec<u8>, bool)> {
+pub(crate) fn peek(path: &Path, max_bytes: usize) -> io::Result<(Vec<u8>, bool)> {
     let mut prefixes = PIPE_PREFIXES.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(PipePrefix { first, rest }) = prefixes.get(path) {
         return match rest {
@@ -184,7 +184,7 @@ impl Pipe {
         let (send, chunks) = sync_channel(4);
         let read = move || {
             let failed = |e: &io::Error| OperatorError::io(format!("cannot read {}", path.display()), e);
-            let mut text = match open(&path).and_then(|bytes| input::text_of(bytes, content)) {
+            let mut text = match open(&path).and_then(|bytes| input::decode_stream(bytes, content)) {
                 Ok(text) => text,
                 Err(error) => {
                     // The receiver may have been dropped.

@@ -53,7 +53,7 @@ pub fn stored_at(path: &Path) -> &Path {
 }
 
 /// Whether a path leads to a file in an archive.
-pub(super) fn is_within(path: &Path) -> bool {
+pub(super) fn is_archive_member(path: &Path) -> bool {
     split_archive_path(path).is_some()
 }
 
@@ -127,7 +127,8 @@ fn parse(file: &mut dyn SeekableRead) -> io::Result<ZipArchive<MetadataReader<'_
     ZipArchive::new(reader).map_err(io_error)
 }
 
-/// Of several files with one name only the last can be addressed, so reading them all would lose rows.
+/// Rejects duplicate member names. Only the last duplicate can be opened, so the rows of the others would be
+/// lost.
 fn check_unique_names<R: Read + Seek>(archive: &ZipArchive<R>) -> io::Result<()> {
     if archive.has_duplicate_names() {
         return Err(invalid("the ZIP archive holds several files with the same name: unpack it"));

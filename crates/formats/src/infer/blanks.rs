@@ -11,18 +11,20 @@ const CONTEXT_CHARS: usize = 20;
 
 /// A hint about a string value with surrounding whitespace.
 pub(super) fn padding_hint(column: &str, value: &[u8]) -> Option<String> {
-    let has_some = !value.trim_ascii().is_empty() && value.trim_ascii().len() < value.len();
-    has_some.then(|| {
-        let value = crate::codec::shorten(value);
-        format!(
-            "'{value}' in `{column}` has leading or trailing whitespace: /*+ OPTIONS('csv.trim-blanks' = \
+    let trimmed = value.trim_ascii();
+    if trimmed.is_empty() || trimmed.len() == value.len() {
+        return None;
+    }
+
+    let value = crate::codec::shorten(value);
+    Some(format!(
+        "'{value}' in `{column}` has leading or trailing whitespace: /*+ OPTIONS('csv.trim-blanks' = \
          'true') */ trims it"
-        )
-    })
+    ))
 }
 
 /// A hint about the first non-breaking space between words. Those in numbers and before units are expected.
-pub(super) fn remark(samples: &[Sample]) -> Option<String> {
+pub(super) fn non_breaking_space_hint(samples: &[Sample]) -> Option<String> {
     let in_sample = |bytes: &[u8], blank: char| {
         let mut encoded = [0; 4];
         let encoded = blank.encode_utf8(&mut encoded).as_bytes();

@@ -34,7 +34,7 @@ pub(super) fn is_log(sample: &Sample) -> bool {
 }
 
 /// A hint about the log formats, which parse such lines into columns.
-pub(super) fn remark(sample: &Sample) -> Option<String> {
+pub(super) fn log_format_hint(sample: &Sample) -> Option<String> {
     let line = sample.bytes.split(|byte| *byte == b'\n').next()?;
     let has = |text: &[u8]| memchr::memmem::find(line, text).is_some();
     let form = match is_log(sample) {

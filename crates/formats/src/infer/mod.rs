@@ -32,8 +32,9 @@ use crate::file::workbook;
 use crate::options::Options;
 use crate::warnings::Warnings;
 
-/// The sample size of the first file. The next constant is that of each further file.
+/// The sample size of the first file.
 const FIRST_SAMPLE_BYTES: usize = PIPE_SAMPLE_BYTES;
+/// The sample size of each further file.
 const FURTHER_SAMPLE_BYTES: usize = 64 << 10;
 /// The number of files sampled. The readers report any other file that does not match.
 const MAX_SAMPLED_FILES: usize = 64;
@@ -321,7 +322,7 @@ fn infer(samples: &[Sample], user_options: &UserOptions, scan_budget: u64) -> Re
         }
     }
     let with_blanks = |mut inferred: InferredFormat| {
-        inferred.remarks.extend(blanks::remark(samples));
+        inferred.remarks.extend(blanks::non_breaking_space_hint(samples));
         inferred
     };
     match layout {
@@ -329,7 +330,7 @@ fn infer(samples: &[Sample], user_options: &UserOptions, scan_budget: u64) -> Re
         Layout::Json => json::infer(samples, scan_budget).map(with_blanks),
         Layout::Lines => Ok(InferredFormat {
             format: "text, a row for each line".to_owned(),
-            remarks: log::remark(first).into_iter().collect(),
+            remarks: log::log_format_hint(first).into_iter().collect(),
             warnings: Vec::new(),
             options: vec![("format", "raw".to_owned())],
             columns: vec![Field::new("line", streamkeeper_types::schema::DataType::string())],

@@ -17,7 +17,7 @@ use arrow::ipc::{CompressionType, Message, RecordBatch as Header, root_as_messag
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
-use super::plain::{empty_array, plain};
+use super::plain::{empty_array, to_sql_array};
 use crate::codec::BATCH_ROWS;
 use crate::file::ranges::RandomAccessFile;
 use crate::parquet::{held, sql_type};
@@ -28,9 +28,9 @@ const MAGIC: &[u8; 6] = b"ARROW1";
 const CONTINUATION: [u8; 4] = [0xff; 4];
 /// The size of the marker and the metadata length.
 const PREFIX_BYTES: u64 = 8;
-/// The size of a file's leading magic. The next constant is the size of the footer length and the trailing
-/// magic.
+/// The size of a file's leading magic.
 const HEAD_BYTES: u64 = 8;
+/// The size of the footer length and the trailing magic.
 const TAIL_BYTES: u64 = 10;
 const MAX_PADDING: u64 = 128;
 /// Maximum size of a record batch, which is read whole.
@@ -305,7 +305,7 @@ impl IpcRows {
                 return Ok(new_null_array(&column.data_type.to_arrow(), batch.num_rows()));
             };
             let values =
-                plain(batch.column(*column_index)).and_then(|values| held(&values, &column.data_type));
+                to_sql_array(batch.column(*column_index)).and_then(|values| held(&values, &column.data_type));
             values.map_err(|error| {
                 let reason = match error {
                     ArrowError::CastError(reason) => reason,
@@ -321,7 +321,7 @@ impl IpcRows {
         Ok(Some(RecordBatch::try_new_with_options(Arc::clone(&self.schema), values, &options)?))
     }
 
-    /// The next rows as they are stored.
+    /// Returns the next rows without converting their types.
     fn take(&mut self, max_rows: usize) -> OperatorResult<Option<RecordBatch>> {
         loop {
             if let Some(batch) = self.rest.take().filter(|batch| batch.num_rows() > 0) {

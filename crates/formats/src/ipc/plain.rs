@@ -17,11 +17,11 @@ use streamkeeper_dataflow::notice;
 ///
 /// # Errors
 /// When the array is too large for that representation.
-pub(super) fn plain(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
+pub(super) fn to_sql_array(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
     Ok(match array.data_type() {
         ArrowType::Dictionary(..) => {
             let dictionary = array.as_any_dictionary();
-            take(&plain(dictionary.values())?, dictionary.keys(), None)?
+            take(&to_sql_array(dictionary.values())?, dictionary.keys(), None)?
         }
         ArrowType::LargeUtf8 => {
             let (offsets, values, nulls) = narrow_offsets(array.as_string::<i64>())?;
@@ -38,7 +38,7 @@ pub(super) fn plain(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
             let offsets = offsets(list.value_offsets())?;
             let start = list.value_offsets()[0] as usize;
             let end = list.value_offsets()[list.len()] as usize;
-            let items = plain(&list.values().slice(start, end - start))?;
+            let items = to_sql_array(&list.values().slice(start, end - start))?;
             Arc::new(ListArray::try_new(
                 with_value_type(field, &items),
                 offsets,
@@ -48,7 +48,7 @@ pub(super) fn plain(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
         }
         ArrowType::FixedSizeList(field, size) => {
             let list = array.as_fixed_size_list();
-            let items = plain(list.values())?;
+            let items = to_sql_array(list.values())?;
             let offsets = OffsetBuffer::from_repeated_length(usize::try_from(*size).unwrap_or(0), list.len());
             Arc::new(ListArray::try_new(
                 with_value_type(field, &items),
@@ -59,7 +59,7 @@ pub(super) fn plain(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
         }
         ArrowType::List(field) => {
             let list = array.as_list::<i32>();
-            let items = plain(list.values())?;
+            let items = to_sql_array(list.values())?;
             let offsets = list.offsets().clone();
             Arc::new(ListArray::try_new(
                 with_value_type(field, &items),
@@ -70,7 +70,7 @@ pub(super) fn plain(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
         }
         ArrowType::Struct(fields) => {
             let rows = array.as_struct();
-            let values = rows.columns().iter().map(plain).collect::<Result<Vec<_>, _>>()?;
+            let values = rows.columns().iter().map(to_sql_array).collect::<Result<Vec<_>, _>>()?;
             let fields =
                 fields.iter().zip(&values).map(|(field, values)| with_value_type(field, values)).collect();
             Arc::new(StructArray::try_new_with_length(fields, values, rows.nulls().cloned(), rows.len())?)
@@ -125,5 +125,5 @@ fn offsets(from: &[i64]) -> Result<OffsetBuffer<i32>, ArrowError> {
 
 /// An empty array of a type.
 pub(super) fn empty_array(of: &ArrowType) -> Result<ArrayRef, ArrowError> {
-    plain(&new_empty_array(of))
+    to_sql_array(&new_empty_array(of))
 }

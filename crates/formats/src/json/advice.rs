@@ -8,7 +8,7 @@ use crate::column::Column;
 use crate::csv::type_name;
 
 /// Describes the expected form of a column's values.
-pub(super) fn form(column: &Column, options: &JsonOptions) -> String {
+pub(super) fn expected_form(column: &Column, options: &JsonOptions) -> String {
     let iso = options.timestamps == TimestampFormat::Iso8601;
     let form = match column {
         Column::Decimal { precision, scale, .. } => return format!("a DECIMAL({precision}, {scale})"),
@@ -28,7 +28,7 @@ pub(super) fn form(column: &Column, options: &JsonOptions) -> String {
 pub(super) fn type_mismatch_message(column: &Column, value: &[u8], options: &JsonOptions) -> String {
     let text = value.strip_prefix(b"\"").and_then(|text| text.strip_suffix(b"\""));
     let iso = options.timestamps == TimestampFormat::Iso8601;
-    let form = form(column, options);
+    let form = expected_form(column, options);
     let name = &options.name;
     let is_debezium = name.ends_with("debezium-json");
     let hint = match (column, text) {
@@ -67,7 +67,7 @@ pub(super) fn type_mismatch_message(column: &Column, value: &[u8], options: &Jso
 
 /// The hint for a line with a partial record. `is_truncated` is true if the line ended too early.
 #[cold]
-pub(super) fn lines(line: &[u8], is_truncated: bool) -> &'static str {
+pub(super) fn partial_record_hint(line: &[u8], is_truncated: bool) -> &'static str {
     let line = line.trim_ascii();
     let goes_on = matches!(line.last(), Some(b'{' | b'[' | b','));
     match line.first() {

@@ -62,10 +62,11 @@ pub(crate) struct JsonDecoder {
     line_position: JsonLinePosition,
     parse_warnings: ParseWarnings,
     layout: Layout,
-    /// The input is documents, which have been tried against the template before they are decoded as lines.
+    /// The input consists of documents, which are only decoded as lines after the template has failed to
+    /// match.
     reads_documents: bool,
-    /// `None` if templates are disabled.
-    regular: Option<TemplateDecoder>,
+    /// The template fast path, or `None` if it is disabled.
+    template_decoder: Option<TemplateDecoder>,
 }
 
 impl JsonDecoder {
@@ -78,7 +79,7 @@ impl JsonDecoder {
         let builders: Vec<Column> =
             read_columns.iter().map(|i| Column::new(&columns[*i].data_type)).collect();
         Self {
-            regular: TemplateDecoder::new(&options, Template::of_columns(&names, &builders)),
+            template_decoder: TemplateDecoder::new(&options, Template::of_columns(&names, &builders)),
             options: JsonOptions { reads_all_columns: read_columns.len() == columns.len(), ..options },
             names,
             columns: builders,
@@ -97,15 +98,15 @@ impl JsonDecoder {
 
     /// Appends the lines from `at` on that match the template, and returns the offset after the last one.
     fn regular_lines(&mut self, bytes: &[u8], at: usize, stop_at: usize, max_rows: usize) -> usize {
-        let Some(regular) = &mut self.regular else { return at };
-        if !regular.backoff.should_attempt() {
+        let Some(template_decoder) = &mut self.template_decoder else { return at };
+        if !template_decoder.backoff.should_attempt() {
             return at;
         }
         let stop_at = stop_at.min(bytes.len());
         let mut matcher = Matcher::new(bytes, &self.options, &mut self.scratch, &mut self.parse_warnings);
-        let template = &mut regular.template;
+        let template = &mut template_decoder.template;
         let columns = self.columns.as_mut_slice();
-        let (end, rows) = with_simd!(regular.instruction_set, |simd| {
+        let (end, rows) = with_simd!(template_decoder.instruction_set, |simd| {
             let mut at = at;
             let mut row = self.rows;
             while row < max_rows && at < stop_at {
@@ -118,10 +119,10 @@ impl JsonDecoder {
             (at, row)
         });
 
-        regular.backoff.record_successes(rows - self.rows);
+        template_decoder.backoff.record_successes(rows - self.rows);
         self.rows = rows;
         if rows < max_rows && end < stop_at {
-            regular.learn_from_mismatch(&bytes[end..], &self.options, &self.parse_warnings);
+            template_decoder.learn_from_mismatch(&bytes[end..], &self.options, &self.parse_warnings);
             self.take_back(rows);
         }
         end
@@ -160,8 +161,9 @@ impl JsonDecoder {
                 Ok(JsonLineItem::Row) => {
                     let layout = Some(&mut self.layout);
                     let record = parser.object(&mut self.columns, &self.names, layout, self.rows, 1);
-                    // The error may lie in fields that `skip_flat` ignores once the line is complete. The
-                    // outcome must not depend on where a read ends, so wait until the rest rules that out.
+                    // The error may be in trailing fields that `skip_flat` would ignore in a complete line.
+                    // The outcome must not depend on where a read ends, so request more input unless a later
+                    // `{` rules `skip_flat` out.
                     if record.is_err() && end == BufferEnd::Open {
                         parser.is_truncated |= !line[parser.at.min(line.len())..].contains(&b'{');
                     }
@@ -202,10 +204,10 @@ impl JsonDecoder {
                 {
                     let offset = from + start;
                     let length = from + line.len();
-                    let hint = if self.options.multi_line { "" } else { advice::lines(line, is_truncated) };
+                    let hint = if self.options.multi_line { "" } else { advice::partial_record_hint(line, is_truncated) };
                     let reason = || reason + hint;
                     if !self.options.ignore_parse_errors {
-                        self.parse_warnings.new.clear();
+                        self.parse_warnings.pending.clear();
                         return Err(RecordError { offset, end: length, reason: reason() });
                     }
                     self.parse_warnings.add(ParseWarning::Ignored, offset, length, || {
@@ -294,7 +296,8 @@ impl Decoder for JsonDecoder {
     ) -> Result<usize, RecordError> {
         let mut at = 0;
         while self.rows < max_rows {
-            // A line is read to its end, and an array that the file's end cuts off is an error.
+            // Stop only at the start of a line. At the end of the file, continue into an open array to report
+            // it as truncated.
             let at_start = self.line_position == JsonLinePosition::Start;
             if at_start && at >= stop_at
                 || at == bytes.len() && !(eof && self.line_position == JsonLinePosition::Array)
@@ -331,22 +334,22 @@ impl Decoder for JsonDecoder {
 
     fn decode_regular_document(&mut self, document: &[u8]) -> bool {
         self.reads_documents = true;
-        let Some(regular) = &mut self.regular else { return false };
-        if self.line_position != JsonLinePosition::Start || !regular.backoff.should_attempt() {
+        let Some(template_decoder) = &mut self.template_decoder else { return false };
+        if self.line_position != JsonLinePosition::Start || !template_decoder.backoff.should_attempt() {
             return false;
         }
         let Some((bytes, length)) = padded_document(document, &mut self.padded) else { return false };
         let mut matcher = Matcher::new(bytes, &self.options, &mut self.scratch, &mut self.parse_warnings);
-        let end = with_simd!(regular.instruction_set, |simd| {
-            matcher.object(simd, &mut regular.template, &mut self.columns, 0, self.rows, 1)
+        let end = with_simd!(template_decoder.instruction_set, |simd| {
+            matcher.object(simd, &mut template_decoder.template, &mut self.columns, 0, self.rows, 1)
         });
 
         if end != Some(length) {
-            regular.learn_from_mismatch(bytes, &self.options, &self.parse_warnings);
+            template_decoder.learn_from_mismatch(bytes, &self.options, &self.parse_warnings);
             self.take_back(self.rows);
             return false;
         }
-        regular.backoff.record_successes(1);
+        template_decoder.backoff.record_successes(1);
         self.skipped += matcher.skipped;
         self.rows += 1;
         true
@@ -381,7 +384,7 @@ impl Decoder for JsonDecoder {
     }
 
     fn take_doubts(&mut self) -> Vec<(ParseWarning, RecordError)> {
-        std::mem::take(&mut self.parse_warnings.new)
+        std::mem::take(&mut self.parse_warnings.pending)
     }
 
     fn take_skipped(&mut self) -> u64 {

@@ -11,16 +11,17 @@ use crate::fast_paths;
 use crate::scalars::{self, TimestampSyntax};
 use crate::simd::{self, BLOCK_BYTES};
 
-/// The nesting up to which [`FastPath::skip`] follows a value.
+/// Maximum nesting depth of a value that [`FastPath::skip`] can skip.
 pub(super) const MAX_SKIPPED_DEPTH: usize = u64::BITS as usize;
-/// Longer lines are not copied to be padded. Their last few values take the general parser.
+/// Maximum length of a line that is copied for padding. The last few values of a longer line take the general
+/// parser.
 const MAX_PADDED_LINE_BYTES: usize = 64 << 10;
 
 /// A line, as the fast path reads it.
 #[derive(Clone, Copy)]
 pub(super) struct FastPath<'a> {
-    /// The line, then either nothing, or zeros, or a line end and anything. Reads may reach beyond the line,
-    /// but only a string could continue there.
+    /// The line, optionally followed by zero padding, or by a line end and further input. SIMD reads may go
+    /// past the line, but only a string scan could match there.
     bytes: &'a [u8],
     line_end: usize,
     timestamps: TimestampSyntax,
@@ -58,8 +59,8 @@ impl<'a> FastPath<'a> {
         may_round: false,
     };
 
-    /// For the line `bytes[..line_end]`. Unless it is all of the bytes, a line feed follows it, and it
-    /// contains none. If too few bytes follow it, it is copied to `padded`.
+    /// Creates the fast path for the line `bytes[..line_end]`. If further bytes follow, the line must end at
+    /// its first line feed. If less than a SIMD block follows, the line is copied to `padded`.
     #[inline]
     pub(super) fn new(
         options: &JsonOptions,
@@ -76,7 +77,7 @@ impl<'a> FastPath<'a> {
         Self::unpadded(options, bytes, line_end)
     }
 
-    /// Like [`FastPath::new`], but leaves the last values of the bytes to the general parser.
+    /// Like [`FastPath::new`], but without padding, so the last values in the buffer take the general parser.
     #[inline]
     pub(super) fn unpadded(options: &JsonOptions, bytes: &'a [u8], line_end: usize) -> Self {
         if !fast_paths::are_enabled() {
@@ -175,7 +176,7 @@ impl<'a> FastPath<'a> {
         self.bytes.get(at) == Some(&byte)
     }
 
-    /// Checks that a number ends where it was parsed to.
+    /// Rejects a parsed number that continues with a fraction or an exponent.
     #[inline(always)]
     fn number<T>(&self, (value, end): (T, usize)) -> Option<(T, usize)> {
         (!matches!(self.bytes.get(end)?, b'.' | b'e' | b'E')).then_some((value, end))

@@ -7,8 +7,9 @@ use foldhash::HashMap;
 
 use crate::simd::{self, BLOCK_BYTES, Baseline, Block, Simd};
 
-/// Maximum number of fields that one object type remembers. The next constant limits the length of their names.
+/// Maximum number of fields in the layout of one object type.
 const MAX_SLOTS: usize = 1024;
+/// Maximum length of a field's prefix in a layout.
 pub(super) const MAX_PREFIX_BYTES: usize = 128;
 
 /// The position of a [`Slot`] in its [`Layout`].
@@ -16,7 +17,7 @@ pub(super) const MAX_PREFIX_BYTES: usize = 128;
 pub(super) struct SlotId(u16);
 
 impl SlotId {
-    /// Precedes the first field of an object. It is also a missing successor.
+    /// The position before an object's first field. It also marks a missing successor.
     pub(super) const START: Self = Self(u16::MAX);
 }
 
@@ -32,7 +33,7 @@ pub(super) struct Layout {
 
 /// The constant text before a value, prepared for comparison.
 pub(super) struct Prefix {
-    /// The first block of the text, and the bits of the bytes that belong to it.
+    /// The first SIMD block of the text. `head_mask` has one bit for each of its used bytes.
     head: Block,
     head_mask: u32,
     tail: Box<[u8]>,
@@ -48,16 +49,16 @@ impl Prefix {
         Self { head, head_mask, tail: tail.into(), len: text.len() }
     }
 
-    /// Whether the text is at the offset `at`, where `block` starts.
+    /// Whether `bytes` has this prefix at the offset `at`. `block` must be the SIMD block at that offset.
     #[inline(always)]
     pub(super) fn is_at(&self, simd: impl Simd, block: &Block, bytes: &[u8], at: usize) -> bool {
-        self.begins(simd, block)
+        self.matches_head(simd, block)
             && (self.len <= BLOCK_BYTES || bytes[at + BLOCK_BYTES..].starts_with(&self.tail))
     }
 
-    /// Whether the block starts with as much of the text as it can hold.
+    /// Whether `block` matches the first [`BLOCK_BYTES`] bytes of the prefix, or all of a shorter prefix.
     #[inline(always)]
-    pub(super) fn begins(&self, simd: impl Simd, block: &Block) -> bool {
+    pub(super) fn matches_head(&self, simd: impl Simd, block: &Block) -> bool {
         !simd.equal(block, &self.head) & self.head_mask == 0
     }
 }

@@ -247,7 +247,7 @@ mod tests {
 
     use super::*;
 
-    /// Numbers of every length, of which many are at or next to a round one.
+    /// Generates numbers of every length, with a bias towards round numbers and their neighbors.
     fn number() -> impl Strategy<Value = i64> {
         let rounded =
             (any::<i64>(), 0..64u32, 0..19u32, -1..=1i64).prop_map(|(value, shift, zeros, offset)| {
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn all_groups_of_four_digits_are_split() {
+    fn split_digits_is_correct_for_every_four_digit_group() {
         for value in (0..10_000).flat_map(|four| [four * 10_000 + 9_999, 99_990_000 + four]) {
             assert_eq!((split_digits(value) | ASCII_ZEROS).to_le_bytes(), format!("{value:08}").as_bytes());
         }

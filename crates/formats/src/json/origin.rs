@@ -60,7 +60,7 @@ pub(super) fn keys(dialect: &Dialect) -> &'static str {
 }
 
 impl ChangelogMetadataColumn {
-    /// The metadata `key`, as the column `name`; `None`: the format does not have it.
+    /// Creates the column `name` for the metadata `key`. Returns `None` if the format has no such key.
     pub(super) fn new(dialect: &Dialect, key: &str, name: &str) -> Option<Self> {
         let (location, ticks) = match (dialect, key) {
             (Dialect::Debezium { .. }, "schema") => (MetadataLocation::Envelope("schema"), None),
@@ -110,8 +110,8 @@ impl ChangelogMetadataColumn {
 }
 
 impl Parser<'_> {
-    /// Appends a row's metadata, which begins at `at`, if it is there.
-    pub(super) fn origin(
+    /// Appends a row's metadata value, which starts at the offset `at` if the record has it.
+    pub(super) fn push_metadata(
         &mut self,
         origin: &ChangelogMetadataColumn,
         at: Option<usize>,

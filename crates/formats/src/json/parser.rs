@@ -46,7 +46,7 @@ impl Parser<'_> {
     #[cold]
     pub(super) fn report_unknown_field(&mut self, key: &Text, names: &[String]) {
         let name = self.text(key);
-        if self.parse_warnings.known.contains(&ParseWarning::UnknownColumn)
+        if self.parse_warnings.seen_kinds.contains(&ParseWarning::UnknownColumn)
             || names.iter().any(|known| known.as_bytes() == name)
         {
             return;
@@ -403,7 +403,7 @@ const NAME: &str = "a name in double quotes";
 #[inline]
 fn find_quote_or_backslash(bytes: &[u8]) -> Option<usize> {
     const ONES: u64 = u64::MAX / 255;
-    // The first byte that is 0 has its highest bit set in the result, and none before it has.
+    // Sets the high bit of the first zero byte, and of no byte before it.
     let zeros = |word: u64| word.wrapping_sub(ONES) & !word & (ONES << 7);
     let mut searched = 0;
     for word in bytes.chunks_exact(8).take(4) {

@@ -74,7 +74,7 @@ impl Shape {
             match read {
                 Err(_) if end == BufferEnd::Open && parser.is_truncated => return Ok(consumed),
                 Err(reason) if end == BufferEnd::Line => {
-                    return Err(reason + advice::lines(line, parser.is_truncated));
+                    return Err(reason + advice::partial_record_hint(line, parser.is_truncated));
                 }
                 read => read?,
             }
@@ -96,7 +96,7 @@ impl Shape {
             Some(b'-' | b'0'..=b'9') => {
                 self.number = true;
                 let number = parser.number()?;
-                // At the end of a chunk, it may be only the start of a number.
+                // A number at the end of a chunk may be truncated, so it does not count towards the type.
                 if parser.at < parser.bytes.len() {
                     self.scalars.add(parser.text(&number), ValueContext::JsonNumber);
                 }

@@ -216,7 +216,7 @@ fn truncated_record_produces_no_row() {
 }
 
 #[test]
-fn the_outcome_does_not_depend_on_where_a_read_ends() {
+fn decoding_does_not_depend_on_buffer_boundaries() {
     let int = [field("a", TypeKind::Int)];
     let count_rows = |text: &str, split: usize| {
         let mut decoder = JsonDecoder::new(JsonOptions::default(), &int, &[0]);

@@ -79,7 +79,7 @@ impl Parser<'_> {
                         column.truncate(row);
                     }
                     let nested = layout.as_deref_mut().map(|layout| layout.nested(index));
-                    self.field_with(column, &names[index], nested, row, depth + 1)?;
+                    self.field_with_layout(column, &names[index], nested, row, depth + 1)?;
                 }
             }
             more = self.has_next(b'}')?;
@@ -99,8 +99,8 @@ impl Parser<'_> {
         Ok(())
     }
 
-    /// Reads a field's name up to its value, finds it among `names`, where it is expected at `next`, and
-    /// teaches it to the layout.
+    /// Reads a field's name, looks it up in `names` starting with the expected index `next`, and records it
+    /// in the layout.
     pub(super) fn column_name(
         &mut self,
         names: &[String],
@@ -131,11 +131,11 @@ impl Parser<'_> {
         row: usize,
         depth: usize,
     ) -> Result<(), String> {
-        self.field_with(column, name, None, row, depth)
+        self.field_with_layout(column, name, None, row, depth)
     }
 
     /// As [`Self::field`], with the layout of the rows that are nested in the value.
-    pub(super) fn field_with(
+    pub(super) fn field_with_layout(
         &mut self,
         column: &mut Column,
         name: &str,
@@ -179,7 +179,7 @@ impl Parser<'_> {
                 let mut more = self.open(b'[', depth)?;
                 while more {
                     let row = item.len();
-                    self.field_with(item, "element", layout.as_deref_mut(), row, depth + 1)?;
+                    self.field_with_layout(item, "element", layout.as_deref_mut(), row, depth + 1)?;
                     more = self.has_next(b']')?;
                 }
                 column.close_row();
@@ -243,7 +243,7 @@ impl Parser<'_> {
                 if let Column::Text(keys) = &mut *key {
                     keys.push(self.text(&name));
                 }
-                self.field_with(value, "value", layout.as_deref_mut(), row, depth + 1)?;
+                self.field_with_layout(value, "value", layout.as_deref_mut(), row, depth + 1)?;
             }
             entry += 1;
             more = self.has_next(b'}')?;
@@ -343,7 +343,7 @@ impl Parser<'_> {
             let options = self.options;
             self.warn(warning, || {
                 let value = shorten(value);
-                let form = advice::form(column, options);
+                let form = advice::expected_form(column, options);
                 format!("column `{name}`: {value} is not {form} and becomes {becomes}, as in Flink")
             });
         }

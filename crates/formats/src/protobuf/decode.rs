@@ -105,7 +105,7 @@ impl Decoder for ProtobufDecoder {
     }
 
     fn take_doubts(&mut self) -> Vec<(ParseWarning, RecordError)> {
-        std::mem::take(&mut self.parse_warnings.new)
+        std::mem::take(&mut self.parse_warnings.pending)
     }
 }
 

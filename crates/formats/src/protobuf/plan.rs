@@ -61,9 +61,11 @@ pub(super) struct Scalar {
 #[derive(Debug)]
 pub(super) enum ScalarEncoding {
     Bool,
-    /// A signed 32-bit integer. The next variants are unsigned 32-bit and 64-bit integers.
+    /// A signed 32-bit integer.
     Int,
+    /// An unsigned 32-bit integer.
     Unsigned,
+    /// A 64-bit integer.
     Long,
     ZigZag,
     Float,
@@ -81,6 +83,8 @@ pub(super) enum ScalarEncoding {
 }
 
 impl Plan {
+    /// Matches the table's columns to the fields of `message`.
+    ///
     /// # Errors
     /// When a column does not match the message. The error names the column.
     pub(super) fn new(message: &MessageDescriptor, columns: &[Field]) -> Result<Self, String> {
@@ -91,7 +95,8 @@ impl Plan {
         Ok(plan)
     }
 
-    /// As in Flink, the rule of a `proto3` message also applies to the `proto2` messages nested in it.
+    /// Reads absent scalars as their defaults, as `proto3` does. As in Flink, that includes nested `proto2`
+    /// messages.
     fn default_absent_scalars(&mut self) {
         for slot in &mut self.columns {
             match &mut slot.shape {
@@ -157,7 +162,7 @@ fn shape(field: &FieldDescriptor, data_type: &DataType) -> Result<Shape, String>
 /// Whether a field is packed. The descriptor's own method ignores the option in a `.proto` file.
 fn is_packed(field: &FieldDescriptor) -> bool {
     let options = field.options();
-    let given = options.get_field_by_name("packed").filter(|_| options.has_field_by_name("packed"));
+    let given = if options.has_field_by_name("packed") { options.get_field_by_name("packed") } else { None };
     given.and_then(|given| given.as_bool()).unwrap_or_else(|| field.is_packed())
 }
 

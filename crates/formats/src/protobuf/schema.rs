@@ -155,8 +155,11 @@ impl FileResolver for Files {
         } else {
             let is_below = name.ends_with(".proto")
                 && Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
-            let mut paths =
-                self.directories.iter().filter(|_| is_below).map(|directory| directory.join(name));
+            if !is_below {
+                return Err(protox::Error::file_not_found(name));
+            }
+
+            let mut paths = self.directories.iter().map(|directory| directory.join(name));
             let path = paths.find(|path| path.exists()).ok_or_else(|| protox::Error::file_not_found(name))?;
             read_text(&path).map_err(|e| wrong(e.to_string()))?
         };

@@ -67,7 +67,7 @@ fn repeated_occurrences_of_a_field_are_merged() {
 }
 
 #[test]
-fn a_proto3_message_gives_defaults_to_nested_proto2_messages() {
+fn proto3_defaults_apply_to_nested_proto2_messages() {
     let schema = r#"syntax = "proto3"; import "google/protobuf/descriptor.proto";
         message Outer { google.protobuf.DescriptorProto.ReservedRange range = 1; }"#;
     let options = options(&[("schema", schema), ("message-class-name", "Outer")]).expect("a definition");

@@ -27,7 +27,7 @@ use crate::value_types::{drops_nanoseconds, nanoseconds_warning};
 pub struct CsvDecoder {
     options: CsvOptions,
     fields: Vec<Field>,
-    /// One per field of a record; `None` is skipped.
+    /// One column builder per field of a record, or `None` for a field that is not read.
     columns: Vec<Option<Column>>,
     projection: Vec<usize>,
     schema: SchemaRef,
@@ -47,8 +47,8 @@ pub struct CsvDecoder {
     /// The file continues after the input of this decoder.
     is_mid_file: bool,
     /// The size of the file's footer in bytes, once it has been searched for.
-    notes: Option<usize>,
-    /// Whether the file's first row is among those in which the footer is searched.
+    footer_bytes: Option<usize>,
+    /// Whether the footer search sees all rows of the file, or only its last rows.
     coverage: Coverage,
     /// The charset of non-Unicode values, once one has been seen.
     charset: Option<Charset>,
@@ -66,7 +66,7 @@ enum CsvFilePosition {
     Within,
 }
 
-/// What is found at a possible record start, in a file with comments.
+/// The result of scanning the start of a line, in a file that allows comments.
 enum LineStart {
     /// A record, at this offset after leading spaces.
     Record(usize),
@@ -104,7 +104,7 @@ impl CsvDecoder {
             file: CsvFilePosition::Within,
             width: columns.len(),
             is_mid_file: false,
-            notes: None,
+            footer_bytes: None,
             coverage: Coverage::LastRows,
             charset: None,
             parse_warnings: ParseWarnings::default(),
@@ -158,7 +158,7 @@ impl CsvDecoder {
         let width = self.width;
         let coverage = self.coverage;
         let found = || footer(options, left, width, coverage).start.map_or(0, |start| left.len() - start);
-        Some(left.len() <= *self.notes.get_or_insert_with(found))
+        Some(left.len() <= *self.footer_bytes.get_or_insert_with(found))
     }
 
     /// Skips an empty line or the footer at `start`. Returns `None` if neither is there.
@@ -383,7 +383,7 @@ impl CsvDecoder {
             return Err(RecordError { offset: start, end, reason: reason() });
         }
         self.skipped += 1;
-        if !self.parse_warnings.known.contains(&ParseWarning::Ignored) {
+        if !self.parse_warnings.seen_kinds.contains(&ParseWarning::Ignored) {
             let advice = self.advice(bytes, start);
             self.parse_warnings.add(ParseWarning::Ignored, start, end, || {
                 format!("{}{advice}; the others are NULL", reason())
@@ -520,11 +520,11 @@ impl Decoder for CsvDecoder {
                 Err(mut error) => {
                     self.undo_record();
                     if !self.options.ignore_parse_errors {
-                        self.parse_warnings.new.clear();
+                        self.parse_warnings.pending.clear();
                         error.reason += &self.advice(bytes, error.offset);
                         return Err(error);
                     }
-                    if !self.parse_warnings.known.contains(&ParseWarning::Ignored) {
+                    if !self.parse_warnings.seen_kinds.contains(&ParseWarning::Ignored) {
                         let advice = self.advice(bytes, error.offset);
                         let reason = || format!("{}{advice}; the record is skipped", error.reason);
                         self.parse_warnings.add(ParseWarning::Ignored, error.offset, error.end, reason);
@@ -606,14 +606,14 @@ impl Decoder for CsvDecoder {
         // A reader that resumes within a small file must find the same footer as one that starts at its top.
         if rows.len() <= TAIL_BYTES {
             let footer = footer(&self.options, rows, self.width, Coverage::AllRows);
-            self.notes = Some(footer.start.map_or(0, |start| rows.len() - start));
+            self.footer_bytes = Some(footer.start.map_or(0, |start| rows.len() - start));
         }
-        // The reader of the file's start has reported them.
-        self.parse_warnings.new.clear();
+        // Discard the header's warnings: the reader of the file's first split reports them.
+        self.parse_warnings.pending.clear();
         Ok(())
     }
 
     fn take_doubts(&mut self) -> Vec<(ParseWarning, RecordError)> {
-        std::mem::take(&mut self.parse_warnings.new)
+        std::mem::take(&mut self.parse_warnings.pending)
     }
 }

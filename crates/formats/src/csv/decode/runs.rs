@@ -17,7 +17,7 @@ use crate::simd::{Baseline, InstructionSet, with_simd};
 /// Maximum number of separators in a run, unless it would have fewer than [`MIN_RUN_RECORDS`].
 const MAX_RUN_SEPARATORS: usize = 4096;
 const MIN_RUN_RECORDS: usize = 8;
-/// An interrupted run costs about as much as this many records save.
+/// The cost of an interrupted run, as the number of fast-path records that make up for it.
 const FAILURE_COST: usize = 2;
 
 /// The state of the fast path between runs.
@@ -109,14 +109,15 @@ impl CsvDecoder {
 
     /// The number of bytes at the end of the input that may belong to a footer.
     fn max_footer_bytes(&self, eof: bool) -> usize {
-        match self.notes {
+        match self.footer_bytes {
             _ if !self.options.by_name || self.is_mid_file => 0,
             Some(footer_bytes) if eof => footer_bytes,
             _ => TAIL_BYTES,
         }
     }
 
-    /// Counts the leading records that are rows, and start before `stop_at`. `starts` has whole records.
+    /// Counts the leading records that are data rows and start before `stop_at`. `starts` holds the field
+    /// offsets of whole records.
     fn count_rows(&self, bytes: &[u8], starts: &[u32], stride: usize, stop_at: usize) -> usize {
         let records = starts.chunks_exact(stride);
         let options = &self.options;
@@ -170,11 +171,11 @@ impl CsvDecoder {
         row_count
     }
 
-    /// Appends field `index` of the run's record `row`, whose offsets begin `starts`, with the general
-    /// parser. Returns false if that has something to report.
+    /// Appends field `index` of the run's record `row` with the general parser. `starts` begins with that
+    /// record's field offsets. Returns false if the parser reports an error or a warning.
     fn convert_field(&mut self, bytes: &[u8], starts: &[u32], index: usize, row: usize) -> bool {
         let skipped = self.skipped;
-        let warning_count = self.parse_warnings.new.len();
+        let warning_count = self.parse_warnings.pending.len();
         let scan = self.field(bytes, starts[0] as usize, starts[index] as usize, index, false);
         if std::mem::replace(&mut self.skipped, skipped) != skipped {
             self.runs.skipped_in.push(row);

@@ -45,7 +45,7 @@ pub(super) fn read(bytes: Vec<u8>, name: Option<SheetName>) -> io::Result<Sheet>
             continue;
         }
         non_empty.push(name.clone());
-        // Notes before the data have one column.
+        // Prefer a sheet with a table over an earlier sheet of notes, which has only one column.
         let is_table = |range: &Range<Data>| range.width() > 1 && range.height() > 1;
         if chosen.as_ref().is_none_or(|(_, first)| !is_table(first) && is_table(&range)) {
             chosen = Some((name, range));

@@ -18,9 +18,9 @@ use self::cells::read;
 
 /// Maximum size of a workbook, which is held in memory.
 const MAX_BYTES: u64 = 512 << 20;
-/// The number of sheets whose text is cached, because a read usually follows schema inference. The next
-/// constant limits their size.
+/// The number of sheets whose text is cached, because a read usually follows schema inference.
 const MAX_CACHED_SHEETS: usize = 4;
+/// Maximum text size of a cached sheet.
 const MAX_CACHED_SHEET_BYTES: usize = 64 << 20;
 
 /// The error of a build that cannot read or write workbooks.

@@ -44,7 +44,7 @@ struct File<'a> {
     /// The records of the sample, followed by those that a scan has collected.
     records: Records,
     /// The length of a first line `sep=;`, which is not among the records.
-    hint_bytes: usize,
+    sep_line_bytes: usize,
     /// The offset after the last complete record of the sample.
     sampled_bytes: usize,
     /// The last records of a file that is longer than its sample.
@@ -53,7 +53,7 @@ struct File<'a> {
     names: Option<Vec<String>>,
     rows: Range<usize>,
     /// The number of lines skipped above the header.
-    above: usize,
+    lines_above_header: usize,
     footer: Footer,
     /// A row of units follows the header.
     has_units: bool,
@@ -70,13 +70,13 @@ impl<'a> File<'a> {
         let rows = 0..records.len();
         Self {
             sample,
-            hint_bytes: hint,
+            sep_line_bytes: hint,
             sampled_bytes,
             tail: if sample.tail.is_empty() { remainder.tail.clone() } else { sample.tail.clone() },
             records,
             names: None,
             rows,
-            above: usize::from(hint > 0),
+            lines_above_header: usize::from(hint > 0),
             footer: Footer::default(),
             has_units: false,
             is_uneven: false,
@@ -93,7 +93,7 @@ impl<'a> File<'a> {
         let mut coverage = Coverage::LastRows;
         let count = self.records.len();
         if self.sample.whole {
-            let text = &self.sample.bytes[self.hint_bytes..];
+            let text = &self.sample.bytes[self.sep_line_bytes..];
             let is_in_tail = |at: &usize| text.len() - self.records.offset(*at) <= TAIL_BYTES;
             let first = (self.rows.start..count).find(is_in_tail).unwrap_or(count);
             tail = &text[self.records.offset(first)..];
@@ -108,9 +108,10 @@ impl<'a> File<'a> {
         }
     }
 
-    /// Whether the file has anything but a header and complete rows, which Flink's options cannot read.
+    /// Whether the file has lines other than a header and complete rows. Flink's CSV options cannot read such
+    /// a file.
     fn has_uneven_lines(&self) -> bool {
-        if self.above > 0 || self.footer.records > 0 || self.has_units {
+        if self.lines_above_header > 0 || self.footer.records > 0 || self.has_units {
             return true;
         }
         let Some(width) = self.names.as_ref().map(Vec::len) else { return false };
@@ -124,7 +125,7 @@ impl<'a> File<'a> {
     /// Skips the title lines of a headerless file.
     fn skip_titles(&mut self, width: usize) {
         let (titles, _) = count_titles(self.rows.clone().map(|at| self.records.get(at)), width);
-        self.above += titles;
+        self.lines_above_header += titles;
         self.rows.start += titles;
     }
 
@@ -140,7 +141,7 @@ impl<'a> File<'a> {
         }
         header.resize(header.len().max(width), b"");
         self.names = Some(column_names(header.into_iter()));
-        self.above += at;
+        self.lines_above_header += at;
         self.rows.start = at + 1;
         self.has_units = header::begins_with_units(&self.records, &self.rows);
         self.rows.start += usize::from(self.has_units);
@@ -316,9 +317,13 @@ impl TypedTable<'_> {
         })
     }
 
-    /// Warnings about the columns that a few words turn into strings.
+    /// Warnings about the columns that are inferred as STRING only because of a few non-numeric values.
     fn stray_word_warnings(&self) -> impl Iterator<Item = String> {
-        self.string_columns().filter(|_| self.sampled.options.missing_values.is_none()).filter_map(|at| {
+        self.string_columns().filter_map(|at| {
+            if self.sampled.options.missing_values.is_some() {
+                return None;
+            }
+
             let mut words = StrayWords::default();
             let mut plain = Vec::new();
             self.sampled.for_each_value(at, &mut |value| words.add(value, self.notations[at], &mut plain));
@@ -335,12 +340,10 @@ pub(super) fn infer(
     user_options: &UserOptions,
     scan_budget: u64,
 ) -> Result<InferredFormat, String> {
-    let delimiter = user_options
-        .csv
-        .as_ref()
-        .filter(|_| user_options.has("csv.field-delimiter"))
-        .map(|csv| csv.delimiter)
-        .or(delimiter);
+    let delimiter = match &user_options.csv {
+        Some(csv) if user_options.has("csv.field-delimiter") => Some(csv.delimiter),
+        _ => delimiter,
+    };
     let delimiter = delimiter.or_else(|| samples.iter().find_map(layout::delimiter)).unwrap_or(b',');
     let options = CsvOptions { delimiter, exact: true, ..user_options.csv.clone().unwrap_or_default() };
     let analyze = |remainders: &[Remainder]| {

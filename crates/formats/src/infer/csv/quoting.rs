@@ -6,8 +6,8 @@
 use super::File;
 use crate::csv::{CsvOptions, Records, UNCLOSED_QUOTE};
 
-/// The options with which the files are well-formed, if `options` are not. `standard` has the files as read
-/// with `options`, and `read` reads them with others.
+/// Detects quoting options with which the files parse, if they are malformed with `options`. `standard` holds
+/// the files as parsed with `options`, and `read` parses them with other options.
 pub(super) fn detect<'a>(
     options: &CsvOptions,
     standard: &[File<'a>],
@@ -23,7 +23,7 @@ pub(super) fn detect<'a>(
     if error.is_some() {
         let escaped = CsvOptions { escape: Some(b'\\'), ..options.clone() };
         let files = read(&escaped);
-        // A sample may end within the value that was malformed before, which proves nothing.
+        // Require more records than before: the sample may simply end inside the malformed value.
         let reads_further = |(file, before): (&File<'_>, &File<'_>)| {
             file.records.malformed.is_none()
                 && (before.records.malformed.is_none() || file.records.len() > before.records.len())
@@ -35,7 +35,7 @@ pub(super) fn detect<'a>(
 
     let unquoted = CsvOptions { quote: None, ..options.clone() };
     let files = read(&unquoted);
-    // With other delimiters, quoting is the rule: the file is more likely truncated or corrupt.
+    // Outside TSV, quoting is the norm, so an unclosed quote more likely means a truncated or corrupt file.
     let is_plausible = is_tsv
         || !error.is_some_and(|error| error.starts_with(UNCLOSED_QUOTE))
             && !files.iter().any(|file| has_quoted_field(&file.records));

@@ -12,7 +12,7 @@ use super::File;
 use super::columns::ColumnSummary;
 use crate::csv::{Coverage, CsvOptions, Records, TAIL_BYTES, footer};
 
-/// What scans have found after a file's sample.
+/// The records that scans have collected from the part of a file after its sample.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Remainder {
     /// The text of the collected records.
@@ -40,7 +40,7 @@ impl Scanner<'_> {
         let mut plain = Vec::new();
         let mut checks_line_ends = self.options.delimiter == b'\t';
         source.read(file.sampled_bytes, &mut budget, |text, is_last| {
-            // The footer is not part of the rows, so the last bytes wait for the end of the file.
+            // Hold back the last bytes until the end of the file, because they may be a footer.
             let text = if is_last { text } else { &text[..text.len().saturating_sub(TAIL_BYTES)] };
             let records = Records::read(self.options, text, is_last, usize::MAX);
             let mut rows = records.len();
@@ -57,7 +57,8 @@ impl Scanner<'_> {
                 let spans_lines = checks_line_ends && records.spans_lines(at);
                 checks_line_ends &= !spans_lines;
                 self.has_layout_change |= spans_lines;
-                // A short record fails the job. In the sample it would make the reader pad it with NULL.
+                // Do not collect a short record: it must fail the job, but in the sample it would enable
+                // padding with NULL.
                 let is_row = file.is_uneven || records.get(at).len() >= positions.len();
                 if is_row && self.add(&records, at, positions, &mut plain) || spans_lines {
                     remainder.collect(&text[records.offset(at)..records.offset(at + 1)]);

@@ -74,7 +74,7 @@ fn skipped_lines(files: &[File<'_>], has_header: bool) -> Vec<String> {
     let lines = |count: usize| if count == 1 { "1 line".to_owned() } else { format!("{count} lines") };
     let count = |count: fn(&File<'_>) -> usize| files.iter().map(count).sum::<usize>();
     let top = if has_header { "above the header" } else { "above the rows" };
-    let around = match (count(|file| file.above), count(|file| file.footer.records)) {
+    let around = match (count(|file| file.lines_above_header), count(|file| file.footer.records)) {
         (0, 0) => None,
         (above, 0) => Some(format!("without {} {top}", lines(above))),
         (0, below) => Some(format!("without {} at the end", lines(below))),
@@ -84,7 +84,8 @@ fn skipped_lines(files: &[File<'_>], has_header: bool) -> Vec<String> {
     around.into_iter().chain(units).collect()
 }
 
-/// Warnings about lines that could be rows or not. The decoder reports a footer itself, with its line number.
+/// Warnings about lines that are ambiguous between data and layout. The decoder reports a footer itself, with
+/// its line number.
 fn layout_warnings(table: &SampledTable<'_>, user_options: &UserOptions) -> Vec<String> {
     let line = |file: &File<'_>, at: usize| {
         let fields: Vec<&[u8]> = file.records.get(at).collect();

@@ -168,7 +168,7 @@ fn infer_date_order(names: &[String], columns: &[(usize, Column)], spelling: &mu
     }
     let unclear = dates().find(|(_, column)| is_unclear(column));
     if let Some((at, column)) = unclear {
-        // No order is guessed for this column, and therefore none for other ambiguous columns.
+        // This column's date order is not guessed, so the order of other ambiguous columns is not either.
         spelling.written.dates = dates().any(|(_, column)| !is_unclear(column)).then_some(DateOrder::Ymd);
         let example = String::from_utf8_lossy(&column.example).into_owned();
         spelling.remarks.push(format!(

@@ -65,21 +65,21 @@ impl ChangeDecoder {
         wants_more: impl Fn(usize, usize) -> bool,
     ) -> RecordsEnd {
         let unchanged = RecordsEnd { at, is_group_due: false };
-        let Some(regular) = &mut self.regular else { return unchanged };
+        let Some(template_decoder) = &mut self.template_decoder else { return unchanged };
         let framing = Framing::new(bytes, &self.options.dialect, &self.connect_types.schema);
         let Some(mut start) = framing.envelope_start(at) else { return unchanged };
-        if !regular.backoff.should_attempt() {
+        if !template_decoder.backoff.should_attempt() {
             return unchanged;
         }
 
         let mut matcher =
             Matcher::new(bytes, &self.options.json, &mut self.scratch, &mut self.parse_warnings);
         matcher.connect_types = &self.connect_types.columns;
-        let template = &mut regular.template;
+        let template = &mut template_decoder.template;
         let dialect = &self.options.dialect;
         let mut record_count = 0;
         let mut is_group_due = false;
-        let stop = with_simd!(regular.instruction_set, |simd| loop {
+        let stop = with_simd!(template_decoder.instruction_set, |simd| loop {
             let mut row = self.kinds.len();
             let (kinds, end) = match_envelope(
                 simd,
@@ -101,7 +101,7 @@ impl ChangeDecoder {
             if !wants_more(at, self.kinds.len()) {
                 break Some(());
             }
-            if regular.group_backoff.should_attempt() {
+            if template_decoder.group_backoff.should_attempt() {
                 is_group_due = true;
                 break Some(());
             }
@@ -109,10 +109,10 @@ impl ChangeDecoder {
             start = next;
         });
 
-        regular.backoff.record_successes(record_count);
+        template_decoder.backoff.record_successes(record_count);
         let has_mismatch = stop.is_none();
         if has_mismatch {
-            regular.learn_from_mismatch(&bytes[start..], &self.options.json, &self.parse_warnings);
+            template_decoder.learn_from_mismatch(&bytes[start..], &self.options.json, &self.parse_warnings);
             self.take_back(self.kinds.len());
         }
         RecordsEnd { at, is_group_due }

@@ -42,12 +42,12 @@ struct RecordEnd {
 /// repeat it.
 struct ConstantEnvelope {
     head: Prefix,
-    /// Includes the line end.
+    /// The text after the image, including the line end.
     tail: Prefix,
 }
 
 impl ConstantEnvelope {
-    /// `None` if a part is longer than a block.
+    /// Returns `None` if the text before or after the image is longer than a SIMD block.
     fn new(bytes: &[u8], line: Range<usize>, image: &Range<usize>) -> Option<Self> {
         let head = &bytes[line.start..image.start];
         let tail = &bytes[image.end..line.end];
@@ -58,15 +58,15 @@ impl ConstantEnvelope {
     /// The guessed range of the image of the record at `at`, if it has this envelope.
     #[inline(always)]
     fn find_image(&self, simd: impl Simd, bytes: &[u8], at: usize) -> Option<Range<usize>> {
-        let start = self.head.begins(simd, simd::block(bytes, at)?).then_some(at + self.head.len)?;
+        let start = self.head.matches_head(simd, simd::block(bytes, at)?).then_some(at + self.head.len)?;
         let end = guess_object_end(simd, bytes, start)?;
-        self.tail.begins(simd, simd::block(bytes, end)?).then_some(start..end)
+        self.tail.matches_head(simd, simd::block(bytes, end)?).then_some(start..end)
     }
 }
 
 impl RecordGroup {
-    /// Replaces the group by the records from `first` on. `wants_more` receives the offset of a line, and the
-    /// number of images before it.
+    /// Refills the group with the records from `first` on. `wants_more` receives the offset of a line, and
+    /// the number of images before it.
     #[inline(always)]
     fn collect(
         &mut self,
@@ -153,7 +153,7 @@ impl ChangeDecoder {
         wants_more: impl Fn(usize, usize) -> bool + Copy,
     ) -> usize {
         while wants_more(at, self.kinds.len())
-            && self.regular.as_mut().is_some_and(|regular| regular.group_backoff.should_attempt())
+            && self.template_decoder.as_mut().is_some_and(|decoder| decoder.group_backoff.should_attempt())
         {
             let matched_count = self.match_group(bytes, at, wants_more);
             let matched = &self.group.records[..matched_count];
@@ -164,11 +164,11 @@ impl ChangeDecoder {
             #[cfg(test)]
             crate::differential::count_grouped_records(matched_count);
 
-            let Some(regular) = &mut self.regular else { break };
-            regular.backoff.record_successes(matched_count);
-            regular.group_backoff.record_successes(matched_count);
+            let Some(template_decoder) = &mut self.template_decoder else { break };
+            template_decoder.backoff.record_successes(matched_count);
+            template_decoder.group_backoff.record_successes(matched_count);
             if matched_count < self.group.records.len().max(MIN_GROUP_RECORDS) {
-                regular.group_backoff.record_failure();
+                template_decoder.group_backoff.record_failure();
                 self.take_back(self.kinds.len());
                 break;
             }
@@ -179,7 +179,7 @@ impl ChangeDecoder {
     /// Collects the group at `at`, and appends its images to the columns. Returns the number of its records
     /// that match.
     fn match_group(&mut self, bytes: &[u8], at: usize, wants_more: impl Fn(usize, usize) -> bool) -> usize {
-        let Some(regular) = &mut self.regular else { return 0 };
+        let Some(template_decoder) = &mut self.template_decoder else { return 0 };
         let dialect = &self.options.dialect;
         let framing = Framing::new(bytes, dialect, &self.connect_types.schema);
         let mut matcher =
@@ -189,9 +189,9 @@ impl ChangeDecoder {
         let first_row = self.kinds.len();
         let wants_more = |at: usize, image_count: usize| wants_more(at, first_row + image_count);
         let group = &mut self.group;
-        let image_count = with_simd!(regular.instruction_set, |simd| {
-            group.collect(simd, &mut matcher, &mut regular.template, (dialect, framing), at, wants_more);
-            let step = regular.template.steps.iter_mut().find(|step| step.column == group.image_field);
+        let image_count = with_simd!(template_decoder.instruction_set, |simd| {
+            group.collect(simd, &mut matcher, &mut template_decoder.template, (dialect, framing), at, wants_more);
+            let step = template_decoder.template.steps.iter_mut().find(|step| step.column == group.image_field);
             let Some(image) = step.and_then(|step| step.object.as_mut()) else { return 0 };
             matcher.group(simd, image, &mut self.columns, &group.images, first_row, IMAGE_DEPTH)
         });

@@ -69,7 +69,7 @@ pub struct ChangeOptions {
     dialect: Dialect,
     json: JsonOptions,
     /// The metadata columns, which follow the physical columns.
-    origins: Vec<ChangelogMetadataColumn>,
+    metadata_columns: Vec<ChangelogMetadataColumn>,
 }
 
 impl ChangeOptions {
@@ -88,7 +88,7 @@ impl ChangeOptions {
         };
         let json = JsonOptions::from_options(options, name)?;
         let accepts_iso_times = matches!(dialect, Dialect::Debezium { .. });
-        Ok(Self { dialect, json: JsonOptions { accepts_iso_times, ..json }, origins: Vec::new() })
+        Ok(Self { dialect, json: JsonOptions { accepts_iso_times, ..json }, metadata_columns: Vec::new() })
     }
 
     /// Adds a metadata column, and returns its index among the metadata columns. The error lists the
@@ -96,8 +96,8 @@ impl ChangeOptions {
     pub fn add_metadata(&mut self, key: &str, name: &str) -> Result<usize, &'static str> {
         let origin =
             ChangelogMetadataColumn::new(&self.dialect, key, name).ok_or_else(|| keys(&self.dialect))?;
-        self.origins.push(origin);
-        Ok(self.origins.len() - 1)
+        self.metadata_columns.push(origin);
+        Ok(self.metadata_columns.len() - 1)
     }
 
     pub fn name(&self) -> &'static str {
@@ -174,8 +174,9 @@ pub(crate) struct ChangeDecoder {
     names: Vec<String>,
     /// The builders of the physical columns, followed by those of the metadata columns.
     columns: Vec<Column>,
-    /// The metadata columns that are read. The next field has their offsets in the current record.
-    origins: Vec<ChangelogMetadataColumn>,
+    /// The metadata columns that are read.
+    metadata_columns: Vec<ChangelogMetadataColumn>,
+    /// The offset of each metadata value in the current record.
     metadata_offsets: Vec<Option<usize>>,
     connect_types: ConnectColumnTypes,
     /// For each output column, its index in `columns`.
@@ -189,10 +190,11 @@ pub(crate) struct ChangeDecoder {
     scratch: Vec<u8>,
     padded: Vec<u8>,
     layout: Layout,
-    /// The input is documents, which have been tried against the template before they are decoded as lines.
+    /// The input consists of documents, which are only decoded as lines after the template has failed to
+    /// match.
     reads_documents: bool,
-    /// `None` if templates are disabled.
-    regular: Option<TemplateDecoder>,
+    /// The template fast path, or `None` if it is disabled.
+    template_decoder: Option<TemplateDecoder>,
     group: RecordGroup,
     parse_warnings: ParseWarnings,
 }
@@ -203,16 +205,16 @@ impl ChangeDecoder {
         let mut read_columns = projection.to_vec();
         read_columns.sort_unstable();
         read_columns.dedup();
-        let origins = &options.origins;
+        let metadata_columns = &options.metadata_columns;
         let all: Vec<Field> =
-            columns.iter().chain(origins.iter().map(|origin| &origin.field)).cloned().collect();
+            columns.iter().chain(metadata_columns.iter().map(|origin| &origin.field)).cloned().collect();
         let mut fields = projected_schema(&all, projection).fields().to_vec();
         fields.push(Arc::new(ArrowField::new(ROW_KIND_COLUMN, ArrowType::Int8, false)));
 
-        let origins: Vec<ChangelogMetadataColumn> =
-            read_columns.iter().filter_map(|i| origins.get(i.checked_sub(columns.len())?).cloned()).collect();
+        let metadata_columns: Vec<ChangelogMetadataColumn> =
+            read_columns.iter().filter_map(|i| metadata_columns.get(i.checked_sub(columns.len())?).cloned()).collect();
         let values: Vec<Column> = read_columns.iter().map(|i| Column::new(&all[*i].data_type)).collect();
-        let rows = read_columns.len() - origins.len();
+        let rows = read_columns.len() - metadata_columns.len();
         let connect_types = match options.dialect {
             Dialect::Debezium { .. } => values[..rows].iter().map(ConnectType::default_for).collect(),
             _ => vec![None; rows],
@@ -220,13 +222,13 @@ impl ChangeDecoder {
 
         let names: Vec<String> = read_columns[..rows].iter().map(|i| columns[*i].name.clone()).collect();
         Self {
-            regular: envelope::template(&options, &names, &values),
+            template_decoder: envelope::template(&options, &names, &values),
             group: RecordGroup::default(),
             reads_documents: false,
             names,
             columns: values,
-            metadata_offsets: vec![None; origins.len()],
-            origins,
+            metadata_offsets: vec![None; metadata_columns.len()],
+            metadata_columns,
             connect_types: ConnectColumnTypes::new(connect_types),
             options,
             projection: projection.iter().filter_map(|i| read_columns.binary_search(i).ok()).collect(),
@@ -260,7 +262,7 @@ impl ChangeDecoder {
         let in_envelope = matches!(self.options.dialect, Dialect::Debezium { with_schema: true });
         self.metadata_offsets.fill(None);
         let mut on_field = |name: &[u8], at: Option<usize>, in_envelope: bool| {
-            for (origin, offset) in self.origins.iter().zip(&mut self.metadata_offsets) {
+            for (origin, offset) in self.metadata_columns.iter().zip(&mut self.metadata_offsets) {
                 if origin.is_in(name, in_envelope) {
                     *offset = at;
                 }
@@ -328,9 +330,9 @@ impl ChangeDecoder {
                 [*changed, Some(*at)],
             )?;
             for ((origin, offset), column) in
-                self.origins.iter().zip(&self.metadata_offsets).zip(&mut *metadata)
+                self.metadata_columns.iter().zip(&self.metadata_offsets).zip(&mut *metadata)
             {
-                parser.origin(origin, *offset, column, row)?;
+                parser.push_metadata(origin, *offset, column, row)?;
             }
             self.kinds.push(*kind);
         }
@@ -356,7 +358,7 @@ impl Parser<'_> {
             let at = (first != Some(b'n')).then_some(self.at);
             let name = self.text(&name);
             let found = known.iter().position(|known| known.as_bytes() == name);
-            if !options.origins.is_empty() {
+            if !options.metadata_columns.is_empty() {
                 on_field(name, at);
             }
 
@@ -445,7 +447,7 @@ impl Parser<'_> {
                         let column = &mut columns[index];
                         let name = &names[index];
                         match connect_types[index] {
-                            None => self.field_with(column, name, Some(layout.nested(index)), row, 4)?,
+                            None => self.field_with_layout(column, name, Some(layout.nested(index)), row, 4)?,
                             Some(form) => self.logical_field(column, name, row, form)?,
                         }
                     }
@@ -485,7 +487,7 @@ impl Decoder for ChangeDecoder {
                 None => break,
             };
             let rows = self.kinds.len();
-            let warning_count = self.parse_warnings.new.len();
+            let warning_count = self.parse_warnings.pending.len();
             let line = &bytes[at..end];
             if !line.trim_ascii().is_empty()
                 && let Err(reason) = self.record(bytes, at, end)
@@ -506,7 +508,7 @@ impl Decoder for ChangeDecoder {
 
     fn decode_regular_document(&mut self, document: &[u8]) -> bool {
         self.reads_documents = true;
-        if self.regular.is_none() {
+        if self.template_decoder.is_none() {
             return false;
         }
         let mut padded = std::mem::take(&mut self.padded);
@@ -532,7 +534,7 @@ impl Decoder for ChangeDecoder {
 
     fn finish(&mut self) -> OperatorResult<RecordBatch> {
         let mut arrays: Vec<ArrayRef> = Vec::with_capacity(self.columns.len());
-        let names = self.names.iter().chain(self.origins.iter().map(|origin| &origin.field.name));
+        let names = self.names.iter().chain(self.metadata_columns.iter().map(|origin| &origin.field.name));
         for (column, name) in self.columns.iter_mut().zip(names) {
             let array = column.finish();
             arrays.push(array.map_err(|e| OperatorError::fatal(format!("column `{name}`: {e}")))?);
@@ -544,7 +546,7 @@ impl Decoder for ChangeDecoder {
     }
 
     fn take_doubts(&mut self) -> Vec<(ParseWarning, RecordError)> {
-        std::mem::take(&mut self.parse_warnings.new)
+        std::mem::take(&mut self.parse_warnings.pending)
     }
 
     fn take_skipped(&mut self) -> u64 {

@@ -49,8 +49,8 @@ pub(in crate::json) fn guess_object_end(simd: impl Simd, bytes: &[u8], start: us
 }
 
 impl Matcher<'_> {
-    /// Appends the `objects` from row `first_row` on, and returns the number of those that match before the
-    /// first that does not. The caller must truncate the columns to them.
+    /// Appends the `objects` from row `first_row` on, and returns the number of leading objects that match.
+    /// The caller must truncate the columns to those rows.
     #[inline(always)]
     pub(in crate::json) fn group(
         &mut self,
@@ -95,8 +95,8 @@ impl Matcher<'_> {
         objects[..count].iter().zip(&offsets).take_while(ends_as_guessed).count()
     }
 
-    /// Matches the step's field at each of the `offsets` and advances them, as long as it is present and has
-    /// a canonical value. Returns their number.
+    /// Matches the step's field at each of the `offsets`, and advances the offset. Stops at the first field
+    /// that is absent or not canonical. Returns the number of matched fields.
     #[inline(always)]
     fn canonical_fields(
         &self,
@@ -151,8 +151,8 @@ impl Matcher<'_> {
         }
     }
 
-    /// Matches the step's field after the part of an object that has been `read`, whatever its value, and
-    /// also if it is absent. Returns the offset after it.
+    /// The general path for one field: matches the step's field after the part of the object that has been
+    /// `read`. It accepts any value, and an absent field. Returns the offset after the field.
     #[inline(never)]
     fn any_field(
         &mut self,
@@ -217,7 +217,7 @@ fn skip_fields(
 
 /// Moves each offset to the end of its field, until `field_end` finds none. Returns the number of moved
 /// offsets.
-// As a separate function, each loop has all registers to itself.
+// Not inlined, so that each loop gets its own register allocation.
 #[inline(never)]
 fn advance(
     simd: impl Simd,

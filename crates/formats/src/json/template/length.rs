@@ -17,9 +17,10 @@ pub(super) struct LengthPredictor {
 }
 
 impl LengthPredictor {
-    /// Returns `length`, without depending on it while it repeats.
+    /// Returns `length`. While the length repeats, the result has no data dependency on it, so the CPU can
+    /// run ahead.
     #[inline(always)]
-    pub(super) fn predicted(&mut self, length: usize) -> usize {
+    pub(super) fn predict(&mut self, length: usize) -> usize {
         let previous = self.length;
         // If the compiler saw that the two are equal, it could return `length` in both cases.
         if self.repetitions >= MIN_REPETITIONS && black_box(previous) == length {

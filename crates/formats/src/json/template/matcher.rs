@@ -28,7 +28,7 @@ pub(in crate::json) struct Matcher<'a> {
     pub(super) timestamps: TimestampSyntax,
     scratch: &'a mut Vec<u8>,
     parse_warnings: &'a mut ParseWarnings,
-    /// The end of the last line that the general parser was needed for.
+    /// The end of the last line on which the general parser was used.
     pub(super) line_end: usize,
 }
 
@@ -97,7 +97,7 @@ impl<'a> Matcher<'a> {
         after_object(bytes, start, at)
     }
 
-    /// Like [`Matcher::object`], as a separate function, which recursion needs.
+    /// A non-inlined [`Matcher::object`], for recursive calls.
     #[inline(never)]
     fn nested_object(
         &mut self,
@@ -209,7 +209,7 @@ impl<'a> Matcher<'a> {
         if at >= self.line_end {
             self.line_end = at + memchr::memchr2(b'\n', b'\r', &self.bytes[at..])?;
         }
-        let warning_count = self.parse_warnings.new.len();
+        let warning_count = self.parse_warnings.pending.len();
         let mut parser = Parser {
             bytes: &self.bytes[..self.line_end],
             fast: FastPath::unpadded(self.options, self.bytes, self.line_end),
@@ -231,7 +231,7 @@ impl<'a> Matcher<'a> {
             (Some(column), Some(Some(form))) if depth == IMAGE_DEPTH => {
                 parser.logical_field(column, "", row, *form)
             }
-            (Some(column), _) => parser.field_with(column, "", Some(&mut step.layout), row, depth + 1),
+            (Some(column), _) => parser.field_with_layout(column, "", Some(&mut step.layout), row, depth + 1),
         };
         let end = parser.at;
         let has_warned = self.parse_warnings.discard_after(warning_count);
@@ -281,7 +281,7 @@ pub(super) fn push_integer<T: TryFrom<i64>>(
     bytes: &[u8],
     at: usize,
 ) -> Option<usize> {
-    // Without a terminator, the block is too long for an integer.
+    // If the block has no `,` or `}`, the range is too long for an integer and is rejected.
     let end = at + simd.any_of(simd::block(bytes, at)?, *b",}").trailing_zeros() as usize;
     column.values.push(scalars::integer_between(simd, bytes, at, end)?);
     Some(end)

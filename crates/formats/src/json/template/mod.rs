@@ -37,9 +37,9 @@ const MAX_SKIPPED_FIELDS: usize = 256;
 const MAX_ABSENT_FIELDS: usize = 16;
 /// With fewer fields after a record's last column, matching them is as fast as skipping them all at once.
 const MIN_FLAT_FIELDS: usize = 3;
-/// A mismatch, with the learning after it, costs about as much as this many matches save.
+/// The cost of a mismatch and the relearning after it, as the number of matches that make up for it.
 const MISMATCH_COST: usize = 32;
-/// Longer documents are not copied to be padded, and take the general parser.
+/// Maximum length of a document that is copied for padding. Longer documents take the general parser.
 const MAX_DOCUMENT_BYTES: usize = 64 << 10;
 
 /// A template, and the state that decides when and how to use it.
@@ -52,7 +52,7 @@ pub(super) struct TemplateDecoder {
 }
 
 impl TemplateDecoder {
-    /// `None` if templates do not apply.
+    /// Returns `None` if templates cannot be used with these options.
     pub(super) fn new(options: &JsonOptions, template: Template) -> Option<Self> {
         if options.multi_line || !fast_paths::are_enabled() {
             return None;
@@ -90,7 +90,7 @@ impl TemplateDecoder {
             parse_warnings: &mut ParseWarnings::default(),
             line: 0,
         };
-        self.template.learn(&mut parser, 1, warnings.known.contains(&ParseWarning::UnknownColumn));
+        self.template.learn(&mut parser, 1, warnings.seen_kinds.contains(&ParseWarning::UnknownColumn));
     }
 }
 
@@ -150,7 +150,7 @@ impl Step {
     #[inline(always)]
     pub(super) fn find_value(&self, simd: impl Simd, bytes: &[u8], start: usize, at: usize) -> Option<usize> {
         let block = simd::block(bytes, at)?;
-        // A branch, unlike a selected prefix, lets the processor know the value's offset early.
+        // Branch instead of selecting a prefix, so that branch prediction supplies the value's offset early.
         if at != start {
             return self.after_comma.is_at(simd, block, bytes, at).then_some(at + self.after_comma.len);
         }
@@ -235,8 +235,8 @@ impl Template {
         Some(field_count)
     }
 
-    /// Reads a field's key, and returns the index of its step. Unless that is at or after `next`, it is moved
-    /// or inserted there.
+    /// Reads a field's key, and returns the index of its step. A new step, or one before `next`, is moved to
+    /// `next`.
     fn learn_key(&mut self, parser: &mut Parser<'_>, mut next: usize, may_skip: bool) -> Option<usize> {
         parser.peek();
         let start = parser.at;

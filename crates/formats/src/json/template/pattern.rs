@@ -13,7 +13,7 @@ use crate::simd::{self, BLOCK_BYTES, Block, Simd};
 /// The number of groups for which a field has no pattern, after one has failed.
 const PAUSE_GROUPS: u32 = 32;
 
-/// The texts of one length that a field is expected to have.
+/// A fixed-length pattern for a field's text, with a range of allowed bytes at each position.
 #[derive(Clone, Copy)]
 pub(super) struct FieldPattern {
     lowest: Block,
@@ -30,10 +30,11 @@ impl FieldPattern {
         for (at, &byte) in example.get(..=value.end)?.iter().enumerate() {
             let (lowest, highest) = match byte {
                 _ if !value.contains(&at) => (byte, byte),
-                // The bytes between the quote and the backslash, and those after it.
+                // In a string, allow the byte range below or above the backslash, whichever contains the
+                // example's byte.
                 b'#'..=b'[' if is_string => (b'#', b'['),
                 b']'.. if is_string => (b']', u8::MAX),
-                // Only zero itself starts with a zero.
+                // A number with several digits cannot start with a zero.
                 b'0'..=b'9' if at == value.start && example[at + 1].is_ascii_digit() => (b'1', b'9'),
                 b'0'..=b'9' => (b'0', b'9'),
                 _ => (byte, byte),
@@ -96,7 +97,7 @@ mod tests {
     use crate::simd::{Baseline, InstructionSet, with_simd};
 
     #[test]
-    fn admitted_fields_are_valid_with_any_byte_at_any_position() {
+    fn pattern_accepts_only_valid_fields_after_any_single_byte_change() {
         let prefix = Prefix::new(br#","a":"#);
         for value in ["0", "7", "10", "0.5", "12.25", r#""""#, r#""A z-9""#, r#""é!""#, r#""2024-02-29""#] {
             let field = format!(r#","a":{value},{:100}"#, "").into_bytes();

@@ -29,7 +29,7 @@ pub(super) fn short_fields<'a>(
             break;
         }
         let Some(length) = short_field_length(simd, &step.after_comma, bytes, at) else { break };
-        at += step.length.predicted(length);
+        at += step.length.predict(length);
         count += 1;
     }
     (&mut steps[count..], at)
@@ -39,7 +39,7 @@ pub(super) fn short_fields<'a>(
 #[inline(always)]
 pub(super) fn short_field_length(simd: impl Simd, prefix: &Prefix, bytes: &[u8], at: usize) -> Option<usize> {
     let window: &Window = bytes.get(at..)?.first_chunk()?;
-    if !prefix.begins(simd, window.first_chunk()?) {
+    if !prefix.matches_head(simd, window.first_chunk()?) {
         return None;
     }
 
@@ -66,7 +66,7 @@ fn string_length(simd: impl Simd, value: &ValueWindow) -> Option<usize> {
 fn number_length(simd: impl Simd, value: &ValueWindow) -> Option<usize> {
     let others = !simd.digits(value.first_chunk()?);
     let mut end = others.trailing_zeros() as usize;
-    // Only zero itself starts with a zero.
+    // Reject leading zeros.
     if end == 0 || (end > 1) & (value[0] == b'0') {
         return None;
     }
