@@ -91,6 +91,8 @@ fn resolution(items: &[Item]) -> i64 {
 }
 
 impl Pattern {
+    /// Compiles a pattern.
+    ///
     /// # Errors
     /// When the pattern is invalid, as it would be in Java. The error names the invalid part.
     pub fn new(pattern: &str, style: Style) -> Result<Self, String> {

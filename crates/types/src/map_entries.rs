@@ -113,7 +113,8 @@ impl MapEntries {
                 selection.pairs.extend([(None, None); MARKER_ENTRIES]);
                 selection.pairs.push((None, Some(at)));
             } else {
-                // Duplicates of a real key must not be taken for a marker. A later entry overrides them.
+                // Skip duplicates of a real key that would be mistaken for the NULL-key marker. A later entry
+                // overrides them anyway.
                 while starts_with_marker(&self.keys, &self.values, &entries) {
                     entries.start += 1;
                 }

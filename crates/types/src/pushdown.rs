@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::predicate::Predicate;
 
-/// What a built-in source may leave out. It refers to the projected columns by position. The default needs
-/// everything, and a source may always emit more than is needed.
+/// The filters and nested projections that are pushed down to a built-in source. Columns are referred to by
+/// their position in the projection. The default prunes nothing, and a source may always emit more than is
+/// needed.
 #[derive(Debug, Clone, Default)]
 pub struct Pushdown {
-    /// True for all needed rows.
+    /// A predicate that all needed rows satisfy.
     pub predicate: Predicate,
     /// Whether the source may evaluate the predicate on each row, and not only on statistics.
     pub filters_rows: bool,

@@ -17,16 +17,17 @@ pub struct Domain {
     has_null: bool,
     /// Whether the values below the first boundary are members.
     starts_inside: bool,
-    /// Strictly ascending. Each is the first member of a range, or the first value after one.
+    /// The range boundaries, strictly ascending. Each is either the inclusive start or the exclusive end of a
+    /// range.
     boundaries: Vec<Value>,
 }
 
-/// What is known about a column's values in a set of rows, such as a file.
+/// Statistics of a column's values in a set of rows, such as a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bounds {
-    /// No value is smaller. `None` is unknown.
+    /// The lower bound, or `None` if it is unknown.
     pub min: Option<Value>,
-    /// No value is greater. `None` is unknown.
+    /// The upper bound, or `None` if it is unknown.
     pub max: Option<Value>,
     /// Whether a row may be NULL.
     pub may_have_null: bool,
@@ -98,7 +99,7 @@ impl Domain {
     pub fn starting_with(prefix: &str) -> Self {
         let mut end = prefix.as_bytes().to_vec();
         let Some(last) = end.last_mut() else { return Self::NOT_NULL };
-        // UTF-8 has no byte 0xff.
+        // The increment cannot overflow, because UTF-8 has no byte 0xff.
         *last += 1;
         Self::range(Some(Value::Bytes(prefix.into())), Some(Value::Bytes(end)))
     }
@@ -179,7 +180,7 @@ impl Domain {
         (self.boundaries.is_empty() && self.has_null == self.starts_inside).then_some(self.has_null)
     }
 
-    /// Whether the values that are at or after exactly `count` boundaries are members.
+    /// Whether the values between boundary `count - 1` and boundary `count` are members.
     fn is_inside(&self, count: usize) -> bool {
         self.starts_inside == count.is_multiple_of(2)
     }

@@ -54,7 +54,7 @@ fn nan_satisfies_only_negated_comparisons() {
 }
 
 #[test]
-fn prefix_contains_exactly_its_extensions() {
+fn prefix_domain_contains_exactly_the_strings_with_that_prefix() {
     let values = StringArray::from(vec!["a", "aé", "aé\u{10ffff}", "aê"]);
     let found = Domain::starting_with("aé").contains_each(&values);
     assert_eq!(found.iter().collect::<Vec<_>>(), [false, true, true, false]);

@@ -79,22 +79,22 @@ impl<T> Changelog<T> {
         Self { kind, value }
     }
 
-    /// `+I`.
+    /// Creates an insertion (`+I`).
     pub fn insert(value: T) -> Self {
         Self::new(RowKind::Insert, value)
     }
 
-    /// `-U`.
+    /// Creates the retraction of an updated row (`-U`).
     pub fn update_before(value: T) -> Self {
         Self::new(RowKind::UpdateBefore, value)
     }
 
-    /// `+U`.
+    /// Creates the new version of an updated row (`+U`).
     pub fn update_after(value: T) -> Self {
         Self::new(RowKind::UpdateAfter, value)
     }
 
-    /// `-D`.
+    /// Creates a deletion (`-D`).
     pub fn delete(value: T) -> Self {
         Self::new(RowKind::Delete, value)
     }

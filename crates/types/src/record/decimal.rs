@@ -12,7 +12,7 @@ use arrow::datatypes::Decimal128Type;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::scalar::write_numbers;
-use super::{DataType, FieldValue, NotNull, Result, TypeKind, is_visible, mismatch, typed};
+use super::{DataType, FieldValue, NotNull, Result, TypeKind, is_valid_in_parent, mismatch, typed};
 use crate::ConnectorError;
 use crate::text::number::{Decimal as Parsed, parse_decimal, write_decimal_plain};
 
@@ -129,7 +129,7 @@ impl<const P: u8, const S: u8> FieldValue for Decimal<P, S> {
             return Err(mismatch(&expected, column));
         }
         // Arrow does not validate the precision of each value.
-        match (0..array.len()).find(|row| is_visible(parent, *row) && Self::new(array.value(*row)).is_none())
+        match (0..array.len()).find(|row| is_valid_in_parent(parent, *row) && Self::new(array.value(*row)).is_none())
         {
             None => Ok(array),
             Some(row) => Err(ConnectorError::OutOfRange {

@@ -198,7 +198,7 @@ pub mod derive {
 }
 
 /// Whether a row is read, which requires that it is not NULL in `parent`.
-fn is_visible(parent: Option<&NullBuffer>, row: usize) -> bool {
+fn is_valid_in_parent(parent: Option<&NullBuffer>, row: usize) -> bool {
     parent.is_none_or(|nulls| nulls.is_valid(row))
 }
 
@@ -216,7 +216,7 @@ fn typed<A: Array + Clone + 'static>(
 
 fn not_null(column: &ArrayRef, parent: Option<&NullBuffer>, expected: &DataType) -> Result<()> {
     let Some(nulls) = column.logical_nulls().filter(|nulls| nulls.null_count() > 0) else { return Ok(()) };
-    match (0..column.len()).find(|row| nulls.is_null(*row) && is_visible(parent, *row)) {
+    match (0..column.len()).find(|row| nulls.is_null(*row) && is_valid_in_parent(parent, *row)) {
         None => Ok(()),
         Some(row) => {
             Err(ConnectorError::NullValue { column: String::new(), expected: expected.to_string(), row })

@@ -139,7 +139,7 @@ fn element_range(offsets: &OffsetBuffer<i32>) -> (usize, usize, Vec<i32>) {
 }
 
 /// A mask of the elements whose row is NULL in `parent` or in the list itself. Usually there are none.
-fn hidden_elements(offsets: &[i32], nulls: Option<&NullBuffer>) -> Option<NullBuffer> {
+fn null_parent_mask(offsets: &[i32], nulls: Option<&NullBuffer>) -> Option<NullBuffer> {
     let nulls = nulls.filter(|nulls| nulls.null_count() > 0)?;
     validity(offsets.windows(2).enumerate().flat_map(|(row, ends)| {
         let valid = nulls.is_valid(row);
@@ -174,7 +174,7 @@ impl<T: FieldValue> FieldValue for Vec<T> {
         let list: ListArray = typed(column, parent, &Self::data_type())?;
         let (first, length, offsets) = element_range(list.offsets());
         let items = list.values().slice(first, length);
-        let hidden = hidden_elements(&offsets, NullBuffer::union(list.nulls(), parent).as_ref());
+        let hidden = null_parent_mask(&offsets, NullBuffer::union(list.nulls(), parent).as_ref());
         let reader = T::reader(&items, hidden.as_ref()).map_err(|e| e.within("[]"))?;
         Ok(Elements { offsets, reader })
     }
@@ -225,7 +225,7 @@ fn map_reader<K: FieldValue, V: FieldValue>(
     let map: MapArray = typed(column, parent, &map_type::<K, V>())?;
     let map = MapEntries::decode(&map).map_err(arrow)?;
     let (first, length, offsets) = element_range(&map.offsets);
-    let hidden = hidden_elements(&offsets, NullBuffer::union(map.nulls.as_ref(), parent).as_ref());
+    let hidden = null_parent_mask(&offsets, NullBuffer::union(map.nulls.as_ref(), parent).as_ref());
     let keys = K::reader(&map.keys.slice(first, length), hidden.as_ref()).map_err(|e| e.within("[key]"))?;
     let values =
         V::reader(&map.values.slice(first, length), hidden.as_ref()).map_err(|e| e.within("[value]"))?;

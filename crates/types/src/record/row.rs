@@ -131,10 +131,10 @@ fn write_names<S: Serializer>(names: &Arc<[String]>, serializer: S) -> std::resu
 /// Deserializes column names so that consecutive rows share one allocation.
 fn read_names<'de, D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Arc<[String]>, D::Error> {
     thread_local! {
-        static LAST: RefCell<Arc<[String]>> = RefCell::new(Arc::from([]));
+        static LAST_NAMES: RefCell<Arc<[String]>> = RefCell::new(Arc::from([]));
     }
     let names = Vec::<String>::deserialize(deserializer)?;
-    Ok(LAST.with_borrow_mut(|last| {
+    Ok(LAST_NAMES.with_borrow_mut(|last| {
         if **last != *names {
             *last = Arc::from(names);
         }

@@ -15,7 +15,7 @@ use chrono::{DateTime, Datelike, NaiveDate, NaiveDateTime, NaiveTime, Timelike, 
 
 use super::scalar::write_numbers;
 use super::{
-    DataType, FieldValue, NotNull, Result, Timestamp, TypeKind, is_visible, mismatch, not_null, typed,
+    DataType, FieldValue, NotNull, Result, Timestamp, TypeKind, is_valid_in_parent, mismatch, not_null, typed,
 };
 use crate::ConnectorError;
 use crate::schema::time_unit;
@@ -86,7 +86,7 @@ impl FieldValue for NaiveDate {
 
     fn reader(column: &ArrayRef, parent: Option<&NullBuffer>) -> Result<Self::Reader> {
         let array: Date32Array = typed(column, parent, &Self::data_type())?;
-        match (0..array.len()).find(|row| is_visible(parent, *row) && to_date(array.value(*row)).is_none()) {
+        match (0..array.len()).find(|row| is_valid_in_parent(parent, *row) && to_date(array.value(*row)).is_none()) {
             None => Ok(array),
             Some(row) => Err(out_of_range(format!("day {}", array.value(row)), &Self::data_type())),
         }
@@ -125,7 +125,7 @@ impl FieldValue for NaiveTime {
 
     fn reader(column: &ArrayRef, parent: Option<&NullBuffer>) -> Result<Self::Reader> {
         let array: Time32MillisecondArray = typed(column, parent, &Self::data_type())?;
-        match (0..array.len()).find(|row| is_visible(parent, *row) && to_time(array.value(*row)).is_none()) {
+        match (0..array.len()).find(|row| is_valid_in_parent(parent, *row) && to_time(array.value(*row)).is_none()) {
             None => Ok(array),
             Some(row) => Err(out_of_range(format!("{} ms", array.value(row)), &Self::data_type())),
         }
@@ -155,7 +155,7 @@ impl Timestamps {
         not_null(column, parent, expected)?;
         let all = Self { values, unit };
         // Do not check rows that are NULL here or in a parent.
-        let is_wrong = |row: &usize| is_visible(parent, *row) && all.get(*row).is_none();
+        let is_wrong = |row: &usize| is_valid_in_parent(parent, *row) && all.get(*row).is_none();
         match (0..column.len()).find(is_wrong) {
             None => Ok(all),
             Some(row) => Err(out_of_range(format!("{} {unit:?}s", all.values[row]), expected)),
@@ -198,12 +198,12 @@ fn write_timestamps(
     };
     let step = 10i64.pow(u32::from(digits - precision.min(digits)));
     match unit {
-        TimeUnit::Millisecond => write_as::<TimestampMillisecondType>(
+        TimeUnit::Millisecond => write_timestamp_array::<TimestampMillisecondType>(
             values.map(|v| Ok(v.map(|v| v.timestamp_millis()))),
             step,
             zoned,
         ),
-        TimeUnit::Microsecond => write_as::<TimestampMicrosecondType>(
+        TimeUnit::Microsecond => write_timestamp_array::<TimestampMicrosecondType>(
             values.map(|v| Ok(v.map(|v| v.timestamp_micros()))),
             step,
             zoned,
@@ -213,12 +213,12 @@ fn write_timestamps(
                 let Some(value) = value else { return Ok(None) };
                 value.timestamp_nanos_opt().map(Some).ok_or_else(|| out_of_range(value, data_type))
             });
-            write_as::<TimestampNanosecondType>(nanos, step, zoned)
+            write_timestamp_array::<TimestampNanosecondType>(nanos, step, zoned)
         }
     }
 }
 
-fn write_as<A: ArrowTimestampType>(
+fn write_timestamp_array<A: ArrowTimestampType>(
     values: impl Iterator<Item = Result<Option<i64>>>,
     step: i64,
     zoned: bool,

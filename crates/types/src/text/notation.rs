@@ -115,7 +115,7 @@ pub fn number(text: &[u8], decimal: u8, out: &mut Vec<u8>) -> Option<Unit> {
         if decimal == b','
             && let Some(before) = round
         {
-            // A price without cents.
+            // Strip the dash that stands for zero cents in a price.
             rest = before;
         } else if !is_negative && let Some(before) = rest.strip_suffix(['-', '\u{2212}']) {
             (is_negative, rest) = (true, before.trim_end());
@@ -242,7 +242,10 @@ impl<'a> Cursor<'a> {
     /// Parses a number whose length is within `digits`. Returns its value and length.
     fn number(&mut self, digits: std::ops::RangeInclusive<usize>) -> Option<(u32, usize)> {
         let taken = self.take(|c| c.is_ascii_digit());
-        digits.contains(&taken.len()).then(|| Some((taken.parse().ok()?, taken.len())))?
+        if !digits.contains(&taken.len()) {
+            return None;
+        }
+        Some((taken.parse().ok()?, taken.len()))
     }
 
     fn consume(&mut self, text: &str) -> bool {
@@ -415,7 +418,11 @@ impl<'a> Cursor<'a> {
 /// The days since 1970, if the date is valid.
 fn days(year: u32, month: u32, day: u32) -> Option<i64> {
     let is_valid = (1..=9999).contains(&year) && (1..=12).contains(&month) && (1..=31).contains(&day);
-    let days = is_valid.then(|| days_from_civil(i64::from(year), month, day))?;
+    if !is_valid {
+        return None;
+    }
+
+    let days = days_from_civil(i64::from(year), month, day);
     (super::time::civil_from_days(days) == (i64::from(year), month, day)).then_some(days)
 }
 

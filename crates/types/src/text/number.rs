@@ -191,7 +191,7 @@ pub fn write_f64(value: f64, out: &mut Vec<u8>) {
             }
         } else if !write_large_integer(value, f64::MANTISSA_DIGITS, out) {
             let _ = write!(out, "{value:E}");
-            one_fraction_digit(out, start);
+            ensure_fraction_digit(out, start);
         }
         break_tie_to_even(value, &mut out[start..]);
     } else {
@@ -223,7 +223,7 @@ pub fn write_f32(value: f32, out: &mut Vec<u8>) {
             }
         } else if !write_large_integer(value.into(), f32::MANTISSA_DIGITS, out) {
             let _ = write!(out, "{value:E}");
-            one_fraction_digit(out, start);
+            ensure_fraction_digit(out, start);
         }
         break_tie_to_even(value.into(), &mut out[start..]);
     } else {
@@ -254,13 +254,15 @@ fn write_large_integer(value: f64, precision: u32, out: &mut Vec<u8>) -> bool {
     true
 }
 
-/// If `value` lies halfway between two shortest texts, Rust takes the larger and Java the even one.
+/// Breaks a rounding tie as Java does. If `value` lies halfway between two shortest representations, Rust
+/// picks the larger one and Java the even one.
 ///
 /// A binary fraction of n bits has n decimals and ends in 25 or 75, so only a final 3 can be affected.
 fn break_tie_to_even(value: f64, text: &mut [u8]) {
     let end = text.iter().rposition(|byte| *byte == b'E').unwrap_or(text.len());
     let fraction = value.to_bits() & ((1 << 52) - 1);
-    // Below a power of two the gap is narrower, so the smaller text would be another number.
+    // At a power of two, the gap to the next lower double is narrower, so the smaller text would parse as
+    // another value.
     if text[end - 1] != b'3' || fraction == 0 {
         return;
     }
@@ -274,7 +276,7 @@ fn break_tie_to_even(value: f64, text: &mut [u8]) {
 }
 
 /// `1E10` becomes `1.0E10`.
-fn one_fraction_digit(out: &mut Vec<u8>, start: usize) {
+fn ensure_fraction_digit(out: &mut Vec<u8>, start: usize) {
     let text = &out[start..];
     if !text.contains(&b'.')
         && let Some(at) = text.iter().position(|b| *b == b'E')

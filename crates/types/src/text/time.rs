@@ -20,7 +20,7 @@ pub(crate) fn days_in_month(year: i64, month: u32) -> u32 {
 }
 
 #[inline]
-fn digits2(text: &[u8], at: usize) -> Option<u32> {
+fn parse_two_digits(text: &[u8], at: usize) -> Option<u32> {
     let tens = text[at].wrapping_sub(b'0');
     let ones = text[at + 1].wrapping_sub(b'0');
     (tens <= 9 && ones <= 9).then(|| u32::from(tens) * 10 + u32::from(ones))
@@ -33,9 +33,9 @@ pub fn parse_date(text: &[u8]) -> Option<i64> {
     if text[4] != b'-' || text[7] != b'-' {
         return None;
     }
-    let year = digits2(text, 0)? * 100 + digits2(text, 2)?;
-    let month = digits2(text, 5)?;
-    let day = digits2(text, 8)?;
+    let year = parse_two_digits(text, 0)? * 100 + parse_two_digits(text, 2)?;
+    let month = parse_two_digits(text, 5)?;
+    let day = parse_two_digits(text, 8)?;
     if !(1..=12).contains(&month) || !(1..=31).contains(&day) {
         return None;
     }
@@ -72,9 +72,9 @@ pub fn parse_time(text: &[u8]) -> Option<i64> {
     if text.len() < 8 || text[2] != b':' || text[5] != b':' {
         return None;
     }
-    let hour = digits2(text, 0)?;
-    let minute = digits2(text, 3)?;
-    let second = digits2(text, 6)?;
+    let hour = parse_two_digits(text, 0)?;
+    let minute = parse_two_digits(text, 3)?;
+    let second = parse_two_digits(text, 6)?;
     let nanos = match &text[8..] {
         [] => 0,
         [b'.', fraction @ ..] if fraction.len() <= 9 => {
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn timestamps_read_as_javas_smart_formatter_does() {
+    fn timestamps_are_parsed_as_by_the_smart_resolver_of_java() {
         let parse = |text: &str| {
             let (days, nanos) = parse_timestamp(text.as_bytes(), TimestampFormat::Sql, false)?;
             to_epoch(days, nanos, 1000)

@@ -18,11 +18,11 @@ pub(super) fn rules(name: &str) -> Option<&'static Rules> {
 
 pub(super) fn rules_of(zone: Tz) -> &'static Rules {
     let mut known = CACHE.lock().unwrap_or_else(PoisonError::into_inner);
-    known.entry(zone).or_insert_with(|| Box::leak(Box::new(table(zone))))
+    known.entry(zone).or_insert_with(|| Box::leak(Box::new(build_rules(zone))))
 }
 
 /// Finds the transitions from 1800 to 2100, the range of these rules. No two are within a day of each other.
-fn table(zone: Tz) -> Rules {
+fn build_rules(zone: Tz) -> Rules {
     let offset = |ms: i64| {
         let utc = DateTime::from_timestamp_millis(ms).unwrap_or_default().naive_utc();
         i64::from(zone.offset_from_utc_datetime(&utc).fix().local_minus_utc()) * 1000
