@@ -2,19 +2,19 @@
 
 use arrow_buffer::{BooleanBuffer, Buffer};
 
-/// One bit for each value, set if it passes `test`.
+/// Builds a bitmap with one bit per value, which is set if the value passes `test`.
 #[doc(hidden)]
 pub fn pack_bits<T: Copy>(values: &[T], test: impl Fn(T) -> bool) -> BooleanBuffer {
     let words: Vec<u64> =
-        values.chunks(64).map(|chunk| word_of(chunk.iter().map(|value| test(*value)))).collect();
+        values.chunks(64).map(|chunk| pack_word(chunk.iter().map(|value| test(*value)))).collect();
     BooleanBuffer::new(Buffer::from_vec(words), 0, values.len())
 }
 
 /// Packs up to 64 results into a word of a bitmap. They are first stored as bytes, because that loop
 /// vectorizes, unlike one that shifts each bit into place.
 #[inline]
-pub(super) fn word_of(results: impl Iterator<Item = bool>) -> u64 {
-    /// Multiplying by it collects the lowest bit of each byte in the highest byte.
+pub(super) fn pack_word(results: impl Iterator<Item = bool>) -> u64 {
+    /// Multiplying by this constant gathers the lowest bit of each byte into the highest byte.
     const GATHER_BITS: u64 = 0x0102_0408_1020_4080;
 
     let mut bytes = [0u8; 64];

@@ -38,7 +38,7 @@ pub fn cast(array: &dyn Array, to: &DataType) -> Result {
     if let (DataType::Timestamp(from, _), DataType::Timestamp(to, _), WidenedArray::Integer(values)) =
         (from, to, &wide)
     {
-        wide = WidenedArray::Integer(convert_unit(values, per_second(*from), per_second(*to)));
+        wide = WidenedArray::Integer(convert_unit(values, ticks_per_second(*from), ticks_per_second(*to)));
     }
     let narrow = wide
         .narrow(&physical_type(to))?
@@ -68,7 +68,7 @@ fn reinterpret(array: &dyn Array, data_type: DataType) -> Result {
     Ok(make_array(data.into_builder().data_type(data_type).build()?))
 }
 
-fn per_second(unit: TimeUnit) -> i64 {
+fn ticks_per_second(unit: TimeUnit) -> i64 {
     match unit {
         TimeUnit::Second => 1,
         TimeUnit::Millisecond => 1_000,

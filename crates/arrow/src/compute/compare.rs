@@ -11,7 +11,7 @@ use arrow_buffer::{ArrowNativeType, BooleanBuffer, Buffer, NullBuffer};
 use arrow_data::ArrayData;
 use arrow_schema::{ArrowError, DataType};
 
-use super::bits::word_of;
+use super::bits::pack_word;
 
 type Result = std::result::Result<BooleanArray, ArrowError>;
 
@@ -126,16 +126,16 @@ impl<'a> Operands<'a> {
     fn pack_by<T: Copy>(&self, left: &[T], right: &[T], predicate: impl Fn(&T, &T) -> bool) -> BooleanBuffer {
         match (self.left.1, self.right.1, left.first(), right.first()) {
             (true, false, Some(left), _) => {
-                pack_words(right, |chunk| word_of(chunk.iter().map(|r| predicate(left, r))))
+                pack_words(right, |chunk| pack_word(chunk.iter().map(|r| predicate(left, r))))
             }
             (_, true, _, Some(right)) => {
-                pack_words(left, |chunk| word_of(chunk.iter().map(|l| predicate(l, right))))
+                pack_words(left, |chunk| pack_word(chunk.iter().map(|l| predicate(l, right))))
             }
             _ => {
                 let mut right = right.chunks(64);
                 pack_words(left, |chunk| {
                     let right = right.next().unwrap_or_default();
-                    word_of(chunk.iter().zip(right).map(|(l, r)| predicate(l, r)))
+                    pack_word(chunk.iter().zip(right).map(|(l, r)| predicate(l, r)))
                 })
             }
         }
@@ -171,13 +171,13 @@ fn physical_values<T: ArrowNativeType>(data: &ArrayData) -> &[T] {
     &data.buffer::<T>(0)[..data.len()]
 }
 
-/// A bit for each value, in chunks of 64.
+/// Builds a bitmap from one 64-bit word per chunk of 64 values.
 fn pack_words<T>(values: &[T], mut bits: impl FnMut(&[T]) -> u64) -> BooleanBuffer {
     let words: Vec<u64> = values.chunks(64).map(&mut bits).collect();
     BooleanBuffer::new(Buffer::from_vec(words), 0, values.len())
 }
 
-/// `=`
+/// The SQL comparison `left = right`.
 ///
 /// # Errors
 /// When the operands differ in type or length, or their type is not comparable. This applies to all
@@ -186,7 +186,7 @@ pub fn eq(left: &dyn Datum, right: &dyn Datum) -> Result {
     Operands::new(left, right)?.compare(CompareOp::Equal)
 }
 
-/// `<>`
+/// The SQL comparison `left <> right`.
 ///
 /// # Errors
 /// As [`eq`].
@@ -194,7 +194,7 @@ pub fn neq(left: &dyn Datum, right: &dyn Datum) -> Result {
     super::not(&eq(left, right)?)
 }
 
-/// `<`
+/// The SQL comparison `left < right`.
 ///
 /// # Errors
 /// As [`eq`].
@@ -202,7 +202,7 @@ pub fn lt(left: &dyn Datum, right: &dyn Datum) -> Result {
     Operands::new(left, right)?.compare(CompareOp::Less)
 }
 
-/// `<=`
+/// The SQL comparison `left <= right`.
 ///
 /// # Errors
 /// As [`eq`].
@@ -210,7 +210,7 @@ pub fn lt_eq(left: &dyn Datum, right: &dyn Datum) -> Result {
     super::not(&lt(right, left)?)
 }
 
-/// `>`
+/// The SQL comparison `left > right`.
 ///
 /// # Errors
 /// As [`eq`].
@@ -218,7 +218,7 @@ pub fn gt(left: &dyn Datum, right: &dyn Datum) -> Result {
     lt(right, left)
 }
 
-/// `>=`
+/// The SQL comparison `left >= right`.
 ///
 /// # Errors
 /// As [`eq`].
@@ -244,7 +244,7 @@ pub fn not_distinct(left: &dyn Datum, right: &dyn Datum) -> Result {
     Ok(BooleanArray::new(same, None))
 }
 
-/// `IS DISTINCT FROM`
+/// SQL `IS DISTINCT FROM`: like `<>`, but NULL is compared as an ordinary value.
 ///
 /// # Errors
 /// As [`eq`].

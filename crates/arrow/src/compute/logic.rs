@@ -79,7 +79,7 @@ pub fn or_kleene(left: &BooleanArray, right: &BooleanArray) -> Result<BooleanArr
     Ok(from_truth_masks(&left_yes | &right_yes, &(&left_no & &right_no)))
 }
 
-/// Applies `op` to the values of each row; NULL if one of them is.
+/// Applies `op` to the two values of each row. The result is NULL if either value is NULL.
 ///
 /// # Errors
 /// When the arrays differ in length.
