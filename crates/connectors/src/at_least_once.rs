@@ -3,7 +3,8 @@
 use streamkeeper_dataflow::notice;
 use streamkeeper_dataflow::operator::OperatorContext;
 
-/// Warns if the writer replaces one of an earlier attempt, whose last rows may be replayed.
+/// Warns of possible duplicates if this writer was restarted: the previous attempt's last rows may be
+/// replayed.
 pub(crate) fn warn_after_restart(context: &OperatorContext, remedy: &str) {
     if context.attempt > 0 && context.subtask == 0 {
         notice::warn(format_args!(

@@ -12,7 +12,7 @@ const MIN_ROWS: usize = 32;
 /// The limit grows to at most this multiple of a measured flush.
 const MAX_GROWTH: f64 = 8.0;
 
-/// The number of buffered rows from which a sink flushes.
+/// The adaptive number of buffered rows at which a sink flushes.
 pub(crate) struct FlushSize {
     rows: usize,
     /// The duration of the fastest flush, which approximates the round-trip cost that every flush pays.
@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn limit_follows_the_cost_per_row_but_not_the_latency() {
+    fn flush_size_adapts_to_the_per_row_cost_but_not_to_fixed_latency() {
         let size = &mut FlushSize::new();
         assert!(run(size, 3, 1_000, 5) >= 5_000);
         assert!((90..110).contains(&run(size, 1, 1_000, 2_000)));

@@ -67,7 +67,7 @@ pub(crate) struct ReloadingLookupSource {
     source: Arc<dyn Source<RecordBatch>>,
     name: String,
     interval: Duration,
-    /// The source's batches end with a row-kind column.
+    /// Whether the source's batches end with a row-kind column.
     is_changelog: bool,
 }
 
@@ -135,7 +135,7 @@ impl Reloader {
     /// Reloads the table periodically, until the lookup table is dropped or a reload fails permanently.
     fn run(self, memory: Arc<StateMemory>) {
         let Self { source, name, interval, is_changelog, changes, waker, should_stop } = &self;
-        // The table's reader has this thread to itself.
+        // The reload has its own thread, so the table's reader runs with a detached context.
         let context = OperatorContext::detached("lookup", 0, 1);
         let mut cache = CachedRows::new(name.clone(), MemoryShare::new(memory));
         let mut is_complete = false;
@@ -192,8 +192,8 @@ struct CachedRows {
     share: MemoryShare,
 }
 
-/// How often a row was sent, and how often the current reload has read it. Retractions count against it, and
-/// may be read before the row if they are in another file.
+/// The number of copies of a row that were sent, and that the current reload has read. A retraction
+/// decrements `read`, and may be read before its row if it is in another file.
 struct Counts {
     sent: i32,
     read: i32,
@@ -254,8 +254,8 @@ impl CachedRows {
         self.charge(0, 0)
     }
 
-    /// Sends the rows that the last reload has read and not sent, then deletes and drops those it has not
-    /// read.
+    /// Emits inserts for the rows that the last reload has read but not sent. Then emits deletes for the
+    /// cached rows that it has not read, and evicts them.
     fn send_difference(&mut self, emit: &dyn Fn(ReloadEvent) -> bool) -> OperatorResult<()> {
         let Some((schema, converter)) = &self.encoding else { return Ok(()) };
         let parser = converter.parser();
@@ -285,11 +285,12 @@ impl CachedRows {
         Ok(())
     }
 
-    /// Charges the copy, and checks that there is room for `more` rows and the reader's next batch.
+    /// Charges the cache to the memory budget, and checks that there is room for `more` rows and the reader's
+    /// next batch.
     fn charge(&mut self, more: usize, batch_bytes: usize) -> OperatorResult<()> {
         let table = self.rows.capacity() * size_of::<(Box<[u8]>, Counts)>();
         let grown = table_bytes(table, self.rows.capacity(), self.rows.len() + more);
-        // The copy cannot spill, but operators make room for it.
+        // The cache cannot spill, but reporting its size makes operators spill to make room for it.
         self.share.is_too_large(self.row_bytes + grown + batch_bytes);
         self.share.check_growth(grown - table + batch_bytes).map_err(|error| {
             OperatorError::fatal(format!(

@@ -68,7 +68,7 @@ impl Sink<RecordBatch> for PrintSink {
     }
 }
 
-/// `identifier:subtask> `, of which the subtask (from 1) is left out when there is only one.
+/// The line prefix `identifier:subtask> `. The subtask is one-based, and is omitted if the parallelism is 1.
 fn prefix(identifier: &str, subtask: usize, parallelism: usize) -> Vec<u8> {
     let mut prefix = identifier.to_owned();
     if parallelism > 1 {

@@ -43,7 +43,8 @@ impl RateLimiter {
         Self { rows_per_second, due_ms: None }
     }
 
-    /// The rows that may be emitted now, at least one, or when to ask again.
+    /// Returns the number of rows that may be emitted now, at least one, or `Err` with the time of the next
+    /// batch.
     pub(crate) fn rows(&mut self, now_ms: Timestamp) -> Result<usize, Timestamp> {
         let due = *self.due_ms.get_or_insert(now_ms as f64);
         if due > now_ms as f64 {

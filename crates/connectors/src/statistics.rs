@@ -26,18 +26,19 @@ pub(crate) fn column_statistics(chunks: &[ChunkStatistics], row_count: f64) -> C
     let null_fraction = null_count.map(|null_count| (null_count / sampled_rows).min(1.0));
 
     let chunks: Vec<&ChunkStatistics> = chunks.iter().filter(|chunk| value_count(chunk) > 0.0).collect();
-    let ranges: Option<Vec<(f64, f64)>> = chunks.iter().map(|chunk| range_of(chunk)).collect();
+    let ranges: Option<Vec<(f64, f64)>> = chunks.iter().map(|chunk| value_range(chunk)).collect();
     let ranges = ranges.unwrap_or_default();
     let range = ranges.iter().copied().reduce(|all, next| (all.0.min(next.0), all.1.max(next.1)));
 
-    // Sorted chunks have few values in common. Otherwise each is taken for a random sample of the column.
+    // Sorted chunks share few values, so their distinct counts add up. Otherwise each chunk is treated as a
+    // random sample of the column.
     let is_sorted = ranges.len() > 1 && ranges.is_sorted_by(|one, next| one.0 < one.1 && one.1 <= next.0);
     let distinct_count = if is_sorted {
         let sum: Option<f64> = chunks.iter().map(|chunk| Some(chunk.distinct_count? as f64)).sum();
         sum.map(|sum| sum * row_count / sampled_rows)
     } else {
         let total = row_count * (1.0 - null_fraction.unwrap_or(0.0));
-        // A small last chunk may have a count only because it is small, so the largest chunk decides.
+        // Use the largest chunk, because a small last chunk may have a distinct count only due to its size.
         let largest = chunks.iter().max_by_key(|chunk| (chunk.row_count, chunk.distinct_count));
         largest.and_then(|chunk| Some(extrapolate(chunk.distinct_count? as f64, value_count(chunk), total)))
     };
@@ -69,13 +70,13 @@ fn extrapolate(distinct: f64, sampled: f64, total: f64) -> f64 {
     low.round()
 }
 
-fn range_of(chunk: &ChunkStatistics) -> Option<(f64, f64)> {
+fn value_range(chunk: &ChunkStatistics) -> Option<(f64, f64)> {
     let (min, max) = chunk.bounds.as_ref()?;
-    Some((number_of(min)?, number_of(max)?))
+    Some((to_number(min)?, to_number(max)?))
 }
 
 /// The value of a one-element array on the scale of [`ColumnStatistics::range`].
-fn number_of(value: &dyn Array) -> Option<f64> {
+fn to_number(value: &dyn Array) -> Option<f64> {
     if value.is_null(0) {
         return None;
     }

@@ -23,7 +23,7 @@ pub use crate::api::table::{
     ChangelogSupport, ScanRequest, ScanTable, SinkRequest, SinkTable, TableDescriptor, UNCHANGED_COLUMN,
 };
 use crate::full_cache::ReloadingLookupSource;
-use crate::registry::{feature_disabled, feature_of, find, names};
+use crate::registry::{feature_disabled, cargo_feature, find, names};
 #[doc(hidden)]
 pub use crate::upsert::merging_updates;
 use crate::{datagen, elasticsearch, filesystem, zookeeper};
@@ -70,8 +70,8 @@ pub fn snapshot_option(connector: &str) -> Option<(&'static str, &'static str)> 
     (connector == zookeeper::CONNECTOR.name).then_some(zookeeper::SNAPSHOT)
 }
 
-/// Sets the servers of a `zookeeper` table that names none. It gets none of the process's credentials, which
-/// would give any query access to the cluster's znodes.
+/// Sets the default quorum of a `zookeeper` table that has none. The table gets none of the process's
+/// credentials, which would give any query access to the cluster's znodes.
 #[doc(hidden)]
 pub fn default_to_quorum(options: &mut BTreeMap<String, String>, quorum: &str) {
     if options.get("connector").is_some_and(|connector| connector == zookeeper::CONNECTOR.name) {
@@ -84,7 +84,7 @@ pub fn is_lookup_source(connector: &str) -> bool {
     find(connector).is_some_and(|connector| !matches!(connector.lookup, Lookup::No))
 }
 
-/// The connectors of [`is_lookup_source`], for messages.
+/// The names of the connectors that support lookup joins, for error messages.
 pub fn lookup_sources() -> String {
     names(|connector| !matches!(connector.lookup, Lookup::No), |name| format!("'{name}'"))
 }
@@ -223,7 +223,7 @@ fn connector(
         ))
     })?;
     find(name).ok_or_else(|| {
-        if let Some(feature) = feature_of(name) {
+        if let Some(feature) = cargo_feature(name) {
             return feature_disabled(format_args!("connector '{name}' of table `{}`", table.name), feature);
         }
         ConnectorError::invalid(format!(

@@ -61,7 +61,8 @@ struct UpsertWriter {
     primary_key: Vec<usize>,
     clock: Arc<dyn Clock>,
     deferred: Option<DeferredRows>,
-    /// The end of the input is passed on at the next checkpoint, after the deferred rows.
+    /// Whether the input has ended. The inner writer is notified at the next checkpoint, after the deferred
+    /// rows.
     has_input_ended: bool,
 }
 

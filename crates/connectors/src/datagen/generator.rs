@@ -184,7 +184,7 @@ fn random(column: &Field, options: &Options<'_>) -> Result<Kind, ConnectorError>
                 None => Ok(default),
                 Some(value) => {
                     let unscaled = (value * 10f64.powi(i32::from(*scale))).round();
-                    // A double has fewer digits than the type may have.
+                    // Allow for rounding, because a double has fewer digits than the DECIMAL type may have.
                     if unscaled.abs() > greatest as f64 * (1.0 + f64::EPSILON) || unscaled.is_nan() {
                         let expected = format!("a value of type {}", column.data_type);
                         return Err(options.invalid(&option(name), &value.to_string(), &expected));

@@ -37,7 +37,7 @@ impl DataGenSplit {
         Some(self.began_ms? + (row as f64 * 1000.0 / rows_per_second) as Timestamp)
     }
 
-    /// The backlog of an open loop: the rows that were due before this time.
+    /// In open-loop mode, the backlog: the number of rows that were due before `now_ms`.
     pub(super) fn overdue_rows(&self, now_ms: Timestamp, rows_per_second: f64) -> Option<u64> {
         let due = ((now_ms - self.began_ms?) as f64 * rows_per_second / 1000.0) as u64;
         Some(due.min(self.rows.unwrap_or(u64::MAX)).saturating_sub(self.next).div_ceil(self.step))

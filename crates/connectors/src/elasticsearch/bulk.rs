@@ -16,13 +16,13 @@ pub(super) enum BulkActionType {
     /// Sets these fields, and preserves the document's other fields.
     Update,
     Delete,
-    /// The old row of an update: it is deleted, unless the new row is the same document.
+    /// Deletes the old row of an update, unless the new row is the same document.
     Retract,
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct Action {
-    pub(super) verb: BulkActionType,
+    pub(super) action_type: BulkActionType,
     /// The range of the action's index name and id in [`Bulk::bytes`]. `document` is the range of its body.
     pub(super) target: Range<usize>,
     pub(super) document: Range<usize>,
@@ -30,7 +30,7 @@ pub(super) struct Action {
 
 impl Action {
     pub(super) fn deletes(&self) -> bool {
-        matches!(self.verb, BulkActionType::Delete | BulkActionType::Retract)
+        matches!(self.action_type, BulkActionType::Delete | BulkActionType::Retract)
     }
 }
 
@@ -54,18 +54,18 @@ impl Bulk {
         for action in &self.actions {
             match by_document.entry(&self.bytes[action.target.clone()]) {
                 Entry::Vacant(entry) => {
-                    entry.insert((merged.len(), action.verb == BulkActionType::Delete));
+                    entry.insert((merged.len(), action.action_type == BulkActionType::Delete));
                     merged.push(action.clone());
                 }
                 Entry::Occupied(entry) => {
                     let (at, was_deleted) = entry.into_mut();
-                    *was_deleted |= action.verb == BulkActionType::Delete;
-                    let verb = if action.verb == BulkActionType::Update && *was_deleted {
+                    *was_deleted |= action.action_type == BulkActionType::Delete;
+                    let action_type = if action.action_type == BulkActionType::Update && *was_deleted {
                         BulkActionType::Index
                     } else {
-                        action.verb
+                        action.action_type
                     };
-                    merged[*at] = Action { verb, ..action.clone() };
+                    merged[*at] = Action { action_type, ..action.clone() };
                 }
             }
         }
@@ -81,8 +81,8 @@ impl Bulk {
         uses_create_action: bool,
     ) -> Vec<u8> {
         let mut body = Vec::with_capacity(self.bytes.len() + 64 * actions.len());
-        for Action { verb, target, document } in actions {
-            let (name, before, after) = match verb {
+        for Action { action_type, target, document } in actions {
+            let (name, before, after) = match action_type {
                 BulkActionType::Index if uses_create_action => ("{\"create\":{", "", "\n"),
                 BulkActionType::Index => ("{\"index\":{", "", "\n"),
                 BulkActionType::Update => ("{\"update\":{", "{\"doc\":", ",\"doc_as_upsert\":true}\n"),
@@ -90,7 +90,7 @@ impl Bulk {
             };
             body.extend_from_slice(name.as_bytes());
             body.extend_from_slice(&self.bytes[target.clone()]);
-            if *verb == BulkActionType::Update && conflict_retries > 0 {
+            if *action_type == BulkActionType::Update && conflict_retries > 0 {
                 let _ = write!(body, ",\"retry_on_conflict\":{conflict_retries}");
             }
             for part in [b"}}\n", before.as_bytes(), &self.bytes[document.clone()], after.as_bytes()] {
@@ -118,10 +118,10 @@ mod tests {
             (BulkActionType::Retract, "c", ""),
             (BulkActionType::Update, "c", "4"),
         ];
-        for (verb, target, document) in changes {
+        for (action_type, target, document) in changes {
             let at = bulk.bytes.len();
             bulk.bytes.extend([target, document].concat().bytes());
-            bulk.actions.push(Action { verb, target: at..at + 1, document: at + 1..bulk.bytes.len() });
+            bulk.actions.push(Action { action_type, target: at..at + 1, document: at + 1..bulk.bytes.len() });
         }
         let expected = "{\"delete\":{a}}\n{\"update\":{b,\"retry_on_conflict\":2}}\n{\"doc\":2,\"doc_as_upsert\":true}\n{\"index\":{c}}\n4\n";
         assert_eq!(String::from_utf8_lossy(&bulk.body(&bulk.merged(), 2, false)), expected);

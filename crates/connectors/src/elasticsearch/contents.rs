@@ -8,7 +8,7 @@ use streamkeeper_net::response::ResponseClass;
 
 use crate::contents::TableContents;
 
-/// How often a deletion is repeated while it conflicts with other writes.
+/// Maximum attempts of a deletion that conflicts with concurrent writes.
 const MAX_DELETE_ROUNDS: usize = 5;
 
 #[derive(Clone)]
@@ -18,8 +18,8 @@ pub(super) struct IndexContents {
 }
 
 impl IndexContents {
-    /// Posts to an endpoint of the index, at the first server that responds. `None`: the index does not
-    /// exist.
+    /// Posts to an endpoint of the index, on the first server that responds. Returns `None` if the index does
+    /// not exist.
     fn post(&self, endpoint: &str, body: &str) -> OperatorResult<Option<Value>> {
         let path = format!("/{}/{endpoint}", encode_component(&self.index));
         let mut last_failure = String::new();

@@ -6,7 +6,7 @@
 use serde_json::Value;
 use streamkeeper_formats::codec::shorten;
 
-/// What an error says about its cause.
+/// The cause of a server error, which determines how the sink handles it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ErrorClass {
     /// The cluster or the index cannot take writes now.
@@ -35,7 +35,7 @@ const KNOWN_ERRORS: &[(Pattern, ErrorClass)] = &[
     // Automatic creation is disabled, or another writer creates the index at the same time.
     (Pattern::Type("index_not_found_exception"), Transient),
     (Pattern::Type("resource_already_exists_exception"), Transient),
-    // The shard limit.
+    // The cluster has reached its shard limit.
     (Pattern::Reason("Validation Failed: 1: this action would add"), Transient),
     (Pattern::Reason("no write index is defined for"), Transient),
     (Pattern::Reason("pipeline with id ["), Transient),
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_of_an_index_are_not_blamed_on_a_document() {
+    fn index_errors_are_not_classified_as_document_errors() {
         let illegal = "illegal_argument_exception";
         let shards = "Validation Failed: 1: this action would add [2] total shards, but this cluster …";
         let empty_id = "Validation Failed: 1: if _id is specified it must not be empty;";

@@ -48,7 +48,7 @@ pub(super) struct SearchSink {
     pub(super) target: DocumentTarget,
     pub(super) columns: Vec<Field>,
     pub(super) json: JsonOptions,
-    /// Batches have a row-kind column.
+    /// Whether batches have a row-kind column.
     pub(super) has_kinds: bool,
     pub(super) conflict_retries: i32,
     pub(super) max_actions: usize,
@@ -74,7 +74,7 @@ impl Sink<RecordBatch> for SearchSink {
             flush_deadline: None,
             flush_size: FlushSize::new(),
             uses_create_action: false,
-            to_truncate: if context.is_fresh_start() { self.replaced.clone() } else { None },
+            index_to_truncate: if context.is_fresh_start() { self.replaced.clone() } else { None },
         }))
     }
 }
@@ -92,8 +92,9 @@ struct Writer {
     /// Whether the target turned out to be a data stream. `create` is not the default, since servers before
     /// 7.5 need an id for it.
     uses_create_action: bool,
-    /// Truncated at the first flush, so that a source that cannot start leaves the documents in place.
-    to_truncate: Option<IndexContents>,
+    /// The index to truncate for a resnapshot. Truncation waits for the first flush, so that a source that
+    /// cannot start leaves the documents in place.
+    index_to_truncate: Option<IndexContents>,
 }
 
 /// The part of a bulk request that must be sent again.
@@ -102,7 +103,7 @@ enum BulkRemainder {
     Retry(Vec<Action>, String, Duration),
     /// The whole request was rejected because of its size or of one action, so it is split in half.
     SplitInHalf,
-    /// These must be sent at once as `create` actions.
+    /// The actions to resend immediately as `create` actions.
     AsCreates(Vec<Action>),
     Nothing,
 }
@@ -110,7 +111,7 @@ enum BulkRemainder {
 impl Writer {
     fn flush(&mut self) -> OperatorResult<()> {
         self.flush_deadline = None;
-        if let Some(index) = self.to_truncate.take() {
+        if let Some(index) = self.index_to_truncate.take() {
             index.truncate()?;
         }
         let actions = if self.sink.target.has_ids() { self.bulk.merged() } else { self.bulk.actions.clone() };
@@ -214,7 +215,7 @@ impl Writer {
         self.remainder(server, actions, outcomes).map_err(fatal)
     }
 
-    /// Selects the actions to send again. `Err`: why the job cannot continue.
+    /// Selects the actions to resend. Returns an error message if the job cannot continue.
     fn remainder(
         &self,
         server: &Server,
@@ -261,7 +262,7 @@ impl Writer {
         if !self.sink.ignores_failures {
             return Err(format!("the document {{{document}}} was rejected: {reason}"));
         }
-        // Only the error's type, so that many documents are counted in one notice.
+        // Report only the error's type, so that many documents are counted in one notice.
         let kind = reason.split(':').next().unwrap_or_default();
         notice::lost(
             1,
@@ -282,7 +283,7 @@ impl SinkWriter<RecordBatch> for Writer {
         let mut targets = sink.target.of(&batch, self.clock.now_ms())?;
         let mut begin = 0;
         for (row, end) in ends.into_iter().enumerate() {
-            let (verb, document) = match kinds.map(|kinds| kinds.value(row)) {
+            let (action_type, document) = match kinds.map(|kinds| kinds.value(row)) {
                 Some(UPDATE_BEFORE) => (BulkActionType::Retract, 0..0),
                 Some(DELETE) => (BulkActionType::Delete, 0..0),
                 _ => (
@@ -297,10 +298,10 @@ impl SinkWriter<RecordBatch> for Writer {
             targets.write(row, bytes)?;
             let second = bytes.len();
             bytes.extend_from_slice(&documents[document]);
-            actions.push(Action { verb, target: first..second, document: second..bytes.len() });
+            actions.push(Action { action_type, target: first..second, document: second..bytes.len() });
 
             // The new row of an update usually comes next. Waiting for it hides the deletion from readers.
-            let slack = if verb == BulkActionType::Retract { 2 } else { 1 };
+            let slack = if action_type == BulkActionType::Retract { 2 } else { 1 };
             let is_due = !sink.interval.is_zero() && actions.len() >= self.flush_size.rows() * slack;
             if is_due || actions.len() >= sink.max_actions * slack || bytes.len() >= sink.max_bytes * slack {
                 self.flush()?;

@@ -37,7 +37,7 @@ enum DynamicIndexPart {
 }
 
 /// Whether values of this type can be part of an index name or document id.
-fn has_text(kind: &TypeKind) -> bool {
+fn is_valid_in_name_or_id(kind: &TypeKind) -> bool {
     is_supported(kind) && !matches!(kind, TypeKind::Binary(_) | TypeKind::Varbinary(_))
 }
 
@@ -52,7 +52,7 @@ impl DocumentTarget {
             .primary_key
             .iter()
             .map(|at| &table.columns[*at])
-            .find(|column| !has_text(&column.data_type.kind))
+            .find(|column| !is_valid_in_name_or_id(&column.data_type.kind))
         {
             return Err(invalid(format!(
                 "column `{}` of type {} cannot be part of a document id",
@@ -141,7 +141,7 @@ impl DocumentTarget {
     }
 }
 
-/// Warns of the columns that an upsert does not replace as a whole.
+/// Warns of map columns, which an upsert merges instead of replacing.
 fn warn_of_merged_maps(table: &TableDescriptor, options: &Options<'_>) {
     for column in table.columns.iter().filter(|column| has_merged_map(&column.data_type.kind)) {
         options.warn(format_args!(
@@ -163,7 +163,7 @@ fn has_merged_map(kind: &TypeKind) -> bool {
 
 fn column(table: &TableDescriptor, name: &str) -> Result<usize, String> {
     match table.columns.iter().position(|column| column.name == name) {
-        Some(at) if has_text(&table.columns[at].data_type.kind) => Ok(at),
+        Some(at) if is_valid_in_name_or_id(&table.columns[at].data_type.kind) => Ok(at),
         Some(at) => Err(format!(
             "column `{name}` of type {} cannot be part of an index name",
             table.columns[at].data_type

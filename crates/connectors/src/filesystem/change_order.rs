@@ -9,7 +9,7 @@ const NUMBER_WIDTH: usize = 20;
 
 /// Sorts alphabetically listed files into the order in which they were written.
 pub(super) fn sort<T>(files: &mut [T], path_of: fn(&T) -> &Path) {
-    // Names of one length are padded already, perhaps in hexadecimal.
+    // If all names have the same length, their numbers are already padded, perhaps in hexadecimal.
     let length = |file: &T| path_of(file).as_os_str().len();
     let is_padded = files.windows(2).all(|pair| length(&pair[0]) == length(&pair[1]));
     files.sort_by_cached_key(|file| {
@@ -19,8 +19,8 @@ pub(super) fn sort<T>(files: &mut [T], path_of: fn(&T) -> &Path) {
     });
 }
 
-/// The file sink writes `part-LINEAGE-SINK-SUBTASK-CHECKPOINT-NUMBER`. A rescale moves rows to other
-/// subtasks, and an update to other partitions, so neither is part of the order.
+/// The sort key of a file named `part-LINEAGE-SINK-SUBTASK-CHECKPOINT-NUMBER`, as the file sink writes it.
+/// The key omits the subtask and the partition, because a rescale or an update moves a row between them.
 fn sink_file_key(path: &Path) -> Option<String> {
     let parts: Vec<&str> = path.file_name()?.to_str()?.split('-').collect();
     let ["part", lineage, _, _, checkpoint, number] = parts.as_slice() else { return None };

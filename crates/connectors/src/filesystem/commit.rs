@@ -31,7 +31,7 @@ pub(super) struct PendingFile {
     /// Whether the file's writer has a commit marker. False in older checkpoints.
     #[serde(default)]
     pub(super) marked: bool,
-    /// Whether this belongs to the writer's last commit, which removes the commit marker.
+    /// Whether the file belongs to the writer's last commit, which removes the commit marker.
     #[serde(default)]
     pub(super) last: bool,
     /// Whether the commit removes the files of other runs from the directory (`INSERT OVERWRITE`).
@@ -182,8 +182,8 @@ fn commit_files(committables: &[Committable]) -> OperatorResult<Vec<CompletePart
     markers.iter().try_for_each(|(marker, checkpoint)| advance_marker(marker, *checkpoint))?;
     let mut replaced: BTreeMap<&Path, String> =
         hidden.iter().filter_map(|file| file.overwrite_scope()).collect();
-    // The last commit removes its marker after the old files, so a remaining marker means that it was
-    // interrupted.
+    // The last commit removes its marker after the old files, so a remaining marker means that this commit
+    // was interrupted.
     for file in files.iter().filter(|file| file.replaces && file.last) {
         if let Some((marker, _)) = file.marker()
             && exists(&marker)?
@@ -256,7 +256,7 @@ impl FileCommitter {
         let prefix = format!(".part-{}-{}-", short_lineage(lineage), self.uid_hash);
         let is_leftover = |name: &str| {
             let is_earlier = name.strip_prefix(&prefix).is_some_and(|rest| {
-                attempt.is_none_or(|attempt| attempt_of(rest).is_none_or(|earlier| earlier < attempt))
+                attempt.is_none_or(|attempt| parse_attempt(rest).is_none_or(|earlier| earlier < attempt))
             });
             is_earlier && !kept.contains(name)
         };
@@ -317,8 +317,8 @@ fn remove(path: &Path) -> OperatorResult<()> {
     }
 }
 
-/// The attempt in `<subtask>-a<attempt>-…`.
-pub(super) fn attempt_of(rest: &str) -> Option<u32> {
+/// Parses the attempt number from the file name suffix `<subtask>-a<attempt>-…`.
+pub(super) fn parse_attempt(rest: &str) -> Option<u32> {
     rest.split('-').nth(1)?.strip_prefix('a')?.parse().ok()
 }
 

@@ -26,7 +26,7 @@ pub(super) struct DirectoryContents {
     pub(super) partition_columns: usize,
 }
 
-/// The files that a resnapshot replaces: a committable.
+/// A committable that deletes the files which a resnapshot replaces.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct StaleFiles {
     stale: Vec<PathBuf>,
@@ -52,7 +52,7 @@ impl StaleFiles {
 }
 
 impl DirectoryContents {
-    /// Lists the table's files, and stops after the directory in which there are more than `limit`.
+    /// Lists the table's files. Stops after the directory in which the total exceeds `limit`.
     fn list(&self, limit: usize) -> OperatorResult<Vec<PathBuf>> {
         let mut files = Vec::new();
         let mut directories = vec![(self.directory.clone(), 0)];

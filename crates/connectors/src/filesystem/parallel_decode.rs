@@ -71,7 +71,7 @@ impl ParallelDecoder {
         let position = range.position?;
         let length = std::fs::metadata(&range.path).ok()?.len();
         let is_supported =
-            cores > 1 && !is_remote(&range.path) && range.end.is_none() && has_plain_records(format);
+            cores > 1 && !is_remote(&range.path) && range.end.is_none() && has_independent_records(format);
         if !is_supported || length < position + MIN_PARALLEL_BYTES {
             return None;
         }
@@ -136,10 +136,11 @@ impl ParallelDecoder {
 
     /// Sends the next chunk to a decoder thread. Returns false if the rest is left to the sequential reader.
     fn dispatch_chunk(&mut self) -> bool {
-        // Read one chunk ahead, because only what follows distinguishes a file's footer from its rows.
+        // Read one chunk ahead, because only the data that follows distinguishes a file's rows from its
+        // footer.
         while !self.is_at_end && self.rest.len() < 2 * CHUNK_BYTES {
             let read = (&mut self.text).take(CHUNK_BYTES as u64).read_to_end(&mut self.rest);
-            // The sequential reader repeats a failed read, and reports the error.
+            // Stop at an error too: the sequential reader repeats the failed read, and reports the error.
             self.is_at_end = !matches!(read, Ok(1..));
         }
 
@@ -164,7 +165,7 @@ impl ParallelDecoder {
 }
 
 /// Whether the format's records can be decoded independently of each other.
-fn has_plain_records(format: &Format) -> bool {
+fn has_independent_records(format: &Format) -> bool {
     match format {
         Format::Csv(options) => !options.ignore_parse_errors && !options.allow_comments,
         Format::Json(options) => !options.ignore_parse_errors && !options.multi_line,

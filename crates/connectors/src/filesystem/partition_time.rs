@@ -53,7 +53,7 @@ fn default_time(text: &str) -> Option<NaiveDateTime> {
     let numbers = |text: &str, by: char| -> Option<[i64; 3]> {
         let parts = text.split(by).map(|part| {
             let is_number = !part.is_empty() && part.len() <= 10 && part.bytes().all(|b| b.is_ascii_digit());
-            is_number.then(|| part.parse().ok()).flatten()
+            if is_number { part.parse().ok() } else { None }
         });
         parts.collect::<Option<Vec<i64>>>()?.try_into().ok()
     };
@@ -71,10 +71,10 @@ fn default_time(text: &str) -> Option<NaiveDateTime> {
 
 fn fraction_nanos(digits: &str) -> Option<i64> {
     let is_fraction = (1..=9).contains(&digits.len()) && digits.bytes().all(|byte| byte.is_ascii_digit());
-    is_fraction
-        .then(|| digits.parse::<i64>().ok())
-        .flatten()
-        .map(|value| value * 10i64.pow(9 - digits.len() as u32))
+    if !is_fraction {
+        return None;
+    }
+    Some(digits.parse::<i64>().ok()? * 10i64.pow(9 - digits.len() as u32))
 }
 
 /// The time at `seconds` and `nanos` after the start of a month. An out-of-range month carries over into the

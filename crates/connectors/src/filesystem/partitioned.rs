@@ -57,7 +57,7 @@ pub(super) struct PartitionedWriter {
     budget: usize,
     /// The sum of [`FileWriter::buffered_bytes`].
     buffered: usize,
-    /// No file rolls by age before this time of the steady clock.
+    /// No file rolls by age before this time, on the steady clock.
     next_roll: Option<i64>,
 }
 
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_are_committed_once_while_partitions_come_and_go_within_the_budget() {
+    fn rows_of_changing_partitions_are_committed_once_within_the_memory_budget() {
         for format in [csv(), FileFormat::Parquet(ParquetOptions::default()), FileFormat::Arrow] {
             let table = tempfile::tempdir().unwrap();
             let clock = Arc::new(ManualClock::new(0));

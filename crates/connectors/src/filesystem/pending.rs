@@ -27,7 +27,7 @@ pub(super) enum ClosedFile {
 pub(super) struct PendingFiles {
     /// The writer's name: `<lineage>-<uid hash>-<subtask>`.
     pub(super) writer: String,
-    /// Distinguishes the files of this writer from those of one that was presumed dead.
+    /// Distinguishes this writer's files from the files of a zombie writer of the same subtask.
     incarnation: String,
     overwrites: bool,
     sequence: u64,
@@ -68,7 +68,7 @@ impl PendingFiles {
         self.count
     }
 
-    /// The input has ended: the next committables are the last.
+    /// Marks the end of the input, so that the next committables are the last.
     pub(super) fn finish(&mut self) {
         self.has_finished = true;
     }

@@ -227,7 +227,7 @@ impl FileReader {
         let needs_etag = is_remote(&path) && (resume_position.is_some() || self.scan_config.is_some());
         let tag = if needs_etag { disk::about(&path).map_err(failed)?.tag } else { None };
         if let (Some(position), Some(version)) = (resume_position, &range.version)
-            && !version.is_at(&path, tag.as_deref()).map_err(failed)?
+            && !version.matches_file(&path, tag.as_deref()).map_err(failed)?
         {
             let shown = path.display();
             if !self.is_tailing {
@@ -410,7 +410,8 @@ impl FileReader {
                 lines_read: 0,
             },
             skips_header: at_start && matches!(format, Format::Csv(options) if options.ignore_first_line),
-            // The header is skipped without validation, but after comments its line is not known in advance.
+            // A header line is exempt from UTF-8 validation. If comments may precede it, its position is
+            // unknown, so lines are not validated.
             is_text: content != Content::Bytes
                 && !matches!(format, Format::Csv(options) if options.ignore_first_line && options.allow_comments || options.by_name),
             may_grow,
@@ -432,7 +433,7 @@ impl FileReader {
     }
 }
 
-/// Adds the remedies to an error about a text record, which may only be malformed for the inferred columns.
+/// Adds remedies to a parse error if the schema was inferred, because the inferred types may be the cause.
 fn with_inference_advice(error: OperatorError, inferred: Option<&InferredSchema>) -> OperatorError {
     match inferred {
         Some(InferredSchema { path, .. }) if !error.is_recoverable() => OperatorError::fatal(format!(

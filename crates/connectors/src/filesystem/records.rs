@@ -323,7 +323,8 @@ impl OpenSplit {
     }
 }
 
-/// The line, from 1, that holds the byte at `position`. Reads the file from its start: for messages only.
+/// The one-based number of the line that holds the byte at `position`. Rereads the file from its start, so
+/// use it only for error messages.
 fn line_number(path: &Path, position: u64, content: Content) -> Option<u64> {
     let mut input = input::open(path, 0, content).ok()?;
     let mut buffer = vec![0; 64 << 10];

@@ -57,8 +57,8 @@ pub(crate) struct FileRange {
     pub(crate) start: u64,
     /// End of the range; `None`: the end of the file.
     pub(crate) end: Option<u64>,
-    /// Where the next record starts, in bytes of the (uncompressed) file; `None` before the first was looked
-    /// for.
+    /// The offset of the next record in the uncompressed file. `None` until the first record has been
+    /// located.
     pub(crate) position: Option<u64>,
     /// The version of the file being read. `None` before the first read, and in the state of earlier
     /// releases.
@@ -95,7 +95,7 @@ pub(crate) struct FileSource {
 pub(crate) struct InferredSchema {
     /// The path as the query spells it.
     pub(crate) path: String,
-    /// A column is a time attribute, which has milliseconds by design.
+    /// Whether timestamps are truncated to milliseconds, because a column is a time attribute.
     pub(crate) truncates_timestamps: bool,
 }
 
@@ -106,7 +106,7 @@ pub(crate) struct Selection {
     pub(crate) pattern: Option<Regex>,
     /// The monitoring interval, or `None` for a bounded read.
     pub(crate) interval: Option<Duration>,
-    /// The files hold changes, so [their order](super::change_order) matters.
+    /// Whether the files hold a changelog, so that [their order](super::change_order) matters.
     pub(crate) is_changelog: bool,
 }
 
@@ -245,7 +245,8 @@ impl FileSource {
         Ok(ranges)
     }
 
-    /// Whether a reader can begin at any line end of this file: none is part of a value or of a character.
+    /// Whether a reader can start at any line end of this file, because no line end is inside a value or a
+    /// multi-byte character.
     fn is_splittable(&self, format: &Format, path: &Path) -> OperatorResult<bool> {
         let failed = |e| OperatorError::io(format!("cannot read {}", path.display()), &e);
         if is_workbook(path) {
@@ -253,7 +254,7 @@ impl FileSource {
         }
 
         let quoting_bytes: Vec<u8> = format.hides_line_ends().into_iter().flatten().collect();
-        // Scanning an object for such bytes would take as long as reading it.
+        // Scanning a remote object for quoting bytes would take as long as reading it.
         if is_remote(path) && !quoting_bytes.is_empty() {
             return Ok(false);
         }
@@ -285,7 +286,7 @@ pub(crate) fn encode_split(range: &FileRange) -> OperatorResult<Split> {
     Ok(Split { id, payload, watermark: MIN_WATERMARK })
 }
 
-/// The range that a split stands for.
+/// Decodes the file range of a split.
 pub(crate) fn decode_split(split: &Split) -> OperatorResult<FileRange> {
     serde_json::from_slice(&split.payload)
         .map_err(|e| OperatorError::fatal(format!("split {} is not a file split: {e}", split.id)))

@@ -11,7 +11,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::commit::failed;
 
-/// Extra threads of the whole process. Each holds one file descriptor.
+/// Maximum number of extra fsync threads in the process. Each holds one file descriptor.
 const MAX_THREADS: usize = 16;
 
 /// An extra thread is started for this many paths.
@@ -19,7 +19,7 @@ const PATHS_PER_THREAD: usize = 8;
 
 static THREADS: AtomicUsize = AtomicUsize::new(0);
 
-/// The right to run one extra thread.
+/// A permit to run one extra fsync thread.
 struct Permit;
 
 impl Permit {
@@ -46,7 +46,7 @@ pub(super) fn sync_all(paths: &[&Path]) -> OperatorResult<()> {
         Ok(())
     };
     std::thread::scope(|scope| {
-        // This thread does the work of those that cannot be started.
+        // If a thread cannot be started, the calling thread does its share of the work.
         let start = |_| {
             let permit = Permit::acquire()?;
             let run = move || {
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_is_reported_whichever_thread_meets_it() {
+    fn sync_failure_on_any_thread_is_reported() {
         let directory = tempfile::tempdir().unwrap();
         let missing = directory.path().join("missing");
         assert_eq!(sync_all(&[directory.path(); 40]), Ok(()));

@@ -79,7 +79,8 @@ fn earlier_output(table: &TableDescriptor) -> Option<String> {
 }
 
 const AUTO_COMPACTION: &str = "auto-compaction";
-/// Longer than any checkpoint interval.
+/// The rollover interval with `auto-compaction`. It exceeds any checkpoint interval, so files never roll by
+/// age.
 const MAX_COMPACTED_FILE_AGE: Duration = Duration::from_secs(365 * 24 * 3600);
 
 const DEAD_LETTERS: &str = "source.dead-letter.path";
@@ -201,7 +202,7 @@ fn dead_letters(
     Ok(Some(directory))
 }
 
-/// Which files a source reads.
+/// Parses the options that select the files to read.
 pub(super) fn selection(options: &Options<'_>, is_changelog: bool) -> Result<Selection, ConnectorError> {
     let pattern = options.get("source.path.regex-pattern").map(|pattern| {
         Regex::new(&format!("^(?:{pattern})$")).map_err(|error| {
@@ -378,7 +379,7 @@ pub(crate) fn table_source(
     }
 
     let mut pushdown = pushdown.cloned().unwrap_or_else(|| request.pushdown(table));
-    // A rate limit counts the rows of the files.
+    // A rate limit counts all rows in the files, so the reader must not filter them.
     pushdown.filters_rows &= max_rows_per_second.is_none();
 
     let description = format!("filesystem {} ({})", path.display(), format.name());

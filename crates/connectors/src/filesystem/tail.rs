@@ -74,7 +74,7 @@ impl Tail {
         }
 
         let is_same = match &self.version {
-            Some(version) => length >= position && version.is_at(path, None)?,
+            Some(version) => length >= position && version.matches_file(path, None)?,
             None => length >= position,
         };
         Ok(match is_same {

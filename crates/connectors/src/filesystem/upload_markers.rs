@@ -18,8 +18,8 @@ use streamkeeper_files::disk;
 
 use super::commit::failed;
 
-/// A lifecycle rule aborts an upload after a day at the earliest. If a commit was interrupted less than half of
-/// that ago, a missing object is attributed to a consumer.
+/// If a commit was interrupted less than this long ago, a missing object is assumed to have been consumed. A
+/// lifecycle rule aborts an upload after one day at the earliest, and this is half of that.
 const MAX_INTERRUPTION_MS: i64 = 12 * 3_600_000;
 
 /// The markers of one writer, as they were before the current commit.
@@ -29,7 +29,7 @@ pub(super) struct UploadMarkers {
     checkpoint: CheckpointId,
     is_last: bool,
     committed: CheckpointId,
-    /// An earlier attempt that did not finish.
+    /// The start marker of an earlier commit attempt that did not finish.
     interrupted: Option<CommitStart>,
 }
 
@@ -78,7 +78,8 @@ impl UploadMarkers {
         path.into()
     }
 
-    /// Verifies that an object, which is missing together with its upload, was committed before it was removed.
+    /// Verifies that an object was committed and then removed by a consumer, when both the object and its
+    /// upload are missing.
     pub(super) fn check_was_consumed(&self, object: &Path, checkpoint: CheckpointId) -> OperatorResult<()> {
         if checkpoint <= self.committed {
             return Ok(());

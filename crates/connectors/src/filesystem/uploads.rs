@@ -18,7 +18,7 @@ use streamkeeper_files::disk::{self, Kind};
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::upload::{PendingUpload, complete, unfinished};
 
-use super::commit::{FileCommitter, attempt_of, failed, marker_path, short_lineage};
+use super::commit::{FileCommitter, parse_attempt, failed, marker_path, short_lineage};
 use super::upload_markers::{UploadMarkers, ensure_marker};
 
 /// A fully uploaded object that is not visible yet.
@@ -28,7 +28,7 @@ pub(super) struct PendingObject {
     pub(super) checkpoint: CheckpointId,
     /// The writer's name: `<lineage>-<uid hash>-<subtask>`.
     pub(super) writer: String,
-    /// Whether this belongs to the writer's last commit, which removes the commit marker.
+    /// Whether the object belongs to the writer's last commit, which removes the commit marker.
     pub(super) last: bool,
     /// Whether the commit removes the objects of other runs from the directory (`INSERT OVERWRITE`).
     pub(super) replaces: bool,
@@ -125,7 +125,7 @@ impl TableCommitter {
             let rest =
                 path.file_name().and_then(|name| name.to_str()).and_then(|name| name.strip_prefix(&prefix));
             rest.is_some_and(|rest| {
-                attempt.is_none_or(|attempt| attempt_of(rest).is_none_or(|earlier| earlier < attempt))
+                attempt.is_none_or(|attempt| parse_attempt(rest).is_none_or(|earlier| earlier < attempt))
             })
         };
 
@@ -177,7 +177,7 @@ fn commit_objects(objects: &[PendingObject]) -> OperatorResult<()> {
                     return Err(error);
                 }
             },
-            // The other uploads are still checked: a retry could no longer prove that one is lost.
+            // Still check the other uploads, because a retry could no longer prove that one of them is lost.
             Err(error) => failure = Some(failed("complete the upload of", &object.object.path, &error)),
         }
     }
@@ -235,7 +235,7 @@ fn check_was_committed(
 fn remove_overwritten(directory: &Path, own_prefix: &str, until: Option<SystemTime>) -> OperatorResult<()> {
     let found = disk::list(directory).map_err(|e| failed("list", directory, &e))?;
     let others = found.iter().filter(|(name, about)| {
-        // A HEAD response has whole seconds, while a listing may have fractions.
+        // Allow one second, because a HEAD response truncates times to seconds and a listing may not.
         let is_old = until.zip(about.modified).is_none_or(|(until, at)| at < until + Duration::from_secs(1));
         is_old && about.kind == Kind::File && !name.starts_with(['.', '_']) && !name.starts_with(own_prefix)
     });

@@ -47,8 +47,8 @@ impl Version {
         Ok((bytes > 0).then_some(Self::Begins(bytes, hash)))
     }
 
-    /// Whether the file at `path` is this one.
-    pub(super) fn is_at(&self, path: &Path, tag: Option<&str>) -> io::Result<bool> {
+    /// Whether the file at `path` still has this version.
+    pub(super) fn matches_file(&self, path: &Path, tag: Option<&str>) -> io::Result<bool> {
         Ok(match self {
             // The table may have moved to S3, or from there.
             Self::Begins(..) if is_remote(path) => true,

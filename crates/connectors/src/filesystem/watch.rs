@@ -231,7 +231,7 @@ impl SourceReader<RecordBatch> for WatchingReader {
         }
 
         let Some(mut share) = FileShare::of(&split)? else { return self.restored_ranges.add_split(split) };
-        // The rate is for all shares together.
+        // The rate limit is divided among all shares.
         let context = OperatorContext { parallelism: share.of as usize, ..self.context.clone() };
         let mut files = FileReader::new(&self.source, &context).tailing();
         let root = root(&self.source.path);

@@ -21,17 +21,17 @@ use streamkeeper_types::schema::Field;
 use super::commit::failed;
 use super::pending::{ClosedFile, PendingFiles};
 
-/// Encoded bytes are handed to the file in portions of at least this size.
+/// Encoded bytes are written to the file in chunks of at least this size.
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// A Parquet encoder allocates much before it has any rows, so a partition stages this many bytes of rows
-/// before it starts one.
+/// A partition stages this many bytes of rows before it starts an encoder, because even an empty Parquet
+/// encoder allocates much memory.
 const STAGED_BYTES: usize = 2 << 20;
 
 /// The memory of an upload: the part being filled, and the part being sent.
 const UPLOAD_BYTES: u64 = 16 << 20;
 
-/// What all writers of a subtask share.
+/// The settings that all file writers of a subtask share.
 pub(super) struct WriterOptions {
     pub(super) format: FileFormat,
     /// Set if the format is Avro.
@@ -63,7 +63,7 @@ struct CurrentFile {
     opened_ms: i64,
 }
 
-/// Where a file's bytes go.
+/// The destination of a file's bytes.
 enum Target {
     File(File),
     /// A local file that is opened for each write.
@@ -121,8 +121,8 @@ impl FileWriter {
         self.staged_bytes() + self.encoder.buffered_bytes() + self.buffer.capacity() + uploading as usize
     }
 
-    /// Frees all buffers. That takes closing the file if it is Parquet, Avro or an upload; in that case the
-    /// result is true.
+    /// Frees all buffers. A Parquet file, an Avro file or an upload must be closed for that. Returns whether
+    /// the file was closed.
     pub(super) fn release(&mut self, pending: &mut PendingFiles) -> OperatorResult<bool> {
         if is_remote(&self.directory)
             || matches!(self.options.format, FileFormat::Parquet(_) | FileFormat::Avro)
@@ -140,9 +140,9 @@ impl FileWriter {
         self.current.as_ref().map(|file| file.opened_ms.saturating_add(self.options.roll_interval_ms))
     }
 
-    /// Hands the buffer to the file, which is closed when it is large enough.
+    /// Writes the buffer to the file, and closes the file if it has reached the rolling size.
     fn flush(&mut self, pending: &mut PendingFiles) -> OperatorResult<()> {
-        self.write_out(pending)?;
+        self.write_buffer(pending)?;
         let is_full = self.current.as_ref().is_some_and(|file| file.written >= self.options.roll_bytes);
         if is_full { self.close(pending) } else { Ok(()) }
     }
@@ -161,8 +161,8 @@ impl FileWriter {
         Ok(CurrentFile { path, target, written: 0, opened_ms: self.options.clock.steady_ms() })
     }
 
-    /// Hands the buffer to the file, creating one when there is none.
-    fn write_out(&mut self, pending: &mut PendingFiles) -> OperatorResult<()> {
+    /// Writes the buffer to the current file, and creates the file if necessary.
+    fn write_buffer(&mut self, pending: &mut PendingFiles) -> OperatorResult<()> {
         if self.buffer.is_empty() {
             return Ok(());
         }
@@ -190,13 +190,13 @@ impl FileWriter {
     pub(super) fn close(&mut self, pending: &mut PendingFiles) -> OperatorResult<()> {
         self.encode_staged()?;
         self.encoder.end_file(&mut self.buffer)?;
-        self.write_out(pending)?;
+        self.write_buffer(pending)?;
         let Some(CurrentFile { path, target, written, .. }) = self.current.take() else { return Ok(()) };
         let closed = match target {
             Target::File(file) => {
                 file.sync_all().map(|()| ClosedFile::File { path: path.clone(), is_synced: true })
             }
-            // The length shows a write that a file server rejected only when its descriptor was closed.
+            // Check the length, because a file server may reject a write only when its descriptor is closed.
             Target::Reopened => std::fs::metadata(&path).and_then(|metadata| match metadata.len() {
                 length if length == written => Ok(ClosedFile::File { path: path.clone(), is_synced: false }),
                 length => Err(io::Error::other(format!("it has {length} bytes, but {written} were written"))),

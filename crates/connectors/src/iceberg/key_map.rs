@@ -22,7 +22,7 @@ struct Slot {
 
 /// Stores the highest sequence number of each key.
 pub(super) struct KeyMap {
-    /// By the key's hash. After a collision, a key takes the next free number.
+    /// The slots by key hash. Collisions are resolved by linear probing.
     slots: HashMap<u64, Slot>,
     key_bytes: Vec<u8>,
     /// Each row is a little-endian sequence number, followed by the key.

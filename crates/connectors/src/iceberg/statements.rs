@@ -58,7 +58,7 @@ pub(crate) fn open_catalog(
 }
 
 impl IcebergCatalog {
-    /// The options by which the connector finds a table, and its columns.
+    /// The options with which the connector locates a table and resolves its columns.
     fn access_options(&self, database: &str, name: &str, schema: i32) -> OptionMap {
         let identity =
             [("catalog-database", database), ("catalog-table", name), ("schema-id", &schema.to_string())];
@@ -179,7 +179,8 @@ impl ExternalCatalog for IcebergCatalog {
 
         // A user who can alter a table must not be able to redirect its readers' credentials.
         options.retain(|option, _| !is_catalog_option(option));
-        // As in Flink, properties are also options. But `tag` is a common name for a mere label.
+        // As in Flink, properties are also options. But a `tag` property is often just a label, so drop it
+        // unless it names a reference.
         options.retain(|option, value| option != "tag" || metadata.reference(value).is_some());
         options.extend(self.access_options(database, name, schema.id));
         let added = metadata.added_columns();
@@ -220,7 +221,8 @@ impl ExternalCatalog for IcebergCatalog {
         for _ in 0..MAX_ALTER_ATTEMPTS {
             let update = match change {
                 ColumnChange::Rename { from, to } => SchemaUpdate::rename(&table.metadata, from, to),
-                // On a newer schema, the definition would drop the columns that were added meanwhile.
+                // Require the same schema: on a newer one, the definition would drop the columns that were
+                // added meanwhile.
                 ColumnChange::Redefine { before, after }
                     if before.options.get("schema-id") == Some(&base_schema.to_string()) =>
                 {

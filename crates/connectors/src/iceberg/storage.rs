@@ -147,7 +147,7 @@ pub(super) fn redacted(error: &OperatorError) -> OperatorError {
     with_message(error, logins::hidden(&error.to_string()))
 }
 
-/// The same kind of error with another text.
+/// An error of the same kind as `error`, with the message `text`.
 pub(super) fn with_message(error: &OperatorError, text: String) -> OperatorError {
     error.with_message(text)
 }

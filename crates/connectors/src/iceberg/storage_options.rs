@@ -20,7 +20,7 @@ const S3_SETTINGS: [(&str, &str); 7] = [
 const STORAGE_PREFIXES: [&str; 7] = ["s3.", "client.", "gcs.", "adls.", "hadoop.", "fs.", "http-client."];
 
 /// The prefixes of options that are read elsewhere, or only tune Java's client.
-const HANDLED_OR_UNNECESSARY: [&str; 13] = [
+const SILENT_PREFIXES: [&str; 13] = [
     "s3.sse.type",
     "s3.sse.key",
     "s3.sse.md5",
@@ -36,7 +36,7 @@ const HANDLED_OR_UNNECESSARY: [&str; 13] = [
     "client.refresh-credentials-",
 ];
 
-/// Features that are never used, so that switching them off has the requested effect.
+/// Features that are never used, so an option that disables one needs no warning.
 const DISABLED_FEATURES: [&str; 7] = [
     "s3.remote-signing-enabled",
     "s3.checksum-enabled",
@@ -76,7 +76,7 @@ pub(super) fn ignored_options(options: &OptionMap) -> impl Iterator<Item = &str>
         let has_prefix = |prefixes: &[&str]| prefixes.iter().any(|prefix| name.starts_with(prefix));
         let is_applied = S3_SETTINGS.iter().any(|(known, _)| known == name);
         let is_disabled = DISABLED_FEATURES.contains(&name.as_str()) && value.eq_ignore_ascii_case("false");
-        has_prefix(&STORAGE_PREFIXES) && !(is_applied || is_disabled || has_prefix(&HANDLED_OR_UNNECESSARY))
+        has_prefix(&STORAGE_PREFIXES) && !(is_applied || is_disabled || has_prefix(&SILENT_PREFIXES))
     };
     options.iter().filter(is_ignored).map(|(name, _)| name.as_str())
 }

@@ -80,16 +80,16 @@ impl Table {
         id.map(|id| self.snapshot(id)).transpose()
     }
 
-    /// Visits the expired ancestors of `oldest`, newest first, until `visit` returns a result. They are found
-    /// in the table's earlier metadata files, so the search ends without a result where those end.
+    /// Visits the expired ancestors of `oldest`, newest first, until `visit` returns a result. They are read
+    /// from the table's earlier metadata files. Returns `None` if those files do not go back far enough.
     pub(super) fn search_expired<T>(
         &self,
         oldest: &Snapshot,
         mut visit: impl FnMut(&Snapshot) -> Option<T>,
     ) -> OperatorResult<Option<T>> {
         let files = self.metadata.previous_files();
-        // Files that were written well after `oldest` have no more of its ancestors than the one that added
-        // it.
+        // Start at the first metadata file written after `oldest`. Later files have no additional ancestors
+        // of that snapshot.
         let end =
             files.iter().position(|(time_ms, _)| *time_ms > oldest.time_ms).map_or(files.len(), |at| at + 1);
         let mut child = oldest.id;
@@ -107,7 +107,8 @@ impl Table {
         Ok(None)
     }
 
-    /// `None`: the file was deleted, or the catalog's clients cannot read it.
+    /// Reads an earlier metadata file. Returns `None` if it was deleted, or the catalog's clients cannot read
+    /// it.
     fn earlier_metadata(&self, file: &str) -> OperatorResult<Option<Metadata>> {
         let parsed = match self.storage.read_if_exists(file) {
             Ok(bytes) => bytes.map(Metadata::parse_file).transpose(),

@@ -41,8 +41,8 @@ pub(super) struct TransactionalIdPool {
 
 #[derive(Default)]
 struct IdPoolState {
-    /// The committed ids, each with the first checkpoint that no longer contains its transaction, once that
-    /// is taken.
+    /// The committed ids, each with the first checkpoint that no longer contains its transaction. `None`
+    /// until that checkpoint is taken.
     ids: Vec<(String, Option<CheckpointId>)>,
     /// The latest completed checkpoint.
     complete: CheckpointId,
@@ -59,31 +59,31 @@ impl TransactionalIdPool {
         state.ids.push((id, None));
     }
 
-    /// Whether the id's last transaction was committed in this process, and it was not used again.
+    /// Whether this process has committed the id's last transaction, and has not reused the id since.
     pub(super) fn was_committed(&self, id: &str) -> bool {
         self.state().ids.iter().any(|(committed, _)| committed == id)
     }
 
-    /// Records a snapshot of the writer with this id prefix. It does not contain the transactions committed
-    /// so far.
+    /// Records that the writer with this id prefix has taken a checkpoint, which no longer contains the
+    /// transactions committed so far.
     pub(super) fn snapshot(&self, prefix: &str, checkpoint: CheckpointId) {
         let mut state = self.state();
-        let own = state.ids.iter_mut().filter(|(id, _)| is_own(id, prefix));
+        let own = state.ids.iter_mut().filter(|(id, _)| belongs_to_writer(id, prefix));
         own.for_each(|(_, absent)| *absent = absent.or(Some(checkpoint)));
     }
 
-    /// An id that the writer can use again.
+    /// Takes a reusable id of the writer with this prefix from the pool.
     pub(super) fn take(&self, prefix: &str) -> Option<String> {
         let mut state = self.state();
         let complete = state.complete;
         let is_free = |absent: Option<CheckpointId>| absent.is_some_and(|absent| absent <= complete);
-        let at = state.ids.iter().position(|(id, absent)| is_own(id, prefix) && is_free(*absent))?;
+        let at = state.ids.iter().position(|(id, absent)| belongs_to_writer(id, prefix) && is_free(*absent))?;
         Some(state.ids.swap_remove(at).0)
     }
 }
 
 /// Whether an id belongs to the writer with this prefix.
-fn is_own(id: &str, prefix: &str) -> bool {
+fn belongs_to_writer(id: &str, prefix: &str) -> bool {
     id.strip_prefix(prefix).is_some_and(|number| number.starts_with('-'))
 }
 
@@ -125,8 +125,8 @@ impl KafkaCommitter {
         for PendingTransaction { checkpoint, id, producer: (producer, epoch), rows } in decode(committables)?
         {
             match client.end_transaction(&id, ProducerId { id: producer, epoch }, true) {
-                // A commit that is repeated succeeds until the id is used again, after a later checkpoint. So
-                // this one was aborted, or an older checkpoint than the last is restored.
+                // Repeating a commit succeeds until its id is reused, after a later checkpoint. So either the
+                // broker aborted this transaction, or the job was restored from an older checkpoint.
                 Err(error) if error.code().is_some_and(|code| code.is_fenced()) => {
                     let reason = "it was not committed within 'transaction.timeout.ms' (the job or the broker was \
                      down for longer), unless the job was restored from an older savepoint, after \
@@ -248,7 +248,8 @@ pub(super) fn abort_orphaned_transactions(settings: &Settings, prefix: &str, id_
 }
 
 /// The transactions whose writer's process has died and that are in no checkpoint. A writer begins its next
-/// transaction before the previous one can enter a checkpoint, so its only open transaction is in none.
+/// transaction before the previous one can enter a checkpoint. So if a writer has only one open transaction,
+/// no checkpoint contains it.
 fn orphaned_transactions<'a>(prefix: &str, open: &'a [(String, bool)]) -> Vec<&'a str> {
     let mut by_writer: BTreeMap<&str, Vec<&(String, bool)>> = BTreeMap::new();
     for transaction in open {
@@ -292,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn id_is_reused_only_by_its_writer_once_no_restore_needs_it() {
+    fn transactional_id_is_reused_by_its_writer_once_no_checkpoint_needs_it() {
         let id_pool = TransactionalIdPool::default();
         id_pool.committed(1, "p-0-1".into());
         id_pool.committed(1, "p-01-1".into());

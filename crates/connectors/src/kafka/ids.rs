@@ -30,7 +30,10 @@ pub(super) fn writer(id: &str) -> Option<(&str, bool)> {
     let is_dead = || {
         let (here, rest) = process.rsplit_once('.')?.0.rsplit_once('.')?;
         let pid = u32::from_str_radix(rest, 16).ok()?;
-        (here == pid_scope()?).then(|| self::process(pid).is_none_or(|now| now != process))
+        if here != pid_scope()? {
+            return None;
+        }
+        Some(self::process(pid).is_none_or(|now| now != process))
     };
     Some((writer, is_dead().unwrap_or(false)))
 }

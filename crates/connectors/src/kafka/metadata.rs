@@ -79,7 +79,7 @@ pub(super) struct RecordMetadataBuilder {
     offsets: Vec<i64>,
     timestamps: Vec<i64>,
     epochs: Vec<i32>,
-    appended: Vec<bool>,
+    is_append_time: Vec<bool>,
     headers: Option<MapBuilder<StringBuilder, BinaryBuilder>>,
 }
 
@@ -96,7 +96,7 @@ impl RecordMetadataBuilder {
             offsets: Vec::new(),
             timestamps: Vec::new(),
             epochs: Vec::new(),
-            appended: Vec::new(),
+            is_append_time: Vec::new(),
             headers,
         }
     }
@@ -115,7 +115,7 @@ impl RecordMetadataBuilder {
             self.offsets.push(record.offset);
             self.timestamps.push(record.timestamp);
             self.epochs.push(batch.leader_epoch);
-            self.appended.push(batch.is_log_append_time());
+            self.is_append_time.push(batch.is_log_append_time());
             if let Some(headers) = &mut self.headers {
                 for (name, value) in record.headers().map_err(super::failure)? {
                     headers.keys().append_value(name);
@@ -133,7 +133,7 @@ impl RecordMetadataBuilder {
         let offsets = std::mem::take(&mut self.offsets);
         let timestamps = std::mem::take(&mut self.timestamps);
         let epochs = std::mem::take(&mut self.epochs);
-        let appended = std::mem::take(&mut self.appended);
+        let is_append_time = std::mem::take(&mut self.is_append_time);
         let headers = self.headers.as_mut().map(|headers| headers.finish());
 
         let build_column = |metadata: &Metadata| -> OperatorResult<ArrayRef> {
@@ -150,8 +150,8 @@ impl RecordMetadataBuilder {
                     epochs.iter().map(|epoch| (*epoch >= 0).then_some(*epoch)).collect::<Int32Array>(),
                 ),
                 Metadata::TimestampType => {
-                    let name = |appended: &bool| if *appended { "LogAppendTime" } else { "CreateTime" };
-                    Arc::new(StringArray::from_iter_values(appended.iter().map(name)))
+                    let name = |is_append_time: &bool| if *is_append_time { "LogAppendTime" } else { "CreateTime" };
+                    Arc::new(StringArray::from_iter_values(is_append_time.iter().map(name)))
                 }
                 Metadata::Headers => {
                     let headers = headers

@@ -25,7 +25,7 @@ use streamkeeper_kafka::{TopicId, TopicPartition};
 use super::failure;
 use super::flink::FlinkOffsets;
 use super::rows::{KafkaBatchBuilder, KafkaProjection};
-use super::splits::{Enumerator, OffsetSpec, Payload, Position, Topics, owner, partition_of_split};
+use super::splits::{Enumerator, OffsetSpec, Payload, Position, Topics, owning_reader, partition_of_split};
 
 /// A source that reads topics as a table.
 #[derive(Clone)]
@@ -174,7 +174,7 @@ struct Reader {
     current: Option<CurrentFetch>,
     /// The last recreated topic that a warning has reported.
     last_recreated_topic: Option<TopicId>,
-    /// Positions in the last snapshot.
+    /// The offsets in the latest state snapshot.
     snapshot_offsets: Vec<(TopicPartition, Offset)>,
     checkpoints: BTreeMap<CheckpointId, Vec<(TopicPartition, Offset)>>,
 }
@@ -246,7 +246,7 @@ impl Reader {
                     .split()?;
                     let is_waiting = self.found.iter().any(|found| found.id == split.id)
                         || self.share.iter().flat_map(|share| &share.1).any(|waiting| waiting.id == split.id);
-                    let is_own = owner(&place, self.readers) == self.context.subtask;
+                    let is_own = owning_reader(&place, self.readers) == self.context.subtask;
                     if is_own && !is_waiting && !self.partitions.contains_key(&place) {
                         tracing::info!("discovered {place}; reading it from its first record");
                         self.found.push_back(split);
@@ -399,7 +399,7 @@ impl SourceReader<RecordBatch> for Reader {
             Payload::Share { partitions, readers } => {
                 self.readers = readers as usize;
                 if partitions.is_empty() {
-                    // The consumer discovers the topics.
+                    // Start the consumer even without partitions, so that it discovers topics.
                     self.consumer()?;
                 }
                 self.share = Some((split.id, partitions.into()));
@@ -416,7 +416,7 @@ impl SourceReader<RecordBatch> for Reader {
                 self.partitions
                     .insert(place, PartitionReadState { id: split.id, topic_id, next, stop, epoch });
             }
-            // Both were converted to positions.
+            // These payloads were already converted to positions.
             Payload::Partition { .. } | Payload::Flink(_) => {}
         }
         Ok(())

@@ -83,8 +83,8 @@ impl KafkaProjection {
             }
             output.push(table.columns[*index].clone());
 
-            // A column in both the key and the value is read from the value, except for upserts: a tombstone
-            // has none.
+            // A column in both the key and the value is read from the value, except in upsert mode, where a
+            // tombstone has no value.
             let in_key = columns.key.as_ref().and_then(|key| at(key, *index));
             match (at(&columns.value, *index), in_key) {
                 (Some(at), None) => {

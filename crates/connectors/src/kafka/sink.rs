@@ -56,7 +56,7 @@ pub(super) struct KafkaSink {
     /// The columns with a record's time and its headers, if the table writes them.
     pub(super) timestamp: Option<usize>,
     pub(super) headers: Option<usize>,
-    /// A deletion is a record without a value.
+    /// Whether a delete is written as a tombstone.
     pub(super) is_upsert: bool,
     /// Whether the first barrier after a start without a checkpoint deletes the keys that were not written.
     pub(super) is_resnapshot: bool,
@@ -178,7 +178,7 @@ struct Writer {
     send_deadline: Option<Timestamp>,
     /// When to check for the brokers' acknowledgements.
     ack_check_deadline: Option<Timestamp>,
-    /// During a resnapshot: the topic's keys that it has not written yet.
+    /// During a resnapshot, the topic's existing keys that have not been written again yet.
     stale_keys: Option<StaleKeys>,
 }
 
@@ -196,8 +196,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Rejects an old record in another partition than this writer chooses for its key. A consumer could read it,
-    /// or its tombstone, after the new row.
+    /// Fails if an existing record is in another partition than the one that this writer chooses for its key.
+    /// A consumer could read that record, or its tombstone, after the new row.
     fn check_partition(&self, partition: usize, key: &[u8]) -> OperatorResult<()> {
         let count = self.producer.partitions();
         let chosen = match self.sink.partitioner {
@@ -238,7 +238,7 @@ impl Writer {
     /// Fails if a transaction is older than `transaction.timeout.ms`, after which the broker aborts it. A
     /// checkpoint that contained it would lose its rows, whereas restoring the previous checkpoint replays
     /// them.
-    fn check_age(&mut self) -> OperatorResult<()> {
+    fn check_transaction_age(&mut self) -> OperatorResult<()> {
         self.uncommitted.retain(|(id, _)| !self.sink.id_pool.was_committed(id));
         let Some(oldest) =
             self.uncommitted.iter().map(|(_, first_row_at)| *first_row_at).chain(self.first_row_at).min()
@@ -265,8 +265,8 @@ impl Writer {
         self.producer.send().map_err(failure)
     }
 
-    /// Sends the records whose linger time has passed. While a broker is busy, its records linger again, and
-    /// the task goes on.
+    /// Sends the records whose linger time has passed. Records for a busy broker stay buffered, so the task
+    /// does not block.
     fn send_lingering(&mut self, now: Timestamp) -> OperatorResult<()> {
         self.ack_check_deadline.get_or_insert(now + ACK_POLL_INTERVAL_MS);
         let has_sent_all = self.producer.try_send().map_err(failure)?;
@@ -393,7 +393,7 @@ impl SinkWriter<RecordBatch> for Writer {
         (self.send_deadline, self.ack_check_deadline) = (None, None);
         self.producer.flush().map_err(failure)?;
         if self.transactional_id_prefix.is_some() {
-            self.check_age()?;
+            self.check_transaction_age()?;
         }
         if let Some(prefix) = &self.transactional_id_prefix {
             self.sink.id_pool.snapshot(prefix, checkpoint);

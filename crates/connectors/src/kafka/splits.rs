@@ -2,7 +2,7 @@
 //!
 //! Each reader receives one split, its share: a list of partitions. It expands the share into one split per
 //! partition, so that each has its own watermark. A partition that appears later belongs to the reader given
-//! by [`owner`], which discovers it itself.
+//! by [`owning_reader`], which discovers it itself.
 //!
 //! Invariant: each partition has exactly one reader among those that start with partitions; the other readers
 //! finish immediately. While a topic pattern has no match, the first reader receives an empty share, and
@@ -130,7 +130,7 @@ impl Payload {
 }
 
 /// The reader that owns a partition. The partitions of a topic are assigned round-robin.
-pub(super) fn owner(place: &TopicPartition, readers: usize) -> usize {
+pub(super) fn owning_reader(place: &TopicPartition, readers: usize) -> usize {
     let first = place.topic.bytes().fold(0usize, |hash, byte| (hash * 31 + usize::from(byte)) % 1_000_003);
     (first + place.partition.unsigned_abs() as usize) % readers.max(1)
 }
@@ -275,7 +275,8 @@ pub(super) struct Enumerator {
     /// The unassigned partition splits of each reader.
     shares: Vec<VecDeque<Split>>,
     readers: usize,
-    /// The first reader is still to receive a share, even an empty one.
+    /// Whether the first reader must still receive a share, even an empty one, so that it can discover
+    /// topics.
     awaits_topics: bool,
 }
 
@@ -292,8 +293,8 @@ impl Enumerator {
         Self { awaits_topics, ..self }
     }
 
-    /// Distributes the partitions over as many readers as can each get one, since a reader without any
-    /// finishes.
+    /// Distributes the partitions over the largest number of readers for which none stays empty, because a
+    /// reader without partitions finishes.
     fn distribute(&mut self, partitions: Vec<Split>) -> OperatorResult<()> {
         let mut places = Vec::with_capacity(partitions.len());
         for split in &partitions {
@@ -301,15 +302,15 @@ impl Enumerator {
                 places.push(position.topic_partition());
             }
         }
-        let all_have_some = |readers: &usize| {
+        let leaves_none_empty = |readers: &usize| {
             let mut has = vec![false; *readers];
-            places.iter().for_each(|place| has[owner(place, *readers)] = true);
+            places.iter().for_each(|place| has[owning_reader(place, *readers)] = true);
             !has.contains(&false)
         };
-        self.readers = (1..=self.shares.len().min(places.len())).rev().find(all_have_some).unwrap_or(1);
+        self.readers = (1..=self.shares.len().min(places.len())).rev().find(leaves_none_empty).unwrap_or(1);
         self.shares.iter_mut().for_each(VecDeque::clear);
         for (split, place) in partitions.into_iter().zip(&places) {
-            self.shares[owner(place, self.readers)].push_back(split);
+            self.shares[owning_reader(place, self.readers)].push_back(split);
         }
         Ok(())
     }

@@ -38,7 +38,7 @@ pub(crate) const BUILT_IN: &[&Connector] = &[
 ];
 
 /// The built-in connectors that a build may leave out, each with the Cargo feature that includes it.
-const OPTIONAL: [(&str, &str); 6] = [
+const OPTIONAL_CONNECTORS: [(&str, &str); 6] = [
     ("iceberg", "iceberg"),
     ("jdbc", "db"),
     ("kafka", "kafka"),
@@ -130,8 +130,8 @@ pub(crate) fn find(name: &str) -> Option<&'static Connector> {
 }
 
 /// The Cargo feature that includes the connector of this name, if it is optional.
-pub(crate) fn feature_of(name: &str) -> Option<&'static str> {
-    OPTIONAL.iter().find(|(connector, _)| *connector == name).map(|(_, feature)| *feature)
+pub(crate) fn cargo_feature(name: &str) -> Option<&'static str> {
+    OPTIONAL_CONNECTORS.iter().find(|(connector, _)| *connector == name).map(|(_, feature)| *feature)
 }
 
 /// The error for a connector or catalog type that this build leaves out.
@@ -157,13 +157,13 @@ mod tests {
 
     #[test]
     fn custom_connector_is_registered_and_duplicate_names_are_rejected() {
-        static MINE: Connector = Connector::new("mine");
+        static CUSTOM: Connector = Connector::new("mine");
         assert!(find("mine").is_none());
-        register(&MINE).expect("a new name");
+        register(&CUSTOM).expect("a new name");
         assert_eq!(find("mine").map(|connector| connector.name), Some("mine"));
         assert!(names(|_| true, str::to_owned).ends_with(", zookeeper, mine"));
         static PRINT: Connector = Connector::new("print");
-        for taken in [&MINE, &PRINT] {
+        for taken in [&CUSTOM, &PRINT] {
             let error = register(taken).expect_err("it is taken").to_string();
             assert_eq!(error, format!("a connector named '{}' is already registered", taken.name));
         }

@@ -124,7 +124,7 @@ pub fn truncate(table: &TableDescriptor) -> Result<(), ConnectorError> {
             connector_name(&table.options)
         )));
     };
-    // A misspelled option must not select other rows than the user means.
+    // Validate the options first, so that a misspelled option cannot cause the wrong rows to be deleted.
     table::create_sink(table, &SinkRequest::default())?;
     contents.truncate().map_err(|error| ConnectorError::invalid(error.to_string()))
 }

@@ -65,7 +65,7 @@ impl SourceReader<RecordBatch> for ResnapshotReader {
         let polled = self.inner.poll(now_ms)?;
         let has_just_completed = self.snapshot_split.take_if(|split| !self.inner.has_unread(split)).is_some();
         match polled {
-            // The task must not sleep while it holds a barrier back.
+            // The task must not sleep while a deferred barrier is waiting.
             Poll::WaitUntil(_) if has_just_completed => Ok(Poll::WaitUntil(now_ms)),
             polled => Ok(polled),
         }
@@ -84,7 +84,7 @@ impl SourceReader<RecordBatch> for ResnapshotReader {
     }
 
     fn snapshot(&mut self) -> OperatorResult<Vec<Split>> {
-        // A paused task does not defer barriers.
+        // A paused task cannot defer barriers, so a checkpoint can arrive in the middle of the snapshot.
         if self.snapshot_split.is_some() {
             return Err(OperatorError::recoverable(
                 "the source was paused during a resnapshot, which must start again",

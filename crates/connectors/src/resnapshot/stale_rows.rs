@@ -18,7 +18,7 @@ pub(super) struct StaleRowsCheck {
 #[deny(clippy::missing_trait_methods)]
 impl Sink<RecordBatch> for StaleRowsCheck {
     fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
-        // A later attempt would find the rows of the first.
+        // Check only in the first attempt, because a later attempt would find this job's own rows.
         if context.is_fresh_start() && context.attempt == 0 && context.subtask == 0 {
             match self.contents.has_rows() {
                 Ok(true) => notice::warn(format_args!(

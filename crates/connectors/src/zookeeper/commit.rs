@@ -28,7 +28,7 @@ pub(crate) enum OnConflict {
     Fail,
 }
 
-/// A part of a checkpoint's changes that fits one request: a committable.
+/// A committable with as many of a checkpoint's changes as fit into one request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Chunk {
     /// The path of the fence.
@@ -57,7 +57,7 @@ impl Fence {
         Self { v: 1, epoch, checkpoint, chunk }
     }
 
-    /// Whether `chunk` is still to be written.
+    /// Whether `chunk` belongs to this epoch and has not been committed yet.
     fn admits(self, chunk: &Chunk) -> bool {
         self.epoch == chunk.epoch && (self.checkpoint, self.chunk) < chunk.place
     }
@@ -96,7 +96,7 @@ pub(crate) async fn read_fence(zookeeper: &ZooKeeper, path: &str) -> OperatorRes
 }
 
 /// Increments the fence's epoch, so that uncommitted chunks of earlier epochs can never be committed.
-pub(crate) async fn raise_fence(zookeeper: &ZooKeeper, path: &str) -> OperatorResult<()> {
+pub(crate) async fn bump_fence_epoch(zookeeper: &ZooKeeper, path: &str) -> OperatorResult<()> {
     for _ in 0..MAX_COMMIT_ATTEMPTS {
         let (fence, version) = read_fence(zookeeper, path).await?;
         let raised = Fence::new(fence.epoch + 1, (0, 0)).encode()?;

@@ -19,7 +19,7 @@ use crate::zookeeper::znode::{Mode, ZNode, join};
 /// The number of znodes requested concurrently.
 const MAX_CONCURRENT_READS: usize = 256;
 
-/// With more changed znodes than this, everything is read.
+/// If more znodes than this have changed, all watched znodes are read again.
 const MAX_DIRTY_PATHS: usize = 10_000;
 
 /// The delay before retrying after an error response.

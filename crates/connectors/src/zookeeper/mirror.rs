@@ -16,7 +16,7 @@ pub(crate) enum ZNodeRead {
     One(String, Option<ZNode>),
 }
 
-/// One change; a znode that was deleted and created again is two.
+/// A change to one znode. A znode that was deleted and recreated yields two changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Change {
     /// The previously emitted state, or `None` for a new znode.
@@ -97,8 +97,10 @@ impl Mirror {
         if self.znodes.len() > limits.max_znodes {
             return Some(format!("more than {} znodes (option 'scan.max-znodes')", limits.max_znodes));
         }
-        (self.bytes > limits.max_bytes)
-            .then(|| format!("more than {} bytes of znodes (option 'scan.max-bytes')", limits.max_bytes))
+        if self.bytes > limits.max_bytes {
+            return Some(format!("more than {} bytes of znodes (option 'scan.max-bytes')", limits.max_bytes));
+        }
+        None
     }
 }
 
@@ -161,14 +163,14 @@ mod tests {
     }
 
     #[test]
-    fn a_znode_that_was_created_again_is_deleted_first() {
+    fn recreated_znode_is_emitted_as_a_delete_and_then_a_create() {
         let mut mirror = Mirror::new(vec![znode("/a", "1", 1, 3)]);
         let again = ZNodeRead::One("/a".into(), Some(znode("/a", "2", 7, 7)));
         assert_eq!(apply_read(&mut mirror, again), ["-/a=1", "+/a=2"]);
     }
 
     #[test]
-    fn changes_come_in_the_order_in_which_they_were_written() {
+    fn changes_are_emitted_in_write_order() {
         let mut mirror = Mirror::default();
         let first = vec![znode("/a", "1", 1, 9), znode("/b", "2", 2, 2), znode("/c", "3", 3, 5)];
         assert_eq!(apply_read(&mut mirror, ZNodeRead::Everything(first)), ["+/b=2", "+/c=3", "+/a=1"]);
@@ -202,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_name_their_option() {
+    fn exceeded_limit_error_names_its_option() {
         let limits = Limits { max_znodes: 1, max_bytes: 1 << 20 };
         let mut mirror = Mirror::new(vec![znode("/a", "1", 1, 1)]);
         assert_eq!(mirror.exceeded_limit(&limits), None);

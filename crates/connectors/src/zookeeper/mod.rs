@@ -33,7 +33,8 @@ use streamkeeper_dataflow::config::ZOOKEEPER_QUORUM;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_zookeeper::Options;
 
-/// Fails if a table has no servers. That is not known when a client plans the job for a cluster.
+/// Fails if no quorum is configured. This is checked at run time, because a client that plans a job does not
+/// know the cluster's quorum.
 fn require_quorum(session: &Options) -> OperatorResult<()> {
     if session.quorum.is_empty() {
         return Err(OperatorError::fatal(format!(

@@ -111,7 +111,7 @@ struct ZooKeeperTableConfig {
     format: Format,
     /// The column that names the znode, as an index into the physical columns.
     key: Option<usize>,
-    /// The columns of the format.
+    /// The indices of the physical columns that the format encodes in the znode's data.
     values: Vec<usize>,
 }
 

@@ -94,7 +94,7 @@ pub(crate) enum Cell {
 pub(crate) struct TableSource {
     pub(crate) source: ZooKeeperSource,
     pub(crate) format: Format,
-    /// The columns of the format.
+    /// The columns that the format decodes from the znode's data.
     pub(crate) values: Vec<Field>,
     /// The indices into `values` that are read.
     pub(crate) projection: Vec<usize>,
@@ -149,10 +149,10 @@ impl LookupTable for ZNodeLookupTable {
     }
 }
 
-/// Appends the row of a znode's data; false if the format skips them.
+/// Decodes a znode's data into a row. Returns false if the format skips the document.
 fn push(documents: &mut DocumentDecoder, znode: &ZNode) -> OperatorResult<bool> {
     let data = znode.data.as_deref().unwrap_or_default();
-    // An empty document has no fields.
+    // Treat empty data as a document without fields.
     let document = if data.trim_ascii().is_empty() && !documents.is_raw() { b"{}" } else { data };
     let malformed = |reason: String| {
         let shown = shorten(data);

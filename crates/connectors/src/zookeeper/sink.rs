@@ -17,7 +17,7 @@ use streamkeeper_zookeeper::{Error, Multi, Options, ZooKeeper, block_on};
 
 use crate::contents::TableContents;
 use crate::zookeeper::commit::{
-    Chunk, OnConflict, WrittenVersions, commit, failure, raise_fence, read_fence,
+    Chunk, OnConflict, WrittenVersions, commit, failure, bump_fence_epoch, read_fence,
 };
 use crate::zookeeper::contents::TableZnodes;
 use crate::zookeeper::znode::{Mode, join};
@@ -28,7 +28,8 @@ const MAX_OPERATIONS: usize = 500;
 /// The number of bytes left free in a request.
 const REQUEST_MARGIN_BYTES: usize = 4096;
 
-/// Maximum number of znodes that one checkpoint may change, per subtask. The next constant limits their size.
+/// Maximum number of znodes that one checkpoint may change, per subtask. [`MAX_CHANGED_BYTES`] limits their
+/// total size.
 const MAX_CHANGES: usize = 1_000_000;
 const MAX_CHANGED_BYTES: usize = 256 << 20;
 
@@ -37,7 +38,7 @@ pub(crate) struct SinkOptions {
     pub(crate) root: String,
     pub(crate) mode: Mode,
     pub(crate) format: Format,
-    /// The columns of the format, and where they are in the batches.
+    /// The columns that the format encodes. `value_columns` has their indices in a batch.
     pub(crate) values: Vec<Field>,
     pub(crate) value_columns: Vec<usize>,
     /// The column with the znode's name. `None` writes the single znode at `root`.
@@ -154,10 +155,11 @@ struct Writer {
 }
 
 impl Writer {
-    /// Deletes the table's znodes that have no pending document. The ancestors of one are emptied instead.
+    /// Deletes the table's znodes that have no pending document. An ancestor of a pending document is emptied
+    /// instead.
     fn delete_other_znodes(&mut self) -> OperatorResult<()> {
         let zookeeper = self.shared.zookeeper()?;
-        // Children come first, so that an emptied znode retains its own ancestors.
+        // Visit children first, so that the ancestors of an emptied znode are retained too.
         for path in block_on(self.shared.options.znodes().list(&zookeeper))?.into_iter().rev() {
             if matches!(self.changes.get(&path), Some(Some(_))) {
                 continue;
@@ -331,7 +333,7 @@ impl Committer for ZooKeeperCommitter {
                 Err(error) => return Err(failure(error)),
             };
             for child in children.iter().filter(|child| child.starts_with(&own_prefix)) {
-                raise_fence(&zookeeper, &join(&fences, child)).await?;
+                bump_fence_epoch(&zookeeper, &join(&fences, child)).await?;
             }
             Ok(())
         })

@@ -35,7 +35,7 @@ pub struct ZooKeeperSource {
     pub(crate) root: String,
     pub(crate) mode: Mode,
     pub(crate) limits: Limits,
-    /// The source ends after the current state, and emits only insertions.
+    /// Whether the source ends after the current state, and emits only inserts.
     pub(crate) reads_once: bool,
 }
 
@@ -140,7 +140,7 @@ impl Source<Records<ZNode>> for ZooKeeperSource {
     }
 }
 
-/// The enumerator of the one split.
+/// Creates the enumerator of the source's single split.
 pub(crate) fn enumerator(restored: Option<&[u8]>) -> OperatorResult<Box<dyn SplitEnumerator>> {
     let fresh = Split { id: SPLIT.to_owned(), payload: Vec::new(), watermark: MIN_WATERMARK };
     let split = match restored {
@@ -149,12 +149,12 @@ pub(crate) fn enumerator(restored: Option<&[u8]>) -> OperatorResult<Box<dyn Spli
             OperatorError::fatal(format!("the ZooKeeper source's checkpoint is corrupt: {e}"))
         })?,
     };
-    Ok(Box::new(OneSplit(split)))
+    Ok(Box::new(SingleSplitEnumerator(split)))
 }
 
-struct OneSplit(Option<Split>);
+struct SingleSplitEnumerator(Option<Split>);
 
-impl SplitEnumerator for OneSplit {
+impl SplitEnumerator for SingleSplitEnumerator {
     fn next_split(&mut self, subtask: usize) -> Assignment {
         let split = if subtask == 0 { self.0.take() } else { None };
         split.map_or(Assignment::NoMoreSplits, Assignment::Split)

@@ -59,7 +59,7 @@ fn sequence_is_split_bounded_and_resumed_after_a_restore() {
 }
 
 #[test]
-fn random_values_keep_their_bounds() {
+fn random_values_stay_within_their_bounds() {
     let table = datagen_table(&[
         ("fields.id.min", "-3"),
         ("fields.id.max", "3"),
@@ -126,7 +126,7 @@ fn nested_values_follow_their_field_options_and_size_limits() {
 }
 
 #[test]
-fn rows_of_an_open_loop_keep_their_times_over_a_restore() {
+fn open_loop_rows_keep_their_scheduled_times_across_a_restore() {
     let mut table = datagen_table(&[
         ("open-loop", "true"),
         ("rows-per-second", "1000"),

@@ -42,7 +42,7 @@ fn visible_rows(path: &Path) -> usize {
 const LINEAGE: &str = "0123456789abcdef0123456789abcdef";
 
 #[test]
-fn files_appear_on_commit_and_only_then() {
+fn files_become_visible_only_on_commit() {
     let dir = tempfile::tempdir().unwrap();
     let out = dir.path().join("new/out");
     let sink = sink(&out, "s", &[]);
@@ -123,7 +123,7 @@ fn last_commit_removes_the_commit_marker() {
 }
 
 #[test]
-fn recovery_commits_the_checkpoint_and_removes_what_came_after_it() {
+fn recovery_commits_the_checkpoint_and_removes_later_files() {
     let dir = tempfile::tempdir().unwrap();
     let one = sink(dir.path(), "one", &[]);
     let two = sink(dir.path(), "two", &[]);

@@ -26,7 +26,8 @@ pub(super) struct CheckpointAlignment {
     /// The size of the rows emitted for the current transaction.
     bytes: usize,
     waiting_since: Option<Instant>,
-    /// A bound was exceeded: no barrier waits until the next boundary.
+    /// Whether the delay or size limit was exceeded. No barrier is then deferred before the next transaction
+    /// boundary.
     has_given_up: bool,
 }
 
@@ -42,7 +43,7 @@ impl CheckpointAlignment {
         match phase {
             Phase::Boundary => *self = Self::new(self.max_delay, self.max_bytes),
             Phase::InTransaction => self.bytes += bytes,
-            // Snapshot rows replace nothing, so a table retains no history for them.
+            // Snapshot rows are only inserts, so a table retains no old row versions for them.
             Phase::Snapshot => {}
         }
     }
@@ -79,7 +80,7 @@ mod tests {
     const MINUTE: Duration = Duration::from_secs(60);
 
     #[test]
-    fn a_barrier_waits_for_the_boundary_within_the_bounds() {
+    fn barrier_waits_for_a_transaction_boundary_within_the_limits() {
         let mut alignment = CheckpointAlignment::new(MINUTE, 100);
         let start = Instant::now();
         alignment.advance(Phase::Snapshot, 1000);
@@ -97,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_delay_no_barrier_waits() {
+    fn zero_delay_never_defers_a_barrier() {
         let mut alignment = CheckpointAlignment::new(Duration::ZERO, 100);
         alignment.advance(Phase::InTransaction, 1);
         assert!(!alignment.defers(Instant::now(), "t"));

@@ -14,7 +14,7 @@ pub(crate) const DIVERGENCE_MODE: &str = "scan.divergence.mode";
 pub(crate) const RESNAPSHOT: &str = "Run the script with --resnapshot, which takes a new snapshot and replaces \
      the contents of its sinks (for a materialized table, ALTER MATERIALIZED TABLE … REFRESH)";
 
-/// What a source does when rows have changed in a way that its log does not show.
+/// Whether a CDC source fails or warns when rows have changed without an entry in the change log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DivergenceMode {
     Fail,
@@ -22,7 +22,8 @@ pub(crate) enum DivergenceMode {
 }
 
 impl DivergenceMode {
-    /// The mode that the options set or imply. An append-only table is a history, and not a copy.
+    /// The configured divergence mode. An append-only table defaults to `warn`, because it records history
+    /// instead of mirroring the source table.
     pub(crate) fn of(options: &Options<'_>) -> Result<Option<Self>, ConnectorError> {
         match options.get(DIVERGENCE_MODE).map(str::to_ascii_lowercase).as_deref() {
             Some("fail") => Ok(Some(Self::Fail)),
@@ -44,7 +45,7 @@ impl DivergenceMode {
         )))
     }
 
-    /// Reports that a restored job reads a column in which earlier rows have values.
+    /// Reports that a restored job reads a new column whose values are missing from the rows already emitted.
     pub(crate) fn report_missed_values(self, table: impl Display, column: &str) -> OperatorResult<()> {
         self.report(format_args!(
             "column `{column}` of table {table} has values that the job has not read, from a DEFAULT or from \

@@ -39,8 +39,8 @@ pub(crate) trait ChangeLogReader: Send + Sync + 'static {
     /// Whether the snapshot is incomplete, in which case more rows will follow however slow the database is.
     fn has_unread(progress: &Self::Progress) -> bool;
 
-    /// Whether only a part of a transaction was emitted. The next progress must be sent no later than at its
-    /// end.
+    /// Whether a transaction is partly emitted. If so, progress must be sent again no later than at the end
+    /// of that transaction.
     fn is_in_transaction(progress: &Self::Progress) -> bool;
 
     /// How long a checkpoint may wait for a transaction boundary.

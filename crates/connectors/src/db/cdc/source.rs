@@ -128,7 +128,7 @@ impl<L: ChangeLogReader> SourceReader<RecordBatch> for Reader<L> {
                     if let Some(batch) = batch {
                         return Ok(Poll::Batch { split: SPLIT.to_owned(), batch });
                     }
-                    // The barrier goes before the rows of the next transaction.
+                    // Yield, so that the waiting barrier is emitted before the rows of the next transaction.
                     if was_waiting && !self.alignment.is_barrier_waiting() {
                         return Ok(Poll::WaitUntil(now_ms));
                     }

@@ -176,7 +176,9 @@ impl ExternalCatalog for JdbcCatalog {
             })?;
             let field = Field::new(column, DataType { kind, nullable: text(2) != "NO" });
             table.columns.push((field, Some(text(4).to_owned()).filter(|comment| !comment.is_empty())));
-            table.primary_key.extend((text(3) == "PRI").then(|| column.to_owned()));
+            if text(3) == "PRI" {
+                table.primary_key.push(column.to_owned());
+            }
         }
 
         let is_qualified = self.is_mysql() || name.contains('.');

@@ -18,7 +18,8 @@ use super::database::JdbcTable;
 /// Maximum number of values and ranges for one column. For more, only their overall range is pushed down.
 const MAX_RANGES: usize = 1_000;
 
-/// Returns the SQL for a column and a constant, if the database compares them as the query does.
+/// Returns the SQL bounds for a column and a constant, or `None` if the database compares them differently
+/// than the query does.
 pub(super) type BoundsLookup<'a> = dyn Fn(&str, &Constant) -> Option<SqlBounds> + 'a;
 
 /// A condition that is pushed down as far as the database's column types allow.
@@ -82,7 +83,9 @@ impl Clause {
                 None => alternatives.push(column.range(start, end)),
             }
         }
-        alternatives.extend((!points.is_empty()).then(|| Some(Self::In(column.name.to_owned(), points))));
+        if !points.is_empty() {
+            alternatives.push(Some(Self::In(column.name.to_owned(), points)));
+        }
 
         let mut alternatives = match alternatives.into_iter().collect::<Option<Vec<_>>>() {
             Some(alternatives) => alternatives,
@@ -175,12 +178,13 @@ impl TypedColumn<'_> {
         Some(Clause::NullTest { column: self.name.to_owned(), sample, is_null })
     }
 
-    /// The clause for the values from `start` up to, but excluding, `end`. `None` if neither can be pushed down.
+    /// The clause for the values from `start` up to, but excluding, `end`. `None` if neither bound can be
+    /// pushed down.
     fn range(&self, start: Option<&Value>, end: Option<&Value>) -> Option<Clause> {
         if let (Some(Value::Bytes(start)), Some(Value::Bytes(end))) = (start, end) {
             return self.prefix(start, end);
         }
-        // If a bound is a value that cannot be pushed down, the next one outside the range may be.
+        // If a bound cannot be pushed down, try the adjacent value outside the range.
         let compare = |comparison, boundary: Option<&Value>, offsets: [i128; 2]| {
             let Value::Integer(boundary) = boundary? else { return None };
             let candidates = offsets.map(|offset| Value::Integer(boundary.saturating_add(offset)));
@@ -195,7 +199,7 @@ impl TypedColumn<'_> {
         (!bounds.is_empty()).then_some(Clause::And(bounds))
     }
 
-    /// The clause for a range of strings, if they all start with its first one.
+    /// The prefix clause for a range of strings, if all strings in the range begin with `start`.
     fn prefix(&self, start: &[u8], end: &[u8]) -> Option<Clause> {
         let (last, stem) = start.split_last()?;
         let after_prefix = [stem, &[last.checked_add(1)?]].concat();

@@ -36,7 +36,7 @@ pub(super) trait Dialect: Send + Sync {
         constant: &Constant,
     ) -> Option<SqlBounds>;
 
-    /// The condition that a string matches a LIKE pattern, at least if it does so byte by byte.
+    /// The SQL for a LIKE condition. It must match at least the strings that match `pattern` bytewise.
     fn like(&self, string: &str, pattern: &str) -> String {
         format!("{string} LIKE {pattern}")
     }

@@ -12,10 +12,10 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
 use super::NULL;
 
-/// The name of an element in the expression that [`select_sql`] takes.
+/// The alias of an array element in the `element` expression of [`select_sql`].
 pub(super) const ELEMENT: &str = "streamkeeper's element";
 
-/// Starts the field of a one-dimensional array, which is thus never empty.
+/// The prefix of the CSV field of a one-dimensional array. It keeps the field of an empty array non-empty.
 const MARKER: &str = "[";
 
 /// The SQL for the array column `column`. `element` is the SQL for one [`ELEMENT`].

@@ -126,7 +126,8 @@ struct Writer {
     sink: JdbcSink,
     /// The connection, or `None` if the next flush must reconnect.
     session: Option<Box<dyn Session>>,
-    /// Receives the rows of a resnapshot, until the first barrier. It is lost with the session.
+    /// The staging table, which receives the rows of a resnapshot until the first barrier. It is temporary,
+    /// so it is lost with the session.
     staging: Option<JdbcWriteTarget>,
     rows: Box<dyn Encoder>,
     key: Box<dyn Encoder>,
@@ -225,8 +226,8 @@ impl SinkWriter<RecordBatch> for Writer {
         }
 
         let buffered = self.count.max(self.latest_changes.len());
-        // The second half of an update may be in the next batch, and readers should not miss its row
-        // meanwhile.
+        // Delay the flush after an `UPDATE_BEFORE`: its `UPDATE_AFTER` may be in the next batch, and readers
+        // should not see the row disappear in between.
         let is_within_update = kinds.is_some_and(|kinds| kinds.values().last() == Some(&UPDATE_BEFORE));
         let slack = if is_within_update { 2 } else { 1 };
         let is_due = !self.sink.interval.is_zero() && buffered >= slack * self.flush_size.rows();

@@ -69,8 +69,9 @@ pub(super) struct JdbcSource {
     select: String,
     order: String,
     partitions: Vec<String>,
-    /// The clauses that may be pushed down to the database. A partition starts with the last one, and resumes
-    /// with the one that it started with, because another might skip other rows when it resumes by row count.
+    /// The clauses that may be pushed down to the database. A new partition uses the last clause. A restored
+    /// partition keeps its original clause, because resuming by row count with another clause could skip the
+    /// wrong rows.
     clauses: Vec<Clause>,
     /// The pushed-down row limit.
     limit: Option<u64>,
@@ -86,12 +87,16 @@ impl JdbcSource {
         let projection = request.projection.as_slice();
         let has_keys = !table.primary_key.is_empty()
             && table.primary_key.iter().all(|at| is_comparable(&table.columns[*at].data_type.kind));
-        // Rows are counted by a column that is read anyway.
+        // Counting rows needs at least one column. Read the first one, unless the key columns are read
+        // anyway.
         let read = if projection.is_empty() && !has_keys { &[0] } else { projection };
         let mut columns: Vec<Field> = read.iter().map(|at| table.columns[*at].clone()).collect();
         let quoted = |name: &String| database.dialect.quoted(name);
-        let mut selected: Vec<String> =
-            (!columns.is_empty()).then(|| database.select_sql(&columns)).into_iter().collect();
+        let mut selected: Vec<String> = Vec::new();
+        if !columns.is_empty() {
+            selected.push(database.select_sql(&columns));
+        }
+
         let mut key_indices = Vec::new();
         if has_keys {
             for at in &table.primary_key {
@@ -128,7 +133,7 @@ impl JdbcSource {
             keys: key_indices,
             order,
             partitions,
-            // The first release pushed nothing down.
+            // `Clause::TRUE` resumes partitions from the first release, which pushed nothing down.
             clauses: vec![Clause::TRUE, Clause::of_filters(&request.filters, &table.columns)],
             // With filters the limit cannot be pushed down, because the database may return extra rows.
             limit: if request.filters.is_empty() { request.limit } else { None },
@@ -211,7 +216,7 @@ impl Source<RecordBatch> for JdbcSource {
         if let Some(stored) = restored {
             return Ok(Box::new(SplitQueue::restored(stored)?));
         }
-        let shared = (self.partitions.len() > 1).then(|| self.export_snapshot()).flatten();
+        let shared = if self.partitions.len() > 1 { self.export_snapshot() } else { None };
         let (shared, session) = shared.unzip();
         let wanted = self.clause_id();
         let split = |(i, condition): (usize, &String)| {

@@ -30,7 +30,7 @@ impl Glue {
         let is = |name: &str, value: &str| {
             options.get(name).is_some_and(|given| given.eq_ignore_ascii_case(value))
         };
-        // Without the role, the same names would refer to the tables of another account.
+        // Ignoring the role would resolve the same names to the tables of another AWS account.
         if options.contains_key("client.assume-role.arn") {
             return Err(
                 "'client.assume-role.arn' is not supported: give the process that role's credentials, or \
@@ -101,7 +101,7 @@ fn hive_type(data_type: &Type) -> String {
     }
 }
 
-/// A column of the Glue table. Without a comment of its own, it retains the one that it has in `existing`.
+/// Converts a column for Glue. A column without a comment retains its comment in `existing`.
 fn glue_column(column: &Column, existing: &[Value]) -> Value {
     let mut described = json!({
         "Name": column.name,

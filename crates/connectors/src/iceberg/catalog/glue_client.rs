@@ -29,7 +29,8 @@ const TRANSIENT_ERRORS: [&str; 8] = [
     "ThrottlingException",
 ];
 
-/// Errors that blame the request. Glue reports most others with status 400 too.
+/// Permanent errors that the request causes. The status does not identify them, because Glue uses 400 for
+/// most errors.
 const PERMANENT_ERRORS: [&str; 5] = [
     "AccessDeniedException",
     "AlreadyExistsException",

@@ -29,7 +29,7 @@ pub(super) struct HadoopCatalog {
 }
 
 /// The version number in a metadata file's name.
-fn version_of(file: &str) -> Option<u64> {
+fn metadata_version(file: &str) -> Option<u64> {
     let name = file.rsplit('/').next()?.strip_prefix('v')?;
     METADATA_SUFFIXES.iter().find_map(|end| name.strip_suffix(end)?.parse().ok())
 }
@@ -80,7 +80,7 @@ impl HadoopCatalog {
             return Ok(newest);
         }
         let files = self.storage.list(&format!("{table}/metadata"), Kind::File)?;
-        let newest = files.iter().filter_map(|name| Some((version_of(name)?, name))).max();
+        let newest = files.iter().filter_map(|name| Some((metadata_version(name)?, name))).max();
         Ok(newest.map(|(_, name)| format!("{table}/metadata/{name}")))
     }
 
@@ -183,14 +183,14 @@ impl Catalog for HadoopCatalog {
         change: MetadataChange<'_>,
     ) -> OperatorResult<Option<usize>> {
         let directory = self.directory(&[database, name])?;
-        let version = version_of(&base.file)
+        let version = metadata_version(&base.file)
             .ok_or_else(|| base.invalid("the name of its metadata file has no version number"))?
             + 1;
         let (document, mut obsolete) = change.apply(base);
         let bytes = document.len();
 
-        // If old metadata is deleted, the next version may be free again. But then the base file is missing
-        // too.
+        // Deleting old metadata can free the next version's file name. The base file is then missing too, so
+        // check that it still exists.
         if !self.storage.has(&base.file)? || !self.write(&directory, version, document)? {
             return Ok(None);
         }
@@ -207,7 +207,7 @@ impl Catalog for HadoopCatalog {
         // A copied table lists the original's files, so delete only within this table's directory.
         let own = |file: &String| Some(format!("{directory}/metadata/{}", file.rsplit('/').next()?));
         let obsolete: Vec<String> =
-            obsolete.iter().filter(|file| version_of(file).is_some()).filter_map(own).collect();
+            obsolete.iter().filter(|file| metadata_version(file).is_some()).filter_map(own).collect();
         self.clean_up_after_commit(&directory, version, &obsolete);
         Ok(Some(bytes))
     }

@@ -71,7 +71,7 @@ pub(super) struct MetastoreCatalog<M> {
 }
 
 /// The version in a metadata file's name, such as `00007-UUID.metadata.json`.
-fn version_of(file: &str) -> Option<u32> {
+fn metadata_version(file: &str) -> Option<u32> {
     file.rsplit('/').next()?.split_once('-')?.0.parse().ok()
 }
 
@@ -98,7 +98,8 @@ impl<M: Metastore> MetastoreCatalog<M> {
         }
     }
 
-    /// Makes `document` the table's metadata, unless its current file is not `base_file`.
+    /// Writes `document`, and makes it the table's metadata if the current metadata file is still
+    /// `base_file`. Returns false otherwise.
     fn publish(
         &self,
         database: &str,
@@ -111,7 +112,7 @@ impl<M: Metastore> MetastoreCatalog<M> {
             Some(path) => path.trim_end_matches('/').to_owned(),
             None => format!("{}/metadata", metadata.location),
         };
-        let version = base_file.and_then(version_of).map_or(0, |version| version.saturating_add(1));
+        let version = base_file.and_then(metadata_version).map_or(0, |version| version.saturating_add(1));
         let file = format!("{directory}/{version:05}-{}.metadata.json", uuid_text()?);
         self.storage.write(&file, document)?;
 

@@ -138,15 +138,15 @@ pub(super) fn is_catalog_option(name: &str) -> bool {
         || matches!(name, "connector" | "schema-id" | "type" | ADDED_COLUMNS)
 }
 
-/// Which snapshots the caller of a load needs.
+/// Which snapshots to include when a table is loaded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum History {
     All,
-    /// Only those that branches and tags point to. A REST catalog can omit the others.
+    /// Only the snapshots that branches and tags point to. A REST catalog can omit the others.
     Heads,
 }
 
-/// What a commit changes in a table's metadata.
+/// The change that a commit makes to a table's metadata.
 #[derive(Clone, Copy)]
 pub(super) enum MetadataChange<'a> {
     Update(Update<'a>),
@@ -182,12 +182,12 @@ pub(super) trait Catalog: Send + Sync {
     /// Creates a table. Returns false if it already exists.
     fn create(&self, database: &str, name: &str, table: &NewTable) -> OperatorResult<bool>;
 
-    /// A Hadoop catalog deletes the table's files. A REST catalog by default does not, as in Flink.
+    /// Drops a table. A Hadoop catalog deletes its files. A REST catalog by default does not, as in Flink.
     fn drop_table(&self, database: &str, name: &str) -> OperatorResult<()>;
 
     /// Applies an update, and returns the size of the new metadata in bytes; `None` if the table has changed
-    /// since `base` was loaded. After `None` or an error, a repeated request may still have applied the
-    /// update: only the table can tell.
+    /// since `base` was loaded. After `None` or an error, a retried request may still have applied the
+    /// update, so the caller must reload the table to find out.
     fn commit(
         &self,
         database: &str,

@@ -24,7 +24,7 @@ pub(super) struct Nessie {
     base: Vec<String>,
     /// The reference to read, as a path segment.
     reference: String,
-    /// The reference is pinned to a commit.
+    /// Whether the reference is pinned to a commit.
     is_pinned: bool,
 }
 
@@ -210,7 +210,7 @@ impl Metastore for Nessie {
         self.key(&[database]).join(".")
     }
 
-    /// Other branches may have a different table of the same name.
+    /// A unique directory, because other branches may have a different table of the same name.
     fn table_directory(&self, name: &str) -> OperatorResult<String> {
         Ok(format!("{}_{}", name.replace('/', "_"), uuid_text()?))
     }

@@ -29,7 +29,7 @@ struct AccessToken {
 }
 
 impl OAuthSession {
-    /// `None`: the options have no client credential.
+    /// Creates the session, or returns `None` if the options have no client credential.
     pub(super) fn of(options: &OptionMap, catalog_uri: &str) -> Option<Self> {
         let get = |name: &str| options.get(name).map(String::as_str);
         let credential = get("credential")?;

@@ -34,7 +34,7 @@ impl RestCatalog {
         Ok(Self { client: Arc::new(RestClient::new(options)?), base, purges_on_drop })
     }
 
-    /// `None`: the resource does not exist.
+    /// Fetches a resource, or returns `None` if it does not exist.
     fn get(&self, what: &str, path: &str) -> OperatorResult<Option<Value>> {
         let response = self.client.request(&Method::GET, path, &Value::Null, None)?;
         if response.status == 404 { Ok(None) } else { self.client.document(what, &response).map(Some) }
@@ -49,7 +49,8 @@ impl RestCatalog {
         token: Option<&str>,
     ) -> OperatorResult<Option<usize>> {
         let response = self.client.request(&Method::POST, path, body, token)?;
-        // Some servers report a sequence number that a commit to another branch has taken as a bad request.
+        // If a commit to another branch has taken the sequence number, some servers respond with 400 instead
+        // of 409.
         let is_taken = response.status == 400 && response.text().contains("sequence number");
         if response.status == 409 || is_taken {
             return Ok(None);

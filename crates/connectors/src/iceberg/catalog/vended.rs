@@ -50,7 +50,7 @@ fn options_by_prefix(response: &Value) -> Vec<(String, OptionMap)> {
     all
 }
 
-fn keys_in(options: &OptionMap) -> Option<AwsKeys> {
+fn aws_keys(options: &OptionMap) -> Option<AwsKeys> {
     Some(AwsKeys {
         key_id: options.get(KEY_ID)?.clone(),
         secret_key: options.get(SECRET_KEY)?.clone(),
@@ -69,7 +69,7 @@ pub(super) fn table_storage(
     let mut scopes = Vec::new();
     let mut ignored = Vec::new();
     for (prefix, vended) in options_by_prefix(response) {
-        let keys = keys_in(&vended);
+        let keys = aws_keys(&vended);
         let mut options = client.configured()?.clone();
         options.extend(vended);
         ignored.extend(
@@ -131,7 +131,7 @@ impl CredentialVendor for TableCredentials {
         let scope = scopes
             .filter(|(prefix, _)| has_prefix(&self.prefix, prefix))
             .max_by_key(|(prefix, _)| prefix.len());
-        scope.and_then(|(_, options)| keys_in(&options)).ok_or_else(|| {
+        scope.and_then(|(_, options)| aws_keys(&options)).ok_or_else(|| {
             let reason = format!(
                 "the Iceberg catalog at {} no longer vends credentials for the table",
                 self.client.uri

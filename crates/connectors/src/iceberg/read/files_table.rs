@@ -49,7 +49,9 @@ pub(super) fn columns(table: &Metadata) -> Vec<Field> {
         ("file_format", text),
         ("spec_id", int.clone()),
     ];
-    columns.extend((!partition.is_empty()).then(|| ("partition", TypeKind::Row(partition).into())));
+    if !partition.is_empty() {
+        columns.push(("partition", TypeKind::Row(partition).into()));
+    }
     columns.extend([
         ("record_count", long.clone()),
         ("file_size_in_bytes", long.clone()),

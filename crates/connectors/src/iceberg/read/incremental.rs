@@ -13,12 +13,12 @@ use super::super::table::{Table, is_compaction};
 pub(super) struct ReadPosition {
     /// The last snapshot that was read or skipped.
     pub(super) snapshot: Option<i64>,
-    /// All unread snapshots have a higher sequence number. `None`: it is unknown.
+    /// A sequence number below that of every unread snapshot, or `None` if it is unknown.
     pub(super) sequence: Option<i64>,
 }
 
 impl ReadPosition {
-    /// Before a table's first snapshot.
+    /// The position before a table's first snapshot.
     pub(super) const START: Self = Self { snapshot: None, sequence: Some(0) };
 
     pub(super) fn before(snapshot: &Snapshot) -> Self {
@@ -29,7 +29,7 @@ impl ReadPosition {
         Self { snapshot: Some(snapshot.id), sequence: Some(snapshot.sequence) }
     }
 
-    /// Fills in a sequence number that an earlier release did not store, where the table shows it.
+    /// Fills in the sequence number, which earlier releases did not store, if the table's metadata has it.
     fn with_known_sequence(self, table: &Metadata) -> Self {
         match self.snapshot {
             _ if self.sequence.is_some() => self,
@@ -90,7 +90,7 @@ pub(super) fn snapshots_after(
         None if end == position.snapshot => return Ok(unread),
         Some(oldest) if oldest.parent.is_some() && oldest.parent == position.snapshot => return Ok(unread),
         Some(oldest) if !is_read(oldest) => {
-            // The expired snapshots may belong to other branches, or only have compacted files.
+            // The gap is harmless if the expired snapshots belong to other branches, or only compacted files.
             let reaches_position = |expired: &Snapshot| match position.snapshot {
                 Some(id) if expired.id == id => Some(true),
                 _ if is_read(expired) => Some(position.snapshot.is_none()),

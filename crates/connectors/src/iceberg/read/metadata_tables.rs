@@ -26,7 +26,7 @@ use crate::split_queue::SplitQueue;
 
 /// The payload of a split that has emitted all rows. A new split's payload is empty, and in between `$files`
 /// stores its snapshot and the index of the next manifest.
-const EMITTED: &[u8] = b"given";
+const FINISHED_PAYLOAD: &[u8] = b"given";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MetadataTable {
@@ -153,7 +153,7 @@ impl MetadataSource {
 impl MetadataReader {
     /// The next rows and the payload after them; `None` at the end.
     fn read(&mut self, payload: &[u8]) -> OperatorResult<Option<(RecordBatch, Vec<u8>)>> {
-        if payload == EMITTED {
+        if payload == FINISHED_PAYLOAD {
             return Ok(None);
         }
         let source = &self.source;
@@ -165,7 +165,7 @@ impl MetadataReader {
             MetadataTable::History => history(&table.metadata),
             _ => snapshots(&table.metadata)?,
         };
-        Ok(Some((source.batch(&table, &values)?, EMITTED.to_vec())))
+        Ok(Some((source.batch(&table, &values)?, FINISHED_PAYLOAD.to_vec())))
     }
 
     fn read_manifest(&mut self, payload: &[u8]) -> OperatorResult<Option<(RecordBatch, Vec<u8>)>> {

@@ -148,7 +148,7 @@ impl Source<RecordBatch> for IcebergSource {
                     .collect()
             }
             None => {
-                let tasks = scan.tasks_of(span)?.into_iter();
+                let tasks = scan.plan_range(span)?.into_iter();
                 tasks
                     .flat_map(|task| task.parts(config.split_bytes))
                     .map(|task| IcebergSplit::File(task, None))

@@ -103,7 +103,7 @@ impl Scan {
         Ok(Self { table, columns, pushdown: config.pushdown.clone(), pruner })
     }
 
-    pub(super) fn tasks_of(&self, span: SnapshotRange) -> OperatorResult<Vec<FileScanTask>> {
+    pub(super) fn plan_range(&self, span: SnapshotRange) -> OperatorResult<Vec<FileScanTask>> {
         let mut tasks = Vec::new();
         match span {
             SnapshotRange::Whole(None) => {}

@@ -41,7 +41,7 @@ pub(super) struct StreamingSplit {
     behind: Option<i64>,
     /// The snapshot being read, and whether all its files are read or only the appended ones.
     within: Option<(i64, bool)>,
-    /// The last file of that snapshot that was started, and the position in it.
+    /// The last started file of the snapshot being read, and the position in that file.
     at: Option<(FileScanTask, u64)>,
     /// The sequence number of [`ReadPosition`]. It follows the other fields in the payload, where earlier
     /// releases neither write nor read it.

@@ -25,7 +25,7 @@ use super::super::table::Table;
 use super::plan::{FileScanTask, check_readable};
 
 /// A column name that occurs in no file.
-const ABSENT: &str = "\0";
+const ABSENT_COLUMN_NAME: &str = "\0";
 
 /// A batch of rows. Unless a predicate has dropped rows, `first` is the position of the first one in its file.
 pub(in crate::iceberg) struct Chunk {
@@ -63,7 +63,7 @@ impl<'a> SchemaLevel<'a> {
         items(self.mapping).iter().find(|mapped| mapped["field-id"] == column.id).unwrap_or(&Value::Null)
     }
 
-    /// A declared column with the names that the file has for it and its fields.
+    /// Renames a declared column and its nested fields to the names that they have in the file.
     fn field(self, declared: &Field, column: &Column) -> Result<Field, String> {
         match self.find(column) {
             Some(found) => {
@@ -74,7 +74,7 @@ impl<'a> SchemaLevel<'a> {
                  rewrite the files that lack it (rewrite_data_files in Spark)",
                 column.name
             )),
-            None => Ok(Field::new(ABSENT, declared.data_type.clone())),
+            None => Ok(Field::new(ABSENT_COLUMN_NAME, declared.data_type.clone())),
         }
     }
 
@@ -106,7 +106,7 @@ impl<'a> SchemaLevel<'a> {
             TypeKind::Row(declared) => {
                 let field = |field: &Field| match columns.iter().find(|column| column.name == field.name) {
                     Some(column) => level.field(field, column),
-                    None => Ok(Field::new(ABSENT, field.data_type.clone())),
+                    None => Ok(Field::new(ABSENT_COLUMN_NAME, field.data_type.clone())),
                 };
                 TypeKind::Row(declared.iter().map(field).collect::<Result<_, _>>()?)
             }
@@ -166,7 +166,7 @@ impl DataFileReader {
         for (declared, column) in columns {
             let field = level.field(declared, column).map_err(|reason| invalid(&reason))?;
             let constant = match task {
-                Some((task, _)) if field.name == ABSENT => partition_value(table, task, column),
+                Some((task, _)) if field.name == ABSENT_COLUMN_NAME => partition_value(table, task, column),
                 _ => None,
             };
             let constant = constant.map(|value| held(&value, &declared.data_type)).transpose();
@@ -245,7 +245,7 @@ fn partition_value(table: &Table, task: &FileScanTask, column: &Column) -> Optio
     value.to_array(&column.data_type)
 }
 
-/// The same values under a type that differs in the names of its fields.
+/// Changes an array's type to `to`, which differs only in its field names.
 fn with_field_names(data: ArrayData, to: &ArrowType) -> Result<ArrayData, ArrowError> {
     let fields: &[FieldRef] = match to {
         ArrowType::Struct(fields) => fields,

@@ -23,7 +23,7 @@ use super::contents::replacement;
 use super::writer::WriteRound;
 
 /// Stored in the state in place of write rounds, once the table has been overwritten.
-const OVERWRITTEN: &[u8] = b"";
+const OVERWRITTEN_MARKER: &[u8] = b"";
 
 pub(super) struct IcebergSink {
     pub(super) committer: Arc<IcebergCommitter>,
@@ -39,9 +39,9 @@ struct RoundCollector {
     /// The first checkpoint after the end of the input.
     final_checkpoint: Option<CheckpointId>,
     compactor: Arc<BackgroundCompactor>,
-    /// An overwrite is committed once, with all rows.
+    /// Whether the overwrite was committed. It is committed only once, with all rows.
     has_overwritten: bool,
-    /// The next commit replaces the table's contents.
+    /// Whether the next commit replaces the table's contents.
     replaces_contents: bool,
     metrics: Arc<TaskMetrics>,
 }
@@ -53,8 +53,8 @@ fn decode(round: &[u8]) -> OperatorResult<WriteRound> {
 impl Sink<RecordBatch> for IcebergSink {
     fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
         let mut rounds = restored_state(context)?;
-        let has_overwritten = rounds.iter().any(|round| round == OVERWRITTEN);
-        rounds.retain(|round| round != OVERWRITTEN);
+        let has_overwritten = rounds.iter().any(|round| round == OVERWRITTEN_MARKER);
+        rounds.retain(|round| round != OVERWRITTEN_MARKER);
         Ok(Box::new(RoundCollector {
             committer: self.committer.clone(),
             sink_id: sink_id(&context.lineage, &context.uid),
@@ -73,7 +73,7 @@ impl Sink<RecordBatch> for IcebergSink {
     }
 }
 
-/// The files of each snapshot, in order.
+/// Groups the files of write rounds into snapshots, in commit order.
 fn snapshots(rounds: Vec<WriteRound>) -> Vec<Vec<ContentFile>> {
     let mut snapshots = Vec::<Vec<ContentFile>>::new();
     let mut last = HashMap::new();
@@ -96,7 +96,8 @@ impl SinkWriter<RecordBatch> for RoundCollector {
             let files = decode(round)?.files;
             let rows: i64 =
                 files.iter().filter(|file| file.content == Content::Data).map(|file| file.records).sum();
-            // The metric counts the rows written. The report itself has already counted as one.
+            // The metric counts the rows written. Subtract one, because the round's report was already
+            // counted as a record.
             self.metrics.num_records_out.add(rows.unsigned_abs().saturating_sub(1));
             self.rounds.push(round.to_vec());
         }
@@ -146,7 +147,11 @@ impl SinkWriter<RecordBatch> for RoundCollector {
     }
 
     fn state(&self) -> Vec<Vec<u8>> {
-        self.rounds.iter().cloned().chain(self.has_overwritten.then(|| OVERWRITTEN.to_vec())).collect()
+        let mut state = self.rounds.clone();
+        if self.has_overwritten {
+            state.push(OVERWRITTEN_MARKER.to_vec());
+        }
+        state
     }
 
     fn on_committed(&mut self, checkpoint: CheckpointId) {

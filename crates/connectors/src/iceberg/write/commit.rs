@@ -49,9 +49,10 @@ pub(super) struct Commit {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CommitStatus {
     Applied,
-    /// It was never applied, or was rolled back.
+    /// The commit was never applied, or was rolled back.
     Absent,
-    /// The snapshots that would show it have expired, and the table does not list the commit's files.
+    /// The snapshots that could contain the commit have expired, and the table does not list the commit's
+    /// files.
     Unknown,
 }
 
@@ -105,8 +106,8 @@ impl Commit {
         summary.get(SINK_KEY) == Some(&self.sink) && checkpoint > Some(self.checkpoint)
     }
 
-    /// Looks for the commit in a table. `is_recent`: this process has just prepared it, so it has no
-    /// successor.
+    /// Looks for the commit in a table. `is_recent` means that this process has just prepared the commit, so
+    /// no later commit can have been applied.
     pub(super) fn status(&self, table: &Table, is_recent: bool) -> OperatorResult<CommitStatus> {
         let proves_it =
             |snapshot: &Snapshot| self.has_created(snapshot) || !is_recent && self.precedes(snapshot);
@@ -146,8 +147,8 @@ impl Commit {
         Ok(is_listed)
     }
 
-    /// The commit with the files of its snapshot, if that has pruned its deletes. The others are deleted, so
-    /// only these can be committed again after a rollback.
+    /// If the commit's snapshot pruned its equality deletes, returns the commit with only that snapshot's
+    /// files. The pruned files were deleted, so only this form can be committed again after a rollback.
     pub(super) fn as_pruned(&self, table: &Table) -> OperatorResult<Option<Self>> {
         let is_pruned = |snapshot: &&Snapshot| self.has_created(snapshot) && snapshot.mentions(PRUNED_KEY);
         let Some(snapshot) = table.metadata.snapshots.iter().rfind(is_pruned) else { return Ok(None) };

@@ -50,7 +50,7 @@ pub(super) struct IcebergCommitter {
     commit_lock: Arc<Mutex<()>>,
 }
 
-/// What this process knows of the target table. It is not checkpointed.
+/// This process's cached state of the target table. It is not checkpointed.
 #[derive(Default)]
 struct CommitterState {
     /// The ids of the commits that were recently prepared here, and when.
@@ -139,8 +139,9 @@ impl IcebergCommitter {
         state
     }
 
-    /// Registers a new commit, and returns its base sequence number. Any earlier one is correct too, but
-    /// makes an unknown status more likely, so an unreachable catalog does not fail the checkpoint.
+    /// Registers a new commit, and returns its base sequence number. If the catalog is unreachable, an older
+    /// sequence number is used instead of failing the checkpoint. That is still correct, but makes an unknown
+    /// commit status more likely.
     pub(super) fn prepare(&self, id: &str) -> i64 {
         let is_stale = self.state().sequence.is_none_or(|(_, observed)| observed.elapsed() >= MAX_RECENT_AGE);
         if is_stale {
@@ -160,14 +161,15 @@ impl IcebergCommitter {
         let is_recent = self.state().prepared.contains_key(&commit.id);
         let is_serializable = commit.overwrites && self.target.is_serializable();
         let _guard = self.commit_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let table = load_for(&table_ref, commit, is_recent && attempt.is_none() && !is_serializable)?;
+        let table = load_table_for_commit(&table_ref, commit, is_recent && attempt.is_none() && !is_serializable)?;
         let earlier_form = if is_recent { None } else { commit.as_pruned(&table)? };
         let commit = earlier_form.as_ref().unwrap_or(commit);
-        if !self.is_due(&table, commit, is_recent)? {
+        if !self.must_apply(&table, commit, is_recent)? {
             return Ok(true);
         }
 
-        // Once its sequence number is taken, not even a delayed request can commit the previous attempt.
+        // Discard the previous attempt once another snapshot has its sequence number: not even a delayed
+        // request can commit it then.
         if let Some(draft) = attempt.take()
             && draft.snapshot.sequence <= table.metadata.last_sequence
             && table.metadata.find(draft.snapshot.id).is_none()
@@ -185,7 +187,7 @@ impl IcebergCommitter {
         }
 
         let Some(files) = scoped_files(&table_ref, &table, commit)? else { return Ok(false) };
-        // The files of a rolled-back snapshot are still in use.
+        // Do not prune a repeated commit, because its rolled-back snapshot still refers to the files.
         let is_repeated = table.metadata.snapshots.iter().any(|snapshot| commit.has_created(snapshot));
         let may_prune = commit.replacement_rounds.is_none() && !is_repeated;
         let pruned = if may_prune { self.initial_load().prune(&table, &commit.branch, &files) } else { None };
@@ -215,7 +217,9 @@ impl IcebergCommitter {
         };
 
         let mut unused = paths_only_in(&commit.files, &files);
-        unused.extend(is_serializable.then(|| isolation::base_file(&table, &commit.sink)));
+        if is_serializable {
+            unused.push(isolation::base_file(&table, &commit.sink));
+        }
         table.remove_unused(&unused);
         let IcebergWriteTarget { table_ref: own, branch, .. } = &*self.target;
         if (&own.database, &own.name, branch) == (&table_ref.database, &table_ref.name, &commit.branch) {
@@ -225,7 +229,7 @@ impl IcebergCommitter {
     }
 
     /// Whether a commit still has to be applied.
-    fn is_due(&self, table: &Table, commit: &Commit, is_recent: bool) -> OperatorResult<bool> {
+    fn must_apply(&self, table: &Table, commit: &Commit, is_recent: bool) -> OperatorResult<bool> {
         let status = commit.status(table, is_recent)?;
         if status == CommitStatus::Applied || is_recent {
             return Ok(status != CommitStatus::Applied);
@@ -247,7 +251,8 @@ impl IcebergCommitter {
                 Ok(false)
             }
             (CommitStatus::Unknown, None, Some(action)) => Ok(action == UnknownCommit::Commit),
-            // Earlier releases applied such a commit. Without a base sequence number, any expiry leads here.
+            // Earlier releases stored no base sequence number, so any snapshot expiry makes the status of
+            // their commits unknown. Apply the commit, as they did.
             (CommitStatus::Unknown, None, None) if commit.base_sequence.is_none() => {
                 warn(&format!("{unknown}. Committing it; if its files were compacted, its rows are now duplicated"));
                 Ok(true)
@@ -339,7 +344,7 @@ fn paths_only_in(files: &[ContentFile], others: &[ContentFile]) -> Vec<String> {
 }
 
 /// Loads as much of the table's history as the search for a commit needs: usually only the branch's head.
-fn load_for(table_ref: &IcebergTableRef, commit: &Commit, is_first_attempt: bool) -> OperatorResult<Table> {
+fn load_table_for_commit(table_ref: &IcebergTableRef, commit: &Commit, is_first_attempt: bool) -> OperatorResult<Table> {
     let mut table = table_ref.load(if is_first_attempt { History::Heads } else { History::All })?;
     if table.is_partial
         && table.head(&commit.branch)?.is_some_and(|head| Some(head.sequence) > commit.base_sequence)
@@ -350,7 +355,7 @@ fn load_for(table_ref: &IcebergTableRef, commit: &Commit, is_first_attempt: bool
     Ok(table)
 }
 
-/// The commit's files, with equality deletes that reach all rows of their keys.
+/// The commit's files, with equality deletes scoped so that they apply to all rows of their keys.
 ///
 /// A partition's deletes apply only to files of the same partition spec. If the table uses another spec too,
 /// they become global deletes, which need an unpartitioned spec. `None`: that spec had to be added first.
@@ -368,7 +373,8 @@ fn scoped_files<'a>(
         commit.files.iter().filter(|file| is_scoped(file)).map(|file| file.spec).collect();
     specs.dedup();
 
-    // A running compaction may yet move older rows to the default spec.
+    // Only deletes of the default spec may stay partitioned, because a running compaction may move older rows
+    // to that spec.
     if specs.is_empty()
         || specs == [metadata.spec.id] && !has_other_spec(table, &commit.branch, metadata.spec.id)?
     {
@@ -430,11 +436,11 @@ impl Committer for IcebergCommitter {
         Ok(())
     }
 
-    /// Leaves the files that no checkpoint holds. No snapshot lists them, and `remove_orphan_files`
-    /// deletes them.
+    /// Commits the restored committables. Files that are in no checkpoint remain as orphans until
+    /// `remove_orphan_files` deletes them.
     fn recover(&self, _: &str, _: Option<u32>, committables: &[Committable]) -> OperatorResult<()> {
         let committed = self.commit(committables);
-        // This is the job master, which would hold the key index for the rest of the job.
+        // Recovery runs on the job master, which would otherwise hold the key index for the rest of the job.
         *self.initial_load() = InitialLoad::default();
         committed
     }
@@ -456,10 +462,10 @@ mod tests {
         [values[0] + values[1], values[2] + values[3]]
     }
 
-    /// After 100,000 commits, a table has as many files. A few large commits reach that state quickly, and
-    /// `merge` tests the cost of the merges on the way. `STREAMKEEPER_ALL_COMMITS=1` makes all the commits.
+    /// To save time, a few large commits add the files of 100,000 small ones. The tests in `merge` cover the
+    /// cost of the manifest merges in between. `STREAMKEEPER_ALL_COMMITS=1` makes every commit.
     #[test]
-    fn with_expiry_commit_100_000_costs_at_most_twice_commit_100() {
+    fn with_expiry_commit_cost_at_most_doubles_over_100_000_commits() {
         let directory = tempfile::tempdir().expect("a directory");
         let options = [
             ("catalog-type", "hadoop"),

@@ -25,7 +25,8 @@ pub(super) const ENABLED: &str = "flink-maintenance.expire-snapshots.enabled";
 pub(super) const MAX_AGE_SECONDS: &str = "flink-maintenance.expire-snapshots.max-snapshot-age-seconds";
 pub(super) const RETAIN_LAST: &str = "flink-maintenance.expire-snapshots.retain-last";
 
-/// An expiry is a commit of its own, so it waits for this many snapshots, or for a tenth of those retained.
+/// Each expiry is a separate commit, so it waits until this many snapshots are due, or a tenth of the
+/// retained snapshots.
 const BATCH_SNAPSHOTS: usize = 16;
 /// Maximum number of snapshots per expiry, so that a backlog does not stall checkpoints.
 pub(super) const MAX_SNAPSHOTS: usize = 1_000;
@@ -69,7 +70,8 @@ pub(super) fn expire_snapshots(table_ref: &IcebergTableRef, options: &ExpiryOpti
     Ok(())
 }
 
-/// Commits an expiry, and returns the number of deleted files. `None`: it has conflicted with another commit.
+/// Commits an expiry, and returns the number of deleted files. Returns `None` after a conflict with another
+/// commit.
 pub(super) fn commit_expiry(
     table_ref: &IcebergTableRef,
     before: &Table,
@@ -93,7 +95,8 @@ pub(super) fn commit_expiry(
     Ok(Some(unused.len()))
 }
 
-/// A copy of a Hadoop table's directory still names the files of the original, which must not be deleted.
+/// Rejects a copy of a Hadoop table's directory. The copy still refers to the original's files, which must
+/// not be deleted.
 pub(super) fn check_not_copied(table: &Table) -> OperatorResult<()> {
     let is_hadoop = table.file.rsplit('/').next().is_some_and(|name| name.starts_with('v'));
     let canonical = |location: &str| {

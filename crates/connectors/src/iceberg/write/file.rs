@@ -175,8 +175,11 @@ impl OpenFile {
 fn add_metrics(file: &mut ContentFile, footer: &ParquetMetaData, schema: &Schema) {
     for (leaf, described) in footer.file_metadata().schema_descr().columns().iter().enumerate() {
         let info = described.self_type().get_basic_info();
-        let column = (info.has_id() && described.max_rep_level() == 0).then(|| schema.find(info.id()));
-        let Some(Column { id, data_type, .. }) = column.flatten() else { continue };
+        if !info.has_id() || described.max_rep_level() != 0 {
+            continue;
+        }
+        let Some(Column { id, data_type, .. }) = schema.find(info.id()) else { continue };
+
         let chunks = || footer.row_groups().iter().map(|group| group.column(leaf));
         file.sizes.push((*id, chunks().map(|chunk| chunk.compressed_size()).sum()));
         file.values.push((*id, chunks().map(|chunk| chunk.num_values()).sum()));

@@ -24,15 +24,15 @@ use crate::iceberg::table::Table;
 use crate::iceberg::uuid;
 
 const MAX_INDEX_BYTES: usize = 128 << 20;
-/// A commit may index this many rows, plus [`INDEXED_ROWS_PER_KEY`] for each of its keys. That bounds its
-/// delay.
+/// A commit may index this many rows, plus [`INDEXED_ROWS_PER_KEY`] for each of its keys. That bounds the
+/// commit's latency.
 const INDEXED_ROWS_PER_COMMIT: i64 = 2_000_000;
 const INDEXED_ROWS_PER_KEY: i64 = 8;
-/// A commit is not part of a load if it would need more rows than this indexed for each of its keys.
+/// The initial load ends when a commit would have to index more than this many rows per key.
 const MAX_UNINDEXED_ROWS_PER_KEY: i64 = 1_000;
-/// The load ends when more than one in this many keys of a commit is in the table.
+/// The initial load ends when more than one in this many of a commit's keys already exist in the table.
 const KEYS_PER_UPDATE: i64 = 10;
-/// The load ends when a commit would compare the bounds of more pairs of files.
+/// The initial load ends when a commit would compare the bounds of more than this many pairs of files.
 const MAX_FILE_PAIRS: usize = 10_000_000;
 
 #[derive(Default)]
@@ -51,8 +51,8 @@ struct KeyIndex {
 }
 
 impl InitialLoad {
-    /// A commit's files, with equality delete files omitted or replaced by smaller ones. `None`: it needs
-    /// all.
+    /// Returns a commit's files, with equality delete files omitted or replaced by smaller ones. Returns
+    /// `None` if the commit must keep all its files.
     pub(super) fn prune(
         &mut self,
         table: &Table,
@@ -97,7 +97,7 @@ impl InitialLoad {
             return Ok(None);
         }
 
-        // Compacted files are indexed again, so the index is rebuilt before it outgrows the table.
+        // Compacted files are indexed again, so rebuild the index once it is much larger than the table.
         let key = KeyColumns::of(table, first)?;
         let max_rows = row_count(&data).saturating_mul(4).max(INDEXED_ROWS_PER_COMMIT);
         self.index.take_if(|index| index.key.columns != key.columns || index.rows > max_rows);
@@ -123,7 +123,7 @@ impl InitialLoad {
         let mut needed = Vec::new();
         let mut update_count = 0;
         for file in deletes.into_iter().filter(|file| data.iter().any(|entry| overlaps(entry, file))) {
-            let known = index.known_keys(table, file)?;
+            let known = index.copy_indexed_keys(table, file)?;
             update_count += known.rows as i64;
             if update_count * KEYS_PER_UPDATE > key_count {
                 self.has_ended = true;
@@ -178,7 +178,7 @@ impl KeyIndex {
     }
 
     /// Copies the indexed keys of an equality delete file to a new file, which is not stored yet.
-    fn known_keys(&self, table: &Table, deletes: &ContentFile) -> OperatorResult<OpenFile> {
+    fn copy_indexed_keys(&self, table: &Table, deletes: &ContentFile) -> OperatorResult<OpenFile> {
         let columns = self.key.columns.iter().map(|(_, column)| column.clone()).collect();
         let layout = Layout::new(Content::EqualityDeletes, columns, "")?;
         let directory = deletes.path.rsplit_once('/').map_or("", |(directory, _)| directory);

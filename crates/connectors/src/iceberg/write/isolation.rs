@@ -23,7 +23,7 @@ struct OverwriteBase {
     last_sequence_number: i64,
 }
 
-/// The location of a sink's record.
+/// The path of the file that stores a sink's [`OverwriteBase`].
 pub(super) fn base_file(table: &Table, sink_id: &str) -> String {
     format!("{}/overwrite-{:032x}.json", metadata_directory(table), xxh3_128(sink_id.as_bytes()))
 }
@@ -40,7 +40,7 @@ pub(super) fn record_base(table: &Table, branch: &str, sink_id: &str) -> Operato
 pub(super) fn check_no_conflict(table: &Table, commit: &Commit) -> OperatorResult<()> {
     let file = base_file(table, &commit.sink);
     let Some(bytes) = table.storage.read_if_exists(&file)? else {
-        // An earlier release has started the job.
+        // The job was started by an earlier release, which did not write this file.
         notice::warn(format_args!(
             "Iceberg table `{}`: INSERT OVERWRITE cannot check for concurrent commits, because {file} is missing",
             table.name

@@ -23,7 +23,7 @@ pub(super) struct FileListing {
 }
 
 impl FileListing {
-    /// Moves to the head of a branch.
+    /// Updates the listing to the head of a branch.
     pub(super) fn refresh(&mut self, table: &Table, branch: &str) -> OperatorResult<()> {
         let head = table.head(branch)?;
         let mut manifests = head.map(|head| table.manifests(head)).transpose()?.unwrap_or_default();
@@ -72,7 +72,7 @@ impl FileListing {
         self.manifests.contains_key(path)
     }
 
-    pub(super) fn entries_of(&self, manifest: &Manifest) -> &[Entry] {
+    pub(super) fn manifest_entries(&self, manifest: &Manifest) -> &[Entry] {
         self.manifests.get(&manifest.path).map_or(&[], Vec::as_slice)
     }
 }

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hundred_thousand_commits_rewrite_few_entries_and_leave_a_short_list() {
+    fn many_commits_rewrite_few_entries_and_keep_the_manifest_list_short() {
         const COMMITS: i64 = 100_000;
         let size = |files| ManifestSize { files, bytes: 4_000 + 60 * files };
         let mut sizes = Vec::new();
@@ -80,7 +80,9 @@ mod tests {
                 sizes.sort_unstable();
                 let count = MergePolicy::DEFAULT.merge_count(&sizes);
                 let files = sizes.drain(..count).map(|size: ManifestSize| size.files).sum();
-                sizes.extend((count > 0).then(|| size(files)));
+                if count > 0 {
+                    sizes.push(size(files));
+                }
                 rewritten += files;
             }
             sizes.push(size(1));

@@ -117,7 +117,7 @@ const UNKNOWN_COMMIT: &str = "restore.unknown-commit";
 
 const BACKOFF: Backoff = Backoff::from_millis(20, 2_000);
 
-/// What the user has chosen to do with a restored commit whose status is unknown, instead of failing.
+/// The configured action for a restored commit whose status is unknown. Without an action, the job fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum UnknownCommit {
     Skip,

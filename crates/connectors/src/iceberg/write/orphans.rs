@@ -31,7 +31,7 @@ pub(super) fn remove_orphan_files(table_ref: &IcebergTableRef, cutoff: SystemTim
     // This rejects `'gc.enabled' = 'false'`, with which other tables or catalog branches may share files.
     RetentionPolicy::of(&listed.metadata).map_err(|reason| listed.invalid(reason))?;
     check_not_copied(&listed)?;
-    let mut candidates = files_before(&listed, cutoff)?;
+    let mut candidates = files_modified_before(&listed, cutoff)?;
 
     let table = table_ref.load(History::All)?;
     table.check_uuid(&listed.metadata.uuid)?;
@@ -53,7 +53,7 @@ struct ListedFile {
 }
 
 /// Lists the old files in `metadata`, in `data`, and in the partition directories below that.
-fn files_before(table: &Table, cutoff: SystemTime) -> OperatorResult<Vec<ListedFile>> {
+fn files_modified_before(table: &Table, cutoff: SystemTime) -> OperatorResult<Vec<ListedFile>> {
     let location = table.metadata.location.trim_end_matches('/');
     let mut directories = vec![
         table.storage.path(&format!("{location}/data"))?,
@@ -72,7 +72,8 @@ fn files_before(table: &Table, cutoff: SystemTime) -> OperatorResult<Vec<ListedF
         for (name, about) in entries {
             let path = directory.join(&name);
             let is_old = about.modified.is_some_and(|modified| modified < cutoff);
-            // A location may escape other characters than a listing does.
+            // Only plain names are candidates, because metadata and listings may escape special characters
+            // differently.
             let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
             let is_iceberg_file = is_plain && SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
             match about.kind {

@@ -26,7 +26,8 @@ pub(in crate::iceberg) const SIGNATURES: &[(&str, &[&str])] = &[
 
 const MAX_CONFLICTS: u32 = 20;
 
-/// A younger file may still be committed. Spark has the same minimum and default.
+/// The minimum age of an orphan file, because a younger file may still be committed. Spark has the same
+/// minimum and default.
 const MIN_ORPHAN_AGE_MS: i64 = 24 * 3_600_000;
 const DEFAULT_ORPHAN_AGE_MS: i64 = 3 * MIN_ORPHAN_AGE_MS;
 

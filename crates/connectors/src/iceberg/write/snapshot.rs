@@ -205,12 +205,12 @@ impl PendingSnapshot {
         let parent = table.head(branch)?;
         let mut changed = parent.map(|parent| table.manifests(parent)).transpose()?.unwrap_or_default();
         changed.retain(|manifest| {
-            listing.entries_of(manifest).iter().any(|entry| removed.contains(&entry.file.path))
+            listing.manifest_entries(manifest).iter().any(|entry| removed.contains(&entry.file.path))
         });
 
         let replaced: HashSet<String> = changed.iter().map(|manifest| manifest.path.clone()).collect();
         for manifest in changed {
-            let listed = listing.entries_of(&manifest);
+            let listed = listing.manifest_entries(&manifest);
             let mut entries = Vec::new();
             // The listing lacks statistics, which only the remaining files need.
             if listed.iter().all(|entry| removed.contains(&entry.file.path)) {
@@ -239,7 +239,8 @@ impl PendingSnapshot {
         Ok(CompactionManifests { template: draft, replaced })
     }
 
-    /// Removes what was written for a snapshot that is known not to be in the table.
+    /// Deletes the files that were written for this snapshot. The caller must be certain that it was not
+    /// committed.
     pub(super) fn discard(self, table: &Table) {
         table.remove_unused(self.written.iter().chain([&self.snapshot.manifest_list]));
     }
@@ -303,7 +304,7 @@ impl PendingSnapshot {
         Ok(())
     }
 
-    /// Keeps the files of these manifests that are in other partitions than the new ones.
+    /// Retains the files of these manifests, except for the files in the overwritten partitions.
     fn replace(
         &mut self,
         table: &Table,
@@ -364,17 +365,17 @@ impl PendingSnapshot {
     }
 }
 
-/// The new manifests of a compaction. Its attempts to commit share them, which makes a retry faster than the
+/// The new manifests of a compaction. All commit attempts reuse them, which makes a retry faster than the
 /// commit of a competing writer.
 pub(super) struct CompactionManifests {
     template: PendingSnapshot,
-    /// The paths of the manifests that they replace.
+    /// The paths of the replaced manifests.
     replaced: HashSet<String>,
 }
 
 impl CompactionManifests {
-    /// Whether the listed snapshot still has all manifests that these replace.
-    pub(super) fn apply_to(&self, listing: &FileListing) -> bool {
+    /// Whether the listed snapshot still has all the replaced manifests.
+    pub(super) fn is_valid_for(&self, listing: &FileListing) -> bool {
         self.replaced.iter().all(|path| listing.has_manifest(path))
     }
 

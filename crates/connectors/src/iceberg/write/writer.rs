@@ -39,7 +39,7 @@ const MAX_OPEN_BYTES: usize = 256 << 20;
 /// A round ends early when its keys reach this size, including a fixed overhead per key, or when it has too
 /// many partitions or files.
 const MAX_KEY_BYTES: usize = 256 << 20;
-const ENTRY_BYTES: usize = 56;
+const KEY_OVERHEAD_BYTES: usize = 56;
 const MAX_FILES: usize = 10_000;
 
 /// Row kinds.
@@ -95,7 +95,7 @@ struct EqualityKeyConfig {
 struct PartitionWriter {
     rows: Option<OpenFile>,
     equality: Option<OpenFile>,
-    /// The keys of the round.
+    /// The keys that the current round has written or deleted.
     keys: HashMap<Box<[u8]>, Key>,
     /// The file and position of each row that was both written and deleted in this round.
     deleted_positions: Vec<(Arc<str>, u64)>,
@@ -113,7 +113,7 @@ impl Writer {
         Self { target, open: None }
     }
 
-    fn opened(&mut self) -> OperatorResult<&mut OpenTableWriter> {
+    fn table_writer(&mut self) -> OperatorResult<&mut OpenTableWriter> {
         self.open.as_mut().ok_or_else(|| OperatorError::fatal("the writer was used before it was opened"))
     }
 }
@@ -132,16 +132,16 @@ impl Operator<RecordBatch, RecordBatch> for Writer {
         batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let open = self.opened()?;
+        let open = self.table_writer()?;
         open.write(&batch)?;
-        open.make_room()?;
+        open.enforce_memory_limit()?;
         let is_full = open.shared.key_bytes > MAX_KEY_BYTES
             || open.shared.closed.len() + open.partitions.len() > MAX_FILES;
         if is_full { self.flush(out) } else { Ok(()) }
     }
 
     fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        let open = self.opened()?;
+        let open = self.table_writer()?;
         open.close_files()?;
         let files = open.take_closed();
         if files.is_empty() {
@@ -236,7 +236,7 @@ impl OpenTableWriter {
     }
 
     /// Closes the largest open files if together they exceed the memory limit.
-    pub(super) fn make_room(&mut self) -> OperatorResult<()> {
+    pub(super) fn enforce_memory_limit(&mut self) -> OperatorResult<()> {
         let memory = |file: &Option<OpenFile>| file.as_ref().map_or(0, OpenFile::memory);
         let mut total: usize =
             self.partitions.values().map(|files| memory(&files.rows) + memory(&files.equality)).sum();
@@ -288,7 +288,7 @@ impl PartitionWriter {
             let key = match self.keys.get_mut(bytes) {
                 Some(key) => key,
                 None => {
-                    shared.key_bytes += bytes.len() + ENTRY_BYTES;
+                    shared.key_bytes += bytes.len() + KEY_OVERHEAD_BYTES;
                     self.keys.entry(bytes.into()).or_default()
                 }
             };

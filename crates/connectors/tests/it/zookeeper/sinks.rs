@@ -53,7 +53,7 @@ fn batch(rows: &[(i8, &str, i64)]) -> RecordBatch {
 }
 
 #[test]
-fn rows_become_znodes_on_commit_and_only_then() {
+fn znodes_are_written_only_on_commit() {
     let keeper = server(None, None);
     let client = ExternalClient::at(&keeper);
     let sink = sink(&keeper, &[]);

@@ -104,7 +104,7 @@ fn children_mode_sees_direct_children_and_tree_mode_all_descendants() {
 }
 
 #[test]
-fn a_restart_of_the_server_loses_nothing() {
+fn server_restart_loses_no_changes() {
     let directory = tempfile::tempdir().unwrap();
     let keeper = server(None, Some(directory.path()));
     let address = keeper.client_address();
@@ -159,7 +159,7 @@ fn restore_emits_changes_and_deletions_since_the_checkpoint() {
 }
 
 #[test]
-fn one_subtask_reads_and_the_others_have_nothing_to_do() {
+fn only_one_subtask_is_assigned_the_split() {
     let source = ZooKeeperSource::node("127.0.0.1:1", "/a");
     let source: &dyn Source<Records<ZNode>> = &source;
     let mut enumerator = source.enumerator(2, None).unwrap();

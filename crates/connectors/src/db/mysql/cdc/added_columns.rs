@@ -18,7 +18,7 @@ use super::tokenizer::{TokenCursor, tokens};
 use crate::db::cdc::{RESNAPSHOT, warn_of_unread_column};
 
 impl Settings {
-    /// Checks the columns that the job reads now, and did not read before its checkpoint.
+    /// Checks the columns that were added to the job's projection since its checkpoint.
     pub(super) fn check_added_columns(&self, tables: &mut Tables, server: &mut Server) -> OperatorResult<()> {
         let projected = &self.spec.projection.columns;
         let was_read =
@@ -106,7 +106,7 @@ impl BinlogCaptureSpec {
     }
 }
 
-/// The comma-separated parts of a statement that name a column, other than as a position.
+/// The comma-separated clauses of a statement that name `column`, other than in `AFTER column`.
 fn clauses_naming<'a>(statement: TokenCursor<'a>, column: &str) -> impl Iterator<Item = TokenCursor<'a>> {
     statement.list().into_iter().filter(move |clause| {
         let mut words = suffixes(*clause).take_while(|rest| !{ *rest }.take("AFTER"));
@@ -116,13 +116,13 @@ fn clauses_naming<'a>(statement: TokenCursor<'a>, column: &str) -> impl Iterator
 
 /// Whether a clause of ALTER TABLE may give existing rows a value.
 fn fills_rows(clause: TokenCursor<'_>) -> bool {
-    const FILLING: [&str; 8] =
+    const FILLING_KEYWORDS: [&str; 8] =
         ["NOT NULL", "DEFAULT", "AS", "AUTO_INCREMENT", "SERIAL", "PRIMARY", "CHANGE", "RENAME"];
     let has = |word: &str| suffixes(clause).any(|mut rest| rest.take(word));
 
     // Without explicit_defaults_for_timestamp, a TIMESTAMP is NOT NULL.
     (has("TIMESTAMP") && !has("NULL"))
-        || suffixes(clause).any(|mut rest| !rest.take("DEFAULT NULL") && rest.take_any(&FILLING))
+        || suffixes(clause).any(|mut rest| !rest.take("DEFAULT NULL") && rest.take_any(&FILLING_KEYWORDS))
 }
 
 fn suffixes(words: TokenCursor<'_>) -> impl Iterator<Item = TokenCursor<'_>> {

@@ -14,7 +14,7 @@ pub(super) struct Offset {
 
 impl Offset {
     /// Whether this offset is at or after `other`.
-    pub(super) fn reaches(&self, other: &Self) -> bool {
+    pub(super) fn is_at_or_after(&self, other: &Self) -> bool {
         // Compare the name's length first, because the file number gains a digit when it overflows.
         (self.file.len(), &self.file, self.bytes) >= (other.file.len(), &other.file, other.bytes)
     }
@@ -130,9 +130,9 @@ fn add_interval(servers: &mut Vec<ServerGtids>, server: [u8; 16], tag: &str, run
     });
 }
 
-/// Encodes a set for MySQL's request for the binlog.
+/// Encodes a GTID set for `COM_BINLOG_DUMP_GTID`.
 pub(super) fn encode_gtid_set(servers: &[ServerGtids]) -> Vec<u8> {
-    // The format with tags has its version on both sides of the count. Servers before 8.3 do not know it.
+    // The tagged encoding has a format byte before and after the count. Servers before 8.3 do not support it.
     let count = servers.len() as u64;
     let has_tags = servers.iter().any(|server| !server.2.is_empty());
     let mut out = if has_tags { 1 << 56 | count << 8 | 1 } else { count }.to_le_bytes().to_vec();
@@ -201,8 +201,8 @@ mod tests {
     #[test]
     fn binlog_files_are_ordered_numerically() {
         let at = |file: &str, bytes| Offset { file: file.into(), bytes };
-        assert!(at("bin.1000000", 4).reaches(&at("bin.999999", 900)));
-        assert!(!at("bin.000001", 900).reaches(&at("bin.000002", 4)));
-        assert!(at("bin.000002", 4).reaches(&at("bin.000002", 4)));
+        assert!(at("bin.1000000", 4).is_at_or_after(&at("bin.999999", 900)));
+        assert!(!at("bin.000001", 900).is_at_or_after(&at("bin.000002", 4)));
+        assert!(at("bin.000002", 4).is_at_or_after(&at("bin.000002", 4)));
     }
 }

@@ -12,7 +12,7 @@ use streamkeeper_types::text::time::civil_from_days;
 use super::compression::inflate;
 use super::json;
 use super::layout::Kind;
-use super::packed::{big_endian, decimal_bytes, write_clock, write_datetime, write_day, write_decimal};
+use super::packed::{big_endian, decimal_bytes, write_time_of_day, write_datetime, write_date_parts, write_decimal};
 use crate::db::mysql::client::Reader;
 
 /// The storage format of a column's values in the binlog.
@@ -28,7 +28,7 @@ pub(super) enum BinlogColumnType {
     Bits(usize),
     Year,
     Date,
-    /// The parameter of this and the next two variants is the number of fractional digits.
+    /// A TIME with this many fractional digits. The parameter of the next two variants means the same.
     Time(usize),
     DateTime(usize),
     Timestamp(usize),
@@ -38,7 +38,8 @@ pub(super) enum BinlogColumnType {
     Bytes(usize),
     /// A CHAR or BINARY value of at most this many bytes, stored without padding.
     Fixed(usize),
-    /// This and the next variant have a length prefix of this many bytes.
+    /// A JSON value with a length prefix of this many bytes. The parameter of the next variant means the
+    /// same.
     Json(usize),
     Compressed(usize),
 }
@@ -73,7 +74,7 @@ impl BinlogColumnType {
             141 => Self::Compressed(prefix(detail(2)?)),
             254 => match (detail(1)?, detail(1)?) {
                 (247 | 248, bytes) => Self::Choice(bytes),
-                // Two more bits of the length are in the type, inverted.
+                // The two high bits of the length are stored, inverted, in the type byte.
                 (real, low) => Self::Fixed((!real & 0x30) << 4 | low),
             },
             _ => return None,
@@ -138,13 +139,13 @@ impl BinlogColumnType {
             Self::Double => write_f64(f64::from_bits(little()?), out),
             Self::Decimal(precision, scale) => write_decimal(bytes, precision, scale, out)?,
             Self::Year => write_u64(little().map(|year| if year == 0 { 0 } else { 1900 + year })?, out),
-            Self::Date => little().map(|date| write_day(date >> 9, date >> 5 & 15, date & 31, out))?,
+            Self::Date => little().map(|date| write_date_parts(date >> 9, date >> 5 & 15, date & 31, out))?,
             Self::Time(digits) => {
                 let fraction = 8 * digits.div_ceil(2);
                 let time = big_endian(bytes) as i64 - (0x80_0000 << fraction);
                 out.extend((time < 0).then_some(b'-'));
                 let (whole, micros) = split_fraction(time.unsigned_abs(), digits);
-                write_clock([whole >> 12, whole >> 6 & 63, whole & 63], micros, digits, out);
+                write_time_of_day([whole >> 12, whole >> 6 & 63, whole & 63], micros, digits, out);
             }
             Self::DateTime(digits) => {
                 let (whole, micros) = split_fraction(big_endian(bytes), digits);
@@ -157,9 +158,9 @@ impl BinlogColumnType {
                 } else {
                     civil_from_days(seconds as i64 / 86_400)
                 };
-                write_day(year as u64, month.into(), day.into(), out);
+                write_date_parts(year as u64, month.into(), day.into(), out);
                 out.push(b' ');
-                write_clock([seconds / 3600 % 24, seconds / 60 % 60, seconds % 60], micros, digits, out);
+                write_time_of_day([seconds / 3600 % 24, seconds / 60 % 60, seconds % 60], micros, digits, out);
             }
             Self::Bytes(_) => out.extend_from_slice(bytes),
             Self::Fixed(size) => write_fixed(kind, bytes, size, out)?,
@@ -211,7 +212,7 @@ fn write_fixed(kind: &Kind, bytes: &[u8], size: usize, out: &mut Vec<u8>) -> Opt
 fn write_inet6(address: u128, out: &mut Vec<u8>) -> std::io::Result<()> {
     let groups: [u16; 8] = std::array::from_fn(|at| (address >> (112 - 16 * at)) as u16);
     let zeros_from = |at: usize| groups[at..].iter().take_while(|group| **group == 0).count();
-    // The first of the longest runs of zeros.
+    // Find the longest run of zero groups. On a tie, the first run wins.
     let (start, zeros) =
         (0..8).rev().map(|at| (at, zeros_from(at))).max_by_key(|run| run.1).unwrap_or_default();
     let write_groups = |groups: &[u16], out: &mut Vec<u8>| {

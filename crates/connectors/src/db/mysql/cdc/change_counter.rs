@@ -8,10 +8,10 @@ use super::progress::Progress;
 use crate::db::cdc::RESNAPSHOT;
 
 pub(super) struct ChangeCounter {
-    /// The transactions of which an earlier reader has emitted a part, with the number of those changes.
+    /// The transactions that an earlier reader has partly emitted, each with its number of emitted changes.
     interrupted: Vec<(Option<Gtid>, u64)>,
-    /// The current transaction: its GTID, how many changes any reader has emitted, and how many this one has
-    /// seen.
+    /// The current transaction's GTID. `emitted` counts its changes that any reader has emitted, and `seen`
+    /// counts the changes that this reader has read.
     gtid: Option<Gtid>,
     emitted: u64,
     seen: u64,
@@ -89,7 +89,11 @@ mod tests {
                 let number = remaining[at];
                 let read = random(CHANGES + 1);
                 counter.begin(Some(Gtid::MariaDb { domain: 0, server: 1, number }), true);
-                emitted.extend((0..read).filter(|_| counter.count()).map(|change| number * CHANGES + change));
+                for change in 0..read {
+                    if counter.count() {
+                        emitted.push(number * CHANGES + change);
+                    }
+                }
                 if read == CHANGES {
                     assert_eq!(counter.end(), Ok(()));
                     remaining.remove(at);
@@ -103,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_without_a_gtid_skips_transactions_without_rows() {
+    fn emitted_count_without_a_gtid_applies_to_the_next_transaction_with_rows() {
         let mut counter = ChangeCounter::new(&Progress { within: 2, ..Progress::default() });
         counter.begin(None, false);
         assert!(counter.count() && counter.end().is_ok() && !counter.is_at_boundary());

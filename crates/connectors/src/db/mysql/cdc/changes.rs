@@ -40,9 +40,10 @@ pub(super) struct BinlogCaptureSpec {
     pub(super) projection: Arc<CdcProjection>,
     /// The columns of the declared PRIMARY KEY.
     pub(super) key: Vec<String>,
-    /// The mode for added columns.
+    /// The divergence mode for added columns whose values the job has missed.
     pub(super) divergence: DivergenceMode,
-    /// The mode for DDL that adds or removes rows. By default it only warns, as in Flink and earlier releases.
+    /// The divergence mode for DDL that adds or removes rows. By default it only warns, as in Flink and
+    /// earlier releases.
     pub(super) ddl_divergence: DivergenceMode,
 }
 
@@ -145,7 +146,7 @@ impl Changes {
 
     /// Whether all changes before `offset` were emitted, and no transaction is partly emitted.
     pub(super) fn has_reached(&self, offset: &Offset) -> bool {
-        self.log.at.offset.reaches(offset) && self.emitter.counter.is_at_boundary()
+        self.log.at.offset.is_at_or_after(offset) && self.emitter.counter.is_at_boundary()
     }
 }
 
@@ -284,7 +285,7 @@ impl ChangeEmitter {
         Ok(())
     }
 
-    /// The projection for rows of a captured table that are logged with these columns.
+    /// The projection that decodes a captured table's rows, given the columns in its table map event.
     fn projection_for_logged_columns(
         &mut self,
         number: usize,
@@ -376,7 +377,7 @@ fn kinds_before_snapshot(is_restored: bool, is_new: bool) -> &'static [i8] {
     if is_restored && !is_new { &[INSERT, DELETE] } else { &[] }
 }
 
-/// Fails unless rows that are logged without column names can have the table's tracked layout.
+/// Fails if a table map event without column names does not match the table's tracked layout.
 fn check_tracked_layout(
     table: &Table,
     logged: &[LoggedColumn<'_>],
@@ -384,8 +385,8 @@ fn check_tracked_layout(
 ) -> OperatorResult<()> {
     let mut fits = table_map::fits(logged, &table.layout, catalog.is_mariadb());
     if fits && logged.len() > table.layout.columns.len() {
-        // The extra columns are not hidden ones if the server's current layout shows that a column was
-        // inserted among the tracked columns.
+        // Extra columns are assumed to be hidden trailing columns, unless the server's current layout shows
+        // that a column was inserted between the tracked columns.
         let is_shifted = |(now, _): &(TableLayout, Offset)| {
             now.columns.len() == logged.len()
                 && table_map::fits(logged, now, false)

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use encoding_rs::{Encoding, GB18030, UTF_16BE, UTF_16LE};
 
-/// What the server returns for a code without a Unicode character.
+/// The character that the server returns for a code without a Unicode mapping.
 const UNMAPPED: char = '?';
 /// The first byte of the three-byte codes of EUC-JP.
 const THREE_BYTE_PREFIX: u8 = 0x8f;
@@ -24,7 +24,8 @@ pub(super) enum Charset {
 /// The characters of a legacy character set.
 pub(super) struct CodeTable {
     single: [char; 256],
-    /// Indexed by the last two bytes of a code. They are empty if there are no such codes.
+    /// The characters of the two-byte codes. Like `triple`, it is indexed by a code's last two bytes, and is
+    /// empty if the character set has no codes of that length.
     double: Vec<Option<char>>,
     triple: Vec<Option<char>>,
     /// The four-byte codes of GB 18030 are computed instead of listed.
@@ -56,7 +57,8 @@ impl CodeTable {
         )
     }
 
-    /// Builds the table from the result of [`CodeTable::query`]. `None`: that is incomplete or malformed.
+    /// Builds the table from the result of [`CodeTable::query`]. Returns `None` if the result is incomplete
+    /// or malformed.
     pub(super) fn new(name: &str, max_bytes: u64, rows: &[[String; 2]]) -> Option<Self> {
         let mut single = [UNMAPPED; 256];
         let mut double = Vec::new();

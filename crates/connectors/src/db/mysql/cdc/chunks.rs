@@ -165,7 +165,7 @@ impl Session<'_> {
         })?;
         let read = match chunk.rows(projection.source_columns.len()).next_back() {
             Some(row) if !is_last => {
-                SnapshotProgress::UpTo { key, last: projection.key_of(row).map(<[u8]>::to_vec).collect() }
+                SnapshotProgress::UpTo { key, last: projection.order_key_values(row).map(<[u8]>::to_vec).collect() }
             }
             _ => SnapshotProgress::All,
         };
@@ -173,8 +173,8 @@ impl Session<'_> {
         self.send().map(|()| true)
     }
 
-    /// Reads a table without a key with a single query. This needs a snapshot around which the binlog has no
-    /// change to the table. Returns false if there was one, so the caller must retry.
+    /// Reads a keyless table with a single query. Returns false if the binlog shows a concurrent change to
+    /// the table, in which case the caller must retry.
     fn read_keyless_table(&mut self, at: usize) -> OperatorResult<bool> {
         let projection =
             self.changes.emitter.projection(&self.changes.emitter.tables.read[at], &mut self.server)?;

@@ -11,8 +11,8 @@ use super::events::{self, Body, HEADER_BYTES};
 use super::packed::big_endian;
 use crate::db::mysql::client::{MAX_EVENT_BYTES, Reader};
 
-/// The field of a payload's header that names its algorithm, and the algorithms.
-const ALGORITHM: usize = 2;
+/// The payload header field that holds the compression algorithm. The next two constants are its values.
+const ALGORITHM_FIELD: usize = 2;
 const ZSTD: usize = 0;
 const UNCOMPRESSED: usize = 255;
 
@@ -56,7 +56,7 @@ fn algorithm(header: &mut Reader<'_>) -> Option<usize> {
     loop {
         match header.length()? {
             0 => return algorithm,
-            ALGORITHM => algorithm = Reader(header.text()?).length(),
+            ALGORITHM_FIELD => algorithm = Reader(header.text()?).length(),
             _ => _ = header.text()?,
         }
     }
@@ -74,7 +74,7 @@ fn append(stream: impl Read, length: usize, out: &mut Vec<u8>) -> io::Result<()>
     Ok(())
 }
 
-/// Converts a compressed statement or rows event of MariaDB to the plain event. `None`: it is another event.
+/// Decompresses a MariaDB compressed query or rows event. Returns `None` for any other event.
 pub(super) fn inflate_event(event: &[u8]) -> Result<Option<Vec<u8>>, String> {
     let code = match event.get(4) {
         Some(165) => 2,
@@ -96,14 +96,14 @@ pub(super) fn inflate_event(event: &[u8]) -> Result<Option<Vec<u8>>, String> {
     Ok(Some(plain))
 }
 
-/// Appends the content of a compressed value of MariaDB. `None`: it is malformed.
+/// Decompresses a value of a MariaDB compressed column into `out`. Returns `None` if it is malformed.
 pub(super) fn inflate(value: &[u8], out: &mut Vec<u8>) -> Option<()> {
     let (header, rest) = value.split_first().unwrap_or((&0, value));
     if *header == 0 {
         out.extend_from_slice(rest);
         return Some(());
     }
-    // The header has the algorithm, a flag for data without zlib's wrapper, and the size of the length.
+    // The header byte holds the algorithm, a flag for raw deflate data, and the width of the length field.
     let (length, data) = rest.split_at_checked(usize::from(header & 7))?;
     let length = big_endian(length) as usize;
     match header & 0xf8 {

@@ -4,14 +4,14 @@ use super::binlog_position::{Gtid, parse_tag};
 use crate::db::mysql::client::Reader;
 
 pub(super) const HEADER_BYTES: usize = 19;
-const ROTATE: u8 = 4;
-const FORMAT: u8 = 15;
+const ROTATE_EVENT: u8 = 4;
+const FORMAT_DESCRIPTION_EVENT: u8 = 15;
 /// Header flag of an event that a reader may skip if it does not know the type.
 const IGNORABLE: u64 = 0x80;
 /// Flags of MariaDB's GTID event that announce optional fields.
 const HAS_COMMIT_ID: u64 = 2;
 const HAS_XID: u64 = 64 | 128;
-/// Its extra flags for the start and the rollback of a two-phase ALTER TABLE.
+/// The extra flags of MariaDB's GTID event that mark the start or the rollback of a two-phase ALTER TABLE.
 const UNCOMMITTED_ALTER: u64 = 2 | 8;
 
 pub(super) struct Event<'a> {
@@ -27,14 +27,16 @@ pub(super) enum Body<'a> {
     Rotate(&'a [u8], u64),
     /// The format description event at the start of a file.
     Format,
-    /// The server has no events to send, up to this offset or else up to the event's end.
+    /// A heartbeat: the server has no more events up to this offset, or up to the heartbeat's end offset if
+    /// it is `None`.
     Heartbeat(Option<u64>),
     /// Starts a transaction. It consists of a single statement, unless that statement is BEGIN.
     Begin {
         gtid: Option<Gtid>,
-        is_single: bool,
-        /// It starts or rolls back a two-phase ALTER TABLE, so its statement has no effect.
-        is_void: bool,
+        is_single_statement: bool,
+        /// Whether the transaction starts or rolls back a two-phase ALTER TABLE, so that its statement has no
+        /// effect.
+        has_no_effect: bool,
     },
     /// The compressed events of a transaction.
     Payload(&'a [u8]),
@@ -82,12 +84,12 @@ pub(super) fn strip_checksum<'a>(event: &'a [u8], has_checksums: &mut bool) -> R
     };
     let is_valid = || crc32fast::hash(rest) == u32::from_le_bytes(*sum);
     match *code {
-        FORMAT => {
+        FORMAT_DESCRIPTION_EVENT => {
             *has_checksums = rest.last() == Some(&1);
             Ok(rest)
         }
         // The first rotate event precedes any format description, so it may or may not have a checksum.
-        ROTATE => Ok(if is_valid() { rest } else { event }),
+        ROTATE_EVENT => Ok(if is_valid() { rest } else { event }),
         _ if !*has_checksums => Ok(event),
         _ if is_valid() => Ok(rest),
         _ => Err("an event has a wrong checksum".into()),
@@ -115,11 +117,11 @@ pub(super) fn decode(event: &[u8]) -> Result<Event<'_>, String> {
 fn decode_body(code: u8, server: u32, mut body: Reader<'_>) -> Option<Body<'_>> {
     Some(match code {
         2 => Body::Query(query(body)?),
-        ROTATE => {
+        ROTATE_EVENT => {
             let offset = body.number(8)?;
             Body::Rotate(body.0, offset)
         }
-        FORMAT => Body::Format,
+        FORMAT_DESCRIPTION_EVENT => Body::Format,
         16 => Body::Commit,
         19 => {
             let raw_body = body.0;
@@ -163,7 +165,7 @@ fn decode_body(code: u8, server: u32, mut body: Reader<'_>) -> Option<Body<'_>> 
 }
 
 fn begin(gtid: Option<Gtid>) -> Body<'static> {
-    Body::Begin { gtid, is_single: true, is_void: false }
+    Body::Begin { gtid, is_single_statement: true, has_no_effect: false }
 }
 
 fn mariadb_begin(server: u32, mut body: Reader<'_>) -> Option<Body<'static>> {
@@ -173,11 +175,11 @@ fn mariadb_begin(server: u32, mut body: Reader<'_>) -> Option<Body<'static>> {
     if flags & HAS_COMMIT_ID != 0 {
         body.take(8)?;
     }
-    let is_void = flags & HAS_XID == 0 && body.number(1).is_some_and(|extra| extra & UNCOMMITTED_ALTER != 0);
+    let has_no_effect = flags & HAS_XID == 0 && body.number(1).is_some_and(|extra| extra & UNCOMMITTED_ALTER != 0);
     Some(Body::Begin {
         gtid: Some(Gtid::MariaDb { domain, server, number }),
-        is_single: flags & 1 != 0,
-        is_void,
+        is_single_statement: flags & 1 != 0,
+        has_no_effect,
     })
 }
 
@@ -207,7 +209,8 @@ fn tagged_gtid(mut body: Reader<'_>) -> Option<Gtid> {
     }
 }
 
-/// An integer of MySQL's serialization format: the low one bits of the first byte count the further bytes.
+/// Reads a varint in MySQL's serialization format: the trailing one bits of the first byte count the bytes
+/// that follow.
 fn varint(body: &mut Reader<'_>) -> Option<u64> {
     match body.0.first()?.trailing_ones() as usize {
         8 => body.take(1).and_then(|_| body.number(8)),
@@ -223,7 +226,7 @@ fn query(mut body: Reader<'_>) -> Option<Query<'_>> {
     let mut settings = Reader(body.take(settings)?);
     let database = &body.take(length + 1)?[..length];
     let mut query = Query { database, text: body.0, sql_mode: 0, collation: None, server_collation: None };
-    // The variables that matter are among the first.
+    // The needed status variables come first, so parsing stops at the first unknown one.
     loop {
         match settings.number(1) {
             Some(0 | 3) => _ = settings.take(4)?,

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use streamkeeper_text::base64;
 use streamkeeper_types::text::number::{parse_f64, write_i64};
 
-use super::packed::{write_clock, write_date_of, write_datetime, write_decimal};
+use super::packed::{write_time_of_day, write_packed_date, write_datetime, write_decimal};
 use crate::db::mysql::client::Reader;
 
 /// The server's limit on nesting depth.
@@ -14,7 +14,7 @@ const MAX_DEPTH: usize = 101;
 /// which would make its text exponentially large.
 const MAX_EXPANSION: usize = 16;
 
-/// Appends a document. `None`: it is malformed.
+/// Appends a binary JSON document as text. Returns `None` if it is malformed.
 pub(super) fn write(document: &[u8], out: &mut Vec<u8>) -> Option<()> {
     let limit = out.len() + (document.len() + 1) * MAX_EXPANSION;
     match document.split_first() {
@@ -131,8 +131,8 @@ fn write_opaque(kind: u64, bytes: &[u8], out: &mut Vec<u8>) -> Option<()> {
         let whole = packed.unsigned_abs() >> 24;
         let micros = packed.unsigned_abs() & 0xff_ffff;
         match kind {
-            10 => write_date_of(whole, out),
-            11 => write_clock([whole >> 12, whole >> 6 & 63, whole & 63], micros, 6, out),
+            10 => write_packed_date(whole, out),
+            11 => write_time_of_day([whole >> 12, whole >> 6 & 63, whole & 63], micros, 6, out),
             _ => write_datetime(whole, micros, 6, out),
         }
     } else {

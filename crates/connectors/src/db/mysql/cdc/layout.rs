@@ -48,7 +48,7 @@ pub(super) enum Kind {
     Other(String),
 }
 
-/// Stands for the database's character set until a layout is [resolved](TableLayout::resolved).
+/// A placeholder for the database's character set, until a layout is [resolved](TableLayout::resolved).
 pub(super) const DEFAULT_CHARSET: &str = "default";
 
 /// Keywords that start a clause of a table definition that is not a column.
@@ -88,7 +88,7 @@ pub(super) fn changes_columns(mut clause: TokenCursor<'_>) -> bool {
         || (clause.take_any(&["ADD", "DROP"]) && take_column_keyword(&mut clause))
 }
 
-/// Whether a column follows ADD or DROP.
+/// Consumes an optional COLUMN keyword after ADD or DROP, and returns whether the clause refers to a column.
 fn take_column_keyword(clause: &mut TokenCursor<'_>) -> bool {
     clause.take("COLUMN") || !clause.take_any(NON_COLUMN_KEYWORDS)
 }
@@ -96,9 +96,9 @@ fn take_column_keyword(clause: &mut TokenCursor<'_>) -> bool {
 impl TableLayout {
     /// Parses what follows the table's name in CREATE TABLE. The result must be [resolved](Self::resolved).
     pub(super) fn parse_create_table(mut words: TokenCursor<'_>) -> Option<Self> {
-        let parts = words.enclosed()?;
-        let charset = charset_in(words).unwrap_or_else(|| DEFAULT_CHARSET.to_owned());
-        Some(Self { columns: columns_in(parts, &charset)?, charset })
+        let parts = words.take_parenthesized()?;
+        let charset = find_charset(words).unwrap_or_else(|| DEFAULT_CHARSET.to_owned());
+        Some(Self { columns: parse_columns(parts, &charset)?, charset })
     }
 
     /// Replaces [`DEFAULT_CHARSET`] with the character set of the table's database.
@@ -123,21 +123,21 @@ impl TableLayout {
         self.columns.iter().position(|column| is_same_column_name(&column.name, name))
     }
 
-    /// Applies the clauses of an ALTER TABLE. The result must be [resolved](Self::resolved). `None`: a clause
-    /// is not understood, or does not apply to this layout.
+    /// Applies the clauses of an ALTER TABLE. The result must be [resolved](Self::resolved). Returns `None`
+    /// if a clause is unsupported, or does not apply to this layout.
     pub(super) fn altered(&self, clauses: &[TokenCursor<'_>], is_mariadb: bool) -> Option<Self> {
         let converted =
-            clauses.iter().find(|clause| { **clause }.take("CONVERT TO")).and_then(|c| charset_in(*c));
+            clauses.iter().find(|clause| { **clause }.take("CONVERT TO")).and_then(|c| find_charset(*c));
         let is_option = |clause: &&TokenCursor<'_>| {
             !{ **clause }
                 .take_any(&["ADD", "ALTER", "CHANGE", "MODIFY", "RENAME", "DROP", "CONVERT", "ORDER"])
         };
-        let charset = clauses.iter().filter(is_option).find_map(|clause| charset_in(*clause));
+        let charset = clauses.iter().filter(is_option).find_map(|clause| find_charset(*clause));
         let mut alteration = Alteration {
             old: self,
             charset: charset.or_else(|| converted.clone()).unwrap_or_else(|| self.charset.clone()),
             existing: self.columns.iter().cloned().map(Some).collect(),
-            placed: Vec::new(),
+            added_or_moved: Vec::new(),
             defined: Vec::new(),
         };
         clauses.iter().try_for_each(|clause| alteration.apply(*clause))?;
@@ -146,7 +146,8 @@ impl TableLayout {
         // MariaDB's JSON is an alias of LONGTEXT.
         let is_text = |kind: &Kind| matches!(kind, Kind::Text(_)) || (is_mariadb && *kind == Kind::Json);
         if let Some(charset) = converted {
-            // Depending on the server, labels are converted, or their bytes are reinterpreted.
+            // Depending on the server, CONVERT TO transcodes ENUM and SET labels or reinterprets their bytes,
+            // so non-ASCII labels cannot be tracked.
             let has_unicode_labels = |column: &Column| match &column.kind {
                 Kind::Enum(labels) | Kind::Set(labels) => !labels.iter().all(|label| label.is_ascii()),
                 _ => false,
@@ -170,7 +171,7 @@ struct Alteration<'a> {
     /// The old columns with their new definitions; `None` if dropped.
     existing: Vec<Option<Column>>,
     /// The columns that are added or moved, in the order of the clauses.
-    placed: Vec<(Column, Option<Position>)>,
+    added_or_moved: Vec<(Column, Option<Position>)>,
     /// The names that earlier clauses have defined.
     defined: Vec<String>,
 }
@@ -213,20 +214,20 @@ impl Alteration<'_> {
             None if if_exists => return Some(()),
             // Redefining a column that this statement added moves it after the other added columns.
             None => {
-                let at = self.placed.iter().position(|(added, _)| is_same_column_name(&added.name, old))?;
-                self.placed.remove(at);
-                self.placed.push((column.clone(), None));
+                let at = self.added_or_moved.iter().position(|(added, _)| is_same_column_name(&added.name, old))?;
+                self.added_or_moved.remove(at);
+                self.added_or_moved.push((column.clone(), None));
             }
         }
         self.defined.push(column.name.clone());
-        self.placed.extend(position.map(|position| (column, Some(position))));
+        self.added_or_moved.extend(position.map(|position| (column, Some(position))));
         Some(())
     }
 
     fn add(&mut self, mut clause: TokenCursor<'_>) -> Option<()> {
         let if_not_exists = clause.take("IF NOT EXISTS");
-        let added = match clause.enclosed() {
-            Some(list) => columns_in(list, &self.charset)?.into_iter().map(|column| (column, None)).collect(),
+        let added = match clause.take_parenthesized() {
+            Some(list) => parse_columns(list, &self.charset)?.into_iter().map(|column| (column, None)).collect(),
             None => vec![parse_column(clause, &self.charset)?],
         };
         for (column, position) in added {
@@ -235,7 +236,7 @@ impl Alteration<'_> {
                 continue;
             }
             self.defined.push(column.name.clone());
-            self.placed.push((column, position));
+            self.added_or_moved.push((column, position));
         }
         Some(())
     }
@@ -243,9 +244,10 @@ impl Alteration<'_> {
     fn finish(self) -> Option<TableLayout> {
         let mut layout =
             TableLayout { columns: self.existing.into_iter().flatten().collect(), charset: self.charset };
-        for (column, position) in self.placed {
+        for (column, position) in self.added_or_moved {
             if let Some(at) = layout.find(&column.name) {
-                // A column cannot be added twice, so the tracked layout is wrong.
+                // An existing column can only be moved. Without a position it would be added twice, so the
+                // tracked layout is wrong.
                 position.as_ref()?;
                 layout.columns.remove(at);
             }
@@ -260,13 +262,13 @@ impl Alteration<'_> {
     }
 }
 
-fn columns_in(parts: TokenCursor<'_>, charset: &str) -> Option<Vec<Column>> {
+fn parse_columns(parts: TokenCursor<'_>, charset: &str) -> Option<Vec<Column>> {
     let columns = parts.list().into_iter().filter(|part| !{ *part }.take_any(NON_COLUMN_KEYWORDS));
     columns.map(|part| Some(parse_column(part, charset)?.0)).collect()
 }
 
-/// The character set that the options of a table or a column name, directly or by a collation.
-pub(super) fn charset_in(mut words: TokenCursor<'_>) -> Option<String> {
+/// Finds the character set in the options of a table or column, from CHARACTER SET or from COLLATE.
+pub(super) fn find_charset(mut words: TokenCursor<'_>) -> Option<String> {
     let mut found: Option<String> = None;
     loop {
         let is_collation = words.take("COLLATE");
@@ -274,7 +276,7 @@ pub(super) fn charset_in(mut words: TokenCursor<'_>) -> Option<String> {
             words.take_sign('=');
             let Some(name) = words.name().map(str::to_ascii_lowercase) else { return found };
             let charset = name.split('_').next().unwrap_or_default();
-            // These collations of MariaDB exist for several character sets.
+            // MariaDB's `uca1400` collations exist for several character sets, so they do not identify one.
             let is_specific = !matches!(charset, DEFAULT_CHARSET | "uca1400");
             if !is_collation || (is_specific && found.as_deref().is_none_or(|found| found == DEFAULT_CHARSET))
             {
@@ -302,9 +304,9 @@ fn parse_column(mut words: TokenCursor<'_>, table_charset: &str) -> Option<(Colu
     let type_name =
         if is_long_bytes { "blob".to_owned() } else { words.unqualified_name()?.to_ascii_lowercase() };
     words.take_any(&["PRECISION", "VARYING", "VARCHAR"]);
-    let arguments = words.enclosed().map(TokenCursor::list).unwrap_or_default();
+    let arguments = words.take_parenthesized().map(TokenCursor::list).unwrap_or_default();
     let labels = || arguments.iter().map(|argument| label(*argument)).collect::<Option<Vec<String>>>();
-    let mut charset = charset_in(words);
+    let mut charset = find_charset(words);
     let mut is_unsigned = false;
     let mut position = None;
     loop {
@@ -322,7 +324,7 @@ fn parse_column(mut words: TokenCursor<'_>, table_charset: &str) -> Option<(Colu
             "CHARACTER SET",
             "CHARSET",
         ]) {
-            // A name follows, which may be any of these words.
+            // Skip the name that follows, because it may be spelled like a keyword.
             if matches!(words.0, [Token::Word(_), ..]) {
                 words.unqualified_name();
             }

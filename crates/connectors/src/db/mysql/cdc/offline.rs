@@ -24,7 +24,7 @@ static ALL_TABLES: LazyLock<Pattern> = LazyLock::new(|| {
     Pattern { database: any.clone(), table: any.clone(), identical_copies: any }
 });
 
-/// Stands in for a server that has no tables and uses UTF-8.
+/// A stub for a server that has no tables and uses UTF-8.
 struct EmptyServer;
 
 impl Catalog for EmptyServer {
@@ -48,7 +48,7 @@ impl Catalog for EmptyServer {
         true
     }
 
-    fn folds_names(&self) -> bool {
+    fn lowercases_names(&self) -> bool {
         false
     }
 }

@@ -7,7 +7,7 @@ use crate::db::cdc::{APPEND_ONLY, DIVERGENCE_MODE, MAX_CHECKPOINT_DELAY};
 /// The option that names the tables which RENAME TABLE may swap in for a captured one.
 pub(super) const IDENTICAL_COPIES: &str = "scan.table-swap.identical-copies";
 
-/// Its default: the names that gh-ost and pt-online-schema-change give their copies.
+/// The default of [`IDENTICAL_COPIES`]: the names of the shadow tables of gh-ost and pt-online-schema-change.
 pub(super) const ONLINE_SCHEMA_CHANGE_COPIES: &str = "_.+_(gho|new)";
 
 pub(super) const OPTIONS: &[OptionSpec] = &[

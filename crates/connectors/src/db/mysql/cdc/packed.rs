@@ -43,7 +43,7 @@ pub(super) fn write_decimal(bytes: &[u8], precision: usize, scale: usize, out: &
     group(scale % 9, out)
 }
 
-pub(super) fn write_day(year: u64, month: u64, day: u64, out: &mut Vec<u8>) {
+pub(super) fn write_date_parts(year: u64, month: u64, day: u64, out: &mut Vec<u8>) {
     write_padded(year, 4, out);
     for part in [month, day] {
         out.push(b'-');
@@ -52,7 +52,7 @@ pub(super) fn write_day(year: u64, month: u64, day: u64, out: &mut Vec<u8>) {
 }
 
 /// Appends hours, minutes and seconds, with `digits` fractional digits.
-pub(super) fn write_clock(parts: [u64; 3], micros: u64, digits: usize, out: &mut Vec<u8>) {
+pub(super) fn write_time_of_day(parts: [u64; 3], micros: u64, digits: usize, out: &mut Vec<u8>) {
     for (at, part) in parts.into_iter().enumerate() {
         out.extend((at > 0).then_some(b':'));
         write_padded(part, 2, out);
@@ -63,14 +63,14 @@ pub(super) fn write_clock(parts: [u64; 3], micros: u64, digits: usize, out: &mut
     }
 }
 
-/// The date of a packed DATETIME without its fraction.
-pub(super) fn write_date_of(packed: u64, out: &mut Vec<u8>) {
+/// Appends the date of a packed DATETIME. `packed` excludes the fractional seconds.
+pub(super) fn write_packed_date(packed: u64, out: &mut Vec<u8>) {
     let months = packed >> 22;
-    write_day(months / 13, months % 13, packed >> 17 & 31, out);
+    write_date_parts(months / 13, months % 13, packed >> 17 & 31, out);
 }
 
 pub(super) fn write_datetime(packed: u64, micros: u64, digits: usize, out: &mut Vec<u8>) {
-    write_date_of(packed, out);
+    write_packed_date(packed, out);
     out.push(b' ');
-    write_clock([packed >> 12 & 31, packed >> 6 & 63, packed & 63], micros, digits, out);
+    write_time_of_day([packed >> 12 & 31, packed >> 6 & 63, packed & 63], micros, digits, out);
 }

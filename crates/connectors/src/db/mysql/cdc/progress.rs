@@ -18,17 +18,17 @@ use crate::db::cdc::shared;
 pub(super) struct Progress {
     /// The identity of the server to which the offsets refer. Empty before reading has started.
     pub(super) server: String,
-    /// The patterns of databases and tables.
+    /// The database and table patterns from the job's options.
     pub(super) names: String,
     /// The server's time zone when the job started. It is fixed, because a retraction must match the row that
     /// was emitted.
     pub(super) zone: String,
     pub(super) at: BinlogPosition,
-    /// The number of changes emitted of a transaction after `at`. It counts all tables that match the
-    /// patterns.
+    /// The number of changes already emitted from a partly emitted transaction after `at`. It counts the
+    /// changes of all tables that match the patterns.
     #[serde(alias = "within_first")]
     pub(super) within: u64,
-    /// That transaction's GTID, if it has one.
+    /// The GTID of the partly emitted transaction, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) within_gtid: Option<Gtid>,
     /// Further partly emitted transactions: after a failover, the order of transactions may differ.
@@ -91,7 +91,7 @@ pub(super) struct Tables {
     /// The added columns that have been NULL in all rows so far, in lower case.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) null_columns: BTreeSet<(Name, String)>,
-    /// The read columns that are added later in the binlog, in lower case. They read as NULL until then.
+    /// The projected columns that a later binlog event adds, in lower case. They read as NULL until then.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) awaited_columns: BTreeSet<(Name, String)>,
 }
@@ -146,12 +146,12 @@ pub(super) enum SnapshotProgress {
         key: Vec<KeyColumn>,
         last: Vec<Vec<u8>>,
     },
-    /// An unknown part of a table without a key.
+    /// An unknown subset of the rows of a keyless table.
     Some,
     All,
 }
 
-/// A column of the key in whose order a table is read.
+/// A column of the key that orders a table's snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct KeyColumn {
     pub(super) name: String,
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn interrupted_transactions_are_unreadable_for_earlier_releases() {
+    fn earlier_releases_reject_state_with_interrupted_transactions() {
         let progress = Progress { within: 3, interrupted: vec![(None, 2)], ..Progress::default() };
         let stored = serde_json::to_string(&progress).expect("JSON");
         assert!(!stored.contains("\"within\""), "{stored}");

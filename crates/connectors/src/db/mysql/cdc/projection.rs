@@ -19,10 +19,10 @@ use super::statements::Catalog;
 use super::text_rows::Row;
 use crate::db::cdc::ChangeBatchBuilder;
 
-/// A column that is read.
+/// A source column that the job reads.
 pub(super) struct ProjectedColumn {
     name: String,
-    /// Its position in the table; `None` if it is added later, and reads as NULL.
+    /// The column's position in the table. `None` if the column is added later; until then it reads as NULL.
     pub(super) at: Option<usize>,
     pub(super) kind: Kind,
     charset: Charset,
@@ -124,8 +124,8 @@ impl TableProjection {
         format!("{query}{condition} ORDER BY {} LIMIT {limit}", names.join(", "))
     }
 
-    /// The values of the key in whose order the table is read.
-    pub(super) fn key_of<'a>(&self, row: Row<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+    /// A row's values of the key that orders the snapshot.
+    pub(super) fn order_key_values<'a>(&self, row: Row<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         row.values(self.order_key_start).map(Option::unwrap_or_default)
     }
 
@@ -198,7 +198,8 @@ impl ProjectedColumn {
 
     /// Appends a value from a query, normalized to the text that the binlog decoder produces.
     pub(super) fn append(&self, text: &[u8], out: &mut Vec<u8>) {
-        match (self.kind == Kind::Float).then(|| parse_f64(text)).flatten() {
+        let float = if self.kind == Kind::Float { parse_f64(text) } else { None };
+        match float {
             Some(number) => write_f64(number, out),
             None => out.extend_from_slice(text),
         }
@@ -250,7 +251,7 @@ impl ProjectedColumn {
                 scratch.extend(parsed::<u64>(text)?.to_le_bytes().into_iter().take(bits.div_ceil(8).into()));
                 &scratch[..]
             }
-            // A value that was none of the labels is stored as 0.
+            // The server stores an invalid ENUM value as index 0, which reads as the empty string.
             (Kind::Enum(labels), _) => match parsed::<usize>(text)?.checked_sub(1) {
                 Some(at) => labels.get(at)?.as_bytes(),
                 None => b"",

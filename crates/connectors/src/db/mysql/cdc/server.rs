@@ -18,7 +18,7 @@ use crate::db::mysql::client::{Address, Connection, Value};
 use crate::db::{DatabaseError, TargetServerType};
 
 /// The SQLSTATE for a table that does not exist.
-const NO_TABLE: &str = "42S02";
+const NO_SUCH_TABLE: &str = "42S02";
 /// Approximate maximum size of a query that compares keys.
 const MAX_QUERY_BYTES: usize = 256 << 10;
 
@@ -177,7 +177,7 @@ impl Server {
         done.map_err(|failure| self.failed(&format!("cannot read table {}", projection.name), failure))
     }
 
-    /// The end of the binlog, and the lists of databases that it is restricted to and that it excludes.
+    /// The binlog's end offset, and the server's `Binlog_Do_DB` and `Binlog_Ignore_DB` lists.
     pub(super) fn status(&mut self) -> OperatorResult<(Offset, String, String)> {
         let is_renamed = !self.is_mariadb() && self.version() >= (8, 2);
         let query = if is_renamed { "SHOW BINARY LOG STATUS" } else { "SHOW MASTER STATUS" };
@@ -203,7 +203,7 @@ impl Server {
             let [[_, file], [_, bytes]] = &rows[..] else {
                 return Err(self.fatal(format!("{what}: the query returned no result")));
             };
-            return Ok(Offset { file: file.clone(), bytes: self.number(bytes)? }.reaches(at));
+            return Ok(Offset { file: file.clone(), bytes: self.number(bytes)? }.is_at_or_after(at));
         }
         // Transactions commit in binlog order, so those still in flight are the last ones.
         let in_flight = if self.variable("gtid_mode").starts_with("ON") {
@@ -223,12 +223,12 @@ impl Server {
         let probe = self.try_rows::<0>(&format!("SELECT 1 FROM {} LIMIT 0", name.quoted()));
         let text = match probe.and_then(|_| self.try_rows(&format!("SHOW CREATE TABLE {}", name.quoted()))) {
             Ok(rows) => rows.into_iter().next().map(|[_, text]| text).unwrap_or_default(),
-            Err(failure) if failure.is(NO_TABLE) => return Ok(None),
+            Err(failure) if failure.is(NO_SUCH_TABLE) => return Ok(None),
             Err(failure) => return Err(self.failed(&format!("cannot inspect table {name}"), failure)),
         };
         let tokens = tokens(&text, Syntax { sql_mode: 0, is_mariadb: self.is_mariadb() }, usize::MAX);
         let mut words = TokenCursor(&tokens);
-        while { words }.enclosed().is_none() && words.skip() {}
+        while { words }.take_parenthesized().is_none() && words.skip() {}
         let layout = TableLayout::parse_create_table(words);
         let layout =
             layout.ok_or_else(|| self.fatal(format!("cannot parse the definition of table {name}")))?;
@@ -308,7 +308,7 @@ impl Catalog for Server {
         self.variable("version").contains("MariaDB")
     }
 
-    fn folds_names(&self) -> bool {
+    fn lowercases_names(&self) -> bool {
         self.variable("lower_case_table_names") == "1"
     }
 }

@@ -123,7 +123,7 @@ impl Settings {
     fn names(&self, server: &mut Server) -> OperatorResult<Vec<Name>> {
         let query = "SELECT TABLE_SCHEMA, TABLE_NAME, TABLE_TYPE FROM information_schema.TABLES WHERE TABLE_TYPE NOT LIKE '%VIEW' ORDER BY 1, 2";
         let mut rows = server.rows("cannot list tables", query)?;
-        rows.retain(|[database, table, _]| self.spec.pattern.has(database, table));
+        rows.retain(|[database, table, _]| self.spec.pattern.matches_table(database, table));
         if let Some([database, table, kind]) = rows.iter().find(|[.., kind]| kind != "BASE TABLE") {
             return Err(
                 server.fatal(format!("{database}.{table} is {kind}: only base tables can be captured"))
@@ -212,7 +212,7 @@ impl Settings {
         }
 
         let has_other_patterns = std::mem::replace(&mut progress.names, self.names.clone()) != self.names;
-        tables.retain(|table| self.spec.pattern.has(&table.name.database, &table.name.table));
+        tables.retain(|table| self.spec.pattern.matches_table(&table.name.database, &table.name.table));
         if let Some(table) = tables.iter().find(|table| table.read == SnapshotProgress::Some) {
             return Err(server.fatal(format!(
                 "cannot resume the partial snapshot of table {}, which has no key. \
@@ -307,11 +307,11 @@ fn warn_of_lossy_labels(table: &Table) {
     }
 }
 
-/// After a failover, the offsets of assumed layouts mean nothing. `read` is how far the previous server was
-/// read.
+/// Fetches the assumed layouts again after a failover, because their offsets refer to the previous server's
+/// binlog. `read` is the offset reached on that server.
 fn refetch_assumed_layouts(tables: &mut [Table], read: &Offset, server: &mut Server) -> OperatorResult<()> {
     for table in tables {
-        table.assumed.take_if(|assumed| read.reaches(&assumed.at));
+        table.assumed.take_if(|assumed| read.is_at_or_after(&assumed.at));
         let Some(assumed) = &mut table.assumed else { continue };
         match server.layout(&table.name)? {
             Some((layout, at)) => (table.layout, assumed.at) = (Arc::new(layout), at),
@@ -321,7 +321,7 @@ fn refetch_assumed_layouts(tables: &mut [Table], read: &Offset, server: &mut Ser
     Ok(())
 }
 
-/// Checks that the server has the transactions of which a part was emitted.
+/// Checks that the server has all partly emitted transactions.
 fn check_interrupted(progress: &Progress, server: &mut Server) -> OperatorResult<()> {
     if progress.at.gtids.is_none() {
         return Ok(());

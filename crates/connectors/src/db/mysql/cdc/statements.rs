@@ -7,7 +7,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 
 use super::binlog_position::Offset;
 use super::charset::Charset;
-use super::layout::{DEFAULT_CHARSET, TableLayout, changes_columns, charset_in};
+use super::layout::{DEFAULT_CHARSET, TableLayout, changes_columns, find_charset};
 use super::options::IDENTICAL_COPIES;
 use super::progress::{AssumedLayout, Name, SnapshotProgress, Table, Tables};
 use super::tokenizer::{Syntax, Token, TokenCursor, tokens};
@@ -22,14 +22,14 @@ const MAX_HEAD_TOKENS: usize = 12;
 pub(super) trait Catalog {
     /// A table's current layout, with the current end of the binlog. `None` if the table does not exist.
     fn layout(&mut self, name: &Name) -> OperatorResult<Option<(TableLayout, Offset)>>;
-    /// The character set of new tables.
+    /// The default character set of a database.
     fn charset_of_database(&mut self, database: &str) -> OperatorResult<String>;
     fn charset_of_collation(&mut self, number: u16) -> OperatorResult<String>;
-    /// `None`: the server has no such character set.
+    /// The character set with this name, or `None` if the server does not have it.
     fn charset(&mut self, name: &str) -> OperatorResult<Option<Charset>>;
     fn is_mariadb(&self) -> bool;
     /// Whether the names of tables and databases are stored in lower case.
-    fn folds_names(&self) -> bool;
+    fn lowercases_names(&self) -> bool;
 }
 
 /// Selects the captured tables.
@@ -37,12 +37,12 @@ pub(super) trait Catalog {
 pub(super) struct Pattern {
     pub(super) database: Regex,
     pub(super) table: Regex,
-    /// The tables that have the same rows as the captured table whose name they take.
+    /// Matches the tables that are declared to have the same rows as the captured table that they replace.
     pub(super) identical_copies: Regex,
 }
 
 impl Pattern {
-    pub(super) fn has(&self, database: &str, table: &str) -> bool {
+    pub(super) fn matches_table(&self, database: &str, table: &str) -> bool {
         !["mysql", "sys", "information_schema", "performance_schema"].contains(&database)
             && self.database.is_match(database)
             && self.table.is_match(table)
@@ -67,7 +67,7 @@ pub(super) struct DdlApplier<'a> {
     pub(super) pattern: &'a Pattern,
     pub(super) tables: &'a mut Arc<Tables>,
     pub(super) catalog: &'a mut dyn Catalog,
-    /// What to do if the statement adds or removes rows that the binlog does not contain.
+    /// Whether to fail or warn if the statement adds or removes rows without row events.
     pub(super) divergence: DivergenceMode,
     /// The captured tables that the statement affected.
     pub(super) affected_tables: Vec<Name>,
@@ -152,7 +152,7 @@ impl DdlApplier<'_> {
     }
 
     fn fold_case(&self, name: &str) -> String {
-        if self.catalog.folds_names() { name.to_lowercase() } else { name.to_owned() }
+        if self.catalog.lowercases_names() { name.to_lowercase() } else { name.to_owned() }
     }
 
     fn name(&self, words: &mut TokenCursor<'_>) -> Option<Name> {
@@ -169,14 +169,14 @@ impl DdlApplier<'_> {
     }
 
     /// Whether the table's layout is from a later position, so that it already reflects this statement.
-    fn is_ahead(&self, table: &Table) -> bool {
-        table.assumed.as_ref().is_some_and(|assumed| assumed.at.reaches(&self.statement.at))
+    fn has_later_layout(&self, table: &Table) -> bool {
+        table.assumed.as_ref().is_some_and(|assumed| assumed.at.is_at_or_after(&self.statement.at))
     }
 
     /// A table's layout at this binlog position, if it is known.
     fn layout(&self, name: &Name) -> Option<TableLayout> {
         match self.find(name).map(|at| &self.tables.read[at]) {
-            Some(table) => (!self.is_ahead(table)).then(|| TableLayout::clone(&table.layout)),
+            Some(table) => (!self.has_later_layout(table)).then(|| TableLayout::clone(&table.layout)),
             None => {
                 self.tables.others.iter().find(|(other, _)| other == name).map(|(_, layout)| layout.clone())
             }
@@ -192,8 +192,8 @@ impl DdlApplier<'_> {
             tables.uncaptured.retain(|other| other != name);
         }
         let Some(at) = self.find(name) else { return Ok(None) };
-        // A layout from a later position is that of another table with this name.
-        self.check_unused(&self.tables.read[at])?;
+        // An assumed layout from after this statement belongs to a later table with the same name.
+        self.check_later_layout_unused(&self.tables.read[at])?;
         self.affected_tables.push(name.clone());
         Ok(Some(Arc::make_mut(self.tables).read.remove(at)))
     }
@@ -217,13 +217,13 @@ impl DdlApplier<'_> {
             return Ok(());
         }
         let Some(database) = words.name() else { return Ok(()) };
-        self.set_database_charset(database, &charset_in(words).unwrap_or_else(|| DEFAULT_CHARSET.to_owned()))
+        self.set_database_charset(database, &find_charset(words).unwrap_or_else(|| DEFAULT_CHARSET.to_owned()))
     }
 
     fn alter_database(&mut self, mut words: TokenCursor<'_>) -> OperatorResult<()> {
         let lacks_name = { words }.take_any(&["DEFAULT", "CHARACTER", "CHAR", "CHARSET", "COLLATE"]);
         let database = if lacks_name { Some(self.statement.database) } else { words.name() };
-        match database.zip(charset_in(words)) {
+        match database.zip(find_charset(words)) {
             Some((database, charset)) => self.set_database_charset(database, &charset),
             None => Ok(()),
         }
@@ -250,7 +250,7 @@ impl DdlApplier<'_> {
 
     /// Starts tracking a table. Its name must not be tracked yet.
     fn add(&mut self, name: Name, layout: Option<TableLayout>, read: SnapshotProgress) -> OperatorResult<()> {
-        if !self.pattern.has(&name.database, &name.table) {
+        if !self.pattern.matches_table(&name.database, &name.table) {
             if let Some(layout) = layout {
                 let others = &mut Arc::make_mut(self.tables).others;
                 others.drain(..(others.len() + 1).saturating_sub(MAX_UNCAPTURED_LAYOUTS));
@@ -275,21 +275,21 @@ impl DdlApplier<'_> {
         let may_exist = words.take("IF NOT EXISTS");
         let Some(name) = self.name(&mut words) else { return Ok(()) };
         // MySQL logs the statement even if the table exists. Existence is tracked only for captured names.
-        let is_known_absent = self.pattern.has(&name.database, &name.table)
+        let is_known_absent = self.pattern.matches_table(&name.database, &name.table)
             && self.find(&name).is_none()
             && !self.tables.uncaptured.contains(&name);
         if may_exist && !is_known_absent {
             return Ok(());
         }
-        let mut inner = { words }.enclosed().unwrap_or(words);
+        let mut inner = { words }.take_parenthesized().unwrap_or(words);
         let layout = match inner.take("LIKE") {
             true => self.name(&mut inner).and_then(|model| self.layout(&model)),
             false => self.resolve(TableLayout::parse_create_table(words), &name.database)?,
         };
-        if self.remove(&name)?.is_some_and(|table| !self.is_ahead(&table)) {
+        if self.remove(&name)?.is_some_and(|table| !self.has_later_layout(&table)) {
             self.report_unretracted(&name, "replaced")?;
         }
-        // All its rows are in the binlog.
+        // A new table needs no snapshot, because all its rows are in the binlog.
         self.add(name, layout, SnapshotProgress::All)
     }
 
@@ -349,7 +349,7 @@ impl DdlApplier<'_> {
         });
         let altered = (moving.is_some() || may_delete_rows).then(|| name.clone());
         for name in altered.into_iter().chain(partner) {
-            if self.pattern.has(&name.database, &name.table) {
+            if self.pattern.matches_table(&name.database, &name.table) {
                 self.divergence.report(format_args!(
                     "ALTER TABLE may have added or removed rows of table {name}: as in Flink they are not \
                      captured, because the binlog does not contain them"
@@ -362,9 +362,9 @@ impl DdlApplier<'_> {
 
     fn alter_captured(&mut self, at: usize, clauses: &[TokenCursor<'_>]) -> OperatorResult<()> {
         let table = self.tables.read[at].clone();
-        if self.is_ahead(&table) {
+        if self.has_later_layout(&table) {
             return if clauses.iter().copied().any(changes_columns) {
-                self.check_unused(&table)
+                self.check_later_layout_unused(&table)
             } else {
                 Ok(())
             };
@@ -380,8 +380,9 @@ impl DdlApplier<'_> {
         let altered = table.layout.altered(clauses, self.statement.syntax.is_mariadb);
         let (layout, assumed) = match self.resolve(altered, &table.name.database)? {
             Some(layout) => (layout, None),
-            // The server's current layout is right unless the columns change again, which `check_unused`
-            // detects. If the table is gone, only rows with column names can be decoded.
+            // The server's current layout is right unless the columns change again, which
+            // `check_later_layout_unused` detects. If the table is gone, only rows with column names can be
+            // decoded.
             None => {
                 let unknown = || (TableLayout::default(), self.statement.at.clone());
                 let (layout, at) = self.catalog.layout(&table.name)?.unwrap_or_else(unknown);
@@ -393,8 +394,8 @@ impl DdlApplier<'_> {
     }
 
     /// Fails if rows before this statement were decoded with a layout from after it.
-    fn check_unused(&self, table: &Table) -> OperatorResult<()> {
-        if !self.is_ahead(table) || !table.assumed.as_ref().is_some_and(|assumed| assumed.is_used) {
+    fn check_later_layout_unused(&self, table: &Table) -> OperatorResult<()> {
+        if !self.has_later_layout(table) || !table.assumed.as_ref().is_some_and(|assumed| assumed.is_used) {
             return Ok(());
         }
         Err(OperatorError::fatal(format!(
@@ -413,9 +414,9 @@ impl DdlApplier<'_> {
             let original =
                 renamed_away.iter().position(|table| table.name == to).map(|at| renamed_away.remove(at));
             let ahead = self.remove(&to)?;
-            let is_read = self.pattern.has(&to.database, &to.table);
-            // An uncaptured table that replaces a captured one is taken for its copy, and continues its
-            // snapshot.
+            let is_read = self.pattern.matches_table(&to.database, &to.table);
+            // An uncaptured table that replaces a captured one is assumed to be a copy, and inherits its
+            // snapshot progress.
             let read =
                 moved.as_ref().or(original.as_ref()).or(ahead.as_ref()).map(|table| table.read.clone());
             if original.is_some_and(|table| table.read != SnapshotProgress::Nothing) {
@@ -436,7 +437,7 @@ impl DdlApplier<'_> {
         Ok(())
     }
 
-    /// Fails unless the rows that `copy` brings to a captured name are declared to be those already emitted.
+    /// Fails unless `copy`, which takes over a captured table's name, is declared to be an identical copy.
     fn check_identical_copy(&self, copy: &Name, change: &str) -> OperatorResult<()> {
         if self.pattern.identical_copies.is_match(&copy.table) {
             notice::warn(format_args!(
@@ -494,7 +495,7 @@ pub(super) mod tests {
             false
         }
 
-        fn folds_names(&self) -> bool {
+        fn lowercases_names(&self) -> bool {
             false
         }
     }
@@ -572,7 +573,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn unlogged_row_changes_fail_the_job_on_request() {
+    fn ddl_that_changes_rows_fails_the_job_in_fail_mode() {
         let apply = |statement: &str, mode| {
             apply_in_mode(&mut Arc::default(), &format!("CREATE TABLE t (a int); {statement}"), mode)
         };

@@ -11,14 +11,14 @@ use super::layout::{Column, Kind, TableLayout, text_kind};
 use super::statements::Catalog;
 use crate::db::mysql::client::Reader;
 
-/// The type codes that a storage format does not distinguish.
+/// The type codes of columns that their storage format alone does not identify.
 const BIT: u8 = 16;
 const ENUM: u8 = 247;
 const SET: u8 = 248;
 const STRING: u8 = 254;
 const GEOMETRY: u8 = 255;
 
-/// The fields of the optional metadata.
+/// The field ids of a table map event's optional metadata.
 const SIGNEDNESS: u64 = 1;
 const DEFAULT_CHARSET: u64 = 2;
 const COLUMN_CHARSET: u64 = 3;
@@ -41,8 +41,7 @@ pub(super) struct LoggedColumn<'a> {
     labels: Option<Vec<&'a [u8]>>,
 }
 
-/// Decodes the part of a table map event after the table's name. `None`: it is malformed, or a type is
-/// unknown.
+/// Decodes the columns of a table map event. Returns `None` if they are malformed, or a type is unknown.
 pub(super) fn columns(mut body: Reader<'_>, is_mariadb: bool) -> Option<Vec<LoggedColumn<'_>>> {
     let codes = body.text()?;
     let mut details = Reader(body.text()?);
@@ -83,7 +82,7 @@ fn read_field<'a>(
         return Some(());
     }
 
-    // Each field lists the columns of certain types.
+    // Each metadata field has entries only for the columns of certain types.
     let is_listed = |column: &&mut LoggedColumn<'a>| match field {
         DEFAULT_CHARSET | COLUMN_CHARSET => column.is_string() && (is_mariadb || column.code != GEOMETRY),
         LABEL_DEFAULT_CHARSET | LABEL_COLUMN_CHARSET => matches!(column.code, ENUM | SET),
@@ -134,7 +133,7 @@ impl LoggedColumn<'_> {
         matches!(self.stored, Bytes(_) | Fixed(_) | Compressed(_))
     }
 
-    /// Whether this can be a column of the tracked kind.
+    /// Whether the logged column is compatible with the tracked column type `kind`.
     fn fits(&self, kind: &Kind) -> bool {
         let is_unsigned = if self.is_sign_ambiguous { None } else { self.is_unsigned };
         match kind {
@@ -148,7 +147,7 @@ impl LoggedColumn<'_> {
         }
     }
 
-    /// The column's kind. `tracked` supplies what the event does not state.
+    /// The column's logical type. Details that the event omits are taken from `tracked`.
     fn kind(&self, tracked: Option<&Kind>, catalog: &mut dyn Catalog) -> OperatorResult<Kind> {
         let tracked = tracked.filter(|kind| self.fits(kind));
         let charset = self.collation.map(|id| catalog.charset_of_collation(id)).transpose()?;
@@ -166,7 +165,7 @@ impl LoggedColumn<'_> {
             (BinlogColumnType::DateTime(_), _) => Some(Kind::DateTime),
             (BinlogColumnType::Timestamp(_), _) => Some(Kind::Timestamp),
             (BinlogColumnType::Json(_), _) => Some(Kind::Json),
-            (BinlogColumnType::Choice(_), _) => self.choice(charset.as_deref(), catalog)?,
+            (BinlogColumnType::Choice(_), _) => self.enum_or_set_kind(charset.as_deref(), catalog)?,
             _ if self.code == GEOMETRY => Some(Kind::Geometry),
             // MariaDB logs these types as BINARY.
             (_, Some(Kind::Uuid | Kind::Inet4 | Kind::Inet6 | Kind::Other(_))) => {
@@ -178,7 +177,7 @@ impl LoggedColumn<'_> {
     }
 
     /// The kind of an ENUM or SET column whose labels are logged.
-    fn choice(&self, charset: Option<&str>, catalog: &mut dyn Catalog) -> OperatorResult<Option<Kind>> {
+    fn enum_or_set_kind(&self, charset: Option<&str>, catalog: &mut dyn Catalog) -> OperatorResult<Option<Kind>> {
         let (Some(labels), Some(charset)) = (&self.labels, charset) else { return Ok(None) };
         let Some(charset) = catalog.charset(charset)? else { return Ok(None) };
         let mut scratch = Vec::new();
@@ -193,7 +192,7 @@ pub(super) fn has_names(logged: &[LoggedColumn<'_>]) -> bool {
     logged.iter().all(|column| column.name.is_some())
 }
 
-/// Whether rows with these columns can have the layout.
+/// Whether the logged columns are compatible with `layout`.
 pub(super) fn fits(logged: &[LoggedColumn<'_>], layout: &TableLayout, is_mariadb: bool) -> bool {
     // MariaDB keeps the hashes of long unique keys in hidden columns at the end.
     let is_hidden = |column: &LoggedColumn<'_>| is_mariadb && column.stored == BinlogColumnType::Integer(8);
@@ -242,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tracked_layout_must_agree_with_the_event() {
+    fn tracked_layout_must_match_the_table_map_event() {
         let logged = columns(Reader(TYPES), false).expect("well-formed");
         assert!(fits(&logged, &parse_create_table("(b int unsigned, a bigint, e enum('x'))"), false));
         assert!(!fits(&logged, &parse_create_table("(a bigint, b int unsigned, e enum('x'))"), false));

@@ -6,7 +6,7 @@ use std::ops::Range;
 #[derive(Debug, Clone, Default)]
 pub(super) struct TextRows {
     pub(super) bytes: Vec<u8>,
-    /// Where each value is in `bytes`; `None`: it is NULL.
+    /// Each value's range in `bytes`, or `None` for NULL.
     pub(super) values: Vec<Option<Range<usize>>>,
 }
 

@@ -138,7 +138,7 @@ impl<'a> TokenCursor<'a> {
     }
 
     /// Consumes a parenthesized group, and returns its contents.
-    pub(super) fn enclosed(&mut self) -> Option<Self> {
+    pub(super) fn take_parenthesized(&mut self) -> Option<Self> {
         if self.0.first() != Some(&Token::Sign('(')) {
             return None;
         }
@@ -155,7 +155,7 @@ impl<'a> TokenCursor<'a> {
 
     /// Skips one token or parenthesized group. Returns false at the end.
     pub(super) fn skip(&mut self) -> bool {
-        self.enclosed().is_some() || self.0.split_off_first().is_some()
+        self.take_parenthesized().is_some() || self.0.split_off_first().is_some()
     }
 
     /// Splits the tokens at commas outside parentheses.

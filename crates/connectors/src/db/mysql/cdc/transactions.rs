@@ -22,9 +22,9 @@ use super::statements::Pattern;
 /// commit.
 const MAX_PREPARED_BYTES: usize = 16 << 20;
 
-/// Stands for the events of such a transaction. Earlier releases would skip it if it were absent, but reject
-/// this.
-const NOT_STORED: &str = "not stored!";
+/// The placeholder for the events of a prepared XA transaction that are not in the checkpoint. Earlier
+/// releases reject it, whereas they would silently skip a transaction without an entry.
+const EVENTS_NOT_STORED: &str = "not stored!";
 
 pub(super) struct Transactions {
     pub(super) at: BinlogPosition,
@@ -41,22 +41,22 @@ pub(super) struct Transactions {
 struct OpenTransaction {
     gtid: Option<Gtid>,
     /// Whether the transaction ends with its first statement.
-    is_single: bool,
+    is_single_statement: bool,
     /// Whether the transaction precedes the start timestamp, or has no effect.
     is_skipped: bool,
     has_rows: bool,
-    /// [`Step::Begin`] was yielded.
-    is_announced: bool,
+    /// Whether [`Step::Begin`] was yielded.
+    has_yielded_begin: bool,
     /// The end offset of its last event, once that was read.
     end: Option<u32>,
-    /// The table ids that it has mapped, and whether each table is captured.
+    /// The table ids from the transaction's table map events, and whether each table is captured.
     tables: Vec<(u64, bool)>,
     /// The length of the spool at each savepoint, by lower-case name.
     savepoints: HashMap<Vec<u8>, u64>,
     xa: Option<XaPhase>,
 }
 
-/// The part of an XA transaction that a binlog transaction holds, with the XA id.
+/// The XA phase that a binlog transaction contains, with the XA id.
 #[derive(PartialEq, Eq)]
 enum XaPhase {
     /// XA END was read. A one-phase commit or XA PREPARE follows.
@@ -89,7 +89,7 @@ impl Transactions {
         Self { at, count: 0, pattern, memory, has_checksums: false, open: None, spool }
     }
 
-    /// Takes the server's next event. [`Transactions::next`] must have nothing left to yield.
+    /// Processes the server's next event. [`Transactions::next`] must have nothing left to yield.
     pub(super) fn take(&mut self, bytes: &[u8]) -> OperatorResult<()> {
         let bytes = events::strip_checksum(bytes, &mut self.has_checksums).map_err(|e| self.malformed(e))?;
         let inflated = inflate_event(bytes).map_err(|e| self.malformed(e))?;
@@ -119,11 +119,11 @@ impl Transactions {
             }
             Body::Format | Body::Heartbeat(_) | Body::Other => {}
             Body::Payload(_) => return Err(self.malformed("a compressed transaction contains another")),
-            Body::Begin { gtid, is_single, is_void } => {
+            Body::Begin { gtid, is_single_statement, has_no_effect } => {
                 self.discard();
                 let open = self.open(time);
-                (open.gtid, open.is_single) = (gtid, is_single);
-                open.is_skipped |= is_void;
+                (open.gtid, open.is_single_statement) = (gtid, is_single_statement);
+                open.is_skipped |= has_no_effect;
             }
             Body::Query(query) => self.query(query.text, bytes, time, end)?,
             Body::Commit => self.open(time).end = Some(end),
@@ -136,9 +136,9 @@ impl Transactions {
             }
             Body::Table(map) => {
                 let name = |name| std::str::from_utf8(name).unwrap_or_default();
-                let is_captured = self.pattern.has(name(map.database), name(map.table));
+                let is_captured = self.pattern.matches_table(name(map.database), name(map.table));
                 let open = self.open(time);
-                open.is_single = false;
+                open.is_single_statement = false;
                 open.tables.retain(|(id, _)| *id != map.id);
                 open.tables.push((map.id, is_captured));
                 if is_captured {
@@ -159,14 +159,14 @@ impl Transactions {
         self.at.offset.bytes = self.at.offset.bytes.max(offset);
     }
 
-    /// The transaction of an event with this timestamp. If reading began at an offset, its first event may be
-    /// missing.
+    /// Returns the open transaction, or opens one at `time`. The transaction's first event may be missing if
+    /// reading began at an offset.
     fn open(&mut self, time: u32) -> &mut OpenTransaction {
         self.open.get_or_insert_with(|| {
             // Binlog timestamps have a precision of seconds.
             self.at.not_before.take_if(|millis| i64::from(time) >= *millis / 1000);
             OpenTransaction {
-                is_single: true,
+                is_single_statement: true,
                 is_skipped: self.at.not_before.is_some(),
                 ..OpenTransaction::default()
             }
@@ -189,7 +189,7 @@ impl Transactions {
         let buffered = self.spool.len();
         let open = self.open(time);
         if text == b"BEGIN" || after("XA START ").is_some() {
-            open.is_single = false;
+            open.is_single_statement = false;
         } else if text == b"COMMIT" {
             open.end = Some(end);
         } else if text == b"ROLLBACK" {
@@ -210,17 +210,17 @@ impl Transactions {
             (open.xa, open.end) = (Some(phase(xid)), Some(end));
             self.restore_prepared()?;
         } else {
-            open.end = open.is_single.then_some(end);
+            open.end = open.is_single_statement.then_some(end);
             self.buffer(event, time)?;
         }
         Ok(())
     }
 
-    /// Resolves an XA COMMIT from the prepared transactions of the position, if it is among them.
+    /// Loads the events for an XA COMMIT from the position's prepared transactions, if they are stored there.
     fn restore_prepared(&mut self) -> OperatorResult<()> {
         let Some((xid, _)) = self.unresolved_commit() else { return Ok(()) };
         let Some((_, encoded)) =
-            self.at.prepared.iter().find(|(prepared, events)| *prepared == xid && events != NOT_STORED)
+            self.at.prepared.iter().find(|(prepared, events)| *prepared == xid && events != EVENTS_NOT_STORED)
         else {
             return Ok(());
         };
@@ -250,7 +250,8 @@ impl Transactions {
         }
     }
 
-    /// Events state their end offset in 32 bits, but a transaction can make a file longer than that.
+    /// Widens an event's 32-bit end offset, which wraps around when a large transaction grows a file beyond 4
+    /// GiB.
     fn widen_offset(&self, end: u32) -> u64 {
         self.at.offset.bytes.saturating_add(u64::from(end.wrapping_sub(self.at.offset.bytes as u32)))
     }
@@ -267,7 +268,7 @@ impl Transactions {
         events
     }
 
-    /// The next step through the committed transactions. `None`: more events are needed.
+    /// The next step of the committed transactions, or `None` if more events are needed.
     pub(super) fn next(&mut self) -> OperatorResult<Option<Step<'_>>> {
         let Some(open) = &mut self.open else { return Ok(None) };
         let Some(end) = open.end else { return Ok(None) };
@@ -276,7 +277,7 @@ impl Transactions {
         }
 
         let is_prepared = matches!(open.xa, Some(XaPhase::Prepared(_)));
-        if !std::mem::replace(&mut open.is_announced, true) {
+        if !std::mem::replace(&mut open.has_yielded_begin, true) {
             return Ok(Some(Step::Begin {
                 gtid: open.gtid.clone(),
                 has_rows: open.has_rows && !is_prepared,
@@ -315,7 +316,7 @@ impl Transactions {
             base64::append(bytes, &mut events);
             self.at.prepared.push((xid, events));
         } else {
-            self.at.prepared.push((xid, NOT_STORED.to_owned()));
+            self.at.prepared.push((xid, EVENTS_NOT_STORED.to_owned()));
         }
     }
 }
@@ -400,7 +401,7 @@ pub(super) mod tests {
         let words = format!("{{|t|+9|XA END 'a'|xa|[|XA COMMIT 'a'|{{|t|{}XA END 'a'|xa", "+1|".repeat(50));
         let mut main = reader(BinlogPosition::default());
         assert_eq!(committed_values(&mut main, &words), Ok(vec![9]));
-        assert!(matches!(&main.at.prepared[..], [(_, events)] if events == NOT_STORED));
+        assert!(matches!(&main.at.prepared[..], [(_, events)] if events == EVENTS_NOT_STORED));
         assert!(
             committed_values(&mut main, "[|XA COMMIT 'a'").is_err_and(|e| e.contains("has no XA PREPARE"))
         );

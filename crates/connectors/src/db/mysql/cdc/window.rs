@@ -47,7 +47,7 @@ pub(super) struct ChunkWindow {
 /// Encodes a row's key into `key`.
 fn encode_key(projection: &TableProjection, row: Row<'_>, key: &mut Vec<u8>) {
     key.clear();
-    for text in projection.key_of(row) {
+    for text in projection.order_key_values(row) {
         key.extend(text.len().to_le_bytes());
         key.extend_from_slice(text);
     }
@@ -61,7 +61,7 @@ fn are_at_most<'a>(
 ) -> OperatorResult<Vec<bool>> {
     let Some(Change { projection, .. }) = changes.last() else { return Ok(Vec::new()) };
     let key =
-        |change: &Change| change.projection.literals(change.projection.key_of(change.row.row())).join(", ");
+        |change: &Change| change.projection.literals(change.projection.order_key_values(change.row.row())).join(", ");
     server.are_at_most(&changes.iter().map(key).collect::<Vec<_>>(), &projection.literals(last).join(", "))
 }
 
@@ -127,7 +127,7 @@ impl ChunkWindow {
         let changed: Vec<Change> =
             self.ahead_of_snapshot.into_values().filter(|change| change.is_new).collect();
         let are_within = match last {
-            Some(last) if !is_last => are_at_most(&changed, projection.key_of(last), server)?,
+            Some(last) if !is_last => are_at_most(&changed, projection.order_key_values(last), server)?,
             _ => vec![true; changed.len()],
         };
         changed

@@ -15,8 +15,8 @@ impl Session<'_> {
     pub(super) fn find_prepared(&mut self, xid: &str, commit: &Offset) -> OperatorResult<Spool> {
         let files = self.server.rows("cannot list the binlog files", "SHOW BINARY LOGS")?;
         let starts = files.into_iter().map(|[file]| Offset { file, bytes: 4 });
-        // An id can be reused, so the latest transaction that has it counts.
-        for start in starts.filter(|start| commit.reaches(start)).rev() {
+        // An XA id can be reused, so search backwards for the latest transaction with this id.
+        for start in starts.filter(|start| commit.is_at_or_after(start)).rev() {
             if let Some(events) = self.search_file(start, xid, commit)? {
                 return Ok(events);
             }
@@ -35,7 +35,7 @@ impl Session<'_> {
         let mut log =
             Transactions::new(start, self.settings.spec.pattern.clone(), self.sender.memory.clone());
         let mut found = None;
-        while log.at.offset.file == file && !log.at.offset.reaches(commit) {
+        while log.at.offset.file == file && !log.at.offset.is_at_or_after(commit) {
             if self.sender.signals.is_closed() {
                 return Err(reader_closed());
             }

@@ -27,7 +27,7 @@ impl Settings {
         let has_emitted = table.is_read || table.last.is_some();
         let history = Arc::make_mut(&mut table.columns);
         let leaves: Vec<_> =
-            catalog.leaves().filter(|leaf| catalog.streamed_as(leaf) == current.oid).collect();
+            catalog.leaves().filter(|leaf| catalog.streamed_oid(leaf) == current.oid).collect();
 
         let Some(read_before) = history.read.replace(projected_names().cloned().collect()) else {
             for column in leaves.iter().flat_map(|leaf| &leaf.columns) {

@@ -28,13 +28,13 @@ pub(super) struct Catalog {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PublicationDefinition {
     pub(super) oid: u32,
-    /// The transaction that last set its options or its owner.
+    /// The id of the transaction that last set the publication's options or owner.
     pub(super) version: u32,
-    /// Its whole row in `pg_publication`.
+    /// The publication's whole row in `pg_publication`.
     pub(super) definition: String,
     /// The value of `publish_via_partition_root`.
     pub(super) is_via_root: bool,
-    /// The statements that it does not publish, such as `UPDATE`.
+    /// The operations that the publication omits, such as `UPDATE`.
     pub(super) omitted: BTreeSet<String>,
 }
 
@@ -45,20 +45,20 @@ pub(super) struct TableDefinition {
     pub(super) name: String,
     /// The `relfilenode`, which changes when the table is rewritten or truncated.
     pub(super) file: u32,
-    /// Whether the options name it, or a table of which it is a partition.
+    /// Whether the connector options match this table or one of its partition ancestors.
     pub(super) is_matched: bool,
     pub(super) is_partitioned: bool,
     /// False for unlogged and foreign tables.
     pub(super) is_logged: bool,
-    /// The table of which it is a partition.
+    /// The OID of the parent table, if this is a partition.
     pub(super) parent: Option<u32>,
-    /// Whether it may have been a table of its own before it became a partition.
+    /// Whether this partition may have been a standalone table before it was attached.
     pub(super) was_attached: bool,
     pub(super) has_unmatched_children: bool,
     pub(super) has_full_identity: bool,
     pub(super) keys: Vec<KeyDefinition>,
     pub(super) columns: Vec<ColumnDefinition>,
-    /// The ways in which the publication includes it, from the table itself up to its root.
+    /// The publication entries that include this table, from the table itself up to its partition root.
     pub(super) entries: Vec<PublicationEntry>,
     /// The server's count of row changes that the publication omits. At most 1 for an unpublished table.
     pub(super) unpublished_writes: u64,
@@ -69,7 +69,7 @@ pub(super) struct KeyDefinition {
     pub(super) is_primary: bool,
     pub(super) is_deferrable: bool,
     pub(super) is_identity: bool,
-    /// The column numbers, without those of INCLUDE.
+    /// The key's column numbers, excluding INCLUDE columns.
     columns: Vec<i16>,
 }
 
@@ -78,28 +78,29 @@ pub(super) struct ColumnDefinition {
     pub(super) name: String,
     pub(super) number: i16,
     type_oid: u32,
-    /// The transaction that last altered it.
+    /// The id of the transaction that last altered the column.
     pub(super) version: u32,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_generated: bool,
     /// Whether ADD COLUMN gave the existing rows a value without rewriting them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) has_missing_value: bool,
-    /// Whether it has a default, or is NOT NULL.
+    /// Whether the column has a default, or is NOT NULL.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) has_default: bool,
-    /// The OID and text of each label of its enum type.
+    /// For an enum column, the OID and text of each label.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) labels: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PublicationEntry {
-    /// Changes when the table leaves the publication or its parent, even if it returns.
+    /// Identifies the membership. It changes when the table is removed from the publication or detached, even
+    /// if it is added again.
     id: String,
     /// The published table: the table itself, or an ancestor.
     pub(super) table: u32,
-    /// False for FOR ALL TABLES and FOR TABLES IN SCHEMA.
+    /// Whether the publication names the table. False for FOR ALL TABLES and FOR TABLES IN SCHEMA.
     pub(super) is_explicit: bool,
     pub(super) has_row_filter: bool,
 }
@@ -113,8 +114,8 @@ impl Catalog {
         self.publication.as_ref().is_some_and(|publication| publication.is_via_root)
     }
 
-    /// The OID under which the replication stream has the changes of a table.
-    pub(super) fn streamed_as(&self, table: &TableDefinition) -> u32 {
+    /// The OID under which a table's changes appear in the replication stream.
+    pub(super) fn streamed_oid(&self, table: &TableDefinition) -> u32 {
         match table.entries.last() {
             Some(entry) if self.is_via_root() => entry.table,
             _ => table.oid,
@@ -130,7 +131,7 @@ impl Catalog {
     pub(super) fn streamed_tables(&self) -> impl Iterator<Item = &TableDefinition> {
         self.tables.iter().filter(|table| {
             let has_changes = !table.is_partitioned || (self.is_via_root() && !table.entries.is_empty());
-            table.is_matched && has_changes && self.streamed_as(table) == table.oid
+            table.is_matched && has_changes && self.streamed_oid(table) == table.oid
         })
     }
 
@@ -146,7 +147,8 @@ impl TableDefinition {
         format!("{}.{}", quoted(&self.schema), quoted(&self.name))
     }
 
-    /// The FROM item for its rows and those of its partitions, but not those of inheriting tables.
+    /// The FROM item that selects the rows of this table and its partitions, but not the rows of inheriting
+    /// tables.
     pub(super) fn scan_target(&self) -> String {
         if self.is_partitioned { self.path() } else { format!("ONLY {}", self.path()) }
     }
@@ -170,7 +172,7 @@ impl TableDefinition {
         key.columns.iter().filter_map(|number| self.columns.iter().find(|column| column.number == *number))
     }
 
-    /// The progress of this table at the start of its capture.
+    /// Creates the initial capture progress of this table.
     pub(super) fn capture(&self, skips_snapshot: bool) -> Table {
         let primary_key = self.keys.iter().filter(|key| key.is_primary).flat_map(|key| self.key_columns(key));
         let key = primary_key.map(|column| {

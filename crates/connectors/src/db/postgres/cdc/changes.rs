@@ -14,7 +14,7 @@ use super::pgoutput::{Cell, Lsn, Message, Tuple};
 use super::progress::{Progress, Table};
 use super::relations::{
     CapturedRelation, Mode, Relations, WalCaptureSpec, describe_row, for_each_projected_cell,
-    no_old_rows_message, texts_of,
+    no_old_rows_message, text_values,
 };
 use super::rewind::row_values;
 use super::snapshot::push_values;
@@ -45,7 +45,7 @@ struct Transaction {
     /// The number of changes that were emitted before a restart.
     emitted: u64,
     id: u32,
-    /// The position after its commit, once that was received.
+    /// The LSN after the commit record, once the commit message was received.
     end: Option<Lsn>,
 }
 
@@ -94,7 +94,7 @@ impl Changes {
         self.transaction.as_ref().is_some_and(|transaction| transaction.changes < transaction.emitted)
     }
 
-    /// Whether this stream has passed no change of the relation, and will not skip the next one.
+    /// Whether the next change is the relation's first in this stream, and is not skipped as already emitted.
     pub(super) fn is_before_first_change(&self, relation: u32) -> bool {
         !self.relations.contains_key(&relation) && !self.is_replaying()
     }
@@ -198,7 +198,7 @@ impl Changes {
         }
         if let Some(new) = new {
             let has_value = |(at, _): &mut (usize, String)| new.cells().nth(*at) != Some(Cell::Null);
-            for (_, name) in captured.unwritten.extract_if(.., has_value) {
+            for (_, name) in captured.null_columns.extract_if(.., has_value) {
                 Arc::make_mut(&mut table.columns).written.insert(name);
             }
         }
@@ -206,7 +206,7 @@ impl Changes {
         let captured = &*captured;
         // An update that changes the key is emitted as a delete and an insert.
         let differs_in = |columns: &[usize]| match (old, new) {
-            (Some(old), Some(new)) => texts_of(old, columns) != texts_of(new, columns),
+            (Some(old), Some(new)) => text_values(old, columns) != text_values(new, columns),
             _ => false,
         };
         let is_key_changed = differs_in(&captured.identity) || differs_in(&captured.key);
@@ -218,7 +218,7 @@ impl Changes {
                 let (values, _) = row_values(captured, tuple, old, self.spec.projection.columns.len())?;
                 Ok(DeferredRow {
                     table: captured.table,
-                    key: table.sort_key(&texts_of(tuple, &captured.key)),
+                    key: table.sort_key(&text_values(tuple, &captured.key)),
                     values,
                 })
             };
@@ -252,7 +252,7 @@ impl Changes {
             (is_key_changed || self.spec.skips_snapshot) && self.spec.projection.marks_unchanged;
         let current_row = match new {
             Some(new) if fetches_omitted && has_omitted_values(captured, new, old) => {
-                fetch(table, &texts_of(new, &captured.identity))?
+                fetch(table, &text_values(new, &captured.identity))?
             }
             _ => None,
         };
@@ -274,7 +274,7 @@ impl Changes {
                 cell => rows.push(column, cell),
             });
             pushed.map_err(|e| {
-                OperatorError::fatal(format!("{}: {e}", describe_row(table, &texts_of(tuple, &captured.key))))
+                OperatorError::fatal(format!("{}: {e}", describe_row(table, &text_values(tuple, &captured.key))))
             })?;
             rows.end(kind, time, (&table.schema, &table.name));
             Ok(())

@@ -121,7 +121,7 @@ impl Settings {
         table.name.clone_from(&current.name);
 
         if (current.entries.is_empty() && !current.is_partitioned)
-            || catalog.streamed_as(current) != table.oid
+            || catalog.streamed_oid(current) != table.oid
         {
             return Err(self.fatal(format!(
                 "publication '{}' no longer includes table {table}, so changes are missing. {RESNAPSHOT}",
@@ -178,7 +178,7 @@ impl Settings {
         }
 
         let omits_truncate = catalog.publication.as_ref().is_some_and(|it| it.omitted.contains("TRUNCATE"));
-        if is_rewritten && (omits_truncate || catalog.streamed_as(table) != table.oid) {
+        if is_rewritten && (omits_truncate || catalog.streamed_oid(table) != table.oid) {
             self.report_divergence(format!(
                 "table {table} was truncated or rewritten, and publication '{publication}' does not show which"
             ))?;
@@ -195,15 +195,15 @@ impl Settings {
         stored: &Catalog,
         catalog: &Catalog,
     ) -> OperatorResult<()> {
-        for before in stored.leaves().filter(|leaf| stored.streamed_as(leaf) == root.oid) {
-            match catalog.table(before.oid).filter(|leaf| catalog.streamed_as(leaf) == root.oid) {
+        for before in stored.leaves().filter(|leaf| stored.streamed_oid(leaf) == root.oid) {
+            match catalog.table(before.oid).filter(|leaf| catalog.streamed_oid(leaf) == root.oid) {
                 Some(current) => self.check_table(before, current, catalog)?,
                 None => self.report_divergence(format!("partition {before} was dropped or detached"))?,
             }
         }
 
-        for leaf in catalog.leaves().filter(|leaf| catalog.streamed_as(leaf) == root.oid) {
-            if stored.table(leaf.oid).is_some_and(|before| stored.streamed_as(before) == root.oid) {
+        for leaf in catalog.leaves().filter(|leaf| catalog.streamed_oid(leaf) == root.oid) {
+            if stored.table(leaf.oid).is_some_and(|before| stored.streamed_oid(before) == root.oid) {
                 continue;
             }
             self.check_logged(leaf)?;

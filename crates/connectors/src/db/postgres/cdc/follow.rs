@@ -119,7 +119,7 @@ impl Settings {
         }
     }
 
-    /// Streams changes. `visible` has the transactions whose DDL the catalog of `emitted` includes.
+    /// Streams changes. `visible` is the transaction snapshot in which the catalog in `emitted` was read.
     fn follow(
         &self,
         emitted: &mut Progress,
@@ -165,7 +165,8 @@ impl Settings {
                     match self.has_catalog_changed(emitted, &mut visible) {
                         Ok(true) => end = Some(StreamEnd::CatalogChanged),
                         Ok(false) => {}
-                        // The stream itself detects an unavailable server.
+                        // No warning is needed, because the replication stream itself detects an unavailable
+                        // server.
                         Err(error) if error.is_recoverable() => tracing::debug!("{error}"),
                         Err(error) => notice::warn(format_args!("cannot check for DDL: {error}")),
                     }
@@ -220,7 +221,7 @@ impl Settings {
         let Some(transaction) = changes.transaction_id() else { return Ok(None) };
 
         let mut delay = Duration::ZERO;
-        while !visible.has(transaction) {
+        while !visible.contains(transaction) {
             std::thread::sleep(std::mem::replace(&mut delay, VISIBILITY_POLL_INTERVAL));
             if sender.signals.is_closed() {
                 return Ok(Some(StreamEnd::Closed));
@@ -233,7 +234,7 @@ impl Settings {
         if !changes.is_before_first_change(relation.id) {
             return Ok(None);
         }
-        let joining = pending.joining_at_first_change(relation.id);
+        let joining = pending.capturable_from_first_change(relation.id);
         Ok(joining.map(|table| StreamEnd::FirstChange(table.capture(false))))
     }
 

@@ -55,7 +55,8 @@ impl Settings {
         let query = "SELECT system_identifier, left(pg_walfile_name(pg_current_wal_lsn()), 8) FROM pg_control_system()";
         let failed = self.failed("cannot query the system identifier");
         let rows = match connection.query(query) {
-            // Some servers restrict this to administrators. A change of server then goes undetected.
+            // Some servers allow this query only to administrators. A switch to another server then goes
+            // undetected.
             Err(failure) if failure.is("42501") => {
                 connection.settle().map(|()| Vec::new()).map_err(failed)?
             }
@@ -109,7 +110,7 @@ fn timeline_end(timeline: u32, history: &str) -> Option<Lsn> {
     let timeline = timeline.to_string();
     history.lines().find_map(|line| {
         let mut words = line.split_whitespace();
-        (words.next() == Some(&timeline)).then(|| parse_lsn(words.next()?))?
+        if words.next() == Some(&timeline) { parse_lsn(words.next()?) } else { None }
     })
 }
 

@@ -12,16 +12,16 @@ use super::{CONNECTOR, address};
 use crate::api::connector::OptionMap;
 use crate::db::postgres::client::Connection;
 
-/// The option that holds the suffix.
-pub(super) const SUFFIX: &str = "slot.suffix";
+/// The option that holds the suffix of the slot name.
+pub(super) const SUFFIX_OPTION: &str = "slot.suffix";
 /// PostgreSQL's limit on the length of a slot name.
 const MAX_NAME_CHARS: usize = 63;
 /// How long to wait for the server, and for the job's replication connection to close.
 pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The SQLSTATEs of a slot that does not exist, and of one that is in use.
-const NO_SLOT: &str = "42704";
-pub(super) const IN_USE: &str = "55006";
+const NO_SUCH_SLOT: &str = "42704";
+pub(super) const SLOT_IN_USE: &str = "55006";
 
 /// The name of the slot. A long `slot.name` is shortened, and a checksum keeps such names distinct.
 pub(super) fn slot_name(name: &str, suffix: &str) -> String {
@@ -36,23 +36,23 @@ pub(super) fn slot_name(name: &str, suffix: &str) -> String {
     format!("{start}{:08x}_{suffix}", crc32fast::hash(name.as_bytes()))
 }
 
-/// Whether a job may read the table through another slot than the one that it names.
-fn is_replaceable(options: &OptionMap) -> bool {
+/// Whether a job may use its own suffixed slot instead of the slot that the table names.
+fn may_use_own_slot(options: &OptionMap) -> bool {
     let resumes_slot =
         options.get("scan.startup.mode").is_some_and(|mode| mode.eq_ignore_ascii_case("committed-offset"));
     slot_of(options).is_some() && !resumes_slot
 }
 
 pub(crate) fn assign(options: &mut OptionMap, suffix: &str) {
-    if is_replaceable(options) {
-        options.insert(SUFFIX.to_owned(), suffix.to_owned());
+    if may_use_own_slot(options) {
+        options.insert(SUFFIX_OPTION.to_owned(), suffix.to_owned());
     }
 }
 
 pub(crate) fn describe_release(options: &OptionMap) -> Option<String> {
     let Slot { name, place, drop } = slot_of(options)?;
     let kept = format!("is kept and retains WAL; unless another job needs it, run {drop}");
-    Some(if is_replaceable(options) {
+    Some(if may_use_own_slot(options) {
         format!(
             "The table's replication slot '{name}_…' at {place} is dropped with its job. If a slot named \
              '{name}' exists, it {kept}"
@@ -70,7 +70,7 @@ pub(crate) fn release(options: &OptionMap) -> Result<(), String> {
              another job needs it, run {drop}"
         )
     };
-    if !is_replaceable(options) || options.get(SUFFIX).is_none_or(String::is_empty) {
+    if !may_use_own_slot(options) || options.get(SUFFIX_OPTION).is_none_or(String::is_empty) {
         return Err(remains("it does not belong to this job alone"));
     }
 
@@ -81,10 +81,10 @@ pub(crate) fn release(options: &OptionMap) -> Result<(), String> {
     let started = Instant::now();
     loop {
         match Connection::open(&address).and_then(|mut connection| connection.query(&drop)) {
-            Err(failure) if failure.is(IN_USE) && started.elapsed() < RELEASE_TIMEOUT => {
+            Err(failure) if failure.is(SLOT_IN_USE) && started.elapsed() < RELEASE_TIMEOUT => {
                 std::thread::sleep(RETRY_INTERVAL);
             }
-            Err(failure) if !failure.is(NO_SLOT) => return Err(remains(&failure.message)),
+            Err(failure) if !failure.is(NO_SUCH_SLOT) => return Err(remains(&failure.message)),
             _ => return Ok(()),
         }
     }
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slot_names_fit_and_stay_distinct() {
+    fn long_slot_names_are_shortened_and_stay_distinct() {
         assert_eq!(slot_name("orders", ""), "orders");
         assert_eq!(slot_name("orders", "total_0a1b2c3d"), "orders_total_0a1b2c3d");
         let [one, other] = ["1", "2"].map(|end| slot_name(&("x".repeat(62) + end), "total_0a1b2c3d"));

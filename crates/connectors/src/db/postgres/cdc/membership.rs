@@ -26,8 +26,9 @@ pub(super) struct PendingTables {
 }
 
 impl PendingTables {
-    /// The new table with this OID, unless the stream may have changes from before it became a partition.
-    pub(super) fn joining_at_first_change(&self, oid: u32) -> Option<&TableDefinition> {
+    /// The pending table with this OID, if its capture can start at its first change. `None` if the stream
+    /// may have changes from before the table was attached as a partition.
+    pub(super) fn capturable_from_first_change(&self, oid: u32) -> Option<&TableDefinition> {
         let table = self.added.iter().find(|table| table.oid == oid)?;
         (!table.was_attached || table.entries.iter().all(|entry| entry.is_explicit)).then_some(table)
     }
@@ -56,7 +57,8 @@ impl Settings {
             }
 
             if let Err(error) = self.prepare_table(connection, server, table) {
-                // An empty table can wait: its replica identity is usually set by the next statement.
+                // An empty table is retried later, because the next statement usually sets its replica
+                // identity.
                 let is_strict = self.spec.divergence == DivergenceMode::Fail;
                 if error.is_recoverable() || (is_strict && self.has_row(connection, table, "true")?) {
                     return Err(error);
@@ -147,7 +149,7 @@ impl Settings {
         progress.tables.extend(pending.added.iter().map(|table| table.capture(false)));
 
         if progress.tables.is_empty() {
-            let root = empty_root(&progress.catalog)
+            let root = placeholder_root(&progress.catalog)
                 .ok_or_else(|| self.fatal("all captured tables were dropped"))?;
             progress.tables.push(root.capture(true));
         }
@@ -155,8 +157,9 @@ impl Settings {
     }
 }
 
-/// A partitioned table, which stands for its future partitions while there is no other table to capture.
-pub(super) fn empty_root(catalog: &Catalog) -> Option<&TableDefinition> {
+/// The root of a matched partitioned table. It is the placeholder for future partitions while there is no
+/// other table to capture.
+pub(super) fn placeholder_root(catalog: &Catalog) -> Option<&TableDefinition> {
     let table = catalog.tables.iter().find(|table| table.is_matched && table.is_partitioned)?;
     Some(catalog.root(table))
 }

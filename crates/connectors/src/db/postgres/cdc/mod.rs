@@ -113,7 +113,7 @@ struct Settings {
     create: Publication,
     start: PostgresStartupMode,
     spec: WalCaptureSpec,
-    /// `None` leaves the mode to the job's state.
+    /// The divergence mode. If `None`, `is_strict` in the job's progress decides.
     divergence: Option<DivergenceMode>,
     /// Whether new matching tables are captured. New partitions always are.
     adds_tables: bool,
@@ -195,7 +195,7 @@ fn table_source(
         schema: options.required("schema-name")?.to_owned(),
         table: options.required("table-name")?.to_owned(),
         slot: options.required("slot.name")?.to_owned(),
-        slot_suffix: options.get(job_slot::SUFFIX).unwrap_or_default().to_owned(),
+        slot_suffix: options.get(job_slot::SUFFIX_OPTION).unwrap_or_default().to_owned(),
         max_checkpoint_delay: options.duration(MAX_CHECKPOINT_DELAY.name, Duration::ZERO)?,
         failover: debezium.bool("slot.failover", false)?,
         publication,
@@ -226,7 +226,7 @@ fn table_source(
     }
     if settings.slot_suffix.len() > MAX_SLOT_SUFFIX_CHARS || !settings.slot_suffix.chars().all(is_name) {
         let expected = format!("at most {MAX_SLOT_SUFFIX_CHARS} lower-case letters, digits and underscores");
-        return Err(options.invalid(job_slot::SUFFIX, &settings.slot_suffix, &expected));
+        return Err(options.invalid(job_slot::SUFFIX_OPTION, &settings.slot_suffix, &expected));
     }
     options.finish()?;
     let description =

@@ -3,7 +3,7 @@
 use streamkeeper_formats::declared::{OptionSpec, choice, flag, needless, secret, text};
 use streamkeeper_formats::infinity::INFINITY;
 
-use super::job_slot::SUFFIX;
+use super::job_slot::SUFFIX_OPTION;
 use crate::db::cdc::{APPEND_ONLY, DIVERGENCE_MODE, MAX_CHECKPOINT_DELAY};
 
 pub(super) const OPTIONS: &[OptionSpec] = &[
@@ -20,7 +20,7 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
         "the replication slot, which is created if it does not exist. Each table of a script needs \
          its own",
     ),
-    text(SUFFIX, "none", "appended to `slot.name`; a materialized table sets it to get its own slot"),
+    text(SUFFIX_OPTION, "none", "appended to `slot.name`; a materialized table sets it to get its own slot"),
     choice(
         "changelog-mode",
         &["all", "upsert"],

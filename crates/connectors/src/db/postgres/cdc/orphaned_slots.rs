@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use streamkeeper_formats::options::Options;
 
-use super::job_slot::{SUFFIX, slot_name};
+use super::job_slot::{SUFFIX_OPTION, slot_name};
 use super::{CONNECTOR, address};
 use crate::db::postgres::client::{Connection, literal};
 
@@ -41,7 +41,7 @@ pub fn slot_of(table: &BTreeMap<String, String>) -> Option<Slot> {
     }
     let host = option("hostname")?;
     let port = option("port").unwrap_or("5432");
-    let name = slot_name(option("slot.name")?, option(SUFFIX).unwrap_or_default());
+    let name = slot_name(option("slot.name")?, option(SUFFIX_OPTION).unwrap_or_default());
     Some(slot(&name, &format!("{host}:{port}/{}", option("database-name")?)))
 }
 

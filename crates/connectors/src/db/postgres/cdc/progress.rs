@@ -57,7 +57,7 @@ pub(super) struct Table {
     /// The number of rows emitted and not retracted, if that is known.
     #[serde(default)]
     pub(super) row_count: Option<i64>,
-    /// The value of [`Progress::within`] after which its key counts as deferrable.
+    /// The value of [`Progress::within`] after which the table's key is treated as deferrable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) deferrable_since: Option<(Lsn, u64)>,
     #[serde(default, with = "shared")]

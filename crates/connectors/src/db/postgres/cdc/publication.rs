@@ -158,7 +158,8 @@ impl Settings {
         }
 
         if !blocked.is_empty() {
-            // Another publication may block them already, as on an insert-only table without a key.
+            // Ignore tables whose writes another publication already blocks, such as an insert-only table
+            // without a key.
             connection.query("ROLLBACK TO unpublished")?;
             for table in blocked {
                 if self.probe_writes(connection, &table.path)?.is_none() {
@@ -172,8 +173,8 @@ impl Settings {
         Ok(None)
     }
 
-    /// Detects DDL that has made a published table reject writes, and restores them if the publication is
-    /// ours.
+    /// Detects DDL that has made a published table reject writes. If a job created the publication,
+    /// unpublishes the table so that writes succeed again.
     pub(super) fn check_writes(
         &self,
         connection: &mut Connection,
@@ -194,7 +195,7 @@ impl Settings {
             let Some(blocked) = blocked else { continue };
 
             let reason = blocked.reason.trim_end_matches('.');
-            match self.withdraw(table, catalog) {
+            match self.unpublish_blocked(table, catalog) {
                 Ok(true) => {
                     return Err(self.fatal(format!(
                         "table {} was removed from publication '{}', because DDL made the application's UPDATE \
@@ -216,7 +217,7 @@ impl Settings {
 
     /// Unpublishes a blocked table and the other matched tables, to which the same DDL may apply. Returns
     /// false, and changes nothing, if the publication is not ours or the table would still be blocked.
-    fn withdraw(&self, table: &TableDefinition, catalog: &Catalog) -> Result<bool, DatabaseError> {
+    fn unpublish_blocked(&self, table: &TableDefinition, catalog: &Catalog) -> Result<bool, DatabaseError> {
         let mut connection = Connection::open(&self.address)?;
         let comment = connection.query(&format!(
             "SELECT obj_description(oid, 'pg_publication') FROM pg_publication WHERE pubname = {}",

@@ -46,14 +46,15 @@ pub(super) struct CapturedRelation {
     /// The projected columns that were added after these messages were logged. They read as NULL.
     absent: Vec<usize>,
     /// The positions and names of the unread columns that have been NULL in all rows so far.
-    pub(super) unwritten: Vec<(usize, String)>,
+    pub(super) null_columns: Vec<(usize, String)>,
 }
 
 /// The relations described so far, by OID; `None` if a relation is not captured.
 pub(super) type Relations = HashMap<u32, Option<CapturedRelation>>;
 
 impl WalCaptureSpec {
-    /// Records the layout of a relation's next messages. The progress must have a catalog that is no older.
+    /// Records a relation's column layout for the messages that follow. The catalog in `progress` must be at
+    /// least as recent as the relation message.
     pub(super) fn describe(
         &self,
         relations: &mut Relations,
@@ -108,7 +109,7 @@ impl WalCaptureSpec {
         }
 
         let names = relation.columns.iter().map(|(name, _)| name.clone()).enumerate();
-        let unwritten = names
+        let null_columns = names
             .filter(|(at, name)| columns[*at].is_none() && !table.columns.written.contains(name))
             .collect();
 
@@ -137,7 +138,7 @@ impl WalCaptureSpec {
             identity,
             has_full_identity: relation.identity == b'f',
             absent,
-            unwritten,
+            null_columns,
         })
     }
 }
@@ -152,7 +153,7 @@ pub(super) fn no_old_rows_message(table_label: &str) -> String {
 }
 
 /// The text values of these columns. A NULL or omitted value is empty.
-pub(super) fn texts_of<'a>(tuple: Tuple<'a>, columns: &[usize]) -> Vec<&'a [u8]> {
+pub(super) fn text_values<'a>(tuple: Tuple<'a>, columns: &[usize]) -> Vec<&'a [u8]> {
     let mut texts: Vec<&[u8]> = vec![&[]; columns.len()];
     for (at, cell) in tuple.cells().enumerate() {
         if let (Cell::Text(text), Some(index)) = (cell, columns.iter().position(|column| *column == at)) {

@@ -6,7 +6,7 @@ use std::time::Instant;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 use streamkeeper_formats::options::Options;
 
-use super::job_slot::{IN_USE, RELEASE_TIMEOUT, RETRY_INTERVAL};
+use super::job_slot::{SLOT_IN_USE, RELEASE_TIMEOUT, RETRY_INTERVAL};
 use super::orphaned_slots::{Slot, slot_of};
 use super::{CONNECTOR, address};
 use crate::api::connector::OptionMap;
@@ -30,7 +30,7 @@ pub(crate) fn drop_slot(table_options: &OptionMap, is_first_attempt: bool) -> Op
     while started.elapsed() < RELEASE_TIMEOUT {
         match connection.query(&statement) {
             Ok(_) => return Ok(()),
-            Err(error) if error.is(IN_USE) => {
+            Err(error) if error.is(SLOT_IN_USE) => {
                 connection.settle().map_err(|error| error.during(&operation))?
             }
             Err(error) => return Err(error.during(&operation)),

@@ -11,7 +11,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::pgoutput::{self, Cell, Lsn, Message, Tuple};
 use super::progress::{Progress, Table};
-use super::relations::{CapturedRelation, Relations, WalCaptureSpec, for_each_projected_cell, texts_of};
+use super::relations::{CapturedRelation, Relations, WalCaptureSpec, for_each_projected_cell, text_values};
 use super::visibility::VisibleTransactions;
 use crate::db::cdc::RESNAPSHOT;
 
@@ -41,7 +41,8 @@ pub(super) struct TableUndo {
     pub(super) rows: BTreeMap<Vec<u8>, OriginalRow>,
     /// For a table without a key: each row's original count minus its current count.
     pub(super) counts: HashMap<RowValues, i64>,
-    /// The same by key, for a deferrable key. There, the first change of a key may be that of its next owner.
+    /// Like `counts`, but by key, for a table with a deferrable key. The first change to such a key may come
+    /// from the row that takes the key over.
     keyed_counts: HashMap<(Vec<u8>, RowValues), i64>,
     /// The key after which the snapshot resumes. Rows up to it are ignored.
     resume_after: Option<Vec<u8>>,
@@ -107,7 +108,7 @@ impl<'a> Rewind<'a> {
         match pgoutput::decode(message).map_err(malformed)? {
             Message::Begin { commit, transaction, .. } => {
                 self.lsn = self.lsn.max(commit);
-                self.is_visible = self.visible.has(transaction);
+                self.is_visible = self.visible.contains(transaction);
             }
             Message::Relation(relation) => {
                 self.spec.describe(&mut self.relations, &relation, self.progress)?;
@@ -144,7 +145,7 @@ impl<'a> Rewind<'a> {
 
         let fields = &self.spec.projection.columns;
         let read = |tuple, old| row_values(captured, tuple, old, fields.len());
-        let key = |tuple| table.sort_key(&texts_of(tuple, &captured.key));
+        let key = |tuple| table.sort_key(&text_values(tuple, &captured.key));
         // An insert has the whole row under any replica identity.
         let has_whole_rows = captured.has_full_identity || is_insert;
         if table.key.is_empty() || (table.deferrable_since.is_some() && has_whole_rows) {

@@ -7,7 +7,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 
 use super::catalog::{Catalog, TableDefinition};
 use super::identity::Server;
-use super::membership::empty_root;
+use super::membership::placeholder_root;
 use super::pgoutput::{Lsn, format_lsn, parse_lsn};
 use super::progress::{Progress, Table, TransactionSnapshot};
 use super::publication::unpublished_tables;
@@ -105,7 +105,7 @@ impl Settings {
 
     /// The tables that a new job captures.
     fn tables(&self, catalog: &Catalog, is_read: bool) -> OperatorResult<Vec<Table>> {
-        if let Some(leaf) = catalog.leaves().find(|leaf| catalog.table(catalog.streamed_as(leaf)).is_none()) {
+        if let Some(leaf) = catalog.leaves().find(|leaf| catalog.table(catalog.streamed_oid(leaf)).is_none()) {
             return Err(self.fatal(format!(
                 "publication '{}' publishes the changes of {leaf} as those of its partitioned table \
                  (publish_via_partition_root). Name that table in 'table-name', or set a new \
@@ -118,7 +118,7 @@ impl Settings {
         tables.sort_by(|a, b| (&a.schema, &a.name).cmp(&(&b.schema, &b.name)));
         if tables.is_empty() {
             let missing = || self.fatal(format!("there is no table {}.{}", self.schema, self.table));
-            tables.push(empty_root(catalog).ok_or_else(missing)?.capture(true));
+            tables.push(placeholder_root(catalog).ok_or_else(missing)?.capture(true));
         }
         Ok(tables)
     }

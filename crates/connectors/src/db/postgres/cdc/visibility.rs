@@ -23,7 +23,7 @@ impl VisibleTransactions {
         Some(Self { next, running: running.collect::<Option<_>>()? })
     }
 
-    pub(super) fn has(&self, transaction: u32) -> bool {
+    pub(super) fn contains(&self, transaction: u32) -> bool {
         // Transaction ids wrap around.
         (transaction.wrapping_sub(self.next) as i32) < 0 && !self.running.contains(&transaction)
     }
@@ -36,10 +36,10 @@ mod tests {
     #[test]
     fn only_finished_transactions_are_visible_even_across_wraparound() {
         let visible = VisibleTransactions::parse("10:20:10,14").expect("a snapshot");
-        let found: Vec<u32> = (8..22).filter(|number| visible.has(*number)).collect();
+        let found: Vec<u32> = (8..22).filter(|number| visible.contains(*number)).collect();
         assert_eq!(found, [8, 9, 11, 12, 13, 15, 16, 17, 18, 19]);
         let visible = VisibleTransactions::parse("4294967290:4294967298:").expect("a snapshot");
-        assert!(visible.has(u32::MAX) && visible.has(1) && !visible.has(2));
+        assert!(visible.contains(u32::MAX) && visible.contains(1) && !visible.contains(2));
         assert_eq!([VisibleTransactions::parse("1:2"), VisibleTransactions::parse("1:2:x")], [None, None]);
     }
 }

@@ -35,7 +35,7 @@ struct Shared {
 
 #[derive(Default)]
 struct State {
-    /// `None`: compaction is disabled.
+    /// The compaction options, or `None` if compaction is disabled.
     options: Option<CompactionOptions>,
     backlog: Backlog,
     has_seen_commit: bool,
@@ -43,7 +43,7 @@ struct State {
     thread: Option<JoinHandle<()>>,
 }
 
-/// What the sink has committed since the last pass started.
+/// The commits and data files that the sink has added since the last pass started.
 #[derive(Default)]
 struct Backlog {
     commits: i64,
@@ -91,7 +91,7 @@ impl BackgroundCompactor {
     /// Counts a commit of the sink towards the schedule.
     pub(in crate::iceberg::write) fn on_commit(&self, sequence: i64, files: &[ContentFile]) {
         let mut state = self.shared.state();
-        // All earlier commits count too, or a job that restarts often would never compact.
+        // The first commit also counts all earlier commits, or a job that restarts often would never compact.
         state.backlog.commits += if state.has_seen_commit { 1 } else { sequence };
         state.has_seen_commit = true;
         for file in files.iter().filter(|file| file.content == Content::Data) {
@@ -160,7 +160,7 @@ impl Shared {
         }
     }
 
-    /// Waits for the next pass, and returns its options. `None`: there is no further pass.
+    /// Waits for the next pass, and returns its options. Returns `None` if there is no further pass.
     fn wait_until_due(&self, cooldown: Duration, has_work_left: bool) -> Option<CompactionOptions> {
         let since = Instant::now();
         let mut state = self.state();

@@ -28,14 +28,15 @@ use crate::iceberg::write::snapshot::{CompactionManifests, PendingSnapshot};
 use crate::iceberg::write::{check_writable, retry_delay};
 
 const MAX_ATTEMPTS: u32 = 50;
-/// The sink of the same job waits for any further attempt, so that frequent checkpoints cannot starve a pass.
+/// The number of commit attempts without the commit lock. Later attempts block the job's sink, so that
+/// frequent checkpoints cannot starve a pass.
 const OPTIMISTIC_ATTEMPTS: u32 = 1;
 /// Maximum retries after transient catalog or storage failures.
 const MAX_FAILURES: u32 = 4;
 
 impl Compaction {
-    /// Commits the rewrites that are still valid, and drops the others. With `is_atomic`, they are all or
-    /// none.
+    /// Commits the rewrites that are still valid, and drops the others. With `is_atomic`, either all rewrites
+    /// are committed or none.
     pub(super) fn commit(
         &mut self,
         base: &Table,
@@ -99,7 +100,7 @@ impl Compaction {
         let planned_count = rewrites.len();
         self.drop_invalid(&table, sequence, rewrites, is_atomic)?;
         let outdated =
-            manifests.take_if(|written| rewrites.len() < planned_count || !written.apply_to(&self.listing));
+            manifests.take_if(|written| rewrites.len() < planned_count || !written.is_valid_for(&self.listing));
         if let Some(outdated) = outdated
             && undecided.is_empty()
         {
@@ -187,7 +188,8 @@ impl Compaction {
     }
 }
 
-/// Whether a file that was added to the partition later would miss rows that the rewrite has moved.
+/// Whether a concurrently added delete file targets rows that the rewrite has moved, and so would no longer
+/// delete them.
 fn conflicts(table: &Table, rewrite: &PartitionRewrite, file: &ContentFile) -> OperatorResult<bool> {
     Ok(match (file.content, referenced_file(file)) {
         (Content::Data, _) => false,

@@ -40,15 +40,15 @@ pub(super) struct Compaction {
     branch: String,
     listing: FileListing,
     is_cancelled: Arc<AtomicBool>,
-    /// The sink holds it while it commits. A pass takes it only after losing the race for a commit
-    /// repeatedly.
+    /// The lock that the sink holds while it commits. A pass takes it only after its optimistic commit
+    /// attempts have failed.
     commit_lock: Arc<Mutex<()>>,
     /// The table's sequence number at the first pass.
     first_sequence: Option<i64>,
     totals: CompactionTotals,
 }
 
-/// What the committed passes have done.
+/// The file and byte counts of all committed passes.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct CompactionTotals {
     pub(super) rewritten_data_files: i64,
@@ -79,7 +79,7 @@ impl Compaction {
         }
     }
 
-    /// Runs passes until no work is left. `None`: it has given up after conflicts.
+    /// Runs passes until no work is left. Returns `None` after too many conflicts.
     pub(super) fn run_to_end(
         mut self,
         options: &CompactionOptions,

@@ -26,12 +26,13 @@ pub(in crate::iceberg::write) struct CompactionOptions {
     /// A pass starts no further rewrite of data files after this many bytes.
     pub(super) max_bytes: i64,
     pub(super) codec: String,
-    /// A procedure call also merges files of dissimilar size, and rewrites those of earlier partition specs.
+    /// Whether a procedure call started the compaction. It then also merges files of dissimilar size, and
+    /// rewrites files of earlier partition specs.
     pub(in crate::iceberg::write) is_on_demand: bool,
     pub(super) schedule: Schedule,
 }
 
-/// A background pass starts when any of these is reached.
+/// The thresholds of background compaction. A pass starts when any of them is reached.
 #[derive(Debug, Clone)]
 pub(super) struct Schedule {
     pub(super) commits: i64,
@@ -111,7 +112,7 @@ impl CompactionOptions {
         Ok(true)
     }
 
-    /// Smaller data files are merged.
+    /// The size below which data files are merged.
     pub(super) fn min_file_bytes(&self) -> i64 {
         self.min_file_bytes.unwrap_or(self.target_file_bytes * 3 / 4).min(self.target_file_bytes)
     }

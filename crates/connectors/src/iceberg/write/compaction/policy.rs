@@ -5,20 +5,20 @@
 
 use super::options::CompactionOptions;
 
-/// What opening a file costs a reader, in bytes.
+/// The cost of opening a file, expressed as an equivalent number of bytes read.
 const FILE_COST_BYTES: i64 = 16 << 10;
 /// Position delete files of up to this many rows are always merged with new deletes.
 const SMALL_DELETE_ROWS: u64 = 4_096;
-/// A larger one is merged if it has at most this many times the rows of all smaller ones.
+/// A larger position delete file is merged if it has at most this many times the rows of all smaller ones.
 const MAX_DELETE_RATIO: u64 = 4;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct DataFileStats {
     pub(super) bytes: i64,
-    /// The fraction of its rows that are deleted.
+    /// The fraction of the file's rows that are deleted.
     pub(super) deleted_ratio: f64,
     pub(super) delete_files: usize,
-    /// It is rewritten whatever its size.
+    /// Whether the file is rewritten regardless of its size.
     pub(super) is_forced: bool,
 }
 

@@ -59,7 +59,7 @@ struct DataFile<'a> {
     entry: &'a Entry,
     /// The position delete files that refer only to this file, smallest first.
     own_deletes: Vec<&'a Entry>,
-    /// The further rows that other delete files delete.
+    /// The positions of the additional rows that other delete files delete.
     new_positions: RoaringTreemap,
     has_equality_deletes: bool,
     delete_file_count: usize,
@@ -249,7 +249,8 @@ impl<'a> Rewriter<'a> {
         DataFileStats {
             bytes: data.bytes,
             deleted_ratio: (own_rows + file.new_positions.len() as f64) / data.records.max(1) as f64,
-            // A procedure call must end, even if new deletes keep arriving for the files that it has written.
+            // Ignore the delete file count of newly written files, so that a procedure call ends even if new
+            // deletes keep arriving.
             delete_files: if is_old { file.delete_file_count } else { 0 },
             is_forced: is_old && (self.options.rewrites_all || has_old_spec),
         }
@@ -280,7 +281,7 @@ impl<'a> Rewriter<'a> {
             let batch = writer.layout().batch(&chunk.columns)?;
 
             writer.write(&filter_record_batch(&batch, &BooleanArray::from(is_live))?)?;
-            writer.make_room()?;
+            writer.enforce_memory_limit()?;
             rewrite.added.extend(writer.take_closed());
         }
         Ok(())
