@@ -57,8 +57,8 @@ pub enum ColumnChange<'a> {
     },
 }
 
-/// The option in which a catalog lists the columns that were added to a table, oldest first. An INSERT that
-/// was written before they existed omits them.
+/// The table option in which a catalog lists the columns that were added to the table, oldest first. An
+/// INSERT statement that predates these columns omits them.
 pub const ADDED_COLUMNS: &str = "added-columns";
 
 /// The names in the option [`ADDED_COLUMNS`], which are separated by `;`.

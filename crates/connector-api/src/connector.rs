@@ -80,7 +80,7 @@ pub struct SinkConnector {
 /// The metadata columns that a connector provides.
 #[derive(Clone, Copy)]
 pub struct MetadataKeys {
-    /// The keys of `METADATA FROM`, for messages.
+    /// The supported `METADATA FROM` keys, as a human-readable list for error messages.
     pub keys: &'static str,
     /// Returns the data type of a metadata key.
     pub type_of: fn(&str) -> Option<DataType>,

@@ -77,7 +77,7 @@ impl ScanRequest {
     }
 }
 
-/// What a statement writes to a table.
+/// The columns, row kinds and write mode that an INSERT requests from a sink.
 #[derive(Debug, Clone, Default)]
 pub struct SinkRequest {
     /// The metadata columns to write, which follow the physical columns.
