@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn roles_have_the_names_of_the_java_driver() {
+    fn role_names_match_the_jdbc_driver() {
         assert_eq!(TargetServerType::of("master"), Ok(TargetServerType::Primary));
         assert_eq!(TargetServerType::of("preferSecondary"), Ok(TargetServerType::PreferSecondary));
         assert!(TargetServerType::of("first").is_err_and(|e| e.contains("preferPrimary")));

@@ -52,7 +52,7 @@ const RECOVERY_BY_CODE: &[(ErrorRecovery, &[u64])] = &[
     (ErrorRecovery::Wrong, &[1220, 1236, 1373, 1381, 1665]),
 ];
 
-/// The recovery on an established connection, where an unknown error restarts the job.
+/// Classifies an error on an established connection. An unlisted general error restarts the job.
 pub(super) fn recovery_for(number: u64, sql_state: Option<&[u8]>) -> ErrorRecovery {
     match RECOVERY_BY_CODE.iter().find(|(_, numbers)| numbers.contains(&number)) {
         Some((recovery, _)) => *recovery,

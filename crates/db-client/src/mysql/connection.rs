@@ -299,7 +299,7 @@ impl Connection {
     pub fn event(&mut self) -> Result<&[u8], DatabaseError> {
         match self.0.receive_up_to(MAX_EVENT_BYTES)? {
             [0, event @ ..] => Ok(event),
-            // The server shuts down.
+            // The server ends the stream when it shuts down.
             _ => Err(DatabaseError::lost(&io::ErrorKind::UnexpectedEof.into())),
         }
     }
@@ -384,7 +384,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_number_of_rows_is_read_in_every_language() {
+    fn record_count_is_parsed_from_localized_messages() {
         assert_eq!(record_count(Reader(b"\x29Records: 12  Duplicates: 1  Warnings: 0...")), Some(12));
         assert_eq!(record_count(Reader("Datensätze: 7  Duplikate: 0".as_bytes())), Some(7));
         assert_eq!(record_count(Reader(b"")), None);

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_are_read_as_the_java_driver_reads_them() {
+    fn url_parsing_matches_the_jdbc_driver() {
         let url = "jdbc:postgresql://a,[::1]:5433/shop?user=al&password=p%26%40&reWriteBatchedInserts=true";
         assert_eq!(parse(url), Ok(("a:5432,::1:5433/shop".into(), "al".into(), Some("p&@".into()))));
         assert_eq!(

@@ -34,13 +34,14 @@ const RECOVERY_BY_CODE: &[(&str, ErrorRecovery)] = &[
     ("72000", ErrorRecovery::TryAgain),
 ];
 
-/// The classes whose other codes blame the statement, its values or the settings.
+/// The SQLSTATE classes whose unlisted codes are permanent: the statement, its values or the settings are
+/// wrong.
 const PERMANENT_CLASSES: &[&str] = &[
     "09", "0A", "0B", "0L", "0P", "20", "21", "22", "23", "24", "25", "26", "27", "28", "2B", "2D", "2F",
     "34", "38", "39", "3B", "3D", "3F", "42", "44", "54", "P0",
 ];
 
-/// The recovery on an established connection, where an unknown error restarts the job.
+/// Classifies an error on an established connection. An unknown error restarts the job.
 pub(super) fn recovery_for(code: &str) -> ErrorRecovery {
     match RECOVERY_BY_CODE.iter().find(|(prefix, _)| code.starts_with(prefix)) {
         Some((_, recovery)) => *recovery,

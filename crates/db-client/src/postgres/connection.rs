@@ -475,5 +475,5 @@ fn upgrade_to_tls(
             )),
         };
     }
-    socket::upgrade_to_tls(socket, host, &address.tls.trust().map_err(DatabaseError::settings)?)
+    socket::upgrade_to_tls(socket, host, &address.tls.client_settings().map_err(DatabaseError::settings)?)
 }

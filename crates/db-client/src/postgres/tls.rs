@@ -61,7 +61,7 @@ impl Tls {
     ///
     /// # Errors
     /// If a client certificate lacks its key, or a key its certificate.
-    pub(super) fn trust(&self) -> Result<TlsClientSettings, String> {
+    pub(super) fn client_settings(&self) -> Result<TlsClientSettings, String> {
         let or_default =
             |given: &Option<PathBuf>, names: &[&str]| given.clone().or_else(|| default_file(names));
         let trusted = or_default(&self.trusted, &["root.crt"]);
@@ -103,7 +103,7 @@ mod tests {
     #[test]
     fn error_names_a_missing_certificate_file() {
         let tls = Tls::new([("sslmode", "verify-full"), ("sslrootcert", "/nowhere/ca.pem")].into_iter());
-        let error = tls.and_then(|tls| tls.trust()?.config().map(drop)).expect_err("there is no such file");
+        let error = tls.and_then(|tls| tls.client_settings()?.config().map(drop)).expect_err("there is no such file");
         assert!(error.contains("cannot read /nowhere/ca.pem"), "{error}");
     }
 }
