@@ -11,7 +11,7 @@ use crate::wire::Writer;
 pub(crate) enum Api {
     Produce,
     Fetch,
-    /// Names topics by their ids, so that a recreated topic cannot respond in place of a deleted one.
+    /// A fetch that names topics by id, so that a recreated topic is not mistaken for the deleted one.
     FetchById,
     ListOffsets,
     Metadata,

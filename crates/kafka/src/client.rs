@@ -15,7 +15,7 @@ use crate::{Code, Error, TopicId, TopicPartition};
 /// The delay between retries.
 pub(crate) const BACKOFF: Duration = Duration::from_millis(100);
 
-/// While retrying, the reason is reported after the first duration, and then at intervals of the second.
+/// The delay before the reason for a retry is first reported, and the interval of later reports.
 const WAIT_REPORT_DELAYS: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(30));
 
 /// Placeholder for the earliest offset, resolved when the partition is read.

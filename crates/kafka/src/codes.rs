@@ -80,7 +80,7 @@ pub(crate) const CODES: &[Row] = &[
         "the sequence number is out of order: the partition has lost acknowledged records",
     ),
     (46, "DUPLICATE_SEQUENCE_NUMBER", Correct, "the records are duplicates"),
-    (47, "INVALID_PRODUCER_EPOCH", Restart, FENCED),
+    (47, "INVALID_PRODUCER_EPOCH", Restart, FENCED_DESCRIPTION),
     (
         48,
         "INVALID_TXN_STATE",
@@ -145,7 +145,7 @@ pub(crate) const CODES: &[Row] = &[
     ),
     (88, "UNSTABLE_OFFSET_COMMIT", Retry, "the group's offsets are being committed"),
     (89, "THROTTLING_QUOTA_EXCEEDED", Retry, "a broker quota is exceeded"),
-    (90, "PRODUCER_FENCED", Restart, FENCED),
+    (90, "PRODUCER_FENCED", Restart, FENCED_DESCRIPTION),
     (100, "UNKNOWN_TOPIC_ID", Retry, "the topic was deleted or recreated"),
     (103, "INCONSISTENT_TOPIC_ID", Retry, "the topic was deleted or recreated"),
     (105, "TRANSACTIONAL_ID_NOT_FOUND", Restart, "the transactional id was not found"),
@@ -158,7 +158,8 @@ pub(crate) const CODES: &[Row] = &[
 
 /// The description of a fenced producer. Transactional ids are unique per writer, so an accidental collision
 /// is not a possible cause.
-const FENCED: &str = "the transaction took longer than 'properties.transaction.timeout.ms' (checkpoints failed, or the \
+const FENCED_DESCRIPTION: &str =
+    "the transaction took longer than 'properties.transaction.timeout.ms' (checkpoints failed, or the \
  process or the broker stalled), or another job has the same 'sink.transactional-id-prefix'";
 
 #[cfg(test)]
@@ -189,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn error_codes_map_to_restart_retry_or_correction() {
+    fn error_codes_map_to_their_remedy() {
         for code in [45, 47, 48, 49, 59, 90, 120, 9999] {
             assert_eq!(Code(code).remedy(), Restart, "{code}");
         }

@@ -16,7 +16,7 @@ const MAX_BYTES: u64 = 256 << 20;
 const SNAPPY_MAGIC: &[u8] = b"\x82SNAPPY\0";
 const SNAPPY_HEADER: usize = 16;
 const SNAPPY_BLOCK: usize = 32 << 10;
-/// A zstd context grows with the window of a frame. A larger one than this is not reused.
+/// A zstd context grows with a frame's window size. A context above this size is not reused.
 const MAX_ZSTD_CONTEXT_BYTES: usize = 16 << 20;
 
 // Creating a zstd context costs more than a small batch, so each thread reuses its last one.
@@ -111,7 +111,8 @@ fn compress_zstd(bytes: &[u8]) -> io::Result<Vec<u8>> {
     Ok(compressed)
 }
 
-/// After an error the context is in the middle of a frame, so it is not reused.
+/// Decompresses with the thread's cached context. After an error the context is in the middle of a frame, so
+/// it is not reused.
 fn decompress_zstd(bytes: &[u8]) -> io::Result<Vec<u8>> {
     let mut context = ZSTD_DECOMPRESSOR.take().unwrap_or_default();
     let decompressed = read_limited(zstd::Decoder::with_context(bytes, &mut context))?;

@@ -39,8 +39,8 @@ pub(crate) struct Connection {
     service: ServiceId,
 }
 
-/// Makes an error of a connection's setup or framing transient, if the same settings have worked before. The
-/// caller then opens a new connection, which also cures a re-authentication under a new principal.
+/// Classifies a connection setup or framing error as transient if the same settings have worked before. The
+/// caller then reconnects, which also recovers from a re-authentication under a new principal.
 fn classify(service: ServiceId, address: &str, error: Error) -> Error {
     if error.is_transient() || !service.is_transient(FailureKind::Unknown) {
         return error;

@@ -130,7 +130,7 @@ impl Code {
 
     /// How to recover from this error code.
     pub fn remedy(self) -> Remedy {
-        // An unknown code has arrived on a working connection.
+        // An unknown code arrived on a working connection, so the request's outcome is unknown.
         self.row().map_or(Remedy::Restart, |(_, _, remedy, _)| *remedy)
     }
 

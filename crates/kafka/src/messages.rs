@@ -368,7 +368,7 @@ pub(crate) fn decode_offset_fetch(
         let offset = reader.i64()?;
         reader.skip_if(response.version >= 5, 4)?; // Leader epoch.
         let metadata = reader.optional_text()?;
-        // Some clients commit more bytes than they were given.
+        // Read only the id's 32 digits, because some clients append bytes to the metadata that they commit.
         let digits = metadata.and_then(|metadata| metadata.strip_prefix(TOPIC_ID_PREFIX)?.get(..32));
         let topic_id = digits.and_then(|digits| u128::from_str_radix(digits, 16).ok());
         Ok((CommittedOffset { offset, topic_id: topic_id.map(TopicId) }, Code(reader.i16()?)))

@@ -12,7 +12,7 @@ use self::log::{NOT_LEADER, PartitionLog, Random};
 use crate::settings::Settings;
 use crate::wire::{Reader, Writer};
 
-/// With faults, one in this many opportunities for each kind is taken.
+/// With fault injection, each kind of fault occurs once in this many opportunities, on average.
 const FAULT_PERIOD: u64 = 25;
 
 /// A mock broker with one topic, `t`.
@@ -31,7 +31,7 @@ pub(crate) struct State {
     /// The maximum accepted batch size.
     pub(crate) max_bytes: usize,
     pub(crate) logs: BTreeMap<i32, PartitionLog>,
-    /// Draws errors, leader changes and closed connections.
+    /// The random generator that injects errors, leader changes and closed connections.
     pub(crate) faults: Option<Random>,
     /// Whether produce requests wait.
     pub(crate) is_paused: bool,

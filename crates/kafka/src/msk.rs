@@ -51,7 +51,7 @@ pub(crate) struct Iam {
 }
 
 impl Iam {
-    /// `None`: the properties select another kind of authentication.
+    /// Parses the IAM settings. Returns `None` if the properties select another kind of authentication.
     pub(crate) fn from_properties(p: &mut Properties<'_>, mechanism: &str) -> Result<Option<Self>, Error> {
         let handler = p.get("sasl.login.callback.handler.class").unwrap_or_default();
         let uses_tokens =
@@ -80,7 +80,7 @@ impl Iam {
 
     /// The `AWS_MSK_IAM` message for the broker at `address`.
     pub(crate) fn message(&self, address: &str) -> Result<Vec<u8>, Error> {
-        let host = host_of(address);
+        let host = host_name(address);
         let query = self.signed_query(address, host, &region(host)?)?;
         let signed = query.into_iter().map(|(name, value)| (name.to_ascii_lowercase(), value));
         let fixed = [("version", "2020_10_22"), ("host", host), ("user-agent", USER_AGENT)];
@@ -90,7 +90,7 @@ impl Iam {
 
     /// The `OAUTHBEARER` token for the broker at `address`.
     pub(crate) fn token(&self, address: &str) -> Result<String, Error> {
-        let region = region(host_of(address))?;
+        let region = region(host_name(address))?;
         let host = format!("kafka.{region}.amazonaws.com");
         let mut query = self.signed_query(address, &host, &region)?;
         query.insert("User-Agent".to_owned(), USER_AGENT.to_owned());
@@ -119,14 +119,14 @@ impl Iam {
     }
 }
 
-fn host_of(address: &str) -> &str {
+fn host_name(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
 /// The region in a broker's name, or else the process's.
 fn region(host: &str) -> Result<String, Error> {
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-    let found = region_in(host).map(str::to_owned);
+    let found = parse_region(host).map(str::to_owned);
     found.or_else(|| variable("AWS_REGION")).or_else(|| variable("AWS_DEFAULT_REGION")).ok_or_else(|| {
         Error::Settings(format!(
             "IAM authentication needs a region, which the Kafka broker's name '{host}' does not contain: set \
@@ -136,7 +136,7 @@ fn region(host: &str) -> Result<String, Error> {
 }
 
 /// The region in `….kafka.REGION.amazonaws.com` and `….kafka-serverless.REGION.amazonaws.com`.
-fn region_in(host: &str) -> Option<&str> {
+fn parse_region(host: &str) -> Option<&str> {
     let mut labels = host.rsplit_once(".amazonaws.com")?.0.rsplit('.');
     let region = labels.next()?;
     labels.next()?.starts_with("kafka").then_some(region)
@@ -155,7 +155,7 @@ mod tests {
             ("balancer.us-east-1.elb.amazonaws.com", None),
             ("kafka.example.com", None),
         ] {
-            assert_eq!(region_in(host), region, "{host}");
+            assert_eq!(parse_region(host), region, "{host}");
         }
     }
 }

@@ -373,7 +373,7 @@ impl Producer {
         let now = Instant::now();
         for number in 0..self.partitions.len() {
             let partition = &self.partitions[number];
-            // A partition without a leader needs a batch, which starts its delivery timeout.
+            // Also seal a batch for a partition without a leader, because that starts its delivery timeout.
             let is_ready = partition.leader.is_none_or(|leader| {
                 self.has_capacity(leader) && partition.queue.can_send(leader, self.is_idempotent(), now)
             });

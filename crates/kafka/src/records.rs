@@ -408,7 +408,7 @@ impl Builder {
         batch.resize(batch.len().max(HEADER_BYTES), 0);
         self.previous_bytes = batch.len();
         let compression = compress_records(&mut batch, compression)?;
-        // The producer bounds its memory by the lengths of its batches.
+        // Free excess capacity, because the producer accounts for memory by the lengths of its batches.
         if batch.capacity() > 2 * batch.len() {
             batch.shrink_to_fit();
         }

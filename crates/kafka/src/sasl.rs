@@ -23,7 +23,7 @@ pub(crate) struct Sasl {
 }
 
 impl Sasl {
-    /// `None`: there is no `sasl.jaas.config`.
+    /// Parses the SASL settings. Returns `None` if there is no `sasl.jaas.config`.
     pub(crate) fn from_properties(p: &mut Properties<'_>) -> Result<Option<Self>, Error> {
         let default = if Gssapi::is_implied(p) { gssapi::MECHANISM } else { "PLAIN" };
         let mechanism = p.get("sasl.mechanism").unwrap_or(default).to_owned();
@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_login_module_is_read_as_java_reads_it() {
+    fn jaas_options_are_parsed_as_in_java() {
         let jaas = r#"org.apache.kafka.common.security.plain.PlainLoginModule required username="al\"ice" password='a b';"#;
         assert_eq!(jaas_option(jaas, "username").as_deref(), Some("al\"ice"));
         assert_eq!(jaas_option(jaas, "password").as_deref(), Some("a b"));

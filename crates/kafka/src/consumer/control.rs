@@ -73,7 +73,7 @@ pub(super) fn run_control_loop(shared: &Arc<Shared>, discover: Option<&(Duration
         let mut result =
             if unresolved.is_empty() { Ok(()) } else { resolve_leaders(shared, &mut client, unresolved) };
         if std::mem::take(&mut shared.state().needs_end_offsets) {
-            list_ends(shared, &mut client);
+            list_end_offsets(shared, &mut client);
         }
         if std::mem::take(&mut shared.state().topic_was_recreated) {
             discover_at = discover.map(|_| Instant::now());
@@ -138,7 +138,7 @@ fn next_work(
 }
 
 /// Lists the partitions' end offsets, so that the lag stays current while nothing is fetched.
-fn list_ends(shared: &Shared, client: &mut Client) {
+fn list_end_offsets(shared: &Shared, client: &mut Client) {
     let mut by_leader = BTreeMap::<i32, Vec<(TopicPartition, i64)>>::new();
     for (partition, position) in &shared.state().partitions {
         if let Some(leader) = position.leader {
@@ -155,7 +155,7 @@ fn list_ends(shared: &Shared, client: &mut Client) {
                     }
                 }
             }
-            // The fetcher meets the same error, and handles it.
+            // The fetcher gets the same error, and handles it.
             Err(error) => tracing::debug!("cannot list end offsets: {error}"),
         }
     }
@@ -193,7 +193,7 @@ fn check_health(state: &mut State, timeout: Duration) -> ConsumerHealth {
     }
 
     if all_unavailable && !state.partitions.is_empty() {
-        // A restart does not cure a missing leader: the brokers elect one when a replica with the records
+        // A restart cannot fix a missing leader: the brokers elect one when a replica with the records
         // returns.
         let last_error = state.last_error.take_if(|error| error.code() != Some(Code::LEADER_NOT_AVAILABLE));
         if let Some(error) = last_error {

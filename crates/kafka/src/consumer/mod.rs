@@ -136,9 +136,10 @@ struct Position {
     next: i64,
     topic_id: Option<TopicId>,
     leader: Option<i32>,
-    /// The epoch of that leader. Any other leader rejects a fetch that names it.
+    /// The epoch of the current leader. A leader with another epoch rejects the fetch.
     current_epoch: Option<i32>,
-    /// A leader epoch whose log reached `next`: usually that of the last fetched batch.
+    /// A leader epoch whose log reached `next`, for truncation detection. Usually it is the epoch of the last
+    /// fetched batch.
     epoch: Option<i32>,
     /// Whether the leader has reported `next` as out of range.
     is_out_of_range: bool,
@@ -180,7 +181,7 @@ impl Position {
         }
     }
 
-    /// Continues at an offset that the leader has named.
+    /// Resets the position to an offset that the leader has returned.
     fn reset_to(&mut self, offset: i64) {
         self.next = offset;
         self.epoch = self.current_epoch;
@@ -298,7 +299,7 @@ impl Consumer {
             let read = if read < 0 { position.next } else { read };
             let is_prefetched = read < position.delivered_offset;
             has_prefetched |= is_prefetched;
-            // An idle reader's offset stays before trailing transaction markers, which are no backlog.
+            // An idle reader's offset stays before trailing transaction markers, which must not count as lag.
             let read = if is_prefetched { read } else { read.max(position.next) };
             if read >= 0 {
                 lag += (position.end.unwrap_or(0).max(position.listed_end) - read).max(0).unsigned_abs();

@@ -182,7 +182,7 @@ fn fetch(out: Writer, topic_state: &TopicState, mut request: Reader<'_>) -> Opti
             code => code,
         };
         let out = out.i32(partition).i16(code).i64(end).i64(end).i64(*first).count(0, true).i32(-1);
-        let record = records.get((offset - first) as usize).filter(|_| code == 0);
+        let record = if code == 0 { records.get((offset - first) as usize) } else { None };
         let mut batch = record.map_or_else(Vec::new, |record| {
             let mut builder = Builder::default();
             builder.push(0, None, Some(record.as_bytes()), &[]);

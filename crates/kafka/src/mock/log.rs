@@ -11,7 +11,7 @@ pub(crate) const NOT_ENOUGH_REPLICAS_AFTER_APPEND: Code = Code(20);
 pub(crate) const OUT_OF_ORDER: Code = Code(45);
 
 /// The number of batches per producer whose duplicates a broker recognizes.
-const REMEMBERED_BATCHES: usize = 5;
+const MAX_TRACKED_BATCHES: usize = 5;
 
 #[derive(Default)]
 pub(crate) struct PartitionLog {
@@ -36,7 +36,7 @@ impl PartitionLog {
             }
 
             latest.push_back(range);
-            if latest.len() > REMEMBERED_BATCHES {
+            if latest.len() > MAX_TRACKED_BATCHES {
                 latest.pop_front();
             }
         }

@@ -44,7 +44,7 @@ struct Retry {
     next_attempt_at: Instant,
 }
 
-/// What a response means for the producer.
+/// The outcome of a batch, according to its produce response.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     /// The batch is written.

@@ -39,7 +39,7 @@ impl Producer {
         }
     }
 
-    /// The broker with the oldest request, among those whose response an unsent batch waits for.
+    /// Among the brokers whose response blocks an unsent batch, the one with the oldest request.
     fn blocking_broker(&self) -> Option<i32> {
         let now = Instant::now();
         let waiting = self.partitions.iter().filter(|partition| partition.queue.has_unsent());
@@ -151,7 +151,8 @@ impl Producer {
         connection.send_parts(Api::Produce, &body)
     }
 
-    /// Removes a leader's pipeline from the cache, or connects. The caller returns it unless it fails.
+    /// Takes a leader's pipeline from the cache, or connects. The caller must put the pipeline back unless it
+    /// fails.
     fn take_pipeline(&mut self, leader: i32) -> Result<Pipeline, Error> {
         if let Some(pipeline) = self.pipelines.remove(&leader) {
             return Ok(pipeline);
