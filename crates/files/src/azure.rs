@@ -65,11 +65,11 @@ fn with_credentials(
     {
         return Ok(builder.with_credential_type("sas_token").with_config(AzureConfigKey::SasKey, token));
     }
-    match get("account.oauth.provider.type").filter(|_| is_allowed("oauth")) {
-        Some(provider) => {
+    match get("account.oauth.provider.type") {
+        Some(provider) if is_allowed("oauth") => {
             with_oauth(builder, &provider, &|name| get(&format!("account.oauth2.{name}")), environment)
         }
-        None => Err(io::Error::new(
+        _ => Err(io::Error::new(
             ErrorKind::PermissionDenied,
             "no credentials were found: set fs.azure.account.key, fs.azure.sas.fixed.token or \
              fs.azure.account.oauth.provider.type in this process's configuration, to match \
@@ -138,14 +138,14 @@ mod tests {
     use crate::settings::tests::settings;
 
     /// Creating a client sends no request.
-    fn error_of(authority: &str, set: &[(&str, &str)]) -> Option<String> {
+    fn creation_error(authority: &str, set: &[(&str, &str)]) -> Option<String> {
         container(authority, &settings(set), &|_| None).err().map(|error| error.to_string())
     }
 
     #[test]
     fn an_account_needs_its_own_credentials_and_an_azure_domain() {
         let key = ("fs.azure.account.key.one.dfs.core.windows.net", "a2V5");
-        assert_eq!(error_of("c@one.blob.core.windows.net", &[key]), None);
+        assert_eq!(creation_error("c@one.blob.core.windows.net", &[key]), None);
         let provider = |name| ("fs.azure.account.oauth.provider.type", name);
         for (authority, set, expected) in [
             ("c@two.dfs.core.windows.net", vec![key], "no credentials were found"),
@@ -160,7 +160,7 @@ mod tests {
             ("c", vec![key], "must have the form"),
         ] {
             assert!(
-                error_of(authority, &set).is_some_and(|error| error.contains(expected)),
+                creation_error(authority, &set).is_some_and(|error| error.contains(expected)),
                 "{authority} {set:?}"
             );
         }

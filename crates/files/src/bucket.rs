@@ -165,19 +165,19 @@ fn new_s3_bucket(authority: &str, settings: &Settings) -> io::Result<AmazonS3> {
 }
 
 pub(crate) fn process_credentials() -> io::Result<AwsKeys> {
-    // The name is not valid for a bucket, so no per-bucket settings apply. The client sends no request to S3.
+    // `AWS` is not a valid bucket name, so no per-bucket settings apply. The client sends no request to S3.
     let Bucket::S3(store) = cached(Service::S3, "AWS")? else { return Err(ErrorKind::Unsupported.into()) };
     let found = wait(async move { store.credentials().get_credential().await })?;
-    Ok(keys_of(&found))
+    Ok(to_aws_keys(&found))
 }
 
 pub(crate) fn role_credentials(role: &AwsRole) -> io::Result<AwsKeys> {
     let provider = credentials::role::provider(role, &environment)?;
     let found = wait(async move { object_store::CredentialProvider::get_credential(&*provider).await })?;
-    Ok(keys_of(&found))
+    Ok(to_aws_keys(&found))
 }
 
-fn keys_of(credential: &object_store::aws::AwsCredential) -> AwsKeys {
+fn to_aws_keys(credential: &object_store::aws::AwsCredential) -> AwsKeys {
     AwsKeys {
         key_id: credential.key_id.clone(),
         secret_key: credential.secret_key.clone(),
@@ -215,11 +215,11 @@ pub(crate) fn builder(
         .or_else(|| environment("AWS_ENDPOINT_URL_S3"))
         .or_else(|| environment("AWS_ENDPOINT_URL"));
     // Servers other than AWS rarely support virtual-hosted-style access.
-    let is_virtual_hosted = !settings.is(name, "path.style.access").unwrap_or(endpoint.is_some());
+    let is_virtual_hosted = !settings.get_bool(name, "path.style.access").unwrap_or(endpoint.is_some());
     builder = builder.with_virtual_hosted_style_request(is_virtual_hosted);
     if let Some(endpoint) = endpoint {
         let scheme =
-            if settings.is(name, "connection.ssl.enabled") == Some(false) { "http" } else { "https" };
+            if settings.get_bool(name, "connection.ssl.enabled") == Some(false) { "http" } else { "https" };
         let (scheme, host) = endpoint.split_once("://").unwrap_or((scheme, &endpoint));
         let host = host.trim_end_matches('/');
         let host = if is_virtual_hosted { format!("{name}.{host}") } else { host.to_owned() };
@@ -301,8 +301,8 @@ pub(crate) fn await_result<T>(receiver: &mpsc::Receiver<object_store::Result<T>>
     })
 }
 
-/// Gets the text at a URL, which is either presigned or needs a bearer token.
-pub(crate) fn ask(url: &str, bearer: Option<&str>) -> io::Result<String> {
+/// Sends a GET request to a presigned URL, or with a bearer token, and returns the response body.
+pub(crate) fn get_text(url: &str, bearer: Option<&str>) -> io::Result<String> {
     static CLIENT: OnceLock<object_store::Result<HttpClient>> = OnceLock::new();
     let client = CLIENT.get_or_init(|| Connector::new(&environment).connect(&ClientOptions::default()));
     let client = client.as_ref().map_err(|error| io::Error::other(explain(error)))?.clone();

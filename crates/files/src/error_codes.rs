@@ -98,8 +98,9 @@ impl Rejection {
         error.get_ref()?.downcast_ref()
     }
 
-    /// Whether it is a regular result of this request: a missing object, or a condition that does not hold.
-    pub(crate) fn is_result_of(&self, request: &HttpRequest) -> bool {
+    /// Whether this response is an expected outcome of the request: a missing object, or a failed
+    /// precondition.
+    pub(crate) fn is_expected_for(&self, request: &HttpRequest) -> bool {
         let query = request.uri().query().unwrap_or_default();
         let is_listing = query.split('&').any(|pair| ["list-type=2", "comp=list"].contains(&pair));
         match self.status {
@@ -137,7 +138,7 @@ impl Rejection {
                 FailureKind::Transient
             }
             _ if PERMANENT_CODES.contains(&self.code.as_str()) => FailureKind::Permanent,
-            // Stores also use 400 for trouble of their own, such as a throttled key service.
+            // Stores also use 400 for server-side problems, such as a throttled key service.
             FailureKind::Permanent if self.status.is_client_error() => FailureKind::Unknown,
             kind => kind,
         }

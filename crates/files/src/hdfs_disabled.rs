@@ -10,7 +10,7 @@ use object_store::path::Path as Key;
 use crate::disk::PathMetadata;
 use crate::settings::Settings;
 
-/// The client for one HDFS. It has no values in this build.
+/// The HDFS client. It is uninhabited in this build.
 #[derive(Clone)]
 pub(crate) enum HdfsStore {}
 

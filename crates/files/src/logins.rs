@@ -62,8 +62,8 @@ fn logins() -> MutexGuard<'static, VecDeque<Login>> {
     LOGINS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The path that accesses an S3 object with settings that override the process's. They have the names of
-/// [`S3_SETTINGS`](crate::settings::S3_SETTINGS). The path is valid only in this process.
+/// Returns a path that accesses an S3 object with `settings`, which override the process's settings. Their
+/// names are listed in [`S3_SETTINGS`](crate::settings::S3_SETTINGS). The path is valid only in this process.
 pub fn path(remote: &str, settings: &BTreeMap<String, String>) -> PathBuf {
     vended_path(remote, settings, None)
 }
@@ -118,7 +118,8 @@ pub fn role_credentials(role: &AwsRole) -> io::Result<AwsKeys> {
     crate::bucket::role_credentials(role)
 }
 
-/// Removes the login names from a text that may quote such paths.
+/// Removes the `LOGIN@` prefixes that [`vended_path`] adds to bucket names from a text, such as an error
+/// message.
 pub fn hidden(text: &str) -> String {
     logins().iter().fold(text.to_owned(), |text, login| text.replace(&format!("{}@", login.name), ""))
 }

@@ -14,8 +14,8 @@ use crate::bucket::{S3Bucket, await_result, begin, s3_bucket, store, wait};
 use crate::disk::PathMetadata;
 use crate::path::is_remote;
 
-/// The size of the first range request. Later requests grow up to a maximum, because a sequential reader
-/// needs more than one that samples the start.
+/// The size of the first range request. It is small for readers that only sample the start of a file. Later
+/// requests grow up to [`MAX_RANGE_BYTES`].
 const INITIAL_RANGE_BYTES: u64 = 256 << 10;
 const MAX_RANGE_BYTES: u64 = 8 << 20;
 

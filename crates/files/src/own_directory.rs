@@ -22,7 +22,7 @@ use crate::private;
 struct OwnDirectory {
     path: PathBuf,
     cleans_up: bool,
-    /// Opening it requires the directory to exist.
+    /// The underlying store. It is opened on first use, because that requires the directory to exist.
     store: OnceLock<LocalFileSystem>,
 }
 

@@ -68,7 +68,7 @@ pub(crate) fn parse(path: &Path) -> io::Result<(&str, Key)> {
     Ok((bucket, key))
 }
 
-/// Whether both are objects in the same bucket.
+/// Whether both paths are objects in the same bucket.
 pub fn is_same_bucket(one: &Path, other: &Path) -> bool {
     service(one) == service(other)
         && split(one).zip(split(other)).is_some_and(|((_, one, _), (_, other, _))| one == other)

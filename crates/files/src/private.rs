@@ -31,13 +31,13 @@ pub fn create_dir_all(path: &Path) -> io::Result<()> {
 #[cfg(unix)]
 fn create_dir(path: &Path) -> io::Result<()> {
     use std::os::unix::fs::{DirBuilderExt, MetadataExt};
-    let around = directory(path);
-    let mode = mode_under_parent(std::fs::metadata(around)?.mode());
+    let parent = directory(path);
+    let mode = mode_under_parent(std::fs::metadata(parent)?.mode());
     std::fs::DirBuilder::new().mode(mode).create(path)?;
-    // Sync the parent, or a crash could lose the new directory with its contents. That is impossible with
-    // only execute permission, and some file systems do it themselves.
-    let Ok(around) = std::fs::File::open(around) else { return Ok(()) };
-    match around.sync_all() {
+    // Sync the parent, or a crash could lose the new directory with its contents. Skip the sync if the parent
+    // is execute-only, or the file system does not support it.
+    let Ok(parent) = std::fs::File::open(parent) else { return Ok(()) };
+    match parent.sync_all() {
         Err(error) if !matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => Err(error),
         _ => Ok(()),
     }
@@ -51,9 +51,9 @@ fn create_dir(path: &Path) -> io::Result<()> {
 /// The mode of a new directory, given its parent's mode. Under a sticky parent such as /tmp, it is
 /// owner-only.
 #[cfg(unix)]
-fn mode_under_parent(around: u32) -> u32 {
-    let shared = |may_write: u32, all: u32| if around & may_write != 0 { all } else { 0 };
-    match around & 0o1000 {
+fn mode_under_parent(parent_mode: u32) -> u32 {
+    let shared = |may_write: u32, all: u32| if parent_mode & may_write != 0 { all } else { 0 };
+    match parent_mode & 0o1000 {
         0 => 0o700 | shared(0o020, 0o070) | shared(0o002, 0o007),
         _ => 0o700,
     }
@@ -98,7 +98,7 @@ pub fn write(path: &Path, content: &[u8]) -> io::Result<()> {
 /// # Errors
 /// When a file system operation fails.
 pub fn write_new(path: &Path, content: &[u8]) -> io::Result<bool> {
-    put_new(path, write_temporary(path, content, 0o600)?)
+    persist_if_absent(path, write_temporary(path, content, 0o600)?)
 }
 
 /// Like [`write_new`], but with the default permissions that the umask allows.
@@ -106,10 +106,10 @@ pub fn write_new(path: &Path, content: &[u8]) -> io::Result<bool> {
 /// # Errors
 /// When a file system operation fails.
 pub fn write_new_for_all(path: &Path, content: &[u8]) -> io::Result<bool> {
-    put_new(path, write_temporary(path, content, 0o666)?)
+    persist_if_absent(path, write_temporary(path, content, 0o666)?)
 }
 
-fn put_new(path: &Path, file: tempfile::NamedTempFile) -> io::Result<bool> {
+fn persist_if_absent(path: &Path, file: tempfile::NamedTempFile) -> io::Result<bool> {
     match file.persist_noclobber(path) {
         Ok(_) => Ok(true),
         Err(error) if error.error.kind() == ErrorKind::AlreadyExists => Ok(false),

@@ -39,39 +39,40 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(5);
 /// Connects `object_store` to the shared HTTP client, whose connections run on dedicated threads.
 #[derive(Debug)]
 pub(crate) struct Connector {
-    authorities: Option<PathBuf>,
+    ca_bundle: Option<PathBuf>,
     /// Set if the credentials can be renewed.
     pub(crate) signer: Option<Signer>,
 }
 
 impl Connector {
     pub(crate) fn new(environment: &dyn Fn(&str) -> Option<String>) -> Self {
-        Self { authorities: environment("AWS_CA_BUNDLE").map(PathBuf::from), signer: None }
+        Self { ca_bundle: environment("AWS_CA_BUNDLE").map(PathBuf::from), signer: None }
     }
 }
 
 impl HttpConnector for Connector {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
-        let settings = ClientSettings::new(Duration::from_secs(10), trusting(self.authorities.clone()));
+        let settings = ClientSettings::new(Duration::from_secs(10), trusting(self.ca_bundle.clone()));
         let settings = ClientSettings { idleness: Duration::from_secs(60), ..settings };
         let client = Arc::new(Client::new(settings));
-        // Each client has one bucket and one source of credentials, and lives as long as its settings.
+        // Each client gets its own service id: it has one bucket and one credential source, and lives as long
+        // as its settings.
         let service = ServiceId::new(RandomState::new().hash_one(0));
-        Ok(HttpClient::new(Requests { client, service, signer: self.signer.clone() }))
+        Ok(HttpClient::new(RequestService { client, service, signer: self.signer.clone() }))
     }
 }
 
 #[derive(Debug)]
-struct Requests {
+struct RequestService {
     client: Arc<Client<HttpRequestBody>>,
     service: ServiceId,
     signer: Option<Signer>,
 }
 
 #[async_trait]
-impl HttpService for Requests {
+impl HttpService for RequestService {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        // Successful reads say nothing about the permission to write.
+        // Track reads and writes separately, because a successful read does not prove write permission.
         let access = ServiceId::new((self.service, request.method().is_safe()));
         let rejection = match self.send_with_renewal(request).await? {
             Ok(response) => {
@@ -104,7 +105,7 @@ impl HttpService for Requests {
     }
 }
 
-impl Requests {
+impl RequestService {
     /// Sends a request, and once more if its credentials were rejected and have been renewed.
     async fn send_with_renewal(
         &self,
@@ -121,7 +122,8 @@ impl Requests {
         if signer.sign_again(&mut request, rejection.action).await {
             return self.send(request).await;
         }
-        // Some stores report expired credentials as unknown. A later renewal cures that.
+        // Some stores report expired credentials as unknown ones. That is transient, because a later renewal
+        // can succeed.
         if signer.credentials.have_expired() {
             rejection.action = Some(RetryAction::Signature);
         }
@@ -135,7 +137,7 @@ impl Requests {
         let broken = |error: Box<dyn Error + Send + Sync>| {
             HttpError::new(HttpErrorKind::Interrupted, io::Error::other(error))
         };
-        let request_head = head(&request);
+        let request_head = without_body(&request);
         let sent = spawn(async move { client.send(request).await }).map_err(failed)?;
         let response = sent.await.map_err(|error| failed(io::Error::other(error)))?;
         let (head, body) = response
@@ -157,7 +159,7 @@ impl Requests {
         let body = Limited::new(body, MAX_ERROR_BODY_BYTES).collect().await.map_err(broken)?.to_bytes();
         let mut response = BufferedResponse { status: head.status, headers: head.headers.clone(), body };
         let rejection = Rejection::new(&request_head, &mut response);
-        if rejection.is_result_of(&request_head) {
+        if rejection.is_expected_for(&request_head) {
             return Ok(Ok(HttpResponse::from_parts(head, response.body.into())));
         }
 
@@ -172,7 +174,7 @@ impl Requests {
 }
 
 /// A request without its body.
-fn head(request: &HttpRequest) -> HttpRequest {
+fn without_body(request: &HttpRequest) -> HttpRequest {
     let mut head = HttpRequest::new(HttpRequestBody::empty());
     *head.method_mut() = request.method().clone();
     *head.uri_mut() = request.uri().clone();
@@ -201,7 +203,7 @@ impl Signer {
         if action == Some(RetryAction::Credentials) && is_used(&credential) {
             return false;
         }
-        let digest = header("x-amz-content-sha256").and_then(bytes);
+        let digest = header("x-amz-content-sha256").and_then(decode_hex);
         let signer = AwsAuthorizer::new(&credential, "s3", &self.region).with_sign_payload(digest.is_some());
         request.headers_mut().remove(TOKEN);
         signer.try_authorize(request, digest.as_deref()).is_ok()
@@ -211,7 +213,7 @@ impl Signer {
 const TOKEN: &str = "x-amz-security-token";
 
 /// Decodes a hex string; `None` if it is invalid.
-fn bytes(digits: &str) -> Option<Vec<u8>> {
+fn decode_hex(digits: &str) -> Option<Vec<u8>> {
     let pairs = (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok());
     pairs.collect()
 }
@@ -235,7 +237,7 @@ mod tests {
 
     /// Reads an object from a server that first sends these rejections. Returns the result, and the key id
     /// that signed each request. The credentials file changes after the first rejection.
-    fn read(refusals: &[(&'static str, &'static str)]) -> (Result<String, std::io::Error>, Vec<String>) {
+    fn read(rejections: &[(&'static str, &'static str)]) -> (Result<String, std::io::Error>, Vec<String>) {
         let home = tempfile::tempdir().expect("a directory");
         let file = home.path().join("credentials");
         write(&file, "old");
@@ -248,7 +250,7 @@ mod tests {
                 (status, text)
             }) as Box<dyn FnOnce() -> (&'static str, String) + Send>
         };
-        let mut responses: Vec<_> = refusals.iter().map(refuse).collect();
+        let mut responses: Vec<_> = rejections.iter().map(refuse).collect();
         responses.push(Box::new(|| ("200 OK", "all".to_owned())));
         let (url, answering) = server(responses);
         let variable = file.to_str().expect("text").to_owned();

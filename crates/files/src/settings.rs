@@ -287,7 +287,7 @@ impl Settings {
         })
     }
 
-    pub(crate) fn is(&self, bucket: &str, name: &str) -> Option<bool> {
+    pub(crate) fn get_bool(&self, bucket: &str, name: &str) -> Option<bool> {
         self.get(bucket, name).map(|value| value.eq_ignore_ascii_case("true"))
     }
 
@@ -298,7 +298,7 @@ impl Settings {
         let by_url = self.get(bucket, "endpoint").map_or(Some(true), |endpoint| {
             endpoint.split_once("://").map(|(scheme, _)| scheme.eq_ignore_ascii_case("https"))
         });
-        let secure = self.is(bucket, "connection.ssl.enabled");
+        let secure = self.get_bool(bucket, "connection.ssl.enabled");
         let all = [
             ("session.token", !has_key, "it requires s3.access-key, which is not set"),
             ("encryption.key", !is_set("encryption.algorithm"), "s3.encryption.algorithm is not set"),
@@ -336,7 +336,7 @@ pub(crate) mod tests {
         ]);
         assert_eq!(settings.get("x", "access-key"), Some("a"));
         assert_eq!(settings.get("x", "secret-key"), Some("b"));
-        assert_eq!(settings.is("x", "path.style.access"), Some(true));
+        assert_eq!(settings.get_bool("x", "path.style.access"), Some(true));
         let endpoints = ["x", "my.data"].map(|bucket| settings.get(bucket, "endpoint"));
         assert_eq!(endpoints, [Some("http://all"), Some("http://one")]);
         assert_eq!(settings.0.len(), 5);

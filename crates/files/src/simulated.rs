@@ -20,7 +20,7 @@ const LATENCY: Duration = Duration::from_millis(10);
 #[derive(Debug, Clone, Default)]
 pub struct SimulatedObjectStore(Arc<Mutex<StoreState>>);
 
-/// What happens to a write instead of storing its object.
+/// A simulated failure of a write. The object is not stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteFault {
     /// The write fails.

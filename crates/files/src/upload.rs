@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_net::blocking::begin;
 use streamkeeper_net::form::encode_component;
 
-use crate::bucket::{Bucket, ask, await_result, bucket, wait};
+use crate::bucket::{Bucket, get_text, await_result, bucket, wait};
 use crate::error_codes::Rejection;
 use crate::gcs::GcsBucket;
 use crate::hdfs::HdfsStore;
@@ -210,7 +210,7 @@ pub fn unfinished(directory: &Path) -> io::Result<Vec<UnfinishedUpload>> {
             Bucket::Azure(_) => return Ok(found),
             Bucket::Hdfs(store) => return list_in_hdfs(store, directory, &key),
         };
-        // Only a job that has run lists its uploads, so any failure is worth a restart.
+        // Uploads are listed only after the job has already run, so treat any failure as transient.
         let page = page.map_err(io::Error::other)?;
 
         let uploads = elements(&page, "Upload").filter_map(|upload| {
@@ -246,11 +246,12 @@ fn list_in_s3(store: &Arc<AmazonS3>, prefix: &str, query: &[(String, String)]) -
         let url = wait(async move {
             store.signed_url_opts(Method::GET, &Key::ROOT, Duration::from_secs(300), &options).await
         })?;
-        ask(url.as_str(), None)
+        get_text(url.as_str(), None)
     };
     match ask_for_page() {
         Err(error) if Rejection::of(&error).is_some_and(Rejection::concerns_credentials) => {
-            // Only the client's own requests renew credentials. If this one fails, the next reports the cause.
+            // Trigger a credential renewal, which only the client's own requests do. If this request fails,
+            // the next one reports the cause.
             let store = store.clone();
             let nothing = Key::from(format!("{prefix}.uploads"));
             drop(wait(async move { store.list_with_delimiter(Some(&nothing)).await }));
@@ -270,7 +271,7 @@ fn list_in_gcs(bucket: &GcsBucket, query: &[(String, String)]) -> io::Result<Str
     };
     let query: Vec<String> = query.iter().map(parameter).collect();
     let bearer = Some(credential.bearer.as_str()).filter(|token| !token.is_empty());
-    ask(&format!("{}?{}", bucket.url, query.join("&")), bearer)
+    get_text(&format!("{}?{}", bucket.url, query.join("&")), bearer)
 }
 
 #[deprecated(note = "renamed to `PendingUpload`")]

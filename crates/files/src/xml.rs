@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_notation_of_a_value_is_resolved() {
+    fn references_and_cdata_sections_are_resolved() {
         for (xml, expected) in [
             ("<A><Key>a/b &amp;lt; &lt;c&gt;</Key><Key>d</Key></A>", Some("a/b &lt; <c>")),
             ("<Key> a&#x9;b&#233;&#39; </Key>", Some(" a\tbé' ")),

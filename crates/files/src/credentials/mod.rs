@@ -24,8 +24,8 @@ pub(crate) use self::temporary::TemporaryCredentials;
 use self::temporary::{ECS_ENDPOINT, Origin};
 use crate::settings::Settings;
 
-/// Java credential providers by class name. The three lists are anonymous access, instance profiles, and the
-/// sources that are always searched.
+/// The class names of Java's anonymous credential providers. The next two lists have the instance profile
+/// providers, and the providers whose sources are always searched.
 const ANONYMOUS_PROVIDERS: &[&str] = &["AnonymousAWSCredentialsProvider", "AnonymousCredentialsProvider"];
 const INSTANCE_PROVIDERS: &[&str] = &["InstanceProfileCredentialsProvider", "IAMInstanceCredentialsProvider"];
 const DEFAULT_PROVIDERS: &[&str] = &[
@@ -91,7 +91,7 @@ pub(crate) fn find(
     match providers.first() {
         Some(first) if ANONYMOUS_PROVIDERS.contains(first) => return Ok(Source::Anonymous),
         Some(first) if INSTANCE_PROVIDERS.contains(first) => return instance_source(),
-        _ if settings.is(bucket, "anonymous-credentials") == Some(true) => return Ok(Source::Anonymous),
+        _ if settings.get_bool(bucket, "anonymous-credentials") == Some(true) => return Ok(Source::Anonymous),
         _ => {}
     }
 

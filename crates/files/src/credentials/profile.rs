@@ -18,7 +18,7 @@ use crate::settings::Settings;
 /// Maximum size of a profile file.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// The profile entry that names a credentials command. The next constant is that command's timeout.
+/// The profile entry that names a credentials command. [`PROCESS_TIMEOUT`] limits the command's run time.
 const CREDENTIAL_PROCESS: &str = "credential_process";
 const PROCESS_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -100,13 +100,13 @@ impl Profile {
 }
 
 /// Runs a command. On timeout, it is killed together with its child processes.
-async fn run(program: &str, at_most: Duration) -> io::Result<Output> {
+async fn run(program: &str, time_limit: Duration) -> io::Result<Output> {
     let mut shell = Command::new("sh");
     shell.args(["-c", program]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let child = shell.process_group(0).spawn()?;
     let group = Pid::from_child(&child);
     let output = tokio::task::spawn_blocking(move || child.wait_with_output());
-    match tokio::time::timeout(at_most, output).await {
+    match tokio::time::timeout(time_limit, output).await {
         Ok(output) => output?,
         Err(_) => {
             kill_process_group(group, Signal::KILL)?;

@@ -256,8 +256,8 @@ struct CachedCredential {
 }
 
 impl TemporaryCredentials {
-    pub(super) fn new(origin: Origin, authorities: Option<PathBuf>) -> Self {
-        let client = Arc::new(Client::new(ClientSettings::new(REQUEST_TIMEOUT, trusting(authorities))));
+    pub(super) fn new(origin: Origin, ca_bundle: Option<PathBuf>) -> Self {
+        let client = Arc::new(Client::new(ClientSettings::new(REQUEST_TIMEOUT, trusting(ca_bundle))));
         Self {
             origin: Arc::new(origin),
             client,

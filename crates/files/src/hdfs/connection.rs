@@ -149,7 +149,7 @@ fn resolve_authority(authority: &str, properties: &BTreeMap<String, String>) -> 
     Ok(address.cloned().unwrap_or_else(|| format!("{authority}:{DEFAULT_PORT}")))
 }
 
-/// A client, and the number of clients that it has succeeded.
+/// The current client, and the number of times that the client was replaced.
 #[derive(Clone)]
 struct CurrentClient {
     client: Client,
@@ -185,7 +185,7 @@ impl Connection {
         self.current().client.clone()
     }
 
-    /// Runs a request once. It must be called on the runtime.
+    /// Runs a request once. It must be called on the HDFS runtime.
     pub(super) async fn attempt<T>(&self, request: impl Future<Output = io::Result<T>>) -> io::Result<T> {
         let rotation = self.current().rotation;
         if let Ok(result) = timeout(self.request_timeout, request).await {

@@ -152,7 +152,8 @@ impl HdfsStore {
         while let Some(directory) =
             ancestor.filter(|directory| directory != owned && directory.prefix_matches(owned))
         {
-            // HDFS rejects this atomically if the directory has an entry. After any other error it stays, empty.
+            // HDFS atomically rejects the removal of a non-empty directory. After any other error, the empty
+            // directory remains.
             if self.remove(&directory, false).await.is_err() {
                 break;
             }

@@ -30,7 +30,8 @@ impl HdfsStore {
         self.open_uploads.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Appends a part to an open upload, or without a part closes it. Neither can be retried.
+    /// Appends a part to an open upload, or closes the upload if `part` is `None`. Neither operation can be
+    /// retried.
     async fn continue_upload(&self, id: &str, part: Option<PutPayload>) -> Result<()> {
         let writer = self.open_uploads().get_mut(id).and_then(Option::take);
         let connection = self.connection.clone();
