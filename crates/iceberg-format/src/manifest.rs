@@ -477,18 +477,19 @@ fn optional(id: i32, name: &str, data_type: impl Into<Value>) -> Value {
     json!({"name": name, "type": ["null", data_type.into()], "default": null, "field-id": id})
 }
 
-fn record_of(name: &str, fields: Vec<Value>) -> Value {
+fn record_schema(name: &str, fields: Vec<Value>) -> Value {
     json!({"type": "record", "name": name, "fields": fields})
 }
 
-fn array_of(id: i32, items: impl Into<Value>) -> Value {
+fn array_schema(id: i32, items: impl Into<Value>) -> Value {
     json!({"type": "array", "items": items.into(), "element-id": id})
 }
 
 /// The Avro schema of a map keyed by column id. The value's field id is `key + 1`.
-fn map_of(key: i32, values: &str) -> Value {
+fn map_schema(key: i32, values: &str) -> Value {
     let fields = vec![required(key, "key", "int"), required(key + 1, "value", values)];
-    json!({"type": "array", "logicalType": "map", "items": record_of(&format!("k{key}_v{}", key + 1), fields)})
+    let entry = record_schema(&format!("k{key}_v{}", key + 1), fields);
+    json!({"type": "array", "logicalType": "map", "items": entry})
 }
 
 fn avro_type(id: i32, data_type: &Type) -> Result<Value, String> {
@@ -520,18 +521,18 @@ fn entry_schema(spec: &PartitionSpec, names: &[String], types: &[Type]) -> Resul
         required(134, "content", "int"),
         required(100, "file_path", "string"),
         required(101, "file_format", "string"),
-        required(102, "partition", record_of("r102", partition.collect::<Result<_, String>>()?)),
+        required(102, "partition", record_schema("r102", partition.collect::<Result<_, String>>()?)),
         required(103, "record_count", "long"),
         required(104, "file_size_in_bytes", "long"),
-        optional(108, "column_sizes", map_of(117, "long")),
-        optional(109, "value_counts", map_of(119, "long")),
-        optional(110, "null_value_counts", map_of(121, "long")),
-        optional(137, "nan_value_counts", map_of(138, "long")),
-        optional(125, "lower_bounds", map_of(126, "bytes")),
-        optional(128, "upper_bounds", map_of(129, "bytes")),
+        optional(108, "column_sizes", map_schema(117, "long")),
+        optional(109, "value_counts", map_schema(119, "long")),
+        optional(110, "null_value_counts", map_schema(121, "long")),
+        optional(137, "nan_value_counts", map_schema(138, "long")),
+        optional(125, "lower_bounds", map_schema(126, "bytes")),
+        optional(128, "upper_bounds", map_schema(129, "bytes")),
         optional(131, "key_metadata", "bytes"),
-        optional(132, "split_offsets", array_of(133, "long")),
-        optional(135, "equality_ids", array_of(136, "int")),
+        optional(132, "split_offsets", array_schema(133, "long")),
+        optional(135, "equality_ids", array_schema(136, "int")),
         optional(140, "sort_order_id", "int"),
         optional(143, "referenced_data_file", "string"),
     ];
@@ -540,9 +541,9 @@ fn entry_schema(spec: &PartitionSpec, names: &[String], types: &[Type]) -> Resul
         optional(1, "snapshot_id", "long"),
         optional(3, "sequence_number", "long"),
         optional(4, "file_sequence_number", "long"),
-        required(2, "data_file", record_of("r2", file)),
+        required(2, "data_file", record_schema("r2", file)),
     ];
-    Ok(record_of("manifest_entry", entry))
+    Ok(record_schema("manifest_entry", entry))
 }
 
 fn list_schema() -> Value {
@@ -565,7 +566,7 @@ fn list_schema() -> Value {
         COUNT_FIELDS
             .map(|(name, id, _)| required(id, name, if name.contains("rows") { "long" } else { "int" })),
     );
-    fields.push(optional(507, "partitions", array_of(508, record_of("r508", summary))));
+    fields.push(optional(507, "partitions", array_schema(508, record_schema("r508", summary))));
     fields.push(optional(519, "key_metadata", "bytes"));
-    record_of("manifest_file", fields)
+    record_schema("manifest_file", fields)
 }

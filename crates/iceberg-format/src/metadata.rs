@@ -331,7 +331,7 @@ impl Metadata {
         spec.fields.iter().map(of).collect()
     }
 
-    /// When it was last changed. No later change may have an earlier time.
+    /// The table's `last-updated-ms`. A later change must not have an earlier time.
     pub fn updated_ms(&self) -> i64 {
         self.document["last-updated-ms"].as_i64().unwrap_or(0)
     }

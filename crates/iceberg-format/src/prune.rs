@@ -92,7 +92,7 @@ impl ReadColumn {
     fn file_bounds(&self, file: &ContentFile) -> Bounds {
         let [min, max] = [&file.lower, &file.upper].map(|bounds| {
             let (_, bytes) = bounds.iter().find(|(id, _)| *id == self.column.id)?;
-            self.value_of(&of_bound(bytes, &self.column.data_type)?)
+            self.to_query_value(&of_bound(bytes, &self.column.data_type)?)
         });
         let null_count = file.nulls.iter().find(|(id, _)| *id == self.column.id).map(|(_, count)| *count);
         // The counts of a nested column are those of its elements.
@@ -119,14 +119,14 @@ impl ReadColumn {
                     || (*may_have_value && self.may_hash_to(domain, transform, partitions));
             }
             Transform::Identity => (
-                min.as_ref().and_then(|min| self.value_of(min)),
-                max.as_ref().and_then(|max| self.value_of(max)),
+                min.as_ref().and_then(|min| self.to_query_value(min)),
+                max.as_ref().and_then(|max| self.to_query_value(max)),
             ),
-            Transform::Truncate(width) => self.untruncated(*width, min.as_ref(), max.as_ref()),
+            Transform::Truncate(width) => self.truncate_source_bounds(*width, min.as_ref(), max.as_ref()),
             Transform::Year | Transform::Month | Transform::Day | Transform::Hour => {
                 let first = min.as_ref().and_then(|min| self.period_start(transform, min, 0));
                 let last = max.as_ref().and_then(|max| self.period_start(transform, max, 1)?.checked_sub(1));
-                let value = |time: Option<i64>| self.value_of(&Literal::Long(time?));
+                let value = |time: Option<i64>| self.to_query_value(&Literal::Long(time?));
                 (value(first), value(last))
             }
         };
@@ -139,7 +139,7 @@ impl ReadColumn {
     }
 
     /// A stored value as the query reads it. `None` if that is unknown, or bounds of its type are unreliable.
-    fn value_of(&self, stored: &Literal<'_>) -> Option<Value> {
+    fn to_query_value(&self, stored: &Literal<'_>) -> Option<Value> {
         let integer = match (stored, &self.column.data_type, &self.read_type) {
             (Literal::Bytes(bytes), Type::String | Type::Binary | Type::Fixed(_), _) => {
                 return Some(Value::Bytes(bytes.to_vec()));
@@ -161,7 +161,7 @@ impl ReadColumn {
     }
 
     /// The only stored value that the query reads as `value`, if there is only one.
-    fn literal_of<'a>(&self, value: &'a Value) -> Option<Literal<'a>> {
+    fn to_stored_literal<'a>(&self, value: &'a Value) -> Option<Literal<'a>> {
         match (value, &self.column.data_type, &self.read_type) {
             (Value::Bytes(bytes), Type::String | Type::Binary | Type::Fixed(_), _) => {
                 Some(Literal::Bytes(bytes.into()))
@@ -181,7 +181,7 @@ impl ReadColumn {
             return true;
         };
         let is_in_other_bucket = |value: &Value| {
-            let Some(stored) = self.literal_of(value) else { return false };
+            let Some(stored) = self.to_stored_literal(value) else { return false };
             matches!(transform.apply(&stored, &self.column.data_type), Some(Literal::Long(bucket)) if bucket < *min || bucket > *max)
         };
 
@@ -200,24 +200,24 @@ impl ReadColumn {
         false
     }
 
-    /// The bounds of the values that are truncated to something between `min` and `max`.
-    fn untruncated(
+    /// The bounds of the source values whose `truncate` transform is between `min` and `max`.
+    fn truncate_source_bounds(
         &self,
         width: i32,
         min: Option<&Literal<'_>>,
         max: Option<&Literal<'_>>,
     ) -> (Option<Value>, Option<Value>) {
         let width = i128::from(width);
-        match (min.and_then(|min| self.value_of(min)), max.and_then(|max| self.value_of(max))) {
+        match (min.and_then(|min| self.to_query_value(min)), max.and_then(|max| self.to_query_value(max))) {
             (Some(Value::Integer(min)), Some(Value::Integer(max))) => {
-                // A value near the minimum of an int or a long wraps around to near the maximum.
+                // Truncating a value near the minimum of an int or a long wraps around to near the maximum.
                 let may_be_wrapped = |limit: i128| min <= limit && max > limit - width;
                 if may_be_wrapped(i32::MAX.into()) || may_be_wrapped(i64::MAX.into()) {
                     return (None, None);
                 }
                 (Some(Value::Integer(min)), Some(Value::Integer(max.saturating_add(width - 1))))
             }
-            // No string continues with the byte 0xff.
+            // Appending 0xff gives an upper bound, because UTF-8 never contains that byte.
             (min @ Some(Value::Bytes(_)), Some(Value::Bytes(max)))
                 if self.column.data_type == Type::String =>
             {
@@ -283,8 +283,8 @@ mod tests {
     fn files_with_matching_rows_are_never_pruned() {
         const HOUR_MS: i64 = 3_600_000;
         let column = Column::new(1, "at", false, Type::Timestamp);
-        type Holds = fn(&i64, &i64) -> bool;
-        let comparisons: [(Comparison, Holds); 5] = [
+        type CompareFn = fn(&i64, &i64) -> bool;
+        let comparisons: [(Comparison, CompareFn); 5] = [
             (Comparison::Equal, i64::eq),
             (Comparison::Less, i64::lt),
             (Comparison::LessOrEqual, i64::le),

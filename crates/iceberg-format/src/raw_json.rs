@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_document_is_split_if_and_only_if_it_is_valid() {
+    fn only_valid_json_is_split_into_members() {
         let text = r#" { "a" : 1, "b\"}":[ 2 , {"c":"]"},null], "d":{},"e":true } "#;
         let whole = |text: &[u8]| -> Result<Value, String> {
             let members = RawJson::new(text.to_vec()).members()?;

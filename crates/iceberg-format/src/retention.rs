@@ -18,7 +18,7 @@ pub struct RetentionPolicy {
     max_reference_age_ms: i64,
 }
 
-/// What an expiry removes from the metadata.
+/// The snapshots and references that an expiry removes from the metadata.
 #[derive(Debug, Default)]
 pub struct Expiry {
     /// The ids of the expired snapshots.

@@ -107,8 +107,8 @@ impl Update<'_> {
         json!({"requirements": requirements, "updates": updates})
     }
 
-    /// The document that follows `base`, which is stored in `file`, and the earlier metadata files that it no
-    /// longer lists.
+    /// Returns the next metadata document, and the earlier metadata files that it no longer lists. `file` is
+    /// the location of `base`.
     pub fn apply(self, base: &Metadata, file: &str, now_ms: i64) -> (Vec<u8>, Vec<String>) {
         let mut next = base.document.clone();
         let mut time_ms = now_ms.max(base.updated_ms());
@@ -157,7 +157,7 @@ impl Update<'_> {
 
         let is_expired = |id: i64| expiry.snapshots.contains(&id);
         let snapshots = base.snapshots.iter().filter(|snapshot| !is_expired(snapshot.id));
-        // Time travel needs a log without holes, so the entries before an expired one go too.
+        // Time travel needs a log without gaps, so the entries before an expired one are removed too.
         let log_start = base.log.iter().rposition(|entry| is_expired(entry.snapshot)).map_or(0, |at| at + 1);
         let mut text = next.to_string().into_bytes();
         append_array(&mut text, "snapshots", snapshots.map(|snapshot| snapshot.json.bytes()), added_snapshot);
