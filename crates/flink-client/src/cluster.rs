@@ -5,8 +5,9 @@ use std::path::Path;
 use arrow::array::RecordBatch;
 use streamkeeper_sql::session::{PlannedJob, Session};
 
-/// Fetches a query's rows, on a thread of its own. It passes each batch to the first function, which may
-/// block, until the rows end or the second function returns true. Then it cancels the job if that still runs.
+/// Fetches a query's rows on a dedicated thread. The first argument receives each batch, and may block.
+/// Fetching stops when the rows end or the second argument returns true. The job is then cancelled if it
+/// still runs.
 pub type RowFetcher =
     Box<dyn FnOnce(&(dyn Fn(RecordBatch) + Sync), &(dyn Fn() -> bool + Sync)) -> Result<(), String> + Send>;
 
@@ -19,7 +20,7 @@ pub struct JobStatus {
     pub error: String,
 }
 
-/// What happens to a job after its savepoint.
+/// Whether a job continues, stops or drains after its savepoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SavepointKind {
@@ -39,7 +40,7 @@ pub trait Cluster {
     /// The cluster is unreachable, or rejects the job.
     fn submit(&mut self, job: PlannedJob, text: &str, session: &Session) -> Result<String, String>;
 
-    /// Submits the job of a SELECT, and returns its id and the means to fetch its rows.
+    /// Submits the job of a SELECT, and returns its id and the fetcher of its rows.
     ///
     /// # Errors
     /// As [`Self::submit`].

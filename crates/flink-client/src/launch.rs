@@ -35,7 +35,7 @@ const LOG_TO_STDERR: &str = "rootLogger.level = WARN\nrootLogger.appenderRef.con
 /// PyFlink never reads its JVM's standard error, so a log there could fill the pipe and block the JVM.
 const LOG_NOTHING: &str = "rootLogger.level = OFF\n";
 
-/// Where a program starts.
+/// The entry point of a Flink program.
 #[derive(Debug, Clone)]
 pub enum EntryPoint {
     /// The `main` method of a Java or Scala class.
@@ -68,7 +68,7 @@ pub struct Launch {
 }
 
 impl Launch {
-    /// Finds what the program needs.
+    /// Locates the program, Flink and the planner JAR.
     ///
     /// # Errors
     /// The program, Flink or the planner JAR is missing, or Flink is too old.

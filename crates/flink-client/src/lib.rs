@@ -31,8 +31,8 @@ use self::server::Server;
 /// How often the child process and the cluster are checked while there is no request.
 const TICK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// After an interrupt, the program gets SIGTERM this much later. A terminal has signalled it already, but
-/// `kill` has not.
+/// The delay between an interrupt and SIGTERM. Ctrl-C in a terminal has already signalled the program, but
+/// `kill` signals only this process.
 const TERMINATE_DELAY: Duration = Duration::from_secs(1);
 
 /// After an interrupt, the program's shutdown hooks have this long before it is killed.

@@ -61,7 +61,7 @@ impl From<Value> for Response {
     }
 }
 
-/// Why a request failed. The kind selects the class of the program's exception.
+/// The error of a failed request. `kind` selects the exception class that the program throws.
 #[derive(Debug)]
 pub(crate) struct RequestError {
     kind: &'static str,
@@ -69,7 +69,7 @@ pub(crate) struct RequestError {
 }
 
 impl RequestError {
-    /// The statement `text` was rejected.
+    /// The error for a rejected SQL statement `text`.
     pub(crate) fn sql(error: &SqlError, text: &str) -> Self {
         let kind = if error.kind == ErrorKind::Parse { "parse" } else { "validation" };
         Self { kind, message: error.render(text, None) }

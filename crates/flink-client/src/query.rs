@@ -21,7 +21,8 @@ pub(crate) struct Query {
     batches: Receiver<RecordBatch>,
     /// The number of rows that a LIMIT still allows.
     remaining: u64,
-    /// Dropped after `batches`, which unblocks the thread.
+    /// The fetcher thread. It must be dropped after `batches`, because closing that channel unblocks the
+    /// thread.
     fetcher: FetcherThread,
 }
 
@@ -117,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_follows_the_rows_before_it() {
+    fn failure_is_reported_after_the_earlier_rows() {
         let failing: RowFetcher = Box::new(|rows, _| {
             rows(batch());
             Err("division by zero".into())

@@ -28,7 +28,8 @@ pub(crate) struct ProgramSession {
     session: Session,
     /// The settings that the program has made through Flink's API.
     settings: BTreeMap<String, String>,
-    /// A statement may be planned more than once, but each warning is logged once.
+    /// The warnings that were already logged. A statement may be planned more than once, but each warning is
+    /// logged once.
     logged: BTreeSet<String>,
 }
 
@@ -182,7 +183,7 @@ impl ProgramSession {
         path.map_or(Value::Null, |path| json!([path.catalog, path.database, path.object]))
     }
 
-    /// What the program has to mirror after a statement has succeeded.
+    /// The catalog change that the program must apply to its own catalog after a statement has succeeded.
     fn effect(&self, statement: &Statement) -> Value {
         let table = |name: &ObjectName, is_removed: bool| {
             let catalog = self.session.catalog();
@@ -234,7 +235,8 @@ fn sinks(statement: &Statement) -> Vec<&ObjectName> {
     }
 }
 
-/// Why a program cannot use a statement that scripts can.
+/// The error message for a statement that SQL scripts support but programs do not, or `None` if it is
+/// supported.
 fn unsupported(statement: &Statement) -> Option<&'static str> {
     match statement {
         Statement::BeginStatementSet | Statement::EndStatementSet => {
