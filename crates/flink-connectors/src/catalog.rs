@@ -17,7 +17,7 @@ use crate::protocol::{Fields, Frame, Payload, tag};
 use crate::runtime::JarConnectors;
 use crate::worker::{Worker, locked};
 
-/// The prefix with which a table has the options of its catalog.
+/// The prefix of the table options that carry the options of the table's catalog.
 pub const CATALOG_OPTION_PREFIX: &str = "flink-catalog.";
 /// Maximum number of catalogs that the sessions of one process have open, since each needs a JVM.
 const MAX_OPEN_CATALOGS: usize = 32;
@@ -86,7 +86,7 @@ pub struct JarCatalog {
     name: String,
     options: BTreeMap<String, String>,
     default_database: String,
-    /// `None` after the JVM has failed.
+    /// The catalog's JVM, or `None` after it has failed.
     worker: Mutex<Option<Worker>>,
     _permit: Permit,
 }

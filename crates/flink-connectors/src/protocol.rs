@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_payload_is_read_back_and_each_prefix_is_an_error() {
+    fn payload_round_trips_and_truncated_payloads_are_rejected() {
         let payload = Payload::default().flag(true).long(-2).list(["a", "ß"].iter(), Payload::bytes).0;
         assert_eq!(parse(&payload), Ok((true, -2, vec!["a".into(), "ß".into()])));
         assert!((0..payload.len()).all(|end| parse(&payload[..end]).is_err()));

@@ -109,7 +109,7 @@ impl JarConnectors {
         !self.settings.jars.is_empty() || self.settings.flink_jars.is_some() || has_home()
     }
 
-    /// Why a table with these options runs in a JVM; `None` if it does not.
+    /// The reason why a table with these options needs a JVM, or `None` if it needs none.
     pub fn reason(&self, options: &BTreeMap<String, String>) -> Option<String> {
         if let Some(kind) = options.get(&format!("{CATALOG_OPTION_PREFIX}type")) {
             return Some(format!("its '{kind}' catalog creates the connector"));

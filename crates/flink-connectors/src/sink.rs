@@ -65,7 +65,7 @@ fn commit_request(commits: &[PendingCommit]) -> Payload {
 
 pub(crate) struct JarSink {
     committer: Arc<JarCommitter>,
-    /// The connector acts when a checkpoint completes.
+    /// Whether the connector must be notified of completed checkpoints.
     commits: bool,
 }
 
@@ -111,7 +111,7 @@ impl Sink<RecordBatch> for JarSink {
 
 /// The states of all subtasks. Each writer needs the checkpoint's id, and a sink function may have union state.
 fn all_writer_states(context: &OperatorContext) -> OperatorResult<Vec<WriterState>> {
-    // Claims this subtask's share.
+    // Mark this subtask's own state as restored.
     restored_state(context)?;
     let single_subtask = OperatorContext { subtask: 0, parallelism: 1, ..context.clone() };
     restored_state(&single_subtask.part(&context.uid, &context.name)?)?
@@ -128,19 +128,19 @@ struct Connection {
 
 impl Connection {
     fn send(&mut self, tag: u8, payload: &Payload) -> OperatorResult<()> {
-        self.wait_for_open_requests_at_most(MAX_OPEN_REQUESTS - 1)?;
+        self.drain_open_requests_to(MAX_OPEN_REQUESTS - 1)?;
         self.open_requests += 1;
         self.worker.send(tag, payload)
     }
 
     fn call(&mut self, tag: u8, payload: &Payload) -> OperatorResult<Frame> {
         self.send(tag, payload)?;
-        self.wait_for_open_requests_at_most(1)?;
+        self.drain_open_requests_to(1)?;
         self.open_requests = 0;
         self.worker.response()
     }
 
-    fn wait_for_open_requests_at_most(&mut self, requests: usize) -> OperatorResult<()> {
+    fn drain_open_requests_to(&mut self, requests: usize) -> OperatorResult<()> {
         while self.open_requests > requests {
             self.worker.response()?;
             self.open_requests -= 1;
@@ -153,13 +153,14 @@ struct JarWriter {
     connection: Rc<RefCell<Connection>>,
     subtask: usize,
     commits: bool,
-    /// The connector's id of the latest checkpoint, and the encoded [`WriterState`] in it.
+    /// The connector's id of the latest checkpoint. `state` is the encoded [`WriterState`] in that
+    /// checkpoint.
     checkpoint: i64,
     state: Vec<u8>,
     /// The current watermark, which is sent with the next request.
     watermark: Timestamp,
     has_input_ended: bool,
-    /// The latest write was fast, so the next one does not wait for its response.
+    /// Whether the next write is sent without waiting for its response, because the latest write was fast.
     is_pipelined: bool,
 }
 
@@ -173,7 +174,7 @@ impl SinkWriter<RecordBatch> for JarWriter {
         let mut connection = self.connection.borrow_mut();
         connection.send(tag::ROWS, &Payload::default().long(self.watermark).batch(&batch))?;
         if !self.is_pipelined {
-            connection.wait_for_open_requests_at_most(0)?;
+            connection.drain_open_requests_to(0)?;
         }
         self.is_pipelined = started.elapsed() < MAX_PIPELINED_ROW_TIME.mul_f64(batch.num_rows() as f64);
         Ok(())
@@ -188,7 +189,10 @@ impl SinkWriter<RecordBatch> for JarWriter {
         self.state =
             encode(&WriterState { subtask: self.subtask, checkpoint, state: fields.bytes()?.to_vec() })?;
         self.checkpoint = checkpoint;
-        self.commits.then(|| encode(&PendingCommit { checkpoint, committables })).into_iter().collect()
+        if !self.commits {
+            return Ok(Vec::new());
+        }
+        Ok(vec![encode(&PendingCommit { checkpoint, committables })?])
     }
 
     fn state(&self) -> Vec<Vec<u8>> {
@@ -210,7 +214,7 @@ impl SinkWriter<RecordBatch> for JarWriter {
 
     fn on_processing_time(&mut self, _: Timestamp) -> OperatorResult<()> {
         let worker = &mut self.connection.borrow_mut().worker;
-        // The error follows the responses that were sent before it.
+        // Drain the earlier responses until the error arrives.
         while worker.has_failed() {
             worker.response()?;
         }
@@ -247,7 +251,8 @@ impl Committer for JarCommitter {
         }
     }
 
-    /// As in Flink, it is the restored writers that abort what earlier attempts have left open.
+    /// Commits the restored committables. As in Flink, the restored writers abort the transactions that
+    /// earlier attempts have left open.
     fn recover(&self, _: &str, _: Option<u32>, committables: &[Committable]) -> OperatorResult<()> {
         self.commit_in_new_jvm(decode_all(committables)?)
     }

@@ -40,7 +40,7 @@ struct SourceState {
     mirrors: usize,
     /// The frames that the state covers, but that were not emitted.
     unemitted: Vec<Frame>,
-    /// Describes the columns in these frames.
+    /// The schema of the rows in `unemitted`, as text.
     columns: String,
 }
 
@@ -55,7 +55,7 @@ pub(crate) struct JarSource {
     pub(crate) schema: SchemaRef,
     pub(crate) is_bounded: bool,
     pub(crate) readers: usize,
-    /// Batches get an extra column that identifies their split.
+    /// Whether batches get an extra column that identifies their split.
     pub(crate) tags_splits: bool,
 }
 
@@ -108,7 +108,7 @@ type StartWorker = Box<dyn Fn(&[u8], Arc<Signal>) -> OperatorResult<Worker>>;
 enum StateRequest {
     None,
     Sent,
-    /// The state is the next frame, and the task has had the chance to take its snapshot.
+    /// The next frame is the JVM's state, and the task has had a chance to take its snapshot.
     Offered,
 }
 
@@ -116,22 +116,23 @@ struct JarReader {
     start: StartWorker,
     schema: SchemaRef,
     /// The schema with the split column, if batches get one.
-    tagged: Option<SchemaRef>,
+    tagged_schema: Option<SchemaRef>,
     waker: Arc<Signal>,
     /// The state split's payload, until the JVM is started from it.
     restored: Option<SourceState>,
     worker: Option<Worker>,
     /// Frames that were received and not yet handled. More than one only after a barrier that was not deferred.
     frames: VecDeque<Frame>,
-    /// An error of the worker in a method that cannot return it.
+    /// A worker error from a method that cannot return it. The next poll returns it.
     failure: Option<OperatorError>,
     mirrors: BTreeSet<String>,
-    /// Restored splits that the JVM has not announced yet. They hold back the watermark until it has started.
+    /// Restored splits that the JVM has not announced yet. They hold back the watermark until the JVM has
+    /// started.
     unconfirmed: BTreeSet<String>,
     is_started: bool,
     is_finished: bool,
     request: StateRequest,
-    /// The JVM's id of the latest snapshot, and those of the pending checkpoints.
+    /// The JVM's id of the latest snapshot. `pending` has these ids for the pending checkpoints.
     snapshot_id: Option<i64>,
     pending: BTreeMap<CheckpointId, i64>,
 }
@@ -143,7 +144,7 @@ impl JarReader {
         Self {
             start,
             schema: schema.clone(),
-            tagged: tags_splits.then(|| Arc::new(Schema::new(fields))),
+            tagged_schema: tags_splits.then(|| Arc::new(Schema::new(fields))),
             waker,
             restored: None,
             worker: None,
@@ -216,7 +217,7 @@ impl JarReader {
         let mut fields = frame.fields();
         let split = fields.text()?;
         let mut batch = fields.batch(&self.schema)?;
-        if let Some(schema) = &self.tagged {
+        if let Some(schema) = &self.tagged_schema {
             let hash =
                 split.bytes().fold(0_i32, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
             let column: ArrayRef = Arc::new(Int32Array::from_value(hash, batch.num_rows()));
@@ -269,7 +270,9 @@ impl SourceReader<RecordBatch> for JarReader {
 
     fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<RecordBatch>> {
         loop {
-            if let Some(id) = self.is_started.then(|| self.unconfirmed.pop_first()).flatten() {
+            if self.is_started
+                && let Some(id) = self.unconfirmed.pop_first()
+            {
                 self.mirrors.remove(&id);
                 return Ok(Poll::SplitEnd(id));
             }
@@ -298,7 +301,7 @@ impl SourceReader<RecordBatch> for JarReader {
     }
 
     fn defers_checkpoint(&mut self) -> bool {
-        // A finished task does not poll, so it would never get past another frame.
+        // A finished task no longer polls, so it could never consume the frames before the state.
         if self.is_finished {
             return false;
         }
@@ -325,7 +328,7 @@ impl SourceReader<RecordBatch> for JarReader {
         };
         let mut fields = self.frames[at].fields();
         self.snapshot_id = Some(fields.long()?);
-        // A restored JVM reports its start and its end anew.
+        // Omit the start and end frames, because a restored JVM sends them again.
         let unemitted =
             self.frames.range(..at).filter(|frame| !matches!(frame.tag, tag::DONE | tag::FINISHED));
         let state = SourceState {
@@ -435,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restored_split_that_the_connector_has_dropped_ends() {
+    fn restored_split_ends_if_the_connector_has_dropped_it() {
         let state = SourceState { mirrors: 2, ..SourceState::default() };
         let splits =
             vec![split(STATE_SPLIT, encode(&state).unwrap()), split("a", vec![]), split("b", vec![])];

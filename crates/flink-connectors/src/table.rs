@@ -42,7 +42,7 @@ pub struct TableDefinition {
 }
 
 impl TableDefinition {
-    /// Encodes it for `TableDefinition.java`.
+    /// Encodes the definition for `TableDefinition.java`.
     fn encode(&self, configuration: &BTreeMap<String, String>) -> Payload {
         Payload::default()
             .list(self.path.iter(), Payload::bytes)
@@ -64,7 +64,7 @@ impl TableDefinition {
 #[derive(Debug, Clone, Copy, Default)]
 struct Changes {
     any: bool,
-    /// It has updates, but not their old rows.
+    /// Whether the changelog has updates, but not their old rows.
     upserts: bool,
 }
 
@@ -74,7 +74,7 @@ impl Changes {
     }
 }
 
-/// What a JVM needs to create a table's source, sink or lookup function.
+/// The definition and request from which a JVM creates a table's source, sink or lookup function.
 #[derive(Clone)]
 pub(crate) struct ConnectorSpec {
     pub(crate) connectors: Arc<JarConnectors>,
@@ -108,7 +108,7 @@ impl ConnectorSpec {
 /// A table whose connector runs in a JVM.
 pub struct JarTable {
     spec: ConnectorSpec,
-    /// Names the table, and says why it needs a JVM.
+    /// A human-readable description of the table, with the reason why it needs a JVM.
     subject: String,
     /// The positions of the primary key among the physical columns.
     primary_key: Vec<usize>,
@@ -267,7 +267,7 @@ impl JarTable {
         Ok(Arc::new(JarLookup { spec, schema }))
     }
 
-    /// Creates the sink. `is_batch`: the job runs in batch mode.
+    /// Creates the sink. `is_batch` is true if the job runs in batch mode.
     ///
     /// # Errors
     /// As for [`JarTable::create_source`].

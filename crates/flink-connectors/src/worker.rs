@@ -54,7 +54,8 @@ impl Worker {
         let input = socket.try_clone()?;
         command.stdin(Stdio::from(OwnedFd::from(remote))).stdout(output.try_clone()?).stderr(output);
         let process = command.spawn()?;
-        // Closes this process's copies of the JVM's descriptors, which would hide its end.
+        // Close this process's copies of the JVM's descriptors. Otherwise the readers would see no EOF when
+        // the JVM exits.
         drop(command);
         let (sender, frames) = sync_channel(MAX_BUFFERED_FRAMES);
         let has_failed = Arc::<AtomicBool>::default();
