@@ -24,7 +24,7 @@ pub struct JobSource<'a> {
 
 impl JobSource<'_> {
     /// Whether Flink's operator has the same uid, or the same name apart from each planner's decoration.
-    fn is_named_like(&self, operator: &OperatorName) -> bool {
+    fn matches_operator(&self, operator: &OperatorName) -> bool {
         let table = table_name(self.name);
         // Flink's SQL connector names its source `KafkaSource-CATALOG.DATABASE.TABLE`.
         let is_same = |name: &str| match name.strip_prefix("KafkaSource-") {
@@ -42,7 +42,7 @@ fn table_name(operator: &str) -> &str {
     name.strip_suffix(']').and_then(|name| name.rsplit_once('[')).map_or(name, |(table, _)| table)
 }
 
-/// What a job takes over from a Flink savepoint, and what it loses.
+/// The offsets that a job takes over from a Flink savepoint, and the state that it loses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OffsetAssignment {
     /// The offsets of each of the job's sources, in their order. Empty for a source that Flink did not have.
@@ -99,7 +99,8 @@ impl FlinkSavepoint {
         Ok(OffsetAssignment { offsets, non_restored })
     }
 
-    /// What becomes of the output that Flink's sinks had not committed at the snapshot, if there is any.
+    /// Explains what happens to the output that Flink's sinks had not committed at the snapshot. `None` if
+    /// there is no such output.
     pub fn commit_advice(&self) -> Option<&'static str> {
         let is_pending = |state: &NonRestoredState| {
             matches!(state.content, StateContent::OpenTransactions(_) | StateContent::PendingCommits(_))
@@ -122,10 +123,10 @@ fn take<'a>(
     source: &JobSource<'_>,
     readers: &[&JobSource<'_>],
 ) -> Result<&'a [PartitionOffset]> {
-    let has_namesake = candidates.iter().any(|candidate| source.is_named_like(candidate.operator));
+    let has_namesake = candidates.iter().any(|candidate| source.matches_operator(candidate.operator));
     let fits = |candidate: &&mut Candidate<'_>| match has_namesake {
-        true => source.is_named_like(candidate.operator),
-        false => !readers.iter().any(|reader| reader.is_named_like(candidate.operator)),
+        true => source.matches_operator(candidate.operator),
+        false => !readers.iter().any(|reader| reader.matches_operator(candidate.operator)),
     };
     let mut first: Option<(&OperatorName, &[PartitionOffset])> = None;
     for candidate in candidates.iter_mut().filter(fits) {

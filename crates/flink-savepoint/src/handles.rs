@@ -37,8 +37,8 @@ fn unknown(handle: &str, code: u8) -> String {
     format!("{handle} handle has the unknown type {code}")
 }
 
-/// The depth of a handle within the one at `depth`.
-fn nested(depth: usize) -> Result<usize> {
+/// Returns `depth + 1`, or an error if state handles are nested too deeply.
+fn nested_depth(depth: usize) -> Result<usize> {
     if depth < MAX_DEPTH { Ok(depth + 1) } else { Err("state handles are nested too deeply".into()) }
 }
 
@@ -117,7 +117,7 @@ pub(crate) fn keyed_state(input: &mut Input<'_>, depth: usize) -> Result<bool> {
             }
         }
         code @ (5 | 11) => incremental_state(input, code == 11)?,
-        code @ (8 | 14) => changelog_backend(input, code == 14, nested(depth)?)?,
+        code @ (8 | 14) => changelog_backend(input, code == 14, nested_depth(depth)?)?,
         // State changes in memory.
         9 => {
             input.skip(24)?;

@@ -28,9 +28,9 @@ pub enum StartOffset {
     Latest,
     /// The consumer group's committed offset; Flink had read no record.
     Committed,
-    /// Where the source's startup mode says; Flink had not assigned the partition to a reader.
+    /// The position of the source's startup mode; Flink had not assigned the partition to a reader.
     StartupMode,
-    /// Nowhere: a bounded source had read the partition up to its stopping offset.
+    /// No position: a bounded source had read the partition up to its stopping offset.
     Finished,
 }
 
@@ -61,7 +61,8 @@ pub struct PartitionOffset {
 }
 
 impl PartitionOffset {
-    /// Rejects what Kafka would not accept, which also distinguishes the state of other sources.
+    /// Rejects an invalid topic name or partition number. This also distinguishes Kafka splits from the state
+    /// of other sources.
     pub(crate) fn new(topic: String, partition: i32, start: StartOffset) -> Result<Self> {
         let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         if !(1..=MAX_TOPIC_LENGTH).contains(&topic.len()) || !topic.bytes().all(is_legal) || partition < 0 {
@@ -133,7 +134,7 @@ fn enumerator(input: &mut Input<'_>, version: i32) -> Result<Vec<PartitionOffset
     }
     match version {
         0 | 1 => Ok(partitions),
-        // Whether the initial discovery had finished. Before that, there are no partitions.
+        // Skip the flag for a finished initial discovery. Before that discovery, there are no partitions.
         2 | 3 => input.byte().map(|_| partitions),
         _ => Err(format!("the enumerator has the unknown version {version}")),
     }

@@ -19,7 +19,8 @@ pub type ReadFile<'a> = &'a mut dyn FnMut(&StateFile) -> Result<Vec<u8>>;
 /// The limit for the state of all sources and sinks.
 const MAX_READ_BYTES: u64 = 256 << 20;
 
-/// What an element costs in addition to its size. It limits their number to about a million.
+/// The fixed cost of an element, in addition to its size. It limits the number of elements to about a
+/// million.
 const ELEMENT_OVERHEAD_BYTES: u64 = 256;
 
 /// The first version of the header that has a compression flag.
@@ -92,7 +93,7 @@ impl<'a> ListStateReader<'a> {
         let mut element = Vec::new();
         let decoder = snap::read::FrameDecoder::new(SNAPPY_IDENTIFIER.chain(frames));
         let read = decoder.take(self.remaining_bytes + 1).read_to_end(&mut element);
-        // A failed element counts too, or each operator could decompress up to the limit.
+        // Charge a corrupt element too. Otherwise each operator could decompress up to the whole limit.
         let charged = self.charge(element.len() as u64);
         charged.inspect_err(|_| self.remaining_bytes = 0)?;
         read.map_err(|error| format!("cannot decompress an element: {error}"))?;

@@ -131,7 +131,7 @@ impl<'a> Metadata<'a> {
         let operators = (0..count).map(|_| Operator::read(input, version, &mut subtasks));
         let mut operators = operators.collect::<Result<Vec<_>>>()?;
         operators.sort_by(|a, b| (&a.name.name, &a.name.id).cmp(&(&b.name.name, &b.name.id)));
-        // A wrong count above would otherwise drop state unnoticed.
+        // Check where the list ends, because a wrong count would otherwise drop state unnoticed.
         if !(if version == 3 { input.0.is_empty() } else { input.0.starts_with(&JAVA_OBJECT_MAGIC) }) {
             return Err("the list of operators ends at an unexpected position".into());
         }

@@ -188,8 +188,12 @@ impl FlinkSavepoint {
 
 fn summarize(pending: Vec<PendingCommit>) -> Option<StateContent> {
     let count = pending.len();
+    if count == 0 {
+        return None;
+    }
+
     let ids: Option<BTreeSet<String>> = pending.into_iter().map(|commit| commit.transactional_id).collect();
-    (count > 0).then(|| match ids {
+    Some(match ids {
         Some(ids) => StateContent::OpenTransactions(ids.into_iter().collect()),
         None => StateContent::PendingCommits(count),
     })
