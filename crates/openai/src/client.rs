@@ -117,7 +117,8 @@ impl ModelClient {
             });
             tokens = reply.tokens.saturating_add(tokens);
             let Err(mut failure) = reply.predictions else { return Reply { tokens, ..reply } };
-            // The failure may have renamed a parameter. That happens once, and is not counted as a retry.
+            // The failure may have switched the model to another parameter name. Resend the changed body
+            // once, without counting a retry.
             let rejected = std::mem::replace(&mut body, self.model.body(text));
             if rejected != body {
                 continue;
@@ -247,7 +248,7 @@ impl Model {
 }
 
 /// The text of a choice. Its content is a string, or a list of parts of which only the `text` parts count.
-/// `None`: it has no text, or an empty one because the model was stopped.
+/// Returns `None` if there is no text, or if it is empty because the model was stopped.
 fn completion(choice: &Value) -> Option<String> {
     let text = match &choice["message"]["content"] {
         Value::String(text) => text.clone(),
