@@ -87,7 +87,8 @@ pub(crate) fn limit_to_cluster(spec: &mut JobSpec, cluster: &Cluster) -> Result<
 /// whether the spec changed.
 pub(crate) fn inherit(spec: &mut JobSpec, state_plan: &PlanRecord) -> bool {
     let own = plan_record(spec);
-    let changes = own != *state_plan && (leaves_version_to_cluster(spec) || own.version == state_plan.version);
+    let changes =
+        own != *state_plan && (leaves_version_to_cluster(spec) || own.version == state_plan.version);
     if changes {
         store(spec, state_plan);
     }

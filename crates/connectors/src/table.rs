@@ -23,7 +23,7 @@ pub use crate::api::table::{
     ChangelogSupport, ScanRequest, ScanTable, SinkRequest, SinkTable, TableDescriptor, UNCHANGED_COLUMN,
 };
 use crate::full_cache::ReloadingLookupSource;
-use crate::registry::{feature_disabled, cargo_feature, find, names};
+use crate::registry::{cargo_feature, feature_disabled, find, names};
 #[doc(hidden)]
 pub use crate::upsert::merging_updates;
 use crate::{datagen, elasticsearch, filesystem, zookeeper};

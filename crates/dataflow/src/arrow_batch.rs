@@ -96,7 +96,9 @@ impl Batch for RecordBatch {
         let column = |(at, column): (usize, &ArrayRef)| {
             let arrays: Vec<&dyn Array> = batches.iter().map(|batch| batch.column(at).as_ref()).collect();
             match column.data_type() {
-                DataType::Utf8 if arrays.iter().all(|texts| texts.null_count() == 0) => interleave_strings(&arrays, rows),
+                DataType::Utf8 if arrays.iter().all(|texts| texts.null_count() == 0) => {
+                    interleave_strings(&arrays, rows)
+                }
                 _ => Ok(interleave(&arrays, rows)?),
             }
         };

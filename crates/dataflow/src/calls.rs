@@ -122,8 +122,10 @@ impl CallTracker {
             self.charge_time(before, at);
         }
         // There is a single writer. Readers load these fields in the opposite order.
-        self.current_call
-            .store(((before >> CALL_SITE_BITS).wrapping_add(1) << CALL_SITE_BITS) | call_site, Ordering::Release);
+        self.current_call.store(
+            ((before >> CALL_SITE_BITS).wrapping_add(1) << CALL_SITE_BITS) | call_site,
+            Ordering::Release,
+        );
     }
 
     fn nanos(&self) -> u64 {

@@ -125,11 +125,16 @@ impl<B: Batch> SamplingReceiver<B> {
 
 /// Selects the rows of a batch to sample. A slow subtask is the likeliest to have a hot key but receives few
 /// batches, so a single batch must be able to supply enough samples.
-fn sample_indexes(batch_rows: usize, rows_since_sample: usize, waited: Duration) -> impl Iterator<Item = usize> {
+fn sample_indexes(
+    batch_rows: usize,
+    rows_since_sample: usize,
+    waited: Duration,
+) -> impl Iterator<Item = usize> {
     let pauses = (waited.as_millis() / SAMPLE_INTERVAL.as_millis()).min(MIN_SAMPLES.into()) as usize;
     let count = pauses.min(rows_since_sample / ROWS_PER_SAMPLE).min(batch_rows);
     // Samples are spread over the batch at varying offsets, because keys may be periodic.
-    (0..count).map(move |part| part * batch_rows / count + (rows_since_sample + part * 7) % (batch_rows / count))
+    (0..count)
+        .map(move |part| part * batch_rows / count + (rows_since_sample + part * 7) % (batch_rows / count))
 }
 
 impl<B: Batch> Receiver<B> for SamplingReceiver<B> {
@@ -150,8 +155,9 @@ mod tests {
 
     #[test]
     fn slow_subtask_gets_enough_samples_from_one_batch_and_fast_subtasks_sample_rarely() {
-        let looked =
-            |batch_rows, waited| sample_indexes(batch_rows, batch_rows, Duration::from_millis(waited)).collect::<Vec<_>>();
+        let looked = |batch_rows, waited| {
+            sample_indexes(batch_rows, batch_rows, Duration::from_millis(waited)).collect::<Vec<_>>()
+        };
         let slow = looked(1_000, 5_000);
         assert_eq!(slow.len(), MIN_SAMPLES as usize);
         assert!(

@@ -75,7 +75,11 @@ impl InFlight {
             self.limit = self.limit.min(self.capacity / INITIAL_LIMIT_DIVISOR);
         }
         self.bytes += bytes;
-        self.sent.push_back(InFlightElement { unconsumed_bytes: bytes, queued_bytes: self.bytes, sent_at: now });
+        self.sent.push_back(InFlightElement {
+            unconsumed_bytes: bytes,
+            queued_bytes: self.bytes,
+            sent_at: now,
+        });
     }
 
     /// Records consumed bytes. Returns whether a full channel now has room again.

@@ -134,7 +134,11 @@ impl Notices {
     /// occurrence, and updated counts periodically.
     #[doc(hidden)]
     pub fn new(job: Option<String>, listener: Option<NoticeListener>) -> Self {
-        Self(Arc::new(JobNotices { job, raised: Mutex::new(NoticeCounts::new(crate::job::random())), listener }))
+        Self(Arc::new(JobNotices {
+            job,
+            raised: Mutex::new(NoticeCounts::new(crate::job::random())),
+            listener,
+        }))
     }
 
     /// The handle of the current thread's job, to pass to another thread.

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_net::blocking::begin;
 use streamkeeper_net::form::encode_component;
 
-use crate::bucket::{Bucket, get_text, await_result, bucket, wait};
+use crate::bucket::{Bucket, await_result, bucket, get_text, wait};
 use crate::error_codes::Rejection;
 use crate::gcs::GcsBucket;
 use crate::hdfs::HdfsStore;

@@ -297,7 +297,8 @@ fn number(text: &[u8]) -> Option<ValueTypes> {
         [] => found(text.parse::<i64>().map_or(0, |_| BIGINT) | DECIMAL, 0),
         [b'.', fraction @ ..] if !fraction.is_empty() && fraction.iter().all(u8::is_ascii_digit) => {
             let significant = integer_digits + fraction.len();
-            let double = if significant <= DOUBLE_DIGITS || round_trips_through_double(text) { DOUBLE } else { 0 };
+            let double =
+                if significant <= DOUBLE_DIGITS || round_trips_through_double(text) { DOUBLE } else { 0 };
             let decimal = if integer_digits > 0 && significant <= MAX_PRECISION { DECIMAL } else { 0 };
             found(double | decimal, fraction.len())
         }

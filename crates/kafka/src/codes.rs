@@ -158,8 +158,7 @@ pub(crate) const CODES: &[Row] = &[
 
 /// The description of a fenced producer. Transactional ids are unique per writer, so an accidental collision
 /// is not a possible cause.
-const FENCED_DESCRIPTION: &str =
-    "the transaction took longer than 'properties.transaction.timeout.ms' (checkpoints failed, or the \
+const FENCED_DESCRIPTION: &str = "the transaction took longer than 'properties.transaction.timeout.ms' (checkpoints failed, or the \
  process or the broker stalled), or another job has the same 'sink.transactional-id-prefix'";
 
 #[cfg(test)]

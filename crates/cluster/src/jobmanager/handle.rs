@@ -340,7 +340,9 @@ impl JobManagerHandle {
         self.files().add(&local_files)?;
         let until_then = view.as_ref().map_or(0, |view| view.wanted_parallelism);
         block_on(
-            store.desire_of_running(&id, |details| desired::with_upgrade_request(details, &wanted, until_then)),
+            store.desire_of_running(&id, |details| {
+                desired::with_upgrade_request(details, &wanted, until_then)
+            }),
         )?;
         Ok(true)
     }

@@ -301,7 +301,11 @@ mod tests {
         assert_eq!((slots.next_tick(), slots.remove_expired(10_000)), (None, vec![]));
         slots.disconnected(&"a".into(), 700);
         slots.disconnected(&"a".into(), 900);
-        assert_eq!((slots.remove_expired(3700), slots.remove_expired(3800)), (vec!["a".into()], vec![]), "once");
+        assert_eq!(
+            (slots.remove_expired(3700), slots.remove_expired(3800)),
+            (vec!["a".into()], vec![]),
+            "once"
+        );
     }
 
     #[test]

@@ -205,9 +205,7 @@ impl JobManagerHandle {
         let spec = next_spec(table, known, order)
             .ok_or_else(|| table_error(table, "its refresh job is no longer known: REFRESH the table"));
         match (order.wish, old, known) {
-            (RefreshAction::Create | RefreshAction::Refresh, ..) => {
-                Ok(NextRefreshJob::New(Box::new(spec?)))
-            }
+            (RefreshAction::Create | RefreshAction::Refresh, ..) => Ok(NextRefreshJob::New(Box::new(spec?))),
             (RefreshAction::Keep, Some(old), _) => Ok(NextRefreshJob::Existing(old)),
             (_, Some(old), Some(known)) if is_running(known) => {
                 self.switch(table, old, spec?, &order.settings)?;

@@ -109,7 +109,8 @@ fn serve_write(
         let Message::Write(request) = connection.read_message()? else {
             return Err(protocol_error("unexpected message within a write"));
         };
-        let rows = if matches!(request, WriteRequest::Stage(_)) { Some(connection.read_rows()?) } else { None };
+        let rows =
+            if matches!(request, WriteRequest::Stage(_)) { Some(connection.read_rows()?) } else { None };
 
         let response = session
             .as_mut()

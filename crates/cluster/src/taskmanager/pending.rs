@@ -72,7 +72,10 @@ mod tests {
         assert!(job.enqueue(1, Command::TakeInventory(JOB, 1)).is_some(), "there is nothing");
         assert!(job.enqueue(1, open()).is_none() && job.enqueue(1, Command::TakeInventory(JOB, 2)).is_none());
         assert!(job.enqueue(1, Command::Close(JOB)).is_none());
-        assert!(job.enqueue(1, Command::TakeInventory(JOB, 3)).is_some(), "it was closed before it was opened");
+        assert!(
+            job.enqueue(1, Command::TakeInventory(JOB, 3)).is_some(),
+            "it was closed before it was opened"
+        );
         assert!(job.enqueue(2, open()).is_none());
         assert!(matches!(job.into_commands().as_slice(), [(2, Command::Open(_))]));
     }

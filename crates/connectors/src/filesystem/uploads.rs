@@ -18,7 +18,7 @@ use streamkeeper_files::disk::{self, Kind};
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::upload::{PendingUpload, complete, unfinished};
 
-use super::commit::{FileCommitter, parse_attempt, failed, marker_path, short_lineage};
+use super::commit::{FileCommitter, failed, marker_path, parse_attempt, short_lineage};
 use super::upload_markers::{UploadMarkers, ensure_marker};
 
 /// A fully uploaded object that is not visible yet.

@@ -77,7 +77,8 @@ impl TransactionalIdPool {
         let mut state = self.state();
         let complete = state.complete;
         let is_free = |absent: Option<CheckpointId>| absent.is_some_and(|absent| absent <= complete);
-        let at = state.ids.iter().position(|(id, absent)| belongs_to_writer(id, prefix) && is_free(*absent))?;
+        let at =
+            state.ids.iter().position(|(id, absent)| belongs_to_writer(id, prefix) && is_free(*absent))?;
         Some(state.ids.swap_remove(at).0)
     }
 }

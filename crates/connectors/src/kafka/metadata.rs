@@ -150,7 +150,8 @@ impl RecordMetadataBuilder {
                     epochs.iter().map(|epoch| (*epoch >= 0).then_some(*epoch)).collect::<Int32Array>(),
                 ),
                 Metadata::TimestampType => {
-                    let name = |is_append_time: &bool| if *is_append_time { "LogAppendTime" } else { "CreateTime" };
+                    let name =
+                        |is_append_time: &bool| if *is_append_time { "LogAppendTime" } else { "CreateTime" };
                     Arc::new(StringArray::from_iter_values(is_append_time.iter().map(name)))
                 }
                 Metadata::Headers => {

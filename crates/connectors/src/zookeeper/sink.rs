@@ -17,7 +17,7 @@ use streamkeeper_zookeeper::{Error, Multi, Options, ZooKeeper, block_on};
 
 use crate::contents::TableContents;
 use crate::zookeeper::commit::{
-    Chunk, OnConflict, WrittenVersions, commit, failure, bump_fence_epoch, read_fence,
+    Chunk, OnConflict, WrittenVersions, bump_fence_epoch, commit, failure, read_fence,
 };
 use crate::zookeeper::contents::TableZnodes;
 use crate::zookeeper::znode::{Mode, join};

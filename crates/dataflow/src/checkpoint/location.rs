@@ -115,7 +115,9 @@ pub fn locate(path: &std::path::Path) -> Result<CheckpointLocation, Error> {
         if entries.iter().any(|(name, _)| name.starts_with("chk-")) {
             let directory = parent(&path);
             let lineage = name(&path);
-            if let Some(checkpoint) = latest_cluster_checkpoint(&CheckpointStorage::directory(&directory, &lineage)?)? {
+            if let Some(checkpoint) =
+                latest_cluster_checkpoint(&CheckpointStorage::directory(&directory, &lineage)?)?
+            {
                 return Ok(CheckpointLocation { directory, lineage, checkpoint });
             }
         }

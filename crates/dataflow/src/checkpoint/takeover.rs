@@ -74,7 +74,9 @@ impl CheckpointStorage {
         // A live owner may delete a named checkpoint at any moment, so its fork must not wait.
         let timeout = if named.is_some() { Duration::ZERO } else { LOCK_TIMEOUT };
         let alive = || Takeover::Fork("its run is still alive".into());
-        let Some(lease) = self.acquire_lease_from(&seen, timeout).map_err(failed)? else { return Ok(alive()) };
+        let Some(lease) = self.acquire_lease_from(&seen, timeout).map_err(failed)? else {
+            return Ok(alive());
+        };
         let former = seen.writer.clone();
         // The owner may have completed another checkpoint just before it exited.
         let mut file = self.read_pointer().map_err(failed)?.unwrap_or(seen);
@@ -135,7 +137,11 @@ impl CheckpointStorage {
     }
 
     /// Acquires the lease of the owner that wrote the pointer `seen`. Returns `None` if that owner is alive.
-    fn acquire_lease_from(&self, seen: &PointerFile, lock_timeout: Duration) -> Result<Option<Lease>, String> {
+    fn acquire_lease_from(
+        &self,
+        seen: &PointerFile,
+        lock_timeout: Duration,
+    ) -> Result<Option<Lease>, String> {
         if self.is_remote && !lease::has_exited(&seen.process) && self.owner_responds(seen)? {
             return Ok(None);
         }

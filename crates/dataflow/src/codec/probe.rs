@@ -90,7 +90,11 @@ impl ProbeTrace {
 
     fn count_request(&mut self) -> Result<u64, ProbeAbort> {
         self.request_count += 1;
-        if self.request_count - self.requests_before_run > MAX_PARTS { Err(ProbeAbort::Unsupported) } else { Ok(self.request_count) }
+        if self.request_count - self.requests_before_run > MAX_PARTS {
+            Err(ProbeAbort::Unsupported)
+        } else {
+            Ok(self.request_count)
+        }
     }
 }
 
@@ -548,7 +552,8 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         let identity = type_name::<V>();
         if self.trace.open.contains(&identity) {
             *self.shape = Shape::Recursive(name);
-            let (index, mut shape) = self.trace.non_recursive_variants.get(identity).cloned().ok_or(ProbeAbort::Recursion)?;
+            let (index, mut shape) =
+                self.trace.non_recursive_variants.get(identity).cloned().ok_or(ProbeAbort::Recursion)?;
             return visitor.visit_enum(ProbedVariant { index, shape: &mut shape, trace: self.trace });
         }
         let first = || Shape::Enum(name, variants.iter().map(|variant| (*variant, Shape::Unseen)).collect());

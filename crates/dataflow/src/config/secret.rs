@@ -120,7 +120,11 @@ pub fn with_passwords(value: &str, change: &dyn Fn(&str) -> Option<String>) -> S
     replace_ranges(value, passwords(value), change)
 }
 
-fn replace_ranges(value: &str, secrets: Vec<Range<usize>>, change: &dyn Fn(&str) -> Option<String>) -> String {
+fn replace_ranges(
+    value: &str,
+    secrets: Vec<Range<usize>>,
+    change: &dyn Fn(&str) -> Option<String>,
+) -> String {
     let mut out = String::with_capacity(value.len());
     let mut done = 0;
     for Range { start, end } in secrets {

@@ -229,7 +229,8 @@ impl ExecutorLoop {
                 }
                 let groups = self.key_groups(*task);
                 let from = kept.get(&(task.vertex, task.subtask));
-                let (retained_groups, reusable_uids) = from.map(|from| from.retained_state(&groups)).unwrap_or_default();
+                let (retained_groups, reusable_uids) =
+                    from.map(|from| from.retained_state(&groups)).unwrap_or_default();
                 let (first, last) = entry.key_groups;
                 let is_missing = |group| {
                     groups.contains(&group)

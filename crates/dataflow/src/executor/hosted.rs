@@ -107,7 +107,8 @@ impl HostedTask {
     /// The key groups that the task retains if it is reassigned to `key_groups`, and the operators that
     /// retain them.
     pub(super) fn retained_state(&self, key_groups: &Range<u16>) -> (Range<u16>, BTreeSet<String>) {
-        let reusable_uids = self.barrier_pause.as_ref().map(|pause| pause.reusable_uids.clone()).unwrap_or_default();
+        let reusable_uids =
+            self.barrier_pause.as_ref().map(|pause| pause.reusable_uids.clone()).unwrap_or_default();
         (intersection(&self.key_groups, key_groups), reusable_uids)
     }
 

@@ -399,8 +399,7 @@ impl ExecutorLoop {
         }
         for task in self.tasks.values_mut() {
             task.send(Mail::Aborted(checkpoint));
-            if task.barrier_pause.as_ref().is_some_and(|pause| pause.checkpoint > self.completed_checkpoint)
-            {
+            if task.barrier_pause.as_ref().is_some_and(|pause| pause.checkpoint > self.completed_checkpoint) {
                 task.resume();
             }
         }

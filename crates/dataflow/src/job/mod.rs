@@ -523,7 +523,12 @@ pub fn check_state_files(
     storage.references(master::states_of(&manifest, &graph.vertices))?.intact().map(drop)
 }
 
-fn check_compatible(graph: &JobGraph, manifest: &Manifest, location: String, allow: bool) -> Result<(), Error> {
+fn check_compatible(
+    graph: &JobGraph,
+    manifest: &Manifest,
+    location: String,
+    allow: bool,
+) -> Result<(), Error> {
     let fail = |reason: String| Err(Error::CheckpointRead { location: location.clone(), reason });
     if manifest.max_parallelism != graph.max_parallelism {
         return fail(format!(

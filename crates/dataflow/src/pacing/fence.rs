@@ -23,7 +23,8 @@ pub(crate) fn after_restore(graph: &JobGraph, manifest: &Manifest, vertex: Verte
     last_displaced(graph, manifest, vertex, |vertex, label| match label.content {
         Content::ReplayedRows => true,
         Content::Rows => {
-            label.parallelism != graph.vertices[vertex].parallelism || depends_on_split_assignment(graph, vertex)
+            label.parallelism != graph.vertices[vertex].parallelism
+                || depends_on_split_assignment(graph, vertex)
         }
         Content::Timers | Content::Watermark => false,
     })
@@ -71,7 +72,8 @@ fn keeps_key_affinity(graph: &JobGraph, (vertex, index): Position) -> bool {
 fn depends_on_split_assignment(graph: &JobGraph, vertex: VertexId) -> bool {
     let vertex = &graph.vertices[vertex];
     let mut unkeyed = vertex.inputs().iter().filter(|edge| edge.exchange != "HASH");
-    vertex.is_source() || unkeyed.any(|edge| edge.exchange != "FORWARD" || depends_on_split_assignment(graph, edge.from))
+    vertex.is_source()
+        || unkeyed.any(|edge| edge.exchange != "FORWARD" || depends_on_split_assignment(graph, edge.from))
 }
 
 /// Whether no operator from `position` to the sinks depends on the order of its rows.

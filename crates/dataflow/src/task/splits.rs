@@ -157,7 +157,11 @@ impl SplitWatermarks {
 
     /// Returns the split with the lowest watermark if it is quiet and has no unread records, and whether
     /// another split of this reader is active and ahead.
-    pub(super) fn quiet_blocking_split(&self, now: Instant, has_unread: impl Fn(&str) -> bool) -> Option<(&str, bool)> {
+    pub(super) fn quiet_blocking_split(
+        &self,
+        now: Instant,
+        has_unread: impl Fn(&str) -> bool,
+    ) -> Option<(&str, bool)> {
         let is_quiet = |split: &SplitWatermark| split.active_at + QUIET_SPLIT_TIMEOUT <= now;
         let slowest = self.splits.iter().min_by_key(|split| split.watermark)?;
         if !is_quiet(slowest) || slowest.idle || has_unread(&slowest.id) {
@@ -233,8 +237,16 @@ mod tests {
         splits.update_watermark("a", 100);
         assert_eq!(splits.quiet_blocking_split(at(29), |_| false), None, "it may have been quiet by chance");
         assert_eq!(splits.quiet_blocking_split(at(30), |_| false), Some(("b", true)));
-        assert_eq!(splits.quiet_blocking_split(at(30), |split| split == "b"), None, "its records wait for their turn");
-        assert_eq!(splits.quiet_blocking_split(at(50), |_| false), Some(("b", false)), "nothing comes at all");
+        assert_eq!(
+            splits.quiet_blocking_split(at(30), |split| split == "b"),
+            None,
+            "its records wait for their turn"
+        );
+        assert_eq!(
+            splits.quiet_blocking_split(at(50), |_| false),
+            Some(("b", false)),
+            "nothing comes at all"
+        );
         splits.mark_active("b", at(51));
         splits.update_watermark("b", 200);
         assert_eq!(splits.quiet_blocking_split(at(52), |_| false), Some(("a", true)));

@@ -265,7 +265,10 @@ fn job_survives_the_loss_of_its_checkpoint_disk_and_finishes_once_it_is_replaced
 #[test]
 fn deltas_do_not_pin_the_superseded_state_of_other_operators() {
     let directory = tempfile::tempdir().expect("temp dir");
-    let graph = chain_of(vec![incremental, || ConstantStateOperator { bytes: MIB, ..ConstantStateOperator::default() }]);
+    let graph = chain_of(vec![incremental, || ConstantStateOperator {
+        bytes: MIB,
+        ..ConstantStateOperator::default()
+    }]);
     let job = run(graph, &settings(directory.path(), 1), None).expect("valid");
     for _ in 0..10 {
         checkpoint(&job).expect("complete");

@@ -379,7 +379,12 @@ fn context(
         config: snapshot.config.clone(),
         clock,
         memory,
-        restored: RestoredState::share(&snapshot.operator_segments(uid), subtask, parallelism, should_restore)?,
+        restored: RestoredState::share(
+            &snapshot.operator_segments(uid),
+            subtask,
+            parallelism,
+            should_restore,
+        )?,
         kept,
         segments: Arc::new(snapshot.segments.clone()),
         side_outputs: SideOutputs::all(),

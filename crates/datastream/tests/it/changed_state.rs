@@ -67,7 +67,8 @@ fn restore<V: Data + Sync>(
 fn notices() -> impl Fn() -> String {
     let texts = Arc::new(Mutex::new(String::new()));
     let collected = texts.clone();
-    let on_notice = move |notice: Notice| collected.lock().expect("not poisoned").push_str(&format!("{notice}\n"));
+    let on_notice =
+        move |notice: Notice| collected.lock().expect("not poisoned").push_str(&format!("{notice}\n"));
     Notices::new(None, Some(Box::new(on_notice))).enter();
     move || std::mem::take(&mut *texts.lock().expect("not poisoned"))
 }

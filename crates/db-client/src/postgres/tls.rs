@@ -103,7 +103,8 @@ mod tests {
     #[test]
     fn error_names_a_missing_certificate_file() {
         let tls = Tls::new([("sslmode", "verify-full"), ("sslrootcert", "/nowhere/ca.pem")].into_iter());
-        let error = tls.and_then(|tls| tls.client_settings()?.config().map(drop)).expect_err("there is no such file");
+        let error =
+            tls.and_then(|tls| tls.client_settings()?.config().map(drop)).expect_err("there is no such file");
         assert!(error.contains("cannot read /nowhere/ca.pem"), "{error}");
     }
 }

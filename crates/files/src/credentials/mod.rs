@@ -91,7 +91,9 @@ pub(crate) fn find(
     match providers.first() {
         Some(first) if ANONYMOUS_PROVIDERS.contains(first) => return Ok(Source::Anonymous),
         Some(first) if INSTANCE_PROVIDERS.contains(first) => return instance_source(),
-        _ if settings.get_bool(bucket, "anonymous-credentials") == Some(true) => return Ok(Source::Anonymous),
+        _ if settings.get_bool(bucket, "anonymous-credentials") == Some(true) => {
+            return Ok(Source::Anonymous);
+        }
         _ => {}
     }
 

@@ -181,7 +181,11 @@ impl Registry {
 
     /// Sends a request, and retries while the registry is unavailable. Gives up sooner on a registry that
     /// accepts connections but does not respond.
-    fn request_with_retries(&self, path: &str, body: Option<&str>) -> OperatorResult<Result<Value, RegistryError>> {
+    fn request_with_retries(
+        &self,
+        path: &str,
+        body: Option<&str>,
+    ) -> OperatorResult<Result<Value, RegistryError>> {
         let started_at = Instant::now();
         for pause in RETRY_DELAYS_MS {
             match self.request_once(path, body) {
@@ -197,17 +201,19 @@ impl Registry {
 
     /// Fetches the schema with this id, and the schemas that it references.
     pub(super) fn schema(&self, id: u32) -> Result<WriterSchema, DocumentError> {
-        let response =
-            match self.request_with_retries(&format!("/schemas/ids/{id}"), None).map_err(DocumentError::Unavailable)? {
-                Ok(response) => response,
-                // A record can contain any id. Other 404 responses mean that the URL is not a registry.
-                Err(RegistryError { server, code: Some(UNKNOWN_SCHEMA), .. }) => {
-                    return Err(DocumentError::Malformed(format!(
-                        "the schema registry at {server} has no schema {id}, which the record refers to"
-                    )));
-                }
-                Err(refusal) => return Err(DocumentError::Unavailable(refusal.failure())),
-            };
+        let response = match self
+            .request_with_retries(&format!("/schemas/ids/{id}"), None)
+            .map_err(DocumentError::Unavailable)?
+        {
+            Ok(response) => response,
+            // A record can contain any id. Other 404 responses mean that the URL is not a registry.
+            Err(RegistryError { server, code: Some(UNKNOWN_SCHEMA), .. }) => {
+                return Err(DocumentError::Malformed(format!(
+                    "the schema registry at {server} has no schema {id}, which the record refers to"
+                )));
+            }
+            Err(refusal) => return Err(DocumentError::Unavailable(refusal.failure())),
+        };
         let wrong = |reason: String| {
             DocumentError::Malformed(format!("schema {id} of the schema registry: {reason}"))
         };

@@ -198,7 +198,9 @@ fn open_lines_at(path: &Path, position: u64, content: Content) -> io::Result<Inp
     let mut start = Vec::new();
     open_at(path, 0, content)?.text.take(line_ends::SAMPLE_BYTES).read_to_end(&mut start)?;
     Ok(match line_ends::has_cr_line_ends(&start) {
-        Some(true) => Input { text: Box::new(LineFeeds { text: input.text, has_cr_line_ends: Some(true) }), ..input },
+        Some(true) => {
+            Input { text: Box::new(LineFeeds { text: input.text, has_cr_line_ends: Some(true) }), ..input }
+        }
         _ => input,
     })
 }
@@ -275,7 +277,10 @@ fn decoded(
 }
 
 /// Decodes a non-seekable stream as text. Its compression is detected from its first bytes.
-pub(super) fn decode_stream(mut bytes: Box<dyn Read + Send>, content: Content) -> io::Result<Box<dyn Read + Send>> {
+pub(super) fn decode_stream(
+    mut bytes: Box<dyn Read + Send>,
+    content: Content,
+) -> io::Result<Box<dyn Read + Send>> {
     let mut start = Vec::with_capacity(START_BYTES);
     (&mut bytes).take(START_BYTES as u64).read_to_end(&mut start)?;
     if content != Content::Bytes && start.starts_with(b"BZh") {
@@ -289,7 +294,11 @@ pub(super) fn decode_stream(mut bytes: Box<dyn Read + Send>, content: Content) -
     }
     let (encoding, mark, charset) = detect_encoding(&start, content)?;
     let text = decoded(Cursor::new(start.split_off(mark)).chain(bytes), encoding, charset);
-    Ok(if matches!(content, Content::Lines(_)) { Box::new(LineFeeds { text, has_cr_line_ends: None }) } else { text })
+    Ok(if matches!(content, Content::Lines(_)) {
+        Box::new(LineFeeds { text, has_cr_line_ends: None })
+    } else {
+        text
+    })
 }
 
 /// Rejects, by their magic bytes, file formats that are easily mistaken for text.

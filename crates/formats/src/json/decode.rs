@@ -204,7 +204,11 @@ impl JsonDecoder {
                 {
                     let offset = from + start;
                     let length = from + line.len();
-                    let hint = if self.options.multi_line { "" } else { advice::partial_record_hint(line, is_truncated) };
+                    let hint = if self.options.multi_line {
+                        ""
+                    } else {
+                        advice::partial_record_hint(line, is_truncated)
+                    };
                     let reason = || reason + hint;
                     if !self.options.ignore_parse_errors {
                         self.parse_warnings.pending.clear();

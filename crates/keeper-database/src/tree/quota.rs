@@ -83,7 +83,8 @@ impl Tree {
     /// enforced.
     pub fn check_quota(&self, path: &str, bytes: i64, count: i64) -> Result<(), Code> {
         let Some(limited) = self.quota_around(path) else { return Ok(()) };
-        let (Some(limits), Some(usage)) = (self.read_stats_track(limited, LIMIT_NODE), self.read_stats_track(limited, STAT_NODE))
+        let (Some(limits), Some(usage)) =
+            (self.read_stats_track(limited, LIMIT_NODE), self.read_stats_track(limited, STAT_NODE))
         else {
             return Ok(());
         };
@@ -99,7 +100,11 @@ impl Tree {
     /// All quotas, each as its path, limits and usage.
     pub fn quotas(&self) -> impl Iterator<Item = (&str, StatsTrack, StatsTrack)> {
         self.quotas.iter().filter_map(|path| {
-            Some((&**path, self.read_stats_track(path, LIMIT_NODE)?, self.read_stats_track(path, STAT_NODE).unwrap_or_default()))
+            Some((
+                &**path,
+                self.read_stats_track(path, LIMIT_NODE)?,
+                self.read_stats_track(path, STAT_NODE).unwrap_or_default(),
+            ))
         })
     }
 

@@ -129,7 +129,8 @@ impl<const P: u8, const S: u8> FieldValue for Decimal<P, S> {
             return Err(mismatch(&expected, column));
         }
         // Arrow does not validate the precision of each value.
-        match (0..array.len()).find(|row| is_valid_in_parent(parent, *row) && Self::new(array.value(*row)).is_none())
+        match (0..array.len())
+            .find(|row| is_valid_in_parent(parent, *row) && Self::new(array.value(*row)).is_none())
         {
             None => Ok(array),
             Some(row) => Err(ConnectorError::OutOfRange {

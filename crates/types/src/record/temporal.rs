@@ -86,7 +86,9 @@ impl FieldValue for NaiveDate {
 
     fn reader(column: &ArrayRef, parent: Option<&NullBuffer>) -> Result<Self::Reader> {
         let array: Date32Array = typed(column, parent, &Self::data_type())?;
-        match (0..array.len()).find(|row| is_valid_in_parent(parent, *row) && to_date(array.value(*row)).is_none()) {
+        match (0..array.len())
+            .find(|row| is_valid_in_parent(parent, *row) && to_date(array.value(*row)).is_none())
+        {
             None => Ok(array),
             Some(row) => Err(out_of_range(format!("day {}", array.value(row)), &Self::data_type())),
         }
@@ -125,7 +127,9 @@ impl FieldValue for NaiveTime {
 
     fn reader(column: &ArrayRef, parent: Option<&NullBuffer>) -> Result<Self::Reader> {
         let array: Time32MillisecondArray = typed(column, parent, &Self::data_type())?;
-        match (0..array.len()).find(|row| is_valid_in_parent(parent, *row) && to_time(array.value(*row)).is_none()) {
+        match (0..array.len())
+            .find(|row| is_valid_in_parent(parent, *row) && to_time(array.value(*row)).is_none())
+        {
             None => Ok(array),
             Some(row) => Err(out_of_range(format!("{} ms", array.value(row)), &Self::data_type())),
         }

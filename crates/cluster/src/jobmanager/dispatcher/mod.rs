@@ -191,7 +191,9 @@ impl Dispatcher {
             Event::DocumentWriteFailed(job, reason) => self.fail_externally(job, reason),
             Event::TriggerResult(purpose, outcome) => self.on_trigger_result(purpose, outcome),
             Event::Ended(job) => self.on_ended(job),
-            Event::ResultWriteFailed(termination, reason) => self.on_result_write_failed(termination, &reason),
+            Event::ResultWriteFailed(termination, reason) => {
+                self.on_result_write_failed(termination, &reason)
+            }
             Event::Submitted(job, name) => self.on_submitted(job, name),
             Event::Ask(id, asked, reply) => {
                 // A failed send, here and below, only means that the caller has stopped waiting.

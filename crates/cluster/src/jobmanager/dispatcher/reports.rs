@@ -53,7 +53,8 @@ impl Dispatcher {
             FromTaskManager::Blocked(id, blocked) => {
                 // The TaskManager resends this report, so it is not buffered for a job without a master.
                 if self.jobs.get(&id).is_some_and(|job| matches!(job.phase, Phase::Running(_))) {
-                    self.effects.push(Effect::SendToMaster(id, MasterCommand::Blocked(worker.clone(), blocked)));
+                    self.effects
+                        .push(Effect::SendToMaster(id, MasterCommand::Blocked(worker.clone(), blocked)));
                 }
             }
             FromTaskManager::Idle(id, since) => {

@@ -254,7 +254,8 @@ mod tests {
         }
         job.desired = None;
         let refused = UpgradeStatus::failed("a", UpgradeState::Refused, None, "no");
-        job.status = Some(Versioned { value: with_upgrade_status(JobStatus::default(), &refused), version: 0 });
+        job.status =
+            Some(Versioned { value: with_upgrade_status(JobStatus::default(), &refused), version: 0 });
         assert_eq!(last_upgrade(&job), Some(refused));
     }
 }

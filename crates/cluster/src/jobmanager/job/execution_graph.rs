@@ -191,7 +191,8 @@ impl ExecutionGraph {
     /// Marks the active tasks of a lost TaskManager as failed.
     pub(crate) fn on_loss(&mut self, worker: &WorkerId, now: ClockReading) {
         let mut any = false;
-        for task in self.executions.values_mut().filter(|task| task.worker == *worker && !task.is_terminal()) {
+        for task in self.executions.values_mut().filter(|task| task.worker == *worker && !task.is_terminal())
+        {
             task.enter("FAILED", now.unix_ms);
             any = true;
         }

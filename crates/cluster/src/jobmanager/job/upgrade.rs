@@ -203,7 +203,8 @@ mod tests {
             upgrade.not_before_ms = 0;
         }
         assert!(upgrade.record_trigger_failure(10), "it is given up");
-        let refused = with_upgrade_status(status, &UpgradeStatus::failed("a", UpgradeState::Refused, None, "no"));
+        let refused =
+            with_upgrade_status(status, &UpgradeStatus::failed("a", UpgradeState::Refused, None, "no"));
         assert!(upgrade.due(&refused, u64::MAX).is_none() && upgrade.next_due(&refused, 10).is_none());
         upgrade.set_requested(Some(request("b")));
         assert!(upgrade.due(&refused, 0).is_some());

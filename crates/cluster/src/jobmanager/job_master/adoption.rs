@@ -86,7 +86,8 @@ pub(super) fn adopt(
         let begin = restored.map_or(StartMode::Fresh, StartMode::Restore);
         return AdoptionPlan { begin, paused_hosts, hosts_to_stop, replanned: None };
     };
-    let is_new_plan = replan != ReplanReason::Unchanged || !paused_hosts.is_empty() || !hosts_to_stop.is_empty();
+    let is_new_plan =
+        replan != ReplanReason::Unchanged || !paused_hosts.is_empty() || !hosts_to_stop.is_empty();
     let replanned = is_new_plan.then(|| assignment.highest_attempt());
     let attempts = match replanned {
         // The new plan's vertices have no attempt numbers of their own yet.

@@ -59,7 +59,9 @@ pub(crate) fn end(context: &LeaderContext, termination: Termination, status: &Sh
         Ok(remaining) => (Event::Ended(termination.job), remaining),
         // Leadership is lost, so the new leader writes the job's result.
         Err(StoreError::Deposed) => return,
-        Err(StoreError::Refused(error)) => (Event::ResultWriteFailed(Box::new(termination), error.to_string()), None),
+        Err(StoreError::Refused(error)) => {
+            (Event::ResultWriteFailed(Box::new(termination), error.to_string()), None)
+        }
     };
     context.notify_dispatcher(event);
     if let Some((remaining, is_retained)) = remaining {

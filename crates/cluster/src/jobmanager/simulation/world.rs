@@ -140,7 +140,9 @@ impl Simulation {
             return;
         }
         match self.random.below(100) {
-            0..=7 => drop(self.now.fetch_add(self.random.below(self.max_clock_step_ms) as i64, Ordering::Relaxed)),
+            0..=7 => {
+                drop(self.now.fetch_add(self.random.below(self.max_clock_step_ms) as i64, Ordering::Relaxed))
+            }
             8..=21 => self.jms[j].step(),
             22..=39 => self.jms[j].step_masters(&mut self.random),
             40..=42 => self.jms[j].do_work(),

@@ -64,7 +64,8 @@ impl SlotManager {
         let usage = self.usage(None);
         let is_overcommitted =
             |(worker, slots): &(&WorkerId, usize)| usage.get(worker).is_some_and(|of| of.slots > *slots);
-        let overcommitted: BTreeSet<&WorkerId> = self.healthy().filter(is_overcommitted).map(|(id, _)| id).collect();
+        let overcommitted: BTreeSet<&WorkerId> =
+            self.healthy().filter(is_overcommitted).map(|(id, _)| id).collect();
         let repair = |(job, pause_ms): (&JobId, &f64)| {
             let planned =
                 self.relieve_overcommitted(*job, &overcommitted).or_else(|| self.regroup(*job, *pause_ms))?;

@@ -59,7 +59,9 @@ pub(super) fn execute_outcome(
         StatementOutcome::Query { spec, rows, limit } => {
             Operation::query(submit(api, call, spec)?, rows, limit)
         }
-        StatementOutcome::Job { spec, .. } if !is_job => Operation::writing(writes::start(api, call, spec)?.1),
+        StatementOutcome::Job { spec, .. } if !is_job => {
+            Operation::writing(writes::start(api, call, spec)?.1)
+        }
         StatementOutcome::Job { spec, is_awaited } => {
             let job = submit(api, call, spec)?;
             // A rejected job must leave no table behind, and a rejected table no job.

@@ -161,7 +161,8 @@ impl IcebergCommitter {
         let is_recent = self.state().prepared.contains_key(&commit.id);
         let is_serializable = commit.overwrites && self.target.is_serializable();
         let _guard = self.commit_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let table = load_table_for_commit(&table_ref, commit, is_recent && attempt.is_none() && !is_serializable)?;
+        let table =
+            load_table_for_commit(&table_ref, commit, is_recent && attempt.is_none() && !is_serializable)?;
         let earlier_form = if is_recent { None } else { commit.as_pruned(&table)? };
         let commit = earlier_form.as_ref().unwrap_or(commit);
         if !self.must_apply(&table, commit, is_recent)? {
@@ -344,7 +345,11 @@ fn paths_only_in(files: &[ContentFile], others: &[ContentFile]) -> Vec<String> {
 }
 
 /// Loads as much of the table's history as the search for a commit needs: usually only the branch's head.
-fn load_table_for_commit(table_ref: &IcebergTableRef, commit: &Commit, is_first_attempt: bool) -> OperatorResult<Table> {
+fn load_table_for_commit(
+    table_ref: &IcebergTableRef,
+    commit: &Commit,
+    is_first_attempt: bool,
+) -> OperatorResult<Table> {
     let mut table = table_ref.load(if is_first_attempt { History::Heads } else { History::All })?;
     if table.is_partial
         && table.head(&commit.branch)?.is_some_and(|head| Some(head.sequence) > commit.base_sequence)

@@ -34,8 +34,12 @@ impl Master {
     pub(super) fn start_due_regions(&mut self) -> Option<StopReason> {
         let now = self.clock.steady_ms();
         self.restarts_checked_at = now;
-        let due: Vec<VertexId> =
-            self.restarting.iter().filter(|(_, r)| r.due <= now && !r.waits_for_slots).map(|(v, _)| *v).collect();
+        let due: Vec<VertexId> = self
+            .restarting
+            .iter()
+            .filter(|(_, r)| r.due <= now && !r.waits_for_slots)
+            .map(|(v, _)| *v)
+            .collect();
         if self.writing.is_some() || self.is_stopping() {
             // The checkpoint that is being written may become the one to restart from.
             return None;

@@ -22,7 +22,10 @@ pub(super) fn min_retained(graph: &JobGraph) -> usize {
 }
 
 /// The retained and the permanently kept checkpoints with which a master starts.
-pub(super) fn initial_checkpoints(begin: &StartMode, pointer: Option<Pointer>) -> (Vec<CheckpointId>, Vec<CheckpointId>) {
+pub(super) fn initial_checkpoints(
+    begin: &StartMode,
+    pointer: Option<Pointer>,
+) -> (Vec<CheckpointId>, Vec<CheckpointId>) {
     let Some(Pointer { retained, kept, .. }) = pointer else {
         return (begin.retained().to_vec(), Vec::new());
     };

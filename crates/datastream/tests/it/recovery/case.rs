@@ -47,13 +47,27 @@ impl Case {
         expected: fn(&[Number]) -> Vec<Row>,
     ) -> Self {
         let job = Job::Downstream(job);
-        Self { job, expected, ordered: true, emits_at_end: false, has_independent_region: false, rescaled: true }
+        Self {
+            job,
+            expected,
+            ordered: true,
+            emits_at_end: false,
+            has_independent_region: false,
+            rescaled: true,
+        }
     }
 
     /// Like [`Case::new`], for operators that are chained to the source.
     pub(super) fn at_source(job: fn(Source) -> DataStream<Row>, expected: fn(&[Number]) -> Vec<Row>) -> Self {
         let job = Job::AtSource(job);
-        Self { job, expected, ordered: true, emits_at_end: false, has_independent_region: false, rescaled: true }
+        Self {
+            job,
+            expected,
+            ordered: true,
+            emits_at_end: false,
+            has_independent_region: false,
+            rescaled: true,
+        }
     }
 
     /// Adds an independent failover region that never fails, and keeps running while this one restarts.

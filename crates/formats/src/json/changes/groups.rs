@@ -190,8 +190,16 @@ impl ChangeDecoder {
         let wants_more = |at: usize, image_count: usize| wants_more(at, first_row + image_count);
         let group = &mut self.group;
         let image_count = with_simd!(template_decoder.instruction_set, |simd| {
-            group.collect(simd, &mut matcher, &mut template_decoder.template, (dialect, framing), at, wants_more);
-            let step = template_decoder.template.steps.iter_mut().find(|step| step.column == group.image_field);
+            group.collect(
+                simd,
+                &mut matcher,
+                &mut template_decoder.template,
+                (dialect, framing),
+                at,
+                wants_more,
+            );
+            let step =
+                template_decoder.template.steps.iter_mut().find(|step| step.column == group.image_field);
             let Some(image) = step.and_then(|step| step.object.as_mut()) else { return 0 };
             matcher.group(simd, image, &mut self.columns, &group.images, first_row, IMAGE_DEPTH)
         });

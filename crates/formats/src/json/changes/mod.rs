@@ -211,8 +211,10 @@ impl ChangeDecoder {
         let mut fields = projected_schema(&all, projection).fields().to_vec();
         fields.push(Arc::new(ArrowField::new(ROW_KIND_COLUMN, ArrowType::Int8, false)));
 
-        let metadata_columns: Vec<ChangelogMetadataColumn> =
-            read_columns.iter().filter_map(|i| metadata_columns.get(i.checked_sub(columns.len())?).cloned()).collect();
+        let metadata_columns: Vec<ChangelogMetadataColumn> = read_columns
+            .iter()
+            .filter_map(|i| metadata_columns.get(i.checked_sub(columns.len())?).cloned())
+            .collect();
         let values: Vec<Column> = read_columns.iter().map(|i| Column::new(&all[*i].data_type)).collect();
         let rows = read_columns.len() - metadata_columns.len();
         let connect_types = match options.dialect {
@@ -447,7 +449,9 @@ impl Parser<'_> {
                         let column = &mut columns[index];
                         let name = &names[index];
                         match connect_types[index] {
-                            None => self.field_with_layout(column, name, Some(layout.nested(index)), row, 4)?,
+                            None => {
+                                self.field_with_layout(column, name, Some(layout.nested(index)), row, 4)?
+                            }
                             Some(form) => self.logical_field(column, name, row, form)?,
                         }
                     }

@@ -22,7 +22,8 @@ const DIFFERENCES: [(&str, u64, [&str; 2], &str); 10] = [
     ("trunc_late", 13, ["SNAP 0", "TRUNC 100000002"], TRUNC_ACROSS_EPOCHS_REASON),
     ("writes", 6, ["SNAP 0", "DIFF 0"], EMPTY_TREES_REASON),
 ];
-const PROPOSAL_TIMING_REASON: &str = "a proposal comes before NEWLEADER or behind it: which one is a matter of moments";
+const PROPOSAL_TIMING_REASON: &str =
+    "a proposal comes before NEWLEADER or behind it: which one is a matter of moments";
 const DIFF_FROM_LOG_REASON: &str =
     "the log goes back far enough, and is shorter than a snapshot; Apache's leader has given its own up";
 const EMPTY_TREES_REASON: &str = "the leader has begun its epoch and written nothing: both trees are empty";

@@ -9,7 +9,8 @@ const PROTOCOL_PACKET_TYPES: [&str; 4] = ["FOLLOWERINFO", "OBSERVERINFO", "ACKEP
 
 /// The known differences between a peer and a recorded learner, by recording and connection, and why they are
 /// acceptable.
-const DIFFERENCES: [(&str, u64, &str); 2] = [("busy_3.8", 13, EXTRA_ACKS_REASON), ("diff_3.8", 13, EXTRA_ACKS_REASON)];
+const DIFFERENCES: [(&str, u64, &str); 2] =
+    [("busy_3.8", 13, EXTRA_ACKS_REASON), ("diff_3.8", 13, EXTRA_ACKS_REASON)];
 const EXTRA_ACKS_REASON: &str = "3.8.0 also acknowledges transactions that came with their commits. The leader does not wait for that; 3.9.5 does not.";
 
 /// Replays one connection with a peer as its learner. Returns the packets that the peer sent.

@@ -47,9 +47,11 @@ pub(super) fn resolve(args: &AlertActionArgs) -> Result<(), Failure> {
 }
 
 pub(super) fn silence(args: &SilenceArgs) -> Result<(), Failure> {
-    send_action("silence", &args.selection, Some(&args.time), |response| match int_field(response, "until_ms") {
-        0 => "silence ended".to_owned(),
-        until => format!("silenced until {} (UTC)", time(until)),
+    send_action("silence", &args.selection, Some(&args.time), |response| {
+        match int_field(response, "until_ms") {
+            0 => "silence ended".to_owned(),
+            until => format!("silenced until {} (UTC)", time(until)),
+        }
     })
 }
 

@@ -12,7 +12,9 @@ use streamkeeper_types::text::time::civil_from_days;
 use super::compression::inflate;
 use super::json;
 use super::layout::Kind;
-use super::packed::{big_endian, decimal_bytes, write_time_of_day, write_datetime, write_date_parts, write_decimal};
+use super::packed::{
+    big_endian, decimal_bytes, write_date_parts, write_datetime, write_decimal, write_time_of_day,
+};
 use crate::db::mysql::client::Reader;
 
 /// The storage format of a column's values in the binlog.
@@ -160,7 +162,12 @@ impl BinlogColumnType {
                 };
                 write_date_parts(year as u64, month.into(), day.into(), out);
                 out.push(b' ');
-                write_time_of_day([seconds / 3600 % 24, seconds / 60 % 60, seconds % 60], micros, digits, out);
+                write_time_of_day(
+                    [seconds / 3600 % 24, seconds / 60 % 60, seconds % 60],
+                    micros,
+                    digits,
+                    out,
+                );
             }
             Self::Bytes(_) => out.extend_from_slice(bytes),
             Self::Fixed(size) => write_fixed(kind, bytes, size, out)?,

@@ -164,9 +164,10 @@ impl Session<'_> {
             projection.emit(row, INSERT, 0, &mut emitter.rows, &mut emitter.scratch)
         })?;
         let read = match chunk.rows(projection.source_columns.len()).next_back() {
-            Some(row) if !is_last => {
-                SnapshotProgress::UpTo { key, last: projection.order_key_values(row).map(<[u8]>::to_vec).collect() }
-            }
+            Some(row) if !is_last => SnapshotProgress::UpTo {
+                key,
+                last: projection.order_key_values(row).map(<[u8]>::to_vec).collect(),
+            },
             _ => SnapshotProgress::All,
         };
         emitter.set_snapshot_progress(at, read);

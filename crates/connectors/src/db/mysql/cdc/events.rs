@@ -175,7 +175,8 @@ fn mariadb_begin(server: u32, mut body: Reader<'_>) -> Option<Body<'static>> {
     if flags & HAS_COMMIT_ID != 0 {
         body.take(8)?;
     }
-    let has_no_effect = flags & HAS_XID == 0 && body.number(1).is_some_and(|extra| extra & UNCOMMITTED_ALTER != 0);
+    let has_no_effect =
+        flags & HAS_XID == 0 && body.number(1).is_some_and(|extra| extra & UNCOMMITTED_ALTER != 0);
     Some(Body::Begin {
         gtid: Some(Gtid::MariaDb { domain, server, number }),
         is_single_statement: flags & 1 != 0,

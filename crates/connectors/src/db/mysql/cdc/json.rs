@@ -5,7 +5,7 @@ use std::io::Write as _;
 use streamkeeper_text::base64;
 use streamkeeper_types::text::number::{parse_f64, write_i64};
 
-use super::packed::{write_time_of_day, write_packed_date, write_datetime, write_decimal};
+use super::packed::{write_datetime, write_decimal, write_packed_date, write_time_of_day};
 use crate::db::mysql::client::Reader;
 
 /// The server's limit on nesting depth.

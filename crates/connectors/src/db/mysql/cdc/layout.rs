@@ -214,7 +214,10 @@ impl Alteration<'_> {
             None if if_exists => return Some(()),
             // Redefining a column that this statement added moves it after the other added columns.
             None => {
-                let at = self.added_or_moved.iter().position(|(added, _)| is_same_column_name(&added.name, old))?;
+                let at = self
+                    .added_or_moved
+                    .iter()
+                    .position(|(added, _)| is_same_column_name(&added.name, old))?;
                 self.added_or_moved.remove(at);
                 self.added_or_moved.push((column.clone(), None));
             }
@@ -227,7 +230,9 @@ impl Alteration<'_> {
     fn add(&mut self, mut clause: TokenCursor<'_>) -> Option<()> {
         let if_not_exists = clause.take("IF NOT EXISTS");
         let added = match clause.take_parenthesized() {
-            Some(list) => parse_columns(list, &self.charset)?.into_iter().map(|column| (column, None)).collect(),
+            Some(list) => {
+                parse_columns(list, &self.charset)?.into_iter().map(|column| (column, None)).collect()
+            }
             None => vec![parse_column(clause, &self.charset)?],
         };
         for (column, position) in added {

@@ -217,7 +217,10 @@ impl DdlApplier<'_> {
             return Ok(());
         }
         let Some(database) = words.name() else { return Ok(()) };
-        self.set_database_charset(database, &find_charset(words).unwrap_or_else(|| DEFAULT_CHARSET.to_owned()))
+        self.set_database_charset(
+            database,
+            &find_charset(words).unwrap_or_else(|| DEFAULT_CHARSET.to_owned()),
+        )
     }
 
     fn alter_database(&mut self, mut words: TokenCursor<'_>) -> OperatorResult<()> {

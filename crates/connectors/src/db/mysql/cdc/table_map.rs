@@ -177,7 +177,11 @@ impl LoggedColumn<'_> {
     }
 
     /// The kind of an ENUM or SET column whose labels are logged.
-    fn enum_or_set_kind(&self, charset: Option<&str>, catalog: &mut dyn Catalog) -> OperatorResult<Option<Kind>> {
+    fn enum_or_set_kind(
+        &self,
+        charset: Option<&str>,
+        catalog: &mut dyn Catalog,
+    ) -> OperatorResult<Option<Kind>> {
         let (Some(labels), Some(charset)) = (&self.labels, charset) else { return Ok(None) };
         let Some(charset) = catalog.charset(charset)? else { return Ok(None) };
         let mut scratch = Vec::new();

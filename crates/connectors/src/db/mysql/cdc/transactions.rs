@@ -219,8 +219,11 @@ impl Transactions {
     /// Loads the events for an XA COMMIT from the position's prepared transactions, if they are stored there.
     fn restore_prepared(&mut self) -> OperatorResult<()> {
         let Some((xid, _)) = self.unresolved_commit() else { return Ok(()) };
-        let Some((_, encoded)) =
-            self.at.prepared.iter().find(|(prepared, events)| *prepared == xid && events != EVENTS_NOT_STORED)
+        let Some((_, encoded)) = self
+            .at
+            .prepared
+            .iter()
+            .find(|(prepared, events)| *prepared == xid && events != EVENTS_NOT_STORED)
         else {
             return Ok(());
         };

@@ -60,8 +60,9 @@ fn are_at_most<'a>(
     server: &mut dyn KeyComparator,
 ) -> OperatorResult<Vec<bool>> {
     let Some(Change { projection, .. }) = changes.last() else { return Ok(Vec::new()) };
-    let key =
-        |change: &Change| change.projection.literals(change.projection.order_key_values(change.row.row())).join(", ");
+    let key = |change: &Change| {
+        change.projection.literals(change.projection.order_key_values(change.row.row())).join(", ")
+    };
     server.are_at_most(&changes.iter().map(key).collect::<Vec<_>>(), &projection.literals(last).join(", "))
 }
 

@@ -274,7 +274,10 @@ impl Changes {
                 cell => rows.push(column, cell),
             });
             pushed.map_err(|e| {
-                OperatorError::fatal(format!("{}: {e}", describe_row(table, &text_values(tuple, &captured.key))))
+                OperatorError::fatal(format!(
+                    "{}: {e}",
+                    describe_row(table, &text_values(tuple, &captured.key))
+                ))
             })?;
             rows.end(kind, time, (&table.schema, &table.name));
             Ok(())

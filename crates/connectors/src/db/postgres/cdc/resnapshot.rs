@@ -6,7 +6,7 @@ use std::time::Instant;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 use streamkeeper_formats::options::Options;
 
-use super::job_slot::{SLOT_IN_USE, RELEASE_TIMEOUT, RETRY_INTERVAL};
+use super::job_slot::{RELEASE_TIMEOUT, RETRY_INTERVAL, SLOT_IN_USE};
 use super::orphaned_slots::{Slot, slot_of};
 use super::{CONNECTOR, address};
 use crate::api::connector::OptionMap;

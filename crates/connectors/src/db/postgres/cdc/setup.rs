@@ -105,7 +105,8 @@ impl Settings {
 
     /// The tables that a new job captures.
     fn tables(&self, catalog: &Catalog, is_read: bool) -> OperatorResult<Vec<Table>> {
-        if let Some(leaf) = catalog.leaves().find(|leaf| catalog.table(catalog.streamed_oid(leaf)).is_none()) {
+        if let Some(leaf) = catalog.leaves().find(|leaf| catalog.table(catalog.streamed_oid(leaf)).is_none())
+        {
             return Err(self.fatal(format!(
                 "publication '{}' publishes the changes of {leaf} as those of its partitioned table \
                  (publish_via_partition_root). Name that table in 'table-name', or set a new \

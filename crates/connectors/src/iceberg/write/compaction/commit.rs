@@ -99,8 +99,8 @@ impl Compaction {
         self.listing.refresh(&table, &self.branch)?;
         let planned_count = rewrites.len();
         self.drop_invalid(&table, sequence, rewrites, is_atomic)?;
-        let outdated =
-            manifests.take_if(|written| rewrites.len() < planned_count || !written.is_valid_for(&self.listing));
+        let outdated = manifests
+            .take_if(|written| rewrites.len() < planned_count || !written.is_valid_for(&self.listing));
         if let Some(outdated) = outdated
             && undecided.is_empty()
         {
