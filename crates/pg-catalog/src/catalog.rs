@@ -40,7 +40,7 @@ pub struct Relation {
     pub primary_key: Vec<usize>,
     /// The relation's comment.
     pub comment: Option<String>,
-    /// The query, if it is a view.
+    /// The view's query, or `None` for a table.
     pub view: Option<String>,
 }
 
@@ -62,7 +62,7 @@ impl Class {
         }
     }
 
-    /// The names of the columns, as SQL lists them.
+    /// The column names as a comma-separated SQL list.
     pub(crate) fn column_list(&self) -> String {
         self.columns().iter().map(|column| quote(&column.name)).collect::<Vec<_>>().join(", ")
     }
@@ -87,8 +87,9 @@ pub struct Catalog {
     rows: [OnceLock<Rows>; Store::Settings as usize + 1],
 }
 
-/// An OID above those of PostgreSQL's own objects, and below 2^31, since some clients read it as an `integer`.
-pub(crate) fn hash(name: &str) -> u32 {
+/// Hashes a name to an OID. The OID is above the range of PostgreSQL's built-in objects, and below 2^31,
+/// since some clients read it as an `integer`.
+pub(crate) fn oid_for_name(name: &str) -> u32 {
     let hash =
         name.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
     16_384 + hash % 2_000_000_000
@@ -112,7 +113,7 @@ impl Catalog {
 
         let mut used_oids = HashSet::new();
         let mut new_oid =
-            |name: &str| (hash(name)..u32::MAX).find(|oid| used_oids.insert(*oid)).unwrap_or_default();
+            |name: &str| (oid_for_name(name)..u32::MAX).find(|oid| used_oids.insert(*oid)).unwrap_or_default();
         relations.retain(|relation| !tables::is_system(&relation.schema));
         relations.sort_by(|a, b| (&a.schema, &a.name).cmp(&(&b.schema, &b.name)));
         for name in schemas.iter().chain(relations.iter().map(|relation| &relation.schema)) {
@@ -153,7 +154,7 @@ impl Catalog {
         self.classes.insert(oid, Class { name: name.to_owned(), relation: relation.clone(), table });
     }
 
-    /// The rows, with the columns that [`Store::columns`] names.
+    /// The rows of `store`, with the columns that [`Store::columns`] lists.
     pub(crate) fn rows(&self, store: Store) -> Rows {
         self.rows[store as usize].get_or_init(|| self.build_rows(store).into()).clone()
     }
@@ -271,7 +272,7 @@ fn function_rows() -> Vec<Row> {
     });
     functions
         .map(|(name, argument, result)| {
-            row![hash(&name), name, result.0, Value::Array(0, [argument.0.into()].into())]
+            row![oid_for_name(&name), name, result.0, Value::Array(0, [argument.0.into()].into())]
         })
         .collect()
 }

@@ -110,7 +110,7 @@ pub fn prepare(query: &sqlparser::ast::Query, given: &[Type]) -> Result<Prepared
 }
 
 impl PreparedQuery {
-    /// The rows of the query, for parameters in PostgreSQL's text form.
+    /// Runs the query and returns its rows. The parameters are in PostgreSQL's text format.
     pub fn run(
         &self,
         catalog: &Catalog,

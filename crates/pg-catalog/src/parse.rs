@@ -11,7 +11,8 @@ use sqlparser::tokenizer::{Token, Tokenizer};
 use crate::names::{fold, split};
 use crate::{Error, error, tables};
 
-/// The nesting limit of the SQL engine's parser, which must be the one that a query reaches first.
+/// The nesting limit of the SQL engine's parser. A deeply nested query must hit that limit before any limit
+/// of this crate's parser.
 const MAX_NESTING: usize = 60;
 
 /// Parses one query as PostgreSQL does.
@@ -84,7 +85,7 @@ pub enum ReferencedTables {
     Users,
 }
 
-/// Which tables the query names.
+/// Classifies the tables that the query references.
 pub fn reads(query: &Query) -> ReferencedTables {
     let mut finder = TableFinder::default();
     match query.visit(&mut finder) {

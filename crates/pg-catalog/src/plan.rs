@@ -50,7 +50,8 @@ pub(crate) enum ExprKind {
     /// Whether the array in the second argument contains the first. With an id, the array is constant and
     /// hashed once.
     In(Option<usize>),
-    /// Whether the second argument holds for any element of the first, which is put into this register.
+    /// Whether the second argument is true for any element of the array in the first argument. Each element
+    /// is loaded into this register in turn.
     Any(usize),
     Scalar(Arc<Query>),
     Exists(Arc<Query>),
@@ -174,7 +175,7 @@ pub(crate) enum Source {
     Query(Arc<Query>),
     /// The working table of a recursive query: the rows of its previous iteration.
     WorkingTable(usize),
-    /// A row for each element of an array: its value or its fields, and its number.
+    /// One row per array element, with the element's value (or a record's fields) and its ordinality.
     Elements(Expr),
 }
 

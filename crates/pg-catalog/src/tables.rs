@@ -70,7 +70,7 @@ impl Store {
     }
 }
 
-/// A system table whose column expressions are bound to source 0.
+/// A system table. Its column expressions read the stored row from register 0.
 pub(crate) struct Table {
     pub(crate) oid: u32,
     pub(crate) store: Store,
@@ -89,7 +89,7 @@ pub(crate) fn find(schema: &str, name: &str) -> Option<&'static Table> {
 pub(crate) fn all() -> &'static [Table] {
     static ALL: LazyLock<Vec<Table>> = LazyLock::new(|| {
         let table = |&(name, oid, store, columns): &(&str, u32, Store, &str)| {
-            let columns = bind::definition(store.columns(), columns);
+            let columns = bind::system_table_columns(store.columns(), columns);
             let column = |(name, expr): &(String, Expr)| Column {
                 name: name.clone(),
                 data_type: expr.data_type,

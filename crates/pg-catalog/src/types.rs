@@ -84,7 +84,7 @@ impl Type {
         BASE_TYPES.iter().find(|base| base.array == self.0 && self.0 != 0)
     }
 
-    /// The name as `format_type` gives it.
+    /// The type's name, as `format_type` returns it.
     pub fn name(self) -> &'static str {
         self.base()
             .map(|base| base.name)
@@ -97,7 +97,7 @@ impl Type {
         self.base().map_or(-1, |base| base.size)
     }
 
-    /// The array of this type.
+    /// The array type whose elements have this type.
     pub fn array(self) -> Option<Type> {
         self.base().filter(|base| base.array != 0).map(|base| Type(base.array))
     }
@@ -200,7 +200,7 @@ impl Type {
         matches!(self, Type::TEXT | Type::VARCHAR | Type::NAME | Type::CHAR)
     }
 
-    /// Whether it is an OID that is shown as the name of its object.
+    /// Whether this is an OID alias type such as `regclass`, which is displayed as the object's name.
     pub(crate) fn is_reg(self) -> bool {
         matches!(self, Type::REGCLASS | Type::REGTYPE | Type::REGPROC | Type::REGNAMESPACE | Type::REGROLE)
     }

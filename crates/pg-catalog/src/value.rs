@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::{Error, Result, Type, error, time, unsupported};
 
-/// A value of a result.
+/// A SQL value in a query result.
 #[derive(Debug, Clone)]
 pub enum Value {
     /// NULL.
@@ -22,7 +22,7 @@ pub enum Value {
     Text(Arc<str>),
     /// An OID with the name of its object. It is equal to the bare OID.
     Reg(u32, Arc<str>),
-    /// The lowest subscript, and the elements.
+    /// An array: its lower bound and its elements.
     Array(i32, Arc<[Value]>),
     /// The fields of a record.
     Record(Arc<[Value]>),
@@ -122,7 +122,7 @@ impl Value {
         self.int() as u32
     }
 
-    pub(crate) fn lower(&self) -> i64 {
+    pub(crate) fn lower_bound(&self) -> i64 {
         if let Value::Array(lower, _) = self { i64::from(*lower) } else { 1 }
     }
 
@@ -176,7 +176,7 @@ impl Value {
         }
     }
 
-    /// The text form.
+    /// The value in PostgreSQL's text format.
     pub(crate) fn text(&self, data_type: Type) -> String {
         let list = |quote: fn(String, &Value) -> String, separator: &str| {
             let element = data_type.element().unwrap_or(Type::TEXT);
@@ -201,7 +201,7 @@ impl Value {
             Value::Array(lower, items) => {
                 format!(
                     "[{lower}:{}]={{{}}}",
-                    self.lower() + items.len() as i64 - 1,
+                    self.lower_bound() + items.len() as i64 - 1,
                     list(quote_element, ",")
                 )
             }
@@ -209,7 +209,7 @@ impl Value {
         }
     }
 
-    /// Reads the text form of a type that needs no catalog.
+    /// Parses a value in text format, for a type that needs no catalog lookup.
     pub(crate) fn read(text: &str, data_type: Type) -> Result<Value> {
         let name = data_type.name();
         let invalid = || error("22P02", format!("invalid input syntax for type {name}: \"{text}\""));
@@ -271,7 +271,7 @@ fn quote_element(text: String, value: &Value) -> String {
     }
 }
 
-/// The shortest digits that read back as the same number, with an exponent where PostgreSQL has one.
+/// Formats a float as the shortest text that round-trips, in scientific notation where PostgreSQL uses it.
 fn float_text(number: f64, data_type: Type) -> String {
     let (plain, scientific, digits) = match data_type {
         Type::FLOAT4 => ((number as f32).to_string(), format!("{:e}", number as f32), 6),
@@ -286,7 +286,7 @@ fn float_text(number: f64, data_type: Type) -> String {
     }
 }
 
-/// The elements of a one-dimensional array in text form.
+/// Parses a one-dimensional array in text format into its elements.
 pub fn parse_array(text: &str) -> Result<Vec<Option<String>>, Error> {
     let malformed = || error("22P02", format!("malformed array literal: \"{text}\""));
     let inner =

@@ -205,7 +205,7 @@ impl Binder {
             function.has_name(name) && args.len() >= function.required && args.iter().enumerate().all(fits)
         };
         let function = functions().find(accepts_arguments).ok_or_else(|| no_function(name, &args))?;
-        self.needs_table |= function.result == Type::TIMESTAMPTZ;
+        self.needs_system_table |= function.result == Type::TIMESTAMPTZ;
 
         let first = args.first().map_or(Type::TEXT, |arg| arg.data_type);
         let data_type = match function.result {

@@ -126,7 +126,7 @@ impl Binder {
                 let both = |to: Type, item: &Expr| {
                     to.common(item.data_type).ok_or_else(|| no_operator(to, "=", item.data_type))
                 };
-                let to = super::or_text(list.iter().try_fold(value.data_type, both)?);
+                let to = super::unknown_as_text(list.iter().try_fold(value.data_type, both)?);
                 let list = list.into_iter().map(|item| self.cast(item, to)).collect::<Result<Vec<_>>>()?;
                 Ok(self
                     .any(value, "=", Expr::new(ExprKind::Array, list, array_of(to)?), false)?
@@ -188,9 +188,9 @@ impl Binder {
     fn explicit_cast(&mut self, expr: &Ast, data_type: &ast::DataType) -> Result<Expr> {
         let name = data_type.to_string();
         if name.eq_ignore_ascii_case("char") {
-            // Metabase compares `"char"` columns with such a value.
+            // Metabase compares `"char"` columns with values that it casts to `char`.
             let text = self.expr(expr).and_then(|expr| self.cast(expr, Type::TEXT))?;
-            self.needs_table = true;
+            self.needs_system_table = true;
             return self.call("_first_character", vec![text]);
         }
         let to = if name.contains('(') { None } else { Type::named(&name) };
@@ -255,7 +255,8 @@ impl Binder {
                     let index = self.expr_of_type("a subscript", index, Type::INT8)?;
                     self.call("_element", vec![expr, index])?
                 }
-                // The only records are those of `_pg_expandarray`, which takes arrays of integers here.
+                // Only `_pg_expandarray` returns records, and this interpreter supports it only for integer
+                // arrays.
                 AccessExpr::Dot(Ast::Identifier(field)) if expr.data_type == Type::RECORD => {
                     match fold(field).as_str() {
                         "x" => self.call("_value", vec![expr])?,
@@ -319,7 +320,7 @@ impl Binder {
 
     fn any(&mut self, value: Expr, operator: &str, array: Expr, is_all: bool) -> Result<Expr> {
         let element = match array.data_type {
-            Type::UNKNOWN => super::or_text(value.data_type),
+            Type::UNKNOWN => super::unknown_as_text(value.data_type),
             other => other
                 .element()
                 .ok_or_else(|| error("42809", "op ANY/ALL (array) requires array on right side"))?,
@@ -343,7 +344,7 @@ impl Binder {
 
     fn comparable(&mut self, left: Expr, operator: &str, right: Expr) -> Result<[Expr; 2]> {
         let to = left.data_type.common(right.data_type).filter(|to| *to != Type::JSON);
-        let to = super::or_text(to.ok_or_else(|| no_operator(left.data_type, operator, right.data_type))?);
+        let to = super::unknown_as_text(to.ok_or_else(|| no_operator(left.data_type, operator, right.data_type))?);
         // Values of the same type family compare directly, which saves a cast per row.
         let mut side = |expr: Expr| {
             let from = expr.data_type;

@@ -99,7 +99,8 @@ impl Binder {
         Ok(())
     }
 
-    /// Binds a USING column: equates it in the last table and in the tables from `first` onward.
+    /// Binds the equality for a USING column. The right operand is in the last table, and the left operand is
+    /// in one of the earlier tables from index `first` onward.
     fn using(&mut self, first: usize, name: String) -> Result<Expr> {
         let find = |tables: &[ScopeTable]| {
             let found = tables.iter().flat_map(|table| &table.columns).find(|(column, _)| *column == name);
@@ -231,7 +232,9 @@ impl Binder {
                 ),
             }
         };
-        columns.extend(is_numbered.then(|| ("ordinality".to_owned(), Type::INT8)));
+        if is_numbered {
+            columns.push(("ordinality".to_owned(), Type::INT8));
+        }
         self.declare(name, alias, columns_of(id, &columns))?;
         Ok(Source::Elements(array))
     }

@@ -15,7 +15,8 @@ struct Conjunct {
 }
 
 impl Conjunct {
-    /// The operand of the equality that reads only the table `id`, provided that the other does not read it.
+    /// The index of the equality's operand that reads only the table `id`, provided that the other operand
+    /// does not read that table.
     fn key_side(&self, id: usize) -> Option<usize> {
         let sides = self.sides.as_ref()?;
         (0..2).find(|&side| sides[side].iter().eq([&id]) && !sides[1 - side].contains(&id))
@@ -66,7 +67,7 @@ fn join_priority(
     Some(usable.map(score).max().unwrap_or(u8::from(on.is_none())))
 }
 
-/// The conditions that read no table, and the steps of the nested loop.
+/// Orders the joins. Returns the conditions that read no table, and the steps of the nested-loop join.
 pub(super) fn plan(FromList { items, conditions }: FromList) -> (Vec<Expr>, Vec<JoinStep>) {
     let mut pending = conjuncts(conditions);
     let mut unjoined: Ids = items.iter().map(|item| item.id).collect();

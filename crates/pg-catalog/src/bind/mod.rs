@@ -23,7 +23,7 @@ const MAX_COPIED_NODES: usize = 500_000;
 struct ScopeTable {
     name: String,
     columns: Vec<(String, Expr)>,
-    /// The columns that `USING` has merged into those of an earlier table.
+    /// The names of the columns that `USING` has merged with the columns of an earlier table.
     merged: Vec<String>,
 }
 
@@ -52,23 +52,24 @@ struct Binder {
     /// The registers read so far, from which the outer references of a subquery are derived.
     read: Vec<usize>,
     reads_table: bool,
-    /// The query uses times or `char`, which only the engine implements in full.
-    needs_table: bool,
+    /// Whether the query uses date/time values or `char`, which only the SQL engine implements in full. Such
+    /// a query is rejected unless it also reads a system table.
+    needs_system_table: bool,
 }
 
 pub(crate) fn prepare(query: &ast::Query, given: &[Type]) -> Result<PreparedQuery> {
     let parameters = given.iter().map(|given| if given.0 == 0 { Type::UNKNOWN } else { *given }).collect();
     let mut binder = Binder { parameters, ..Binder::default() };
     let query = binder.query(query)?;
-    if binder.needs_table && !binder.reads_table {
+    if binder.needs_system_table && !binder.reads_table {
         return Err(unsupported("a value of this type without a system table"));
     }
-    let parameters = binder.parameters.into_iter().map(or_text).collect();
+    let parameters = binder.parameters.into_iter().map(unknown_as_text).collect();
     Ok(PreparedQuery { columns: query.columns.clone(), parameters, query, ids: binder.ids })
 }
 
 /// Binds the columns of one of the [tables](crate::tables).
-pub(crate) fn definition(stored: &str, columns: &str) -> Result<Vec<(String, Expr)>> {
+pub(crate) fn system_table_columns(stored: &str, columns: &str) -> Result<Vec<(String, Expr)>> {
     let declared = |text: &str| {
         let (name, data_type) = text.trim().split_once(' ').unwrap_or_default();
         Type::named(data_type).map(|data_type| (name.to_owned(), data_type)).ok_or_else(|| unsupported(text))
@@ -96,11 +97,11 @@ fn columns_of(id: usize, columns: &[(String, Type)]) -> Vec<(String, Expr)> {
         .collect()
 }
 
-fn or_text(data_type: Type) -> Type {
+fn unknown_as_text(data_type: Type) -> Type {
     if data_type == Type::UNKNOWN { Type::TEXT } else { data_type }
 }
 
-fn common(what: &str, types: impl IntoIterator<Item = Type>) -> Result<Type> {
+fn common_type(what: &str, types: impl IntoIterator<Item = Type>) -> Result<Type> {
     let both = |a: Type, b: Type| {
         a.common(b).ok_or_else(|| {
             error("42804", format!("{what} types {} and {} cannot be matched", a.name(), b.name()))
@@ -181,7 +182,7 @@ impl Binder {
             ExprKind::Constant(Value::Text(text))
                 if from == Type::UNKNOWN && !to.is_reg() && to.element().is_none() =>
             {
-                self.needs_table |= to == Type::INTERVAL;
+                self.needs_system_table |= to == Type::INTERVAL;
                 Ok(Expr::constant(Value::read(text, to)?, to))
             }
             _ if can_cast(from, check_supported(to)?) => Ok(Expr::new(ExprKind::Cast, [expr], to)),
@@ -191,13 +192,13 @@ impl Binder {
 
     /// Resolves an untyped expression to `text`.
     fn resolve_unknown(&mut self, expr: Expr) -> Result<Expr> {
-        let data_type = or_text(expr.data_type);
+        let data_type = unknown_as_text(expr.data_type);
         self.cast(expr, data_type)
     }
 
     /// Casts the expressions to their common type.
     fn unify(&mut self, what: &str, exprs: Vec<Expr>) -> Result<(Vec<Expr>, Type)> {
-        let to = or_text(common(what, exprs.iter().map(|expr| expr.data_type))?);
+        let to = unknown_as_text(common_type(what, exprs.iter().map(|expr| expr.data_type))?);
         Ok((exprs.into_iter().map(|expr| self.cast(expr, to)).collect::<Result<_>>()?, to))
     }
 

@@ -8,7 +8,7 @@ use sqlparser::ast::{
 
 use super::call::direction;
 use super::from::{FromItem, FromList, rename};
-use super::{Binder, CteBinding, Scope, columns_of, common, joins, missing_table, or_text};
+use super::{Binder, CteBinding, Scope, columns_of, common_type, joins, missing_table, unknown_as_text};
 use crate::names::{column_name, fold, split};
 use crate::plan::{Columns, Expr, ExprKind, Ids, PrecomputedCalls, Query, QueryBody, Select, Source};
 use crate::{Result, Type, error, unsupported};
@@ -30,7 +30,7 @@ impl Binder {
     }
 
     fn resolve_unknown_columns(&mut self, query: Query) -> Result<Arc<Query>> {
-        let types: Vec<_> = query.columns.iter().map(|column| or_text(column.1)).collect();
+        let types: Vec<_> = query.columns.iter().map(|column| unknown_as_text(column.1)).collect();
         self.cast_columns(query, &types)
     }
 
@@ -96,7 +96,7 @@ impl Binder {
                     ));
                     let right = binder.body(right, OrderAndLimit::default())?;
                     binder.ctes.pop();
-                    let types = set_types("UNION", &columns, &right.columns)?;
+                    let types = set_operation_types("UNION", &columns, &right.columns)?;
                     if !types.iter().zip(&columns).all(|(overall, column)| overall.coerces_to(column.1)) {
                         return Err(error(
                             "42804",
@@ -130,7 +130,7 @@ impl Binder {
                 if is_all && *op != SetOperator::Union {
                     return Err(unsupported(format_args!("{op} ALL")));
                 }
-                let types = set_types(&op.to_string(), &left.columns, &right.columns)?;
+                let types = set_operation_types(&op.to_string(), &left.columns, &right.columns)?;
                 let left = binder.cast_columns(left, &types)?;
                 let right = binder.cast_columns(right, &types)?;
                 Ok((left.columns.clone(), QueryBody::Set { operator: *op, is_all, left, right, work: None }))
@@ -190,7 +190,7 @@ impl Binder {
         let column = |position: usize| {
             Ok((
                 format!("column{}", position + 1),
-                or_text(common("VALUES", rows.iter().map(|row| row[position].data_type))?),
+                unknown_as_text(common_type("VALUES", rows.iter().map(|row| row[position].data_type))?),
             ))
         };
         let columns = (0..width).map(column).collect::<Result<Columns>>()?;
@@ -243,7 +243,7 @@ impl Binder {
             .as_ref()
             .map(|having| self.expr_of_type("HAVING", having, Type::BOOL))
             .transpose()?;
-        joined.items.extend(self.grouped_set(&group_by));
+        joined.items.extend(self.grouped_set_call_as_table(&group_by));
 
         let (guards, steps) = joins::plan(joined);
         let group_by = (!group_by.is_empty() || having.is_some()).then_some(group_by);
@@ -256,7 +256,7 @@ impl Binder {
     }
 
     /// If the query groups by its only set-returning call, turns that call into a table of the join.
-    fn grouped_set(&mut self, keys: &[Expr]) -> Option<FromItem> {
+    fn grouped_set_call_as_table(&mut self, keys: &[Expr]) -> Option<FromItem> {
         let computed = self.scopes.last_mut()?.computed.as_mut()?;
         let id = computed.id + 2;
         let is_grouped = computed.sets.len() == 1 && keys.iter().any(|key| key.reads().contains(&id));
@@ -388,14 +388,15 @@ fn check_width(columns: usize) -> Result<()> {
     Ok(())
 }
 
-fn set_types(what: &str, left: &Columns, right: &Columns) -> Result<Vec<Type>> {
+fn set_operation_types(what: &str, left: &Columns, right: &Columns) -> Result<Vec<Type>> {
     if left.len() != right.len() {
         return Err(error("42601", format!("each {what} query must have the same number of columns")));
     }
-    left.iter().zip(right).map(|(left, right)| common(what, [left.1, right.1]).map(or_text)).collect()
+    left.iter().zip(right).map(|(left, right)| common_type(what, [left.1, right.1]).map(unknown_as_text)).collect()
 }
 
-/// The output column to which a key refers by position or name.
+/// The position of the output column to which a GROUP BY, ORDER BY or DISTINCT ON key refers by number or
+/// name.
 fn output_position(what: &str, key: &ast::Expr, outputs: &[(String, Expr)]) -> Result<Option<usize>> {
     match key {
         ast::Expr::Value(ast::ValueWithSpan { value: ast::Value::Number(digits, _), .. }) => {

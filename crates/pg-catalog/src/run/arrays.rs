@@ -9,7 +9,7 @@ pub(super) static FUNCTIONS: &[Function] = &[
     function("greatest", &[T::ANY], T::ANY, |c| Ok(c.args.iter().filter(|arg| !arg.is_null()).max().cloned().into())).non_strict(),
     function("least", &[T::ANY], T::ANY, |c| Ok(c.args.iter().min().cloned().into())).non_strict(),
     function("_element", &[T::ANYARRAY, T::INT8], T::ANYELEMENT, |c| {
-        let position = usize::try_from(c.int(1).saturating_sub(c.get(0).lower())).ok();
+        let position = usize::try_from(c.int(1).saturating_sub(c.get(0).lower_bound())).ok();
         Ok(position.and_then(|position| c.get(0).items().get(position)).cloned().into())
     }),
     function("cardinality", &[T::ANYARRAY], T::INT4, |c| Ok((c.get(0).items().len() as i64).into())),
@@ -18,7 +18,7 @@ pub(super) static FUNCTIONS: &[Function] = &[
     function("array_upper", &[T::ANYARRAY, T::INT4], T::INT4, |c| Ok(bounds(c).map(|(_, high)| high).into())),
     function("array_position", &[T::ANYARRAY, T::ANY], T::INT4, |c| {
         check_comparable(c.data_type(0).element(), c.data_type(1))?;
-        Ok(c.get(0).items().iter().position(|item| item == c.get(1)).map(|position| position as i64 + c.get(0).lower()).into())
+        Ok(c.get(0).items().iter().position(|item| item == c.get(1)).map(|position| position as i64 + c.get(0).lower_bound()).into())
     }).non_strict(),
     function("array_cat", &[T::ANYARRAY, T::ANYARRAY], T::ANYARRAY, |c| {
         check_comparable(Some(c.data_type(0)), c.data_type(1))?;
@@ -48,8 +48,8 @@ pub(super) static FUNCTIONS: &[Function] = &[
         let row = |at: usize| Value::Record(c.args.iter().map(|array| array.items().get(at).cloned().into()).collect());
         Ok(Value::array((0..length).map(row)))
     }).non_strict(),
-    function("generate_series", &[T::INT4, T::INT4, T::INT4], T::INT4, series).requiring(2),
-    function("generate_series", &[T::INT8, T::INT8, T::INT8], T::INT8, series).requiring(2),
+    function("generate_series", &[T::INT4, T::INT4, T::INT4], T::INT4, series).with_required_args(2),
+    function("generate_series", &[T::INT8, T::INT8, T::INT8], T::INT8, series).with_required_args(2),
     function("generate_subscripts", &[T::ANYARRAY, T::INT4], T::INT4, |c| {
         Ok(bounds(c).map(|(low, high)| Value::array(low..=high)).into())
     }),
@@ -84,7 +84,7 @@ fn check_comparable(expected: Option<T>, given: T) -> Result<()> {
 
 /// The lowest and the highest subscript, in the dimension that the second argument names.
 fn bounds(call: &Call) -> Option<(i64, i64)> {
-    let lower = call.get(0).lower();
+    let lower = call.get(0).lower_bound();
     let length = call.get(0).items().len() as i64;
     (call.int(1) == 1 && length > 0).then_some((lower, lower + length - 1))
 }

@@ -18,7 +18,7 @@ const MAX_STEPS: usize = 100_000_000;
 const MAX_BYTES: usize = 256 << 20;
 const MAX_DEPTH: usize = 2_000;
 
-/// The session is consulted after this many further steps or bytes.
+/// [`Session::check`] is called each time the query has used this many more steps or bytes.
 const CHECK_INTERVAL_STEPS: usize = 50_000;
 const CHECK_INTERVAL_BYTES: usize = 1 << 20;
 
@@ -73,7 +73,7 @@ const fn function(
 }
 
 impl Function {
-    const fn requiring(self, required: usize) -> Function {
+    const fn with_required_args(self, required: usize) -> Function {
         Function { required, ..self }
     }
 
@@ -112,7 +112,7 @@ struct Executor<'a> {
     patterns: HashMap<String, Rc<Regex>>,
     steps: usize,
     bytes: usize,
-    /// The steps and bytes when the session was last consulted.
+    /// The step and byte counts at the last call of [`Session::check`].
     last_check: (usize, usize),
     /// When the statement started, for `now()`.
     started: i64,
@@ -203,7 +203,7 @@ impl Executor<'_> {
         exprs.into_iter().map(|expr| self.eval(expr)).collect()
     }
 
-    fn holds<'e>(&mut self, conditions: impl IntoIterator<Item = &'e Expr>) -> Result<bool> {
+    fn all_true<'e>(&mut self, conditions: impl IntoIterator<Item = &'e Expr>) -> Result<bool> {
         for condition in conditions {
             if !self.eval(condition)?.is_true() {
                 return Ok(false);

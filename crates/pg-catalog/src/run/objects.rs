@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Call, Executor, Function, function};
-use crate::catalog::{Class, hash};
+use crate::catalog::{Class, oid_for_name};
 use crate::names::{parts, quote};
 use crate::{Result, Type, Type as T, Value, error, tables};
 
@@ -55,7 +55,7 @@ pub(super) static FUNCTIONS: &[Function] = &[
     function("current_setting", &[T::TEXT, T::BOOL], T::TEXT, |c| match c.run.setting(c.str(0)) {
         None if !c.get(1).is_true() => Err(error("42704", format!("unrecognized configuration parameter \"{}\"", c.str(0)))),
         value => Ok(value.into()),
-    }).requiring(1),
+    }).with_required_args(1),
     function("set_config", &[T::TEXT, T::TEXT, T::BOOL], T::TEXT, |c| {
         if c.run.setting(c.str(0)).as_deref() != Some(c.str(1)) {
             c.run.session.set(&c.str(0).to_lowercase(), c.str(1))?;
@@ -63,10 +63,10 @@ pub(super) static FUNCTIONS: &[Function] = &[
         Ok(c.run.setting(c.str(0)).map_or(c.get(1).clone(), Value::from))
     }),
     function(PRIVILEGE_FUNCTIONS, &[T::ANY, T::ANY], T::BOOL, |_| Ok(true.into())),
-    function(STUB_FUNCTIONS, &[T::OID, T::ANY], T::TEXT, |_| Ok(Value::Null)).requiring(1),
+    function(STUB_FUNCTIONS, &[T::OID, T::ANY], T::TEXT, |_| Ok(Value::Null)).with_required_args(1),
     function("pg_partition_ancestors", &[T::REGCLASS], T::REGCLASS, |_| Ok(Value::array([0; 0]))),
     function("pg_get_serial_sequence", &[T::TEXT, T::TEXT], T::TEXT, |_| Ok(Value::Null)),
-    function("pg_get_expr", &[T::TEXT, T::OID, T::BOOL], T::TEXT, |c| Ok(c.get(0).clone())).requiring(2),
+    function("pg_get_expr", &[T::TEXT, T::OID, T::BOOL], T::TEXT, |c| Ok(c.get(0).clone())).with_required_args(2),
     function("pg_tablespace_location", &[T::OID], T::TEXT, |_| Ok("".into())),
     function("pg_get_userbyid", &[T::OID], T::NAME, |c| match c.int(0) {
         10 => Ok(c.run.session.user().into()),
@@ -82,18 +82,18 @@ pub(super) static FUNCTIONS: &[Function] = &[
     function("obj_description", &[T::OID, T::NAME], T::TEXT, |c| {
         let class = c.class().filter(|class| class.table.is_none() && matches!(c.str(1), "" | "pg_class"));
         Ok(class.and_then(|class| class.relation.comment.as_deref()).into())
-    }).requiring(1),
+    }).with_required_args(1),
     function("col_description", &[T::OID, T::INT4], T::TEXT, |c| {
         let class = c.class().filter(|class| class.table.is_none());
         Ok(class.and_then(|class| class.relation.columns.get(zero_based(c.int(1))?)?.comment.as_deref()).into())
     }),
     function("pg_get_viewdef", &[T::REGCLASS, T::ANY], T::TEXT, |c| {
         Ok(c.class().and_then(|class| class.relation.view.as_deref()).into())
-    }).requiring(1),
+    }).with_required_args(1),
     function("pg_get_constraintdef", &[T::OID, T::BOOL], T::TEXT, |c| {
         Ok(c.index().map(|index| format!("PRIMARY KEY ({})", index.column_list())).into())
-    }).requiring(1),
-    function("pg_get_indexdef", &[T::OID, T::INT4, T::BOOL], T::TEXT, index_definition).requiring(1),
+    }).with_required_args(1),
+    function("pg_get_indexdef", &[T::OID, T::INT4, T::BOOL], T::TEXT, index_definition).with_required_args(1),
     function("pg_table_size pg_total_relation_size pg_relation_size", &[T::REGCLASS], T::INT8, |c| {
         Ok(table_size(c)?.map(|(_, bytes)| bytes as i64).into())
     }),
@@ -135,7 +135,7 @@ fn zero_based(number: i64) -> Option<usize> {
     usize::try_from(number).ok()?.checked_sub(1)
 }
 
-/// The object that the first argument names.
+/// Accessors for the catalog object that the first argument identifies.
 impl<'b> Call<'_, 'b> {
     fn class(&self) -> Option<&'b Class> {
         self.run.catalog.classes.get(&self.get(0).oid())
@@ -162,7 +162,7 @@ fn index_definition(call: &mut Call) -> Result<Value> {
     Ok(format!("CREATE UNIQUE INDEX {name} ON {schema}{table} USING btree ({})", index.column_list()).into())
 }
 
-/// The rows and bytes of the relation that the first argument names, if they are known.
+/// The row count and byte size of the relation in the first argument, if they are known.
 fn table_size(call: &mut Call) -> Result<Option<(u64, u64)>> {
     let Some(class) = call.class() else { return Ok(None) };
     if class.table.is_some() || class.relation.view.is_some() || tables::is_system(&class.relation.schema) {
@@ -174,7 +174,7 @@ fn table_size(call: &mut Call) -> Result<Option<(u64, u64)>> {
     Ok(call.run.session.size(&class.relation))
 }
 
-/// The size in the first unit in which it is below 10,240.
+/// Formats a size as `pg_size_pretty` does, in the smallest unit in which the number is below 10,240.
 fn pretty_size(bytes: i64) -> String {
     let sign = bytes.signum();
     let bytes = bytes.unsigned_abs();
@@ -247,8 +247,9 @@ impl Executor<'_> {
             }
             Type::REGROLE if name == self.session.user() => 10,
             Type::REGROLE => return Err(missing("42704", "role")),
-            // Few functions are listed. Clients only compare their names, such as that of `array_in`.
-            _ => return Ok(Value::Reg(hash(&name), name.into())),
+            // `pg_proc` lists few functions, so any name is accepted. Clients only compare function names,
+            // such as `array_in`.
+            _ => return Ok(Value::Reg(oid_for_name(&name), name.into())),
         };
         Ok(self.reg_value(oid, kind))
     }

@@ -139,7 +139,7 @@ impl Executor<'_> {
         let mut index = Index::new();
         for row in self.source(&step.source)?.iter() {
             self.registers[step.id] = row.clone();
-            if self.holds(&step.filters)? {
+            if self.all_true(&step.filters)? {
                 let key = self.eval_retained(step.keys.iter().map(|key| &key.0))?;
                 if !key.iter().any(Value::is_null) {
                     index.entry(key).or_default().push(row.clone());
@@ -170,16 +170,16 @@ impl Executor<'_> {
         let mut has_match = false;
         for row in rows {
             self.registers[step.id] = row.clone();
-            if self.holds(&step.conditions)? {
+            if self.all_true(&step.conditions)? {
                 has_match = true;
-                if self.holds(&step.post_join_conditions)? {
+                if self.all_true(&step.post_join_conditions)? {
                     self.join(steps, position + 1, frames)?;
                 }
             }
         }
         if step.is_outer && !has_match {
             self.registers[step.id] = Row::default();
-            if self.holds(&step.post_join_conditions)? {
+            if self.all_true(&step.post_join_conditions)? {
                 self.join(steps, position + 1, frames)?;
             }
         }
@@ -196,7 +196,7 @@ impl Executor<'_> {
     fn select(&mut self, select: &Select, width: usize) -> Result<Vec<Row>> {
         let mut frames = Vec::new();
         // Skip the join if any inner table is empty, before the other tables are combined.
-        let mut has_rows = self.holds(&select.guards)?;
+        let mut has_rows = self.all_true(&select.guards)?;
         for step in select.steps.iter().filter(|step| step.is_uncorrelated && !step.is_outer) {
             has_rows = has_rows && !self.index(step)?.is_empty();
         }
@@ -279,7 +279,7 @@ impl Executor<'_> {
                 group.into_iter().next().unwrap_or_else(|| vec![Row::default(); select.steps.len()]);
             frame.push(aggregates);
             self.load_frame(select, &frame);
-            if self.holds(&select.having)? {
+            if self.all_true(&select.having)? {
                 frames.push(frame);
             }
         }
@@ -291,7 +291,7 @@ impl Executor<'_> {
         let mut inputs = Vec::new();
         for frame in group {
             self.load_frame(select, frame);
-            if self.holds(&aggregate.filter)? {
+            if self.all_true(&aggregate.filter)? {
                 inputs.push((
                     self.eval_retained(aggregate.order.iter().map(|by| &by.0))?,
                     self.values(&aggregate.args)?,

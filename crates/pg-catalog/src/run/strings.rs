@@ -23,9 +23,9 @@ pub(super) static FUNCTIONS: &[Function] = &[
     function("upper", &[T::TEXT], T::TEXT, |c| Ok(c.str(0).to_uppercase().into())),
     function("length char_length character_length", &[T::TEXT], T::INT4, |c| Ok((c.str(0).chars().count() as i64).into())),
     function("octet_length", &[T::TEXT], T::INT4, |c| Ok((c.str(0).len() as i64).into())),
-    function("btrim", &[T::TEXT, T::TEXT], T::TEXT, |c| trim(c, true, true)).requiring(1),
-    function("ltrim", &[T::TEXT, T::TEXT], T::TEXT, |c| trim(c, true, false)).requiring(1),
-    function("rtrim", &[T::TEXT, T::TEXT], T::TEXT, |c| trim(c, false, true)).requiring(1),
+    function("btrim", &[T::TEXT, T::TEXT], T::TEXT, |c| trim(c, true, true)).with_required_args(1),
+    function("ltrim", &[T::TEXT, T::TEXT], T::TEXT, |c| trim(c, true, false)).with_required_args(1),
+    function("rtrim", &[T::TEXT, T::TEXT], T::TEXT, |c| trim(c, false, true)).with_required_args(1),
     function("starts_with", &[T::TEXT, T::TEXT], T::BOOL, |c| Ok(c.str(0).starts_with(c.str(1)).into())),
     function("strpos", &[T::TEXT, T::TEXT], T::INT4, |c| {
         Ok(c.str(0).split_once(c.str(1)).map_or(0, |(before, _)| before.chars().count() as i64 + 1).into())
@@ -34,7 +34,7 @@ pub(super) static FUNCTIONS: &[Function] = &[
         Value::Int(..0) => Err(error("22011", "negative substring length not allowed")),
         Value::Int(length) => Ok(char_range(c.str(0), c.int(1) - 1, c.int(1) - 1 + length)),
         _ => Ok(char_range(c.str(0), c.int(1) - 1, i64::MAX)),
-    }).requiring(2),
+    }).with_required_args(2),
     function("left", &[T::TEXT, T::INT4], T::TEXT, |c| {
         Ok(char_range(c.str(0), 0, c.int(1) + if c.int(1) < 0 { c.str(0).chars().count() as i64 } else { 0 }))
     }),
@@ -47,7 +47,7 @@ pub(super) static FUNCTIONS: &[Function] = &[
     }),
     function("quote_ident", &[T::TEXT], T::TEXT, |c| Ok(quote(c.str(0)).into())),
     function("quote_literal", &[T::TEXT], T::TEXT, |c| Ok(quote_literal(c.str(0)).into())),
-    function("format", &[T::TEXT, T::ANY], T::TEXT, format).requiring(1).non_strict(),
+    function("format", &[T::TEXT, T::ANY], T::TEXT, format).with_required_args(1).non_strict(),
     function("_first_character", &[T::TEXT], T::TEXT, |c| Ok(char_range(c.str(0), 0, 1))),
     function("split_part", &[T::TEXT, T::TEXT, T::INT4], T::TEXT, |c| {
         let text = c.str(0);
@@ -69,9 +69,9 @@ pub(super) static FUNCTIONS: &[Function] = &[
     }),
     function("~", &[T::TEXT, T::TEXT], T::BOOL, |c| matches(c, format!("(?s){}", c.str(1)))),
     function("~*", &[T::TEXT, T::TEXT], T::BOOL, |c| matches(c, format!("(?si){}", c.str(1)))),
-    function("~~", &[T::TEXT, T::TEXT, T::TEXT], T::BOOL, |c| like(c, "(?s)^")).requiring(2),
-    function("~~*", &[T::TEXT, T::TEXT, T::TEXT], T::BOOL, |c| like(c, "(?si)^")).requiring(2),
-    function("json_build_object", &[T::ANY], T::JSON, json_object).requiring(0).non_strict(),
+    function("~~", &[T::TEXT, T::TEXT, T::TEXT], T::BOOL, |c| like(c, "(?s)^")).with_required_args(2),
+    function("~~*", &[T::TEXT, T::TEXT, T::TEXT], T::BOOL, |c| like(c, "(?si)^")).with_required_args(2),
+    function("json_build_object", &[T::ANY], T::JSON, json_object).with_required_args(0).non_strict(),
 ];
 
 fn join(call: &mut Call, first: usize, separator: &str) -> Result<Value> {
