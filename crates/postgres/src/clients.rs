@@ -15,7 +15,8 @@ use crate::error::{Result, error};
 use crate::interrupt::Interrupt;
 use crate::lock;
 
-/// Connections beyond the limit that only administrators get, as many as PostgreSQL reserves.
+/// The number of connections beyond the limit that are reserved for administrators, like PostgreSQL's
+/// `superuser_reserved_connections`.
 const RESERVED_CONNECTIONS: usize = 3;
 
 /// `pg_stat_activity` truncates statements to this length, as in PostgreSQL.
@@ -70,7 +71,7 @@ pub(crate) struct Clients {
     by_key: Mutex<BTreeMap<CancelKey, Arc<ClientState>>>,
 }
 
-/// Registers a client until dropped, however its thread ends.
+/// A guard that unregisters its client on drop, even if the connection's thread panics.
 pub(crate) struct Registration<'a>(&'a Clients, CancelKey);
 
 impl Drop for Registration<'_> {
@@ -85,7 +86,7 @@ impl Clients {
     }
 
     pub(crate) fn register(&self, key: CancelKey, client: Arc<ClientState>) -> Result<Registration<'_>> {
-        let reserve = if client.interrupt.may_use_reserve() { RESERVED_CONNECTIONS } else { 0 };
+        let reserve = if client.interrupt.may_use_admin_reserve() { RESERVED_CONNECTIONS } else { 0 };
         let mut clients = lock(&self.by_key);
         if clients.len() >= self.limit + reserve {
             let message =

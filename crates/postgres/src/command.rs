@@ -49,7 +49,7 @@ pub(crate) enum Command {
     NoOp(&'static str),
 }
 
-/// The modes that a statement names for a transaction.
+/// The transaction modes that a statement specifies.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct TransactionModes {
     pub(crate) is_read_only: Option<bool>,
@@ -72,7 +72,7 @@ impl TransactionModes {
         modes
     }
 
-    /// These modes, and those of `earlier` that they leave open.
+    /// Merges two sets of modes. A mode that is unset in `self` is taken from `earlier`.
     pub(crate) fn or(self, earlier: Self) -> Self {
         Self {
             is_read_only: self.is_read_only.or(earlier.is_read_only),
@@ -201,7 +201,7 @@ fn is_flink_show_target(shown: &str) -> bool {
     .contains(&shown)
 }
 
-/// The name of a setting.
+/// Parses the name of a setting.
 fn parse_setting_name(tokens: &mut Cursor<'_, '_>) -> Option<String> {
     if tokens.take(&["time", "zone"]) {
         return Some(settings::TIME_ZONE.to_owned());
@@ -279,7 +279,7 @@ fn parse_fetch(tokens: &mut Cursor<'_, '_>, is_move: bool) -> Result<Command> {
     let rows = if tokens.take(&["all"]) { None } else { count.or(Some(1)) };
     tokens.any(&["from", "in"]);
     let cursor = name(tokens)?;
-    let timeout = tokens.take(&["with", "(", "timeout"]).then(|| fetch_timeout(tokens)).transpose()?;
+    let timeout = if tokens.take(&["with", "(", "timeout"]) { Some(fetch_timeout(tokens)?) } else { None };
     Ok(Command::Fetch { cursor, rows, is_move, timeout })
 }
 

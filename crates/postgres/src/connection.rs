@@ -16,7 +16,7 @@ use crate::lexer;
 use crate::rows::{Column, Failure, Formats};
 use crate::session::{ExecuteOutcome, Portal, Session};
 use crate::settings::Settings;
-use crate::values::text_of;
+use crate::values::decode_as_text;
 use crate::wire::{IncomingMessage, MessageStream};
 
 /// Maximum size of a message, such as a statement or its parameters.
@@ -123,7 +123,8 @@ impl Connection {
             }
 
             let outcome = self.session.execute("", u64::MAX, &mut self.wire)?;
-            // A client may take the last response for the acknowledgement of the commit.
+            // Commit before the last response is sent, because a client may treat that response as the commit
+            // acknowledgement.
             if at + 1 == count {
                 self.session.commit_implicitly(None)?;
             }
@@ -187,7 +188,7 @@ impl Connection {
                 self.wire.put(&CloseComplete::new())?;
             }
             Frontend::Flush(_) => self.wire.send()?,
-            // Data that the client had already sent when its COPY FROM failed.
+            // Ignore data that the client had already sent when its COPY FROM failed.
             Frontend::CopyData(_) | Frontend::CopyDone(_) | Frontend::CopyFail(_) => {}
             _ => return Err(error("08P01", "unexpected message").into()),
         }
@@ -211,7 +212,7 @@ impl Connection {
 
         let values = bind.parameters.iter().zip(&statement.parameters).enumerate();
         let values = values.map(|(at, (value, data_type))| {
-            value.as_ref().map(|value| text_of(value, *data_type, formats.is_binary(at))).transpose()
+            value.as_ref().map(|value| decode_as_text(value, *data_type, formats.is_binary(at))).transpose()
         });
         let portal = Portal::new(
             statement.clone(),

@@ -59,7 +59,7 @@ pub trait Cluster: Send + Sync {
         Some(Role::Administer)
     }
 
-    /// Whether clients authenticate. Otherwise nothing is reserved for administrators.
+    /// Whether clients authenticate. If not, no connections or query permits are reserved for administrators.
     #[doc(hidden)]
     fn has_users(&self) -> bool {
         false
@@ -93,15 +93,15 @@ pub trait Engine: Send {
     /// Runs a query in this process, without checkpoints and restarts.
     fn start(&mut self, job: PlannedJob) -> Result<JobHandle, Error>;
 
-    /// Executes a statement that is not a query. `check` fails if the statement must end. Call it as soon as
-    /// the statement is planned: the first call lets the server plan another one.
+    /// Executes a statement that is not a query. `check` fails if the statement has been interrupted. Call
+    /// `check` as soon as the statement is planned: the first call releases the planner permit.
     fn execute(
         &mut self,
         statement: &str,
         check: &dyn Fn() -> Result<(), Error>,
     ) -> Result<StatementOutput, Error>;
 
-    /// The rows and bytes of a materialized table.
+    /// The row count and byte size of a materialized table.
     fn size(&self, table: &TableName) -> Option<(u64, u64)>;
 
     /// Writes an action of this client to the audit log.
@@ -124,7 +124,8 @@ pub trait Engine: Send {
         Err(unsupported("COPY FROM"))
     }
 
-    /// Audits a write. If it has failed, drops the table that it was to fill.
+    /// Records a write in the audit log. If a `CREATE TABLE … AS` has failed, drops the table that it
+    /// created.
     #[doc(hidden)]
     fn finish_write(
         &mut self,
@@ -134,7 +135,8 @@ pub trait Engine: Send {
         Ok(())
     }
 
-    /// What a write needs from the cluster. `check` fails if the statement must end.
+    /// The cluster services for a write to a plain table. `check` fails if the statement has been
+    /// interrupted.
     #[doc(hidden)]
     fn table_host<'a>(&self, _check: &'a dyn Fn() -> Result<(), String>) -> Option<Box<dyn TableHost + 'a>> {
         None

@@ -23,7 +23,8 @@ pub(crate) fn syntax(near: Option<&str>) -> Error {
     )
 }
 
-/// Converts an engine error message. Its code is the one that it is tagged with, or else `otherwise`.
+/// Converts an engine error message to a PostgreSQL error. The SQLSTATE comes from the message's tag, or is
+/// `otherwise` if the message has no tag.
 pub fn of_message(otherwise: &'static str, message: &str) -> Error {
     let Some(state) = SqlState::of(message) else { return error(otherwise, message) };
     let code = match state {
@@ -36,7 +37,7 @@ pub fn of_message(otherwise: &'static str, message: &str) -> Error {
     error(code, postgres_wording(state, &text).unwrap_or_else(|| text.into_owned()))
 }
 
-/// Rewords the errors whose text some clients parse. The code never depends on this.
+/// Rewords the errors whose text some clients parse. The SQLSTATE never depends on the wording.
 fn postgres_wording(state: SqlState, text: &str) -> Option<String> {
     match state {
         SqlState::UndefinedColumn => {
@@ -50,7 +51,7 @@ fn postgres_wording(state: SqlState, text: &str) -> Option<String> {
         }
         SqlState::UndefinedFunction => {
             let call = text.strip_prefix("No match found for function signature ")?;
-            // The advice is about Flink's dialect.
+            // Strip the advice, which applies only to Flink SQL.
             let advice = ["; in Flink SQL", "; did you mean"].iter().find_map(|advice| call.find(advice));
             let call = &call[..advice.unwrap_or(call.len())];
             Some(format!("function {} does not exist", call.replace(['<', '>'], "").to_lowercase()))

@@ -67,7 +67,7 @@ impl ExplainOptions {
         Column::new("QUERY PLAN", if matches!(self.format, Format::Json) { Type::JSON } else { Type::TEXT })
     }
 
-    /// The result rows, given the lines of the engine's EXPLAIN.
+    /// Renders the lines of the engine's EXPLAIN output as result rows.
     pub(crate) fn render<'a>(self, lines: impl Iterator<Item = &'a str>) -> Vec<String> {
         let lines = lines
             .skip_while(|line| *line != PLAN_SECTION_HEADING)
@@ -78,7 +78,8 @@ impl ExplainOptions {
             Format::Text => return lines.map(str::to_owned).collect(),
             _ => lines.filter_map(PlanNode::parse).collect::<Vec<_>>(),
         };
-        // Nodes come in preorder. Each stays open until one at its depth or above follows.
+        // The nodes are in preorder. A node's element is closed when the next node is at the same or a lower
+        // depth.
         for (at, node) in nodes.iter().enumerate() {
             let next_depth = nodes.get(at + 1).map(|next| next.depth);
             let closed = (node.depth + 1).saturating_sub(next_depth.unwrap_or(0));

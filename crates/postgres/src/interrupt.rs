@@ -41,12 +41,12 @@ impl Interrupt {
     }
 
     /// Whether the user may use the connections and permits that are reserved for administrators.
-    pub(crate) fn may_use_reserve(&self) -> bool {
+    pub(crate) fn may_use_admin_reserve(&self) -> bool {
         self.cluster.has_users() && self.role() == Ok(Role::Administer)
     }
 
-    /// Fails if the user can no longer read everything that the role `planned_as` can.
-    pub(crate) fn require(&self, planned_as: Role) -> Result<()> {
+    /// Fails if the user has lost read permissions that the role `planned_as` grants.
+    pub(crate) fn require_role(&self, planned_as: Role) -> Result<()> {
         if self.role()? >= planned_as.min(Role::Operate) {
             return Ok(());
         }
@@ -57,7 +57,8 @@ impl Interrupt {
         Err(error("42501", message))
     }
 
-    /// Fails if the statement must end. The connection's thread must not be using the socket meanwhile.
+    /// Fails if the statement has been interrupted. The connection's thread must not use the socket during
+    /// the call.
     pub(crate) fn check(&self) -> Result<()> {
         if self.is_cancelled.load(Ordering::Relaxed) {
             return Err(error("57014", "canceling statement due to user request"));

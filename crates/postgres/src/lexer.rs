@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_semicolon_ends_a_statement_only_outside_of_quotes_comments_and_sets() {
+    fn semicolon_ends_a_statement_only_outside_quotes_comments_and_statement_sets() {
         let all = [
             r#"SELECT 'a;''b', "b;""c", `c;`, E'\';', $x$;$$;$x$, $1 /* ; /* ; */ ; */ + é"#,
             "BEGIN STATEMENT SET",

@@ -51,7 +51,7 @@ pub(crate) struct Lookup {
     key: Vec<(TypeKind, Value)>,
 }
 
-/// `[table.]name`.
+/// A column reference: `[table.]name`.
 type Name<'a> = (Option<Token<'a>>, Token<'a>);
 
 fn parse_identifier<'a>(tokens: &mut Cursor<'_, 'a>) -> Option<Token<'a>> {
@@ -179,9 +179,10 @@ fn parse_key(
             _ => return None,
         };
 
-        let token = tokens
-            .take(&["="])
-            .then(|| tokens.take_kind(&[TokenKind::Number, TokenKind::Text, TokenKind::Parameter]))??;
+        if !tokens.take(&["="]) {
+            return None;
+        }
+        let token = tokens.take_kind(&[TokenKind::Number, TokenKind::Text, TokenKind::Parameter])?;
         let cast = if tokens.take(&[":", ":"]) {
             Some(type_named(tokens.take_kind(&[TokenKind::Word])?.text)?.0)
         } else {

@@ -20,7 +20,7 @@ use crate::settings::PREVIEW_TIMEOUT;
 use crate::values::Writer;
 
 /// After its first row, a preview also ends when no row has arrived for this fraction (1/n) of its timeout.
-const IDLE_DIVISOR: u32 = 5;
+const IDLE_TIMEOUT_DIVISOR: u32 = 5;
 
 /// A running query with a LIMIT over an unbounded source.
 pub(crate) struct Preview {
@@ -69,7 +69,7 @@ impl Preview {
     fn has_timed_out(&mut self, waited: Duration) -> bool {
         self.waited += waited;
         self.idle = self.idle.map(|idle| idle + waited);
-        let is_idle = self.idle.is_some_and(|idle| idle >= self.timeout / IDLE_DIVISOR);
+        let is_idle = self.idle.is_some_and(|idle| idle >= self.timeout / IDLE_TIMEOUT_DIVISOR);
         if self.timeout.is_zero() || !is_idle && self.waited < self.timeout {
             return false;
         }
@@ -85,7 +85,7 @@ impl Preview {
 pub(crate) struct ChangelogSample {
     fields: Vec<Field>,
     limit: u64,
-    /// The copies of each row, by its encoded values, each with its arrival number.
+    /// The occurrences of each row with their arrival numbers, keyed by the row's encoded values.
     rows: HashMap<Vec<u8>, Vec<(u64, RecordBatch)>>,
     count: u64,
     arrivals: u64,
@@ -109,7 +109,7 @@ impl ChangelogSample {
             key.clear();
             writers.iter().for_each(|writer| writer.field(row, &mut key));
             if matches!(*kind, INSERT | UPDATE_AFTER) {
-                // A copy, since a slice would retain the whole batch.
+                // Copy the row, because a slice would retain the whole batch.
                 let copy = take_record_batch(batch, &UInt32Array::from(vec![row as u32]))
                     .map_err(|cause| error("XX000", format!("cannot copy a row: {cause}")))?;
                 self.bytes += key.len() + copy.get_array_memory_size();

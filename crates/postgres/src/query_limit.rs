@@ -15,7 +15,8 @@ use crate::lock;
 /// How long a statement may wait for a permit.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A subscription waits only long enough for one that was just closed to release its permit.
+/// The queue timeout for subscriptions. It is just long enough for a closed subscription to release its
+/// permit.
 const SUBSCRIPTION_QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often a queued statement checks whether it was cancelled.
@@ -68,7 +69,7 @@ struct Queue {
 pub(crate) struct QueryLimiter {
     max: usize,
     timeout: Duration,
-    /// The error after the timeout.
+    /// The error message for a queue timeout.
     message: String,
     queue: Mutex<Queue>,
 }
@@ -85,7 +86,7 @@ impl QueryLimiter {
     pub(crate) fn take(self: &Arc<Self>, interrupt: &Interrupt) -> Result<QueryPermit> {
         let turn = Arc::new(Condvar::new());
         let began = Instant::now();
-        let has_reserve = interrupt.may_use_reserve();
+        let has_reserve = interrupt.may_use_admin_reserve();
         let mut queue = lock(&self.queue);
         queue.waiting.push_back(turn.clone());
         let taken = loop {

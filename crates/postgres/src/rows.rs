@@ -124,7 +124,7 @@ struct Batches {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Wait {
     Forever,
-    /// Until there is a row, and then only for the rows that are available.
+    /// Wait for the first row, and then send only the rows that are already available.
     FirstRow,
     Until(Instant),
 }
@@ -213,7 +213,7 @@ impl Rows {
         Self { source, planned_as: Role::See, notices: Vec::new() }
     }
 
-    pub(crate) fn of_batches(fields: Vec<Field>, ready: Vec<RecordBatch>) -> Self {
+    pub(crate) fn from_batches(fields: Vec<Field>, ready: Vec<RecordBatch>) -> Self {
         Self::new(RowSource::Batches(Batches { fields, ready, producer: None }))
     }
 
@@ -222,7 +222,7 @@ impl Rows {
     }
 
     /// The result of a catalog query, which stays charged to `memory` until it is dropped.
-    pub(crate) fn of_values(
+    pub(crate) fn from_values(
         types: Vec<Type>,
         rows: Vec<Vec<Value>>,
         mut memory: Option<MemoryShare>,
@@ -234,16 +234,16 @@ impl Rows {
         Self::new(RowSource::Values { types, rows: rows.into_iter(), bytes, _memory: memory })
     }
 
-    pub(crate) fn of_texts(names: &[String], rows: &[Vec<Option<String>>]) -> Result<Self> {
+    pub(crate) fn from_texts(names: &[String], rows: &[Vec<Option<String>>]) -> Result<Self> {
         let fields: Vec<Field> = names.iter().map(|name| Field::new(name, DataType::string())).collect();
         let column = |at: usize| -> ArrayRef {
             Arc::new(rows.iter().map(|row| row.get(at)?.as_deref()).collect::<StringArray>())
         };
         let batch = RecordBatch::try_new(to_arrow_schema(&fields), (0..names.len()).map(column).collect());
-        Ok(Self::of_batches(fields, vec![batch.map_err(|reason| error("XX000", reason.to_string()))?]))
+        Ok(Self::from_batches(fields, vec![batch.map_err(|reason| error("XX000", reason.to_string()))?]))
     }
 
-    /// The memory of a result that was computed in full, and has no job to limit it.
+    /// The bytes held by a fully buffered result. Zero for a result that a running job produces.
     pub(crate) fn buffered_bytes(&self) -> usize {
         match &self.source {
             RowSource::Values { bytes, .. } => *bytes,
@@ -259,7 +259,7 @@ impl Rows {
 
     /// Sends at most `max_rows` rows, and returns their number.
     pub(crate) fn send(&mut self, max_rows: u64, context: SendContext<'_>) -> Result<u64, Failure> {
-        context.interrupt.require(self.planned_as)?;
+        context.interrupt.require_role(self.planned_as)?;
         self.notices.drain(..).try_for_each(|notice| context.wire.put_notice(&notice))?;
         let mut writer = RowWriter { context, sent: 0, scratch: Vec::new() };
         match &mut self.source {
@@ -285,7 +285,9 @@ impl Batches {
             if let Some(batch) = self.ready.pop() {
                 let rows = batch.num_rows();
                 let remaining = usize::try_from(max_rows - writer.sent).unwrap_or(usize::MAX);
-                self.ready.extend((remaining < rows).then(|| batch.slice(remaining, rows - remaining)));
+                if remaining < rows {
+                    self.ready.push(batch.slice(remaining, rows - remaining));
+                }
                 writer.batch(&self.fields, &batch.slice(0, remaining.min(rows)))?;
                 if is_live {
                     writer.context.wire.send()?;
@@ -298,7 +300,7 @@ impl Batches {
             }
             let Some(producer) = self.producer.as_mut() else { break };
             writer.context.interrupt.check()?;
-            writer.context.interrupt.require(planned_as)?;
+            writer.context.interrupt.require_role(planned_as)?;
             let timeout = match wait {
                 Wait::FirstRow if writer.sent > 0 => Duration::ZERO,
                 Wait::Until(deadline) => {
@@ -306,11 +308,11 @@ impl Batches {
                 }
                 _ => POLL_INTERVAL,
             };
-            // One last poll takes what is available.
+            // After the deadline, one last non-blocking poll fetches any available rows.
             is_overdue = timeout.is_zero();
             match producer.poll(timeout)? {
                 Poll::Batch(batch) => self.ready.push(batch),
-                // A client must see the start of a COPY although no row has come.
+                // Flush, so that the client sees the start of a COPY before the first row arrives.
                 Poll::Pending if is_live => writer.context.wire.send()?,
                 Poll::Pending => {}
                 Poll::End(notice) => {

@@ -86,7 +86,7 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         self.shared.is_stopped.store(true, Ordering::Relaxed);
-        // Wakes the thread that accepts.
+        // Connect to the listener, to wake the thread that is blocked in `accept`.
         drop(TcpStream::connect_timeout(&self.address, Duration::from_secs(1)));
         lock(&self.shared.unauthenticated).values().for_each(|socket| close(socket));
         self.shared.sessions.clients.terminate_all();

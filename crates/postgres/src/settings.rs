@@ -12,7 +12,8 @@ pub(crate) const TIME_ZONE: &str = "timezone";
 pub(crate) const SEARCH_PATH: &str = "search_path";
 /// How long a query with LIMIT waits for the rows of an unbounded source.
 pub(crate) const PREVIEW_TIMEOUT: &str = "streamkeeper.preview_timeout";
-/// Whether each commit is followed by a FLUSH. The name is RisingWave's, whose scripts set it.
+/// The setting that makes each commit run a FLUSH. It has RisingWave's name, because RisingWave scripts set
+/// it.
 pub(crate) const IMPLICIT_FLUSH: &str = "rw_implicit_flush";
 
 /// Maximum number of settings that a session can change, including custom ones (with a dot in their name).
@@ -64,7 +65,7 @@ const BUILT_IN_SETTINGS: &[(&str, &str, AllowedValues, bool)] = &[
     ("transaction_isolation", "read committed", Anything, false),
     ("transaction_read_only", "off", Anything, false),
     ("work_mem", "4MB", Anything, false),
-    // Tools read these.
+    // Settings that client tools read.
     ("array_nulls", "on", DefaultOnly, false),
     ("block_size", "8192", DefaultOnly, false),
     ("lc_monetary", "C", DefaultOnly, false),
@@ -72,7 +73,7 @@ const BUILT_IN_SETTINGS: &[(&str, &str, AllowedValues, bool)] = &[
     ("lc_time", "C", DefaultOnly, false),
     ("password_encryption", "scram-sha-256", DefaultOnly, false),
     ("role", "none", DefaultOnly, false),
-    // Tools set these, which cannot change a result here.
+    // Settings that client tools set. They have no effect on results in this server.
     ("backslash_quote", "safe_encoding", Anything, false),
     ("check_function_bodies", "on", Anything, false),
     ("constraint_exclusion", "partition", Anything, false),

@@ -31,7 +31,7 @@ const MAX_TOKENS: usize = 200_000;
 const MAX_NESTING_TOKENS: usize = 10_000;
 
 /// A statement with fewer tokens cannot exceed the parser's nesting limit.
-const MIN_DEEP_TOKENS: usize = 300;
+const NESTING_CHECK_MIN_TOKENS: usize = 300;
 
 const TRUNCATE_UNSUPPORTED: &str =
     "TRUNCATE is not supported here, except for an existing table without a connector";
@@ -100,7 +100,7 @@ pub(crate) fn on_planner_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send
 
 pub(crate) fn tokens(text: &str) -> Result<Vec<Token<'_>>> {
     let all: Vec<_> = lexer::tokens(text).take(MAX_TOKENS + 1).collect();
-    let deepening = deepening_tokens(&all);
+    let deepening = count_nesting_tokens(&all);
     if all.len() > MAX_TOKENS || deepening > MAX_NESTING_TOKENS {
         return Err(error(
             "54001",
@@ -111,15 +111,15 @@ pub(crate) fn tokens(text: &str) -> Result<Vec<Token<'_>>> {
             ),
         ));
     }
-    if all.len() >= MIN_DEEP_TOKENS {
+    if all.len() >= NESTING_CHECK_MIN_TOKENS {
         streamkeeper_sql::parser::check_nesting(text).map_err(|cause| of_sql(&cause))?;
     }
     Ok(all)
 }
 
-/// The number of tokens that can deepen the syntax tree. The rows of `INSERT … VALUES` stand side by side, so
-/// only the longest one counts.
-fn deepening_tokens(all: &[Token<'_>]) -> usize {
+/// Counts the tokens that can deepen the syntax tree. The rows of `INSERT … VALUES` are siblings in the tree,
+/// so only the longest row counts.
+fn count_nesting_tokens(all: &[Token<'_>]) -> usize {
     let count = |tokens: &[Token<'_>]| {
         tokens
             .iter()
@@ -247,12 +247,15 @@ impl Preparer<'_> {
         let returns_rows = cursor.any(&["show", "describe", "desc", "explain"]).is_some()
             || cursor.take(&["set"]) && cursor.0.is_empty();
         let canonical = match &template {
-            Some(template) if returns_rows => Some(template.filled(&[])?),
+            Some(template) if returns_rows => Some(template.substitute_parameters(&[])?),
             _ => None,
         };
-        let shown =
-            returns_rows.then(|| self.engine.execute(canonical.as_deref().unwrap_or(text), &|| Ok(())));
-        let shown = shown.transpose()?.and_then(|done| done.table);
+        let shown = if returns_rows {
+            self.engine.execute(canonical.as_deref().unwrap_or(text), &|| Ok(()))?.table
+        } else {
+            None
+        };
+
         let parameters = template.as_ref().map_or(declared_types, |template| &template.parameters).to_vec();
         Ok((
             Action::Flink(template),
@@ -277,7 +280,7 @@ impl Preparer<'_> {
         self.prepare(text, declared_types).map(Arc::new)
     }
 
-    /// Prepares the query of the statement `what`, which needs the query's job.
+    /// Prepares the query nested in the statement `what`, which requires the query to run as a job.
     fn job_query(&mut self, what: &str, text: &str, declared_types: &[Type]) -> Result<Arc<Statement>> {
         self.needs_job = true;
         let query = self.nested_query(text, declared_types, false)?;
@@ -308,7 +311,8 @@ impl Preparer<'_> {
         Ok((Action::Copy(encoder, query.clone()), query.parameters.clone(), None))
     }
 
-    /// Prepares a statement if it writes to a plain table, or is one that only such a table takes.
+    /// Prepares an INSERT into a plain table, or an UPDATE, DELETE, TRUNCATE or FLUSH. Returns `None` for any
+    /// other statement.
     fn write(
         &mut self,
         text: &str,
@@ -337,7 +341,7 @@ impl Preparer<'_> {
                 Template::statement(self.with_session_values(text, tokens), declared_types, &self.tables)?;
             if postgres.parameters.contains(&Type::UNKNOWN) {
                 let _planner = (self.admit)()?;
-                let inferred = self.inferred_parameters(&postgres.filled(&[])?)?;
+                let inferred = self.inferred_parameters(&postgres.substitute_parameters(&[])?)?;
                 postgres.set_inferred_types(&inferred.unwrap_or_default());
             }
             template = Some(postgres);
@@ -359,7 +363,8 @@ impl Preparer<'_> {
             None => self.current.clone(),
         };
 
-        // Between statements, the session has only its own tables, which hide the cluster's.
+        // Between statements, the session's catalog holds only session-local tables, which shadow the
+        // cluster's tables.
         let catalog = self.engine.session().catalog();
         let own_database = DatabasePath { database: database.clone(), ..catalog.current().clone() };
         let own = catalog.names(&own_database).into_iter().find(|(own, _)| own.eq_ignore_ascii_case(&name));
@@ -431,7 +436,7 @@ impl Preparer<'_> {
             Ok(ParsedQuery::Catalog(found)) => Ok(found),
             Ok(ParsedQuery::Postgres) => {
                 let mut template = Template::query(self.with_session_values(text, tokens), declared_types)?;
-                let (fields, inferred) = query::describe(self.engine, &template.filled(&[])?)?;
+                let (fields, inferred) = query::describe(self.engine, &template.substitute_parameters(&[])?)?;
                 template.set_inferred_types(&inferred);
                 let parameters = template.parameters.clone();
                 Ok((Action::Query(Some(template)), parameters, columns(&fields)))
@@ -479,7 +484,7 @@ impl Preparer<'_> {
             if is_insert || is_explain { self.with_session_values(text, tokens) } else { text.to_owned() };
         let mut template = Template::statement(filled, declared_types, &self.tables)?;
         // An invalid statement is reported when it is executed, after its permissions are checked.
-        let inferred = self.inferred_parameters(&template.filled(&[])?)?;
+        let inferred = self.inferred_parameters(&template.substitute_parameters(&[])?)?;
         if inferred.is_none()
             && !is_insert
             && !has("materialized")
@@ -515,7 +520,7 @@ enum ParsedQuery {
 fn classify_query(text: &str, declared_types: &[Type]) -> Result<ParsedQuery> {
     let query = match catalog::parse(text) {
         Ok(query) => query,
-        // Only the engine's parser has frame exclusions, nested grouping sets and aliases of USING.
+        // Only the engine's parser supports frame exclusions, nested grouping sets and USING aliases.
         Err(_) if parse_statement(&streamkeeper_sql::parser::canonical_query(text)).is_ok() => {
             return Ok(ParsedQuery::Postgres);
         }
@@ -551,8 +556,8 @@ fn is_query(mut cursor: Cursor<'_, '_>) -> bool {
     cursor.any(&["select", "with", "values", "table", "("]).is_some()
 }
 
-/// Whether a CREATE TABLE is in the PostgreSQL dialect. One with options and a query is not: that is Flink SQL, as
-/// its INSERT would be.
+/// Whether a CREATE TABLE is in the PostgreSQL dialect. A statement with both `WITH` options and a query is
+/// Flink SQL, like an INSERT into such a table.
 fn is_postgres_table(tokens: &[Token<'_>]) -> bool {
     let has_options = tokens.windows(2).any(|pair| pair[0].is("with") && pair[1].is("("));
     let has_query = tokens.iter().any(|token| token.is("select") || token.is("values"));

@@ -62,7 +62,9 @@ impl SubscribeOptions {
     pub(crate) fn leading_fields(self) -> Vec<Field> {
         let timestamp = TypeKind::Decimal { precision: TIMESTAMP_DIGITS, scale: 0 };
         let mut fields = vec![Field::new("mz_timestamp", timestamp.into())];
-        fields.extend(self.has_progress.then(|| Field::new("mz_progressed", TypeKind::Boolean.into())));
+        if self.has_progress {
+            fields.push(Field::new("mz_progressed", TypeKind::Boolean.into()));
+        }
         fields.push(Field::new("mz_diff", TypeKind::BigInt.into()));
         fields
     }
@@ -90,7 +92,7 @@ impl Subscription {
 
     pub(crate) fn poll(&mut self, wait: Duration) -> Result<Poll> {
         let is_due = self.options.has_progress && self.last_progress.elapsed() >= PROGRESS_INTERVAL;
-        // A buffered batch goes first, or a client that polls once a second would get only progress rows.
+        // Poll for a batch first. Otherwise a client that polls once a second would get only progress rows.
         match self.query.poll(wait)? {
             Poll::Batch(batch) => self.changes(&batch).map(Poll::Batch),
             Poll::Pending if is_due => self.progress().map(Poll::Batch),
@@ -104,17 +106,17 @@ impl Subscription {
             Some(kinds) => kinds.unary(|kind| if matches!(kind, INSERT | UPDATE_AFTER) { 1 } else { -1 }),
             None => Int64Array::from_value(1, batch.num_rows()),
         };
-        self.stamped(false, diffs, columns.to_vec())
+        self.with_leading_columns(false, diffs, columns.to_vec())
     }
 
     fn progress(&mut self) -> Result<RecordBatch> {
         (self.last_progress, self.timestamp) = (Instant::now(), self.timestamp + 1);
         let own = self.schema.fields().iter().skip(self.schema.fields().len() - self.width);
         let nulls = own.map(|field| new_null_array(field.data_type(), 1)).collect();
-        self.stamped(true, Int64Array::new_null(1), nulls)
+        self.with_leading_columns(true, Int64Array::new_null(1), nulls)
     }
 
-    fn stamped(&mut self, is_progress: bool, diffs: Int64Array, own: Vec<ArrayRef>) -> Result<RecordBatch> {
+    fn with_leading_columns(&mut self, is_progress: bool, diffs: Int64Array, own: Vec<ArrayRef>) -> Result<RecordBatch> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as i128;
         self.timestamp = self.timestamp.max(now);
         let rows = diffs.len();

@@ -23,9 +23,9 @@ pub(crate) struct Table {
     pub(crate) columns: Vec<Field>,
     /// The columns and key, if this is a materialized or plain table that supports point lookups.
     pub(crate) shape: Option<Shape>,
-    /// Whether statements write its rows.
+    /// Whether this is a plain table: one without a connector, whose rows are written by DML statements.
     pub(crate) is_plain: bool,
-    /// The notice for a read, if it is a stale materialized table.
+    /// The notice to send when a query reads this table, if it is a stale materialized table.
     pub(crate) stale_notice: Option<String>,
 }
 

@@ -19,7 +19,8 @@ const MAX_FILLED_BYTES: usize = 8 << 20;
 #[derive(Debug)]
 pub(crate) struct Template {
     text: String,
-    /// For a statement that is not a query: the tables that it names and their columns, by their names in lower case.
+    /// The catalog's spelling of the statement's table and column names, keyed by lower-case name. `None` for
+    /// a query.
     spellings: Option<BTreeMap<String, String>>,
     /// The parameter types, as declared by the client or else inferred.
     pub(crate) parameters: Vec<Type>,
@@ -32,8 +33,8 @@ pub(crate) struct SessionValues<'a> {
     pub(crate) schema: &'a str,
 }
 
-/// The index of a parameter token.
-fn index(token: &Token<'_>) -> Result<usize> {
+/// The zero-based index of a parameter token such as `$1`.
+fn parameter_index(token: &Token<'_>) -> Result<usize> {
     let index = token.text[1..].parse::<u16>().ok().and_then(|number| number.checked_sub(1));
     index.map(usize::from).ok_or_else(|| error("42P02", format!("there is no parameter {}", token.text)))
 }
@@ -44,7 +45,7 @@ impl Template {
     pub(crate) fn query(text: String, declared_types: &[Type]) -> Result<Self> {
         let mut parameters = declared_types.to_vec();
         for token in lexer::tokens(&text).filter(|token| token.kind == TokenKind::Parameter) {
-            parameters.resize(parameters.len().max(index(&token)? + 1), Type::UNKNOWN);
+            parameters.resize(parameters.len().max(parameter_index(&token)? + 1), Type::UNKNOWN);
         }
         Ok(Self { text, spellings: None, parameters })
     }
@@ -81,13 +82,13 @@ impl Template {
         }
     }
 
-    /// The canonical text with these values. A parameter of unknown type stays a placeholder; one without a
-    /// value is NULL.
-    pub(crate) fn filled(&self, values: &[Option<String>]) -> Result<String> {
+    /// Substitutes the parameter values, and returns the canonical text. A parameter of unknown type stays a
+    /// placeholder, and a parameter without a value becomes NULL.
+    pub(crate) fn substitute_parameters(&self, values: &[Option<String>]) -> Result<String> {
         let mut text = String::with_capacity(self.text.len());
         let mut end = 0;
         for token in lexer::tokens(&self.text).filter(|token| token.kind == TokenKind::Parameter) {
-            let at = index(&token)?;
+            let at = parameter_index(&token)?;
             let Some(&declared) = self.parameters.get(at).filter(|declared| **declared != Type::UNKNOWN)
             else {
                 continue;

@@ -10,7 +10,7 @@ use streamkeeper_pg_catalog::Type;
 
 use super::{BINARY_HEADER, CopyFormat, Format};
 use crate::error::{Error, Result, error};
-use crate::values::{not_utf8, text_of};
+use crate::values::{not_utf8, decode_as_text};
 
 const BATCH_ROWS: usize = 8192;
 const BATCH_BYTES: usize = 16 << 20;
@@ -23,14 +23,14 @@ const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// The length of the signature at the start of [`BINARY_HEADER`].
 const SIGNATURE_BYTES: usize = 11;
 
-/// Rows whose values are text.
+/// A batch of decoded COPY rows, with all values as text.
 pub(crate) struct DecodedBatch {
     pub(crate) texts: RecordBatch,
-    /// The line on which each row starts. In the binary format, its number.
+    /// The line number on which each row starts. In the binary format, the row number.
     pub(crate) lines: Vec<u64>,
 }
 
-/// How far the search for the end of the current record has come.
+/// The progress of the scan for the end of the current record.
 #[derive(Default, Clone, Copy)]
 struct RecordScan {
     length: usize,
@@ -111,7 +111,7 @@ impl CopyDecoder {
         Ok(std::mem::take(&mut self.batches))
     }
 
-    /// Ends the data, and returns the remaining batches.
+    /// Handles the end of the input, and returns the remaining batches.
     pub(crate) fn finish(mut self) -> Result<Vec<DecodedBatch>> {
         let last = std::mem::take(&mut self.pending);
         let decoded = match self.format.format {
@@ -182,7 +182,8 @@ impl CopyDecoder {
             };
             rest = data.get(length + 1..);
 
-            // NULL is recognized as it is written, so quotes or escapes make it a value.
+            // The NULL marker is compared with the raw field, so a quoted or escaped marker is an ordinary
+            // value.
             if data[..length] == *self.format.null.as_bytes() {
                 self.values[at].append_null();
             } else {
@@ -219,7 +220,7 @@ impl CopyDecoder {
         rest = tuple;
         for ((_, data_type), values) in self.columns.iter().zip(&mut self.values) {
             let value = binary_field(&mut rest).flatten();
-            values.append_option(value.map(|bytes| text_of(bytes, *data_type, true)).transpose()?);
+            values.append_option(value.map(|bytes| decode_as_text(bytes, *data_type, true)).transpose()?);
         }
         self.end_row(length)?;
         self.line += 1;
@@ -289,7 +290,7 @@ fn text_field(data: &[u8], delimiter: u8) -> (Cow<'_, [u8]>, usize) {
     (Cow::Owned(value), at)
 }
 
-/// The byte that follows a backslash in the text format, and the length of its escape sequence.
+/// Decodes a backslash escape of the text format. Returns the byte and the length of the escape sequence.
 fn unescape(data: &[u8]) -> (u8, usize) {
     let number = |digits: &[u8], radix: u32, max_digits: usize| {
         let digits = digits.iter().take(max_digits).map_while(|digit| char::from(*digit).to_digit(radix));
@@ -372,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn what_copy_to_writes_is_read_back_however_it_is_split() {
+    fn copy_output_round_trips_at_any_chunk_size() {
         let values = [
             None,
             Some(""),

@@ -129,7 +129,7 @@ fn names(text: &str, separator: &str) -> Result<Vec<Ident>> {
 }
 
 impl Options {
-    /// Parses one option, in the current syntax or in that from before PostgreSQL 9.0.
+    /// Parses one option, in the current syntax or in the syntax from before PostgreSQL 9.0.
     fn parse_one(&mut self, cursor: &mut Cursor<'_, '_>) -> Result<()> {
         let name = cursor.name().ok_or_else(|| cursor.unexpected())?.value();
         match &*name {
@@ -271,11 +271,12 @@ impl CopyEncoder {
 
     /// The header line of the text and CSV formats, if one was requested.
     pub(crate) fn header_line(&self, columns: &[Column]) -> Option<Vec<u8>> {
-        self.options.has_header.then(|| {
-            let mut line = Vec::new();
-            self.line(columns.iter().map(|column| (Some(column.name.as_bytes()), false)), &mut line);
-            line
-        })
+        if !self.options.has_header {
+            return None;
+        }
+        let mut line = Vec::new();
+        self.line(columns.iter().map(|column| (Some(column.name.as_bytes()), false)), &mut line);
+        Some(line)
     }
 
     /// Appends a row, given the length-prefixed `fields` of a `DataRow`. The binary header goes in front of
@@ -296,7 +297,7 @@ impl CopyEncoder {
         self.line(values, out);
     }
 
-    /// What follows the last row in the binary format.
+    /// The file trailer of the binary format, preceded by the header if there were no rows.
     pub(crate) fn trailer(&self, has_rows: bool) -> Option<Vec<u8>> {
         self.is_binary().then(|| [if has_rows { &[] } else { BINARY_HEADER }, b"\xff\xff"].concat())
     }

@@ -114,7 +114,7 @@ impl catalog::Session for CatalogQueryContext<'_> {
     }
 }
 
-/// The outcome of the attempt without a permit.
+/// The outcome of first running a catalog query without a permit.
 enum FirstAttempt {
     Done(Vec<Vec<Value>>),
     NeedsPermit(PreparedQuery),
@@ -150,7 +150,8 @@ impl Session {
             FirstAttempt::NeedsPermit(prepared) => {
                 let permit = admission.queries.take(interrupt);
                 context.settings = self.settings.clone().into();
-                // The plan is dropped on that thread too, whatever the outcome.
+                // Move the plan to the large-stack thread, so that it is dropped there even if no permit was
+                // granted.
                 on_large_stack(|| permit.and_then(|_permit| context.run_admitted(prepared, parameters)))?
             }
         };
@@ -158,7 +159,7 @@ impl Session {
         let settings = context.settings.into_inner();
         let memory = context.memory.into_inner();
         self.apply_settings(settings)?;
-        Ok(Rows::of_values(super::types(statement.columns.as_deref()).collect(), rows, memory))
+        Ok(Rows::from_values(super::types(statement.columns.as_deref()).collect(), rows, memory))
     }
 }
 

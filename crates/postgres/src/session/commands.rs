@@ -89,13 +89,13 @@ impl Session {
         if name == "all" {
             let rows: Vec<_> =
                 self.settings.all().into_iter().map(|(name, value)| vec![Some(name), Some(value)]).collect();
-            return Rows::of_texts(&["name".to_owned(), "setting".to_owned()], &rows);
+            return Rows::from_texts(&["name".to_owned(), "setting".to_owned()], &rows);
         }
         let value = self
             .settings
             .get(name)
             .ok_or_else(|| error("42704", format!("unrecognized configuration parameter \"{name}\"")))?;
-        Rows::of_texts(&[name.to_owned()], &[vec![Some(value.to_owned())]])
+        Rows::from_texts(&[name.to_owned()], &[vec![Some(value.to_owned())]])
     }
 
     fn end_transaction(&mut self, commits: bool, wire: &mut MessageStream) -> Result<&'static str, Failure> {
@@ -133,9 +133,9 @@ impl Session {
         match &mut self.transaction {
             Some(transaction) => {
                 transaction.local_settings.retain(|other| other != name);
-                transaction
-                    .local_settings
-                    .extend((is_local && settings.get(name).is_some()).then(|| name.to_owned()));
+                if is_local && settings.get(name).is_some() {
+                    transaction.local_settings.push(name.to_owned());
+                }
             }
             None if is_local => return Ok(()),
             None => {}
@@ -163,7 +163,7 @@ impl Session {
     fn add_savepoint(&mut self, name: &str) -> Result<()> {
         let revision = self.writes.revision();
         let savepoints = &mut self.require_transaction("SAVEPOINT")?.savepoints;
-        // A driver may set a savepoint before each statement, and release none. The oldest is then of no use.
+        // Some drivers set a savepoint before each statement and never release one, so evict the oldest.
         if savepoints.len() == MAX_SAVEPOINTS {
             savepoints.remove(0);
         }
@@ -171,8 +171,9 @@ impl Session {
         Ok(())
     }
 
-    /// Removes the savepoints after the named one, and returns its revision. `None` if it is unknown.
-    fn return_to_savepoint(&mut self, what: &str, name: &str) -> Result<Option<u64>> {
+    /// Removes the savepoints after the named one, and returns the write revision that it recorded. `None` if
+    /// there is no such savepoint.
+    fn truncate_savepoints_after(&mut self, what: &str, name: &str) -> Result<Option<u64>> {
         let name: String = name.chars().take(MAX_NAME_CHARS).collect();
         let savepoints = &mut self.require_transaction(what)?.savepoints;
         let Some(at) = savepoints.iter().rposition(|(known, _)| *known == name) else { return Ok(None) };
@@ -181,15 +182,15 @@ impl Session {
     }
 
     fn release_savepoint(&mut self, name: &str) -> Result<()> {
-        if self.return_to_savepoint("RELEASE SAVEPOINT", name)?.is_some() {
+        if self.truncate_savepoints_after("RELEASE SAVEPOINT", name)?.is_some() {
             self.require_transaction("RELEASE SAVEPOINT")?.savepoints.pop();
         }
         Ok(())
     }
 
-    /// Writes can be undone all together, but not in part.
+    /// Executes ROLLBACK TO SAVEPOINT. It can undo all of the transaction's writes, but not a subset of them.
     fn roll_back_to(&mut self, name: &str) -> Result<()> {
-        let revision = self.return_to_savepoint("ROLLBACK TO SAVEPOINT", name)?;
+        let revision = self.truncate_savepoints_after("ROLLBACK TO SAVEPOINT", name)?;
         if revision == Some(0) {
             self.discard_writes();
         } else if revision.unwrap_or(0) != self.writes.revision() {

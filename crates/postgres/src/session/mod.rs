@@ -74,7 +74,7 @@ struct Transaction {
     /// Whether the transaction has made changes that ROLLBACK cannot undo.
     has_irreversible_changes: bool,
     modes: TransactionModes,
-    /// The name of each savepoint, with the revision of the writes at that time.
+    /// Each savepoint's name, with the transaction's write revision when the savepoint was set.
     savepoints: Vec<(String, u64)>,
 }
 
@@ -218,11 +218,11 @@ impl Session {
 
     /// Prepares a text that holds a single statement.
     pub(crate) fn prepare(&mut self, text: &str, declared_types: &[Type]) -> Result<Arc<Statement>> {
-        self.prepare_as(text, declared_types, false)
+        self.prepare_statement(text, declared_types, false)
     }
 
-    /// With `needs_job`, a key lookup is prepared as any other query.
-    fn prepare_as(&mut self, text: &str, declared_types: &[Type], needs_job: bool) -> Result<Arc<Statement>> {
+    /// Prepares a statement. With `needs_job`, even a key lookup is prepared as a job.
+    fn prepare_statement(&mut self, text: &str, declared_types: &[Type], needs_job: bool) -> Result<Arc<Statement>> {
         let tables = self.engine.tables()?;
         let generation = self.generation;
         let current = self.engine.session().catalog().current().database.clone();
@@ -337,7 +337,8 @@ impl Session {
         Ok(self.columns(&portal.statement).map(|columns| (columns, &portal.formats)))
     }
 
-    /// The formats in which the simple protocol gets the rows of a statement: those that a cursor was declared with.
+    /// The result formats of a statement in the simple query protocol. A FETCH uses its cursor's formats, and
+    /// any other statement uses text.
     pub(crate) fn formats(&self, statement: &Statement) -> Formats {
         match &statement.action {
             Action::Command(Command::Fetch { cursor, .. }) => {
@@ -366,7 +367,7 @@ impl Session {
             }
             Action::Flink(template) | Action::Write { template, .. } if statement.columns.is_none() => {
                 let filled =
-                    template.as_ref().map(|template| template.filled(&portal.parameters)).transpose()?;
+                    template.as_ref().map(|template| template.substitute_parameters(&portal.parameters)).transpose()?;
                 self.execute_without_rows(&statement, filled.as_ref().unwrap_or(&statement.text), wire)?
             }
             Action::CopyFrom(format, table, columns) => self.copy_from(table, columns, format, wire)?,
@@ -438,8 +439,8 @@ impl Session {
         Ok(ExecuteOutcome::Complete(tag))
     }
 
-    /// Returns a notice if the statement stores a Flink SQL query whose results can differ from the same
-    /// SELECT's.
+    /// Returns a notice if the statement stores a query as Flink SQL, and that query could return different
+    /// results as a PostgreSQL SELECT.
     fn dialect_notice(&mut self, text: &str, tag: &str) -> Result<Option<String>> {
         let mut notice = None;
         if ["CREATE", "ALTER", "INSERT"].iter().any(|verb| tag.starts_with(verb))

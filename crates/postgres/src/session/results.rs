@@ -29,14 +29,14 @@ impl Session {
     /// Starts a statement that returns rows.
     pub(super) fn start(&mut self, Portal { statement, parameters, .. }: &Portal) -> Result<Rows> {
         match &statement.action {
-            // Only a job sees the transaction's own writes.
+            // A key lookup does not see the transaction's uncommitted writes, so run the query as a job.
             Action::Lookup(_) if self.writes.is_open() => {
-                let query = self.prepare_as(&statement.text, &statement.parameters, true)?;
+                let query = self.prepare_statement(&statement.text, &statement.parameters, true)?;
                 self.start_with_role(|session| session.start_job(&query, parameters, None))
             }
             Action::Lookup(lookup) => {
                 let found = lookup.run(parameters, &self.client.interrupt)?;
-                let mut rows = Rows::of_batches(lookup.columns.clone(), found);
+                let mut rows = Rows::from_batches(lookup.columns.clone(), found);
                 rows.notices.extend(lookup.stale_notice.clone());
                 Ok(rows)
             }
@@ -53,7 +53,7 @@ impl Session {
             }
             _ => self.start_with_role(|session| {
                 let canonical = match &statement.action {
-                    Action::Flink(Some(template)) => Some(template.filled(parameters)?),
+                    Action::Flink(Some(template)) => Some(template.substitute_parameters(parameters)?),
                     _ => None,
                 };
                 let (names, rows) = session
@@ -61,7 +61,7 @@ impl Session {
                     .table
                     .unwrap_or_default();
                 if names.len() == types(statement.columns.as_deref()).count() {
-                    Rows::of_texts(&names, &rows)
+                    Rows::from_texts(&names, &rows)
                 } else {
                     Err(result_type_changed())
                 }
@@ -73,7 +73,7 @@ impl Session {
     fn start_with_role(&mut self, start: impl FnOnce(&mut Self) -> Result<Rows>) -> Result<Rows> {
         let before = self.client.interrupt.role()?;
         let mut rows = start(self)?;
-        // The role may have changed in between, in either direction.
+        // The role may have been raised or lowered during planning, so record the higher one.
         rows.planned_as = before.max(self.client.interrupt.role()?);
         Ok(rows)
     }
@@ -81,7 +81,7 @@ impl Session {
     /// The text of a query for the engine, with its parameter values filled in.
     fn engine_text(&self, query: &Statement, parameters: &[Option<String>]) -> Result<String> {
         match &query.action {
-            Action::Query(Some(template)) => template.filled(parameters),
+            Action::Query(Some(template)) => template.substitute_parameters(parameters),
             _ => Ok(query.text.clone()),
         }
     }
@@ -96,8 +96,10 @@ impl Session {
         let (_, lines) = self.run_statement(&text)?.table.unwrap_or_default();
         let lines = options.render(lines.iter().filter_map(|line| line.first()?.as_deref()));
         let lines: Vec<_> = lines.into_iter().map(|line| vec![Some(line)]).collect();
-        let mut rows = Rows::of_texts(&[options.column().name], &lines)?;
-        rows.notices.extend(options.analyzes.then(|| "ANALYZE is ignored: the query was not run".to_owned()));
+        let mut rows = Rows::from_texts(&[options.column().name], &lines)?;
+        if options.analyzes {
+            rows.notices.push("ANALYZE is ignored: the query was not run".to_owned());
+        }
         Ok(rows)
     }
 

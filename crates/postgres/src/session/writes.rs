@@ -36,7 +36,8 @@ fn is_on(value: Option<&str>) -> bool {
 }
 
 impl Session {
-    /// Calls `work` with the uncommitted writes, which later statements then see as it leaves them.
+    /// Calls `work` with the uncommitted writes, and makes the result visible to the session's later
+    /// statements.
     fn with_writes<T>(
         &mut self,
         work: impl FnOnce(&mut Writes, &dyn TableHost) -> Result<T, String>,
@@ -55,7 +56,7 @@ impl Session {
         if !self.writes.is_open() {
             return Ok(());
         }
-        if let Err(denial) = self.client.interrupt.require(Role::Operate) {
+        if let Err(denial) = self.client.interrupt.require_role(Role::Operate) {
             self.discard_writes();
             return Err(denial);
         }
@@ -74,7 +75,8 @@ impl Session {
         self.engine.session().read_within(&self.writes);
     }
 
-    /// Outside a transaction block, commits the writes so far, unless the `next` statement joins them.
+    /// Outside a transaction block, commits the pending writes, unless the `next` statement writes to the
+    /// same table.
     pub(crate) fn commit_implicitly(&mut self, next: Option<&Statement>) -> Result<()> {
         let target = match next.map(|statement| &statement.action) {
             Some(Action::Write { table, .. }) => table.clone(),
@@ -85,7 +87,7 @@ impl Session {
         if self.transaction.is_some() || joins { Ok(()) } else { self.commit_writes() }
     }
 
-    fn check_modes(&self) -> Result<()> {
+    fn check_modes_allow_write(&self) -> Result<()> {
         let modes = self.transaction.as_ref().map(|transaction| transaction.modes).unwrap_or_default();
         if modes.is_read_only.unwrap_or_else(|| is_on(self.settings.get("default_transaction_read_only"))) {
             return Err(error("25006", "cannot write to a table in a read-only transaction"));
@@ -119,14 +121,16 @@ impl Session {
 
     fn run_write(&mut self, write: PlannedWrite) -> Result<u64> {
         if !write.is_flush() {
-            self.check_modes()?;
+            self.check_modes_allow_write()?;
         }
-        let _permit = write
-            .has_query()
-            .then(|| self.shared.admission.queries.take(&self.client.interrupt))
-            .transpose()?;
+        let _permit = if write.has_query() {
+            Some(self.shared.admission.queries.take(&self.client.interrupt)?)
+        } else {
+            None
+        };
 
-        // As with all DDL, a new table takes effect at once, with its rows.
+
+        // CREATE TABLE … AS commits immediately, like all DDL, and includes the new table's rows.
         let result = match &mut self.transaction {
             transaction if write.created_table().is_some() => {
                 transaction.iter_mut().for_each(|transaction| transaction.has_irreversible_changes = true);
@@ -148,7 +152,7 @@ impl Session {
         format: &CopyFormat,
         wire: &mut MessageStream,
     ) -> Result<ExecuteOutcome, Failure> {
-        self.check_modes()?;
+        self.check_modes_allow_write()?;
         let planner = self.shared.admission.planners.take(&self.client.interrupt)?;
         let (write, fields) = self.engine.plan_copy(table, columns)?;
         drop(planner);
@@ -190,7 +194,8 @@ impl Session {
                 IncomingMessage::Message(Frontend::CopyFail(failure)) => {
                     return Err(error("57014", format!("COPY from stdin failed: {}", failure.message)).into());
                 }
-                // A client of the extended protocol sends these before it knows that the statement is a COPY.
+                // An extended-protocol client sends Flush and Sync before it learns that the statement is a
+                // COPY.
                 IncomingMessage::Message(Frontend::Flush(_) | Frontend::Sync(_)) => continue,
                 IncomingMessage::Message(_) => {
                     return Err(error("08P01", "unexpected message during COPY from stdin").into());

@@ -9,7 +9,7 @@ use super::time::{put, write_date, write_time, write_timestamp};
 use super::{DAY_MICROS, EPOCH_DAYS, not_utf8};
 use crate::error::{Result, error};
 
-pub(crate) fn text_of(bytes: &[u8], data_type: Type, is_binary: bool) -> Result<String> {
+pub(crate) fn decode_as_text(bytes: &[u8], data_type: Type, is_binary: bool) -> Result<String> {
     let mut text = Vec::new();
     if !is_binary {
         text.extend(bytes);

@@ -11,7 +11,7 @@ use streamkeeper_pg_catalog::Type;
 use streamkeeper_sql::expr::postgres::is_interval;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
-pub(crate) use self::binary::text_of;
+pub(crate) use self::binary::decode_as_text;
 pub(crate) use self::write::Writer;
 use crate::error::{Error, error};
 

@@ -32,7 +32,7 @@ enum Values<'a> {
     Bytes(&'a BinaryArray),
     Dates(&'a [i32]),
     Times(&'a [i32]),
-    /// Microseconds; with a zone they are instants.
+    /// Timestamps in microseconds. With a time zone, they are instants.
     Timestamps(Vec<i64>, Option<Zone>),
     Months(&'a [i32]),
     Milliseconds(&'a [i64]),
@@ -155,7 +155,7 @@ impl<'a> Writer<'a> {
             Values::Intervals(values) => put!(out, "{}", values[row].unwrap_or_default()),
             Values::Arrays(lists, items, _) => {
                 out.push(b'{');
-                for (at, item) in items_of(lists, row).enumerate() {
+                for (at, item) in element_range(lists, row).enumerate() {
                     out.extend((at > 0).then_some(b','));
                     let start = out.len();
                     if items.is_null(item) {
@@ -198,7 +198,7 @@ impl<'a> Writer<'a> {
                 );
             }
             Values::Arrays(lists, items, element) => {
-                let rows = items_of(lists, row);
+                let rows = element_range(lists, row);
                 let head = [
                     u32::from(!rows.is_empty()),
                     u32::from(rows.clone().any(|item| items.is_null(item))),
@@ -217,7 +217,7 @@ impl<'a> Writer<'a> {
     }
 }
 
-fn items_of(lists: &ListArray, row: usize) -> std::ops::Range<usize> {
+fn element_range(lists: &ListArray, row: usize) -> std::ops::Range<usize> {
     lists.value_offsets()[row] as usize..lists.value_offsets()[row + 1] as usize
 }
 

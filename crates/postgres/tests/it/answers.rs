@@ -13,7 +13,7 @@ fn rows_match(actual: &str, expected: &str) -> bool {
 }
 
 #[test]
-fn names_rows_and_errors_are_those_of_postgresql() {
+fn column_names_rows_and_errors_match_postgresql() {
     let server = server(1, 1);
     let mut client = Client::new(&server);
     let mut count = 0;

@@ -4,7 +4,7 @@ use crate::support::{Client, server};
 
 const NO_OUTPUT: [&str; 0] = [];
 
-/// Far more rows than buffers hold.
+/// A table with far more rows than the server's and the socket's buffers hold.
 const LARGE_TABLE_DDL: &str = "CREATE TABLE many (n BIGINT) WITH ('connector' = 'datagen', 'rows-per-second' = '100000000', 'number-of-rows' = '100000000000')";
 
 #[test]
