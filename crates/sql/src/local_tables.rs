@@ -23,13 +23,14 @@ use crate::catalog::plain::Storage;
 use crate::operators::materialized_table::{LocalTable, Shape};
 use crate::plan::digest::fingerprint;
 
-/// Identifies a plain table: its path, and where its rows are.
+/// Identifies a plain table by its catalog path and the storage of its rows.
 pub(crate) type TableKey = ([String; 3], Storage);
 
 #[derive(Debug)]
 struct OpenTable {
     rows: Arc<LocalTable>,
-    /// The file that the rows match. It stays open, so that no later file gets its inode.
+    /// The file that `rows` was read from or last written to. It stays open, so that no later file reuses its
+    /// inode.
     file: Option<File>,
 }
 
@@ -40,7 +41,8 @@ pub(crate) struct LocalTables {
     directory: OnceLock<PathBuf>,
 }
 
-/// Applies a session's memory settings, unless a job or a table has set those of the process before.
+/// Configures the process's state memory from a session's settings, unless a job or table has already done
+/// so.
 pub(crate) fn configure_memory(config: &Config) {
     if !StateMemory::is_configured() {
         state_memory(config, None).configure();
@@ -125,7 +127,7 @@ impl LocalTables {
         let exclusive = File::open(directory).map_err(io_error)?;
         exclusive.lock().map_err(io_error)?;
 
-        // If anything fails, the table is read from its file again.
+        // Evict the cached table, so that it is reloaded from its file if the commit fails.
         let table = self.lock().remove(key);
         let current = open_if_exists(&path).and_then(|file| inode(file.as_ref())).map_err(io_error)?;
         let Some(table) = table.filter(|table| inode(table.file.as_ref()).is_ok_and(|read| read == current))

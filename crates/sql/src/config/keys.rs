@@ -395,8 +395,9 @@ pub const SETTINGS: &[Setting] = &[
     ignored("table.exec.mini-batch.size"),
 ];
 
-/// Whether a release accepted any value for this key, so that an invalid one must not fail a script.
-pub(crate) fn was_unchecked(key: &str) -> bool {
+/// Whether an earlier release accepted any value for this key. If so, an invalid value must not fail a
+/// script.
+pub(crate) fn was_unvalidated_in_earlier_release(key: &str) -> bool {
     const PREFIXES: [&str; 3] = ["job.autoscaler.", "table.exec.async-scalar.", "table.exec.emit."];
     const KEYS: &[&str] = &[
         AGGREGATE_PHASES,

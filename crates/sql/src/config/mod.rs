@@ -10,7 +10,7 @@ pub use streamkeeper_dataflow::config::{Config, JobSettings, ZOOKEEPER_QUORUM};
 
 #[doc(hidden)]
 pub use self::keys::PLAN_VERSION;
-pub(crate) use self::keys::was_unchecked;
+pub(crate) use self::keys::was_unvalidated_in_earlier_release;
 use self::keys::{
     AGGREGATE_PHASES, ALLOW_LATENESS, CDC_EVENTS_DUPLICATE, COLUMN_EXPANSION, DEFERRED_ERRORS_TIMEOUT,
     DISABLED_RULES, EARLY_FIRE_DELAY, EARLY_FIRE_ENABLED, EXCLUDE_ALIASED_METADATA, EXCLUDE_DEFAULT_METADATA,
@@ -144,7 +144,7 @@ fn has_value(config: &Config, key: &str, value: &str) -> bool {
     config.get(key).is_some_and(|set| set.trim().eq_ignore_ascii_case(value))
 }
 
-/// The `table.exec.sink.…` keys.
+/// The sink settings, from the `table.exec.sink.…` keys.
 pub(crate) fn sink_settings(config: &Config) -> SinkSettings {
     let upper = |key| config.get(key).unwrap_or_default().trim().to_ascii_uppercase();
     SinkSettings {
@@ -173,7 +173,7 @@ pub(crate) fn sink_settings(config: &Config) -> SinkSettings {
     }
 }
 
-/// The keys that decide whether the changes for an upsert sink wait for their checkpoint.
+/// The settings that decide whether changes for an upsert sink are buffered until their checkpoint completes.
 pub(crate) fn write_ahead_settings(config: &Config) -> WriteAheadSettings {
     let mode = match config.get(UPSERT_WRITE_AHEAD).unwrap_or_default().trim().to_ascii_uppercase().as_str() {
         "NONE" => WriteAheadMode::None,
@@ -187,7 +187,7 @@ pub(crate) fn write_ahead_settings(config: &Config) -> WriteAheadSettings {
     }
 }
 
-/// The keys that change what a query means.
+/// The settings that affect query semantics.
 pub(crate) fn query_settings(config: &Config, features: PlanFeatures) -> QuerySettings {
     let duration = |key| config.get(key).map(|_| config.duration(key));
     let phase = |enabled, delay| FirePhase {

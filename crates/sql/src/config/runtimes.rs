@@ -47,7 +47,8 @@ pub(crate) fn python_archives(config: &Config, base_dir: &Path) -> Vec<python::A
     python::Archive::parse_list(config.get(PYTHON_ARCHIVES).unwrap_or_default(), base_dir)
 }
 
-/// The directory for temporary files. It leaves the process's memory settings open until the first job.
+/// The directory for temporary files. Calling this does not fix the process's memory settings, so the first
+/// job can still configure them.
 pub(crate) fn temporary_directory(config: &Config) -> PathBuf {
     if StateMemory::is_configured() {
         StateMemory::of_process().directory().to_owned()
@@ -92,14 +93,14 @@ pub(crate) fn java(config: &Config, base_dir: &Path) -> java::Settings {
 
 /// The settings of connector JARs: those of Java UDFs, plus the jars that the session has `added`.
 pub(crate) fn jar_connectors(config: &Config, java: &java::Settings, added: &[String]) -> JarSettings {
-    // Flink's connectors read these keys. Others may have values that Flink does not parse.
-    const VISIBLE: [&str; 2] = ["table.local-time-zone", "execution.checkpointing.interval"];
+    // Pass on only the keys that Flink's connectors read. Other keys may have values that Flink cannot parse.
+    const FORWARDED_KEYS: [&str; 2] = ["table.local-time-zone", "execution.checkpointing.interval"];
     let configured = java.jars.iter().map(|jar| match std::path::absolute(jar) {
         Ok(path) => path.to_string_lossy().into_owned(),
         Err(_) => jar.clone(),
     });
     let visible =
-        VISIBLE.iter().filter_map(|key| Some(((*key).to_owned(), config.entries().get(*key)?.clone())));
+        FORWARDED_KEYS.iter().filter_map(|key| Some(((*key).to_owned(), config.entries().get(*key)?.clone())));
 
     JarSettings {
         executable: java.executable.clone(),

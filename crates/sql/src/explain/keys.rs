@@ -11,7 +11,8 @@ use crate::plan::keys::{Key, Keys, partition_columns};
 use crate::plan::sink::SinkPlan;
 use crate::plan::{Node, Plan};
 
-/// The section for the sinks of one job. It is empty if none of them receives updates.
+/// Renders the EXPLAIN section that shows the keys for one job's sinks. It is empty if no sink receives
+/// updates.
 pub(crate) fn keys_section(sinks: &[(SinkPlan, Delivery)]) -> String {
     if !sinks.iter().any(|(sink, delivery)| is_changelog(&sink.plan) || delivery.materializer.is_some()) {
         return String::new();

@@ -136,7 +136,7 @@ pub(crate) fn tasks(graph: &JobGraph) -> String {
 
 /// One statement of a job.
 pub(crate) struct ExplainedPlan<'a> {
-    /// `None` for a query.
+    /// The sink table, or `None` for a query.
     pub(crate) sink: Option<&'a Table>,
     pub(crate) bound: &'a Plan,
     pub(crate) optimized: &'a Plan,

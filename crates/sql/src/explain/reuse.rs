@@ -5,12 +5,12 @@ use std::collections::HashMap;
 use crate::plan::Plan;
 use crate::plan::digest::{digest, input_digest};
 
-/// A plan with up to this many nodes is written out.
+/// A plan with up to this many nodes is printed in full, without references to repeated subplans.
 const MAX_EXPANDED_NODES: usize = 200;
 
 /// The repeated subplans of one plan.
 pub(super) struct Reuse {
-    /// By digest: the subplan's id, once it has been written.
+    /// The reuse id of each repeated subplan, keyed by digest. `None` until the subplan has been printed.
     ids: HashMap<String, Option<usize>>,
     written: usize,
 }
@@ -33,13 +33,14 @@ impl Reuse {
         Self { ids: repeated.map(|(digest, _)| (digest, None)).collect(), written: 0 }
     }
 
-    /// The line that stands for a subplan that has been written before.
+    /// The `Reused(…)` line that replaces a subplan, if the subplan has already been printed.
     pub(super) fn reference(&self, plan: &Plan) -> Option<String> {
         let id = (*self.ids.get(&digest(plan))?)?;
         Some(format!("Reused(reference_id=[{id}])"))
     }
 
-    /// The suffix of a node that is being written. It has an id if it occurs again.
+    /// Assigns a reuse id to a repeated subplan, and returns its `(reuse_id=…)` suffix. Empty for other
+    /// subplans.
     pub(super) fn label(&mut self, plan: &Plan) -> String {
         let Some(id) = self.ids.get_mut(&digest(plan)) else { return String::new() };
         self.written += 1;

@@ -10,7 +10,7 @@ use crate::parser::{Drop, DropKind};
 use crate::physical::RefreshJobSources;
 use crate::plan::{Node, Plan};
 
-/// How much of a table's name goes into the names of its replication slots.
+/// Maximum number of characters of a table's name that are used in its replication slot names.
 const MAX_TABLE_NAME_CHARS: usize = 24;
 
 impl Session {

@@ -28,7 +28,7 @@ struct CompiledPlan {
     /// The statements that create the tables and views, in dependency order.
     definitions: Vec<String>,
     statement: String,
-    /// Missing in the files of earlier releases.
+    /// The plan version and optimizer decisions. Plan files of earlier releases lack this field.
     plan: Option<PlanRecord>,
 }
 

@@ -49,7 +49,7 @@ impl Session {
             AlterView::As(query) => Some(fields(&self.bind_query(query)?.schema)),
             AlterView::RenameTo(_) => None,
         };
-        let needs_session = schema.is_some().then(|| self.depends_on_session_catalog());
+        let needs_session = if schema.is_some() { Some(self.depends_on_session_catalog()) } else { None };
         self.catalog.alter_view(name, operation, schema)?;
         let path = self.catalog.path(name)?;
         if let Some(needs_session) = needs_session

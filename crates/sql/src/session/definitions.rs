@@ -45,7 +45,7 @@ impl Session {
     pub fn forget_definitions(&mut self) {
         self.catalog.forget();
         self.table_jobs.clear();
-        self.plain.forget_cluster();
+        self.plain.clear_cluster_state();
     }
 
     /// Creates a database, or replaces its comment and options.
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_has_the_statements_that_it_needs_and_no_others() {
+    fn job_definitions_include_only_its_transitive_dependencies() {
         let script = "CREATE TABLE not_needed (n STRING) WITH ('connector' = 'blackhole');
             CREATE TEMPORARY VIEW t AS SELECT n FROM aa UNION ALL SELECT n FROM u";
         let insert = "INSERT INTO b (n) SELECT n FROM t";

@@ -26,7 +26,7 @@ const MAX_NAMED_DEPENDENTS: usize = 20;
 struct Dependent {
     path: ObjectPath,
     kind: DependentKind,
-    /// `None` if its query is not valid at present.
+    /// The dependent's bound query, or `None` if the query is currently invalid.
     plan: Option<Plan>,
 }
 
@@ -100,7 +100,7 @@ impl Session {
         let dependents = if may_have_dependents { self.dependents(&path) } else { Vec::new() };
         if !drop.cascade {
             let rejection = format!("cannot drop `{path}` because other objects depend on it");
-            self.check_broken(&drop.name, &path, &dependents, &rejection)?;
+            self.check_broken_dependents(&drop.name, &path, &dependents, &rejection)?;
         }
 
         self.catalog.drop(drop)?;
@@ -141,11 +141,11 @@ impl Session {
         }
         let rejection =
             format!("cannot change the key or columns of `{path}` because other objects depend on them");
-        self.check_broken(name, path, &broken, &rejection)
+        self.check_broken_dependents(name, path, &broken, &rejection)
     }
 
     /// Rejects a change that breaks these dependents, or warns of it.
-    fn check_broken(
+    fn check_broken_dependents(
         &mut self,
         name: &ObjectName,
         path: &ObjectPath,
@@ -192,14 +192,15 @@ impl Session {
         let mut dependents = Vec::new();
         let mut inputs = vec![root.clone()];
         while let Some(input) = inputs.pop() {
-            // Binding is expensive, so it is skipped where the text lacks the name. Quotes in it may be escaped.
+            // Binding is expensive, so skip definitions whose text does not contain the name. Quotes in the
+            // name may be escaped in the text, so search only for the part before the first quote.
             let name = input.object.to_lowercase();
             let name = name.split(['`', '"', '\'']).next().unwrap_or_default();
             candidates.retain(|(path, text)| {
-                let Some(dependent) = text.contains(name).then(|| self.reader_of(path, &input)).flatten()
-                else {
+                if !text.contains(name) {
                     return true;
-                };
+                }
+                let Some(dependent) = self.as_dependent_of(path, &input) else { return true };
                 inputs.push(path.clone());
                 dependents.push(dependent);
                 false
@@ -208,8 +209,8 @@ impl Session {
         dependents
     }
 
-    /// The object at `path`, if its query reads `input`.
-    fn reader_of(&self, path: &ObjectPath, input: &ObjectPath) -> Option<Dependent> {
+    /// Returns the object at `path` as a dependent, if its query reads `input`.
+    fn as_dependent_of(&self, path: &ObjectPath, input: &ObjectPath) -> Option<Dependent> {
         let object = self.catalog.object(path)?;
         let (query, database) = match object {
             CatalogObject::View(view) => (&view.query, &view.database),
@@ -261,6 +262,8 @@ fn names<'a>(dependents: impl Iterator<Item = &'a Dependent>) -> String {
     names.dedup();
     let more = names.len().saturating_sub(MAX_NAMED_DEPENDENTS);
     names.truncate(MAX_NAMED_DEPENDENTS);
-    names.extend((more > 0).then(|| format!("and {more} more")));
+    if more > 0 {
+        names.push(format!("and {more} more"));
+    }
     names.join(", ")
 }

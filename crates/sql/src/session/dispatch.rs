@@ -47,7 +47,7 @@ impl Session {
             }
             Statement::Explain { details, statement } => match &**statement {
                 Statement::Query(query) => {
-                    self.in_mode_of(query, |session| session.explain(details, statement))
+                    self.in_runtime_mode_of(query, |session| session.explain(details, statement))
                 }
                 _ => self.explain(details, statement),
             },
@@ -96,7 +96,7 @@ impl Session {
             }
             Statement::Drop(drop) => {
                 self.note_replication_slots(drop);
-                self.dropping_rows(|session| session.drop_with_dependents(drop)).and_then(|()| done())
+                self.drop_and_discard_rows(|session| session.drop_with_dependents(drop)).and_then(|()| done())
             }
             Statement::AlterTable { name, operation, .. } if self.alter_plain(name, operation)? => done(),
             Statement::AlterTable { if_exists, name, operation } => {

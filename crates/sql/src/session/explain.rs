@@ -40,7 +40,8 @@ impl Session {
             graph = query.and_then(|query| self.select_from_files(query)).ok_or(error)?.graph;
         }
 
-        // This fails only for a query that has fallen back to batch mode, where nothing is updated.
+        // `prepare_sinks` fails only for a query that has fallen back to batch mode, which has no updates and
+        // so no keys to show.
         let keys = keys_section(&prepare_sinks(optimized.clone(), &physical).unwrap_or_default());
 
         let plans = sinks.iter().zip(&optimized).map(|(bound, optimized)| ExplainedPlan {

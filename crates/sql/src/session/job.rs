@@ -79,13 +79,13 @@ impl PlannedJob {
         }
     }
 
-    /// The write to a plain table that is to be run in place of the graph, if this is one.
+    /// The planned write, if the statement writes to a plain table. The caller runs it instead of the graph.
     #[doc(hidden)]
     pub fn write(&self) -> Option<&PlannedWrite> {
         self.write.as_ref()
     }
 
-    /// As [`PlannedJob::write`], for running it.
+    /// Removes and returns the [planned write](PlannedJob::write), so that the caller can run it.
     #[doc(hidden)]
     pub fn take_write(&mut self) -> Option<PlannedWrite> {
         self.write.take()

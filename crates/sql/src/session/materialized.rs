@@ -17,7 +17,7 @@ use streamkeeper_flink_connectors::JarConnectors;
 use streamkeeper_types::schema::TypeKind;
 
 use super::dependents::is_materialized_view;
-use super::table_as::insert_of;
+use super::table_as::insert_by_column_name;
 use super::{PlannedJob, Result, Session, StatementResult, tables};
 use crate::binder::Binder;
 use crate::binder::scope::Scope;
@@ -84,7 +84,7 @@ pub struct TableJob {
     pub directory: PathBuf,
 }
 
-/// The options with which a table is read.
+/// Validates the `OPTIONS` hints on a scan of a materialized table, and fills in the default scan mode.
 pub(super) fn scan_hints(
     path: &ObjectPath,
     hints: &BTreeMap<String, String>,
@@ -261,15 +261,14 @@ impl Session {
             table_job.settings.insert(key.to_owned(), value.clone());
         }
         // As in Flink, the job is replanned with the current definitions of its input tables.
-        match (wish != TableJobAction::Suspend)
-            .then(|| self.plan_materialized(&path, &create, definition.database))
-        {
-            Some(Ok((table, job))) => table_job.statements = job_statements(&path, &table, job),
-            Some(Err(error)) => self.warnings.push(format!(
-                "the job of `{path}` keeps its previous table and function definitions: {}",
-                error.message
-            )),
-            None => {}
+        if wish != TableJobAction::Suspend {
+            match self.plan_materialized(&path, &create, definition.database) {
+                Ok((table, job)) => table_job.statements = job_statements(&path, &table, job),
+                Err(error) => self.warnings.push(format!(
+                    "the job of `{path}` keeps its previous table and function definitions: {}",
+                    error.message
+                )),
+            }
         }
         self.table_jobs.insert(key, table_job);
         Ok(StatementResult::Ok("OK".to_owned()))
@@ -394,7 +393,7 @@ impl Session {
 
         let mut declared = CreateTable {
             as_query: create.table.as_query.clone(),
-            ..super::table_as::with_columns_of(&create.table, &plan, query.span())?
+            ..super::table_as::with_query_columns(&create.table, &plan, query.span())?
         };
         let is_complete = plan.schema.iter().all(|column| {
             create.table.columns.iter().any(|declared_column| declared_column.name.value == column.name)
@@ -415,7 +414,7 @@ impl Session {
         let sink = |table: &CatalogTable| {
             let resolved = tables::resolve(path, &table.for_readers(), &BTreeMap::new(), &ctx, &names.jars)?;
             let mut sink =
-                Binder::new(&names, &ctx).insert_into(Arc::new(resolved), &insert_of(name, query, &plan))?;
+                Binder::new(&names, &ctx).insert_into(Arc::new(resolved), &insert_by_column_name(name, query, &plan))?;
             if is_materialized_view(query) {
                 if self.features().has(Feature::PostgresResults) {
                     sink.plan = with_clock_series(sink.plan, &ctx);
@@ -430,7 +429,9 @@ impl Session {
             let key = row_key(&self.optimized(sink(&table)?.plan)).unwrap_or_default();
             let key: Vec<String> = key.iter().map(|at| (at + 1).to_string()).collect();
             table.options.retain(|(option, _)| option != KEY);
-            table.options.extend((!key.is_empty()).then(|| (KEY.to_owned(), key.join(","))));
+            if !key.is_empty() {
+                table.options.push((KEY.to_owned(), key.join(",")));
+            }
         }
 
         let sink = sink(&table)?;

@@ -147,7 +147,7 @@ pub struct Session {
 struct StatementLookups {
     /// The paths of the resolved objects, in lookup order.
     object_paths: Vec<ObjectPath>,
-    /// The resolved plain tables, with where their rows are.
+    /// The resolved plain tables, each with the storage of its rows.
     plain_tables: BTreeMap<ObjectPath, Storage>,
     /// The tables inferred from files, by their catalog path, each with its `OPTIONS` hint.
     files: BTreeMap<ObjectPath, (CatalogTable, BTreeMap<String, String>)>,
@@ -239,7 +239,7 @@ impl Session {
     pub fn set(&mut self, key: &str, value: &str) -> Result<Option<String>> {
         let warning = match self.config.set(key, value) {
             Ok(warning) => warning,
-            Err(reason) if config::was_unchecked(key) => Some(format!("{reason}. The setting is ignored")),
+            Err(reason) if config::was_unvalidated_in_earlier_release(key) => Some(format!("{reason}. The setting is ignored")),
             Err(reason) => return Err(SqlError::new(ErrorKind::Configuration, reason)),
         };
         if is_setting(key) {

@@ -16,8 +16,9 @@ use crate::plan::{Plan, Table};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Statistics {
     Read,
-    /// For a plan that is only inspected, and for SQL in a program: each process of a cluster builds that graph on its
-    /// own, so the plan must not depend on the files that it sees.
+    /// Statistics are not read. This applies to a plan that is only inspected, and to SQL embedded in a
+    /// program: each cluster process builds that job graph itself, so the plan must not depend on the files
+    /// that the process sees.
     Ignored,
 }
 
@@ -50,8 +51,8 @@ impl Session {
             |table: &Table| if statistics == Statistics::Read { self.table_statistics(table) } else { None };
         let mut record = self.plan_record();
         let mut features = self.features();
-        // An aggregation must not depend on joined rows that expire. A job that has started repeats its
-        // decisions.
+        // Group reduction is disabled with a TTL, because an aggregation must not depend on joined rows that
+        // expire. A job that has already started replays its recorded decisions instead.
         let config = self.physical_config();
         if record.decisions.is_empty() && plans.iter().any(|plan| config.has_ttl(plan)) {
             features = features.without(Feature::GroupReduction);
@@ -71,7 +72,8 @@ impl Session {
         statistics(&descriptor(table, &self.base_dir))
     }
 
-    /// The default limit comes before the optimizer, which pushes filters below a sort without a limit.
+    /// In batch mode, makes scans read snapshots and applies the default sort limit. This must precede the
+    /// optimizer, which pushes filters below a sort that has no limit.
     fn with_batch_options(&self, plan: Plan) -> Plan {
         if !config::is_batch(&self.config) {
             return plan;

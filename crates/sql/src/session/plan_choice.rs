@@ -18,14 +18,16 @@ use crate::error::{ErrorKind, SqlError};
 use crate::plan::features::{Feature, PlanFeatures};
 use crate::plan::sink::SinkPlan;
 
-/// The sources of a session's plan version, apart from the configuration.
+/// The inputs that determine a session's plan version, apart from the configuration.
 #[derive(Debug, Default)]
 pub(super) struct PlanChoice {
     /// The plan of a job without state.
     default: PlanRecord,
-    /// The cluster has made the choice. The savepoint that the job started from may no longer exist.
+    /// Whether the cluster has already chosen the plan. The savepoint that the job started from may no longer
+    /// exist.
     is_fixed: bool,
-    /// The cluster will make the choice. This process may have no access to the state.
+    /// Whether the cluster will choose the plan again on submission. This process may have no access to the
+    /// job's state.
     is_provisional: bool,
     /// Overrides `execution.state-recovery.path`.
     restore_path: Option<PathBuf>,
@@ -34,7 +36,7 @@ pub(super) struct PlanChoice {
 }
 
 impl PlanChoice {
-    /// The choice of the session that executes a plan file with this record.
+    /// Derives the plan choice for executing a compiled plan file, given the file's plan record.
     pub(super) fn for_compiled(&self, compiled: Option<PlanRecord>) -> Result<Self> {
         let default = match compiled.map(check_supported).transpose()? {
             Some(compiled) if compiled.version <= self.default.version => compiled,
@@ -109,8 +111,8 @@ impl Session {
         config::plan_features(&self.config, self.plan_record().version)
     }
 
-    /// Lets the state that the job restores, if any, choose the plan of the current statement. `add` binds the
-    /// statement and adds it to a copy of `graph`; it may be called once for each version.
+    /// Chooses the plan version of the current statement to match the state that the job restores, if any.
+    /// `add` binds the statement and adds it to a copy of `graph`; it may be called once for each version.
     pub(super) fn choose_plan<T>(
         &self,
         graph: &JobGraph,

@@ -18,8 +18,9 @@ use crate::parser::{AlterMaterializedTable, AlterView, Dialect, Statement, postg
 use crate::plan::Plan;
 use crate::planning::bounded;
 
-/// Changes the unquoted parts of a table's name, which are in lower case, to the case that the catalog has. A
-/// first part of three that names no catalog is the database that the client has connected to.
+/// Restores the catalog's spelling in the unquoted parts of a table name, which have been folded to lower
+/// case. If the first of three parts names no catalog, it is taken for the client's connection database and
+/// removed.
 pub(super) fn respell(catalog: &Catalog, base_database: &DatabasePath, name: &mut ObjectName) {
     let respelled = |part: &mut ObjectNamePart, known: Vec<String>| {
         if let ObjectNamePart::Identifier(part) = part
@@ -76,8 +77,9 @@ fn stored_query(statement: &Statement) -> Option<&Query> {
 }
 
 impl Session {
-    /// The result of a query for the shell, a notebook or the SQL Gateway, which have no type for PostgreSQL's `interval`.
-    pub(super) fn for_client(&self, plan: Plan) -> Result<Plan> {
+    /// In the PostgreSQL dialect, converts `interval` result columns to text, because the shell, notebooks
+    /// and the SQL Gateway have no such type.
+    pub(super) fn with_client_types(&self, plan: Plan) -> Result<Plan> {
         if dialect(&self.config) == Dialect::Postgres {
             with_interval_texts(plan, &self.context())
         } else {
@@ -111,8 +113,9 @@ impl Session {
         })?
     }
 
-    /// A notice for a PostgreSQL client whose statement stores or inserts a query in Flink SQL, if the same query
-    /// can have other results as a SELECT. An invalid query has none: executing the statement reports the error.
+    /// Returns a notice for a PostgreSQL client whose statement stores or inserts a query as Flink SQL, if
+    /// that query could return different results as a PostgreSQL SELECT. An invalid query gets no notice,
+    /// because executing the statement reports the error.
     #[doc(hidden)]
     pub fn dialect_notice(&mut self, statement: &Statement) -> Option<String> {
         let query = stored_query(statement).filter(|query| postgres_source(query).is_none())?;
@@ -126,6 +129,9 @@ impl Session {
             _ => "",
         };
         let summary = dialect_differences.into_iter().collect::<Vec<_>>().join("; ");
-        (!summary.is_empty()).then(|| format!("this query is read as Flink SQL, in which {summary}{remedy}"))
+        if summary.is_empty() {
+            return None;
+        }
+        Some(format!("this query is read as Flink SQL, in which {summary}{remedy}"))
     }
 }

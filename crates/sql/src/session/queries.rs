@@ -29,7 +29,7 @@ impl PlannedJob {
     }
 }
 
-/// See [`PlannedJob::changelog_sample`]. `limit` is the LIMIT that was found above `plan`.
+/// Computes [`PlannedJob::changelog_sample`] for a plan. `limit` is the LIMIT that was found above `plan`.
 fn changelog_sample(plan: &Plan, limit: Option<u64>) -> Option<u64> {
     match &plan.node {
         Node::Scan { table, .. } if table.is_changelog() => limit,
@@ -90,7 +90,7 @@ impl Session {
     }
 
     pub(super) fn query_job(&mut self, query: &Query) -> Result<PlannedJob> {
-        let job = self.in_mode_of(query, |session| session.select(query));
+        let job = self.in_runtime_mode_of(query, |session| session.select(query));
         job.or_else(|error| self.select_from_files(query).ok_or(error))
     }
 
@@ -135,7 +135,7 @@ impl Session {
 
     /// Calls `work` in the query's runtime mode. A query that reads only snapshots of materialized tables
     /// runs in batch mode.
-    pub(super) fn in_mode_of<T>(&mut self, query: &Query, work: impl FnOnce(&mut Self) -> T) -> T {
+    pub(super) fn in_runtime_mode_of<T>(&mut self, query: &Query, work: impl FnOnce(&mut Self) -> T) -> T {
         let reads_snapshots = !config::is_batch(&self.config)
             && (self.catalog.has_materialized() || self.catalog.may_have_plain())
             && self.in_batch_mode(|session| {
@@ -153,14 +153,14 @@ impl Session {
             self.reset_statement_state();
             let parameters = Parameters::default();
             let ctx = EvalContext { parameters: Some(parameters.clone()), ..self.context() };
-            let plan = self.for_client(Binder::new(&self.resolver(&ctx), &ctx).query(query)?)?;
+            let plan = self.with_client_types(Binder::new(&self.resolver(&ctx), &ctx).query(query)?)?;
             Ok((fields(&plan.schema), parameters.types()))
         })?
     }
 
     /// Binds a query to a sink that sends its rows to the session's consumer, or else prints them.
     pub(super) fn collect(&self, query: &Query) -> Result<SinkPlan> {
-        let plan = self.for_client(self.bind_query(query)?)?;
+        let plan = self.with_client_types(self.bind_query(query)?)?;
         Ok(result_sink(plan, query.span(), self.collect.clone()))
     }
 

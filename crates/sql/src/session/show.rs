@@ -17,7 +17,7 @@ use crate::parser::{Show, ShowKind, ShowLike, Statement};
 
 type Result<T> = std::result::Result<T, SqlError>;
 
-/// All keys that are set.
+/// Lists all configuration keys that are set, with their values.
 pub(super) fn configuration(config: &Config) -> StatementResult {
     let rows = config.entries().iter().map(|(key, value)| vec![key.clone(), shown(key, value)]).collect();
     table(&["key", "value"], rows)
@@ -208,13 +208,17 @@ pub(super) fn describe_object(object: &CatalogObject) -> StatementResult {
     };
     let mut columns = vec!["name", "type", "null", "key", "extras", "watermark"];
     let has_comments = described.iter().any(|row| row.comment.is_some());
-    columns.extend(has_comments.then_some("comment"));
+    if has_comments {
+        columns.push("comment");
+    }
     let text = |value: Option<String>| value.unwrap_or_else(|| "<NULL>".to_owned());
     let row = |row: DescribeRow| {
         let nullable = if row.nullable { "TRUE" } else { "FALSE" };
         let mut cells = vec![row.name, row.data_type, nullable.to_owned()];
         cells.extend([row.key, row.extras, row.watermark].map(text));
-        cells.extend(has_comments.then(|| text(row.comment)));
+        if has_comments {
+            cells.push(text(row.comment));
+        }
         cells
     };
     table(&columns, described.into_iter().map(row).collect())
@@ -303,7 +307,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_match_as_in_sql() {
+    fn show_like_patterns_follow_sql_like_semantics() {
         let like =
             |pattern: &str| ShowLike { negated: false, ignore_case: false, pattern: pattern.to_owned() };
         assert!(matches(&like("a%"), "abc") && matches(&like("%b_"), "abc") && matches(&like("%"), ""));

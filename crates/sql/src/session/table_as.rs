@@ -25,7 +25,7 @@ impl Session {
         }
 
         let plan = self.bind_query(query)?;
-        let target = with_columns_of(create, &plan, query.span())?;
+        let target = with_query_columns(create, &plan, query.span())?;
         if create.or_replace {
             // Replacing an external table would delete its rows before the job has read or written any.
             let path = self.catalog.path(&create.name)?;
@@ -36,7 +36,7 @@ impl Session {
                 );
                 return Err(SqlError::validation(message, create.name.span()));
             }
-            self.dropping_rows(|session| session.catalog.drop(&drop_table_if_exists(&create.name)))?;
+            self.drop_and_discard_rows(|session| session.catalog.drop(&drop_table_if_exists(&create.name)))?;
         }
 
         let exists = self.create_table(&target)? != CreateOutcome::Now;
@@ -44,7 +44,7 @@ impl Session {
             return Ok(StatementResult::Ok("OK".to_owned()));
         }
 
-        let insert = Statement::Insert(Box::new(insert_of(&create.name, query, &plan)));
+        let insert = Statement::Insert(Box::new(insert_by_column_name(&create.name, query, &plan)));
         let mut result = self.execute_on_current_thread(&insert);
         match &mut result {
             Ok(StatementResult::Job(job)) => job.statement = Some(insert.to_string()),
@@ -63,7 +63,7 @@ impl Session {
         let path = self.catalog.path(&create.name)?;
         let definition = tables::table_of(
             &self.catalog,
-            &with_columns_of(create, &plan, query.span())?,
+            &with_query_columns(create, &plan, query.span())?,
             &ctx,
             &self.jar_connectors(),
         )?;
@@ -73,13 +73,13 @@ impl Session {
             table.options = BTreeMap::from([("connector".to_owned(), "blackhole".to_owned())]);
             table.jar = None;
         }
-        let insert = insert_of(&create.name, query, &plan);
+        let insert = insert_by_column_name(&create.name, query, &plan);
         Binder::new(&self.resolver_for_writing(&ctx), &ctx).insert_into(Arc::new(table), &insert)
     }
 }
 
 /// The INSERT that puts each column of a query into the table's column of the same name.
-pub(super) fn insert_of(table: &ObjectName, query: &Query, plan: &Plan) -> Insert {
+pub(super) fn insert_by_column_name(table: &ObjectName, query: &Query, plan: &Plan) -> Insert {
     let column = |column: &Column| Ident::with_quote_and_span('`', query.span(), &column.name);
     Insert {
         overwrite: false,
@@ -94,7 +94,7 @@ pub(super) fn insert_of(table: &ObjectName, query: &Query, plan: &Plan) -> Inser
 
 /// Copies `table` without its query, and adds the query's columns after the declared ones. If a column is in
 /// both, the declared type applies.
-pub(super) fn with_columns_of(table: &CreateTable, plan: &Plan, span: Span) -> Result<CreateTable> {
+pub(super) fn with_query_columns(table: &CreateTable, plan: &Plan, span: Span) -> Result<CreateTable> {
     let mut target = CreateTable { as_query: None, ..table.clone() };
     for column in fields(&plan.schema) {
         let declared = target.columns.iter().position(|known| known.name.value == column.name);

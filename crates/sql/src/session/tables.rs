@@ -63,7 +63,8 @@ impl RelationResolver for CatalogResolver<'_> {
 
     fn repeat_lookups(&self, lookups: Range<usize>) {
         let paths = &mut super::lock_lookups(self.lookups).object_paths;
-        // Only the last lookup of each object counts. Repeating all would double the list with each level of views.
+        // Repeat only the last lookup of each object, which determines the dependency order. Repeating all
+        // lookups would double the list with each level of views.
         let mut seen = BTreeSet::new();
         let latest: Vec<_> = paths[lookups].iter().rev().filter(|path| seen.insert(*path)).cloned().collect();
         paths.extend(latest.into_iter().rev());
@@ -187,7 +188,7 @@ impl CatalogResolver<'_> {
         };
         super::lock_lookups(self.lookups).plain_tables.insert(path.clone(), storage);
 
-        // A changelog of rows that nothing can change would only keep the job from ending.
+        // Read a snapshot if nothing can change the rows, because a changelog would make the job unbounded.
         let can_change = storage == Storage::Cluster || self.plain.follows_local_rows;
         let hints =
             scan_hints(path, hints, self.reads_changelogs && can_change).map_err(|error| error.at(span))?;
@@ -263,8 +264,8 @@ pub(super) fn table_of(
     let mut table = catalog.resolve_table(create)?;
     let options = table.options.iter().cloned().collect();
     let connector = table.option("connector");
-    // Creating a table starts no JVM, and its JAR may be added later. A catalog from a JAR may supply the
-    // connector.
+    // Defer the validation if the connector may come from a JAR: creating a table starts no JVM, and the JAR
+    // may be added later. A catalog from a JAR may also supply the connector.
     let is_deferred = jars.reason(&options).is_some()
         || connector.is_some_and(needs_jar)
         || !create.temporary
@@ -274,7 +275,7 @@ pub(super) fn table_of(
     Ok(table)
 }
 
-/// Binds the computed columns of a new table, for their types, and its watermark, for its errors. If
+/// Binds a new table's computed columns to derive their types, and its watermark to validate it. If
 /// `is_deferred`, the connector validates the metadata columns later.
 pub(super) fn set_computed_types(
     table: &mut CatalogTable,
@@ -403,7 +404,7 @@ fn resolve_metadata(table: &CatalogTable, types: MetadataTypes<'_>) -> Result<Ve
             },
             MetadataTypes::Declared => declared.clone(),
         };
-        // For a JAR, as in Flink, any valid cast will do.
+        // Only built-in connectors are checked here. A JAR connector accepts any valid cast, as in Flink.
         if matches!(types, MetadataTypes::BuiltIn) && !is_castable(&provided.kind, &declared.kind) {
             return Err(invalid(format!("its type is {}, not {}", provided.kind, declared.kind)));
         }
@@ -465,7 +466,7 @@ fn columns(
             }
             ColumnSource::Computed(expr) => {
                 let value = Binder::new(&EmptyResolver, ctx).scalar(expr, &scope)?.inline_columns(&values);
-                (if table.is_rowtime(&c.name) { parsed_to_millis(value) } else { value }, false)
+                (if table.is_rowtime(&c.name) { limit_parsed_rowtime_to_millis(value) } else { value }, false)
             }
             ColumnSource::Metadata { .. } => {
                 next_metadata += 1;
@@ -483,7 +484,7 @@ fn columns(
 
 /// Limits the precision of a rowtime column that `TO_TIMESTAMP_LTZ` parses from a string to milliseconds.
 /// Flink rejects a finer pattern there, but earlier releases accepted it and derived these types.
-fn parsed_to_millis(value: ScalarExpr) -> ScalarExpr {
+fn limit_parsed_rowtime_to_millis(value: ScalarExpr) -> ScalarExpr {
     fn parses(expr: &ScalarExpr) -> bool {
         matches!(expr, ScalarExpr::Call { function: "TO_TIMESTAMP_LTZ", args, .. }
             if matches!(args[0].data_type().kind, TypeKind::Char(_) | TypeKind::Varchar(_)))

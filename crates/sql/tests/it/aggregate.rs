@@ -156,7 +156,7 @@ fn an_aggregation_without_keys_has_one_row() {
 }
 
 #[test]
-fn a_decimal_sum_of_too_many_digits_is_an_error() {
+fn decimal_sum_overflow_is_an_error() {
     let field = field("p", TypeKind::Decimal { precision: 38, scale: 0 });
     let sum = call(std::slice::from_ref(&field), AggregateFunction::Sum, &[0], false);
     let spec = GroupAggregateSpec {
@@ -174,7 +174,7 @@ fn a_decimal_sum_of_too_many_digits_is_an_error() {
     assert!(error.to_string().contains("exceeds 38 digits"), "{error}");
 }
 
-/// Rows with few different values. In a changelog, about half of them retract an earlier row.
+/// Rows with few distinct values. In a changelog, about half of them retract an earlier row.
 fn random_rows(random: &mut Random, changelog: bool) -> Vec<String> {
     let mut live_rows: Vec<String> = Vec::new();
     let mut lines = Vec::new();
@@ -329,7 +329,7 @@ fn mini_batch_without_update_before_emits_the_same_new_rows() {
 }
 
 #[test]
-fn distinct_state_after_the_end_of_the_input_equals_that_before_it() {
+fn end_of_input_leaves_distinct_state_unchanged() {
     for seed in 0..12 {
         let changelog = seed % 2 == 0;
         let keys = [&[0][..], &[]][seed as usize / 2 % 2];

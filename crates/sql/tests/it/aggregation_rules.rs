@@ -138,7 +138,7 @@ fn random_aggregations_have_the_same_final_rows_with_any_rules() {
 }
 
 #[test]
-fn only_changes_that_cannot_be_seen_are_omitted() {
+fn intermediate_updates_are_omitted_only_if_no_consumer_observes_them() {
     let mut scripts = Scripts::new("");
     scripts.table("t", "k INT, v INT", "csv", "1,1\n2,5\n1,2\n");
     let sums = "SELECT k, SUM(v) AS s FROM t GROUP BY k";
@@ -173,7 +173,7 @@ fn operators(settings: &str, insert: &str) -> String {
 }
 
 #[test]
-fn an_aggregation_has_a_local_phase_if_its_results_stay_the_same() {
+fn local_phase_is_planned_only_if_it_preserves_the_results() {
     let is_local = |settings: &str, insert: &str| operators(settings, insert).contains("LocalGroupAggregate");
     let upsert = "INSERT INTO documents SELECT k, SUM(v) FROM t GROUP BY k";
     let print = upsert.replace("documents", "printed");
@@ -304,7 +304,7 @@ fn a_mini_batch_can_rewrite_a_result_that_its_rows_leave_unchanged() {
 }
 
 #[test]
-fn windows_with_grouping_sets_have_the_same_rows_in_slices() {
+fn slicing_preserves_the_results_of_windows_with_grouping_sets() {
     const WINDOWS: &[&str] = &[
         "HOP(TABLE t, DESCRIPTOR(ts), INTERVAL '2' SECOND, INTERVAL '10' SECOND)",
         "HOP(TABLE t, DESCRIPTOR(ts), INTERVAL '4' SECOND, INTERVAL '10' SECOND)",

@@ -5,7 +5,8 @@ use crate::window::Random;
 
 const ROWS: usize = 30;
 
-/// A session with `t (id, k, back)`, and the values of `k` in quarters and of `back`. Some are NULL.
+/// Creates a session with the table `t (id, k, back)`. Also returns the values of `k`, in multiples of 0.25,
+/// and of `back`. Some values are NULL.
 fn table(seed: u64) -> (Scripts, Vec<Option<i64>>, Vec<Option<i64>>) {
     let mut random = Random(seed);
     let mut column = |count: u64, least: i64| -> Vec<Option<i64>> {

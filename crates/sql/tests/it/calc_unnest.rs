@@ -42,7 +42,7 @@ fn unnest(
     let mut unnest = Harness::open(Unnest::new(spec)).unwrap();
     unnest.push(0, batch).unwrap();
     let rows = unnest.take_batches().into_iter().map(|batch| {
-        // The collection itself is not of interest here.
+        // Drop the collection column, which the tests do not compare.
         let kept = (0..batch.num_columns()).filter(|column| *column != 1).collect::<Vec<_>>();
         batch.project(&kept).unwrap()
     });

@@ -80,7 +80,7 @@ fn catalog_with_table() -> Catalog {
 
 #[test]
 fn show_create_table_matches_flink() {
-    // Word for word what Flink 2.3.0 prints.
+    // The exact output of Flink 2.3.0.
     let flink = expect![[r#"
         CREATE TABLE `default_catalog`.`default_database`.`t` (
           `a` BIGINT NOT NULL,

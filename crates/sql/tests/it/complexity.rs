@@ -54,8 +54,8 @@ const QUERIES: &[&str] = &[
      PATTERN (A B) DEFINE B AS B.k > A.k)",
 ];
 
-/// These may repeat their outer rows once per batch of the subquery. The steps depend on which input of each join
-/// arrives first, so they are compared with a bound, and not with another run.
+/// Queries that may re-emit their outer rows once per batch of the subquery. Their step counts depend on
+/// which join input arrives first, so they are compared with a fixed bound, and not with another run.
 const COALESCED_QUERIES: &[&str] = &[
     "SELECT id, id IN (SELECT k FROM t) v FROM t",
     "SELECT id, EXISTS (SELECT 1 FROM t b WHERE b.few = a.few) v FROM t a",
@@ -69,13 +69,14 @@ const COALESCED_QUERIES: &[&str] = &[
 /// Repeating the outer rows for each row of the subquery would take thousands of steps per row.
 const MAX_COALESCED_STEPS_PER_ROW: u64 = 300;
 
-/// The maximum of the subquery changes in every batch, so these run on many small ones, with the same bound.
+/// Queries whose subquery has a new maximum in every batch. They run on many small batches, and must stay
+/// within [`MAX_COALESCED_STEPS_PER_ROW`].
 const MOVING_EXTREME_QUERIES: &[&str] = &[
     "SELECT id FROM t a WHERE EXISTS (SELECT 1 FROM updates b WHERE b.id >= a.id)",
     "SELECT id FROM t a WHERE NOT EXISTS (SELECT 1 FROM updates b WHERE b.few = a.few AND b.id * 0.5e0 > a.id)",
 ];
 
-/// These run on many small batches, which exposes work that is repeated for each batch.
+/// Queries that run on many small batches, which exposes work that is repeated for each batch.
 const BATCHED_QUERIES: &[&str] = &[
     "SELECT AVG(CAST(k AS DOUBLE)) OVER (PARTITION BY few ORDER BY id ROWS BETWEEN 2 PRECEDING AND 1 FOLLOWING) v FROM t",
     "SELECT LEAD(s, 2) OVER (ORDER BY k DESC, id) v FROM updates",

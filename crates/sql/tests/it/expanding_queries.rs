@@ -16,7 +16,7 @@ use streamkeeper_sql::config;
 use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::session::{Session, StatementResult};
 
-/// What a query has emitted.
+/// A summary of the rows that a query has emitted.
 #[derive(Default, Clone)]
 struct Received {
     rows: usize,
@@ -172,7 +172,7 @@ fn a_udf_is_called_once_per_row_although_the_batch_is_too_large() {
     assert_eq!(calls.load(Ordering::Relaxed), 200);
 }
 
-/// Each query would compute for many minutes. It calls `started` within the step that takes so long.
+/// Each query would compute for many minutes. It calls the UDF `started` from within its long-running step.
 #[test]
 fn a_cancelled_query_stops_computing() {
     let windows =

@@ -22,7 +22,7 @@ const COLUMNS: &str =
     "v STRING, x AS CAST(v AS DOUBLE), ts TIMESTAMP(3), WATERMARK FOR ts AS ts - INTERVAL '1' HOUR";
 
 #[test]
-fn deleted_outliers_leave_no_trace_in_groups_and_windows() {
+fn retracted_outliers_do_not_affect_group_and_window_results() {
     let row = |value: &str| format!(r#"{{"v":"{value}","ts":"2020-01-01 00:00:00"}}"#);
     let inserts = OUTLIERS
         .iter()
@@ -47,7 +47,7 @@ fn deleted_outliers_leave_no_trace_in_groups_and_windows() {
 }
 
 #[test]
-fn outliers_that_left_a_frame_leave_no_trace() {
+fn outliers_that_left_a_frame_do_not_affect_its_result() {
     let rows = OUTLIERS
         .iter()
         .chain(&["1.5", "3"])

@@ -59,7 +59,7 @@ fn random_query(random: &mut Random) -> String {
 }
 
 #[test]
-fn random_joins_have_the_rows_of_the_regular_join() {
+fn random_hash_joins_match_the_regular_join() {
     for seed in streamkeeper_test_rounds::seeds(40, 3_000) {
         let mut scripts = with_random_tables(seed);
         let query = random_query(&mut Random(!seed));

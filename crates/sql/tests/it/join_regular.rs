@@ -51,7 +51,7 @@ fn run(spec: &RegularJoinSpec, changes: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn left_join_deletes_the_null_row_before_the_first_match_and_brings_it_back_after_the_last() {
+fn left_join_retracts_the_padded_row_on_the_first_match_and_emits_it_again_after_the_last() {
     let spec = spec(JoinKind::Left, false, [true, true, true]);
     let emitted = run(
         &spec,
@@ -159,7 +159,7 @@ fn show(row: Option<&Row>, separator: &str) -> String {
     row.unwrap_or_else(|| [null(), null(), null()]).join(separator)
 }
 
-/// What an upsert sink would hold: rows with their multiplicities.
+/// Applies a changelog, and returns the resulting rows with their multiplicities.
 fn materialise(emitted: &[String]) -> BTreeMap<String, i64> {
     let mut state = BTreeMap::new();
     for row in emitted {
@@ -219,7 +219,7 @@ fn regular_join_matches_the_batch_join_across_rescaling() {
                     let index = random.below(live_rows[input].len() as u64) as usize;
                     live_rows[input].swap_remove(index)
                 } else {
-                    // Few distinct rows, so that equal ones are held more than once.
+                    // Use few distinct rows, so that the state holds duplicates.
                     let key = (random.below(10) > 0).then(|| random.below(keys) + step as u64 / 8);
                     let row = (random.below(4), key, random.below(2));
                     live_rows[input].push(row);
@@ -273,7 +273,7 @@ fn batches_of_insertions_emit_the_same_changes_as_mixed_batches() {
 }
 
 #[test]
-fn insert_only_join_of_hot_keys_comes_in_bounded_batches() {
+fn insert_only_join_of_hot_keys_emits_bounded_batches() {
     let spec = spec(JoinKind::Inner, false, [false, false, false]);
     let mut join = Harness::open(RegularJoin::new(spec.clone())).unwrap();
     let text = (0..300).map(|v| format!("{v}|1|a")).collect::<Vec<_>>();
@@ -296,10 +296,10 @@ fn group_by_match<'a>(input: usize, emitted: &[&'a str]) -> BTreeMap<Vec<&'a str
     partners
 }
 
-/// `data/regular_join.txt` is what Flink 2.3.0 printed at parallelism 1 for eight joins of the same two changelogs: a
-/// line per change that went in, below it those that came out.
+/// `data/regular_join.txt` holds the output of Flink 2.3.0 at parallelism 1 for eight joins of the same two
+/// changelogs. Each input change is on one line, followed by the changes that it caused.
 #[test]
-fn regular_join_emits_what_flink_emits() {
+fn regular_join_changelog_matches_flink() {
     let joins = [
         (JoinKind::Inner, false),
         (JoinKind::Left, false),

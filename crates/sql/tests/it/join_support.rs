@@ -72,7 +72,7 @@ pub(crate) fn at(ms: i64) -> String {
         .to_string()
 }
 
-/// SplitMix64.
+/// A SplitMix64 random number generator.
 pub(crate) struct Random(pub(crate) u64);
 
 impl Random {

@@ -81,7 +81,7 @@ fn large_values_unions_and_cte_chains_are_planned() {
     );
 }
 
-/// Each of these would take all memory, all time or all of the stack.
+/// Each of these statements would exhaust the memory or the stack, or never finish planning.
 #[test]
 fn statements_that_exceed_plan_size_limits_are_rejected() {
     let assert_rejected = |script: &str, limit: &str| {

@@ -96,7 +96,7 @@ fn modules_are_found_in_paths_and_groups_but_not_in_comments() {
     assert_eq!(used_modules(source), ["a", "b", "c", "e"]);
 }
 
-/// The uses of a higher layer, and the modules that have no layer.
+/// Lists the imports from a higher layer, and the modules that are assigned to no layer.
 fn violations(name: &str, layers: &[&str]) -> BTreeSet<String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name).join("src");
     let layer = |module: &str| layers.iter().position(|entry| entry.split(' ').any(|known| known == module));

@@ -30,7 +30,7 @@ fn call(function: AggregateFunction, args: &[usize]) -> AggregateCall {
     }
 }
 
-/// SUM and MIN of the values, and how many rows there are.
+/// An OVER aggregation that computes the SUM and MIN of the values, and the row count.
 pub(crate) fn spec(order: Option<usize>, frame: Frame) -> OverSpec {
     let mut output = columns();
     output.extend(["sum", "min", "n"].map(bigint));

@@ -9,7 +9,7 @@ fn assert_rejected(what: &str, text: &str) {
     let _ = error.render(text, None);
 }
 
-/// Parses, prints, parses again, compares and drops.
+/// Asserts that a statement can be parsed, printed, parsed again, compared and dropped.
 fn assert_accepted(what: &str, text: &str) {
     let work = || {
         let first = parse_script(text).unwrap_or_else(|e| panic!("{what}: {e}"));

@@ -136,7 +136,7 @@ fn a_legacy_cast_neither_fails_nor_trims() {
 }
 
 #[test]
-fn a_star_omits_virtual_metadata_on_request() {
+fn select_star_omits_virtual_metadata_when_configured() {
     let mut scripts = Scripts::new("");
     let columns = "n INT, `file.size` BIGINT METADATA VIRTUAL, name STRING METADATA FROM 'file.name' VIRTUAL";
     scripts.table("t", columns, "csv", "7\n");

@@ -33,7 +33,7 @@ fn sort_order_is_correct_across_restores() {
                     changes.push(format!("-D|{v}|{id}"));
                 } else {
                     id += 1;
-                    // No two are equal, so that the answer does not depend on the order of arrival.
+                    // The values are unique, so that the result does not depend on the arrival order.
                     let v = random.below(1000) * 100_000 + id;
                     rows.push((v, id));
                     changes.push(if spec.changelog { format!("+I|{v}|{id}") } else { format!("{v}|{id}") });

@@ -172,7 +172,7 @@ fn a_sort_by_event_time_emits_spilled_rows_when_they_are_due() {
         let mut sort = open(&memory, Sort::new(spec.clone()));
         let mut waiting = Vec::new();
         for round in 0..80 {
-            // Half of the rows wait long, so that runs are merged after they were read in part.
+            // Half of the rows are due much later, so that partly read runs are merged.
             let mut row =
                 |horizon| (round * 10 + 1 + 2 * random.below(horizon) as i64, pad(random.below(999)));
             let new: Vec<_> = [20, 2000].repeat(60).into_iter().map(&mut row).collect();
@@ -321,7 +321,7 @@ fn table_function(kind: WindowKind) -> WindowTableFunction {
 }
 
 #[test]
-fn slices_that_get_one_batch_each_are_charged_and_spill() {
+fn window_slices_with_one_batch_each_count_against_memory_and_spill() {
     assert_spills(12_000, || WindowAggregate::new(hop_counts()));
 }
 
@@ -354,7 +354,7 @@ fn local_window_aggregation_emits_early_when_memory_is_short() {
 }
 
 #[test]
-fn a_window_without_a_key_cannot_spill_but_is_charged() {
+fn window_without_a_key_cannot_spill_but_counts_against_memory() {
     let input = vec![timestamp("start"), timestamp("end"), string("pad")];
     let spec = WindowRankSpec {
         input: input.clone(),

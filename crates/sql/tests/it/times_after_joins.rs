@@ -20,7 +20,7 @@ const UNBOUNDED: &str = ", 'source.monitor-interval' = '10 ms'";
 const SLOW: &str = ", 'source.max-rows-per-second' = '100'";
 const LATE_ROWS_WARNING: &str = "misses the rows that the join emits or retracts later";
 
-/// The rows of this year only advance the watermark, and their own windows stay open.
+/// Rows with a timestamp in this year only advance the watermark. Their own windows never close.
 const LAST_YEAR: &str = "2030";
 
 /// Relations with the columns `k`, `v` and `ts`. `{a}` is the table `a`, or its windows.
@@ -36,7 +36,7 @@ const RELATIONS: &[&str] = &[
 
 const WINDOWS: &str = "(SELECT * FROM TABLE(TUMBLE(TABLE a, DESCRIPTOR(ts), INTERVAL '10' SECOND)))";
 
-/// Queries of the relation `r`, each after its replacement of `{a}`. All have an updating form.
+/// Pairs of a replacement for `{a}` and a query over the relation `r`. Each query has an updating form.
 const OPERATORS: &[[&str; 2]] = &[
     ["a", "SELECT TUMBLE_END(ts, INTERVAL '10' SECOND), COUNT(*) FROM r GROUP BY TUMBLE(ts, INTERVAL '10' SECOND)"],
     [

@@ -351,7 +351,8 @@ fn savepoint(directory: &Path, stop: bool) -> PathBuf {
     savepoint_of(directory, JOB, stop)
 }
 
-/// Takes a savepoint in the middle of a job, which ends with it or is cancelled after it.
+/// Runs a job partway and takes a savepoint. With `stop`, the job stops at the savepoint; otherwise it is
+/// cancelled afterwards.
 fn savepoint_of(directory: &Path, script: &str, stop: bool) -> PathBuf {
     for (name, numbers) in [("1.csv", 0..2000), ("2.csv", 2000..4000), ("3.csv", 4000..6000)] {
         write(&directory.join("in"), name, numbers);

@@ -83,7 +83,7 @@ fn distinct_values_and_extremes_of_few_groups_need_little_memory() {
 }
 
 #[test]
-fn a_key_of_a_join_with_very_many_rows_needs_little_memory() {
+fn join_key_with_very_many_rows_needs_little_memory() {
     join(None);
 }
 

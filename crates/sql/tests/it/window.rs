@@ -117,7 +117,7 @@ fn a_window_fires_when_the_watermark_reaches_its_last_millisecond() {
 }
 
 #[test]
-fn hop_and_cumulate_merge_slices_and_take_rows_that_are_late_for_some_windows_only() {
+fn hop_and_cumulate_merge_slices_and_accept_rows_that_are_late_for_only_some_windows() {
     let input = input();
     let count = || vec![call(&input, AggregateFunction::Count, &[], false)];
     let rows = |seconds: &[i64]| {
@@ -342,7 +342,7 @@ fn run_stage(
 }
 
 #[test]
-fn a_restore_at_another_parallelism_changes_no_row() {
+fn restore_at_another_parallelism_preserves_the_results() {
     let input = input();
     for (number, kind) in [tumble(2000), HOP, CUMULATE, SESSION].into_iter().enumerate() {
         let calls = if kind == SESSION {
@@ -386,7 +386,7 @@ fn state_of_another_aggregation_is_rejected() {
 }
 
 #[test]
-fn result_types_are_those_of_flink() {
+fn result_types_match_flink() {
     let decimal = |precision, scale| DataType::from(TypeKind::Decimal { precision, scale });
     let result_type =
         |function: AggregateFunction, arg: DataType| function.return_type(&[arg], false).unwrap().to_string();

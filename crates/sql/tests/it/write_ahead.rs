@@ -178,7 +178,7 @@ fn sink_has_the_last_checkpoints_result_through_crashes_rescales_and_spills() {
 
         for _ in 0..150 {
             match random.below(24) {
-                // This aborts a checkpoint that is still pending.
+                // Starting a checkpoint aborts any checkpoint that is still pending.
                 0..=2 => pending = Some(job.checkpoint()),
                 3..=5 => {
                     let Some(checkpoint) = pending.take() else { continue };
@@ -220,7 +220,7 @@ fn warnings(settings: &str, query: &str) -> String {
 }
 
 #[test]
-fn only_queries_that_a_replay_cannot_repair_wait_for_checkpoints() {
+fn write_ahead_applies_only_to_queries_whose_output_a_replay_cannot_repair() {
     let waits =
         |settings, query| warnings(settings, query).contains("is written when a checkpoint completes");
     let sums = "SELECT id, SUM(n) FROM events GROUP BY id";

@@ -39,28 +39,30 @@ use crate::local_tables::{TableKey, configure_memory};
 use crate::parser::AlterTable;
 use crate::physical::{SessionRows, plan_plain_table};
 
-/// The first plan version whose processes all know plain tables.
+/// The lowest plan version at which every cluster process supports plain tables.
 const MIN_PLAN_VERSION: u32 = 3;
 
 const RESTORE_PATH: &str = "execution.state-recovery.path";
 
-/// What a statement requests for the rows of one of the cluster's plain tables, besides a change of its definition.
+/// An action on the rows of a cluster's plain table, which a statement requests in addition to its catalog
+/// change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[doc(hidden)]
 pub enum RowsRequest {
-    /// The table was dropped, so one that now has its name is empty.
+    /// The table was dropped. Its rows are discarded, so that a new table of the same name starts empty.
     Discard,
-    /// The table gets the rows of this savepoint or checkpoint.
+    /// The table's rows are restored from the savepoint or checkpoint at this path.
     Restore(String),
 }
 
-/// A session's state that concerns plain tables.
+/// A session's state for plain tables, which are the tables without a connector.
 #[derive(Debug, Default)]
 pub(super) struct PlainTables {
     pub(super) rows: SessionRows,
-    /// A definition without a connector is only a definition.
+    /// Whether plain tables are disabled, so that a table without a connector stores no rows.
     is_disabled: bool,
-    /// Writes are returned to the caller, although the session has no cluster catalog.
+    /// Whether writes are returned to the caller instead of being run, even in a session without a cluster
+    /// catalog.
     defers_writes: bool,
     /// Cancels a write that the session runs.
     interrupt: Arc<AtomicBool>,
@@ -72,8 +74,8 @@ pub(super) struct PlainTables {
 }
 
 impl PlainTables {
-    /// Forgets what is known of the cluster's catalog.
-    pub(super) fn forget_cluster(&mut self) {
+    /// Clears the cached state of the cluster's plain tables, and the pending requests.
+    pub(super) fn clear_cluster_state(&mut self) {
         self.started.clear();
         self.written.clear();
         self.requests.clear();
@@ -85,14 +87,15 @@ impl PlainTables {
 pub(super) struct PlainScope {
     is_enabled: bool,
     has_cluster: bool,
-    /// A job can run while later statements change the session's own tables.
+    /// Whether a job can still be running while later statements change the session's local tables.
     pub(super) follows_local_rows: bool,
 }
 
 impl PlainScope {
     pub(super) const CLUSTER: Self = Self { is_enabled: true, has_cluster: true, follows_local_rows: false };
 
-    /// Where the rows of a plain table at this path are. `None` if none can be there.
+    /// The storage for the rows of a plain table at this path. `None` if plain tables are disabled, or if the
+    /// path is in an external catalog and the table is not temporary.
     pub(super) fn storage(self, catalog: &Catalog, path: &ObjectPath, is_temporary: bool) -> Option<Storage> {
         if !self.is_enabled || !is_temporary && catalog.is_external(&path.catalog) {
             None
@@ -106,7 +109,7 @@ impl PlainScope {
     }
 }
 
-/// The host of a session without a cluster.
+/// The [`TableHost`] of a session without a cluster. It holds the session's interrupt flag.
 struct LocalHost(Arc<AtomicBool>);
 
 impl TableHost for LocalHost {
@@ -144,7 +147,8 @@ fn failure(message: impl ToString) -> SqlError {
 }
 
 impl Session {
-    /// Treats tables without a connector as mere definitions, for a session that stands in for another engine's.
+    /// Disables plain tables, so that a table without a connector stores no rows. This is for a session that
+    /// only analyzes a script for another engine, such as Flink.
     #[doc(hidden)]
     pub fn disable_plain_tables(&mut self) {
         self.plain.is_disabled = true;
@@ -162,25 +166,27 @@ impl Session {
         self.plain.interrupt = interrupt;
     }
 
-    /// Stores the rows of the session's plain tables in a directory, for the processes that continue the session.
+    /// Persists the rows of the session's plain tables in a directory, so that later processes can continue
+    /// the session.
     #[doc(hidden)]
     pub fn store_rows_in(&mut self, directory: PathBuf) {
         self.plain.rows.local.store_in(directory);
     }
 
-    /// Names the cluster's tables that have a job.
+    /// Records which of the cluster's tables, plain or materialized, have a job.
     #[doc(hidden)]
     pub fn set_started_tables(&mut self, tables: BTreeSet<TableName>) {
         self.plain.started = tables;
     }
 
-    /// The requests since the definitions were last [cleared](Session::forget_definitions).
+    /// The row actions requested since the definitions were last [cleared](Session::forget_definitions), by
+    /// database and table name.
     #[doc(hidden)]
     pub fn rows_requests(&self) -> &BTreeMap<(String, String), RowsRequest> {
         &self.plain.requests
     }
 
-    /// Makes the following statements see the changes of a transaction, as they are now.
+    /// Makes the transaction's current uncommitted changes visible to the following statements.
     #[doc(hidden)]
     pub fn read_within(&mut self, transaction: &Transaction) {
         self.plain.rows.uncommitted = transaction.uncommitted();
@@ -220,7 +226,7 @@ impl Session {
         }
     }
 
-    /// The key of the plain table that statements find at this path, if they find one.
+    /// The key of the table that this path resolves to, if that is a plain table.
     fn plain_key(&self, path: &ObjectPath) -> Option<TableKey> {
         let Some(CatalogObject::Table(table)) = self.catalog.object(path) else { return None };
         let storage = self.plain_scope().storage(&self.catalog, path, self.catalog.is_temporary(path))?;
@@ -255,7 +261,7 @@ impl Session {
     }
 
     /// Runs a statement that drops objects, and deletes the rows of the plain tables among them.
-    pub(super) fn dropping_rows(&mut self, drop: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
+    pub(super) fn drop_and_discard_rows(&mut self, drop: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         let before = self.tables_with_rows();
         drop(self)?;
 
@@ -272,7 +278,7 @@ impl Session {
         Ok(())
     }
 
-    /// The plain tables that may have rows, and the cluster's materialized tables.
+    /// The keys of the plain tables that may have rows. The cluster's materialized tables are excluded.
     fn tables_with_rows(&self) -> Vec<TableKey> {
         let in_cluster = self
             .plain
@@ -309,7 +315,8 @@ impl Session {
         Ok(())
     }
 
-    /// Checks an ALTER TABLE against the table's rows. Returns `true` if it is a restore, which is then done.
+    /// Rejects an ALTER TABLE of a plain table that may have rows. Returns `true` if the statement requests a
+    /// restore, which this call has then recorded.
     pub(super) fn alter_plain(&mut self, name: &ObjectName, operation: &AlterTable) -> Result<bool> {
         let path = self.catalog.path(name)?;
         let Some(key) = self.plain_key(&path) else { return Ok(false) };

@@ -41,7 +41,7 @@ pub(in crate::session) fn bind_write(
         return binder.postgres_write(query).map(Some);
     }
 
-    // An error in the name is reported by the code for other tables, which has more advice.
+    // Ignore an invalid name here: the code path for connector tables reports it, with more advice.
     let plain_table = |name: &ObjectName| binder.plain_table(name).ok().flatten();
     let write = match statement {
         Statement::Insert(insert) if insert.hints.is_empty() => {
@@ -96,7 +96,7 @@ impl Session {
             return Ok(None);
         }
 
-        let job = self.preferring_batch_mode(|session| {
+        let job = self.in_batch_or_streaming_mode(|session| {
             let ctx = session.context();
             let bound = bind_write(&mut Binder::new(&session.resolver(&ctx), &ctx), statement)?;
             bound.map(|bound| session.write_job(bound)).transpose()
@@ -120,7 +120,7 @@ impl Session {
 
     /// Calls `work` in batch mode, which yields final rows. If that fails, it tries streaming mode, in which a
     /// LIMIT can bound an unbounded source.
-    pub(super) fn preferring_batch_mode<T>(&mut self, work: impl Fn(&mut Self) -> Result<T>) -> Result<T> {
+    pub(super) fn in_batch_or_streaming_mode<T>(&mut self, work: impl Fn(&mut Self) -> Result<T>) -> Result<T> {
         self.in_batch_mode(&work).or_else(|error| {
             let is_about_the_mode = error.state() == Some(SqlState::NotSupportedInBatchMode);
             work(self).map_err(|other| if is_about_the_mode { other } else { error })
@@ -148,7 +148,7 @@ impl Session {
             None => Rows::None,
             Some(plan) => match literal_batch(plan) {
                 Some(rows) => Rows::Literal(rows),
-                None => Rows::Query(Box::new(self.query_of_write(plan.clone())?)),
+                None => Rows::Query(Box::new(self.plan_write_query(plan.clone())?)),
             },
         };
 
@@ -160,7 +160,7 @@ impl Session {
         Ok(PlannedJob { definitions: self.required_definitions(), write: Some(write), ..job })
     }
 
-    fn query_of_write(&mut self, plan: Plan) -> Result<Query> {
+    fn plan_write_query(&mut self, plan: Plan) -> Result<Query> {
         let limit = plan.ends_after();
         let (sender, batches) = sync_channel(MAX_QUEUED_BATCHES);
         let destination =

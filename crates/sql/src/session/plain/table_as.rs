@@ -13,10 +13,11 @@ use crate::error::SqlError;
 use crate::local_tables::TableKey;
 use crate::parser::{CreateTable, Drop, Insert, Statement};
 use crate::plan::Plan;
-use crate::session::table_as::{drop_table_if_exists, insert_of, with_columns_of};
+use crate::session::table_as::{drop_table_if_exists, insert_by_column_name, with_query_columns};
 use crate::session::{Result, Session, StatementResult, lock_lookups, tables};
 
-/// Widens the columns' types to what later rows may need: a query's literals are NOT NULL, and of fixed length.
+/// Widens the column types so that later rows fit, because a query's literals are NOT NULL and of fixed
+/// length.
 fn widen(plan: &mut Plan) {
     for column in &mut plan.schema {
         column.data_type = match &column.data_type.kind {
@@ -26,20 +27,21 @@ fn widen(plan: &mut Plan) {
     }
 }
 
-/// A table that is not filled yet.
+/// A table that `CREATE TABLE … AS` has created but not yet populated.
 #[derive(Debug, Clone)]
 #[doc(hidden)]
 pub struct CreatedTable(pub(super) TableKey);
 
 impl CreatedTable {
-    /// Its name, if it is in the cluster's catalog.
+    /// The table's name, if the table is in the cluster's catalog.
     pub fn in_cluster(&self) -> Option<TableName> {
         (self.0.1 == Storage::Cluster).then(|| table_name(&self.0))
     }
 }
 
 impl Session {
-    /// Returns `None` if the statement does not create a plain table.
+    /// Plans `CREATE TABLE … AS` for a plain table. Returns `None` if the statement creates another kind of
+    /// table.
     pub(in crate::session) fn create_plain_as(
         &mut self,
         create: &CreateTable,
@@ -51,9 +53,9 @@ impl Session {
             return Ok(None);
         }
 
-        let mut plan = self.preferring_batch_mode(|session| session.bind_query(query))?;
+        let mut plan = self.in_batch_or_streaming_mode(|session| session.bind_query(query))?;
         widen(&mut plan);
-        let target = with_columns_of(create, &plan, query.span())?;
+        let target = with_query_columns(create, &plan, query.span())?;
         let table = tables::table_of(&self.catalog, &target, &self.context(), &self.jar_connectors())?;
         if !table.is_plain() {
             return Ok(None);
@@ -64,7 +66,7 @@ impl Session {
         } else {
             self.catalog.read(&path).is_some()
         };
-        let insert = insert_of(&create.name, query, &plan);
+        let insert = insert_by_column_name(&create.name, query, &plan);
         let reject = |state: SqlState, message: String| {
             Err(SqlError::catalog(state.tag(message)).at(create.name.span()))
         };
@@ -82,14 +84,15 @@ impl Session {
         }
 
         if self.plain_key(&path).is_some_and(|key| exists && self.may_have_rows(&key)) {
-            // Only an overwrite replaces the rows atomically.
+            // Only an INSERT OVERWRITE replaces the rows atomically, and it requires the same columns and
+            // key.
             let has_same_shape = |old: &CatalogTable| old.shape() == table.shape();
             if !matches!(self.catalog.object(&path), Some(CatalogObject::Table(old)) if has_same_shape(old)) {
                 let message =
                     format!("cannot replace the rows of `{path}` with other columns: DROP TABLE first");
                 return reject(SqlState::FeatureNotSupported, message);
             }
-            return self.plan_filling(Insert { overwrite: true, ..insert }, false);
+            return self.plan_populating_insert(Insert { overwrite: true, ..insert }, false);
         }
         if lock_lookups(&self.lookups).object_paths.contains(&path) {
             return reject(
@@ -102,13 +105,13 @@ impl Session {
             self.catalog.drop(&drop_table_if_exists(&create.name))?;
         }
         self.create_table(&target)?;
-        self.plan_filling(insert, true).or_else(|error| {
+        self.plan_populating_insert(insert, true).or_else(|error| {
             self.catalog.drop(&Drop { temporary: create.temporary, ..drop_table_if_exists(&create.name) })?;
             Err(error)
         })
     }
 
-    fn plan_filling(&mut self, insert: Insert, creates_table: bool) -> Result<Option<StatementResult>> {
+    fn plan_populating_insert(&mut self, insert: Insert, creates_table: bool) -> Result<Option<StatementResult>> {
         let insert = Statement::Insert(Box::new(insert));
         let mut result = self.plan_write(&insert)?;
         if let Some(StatementResult::Job(job)) = &mut result {
@@ -118,7 +121,7 @@ impl Session {
         Ok(result)
     }
 
-    /// Drops a table whose `CREATE TABLE … AS` has failed, unless the cluster has it.
+    /// Drops a table whose `CREATE TABLE … AS` has failed. Does nothing for a table in the cluster's catalog.
     ///
     /// # Errors
     /// When its rows cannot be deleted.

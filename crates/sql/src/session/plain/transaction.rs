@@ -39,7 +39,7 @@ impl Transaction {
         self.0.as_ref().map(|open| (open.key.clone(), open.changes.uncommitted()))
     }
 
-    fn changes_of(&mut self, target: &Target) -> Result<&mut TableTransaction, String> {
+    fn table_transaction(&mut self, target: &Target) -> Result<&mut TableTransaction, String> {
         let open = match self.0.take() {
             Some(open) => open,
             None => OpenTransaction {
@@ -70,7 +70,7 @@ impl Transaction {
     ) -> Result<u64, String> {
         match write.0 {
             Some(change) => {
-                let changes = self.changes_of(&change.target)?;
+                let changes = self.table_transaction(&change.target)?;
                 change.stage(changes, host, checks_keys).map_err(|error| error.to_string())
             }
             None if self.is_open() => {
@@ -84,7 +84,7 @@ impl Transaction {
     /// Adds a batch of a COPY, which has one text column for each of its columns.
     pub fn copy(&mut self, write: &PlannedWrite, texts: &RecordBatch) -> Result<(), CopyError> {
         let Some(change) = &write.0 else { return Ok(()) };
-        let changes = self.changes_of(&change.target).map_err(|message| CopyError { row: None, message })?;
+        let changes = self.table_transaction(&change.target).map_err(|message| CopyError { row: None, message })?;
         change.copy(texts, changes)
     }
 

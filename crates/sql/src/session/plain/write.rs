@@ -58,7 +58,8 @@ impl Projection {
     }
 }
 
-/// See [`ConflictAction`](crate::binder::write::ConflictAction).
+/// The action on a duplicate key: the executable form of
+/// [`ConflictAction`](crate::binder::write::ConflictAction).
 pub(super) enum Conflict {
     Fail,
     Skip,
@@ -75,7 +76,7 @@ pub(super) struct BatchSender(pub(super) SyncSender<QueryEvent>);
 
 impl RowConsumer for BatchSender {
     fn rows(&self, batch: RecordBatch) -> OperatorResult<()> {
-        // The write needs no more rows, and is cancelling the job.
+        // Sending fails only when the write needs no more rows and is cancelling the job.
         let _ = self.0.send(QueryEvent::Rows(batch));
         Ok(())
     }
@@ -153,7 +154,7 @@ pub(super) enum Rows {
 pub(super) struct Change {
     pub(super) target: Target,
     pub(super) rows: Rows,
-    /// The changes depend on the table's rows.
+    /// Whether the table must be locked, because the changes depend on its current rows.
     pub(super) needs_lock: bool,
     pub(super) truncates: bool,
     pub(super) deleted: Option<Projection>,
@@ -200,7 +201,8 @@ impl Change {
         Ok(batches.iter().map(|rows| rows.num_rows() as u64).sum())
     }
 
-    /// Deletes the old rows. Returns the query's rows, with one for each deleted row: a join may repeat them.
+    /// Deletes the old rows. Returns the query's rows, deduplicated to one per deleted row, because a join
+    /// may match a row several times.
     fn delete(
         &self,
         batches: Vec<RecordBatch>,
@@ -223,7 +225,8 @@ impl Change {
         Ok(distinct)
     }
 
-    /// Inserts rows whose keys the table may have. Returns the number of inserted and updated rows.
+    /// Inserts rows whose keys may already exist in the table. Returns the number of inserted and updated
+    /// rows.
     fn upsert(&self, batches: &[RecordBatch], transaction: &mut TableTransaction) -> OperatorResult<u64> {
         let (Some(inserted), Some(mut seen)) = (&self.inserted, transaction.key_set()?) else { return Ok(0) };
         let mut count = 0;
@@ -256,7 +259,8 @@ impl Change {
         Ok(count)
     }
 
-    /// For existing rows and the inserted rows that conflict with them: the rows to replace, and their replacements.
+    /// Applies the conflict action to existing rows and the inserted rows that conflict with them. Returns
+    /// the rows to replace, and their replacements.
     fn resolve(&self, [old, new]: [RecordBatch; 2]) -> OperatorResult<[RecordBatch; 2]> {
         let (columns, condition) = match &self.on_conflict {
             Conflict::Update { columns, condition } if old.num_rows() > 0 => (columns, condition),
@@ -303,7 +307,7 @@ impl Change {
     }
 }
 
-/// Why a batch of a COPY was rejected.
+/// The error for a rejected batch of COPY rows.
 #[derive(Debug)]
 #[doc(hidden)]
 pub struct CopyError {
@@ -323,7 +327,7 @@ impl PlannedWrite {
         Self(Some(Box::new(change)))
     }
 
-    /// `None` for a FLUSH.
+    /// The target table, or `None` for a FLUSH.
     pub(super) fn table(&self) -> Option<&TableKey> {
         self.0.as_ref().map(|change| &change.target.key)
     }
@@ -347,7 +351,7 @@ impl PlannedWrite {
         self.0.as_ref().is_some_and(|change| matches!(change.rows, Rows::Query(_)))
     }
 
-    /// `INSERT`, `UPDATE`, `DELETE`, `TRUNCATE` or `FLUSH`.
+    /// The statement's keyword: `INSERT`, `UPDATE`, `DELETE`, `TRUNCATE` or `FLUSH`.
     pub fn verb(&self) -> &'static str {
         match self.0.as_ref().map(|change| (change.deleted.is_some(), change.inserted.is_some())) {
             Some((false, true)) => "INSERT",

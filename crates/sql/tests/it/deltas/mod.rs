@@ -105,7 +105,8 @@ impl<'a> Job<'a> {
         let watermark = now - if self.case.lags { self.retention.span_ms } else { 1 };
         for (subtask, task) in (0..).zip(&mut self.tasks) {
             task.watermark(watermark - subtask * self.skew_ms).unwrap();
-            // A restart shifts the ticks of processing-time windows, so these tick in every step.
+            // A restart shifts the timers of processing-time windows, so those cases advance the processing
+            // time in every step.
             if self.case.fires_often || task.next_processing_time().is_some_and(|due| due <= now) {
                 task.processing_time(now).unwrap();
             }
@@ -149,7 +150,8 @@ fn bytes(state: &[StateSegment]) -> usize {
     state.iter().flat_map(|segment| &segment.frames).map(|(_, frame)| frame.len()).sum()
 }
 
-/// The size of the first checkpoint, and the most that one of the next wrote after a few more rows.
+/// Returns the size of the first, full checkpoint, and the most bytes that a later checkpoint wrote after a
+/// few more rows.
 fn checkpoint_bytes(case: &Case) -> (usize, usize) {
     const ROWS: usize = 12_000;
     let retention = Retention { span_ms: ROWS as i64, ttl: Duration::ZERO };
@@ -160,7 +162,8 @@ fn checkpoint_bytes(case: &Case) -> (usize, usize) {
         job.step(&input.batches([ROWS / 12, right_rows], 0), input.now);
     }
     if case.fires_often {
-        // In processing time, the last batch is one slice. Merging it is a change of that size.
+        // With processing-time windows, the last batch forms one slice, and merging that slice changes as
+        // much state as the batch holds. So end with a small batch.
         job.step(&input.batches([SHORT_WINDOW_MS as usize, 0], 0), input.now);
     }
     if case.inputs == Inputs::BuildThenProbe {
@@ -188,8 +191,8 @@ fn checkpoint_bytes(case: &Case) -> (usize, usize) {
 }
 
 #[test]
-fn checkpoint_bytes_follow_the_change_in_operators_with_few_keys() {
-    // Most of this is the fixed cost of a frame for each key and state.
+fn incremental_checkpoint_stays_small_after_few_changes_to_large_keys() {
+    // Most of this limit is the fixed cost of one frame per key and state.
     const MAX_DELTA_BYTES: usize = 20_000;
     const MIN_STATE_BYTES: usize = 4 * MAX_DELTA_BYTES;
 
@@ -257,8 +260,9 @@ fn chains_of_deltas_restore_the_state_of_an_uninterrupted_run() {
     assert!(with_edits >= 20 * (seeds.end - seeds.start), "{with_edits} runs restored edits");
 }
 
-/// In an unaligned checkpoint, the subtasks can be at different watermarks. A rescale then sets some key
-/// groups back, so the reference is a job with the same rescales and with full checkpoints.
+/// In an unaligned checkpoint, the subtasks can be at different watermarks. A rescale then moves the
+/// watermark of some key groups backwards, so the reference is a job with the same rescales and with full
+/// checkpoints.
 fn run_with_skewed_watermarks(case: &Case, seed: u64) {
     let mut random = Random(seed);
     let retention = Retention { span_ms: 400, ttl: Duration::ZERO };

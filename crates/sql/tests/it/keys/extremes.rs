@@ -30,7 +30,7 @@ fn is_rewritten(scripts: &mut Scripts, query: &str) -> bool {
 }
 
 #[test]
-fn random_inequalities_have_the_rows_of_their_final_tables() {
+fn random_inequality_subqueries_over_changelogs_match_the_result_over_final_rows() {
     let seeds = streamkeeper_test_rounds::seeds(12, 1000);
     let mut rewritten = 0;
     for seed in seeds.clone() {
@@ -52,7 +52,7 @@ fn random_inequalities_have_the_rows_of_their_final_tables() {
 }
 
 #[test]
-fn subquery_with_its_primary_key_may_lack_old_rows() {
+fn inequality_subquery_with_a_primary_key_accepts_cdc_events_without_before_images() {
     for seed in streamkeeper_test_rounds::seeds(3, 100) {
         let [mut changing, mut settled] = random_sessions(&mut Random(seed));
         remove_old_rows(&changing, "b");

@@ -20,7 +20,8 @@ fn tables() -> Scripts {
 fn state_is_added_only_where_the_sink_or_an_operator_needs_it() {
     const RANKED: &str = "(SELECT *, ROW_NUMBER() OVER (ORDER BY n) AS r FROM a) WHERE r <= 3";
     const LOOKUP: &str = "JOIN dim FOR SYSTEM_TIME AS OF a.p AS d ON d.id = a.n";
-    // The query, whether it has a materializer, and whether it stores rows for their retractions.
+    // Each case has the query, whether its plan has a sink materializer, and whether it stores rows in order
+    // to retract them.
     let cases = [
         ("id, n FROM a WHERE n > 1", false, false),
         ("n, id FROM dim", false, false),

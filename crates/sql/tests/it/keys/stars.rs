@@ -76,7 +76,7 @@ fn has_multi_join(graph: &JobGraph) -> bool {
 }
 
 #[test]
-fn random_stars_have_the_rows_of_their_final_tables() {
+fn random_star_joins_over_changelogs_match_the_result_over_final_rows() {
     let seeds = streamkeeper_test_rounds::seeds(12, 1000);
     let mut rewritten = 0;
     for seed in seeds.clone() {
@@ -133,7 +133,7 @@ fn final_states(scripts: &mut Scripts, script: &str) -> Vec<String> {
 }
 
 #[test]
-fn random_stars_have_no_state_once_all_rows_are_deleted() {
+fn random_star_joins_have_no_state_once_all_rows_are_deleted() {
     for seed in streamkeeper_test_rounds::seeds(6, 300) {
         let mut random = Random(seed);
         let [mut changing, mut settled] = random_sessions(&mut random);
@@ -234,7 +234,7 @@ fn only_long_chains_of_lookups_by_enforced_keys_become_star_joins() {
 }
 
 #[test]
-fn job_keeps_its_form_of_joins_when_its_ttl_changes() {
+fn job_keeps_its_join_strategy_when_its_ttl_changes() {
     for [first_ttl, later_ttl] in [["0 s", "1 h"], ["1 h", "0 s"]] {
         let mut scripts = tables();
         let with_ttl =

@@ -19,7 +19,7 @@ const MAX_COMBINATIONS: u64 = 12_000;
 #[derive(Clone)]
 struct Relation {
     text: String,
-    /// Roughly.
+    /// The approximate number of rows.
     rows: u64,
 }
 
@@ -142,7 +142,7 @@ impl Generator {
         let kind =
             self.pick(&[",", ",", ",", "JOIN", "JOIN", "LEFT JOIN", "LEFT JOIN", "RIGHT JOIN", "FULL JOIN"]);
         if kind == "," {
-            // One table may connect several that were listed before it.
+            // A table may have join keys with several of the tables before it.
             for other in earlier {
                 if self.one_in(2) {
                     filters.push(self.key(other, alias));

@@ -51,7 +51,8 @@ fn queries() -> Vec<(String, bool)> {
         (format!("SELECT s.id, total FROM {sums} JOIN (SELECT s.* FROM {by_key}) s ON g.a = s.a"), true),
         (format!("SELECT s.id, total FROM {by_key} FULL JOIN {sums} ON g.a = s.a"), false),
         (format!("SELECT s.id, total FROM {by_key} RIGHT JOIN {sums} ON g.a = s.a"), false),
-        // The join lacks rows of a group, repeats them, or has other groups.
+        // The rule does not apply if the join drops or duplicates rows of a group, or yields different
+        // groups.
         (correlated(&filtered_sales, count), false),
         (correlated(&format!("{by_key} AND s.b > p.b"), count), false),
         (correlated(&format!("{by_key} AND s.b = p.b"), count), false),
@@ -60,7 +61,7 @@ fn queries() -> Vec<(String, bool)> {
         (correlated(&by_key, "COUNT(*) FROM sales t WHERE t.b = s.a"), false),
         (correlated(&by_key, "COUNT(*) FROM products t WHERE t.a = s.a"), false),
         (correlated(&by_key.replace("JOIN", "LEFT JOIN"), "COUNT(*) FROM sales t WHERE t.a = s.a"), false),
-        // It would remove no group.
+        // The rule does not apply if the join would filter out no group.
         (correlated("sales s JOIN products p ON s.a = p.id", count), false),
     ]
 }
@@ -79,7 +80,7 @@ fn is_reduced(scripts: &mut Scripts, query: &str) -> bool {
 }
 
 #[test]
-fn only_a_join_with_whole_groups_is_reused() {
+fn group_reduction_applies_only_if_the_join_preserves_whole_groups() {
     let mut scripts = session(0);
     for (query, expected) in queries() {
         assert_eq!(is_reduced(&mut scripts, &query), expected, "{query}");
@@ -97,7 +98,7 @@ fn reused_join_is_built_once_and_not_with_a_ttl() {
 }
 
 #[test]
-fn reduced_aggregations_have_the_same_rows() {
+fn group_reduction_preserves_the_results() {
     for seed in streamkeeper_test_rounds::seeds(2, 200) {
         let mut scripts = session(seed);
         for (query, _) in queries() {

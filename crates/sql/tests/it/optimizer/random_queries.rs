@@ -17,7 +17,8 @@ fn random_queries_have_the_same_rows_with_any_rules() {
     assert!(compared * 2 >= seeds.end - seeds.start, "only {compared} queries had rows");
 }
 
-/// Returns whether the query has rows.
+/// Checks that a random query returns the same rows with and without optimizer rules. Returns whether it has
+/// any rows.
 fn compare(seed: u64) -> bool {
     let is_batch = seed.is_multiple_of(2);
     let mode = if is_batch { "batch" } else { "streaming" };

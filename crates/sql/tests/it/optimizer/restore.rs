@@ -14,14 +14,14 @@ fn replay(scripts: &mut Scripts, graph: &JobGraph) {
     scripts.session.fix_plan(graph.plan_info().unwrap().record.clone()).unwrap();
 }
 
-/// The least specific id of the state of each join. A changed filter leaves it as it is.
+/// The least specific state id of each join, which does not change when a filter changes.
 fn join_states(graph: &JobGraph) -> BTreeSet<String> {
     let joins = graph.meanings.values().filter(|state| state.what.contains("Join("));
     joins.map(|state| state.ids.last().unwrap().clone()).collect()
 }
 
 #[test]
-fn stored_order_survives_changed_statistics() {
+fn stored_join_order_survives_changed_statistics() {
     let mut scripts = star();
     let first = job(&mut scripts, QUERY).graph;
 
@@ -35,7 +35,7 @@ fn stored_order_survives_changed_statistics() {
 }
 
 #[test]
-fn stored_order_survives_a_changed_filter() {
+fn stored_join_order_survives_a_changed_filter() {
     let mut scripts = star();
     let first = job(&mut scripts, QUERY).graph;
     let changed = QUERY.replace("name = 'r1'", "amount = 1 AND sale = 2");

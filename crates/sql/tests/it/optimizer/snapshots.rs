@@ -23,7 +23,7 @@ fn check(rule: &str, query: &str, expected: &Expect) {
 }
 
 #[test]
-fn or_yields_a_key_and_a_filter_for_each_table() {
+fn disjunction_yields_a_join_key_and_a_filter_for_each_table() {
     let query = "SELECT sale FROM sales, products
         WHERE item = product AND amount = 1 AND price = 2 OR product = item AND amount = 3 AND price = 4";
     check(
@@ -63,7 +63,7 @@ fn outer_join_becomes_inner_below_a_filter_or_a_key() {
 }
 
 #[test]
-fn filter_on_a_key_reaches_all_tables_of_its_class() {
+fn filter_on_a_join_key_is_propagated_to_all_equated_columns() {
     let query = "SELECT sale FROM (SELECT * FROM regions WHERE region IN (7, 8))
         JOIN customers ON region = home LEFT JOIN sales ON home = amount";
     check(
@@ -151,7 +151,7 @@ fn consumers_of_a_view_filter_one_join() {
 }
 
 #[test]
-fn hint_and_flinks_key_keep_the_written_order() {
+fn hint_or_disabled_join_reorder_preserves_the_written_join_order() {
     let mut scripts = star();
     let mut tables = |script: &str| {
         let query =
@@ -170,7 +170,7 @@ fn hint_and_flinks_key_keep_the_written_order() {
 }
 
 #[test]
-fn unknown_rule_is_rejected_with_the_known_ones() {
+fn unknown_rule_error_lists_the_known_rules() {
     star().fails(
         "SET 'table.optimizer.disabled-rules' = 'joins'",
         "`joins` is not a rule; the rules are disjunctions",

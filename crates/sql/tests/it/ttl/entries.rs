@@ -178,7 +178,7 @@ fn nullable(value: Option<i64>) -> String {
     value.map_or("null".to_owned(), |value| value.to_string())
 }
 
-/// `has_duplicates` has an element for each input. The net changes of each batch must be the model's.
+/// Checks that the net changes of each batch match the model. `has_duplicates` has an element for each input.
 fn check<O: Operator<RecordBatch, RecordBatch> + 'static>(
     changelog: bool,
     has_duplicates: &[bool],

@@ -159,7 +159,7 @@ fn rows_that_wait_for_the_watermark_do_not_expire() {
 }
 
 #[test]
-fn a_conflict_is_reported_after_its_ttl() {
+fn primary_key_conflict_is_still_reported_after_the_ttl_has_passed() {
     let mut conflicts =
         open_at(0, ConflictResolver::new(&columns(), &[0], OnConflict::Error).with_ttl(TTL), &[]);
     conflicts.push(0, row(1)).unwrap();
@@ -170,7 +170,7 @@ fn a_conflict_is_reported_after_its_ttl() {
 }
 
 #[test]
-fn a_frame_that_is_a_time_interval_has_no_ttl() {
+fn ttl_does_not_apply_to_an_over_frame_bounded_by_a_time_interval() {
     let mut over = open_at(0, timed_over(true, false, Bound::Offset(-1_000), TTL), &[]);
     for time in [1, 2] {
         over.push(0, row(time)).unwrap();

@@ -64,7 +64,7 @@ const PLAIN: Case = Case { inputs: 1, changelog: false, renewal: Renewal::EveryR
 /// The rows of a key whose state has not expired, and when each of its TTLs was renewed.
 #[derive(Default)]
 struct Log {
-    /// The step, which is also the event time; the input; the row.
+    /// Each row with its step, which is also its event time, and its input index.
     rows: Vec<(i64, usize, RecordBatch)>,
     renewed: [i64; 2],
     /// The processing time of each step.
@@ -72,7 +72,8 @@ struct Log {
 }
 
 impl Log {
-    /// What an operator without a TTL emits for the next row. Also returns whether any state had expired.
+    /// Replays the unexpired rows through an operator without a TTL, and returns its output for the new row.
+    /// Also returns whether any state had expired.
     fn next(
         &mut self,
         case: Case,
@@ -185,7 +186,7 @@ fn check<O: Operator<RecordBatch, RecordBatch> + 'static>(case: Case, make: impl
     let mut incremental = 0;
     for seed in 0..SEEDS {
         let random = &mut Random(seed);
-        // With one byte, keys are spilled whenever they can be, and restores are lazy.
+        // With a memory limit of one byte, keys are spilled whenever possible, and restores are lazy.
         let memory = StateMemory::new([usize::MAX, 1][seed as usize % 2], std::env::temp_dir()).into();
         let clock = Arc::new(ManualClock::new(1_000_000));
         let mut job = Job { make: &make, clock: clock.clone(), memory, tasks: Vec::new() };
