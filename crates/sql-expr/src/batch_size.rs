@@ -21,7 +21,7 @@ const MAX_BATCH_ROWS: usize = 8192;
 /// gives large batches.
 pub(crate) const NARROW_ROW_BYTES: usize = 16 << 10;
 
-/// Arrow's offsets have 32 bits.
+/// The maximum size of one array's data, because Arrow's offsets have 32 bits.
 const MAX_ALLOCATION_BYTES: usize = i32::MAX as usize;
 
 const OFFSET_BYTES: usize = size_of::<i32>();
@@ -45,7 +45,7 @@ fn offsets(array: &dyn Array) -> Option<(&[i32], Option<&dyn Array>)> {
     })
 }
 
-/// The bytes of a copy of consecutive values. The cost does not depend on their number.
+/// The size in bytes of a copy of the values in `rows`, computed in constant time.
 pub(crate) fn range_bytes(array: &dyn Array, rows: Range<usize>) -> usize {
     if let Some((offsets, elements)) = offsets(array) {
         let within = offsets[rows.start] as usize..offsets[rows.end] as usize;
@@ -60,18 +60,19 @@ pub(crate) fn range_bytes(array: &dyn Array, rows: Range<usize>) -> usize {
     }
 }
 
-/// The bytes of a copy of all values.
+/// The size in bytes of a copy of the array's values.
 pub fn array_bytes(array: &ArrayRef) -> usize {
     range_bytes(array.as_ref(), 0..array.len())
 }
 
-/// The bytes of a copy of one row; 0 for a row beyond the columns, which stands for NULLs.
+/// The size in bytes of a copy of one row. An out-of-range index stands for a row of NULLs, of size 0.
 pub fn row_bytes(columns: &[ArrayRef], row: usize) -> usize {
     let present = columns.iter().filter(|column| row < column.len());
     present.map(|column| range_bytes(column.as_ref(), row..row + 1)).sum()
 }
 
-/// The bytes of a copy of the values at `rows`, which may repeat. Rows beyond the array stand for NULL.
+/// The size in bytes of a copy of the values at `rows`, which may repeat. An out-of-range index stands for
+/// NULL.
 pub(crate) fn selected_bytes(array: &dyn Array, rows: &[u32]) -> usize {
     let length = array.len();
     let present = rows.iter().map(|row| *row as usize).filter(|row| *row < length);
@@ -107,8 +108,8 @@ fn widest_value(array: &dyn Array, rows: Range<usize>) -> usize {
     }
 }
 
-/// Divides `0..rows` into the ranges of batches. `bytes` measures a row, and `widest` is an upper bound of
-/// its results; it is called only if that is above [`NARROW_ROW_BYTES`].
+/// Splits `0..rows` into batch-sized ranges. `bytes` returns the size of a row, and `widest` is an upper
+/// bound of those sizes. `bytes` is called only if `widest` exceeds [`NARROW_ROW_BYTES`].
 pub fn ranges(
     rows: usize,
     widest: usize,
@@ -127,11 +128,17 @@ pub fn ranges(
             };
             (start..last).find(overflows).unwrap_or(last)
         };
-        (start < end).then(|| std::mem::replace(&mut start, end)..end)
+        if start >= end {
+            return None;
+        }
+
+        let range = start..end;
+        start = end;
+        Some(range)
     })
 }
 
-/// [`ranges`] of rows whose sizes are known.
+/// Like [`ranges`], but takes the size of each row.
 pub fn ranges_of(bytes: &[usize]) -> impl Iterator<Item = Range<usize>> {
     ranges(bytes.len(), bytes.iter().copied().max().unwrap_or(0), |row| bytes[row])
 }
@@ -180,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_cover_all_rows_within_both_bounds() {
+    fn ranges_cover_all_rows_within_the_row_and_byte_limits() {
         let widths = [0, 10, 1_500, NARROW_ROW_BYTES + 1, MAX_BATCH_BYTES / 2, 3 * MAX_BATCH_BYTES];
         for (usual, rare) in widths.into_iter().flat_map(|usual| widths.map(|rare| (usual, rare))) {
             let bytes: Vec<_> = (0..20_000).map(|row| if row % 9_001 == 5 { rare } else { usual }).collect();

@@ -29,8 +29,7 @@ pub fn take_rows(columns: &[ArrayRef], rows: &[u32]) -> OperatorResult<Vec<Array
     columns.iter().map(|column| Ok(take(column, &indices)?)).collect()
 }
 
-/// Copies the values at `places`, each the index of one of `arrays` and a row of it, after reserving the
-/// memory.
+/// Reserves memory and copies the values at `places`, each a pair of an index into `arrays` and a row.
 pub fn gather_from(arrays: &[&ArrayRef], places: &[(usize, usize)]) -> OperatorResult<ArrayRef> {
     let arrays: Vec<&dyn Array> = arrays.iter().map(|array| array.as_ref()).collect();
     let bytes = match arrays.first().and_then(|array| array.data_type().primitive_width()) {
@@ -41,8 +40,8 @@ pub fn gather_from(arrays: &[&ArrayRef], places: &[(usize, usize)]) -> OperatorR
     Ok(interleave(&arrays, places)?)
 }
 
-/// Arrow's `take`, except that it allocates no more than the result needs. For lists and maps Arrow allocates
-/// the average value once per index, which is gigabytes when one huge value stands beside a repeated one.
+/// Like Arrow's `take`, but allocates only as much as the result needs. For lists and maps, Arrow allocates
+/// the average value size once per index, which can be gigabytes if the array also holds one huge value.
 pub fn take(array: &ArrayRef, indices: &UInt32Array) -> Result<ArrayRef, ArrowError> {
     let estimate = || (array_bytes(array) / array.len().max(1)).saturating_mul(indices.len());
     if !array.data_type().is_nested() || estimate() <= 2 * MAX_BATCH_BYTES {

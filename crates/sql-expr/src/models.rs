@@ -54,7 +54,7 @@ pub struct Prediction {
     pub asking: PredictOptions,
 }
 
-/// The models of a session, by name. A copy is cheap.
+/// The models of a session, by name. Cloning is cheap.
 #[derive(Debug, Clone, Default)]
 pub struct Models {
     named: Arc<BTreeMap<String, Arc<Model>>>,

@@ -23,7 +23,7 @@ pub enum Condition {
     Of(Expression),
 }
 
-/// An expression whose columns are references to the rows of a match.
+/// An expression whose input columns are values read from the rows of a match.
 #[derive(Debug, Clone)]
 pub struct Expression {
     pub expr: ScalarExpr,
@@ -31,7 +31,7 @@ pub struct Expression {
 }
 
 impl Pattern {
-    /// All columns that are read.
+    /// Mutable references to the positions of all input columns that are read.
     pub fn columns_mut(&mut self) -> Vec<&mut usize> {
         let mut columns = Vec::new();
         let mut reads: Vec<&mut MatchReference> = Vec::new();
@@ -102,7 +102,7 @@ pub enum MatchValue {
     Last {
         /// The column's position in the input.
         column: usize,
-        /// Rows before the last.
+        /// The number of rows before the last.
         offset: u64,
     },
     /// An aggregate.

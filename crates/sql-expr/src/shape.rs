@@ -20,7 +20,8 @@ impl Shape {
         if self.key.is_empty() { (0..self.columns.len()).collect() } else { self.key.clone() }
     }
 
-    /// Whether a table of this shape can serve a reader of these columns of the `old` shape.
+    /// Whether a table of this shape is compatible with a reader of `columns` of the `old` shape: the key is
+    /// the same, and those columns still exist with their types.
     #[doc(hidden)]
     pub fn serves(&self, old: &Self, columns: &[usize]) -> bool {
         let wanted = old.wanted(columns);

@@ -11,23 +11,24 @@ use crate::expr::{EvalContext, ExprRef, ScalarExpr};
 use crate::udf::UserFunction;
 use crate::udf::built_in::BuiltInAggregate;
 
-/// How a row's windows follow from its event time. All sizes in milliseconds; windows are `[start, end)`.
+/// How rows are assigned to windows by event time. All sizes are in milliseconds, and windows are
+/// `[start, end)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WindowKind {
     /// Fixed windows: `[offset + n * size, offset + (n + 1) * size)`.
     Tumble {
         /// The window size.
         size_ms: i64,
-        /// Shift of all windows.
+        /// The offset of the window boundaries.
         offset_ms: i64,
     },
     /// Windows of length `size` that start every `slide`.
     Hop {
-        /// Distance between starts.
+        /// The distance between the starts of consecutive windows.
         slide_ms: i64,
         /// The window size.
         size_ms: i64,
-        /// Shift of all windows.
+        /// The offset of the window boundaries.
         offset_ms: i64,
     },
     /// Windows that share a start every `max_size` and grow by `step`; `max_size % step == 0`.
@@ -36,10 +37,10 @@ pub enum WindowKind {
         step_ms: i64,
         /// The size of the largest window.
         max_size_ms: i64,
-        /// Shift of all windows.
+        /// The offset of the window boundaries.
         offset_ms: i64,
     },
-    /// Windows closed by `gap` without a row of the same key.
+    /// Windows that close after `gap` passes without a row of the same key.
     Session {
         /// The maximum gap between consecutive rows of a session.
         gap_ms: i64,
@@ -106,7 +107,7 @@ pub struct AggregateCall {
 }
 
 impl AggregateCall {
-    /// The function that [`Self::of_user`] stands for, if it is not a UDF.
+    /// The built-in aggregate that [`Self::of_user`] wraps, or `None` for an actual UDF.
     #[doc(hidden)]
     pub fn built_in(&self) -> Option<BuiltInAggregate> {
         self.of_user.as_ref()?.evaluation.built_in()
@@ -151,7 +152,8 @@ pub struct WindowAggregateSpec {
 pub struct WindowTableFunctionSpec {
     /// Columns of the input.
     pub input: Vec<Field>,
-    /// The windows: `TimeColumn`. Session windows are computed per `keys`, at the watermark.
+    /// The window definition, always a `TimeColumn`. Session windows are computed per `keys`, when the
+    /// watermark passes them.
     pub window: WindowInput,
     /// `PARTITION BY` of a session window.
     pub keys: Vec<usize>,
@@ -159,7 +161,7 @@ pub struct WindowTableFunctionSpec {
     pub output: Vec<Field>,
 }
 
-/// One end of the frame of rows that OVER aggregates for a row.
+/// The start or the end of an OVER window's frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bound {
     /// The partition's first row, or its last.
@@ -169,7 +171,7 @@ pub enum Bound {
     Offset(i64),
 }
 
-/// The rows that OVER aggregates for a row.
+/// The frame of an OVER window: the rows that are aggregated for each row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Frame {
     /// True for `ROWS`, whose bounds count rows. False for `RANGE`, whose bounds are distances (milliseconds
@@ -191,18 +193,19 @@ pub struct ExtendedFrame {
     pub exclusion: FrameExclusion,
 }
 
-/// What the offsets of an [`ExtendedFrame`] count.
+/// The unit of an [`ExtendedFrame`]'s offsets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[doc(hidden)]
 pub enum FrameUnits {
     Rows,
     /// Peer groups.
     Groups,
-    /// Distances, as in [`Frame`]. Any offset from a NULL reaches exactly its peers.
+    /// Distances between sort key values, as in [`Frame`]. If the key is NULL, any offset covers exactly the
+    /// row's peers.
     Range,
-    /// Distances that have no fixed length, such as months. The window has three more sort keys, which are
-    /// functions of the first and have one type: its value, and the values at the frame's start and end. An
-    /// offset has only its sign.
+    /// Distances that have no fixed length, such as months. The window has three extra sort keys of one type,
+    /// computed from the first key: its value, and the values at the frame's start and end. Only the sign of
+    /// an offset is meaningful.
     ComputedRange,
 }
 
@@ -255,8 +258,8 @@ pub struct SortKey {
     pub column: usize,
     /// Whether the order is descending.
     pub descending: bool,
-    /// NULLs come first. Flink: first for `ASC`, last for `DESC` (NULL is the smallest value), unless said
-    /// otherwise.
+    /// Whether NULLs come first. By default, Flink treats NULL as the smallest value: first for `ASC`, last
+    /// for `DESC`.
     pub nulls_first: bool,
 }
 
@@ -267,7 +270,7 @@ pub struct SortKey {
 pub struct WindowRankSpec {
     /// Columns of the input.
     pub input: Vec<Field>,
-    /// Partition columns without the window's.
+    /// The partition columns, excluding the window columns.
     pub partition: Vec<usize>,
     /// Index of `window_start`.
     pub window_start: usize,
@@ -288,13 +291,13 @@ pub struct WindowRankSpec {
 /// The kinds of join.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JoinKind {
-    /// Matches only.
+    /// Emits only matching pairs.
     Inner,
-    /// All left rows.
+    /// Also emits unmatched left rows.
     Left,
-    /// All right rows.
+    /// Also emits unmatched right rows.
     Right,
-    /// All rows.
+    /// Also emits the unmatched rows of both inputs.
     Full,
     /// Left rows with a match.
     Semi,
@@ -312,7 +315,8 @@ pub enum JoinSide {
     Right,
 }
 
-/// What all joins share. Output: left columns, right columns (Semi and Anti: left only).
+/// The parameters common to all joins. The output has the left columns, followed by the right columns except
+/// in semi and anti joins.
 #[derive(Debug, Clone)]
 pub struct JoinSpec {
     /// The join type.
@@ -334,24 +338,24 @@ pub struct JoinSpec {
 /// Join of two inputs that carry windows: rows of equal window and key, when the window closes. Insert-only.
 #[derive(Debug, Clone)]
 pub struct WindowJoinSpec {
-    /// Keys (without the windows), condition, output.
+    /// The keys (excluding the window columns), the condition and the output columns.
     pub join: JoinSpec,
-    /// `(window_start, window_end)` of the left.
+    /// The positions of `window_start` and `window_end` in the left input.
     pub left_window: (usize, usize),
-    /// `(window_start, window_end)` of the right.
+    /// The positions of `window_start` and `window_end` in the right input.
     pub right_window: (usize, usize),
 }
 
 /// Interval join: `left_time - right_time` in `[lower_ms, upper_ms]`, both inclusive. Inputs are insert-only.
-/// Holds back the watermark, and emits the NULL row of an outer join when the row can find no partner any
-/// more.
+/// The operator holds back the watermark. An outer join emits a NULL-padded row once the row can no longer
+/// find a match.
 #[derive(Debug, Clone)]
 pub struct IntervalJoinSpec {
-    /// Keys, condition, output.
+    /// The keys, the condition and the output columns.
     pub join: JoinSpec,
-    /// The left's event-time column.
+    /// The event-time column of the left input.
     pub left_time: usize,
-    /// The right's event-time column.
+    /// The event-time column of the right input.
     pub right_time: usize,
     /// Smallest `left_time - right_time`.
     pub lower_ms: i64,
@@ -363,13 +367,13 @@ pub struct IntervalJoinSpec {
 /// is then joined with the version of its key that was valid at that time.
 #[derive(Debug, Clone)]
 pub struct TemporalJoinSpec {
-    /// Keys, condition, output.
+    /// The keys, the condition and the output columns.
     pub join: JoinSpec,
-    /// The left has a row-kind column; then so has the output, with the same kinds.
+    /// Whether the left input has a row-kind column. If so, the output has one too, with the same row kinds.
     pub left_changelog: bool,
     /// Whether the right input has a row-kind column. `-D` ends a version, and `-U` is ignored.
     pub right_changelog: bool,
-    /// The left's event-time column.
+    /// The event-time column of the left input.
     pub left_time: usize,
     /// The right column that holds the start time of each version.
     pub right_time: usize,
@@ -395,7 +399,7 @@ pub struct LookupJoinSpec {
 /// Regular join: stores both inputs; consumes and produces changelogs.
 #[derive(Debug, Clone)]
 pub struct RegularJoinSpec {
-    /// Keys, condition, output.
+    /// The keys, the condition and the output columns.
     pub join: JoinSpec,
     /// The left input has a row-kind column.
     pub left_changelog: bool,
@@ -420,8 +424,8 @@ pub struct GroupAggregateSpec {
     pub input_changelog: bool,
     /// The consumer needs `-U` rows.
     pub emit_update_before: bool,
-    /// Columns of the output without row kind. No aggregates: `SELECT DISTINCT`, which is insert-only on such
-    /// input.
+    /// The output columns, without the row kind. With no aggregates this is `SELECT DISTINCT`, which is
+    /// insert-only if its input is.
     pub output: Vec<Field>,
     /// The output has a row-kind column.
     pub output_changelog: bool,
@@ -445,7 +449,7 @@ pub struct UnnestSpec {
     pub changelog: bool,
 }
 
-/// Projection and filter in one. Keeps the row-kind column where there is one.
+/// A combined projection and filter. It preserves the row-kind column, if there is one.
 #[derive(Debug, Clone)]
 pub struct CalcSpec {
     /// The source expressions, if they read the configuration or the watermark. `filter` and `projection` are
@@ -453,7 +457,7 @@ pub struct CalcSpec {
     pub live: Option<Arc<LiveCalc>>,
     /// The filter. Rows for which it is not true are dropped.
     pub filter: Option<ExprRef>,
-    /// The output columns; `None`: all input columns as they are.
+    /// The output columns. `None` forwards all input columns unchanged.
     pub projection: Option<Vec<ExprRef>>,
     /// Columns of the output.
     pub output: Vec<Field>,

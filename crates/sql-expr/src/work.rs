@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 static STEPS: AtomicU64 = AtomicU64::new(0);
 
-/// Adds to the count. It compiles to nothing in a release build.
+/// Adds `steps` to the global step count. It compiles to nothing in a release build.
 #[inline]
 pub fn count(steps: usize) {
     if cfg!(debug_assertions) {

@@ -473,12 +473,12 @@ impl Binder<'_> {
             ));
         }
         let bound = build(&name, args, span)?;
-        Ok(if self.ctx.functions.parses_only_millis { super::infer::parsing_millis(bound) } else { bound })
+        Ok(if self.ctx.functions.parses_only_millis { super::infer::limit_to_millis(bound) } else { bound })
     }
 }
 
-/// The names that lead to the least deeply nested field `name` of a ROW, if only one field is that deep. As
-/// in Flink, `r.city` is short for `r.address.city`.
+/// The path to the least deeply nested field called `name` in a ROW. Returns `None` if there is none, or
+/// several at that depth. As in Flink, `r.city` is short for `r.address.city`.
 fn path_to_field(row: &streamkeeper_types::schema::DataType, name: &str) -> Option<Vec<String>> {
     let mut level = vec![(Vec::new(), row)];
     while !level.is_empty() {

@@ -6,7 +6,7 @@
 //! kernel whose result is linear in them. Other kernels ask with [`allow`] or [`push`] before they allocate.
 //!
 //! When a batch exceeds [`SLICE_BYTES`], the [`Slicer`] evaluates it again in smaller slices. An evaluation
-//! that cannot be repeated (one row, or after [`pin`]) may grow to [`MAX_BYTES`], if memory can be reserved.
+//! that cannot be repeated (one row, or after [`forbid_retry`]) may grow to [`MAX_BYTES`], if memory can be reserved.
 //!
 //! Invariant: once a request is denied, the evaluation fails, whatever the kernel returns. A kernel may
 //! therefore give up by returning `None`.
@@ -23,7 +23,7 @@ use super::EvalError;
 use crate::batch_size::MAX_BATCH_BYTES;
 use crate::planning;
 
-/// The budget for the values of a slice of several rows.
+/// The memory budget for evaluating a slice that has several rows.
 const SLICE_BYTES: usize = 2 * MAX_BATCH_BYTES;
 
 /// The budget of an evaluation that cannot be sliced. It equals PostgreSQL's limit on a value.
@@ -32,7 +32,7 @@ const MAX_BYTES: usize = 1 << 30;
 /// Memory that is reserved per byte of budget: buffers double as they grow, and results are copied.
 const RESERVATION_FACTOR: usize = 4;
 
-/// Loop iterations that scan fewer bytes are not worth a [`poll`].
+/// The minimum number of bytes that a loop iteration must scan for [`poll`] to count it.
 const MIN_POLLED_BYTES: usize = 256;
 
 /// Scanned bytes that count as one step of planning.
@@ -46,7 +46,7 @@ enum StopReason {
 }
 
 struct Budget {
-    /// Open frames. Nothing is counted outside of a frame.
+    /// The number of open frames. Memory is accounted only inside a frame.
     depth: usize,
     used: usize,
     peak: usize,
@@ -86,7 +86,7 @@ impl Budget {
                 MAX_BYTES >> 20
             )))));
         }
-        // With slack, so that a growing value does not read the system's limits at every step.
+        // Reserve 25% extra, so that a growing value does not query the system's limits at every step.
         let granted = MAX_BYTES.min(self.peak + self.peak / 4);
         self.reservation = None;
         let reservation = Reservation::new(granted.saturating_mul(RESERVATION_FACTOR), "the expression");
@@ -113,8 +113,8 @@ impl Budget {
     }
 }
 
-/// The evaluation of one node of an expression. What its operands retain stays charged until the node
-/// replaces it with its own result.
+/// The memory accounting for one expression node. The results of its operands stay charged until the node
+/// replaces them with its own result.
 pub(super) struct Frame {
     /// The bytes that were in use when the frame was opened.
     base: usize,
@@ -128,7 +128,7 @@ impl Frame {
         })
     }
 
-    /// Charges `bytes` in place of all that was charged within the frame, and checks for cancellation.
+    /// Replaces this frame's charge with `bytes`, and checks for cancellation.
     pub(super) fn retain(&self, bytes: usize) -> Result<(), EvalError> {
         BUDGET.with_borrow_mut(|budget| {
             budget.used = self.base;
@@ -151,7 +151,7 @@ impl Drop for Frame {
     }
 }
 
-/// Asks whether the running kernel may hold `bytes` in total, beside its arguments.
+/// Requests memory for the running kernel: `bytes` in total, not counting its arguments.
 ///
 /// # Errors
 /// When this or an earlier request was denied.
@@ -162,17 +162,17 @@ pub(super) fn require(bytes: usize) -> Result<(), EvalError> {
     })
 }
 
-/// [`require`] for kernels that give up with `None`.
+/// Like [`require`], but returns `None` if the request is denied.
 pub(super) fn allow(bytes: usize) -> Option<()> {
     require(bytes).ok()
 }
 
-/// The bytes that the running kernel may hold without asking.
+/// The number of bytes that the running kernel may allocate without a further request.
 pub(super) fn available() -> usize {
     BUDGET.with_borrow(|budget| budget.granted.saturating_sub(budget.used))
 }
 
-/// Appends to a string that may grow without bound. It asks only when the buffer has to grow.
+/// Appends to a string within the memory budget, which is checked only when the buffer has to grow.
 #[inline]
 pub(super) fn push(out: &mut String, text: &str) -> Option<()> {
     if text.len() > out.capacity() - out.len() {
@@ -182,8 +182,9 @@ pub(super) fn push(out: &mut String, text: &str) -> Option<()> {
     Some(())
 }
 
-/// Called by a kernel with superlinear running time, once per iteration that scans up to `bytes`. `None`: the
-/// task was cancelled. Constant folding cannot be cancelled, so there the iterations count as planning steps.
+/// Checks for cancellation, and returns `None` if the task was cancelled. A kernel with superlinear running
+/// time calls this once per iteration that scans up to `bytes`. Constant folding cannot be cancelled, so
+/// there the iterations count as planning steps.
 #[inline]
 pub(super) fn poll(bytes: usize) -> Option<()> {
     if bytes < MIN_POLLED_BYTES {
@@ -197,7 +198,7 @@ pub(super) fn poll(bytes: usize) -> Option<()> {
 }
 
 /// Forbids repeating the current evaluation, because it has a side effect: a UDF call, or a seeded `RAND`.
-pub(super) fn pin() {
+pub(super) fn forbid_retry() {
     BUDGET.with_borrow_mut(|budget| budget.may_split = false);
 }
 
@@ -257,8 +258,8 @@ impl Slicer {
     }
 }
 
-/// Charges the growth of a batch by a projection in place of the values that `project` has computed. Columns
-/// that are selected many times share their buffers only until the next operator copies them.
+/// Runs `project`, and then charges only the batch's `growth` instead of the computed values. Columns that
+/// are selected many times share their buffers only until the next operator copies them.
 pub fn charge_growth<T>(
     project: impl FnOnce() -> Result<T, EvalError>,
     growth: impl FnOnce(&T) -> usize,

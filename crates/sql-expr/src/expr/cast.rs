@@ -129,7 +129,7 @@ pub(crate) fn cast_array(
     cast_numbers(array, from, to)
 }
 
-/// Integers or decimals as strings of any length.
+/// Formats integers or decimals as strings, without a length limit.
 fn exact_number_strings(array: &ArrayRef, from: &TypeKind) -> Result<ArrayRef, EvalError> {
     let expected_bytes = array.len() * 8;
     if let TypeKind::Decimal { scale, .. } = *from {
@@ -343,13 +343,13 @@ fn epoch_days(date: NaiveDate) -> i32 {
     (date - NaiveDate::default()).num_days() as i32
 }
 
-/// The instant of a local time.
+/// Converts a local time in the session time zone to an instant.
 fn to_instant(local: NaiveDateTime, ctx: &EvalContext) -> Option<NaiveDateTime> {
     let ms = local.and_utc().timestamp_millis();
     local.checked_sub_signed(TimeDelta::milliseconds(ms - ctx.time_zone.first_instant(ms)))
 }
 
-/// Timestamps of type `kind`, truncated to its precision.
+/// Builds a timestamp array of type `kind`, truncating the values to its precision.
 pub(super) fn timestamp_array(
     values: impl Iterator<Item = Option<NaiveDateTime>>,
     kind: &TypeKind,
@@ -476,8 +476,8 @@ fn cast_numbers(array: &ArrayRef, from: &DataType, to: &DataType) -> Result<Arra
     match (&from.kind, &to.kind) {
         (TypeKind::Decimal { precision, scale }, TypeKind::Float | TypeKind::Double) => {
             let divisor = pow10(u32::from(*scale)) as f64;
-            // Flink divides up to a precision of 18, and rounds correctly above it. The division also rounds
-            // correctly if both operands are exact.
+            // Up to a precision of 18, Flink uses floating-point division. Above that it rounds correctly, as
+            // the division also does if both operands are exact doubles.
             let convert = |v: i128| match *precision <= 18 || (v.unsigned_abs() <= 1 << 53 && *scale <= 22) {
                 true => Some(v as f64 / divisor),
                 false => format!("{v}e-{scale}").parse().ok(),

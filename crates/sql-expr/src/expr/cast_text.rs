@@ -14,12 +14,12 @@ use streamkeeper_types::text::number::{write_f32, write_f64};
 use super::temporal::{civil_from_days, days_in_month, timestamp_at};
 use crate::zone::Zone;
 
-/// `Double.toString` of Java.
+/// Formats a DOUBLE as Java's `Double.toString` does.
 pub(crate) fn double_text(value: f64) -> String {
     ascii(|out| write_f64(value, out))
 }
 
-/// `Float.toString` of Java.
+/// Formats a FLOAT as Java's `Float.toString` does.
 pub(crate) fn float_text(value: f32) -> String {
     ascii(|out| write_f32(value, out))
 }
@@ -30,7 +30,7 @@ fn ascii(write: impl FnOnce(&mut Vec<u8>)) -> String {
     String::from_utf8(bytes).unwrap_or_default()
 }
 
-/// A DECIMAL with all digits of its scale.
+/// Formats a DECIMAL with exactly `scale` decimal places.
 pub(crate) fn decimal_text(value: i128, scale: u32) -> String {
     let digits = value.unsigned_abs().to_string();
     let sign = if value < 0 { "-" } else { "" };
@@ -48,7 +48,7 @@ fn year_text(year: i64) -> String {
     [1000, 100, 10, 1].map(|unit| char::from((i64::from(b'0') + year / unit % 10) as u8)).iter().collect()
 }
 
-/// A timestamp with exactly `precision` digits after the point.
+/// Formats a timestamp with exactly `precision` fractional digits.
 pub(crate) fn timestamp_text(value: NaiveDateTime, precision: u8) -> String {
     let mut text = year_text(i64::from(value.year()));
     text.push_str(&value.format("-%m-%d %H:%M:%S").to_string());
@@ -60,7 +60,7 @@ pub(crate) fn timestamp_text(value: NaiveDateTime, precision: u8) -> String {
     text
 }
 
-/// An INTERVAL DAY TO SECOND, `+1 02:03:04.500`.
+/// Formats an INTERVAL DAY TO SECOND, such as `+1 02:03:04.500`.
 pub(crate) fn day_time_text(milliseconds: i64) -> String {
     let ms = milliseconds.unsigned_abs();
     let s = ms / 1000;
@@ -71,7 +71,7 @@ pub(crate) fn day_time_text(milliseconds: i64) -> String {
     format!("{sign}{d} {h:02}:{m:02}:{:02}.{:03}", s % 60, ms % 1000)
 }
 
-/// An INTERVAL YEAR TO MONTH, `+1-02`.
+/// Formats an INTERVAL YEAR TO MONTH, such as `+1-02`.
 pub(crate) fn year_month_text(months: i32) -> String {
     let m = months.unsigned_abs();
     format!("{}{}-{:02}", if months < 0 { '-' } else { '+' }, m / 12, m % 12)
@@ -94,7 +94,7 @@ pub fn shown(array: &ArrayRef, data_type: &DataType, row: usize, zone: Zone) -> 
     Some(value_text(array, data_type, row, zone))
 }
 
-/// One value as text; `NULL` when it is null.
+/// Formats one value as text, or as `NULL` if it is null.
 pub(crate) fn value_text(array: &ArrayRef, data_type: &DataType, row: usize, zone: Zone) -> String {
     if array.is_null(row) {
         return "NULL".into();
@@ -161,7 +161,7 @@ pub(crate) fn date_text(days: i32) -> String {
     format!("{}-{month:02}-{day:02}", year_text(year))
 }
 
-/// `10:11:12`, with `precision` digits after the point.
+/// Formats a time, such as `10:11:12`, with `precision` fractional digits.
 pub(crate) fn time_text(ms: i32, precision: u8) -> String {
     let s = ms / 1000;
     let mut text = format!("{:02}:{:02}:{:02}", s / 3600, s / 60 % 60, s % 60);
@@ -205,7 +205,7 @@ pub(crate) fn parse_timestamp(text: &str) -> Option<NaiveDateTime> {
     parse_canonical_timestamp(text.as_bytes()).or_else(|| parse_lenient_timestamp(text))
 }
 
-/// `yyyy-MM-dd HH:mm:ss[.fraction]`, with all fields in range.
+/// Parses `yyyy-MM-dd HH:mm:ss[.fraction]` if all fields are in range.
 fn parse_canonical_timestamp(text: &[u8]) -> Option<NaiveDateTime> {
     let number = |digits: &[u8]| {
         digits.iter().try_fold(0, |n, digit| digit.is_ascii_digit().then(|| n * 10 + u32::from(digit - b'0')))
@@ -267,7 +267,7 @@ pub fn parse_decimal(text: &str, scale: u32) -> Option<i128> {
     if !digits.bytes().all(|b| b.is_ascii_digit()) {
         return None;
     }
-    // The point sits `keep` digits from the left of `digits` once scaled.
+    // After scaling, the decimal point follows the first `keep` digits.
     let keep = i64::try_from(whole.len()).ok()? + i64::from(exponent) + i64::from(scale);
     if keep < 0 || digits.bytes().all(|b| b == b'0') {
         return Some(0);

@@ -24,11 +24,12 @@ const CLOCK_FUNCTIONS: [&str; 8] = [
     "UNIX_TIMESTAMP",
 ];
 
-/// The search for the time at which a bound reaches a value looks this far ahead.
+/// How far ahead [`ClockBound::reaches`] searches.
 const SEARCH_HORIZON_MS: i64 = 3_600_000;
 
-/// A bound is sampled from this time on, at these two steps. The first covers all times of day, and exceeds
-/// the hour by which local time goes back. The second covers several years.
+/// The start time for sampling a bound at each of [`SAMPLE_STEPS_MS`]. The first step covers all times of
+/// day, and exceeds the hour by which local time goes back when daylight saving time ends. The second covers
+/// several years.
 const SAMPLES_FROM_MS: i64 = 1_700_000_000_000;
 const SAMPLE_STEPS_MS: [i64; 2] = [25_997_123, 3_200_000_000];
 const SAMPLES: i64 = 40;
@@ -53,8 +54,8 @@ impl ScalarExpr {
     }
 }
 
-/// The values of an array of timestamps, dates or integers, as numbers in the same order. NULLs are
-/// arbitrary.
+/// Converts timestamps, dates or integers to `i64` values that sort in the same order. The result for a NULL
+/// is arbitrary.
 pub fn ordinals(array: &dyn Array) -> OperatorResult<Vec<i64>> {
     let data = array.to_data();
     match array.data_type().primitive_width() {
@@ -64,12 +65,12 @@ pub fn ordinals(array: &dyn Array) -> OperatorResult<Vec<i64>> {
     }
 }
 
-/// A compiled bound.
+/// A compiled expression that depends only on the current time, such as the bound of a temporal filter.
 #[derive(Debug, Clone)]
 pub struct ClockBound(pub ExprRef);
 
 impl ClockBound {
-    /// The [ordinal](ordinals) of its value at a given time.
+    /// Evaluates the bound at the time `now_ms`, and returns the value's [ordinal](ordinals).
     pub fn at(&self, now_ms: i64) -> OperatorResult<i64> {
         let options = RecordBatchOptions::new().with_row_count(Some(1));
         let row = RecordBatch::try_new_with_options(Arc::new(Schema::empty()), Vec::new(), &options)?;
@@ -82,13 +83,18 @@ impl ClockBound {
         }
     }
 
-    /// The first time after `now_ms` at which the bound is at least `value`, or else the end of the search.
+    /// The first time after `now_ms` at which the bound is at least `value`. The search ends one hour ahead,
+    /// and returns that time if the bound is still smaller.
     pub fn reaches(&self, value: i64, now_ms: i64) -> OperatorResult<i64> {
         let mut before = now_ms;
         let mut after = now_ms + SEARCH_HORIZON_MS;
         while after - before > 1 {
             let middle = before.midpoint(after);
-            *(if self.at(middle)? >= value { &mut after } else { &mut before }) = middle;
+            if self.at(middle)? >= value {
+                after = middle;
+            } else {
+                before = middle;
+            }
         }
         Ok(after)
     }

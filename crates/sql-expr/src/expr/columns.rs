@@ -21,7 +21,8 @@ pub(super) fn primitives<T: ArrowPrimitiveType>(
     PrimitiveArray::new(values.into(), nulls.finish())
 }
 
-/// A string for each value of `input` that is not NULL. `write` appends it to the column's own buffer.
+/// Builds a string column by calling `write` for each non-NULL value of `input`. `write` appends directly to
+/// the column's buffer.
 ///
 /// # Errors
 /// When the strings exceed 2 GiB together, or are not UTF-8.

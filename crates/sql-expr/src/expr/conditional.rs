@@ -65,7 +65,7 @@ pub(super) fn compile_in(
     compile_and_or("OR", &tests.iter().collect::<Vec<_>>(), data_type, ctx)
 }
 
-/// `args` are `when1, then1, when2, then2, …, else`.
+/// Compiles a CASE. `args` are `when1, then1, when2, then2, …, else`.
 pub(super) fn compile_case(
     args: &[ScalarExpr],
     data_type: &DataType,
@@ -108,14 +108,14 @@ struct LogicExpr {
 }
 
 impl LogicExpr {
-    /// `left AND term`, or `left OR term`.
+    /// Evaluates `left AND term` or `left OR term`.
     fn join(&self, left: &BooleanArray, term: &Term, batch: &RecordBatch) -> Result<BooleanArray, EvalError> {
         let right = if term.lazy { self.eval_undecided(left, term, batch)? } else { term.eval_all(batch)? };
         let kernel = if self.and { and_kleene } else { or_kleene };
         Ok(kernel(left, &right)?)
     }
 
-    /// The term's values in the rows that `left` has not decided, and any value in the others.
+    /// Evaluates the term on the rows that `left` has not decided. The result for other rows is arbitrary.
     fn eval_undecided(
         &self,
         left: &BooleanArray,
@@ -188,7 +188,8 @@ impl Expr for LazyCase {
     fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
         let (last, branches) = self.args.split_last().expect("CASE always has an ELSE");
         let frame = Frame::open();
-        // For each row, the part that has its value, and the position there.
+        // For each row, the index of the array in `parts` that holds its result, and its position in that
+        // array.
         let mut sources = vec![(0, 0); batch.num_rows()];
         let mut parts = Vec::new();
         let mut retained = 0;

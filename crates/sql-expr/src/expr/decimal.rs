@@ -26,7 +26,7 @@ pub fn pow10(n: u32) -> i128 {
     checked_pow10(n).unwrap_or(i128::MAX)
 }
 
-/// `a * b`. Factors of 64 bits take one instruction and cannot overflow.
+/// Computes `a * b`. The product of two 64-bit factors takes one instruction and cannot overflow.
 #[inline]
 fn product(a: i128, b: i128) -> Option<i128> {
     match (i64::try_from(a), i64::try_from(b)) {
@@ -49,8 +49,8 @@ fn rounded_quotient(value: i128, divisor: i128) -> Option<i128> {
     Some(if (value < 0) == (divisor < 0) { rounded } else { -rounded })
 }
 
-/// `x op y` for values with their scales, as a DECIMAL of the given precision and scale. `op` is one of
-/// `+ - * / %`; a divisor is not zero.
+/// Computes `x op y` as a DECIMAL of the given precision and scale. Each operand is an unscaled value and its
+/// scale. `op` is one of `+ - * / %`, and a divisor must not be zero.
 #[inline]
 pub fn apply(op: char, x: (i128, u32), y: (i128, u32), (precision, scale): (u8, u8)) -> Option<i128> {
     let common = x.1.max(y.1);
@@ -74,7 +74,7 @@ pub fn fits(value: i128, precision: u8) -> bool {
     value.unsigned_abs() < pow10(u32::from(precision)).unsigned_abs()
 }
 
-/// From scale `from` to scale `to`, rounded half up.
+/// Converts an unscaled value from scale `from` to scale `to`, rounding half up.
 #[inline]
 pub(crate) fn rescale(value: i128, from: u32, to: u32) -> Option<i128> {
     if to >= from {
@@ -83,8 +83,8 @@ pub(crate) fn rescale(value: i128, from: u32, to: u32) -> Option<i128> {
     checked_pow10(from - to).map_or(Some(0), |divisor| rounded_quotient(value, divisor))
 }
 
-/// [`rescale`] of a whole column, without a branch per row. `None` unless all values fit in 63 bits and all
-/// results in `precision`.
+/// Applies [`rescale`] to a whole column, without a branch per row. Returns `None` unless all values fit in
+/// 63 bits and all results fit in `precision` digits.
 pub(crate) fn rescale_narrow(
     values: &Decimal128Array,
     (from, to): (u32, u32),
@@ -128,7 +128,7 @@ fn divide_half_up(value: i256, divisor: i256) -> Option<i128> {
     quotient.checked_add(step)?.to_i128()
 }
 
-/// `a * b`, whose natural scale is `natural`, at `scale`.
+/// Computes `a * b`, and converts the product from scale `natural` to `scale`.
 #[inline]
 fn multiply(a: i128, b: i128, natural: u32, scale: u32) -> Option<i128> {
     match product(a, b) {
@@ -141,7 +141,7 @@ fn multiply(a: i128, b: i128, natural: u32, scale: u32) -> Option<i128> {
     }
 }
 
-/// `a / b` at `scale`; `b` is not zero.
+/// Computes `a / b` at `scale`. `b` must not be zero.
 pub fn divide(a: (i128, u32), b: (i128, u32), scale: u32) -> Option<i128> {
     // a / 10^s1 / (b / 10^s2) * 10^scale
     let up = i64::from(scale) + i64::from(b.1) - i64::from(a.1);
@@ -176,7 +176,7 @@ mod tests {
 
     use super::*;
 
-    /// Values of all magnitudes up to 38 digits.
+    /// Generates unscaled values of all magnitudes up to 38 digits.
     fn unscaled() -> impl Strategy<Value = i128> {
         (any::<i128>(), 1u32..=38).prop_map(|(value, digits)| value % pow10(digits))
     }
@@ -195,7 +195,7 @@ mod tests {
         }
 
         #[test]
-        fn narrow_arithmetic_agrees_with_256_bits(a in unscaled(), b in unscaled(), scales in [0u32..20, 0u32..20, 0u32..20]) {
+        fn fast_path_agrees_with_256_bit_arithmetic(a in unscaled(), b in unscaled(), scales in [0u32..20, 0u32..20, 0u32..20]) {
             let [first, second, scale] = scales;
             for b in [b, 2, -8, 1 << 63].into_iter().filter(|b| *b != 0) {
                 let up = i64::from(scale + second) - i64::from(first);

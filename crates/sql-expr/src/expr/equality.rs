@@ -13,7 +13,7 @@ use arrow::error::ArrowError;
 use arrow::row::{RowConverter, SortField};
 use streamkeeper_types::map_entries::EntryRange;
 
-/// Whether there are maps in values of a type.
+/// Whether the type is or contains a map.
 pub fn holds_maps(data_type: &ArrowType) -> bool {
     match data_type {
         ArrowType::Map(..) => true,
@@ -23,7 +23,7 @@ pub fn holds_maps(data_type: &ArrowType) -> bool {
     }
 }
 
-/// The same values, with the entries of each map in the order of their keys.
+/// Sorts the entries of each map in the column by key.
 pub fn in_order(column: &ArrayRef) -> Result<ArrayRef, ArrowError> {
     match column.data_type() {
         plain if !holds_maps(plain) => Ok(Arc::clone(column)),
@@ -38,11 +38,11 @@ pub fn in_order(column: &ArrayRef) -> Result<ArrayRef, ArrowError> {
             let columns = rows.columns().iter().map(in_order).collect::<Result<_, _>>()?;
             Ok(Arc::new(StructArray::try_new(fields.clone(), columns, rows.nulls().cloned())?))
         }
-        _ => Ok(Arc::new(entries_in_order(column.as_map())?)),
+        _ => Ok(Arc::new(sort_map_entries(column.as_map())?)),
     }
 }
 
-fn entries_in_order(maps: &MapArray) -> Result<MapArray, ArrowError> {
+fn sort_map_entries(maps: &MapArray) -> Result<MapArray, ArrowError> {
     let ArrowType::Map(field, sorted) = maps.data_type() else { unreachable!("a map's type is Map") };
     let keys = in_order(maps.keys())?;
     let values = in_order(maps.values())?;

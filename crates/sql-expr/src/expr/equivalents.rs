@@ -79,7 +79,7 @@ pub fn unknown_function(name: &str) -> String {
     SqlState::UndefinedFunction.tag(format!("No match found for function signature {name}{}", advice(name)))
 }
 
-/// The end of the error message for an unknown function; empty if there is nothing to propose.
+/// The suggestion to append to the error message for an unknown function. Empty if there is none.
 pub(super) fn advice(name: &str) -> String {
     if let Some((replacement, remark)) = equivalent(name) {
         let comma = if remark.is_empty() { "" } else { ", " };

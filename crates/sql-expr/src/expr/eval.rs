@@ -33,7 +33,7 @@ use crate::zone::Zone;
 pub struct EvalContext {
     /// The session's time zone, `table.local-time-zone`.
     pub time_zone: Zone,
-    /// When the query started, in milliseconds since the epoch: CURRENT_TIMESTAMP of a batch job.
+    /// The query's start time in milliseconds since the epoch. It is the CURRENT_TIMESTAMP of a batch job.
     pub query_start_ms: i64,
     /// Whether the job is in streaming mode, where functions such as CURRENT_TIMESTAMP are evaluated per
     /// batch.
@@ -55,7 +55,7 @@ impl EvalContext {
         self.functions.warnings.add(message);
     }
 
-    /// A streaming session in the given zone that starts now.
+    /// Creates the context of a streaming query that starts now, in the given time zone.
     pub fn new(time_zone: impl Into<Zone>) -> Self {
         let time_zone = time_zone.into();
         let query_start_ms = chrono::Utc::now().timestamp_millis();
@@ -103,7 +103,7 @@ impl ColumnarValue {
         }
     }
 
-    /// The bytes of the values of `rows`. A scalar counts once per row.
+    /// The size in bytes of the values in `rows`. A scalar counts once per row.
     fn bytes(&self, rows: Range<usize>) -> usize {
         match self {
             Self::Array(array) => range_bytes(array.as_ref(), rows),
@@ -151,7 +151,7 @@ impl<A: Array> ArgColumn<'_, A> {
         self.array.is_valid(index).then_some(index)
     }
 
-    /// All rows have the same value.
+    /// Whether all rows have the same value.
     pub fn is_constant(&self) -> bool {
         self.scalar
     }
@@ -278,8 +278,9 @@ fn compile_cast(
     Ok(Arc::new(CastExpr { input, from, data_type: to.clone(), on_error, ctx: ctx.clone() }))
 }
 
-/// In a comparison, one cast to a nanosecond timestamp saturates, so that it can be compared with a time in
-/// any year. If both operands saturated, different times could be equal. A literal takes precedence.
+/// Compiles the arguments of a call. In a comparison, one cast to a nanosecond timestamp saturates, so that
+/// the value can be compared with a time in any year. Only one does, preferably a literal, because two
+/// saturated operands could make different times equal.
 fn compile_arguments(
     function: &str,
     args: &[ScalarExpr],
@@ -385,7 +386,7 @@ struct CallExpr {
     name: &'static str,
     kernel: Kernel,
     per_row: bool,
-    /// The result is a string or a collection, so it may be as large as the arguments together.
+    /// Whether the result is a string or a collection, which may be as large as all arguments together.
     has_variable_size: bool,
     args: Vec<ExprRef>,
     types: Vec<DataType>,
@@ -408,8 +409,8 @@ impl CallExpr {
         if matches!(name, "/" | "%") { error } else { EvalError(format!("{name}: {}", error.0)) }
     }
 
-    /// Runs the kernel on as many rows at a time as have a batch's worth of arguments. For a kernel that is
-    /// linear in its arguments, this bounds both its allocation and the time between cancellation checks.
+    /// Runs the kernel on slices whose arguments are at most one batch in size. For a kernel that is linear
+    /// in its arguments, this bounds both its allocation and the time between cancellation checks.
     fn apply(&self, values: &[ColumnarValue], rows: usize) -> Result<ArrayRef, EvalError> {
         let input_bytes = |rows: Range<usize>| {
             values.iter().map(|value| value.bytes(rows.clone())).fold(0, usize::saturating_add)
@@ -452,7 +453,7 @@ impl CallExpr {
         let memory = &self.memory;
         let result = (self.kernel)(&Args { values, types, data_type, ctx, rows, memory });
         if memory.load(Ordering::Relaxed) != 0 {
-            budget::pin();
+            budget::forbid_retry();
         }
         // The result of a kernel that was denied memory is meaningless, so check the budget first.
         let result = budget::require(0).and(result)?;
@@ -499,7 +500,7 @@ impl Expr for UserExpr {
         let frame = Frame::open();
         let args = self.args.iter().map(|arg| arg.eval(batch)?.into_array(rows));
         let args: Vec<ArrayRef> = args.collect::<Result<_, _>>()?;
-        budget::pin();
+        budget::forbid_retry();
         let checked = args.iter().try_for_each(|arg| reject_null_keys(arg, "the argument of a UDF"));
         let evaluate = |()| self.function.evaluation.evaluate(&args, rows, &self.data_type);
         let result = checked.map_err(EvalError).and_then(evaluate);

@@ -133,7 +133,7 @@ proptest! {
 
     /// A leading zero in the year does not change the value, but takes the general parser.
     #[test]
-    fn both_timestamp_parsers_agree(text in r"[12][0-9]{3}-[01][0-3]-[0-3][0-9] [0-2][0-4]:[056][0-9]:[056]0(\.[0-9x]{0,10})?") {
+    fn fast_timestamp_parser_agrees_with_the_general_one(text in r"[12][0-9]{3}-[01][0-3]-[0-3][0-9] [0-2][0-4]:[056][0-9]:[056]0(\.[0-9x]{0,10})?") {
         prop_assert_eq!(parse_timestamp(&text), parse_timestamp(&format!("0{text}")));
     }
 }

@@ -52,7 +52,7 @@ pub enum FunctionError {
     /// A group window auxiliary function is used without a matching window.
     #[error("A group window auxiliary function requires a window with the same arguments in GROUP BY")]
     NoWindow,
-    /// Flink has no such cast.
+    /// Flink does not support this cast.
     #[error("Cast function cannot convert value of type {from} to type {to}")]
     Cast {
         /// The value's type.
@@ -145,7 +145,7 @@ pub fn cast(input: ScalarExpr, data_type: DataType, try_cast: bool) -> Result<Sc
         return Ok(literal_null(data_type));
     }
     let input = match data_type.kind {
-        TypeKind::Timestamp(..=3) | TypeKind::TimestampLtz(..=3) => parsing_millis(input),
+        TypeKind::Timestamp(..=3) | TypeKind::TimestampLtz(..=3) => limit_to_millis(input),
         _ => input,
     };
     Ok(ScalarExpr::Cast { input: Box::new(input), data_type, try_cast })
@@ -153,7 +153,7 @@ pub fn cast(input: ScalarExpr, data_type: DataType, try_cast: bool) -> Result<Sc
 
 /// Limits a call of `TO_TIMESTAMP_LTZ` that parses a string to milliseconds. Earlier releases gave all such
 /// calls this type, so the uid of a query that needs no finer precision stays the same.
-pub(super) fn parsing_millis(mut expr: ScalarExpr) -> ScalarExpr {
+pub(super) fn limit_to_millis(mut expr: ScalarExpr) -> ScalarExpr {
     if let ScalarExpr::Call { function: "TO_TIMESTAMP_LTZ", args, data_type } = &mut expr
         && is_string(&args[0].data_type().kind)
     {
@@ -414,7 +414,7 @@ fn arithmetic(name: &str, args: Vec<ScalarExpr>, nullable: bool) -> Result<Scala
         vec![coerce(left, &common)?, coerce(right, &common)?],
         DataType { kind: common.clone(), nullable },
     );
-    // Flink types MOD of integers by its divisor.
+    // In Flink, MOD of integers has the divisor's type.
     if name == "%" && !is_approximate(&common) && common != b {
         cast(result, b.into(), false)
     } else {

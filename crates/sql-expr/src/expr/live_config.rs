@@ -93,7 +93,8 @@ pub fn missing(expr: &ScalarExpr, config: &ConfigSnapshot) -> BTreeSet<String> {
     warnings
 }
 
-/// An existing key that differs from `key` only by a misspelling in its last name.
+/// Suggests an existing key whose last segment is similar to that of `key`, and whose other segments are
+/// equal.
 fn similar_key(data: &Value, key: &str) -> Option<String> {
     let separator = if key.starts_with('/') { '/' } else { '.' };
     let (parent, last) = key.rsplit_once(separator).unwrap_or(("", key));

@@ -17,8 +17,8 @@ use super::tree::join_conditions;
 use super::{ColumnarValue, EvalError, Expr, ExprRef, ScalarExpr, common_type, literal};
 use crate::integer_columns::widen;
 
-/// A list of up to this many values is bound as the equivalent chain of comparisons, from which operator uids
-/// are derived.
+/// Maximum length of an IN list that is bound as the equivalent chain of comparisons. Operator uids are
+/// derived from that chain.
 pub(super) const MAX_CHAIN: usize = 6_000;
 
 /// Minimum list length for a hash set. Shorter lists are faster with comparisons.
@@ -127,8 +127,12 @@ pub(super) fn leading_equalities<'a>(
         .map_while(|condition| equality(condition).filter(|(other, _)| *other == x))
         .map(|(_, value)| value.as_ref())
         .collect();
-    let values = (arrays.len() >= MIN_SET_SIZE).then(|| arrow::compute::concat(&arrays).ok());
-    Some((arrays.len(), x, values??))
+    if arrays.len() < MIN_SET_SIZE {
+        return None;
+    }
+
+    let values = arrow::compute::concat(&arrays).ok()?;
+    Some((arrays.len(), x, values))
 }
 
 fn supports_hash_set(data_type: &ArrowType) -> bool {
@@ -219,7 +223,7 @@ impl ValueSet {
 struct InSetExpr {
     input: ExprRef,
     set: ValueSet,
-    lists_null: bool,
+    list_has_null: bool,
     data_type: DataType,
 }
 
@@ -227,13 +231,13 @@ struct InSetExpr {
 /// is not supported.
 pub(super) fn compiled(input: ExprRef, values: &ArrayRef, data_type: DataType) -> Option<ExprRef> {
     let set = ValueSet::new(values)?;
-    Some(Arc::new(InSetExpr { input, set, lists_null: values.null_count() > 0, data_type }))
+    Some(Arc::new(InSetExpr { input, set, list_has_null: values.null_count() > 0, data_type }))
 }
 
 impl InSetExpr {
     fn test(&self, values: &ArrayRef) -> ArrayRef {
         let found = self.set.contains_each(values);
-        let known = self.lists_null.then(|| NullBuffer::new(found.clone()));
+        let known = self.list_has_null.then(|| NullBuffer::new(found.clone()));
         Arc::new(BooleanArray::new(found, NullBuffer::union(values.nulls(), known.as_ref())))
     }
 }

@@ -192,7 +192,7 @@ pub trait Expr: fmt::Debug + Send + Sync {
     /// The type of the result.
     fn data_type(&self) -> &DataType;
 
-    /// The columns that it reads, ascending, if they are known.
+    /// The input columns that the expression reads, in ascending order, if they are known.
     #[doc(hidden)]
     fn columns(&self) -> Option<&[usize]> {
         None

@@ -196,8 +196,8 @@ fn decimal(args: &Args<'_>, op: char, precision: u8, scale: u8) -> Result<ArrayR
     Ok(Arc::new(values.with_precision_and_scale(precision, scale as i8)?))
 }
 
-/// `+`, `-` and `*` without a branch per row. `None` unless all operands fit in 64 bits, and no result is
-/// rounded or overflows.
+/// Fast path for decimal `+`, `-` and `*`, without a branch per row. Returns `None` unless all operands fit
+/// in 64 bits, and no result is rounded or overflows.
 fn narrow_decimal(
     a: &Args<'_>,
     op: char,
@@ -231,7 +231,7 @@ fn narrow_decimal(
     }
 }
 
-/// `= <> < <= > >=` and the two DISTINCT forms.
+/// The kernel of `=`, `<>`, `<`, `<=`, `>`, `>=` or `IS [NOT] DISTINCT FROM`.
 fn comparison(name: &str) -> Option<Kernel> {
     Some(match name {
         "=" => |a| compare(a, cmp::eq, Ordering::is_eq, false),
@@ -258,7 +258,7 @@ fn compare_with_arrow(args: &Args<'_>, kernel: CompareKernel) -> Result<ArrayRef
     Ok(Arc::new(kernel(datum(&args.values[0]).as_ref(), datum(&args.values[1]).as_ref())?))
 }
 
-/// Arrow orders floats totally; Java's comparisons treat NaN and -0.0 as IEEE 754 does.
+/// Compares two arguments. Floats follow IEEE 754 for NaN and -0.0, as in Java, and not Arrow's total order.
 fn compare(
     args: &Args<'_>,
     kernel: CompareKernel,

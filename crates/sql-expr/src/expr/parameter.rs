@@ -29,7 +29,7 @@ impl Parameters {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Gives a parameter of the PostgreSQL dialect a type, unless it has one. Returns its type.
+    /// Sets the type of a parameter in the PostgreSQL dialect, unless it already has one. Returns its type.
     pub(super) fn infer(&self, index: usize, data_type: &DataType) -> DataType {
         let mut types = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         types.entry(index).or_insert_with(|| data_type.clone()).clone()

@@ -19,7 +19,8 @@ use super::subset::batch_of;
 use super::tree::operands;
 use super::{EvalContext, EvalError, ExprRef, ScalarExpr, compile};
 
-/// A compiled filter and projection. Each expression reads its batch as extended by the [`SharedColumns`].
+/// A compiled filter and projection. Their expressions read the input batch with the [`SharedColumns`]
+/// appended.
 #[derive(Debug, Clone, Default)]
 pub struct FilteredProjection {
     pub before_filter: SharedColumns,
@@ -59,13 +60,13 @@ impl FilteredProjection {
     }
 }
 
-/// Subexpressions whose values are appended to a batch.
+/// Common subexpressions, which are computed once and appended to a batch as columns.
 #[derive(Debug, Clone, Default)]
 pub struct SharedColumns {
-    /// The index of the first shared column. The batch's own columns from there on are not read, and are
+    /// The index of the first shared column. Input columns at or after this index are unused, and are
     /// dropped.
     first: usize,
-    /// An expression reads the input and the columns of earlier layers.
+    /// The expressions in evaluation order. Each can read the input and the columns of earlier layers.
     layers: Vec<Vec<ExprRef>>,
 }
 
@@ -86,7 +87,7 @@ impl SharedColumns {
     }
 }
 
-/// What a node computes from its operands.
+/// The operation of an expression node, without its operands.
 #[derive(PartialEq, Eq, Hash)]
 enum Operation<'a> {
     Column(usize),
@@ -102,16 +103,17 @@ enum Operation<'a> {
 struct Value<'a> {
     expr: &'a ScalarExpr,
     operands: Vec<usize>,
-    /// How many distinct values and whole expressions use it.
+    /// The number of distinct parent expressions and top-level expressions that use this value.
     uses: usize,
-    /// The column that holds it, once it is shared.
+    /// The shared column that holds this value, once one is assigned.
     column: Option<usize>,
 }
 
-/// Finds equal subexpressions by value numbering, and replaces those that are shared by their columns.
+/// Common subexpression elimination by value numbering. Repeated subexpressions are replaced with column
+/// references.
 #[derive(Default)]
 struct Sharing<'a> {
-    /// Operands come before the values that use them.
+    /// The distinct subexpressions, with operands before their parents.
     values: Vec<Value<'a>>,
     by_content: HashMap<(Operation<'a>, &'a DataType, Vec<usize>), usize>,
     by_address: HashMap<*const ScalarExpr, usize>,
@@ -165,7 +167,7 @@ impl<'a> Sharing<'a> {
         id
     }
 
-    /// Gives a column to each repeated subexpression that `roots` evaluate on every row.
+    /// Assigns a shared column to each repeated subexpression that `roots` evaluate on every row.
     fn share(
         &mut self,
         roots: impl IntoIterator<Item = &'a ScalarExpr>,
@@ -205,7 +207,7 @@ impl<'a> Sharing<'a> {
         Ok(shared)
     }
 
-    /// The operands that are evaluated on all rows that the value is. This mirrors [`compile`].
+    /// The operands of the value `id` that are evaluated whenever the value is. This mirrors [`compile`].
     fn unconditional_operands(&self, id: usize) -> impl Iterator<Item = usize> {
         let Value { expr, operands, .. } = &self.values[id];
         let function = if let ScalarExpr::Call { function, .. } = expr { *function } else { "" };
@@ -231,7 +233,7 @@ impl<'a> Sharing<'a> {
         let mut rewrite_all = |args: &[ScalarExpr]| args.iter().map(|arg| self.rewrite(arg)).collect();
         match expr {
             ScalarExpr::Call { function: function @ ("AND" | "OR"), .. } => {
-                // Flat, so that a long chain needs no deep recursion.
+                // Flatten the chain, so that a long one needs no deep recursion.
                 let args = operands(function, expr).into_iter().map(|arg| self.rewrite(arg)).collect();
                 ScalarExpr::Call { function, args, data_type }
             }
@@ -279,7 +281,7 @@ mod tests {
         call(function, args.map(Clone::clone).into()).unwrap()
     }
 
-    /// How many columns are shared before and after the filter, and which pass it.
+    /// The number of shared columns before and after the filter, and the columns that are read after it.
     fn shape(filter: &ScalarExpr, outputs: &[ScalarExpr]) -> (usize, usize, Vec<usize>) {
         let program =
             FilteredProjection::compile(Some(filter), Some(outputs), &EvalContext::default()).unwrap();

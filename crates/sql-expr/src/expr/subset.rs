@@ -10,16 +10,17 @@ use streamkeeper_types::schema::DataType;
 use super::{ColumnarValue, EvalError, Expr, ExprRef};
 use crate::gather::take;
 
-/// An expression whose input is gathered for it, such as a branch of CASE or the condition of a join.
+/// An expression with the input columns that it reads, so that only those are gathered. Used for CASE
+/// branches and join conditions.
 #[derive(Debug)]
 pub struct ExprWithColumns {
     pub expr: ExprRef,
-    /// The columns that it reads, ascending.
+    /// The input columns that the expression reads, in ascending order.
     pub columns: Vec<usize>,
 }
 
 impl ExprWithColumns {
-    /// One value for each of `rows`, which are ascending.
+    /// Evaluates the expression on `rows`, which must be ascending. Returns one value for each.
     pub(super) fn eval_rows(&self, batch: &RecordBatch, rows: &[u32]) -> Result<ArrayRef, EvalError> {
         if rows.len() == batch.num_rows() {
             return self.expr.eval(batch)?.into_array(rows.len());
@@ -44,7 +45,7 @@ impl Expr for ExprWithColumns {
     }
 }
 
-/// A batch of `rows` rows, in which each of `columns` (ascending) is `select` of that column of `batch`.
+/// Builds a batch of `rows` rows by applying `select` to the `columns` of `batch`, which must be ascending.
 pub fn select_rows(
     batch: &RecordBatch,
     columns: &[usize],
@@ -59,7 +60,7 @@ pub fn select_rows(
     batch_of(selected, rows)
 }
 
-/// A batch of unnamed columns. `None` holds the position of a column that no expression reads.
+/// Builds a batch of unnamed columns. `None` is a placeholder for a column that no expression reads.
 pub fn batch_of(columns: Vec<Option<ArrayRef>>, rows: usize) -> Result<RecordBatch, ArrowError> {
     let field = |column: &ArrayRef| Arc::new(Field::new("", column.data_type().clone(), true));
     let unread: ArrayRef = Arc::new(NullArray::new(rows));

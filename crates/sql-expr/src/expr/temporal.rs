@@ -20,7 +20,7 @@ use streamkeeper_types::schema::TypeKind;
 use super::eval::Args;
 use super::{ColumnarValue, EvalError};
 
-/// Milliseconds of a day.
+/// The number of milliseconds in a day.
 pub(crate) const DAY_MS: i64 = 86_400_000;
 
 pub(crate) fn days_in_month(year: i64, month: u32) -> u32 {
@@ -32,7 +32,7 @@ pub(crate) fn days_in_month(year: i64, month: u32) -> u32 {
     }
 }
 
-/// A date moved by months; a day that the month does not have becomes the month's last.
+/// Adds months to a date. The day is clamped to the last day of the resulting month.
 pub(crate) fn add_months(days: i64, months: i64) -> i64 {
     let (year, month, day) = civil_from_days(days);
     let total = year * 12 + i64::from(month) - 1 + months;
@@ -59,8 +59,8 @@ pub(crate) fn timestamp_at(array: &ArrayRef, row: usize) -> Option<NaiveDateTime
     .map(|t| t.naive_utc())
 }
 
-/// The milliseconds of a date, time, timestamp (UTC for instants) or interval, and the nanoseconds below
-/// them.
+/// Converts dates, times, timestamps (UTC for instants) or intervals to milliseconds, and their
+/// sub-millisecond nanoseconds.
 pub fn millis(array: &ArrayRef) -> Result<(Int64Array, Option<Int64Array>), EvalError> {
     let plain = match array.data_type() {
         ArrowType::Date32 => array.as_primitive::<Date32Type>().unary(|d| i64::from(d) * DAY_MS),
@@ -100,7 +100,7 @@ pub(crate) fn out_of_range(time: impl std::fmt::Display) -> EvalError {
     )))
 }
 
-/// Milliseconds as an array of a date, time or timestamp type.
+/// Converts milliseconds to an array of a date, time or timestamp type.
 pub fn from_millis(values: &Int64Array, to: &ArrowType) -> Result<ArrayRef, EvalError> {
     let units = match to {
         ArrowType::Timestamp(TimeUnit::Nanosecond, _) => {

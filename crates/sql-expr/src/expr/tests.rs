@@ -78,7 +78,7 @@ fn a_branch_that_is_not_taken_cannot_fail() {
 }
 
 #[test]
-fn timestamps_move_by_intervals() {
+fn interval_arithmetic_shifts_timestamps() {
     let add = |name, kind, text, by| run(&call(name, vec![typed_value(kind, text), by]).unwrap());
     let month = literal_interval_year_month(1);
     let at = "2024-01-31 10:00:00.123";

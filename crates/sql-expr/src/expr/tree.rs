@@ -41,7 +41,7 @@ impl ScalarExpr {
         columns
     }
 
-    /// The same expression with every column position replaced by `map` of it.
+    /// Returns a copy in which each column position `i` is replaced with `map(i)`.
     #[must_use]
     pub fn remap_columns(&self, map: &dyn Fn(usize) -> usize) -> Self {
         self.rewrite(&|expr| match expr {
@@ -50,7 +50,7 @@ impl ScalarExpr {
         })
     }
 
-    /// The same expression with every column replaced by the expression of that position.
+    /// Returns a copy in which each reference to column `i` is replaced with `columns[i]`.
     #[must_use]
     pub fn inline_columns(&self, columns: &[ScalarExpr]) -> Self {
         self.rewrite(&|expr| match &expr {
@@ -135,8 +135,8 @@ impl ScalarExpr {
         self.node_can_fail() || self.children().iter().any(Self::can_fail)
     }
 
-    /// [`can_fail`](Self::can_fail), but true of every CASE too. The keys of stored join state depend on
-    /// this.
+    /// Like [`can_fail`](Self::can_fail), but also true for any expression that contains a CASE. This must
+    /// not change, because it determines the keys of stored join state.
     #[doc(hidden)]
     pub fn is_guarded_as_join_key(&self) -> bool {
         matches!(self, Self::Call { function: "CASE", .. })
@@ -157,7 +157,7 @@ impl ScalarExpr {
             Self::Call { function, data_type, args } => match *function {
                 "+" | "-" | "*" | "=" | "<>" | "<" | "<=" | ">" | ">=" | "AND" | "OR" | "NOT" | "IN"
                 | "IS NULL" | "IS NOT NULL" | "||" | "CASE" => false,
-                // A pattern can break the rules of its ESCAPE character.
+                // With an ESCAPE clause, a pattern can contain an invalid escape sequence.
                 "LIKE" => args.len() > 2,
                 "/" | "%" => {
                     !types::is_approximate(&data_type.kind)
@@ -179,7 +179,7 @@ fn is_zero(value: &arrow::array::ArrayRef) -> bool {
     })
 }
 
-/// The conditions that `expr` joins by AND.
+/// Splits `expr` into its conjuncts, the operands of its AND chain.
 pub fn conjuncts(expr: &ScalarExpr) -> Vec<ScalarExpr> {
     operands("AND", expr).into_iter().cloned().collect()
 }
@@ -293,7 +293,7 @@ pub fn evaluate_constant(expr: &ScalarExpr, ctx: &EvalContext) -> Option<arrow::
     }
 }
 
-/// In the style of Flink's EXPLAIN: `(price > 10:INT)`, `CAST(a AS BIGINT)`.
+/// Formats the expression as Flink's EXPLAIN does: `(price > 10:INT)`, `CAST(a AS BIGINT)`.
 impl fmt::Display for ScalarExpr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -53,7 +53,7 @@ pub fn reads_watermark(expr: &ScalarExpr) -> bool {
     false
 }
 
-/// `expr` with `watermark` in place of the calls; NULL before the first one.
+/// Replaces the CURRENT_WATERMARK calls in `expr` with `watermark`, or with NULL before the first watermark.
 pub fn bind_watermark(expr: &ScalarExpr, watermark: Timestamp) -> ScalarExpr {
     expr.rewrite(&|node| match &node {
         ScalarExpr::Call { function: CURRENT_WATERMARK, data_type, .. } => {

@@ -51,7 +51,8 @@ pub enum BitOperation {
 }
 
 impl BuiltInAggregate {
-    /// The function of this lower-case name, among those without constant arguments or an order.
+    /// Looks up a function by its lower-case name. Functions that take constant arguments or a sort order are
+    /// not included.
     pub fn named(name: &str) -> Option<Self> {
         Some(match name {
             "corr" => Self::Regression(Statistic::Correlation),
@@ -77,7 +78,8 @@ impl BuiltInAggregate {
         matches!(self, Self::PercentileDisc { .. } | Self::Mode { .. })
     }
 
-    /// The function as a plan holds it. `name` is its SQL name.
+    /// Wraps the aggregate in a [`UserFunction`], which is its representation in a plan. `name` is its SQL
+    /// name.
     pub fn into_function(self, name: &str) -> Arc<UserFunction> {
         let direction = |is_descending| if is_descending { "desc" } else { "asc" };
         let constants = match self {

@@ -71,12 +71,12 @@ pub trait Evaluate: Send + Sync {
         None
     }
 
-    /// The function that the engine computes itself, if this is one.
+    /// The built-in aggregate that this function stands for, or `None` for an actual UDF.
     fn built_in(&self) -> Option<built_in::BuiltInAggregate> {
         None
     }
 
-    /// The end-of-input call of a table function that has one.
+    /// The end-of-input hook, if this is a table function that has one.
     fn finisher(&self) -> Option<&dyn Finish> {
         None
     }
@@ -85,7 +85,7 @@ pub trait Evaluate: Send + Sync {
 /// A table function that may emit rows at the end of its input.
 #[doc(hidden)]
 pub trait Finish {
-    /// Returns one array of rows.
+    /// Returns the rows to emit at the end of the input, as one array.
     fn finish(&self) -> Result<ArrayRef, EvalError>;
 }
 
@@ -224,7 +224,7 @@ fn coerced(arg: ScalarExpr, wanted: &DataType) -> Option<Result<ScalarExpr, Func
     (common.to_arrow() == wanted.to_arrow()).then(|| cast(arg, wanted.clone(), false))
 }
 
-/// The type of a row of the group that an aggregate function takes.
+/// The row type of `group`, the array of argument rows that an aggregate UDF receives.
 #[doc(hidden)]
 pub fn row_of_group(group: &DataType) -> Option<&DataType> {
     if let TypeKind::Array(row) = &group.kind { Some(row) } else { None }

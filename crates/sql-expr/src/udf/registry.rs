@@ -25,18 +25,18 @@ pub struct LanguageRuntimes {
     pub java: Arc<JavaRuntime>,
 }
 
-/// The functions of a session, by name. A copy is cheap.
+/// The functions of a session, by name. Cloning is cheap.
 #[derive(Debug, Clone, Default)]
 pub struct UserFunctions {
     named: Arc<BTreeMap<String, RegisteredFunction>>,
     /// The absolute paths of the jars from ADD JAR.
     jars: Arc<Vec<String>>,
     languages: LanguageRuntimes,
-    /// The plan version limits the strings that `TO_TIMESTAMP_LTZ` parses to milliseconds.
+    /// Whether the plan version limits `TO_TIMESTAMP_LTZ` to millisecond precision when it parses a string.
     #[doc(hidden)]
     pub parses_only_millis: bool,
-    /// The session's warnings. They are here because programs construct `EvalContext`, which cannot gain a
-    /// field.
+    /// The session's warnings. They are stored here because user code constructs `EvalContext`, so adding a
+    /// field to it would be a breaking change.
     #[doc(hidden)]
     pub warnings: Warnings,
 }
@@ -199,7 +199,8 @@ impl UserFunctions {
         let text =
             |create: &CreateFunction| CreateFunction { if_condition: true, ..create.clone() }.create_text();
         let functions: Vec<String> = called.map(text).collect();
-        // The connectors' jars include `pipeline.jars`: a job carries the jars that its statements add.
+        // `connector_jars` includes `pipeline.jars`, because a job ships only the jars that its statements
+        // add.
         let jars = match (connector_jars, has_java) {
             (Some(jars), _) => jars,
             (None, true) => self.jars.as_slice(),
@@ -214,7 +215,7 @@ impl UserFunctions {
         if self.named.is_empty() {
             return Ok(None);
         }
-        // Released scripts may define UDFs with the names of these later built-in functions.
+        // Scripts for earlier releases may define UDFs with the names of these newer built-in functions.
         const OVERRIDABLE: [&str; 3] = ["HASH_CODE", "OBJECT_OF", "OBJECT_UPDATE"];
         let last = unqualified_name(name);
         let built_in = || {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
-/// A younger directory may be about to be locked by its owner.
+/// Minimum age of a directory that counts as abandoned. The owner of a newer one may not have locked it yet.
 const MIN_ABANDONED_AGE: Duration = Duration::from_secs(5);
 
 /// A temporary directory that is deleted when it is dropped, or by a later process if its owner is killed.

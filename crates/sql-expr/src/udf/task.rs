@@ -18,11 +18,11 @@ use crate::expr::EvalError;
 
 thread_local! {
     static CURRENT: RefCell<Weak<TaskWorkers>> = const { RefCell::new(Weak::new()) };
-    /// The error that is being propagated on this thread began in a worker.
+    /// Whether the error that is being propagated on this thread originated in a worker.
     static HAS_WORKER_FAILED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// A new identifier for a call site, as requests carry it.
+/// Allocates an identifier for a call site, encoded for use in requests.
 pub(super) fn new_call_site() -> [u8; 8] {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     NEXT.fetch_add(1, Ordering::Relaxed).to_le_bytes()
@@ -35,7 +35,7 @@ pub fn task_failure(error: impl std::fmt::Display) -> OperatorError {
     if HAS_WORKER_FAILED.take() { OperatorError::recoverable(error) } else { OperatorError::fatal(error) }
 }
 
-/// What a UDF can learn about its task.
+/// The task information that a UDF can read from its context.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Subtask {
     index: usize,
@@ -53,7 +53,7 @@ pub struct TaskWorkers {
 }
 
 impl TaskWorkers {
-    /// The workers of this thread's task, for an operator that is opened or reassigned.
+    /// Returns the workers of this thread's task. Called when an operator is opened or reassigned.
     pub fn enter(context: &OperatorContext) -> Rc<Self> {
         let OperatorContext { subtask: index, parallelism, max_parallelism, attempt, .. } = *context;
         let subtask = Subtask { index, parallelism, max_parallelism, attempt };
@@ -126,7 +126,8 @@ pub(super) fn call(
 struct Lease {
     pool: WorkerPool,
     worker: Worker,
-    /// The next attempt gets a new process, because this one may be out of memory or otherwise unusable.
+    /// Whether a request has failed. If so, the next attempt gets a new process, because this one may be out
+    /// of memory or otherwise unusable.
     has_failed: bool,
 }
 
@@ -137,7 +138,8 @@ impl Lease {
         response
     }
 
-    /// Closes the task's instances. Its rows may be committed by now, so a failure is only a warning.
+    /// Closes the task's UDF instances. The task's output may already be committed, so a failure is only a
+    /// warning.
     fn end(mut self) {
         if !self.worker.is_alive() {
             return;
@@ -166,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_workers_failure_is_recoverable() {
+    fn only_worker_failures_are_recoverable() {
         let _task = TaskWorkers::enter(&OperatorContext::detached("calc", 0, 1));
         let error = call(&WorkerPool::default(), || Err("no process".to_owned()), b'C', &[]).unwrap_err();
         assert!(task_failure(error).is_recoverable());

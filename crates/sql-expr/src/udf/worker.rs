@@ -21,7 +21,7 @@ use crate::expr::EvalError;
 
 /// Maximum size of a response.
 const MAX_RESPONSE_BYTES: usize = 1 << 30;
-/// The byte by which a worker reports that it has begun further calls.
+/// The byte that a worker sends during a request to report that it has started further UDF calls.
 const HEARTBEAT: u8 = b'.';
 /// How late a heartbeat may be. Workers check their progress every 250 ms.
 const HEARTBEAT_DELAY: Duration = Duration::from_millis(500);
@@ -100,10 +100,10 @@ impl WorkerPool {
                 let Some(workers) = workers.upgrade() else { return };
                 let mut idle = locked(&workers);
                 let is_expired = |worker: &mut Worker| {
-                    worker.planned.is_some_and(|at| at.elapsed() >= PLANNING_IDLE_TIMEOUT)
+                    worker.last_planning_response.is_some_and(|at| at.elapsed() >= PLANNING_IDLE_TIMEOUT)
                 };
                 let expired: Vec<Worker> = idle.extract_if(.., is_expired).collect();
-                let more_may_expire = idle.iter().any(|worker| worker.planned.is_some());
+                let more_may_expire = idle.iter().any(|worker| worker.last_planning_response.is_some());
                 drop(idle);
                 drop(expired);
                 if !more_may_expire {
@@ -143,12 +143,12 @@ pub(super) struct Worker {
     timeout: Duration,
     /// The time of the last response, if the worker has only served planning requests. `None` once it has
     /// processed rows.
-    planned: Option<Instant>,
+    last_planning_response: Option<Instant>,
 }
 
 impl Worker {
-    /// Starts a command that reads its `program` from standard input, which keeps that out of the list of
-    /// processes.
+    /// Starts a worker that reads `program` from standard input, so that the program does not appear in the
+    /// process list.
     pub(super) fn start(
         command: &mut Command,
         program: &[&[u8]],
@@ -163,7 +163,7 @@ impl Worker {
         command.stdin(Stdio::null());
         stream.set_write_timeout(Some(timeout.max(STARTUP_TIMEOUT)))?;
         let mut worker =
-            Self { stream: Some(stream), process, language, timeout, planned: Some(Instant::now()) };
+            Self { stream: Some(stream), process, language, timeout, last_planning_response: Some(Instant::now()) };
         worker.write(program)?;
         Ok(worker)
     }
@@ -182,8 +182,8 @@ impl Worker {
         let timeout =
             if purpose == RequestPurpose::Rows { self.timeout } else { self.timeout.max(STARTUP_TIMEOUT) };
         let response = self.exchange(tag, content, timeout);
-        let has_only_planned = self.planned.is_some() && purpose == RequestPurpose::Planning;
-        self.planned = has_only_planned.then(Instant::now);
+        let has_only_planned = self.last_planning_response.is_some() && purpose == RequestPurpose::Planning;
+        self.last_planning_response = has_only_planned.then(Instant::now);
 
         match response {
             Ok((b'E', text)) => Err(Failure::Function(String::from_utf8_lossy(&text).into_owned())),
@@ -209,7 +209,7 @@ impl Worker {
             )));
         }
 
-        // The response is decoded into a copy.
+        // Reserve twice the size, because decoding copies the response.
         let _reservation = Reservation::new(2 * bytes, "the result of a UDF").map_err(io::Error::other)?;
         let mut response = Vec::with_capacity(bytes);
         stream.take(bytes as u64).read_to_end(&mut response)?;

@@ -11,7 +11,7 @@ use crate::error::SqlError;
 use crate::expr::{ScalarExpr, cast, literal_null, literal_string};
 use crate::parser;
 
-/// The clauses of one call.
+/// The clauses of a JSON function call, such as RETURNING and ON ERROR.
 struct Clauses {
     returning: Option<DataType>,
     wrapper: &'static str,
@@ -24,7 +24,7 @@ pub(super) fn is_json_function(name: &str) -> bool {
     matches!(name, "JSON_VALUE" | "JSON_QUERY" | "JSON_EXISTS" | "JSON_OBJECT" | "JSON_ARRAY")
 }
 
-/// Whether a value is JSON already and goes into an object or array as it is.
+/// Whether a value is already JSON text, which is embedded in an object or array without quoting.
 #[doc(hidden)]
 pub fn is_json(value: &ScalarExpr) -> bool {
     matches!(value, ScalarExpr::Call { function: "JSON_OBJECT" | "JSON_ARRAY" | "JSON", .. })

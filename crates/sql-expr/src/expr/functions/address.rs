@@ -34,8 +34,10 @@ fn to_number(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 /// Zero octets before the last one may be omitted: `10.1` is `10.0.0.1`, and `1` is `0.0.0.1`.
 fn parse_ipv4(text: &str) -> Option<i64> {
     let part = |part: &str| {
-        let digits = !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
-        let digits = digits.then(|| part.trim_start_matches('0'))?;
+        if part.is_empty() || !part.bytes().all(|b| b.is_ascii_digit()) {
+            return None;
+        }
+        let digits = part.trim_start_matches('0');
         if digits.is_empty() { Some(0) } else { digits.parse::<u8>().ok() }
     };
     let parts = text.split('.').take(5).map(part).collect::<Option<Vec<u8>>>()?;

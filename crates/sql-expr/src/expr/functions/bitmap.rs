@@ -73,10 +73,11 @@ pub const TABLE: &[Function] = &[
     }),
 ];
 
-/// The bytes that a number takes while a bitmap is formatted as text.
+/// The memory needed per element while a bitmap is formatted as text.
 pub(crate) const TEXT_BYTES: usize = 16;
 
-/// Asks the budget for `bytes` per number of the bitmaps: a few bytes can encode billions of numbers.
+/// Requests `bytes` of memory per element of the bitmaps, because a few bytes can encode billions of
+/// elements.
 pub(crate) fn require_expansion(bitmaps: &ArrayRef, bytes: usize) -> Result<(), EvalError> {
     let bitmaps = bitmaps.as_binary::<i32>().iter().flatten();
     let numbers = bitmaps.map(|bitmap| Ok(read(bitmap)?.len())).sum::<Result<u64, EvalError>>()?;

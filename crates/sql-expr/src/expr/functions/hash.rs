@@ -340,7 +340,7 @@ fn url_decode(text: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// The parts of a URL as `java.net.URL` names them.
+/// The components of a URL, named as in `java.net.URL`.
 struct Url<'a> {
     protocol: String,
     authority: Option<&'a str>,

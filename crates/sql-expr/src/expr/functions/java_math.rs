@@ -5,10 +5,10 @@
 
 use std::f64::consts::{LN_2, LOG10_2, LOG10_E, SQRT_2};
 
-/// From here on, `exp(-x)` is negligible beside `exp(x)`.
+/// For `x` at or above this value, `exp(-x)` is negligible compared to `exp(x)`.
 const LARGE_ARGUMENT: f64 = 22.0;
 
-/// The parts of the constants that a double cannot hold.
+/// The rounding errors of `LOG10_2` and `LOG10_E` as doubles.
 const LOG10_2_REST: f64 = -2.803_728_127_785_170_4e-18;
 const LOG10_E_REST: f64 = 1.098_319_650_216_765e-17;
 
@@ -39,7 +39,7 @@ pub(super) fn sinh(x: f64) -> f64 {
     (0.5 * twice).copysign(x)
 }
 
-/// `exp(x) / 2`, also where `exp(x)` overflows.
+/// Computes `exp(x) / 2`, even if `exp(x)` itself overflows.
 fn half_exp(x: f64) -> f64 {
     let power = libm::exp(x);
     if power.is_finite() {
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn results_are_close_to_those_of_the_system() {
+    fn results_are_close_to_the_standard_library() {
         let magnitudes = (-3000..3000).map(|step| 1.01_f64.powi(step));
         let edges = [0.0, 5e-324, 710.0, 711.0, f64::MAX, f64::INFINITY, f64::NAN];
         for x in magnitudes.chain(edges).flat_map(|x| [x, -x]) {

@@ -134,8 +134,8 @@ fn unquote(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     })
 }
 
-/// Appends the text between the outer quotes, without its escapes. As in Flink, only the text up to the first
-/// unescaped inner quote has to be a valid JSON string.
+/// Appends the unescaped text between the outer quotes. As in Flink, only the text up to the first unescaped
+/// inner quote has to be a valid JSON string.
 fn unescape(text: &str, out: &mut String) -> Option<()> {
     let mut rest = text.strip_prefix('"')?.strip_suffix('"')?;
     if let Ok(whole) = serde_json::from_str::<String>(text) {

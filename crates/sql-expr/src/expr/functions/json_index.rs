@@ -16,13 +16,13 @@ use crate::batch_size::array_bytes;
 use crate::expr::ColumnarValue;
 use crate::expr::eval::Args;
 
-/// Deeper documents are not indexed.
+/// Maximum nesting depth of an indexed document.
 const MAX_DEPTH: usize = 64;
 
-/// Larger columns are not indexed. An index takes at most six times the bytes of its column.
+/// Maximum size of an indexed column. An index takes at most six times the bytes of its column.
 const MAX_COLUMN_BYTES: usize = 16 << 20;
 
-/// An index with more entries is not retained for the next call.
+/// Maximum number of entries of an index that is cached for the next call.
 const MAX_CACHED_ENTRIES: usize = 1 << 20;
 
 /// Marks a row that is not indexed.
@@ -32,13 +32,13 @@ thread_local! {
     static CACHED_INDEX: RefCell<ColumnIndex> = RefCell::default();
 }
 
-/// A value or a field name. The entries of a container's contents follow its own.
+/// An index entry for a JSON value or a field name. A container's entry is followed by those of its contents.
 #[derive(Debug, Clone, Copy)]
 struct Entry {
     /// The start of the entry's byte range in the row's text.
     start: u32,
     end: u32,
-    /// The entry after its contents.
+    /// The index of the first entry after this entry's contents.
     next: u32,
 }
 
@@ -58,7 +58,7 @@ pub(super) enum Lookup<'a> {
     Scalar(&'a str),
     /// The path matches nothing, or JSON null.
     Missing,
-    /// The general implementation must decide.
+    /// The index cannot determine the result, so the caller must use the full parser.
     Unknown,
 }
 
@@ -101,13 +101,13 @@ impl<'a> IndexedPath<'a> {
         }
     }
 
-    /// Whether the path is known to lead to an object or an array.
+    /// Whether the index shows that the path matches an object or an array.
     pub(super) fn is_container(&self, row: usize) -> bool {
         self.find(row).is_ok_and(|at| self.source(row, at).starts_with(['{', '[']))
     }
 
     /// Appends the object or array at the path as [`Json::write`](super::json_text::Json::write) would.
-    /// `None`: the general implementation must decide, and `out` may hold a part.
+    /// Returns `None` if the full parser is needed; `out` may then hold partial output.
     pub(super) fn write_container(&self, row: usize, out: &mut String) -> Option<()> {
         let at = self.find(row).ok().filter(|at| self.source(row, *at).starts_with(['{', '[']))?;
         self.write(row, at, out)
@@ -118,7 +118,11 @@ impl<'a> IndexedPath<'a> {
         let is_object = match source.as_bytes()[0] {
             b'{' => true,
             b'[' => false,
-            _ => return (scalar(source) != Lookup::Unknown).then(|| out.push_str(source)),
+            _ if scalar(source) == Lookup::Unknown => return None,
+            _ => {
+                out.push_str(source);
+                return Some(());
+            }
         };
         let name = |key: u32| self.source(row, key).trim_matches('"');
         let is_ordered = |x: &u32, y: &u32| utf16_order(name(*x), name(*y)).is_le();
@@ -141,7 +145,7 @@ impl<'a> IndexedPath<'a> {
         &self.texts.value(row)[start as usize..end as usize]
     }
 
-    /// The entries directly inside a container: its elements, or its names and values in turn.
+    /// The direct children of a container: an array's elements, or an object's alternating names and values.
     fn contents(&self, at: u32) -> impl Iterator<Item = u32> {
         let entries = &self.index.entries;
         let end = entries[at as usize].next;
@@ -156,7 +160,7 @@ impl<'a> IndexedPath<'a> {
         let mut key = at as usize + 1;
         let mut found = None;
         while let Some([Entry { start, end, .. }, value, ..]) = entries.get(key..) {
-            // Names are too short to be worth a call to `memcmp`.
+            // Names are short, so an inline comparison is faster than a call to `memcmp`.
             let is_equal = || text[*start as usize + 1..].iter().zip(name).all(|(a, b)| a == b);
             if (end - start) as usize == name.len() + 2 && is_equal() {
                 found = Some(key as u32 + 1);
@@ -166,7 +170,7 @@ impl<'a> IndexedPath<'a> {
         found
     }
 
-    /// The entry that the path leads to, or the reason why there is none.
+    /// Finds the entry that the path matches. The error is the lookup result if there is no such entry.
     fn find(&self, row: usize) -> Result<u32, Lookup<'a>> {
         let text = self.texts.value(row).as_bytes();
         let mut at = self.index.roots[row];
@@ -193,7 +197,7 @@ impl Drop for IndexedPath<'_> {
     }
 }
 
-/// The result for the source text of a value, if that needs no conversion.
+/// The lookup result for a value's JSON text. It is [`Lookup::Unknown`] if the text needs a conversion.
 fn scalar(source: &str) -> Lookup<'_> {
     match source.as_bytes() {
         [b'n', ..] => Lookup::Missing,
@@ -224,7 +228,8 @@ impl ColumnIndex {
     }
 }
 
-/// Validates one document and appends its entries. Its methods return `None` to give up.
+/// Validates one document and appends its index entries. Its methods return `None` if the document cannot be
+/// indexed.
 struct Scanner<'a> {
     text: &'a [u8],
     at: usize,
@@ -283,7 +288,7 @@ impl Scanner<'_> {
         }
     }
 
-    /// A field name without escapes, and its colon.
+    /// Scans a field name without escapes, and its colon.
     fn name(&mut self) -> Option<()> {
         self.take().filter(|byte| *byte == b'"')?;
         let start = self.at as u32 - 1;
@@ -332,10 +337,14 @@ impl Scanner<'_> {
     }
 
     fn word(&mut self, rest: &[u8]) -> Option<()> {
-        self.text[self.at..].starts_with(rest).then(|| self.at += rest.len())
+        if !self.text[self.at..].starts_with(rest) {
+            return None;
+        }
+        self.at += rest.len();
+        Some(())
     }
 
-    /// A number whose first byte has been taken.
+    /// Scans a number whose first byte is already consumed.
     fn number(&mut self) -> Option<()> {
         self.at -= 1;
         self.skip(|byte| byte == b'-');

@@ -27,7 +27,7 @@ impl Json {
         JsonParser { text, at: 0 }.value(0)
     }
 
-    /// The approximate bytes of a copy.
+    /// The approximate size of the value in memory, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         size_of::<Self>()
             + match self {
@@ -86,15 +86,15 @@ pub(crate) fn utf16_order(a: &str, b: &str) -> Ordering {
     a.encode_utf16().cmp(b.encode_utf16())
 }
 
-/// Whether [`number`] leaves a valid JSON number as it is. False negatives are rare.
+/// Whether [`number`] returns this valid JSON number unchanged. False negatives are rare.
 pub(super) fn is_canonical_number(text: &str) -> bool {
     let is_plain =
         matches!(text.trim_start_matches('-').as_bytes(), [b'1'..=b'9', ..] | [b'0', b'.', b'1'..=b'9', ..]);
     text == "0" || (is_plain && !text.bytes().any(|byte| matches!(byte, b'e' | b'E')))
 }
 
-/// A number as Java's `BigDecimal.toString` writes it: `1e10` is `1E+10`, `0.0000001` is `1E-7`, `1.50`
-/// stays.
+/// Formats a number as Java's `BigDecimal.toString` does: `1e10` becomes `1E+10`, `0.0000001` becomes `1E-7`,
+/// and `1.50` is unchanged.
 pub(crate) fn number(text: &str) -> String {
     if is_canonical_number(text) {
         return text.to_owned();
@@ -125,7 +125,7 @@ pub(crate) fn number(text: &str) -> String {
 
 /// Appends a quoted and escaped JSON string.
 pub(crate) fn write_text(text: &str, out: &mut String) {
-    // Unlike a search, a fold is vectorized.
+    // The compiler vectorizes a fold, but not a short-circuiting search.
     let has_escapes =
         text.bytes().fold(false, |any, byte| any | (byte == b'"') | (byte == b'\\') | (byte < 0x20));
     let plain = if has_escapes { 0 } else { text.len() };

@@ -287,7 +287,7 @@ pub(crate) fn sort(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     })
 }
 
-/// The chosen element of each row's array.
+/// Selects one element of `values` per row, at the index that `choose` returns. `None` yields NULL.
 pub(crate) fn pick(
     args: &Args<'_>,
     values: &ArrayRef,
@@ -346,7 +346,7 @@ pub(crate) fn join(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     })
 }
 
-/// `ELT(n, a, b, …)`: the n-th of the others, NULL when there is none.
+/// `ELT(n, a, b, …)`: the n-th argument after `n`, or NULL if there is none.
 pub(crate) fn choose(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let index = args.prim::<Int64Type>(0);
     let null = new_null_array(args.values[1].array().data_type(), 1);

@@ -172,7 +172,7 @@ pub(crate) const TABLE: &[Function] = &[
 /// Infers the type of FLOOR and CEIL, for a number or for a time with a unit.
 fn floor_ceil_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     if args.len() == 2 {
-        return super::temporal::floored(args);
+        return super::temporal::temporal_floor_type(args);
     }
     let data_type = args[0].data_type().clone();
     let kind = match data_type.kind {
@@ -479,7 +479,7 @@ impl JavaRandom {
     }
 
     /// Java's `nextInt(bound)`. `bound` must be positive.
-    fn below(&mut self, bound: i32) -> i32 {
+    fn next_int(&mut self, bound: i32) -> i32 {
         if bound & (bound - 1) == 0 {
             return ((i64::from(bound) * i64::from(self.next(31))) >> 31) as i32;
         }
@@ -494,7 +494,7 @@ impl JavaRandom {
 }
 
 /// A pseudo-random number from a randomly seeded, per-thread generator.
-fn entropy() -> u64 {
+fn random_u64() -> u64 {
     thread_local! {
         static STATE: Cell<u64> = Cell::new(std::hash::RandomState::new().build_hasher().finish());
     }
@@ -516,7 +516,7 @@ fn draw<T>(
     use std::sync::atomic::Ordering::Relaxed;
     let saved_state = args.memory.load(Relaxed);
     let mut random = match (seed, saved_state) {
-        (None, _) => JavaRandom::new(entropy() as i64),
+        (None, _) => JavaRandom::new(random_u64() as i64),
         (Some(_), saved_state) if saved_state != 0 => JavaRandom(saved_state & JavaRandom::MASK),
         (Some(at), _) => match (0..args.rows).find_map(|row| args.prim::<Int32Type>(at).get(row)) {
             Some(seed) => JavaRandom::new(i64::from(seed)),
@@ -545,15 +545,15 @@ fn rand_integer(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let eval_row = |random: &mut JavaRandom, row| match bound.get(row) {
         None => Ok(None),
         Some(bound) if bound <= 0 => Err(EvalError(format!("the bound {bound} must be positive"))),
-        Some(bound) => Ok(Some(random.below(bound))),
+        Some(bound) => Ok(Some(random.next_int(bound))),
     };
     Ok(Arc::new(Int32Array::from(draw(args, seed, eval_row)?)))
 }
 
 fn uuid(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let eval_row = |_| {
-        let high = entropy();
-        let low = entropy();
+        let high = random_u64();
+        let low = random_u64();
         let high = high & !0xF000 | 0x4000;
         let low = low & !(3 << 62) | 1 << 63;
         format!(

@@ -33,12 +33,13 @@ pub(super) struct CompiledPattern {
 }
 
 impl CompiledPattern {
-    /// The ASCII characters that the pattern matches, if it is nothing but one character class.
+    /// The ASCII characters that the pattern matches, if it consists of a single character class.
     pub(super) fn as_class(&self) -> Option<&ByteClass> {
         self.simple.as_ref()?.as_class()
     }
 
-    /// Searches `text`, and reports this group of each match. Group 0 is the whole match.
+    /// Creates a searcher for `text` that reports capture group `group` of each match. Group 0 is the whole
+    /// match.
     #[inline]
     pub(super) fn searcher<'a>(&'a mut self, text: &'a str, group: usize) -> Searcher<'a> {
         let simple =
@@ -109,7 +110,7 @@ impl RegexCache {
     }
 }
 
-/// Asks the budget for the syntax tree of a pattern, which is built before [`SIZE_LIMIT`] applies.
+/// Requests memory for a pattern's syntax tree, which is built before [`SIZE_LIMIT`] applies.
 pub(crate) fn require_compilation(pattern: &str) -> Result<(), EvalError> {
     const NODE_BYTES: usize = 128;
     budget::require(pattern.len().saturating_mul(NODE_BYTES))

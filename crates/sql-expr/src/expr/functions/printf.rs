@@ -161,7 +161,11 @@ fn take_number(rest: &mut &str) -> Option<usize> {
 
 fn pad(spec: &FormatSpecifier, text: &str, out: &mut String) -> Option<()> {
     let Some(width) = spec.width else {
-        return (!spec.has('-') && !spec.has('0')).then(|| out.push_str(text));
+        if spec.has('-') || spec.has('0') {
+            return None;
+        }
+        out.push_str(text);
+        return Some(());
     };
     let missing = " ".repeat(width.saturating_sub(text.chars().count()));
     if spec.has('-') {

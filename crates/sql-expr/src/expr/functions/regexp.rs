@@ -299,7 +299,7 @@ enum LikeToken {
     AnyMany,
 }
 
-/// `LIKE`, for which a backslash is a character like any other.
+/// `LIKE`, in which a backslash is an ordinary character.
 pub(crate) fn like(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let text = a.str(0);
     let pattern = a.str(1);

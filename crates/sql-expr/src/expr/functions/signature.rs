@@ -70,7 +70,7 @@ pub struct Function {
     pub(crate) bare: bool,
 }
 
-/// A function whose result has a type that follows from the coerced arguments.
+/// Defines a function whose result type is derived from the coerced arguments.
 pub const fn function(
     name: &'static str,
     about: &'static str,
@@ -152,7 +152,7 @@ pub(crate) fn strings(_: &[ScalarExpr]) -> TypeKind {
     TypeKind::Array(Box::new(TypeKind::Varchar(MAX_LENGTH).into()))
 }
 
-/// The first argument's type, as a VARCHAR where it is a CHAR.
+/// The first argument's type, with CHAR converted to VARCHAR.
 pub(crate) fn varying(args: &[ScalarExpr]) -> TypeKind {
     match first(args) {
         TypeKind::Char(n) => TypeKind::Varchar(n),

@@ -12,17 +12,17 @@ use std::ops::Range;
 
 /// Bounds the depth of recursion, in the parser and in a search.
 const MAX_PATTERN_BYTES: usize = 256;
-/// On longer strings, the vectorized prefilters of the `regex` crate pay off.
+/// Maximum length of a searched string. On longer ones, the `regex` crate's vectorized prefilters are faster.
 const MAX_TEXT_BYTES: usize = 1024;
 
-/// Reading a byte is one step, and trying an alternative is [`STEPS_PER_ATTEMPT`].
+/// The cost of trying one alternative, in steps. Reading a byte costs one step.
 const STEPS_PER_ATTEMPT: usize = 4;
 const STEPS_PER_TEXT_BYTE: usize = 3;
 const MIN_STEPS: usize = 64;
-/// A search ends at the first start that takes more steps to rule out.
+/// Maximum cost of a failed attempt at one start position. Above it, the search is abandoned.
 const MAX_FAILED_ATTEMPT_STEPS: usize = 4 * STEPS_PER_ATTEMPT;
 
-/// Whether each byte is a member.
+/// A set of bytes, as a lookup table.
 pub(super) type ByteClass = [bool; 256];
 
 /// The byte ranges of a match, and of the requested group if it took part.
@@ -39,7 +39,7 @@ enum Instruction {
     GroupEnd(usize),
     TextStart,
     TextEnd,
-    /// Tries the next instruction, and on failure skips this many.
+    /// Tries the next instruction, and on failure skips this many instructions.
     Alternative(usize),
     Skip(usize),
 }
@@ -60,15 +60,15 @@ impl Instruction {
     }
 }
 
-/// Where a match can start, apart from the start of the string.
-enum Starts {
+/// The positions at which a match can start, other than the start of the string.
+enum StartPositions {
     Nowhere,
     AtByte(u8),
-    /// At several bytes, or with an empty match.
+    /// A match can start with several different bytes, or can be empty.
     Various,
 }
 
-impl Starts {
+impl StartPositions {
     fn of(program: &[Instruction]) -> Self {
         let mut class = [false; 256];
         // Whether each instruction can run before a byte is consumed.
@@ -128,7 +128,7 @@ fn add_members(class: &mut ByteClass, members: &ByteClass) {
 /// A compiled simple regular expression.
 pub(super) struct SimplePattern {
     program: Vec<Instruction>,
-    starts: Starts,
+    starts: StartPositions,
 }
 
 impl SimplePattern {
@@ -140,10 +140,10 @@ impl SimplePattern {
 
         let mut parser = Parser { rest: pattern.as_bytes(), group_count: 0 };
         let program = parser.alternatives()?;
-        parser.rest.is_empty().then(|| Self { starts: Starts::of(&program), program })
+        parser.rest.is_empty().then(|| Self { starts: StartPositions::of(&program), program })
     }
 
-    /// The ASCII characters that the pattern matches, if it is nothing but one character class.
+    /// The ASCII characters that the pattern matches, if it consists of a single character class.
     pub(super) fn as_class(&self) -> Option<&ByteClass> {
         match &self.program[..] {
             [Instruction::Repeat(Repeat { class, min: 1, max: 1, .. })] => Some(class),
@@ -163,7 +163,7 @@ impl SimplePattern {
     }
 }
 
-/// A search would take too many steps, so it is left to the `regex` crate.
+/// The search would take too many steps, so the caller must use the `regex` crate.
 #[derive(Debug)]
 pub(super) struct TooCostly;
 
@@ -171,7 +171,7 @@ pub(super) struct TooCostly;
 pub(super) struct SimpleSearcher<'a> {
     pattern: &'a SimplePattern,
     text: &'a [u8],
-    /// The group that the current search reports, from 1.
+    /// The 1-based capture group that the current search reports.
     group: usize,
     steps_left: usize,
 }
@@ -181,7 +181,7 @@ pub(super) struct SimpleSearcher<'a> {
 struct Cursor {
     offset: usize,
     group_start: u32,
-    /// [`Cursor::UNSET`] until the group has matched.
+    /// The end offset of the capture group, or [`Cursor::UNSET`] until the group has matched.
     group_end: u32,
 }
 
@@ -222,7 +222,7 @@ impl SimpleSearcher<'_> {
         }))
     }
 
-    /// Returns `None` once there are no steps left.
+    /// Deducts `steps` from the search's budget. Returns `None` once it is exhausted.
     #[inline]
     fn spend(&mut self, steps: usize) -> Option<()> {
         self.steps_left = self.steps_left.saturating_sub(steps);
@@ -282,7 +282,7 @@ impl SimpleSearcher<'_> {
     }
 }
 
-/// The first byte of the literal that the program starts with, if it does.
+/// The first byte of the program's leading literal, if it starts with one.
 #[inline]
 fn required_byte(program: &[Instruction]) -> Option<&u8> {
     match program {
@@ -314,7 +314,8 @@ impl Parser<'_> {
         if !self.accept("|") {
             return Some(first);
         }
-        // The `regex` crate factors out a common prefix, which changes the preference if it has a choice.
+        // The `regex` crate factors out a common prefix of the alternatives. If that prefix can backtrack,
+        // this changes which match is preferred.
         if first.iter().any(Instruction::is_choice) {
             return None;
         }

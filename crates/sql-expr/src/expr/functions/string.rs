@@ -153,7 +153,7 @@ pub(crate) const TABLE: &[Function] = &[
             let text = a.str(0);
             let from = a.str(1);
             let to = a.str(2);
-            // Preparing a search costs more than running it on a short string.
+            // Build the searcher once for a constant, since that costs more than searching a short string.
             let constant = from.get(0).filter(|part| from.is_constant() && !part.is_empty()).map(Finder::new);
             texts(a, |i, out| {
                 let text = text.get(i)?;
@@ -279,7 +279,7 @@ pub(crate) fn texts(
     for row in 0..args.rows {
         text.clear();
         if eval_row(row, &mut text).is_none() {
-            // The row may have been denied memory.
+            // Fail if the budget denied memory while the row was evaluated.
             budget::require(0)?;
             result.append_null();
             continue;
@@ -315,7 +315,7 @@ fn change_case(
     let end = offsets[text.array.len()];
     let bytes = &text.array.value_data()[start as usize..end as usize];
     if bytes.is_ascii() {
-        // No length changes, so the column is converted as one string.
+        // The case conversion preserves lengths, so the whole column is converted as one string.
         let mut all = std::str::from_utf8(bytes).map_err(|error| EvalError(error.to_string()))?.to_owned();
         ascii(&mut all);
         let offsets = arrow::buffer::OffsetBuffer::new(offsets.iter().map(|offset| offset - start).collect());
@@ -576,7 +576,7 @@ fn overlay(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     })
 }
 
-/// A negative start counts from the end; the result is NULL when the length is negative.
+/// `SUBSTRING`. A negative start counts from the end. Returns NULL if the length is negative.
 fn substring(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let text = args.str(0);
     let start = args.prim::<Int32Type>(1);

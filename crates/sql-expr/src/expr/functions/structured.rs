@@ -26,7 +26,7 @@ fn string_literal(arg: &ScalarExpr) -> Option<&str> {
     if let ScalarExpr::Literal { value, .. } = arg { maps::text(value) } else { None }
 }
 
-/// The fields that the arguments after the first one describe, as pairs of a name and a value.
+/// Reads the arguments after the first as pairs of a field name and a value.
 fn named_fields(function: &str, args: &[ScalarExpr]) -> Result<Vec<Field>, FunctionError> {
     if args.len() < 3 || args.len().is_multiple_of(2) {
         let expected = "an odd number of 3 or more".into();
@@ -55,7 +55,8 @@ fn object_of(args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
     Ok(typed_call("ROW", args.into_iter().skip(2).step_by(2).collect(), data_type))
 }
 
-/// A replaced field keeps its position, and takes the type of its new value.
+/// Infers the type of OBJECT_UPDATE. A replaced field keeps its position, and takes the type of its new
+/// value.
 fn updated_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     let mut data_type = args[0].data_type().clone();
     let TypeKind::Row(fields) = &mut data_type.kind else { return Ok(None) };

@@ -11,7 +11,7 @@ use arrow::compute::SortOptions;
 use streamkeeper_types::schema::TypeKind;
 
 use super::interval::Interval;
-use super::kernel::{Input, Numeric, Output, Result, element_type, fail, granted};
+use super::kernel::{Input, Numeric, Output, Result, element_type, fail, or_budget_error};
 use super::output::texts;
 use super::table::{BOOLEAN, FIRST, INTEGER, INTERVAL, Overload, ResultTypeRule, TEXT, overload};
 use super::types::{PgType, array_of, decimal, digits, kind_of};
@@ -75,7 +75,7 @@ pub(super) const TABLE: &[Overload] = &[
     .defaults(&["1"]),
 ];
 
-/// The positions of an array's elements among those of its column.
+/// The range of one array's elements in the column's child array.
 #[derive(Clone)]
 struct ElementRange(Range<usize>);
 
@@ -144,7 +144,7 @@ fn join_pairs(args: &Args<'_>) -> Result<ArrayRef> {
             let Some(value) = values[at] else { continue };
             let separator = if joined.is_some() { separators[at].unwrap_or_default() } else { "" };
             let joined = joined.get_or_insert_default();
-            granted(budget::push(joined, separator).and_then(|()| budget::push(joined, value)))?;
+            or_budget_error(budget::push(joined, separator).and_then(|()| budget::push(joined, value)))?;
         }
         Ok(joined)
     };
@@ -163,7 +163,7 @@ fn slice(args: &Args<'_>) -> Result<ArrayRef> {
     })
 }
 
-/// A NULL array counts as empty, unless both are NULL.
+/// Concatenates two arrays. A NULL array counts as empty, unless both are NULL.
 fn concatenate(args: &Args<'_>) -> Result<ArrayRef> {
     let lists = [ListArg::new(args, 0), ListArg::new(args, 1)];
     gather(args, &[lists[0].values().as_ref(), lists[1].values().as_ref()], |row, out| {
@@ -231,8 +231,8 @@ fn quantified(args: &Args<'_>) -> Result<ArrayRef> {
     Ok(Arc::new((0..args.rows).map(eval_row).collect::<BooleanArray>()))
 }
 
-/// The first fields of an array of rows, ordered by the other fields. The second argument has a letter for
-/// each of those: `a` or `d` for the direction, in upper case if NULLs come first.
+/// Sorts an array of rows by all fields but the first, and returns the first fields. The second argument has
+/// a letter per sort field: `a` or `d` for the direction, in upper case if NULLs come first.
 fn sorted(args: &Args<'_>) -> Result<ArrayRef> {
     let lists = ListArg::new(args, 0);
     let Some((values, keys)) = lists.values().as_struct_opt().and_then(|rows| rows.columns().split_first())
@@ -248,7 +248,7 @@ fn sorted(args: &Args<'_>) -> Result<ArrayRef> {
     let comparators = keys.iter().zip(letters).map(comparator).collect::<std::result::Result<Vec<_>, _>>()?;
     gather(args, &[values.as_ref()], |row, out| {
         let (Some(rows), start) = (lists.get(row), out.len()) else { return Ok(None) };
-        granted(budget::poll(rows.len()))?;
+        or_budget_error(budget::poll(rows.len()))?;
         // Sorting needs a buffer too.
         budget::require((start + 2 * rows.len()) * size_of::<(usize, usize)>())?;
         out.extend(rows.map(|at| (0, at)));
@@ -263,7 +263,7 @@ fn sorted(args: &Args<'_>) -> Result<ArrayRef> {
     })
 }
 
-/// The elements of a sorted array that are not NULL, if there are any.
+/// The range of the non-NULL elements of a sorted array, if there are any.
 fn non_null_range(lists: &ListArg<'_>, row: usize) -> Option<Range<usize>> {
     let rows = lists.get(row)?;
     let values = lists.values();
@@ -306,7 +306,7 @@ fn percentile_cont(args: &Args<'_>) -> Result<ArrayRef> {
     Interval::finish((0..args.rows).map(eval_row).collect::<Result<_>>()?, args.data_type)
 }
 
-/// A sorted array of intervals without the elements that equal their predecessor.
+/// Removes adjacent duplicates from a sorted array of intervals.
 fn distinct_intervals(args: &Args<'_>) -> Result<ArrayRef> {
     let lists = ListArg::new(args, 0);
     let values = Interval::read(lists.values())?;

@@ -31,7 +31,7 @@ use crate::expr::{
 };
 use crate::parser;
 
-/// The functions that stand for `value operator ANY (array)` and `ALL`, with these three arguments.
+/// Internal functions for `value operator ANY (array)` and `ALL`. Their arguments are those three parts.
 pub const ANY: &str = "$any";
 pub const ALL: &str = "$all";
 /// The function that returns the rows of `generate_series` as an array.
@@ -43,11 +43,11 @@ pub const WHOLE_ROW: &str = "$row";
 /// The parameters of `make_interval`.
 const INTERVAL_PARTS: [&str; 7] = ["years", "months", "weeks", "days", "hours", "mins", "secs"];
 
-/// Binds expressions over the names of a scope.
+/// Binds expressions of the PostgreSQL dialect, resolving names in a scope.
 pub struct Expressions<'a> {
     pub names: &'a dyn Scope,
     pub ctx: &'a EvalContext,
-    /// The plan version has the results that earlier ones got wrong: exact powers, and `char(n)` comparisons.
+    /// Whether the plan version includes the fixes for exact powers and `char(n)` comparisons.
     pub has_postgres_results: bool,
 }
 
@@ -86,8 +86,8 @@ impl Scope for Expressions<'_> {
 }
 
 impl Expressions<'_> {
-    /// Binds a whole expression, and folds its constants. `unknown`: the type of a literal or parameter that
-    /// stands alone.
+    /// Binds a top-level expression, and folds its constants. If the expression is an untyped literal or
+    /// parameter, it gets the type `unknown`.
     pub fn complete(&self, expr: &Ast, unknown: Option<PgType>) -> Bound {
         let bound = self.bind(expr)?;
         let bound = match unknown {
@@ -130,13 +130,13 @@ impl Expressions<'_> {
         resolve(args)
     }
 
-    /// Prepares values that are compared with each other.
-    fn compared(&self, operands: Vec<ScalarExpr>) -> Result<Vec<ScalarExpr>, SqlError> {
+    /// Removes `char(n)` padding from the operands of a comparison, if the plan version has that fix.
+    fn trim_char_padding(&self, operands: Vec<ScalarExpr>) -> Result<Vec<ScalarExpr>, SqlError> {
         if self.has_postgres_results { operators::without_padding(operands, self.ctx) } else { Ok(operands) }
     }
 
     fn compare(&self, operator: &str, left: ScalarExpr, right: ScalarExpr) -> Bound {
-        exact::apply(self.compared(vec![left, right])?, Magnitude::Retained, self.ctx, |operands| {
+        exact::apply(self.trim_char_padding(vec![left, right])?, Magnitude::Retained, self.ctx, |operands| {
             let [left, right] = pair(operands)?;
             compare(operator, left, right, self.ctx)
         })
@@ -174,7 +174,7 @@ impl Expressions<'_> {
             Ast::IsDistinctFrom(a, b) => self.compare(DISTINCT, self.bind(a)?, self.bind(b)?)?,
             Ast::IsNotDistinctFrom(a, b) => self.compare(NOT_DISTINCT, self.bind(a)?, self.bind(b)?)?,
             Ast::InList { expr, list, negated } => {
-                let mut list = self.compared(self.bind_all(std::iter::once(&**expr).chain(list))?)?;
+                let mut list = self.trim_char_padding(self.bind_all(std::iter::once(&**expr).chain(list))?)?;
                 let value = list.remove(0);
                 negated_if(*negated, operators::is_in(value, list, ctx))?
             }
@@ -269,7 +269,7 @@ impl Expressions<'_> {
             Value::Placeholder(name) => {
                 let index =
                     name.strip_prefix('$').and_then(|number| number.parse::<u16>().ok()?.checked_sub(1));
-                let index = index.filter(|_| self.ctx.parameters.is_some());
+                let index = if self.ctx.parameters.is_some() { index } else { None };
                 let index = index.ok_or_else(|| {
                     invalid(SqlState::UndefinedParameter.tag(format!("there is no parameter {name}")))
                 })?;
@@ -279,14 +279,16 @@ impl Expressions<'_> {
         })
     }
 
-    /// A number that is not an integer of 64 bits is `numeric`; beyond 38 digits it is a float.
+    /// Binds a numeric literal. Unless it is a 64-bit integer it is `numeric`, or a float beyond 38 digits.
     fn number(&self, digits: &str) -> Result<Option<ScalarExpr>, SqlError> {
         if let Ok(value) = digits.parse::<i64>() {
             return Ok(Some(i32::try_from(value).map_or_else(|_| literal_bigint(value), literal_int)));
         }
         let is_tiny = digits.parse::<f64>().is_ok_and(|value| value != 0.0 && value.abs() < 1e-30);
-        let exact = cast_to_type(literal_string(digits), PgType::Numeric, self.ctx).ok().filter(|_| !is_tiny);
-        exact.map_or_else(|| cast_to_type(literal_string(digits), PgType::Double, self.ctx), Ok).map(Some)
+        match cast_to_type(literal_string(digits), PgType::Numeric, self.ctx) {
+            Ok(exact) if !is_tiny => Ok(Some(exact)),
+            _ => cast_to_type(literal_string(digits), PgType::Double, self.ctx).map(Some),
+        }
     }
 
     fn cast(&self, value: &Ast, data_type: &ast::DataType) -> Bound {
@@ -305,7 +307,7 @@ impl Expressions<'_> {
         })
     }
 
-    /// `INTERVAL 'text'`, or `INTERVAL 'number' unit`, which drops what is smaller than the unit.
+    /// Binds `INTERVAL 'text'`, or `INTERVAL 'number' unit`, which is truncated to the unit.
     fn interval(&self, interval: &ast::Interval) -> Bound {
         let value = self.bind(&interval.value)?;
         let Some(field) = &interval.leading_field else {
@@ -330,7 +332,8 @@ impl Expressions<'_> {
         Ok(literal(evaluate(&truncated, self.ctx)?, data_type))
     }
 
-    /// A subscript outside of an array yields NULL. An unquoted field name matches in any case.
+    /// Binds subscripts and field accesses. An out-of-range subscript yields NULL. Unquoted field names are
+    /// case-insensitive.
     fn access(&self, root: &Ast, chain: &[AccessExpr]) -> Result<Option<ScalarExpr>, SqlError> {
         let ([step], value) = (chain, self.bind(root)?) else { return Ok(None) };
         let (name, args) = match (step, kind_of(&value)) {
@@ -417,7 +420,7 @@ impl Expressions<'_> {
             let is_length = PgType::of_expr(end) == PgType::Interval;
             let end =
                 if is_length { arithmetic("+", start.clone(), end.clone(), self.ctx)? } else { end.clone() };
-            // With one end NULL, the other is the start.
+            // If one endpoint is NULL, the other is the period's start.
             let ends = vec![start.clone(), end.clone()];
             let last = functions::case(
                 vec![
@@ -500,7 +503,7 @@ impl Expressions<'_> {
             return self.row(&args).map(Some);
         }
 
-        // Flink's binder reads the arguments of these in its own way.
+        // These functions have special arguments, so they are left to Flink's binder.
         let upper = name.to_uppercase();
         if parser::is_json_function(&upper)
             || lookup(&upper).is_some() && (upper.starts_with("CONFIG") || upper.starts_with("TIMESTAMP"))

@@ -46,7 +46,7 @@ pub fn evaluate(expr: &ScalarExpr, ctx: &EvalContext) -> std::result::Result<Arr
     Ok(Arc::clone(value.array()))
 }
 
-/// A constant as a literal; any other expression as it is.
+/// Folds a constant expression to a literal. Other expressions are returned unchanged.
 pub(super) fn folded(expr: ScalarExpr, ctx: &EvalContext) -> ScalarExpr {
     let is_call = matches!(expr, ScalarExpr::Call { function, .. } if function != PARAMETER);
     if (is_call || matches!(expr, ScalarExpr::Cast { .. })) && expr.is_constant() {
@@ -95,7 +95,7 @@ fn result_kind(expr: &ScalarExpr, target: &Target, zone: Zone) -> Result<TypeKin
     })
 }
 
-/// The DECIMAL that holds these numbers as they are written.
+/// The DECIMAL type that holds all of these numeric literals without rounding.
 fn numeric_kind<'a>(texts: impl Iterator<Item = &'a str>) -> Result<TypeKind> {
     let mut whole = 0;
     let mut scale = 0;
@@ -145,7 +145,7 @@ fn empty_list(data_type: &DataType) -> Result<ArrayRef> {
     Ok(arrow::array::make_array(null.to_data().into_builder().nulls(None).build()?))
 }
 
-/// An explicit or implicit cast. A cast that only Flink has is Flink's.
+/// Builds an explicit or implicit cast. If PostgreSQL lacks the cast, Flink's is used.
 pub fn cast_to(expr: ScalarExpr, target: &Target, ctx: &EvalContext) -> Bound {
     let clock = literal_text(&expr).and_then(|text| match text {
         "now" => Some("NOW"),
@@ -168,7 +168,7 @@ pub fn cast_to(expr: ScalarExpr, target: &Target, ctx: &EvalContext) -> Bound {
         }
         _ if *kind_of(&expr) == to.kind => Ok(expr),
         _ if *kind_of(&expr) == TypeKind::Null => Ok(literal_null(to)),
-        // An empty array needs no cast of elements, which rows do not have.
+        // Build an empty array directly, because a ROW element type has no cast from text.
         _ if matches!(to.kind, TypeKind::Array(_)) && literal_text(&expr) == Some("{}") => {
             Ok(literal(empty_list(&to).map_err(|error| invalid(error.0))?, to))
         }
@@ -188,8 +188,8 @@ pub fn cast_to(expr: ScalarExpr, target: &Target, ctx: &EvalContext) -> Bound {
     }
 }
 
-/// Converts a value for a column of a table. What PostgreSQL would not convert is left to the check of
-/// INSERT.
+/// Applies PostgreSQL's assignment cast for a table column. Without such a cast, the value is left to
+/// INSERT's type check.
 pub fn assign(expr: ScalarExpr, column: &TypeKind, ctx: &EvalContext) -> Bound {
     let from = PgType::of_expr(&expr);
     let to = PgType::of(column);

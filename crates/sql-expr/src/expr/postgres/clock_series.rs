@@ -10,10 +10,11 @@ use crate::expr::clock_bound::ClockBound;
 use crate::expr::infer::typed_call;
 use crate::expr::{EvalContext, ScalarExpr, compile, fold};
 
-/// The function that marks a series as growing. It has no kernel: a source produces its elements.
+/// The function that marks a series as growing with the clock. It has no kernel: a source produces its
+/// elements.
 const CLOCK_SERIES: &str = "$clock_series";
 
-/// The parts of a growing series, which all have the type of its elements.
+/// A `generate_series` that grows with the clock. All of its parts have the type of its elements.
 pub struct ClockSeries<'a> {
     /// The first element, a constant.
     pub start: &'a ScalarExpr,
@@ -23,7 +24,8 @@ pub struct ClockSeries<'a> {
 }
 
 impl<'a> ClockSeries<'a> {
-    /// The growing form of a call of `generate_series`, if it has one.
+    /// Marks a call of `generate_series` as growing with the clock. Returns `None` if the call does not
+    /// qualify.
     pub fn mark(collection: &ScalarExpr, ctx: &EvalContext) -> Option<ScalarExpr> {
         let ScalarExpr::Call { function: "$series.timestamp" | "$series.timestamptz", args, data_type } =
             collection
@@ -57,7 +59,7 @@ impl<'a> ClockSeries<'a> {
         Some(Self { start, bound, step })
     }
 
-    /// The element after the one in column 0.
+    /// An expression that computes the next element from the current one in column 0.
     pub fn successor(&self, ctx: &EvalContext) -> Result<ScalarExpr, SqlError> {
         let kind = kind_of(self.start).clone();
         let element = ScalarExpr::Column {

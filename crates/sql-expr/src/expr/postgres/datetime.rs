@@ -9,7 +9,7 @@ use streamkeeper_types::schema::TypeKind;
 
 use super::input::{self, date_of, split_while};
 use super::interval::{Interval, round_to_i64};
-use super::kernel::{DAY, HOUR, Input, MINUTE, Numeric, Result, SECOND, fail, granted, out_of_range, parsed};
+use super::kernel::{DAY, HOUR, Input, MINUTE, Numeric, Result, SECOND, fail, or_budget_error, out_of_range, parsed};
 use super::table::{INTEGER, INTERVAL, Overload, ResultTypeRule, overload};
 use super::types::{PgType, array_of, decimal, kind_of, literal_text};
 use crate::expr::temporal::{add_months, civil_from_days, days_from_civil, days_in_month};
@@ -380,7 +380,8 @@ pub(super) fn iso_week(days: i64) -> (i64, i64) {
     (year, (thursday - days_from_civil(year, 1, 1)) / 7 + 1)
 }
 
-/// Below a day, the result keeps the offset of `at`. From a day on, it is a midnight with its own offset.
+/// `date_trunc`. For a unit below a day, the result keeps the UTC offset of `at`. For larger units, it is a
+/// local midnight with the offset in effect then.
 fn truncate(zone: Zone, unit: Unit, at: i64) -> Result<i64> {
     let wall = local(zone, at);
     if let Some(micros) = unit.micros() {
@@ -501,7 +502,8 @@ fn extract_from_interval(unit: Unit, x: Interval) -> Result<Numeric> {
 }
 
 fn make_date(year: i64, month: i64, day: i64) -> Result<i64> {
-    let days = date_of(if year < 0 { year + 1 } else { year }, month, day).filter(|_| year != 0);
+    let astronomical_year = if year < 0 { year + 1 } else { year };
+    let days = if year == 0 { None } else { date_of(astronomical_year, month, day) };
     days.ok_or_else(|| input::field_out_of_range(&format!("{year}-{month:02}-{day:02}")))
 }
 
@@ -523,7 +525,7 @@ fn series(a: &crate::expr::eval::Args<'_>, zone: Zone) -> Result<ArrayRef> {
         let (mut all, mut at) = (Vec::new(), start);
         while if step.length() > 0 { at <= stop } else { at >= stop } {
             count += 1;
-            granted(budget::allow(count * super::arrays::SERIES_ELEMENT_BYTES))?;
+            or_budget_error(budget::allow(count * super::arrays::SERIES_ELEMENT_BYTES))?;
             all.push(at);
             at = shift(zone, at, step)?;
         }

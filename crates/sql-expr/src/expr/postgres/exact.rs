@@ -23,17 +23,18 @@ use super::{Bound, flink};
 use crate::expr::decimal::pow10;
 use crate::expr::{EvalContext, ScalarExpr, literal_boolean, literal_int};
 
-/// The digits before and after the decimal point that an exact result may have. The product of two such
-/// results is not rounded.
+/// Maximum number of digits before and after the decimal point in an exact result. The product of two such
+/// results needs no rounding.
 const MAX_WHOLE_DIGITS: u32 = 19;
 const MAX_SCALE: u32 = 8;
 
-/// A smaller product or quotient would have fewer significant digits as a DECIMAL than as a float.
+/// Minimum magnitude of an exact product or quotient. A smaller one would have fewer significant digits as a
+/// DECIMAL than as a float.
 const MIN_PRODUCT: f64 = 1e-5;
 
 const FLOAT: &str = "$float";
 
-/// The functions that continue a `numeric` computation.
+/// The functions that are also computed in `numeric` if an argument has an exact form.
 const NUMERIC_FUNCTIONS: [&str; 9] =
     ["abs", "ceil", "ceiling", "div", "floor", "mod", "round", "sign", "trunc"];
 
@@ -47,7 +48,8 @@ pub(super) const TABLE: &[Overload] = &[
     overload("$fits_numeric", "DB", BOOLEAN, strict!(|a, x: f64, is_product: bool| fits(x, is_product))),
 ];
 
-/// The two forms of a value, and the condition under which the first is valid.
+/// The `numeric` and the floating-point form of a value, and the condition under which the `numeric` form is
+/// valid.
 struct Forms<'a> {
     is_exact: &'a ScalarExpr,
     numeric: &'a ScalarExpr,
@@ -144,38 +146,38 @@ fn fits(x: f64, is_product: bool) -> bool {
 }
 
 /// The same number without trailing zeros in its fraction.
-fn reduced(mut x: Numeric) -> Numeric {
+fn strip_trailing_zeros(mut x: Numeric) -> Numeric {
     while x.scale > 0 && x.unscaled % 10 == 0 {
         x = Numeric::new(x.unscaled / 10, x.scale - 1);
     }
     x
 }
 
-/// `x`, if it has few enough digits for an exact result.
-fn short(x: Numeric) -> Option<Numeric> {
-    let x = reduced(x);
+/// Returns `x` without trailing zeros, if it is within the digit limits of an exact result.
+fn within_digit_limits(x: Numeric) -> Option<Numeric> {
+    let x = strip_trailing_zeros(x);
     let is_short = x.scale <= MAX_SCALE && x.unscaled.abs() < pow10(MAX_WHOLE_DIGITS + x.scale);
     is_short.then_some(x)
 }
 
 fn integer_power(x: Numeric, exponent: i128) -> Option<Numeric> {
-    let x = reduced(x);
+    let x = strip_trailing_zeros(x);
     let count = u32::try_from(exponent.unsigned_abs()).ok()?;
     let unscaled = x.unscaled.checked_pow(count)?;
     let scale = x.scale.checked_mul(count)?;
     if exponent >= 0 {
-        return short(Numeric::new(unscaled, scale));
+        return within_digit_limits(Numeric::new(unscaled, scale));
     }
 
     let one = 10i128.checked_pow(scale.checked_add(MAX_SCALE)?)?;
     if one.checked_rem(unscaled)? != 0 {
         return None;
     }
-    short(Numeric::new(one / unscaled, MAX_SCALE))
+    within_digit_limits(Numeric::new(one / unscaled, MAX_SCALE))
 }
 
 fn power(x: Numeric, exponent: Numeric) -> Option<Numeric> {
-    match reduced(exponent) {
+    match strip_trailing_zeros(exponent) {
         Numeric { unscaled, scale: 0 } => integer_power(x, unscaled),
         Numeric { unscaled, scale: 1 } if unscaled % 5 == 0 => integer_power(square_root(x)?, unscaled / 5),
         _ => None,
@@ -183,12 +185,12 @@ fn power(x: Numeric, exponent: Numeric) -> Option<Numeric> {
 }
 
 fn square_root(x: Numeric) -> Option<Numeric> {
-    let x = reduced(x);
+    let x = strip_trailing_zeros(x);
     let root = x.unscaled.checked_isqrt()?;
     if root * root != x.unscaled || !x.scale.is_multiple_of(2) {
         return None;
     }
-    short(Numeric::new(root, x.scale / 2))
+    within_digit_limits(Numeric::new(root, x.scale / 2))
 }
 
 /// The logarithm, if it is an integer.
@@ -199,7 +201,7 @@ fn logarithm(base: Numeric, x: Numeric) -> Option<Numeric> {
         return None;
     }
 
-    let x = reduced(x);
+    let x = strip_trailing_zeros(x);
     let power = integer_power(base, estimate as i128)?;
     (power.unscaled == x.unscaled && power.scale == x.scale).then(|| Numeric::new(estimate as i128, 0))
 }

@@ -107,7 +107,7 @@ impl Input<'_> for Template {
     }
 }
 
-/// The pattern that a text starts with.
+/// The template pattern at the start of `text`, with its letter case.
 fn pattern_at(text: &str) -> Option<(&'static str, Case)> {
     PATTERNS.split(' ').find_map(|pattern| {
         let written = text.get(..pattern.len()).filter(|written| written.eq_ignore_ascii_case(pattern))?;
@@ -121,7 +121,7 @@ fn pattern_at(text: &str) -> Option<(&'static str, Case)> {
     })
 }
 
-/// A timestamp on the wall clock, or an interval.
+/// The fields of a local timestamp or an interval, for formatting.
 struct Fields {
     year: i64,
     month: i64,
@@ -228,7 +228,7 @@ fn unsupported<T>(pattern: &str) -> Result<T> {
     fail(format!("the template pattern \"{pattern}\" is not supported here"))
 }
 
-/// The digits of a pattern for fractional seconds.
+/// The number of digits that a pattern for fractional seconds stands for.
 fn fraction_digits(pattern: &str) -> Option<usize> {
     match pattern {
         "MS" => Some(3),
@@ -266,7 +266,7 @@ struct Parsed {
     minute: i64,
     second: i64,
     micros: i64,
-    /// On the 12-hour clock: whether it is PM.
+    /// Whether the time is PM, if the template uses the 12-hour clock.
     is_pm: Option<bool>,
     offset: Option<i64>,
     is_west: bool,
@@ -309,7 +309,7 @@ impl Template {
         Self(items.into())
     }
 
-    /// An empty template yields NULL.
+    /// Formats the fields with this template. An empty template yields NULL.
     fn format(&self, fields: &Fields) -> Result<Option<String>> {
         let mut out = String::new();
         for item in self.0.iter() {
@@ -339,7 +339,7 @@ impl Template {
         Ok((!self.0.is_empty()).then_some(out))
     }
 
-    /// The wall clock time, and the offset if the text has one.
+    /// Parses `text` into a local time, and its UTC offset if the text has one.
     fn parse(&self, text: &str) -> Result<(i64, Option<i64>)> {
         let mut rest = text;
         let mut parsed = Parsed::default();
@@ -359,7 +359,7 @@ impl Template {
                 Item::Field { pattern, is_compact, ordinal, .. } => {
                     let precedes_digits = match next {
                         Some(Item::Literal(c)) => c.is_ascii_digit(),
-                        Some(Item::Field { pattern, .. }) => names(pattern).is_empty() && *pattern != "TZH",
+                        Some(Item::Field { pattern, .. }) => accepted_words(pattern).is_empty() && *pattern != "TZH",
                         None => false,
                     };
                     let is_fixed = precedes_digits && !is_compact && ordinal.is_none();
@@ -372,8 +372,8 @@ impl Template {
     }
 }
 
-/// The words that a pattern reads.
-fn names(pattern: &str) -> Vec<&'static str> {
+/// The words that a textual pattern accepts, such as the month names. Empty for other patterns.
+fn accepted_words(pattern: &str) -> Vec<&'static str> {
     match pattern {
         "MONTH" => MONTHS.to_vec(),
         "MON" => MONTHS.iter().map(|name| &name[..3]).collect(),
@@ -386,10 +386,11 @@ fn names(pattern: &str) -> Vec<&'static str> {
 }
 
 impl Parsed {
-    /// Reads one field, and returns the text after it. `is_fixed`: it has exactly the pattern's width.
+    /// Parses one field, and returns the remaining text. With `is_fixed`, the field has exactly the pattern's
+    /// width.
     fn read<'a>(&mut self, pattern: &str, text: &'a str, is_fixed: bool) -> Result<&'a str> {
         let invalid = || EvalError(format!("invalid value \"{text}\" for \"{pattern}\""));
-        let words = names(pattern);
+        let words = accepted_words(pattern);
         if !words.is_empty() {
             let is_next =
                 |word: &&str| text.get(..word.len()).is_some_and(|next| next.eq_ignore_ascii_case(word));
@@ -432,7 +433,8 @@ impl Parsed {
         Ok(&text[digits.len()..])
     }
 
-    /// As in PostgreSQL, an omitted or zero month or day is 1, and an omitted year is 1 BC.
+    /// The parsed local time. As in PostgreSQL, an omitted or zero month or day is 1, and an omitted year is
+    /// 1 BC.
     fn wall_clock(&self) -> Option<i64> {
         let hour = match self.is_pm {
             Some(is_pm) => (1..=12).contains(&self.hour).then(|| self.hour % 12 + 12 * i64::from(is_pm))?,

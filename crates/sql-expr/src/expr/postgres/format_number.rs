@@ -25,7 +25,7 @@ fn format_exact(a: &crate::expr::eval::Args<'_>) -> Result<ArrayRef> {
     })(a)
 }
 
-/// Places beyond the significant digits of the type are omitted.
+/// `to_char` for floats. Decimal places beyond the type's significant digits are omitted.
 fn format_float(a: &crate::expr::eval::Args<'_>) -> Result<ArrayRef> {
     let significant: usize = if PgType::of(&a.types[0].kind) == PgType::Real { 6 } else { 15 };
     strict!(|a, x: f64, template: Rc<Template>| {
@@ -39,7 +39,7 @@ fn format_float(a: &crate::expr::eval::Args<'_>) -> Result<ArrayRef> {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Item {
-    /// `9`, or `0` if true.
+    /// A digit pattern: `0` if the flag is true, and otherwise `9`.
     Digit(bool),
     Point,
     Group,
@@ -101,7 +101,7 @@ impl Template {
         Ok(template)
     }
 
-    /// The digit patterns before and after the decimal point: whether each is `0`.
+    /// For each digit pattern before the decimal point, or after it with `is_fraction`, whether it is `0`.
     fn digits(&self, is_fraction: bool) -> impl Iterator<Item = bool> + '_ {
         let part = self.items.split(|item| *item == Item::Point).nth(is_fraction.into()).unwrap_or_default();
         part.iter().filter_map(|item| if let Item::Digit(is_zero) = item { Some(*is_zero) } else { None })

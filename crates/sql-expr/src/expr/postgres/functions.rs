@@ -92,7 +92,7 @@ fn greatest_or_least(name: &str, args: Vec<ScalarExpr>, ctx: &EvalContext) -> Bo
     call("$element", vec![sorted, literal_int(1)], ctx)
 }
 
-/// The result has the type in which the first argument is compared.
+/// Binds NULLIF. The result has the type that the first argument is cast to for the comparison.
 fn null_if(value: &ScalarExpr, other: &ScalarExpr, ctx: &EvalContext) -> Bound {
     let own = PgType::of_expr(value);
     let with = PgType::of_expr(other);
@@ -117,7 +117,7 @@ fn concat(args: Vec<ScalarExpr>, ctx: &EvalContext) -> Bound {
     flink("CONCAT_WS", args.into_iter().map(text).collect::<Result<_, _>>()?)
 }
 
-/// `extract` as a float, for which a date is its midnight.
+/// Binds `date_part`, which is `extract` with a float result. A date is treated as its midnight.
 fn date_part(unit: &ScalarExpr, value: &ScalarExpr, ctx: &EvalContext) -> Bound {
     let is_date = PgType::of_expr(value) == PgType::Date;
     let value = if is_date { cast_to_type(value.clone(), PgType::Timestamp, ctx)? } else { value.clone() };
@@ -148,7 +148,7 @@ pub(super) fn case(conditions: Vec<ScalarExpr>, results: Vec<ScalarExpr>, ctx: &
     flink("CASE", args)
 }
 
-/// Flink's function for a call that PostgreSQL would reject.
+/// Binds a call that PostgreSQL would reject to Flink's function of that name.
 pub(super) fn fall_back(name: &str, args: Vec<ScalarExpr>, ctx: &EvalContext) -> Bound {
     let missing = no_match(name, &args);
     let flink_name = match name {

@@ -80,7 +80,7 @@ pub(super) fn float(text: &str, pg_type: PgType) -> Result<f64> {
     if is_nonzero && (value.is_infinite() || value == 0.0) { too_large(text, pg_type) } else { Ok(value) }
 }
 
-/// A number with the scale that it is written with, or rounded to `max_scale`.
+/// Parses a `numeric`. It retains the scale that it is written with, up to `max_scale`.
 pub(super) fn numeric(text: &str, max_scale: u32) -> Result<Numeric> {
     let (is_negative, number) = split_sign(text.trim());
     let (number, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
@@ -129,7 +129,7 @@ pub(super) fn bytea(text: &str) -> Result<Vec<u8>> {
     }
 }
 
-/// The elements of a one-dimensional array.
+/// Parses a one-dimensional array literal into its elements.
 pub(super) fn array(text: &str) -> Result<Vec<Option<String>>> {
     let malformed =
         || EvalError(SqlState::InvalidTextRepresentation.tag(format!("malformed array literal: \"{text}\"")));
@@ -171,9 +171,11 @@ pub(super) fn date_of(year: i64, month: i64, day: i64) -> Option<i64> {
     (year.unsigned_abs() < 200_000).then(|| days_from_civil(year, month, day))
 }
 
-/// The hours, minutes and microseconds of `H:M[:S[.F]]`.
+/// Parses `H:M[:S[.F]]` into hours, minutes and microseconds.
 fn parse_clock(text: &str) -> Option<[i64; 3]> {
-    let number = |digits: &str| digits.parse::<i64>().ok().filter(|_| is_digits(digits) && digits.len() < 10);
+    let number = |digits: &str| {
+        if is_digits(digits) && digits.len() < 10 { digits.parse::<i64>().ok() } else { None }
+    };
     match text.split(':').collect::<Vec<_>>()[..] {
         [hours, minutes] => Some([number(hours)?, number(minutes)?, 0]),
         [hours, minutes, seconds] => {
@@ -185,7 +187,7 @@ fn parse_clock(text: &str) -> Option<[i64; 3]> {
     }
 }
 
-/// The microseconds of `+H`, `+HH:MM[:SS]` or `+HHMM`.
+/// Parses a UTC offset, `+H`, `+HH:MM[:SS]` or `+HHMM`, into microseconds.
 pub(super) fn offset(text: &str) -> Option<i64> {
     let (is_negative, digits) = split_sign(text);
     let [hours, minutes, micros] = match digits.len() {
@@ -199,7 +201,7 @@ pub(super) fn offset(text: &str) -> Option<i64> {
     (hours < 16 && minutes < 60).then_some(if is_negative { -micros } else { micros })
 }
 
-/// A date or timestamp as it is written.
+/// The parsed fields of a date or timestamp literal.
 pub(super) struct TimestampFields {
     pub(super) days: i64,
     pub(super) time: i64,
@@ -225,7 +227,7 @@ impl TimestampFields {
     }
 }
 
-/// `Y-M-D`, `Y/M/D`, `M/D/Y` or `YYYYMMDD`, and the text after it.
+/// Parses `Y-M-D`, `Y/M/D`, `M/D/Y` or `YYYYMMDD`. Also returns the remaining text.
 fn date_fields(text: &str) -> Option<([i64; 3], &str)> {
     let (first, rest) = split_while(text, |c| c.is_ascii_digit());
     if first.len() == 8 {
@@ -243,7 +245,7 @@ fn date_fields(text: &str) -> Option<([i64; 3], &str)> {
     Some(([fields[0].parse().ok()?, fields[1].parse().ok()?, fields[2].parse().ok()?], rest))
 }
 
-/// A date, timestamp or time, which may have more parts than `pg_type` needs.
+/// Parses a date, timestamp or time. The text may have more fields than `pg_type` needs.
 pub(super) fn datetime(text: &str, pg_type: PgType) -> Result<TimestampFields> {
     let invalid = || malformed(text, pg_type);
     let trimmed = text.trim();
@@ -275,12 +277,12 @@ pub(super) fn datetime(text: &str, pg_type: PgType) -> Result<TimestampFields> {
     };
     let time = hours * HOUR + minutes * MINUTE + micros;
     let is_valid = year > 0 && minutes < 60 && micros <= MINUTE && time <= DAY;
-    let days = date_of(if is_bc { 1 - year } else { year }, month, day).filter(|_| is_valid);
+    let days = if is_valid { date_of(if is_bc { 1 - year } else { year }, month, day) } else { None };
     Ok(TimestampFields { days: days.ok_or_else(|| field_out_of_range(text))?, time, zone })
 }
 
-/// `1 day 2.5 hours`, `5m`, `1-2`, `3 04:05:06`, `P1DT2H` and the like. A number without a unit counts `bare`
-/// units.
+/// Parses an interval such as `1 day 2.5 hours`, `5m`, `1-2`, `3 04:05:06` or `P1DT2H`. `bare` is the unit of
+/// a number that has none.
 pub(super) fn interval(text: &str, bare: Unit) -> Result<Interval> {
     let invalid = || malformed(text, PgType::Interval);
     let lower = text.trim().to_ascii_lowercase();

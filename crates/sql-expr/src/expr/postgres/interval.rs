@@ -118,7 +118,7 @@ fn too_long() -> EvalError {
     out_of_range(PgType::Interval)
 }
 
-/// The nearest integer.
+/// Rounds to the nearest integer.
 pub(super) fn round_to_i64(value: f64) -> Result<i64> {
     if value.abs() < 9.2e18 { Ok(value.round_ties_even() as i64) } else { Err(too_long()) }
 }
@@ -135,7 +135,7 @@ impl Interval {
         }
     }
 
-    /// Elapsed time, with each 24 hours as a day.
+    /// Converts microseconds to an interval, counting each 24 hours as a day.
     pub(super) fn of_micros(micros: i128) -> Result<Self> {
         Self::new(0, micros / i128::from(DAY), micros % i128::from(DAY))
     }
@@ -144,7 +144,7 @@ impl Interval {
         [self.months.into(), self.days.into(), self.micros.into()]
     }
 
-    /// Microseconds, with months of 30 days and days of 24 hours.
+    /// The length in microseconds, assuming months of 30 days and days of 24 hours.
     pub(super) fn length(self) -> i128 {
         let [months, days, micros] = self.parts();
         (months * 30 + days) * i128::from(DAY) + micros
@@ -199,7 +199,7 @@ impl Interval {
         Self::of_micros(self.length())?.justified_days()
     }
 
-    /// The literal of one of Flink's interval types that converts back to this value.
+    /// Converts the interval to a literal of one of Flink's interval types, if that is lossless.
     pub(super) fn flink_literal(self) -> Option<ScalarExpr> {
         if self.months != 0 {
             return (self.days == 0 && self.micros == 0).then(|| literal_interval_year_month(self.months));

@@ -30,13 +30,14 @@ pub(super) const MINUTE: i64 = 60 * SECOND;
 pub(super) const HOUR: i64 = 60 * MINUTE;
 pub(super) const DAY: i64 = 24 * HOUR;
 
-/// The days of 4714-11-24 BC, PostgreSQL's first date, and of the year 200000.
+/// The supported dates in days since the epoch: from PostgreSQL's first date, 4714-11-24 BC, to the year
+/// 200000.
 const SUPPORTED_DAYS: std::ops::Range<i64> = -2_440_588..72_328_972;
 
 /// PostgreSQL's epoch, 2000-01-01. Timestamps are rounded half away from it.
 const POSTGRES_EPOCH: i64 = 10_957 * DAY;
 
-/// A kernel that returns NULL if any argument is NULL, from an expression over one value of each.
+/// Builds a strict kernel, which returns NULL if any argument is NULL, from a per-row expression.
 macro_rules! strict {
     (|$args:ident $(, $name:ident: $type:ty)+| $body:expr) => {
         |$args: &$crate::expr::eval::Args<'_>| -> $crate::expr::postgres::kernel::Result<arrow::array::ArrayRef> {
@@ -73,16 +74,16 @@ pub(super) fn out_of_range(pg_type: PgType) -> EvalError {
 }
 
 /// Converts a denied memory request or a cancellation into an error. The budget reports the actual cause.
-pub(super) fn granted<T>(value: Option<T>) -> Result<T> {
+pub(super) fn or_budget_error<T>(value: Option<T>) -> Result<T> {
     value.ok_or_else(|| EvalError(SqlState::ProgramLimitExceeded.tag("the result is too large")))
 }
 
-/// A type of argument values.
+/// A Rust type that a kernel can read from an argument column.
 pub(super) trait Input<'a>: Clone {
     fn read(array: &'a ArrayRef) -> Result<Vec<Option<Self>>>;
 }
 
-/// A type of result values.
+/// A Rust type from which a kernel can build its result column.
 pub(super) trait Output: Sized {
     fn finish(values: Vec<Option<Self>>, data_type: &DataType) -> Result<ArrayRef>;
 }
@@ -182,7 +183,7 @@ impl Numeric {
         Self { unscaled: unscaled.into(), scale }
     }
 
-    /// Rounded half away from zero.
+    /// Converts the value to `scale`, rounding half away from zero.
     pub(super) fn rescaled(self, scale: u32) -> Result<Self> {
         let unscaled = if self.unscaled == 0 { Some(0) } else { rescale(self.unscaled, self.scale, scale) };
         Ok(Self { unscaled: unscaled.ok_or_else(overflow)?, scale })
@@ -213,7 +214,7 @@ fn narrowed<T: ArrowPrimitiveType>(
     Ok(Arc::new(array.with_data_type(data_type.to_arrow())))
 }
 
-/// A timestamp in the supported range, rounded to a precision.
+/// Rounds a timestamp to `precision`. Returns `None` if it is outside the supported range.
 fn rounded_timestamp(micros: i64, precision: u8) -> Option<i64> {
     SUPPORTED_DAYS.contains(&micros.div_euclid(DAY)).then(|| {
         let unit = 10i64.pow(6u8.saturating_sub(precision).into());
@@ -235,8 +236,8 @@ impl Output for i64 {
             }),
             TypeKind::Time(precision) => {
                 let unit = 10i64.pow(6 - u32::from(precision.min(3)));
-                // A time has milliseconds at most, and finer digits are cut rather than carried into the next
-                // day.
+                // A TIME has at most millisecond precision. Finer digits are truncated, so that they cannot
+                // carry into the next day.
                 let half = if precision < 3 { unit / 2 } else { 0 };
                 narrowed::<Time32MillisecondType>(values, to, |micros| {
                     ((micros + half) / unit * unit / 1000).try_into().ok()
@@ -345,9 +346,9 @@ pub(super) fn element_type(array: &DataType) -> Result<&DataType> {
     }
 }
 
-/// Arrays of type `to` with these lengths, whose elements are consecutive in `elements`.
+/// Builds a list array of type `to` from each row's length and the concatenated `elements`.
 pub(super) fn list_array(lengths: &[Option<usize>], elements: ArrayRef, to: &DataType) -> Result<ArrayRef> {
-    granted(i32::try_from(elements.len()).ok())?;
+    or_budget_error(i32::try_from(elements.len()).ok())?;
     let offsets = OffsetBuffer::from_lengths(lengths.iter().map(|length| length.unwrap_or(0)));
     let nulls: NullBuffer = lengths.iter().map(Option::is_some).collect();
     let field = Arc::new(element_type(to)?.to_arrow_field("item"));

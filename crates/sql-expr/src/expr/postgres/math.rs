@@ -16,7 +16,7 @@ use crate::expr::decimal::{apply, divide, pow10};
 use crate::expr::eval::Args;
 use crate::expr::types::exact_digits;
 
-/// The decimal places of a quotient, where its integer digits leave room for them.
+/// The scale of a quotient, if its integer digits leave enough precision.
 const QUOTIENT_SCALE: u32 = 20;
 
 const WIDEST_INTEGER: ResultTypeRule =
@@ -148,7 +148,7 @@ pub(super) const TABLE: &[Overload] = &[
 
 const OUT_OF_DOMAIN: &str = "input is out of range";
 
-/// The digits before and after the decimal point.
+/// The number of digits before and after the decimal point.
 type Digits = (u32, u32);
 
 fn decimal_result(args: &[ScalarExpr], result: fn(Digits, Digits) -> Digits) -> TypeKind {
@@ -182,7 +182,8 @@ fn leading_digit(x: Numeric) -> (i64, i128) {
     (weight, if shift < 0 { x.unscaled.abs() * factor } else { x.unscaled.abs() / factor })
 }
 
-/// PostgreSQL rounds a quotient to at least 16 significant digits. The result type may have fewer places.
+/// Divides `numeric` values. PostgreSQL rounds a quotient to at least 16 significant digits, but the result
+/// type may have fewer decimal places.
 fn quotient(a: &Args<'_>) -> Result<ArrayRef> {
     let (_, max_scale) = exact_digits(&a.data_type.kind).ok_or_else(overflow)?;
     strict!(|a, x: Numeric, y: Numeric| {
@@ -205,7 +206,7 @@ fn compare(x: Numeric, y: Numeric) -> Ordering {
     parts(x).cmp(&parts(y))
 }
 
-/// Keeps `places` decimal places, which may be negative.
+/// Rounds or truncates `x` to `places` decimal places, which may be negative.
 fn round(x: Numeric, places: i64, is_to_nearest: bool) -> Result<Numeric> {
     let dropped = (i64::from(x.scale) - places.clamp(-100, 100)).max(0) as u32;
     if dropped > 38 {
@@ -256,7 +257,7 @@ fn total_function(a: &Args<'_>, function: fn(f64) -> f64) -> Result<ArrayRef> {
     strict!(|a, x: f64| function(x))(a)
 }
 
-/// A function that returns NaN outside of its domain.
+/// Applies a function that returns NaN outside of its domain, and fails with `message` in that case.
 fn partial_function(a: &Args<'_>, function: fn(f64) -> f64, message: &str) -> Result<ArrayRef> {
     strict!(|a, x: f64| match function(x) {
         result if result.is_nan() && !x.is_nan() => return fail(message),

@@ -55,8 +55,8 @@ fn row_fields(expr: &ScalarExpr) -> Option<&[ScalarExpr]> {
     if let ScalarExpr::Call { function: "ROW", args, .. } = expr { Some(args) } else { None }
 }
 
-/// Removes the trailing blanks of a `char(n)` column and of the literals that it is compared with, if those have
-/// any. They are not significant.
+/// Trims trailing blanks, which are not significant, from a `char(n)` column and the literals that it is
+/// compared with. Does nothing unless a literal has trailing blanks.
 pub(super) fn without_padding(
     operands: Vec<ScalarExpr>,
     ctx: &EvalContext,
@@ -122,7 +122,8 @@ fn compare_wide(operator: &str, left: ScalarExpr, right: ScalarExpr, ctx: &EvalC
     if operator == DISTINCT { flink("NOT", vec![same]) } else { Ok(same) }
 }
 
-/// Rows are equal if all fields are. Otherwise the first pair of fields that is not equal decides.
+/// Compares two row constructors. They are equal if all fields are. Otherwise the first unequal pair of
+/// fields decides.
 fn compare_rows(operator: &str, left: &[ScalarExpr], right: &[ScalarExpr], ctx: &EvalContext) -> Bound {
     if left.len() != right.len() || left.is_empty() {
         return Err(invalid("unequal number of entries in row expressions"));
@@ -172,7 +173,7 @@ pub(super) fn is_in(value: ScalarExpr, list: Vec<ScalarExpr>, ctx: &EvalContext)
     )
 }
 
-/// An array and a value, converted so that the value has the type of the elements.
+/// Coerces an array and a value to a common element type.
 pub(super) fn with_element(
     array: ScalarExpr,
     value: ScalarExpr,

@@ -13,7 +13,7 @@ use crate::expr::cast_text::{decimal_text, value_text};
 use crate::expr::temporal::civil_from_days;
 use crate::zone::Zone;
 
-/// The text of each value.
+/// Formats each value in PostgreSQL's text format.
 pub(super) fn texts(array: &ArrayRef, data_type: &DataType, zone: Zone) -> Result<Vec<Option<String>>> {
     fn each<'a, T: Input<'a>>(
         array: &'a ArrayRef,
@@ -70,7 +70,8 @@ fn array_text(elements: &[Option<String>]) -> String {
     format!("{{{}}}", elements.iter().map(element).collect::<Vec<_>>().join(","))
 }
 
-/// `shortest` is the value in scientific notation. From the exponent `large` on, that notation is kept.
+/// Formats a float whose shortest scientific notation is `shortest`. That notation is used for exponents
+/// below -4 or at least `large`.
 fn float_text(value: f64, shortest: &str, large: i32) -> String {
     let parts =
         shortest.split_once('e').and_then(|(digits, exponent)| Some((digits, exponent.parse().ok()?)));
@@ -84,7 +85,7 @@ fn float_text(value: f64, shortest: &str, large: i32) -> String {
     }
 }
 
-/// `HH:MM:SS`, with as many fractional digits as are needed.
+/// Writes `HH:MM:SS`, with as many fractional digits as are needed.
 pub(super) fn write_time(f: &mut fmt::Formatter<'_>, micros: u64) -> fmt::Result {
     let seconds = micros / 1_000_000;
     let mut fraction = micros % 1_000_000;

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use regex::{Captures, Regex, RegexBuilder};
 use streamkeeper_dataflow::sql_state::SqlState;
 
-use super::kernel::{Result, fail, granted};
+use super::kernel::{Result, fail, or_budget_error};
 use super::strings::{TEXTS, escape_character, length, split};
 use super::table::{BOOLEAN, INTEGER, Overload, ResultTypeRule, TEXT, overload};
 use super::types::{PgType, array_of};
@@ -269,7 +269,7 @@ fn matches<'s>(s: &'s str, regex: &Regex, start: i64) -> impl Iterator<Item = Re
         } else {
             Some(whole.end())
         };
-        Some(granted(budget::poll(s.len() - from)).map(|()| found))
+        Some(or_budget_error(budget::poll(s.len() - from)).map(|()| found))
     }))
 }
 
@@ -286,7 +286,7 @@ fn nth_match<'s>(s: &'s str, regex: &Regex, start: i64, n: i64) -> Result<Option
     Ok(None)
 }
 
-/// In the replacement, `\1` to `\9` are groups and `\&` is the whole match.
+/// Replaces matches with `by`, in which `\1` to `\9` are groups and `\&` is the whole match.
 fn replace(s: &str, regex: &Regex, by: &str, max_replacements: usize) -> Result<String> {
     let mut out = String::new();
     let mut end = 0;
@@ -304,15 +304,16 @@ fn replace(s: &str, regex: &Regex, by: &str, max_replacements: usize) -> Result<
                 Some(b'&') => (whole.as_str(), 1),
                 next => ("\\", usize::from(next == Some(b'\\'))),
             };
-            granted(budget::push(&mut out, before).and_then(|()| budget::push(&mut out, text)))?;
+            or_budget_error(budget::push(&mut out, before).and_then(|()| budget::push(&mut out, text)))?;
             rest = &after[used..];
         }
-        granted(budget::push(&mut out, rest))?;
+        or_budget_error(budget::push(&mut out, rest))?;
     }
     Ok(out + &s[end..])
 }
 
-/// An empty match at the start, at the end or directly after another match does not split.
+/// Splits `s` at each match, except for an empty match at the start, at the end or directly after another
+/// match.
 fn split_at_matches<'s>(s: &'s str, regex: &Regex) -> Result<Vec<&'s str>> {
     let mut parts = Vec::new();
     let mut end = 0;

@@ -5,7 +5,7 @@ use sha2::{Digest, Sha224, Sha256, Sha384, Sha512};
 use streamkeeper_text::base64;
 
 use super::input::unhex;
-use super::kernel::{Bytes, Result, fail, granted};
+use super::kernel::{Bytes, Result, fail, or_budget_error};
 use super::output::hex;
 use super::table::{BOOLEAN, INTEGER, Overload, ResultTypeRule, TEXT, overload};
 use super::types::{PgType, array_of};
@@ -162,7 +162,7 @@ fn substring(s: &str, from: i64, count: i64) -> Result<&str> {
     Ok(split(split(s, start.saturating_add(count)).0, start).1)
 }
 
-/// A character keeps its case if the other case needs several characters.
+/// Converts a character to upper case. It is unchanged if its upper case has several characters.
 fn upper(c: char) -> char {
     if c.to_uppercase().len() == 1 { c.to_uppercase().next().unwrap_or(c) } else { c }
 }
@@ -183,9 +183,9 @@ fn character(code: i64) -> Result<char> {
     valid.map_or_else(|| fail(format!("requested character is not valid for encoding: {code}")), Ok)
 }
 
-/// Accounts for a search of `set` for each character of `s`.
+/// Charges the budget for scanning `set` once per character of `s`.
 fn charge_scan<'a>(s: &'a str, set: &str) -> Result<&'a str> {
-    granted(budget::poll(s.len().saturating_mul(set.len() / 16))).map(|()| s)
+    or_budget_error(budget::poll(s.len().saturating_mul(set.len() / 16))).map(|()| s)
 }
 
 fn pad(a: &crate::expr::eval::Args<'_>, is_left: bool) -> Result<arrow::array::ArrayRef> {
@@ -247,7 +247,7 @@ pub(super) fn escape_character(escape: &str) -> Result<Option<char>> {
     if length(escape) > 1 { fail("invalid escape string") } else { Ok(escape.chars().next()) }
 }
 
-/// A LIKE pattern in which a backslash escapes only `%`, `_` and itself, as Flink's LIKE requires.
+/// Rewrites a LIKE pattern so that a backslash escapes only `%`, `_` and itself, as Flink's LIKE requires.
 fn like_pattern(pattern: &str, escape: &str) -> Result<String> {
     let escape = escape_character(escape)?;
     let mut chars = pattern.chars();

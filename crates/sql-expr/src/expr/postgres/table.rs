@@ -67,7 +67,7 @@ pub(super) const fn overload(
     Overload { id, parameters, defaults: &[], returns, kernel }
 }
 
-/// `I` is any integer type, `R` any array, and `A` any type.
+/// The type that a signature letter stands for. `I` is any integer type, `R` any array, and `A` any type.
 fn parameter_type(letter: u8) -> PgType {
     match letter {
         b'B' => PgType::Boolean,

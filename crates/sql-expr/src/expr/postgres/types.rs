@@ -20,10 +20,10 @@ use crate::parser;
 /// index.
 pub(super) const PARAMETER: &str = "parameter";
 
-/// The decimal places that a `numeric` keeps when its integer digits may need all of the precision.
+/// The minimum scale to which a `numeric` is reduced when its digits exceed the maximum precision.
 pub(super) const MIN_SCALE: u32 = 16;
 
-/// A type of PostgreSQL. Within a category, each converts implicitly to the later ones.
+/// A PostgreSQL type. Within a category, each variant converts implicitly to the later ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PgType {
     Unknown,
@@ -126,7 +126,7 @@ impl PgType {
         self == to || self == Self::Unknown || is_same_category && self < to
     }
 
-    /// The engine's type for a value whose digits are not known.
+    /// The engine's type for a value of this type whose precision and scale are unknown.
     pub(super) fn kind(self) -> TypeKind {
         match self {
             Self::Boolean => TypeKind::Boolean,
@@ -171,7 +171,7 @@ pub(super) fn literal_integer(expr: &ScalarExpr) -> Option<i64> {
     }
 }
 
-/// The digits before and after the decimal point that an exact number can have.
+/// The maximum number of digits before and after the decimal point of an exact numeric expression.
 pub(super) fn digits(expr: &ScalarExpr) -> (u32, u32) {
     match literal_integer(expr) {
         Some(value) => (value.unsigned_abs().checked_ilog10().unwrap_or(0) + 1, 0),
@@ -262,7 +262,7 @@ impl Target {
     }
 }
 
-/// The error for operands or arguments of types that nothing accepts.
+/// The error for argument types that no operator or function overload accepts.
 pub(super) fn no_match(what: &str, args: &[ScalarExpr]) -> SqlError {
     let names: Vec<_> = args.iter().map(|arg| PgType::of_expr(arg).name()).collect();
     invalid(match &names[..] {

@@ -118,7 +118,7 @@ pub struct JavaRuntime {
     pub settings: Settings,
     workers: WorkerPool,
     /// The classes that have been loaded.
-    known: Mutex<BTreeSet<String>>,
+    loaded_classes: Mutex<BTreeSet<String>>,
 }
 
 impl JavaRuntime {
@@ -128,7 +128,7 @@ impl JavaRuntime {
 
     /// Whether a statement has loaded this class.
     pub(super) fn has_loaded(&self, class: &str) -> bool {
-        locked(&self.known).contains(class)
+        locked(&self.loaded_classes).contains(class)
     }
 
     /// Loads a UDF class from these jars, under the SQL name `name`. Its types are inferred later, from the
@@ -155,7 +155,7 @@ impl JavaRuntime {
             "ASYNC_SCALAR" => self.settings.asynchronous.concurrency.max(1) * ASYNC_ROWS_PER_CALL,
             _ => usize::MAX,
         };
-        locked(&self.known).insert(class.to_owned());
+        locked(&self.loaded_classes).insert(class.to_owned());
         Ok(UserFunction {
             name: name.to_owned(),
             identity: format!("java:{class}"),

@@ -24,7 +24,7 @@ use crate::expr::EvalError;
 
 const PYTHON: Language = Language { name: "Python", timeout_key: "python.fn-execution.timeout" };
 const PROGRAM: &str = include_str!("worker.py");
-/// Reads the program from the socket, and runs it.
+/// The bootstrap script, which reads the worker's program from the socket and runs it.
 const LOADER: &str = "import os, socket, sys; stream = socket.socket(fileno=os.dup(0)).makefile('rwb'); paths = sys.argv[1:]; \
                       exec(compile(stream.read(int.from_bytes(stream.read(4), 'big')), '<streamkeeper>', 'exec'))";
 
@@ -54,9 +54,9 @@ impl Default for Settings {
 pub struct PythonRuntime {
     pub settings: Settings,
     workers: WorkerPool,
-    /// Declared after the workers, so that they end before it is deleted.
+    /// Declared after `workers`, so that they exit before the directory is deleted.
     working_directory: WorkingDirectory,
-    known: Mutex<BTreeMap<String, PythonUdfMetadata>>,
+    loaded_functions: Mutex<BTreeMap<String, PythonUdfMetadata>>,
 }
 
 /// The kind, determinism and types that a Python UDF declares.
@@ -86,12 +86,12 @@ impl PythonRuntime {
 
     /// Whether a statement has loaded this function.
     pub(super) fn has_loaded(&self, target: &str) -> bool {
-        locked(&self.known).contains_key(target)
+        locked(&self.loaded_functions).contains_key(target)
     }
 
     /// Loads the function `target`, written as `module.function`, under the SQL name `name`.
     pub(super) fn function(self: &Arc<Self>, name: &str, target: &str) -> Result<UserFunction, String> {
-        let known = locked(&self.known).get(target).cloned();
+        let known = locked(&self.loaded_functions).get(target).cloned();
         let description = match known {
             Some(description) => description,
             None => {
@@ -101,7 +101,7 @@ impl PythonRuntime {
                     .map_err(|error| error.0)?;
                 let text = String::from_utf8_lossy(&response).into_owned();
                 let description = parse_metadata(&text)?;
-                locked(&self.known).insert(target.to_owned(), description.clone());
+                locked(&self.loaded_functions).insert(target.to_owned(), description.clone());
                 description
             }
         };

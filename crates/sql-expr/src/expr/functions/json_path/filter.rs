@@ -12,8 +12,8 @@ pub(super) enum FilterPredicate {
     All(Vec<FilterPredicate>),
     Not(Box<FilterPredicate>),
     /// An existence test: the path matches a value.
-    Leads(Operand),
-    Compares(Operand, Comparison, Operand),
+    Exists(Operand),
+    Compare(Operand, Comparison, Operand),
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -21,9 +21,9 @@ pub(super) enum Comparison {
     Equal,
     NotEqual,
     Less,
-    AtMost,
+    LessOrEqual,
     Greater,
-    AtLeast,
+    GreaterOrEqual,
     Matches,
     HasSize,
     IsEmpty,
@@ -33,7 +33,7 @@ pub(super) enum Comparison {
 pub(super) enum Operand {
     Value(Json),
     /// A path from the current value, `@`.
-    Here(Steps),
+    Current(Steps),
     /// A path from the document's root, `$`.
     Root(Steps),
 }
@@ -43,7 +43,7 @@ impl Operand {
     pub(super) fn value(&self, current: &Json, root: &Json, lax: bool) -> Option<Json> {
         match self {
             Self::Value(value) => Some(value.clone()),
-            Self::Here(steps) => steps.find(current, root, lax).ok(),
+            Self::Current(steps) => steps.find(current, root, lax).ok(),
             Self::Root(steps) => steps.find(root, root, lax).ok(),
         }
     }
@@ -55,8 +55,8 @@ impl FilterPredicate {
             Self::Any(tests) => tests.iter().any(|test| test.accepts(current, root, lax)),
             Self::All(tests) => tests.iter().all(|test| test.accepts(current, root, lax)),
             Self::Not(test) => !test.accepts(current, root, lax),
-            Self::Leads(path) => path.value(current, root, lax).is_some(),
-            Self::Compares(left, comparison, right) => {
+            Self::Exists(path) => path.value(current, root, lax).is_some(),
+            Self::Compare(left, comparison, right) => {
                 comparison.holds(left.value(current, root, lax), right.value(current, root, lax))
             }
         }
@@ -81,9 +81,9 @@ impl Comparison {
             Self::Equal => equal(),
             Self::NotEqual => !equal(),
             Self::Less => order() == Some(Ordering::Less),
-            Self::AtMost => order().is_some_and(Ordering::is_le),
+            Self::LessOrEqual => order().is_some_and(Ordering::is_le),
             Self::Greater => order() == Some(Ordering::Greater),
-            Self::AtLeast => order().is_some_and(Ordering::is_ge),
+            Self::GreaterOrEqual => order().is_some_and(Ordering::is_ge),
             Self::Matches => match (&left, &right) {
                 (Some(Json::Text(text) | Json::Number(text)), Some(Json::Text(pattern))) => {
                     matches!(RegexCache::default().get(pattern), Ok(Some(regex)) if regex.is_match(text))
@@ -140,8 +140,8 @@ impl PathParser<'_> {
         const COMPARISONS: [(&str, Comparison); 9] = [
             ("==", Comparison::Equal),
             ("!=", Comparison::NotEqual),
-            ("<=", Comparison::AtMost),
-            (">=", Comparison::AtLeast),
+            ("<=", Comparison::LessOrEqual),
+            (">=", Comparison::GreaterOrEqual),
             ("=~", Comparison::Matches),
             ("<", Comparison::Less),
             (">", Comparison::Greater),
@@ -149,16 +149,16 @@ impl PathParser<'_> {
             ("empty ", Comparison::IsEmpty),
         ];
         match COMPARISONS.into_iter().find(|(text, _)| self.consume(text)) {
-            Some((_, comparison)) => Some(FilterPredicate::Compares(left, comparison, self.operand()?)),
+            Some((_, comparison)) => Some(FilterPredicate::Compare(left, comparison, self.operand()?)),
             None if matches!(left, Operand::Value(_)) => None,
-            None => Some(FilterPredicate::Leads(left)),
+            None => Some(FilterPredicate::Exists(left)),
         }
     }
 
     /// Parses a path or a literal.
     pub(super) fn operand(&mut self) -> Option<Operand> {
         if self.consume("@") {
-            return self.nested(|reader| reader.steps(true)).map(Operand::Here);
+            return self.nested(|reader| reader.steps(true)).map(Operand::Current);
         }
         if self.consume("$") {
             return self.nested(|reader| reader.steps(true)).map(Operand::Root);

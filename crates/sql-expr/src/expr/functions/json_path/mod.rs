@@ -40,7 +40,7 @@ enum Step {
     /// `.*`, `[*]`.
     All,
     /// Recursive descent, `..`: the next step applies to this value and all its descendants.
-    Below,
+    RecursiveDescent,
     /// `[?(…)]`.
     Filter(FilterPredicate),
     /// `.length()`.
@@ -106,7 +106,7 @@ impl Steps {
     pub(super) fn find(&self, json: &Json, root: &Json, lax: bool) -> Result<Json, PathNotFound> {
         let mut walk = PathEvaluator { root, lax, found: Vec::new(), bytes: 0 };
         // A function after `..` applies to the list of all matches, not to each match.
-        if let [Step::Below, between @ .., Step::Function(function, _)] = self.0.as_slice() {
+        if let [Step::RecursiveDescent, between @ .., Step::Function(function, _)] = self.0.as_slice() {
             walk.descend(between, json)?;
             return function.apply(&Json::Array(std::mem::take(&mut walk.found)), &[]).ok_or(PathNotFound);
         }
@@ -120,7 +120,7 @@ impl Steps {
             Step::Fields(names) => names.len() == 1 || i + 1 == self.0.len(),
             Step::Elements(positions) => positions.len() == 1,
             Step::Function(..) => true,
-            Step::Slice(..) | Step::All | Step::Below | Step::Filter(_) => false,
+            Step::Slice(..) | Step::All | Step::RecursiveDescent | Step::Filter(_) => false,
         })
     }
 }
@@ -134,7 +134,7 @@ struct PathEvaluator<'a> {
 }
 
 impl PathEvaluator<'_> {
-    /// Asks the budget for a copy of `value`.
+    /// Charges the memory budget for a copy of `value`.
     fn charge(&mut self, value: &Json) -> Result<(), PathNotFound> {
         self.bytes += value.bytes();
         budget::allow(self.bytes).ok_or(PathNotFound)
@@ -152,7 +152,7 @@ impl PathEvaluator<'_> {
             return Ok(());
         };
         if !definite {
-            // Nested scans take exponential time.
+            // Check for cancellation, because nested recursive descents take exponential time.
             budget::poll(budget::BYTES_PER_STEP).ok_or(PathNotFound)?;
         }
 
@@ -196,7 +196,7 @@ impl PathEvaluator<'_> {
                 fields.iter().try_for_each(|(_, value)| self.step(rest, value, false))
             }
             (Step::All, _) => Ok(()),
-            (Step::Below, value) => self.descend(rest, value),
+            (Step::RecursiveDescent, value) => self.descend(rest, value),
             (Step::Filter(test), Json::Array(items)) => {
                 let root = self.root;
                 let lax = self.lax;
@@ -333,7 +333,7 @@ impl PathParser<'_> {
         let mut steps = Vec::new();
         loop {
             if let Some(rest) = self.rest.strip_prefix("..") {
-                steps.push(Step::Below);
+                steps.push(Step::RecursiveDescent);
                 self.rest = rest;
                 if !rest.starts_with('[') {
                     steps.push(self.name(in_filter)?);
@@ -381,7 +381,10 @@ impl PathParser<'_> {
     /// Parses a bracket step, whose `[` is already consumed.
     fn bracket(&mut self) -> Option<Step> {
         if self.consume("?") {
-            let test = self.consume("(").then(|| self.disjunction()).flatten()?;
+            if !self.consume("(") {
+                return None;
+            }
+            let test = self.disjunction()?;
             return (self.consume(")") && self.consume("]")).then_some(Step::Filter(test));
         }
         if self.consume("*") {

@@ -130,8 +130,8 @@ fn nth_part(text: &str, separator: u8, index: usize) -> Option<&str> {
     if skipped == index { text.get(start..) } else { None }
 }
 
-/// The separator may be a character code from 1 to 255. An empty separator matches any run of whitespace. An
-/// empty string has no parts.
+/// `SPLIT_INDEX`. The separator may be a character code from 1 to 255. An empty separator matches any run of
+/// whitespace. An empty string has no parts.
 pub(super) fn split_index(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let index = args.prim::<Int32Type>(2);
     let text = args.str(0);

@@ -64,7 +64,7 @@ impl Field {
         })
     }
 
-    /// Milliseconds of a unit that has a fixed length.
+    /// The unit's length in milliseconds, if that is fixed.
     pub(super) fn unit_ms(self) -> Option<i64> {
         Some(match self {
             Self::Week => 7 * DAY_MS,
@@ -128,7 +128,7 @@ impl Field {
         }
     }
 
-    /// The start of the unit that a day is in, or, for CEIL, of the next one when the day is not a start.
+    /// Rounds a day down to the start of this calendar unit, or up to the next start if `ceil` is set.
     fn calendar_floor(self, days: i64, ceil: bool) -> i64 {
         let (year, month, _) = civil_from_days(days);
         let years = |length: i64, first: i64| (year - first).div_euclid(length) * length + first;
@@ -152,7 +152,7 @@ impl Field {
     }
 }
 
-/// The unit that a call has as a literal argument.
+/// Parses the time unit in the literal argument at position `at`.
 fn field_at(args: &Args<'_>, at: usize) -> Result<Field, EvalError> {
     let unit = args.str(at).get(0).unwrap_or_default().to_ascii_uppercase();
     let unit = unit.strip_prefix("SQL_TSI_").unwrap_or(&unit);
@@ -205,7 +205,7 @@ pub(crate) fn floor(args: &Args<'_>, ceil: bool) -> Result<ArrayRef, EvalError> 
     let field = field_at(args, 1)?;
     let kind = &args.types[0].kind;
     let ms = match millis(args.values[0].array())? {
-        // Only here does Flink consider the digits below a millisecond.
+        // This is the only case in which Flink considers sub-millisecond digits.
         (ms, Some(sub_ms_nanos))
             if ceil && field == Field::Millisecond && matches!(kind, TypeKind::Timestamp(_)) =>
         {
@@ -241,7 +241,7 @@ pub(crate) fn floor(args: &Args<'_>, ceil: bool) -> Result<ArrayRef, EvalError> 
     from_millis(&floored, args.values[0].array().data_type())
 }
 
-/// Whole months from `b` to `a`.
+/// The number of whole months from `b` to `a`.
 fn months_between(a: i64, b: i64) -> i64 {
     fn between_days(a: i64, b: i64) -> i64 {
         if a < b {

@@ -127,7 +127,7 @@ fn parsed_instant_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError
 
 static OFFSET_WARNING: Once = Once::new();
 
-/// Whether a pattern, in capitals, has an offset or a zone outside of its quotes.
+/// Whether an upper-case pattern has an offset or a time zone outside of its quoted text.
 fn has_offset(pattern: &str) -> bool {
     pattern.split('\'').step_by(2).any(|plain| plain.contains(['X', 'Z', 'O', 'V']))
 }
@@ -144,8 +144,8 @@ pub(super) fn extract_part(unit: &str, mut args: Vec<ScalarExpr>) -> Result<Scal
     call("EXTRACT", args)
 }
 
-/// `CEIL(x TO unit)` and `FLOOR(x TO unit)`.
-pub(crate) fn floored(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
+/// Infers the type of `CEIL(x TO unit)` and `FLOOR(x TO unit)`.
+pub(crate) fn temporal_floor_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     let unit = unit_of(&args[1]).as_deref().and_then(Field::of);
     if !unit.is_some_and(Field::supports_floor) || !is_temporal(&args[0].data_type().kind) {
         return Ok(None);

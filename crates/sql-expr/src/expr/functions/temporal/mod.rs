@@ -13,7 +13,7 @@ use streamkeeper_types::schema::TypeKind;
 
 pub(crate) use self::fields::floor;
 use self::fields::{extract, micros, timestamp_diff};
-pub(crate) use self::infer::floored;
+pub(crate) use self::infer::temporal_floor_type;
 use self::infer::{
     date_format_type, extract_part, extract_type, timestamp_add, timestamp_diff_type, to_timestamp_ltz_type,
 };
@@ -162,7 +162,7 @@ fn instant(_: &[ScalarExpr]) -> TypeKind {
     TypeKind::TimestampLtz(3)
 }
 
-/// A function that is EXTRACT of one unit.
+/// The table entry of a function that is shorthand for EXTRACT with one unit, such as `YEAR(x)`.
 const fn field(
     name: &'static str,
     about: &'static str,

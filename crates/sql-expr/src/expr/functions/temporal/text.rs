@@ -104,7 +104,7 @@ impl DatePatternCache<'_> {
         Ok(Some(()))
     }
 
-    /// Formats a batch at once if all its rows have the same short text, as those of a stream often do.
+    /// Fast path for a batch whose rows all format to the same short text, as is common in a stream.
     fn format_as_one(&mut self, times_ms: &Int64Array, rows: usize) -> Result<Option<ArrayRef>, EvalError> {
         if !self.constant || rows < 2 || times_ms.len() != rows || times_ms.null_count() > 0 {
             return Ok(None);
@@ -251,7 +251,7 @@ pub(super) fn to_date(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 /// Milliseconds since the epoch, and the remaining nanoseconds.
 type MillisAndNanos = (i64, i64);
 
-/// Parses `yyyy-MM-dd[ HH:mm:ss[.fraction]]`, whose day may be up to the 31st in every month.
+/// Parses `yyyy-MM-dd[ HH:mm:ss[.fraction]]`. Days up to 31 are accepted in every month.
 fn read_timestamp(text: &str) -> Option<MillisAndNanos> {
     fn number<'t>(text: &'t str, end: &str) -> Option<(i64, &'t str)> {
         let (digits, rest) = if end.is_empty() {
@@ -261,7 +261,7 @@ fn read_timestamp(text: &str) -> Option<MillisAndNanos> {
             text.split_once(end)?
         };
         let plain = !digits.is_empty() && digits.len() <= 9 && digits.bytes().all(|b| b.is_ascii_digit());
-        plain.then(|| digits.parse().ok()).flatten().map(|value| (value, rest))
+        if plain { Some((digits.parse().ok()?, rest)) } else { None }
     }
 
     let (year, after) = number(text, "-")?;
