@@ -52,8 +52,8 @@ pub fn model_argument(expr: &Expr) -> Option<&Expr> {
     }
 }
 
-/// Takes the clauses off an expression, in the order written: `RETURNING t` is `("RETURNING", t)`,
-/// `NULL ON EMPTY` is `("NULL ON", EMPTY)`, `DEFAULT 1 ON EMPTY` is
+/// Splits an expression from its JSON function clauses, which are returned in source order: `RETURNING t` is
+/// `("RETURNING", t)`, `NULL ON EMPTY` is `("NULL ON", EMPTY)`, `DEFAULT 1 ON EMPTY` is
 /// `("DEFAULT", 1 with the clause ("ON", EMPTY))`, `WITHOUT WRAPPER` is `("WITHOUT", WRAPPER)`.
 pub fn clauses(expr: &Expr) -> (&Expr, Vec<(&str, &Expr)>) {
     let mut found = Vec::new();

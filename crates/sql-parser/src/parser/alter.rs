@@ -153,7 +153,7 @@ fn alter_table(cursor: &mut Cursor) -> Result<AlterTable> {
     Ok(AlterTable::DropColumns(columns))
 }
 
-/// One element, or several in parentheses.
+/// Parses one table element, or several in parentheses.
 fn elements(cursor: &mut Cursor) -> Result<TableElements> {
     let mut elements = TableElements::default();
     if !cursor.take_token(&Token::LParen) {

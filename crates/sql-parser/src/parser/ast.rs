@@ -86,9 +86,9 @@ pub enum Statement {
     AlterFunction(Box<CreateFunction>),
     /// `ALTER MATERIALIZED TABLE`.
     AlterMaterializedTable { name: ObjectName, operation: AlterMaterializedTable },
-    /// `SET` (none: show all) or `SET 'key' = 'value'`.
+    /// `SET 'key' = 'value'`, or `SET` without arguments, which lists all settings.
     Set(Option<(String, String)>),
-    /// `RESET` (none: all) or `RESET 'key'`.
+    /// `RESET 'key'`, or `RESET` without a key, which resets all settings.
     Reset(Option<String>),
     /// `USE CATALOG c`.
     UseCatalog(Ident),
@@ -159,7 +159,7 @@ pub struct CreateTable {
     pub order: Vec<Ident>,
 }
 
-/// A table's name: `sqlparser`'s `ObjectName` with a default.
+/// A table name. It wraps `sqlparser`'s `ObjectName` to implement `Default`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Name(pub ObjectName);
 
@@ -181,13 +181,13 @@ impl std::ops::Deref for Name {
 pub struct ColumnDef {
     /// The column's name.
     pub name: Ident,
-    /// Where its values come from.
+    /// Whether the column is physical, computed or metadata.
     pub kind: ColumnKind,
     /// `COMMENT`.
     pub comment: Option<String>,
 }
 
-/// Where a column's values come from.
+/// The kind of a column: physical, computed or metadata.
 #[derive(Debug, Clone, PartialEq)]
 #[allow(clippy::large_enum_variant, reason = "a table has few columns")]
 pub enum ColumnKind {
@@ -222,7 +222,7 @@ pub struct PrimaryKey {
     pub name: Option<Ident>,
     /// The key columns.
     pub columns: Vec<Ident>,
-    /// False only for `NOT ENFORCED`, the one form that Flink takes.
+    /// False only for `NOT ENFORCED`, the only form that Flink accepts.
     pub enforced: bool,
 }
 
@@ -240,7 +240,7 @@ pub struct Distribution {
 /// `LIKE table (…)`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct TableLike {
-    /// The table to start from.
+    /// The table whose definition is inherited.
     pub table: ObjectName,
     /// The features to inherit or exclude, in declaration order.
     pub options: Vec<(LikeStrategy, LikeFeature)>,
@@ -321,7 +321,7 @@ pub struct CreateModel {
     pub options: Options,
 }
 
-/// What `DROP` drops.
+/// The kind of object that `DROP` removes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "Flink's keywords")]
 pub enum DropKind {
@@ -377,7 +377,7 @@ pub struct TableElements {
     pub distribution: Option<Distribution>,
 }
 
-/// Where an added column goes.
+/// The position of an added column.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ColumnPosition {
     /// `FIRST`.
@@ -413,7 +413,7 @@ pub enum AlterMaterializedTable {
     As(Box<Query>),
 }
 
-/// What `DESCRIBE` describes.
+/// The kind of object that `DESCRIBE` applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "Flink's keywords")]
 pub enum DescribeObject {
@@ -428,7 +428,7 @@ pub enum DescribeObject {
 /// `SHOW …`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Show {
-    /// What to show.
+    /// The variant of the `SHOW` statement.
     pub kind: ShowKind,
     /// `FROM | IN name`, or the name of the object (`SHOW CREATE TABLE name`).
     pub name: Option<ObjectName>,
@@ -449,7 +449,7 @@ pub struct ShowLike {
     pub pattern: String,
 }
 
-/// What `SHOW` shows.
+/// The variants of the `SHOW` statement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "Flink's keywords")]
 pub enum ShowKind {
@@ -477,7 +477,7 @@ pub enum ShowKind {
     CreateModel,
 }
 
-/// What `EXPLAIN` adds to the plan.
+/// An option of `EXPLAIN` that adds details to the plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "Flink's keywords")]
 pub enum ExplainDetail {
@@ -520,7 +520,7 @@ pub struct Insert {
     pub hints: Vec<Expr>,
     /// `PARTITION (…)`.
     pub partition: Vec<PartitionValue>,
-    /// The target columns; empty: all.
+    /// The target columns. An empty list means all columns.
     pub columns: Vec<Ident>,
     /// The query that produces the rows.
     pub source: Box<Query>,

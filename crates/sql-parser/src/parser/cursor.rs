@@ -41,7 +41,7 @@ impl Cursor {
         self.parser.peek_token_ref().token == Token::EOF
     }
 
-    /// True when the next words are these, whatever their case.
+    /// Whether the next tokens are these keywords, ignoring case.
     pub(crate) fn peek(&self, words: &[&str]) -> bool {
         words.iter().enumerate().all(|(i, word)| self.peek_at(i, word))
     }
@@ -164,7 +164,7 @@ impl Cursor {
         Ok(TypeName { data_type, span })
     }
 
-    /// `(item, …)`.
+    /// Parses `(item, …)`.
     pub(crate) fn parens<T>(&mut self, item: impl FnMut(&mut Self) -> Result<T>) -> Result<Vec<T>> {
         self.expect_token(&Token::LParen)?;
         let items = self.list(item)?;
@@ -172,7 +172,7 @@ impl Cursor {
         Ok(items)
     }
 
-    /// `item, …`.
+    /// Parses `item, …`.
     pub(crate) fn list<T>(&mut self, mut item: impl FnMut(&mut Self) -> Result<T>) -> Result<Vec<T>> {
         let mut items = vec![item(self)?];
         while self.take_token(&Token::Comma) {
@@ -193,7 +193,7 @@ impl Cursor {
         if self.take(&["COMMENT"]) { Ok(Some(self.string()?)) } else { Ok(None) }
     }
 
-    /// `WITH ('key' = 'value', …)`, if it is there.
+    /// Parses an optional `WITH ('key' = 'value', …)`.
     pub(crate) fn with_options(&mut self) -> Result<Options> {
         if self.take(&["WITH"]) { self.options() } else { Ok(Vec::new()) }
     }
@@ -213,7 +213,7 @@ impl Cursor {
         Ok(options)
     }
 
-    /// `'key' = 'value'`.
+    /// Parses `'key' = 'value'`.
     pub(crate) fn key_value(&mut self) -> Result<(String, String)> {
         if matches!(self.parser.peek_token_ref().token, Token::Word(_)) {
             return Err(self.expected("a quoted key, as in 'key' = 'value'"));
@@ -264,12 +264,12 @@ impl Cursor {
         if text.is_empty() { Err(self.expected(what)) } else { Ok(text) }
     }
 
-    /// `('key', …)`.
+    /// Parses `('key', …)`.
     pub(crate) fn keys(&mut self) -> Result<Vec<String>> {
         self.parens(Self::string)
     }
 
-    /// `(column = literal, …)`.
+    /// Parses `(column = literal, …)`.
     pub(crate) fn partition(&mut self) -> Result<Vec<PartitionValue>> {
         self.parens(|cursor| {
             let column = cursor.ident()?;

@@ -89,7 +89,7 @@ impl Dialect for FlinkDialect {
         }
     }
 
-    /// `x [NOT] BETWEEN SYMMETRIC a AND b`; ASYMMETRIC is what BETWEEN means anyway.
+    /// Parses `x [NOT] BETWEEN SYMMETRIC a AND b`. ASYMMETRIC is the default meaning of BETWEEN.
     fn parse_infix(
         &self,
         parser: &mut Parser,
@@ -137,7 +137,7 @@ impl Dialect for FlinkDialect {
                 is_argument_start(parser).then(|| parse_model_argument(parser))
             }
             _ if *next == Token::LParen && is_json_function(value) => Some(parse_json_function(parser)),
-            _ if ENDS_EXPRESSION.contains(keyword) => {
+            _ if NON_EXPRESSION_KEYWORDS.contains(keyword) => {
                 Some(parser.expected("an expression", parser.peek_token()))
             }
             _ => None,
@@ -149,7 +149,7 @@ impl Dialect for FlinkDialect {
 const IDENTIFIER_KEYWORDS: &[Keyword] =
     &[Keyword::USER, Keyword::CURRENT_USER, Keyword::SESSION_USER, Keyword::CURRENT_CATALOG];
 
-/// `a`, or `a.b`.
+/// Parses a possibly qualified name, such as `a` or `a.b`.
 fn parse_name(parser: &mut Parser) -> Result<Expr, ParserError> {
     let mut parts = vec![parser.parse_identifier()?];
     while parser.consume_token(&Token::Period) {
@@ -158,8 +158,9 @@ fn parse_name(parser: &mut Parser) -> Result<Expr, ParserError> {
     Ok(if parts.len() == 1 { Expr::Identifier(parts.remove(0)) } else { Expr::CompoundIdentifier(parts) })
 }
 
-/// Reserved words that would otherwise pass as a column or function where an expression is missing.
-const ENDS_EXPRESSION: &[Keyword] = &[
+/// Reserved words that cannot start an expression. `sqlparser` would otherwise parse them as column or
+/// function names.
+const NON_EXPRESSION_KEYWORDS: &[Keyword] = &[
     Keyword::SELECT,
     Keyword::FROM,
     Keyword::WHERE,
@@ -184,7 +185,8 @@ const ENDS_EXPRESSION: &[Keyword] = &[
     Keyword::INTO,
 ];
 
-/// The operators between a value and its bounds, which are joined by AND.
+/// The custom operators that represent `[NOT] BETWEEN SYMMETRIC`. The right operand is the two bounds, joined
+/// by AND.
 #[doc(hidden)]
 pub const BETWEEN_SYMMETRIC: &str = "BETWEEN SYMMETRIC";
 #[doc(hidden)]
@@ -236,7 +238,7 @@ fn parse_case(parser: &mut Parser) -> Result<Expr, ParserError> {
         }
     }
     let has_else = parser.parse_keyword(Keyword::ELSE);
-    let else_result = has_else.then(|| parser.parse_expr().map(Box::new)).transpose()?;
+    let else_result = if has_else { Some(Box::new(parser.parse_expr()?)) } else { None };
     let end_token = AttachedToken(parser.expect_keyword(Keyword::END)?);
     Ok(Expr::Case { case_token, end_token, operand, conditions, else_result })
 }
@@ -396,7 +398,8 @@ fn parse_json_clauses(parser: &mut Parser, mut expr: Expr) -> Result<Expr, Parse
     }
 }
 
-/// `NULL ON EMPTY`, `WITHOUT ARRAY WRAPPER`: the last word becomes the operand, those before it the operator.
+/// Parses a clause such as `NULL ON EMPTY` or `WITHOUT ARRAY WRAPPER`. The last word becomes the operand, and
+/// the preceding words the operator.
 fn parse_words(parser: &mut Parser, expr: Expr) -> Result<Expr, ParserError> {
     let mut words = Vec::new();
     loop {

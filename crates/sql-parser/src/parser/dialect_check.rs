@@ -15,7 +15,7 @@ use sqlparser::tokenizer::Span;
 use super::walk;
 use crate::error::SqlError;
 
-/// Fails on the first clause that is not Flink's.
+/// Rejects the first clause that Flink SQL does not have.
 pub(crate) fn check<T: Visit>(node: &T) -> Result<(), SqlError> {
     let mut check = DialectChecker { error: None };
     let _ = walk::visit(node, &mut check);
@@ -246,7 +246,8 @@ fn check_expr(expr: &Expr) -> ControlFlow<SqlError> {
 }
 
 fn check_body(body: &SetExpr) -> ControlFlow<SqlError> {
-    // Left-deep chains of set operations are walked, not recursed into: queries inside are visited anyway.
+    // Iterate over a left-deep chain of set operations instead of recursing. The visitor reaches nested
+    // queries anyway.
     let mut rest = body;
     while let SetExpr::SetOperation { left, set_quantifier, right, .. } = rest {
         let by_name = matches!(

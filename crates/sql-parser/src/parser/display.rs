@@ -79,7 +79,7 @@ impl VisitorMut for PrintRewriter {
     fn pre_visit_value(&mut self, value: &mut ValueWithSpan) -> ControlFlow<String> {
         let Value::SingleQuotedString(text) = &value.value else { return ControlFlow::Continue(()) };
         if text.contains(OPEN_MARKER) || text.contains(CLOSE_MARKER) {
-            // Escaped, so that they are not taken for markers.
+            // Escape the string, so that its characters are not mistaken for markers.
             let escaped: String = text.chars().map(|c| format!("\\+{:06X}", u32::from(c))).collect();
             value.value = Value::Placeholder(format!("U&'{escaped}'"));
         } else if text.contains('\'') {

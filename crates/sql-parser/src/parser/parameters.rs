@@ -90,12 +90,12 @@ struct Lookup<'a> {
     values: &'a Values,
     /// The number of `?` so far.
     next: usize,
-    /// The positions that were bound, from 1.
+    /// The 1-based positions of the values that have been bound.
     used: BTreeSet<usize>,
 }
 
 impl<'a> Lookup<'a> {
-    /// `None` if the token is not a placeholder.
+    /// The value for a placeholder token. Returns `None` for any other token.
     fn value(&mut self, token: &TokenWithSpan) -> Result<Option<&'a Parameter>> {
         let name = match &token.token {
             Token::Placeholder(text) if text == "?" => {
@@ -193,7 +193,7 @@ fn list(items: &[Parameter]) -> Result<Vec<Token>> {
     Ok(items.iter().map(Parameter::tokens).collect::<Result<Vec<_>>>()?.join(&Token::Comma))
 }
 
-/// The tokens of exactly one data type.
+/// Tokenizes `text`, which must be exactly one data type.
 fn type_tokens(text: &str) -> Result<Vec<Token>> {
     let tokens = tokenize(text)?;
     if parse_type(&tokens, 0)?.1 != tokens.len() {

@@ -58,7 +58,8 @@ pub(super) fn expand(tokens: Vec<TokenWithSpan>) -> Vec<TokenWithSpan> {
     out
 }
 
-/// Whether a query can start after these tokens. `awaits_source`: they end within the head of an INSERT.
+/// Whether a query can start after these tokens. `awaits_source` means that they end inside an INSERT, before
+/// its query.
 fn is_query_start(before: &[TokenWithSpan], awaits_source: bool) -> bool {
     let Some(at) = before.iter().rposition(|token| token.token != Token::LParen) else { return true };
     let previous = &before[at];
@@ -78,7 +79,7 @@ fn is_table_name(token: &TokenWithSpan) -> bool {
     }
 }
 
-/// Whether the tokens are VALUES and the start of an expression, and not a column in an expression.
+/// Whether the tokens start a VALUES clause, as opposed to an expression on a column named `values`.
 fn starts_rows(tokens: &[TokenWithSpan]) -> bool {
     let [values, first, rest @ ..] = tokens else { return false };
     match &first.token {

@@ -68,7 +68,7 @@ fn raw_tokens(text: &str) -> Result<Vec<TokenWithSpan>, SqlError> {
     }
 }
 
-/// The end of `text` that starts at a location.
+/// The suffix of `text` that starts at the location `at`.
 fn text_from(text: &str, at: Location) -> Option<&str> {
     let line = text.splitn(at.line as usize, '\n').last()?;
     let (start, _) = line.char_indices().nth((at.column as usize).checked_sub(1)?)?;
@@ -253,7 +253,7 @@ fn reject_unsupported_token(token: &Token, span: Span) -> Result<(), SqlError> {
 /// Collapses each type after `CAST(… AS` and `RETURNING` into one token.
 fn collapse_types(tokens: Vec<TokenWithSpan>) -> Result<Vec<TokenWithSpan>, SqlError> {
     let mut out: Vec<TokenWithSpan> = Vec::with_capacity(tokens.len());
-    // For every open bracket, the keyword that a type follows.
+    // For each open bracket, the keyword that introduces a type inside it, if any.
     let mut open: Vec<Option<&str>> = Vec::new();
     let mut at = 0;
     while let Some(token) = tokens.get(at) {

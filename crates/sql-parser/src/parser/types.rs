@@ -29,7 +29,7 @@ impl TypeParser<'_> {
         self.tokens.get(self.pos).map_or(&Token::EOF, |t| &t.token)
     }
 
-    /// The span of the next token; at the end that of the last one.
+    /// The span of the next token, or of the last token at the end of the input.
     fn span(&self) -> Span {
         let token = self.tokens.get(self.pos).or(self.tokens.last());
         token.map_or(Span::empty(), |t| t.span)
@@ -253,7 +253,7 @@ impl TypeParser<'_> {
         Ok(precision as u8)
     }
 
-    /// True for `WITH LOCAL TIME ZONE`.
+    /// Parses the optional time zone clause. Returns true for `WITH LOCAL TIME ZONE`.
     fn time_zone(&mut self, name: &str) -> Result<bool, SqlError> {
         let span = self.span();
         if self.take_words(&["WITHOUT", "TIME", "ZONE"]) {
@@ -280,7 +280,7 @@ impl TypeParser<'_> {
         }
     }
 
-    /// The rank of the unit, largest first.
+    /// Parses an interval unit, and returns its index in the order from largest to smallest.
     fn interval_unit(&mut self) -> Result<usize, SqlError> {
         let units = ["YEAR", "MONTH", "DAY", "HOUR", "MINUTE", "SECOND"];
         let word = self.peek_word(0);

@@ -37,7 +37,7 @@ pub fn expressions<B>(node: &impl Visit, f: impl FnMut(&Expr) -> ControlFlow<B>)
     visit(node, &mut Expressions(f))
 }
 
-/// Calls `f` for each expression, after its operands. It does not visit what `f` has put in its place.
+/// Calls `f` for each expression, after its operands. A replacement that `f` substitutes is not visited.
 pub fn expressions_mut<B>(
     node: &mut impl VisitMut,
     f: impl FnMut(&mut Expr) -> ControlFlow<B>,

@@ -24,7 +24,7 @@ const STACK_BYTES: usize = 256 << 20;
 /// bytes.
 const MAX_STEPS: usize = 4_000_000;
 
-/// Visiting a plan node allocates nothing that lasts, so this many visits count as one step.
+/// The number of plan node visits that count as one step. A visit is cheaper, because it retains no memory.
 const VISITS_PER_STEP: usize = 4;
 
 thread_local! {
@@ -36,7 +36,7 @@ thread_local! {
 
 static SPARE_STACK: SpareStack = SpareStack::new();
 
-/// Sets aside address space for one planner thread. For servers whose address space is limited.
+/// Reserves address space for one planner thread's stack. For servers whose address space is limited.
 #[doc(hidden)]
 pub fn reserve_stack() {
     SPARE_STACK.reserve(STACK_BYTES);
@@ -115,7 +115,7 @@ pub fn counts() -> bool {
     REMAINING_STEPS.get().is_some()
 }
 
-/// Charges for the bytes of a computed constant. A step is charged for fewer bytes than a node takes.
+/// Charges for the size of a computed constant: one step per 16 bytes, which is less than the size of a node.
 #[doc(hidden)]
 pub fn spend_bytes(bytes: usize) {
     spend(bytes / 16);

@@ -15,7 +15,7 @@ pub(super) struct SpareStack(Mutex<State>);
 struct State {
     /// The size of the stack; `None` until it is reserved.
     bytes: Option<usize>,
-    /// The thread exits when the sender is dropped.
+    /// The idle thread that holds the spare stack. It exits when the sender is dropped.
     holder: Option<(Sender<()>, JoinHandle<()>)>,
 }
 
@@ -33,7 +33,7 @@ impl SpareStack {
         self.replenish();
     }
 
-    /// Sets the space aside again after it was used. If there is none now, a later call tries again.
+    /// Reserves the spare stack again after it was released. If that fails, a later call retries.
     pub(super) fn replenish(&self) {
         let mut state = self.state();
         if let (Some(bytes), None) = (state.bytes, &state.holder) {
@@ -44,7 +44,7 @@ impl SpareStack {
         }
     }
 
-    /// Calls `spawn`, and once more after releasing the spare stack if it fails.
+    /// Calls `spawn`. If it fails, releases the spare stack and retries once.
     pub(super) fn spawn<T>(&self, mut spawn: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         spawn().or_else(|error| {
             let mut state = self.state();

@@ -22,10 +22,11 @@ const UNSUPPORTED: [(&str, &str); 5] = [
     ("generated", "GENERATED"),
 ];
 
-/// Translates lexemes to Flink SQL, as far as their quotes go.
+/// Prints lexemes as Flink SQL, converting quoted identifiers to backticks.
 pub(super) type Requote<'a> = &'a dyn Fn(&[Lexeme<'_>]) -> String;
 
-/// Translates the lexemes between the list's parentheses. `is_plain`: the table has no connector.
+/// Translates a column list, without its parentheses, to Flink SQL. `is_plain` means that the table has no
+/// connector.
 pub(super) fn column_list(list: &[Lexeme<'_>], is_plain: bool, requote: Requote<'_>) -> Result<String> {
     let elements = elements(list).into_iter().map(|element| self::element(element, is_plain, requote));
     Ok(elements.collect::<Result<Vec<_>>>()?.join(", "))
@@ -75,7 +76,8 @@ fn element(all: &[Lexeme<'_>], is_plain: bool, requote: Requote<'_>) -> Result<S
     Ok(format!("{} {data_type}{}", requote(&all[..1]), self::clauses(clauses, requote)?))
 }
 
-/// Puts NOT NULL directly after the type, where Flink's grammar has it.
+/// Translates a column's clauses. NOT NULL is moved directly after the type, where Flink's grammar requires
+/// it.
 fn clauses(mut rest: &[Lexeme<'_>], requote: Requote<'_>) -> Result<String> {
     let mut not_null = "";
     let mut others = String::new();
@@ -103,7 +105,7 @@ fn clauses(mut rest: &[Lexeme<'_>], requote: Requote<'_>) -> Result<String> {
     }
 }
 
-/// Flink's name of a PostgreSQL type, or `None` if the name is to stay.
+/// Translates a PostgreSQL type name to Flink's. Returns `None` if it needs no translation.
 fn data_type(name: &[Lexeme<'_>], is_plain: bool) -> Result<Option<String>> {
     if let [element @ .., open, close] = name
         && open.is("[")

@@ -27,7 +27,7 @@ pub(super) struct Lexeme<'a> {
 }
 
 impl Lexeme<'_> {
-    /// Whether it is this keyword or punctuation character.
+    /// Whether the lexeme is this keyword or punctuation character.
     pub(super) fn is(&self, text: &str) -> bool {
         self.text.eq_ignore_ascii_case(text)
     }

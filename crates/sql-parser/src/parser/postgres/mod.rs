@@ -73,7 +73,7 @@ pub fn canonical_query(text: &str) -> String {
 }
 
 /// The location of `at` in a script, where `at` is relative to a text that starts at `origin`.
-fn shifted(at: Location, origin: Location) -> Location {
+fn absolute_location(at: Location, origin: Location) -> Location {
     match at.line {
         0 => at,
         1 => Location::new(origin.line, origin.column + at.column - 1),
@@ -81,20 +81,20 @@ fn shifted(at: Location, origin: Location) -> Location {
     }
 }
 
-fn shifted_span(span: Span, origin: Location) -> Span {
-    Span::new(shifted(span.start, origin), shifted(span.end, origin))
+fn absolute_span(span: Span, origin: Location) -> Span {
+    Span::new(absolute_location(span.start, origin), absolute_location(span.end, origin))
 }
 
 /// Parses and marks a query whose text starts at `origin`.
 pub(super) fn parse(text: &str, origin: Location) -> Result<Box<Query>> {
     let dialect = PostgreSqlDialect {};
     let mut tokens = Tokenizer::new(&dialect, text).tokenize_with_location().map_err(|error| {
-        let at = shifted(error.location, origin);
+        let at = absolute_location(error.location, origin);
         SqlError::parse(error.message, Span::new(at, at))
     })?;
     tokens.retain(|token| !matches!(token.token, Token::Whitespace(_) | Token::EOF));
     for token in &mut tokens {
-        token.span = shifted_span(token.span, origin);
+        token.span = absolute_span(token.span, origin);
     }
     depth::check(&tokens)?;
     check_table_names(&tokens)?;

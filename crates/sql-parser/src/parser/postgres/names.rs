@@ -14,7 +14,7 @@ pub fn column_name(expr: &Expr) -> String {
     own_name(expr).or_else(|| type_name(expr)).unwrap_or_else(|| "?column?".to_owned())
 }
 
-/// The name that an expression gives its result column, even through casts.
+/// The column name that an expression implies, looking through casts.
 fn own_name(expr: &Expr) -> Option<String> {
     let word = match expr {
         Expr::Identifier(name) => return Some(folded(name)),

@@ -30,7 +30,7 @@ pub fn using_alias(name: &ObjectName) -> Option<&Ident> {
     if qualifier.as_ident()?.value == ALIAS_QUALIFIER { alias.as_ident() } else { None }
 }
 
-/// What is known about an open parenthesis.
+/// The rewriter's state for one level of parentheses.
 #[derive(Default)]
 struct Level {
     kind: LevelKind,
@@ -115,7 +115,7 @@ impl Rewriter {
         operators.iter().any(|word| starts_with(std::slice::from_ref(last), word))
     }
 
-    /// Rewrites the first tokens, and returns how many it has consumed.
+    /// Rewrites the tokens at the start of the slice, and returns how many were consumed.
     fn step(&mut self, tokens: &[TokenWithSpan]) -> usize {
         let first = &tokens[0];
         if starts_with(tokens, "GROUPING SETS (") {

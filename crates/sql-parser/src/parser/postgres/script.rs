@@ -7,7 +7,7 @@ use sqlparser::tokenizer::{Location, Span, Token, TokenWithSpan};
 
 use super::lexer::{Kind, Lexeme, lexemes};
 use super::statement::{CanonicalStatement, rewrite};
-use super::{DIALECT_KEY, Dialect, KEYWORD, shifted_span};
+use super::{DIALECT_KEY, Dialect, KEYWORD, absolute_span};
 use crate::error::SqlError;
 use crate::parser::cursor::Result;
 use crate::parser::parameters::{ParameterValues, bind};
@@ -82,10 +82,10 @@ pub(in crate::parser) fn tokens(text: &str, initial: Dialect) -> Result<Vec<Toke
 fn tokens_at(text: &str, origin: Location) -> Result<Vec<TokenWithSpan>> {
     let mut tokens = tokenize(text).map_err(|mut error: SqlError| {
         let span = error.location.take().map_or(Span::empty(), |location| location.span);
-        error.at(shifted_span(span, origin))
+        error.at(absolute_span(span, origin))
     })?;
     for token in &mut tokens {
-        token.span = shifted_span(token.span, origin);
+        token.span = absolute_span(token.span, origin);
     }
     Ok(tokens)
 }
@@ -98,7 +98,7 @@ fn next_dialect(text: &str, statement: &[Lexeme<'_>], initial: Dialect) -> Optio
         return None;
     }
     let mut cursor = crate::parser::cursor::Cursor::new(tokenize(&text[first.start..last.end()]).ok()?);
-    // A statement that does not parse is reported when its turn comes.
+    // A syntax error is ignored here, and reported when the statement itself is parsed.
     match crate::parser::statement::parse(&mut cursor).ok()? {
         Statement::Set(Some((key, value))) if key == DIALECT_KEY => Some(Dialect::named(&value)),
         Statement::Reset(None) => Some(initial),
@@ -107,8 +107,8 @@ fn next_dialect(text: &str, statement: &[Lexeme<'_>], initial: Dialect) -> Optio
     }
 }
 
-/// The script with literals in place of its placeholders. A query in the PostgreSQL dialect keeps its text,
-/// so the values have to be in it.
+/// Replaces the script's placeholders with literals. A query in the PostgreSQL dialect is stored as text, so
+/// that text must contain the values.
 pub(in crate::parser) fn with_values(text: &str, values: &ParameterValues) -> Result<String> {
     let all = lexemes(text);
     let mut locator = Locator::new(text);

@@ -166,7 +166,7 @@ fn starts_query(all: &[Lexeme<'_>]) -> bool {
     }
 }
 
-/// The positions that are not inside of parentheses.
+/// The positions of the lexemes outside of parentheses.
 fn top_level<'l>(all: &'l [Lexeme<'_>]) -> impl Iterator<Item = usize> + 'l {
     let depths = all.iter().scan(0i64, |depth, lexeme| {
         let before = *depth;
@@ -247,7 +247,7 @@ fn backticked(name: &str) -> String {
     format!("`{}`", name.replace('`', "``"))
 }
 
-/// Lexemes as Flink SQL. `existing`: the position at which the name of an existing table starts.
+/// Prints lexemes as Flink SQL. `existing` is the position at which the name of an existing table starts.
 fn flink_text(text: &str, all: &[Lexeme<'_>], existing: Option<usize>, spelling: Spelling<'_>) -> String {
     let is_period = |at: usize| all.get(at).is_some_and(|next| next.is("."));
     let table = existing.and_then(|start| (start..all.len()).step_by(2).find(|at| !is_period(at + 1)));
@@ -255,7 +255,7 @@ fn flink_text(text: &str, all: &[Lexeme<'_>], existing: Option<usize>, spelling:
     let mut end = all.first().map_or(0, |first| first.start);
     let mut lexemes = all.iter().enumerate();
     while let Some((at, lexeme)) = lexemes.next() {
-        // Between two lexemes there may be others that were removed.
+        // The gap between two lexemes may contain removed lexemes, which must not be copied.
         let gap = &text[end..lexeme.start];
         out += if self::lexemes(gap).is_empty() { gap } else { " " };
         end = lexeme.end();
@@ -271,9 +271,9 @@ fn flink_text(text: &str, all: &[Lexeme<'_>], existing: Option<usize>, spelling:
             out += "TEMPORARY";
         } else {
             let is_column = all[0].is("insert") && table.is_some_and(|table| at > table);
-            let known = ((table == Some(at) || is_column) && lexeme.kind == Kind::Word)
-                .then(|| spelling(lexeme.text));
-            out += &known.flatten().map_or_else(|| lexeme.text.to_owned(), |name| backticked(&name));
+            let is_unquoted_name = (table == Some(at) || is_column) && lexeme.kind == Kind::Word;
+            let declared = if is_unquoted_name { spelling(lexeme.text) } else { None };
+            out += &declared.map_or_else(|| lexeme.text.to_owned(), |name| backticked(&name));
         }
     }
     out
